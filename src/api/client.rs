@@ -23,7 +23,7 @@ use tokio::{
     time::sleep,
 };
 
-/// Concurrent messages. Each uses one connection.
+/// The maximum number of messages in flight. Each uses one connection.
 const CONCURRENCY: usize = 64;
 /// The pause before a watch moves to another node.
 const FAILOVER_DELAY: Duration = Duration::from_millis(100);
@@ -64,7 +64,7 @@ pub(super) async fn serve_requests(
     }
 }
 
-/// The RESP arguments of an entity message: `DYNAMO ASK key message body`.
+/// Converts an entity message to the RESP arguments `DYNAMO ASK key message body`.
 fn to_args(command: &Command) -> Option<Vec<Bytes>> {
     let Command::Call(call) = command else { return None };
     let mut args = call.args()?;

@@ -1,4 +1,4 @@
-//! Command execution for a program that embeds a node. Waits out transactions that lock the key.
+//! Executes commands on the embedded node, after any transactions that lock their keys.
 
 use simpledynamo_actors::{common::clock::Clock, entity::EntityTypes, transaction::Transactions};
 use simpledynamo_data::{common::args::Failure, operation::Context};

@@ -36,13 +36,12 @@ const LEASE: Duration = Duration::from_secs(10);
 /// The first retry delay. It doubles after each failure, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Jobs that one program runs concurrently.
+/// The maximum number of jobs that one program runs at a time.
 const CONCURRENCY: usize = 64;
 
 /// Runs a job, given its payload and its id.
 type JobFunction = Box<dyn Fn(Bytes, String) -> LocalBoxFuture<'static, Result<(), String>> + Send>;
 
-/// The program's job functions, by job name.
 #[derive(Default)]
 pub(super) struct JobFunctions(BTreeMap<String, JobFunction>);
 
@@ -166,8 +165,8 @@ impl JobWorker {
         let mut lease_end = self.executor.now() + millis(LEASE);
         let mut taken = self.executor.execute(key, jobs::postpone(key, 0, lease_end)).await;
         if taken.is_err() {
-            // The lease may have been taken despite the error. Check, or the job would wait until
-            // it expires.
+            // The lease may have been taken despite the error. Check for it, or the job would not
+            // run until the lease expires.
             taken = self.executor.execute(key, jobs::postpone(key, lease_end, lease_end)).await;
         }
         let Ok(Reply::Bulk(job)) = taken else { return };

@@ -48,7 +48,7 @@ use tokio::{
 
 /// How long the first messages wait until this node serves and has heard from every other node.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between their attempts.
+/// The pause between attempts to send a message during startup.
 const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A builder for a [`Ring`], returned by [`Ring::open`].
@@ -282,7 +282,7 @@ struct RingShared {
 /// The node that runs inside this program.
 struct EmbeddedNode {
     execute: Shards<actix::Recipient<Execute>>,
-    /// Whether a message has succeeded yet. Until then, messages take the path that retries.
+    /// Whether any message has succeeded yet. Until then, `serve_requests` retries failed ones.
     has_served: Arc<AtomicBool>,
 }
 
@@ -330,7 +330,8 @@ impl Ring {
             }
         };
         match answer {
-            // An undecodable reply was still handled, by a node with another reply type.
+            // An undecodable reply comes from a node that handled the message with another reply
+            // type.
             Ok(Reply::Bulk(bytes)) => entity::reply(&bytes).map_err(|_| Failed::Unknown),
             Ok(Reply::Error(text)) => Err(Failed::NotHandled(text)),
             Ok(_) => Err(Failed::Unknown),
@@ -349,7 +350,7 @@ impl Ring {
                 Execute { key: key.clone(), command: command.clone(), keep: false, reply };
             embedded.execute.do_send(execute);
             match errors::into_reply(end.await.ok(), read)? {
-                // A transaction has locked the entity, and nothing was applied. Take the slow path.
+                // A transaction has locked the entity, and nothing was applied. Queue it below.
                 Reply::Txn(_) => {}
                 reply => return Ok(reply),
             }
@@ -363,7 +364,7 @@ impl Ring {
 
 enum ApiRequest {
     Command(CommandRequest),
-    /// Reports the entity's states until the watch is dropped.
+    /// Asks for the entity's states until the watch is dropped.
     Watch(Key, WatchSender),
 }
 

@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The shortest and longest poll interval without notifications.
+/// The shortest and the longest pause between reads while no write notification arrives.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// A subscription to an entity's state, returned by [`EntityRef::watch`](super::EntityRef::watch).
@@ -125,7 +125,6 @@ pub(super) async fn watch(
     }
 }
 
-/// Waits for a write notification for `key`.
 async fn written(notifications: &mut Receiver<News>, key: &Key) {
     loop {
         match notifications.recv().await {

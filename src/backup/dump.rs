@@ -25,11 +25,10 @@ use std::{
 };
 use tokio::{sync::mpsc, time::sleep};
 
-/// Slices read concurrently.
+/// The number of ring slices that are read concurrently.
 const READERS: usize = 16;
 /// The ring is split into `2^SLICE_BITS` slices.
 const SLICE_BITS: u32 = 7;
-/// Pages queued for the file writer.
 const QUEUED_PAGES: usize = 2 * READERS;
 
 /// A batch of keys in RDB encoding.

@@ -44,7 +44,7 @@ impl<W: Write> BackupWriter<W> {
         self.to.write_all(bytes)
     }
 
-    /// Appends a page. Pages select their own database.
+    /// Appends a page of keys. Each page contains its own `SELECTDB` opcodes.
     pub(crate) fn add(&mut self, page: &KeysPage) -> io::Result<()> {
         self.part.extend_from_slice(&page.bytes);
         self.keys += page.keys;
@@ -196,10 +196,9 @@ mod tests {
         writer.end().unwrap()
     }
 
-    /// Database, key and expiry.
     type Entry = (u64, u8, Option<u64>);
 
-    /// The keys of all readable parts, and the part count or the error.
+    /// Reads a backup. Returns the keys of all intact parts, and the part count or the error.
     fn read(bytes: &[u8]) -> (Vec<Entry>, Result<u64, String>) {
         let mut all = Vec::new();
         let mut reader = match BackupReader::new(bytes) {

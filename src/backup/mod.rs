@@ -60,7 +60,7 @@ pub(crate) struct DumpedKey {
 /// A queued key, with its share of [`QUEUE_BYTES`].
 pub(crate) type QueuedKey = (DumpedKey, OwnedSemaphorePermit);
 
-/// The readers' end of the queue.
+/// The end of the key queue that the readers of the source fill.
 pub(crate) struct KeySender {
     keys: mpsc::Sender<QueuedKey>,
     capacity: Arc<Semaphore>,
@@ -68,7 +68,7 @@ pub(crate) struct KeySender {
     value_bytes: usize,
 }
 
-/// The writers' end of the queue.
+/// The end of the key queue that the writers to the target drain.
 pub(crate) struct KeyReceiver(Mutex<mpsc::Receiver<QueuedKey>>);
 
 pub(crate) fn key_queue(value_bytes: usize) -> (KeySender, KeyReceiver) {
@@ -92,7 +92,7 @@ impl KeySender {
             return true;
         }
         let dump = Bytes::from(rdb::dump_within(&mut content, self.value_bytes));
-        // A node would treat this length as a protocol error and close the connection.
+        // A node would treat a longer payload as a protocol error, and close the connection.
         if dump.len() > VALUE_BYTES_MAX.max(2 * self.value_bytes) {
             counts.fail(&key, TOO_LARGE);
             return true;
@@ -113,8 +113,8 @@ impl KeySender {
     }
 }
 
-/// A lower bound on a stream's stored size: its fields and the consumer names of its pending
-/// entries. The decoded stream shares repeated strings, so it can be far smaller.
+/// Returns a lower bound on a stream's stored size: the bytes of its fields and of the consumer
+/// names of its pending entries. In memory it can be far smaller, because equal strings are shared.
 fn shared_bytes(content: &KeyData) -> usize {
     let KeyData::Stream(stream) = content else { return 0 };
     let fields = stream.range(..).flat_map(|(_, fields)| fields);

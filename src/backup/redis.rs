@@ -115,7 +115,7 @@ impl<'a> RedisServer<'a> {
         for (host, port) in slots.values().cloned().collect::<BTreeSet<_>>() {
             let primary = RedisServer { host, port, login: self.login };
             let fetched = async {
-                // Behind a tunnel, another server may have the announced address.
+                // Probe first: behind a tunnel, another server may have the announced address.
                 primary.query_text("CLUSTER NODES").await?;
                 fetch_all(&Servers::Redis(&primary), keys, counts).await?;
                 primary.query_text("CLUSTER NODES").await
@@ -150,8 +150,8 @@ impl<'a> RedisServer<'a> {
     }
 }
 
-/// Parses the reply to `CLUSTER SLOTS`. A primary without a host is on the host of `queried`. That
-/// server itself (`own_id`) keeps the address that the user gave, which may be a tunnel.
+/// Parses the reply of the server `queried` to `CLUSTER SLOTS`. An empty host means the host of
+/// `queried`. The node `own_id` keeps the address that the user gave, which may be a tunnel.
 fn slot_map(reply: &Reply, queried: &RedisServer<'_>, own_id: Option<&str>) -> Option<SlotMap> {
     let Reply::Array(ranges) = reply else { return None };
     let range = |range: &Reply| {

@@ -16,7 +16,7 @@ use simpledynamo_data::value::database::Database;
 use std::{io, sync::atomic::Ordering::Relaxed};
 use tokio::time::sleep;
 
-/// Concurrent connections.
+/// The number of connections that restore keys concurrently.
 const WORKERS: usize = 16;
 
 /// Stores keys until the queue closes. With `replace`, existing keys are overwritten.

@@ -27,12 +27,12 @@ use tokio::{
     time::sleep,
 };
 
-/// Connections that fetch values.
+/// The number of connections that fetch values.
 const FETCHERS: usize = 8;
 /// Limit on the total length of the key names in one batch.
 const NAMES_BYTES: usize = 64 * 1_024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a key is read if its expiry keeps changing. The last read is used.
+/// The maximum number of reads of a key whose expiry keeps changing. The last read is used.
 const READS_MAX: u8 = 4;
 
 /// The servers to read from or write to. All of them serve the same keys.
@@ -82,7 +82,7 @@ impl ExpiryCommand {
         }
     }
 
-    /// `sent`: when the commands were sent, in Unix milliseconds.
+    /// Compares the expiry replies around a `DUMP` that was sent at `sent` (Unix milliseconds).
     fn judge(self, before: i64, after: i64, sent: u64) -> DumpedExpiry {
         let (start, is_stable) = match self {
             ExpiryCommand::Absolute => (0, before == after),
@@ -100,7 +100,6 @@ impl ExpiryCommand {
 enum FetchEnd {
     /// The connection broke. A new one may work.
     Broken(io::Error),
-    /// A permanent error.
     Failed(Failure),
     QueueClosed,
 }
@@ -209,7 +208,7 @@ async fn list_all(
     Ok(())
 }
 
-/// The server's non-empty databases.
+/// Returns the server's non-empty databases, and adds their key counts to `counts.expected`.
 async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Database>, FetchEnd> {
     let text = match client.call(&[b"INFO", b"keyspace"], REPLY_TIMEOUT).await? {
         Reply::Bulk(Some(text)) => String::from_utf8_lossy(&text).into_owned(),
@@ -231,7 +230,7 @@ async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Datab
     Ok(found)
 }
 
-/// One `SCAN` step: the next cursor and the keys.
+/// Sends one `SCAN`, and returns the next cursor and the keys.
 async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<PendingKey>), FetchEnd> {
     let page = client.call(&[b"SCAN", cursor, b"COUNT", b"1000"], REPLY_TIMEOUT).await?;
     let Reply::Array(mut parts) = page else { return Err(unexpected(&page)) };
@@ -341,7 +340,7 @@ impl Fetcher<'_> {
         Ok(())
     }
 
-    /// Returns false if the queue is closed.
+    /// Queues a dumped key. Returns false if the queue is closed.
     async fn put(&self, dumped: DumpedKey) -> bool {
         if let Servers::Cluster(_) = self.servers {
             return self.keys.put(dumped).await;
@@ -365,7 +364,7 @@ async fn read_replies(client: &mut Client) -> io::Result<[Reply; 3]> {
     Ok([before, client.read_reply(REPLY_TIMEOUT).await?, client.read_reply(REPLY_TIMEOUT).await?])
 }
 
-/// The size of the next batch, taken from the end of `keys`. At least one key, if there is one.
+/// Returns how many keys from the end of `keys` form the next batch: at least one, if any.
 fn batch(keys: &[PendingKey]) -> usize {
     let mut bytes = 0;
     let fits = keys.iter().rev().take(BATCH_KEYS).take_while(|(key, _)| {

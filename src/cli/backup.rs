@@ -231,7 +231,6 @@ pub(super) async fn restore(
     counts.conclude(begun)
 }
 
-/// Counts the keys of all databases.
 async fn count_keys(cluster: &Cluster) -> Result<i64, Failure> {
     let mut client = Servers::Cluster(cluster).connect(0).await?;
     let mut count = 0;

@@ -18,7 +18,7 @@ use std::{
 
 /// Enough for a fully escaped value at the default size limit, plus its previous value.
 const LINE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// About 1.5 GB in memory.
+/// This many operations take about 1.5 GB of memory.
 const OPERATIONS_MAX: usize = 5_000_000;
 
 /// Appended to `--help`.

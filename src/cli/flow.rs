@@ -22,16 +22,15 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-/// Poll interval of `--follow`.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
-/// How long after the reply a request's last records may appear, in microseconds. The reply does
-/// not wait for the third replica's vote.
+/// How long after a reply, in microseconds, more flow records of its request may appear. The reply
+/// does not wait for the third replica's vote.
 const SETTLE_MICROS: u64 = 300_000;
-/// Memory limit of `--follow`: above this many records, only this many seconds are kept.
+/// `(records, seconds)`: with more records than this, `--follow` keeps only the last `seconds`.
 const FOLLOW_LIMIT: (usize, u64) = (200_000, 30);
 /// Allowance for clock skew between hosts when fetching records by time, in microseconds.
 const CLOCK_SKEW_MICROS: u64 = 20_000;
-/// Requests listed when no filter is given.
+/// The number of requests that are listed when no filter is given.
 const LIST_LENGTH: usize = 20;
 
 pub(super) const EXAMPLES: &str = "\
@@ -108,7 +107,7 @@ pub(super) async fn run(
     if arguments.follow {
         return follow(cluster, arguments).await;
     }
-    // Taken first, so that the time spent collecting does not make unanswered requests look slow.
+    // Read the clock first, so that collection time does not make unanswered requests look slow.
     let collected_at = now();
     let mut index = collect(cluster, paths, arguments).await?;
     if let Some(request) = arguments.request {
@@ -165,9 +164,8 @@ impl FlowArguments {
         key.is_some() || slow.is_some() || *failed || node.is_some() || *format != Format::Text
     }
 
-    /// Whether a request passes the filters. An unanswered request counts as waiting until
-    /// `collected_at`. If its command record is gone, its reply record may be gone too, so its
-    /// duration is unknown.
+    /// Whether a request passes the filters. An unanswered request has waited until `collected_at`.
+    /// Without its command record, its duration is unknown: the reply record may be lost too.
     fn matches(&self, summary: &RequestSummary, collected_at: u64) -> bool {
         let age = collected_at.saturating_sub(summary.began);
         let took = summary.took.or((!summary.command.is_empty()).then_some(age));
@@ -206,7 +204,7 @@ async fn collect(
     let mut index = TraceIndex::default();
     let mut silent = read(cluster, paths, &wanted, &mut index).await?;
     if let Some(request) = arguments.request {
-        // Records at the replicas carry only the key, not the request id.
+        // Read again by key, because the replicas' flow records lack the request id.
         let summary = index.summary(request).ok_or_else(|| unknown(request))?;
         if !summary.key.is_empty() {
             wanted.key = Some(summary.key);
@@ -227,8 +225,8 @@ async fn collect(
     Ok(index)
 }
 
-/// Fills gaps in a trace from all records of its time span. A query that a chain's tail sends for
-/// many requests carries no request id and no key.
+/// Completes a trace by fetching all flow records of its time span. This finds the queries that a
+/// chain's tail sends on behalf of many requests, which carry no request id and no key.
 async fn fill_gaps(
     cluster: &Cluster,
     paths: &ClusterPaths,

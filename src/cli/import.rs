@@ -88,7 +88,7 @@ async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result
         return Err(in_file(format!("this is a directory: name an RDB file, or {REPLAY}")));
     }
     let bytes = fs::read(path).map_err(|error| in_file(error.to_string()))?;
-    // An AOF command log or an AOF manifest.
+    // These prefixes mark an AOF command log or an AOF manifest.
     if [&b"*"[..], b"#TS:", b"file "].iter().any(|start| bytes.starts_with(start)) {
         return Err(in_file(format!("this is not an RDB file: {REPLAY}")));
     }
@@ -129,7 +129,7 @@ async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result
     Ok(())
 }
 
-/// Whether this base file's directory has incremental AOF files, and all of them are empty.
+/// Whether the directory of the AOF base file `base` has incremental AOF files, all of them empty.
 fn has_empty_log(base: &Path) -> bool {
     let entries = fs::read_dir(base.with_file_name(".")).into_iter().flatten().flatten();
     let logs = entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".incr.aof"));

@@ -18,7 +18,7 @@ use std::{
 
 /// The certificate directory, next to the configuration file.
 const TLS: &str = "tls";
-/// Node ids to search for a set that divides the ring evenly.
+/// The number of node ids that are searched for a set that divides the ring evenly.
 const CANDIDATES: u32 = 50_000;
 const NODES_MAX: usize = 100;
 
@@ -165,7 +165,7 @@ fn create_certificates(cluster: &Cluster, dir: &Path) -> Result<(), Failure> {
     })
 }
 
-/// The configuration text for a cluster on these hosts.
+/// Builds the text of a `cluster.toml` with one node on each of these hosts.
 fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
     let (head, _) = BUILT_IN.split_once("\n[[node]]").unwrap_or((BUILT_IN, ""));
     let mut text = head.to_owned();
@@ -195,14 +195,14 @@ fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
     Ok(text)
 }
 
-/// 24 random bytes, in hex.
+/// Returns 24 random bytes in hex.
 fn random() -> io::Result<String> {
     let mut bytes = [0; 24];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Node ids whose ring positions are almost evenly spaced.
+/// Chooses `count` node ids whose ring positions are almost evenly spaced.
 fn even_ids(count: usize) -> Vec<u32> {
     let positions: Vec<(u64, u32)> =
         (1..=CANDIDATES).map(|id| (Position::of(id.to_string().as_bytes()).prefix(), id)).collect();

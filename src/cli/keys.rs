@@ -89,7 +89,7 @@ pub(super) async fn set(cluster: &Cluster, arguments: &SetArguments) -> Result<(
     }
 }
 
-/// Prints the number of deleted keys: 1 or 0.
+/// Deletes a key, and prints the number of deleted keys: 1 or 0.
 pub(super) async fn del(cluster: &Cluster, arguments: &DelArguments) -> Result<(), Failure> {
     let command = [b"DEL".as_slice(), arguments.key.as_bytes()];
     match send(cluster, arguments.database, &command, false).await? {

@@ -38,7 +38,7 @@ pub(super) struct NodeArguments {
 /// The option that a restart after a full disk passes to the new process.
 const AWAIT_ROOM: &str = "--await-room";
 /// How often free space is checked. The node waits at least one interval, so that it does not
-/// restart in a tight loop if `statvfs` misses the cause, such as a quota.
+/// restart in a tight loop when `statvfs` shows space but a quota is exhausted.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The warning is repeated after this many checks.
 const WARN_EVERY: u32 = 300;

@@ -30,7 +30,7 @@ use std::{
 };
 use tokio::{task::spawn_blocking, time::Instant};
 
-/// Backup parts that may be queued for one node's thread.
+/// The maximum number of backup parts that wait for one node's thread.
 const QUEUED_PARTS: usize = 4;
 
 type PartKeys = Arc<Vec<(Key, Datum)>>;

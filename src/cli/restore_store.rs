@@ -23,7 +23,7 @@ pub(super) struct RestoreStoreArguments {
     force: bool,
 }
 
-/// The node must be stopped.
+/// Runs `restore-store`. The node must be stopped.
 pub(super) fn run(
     cluster: &Cluster,
     paths: &ClusterPaths,

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Returns once the process has exited, so that `start` can follow immediately.
+/// Kills a node and waits until its process has exited, so that `start` can follow immediately.
 pub(super) fn kill(cluster: &Cluster, paths: &ClusterPaths, id: NodeId) -> Result<(), Failure> {
     let pid = send(cluster, paths, id, Signal::SIGKILL)?;
     let sent = Instant::now();

@@ -31,7 +31,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Poll interval of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
@@ -85,7 +84,7 @@ pub(super) enum ReplicaState {
 }
 
 impl PolledNode {
-    /// `None` if the node does not answer or is still starting.
+    /// Returns the replica's state, or `None` if the node does not answer or is still starting.
     pub(super) fn replica(&self) -> Option<ReplicaState> {
         let page = self.status.as_ref()?;
         match page.phase.as_str() {
@@ -116,7 +115,7 @@ impl PolledNode {
 pub(super) const WRONG_PASSWORD: &str =
     "authentication failed; set the cluster's password in DYNAMO_PASSWORD or in `password`";
 
-/// A closed output pipe is not an error.
+/// Runs `status`. A closed output pipe is not an error.
 pub(super) async fn run(
     cluster: &Cluster,
     paths: &ClusterPaths,
@@ -190,7 +189,7 @@ async fn wait(
     }
 }
 
-/// On a terminal each table replaces the previous one; otherwise tables are appended.
+/// Prints the status every `seconds`. On a terminal, each table replaces the previous one.
 async fn watch(
     cluster: &Cluster,
     paths: &ClusterPaths,

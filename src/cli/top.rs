@@ -39,9 +39,8 @@ use tokio::{
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Throughput samples kept for the chart: more than a terminal has columns.
 const RATE_SAMPLES: usize = 512;
-/// Height of the throughput chart, including its border.
 const CHART_HEIGHT: u16 = 6;
-/// The columns that a narrow window keeps longest. The others follow from left to right.
+/// Columns in order of priority for a narrow window. The others rank below, from left to right.
 const FIRST_COLUMNS: [&str; 7] = ["NODE", "STATE", "OP/S", "P99", "FAILED/S", SUSPECTED, "KEYS"];
 const SUSPECTED: &str = "SUSPECTED BY";
 const COLUMN_GAP: u16 = 2;
@@ -113,7 +112,7 @@ async fn watch(
     }
 }
 
-/// The recent requests of all nodes, fetched through `node`; empty on failure.
+/// Fetches the recent requests of all nodes through `node`. Returns an empty list on failure.
 async fn latest(node: &Node, cluster: &Cluster) -> Vec<RecentRequest> {
     #[derive(Deserialize)]
     struct RecentRequests {
@@ -126,7 +125,7 @@ async fn latest(node: &Node, cluster: &Cluster) -> Vec<RecentRequest> {
     recent.map(|recent| recent.requests).unwrap_or_default()
 }
 
-/// Terminal events. The reading thread ends with the process or the terminal.
+/// Starts a thread that forwards terminal events. It ends with the process or the terminal.
 fn events() -> mpsc::Receiver<Event> {
     let (sender, receiver) = mpsc::channel(16);
     std::thread::spawn(move || {
@@ -229,7 +228,7 @@ impl Screen {
         cells
     }
 
-    /// The nodes that suspect node `id`.
+    /// Lists the nodes that suspect node `id`.
     fn suspects(&self, id: u32) -> String {
         let suspects = |other: &&PolledNode| {
             let rows = other.status.iter().flat_map(|page| &page.nodes);
@@ -241,7 +240,7 @@ impl Screen {
     }
 }
 
-/// A table of those columns that fit into `width` with their longest cell.
+/// Builds a table from the most important columns that fit into `width` without truncation.
 fn fitted(titles: &[&'static str], rows: &[Vec<Line<'static>>], width: u16) -> Table<'static> {
     let column = |(at, title): (usize, &&'static str)| {
         let longest = rows.iter().filter_map(|row| row.get(at)).map(Line::width).max();

@@ -47,7 +47,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often restarted nodes are checked. SIGCHLD reports only children.
+/// How often restarted nodes are polled. They are not children, so they cause no SIGCHLD.
 const RESTARTED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(cluster: &Cluster, paths: &ClusterPaths) -> Result<(), Failure> {
@@ -183,7 +183,7 @@ impl Supervisor<'_> {
         Ok(true)
     }
 
-    /// The error for nodes that did not answer in time, with the ends of their logs.
+    /// Builds the error for nodes that did not answer in time, with the ends of their logs.
     fn late(&self, waiting: &BTreeSet<NodeId>) -> Failure {
         let mut message = format!("not all nodes answer after {} s", START_TIMEOUT.as_secs());
         for launched in self.launched.iter().filter(|one| waiting.contains(&one.node.id)) {
@@ -283,8 +283,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// The running nodes: unreaped children, whose pids cannot have been reused, and restarted
-    /// nodes.
+    /// Lists the running nodes: unreaped children, whose pids are still valid, and restarted nodes.
     fn alive(&mut self) -> Vec<(NodeId, Pid)> {
         let mut alive = Vec::new();
         for launched in &mut self.launched {

@@ -20,9 +20,8 @@ use std::{
     sync::Mutex,
 };
 
-/// A larger log is rotated.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Private, because logs may contain keys.
+/// Only the owner may read a log, because it may contain keys.
 const MODE: u32 = 0o600;
 
 /// Opens a log for appending, after rotating it if it is too large.
@@ -60,7 +59,6 @@ impl LogFile {
         Ok(dup2_stderr(&new)?)
     }
 
-    /// Writes a line, and rotates the file if it is full.
     fn append(&self, line: &[u8]) -> io::Result<()> {
         io::stderr().write_all(line)?;
         if metadata_of(io::stderr())?.len() > BYTES_MAX {

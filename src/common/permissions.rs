@@ -31,7 +31,7 @@ pub fn make_private(directory: &Path) -> io::Result<()> {
                     open.push(entry?.path());
                 }
             }
-            // Deleted concurrently.
+            // The file was deleted concurrently.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -72,7 +72,7 @@ impl Drop for PidFile {
     }
 }
 
-/// The running process that holds `path`, if any.
+/// Returns the running process that has the pid file `path` open, if any.
 #[must_use]
 pub fn holder(path: &Path) -> Option<Pid> {
     let pid = read(path)?;

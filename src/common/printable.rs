@@ -50,7 +50,7 @@ pub fn quoted(value: &[u8]) -> String {
     shown
 }
 
-/// Control characters, and bidirectional overrides, which can make text look like other text.
+/// Whether `c` is a control character or a bidirectional override, which can disguise text.
 fn needs_escape(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

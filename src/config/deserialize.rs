@@ -24,7 +24,7 @@ pub(super) fn text<'de, D: Deserializer<'de>>(
     })
 }
 
-/// A string or an array of strings. The value may be a secret, so errors do not quote it.
+/// Reads a string or an array of strings. The value may be a secret, so errors do not quote it.
 pub(super) fn texts<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Setting<Vec<String>>, D::Error> {
@@ -41,7 +41,7 @@ pub(super) fn texts<'de, D: Deserializer<'de>>(
     })
 }
 
-/// A keyword, converted to lowercase.
+/// Reads a keyword, and converts it to lowercase.
 pub(super) fn choice<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Setting<String>, D::Error> {

@@ -17,7 +17,7 @@ pub struct ConfigError {
     what: String,
 }
 
-/// Line and column start at 1. Columns count characters.
+/// A position in the file. Line and column start at 1, and the column is in characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Location {
     line: usize,
@@ -44,7 +44,7 @@ impl ConfigError {
         ConfigError { file: file.to_owned(), location: None, what: what.into() }
     }
 
-    /// Resolves a finding's span in `text`, the file's contents.
+    /// Converts a finding to an error, by locating its byte span in `text`, the file's contents.
     pub(super) fn locate(file: &Path, text: &str, finding: Finding) -> ConfigError {
         let location = finding.span.map(|span| Location::of(text, &span));
         ConfigError { file: file.to_owned(), location, what: finding.what }

@@ -94,7 +94,6 @@ pub(super) struct LoggingFile {
     pub(super) flow_files: Setting<SizeText>,
 }
 
-/// One `[[node]]`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NodeFile {

@@ -72,7 +72,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// The hosts under which the node is reached.
+    /// Returns the hosts in the node's addresses, except wildcards.
     pub(crate) fn hosts(&self) -> Vec<Host> {
         let addresses = [self.client, self.peer, self.http].into_iter();
         addresses.filter(|address| !address.is_unspecified()).map(|address| address.host).collect()
@@ -82,7 +82,7 @@ impl Node {
 /// A validated cluster configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// The file it was read from, for messages.
+    /// The path of the configuration file, for error messages.
     pub file: PathBuf,
     /// In file order. Ids and addresses are distinct.
     pub nodes: Vec<Node>,
@@ -109,10 +109,10 @@ pub struct Cluster {
     pub limits: Limits,
     pub level: LevelFilter,
     pub flow: Flow,
-    /// Shared secrets for peer authentication; any one is accepted. Not empty if an address is
-    /// outside the loopback range.
+    /// Shared secrets for peer authentication; any one is accepted. At least one is required if any
+    /// node has an address outside the loopback range.
     pub secrets: Vec<Secret>,
-    /// The client password. Set if an address is outside the loopback range.
+    /// The client password. It is required if any node has an address outside the loopback range.
     pub password: Option<Secret>,
     /// Additional passwords accepted during a rotation.
     pub old_passwords: Vec<Secret>,
@@ -229,7 +229,7 @@ impl Cluster {
         Position::of(text.as_bytes()).prefix()
     }
 
-    /// Strategy, replicas, read and write quorum: `quorum, 3 replicas, read 2, write 2`, or
+    /// Describes the replication settings: `quorum, 3 replicas, read 2, write 2`, or
     /// `chain, 3 replicas`.
     #[must_use]
     pub fn strategy(&self) -> String {
@@ -264,7 +264,7 @@ impl Cluster {
         self.nodes.iter().filter_map(why).collect()
     }
 
-    /// The other nodes, as node `id` reaches them.
+    /// Returns the ids and peer addresses of all nodes except `id`.
     #[must_use]
     pub fn peers(&self, id: NodeId) -> Vec<Peer> {
         let others = self.nodes.iter().filter(|node| node.id != id);

@@ -20,17 +20,17 @@ fn parse(text: &str) -> Result<Cluster, ConfigError> {
     Cluster::parse(Path::new("cluster.toml"), text, &Environment::default())
 }
 
-/// The first line of the error for a file.
+/// Parses an invalid configuration, and returns the first line of the error.
 fn finding(text: &str) -> String {
     parse(text).unwrap_err().to_string().lines().next().unwrap().to_owned()
 }
 
-/// The first line of the error for three nodes preceded by `head`.
+/// Returns the first error line for a three-node configuration that starts with `head`.
 fn head(head: &str) -> String {
     finding(&three_nodes(head))
 }
 
-/// The first line of the error for three nodes, after replacing `from` with `to`.
+/// Returns the first error line for a three-node configuration with `from` replaced by `to`.
 fn node(from: &str, to: &str) -> String {
     let text = three_nodes("");
     assert!(text.contains(from), "{from} is not in the file");

@@ -41,7 +41,7 @@ impl<'de> Deserialize<'de> for SizeText {
     }
 }
 
-/// A string's contents, or any other value in TOML syntax.
+/// Returns the contents of a string, or any other value in TOML syntax.
 fn raw(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
@@ -73,7 +73,7 @@ enum UnitError {
     Other,
 }
 
-/// Returns the number times its unit, rounded down to the smallest unit.
+/// Parses a number with one of `units`, and returns it in the smallest unit, rounded down.
 fn parse(text: &str, units: &Units) -> Result<u64, UnitError> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -86,7 +86,7 @@ fn parse(text: &str, units: &Units) -> Result<u64, UnitError> {
     let known = units.iter().find(|(names, _)| named(names));
     let (_, factor) = known.ok_or(UnitError::Other)?;
     let whole = whole.parse::<u64>().ok().and_then(|whole| whole.checked_mul(*factor));
-    // Digits beyond the ninth change a GiB by about a byte.
+    // Ignore digits beyond the ninth, which change a GiB by about a byte.
     let digits = &fraction[..fraction.len().min(9)];
     let scale = 10_u64.pow(u32::try_from(digits.len()).unwrap_or(0));
     let part = digits.parse::<u64>().unwrap_or(0) * factor / scale;

@@ -22,7 +22,7 @@ use std::{
 };
 use toml::Spanned;
 
-/// Range of `request_timeout`, `hedge_after` and `deadline`. Timers are too coarse for less.
+/// Range of `request_timeout`, `hedge_after` and `deadline`. Timers are too coarse below 1 ms.
 const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=DEADLINE_MAX;
 /// A tombstone must outlive every request in flight: this many deadlines, plus [`GRACE_SKEW`].
 const GRACE_DEADLINES: u32 = 10;
@@ -30,7 +30,7 @@ const GRACE_DEADLINES: u32 = 10;
 const GRACE_SKEW: Duration = Duration::from_secs(60);
 /// Largest `value_bytes`, the same limit as in Redis.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
-/// Largest `frame_bytes`; also keeps every sum below from overflowing.
+/// The largest `frame_bytes`. This limit also keeps the sums of sizes in `limits` from overflowing.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 /// Bytes that a record may need in a frame besides its key, value and results.
 const RECORD_OVERHEAD: usize = 64 * 1024;
@@ -41,12 +41,11 @@ const FLOW_MEMORY: (usize, usize) = (64 << 10, 1 << 30);
 const FLOW_FILES: (usize, usize) = (1 << 20, 1 << 40);
 /// Length limit of `secret` and `password`, which are hashed or compared on every connection.
 const SECRET_CHARS_MAX: usize = 1024;
-/// Limit on concurrent secrets or passwords. Each is tried on every new connection.
+/// The maximum number of secrets, and of passwords. Each is tried on every new connection.
 const SECRETS_MAX: usize = 8;
 
 type Checked<T> = Result<T, Finding>;
 
-/// The byte span of a value; `None` if it was omitted.
 fn span_of<T>(raw: &Setting<T>) -> Option<Range<usize>> {
     raw.as_ref().map(Spanned::span)
 }
@@ -77,7 +76,7 @@ pub(super) fn syntax(error: &toml::de::Error) -> Finding {
     Finding { span: error.span(), what: format!("{message}{advice}") }
 }
 
-/// More than any host needs. Each worker costs a thread and its stack.
+/// The largest `workers`, more than any host needs. Each worker costs a thread and its stack.
 const WORKERS_MAX: usize = 64;
 
 pub(super) fn cluster(
@@ -258,7 +257,7 @@ const SECRET: SecretField =
 const PASSWORD: SecretField =
     SecretField { name: "password", variable: "DYNAMO_PASSWORD", whose: "clients" };
 
-/// The value from the environment if set, otherwise the values from the file.
+/// Returns the secret or password from the environment if set, otherwise those from the file.
 fn read_secrets(
     set: Option<&Secret>,
     raw: &Setting<Vec<String>>,
@@ -385,7 +384,6 @@ fn bytes(
     fail(span_of(raw), what)
 }
 
-/// Validates a count of at least one.
 fn count(raw: &Setting<u32>, name: &str, default: usize) -> Checked<usize> {
     let chosen = raw.as_ref().map_or(Ok(default), |raw| usize::try_from(*raw.get_ref()));
     match chosen {

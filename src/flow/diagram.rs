@@ -167,7 +167,7 @@ impl<'a> Drawing<'a> {
         self.diagram.rows.push(Row::Arrow(arrow));
     }
 
-    /// Draws a send only if the message has no receive or drop record.
+    /// Draws a sent message as lost, unless it has a receive or drop record.
     fn sending(&mut self, line: &FlowLine) {
         // The sender gets its column before any receiver does.
         self.column(line.node);
@@ -205,7 +205,7 @@ impl<'a> Drawing<'a> {
     }
 }
 
-/// A short arrow label, such as `Accept v8`. The notes show the ballot.
+/// Builds a short arrow label, such as `Accept v8`. The ballot appears in the diagram's notes.
 fn label(line: &FlowLine) -> String {
     let mut label = line.kind.clone();
     // For a dropped message, `reason` holds the cause of the drop.
@@ -228,7 +228,7 @@ fn label(line: &FlowLine) -> String {
     label
 }
 
-/// A suffix with the queueing or handling time, if either is at least a millisecond.
+/// Formats the longer of the queueing and handling time as a suffix, if it is at least 1 ms.
 fn timing(line: &FlowLine) -> String {
     match (line.queue, line.handling) {
         (0..1_000, 0..1_000) => String::new(),
@@ -237,7 +237,7 @@ fn timing(line: &FlowLine) -> String {
     }
 }
 
-/// The note for a decision, and whether it indicates a problem.
+/// Returns the text of the note for a decision, and whether the decision indicates a problem.
 fn decision(line: &FlowLine) -> Option<(String, bool)> {
     let to = line.to.map(|to| to.node).unwrap_or_default();
     let stamp = line.stamp();

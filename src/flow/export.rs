@@ -44,7 +44,7 @@ pub fn mermaid(diagram: &Diagram) -> String {
     text
 }
 
-/// Escapes Mermaid syntax.
+/// Escapes the characters that are special in Mermaid.
 fn plain(text: &str) -> String {
     let mut plain = String::new();
     for c in text.chars() {
@@ -100,7 +100,7 @@ pub fn perfetto(traces: &[RequestTrace]) -> Value {
     Value::Array(events)
 }
 
-/// Adds one slice from command to reply, on a separate track.
+/// Adds a Perfetto slice that spans a request from command to reply, on a separate track.
 fn request_slice(trace: &RequestTrace, at: usize, events: &mut Vec<Value>) {
     let of = |event| trace.lines.iter().find(|line| line.event == event);
     let (Some(command), Some(reply)) = (of(Event::Command), of(Event::Reply)) else { return };
@@ -152,7 +152,6 @@ pub fn shiviz(trace: &RequestTrace) -> String {
     text
 }
 
-/// A one-line description of a record.
 fn event(line: &FlowLine) -> String {
     let mut text = line.event.name().to_owned();
     let stamp = line.stamp();
@@ -170,7 +169,7 @@ fn event(line: &FlowLine) -> String {
     text
 }
 
-/// The recorded lines of a trace as JSON Lines, without inferred ones.
+/// Formats a trace's records as JSON Lines, without the inferred ones.
 #[must_use]
 pub fn lines(trace: &RequestTrace) -> String {
     let recorded = trace.lines.iter().filter(|line| !line.inferred);

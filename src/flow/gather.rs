@@ -25,7 +25,7 @@ use tokio::{
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// A few hundred MiB in memory.
+/// This many flow records take a few hundred MiB of memory.
 pub const RECORDS_MAX: usize = 1_000_000;
 
 /// Selects records that match `request` or `key`, or all records if both are `None`.
@@ -41,7 +41,7 @@ pub struct RecordFilter {
 }
 
 impl RecordFilter {
-    /// A cheap substring test before parsing. It may have false positives.
+    /// Searches an unparsed line for the request id or key. False positives are possible.
     fn may_match(&self, line: &str, request: Option<&str>, key: Option<&str>) -> bool {
         (request.is_none() && key.is_none())
             || request.is_some_and(|request| line.contains(request))
@@ -141,8 +141,8 @@ pub async fn fetch_new(cluster: &Cluster, wanted: &RecordFilter, index: &mut Tra
         .nodes
         .iter()
         .map(|node| {
-            // Resume within the latest incarnation. A newer one restarts its numbering and is read
-            // in full.
+            // Resume after the last record of the node's latest known incarnation. If the node has
+            // restarted since, it sends all of its records.
             let incarnations = index.last().filter(|((id, _), _)| *id == node.id.0);
             let ((_, incarnation), after) = incarnations.max().unwrap_or_default();
             format!("{}&life={incarnation}&after={after}", wanted.query())

@@ -32,7 +32,7 @@ pub(super) fn insert_implied(lines: Vec<FlowLine>) -> Vec<FlowLine> {
 
 /// Reconstructs the receive of `sent` from the first record that it caused.
 fn receipt(sent: FlowLine, led_to: &FlowLine) -> FlowLine {
-    // A send records how long its cause was queued and handled.
+    // A send record holds the queueing and handling time of the message that caused it.
     let ago = if led_to.event == Event::Send { led_to.queue + led_to.handling } else { 0 };
     FlowLine {
         wall: led_to.wall.saturating_sub(ago),

@@ -118,7 +118,7 @@ impl FlowLine {
         self.from.zip(self.to).is_some_and(|(from, to)| from.node == to.node)
     }
 
-    /// `v8@3.5558`, `v8`, `3.5558`, or empty.
+    /// Formats version and ballot, whichever are set: `v8@3.5558`, `v8`, `3.5558`, or empty.
     #[must_use]
     pub fn stamp(&self) -> String {
         match (self.version, self.ballot.as_str()) {

@@ -36,7 +36,7 @@ pub fn draw(diagram: &Diagram) -> String {
     canvas.text
 }
 
-/// `SET x  5554-17-203  done in 1.2 ms  2026-01-31 12:00:00.123456 UTC`
+/// Formats the title line: `SET x  5554-17-203  done in 1.2 ms  2026-01-31 12:00:00.123456 UTC`.
 #[must_use]
 pub fn heading(diagram: &Diagram) -> String {
     let Diagram { title, request, outcome, took, began, .. } = diagram;
@@ -67,7 +67,7 @@ impl Canvas {
         self.push(&line);
     }
 
-    /// A line with the time and all lifelines.
+    /// Creates a line that holds only the time, if given, and the lifelines.
     fn blank(&self, at: Option<u64>) -> Vec<char> {
         let mut line = vec![' '; WIDTH];
         for center in &self.centers {

@@ -48,7 +48,7 @@ pub struct RequestSummary {
     pub took: Option<u64>,
     /// `done` or the failure reason.
     pub outcome: String,
-    /// Attempts at coordinators.
+    /// The number of attempts to execute the request at a coordinator.
     pub attempts: u64,
     /// The nodes that received the request from the client or coordinated it.
     pub nodes: Vec<u32>,
@@ -81,7 +81,6 @@ impl TraceIndex {
         }
     }
 
-    /// Drops the records older than `wall`.
     pub fn forget_before(&mut self, wall: u64) {
         let mut kept =
             TraceIndex { skipped: self.skipped, last: self.last.clone(), ..TraceIndex::default() };
@@ -206,8 +205,8 @@ impl TraceIndex {
                 let cause = self.lines.get(cause);
                 cause.is_some_and(|cause| cause.request.is_none() && cause.key.is_empty())
             };
-            // Also follow causes backward: to a joined round, or to a tail's query for many
-            // requests.
+            // Also follow the cause backward if it is a round that the request joined, or a query
+            // that a chain's tail sent for many requests.
             next.extend(line.cause.filter(|cause| line.event == Event::Join || shared(cause)));
             next.extend(line.message);
             let message = line.message.unwrap_or(id);
@@ -224,7 +223,7 @@ impl TraceIndex {
         Some(RequestTrace { request, lines, missing })
     }
 
-    /// Whether a record reached from the request belongs to its trace.
+    /// Whether record `id`, found by following links from `request`, belongs to its trace.
     fn belongs(&self, id: RecordId, request: OpId) -> bool {
         let Some(line) = self.lines.get(&id) else { return false };
         if line.kind == "Keep" {
@@ -246,7 +245,7 @@ impl TraceIndex {
             .any(|line| line.event == Event::Join && line.request == Some(request))
     }
 
-    /// Sorts by wall time, but never puts a record before its cause, because clocks differ.
+    /// Sorts records by wall time, but never before their causes, which clock skew could do.
     fn in_order(&self, ids: &BTreeSet<RecordId>) -> Vec<FlowLine> {
         let mut waits: BTreeMap<RecordId, usize> = BTreeMap::new();
         let mut then: BTreeMap<RecordId, Vec<RecordId>> = BTreeMap::new();
@@ -284,8 +283,8 @@ impl TraceIndex {
         lines
     }
 
-    /// Describes the records that these lines refer to but the index lacks. Records that a killed
-    /// node had not written yet do not count.
+    /// Describes the records that `lines` refer to but the index lacks, except those that a node
+    /// had not yet written when it was killed.
     fn missing(&self, lines: &[FlowLine]) -> Vec<String> {
         let mut missing = Vec::new();
         for line in lines {

@@ -33,7 +33,7 @@ pub(super) async fn security_headers(mut response: Response) -> Response {
     response
 }
 
-/// Middleware against DNS rebinding.
+/// Prevents DNS rebinding: without a password, rejects a `Host` other than an IP or `localhost`.
 pub(super) async fn check_host(
     State(state): State<HttpState>,
     request: Request,
@@ -125,7 +125,7 @@ fn unauthorized(what: impl IntoResponse) -> Response {
     (StatusCode::UNAUTHORIZED, challenge, what).into_response()
 }
 
-/// The user of an `Authorization` header. The cluster's password is accepted with any user name.
+/// Returns the user of an `Authorization` header. The cluster's password works with any user name.
 fn authenticate(given: &[u8], users: &Users) -> Option<Arc<User>> {
     let space = given.iter().position(|byte| *byte == b' ')?;
     let (scheme, rest) = given.split_at(space);

@@ -29,7 +29,7 @@ pub(crate) async fn get(node: &Node, path: &str, passwords: &[Secret]) -> io::Re
     }
 }
 
-/// The inner error means that the node rejected the password.
+/// Fetches `path` with one password. The inner error means that the node rejected the password.
 async fn get_with(
     node: &Node,
     path: &str,

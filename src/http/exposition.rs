@@ -16,7 +16,7 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    /// The exponents of the exported bucket bounds: 64 µs to 4 s, or 1 to 2,047.
+    /// Returns the bucket bounds as exponents of two: 64 µs to 4 s, or counts of 1 to 2,047.
     fn bounds(self) -> std::ops::RangeInclusive<u32> {
         match self {
             Unit::Seconds => 6..=22,
@@ -31,8 +31,8 @@ impl Unit {
         }
     }
 
-    /// The `le` label of the bucket of values below `limit`. Times are truncated to microseconds,
-    /// so a recorded 63 can be anything up to 64.
+    /// Returns the `le` label for the bucket of values below `limit`. For times it is `limit`
+    /// itself, because they are truncated: a recorded 63 µs can be anything up to 64 µs.
     fn bound(self, limit: u64) -> f64 {
         match self {
             Unit::Seconds => self.shown(limit),
@@ -41,7 +41,6 @@ impl Unit {
     }
 }
 
-/// A label's name and value.
 pub(super) type Label<'a> = (&'static str, &'a dyn Display);
 
 #[derive(Default)]

@@ -14,7 +14,7 @@ use axum::{
 use serde::Deserialize;
 use simpledynamo_actors::flow::{Filter, request_id};
 
-/// About 5 MB, which takes tens of milliseconds on the node's thread.
+/// This many records are about 5 MB, and take the node's thread tens of milliseconds to format.
 const RECORDS_MAX: usize = 16_384;
 
 #[derive(Debug, Default, Deserialize)]

@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Longer than any response takes to start after the last byte of its request.
+/// How long a request protects its connection from eviction. Every response starts sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct BoundedListener {
@@ -63,7 +63,6 @@ struct Eviction {
 }
 
 impl BoundedListener {
-    /// Connections use TLS if there is an `acceptor`.
     pub(super) fn new(
         listener: TcpListener,
         acceptor: Option<TlsPort>,
@@ -75,7 +74,7 @@ impl BoundedListener {
     /// Waits for a free slot and takes it.
     async fn slot(&mut self) -> (u64, Arc<Eviction>) {
         while !self.slots.free_slot(self.limit) {
-            // The sleep catches requests that time out.
+            // Also wake periodically, because a request that times out sends no notification.
             tokio::select! {
                 () = self.slots.changed.notified() => {}
                 () = sleep(REQUEST_TIMEOUT) => {}
@@ -98,7 +97,7 @@ impl ConnectionSlots {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a slot is free, after evicting an idle connection if necessary.
+    /// Evicts the longest-idle connection if `limit` is reached. Returns whether a slot is free.
     fn free_slot(&self, limit: usize) -> bool {
         let mut taken = self.taken();
         if taken.len() < limit {
@@ -112,7 +111,7 @@ impl ConnectionSlots {
         true
     }
 
-    /// Records that the connection has read bytes (`in_request`) or written bytes.
+    /// Marks a connection as active now. `in_request` is true after a read, false after a write.
     fn touch(&self, number: u64, in_request: bool) {
         if let Some(slot) = self.taken().get_mut(&number) {
             (slot.in_request, slot.last_active) = (in_request, Instant::now());

@@ -14,7 +14,7 @@ use std::{
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Five seconds: short enough to show a fault, long enough for a quantile.
+/// These samples span five seconds: short enough to show a fault, long enough for a quantile.
 const WINDOW_SAMPLES: usize = 10;
 
 /// A node's load over the last five seconds. The JSON is a stable interface: fields may only be
@@ -92,7 +92,6 @@ impl Sample {
     }
 }
 
-/// Updates `load` forever.
 pub(super) async fn run(metrics: Arc<Metrics>, load: LoadHandle) {
     let mut ticks = interval(SAMPLE_INTERVAL);
     // After a stall, do not take the missed samples in a burst.

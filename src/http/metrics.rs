@@ -27,13 +27,13 @@ pub(super) struct MetricInputs<'a> {
     pub(super) clocks: Vec<(NodeId, ClockOffset)>,
     /// When the node's certificate expires, if it uses TLS.
     pub(super) certificate_end: Option<SystemTime>,
-    /// Set-aside stores in the node's directory.
+    /// The number of set-aside stores in the node's directory.
     pub(super) damaged_stores: usize,
     pub(super) metrics: &'a Metrics,
     pub(super) flow: Counts,
-    /// Unix seconds.
+    /// The start time in Unix seconds.
     pub(super) started: u64,
-    /// Bytes.
+    /// Resident memory in bytes.
     pub(super) resident: u64,
     /// Open event streams of the web page.
     pub(super) streams: usize,
@@ -287,7 +287,7 @@ mod tests {
     };
     use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
-    /// The output of a node with one peer and one request, so that every family has samples.
+    /// Renders the metrics of a node with one peer and one request, so that each has samples.
     fn text() -> String {
         let counter = EntityType {
             name: "counter",
@@ -323,7 +323,6 @@ mod tests {
         })
     }
 
-    /// Every metric name with its type.
     fn exported() -> BTreeMap<String, String> {
         let text = text();
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));

@@ -108,7 +108,7 @@ struct HttpState {
     load: load::LoadHandle,
     feed: view::StatusFeed,
     stop: watch::Receiver<bool>,
-    /// Unix seconds.
+    /// The start time in Unix seconds.
     started: u64,
 }
 
@@ -186,7 +186,7 @@ struct NodeReport {
 }
 
 impl HttpState {
-    /// `None` if the node does not answer.
+    /// Queries the node's actors. Returns `None` if they do not answer in time.
     async fn report(&self) -> Option<NodeReport> {
         let all = async {
             let status = self.node.status.send(AskStatus).await?;
@@ -197,7 +197,6 @@ impl HttpState {
         timeout(RESPONSE_TIMEOUT, all).await.ok()?.ok()
     }
 
-    /// `None` if the node does not answer.
     async fn status_page(&self) -> Option<StatusPage> {
         let report = self.report().await?;
         let page = StatusPage::new(&report, self.node.peers.differences(), self.load.get());

@@ -27,7 +27,7 @@ pub(super) fn not_ready_reason(status: &Status, table: &Table) -> Option<String>
     Some(format!("no quorum for {:.1} % of the ring: {}", 100.0 * share, why.join("; ")))
 }
 
-/// The warning for a learner that cannot copy a range, because another reachable replica does not
+/// Returns a warning if this learner cannot copy a range because another reachable replica does not
 /// vote either. `without_vote` lists the peers that report not voting.
 pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Option<String> {
     let missing = status.unserved.iter().flat_map(|range| &range.without);
@@ -43,7 +43,7 @@ pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Optio
     ))
 }
 
-/// The warning for a node whose directory holds these set-aside stores.
+/// Returns a warning if the node's directory holds any set-aside `stores`.
 pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String> {
     let advice = if status.phase == Phase::Serving {
         "delete the copy once the cluster has its data; otherwise see `dynamo restore-store --help`"
@@ -55,7 +55,6 @@ pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String
         .then(|| format!("a damaged store was set aside as {stores}: check the disk, and {advice}"))
 }
 
-/// The warning about low disk space, if any.
 pub(super) fn disk_short(disk: &DiskStatus) -> Option<String> {
     let (free, reserve) = (disk.usage.free >> 20, disk.usage.reserve() >> 20);
     let what = match disk.headroom {

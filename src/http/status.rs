@@ -46,7 +46,7 @@ pub struct StatusPage {
     pub committed: u64,
     /// Every node as this one sees it, in ring order.
     pub nodes: Vec<MemberRow>,
-    /// Whether the node has copied what it missed before its start and during its last absence.
+    /// Whether the node has copied the writes it missed before it started or while last cut off.
     #[serde(default)]
     pub caught_up: Option<bool>,
     /// Why the node is not ready; `None` if it is.

@@ -53,7 +53,7 @@ impl Handler<AskTraffic> for Node {
     }
 }
 
-/// Has a record for every key except `none`.
+/// The fake node has a record for every key except `none`.
 impl Handler<LocalGet> for Node {
     type Result = Option<Record>;
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
@@ -116,7 +116,7 @@ async fn site_of(
     (address, stop)
 }
 
-/// Status code and body of a GET with these extra header lines.
+/// Sends a GET with these extra header lines, and returns the status code and body.
 async fn fetch(address: std::net::SocketAddr, path: &str, headers: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");
@@ -246,7 +246,7 @@ async fn a_key_is_shown_as_its_nodes_store_it() {
     }
 }
 
-/// The first event of a stream that contains `part`.
+/// Reads the stream until an event contains `part`, and returns that event.
 async fn event(stream: &mut TcpStream, part: &str) -> serde_json::Value {
     let mut text = String::new();
     loop {

@@ -19,9 +19,9 @@ use tokio::{
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than any error message.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
-/// Pipelined commands are flushed at this size.
+/// Pipelined commands are flushed when this many bytes are buffered.
 const UNSENT_BYTES: usize = 64 * 1024;
-/// More array elements than any reply to the commands sent here.
+/// The limit on array elements in a reply. No command that this client sends gets more.
 const ELEMENTS_MAX: usize = 1_000_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Client {
     }
 
     /// Pipelines commands. Call [`Client::read_reply`] once for each. Either the commands or their
-    /// replies must be small, because a server may stop reading from a client that does not read.
+    /// replies must be small, because a server may stop reading while its replies are unread.
     pub(crate) async fn send_all<'a, C: AsRef<[&'a [u8]]>>(
         &mut self,
         commands: impl Iterator<Item = C>,
@@ -137,7 +137,6 @@ impl Client {
         timeout(limit, self.flush()).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Reads the next reply to a pipelined command.
     pub(crate) async fn read_reply(&mut self, limit: Duration) -> io::Result<Reply> {
         timeout(limit, self.read_nested(DEPTH_MAX)).await.unwrap_or_else(|_| Err(timed_out()))
     }

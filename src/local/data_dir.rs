@@ -9,8 +9,8 @@ use simpledynamo_protocol::ring::NodeId;
 use std::path::Path;
 
 impl ClusterPaths {
-    /// The paths that the defaults would give in the configuration file's directory. `None` if that
-    /// is the current directory, or if `--data-dir` was given.
+    /// Returns these paths with the default data directory placed next to the configuration file.
+    /// Returns `None` if that file is in the current directory, or if `--data-dir` was given.
     pub(crate) fn beside_config(&self) -> Option<ClusterPaths> {
         let folder = self.config.parent().filter(|_| self.data_dir == Path::new(DATA_DIR))?;
         let is_current = folder.canonicalize().ok()? == Path::new(".").canonicalize().ok()?;
@@ -18,14 +18,13 @@ impl ClusterPaths {
             .then(|| ClusterPaths { config: self.config.clone(), data_dir: folder.join(DATA_DIR) })
     }
 
-    /// The option that names this data directory.
+    /// Formats the `--data-dir` option for this directory.
     pub(crate) fn data_option(&self) -> String {
         format!("--data-dir {}", quoted(&self.data_dir.to_string_lossy()))
     }
 
-    /// Checks the data directory before these nodes start in it. Fails if they have data next to
-    /// the configuration file but none here. Returns a notice if the directory is new and not next
-    /// to that file.
+    /// Checks the data directory before the nodes `ids` start. Fails if they have data next to the
+    /// configuration file but none here. Returns a notice if they have data in neither place.
     pub(crate) fn check_data_dir(&self, ids: &[NodeId]) -> Result<Option<String>, Failure> {
         let has_data = |paths: &ClusterPaths| ids.iter().any(|id| paths.node_dir(*id).exists());
         let Some(beside) = self.beside_config().filter(|_| !has_data(self)) else {

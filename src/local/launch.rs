@@ -32,8 +32,8 @@ use tokio::time::sleep;
 const TAIL_BYTES: u64 = 8 * 1024;
 const TAIL_LINES: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for one readiness probe. It is shorter than the deadline, which a read sent before the
-/// other nodes were up would use in full.
+/// The timeout of one readiness probe. It is shorter than the cluster's deadline, because a read
+/// sent before the other nodes are up would wait for the whole deadline.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The key that the readiness probe reads. It need not exist.
 const PROBE_KEY: &[u8] = b"dynamo:ready";
@@ -64,7 +64,6 @@ pub(crate) fn launch(
     launch_program(&std::env::current_exe()?, paths, node, lifetime)
 }
 
-/// Starts a node with the given executable.
 pub(crate) fn launch_program(
     program: &Path,
     paths: &ClusterPaths,
@@ -99,7 +98,7 @@ pub(crate) fn launch_program(
 }
 
 impl NodeProcess {
-    /// The last lines that this process logged, indented.
+    /// Returns the last lines of the node process's log, indented.
     pub(crate) fn tail(&self) -> String {
         let read = || -> io::Result<Vec<u8>> {
             let mut log = File::open(&self.log)?;
@@ -118,7 +117,7 @@ impl NodeProcess {
         lines.iter().skip(from).map(|line| format!("\n  {line}")).collect()
     }
 
-    /// The error for a process that exited before it answered, with the end of its log.
+    /// Builds the error for a node that exited before it answered, with the end of its log.
     pub(crate) fn died(&self, status: ExitStatus) -> Failure {
         let Node { id, .. } = self.node;
         let (log, tail) = (self.log.display(), self.tail());
@@ -178,7 +177,7 @@ pub(crate) fn check_startable(paths: &ClusterPaths, node: &Node) -> Result<(), F
     Ok(())
 }
 
-/// One line with the node's pid, addresses and share of the ring.
+/// Formats one line with the node's pid, addresses and share of the ring.
 pub(crate) fn describe(cluster: &Cluster, node: &Node, pid: u32) -> String {
     let share = 100.0 * cluster.ring().share(node.id);
     format!(

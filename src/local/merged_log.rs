@@ -72,7 +72,7 @@ fn merge(held: &mut Vec<String>, new: Vec<String>) -> Vec<String> {
     }
     let latest = held.last().map_or("", |line| time(line)).to_owned();
     held.extend(new);
-    // Stable: a node's lines of one timestamp keep their order.
+    // The sort is stable, so a node's lines with equal timestamps keep their order.
     held.sort_by(|a, b| time(a).cmp(time(b)));
     let due = held.partition_point(|line| time(line) <= latest.as_str());
     held.drain(..due).collect()

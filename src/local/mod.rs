@@ -54,8 +54,8 @@ impl ClusterPaths {
         self.node_dir(id).join("pid")
     }
 
-    /// A command line that the user can paste: the program as it was invoked, `command`, and any
-    /// non-default `--config` and `--data-dir`.
+    /// Builds a command line that the user can paste: the program as it was invoked, `command`, and
+    /// any non-default `--config` and `--data-dir`.
     pub(crate) fn command(&self, command: &str) -> String {
         let program = std::env::args().next().unwrap_or_else(|| "dynamo".to_owned());
         let mut line = format!("{program} {command}");

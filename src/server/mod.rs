@@ -188,7 +188,7 @@ impl RunningNode {
             why = self.stopper.failed() => why,
             Some(early) = self.front_ends.join_next() => return NodeFault::FrontEnd(ended_early(early)),
         };
-        // No clean shutdown: it would record that all data is durable, but the store has just
+        // Skip the clean shutdown: it would mark all data as durable, but the store has just
         // failed.
         let full = free_bytes(&self.dir).is_some_and(|free| free < START_BYTES);
         if self.stopper.may_start_again() && !full {
@@ -219,8 +219,8 @@ impl RunningNode {
 
 /// Runs a node's main future in an actix `System` on this thread. Fails if the future panics.
 ///
-/// The future is spawned as a task. The future passed to `block_on` is polled on every turn of the
-/// event loop, which would cost about 1 % of the node's time.
+/// `main` is spawned as a task, because actix polls the future given to `System::block_on` on every
+/// turn of the event loop, which would cost about 1 % of the node's time.
 pub fn block_on<T: 'static>(main: impl Future<Output = T> + 'static) -> Result<T, String> {
     let main = actix::System::new().block_on(async { actix::spawn(main).await });
     main.map_err(|broken| format!("the node panicked: {broken}"))
@@ -275,7 +275,7 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
 }
 
 /// Raises the open file limit for `clients` connections, and returns how many clients fit within
-/// the system's hard limit. Must run before the store opens, which takes its share of the limit.
+/// the system's hard limit. Must run before the store opens, because it sizes itself by the limit.
 fn raise_file_limit(clients: usize) -> Result<usize, ServeError> {
     let needed = FileBudget::needed(clients);
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(now, hard)| {
@@ -367,7 +367,6 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// The error text for a failed bind, with advice.
 #[must_use]
 pub fn cannot_bind(address: SocketAddr, purpose: &str, id: NodeId, error: &io::Error) -> String {
     let whose = format!("the {purpose} address {address} of node {id}");

@@ -13,7 +13,7 @@ use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::LogLimiter};
 use simpledynamo_protocol::ring::NodeId;
 use tokio::{signal::unix::Signal, sync::watch};
 
-/// Reloads that are logged in a burst before the rate limit applies.
+/// The number of reloads that are logged in a burst before the rate limit applies.
 const LOG_BURST: u32 = 8;
 
 pub(crate) struct Reload {

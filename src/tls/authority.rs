@@ -38,7 +38,7 @@ pub fn create(dir: &Path, hosts: &[Host]) -> io::Result<()> {
     permissions::make_private(dir)
 }
 
-/// The authority, its key, the certificate and its key, as PEM.
+/// Generates the authority's certificate and key, then the node's certificate and key, as PEM.
 fn issue(hosts: &[Host]) -> Result<(String, String, String, String), rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "SimpleDynamo ring");

@@ -86,7 +86,7 @@ impl Certificate {
         })
     }
 
-    /// Checks the certificate in use, except for its host names.
+    /// Checks the current certificate, except host names. `both_ends` also requires client usage.
     pub(super) fn check(&self, both_ends: bool) -> Result<(), String> {
         self.check_chain(&self.current(), both_ends)
     }
@@ -98,9 +98,9 @@ impl Certificate {
 
     /// Reads the files, and checks that they can replace `old`.
     ///
-    /// Only the hosts that `old` covers are required, because behind NAT a node is reached under
-    /// other names than those in its own configuration. The same holds for client usage, which a
-    /// single node does not need.
+    /// A configured host is required only if `old` covers it, because a node behind NAT is reached
+    /// under other names. Likewise, client usage is required only if `old` permits it, because a
+    /// single node does not need it.
     fn read_renewed(&self, old: &CertifiedKey) -> Result<(CertifiedKey, Validity), String> {
         let (new, validity) = read(&self.files)?;
         self.check_chain(&new, verify::has_client_usage(&old.cert))?;
@@ -112,8 +112,8 @@ impl Certificate {
         }
     }
 
-    /// Activates changed files. Rejected files are retried on each call, because the certificate
-    /// and key may be replaced one after the other, or the certificate may become valid later.
+    /// Switches to the changed files if valid. Rejected files are retried on each call: certificate
+    /// and key may be replaced one at a time, or the certificate may become valid later.
     fn reload(&self, loaded: &mut Loaded, changed: [Option<SystemTime>; 2]) {
         match self.read_renewed(&loaded.key) {
             Ok((key, validity)) => {
@@ -202,7 +202,6 @@ impl Validity {
         Some(Validity { start: time(validity.not_before)?, end: time(validity.not_after)? })
     }
 
-    /// A warning if the certificate has expired or expires soon.
     fn warning(self, now: SystemTime, file: &Path) -> Option<String> {
         let (file, advice) = (file.display(), "replace it and its key, no restart is needed");
         let Ok(left) = self.end.duration_since(now) else {
@@ -245,7 +244,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     if read.is_empty() { Err(wrong("it contains no certificate".to_owned())) } else { Ok(read) }
 }
 
-/// A certificate chain with its private key.
+/// Reads a certificate chain and its private key.
 pub(super) fn read_pair(certificate: &Path, key: &Path) -> Result<CertifiedKey, String> {
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
         format!("{}: {error}: name a readable file with a key in PEM format", key.display())

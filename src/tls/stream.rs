@@ -19,7 +19,7 @@ use tokio_rustls::{Accept, TlsAcceptor, TlsStream};
 
 pub enum MaybeTlsStream {
     Plain(TcpStream),
-    /// TLS, or not yet known to be plain.
+    /// A TLS stream, or a stream whose first byte has not yet shown whether it uses TLS.
     Encrypted(Box<Encrypted>),
 }
 

@@ -15,7 +15,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-/// Failed handshakes that are logged in a burst before the rate limit applies.
+/// The number of failed handshakes that are logged in a burst before the rate limit applies.
 const LOG_BURST: u32 = 5;
 
 /// Checks that a chain is valid now, is signed by the authority, and permits server usage. With

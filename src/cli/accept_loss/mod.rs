@@ -38,7 +38,7 @@ pub(super) struct AcceptLossArguments {
 /// The state of the other replicas of a node's ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum OtherReplicas {
-    /// All vote, so the node can copy from them.
+    /// All other replicas vote, so the node can copy from them.
     AllVote,
     /// Some are learners, and no replica that holds data can be outvoted.
     SafeToAccept,
@@ -48,7 +48,7 @@ enum OtherReplicas {
     Copying(BTreeSet<NodeId>),
 }
 
-/// The node must be stopped.
+/// Runs `accept-loss`. The node must be stopped.
 pub(super) async fn run(
     cluster: &Cluster,
     paths: &ClusterPaths,
@@ -127,7 +127,7 @@ async fn check_other_replicas(
     }
 }
 
-/// `state_of` returns the state that a node reports, or `None` if it does not answer.
+/// Classifies the other replicas of node `id`. `state_of` returns `None` for an unreachable node.
 fn classify_others(
     ring: &Ring,
     id: NodeId,

@@ -40,7 +40,7 @@ fn loss_is_accepted_only_if_every_other_replica_answers() {
     }
 }
 
-/// Nodes that share a range with this one.
+/// Returns the other nodes that share a range with `node`.
 fn neighbors(ring: &Ring, node: NodeId) -> BTreeSet<NodeId> {
     let lists = ring.ranges_of(node).into_iter().map(|range| ring.preference_list(range));
     lists.flatten().filter(|other| *other != node).collect()

@@ -26,7 +26,6 @@ use std::{
 
 /// No further seed starts after this many failures.
 const FAILURES_MAX: usize = 5;
-/// The refresh interval of the progress line on a terminal.
 const PROGRESS: Duration = Duration::from_millis(500);
 /// The interval of progress lines without a terminal.
 const PROGRESS_LINE: Duration = Duration::from_secs(60);
@@ -43,7 +42,7 @@ Examples:
 Exit codes: 0 all checks passed, 1 a check failed, 2 usage error.";
 
 thread_local! {
-    /// The current run of this thread, for the panic hook.
+    /// The seed and overrides that this thread is running, for the panic hook to print.
     static RUNNING: RefCell<Option<(u64, Selection)>> = const { RefCell::new(None) };
 }
 
@@ -88,7 +87,7 @@ pub(super) struct SimulateArguments {
 }
 
 impl SimulateArguments {
-    /// The overrides for every seed of a range.
+    /// Returns the command-line overrides that apply to every seed of a range.
     fn selection_per_seed(&self) -> Selection {
         Selection { replication: self.replication.map(Into::into), ..Selection::default() }
     }
@@ -303,7 +302,7 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
     }
 }
 
-/// A new seed: the last nine digits of the time in milliseconds.
+/// Derives a new seed from the last nine digits of the time in milliseconds.
 fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(0) % 1_000_000_000
@@ -385,7 +384,7 @@ fn collect(
     Ok(totals)
 }
 
-/// Repeats the runs in a child process, and requires equal digests.
+/// Repeats the runs in a child process, and fails unless their message logs have equal digests.
 fn compare(here: &[SeedRun], arguments: &[String]) -> Result<(), Failure> {
     let there = run_in_child(arguments)?;
     for run in here {

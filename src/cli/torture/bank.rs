@@ -15,12 +15,12 @@ use std::{
 };
 use tokio::task::{JoinHandle, spawn_local};
 
-/// Few, so that transfers conflict.
+/// The number of accounts is small, so that transfers conflict.
 const ACCOUNTS: u64 = 16;
 const TELLERS: u32 = 4;
 const AUDITORS: u32 = 2;
 pub(super) const CLIENTS: u32 = TELLERS + AUDITORS;
-/// Attempts of each final read, at one node after another.
+/// The maximum number of attempts at each final read, which moves to the next node on failure.
 const READS_MAX: usize = 10;
 
 const TRANSFER: &str = "redis.call('DECRBY', KEYS[1], ARGV[1])
@@ -64,7 +64,7 @@ pub(super) fn counter_key(teller: u32) -> String {
 
 /// Starts the tellers and auditors. Each ends with a final read.
 pub(super) fn begin(shared: &Rc<TortureState>) -> Vec<JoinHandle<()>> {
-    // Id `shared.clients` belongs to the client of the final reads.
+    // Client ids up to `shared.clients` belong to the load clients and the history's final reader.
     let client = |number: u32| LoadClient::new(shared.clients + 1 + number, Rc::clone(shared));
     let tellers = (0..TELLERS).map(|number| spawn_local(transfer(client(number), number)));
     let auditors = (0..AUDITORS).map(|number| spawn_local(audit(client(TELLERS + number))));
@@ -154,7 +154,7 @@ async fn audit(mut client: LoadClient) {
     }
 }
 
-/// Reads a number after the run, with retries.
+/// Sends a final read that returns a number, and retries it on failure.
 async fn last(client: &mut LoadClient, args: Vec<String>) -> Option<i64> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     for _ in 0..READS_MAX {
@@ -195,7 +195,7 @@ impl Accounts {
     }
 }
 
-/// Classifies a reply. An array stands for its last element.
+/// Converts a reply to an outcome. Of an array, only the last element is used.
 pub(super) fn classify_last(answer: io::Result<RespReply>) -> (Outcome, Option<String>) {
     classify(answer.map(|answer| match answer {
         RespReply::Array(mut elements) => elements.pop().unwrap_or(RespReply::Bulk(None)),

@@ -10,7 +10,7 @@ use super::faults::Fault;
 
 /// The start of the error for a transaction that conflicted with others.
 const CONTENDED: &str = "BUSY not applied: other transactions ";
-/// Counted as an error if a transaction takes longer than a single-key command may.
+/// The error text recorded when a transaction exceeds the reply timeout of a single-key command.
 pub(super) const LATE_REPLY: &str = "the reply to a transaction came late";
 
 /// The faults of a run in order, each with its node. Faults never overlap.
@@ -34,7 +34,7 @@ impl FaultLog {
         self.begun.push((node, fault));
     }
 
-    /// The disturbed node is in sync again.
+    /// Marks the current fault as ended, once its node is in sync again.
     pub(super) fn end(&mut self) {
         self.ended = self.begun.len();
     }

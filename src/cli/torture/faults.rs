@@ -11,11 +11,10 @@ use simpledynamo_actors::harness::{Rng, ms};
 use std::{fmt, ops::Range, time::Duration};
 use tokio::time::sleep;
 
-/// The pause between two faults.
 const FAULT_INTERVAL: Range<Duration> = ms(200)..ms(1_000);
-/// The duration of a fault: both below and above the timeouts, the deadline and the reconnect time.
+/// Fault durations. The range spans the timeouts, the deadline and the reconnect time.
 pub(super) const FAULT_DURATION: Range<Duration> = ms(200)..ms(3_500);
-/// The delay of a slow link: both below and above the request timeout.
+/// Delays of a slow link. The range spans the request timeout.
 const LINK_DELAY: Range<Duration> = ms(5)..ms(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -42,7 +41,7 @@ pub(super) enum FaultKind {
     Scripts,
 }
 
-/// The affected directions between one node and all others.
+/// The directions in which a fault affects the links between one node and all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Directions {
     Both,
@@ -93,7 +92,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Injects faults until the time is over and each has occurred once, or until the run is stopped.
+/// Injects faults until the time is over and every kind has occurred, or until the run is stopped.
 pub(super) async fn run_schedule(shared: &TortureState, fleet: &mut Fleet) -> Result<(), Failure> {
     let mut rng = Rng::new(shared.seed, 0);
     let mut remaining = Vec::new();

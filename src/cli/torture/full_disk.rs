@@ -20,7 +20,7 @@ use std::{
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
-/// The size of the tmpfs, in addition to twice the node's directory.
+/// The size of the tmpfs is this many bytes plus twice the size of the node's directory.
 const SPARE_BYTES: u64 = 192 << 20;
 
 /// A private tmpfs. It exists until this value is dropped or this process ends.
@@ -83,7 +83,7 @@ fn bytes_below(path: &Path) -> io::Result<u64> {
     fs::read_dir(path)?.map(|entry| bytes_below(&entry?.path())).sum()
 }
 
-/// Unlike `fs::rename`, `mv` crosses file systems.
+/// Moves a directory with `mv`, which crosses file systems, unlike `fs::rename`.
 fn move_dir(from: &Path, to: &Path) -> io::Result<()> {
     let output = Command::new("mv").arg(from).arg(to).process_group(0).output()?;
     let error = || io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned());
@@ -97,8 +97,8 @@ async fn unblock<T: Send + 'static>(
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Keeps the disk nearly full for `duration` before and after a restart, which follows SIGTERM if
-/// `graceful` and SIGKILL otherwise.
+/// Keeps a node's disk nearly full for `duration`, restarts the node, and waits `duration` again.
+/// The restart uses SIGTERM if `graceful`, and SIGKILL otherwise.
 pub(super) async fn inject(
     shared: &TortureState,
     fleet: &mut Fleet,
@@ -143,7 +143,7 @@ pub(super) async fn inject(
     })
 }
 
-/// Returns only on an error.
+/// Keeps resizing the ballast file, so that the disk stays nearly full. Returns only on an error.
 async fn keep_full(disk: &SmallDisk) -> io::Error {
     loop {
         let (root, free_bytes) = (disk.root.clone(), disk.free_bytes);
@@ -165,8 +165,8 @@ fn fill(root: &Path, free_bytes: u64) -> io::Result<()> {
     Ok(posix_fallocate(&ballast, old.cast_signed(), (new - old).cast_signed())?)
 }
 
-/// Waits until no peer believes that the disk is still full. Returns the node's warning about a
-/// store that was set aside.
+/// Waits until a write that `node` coordinates succeeds through every node, so that none believes
+/// its disk is still full. Returns the node's warning about a set-aside store, if any.
 async fn recovered(shared: &TortureState, node: usize) -> Option<String> {
     let mut keys = (0..).map(|number| format!("disk-probe:{number}"));
     let key = keys.find(|key| shared.coordinator(&key.as_str().into()) == node)?;

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// The pause after all nodes have refused a connection.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A client moves to a random node after one in this many operations.
+/// After each operation, a client moves to a random node with a chance of one in this number.
 const CHANGE_ONE_IN: u64 = 200;
 
 pub(super) struct LoadClient {
@@ -145,7 +145,7 @@ impl LoadClient {
         }
     }
 
-    /// Counts an error, and leaves a node that gave no result.
+    /// Records `error`, if any, and moves to the next node unless the command got a result.
     fn handle_error(
         &mut self,
         outcome: &Outcome,
@@ -198,7 +198,6 @@ impl LoadClient {
         outcome
     }
 
-    /// Occasionally moves to a random node.
     pub(super) fn maybe_move(&mut self) {
         if self.below(CHANGE_ONE_IN) == 0 {
             self.go_to_any();

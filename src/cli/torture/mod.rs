@@ -56,7 +56,6 @@ use tokio::{
 };
 use verify::CheckTotals;
 
-/// The refresh interval of the progress line.
 const PROGRESS: Duration = Duration::from_millis(500);
 
 pub(super) const CAVEATS: &str = "\
@@ -265,7 +264,7 @@ async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
     end
 }
 
-/// The kinds of faults in this run. A kind that was requested explicitly is never skipped.
+/// Chooses the fault kinds of this run. An unavailable kind is skipped, or an error if requested.
 fn kinds(requested: &[FaultKind], dir: &Path) -> Result<Vec<FaultKind>, Failure> {
     let mut kinds =
         if requested.is_empty() { FaultKind::value_variants() } else { requested }.to_vec();
@@ -316,7 +315,7 @@ fn shared_state(
     Ok((Rc::new(shared), complete))
 }
 
-/// The first signal ends the run early, with its report. Returns at the second signal.
+/// Stops the run at the first signal, so that the report is printed. Returns at the second signal.
 async fn interrupts(shared: &TortureState, signals: &mut StopSignals) {
     let name = signals.next().await;
     shared.stopping.set(true);

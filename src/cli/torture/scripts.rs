@@ -8,7 +8,7 @@ use crate::processes::fleet::WAIT_TIMEOUT;
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use tokio::time::Instant;
 
-/// Without limits, each would take minutes or gigabytes.
+/// Lua scripts that would each take minutes or gigabytes without the script limits.
 const HOSTILE: [&str; 10] = [
     "redis.call('RPUSH', KEYS[2], unpack({('x'):rep(3000):byte(1, -1)}))
      while true do redis.call('LRANGE', KEYS[2], 0, -1) end",
@@ -33,7 +33,7 @@ pub(super) async fn run(mut client: LoadClient) {
     let mut rejected = false;
     for (round, body) in HOSTILE.iter().cycle().skip(first).enumerate() {
         client.go_to_any();
-        // In a short run, faults may have interrupted every script so far.
+        // Continue past the end of a short run if faults have interrupted every script so far.
         let retry = !rejected && round < HOSTILE.len() && shared.time_is_over();
         if !(shared.running() || retry) || !client.connected().await {
             return;

@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// About 6 MB of history.
+/// This many operations take about 6 MB of memory.
 pub(super) const SLICE_OPERATIONS: usize = 20_000;
 pub(super) const WAITING_MAX: usize = 8;
 
@@ -71,7 +71,6 @@ impl Slices {
         if idle && number < self.current { self.hand_over(number) } else { Ok(()) }
     }
 
-    /// Writes an operation to the `--record` file.
     pub(super) fn write_record(&mut self, operation: &Operation) -> Result<(), Failure> {
         let Some(record) = &mut self.record else { return Ok(()) };
         let json = serde_json::to_vec(operation).map_err(std::io::Error::from)?;
@@ -87,7 +86,7 @@ impl Slices {
         })
     }
 
-    /// Hands over all open slices, and closes the channel.
+    /// Sends all open slices to the checker, and closes the channel.
     pub(super) fn finish(&mut self) -> Result<(), Failure> {
         let open: Vec<u32> = self.open.keys().copied().collect();
         let handed = open.into_iter().try_for_each(|number| self.hand_over(number));

@@ -13,7 +13,7 @@ use crate::{
 use std::{collections::BTreeMap, io, time::Duration};
 use tokio::time::sleep;
 
-/// Short, so that the client connects before the node serves.
+/// The pause between attempts to connect. It is short, to connect before the node serves.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Starts all nodes. The first node answers `-LOADING` until the others exist.
@@ -35,7 +35,7 @@ pub(super) async fn start_all(shared: &TortureState, fleet: &mut Fleet) -> Resul
     Ok(())
 }
 
-/// Starts a node that is down.
+/// Starts a node that is down. With the `pipelines` fault, sends it commands while it starts.
 pub(super) async fn restart(
     shared: &TortureState,
     fleet: &mut Fleet,

@@ -66,8 +66,7 @@ impl RunStats {
         self.last = Some((name, node));
     }
 
-    /// Records a completed operation. `disturbed`: whether the client's node was disturbed
-    /// meanwhile.
+    /// Adds a completed operation. `disturbed` is true if a fault hit the client's node during it.
     pub(super) fn operation(
         &mut self,
         coordinator: usize,
@@ -121,7 +120,6 @@ impl RunStats {
         self.success + self.refused + self.unknown
     }
 
-    /// The percentage of operations that succeeded.
     pub(super) fn availability(&self) -> f64 {
         100.0 * self.success as f64 / self.operations().max(1) as f64
     }

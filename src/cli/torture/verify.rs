@@ -27,9 +27,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Attempts of each final read, at one node after another.
+/// The maximum number of attempts at each final read, which moves to the next node on failure.
 const READS_MAX: usize = 10;
-/// Final reads before the reader moves to the next node.
+/// The number of keys that are read at one node before the reader moves to the next.
 const READS_PER_NODE: usize = 25;
 /// Replicas are compared only for this many of the last slices, so that a long run ends promptly.
 pub(super) const SLICES_COMPARED: u32 = 20;
@@ -38,7 +38,6 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The checker's totals over all slices.
 #[derive(Default)]
 pub(super) struct CheckTotals {
     pub(super) slices: u32,

@@ -25,7 +25,7 @@ pub(super) async fn run(mut local: LoadClient, mut remote: LoadClient) {
     for round in 0_u64.. {
         local.go_to_any();
         remote.go_to_any();
-        // In a short run, faults may have interrupted every round so far.
+        // Continue past the end of a short run if faults have interrupted every round so far.
         let undecided = !checked && shared.events.violations() == 0;
         let retry = undecided && round < RETRIES && shared.time_is_over();
         if !(shared.running() || retry) || !local.connected().await {
@@ -66,10 +66,10 @@ async fn vanish(observer: &mut LoadClient, key: &str) -> Option<()> {
     client.send_all([pop].into_iter(), TIMEOUT).await.ok()?;
     listed(observer, id, |line| line.contains("flags=b")).await?.then_some(())?;
     let followers: [&[&[u8]]; 4] = [&[b"PING"], &[b"QUIT"], &[b"GET", b"piped"], pop];
-    // One round in five sends nothing behind the pop.
+    // Pipeline another command behind the `BLPOP`, except in one round of five.
     let follower = followers.get(usize::try_from(observer.below(5)).ok()?);
     client.send_all(follower.into_iter(), TIMEOUT).await.ok()?;
-    // A pop that has ended with an error may still take effect.
+    // Give up unless the client is still blocked: a pop that ended with an error may take effect.
     client
         .read_reply(POLL_INTERVAL)
         .await
@@ -86,7 +86,7 @@ async fn vanish(observer: &mut LoadClient, key: &str) -> Option<()> {
     noticed.then_some(())
 }
 
-/// Polls the client's line in `CLIENT LIST`. Returns whether it satisfies `expected` in time.
+/// Polls client `id` in `CLIENT LIST`. Returns whether its line satisfies `expected` in time.
 async fn listed(observer: &mut LoadClient, id: i64, expected: fn(&str) -> bool) -> Option<bool> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
@@ -101,7 +101,7 @@ async fn listed(observer: &mut LoadClient, id: i64, expected: fn(&str) -> bool) 
     Some(false)
 }
 
-/// Pops jobs until the list is empty (`true`) or a pop fails (`false`).
+/// Pops and returns jobs until the list is empty (`true`) or a pop fails (`false`).
 async fn drain(consumer: &mut LoadClient, key: &str) -> (Vec<String>, bool) {
     let mut jobs = Vec::new();
     while consumer.connected().await && jobs.len() <= JOBS.len() {
@@ -113,7 +113,7 @@ async fn drain(consumer: &mut LoadClient, key: &str) -> (Vec<String>, bool) {
     (jobs, false)
 }
 
-/// `certain`: the outcomes of the push and of all pops are known.
+/// Fails if a job was delivered twice, or if one is missing and all outcomes are known (`certain`).
 fn check(mut delivered: Vec<String>, certain: bool) -> Result<(), String> {
     delivered.sort();
     if !delivered.is_sorted_by(|a, b| a < b) {

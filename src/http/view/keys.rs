@@ -30,7 +30,7 @@ use tokio::time::timeout;
 
 /// Longest key that can be looked up. It is far below URL length limits.
 const KEY_BYTES_MAX: usize = 1024;
-/// Bytes of a value that are shown.
+/// The maximum number of a value's bytes that the page shows.
 const SHOWN_BYTES_MAX: usize = 1024;
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,6 @@ struct ReplicaView {
     stored: Option<RecordView>,
 }
 
-/// A record as a node stores it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct RecordView {
     version: u64,
@@ -115,11 +114,10 @@ impl From<EntitySummary> for EntityView {
 
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct KeyQuery {
-    /// The database number; 0 by default.
     db: Option<String>,
 }
 
-/// `/view/key/HEX?db=N`
+/// Serves `/view/key/HEX?db=N`: the record of the key at each of its replicas.
 pub(super) async fn key(
     State(state): State<HttpState>,
     Path(hex): Path<String>,
@@ -207,7 +205,7 @@ fn to_hex(bytes: &[u8]) -> String {
     })
 }
 
-/// `None` if the input is empty, too long or not hex.
+/// Decodes a key from hex. Returns `None` if the input is empty, too long or not hex.
 fn from_hex(hex: &str) -> Option<Vec<u8>> {
     let digits = hex.as_bytes();
     let max = 2 * (KEY_BYTES_MAX + PREFIX_BYTES);

@@ -32,7 +32,7 @@ const REQUESTS_PER_NODE: usize = 40;
 const RECORDS_PER_NODE: usize = 4_096;
 /// Allowance for clock skew between nodes.
 const SLACK_MICROS: u64 = 1_000_000;
-/// A smaller allowance for queries by time alone, which match many records under load.
+/// The skew allowance for queries by time alone. It is smaller, because they match many records.
 const NEAR_MICROS: u64 = 50_000;
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -82,7 +82,7 @@ pub(super) async fn own(State(state): State<HttpState>) -> Response {
     (kind, state.node.flow.requests(2 * REQUESTS_PER_NODE)).into_response()
 }
 
-/// `/view/requests`
+/// Serves `/view/requests`: the recent requests of all nodes.
 pub(super) async fn recent(State(state): State<HttpState>) -> Response {
     let own = || state.node.flow.requests(2 * REQUESTS_PER_NODE);
     let (texts, silent) = gather(&state, "/view/requests/own", own).await;
@@ -100,7 +100,7 @@ pub(super) async fn recent(State(state): State<HttpState>) -> Response {
     }
 }
 
-/// `/view/request/ID`: a [`Diagram`].
+/// Serves `/view/request/ID`: the [`Diagram`] of one request.
 pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<String>) -> Response {
     let id = match request_id(&id) {
         Ok(id) => id,
@@ -124,8 +124,8 @@ pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<Strin
     }
     let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
     let (drawn, silent) = match draw(texts, id).await {
-        // Some causes carry neither the request id nor the key, such as one query of a chain's tail
-        // for many reads. Fetch all records of that time.
+        // Some causes carry neither the request id nor the key, such as a query that a chain's tail
+        // sends for many reads. Fetch all records from the time of the request.
         Ok(Some(drawn)) if !drawn.missing.is_empty() => {
             let near = SLACK_MICROS - NEAR_MICROS;
             let (since, until) = (since.saturating_add(near), until - near);

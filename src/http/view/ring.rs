@@ -37,7 +37,7 @@ use tokio::{
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Together with [`POLL_INTERVAL`], this shows a silent node within a second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Concurrent event streams: a quarter of all connections, so that other routes stay reachable.
+/// The limit on event streams: a quarter of all connections, so that other routes stay reachable.
 pub(in crate::http) const STREAMS_MAX: usize = 16;
 /// The browser's reconnect delay. It is short, so that a restarted node shows quickly.
 const RETRY: Duration = Duration::from_millis(500);
@@ -82,8 +82,7 @@ pub(super) async fn events(State(state): State<HttpState>) -> Response {
         stream::unfold((tracked, stop, permit), |(mut tracked, mut stop, permit)| async move {
             tokio::select! {
                 changed = tracked.changed() => changed.ok()?,
-                // Also ends if the sender was dropped, so that the page notices that the node
-                // stopped.
+                // The stream also ends if `stop` was dropped, so that the page sees the node stop.
                 _ = stop.wait_for(|stop| *stop) => return None,
             }
             let text = Arc::clone(&tracked.borrow_and_update());
@@ -93,7 +92,7 @@ pub(super) async fn events(State(state): State<HttpState>) -> Response {
     Sse::new(events).into_response()
 }
 
-/// One event.
+/// The JSON of one server-sent event.
 #[derive(Serialize)]
 struct RingView<'a> {
     /// The node that serves the page.
@@ -241,7 +240,7 @@ async fn ask_peer(node: Node, passwords: &[Secret]) -> io::Result<StatusPage> {
 }
 
 impl TrackedNode {
-    /// Records a poll result. Returns whether the node's state changed.
+    /// Applies a poll result. Returns whether the node's state changed.
     fn take(&mut self, took: Duration, answer: io::Result<StatusPage>) -> bool {
         self.polling = false;
         let state = match &answer {
