@@ -161,8 +161,8 @@ impl Router {
     ) -> R {
         let (me, able, suspected) = (self.me, self.may_coordinate(), &self.suspected);
         // If this node cannot coordinate, it counts as suspected and is therefore tried last.
-        let needs_quorum_read = |node: NodeId| suspected.contains(&node) || node == me && !able;
-        decision(&mut self.routing, self.now, &needs_quorum_read, &mut self.steps)
+        let is_suspected = |node: NodeId| suspected.contains(&node) || node == me && !able;
+        decision(&mut self.routing, self.now, &is_suspected, &mut self.steps)
     }
 
     /// Returns the verdict if the operation is rejected on arrival, or `None` if it is accepted.
@@ -273,8 +273,8 @@ impl Router {
     fn answered(&mut self, from: NodeId, message: message::Message, cause: Cause) {
         let receipt = self.deps.recorder.receipt(from, &message, cause);
         if let message::Message::Answer(answer) = message {
-            self.decide(|routing, now, needs_quorum_read, out| {
-                routing.answer(now.mono, from, answer, needs_quorum_read, out);
+            self.decide(|routing, now, is_suspected, out| {
+                routing.answer(now.mono, from, answer, is_suspected, out);
             });
             self.apply_effects(cause);
         }
@@ -332,8 +332,8 @@ impl Router {
         self.pool.wake(now);
         self.report_finished();
         if self.routing.next_wake().is_some_and(|at| at <= now) {
-            self.decide(|routing, now, needs_quorum_read, out| {
-                routing.wake(now.mono, needs_quorum_read, out)
+            self.decide(|routing, now, is_suspected, out| {
+                routing.wake(now.mono, is_suspected, out)
             });
             self.apply_effects(Cause::NONE);
         }
@@ -371,8 +371,8 @@ impl Handler<Execute> for Router {
         }
         self.now = self.deps.clock.now();
         let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
-        let op = self.decide(|routing, now, needs_quorum_read, out| {
-            routing.submit(now, of, command, needs_quorum_read, out)
+        let op = self.decide(|routing, now, is_suspected, out| {
+            routing.submit(now, of, command, is_suspected, out)
         });
         self.deps.recorder.turn_at(self.now.mono);
         let cause = self.note_command(op, name, &key, keep);
@@ -416,9 +416,7 @@ impl Handler<Restarted> for Router {
     fn handle(&mut self, Restarted(node): Restarted, _: &mut Context<Self>) {
         self.now = self.deps.clock.now();
         self.routing.restarted(self.now.mono, node);
-        self.decide(|routing, now, needs_quorum_read, out| {
-            routing.wake(now.mono, needs_quorum_read, out)
-        });
+        self.decide(|routing, now, is_suspected, out| routing.wake(now.mono, is_suspected, out));
         self.apply_effects(Cause::NONE);
     }
 }

@@ -48,8 +48,8 @@ impl Router {
         #[cfg(not(feature = "broken-rules"))]
         let answers = [(from, message)];
         for (from, message) in answers {
-            self.decide(|routing, now, needs_quorum_read, out| {
-                routing.on_read_response(now, from, message, needs_quorum_read, out);
+            self.decide(|routing, now, is_suspected, out| {
+                routing.on_read_response(now, from, message, is_suspected, out);
             });
         }
     }

@@ -34,11 +34,11 @@ const HANDLER_MAX: Duration = Duration::from_secs(1);
 const SLOW_FOR: Duration = Duration::from_secs(10);
 /// The most abandoned handlers of one message type that may still be running. Further messages of
 /// that type are refused.
-const GIVEN_UP_MAX: u64 = 4;
+const ABANDONED_MAX: u64 = 4;
 
 /// The `pace` of a message type whose handler was fast. 0: the handler has never run here. Larger
 /// values: the handler counts as slow until that many ms after `BEGIN`.
-const QUICK: u64 = 1;
+const FAST: u64 = 1;
 
 static BEGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 static LOG: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
@@ -57,12 +57,12 @@ pub(super) fn with_time_limit(
     let (pace, now) = (stats.pace.load(Relaxed), millis(Instant::now()));
     match handling.waiter {
         Waiter::Unlimited => handler(handling),
-        Waiter::Thread if pace == QUICK => run_inline(type_name, handling, handler),
-        Waiter::Thread | Waiter::ThreadInDoubt if pace > now.max(QUICK) => Err(HandlingError::Slow),
+        Waiter::Thread if pace == FAST => run_inline(type_name, handling, handler),
+        Waiter::Thread | Waiter::ThreadInDoubt if pace > now.max(FAST) => Err(HandlingError::Slow),
         Waiter::Thread | Waiter::ThreadInDoubt => {
             match run_on_thread(handling, handler, INLINE_MAX) {
                 ThreadOutcome::Ended(end) => {
-                    stats.pace.store(QUICK, Relaxed);
+                    stats.pace.store(FAST, Relaxed);
                     end
                 }
                 ThreadOutcome::NotBegun => Err(HandlingError::Slow),
@@ -77,7 +77,7 @@ pub(super) fn with_time_limit(
                 let text = format!("REFUSED {type_name}/{}: {name} {why}", handling.name);
                 Err(HandlingError::Refused(text.into()))
             };
-            if stats.abandoned.load(Relaxed) >= GIVEN_UP_MAX {
+            if stats.abandoned.load(Relaxed) >= ABANDONED_MAX {
                 return refused("timed out earlier, and some of those handlers are still running");
             }
             match run_on_thread(handling, handler, HANDLER_MAX) {
@@ -96,7 +96,7 @@ pub(super) fn with_time_limit(
 fn slow(type_name: &str, handling: &Handling<'_>, how: &str) {
     let stats = &handling.message.figures;
     stats.was_slow();
-    stats.pace.store(millis(Instant::now() + SLOW_FOR).max(QUICK + 1), Relaxed);
+    stats.pace.store(millis(Instant::now() + SLOW_FOR).max(FAST + 1), Relaxed);
     let (entity, message) = (handling.name, handling.message.name);
     LOG.warn(|| {
         format!("{type_name}/{entity}: the handler of {message} {how}; a handler should only change its state and return")

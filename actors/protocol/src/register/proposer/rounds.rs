@@ -27,9 +27,18 @@ pub(super) enum Phase {
     /// Waiting for the local replica to allocate a ballot.
     Beginning,
     /// Phase 1: waiting for promises.
-    Preparing { ballot: Ballot, promises: BTreeMap<NodeId, Option<Record>>, tally: VoteTally },
+    Preparing {
+        ballot: Ballot,
+        promises: BTreeMap<NodeId, Option<Record>>,
+        tally: VoteTally,
+    },
     /// Phase 2: waiting for votes. `refused` means that a replica has promised a higher ballot.
-    Accepting { record: Record, served: Vec<AppliedRequest>, refused: bool, tally: VoteTally },
+    Accepting {
+        record: Record,
+        served: Vec<AppliedRequest>,
+        refused: bool,
+        tally: VoteTally,
+    },
     /// Waiting for the replicas' stamps.
     Querying {
         rpc: RpcId,
