@@ -273,7 +273,8 @@ fn unpack<'a>(packed: &'a [u8], resp2: bool, out: &mut Vec<u8>) -> Option<&'a [u
         let (text, after) = after.split_at(end);
         rest = after.strip_prefix(b"\r\n")?;
         if let b';' | b'^' = kind {
-            // A pair marker does not count as a frame.
+            // The markers `;` and `^` start a pair and do not count as frames. `;` becomes an array
+            // header only in RESP3, and `^` only in RESP2.
             if resp2 == (*kind == b'^') {
                 out.extend_from_slice(b"*2\r\n");
             }

@@ -71,7 +71,8 @@ impl Categories {
             name,
             "info" | "keys" | "restore" | "dynamo|all" | "dynamo|dump" | "dynamo|local"
         );
-        // Scripts and keyless commands have read or write flags here, but not in Redis.
+        // Scripts and keyless commands have read or write flags here, but Redis does not put them
+        // in `@read` or `@write`.
         let is_key_command =
             !matches!(group, "scripting" | "connection" | "pubsub") && name != "time";
         let all = [

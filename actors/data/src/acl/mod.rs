@@ -29,7 +29,7 @@ impl Permissions {
     pub fn all() -> Permissions {
         let mut permissions = Permissions::default();
         for word in ["~*", "&*", "+@all"] {
-            // These rules are valid.
+            // These constant rules are valid, so `set` cannot fail.
             let _ = permissions.set(&word.into());
         }
         permissions

@@ -263,7 +263,8 @@ impl Selector {
             let sign: &[u8] = match (entry.allows.reads, entry.allows.writes) {
                 (true, false) => b"%R~",
                 (false, true) => b"%W~",
-                // `~*` stands for all keys, and no other pattern may follow it.
+                // Write `%RW~*`, because `~*` would parse as `allkeys`, after which further
+                // patterns are refused.
                 _ if entry.pattern == "*" => b"%RW~",
                 _ => b"~",
             };

@@ -180,7 +180,7 @@ fn bitop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         for (byte, other) in result.iter_mut().zip(value.iter()) {
             *byte = operation(*byte, *other);
         }
-        // A shorter value is padded with zeros, which affects only AND.
+        // A shorter value counts as padded with zeros, which change the result only for AND.
         if name == "AND" {
             result.truncate(value.len());
         }

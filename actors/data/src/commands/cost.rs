@@ -1,11 +1,12 @@
 //! Cost limits for commands whose arguments multiply the stored data.
 //!
-//! Most commands cost at most the size of their arguments plus the size of their keys. A count or
-//! a repeated argument can make the cost a product of the two. Such a command computes its cost
+//! Most commands cost at most the size of their arguments plus the size of their keys. A count or a
+//! repeated argument can make the cost a product of the two. Such a command computes its cost
 //! first, and is refused before it builds a reply or changes a key.
 //!
 //! The limits depend only on the command and its keys, so all nodes reach the same decision. They
-//! cannot use the configured size of values: a router that evaluates a read does not know it.
+//! cannot use the configured value size limit: the client's node may evaluate a read itself, and
+//! does so without that limit.
 
 use crate::{
     commands::execution::{Execution, Stop},
@@ -18,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Protocol overhead of one reply element: type, length and two CRLFs.
 const ELEMENT_OVERHEAD: usize = 16;
-/// The most stored bytes that a command may read again because it names a key repeatedly. One
-/// repetition of its largest key is allowed in addition.
+/// The most stored bytes that a command may read again because it names keys more than once. The
+/// size of the largest repeated key is added to this limit.
 const REPEATED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The bytes that a reply may still grow by.
@@ -67,7 +68,8 @@ pub(crate) fn stored_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, St
     Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))
 }
 
-/// Fails if `keys` repeats large keys too often. For commands that process each whole value.
+/// Fails if repetitions in `keys` would make a command process too many bytes again. Meant for
+/// commands that read the whole value of each key.
 pub(super) fn check_repeats<'a>(
     exec: &mut Execution,
     keys: impl IntoIterator<Item = &'a Bytes>,

@@ -94,7 +94,8 @@ fn handle(
     let waiter = match exec.context().entities.waiter() {
         Waiter::Unlimited => Waiter::Unlimited,
         _ if exec.is_offloaded() => Waiter::Caller,
-        // Offload the transaction to a dedicated thread, so the handler blocks no shared one.
+        // A handler must not block a shared thread, so have the transaction restarted on a
+        // dedicated one.
         _ if exec.database().is_ok() => return Err(Stop::Standalone),
         waiter => waiter,
     };
@@ -129,8 +130,8 @@ fn handle(
     Ok(reply)
 }
 
-/// Returns a handler's error as `Ok(Some(..))`, so that the refused timer or outgoing message is
-/// dropped: it has no caller to report to.
+/// Turns a handler's error into `Ok(Some(..))`. A timer or outgoing message has no caller to
+/// receive the error, so it is dropped instead of failing the command.
 fn refusal(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
     match handled {
         Ok(_) => Ok(None),
@@ -204,7 +205,8 @@ fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Ok(Frame::Nil);
     }
     exec.write::<StoredEntity, _>(key, |job| {
-        // A job's version counts its attempts. Renewing a lease is not an attempt.
+        // A job's `version` counts how often a worker has started it. Renewing a lease does not
+        // count.
         job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != lease));
         job.timers.iter_mut().for_each(|timer| timer.at = next);
         Frame::Bulk(EntitySnapshot::of(0, job).pack())

@@ -35,8 +35,9 @@ pub enum Stop {
     Fetch(Vec<Key>),
     /// This node does not know the entity type or message.
     Unsupported,
-    /// The client's node must execute the command as a standalone transaction: a script or handler
-    /// exceeds its budget, or the command publishes or needs to know its database.
+    /// The client's node must execute the command as a transaction of its own. The cause is a
+    /// script or entity handler that exceeds its budget, or a command that publishes or needs to
+    /// know its database.
     Standalone,
 }
 
@@ -72,14 +73,15 @@ pub(crate) struct KeyListing {
     pub(crate) database: Database,
     pub(crate) pattern: Bytes,
     pub(crate) packed: Bytes,
-    /// The listed keys with their `SCAN` cursors, in ring order.
+    /// The listed keys, sorted by their `SCAN` cursors, which are hashes of the keys.
     pub(crate) sorted: OnceCell<BTreeSet<(u64, Bytes)>>,
 }
 
 #[derive(Debug)]
 pub struct Execution {
     keys: BTreeMap<Key, KeySlot>,
-    /// The selected database. `None` at a coordinator, which loads its one key without a prefix.
+    /// The selected database. `None` when a key's coordinator executes a single-key command: it
+    /// loads that key without a database prefix.
     database: Option<Database>,
     context: Context,
     /// RNG state for commands such as `SPOP`.
@@ -99,9 +101,9 @@ pub struct Execution {
     user: Option<Rc<ScriptUser>>,
 }
 
-/// The step budget of an inline execution: about 10 ms.
+/// The script budget on a thread that also serves other requests, in steps: about 10 ms.
 pub const STEPS_INLINE: u64 = 2_000_000;
-/// The step budget of an offloaded execution: about a second.
+/// The script budget on a dedicated thread, in steps: about a second.
 pub const STEPS_OFFLOADED: u64 = 200_000_000;
 /// The limits of one [`Stop::Fetch`]: the number of keys, and their total length in bytes.
 const FETCH_MAX: (usize, usize) = (1_024, 256 * 1024);
@@ -142,7 +144,7 @@ impl KeySlot {
 }
 
 impl Execution {
-    /// Creates an inline execution with no keys loaded. Equal seeds give equal random choices.
+    /// Creates an execution for a shared thread, with no keys loaded. `seed` fixes random choices.
     #[must_use]
     pub fn new(context: Context, seed: u64) -> Execution {
         Execution {
@@ -167,7 +169,7 @@ impl Execution {
         Execution { published: Some(Vec::new()), ..self }
     }
 
-    /// Selects a database. Keys must then be loaded under their storage keys.
+    /// Selects a database. Keys must then be loaded under their stored names, with its prefix.
     #[must_use]
     pub fn in_database(self, database: Database) -> Execution {
         Execution { database: Some(database), ..self }
@@ -216,7 +218,8 @@ impl Execution {
         Ok(())
     }
 
-    /// Sets the step budget. A budget above [`STEPS_INLINE`] marks the execution as offloaded.
+    /// Sets the step budget of scripts. A budget above [`STEPS_INLINE`] means that the execution
+    /// has a dedicated thread.
     #[must_use]
     pub fn with_steps(self, steps: u64) -> Execution {
         Execution { steps, offloaded: steps > STEPS_INLINE, ..self }
@@ -350,8 +353,8 @@ impl Execution {
         Ok(self.slot(key)?.now.as_mut())
     }
 
-    /// Returns the version at which the key was loaded. An expired key gets one more, because
-    /// reading it writes a tombstone.
+    /// Returns the version at which the key was loaded, plus one if the key has expired, because
+    /// reading an expired key writes a tombstone.
     pub fn version(&mut self, key: &[u8]) -> Result<u64, Stop> {
         let wall = self.context.wall;
         let slot = self.slot(key)?;
@@ -437,8 +440,8 @@ impl Execution {
         Ok(result)
     }
 
-    /// Applies a string or expiry operation. These never read a collection's elements, so an empty
-    /// placeholder stands in for them.
+    /// Applies a string or expiry operation. Such operations never read a collection's elements, so
+    /// they are given an empty collection of the same type.
     pub fn apply(&mut self, key: &[u8], command: &Command) -> CommandResult {
         let context = self.context;
         let slot = self.slot(key)?;
@@ -498,7 +501,8 @@ impl Execution {
                 )
                 .into());
             }
-            // Copies of a collection share memory until they are encoded, so check the total here.
+            // Copies of a collection share memory until they are encoded here, so only now does
+            // their total size show.
             total += bytes;
             if has_script && total > KEY_MEMORY_MAX {
                 return Err(format!(

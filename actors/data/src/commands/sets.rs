@@ -183,7 +183,8 @@ enum SetOperation {
 
 fn combine(exec: &mut Execution, keys: &[Bytes], how: SetOperation) -> Result<Set, Stop> {
     let mut sets = Vec::new();
-    // A repeated key changes nothing, unless `SDIFF` subtracts the first key from itself.
+    // Skip repeated keys, which cannot change the result. One repetition of the first key is kept,
+    // because `SDIFF a a` is empty.
     let (first, others) = keys.split_at_checked(1).unwrap_or_default();
     for key in first.iter().chain(cost::distinct(others)) {
         sets.push(exec.read_or_empty::<Set>(key)?);

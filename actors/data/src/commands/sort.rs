@@ -138,8 +138,8 @@ impl SortOptions {
         element.into_iter().chain(self.get.iter().map(|pattern| &pattern[..]))
     }
 
-    /// Builds the `SORT_RO` command that fetches the elements. Unless `BY` refers to other keys,
-    /// that command also sorts them and applies `LIMIT`.
+    /// Builds a `SORT_RO` command that reads only the key to be sorted, and returns its elements.
+    /// Unless `BY` refers to other keys, that command also sorts them and applies `LIMIT`.
     #[must_use]
     pub fn elements(&self) -> Vec<Bytes> {
         let mut args = vec![Bytes::from("SORT_RO"), self.key.clone()];
@@ -326,7 +326,8 @@ pub(super) fn sort(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let mut sorting = SortOptions::parse(args)?;
     let (mut elements, order) = elements(exec, &sorting.key)?;
     if sorting.keeps_order() && order == Order::None {
-        // The result must not depend on a set's internal order.
+        // Sort a set alphabetically even if `BY` disables sorting, so that the result does not
+        // depend on the set's internal order.
         (sorting.by, sorting.alpha) = (None, true);
     }
     if sorting.keeps_order() {

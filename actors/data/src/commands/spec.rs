@@ -73,7 +73,7 @@ pub(crate) const fn writer(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyShape {
     Plain,
-    /// `SETNX`: 1 for `OK`, 0 for nil.
+    /// Converts `OK` to 1 and nil to 0, as `SETNX` replies.
     Flag,
 }
 

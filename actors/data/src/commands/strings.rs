@@ -306,7 +306,8 @@ fn set_access(args: &[Bytes], access: &mut CommandAccess) {
 fn set_events(events: &mut EventBuilder<'_>) {
     let (args, reply) = (events.args, events.reply);
     let existed = events.keys.first().is_some_and(|key| key.before);
-    // With GET, the reply is the old value whether or not the condition held.
+    // With `GET`, the reply is the old value even if nothing was set, so evaluate the condition
+    // again.
     let was_set = match args.iter().skip(3).skip_while(|arg| !args::is(arg, "IFEQ")).nth(1) {
         _ if !set_has(args, "GET") => *reply == Frame::Ok,
         Some(expected) => matches!(reply, Frame::Bulk(old) if old[..] == expected[..]),

@@ -83,7 +83,7 @@ impl Command {
             | Command::Type
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
-            // Only a vote can be refused for lack of space, so a transaction can always finish.
+            // A full disk refuses only votes, not later steps, so a transaction can always finish.
             Command::Step(step) => {
                 matches!(&**step, TxnStep::Vote { intent, .. } if intent.write.as_ref().is_some_and(|write| write.value().is_some()))
             }

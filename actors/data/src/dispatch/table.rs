@@ -66,7 +66,7 @@ impl<R: Copy> CommandSpec<R> {
         keys
     }
 
-    /// The distinct storage keys of a call in `database`.
+    /// The distinct keys of a call as they are stored, with the prefix of `database`.
     #[must_use]
     pub fn stored_keys(&self, args: &[Bytes], database: Database) -> BTreeSet<Key> {
         if self.name == exec::EXEC {

@@ -1,5 +1,6 @@
 //! Two-phase commit, participant side: how a key applies a transaction step, and how its intents
-//! block ordinary commands. [`crate::value::intent`] defines the stored state.
+//! (locks with pending writes) block ordinary commands. [`crate::value::intent`] defines the stored
+//! state.
 
 use super::apply;
 use crate::{
@@ -15,7 +16,7 @@ fn busy(intent: &Intent) -> TxnReply {
     TxnReply::Busy { txn: intent.txn, primary: intent.primary.clone() }
 }
 
-/// Applies an ordinary command to a key that has transaction state.
+/// Applies an ordinary command to a key that holds locks or outcomes of transactions.
 pub(super) fn apply_locked(locked: &LockedKey, command: &Command, context: Context) -> Applied {
     if *command == Command::Rewrite {
         let next = Some(Datum::Locked(Arc::new(locked.clone())));
@@ -27,7 +28,7 @@ pub(super) fn apply_locked(locked: &LockedKey, command: &Command, context: Conte
     }
     let within = Context { version: locked.written, ..context };
     let applied = apply(command, Some(&locked.datum), within);
-    // A read of an expired key writes a tombstone, which conflicts with a read intent.
+    // A read of an expired key writes a tombstone, so even a transaction's read lock blocks it.
     if let Some(intent) = locked.conflict(true).filter(|_| applied.next.is_some()) {
         return busy(intent);
     }
@@ -64,8 +65,8 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
             if !is_same && !reserves || locked.refused.contains(&txn) {
                 return unchanged(TxnReply::No);
             }
-            // A `Busy` reply counts as a no vote. It also lets the caller recover the blocking
-            // attempt, whose node may be dead.
+            // A `Busy` reply counts as a no vote. It names the blocking transaction, so that the
+            // caller can finish that one if its node is dead.
             let writes = reserves || intent.write.is_some();
             let conflict = locked.conflict_for(txn, writes).or_else(|| locked.excess_marker());
             if let Some(conflict) = conflict {
@@ -100,7 +101,7 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
                         }
                     }
                 }
-                // Return the intent's key list, so the caller can release the other reserved keys.
+                // Return the aborted attempt's key list, so the caller can unlock its other keys.
                 Some(at) => keys = locked.intents.remove(at).keys,
                 None => {}
             }

@@ -24,19 +24,19 @@ pub use crate::types::{
 };
 pub use snapshot::EntitySnapshot;
 
-/// `KEY MESSAGE BODY [ID]`: a message that may change the state.
+/// Sends an entity a message that may change its state. Arguments: `KEY MESSAGE BODY [ID]`.
 pub(crate) const ASK: &str = "entity|ask";
-/// `KEY MESSAGE BODY`: a read-only message.
+/// Sends an entity a read-only message. Arguments: `KEY MESSAGE BODY`.
 pub(crate) const LOOK: &str = "entity|look";
-/// `KEY MESSAGE BODY`: a message whose body and reply are JSON.
+/// Sends an entity a message whose body and reply are JSON. Arguments: `KEY MESSAGE BODY`.
 pub(crate) const CALL: &str = "entity|call";
 /// `KEY`: fires the due timers; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
 /// `KEY`: delivers the first outgoing message; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
-/// `KEY [SEEN]`: reads the stored state; see [`state`].
+/// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
-/// `KEY LEASE NEXT`: takes or renews a job's lease; see [`jobs::postpone`].
+/// Takes or renews a worker's lease on a job. Arguments: `KEY LEASE NEXT`; see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
 
 /// The error during a rolling upgrade, while some nodes may not support entities.

@@ -13,8 +13,8 @@ use bytes::Bytes;
 pub struct EntitySnapshot {
     /// The version of the entity's key, which grows with each write.
     pub version: u64,
-    /// The version of the type that wrote the state, or 0 if the entity does not exist. For a job,
-    /// the number of attempts.
+    /// The version of the entity type whose code wrote the state, or 0 if the entity does not
+    /// exist. For a job, the number of times that a worker has started it.
     pub type_version: u64,
     /// The encoded state. Empty if the entity does not exist.
     pub state: Bytes,

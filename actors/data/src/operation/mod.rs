@@ -1,8 +1,9 @@
 //! Operations: commands on one key and their replies, as nodes send them to each other.
 //!
 //! A command is a pure function of the key's contents and the time. `apply` returns the reply and
-//! the new contents, which the register then proposes. The front end converts relative times to
-//! timestamps before it builds a command, so a retry at another coordinator means the same instant.
+//! the new contents, which the key's coordinator then proposes to the replicas. The front end
+//! converts relative times to timestamps before it builds a command, so a retry at another
+//! coordinator means the same instant.
 
 mod call;
 pub(crate) mod strings;
@@ -242,7 +243,7 @@ pub struct Context {
     pub value_bytes_max: usize,
     /// The key's version, or 0 if it was never written.
     pub version: u64,
-    /// The node's entity types.
+    /// The entity types (user-defined actors) that this node can run.
     pub entities: EntityTypes,
 }
 

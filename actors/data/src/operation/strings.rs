@@ -24,7 +24,7 @@ pub(crate) const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity
 /// The error for an oversized string. Clients compare the text, so it keeps Redis's setting name.
 pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
-/// Applies a string or expiry operation to a key without transaction state.
+/// Applies a string or expiry operation to a key that holds no transaction locks or outcomes.
 pub(crate) fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
     let expired = current.is_some_and(|datum| datum.expired(context.wall));
     let live = match current.filter(|_| !expired) {

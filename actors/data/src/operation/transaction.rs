@@ -1,4 +1,5 @@
-//! Transaction steps: the requests of the commit protocol to one key, and their replies.
+//! Transaction steps: the requests of two-phase commit to one key, and their replies. An *attempt*
+//! is one try to commit a transaction.
 
 use super::{Command, Reply};
 use crate::value::{
@@ -13,26 +14,28 @@ pub enum TxnStep {
     /// Reads the contents and their version.
     #[serde(rename = "Look")]
     Read,
-    /// Votes yes if the version is unchanged and no other attempt holds a conflicting lock.
+    /// Votes yes if the key's version is `seen` and no other transaction holds a conflicting lock.
     Vote {
-        /// The intent to store.
+        /// The lock and pending write that the key stores if it votes yes.
         #[serde(rename = "intention")]
         intent: Intent,
-        /// The version that the attempt read, or its
-        /// [`fingerprint`](crate::value::intent::fingerprint).
+        /// The key's version when the transaction read it, or a
+        /// [`fingerprint`](crate::value::intent::fingerprint), which also identifies a deletion.
         seen: u64,
     },
-    /// Returns the key's vote. A key that has not voted yet stores a refusal, so its vote is no.
+    /// Returns the key's vote on this transaction attempt. A key that has not voted yet stores a no
+    /// vote, so that it cannot vote yes later.
     Settle(TxnId),
-    /// Applies or drops the intent. Idempotent.
+    /// Unlocks the key, and applies the pending write if the transaction committed. Idempotent.
     Finish {
-        /// The attempt.
+        /// The transaction attempt to finish.
         #[serde(rename = "run")]
         txn: TxnId,
         /// Whether all keys have voted yes.
         committed: bool,
     },
-    /// Removes the commit marker or refusal after all keys have finished the attempt.
+    /// Removes the key's stored outcome (commit marker or no vote) of a transaction attempt, after
+    /// all keys have finished that attempt.
     Forget(TxnId),
 }
 
@@ -65,18 +68,18 @@ impl TxnStep {
 /// The reply to a [`TxnStep`], or the reason why a command had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TxnReply {
-    /// No effect: another attempt has locked the key.
+    /// No effect: another transaction attempt has locked the key.
     Busy {
         /// The attempt that holds the lock.
         #[serde(rename = "run")]
         txn: TxnId,
-        /// Its primary key, where recovery starts.
+        /// The key that lists all keys of that attempt. Recovery of the attempt starts there.
         #[serde(rename = "first")]
         primary: Key,
     },
     /// No effect: the command also needs this key.
     Needs(Key),
-    /// No effect: the client's node must execute the command as a standalone transaction.
+    /// No effect: the client's node must execute the command itself, as a transaction of its own.
     #[serde(rename = "Alone")]
     Standalone,
     /// The reply to [`TxnStep::Read`].
@@ -90,7 +93,7 @@ pub enum TxnReply {
     No,
     /// The vote was yes.
     Yes {
-        /// All keys of the attempt. Empty except at the primary key.
+        /// All keys of the transaction. Empty unless this is the one key that stores the list.
         keys: Vec<Key>,
         /// Whether the attempt is known to be committed.
         finished: bool,

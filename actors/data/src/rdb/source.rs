@@ -6,10 +6,10 @@
 use super::encodings;
 use bytes::Bytes;
 
-/// The budget that one collection element costs. Each decompressed byte costs 1.
+/// The memory budget charged for one decoded collection element. A decompressed byte costs 1.
 const ELEMENT_COST: usize = 16;
-/// Budget per byte of the value size limit. The worst case is a stream of empty fields: five stored
-/// bytes become seven elements and their text.
+/// The decoding budget granted per byte of the value size limit. It covers the worst case, a stream
+/// of empty fields, in which five stored bytes decode to seven elements and their text.
 const BUDGET_PER_BYTE: usize = 32;
 /// The fixed part of the budget, which covers a value's headers.
 const BUDGET_BASE: usize = 64 * 1024;

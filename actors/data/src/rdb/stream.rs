@@ -45,7 +45,7 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
         let name = from.element()?;
         let last = id(from)?;
         let read = if version >= 2 { Some(from.length()?) } else { stream.count_up_to(last) };
-        // `u64::MAX` means unknown.
+        // A count of read entries of `u64::MAX` means that the count is unknown.
         let mut group = Group::new(last, read.filter(|read| *read != u64::MAX));
         for _ in 0..from.length()? {
             let (id, at, times) = (raw_id(from)?, from.millis()?, from.length()?);
@@ -80,7 +80,8 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
     Some(stream)
 }
 
-/// Skips two settings, the recent message ids of each producer, and two counters.
+/// Skips the state of idempotent producers (`XADD … IDMP`): two settings, the recent message ids of
+/// each producer, and two counters.
 fn skip_producers(from: &mut Source) -> Option<()> {
     from.skip_lengths(2)?;
     for _ in 0..from.length()? {

@@ -227,7 +227,8 @@ fn deliver_new(
     let group = stream.group(reader.group)?;
     let from = group.last_id().next()?;
     let ids: Vec<EntryId> = stream.range(from..).take(max).map(|(id, _)| id).collect();
-    // After a deleted entry, the group's read count is recomputed instead of incremented.
+    // If deleted entries have left a gap, recompute the number of entries that the group has read
+    // instead of incrementing it.
     let mut read = group.entries_read();
     for id in &ids {
         read = match read {

@@ -31,7 +31,8 @@ pub fn keys_at(args: &[Bytes]) -> Option<usize> {
     args::is(args.get(at)?, "STREAMS").then_some(at + 1)
 }
 
-/// Whether `XREAD` or `XREADGROUP` has the `BLOCK` option. A group or consumer so named is ignored.
+/// Whether `XREAD` or `XREADGROUP` has the `BLOCK` option. A group or consumer named `BLOCK` is not
+/// mistaken for it.
 pub(crate) fn has_block_option(args: &[Bytes]) -> bool {
     option_positions(args).filter_map(|at| args.get(at)).any(|option| args::is(option, "BLOCK"))
 }

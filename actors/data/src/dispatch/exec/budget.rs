@@ -14,11 +14,12 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// The steps that a transaction may take per byte of the value size limit (default: about 1 s).
+/// A transaction's work budget, in steps of about 1 ns per byte of the value size limit. With the
+/// default limit, the budget is about 1 s.
 const STEPS_PER_VALUE_BYTE: usize = 1_024;
 /// Bytes by which a transaction may extend strings, per byte of the value size limit.
 const GROWTH_PER_VALUE_BYTE: usize = 64;
-/// The smallest value size limit that the budget is computed from.
+/// A smaller value size limit counts as this one when a transaction's budget is computed.
 const VALUE_BYTES_MIN: usize = 1024 * 1024;
 
 pub(super) struct TransactionBudget {

@@ -22,7 +22,8 @@ const GROUP: &str = "transactions";
 /// The internal command that runs a whole transaction.
 pub(crate) const EXEC: &str = "exec|all";
 
-/// The internal command that replaces a queued command after its user lost the permission.
+/// The internal command that replies with an error, in place of a queued command that the user is
+/// no longer permitted to run.
 const REFUSED: &str = "exec|refused";
 
 #[rustfmt::skip]
@@ -45,7 +46,8 @@ pub struct WatchedKey {
 }
 
 impl WatchedKey {
-    /// Encodes the version as `VERSION` or `VERSION@DATABASE`.
+    /// Encodes the watched key's version as `VERSION`, or as `VERSION@DATABASE` if it has a
+    /// database.
     fn seen(&self) -> Bytes {
         let at = self.database.map_or_else(String::new, |database| format!("@{database}"));
         format!("{}{at}", self.version).into()
@@ -92,7 +94,8 @@ pub(crate) fn keys(args: &[Bytes]) -> Vec<Bytes> {
     keys
 }
 
-/// Returns the storage keys of a transaction that starts in database `begin` and may `SELECT`.
+/// Returns the keys of a transaction as they are stored, with their database prefixes. The
+/// transaction starts in database `begin` and may `SELECT` another.
 pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
     let Some((watched, commands)) = parts(args) else { return BTreeSet::new() };
     let key = |watched: &WatchedKey| watched.database.unwrap_or(begin).key(&watched.key);

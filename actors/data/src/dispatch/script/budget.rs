@@ -26,9 +26,9 @@ pub(super) const RESULTS_MAX: usize = 8_000;
 const BYTES_PER_STEP: usize = 16;
 /// Processor time allowed per step: three times the usual cost.
 const STEP_NANOS: u64 = 15;
-/// Steps of library code between two readings of the clock.
+/// The clock is read after library functions have been charged this many steps.
 const POLL_STEPS: u64 = 256;
-/// For shorter runs, wall time is used instead of processor time, which costs a system call.
+/// Runs shorter than this are measured in wall time, because processor time costs a system call.
 const SHORT: Duration = Duration::from_micros(200);
 /// The stack that a script may use: half of a thread's stack. The limit is in bytes and not in
 /// calls, because frame sizes depend on the build.
@@ -45,7 +45,7 @@ pub(super) enum Halt {
     KeyMemory,
     /// The script writes, publishes and returns too many bytes.
     Output,
-    /// A command needs a key that is not loaded, or something else that this execution lacks.
+    /// A command could not run in this execution, for example because a key is not loaded.
     Command,
 }
 
@@ -61,7 +61,8 @@ pub(super) struct Budget {
     ceiling: Cell<usize>,
     /// Wall time and processor time at the start.
     started: Cell<(Instant, Duration)>,
-    /// The earliest moment at which the processor time can be used up.
+    /// The earliest wall time at which the script can reach its processor time limit. Until then,
+    /// the processor time need not be read.
     deadline: Cell<Instant>,
     /// The stack pointer at the start.
     stack: Cell<usize>,
@@ -153,7 +154,8 @@ impl Budget {
         if bytes > self.memory.get() { Err(self.halt(Halt::Memory)) } else { Ok(()) }
     }
 
-    /// Whether the interpreter, at `used` bytes, may have too little memory left to double a stack.
+    /// Whether the interpreter, at `used` bytes, is so near its memory limit that a failure to grow
+    /// Lua's stack may be due to that limit.
     pub(super) fn is_tight(&self, used: usize) -> bool {
         self.ceiling.get().saturating_sub(used) < self.memory.get() * 5 / 8
     }

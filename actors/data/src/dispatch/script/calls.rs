@@ -22,10 +22,10 @@ use mlua::{Error, MultiValue, Value};
 
 /// The base cost of a command in steps. Its arguments and its reply are charged separately.
 const COMMAND_STEPS: u64 = 100;
-/// Bytes counted for each argument of a write, in addition to its text.
+/// Each argument of a write counts against the output limit with its length plus this many bytes.
 const ARGUMENT_BYTES: usize = 16;
-/// While prefetching, a script may take this many times the steps that it took before its first
-/// missing key.
+/// A script that continues past a missing key, to find more keys to fetch, may take this many times
+/// the steps that it took before that key.
 const SPECULATION_FACTOR: u64 = 4;
 
 pub(super) struct Commands<'a> {
@@ -63,7 +63,8 @@ impl<'a> Commands<'a> {
         }
         loop {
             let done = self.execute(spec, &args);
-            // Commands count no steps, so only processor time limits their work.
+            // A command's own work is not counted in steps, so check the processor time after each
+            // one.
             let in_time = self.budget.poll();
             match done {
                 Ok(reply) => return self.within_limits(in_time, reply),
@@ -96,7 +97,8 @@ impl<'a> Commands<'a> {
         in_time.map(|()| reply)
     }
 
-    /// Handles a `Stop` from a command. Returns `Ok` if the script can continue speculatively.
+    /// Handles a command that ended without a reply. Returns `Ok` if the script can continue as if
+    /// the missing keys did not exist, to find more keys to fetch.
     fn stopped(&mut self, stop: Stop) -> mlua::Result<()> {
         match (stop, &mut self.prefetch) {
             (Stop::Fetch(keys), Some(prefetch)) => {

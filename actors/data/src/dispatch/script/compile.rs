@@ -36,8 +36,9 @@ impl Compiler {
         if text.first() == Some(&BYTECODE) {
             return lua.create_string("attempt to load chunk with wrong mode").map(Err);
         }
-        // The parser interns the name up to its first zero byte. Cutting it there makes the
-        // interned string the one on Lua's stack, which the collector cannot free.
+        // Lua's parser interns the chunk name only up to its first zero byte. If the name is cut
+        // there, the interned string is the one on Lua's stack, so the collector cannot free it
+        // during parsing.
         let name: Vec<u8> =
             name.iter().copied().take_while(|byte| *byte != 0).take(NAME_BYTES_MAX).collect();
         let name = lua.create_string(name)?;
@@ -66,7 +67,8 @@ impl Compiler {
 mod tests {
     use super::*;
 
-    /// A use after free rarely shows in a result, so a stub for `load` checks the two guards.
+    /// A use after free of the chunk name rarely changes a result. A stub for `load` therefore
+    /// checks both precautions directly: the name has no zero byte, and the collector is stopped.
     #[test]
     fn the_parser_gets_a_name_without_zeros_while_the_collector_is_stopped() {
         let (lua, budget) = (Lua::new(), Budget::new());

@@ -12,8 +12,8 @@ use std::{cell::Cell, rc::Rc};
 pub(super) const SCRIPT_CHUNK: &str = "@user_script";
 /// Lua's error for a refused allocation.
 const OUT_OF_MEMORY: &[u8] = b"not enough memory";
-/// Substrings of Lua's errors for a stack that cannot grow. They do not distinguish the stack limit
-/// from the memory limit.
+/// Substrings of Lua's errors for a stack that cannot grow. Lua uses the same texts whether the
+/// stack limit or the memory limit was reached.
 const STACK_FULL: [&str; 3] = ["too many results", "too many arguments", "stack overflow ("];
 /// Steps for raising and catching an error.
 const CATCH_STEPS: u64 = 200;
@@ -42,7 +42,7 @@ pub(super) fn located(lua: &Lua, text: &str) -> Error {
 }
 
 pub(super) fn line(lua: &Lua) -> Option<usize> {
-    /// The most stack frames between the script and this function.
+    /// The most stack frames that are searched for the script's own frame.
     const LEVELS: usize = 16;
     (0..LEVELS).find_map(|level| {
         lua.inspect_stack(level, |frame| {
@@ -127,7 +127,7 @@ pub(super) fn caught(
     lua.create_string(text).map(Value::String)
 }
 
-/// Wraps [`caught`] in a Lua function for the prelude.
+/// Wraps [`caught`] in a Lua function for the sandbox code in `prelude.lua`.
 pub(super) fn catcher(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Function> {
     let (budget, garbage) = (Rc::clone(budget), Cell::new(0));
     lua.create_function(move |lua, reason: Value| {

@@ -1,4 +1,5 @@
-//! The interpreter: a Lua state with the prelude, the libraries and a cache of compiled scripts.
+//! The interpreter: a Lua state with the sandbox (`prelude.lua`), the libraries and a cache of
+//! compiled scripts.
 
 use super::{
     bits,
@@ -32,10 +33,10 @@ use std::{
 
 /// The Redis version that scripts see.
 const VERSION: (&str, i64) = ("7.2.0", 0x0007_0200);
-/// The memory limit of an offloaded script.
+/// The memory limit of a script on a dedicated thread.
 const MEMORY_BYTES: usize = 64 * 1024 * 1024;
-/// The memory limit of an inline script. It limits the length of strings, and thereby the time of
-/// one instruction.
+/// The memory limit of a script on a shared thread. It bounds the length of strings, and thereby
+/// the time that one Lua instruction can take.
 const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
 /// The limits of the script cache: the number of scripts, and their source and code in bytes.
 const COMPILED: (usize, usize) = (1_000, 16 * 1024 * 1024);
@@ -44,8 +45,9 @@ thread_local! {
     static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
-/// Calls `work` with this thread's interpreter. An offloaded execution gets a new interpreter, so
-/// that its memory limit is independent of earlier scripts and idle threads keep no memory.
+/// Calls `work` with this thread's interpreter. An `offloaded` execution (one on a dedicated
+/// thread) gets a new interpreter, so that its memory limit is independent of earlier scripts and
+/// idle threads keep no memory.
 pub(super) fn with<T>(
     offloaded: bool,
     work: impl FnOnce(&mut Interpreter) -> Result<T, Stop>,
@@ -56,7 +58,8 @@ pub(super) fn with<T>(
         interpreter.map_err(|error| format!("ERR cannot start the Lua interpreter: {error}"))?;
     let before = interpreter.lua.used_memory();
     let result = work(&mut interpreter);
-    // Collect large garbage now, or the next script could use that memory beyond its limit.
+    // Collect now if the script left much garbage. The next script's limit is added to the memory
+    // in use, so garbage would raise it.
     let is_small = interpreter.lua.used_memory() < before + INLINE_MEMORY_BYTES / 4;
     if !offloaded && (is_small || interpreter.collect().is_ok()) {
         INTERPRETER.set(Some(interpreter));
@@ -197,7 +200,8 @@ impl Interpreter {
             }
             (None, Err(error)) => return Err(exec.abort(format!("ERR {error}").into())),
         };
-        // Ordinary scripts can exceed the throttled budget. They must not prolong the throttling.
+        // While the thread is throttled, even ordinary scripts can exceed the reduced budget. Their
+        // time does not count as wasted, or they would prolong the throttling.
         if halt != Halt::Command && !is_throttled {
             self.throttle.waste(budget::time_for(cost), Instant::now());
         }
@@ -286,8 +290,8 @@ impl Interpreter {
             let reason = errors::caught(&self.lua, &self.budget, value, line)?;
             errors::reply(&reason, line, script, &mut builder)?
         };
-        // The script has taken effect. If its own error looked like a key listing request, the
-        // caller would execute the script a second time.
+        // The script's writes stand. Change an error of its own that looks like the internal
+        // request to list keys, or the caller would execute the script a second time.
         let reply = match reply {
             Frame::Error(text) if text.starts_with(listing::REQUEST_PREFIX) => {
                 Frame::error(format!("ERR {text}"))
@@ -312,7 +316,7 @@ impl Interpreter {
     }
 }
 
-/// Adds the functions to `host` that the prelude uses to enforce the budget.
+/// Adds to the table `host` the functions with which `prelude.lua` enforces the script's budget.
 fn add_guards(
     lua: &Lua,
     host: &Table,

@@ -24,15 +24,17 @@ use bytes::Bytes;
 use sha1::{Digest, Sha1};
 use std::{cell::OnceCell, collections::BTreeSet, rc::Rc};
 
-/// The internal command that executes a script with listings.
+/// The internal command that executes a script and supplies the results of its `KEYS` and `SCAN`.
 pub(super) const EVAL_LISTED: &str = "eval|listed";
-/// The prefix of the error that requests a key listing. Clients see it only if none can be made.
+/// The prefix of the error with which a script asks its node to list keys for `KEYS` or `SCAN`. A
+/// client sees this error only if the node cannot supply the list.
 pub(super) const REQUEST_PREFIX: &str = "ERR nothing of the script has taken effect: KEYS and SCAN must be named in its text, and it must not be inside MULTI. Listing: ";
-/// The minimum page size of `SCAN`, whatever `COUNT` says: each run of a script lists all keys.
+/// The minimum page size of `SCAN`, whatever `COUNT` says. Small pages would be costly, because the
+/// node lists all matching keys for each run of a script.
 const PAGE_KEYS_MIN: usize = 100;
 /// Steps for unpacking and sorting one byte of a listing.
 const STEPS_PER_BYTE: u64 = 4;
-/// Low bits of the ring position that a cursor omits, as in `SCAN` outside scripts.
+/// A `SCAN` cursor is the key's 64-bit hash without this many low bits, as outside scripts.
 const CURSOR_SHIFT: u32 = 11;
 
 /// `KEYS` and `SCAN` for scripts only, and therefore not in the command table.
@@ -90,12 +92,14 @@ pub fn may_list(script: &[u8]) -> bool {
     })
 }
 
-/// Executes a script whose command follows one or more `eval|listed DATABASE PATTERN NAMES`.
+/// Stores the key lists of the leading `eval|listed DATABASE PATTERN NAMES` groups, and then
+/// executes the script command that follows them.
 pub(super) fn eval_listed(exec: &mut Execution, mut args: &[Bytes]) -> CommandResult {
     while let [name, database, pattern, names, rest @ ..] = args
         && name == EVAL_LISTED
     {
-        // A large listing exhausts the inline budget, which offloads the script.
+        // A large key list uses up the shared thread's budget, so the script moves to a dedicated
+        // thread.
         exec.spend(names.len() as u64 * STEPS_PER_BYTE);
 
         exec.listings.push(Rc::new(KeyListing {

@@ -108,7 +108,8 @@ impl ByteSet {
             (more, members) = match members {
                 [] => break,
                 [b'%', letter, tail @ ..] => (ByteSet::escaped(*letter), tail),
-                // A lone `%` remains after a range such as `a-%`. As in Lua, it escapes the `]`.
+                // The set's text can end in a lone `%`, as in `[a-%%]`. Lua reads that `%` as an
+                // escape of the closing `]`, so `]` becomes a member.
                 [b'%'] => (ByteSet::of(b']'), &[][..]),
                 [low, b'-', high, tail @ ..] => (ByteSet::range(*low, *high), tail),
                 [byte, tail @ ..] => (ByteSet::of(*byte), tail),

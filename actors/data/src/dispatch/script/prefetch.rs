@@ -11,7 +11,7 @@
 
 use crate::{commands::execution::Execution, value::Key};
 
-/// Speculation starts at this many loaded keys, so small scripts never lock an unneeded key.
+/// Keys are guessed only after this many are loaded, so small scripts never lock an unneeded key.
 const KEYS_MIN: usize = 24;
 /// The key limit of a transaction.
 const KEYS_MAX: usize = 1_024;
@@ -33,21 +33,23 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Starts speculating, or returns `missing` as the error if the script should end at once.
+    /// Lets the script continue as if the `missing` keys did not exist, to learn which keys it
+    /// needs next. Returns `missing` as the error if the script should instead end at once.
     pub(super) fn start(exec: &mut Execution, missing: Vec<Key>) -> Result<Prefetch, Vec<Key>> {
         let loaded = exec.key_count();
         if loaded < KEYS_MIN || exec.database().is_err() {
             return Err(missing);
         }
-        // In case all guesses are wrong, fetch no more of them than there are loaded keys, and at
-        // most half of what the key limit still allows.
+        // All guessed keys may be unneeded, so fetch no more of them than there are loaded keys,
+        // and at most half as many as the transaction's key limit still allows.
         let batch =
             loaded.min(GUESSES_MAX).min(KEYS_MAX.saturating_sub(loaded + missing.len()) / 2);
         assume_absent(exec, &missing);
         Ok(Prefetch { missing, guessed: Vec::new(), batch })
     }
 
-    /// Adds more missing keys as guesses. Returns false if the script should end.
+    /// Notes further missing keys as probably needed, and treats them as absent. Returns false if
+    /// the script should end.
     pub(super) fn guess(&mut self, exec: &mut Execution, keys: Vec<Key>) -> bool {
         let is_valid = |key: &Key| (1..=KEY_BYTES_MAX).contains(&key.len());
         if exec.key_count() > 2 * KEYS_MAX || !keys.iter().all(is_valid) {

@@ -1,8 +1,8 @@
-//! Budgeted replacements for the functions of Lua's `string` library whose work can far exceed the
-//! size of their arguments.
+//! Replacements for the functions of Lua's `string` library whose work can far exceed the size of
+//! their arguments. The replacements charge that work to the script's budget.
 //!
-//! The prelude builds `gmatch`, and `gsub` with a function or table, on `next_match`, so no Rust
-//! frame is on the stack during a script's callback.
+//! `prelude.lua` uses `next_match` to implement `gmatch`, and `gsub` with a function or table, so
+//! no Rust frame is on the stack during a script's callback.
 
 use super::{
     budget::{Budget, VALUE_STEPS},
@@ -163,9 +163,9 @@ fn first_match(call: &StringCall<'_>, (subject, pattern, start, _): Arguments) -
     call.captures(MultiValue::new(), &matcher, Some(span))
 }
 
-/// For the prelude: returns the positions of the next match, and its captures or its text. A start
-/// after the end finds nothing. The last argument is the replacement of `gsub`. It is nil for
-/// `gmatch`, in which `^` is not an anchor.
+/// Returns the positions of the next match, and its captures or its text, for `gmatch` and `gsub`
+/// in `prelude.lua`. A start after the subject's end finds nothing. The last argument is the
+/// replacement of `gsub`. It is nil for `gmatch`, in which `^` is not an anchor.
 fn next_match(call: &StringCall<'_>, (subject, pattern, start, replacement): Arguments) -> Outcome {
     let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
     let start = call.start(start, subject.len() + 1)?;
@@ -174,7 +174,8 @@ fn next_match(call: &StringCall<'_>, (subject, pattern, start, replacement): Arg
     let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
     let Some(span) = matcher.find(start, anchored)? else { return Ok(no_match()) };
     let mut results = positions(&span);
-    // A replacement table needs only the first capture, and the others may be unfinished.
+    // `gsub` indexes a replacement table with the first capture only. Do not read the others,
+    // because an unclosed capture would raise an error.
     if replacement.is_table() && matcher.capture_count() > 1 {
         results.push_back(call.capture(&matcher, 0)?);
         return Ok(results);

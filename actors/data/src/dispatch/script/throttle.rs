@@ -1,22 +1,23 @@
-//! Script throttling: limits the share of a thread's time that goes to scripts which exceed the
-//! inline budget.
+//! Script throttling: limits the share of a shared thread's time that goes to scripts which exceed
+//! that thread's small (inline) budget.
 //!
-//! That work is wasted, because such a script restarts on a dedicated thread. A pipeline of them
-//! would still occupy the thread for seconds. After a few, the thread grants a much smaller budget,
-//! which is enough for ordinary scripts.
+//! That work is wasted, because such a script restarts on a dedicated thread. A pipeline of such
+//! scripts would still occupy the shared thread for seconds. After a few, the thread grants a much
+//! smaller budget, which is enough for ordinary scripts.
 
 use std::time::{Duration, Instant};
 
 /// The budget of a script while the thread is throttled: steps, and bytes of memory.
 pub(super) const THROTTLED: (u64, usize) = (100_000, 512 * 1024);
-/// Each second of wasted time adds this many seconds of debt, which drains in wall time.
+/// Each second spent on scripts that exceed their budget adds this many seconds of debt. The debt
+/// falls by one second per second.
 const PAYOFF_FACTOR: u32 = 4;
-/// The debt above which the thread is throttled.
+/// Scripts get the `THROTTLED` budget while the debt of wasted time is above this level.
 const DEBT_ALLOWED: Duration = Duration::from_millis(250);
-/// The largest debt, so that throttling ends soon after its cause.
+/// The cap on the debt of wasted time, so that throttling ends soon after the costly scripts stop.
 const DEBT_MAX: Duration = Duration::from_secs(2);
 
-/// A leaky bucket of wasted time.
+/// A leaky bucket of the time wasted on scripts that exceeded their budget and had to restart.
 #[derive(Default)]
 pub(super) struct ScriptThrottle {
     paid_at: Option<Instant>,

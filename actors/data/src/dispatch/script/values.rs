@@ -109,7 +109,8 @@ pub(super) fn to_lua(
             }
             Value::Table(all)
         }
-        // Only replies from other nodes are packed.
+        // `Frame::Packed` only carries replies between nodes, so a script's command never returns
+        // it.
         Frame::Packed(_) => return Err(Error::runtime("a packed reply")),
     })
 }
@@ -169,7 +170,7 @@ impl<'a> ReplyBuilder<'a> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Frame> {
-        // One table lookup for each kind of reply.
+        // Charge for looking up the seven fields that mark a special reply, such as `err` and `ok`.
         self.budget.spend(7 * VALUE_STEPS)?;
         let field = |name: &str| table.raw_get::<Value>(name);
         if let Value::String(text) = field("err")? {

@@ -86,7 +86,7 @@ const SETUP: &str = "set text LARGE|pfadd hll {i}*|hset hash f LARGE LARGE v|hse
 type Stored = Vec<(Key, Datum)>;
 
 fn execution_on(stored: &Stored, is_read: bool) -> Execution {
-    // A router evaluates reads without a value size limit.
+    // Reads get no value size limit, like those that the client's node evaluates itself.
     let value_bytes_max = if is_read { usize::MAX } else { 1024 * 1024 };
     let mut exec = Execution::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
     KEYS.iter().for_each(|key| exec.load(Key::from(*key), None, 0));
@@ -172,7 +172,7 @@ fn each_command_is_bounded_with_extreme_arguments() {
     let mut pick = |words: &[&'static str]| {
         words[usize::try_from(splitmix::next(&mut state) % words.len() as u64).unwrap()]
     };
-    // Scripts have separate limits.
+    // Skip the scripting commands, because scripts have their own limits.
     for spec in TABLE.iter().filter(|spec| spec.group != "scripting") {
         let keys: &[&str] = match spec.group {
             "string" | "bitmap" => &["text"],

@@ -118,7 +118,8 @@ fn copies_of_a_key_count_toward_the_memory_limit() {
     needs_too_much_memory(exec, script);
 }
 
-/// Exceeding the inline budget must never change a script's result.
+/// A stack that cannot grow within the small memory limit must cause a retry with the full limit,
+/// not an error in the script's result.
 #[test]
 fn a_stack_that_cannot_grow_is_a_lack_of_memory() {
     let script = "local t, fill = {}, {} for i = 1, 7000 do t[i] = i end

@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Creates an inline execution. All inline executions of a test share one interpreter.
+/// Creates an execution with a shared thread's small budget. Those of a test use one interpreter.
 fn execution() -> Execution {
     let mut exec = Execution::new(Context::new(1_000, 1 << 20), 7);
     for key in ["k", "l"] {
@@ -32,7 +32,7 @@ fn eval_in(exec: &mut Execution, script: &str, rest: &[&str]) -> Result<String, 
     Ok(String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned())
 }
 
-/// Executes a script inline, and again with the full budget if necessary.
+/// Executes a script with the small budget of a shared thread, then with the full one if necessary.
 fn eval_with_retry(script: &str, rest: &[&str]) -> Result<String, Stop> {
     match eval_in(&mut execution(), script, rest) {
         Err(Stop::Standalone) => {
@@ -149,7 +149,8 @@ fn a_script_leaves_nothing_for_the_next() {
 #[test]
 fn the_collector_keeps_its_settings() {
     let script = "local before = gcinfo() for i = 1, 2e4 do local t = {i, i, i, i} end return gcinfo() - before < 1000";
-    // Compiling restarts the collector, so the script must be cached beforehand.
+    // Run the script once to cache it. Compiling it later would restart the garbage collector, and
+    // hide a collector that was stopped.
     assert_reply(script, &[], ":1");
     assert_reply(
         "collectgarbage('stop') collectgarbage('setpause', 1e6) collectgarbage('setstepmul', 1)",
