@@ -16,9 +16,10 @@ use std::time::Duration;
 pub enum Write {
     Put(Key, Record),
     Remove(Key),
-    /// Sets the ceiling: no round above it has been promised or used.
+    /// Stores the ceiling: an upper bound on the Paxos rounds that this node has promised or used.
     Ceiling(u64),
-    /// Sets the absent floor: the largest round (with chains, version) of a collected tombstone.
+    /// Stores the largest ballot round among garbage-collected tombstones (with chains, the largest
+    /// version), so that later writes of those keys are ordered after the deletion.
     AbsentFloor(u64),
     /// Chains: the record that this replica accepted in the range's configuration register.
     Config(RangeId, Record),
@@ -41,14 +42,14 @@ pub enum Effect {
         key: Key,
         above: u64,
     },
-    /// Chains: answers a scan's request from the store, after the pending writes are committed. The
-    /// epoch was confirmed after the request arrived.
+    /// Chain replication: answers a key scan from the store, after the pending writes are
+    /// committed. Another replica has confirmed the tail's epoch since the request arrived.
     List {
         to: NodeId,
         /// A [`Message::AskList`] or [`Message::AskDigests`].
         request: Message,
     },
-    /// An event for flow records and metrics. Ignoring it does not affect the protocol.
+    /// An event for tracing and metrics. Ignoring it does not affect the protocol.
     Note(Note),
 }
 
@@ -57,12 +58,13 @@ pub enum Effect {
 pub enum Note {
     Round {
         kind: RoundKind,
-        /// The proposed stamp. A prepare sets only the ballot, and a query gives its cached stamp.
+        /// The proposed ballot and version. A prepare sets only the ballot, and a query gives those
+        /// of the coordinator's cached record.
         stamp: Stamp,
         /// The first operation that the round serves, with its attempt number.
         lead: Option<(OpId, u32)>,
     },
-    /// The round of the preceding `Round` note also serves this operation.
+    /// This client operation is batched into the Paxos round of the preceding `Round` note.
     Serves { op: OpId, attempt: u32 },
     /// The round reached its quorum, and promised, chose or read `stamp`.
     Quorum { kind: RoundKind, stamp: Stamp },

@@ -46,7 +46,7 @@ pub struct StoredEntity {
 }
 
 impl StoredEntity {
-    /// Creates a job that is due now.
+    /// Creates a job (a handler's deferred side effect): an entity with one timer, due now.
     pub(crate) fn job(now: WallMillis, body: Bytes) -> StoredEntity {
         let next_attempt = Timer { at: now, message: Bytes::new(), body: Bytes::new() };
         StoredEntity { state: body, timers: vec![next_attempt], ..StoredEntity::default() }

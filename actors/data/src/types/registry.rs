@@ -15,7 +15,7 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-/// The reserved type name in the keys of jobs.
+/// The type name in the keys of jobs (deferred side effects). No entity type may use it.
 pub(crate) const JOB_TYPE: &str = "@job";
 
 /// A message type that an entity type accepts.
@@ -43,7 +43,7 @@ pub enum Waiter {
     /// Nobody waits, as in a simulation or the checker, so there is no limit.
     #[default]
     Unlimited,
-    /// All requests on a shared thread wait.
+    /// The handler runs on a shared thread, so all other requests on that thread wait.
     Thread,
     /// Like `Thread`, but the handler may hang: another node got this message and never answered.
     ThreadInDoubt,
@@ -181,7 +181,7 @@ impl EntityTypes {
         EntityTypes { waiter: Waiter::Thread, ..self }
     }
 
-    /// Returns a copy for handling a message that another node received and did not answer.
+    /// Returns a copy for a handler that may hang: another node got the message and never answered.
     #[must_use]
     pub fn in_doubt(self) -> EntityTypes {
         let waiter =

@@ -68,7 +68,8 @@ pub struct Stream {
 pub struct Group {
     /// The last delivered id.
     last_id: EntryId,
-    /// How many entries were ever added with ids up to `last_id`. `None` if deletions obscure it.
+    /// How many entries were ever added with ids up to `last_id`. `None` if deleted entries make
+    /// the count unknown.
     entries_read: Option<u64>,
     /// The pending entries list: delivered but not acknowledged.
     pending: BTreeMap<EntryId, Delivery>,
@@ -277,7 +278,7 @@ impl Stream {
 impl Group {
     fn read(from: &mut Unpacker) -> Option<Group> {
         let mut group = Group { last_id: EntryId::read(from)?, ..Group::default() };
-        // Stored plus one, so that 0 means `None`.
+        // The count is stored plus one, so that a stored 0 means `None`.
         group.entries_read = from.number()?.checked_sub(1);
         let (consumers, _) = from.count()?;
         for _ in 0..consumers {

@@ -14,7 +14,7 @@ use std::{fmt, sync::Arc};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId(pub u64, pub u64);
 
-/// The bit that is set in the second number of a reservation's id.
+/// The bit in a `TxnId`'s second number that marks a reservation: a lock that writes nothing.
 const RESERVATION: u64 = 1 << 63;
 
 impl TxnId {
@@ -31,15 +31,15 @@ impl TxnId {
         self.1 & RESERVATION != 0
     }
 
-    /// Whether this reservation must yield to `other`. The older reservation has priority.
+    /// Whether this reservation (a lock taken before reading) must yield to `other`, an older one.
     #[must_use]
     pub fn yields_to(self, other: TxnId) -> bool {
         other.is_reservation() && (other.1, other.0) < (self.1, self.0)
     }
 }
 
-/// The value of `seen` in a vote that makes a reservation. It matches any version of the key. Such
-/// a vote must write nothing.
+/// The expected version (`seen`) in a vote that only reserves the key, that is, locks it before it
+/// is read. It matches any version of the key. Such a vote must write nothing.
 pub const ANY_VERSION: u64 = u64::MAX;
 
 /// This bit marks the [`fingerprint`] of a tombstone. No version is that large.
@@ -90,7 +90,7 @@ pub struct Intent {
     /// The new contents. `None` if the attempt only read the key.
     pub write: Option<Datum>,
     /// Whether the attempt has committed and its write is applied. The intent then remains as a
-    /// commit marker for recovery that starts at another key.
+    /// commit marker: proof of this key's yes vote, for a recovery that starts at another key.
     pub finished: bool,
 }
 
@@ -99,7 +99,7 @@ pub struct Intent {
 pub struct LockedKey {
     /// The committed contents. Never [`Datum::Locked`].
     pub datum: Datum,
-    /// The version that wrote `datum`. Votes do not change it.
+    /// The key's version when `datum` was written. Transaction votes do not change it.
     pub written: u64,
     /// One write intent or several read intents, and any commit markers.
     #[serde(rename = "intentions")]
@@ -121,7 +121,7 @@ pub(crate) const MARKERS_MAX: usize = 4_096;
 pub const LOCKED_ABSENT: WallMillis = 0;
 /// The placeholder expiry that a key listing reports for a key with a value and an unfinished
 /// intent. Also reported instead of "no expiry" if the key has commit markers or refusals, so that
-/// the sweep finds them.
+/// the background cleanup (the sweep) finds the key.
 pub const LOCKED_PRESENT: WallMillis = 1;
 
 impl LockedKey {
@@ -155,9 +155,9 @@ impl LockedKey {
         self.intents.is_empty() && self.refused.is_empty()
     }
 
-    /// Returns the contents to store at `version`. They are unwrapped only if there is no
-    /// transaction state and `written` equals `version`. Otherwise the wrapper stays until the next
-    /// write, so that `WATCH` does not mistake a vote for a change.
+    /// Returns the contents to store at `version`: the plain `datum` if there is no transaction
+    /// state and `written` equals `version`, otherwise a `Datum::Locked`. That wrapper preserves
+    /// `written` until the next write, so that `WATCH` does not mistake a vote for a change.
     pub(crate) fn into_datum(self, version: u64) -> Datum {
         if self.written == version && self.is_free() {
             self.datum
@@ -172,7 +172,7 @@ impl LockedKey {
         open.into_iter().find(|intent| writes || intent.write.is_some())
     }
 
-    /// Like `conflict`, for a vote on `txn`. The attempt's own reservation does not block it.
+    /// Like `conflict`, for a vote on `txn`. Ignores the lock that `txn` took before reading.
     pub(crate) fn conflict_for(&self, txn: TxnId, writes: bool) -> Option<&Intent> {
         let others = self.intents.iter().filter(|other| other.txn != txn.reservation());
         let mut open = others.filter(|intent| !intent.finished);

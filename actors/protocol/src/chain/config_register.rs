@@ -119,7 +119,7 @@ impl RangeChain {
             RegisterOp::Settle => Command::Rewrite,
             RegisterOp::Change(next) => Command::Set {
                 value: next.to_value(),
-                // The configuration of epoch 1 is implicit, and never written.
+                // The first configuration (epoch 1) is never stored, so its register is empty.
                 condition: match self.state.config.epoch {
                     1 => Condition::IfAbsent,
                     _ => Condition::IfEquals(self.state.config.to_value()),
@@ -222,7 +222,7 @@ impl RangeChain {
                     core.acceptor.begin(&key, above, self.register.row.as_ref(), &mut effects);
                     self.apply_effects(core, effects, io);
                 }
-                // Flow records cover only client requests, so the register's notes are dropped.
+                // Tracing covers only client requests, so the register's trace events are dropped.
                 Effect::List { .. } | Effect::Note(_) => {}
             }
         }

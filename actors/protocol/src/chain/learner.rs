@@ -39,12 +39,13 @@ impl Learning {
 }
 
 impl Chain {
-    /// Makes this node a learner, because its store is or may be incomplete. It takes no part in
-    /// its chains until it has learned their configurations.
+    /// Makes this node a learner (a non-voter), because its store is or may be incomplete. It takes
+    /// no part in its chains until it has learned their configurations.
     ///
-    /// `peers_ceiling` is the largest ceiling of **all** peers. `resume` means that an earlier
-    /// incarnation already began to learn. Its member states date from after the loss and are kept:
-    /// in a chain that it has rejoined, it may be the only member still in sync.
+    /// `peers_ceiling` bounds the Paxos rounds that **all** peers have promised or used. `resume`
+    /// means that the node already began to learn before a restart. Its stored `MemberState`s then
+    /// date from after the data loss, and are kept: in a chain that it has rejoined, it may be the
+    /// only member still in sync.
     pub fn learn(&mut self, now: Time, peers_ceiling: u64, resume: bool, out: &mut Effects) {
         self.core.acceptor.learn(peers_ceiling, out);
         for range in self.ranges.values_mut() {

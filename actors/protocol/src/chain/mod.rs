@@ -144,9 +144,9 @@ struct RangeChain {
     reads: read::Reads,
     survey: reconfigure::SurveyState,
     survey_after: Time,
-    /// Whether the last survey found a failed member, and the chain has not changed since.
+    /// Whether the last health check (survey) found a failed member of the current chain.
     broken: bool,
-    /// Set after a restart, until another node has answered a survey.
+    /// Set after a restart, until another node answers a health check. Blocks writes at the head.
     awaiting_peer: bool,
     /// When the head next announces the chain to the replicas that are not members.
     announce_at: Time,
@@ -234,7 +234,7 @@ impl Chain {
         self.core.acceptor.voter_state()
     }
 
-    /// The durable ceiling of the configuration registers.
+    /// A durable upper bound on the Paxos rounds promised or used in the configuration registers.
     #[must_use]
     pub fn ceiling(&self) -> u64 {
         self.core.acceptor.ceiling()
@@ -250,8 +250,8 @@ impl Chain {
         self.ranges.get(&range).map(|range| &range.state)
     }
 
-    /// Whether the node votes and holds every committed write of all its ranges. A learner is never
-    /// in sync, because its member states may be left over from an earlier incarnation.
+    /// Whether the node votes and holds every committed write of all its ranges. A node that is
+    /// recovering lost data is never in sync: its stored `MemberState`s may predate the loss.
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         let votes = self.voter_state() == VoterState::Voter;
@@ -275,7 +275,7 @@ impl Chain {
         self.core.acceptor.vote();
         let first = StoredChains::first(&self.core.settings.ring, self.core.me);
         for (id, state) in first.member_states {
-            // An earlier incarnation may have stored this epoch or a later one. Keep that state.
+            // Keep the state if the node stored this epoch or a later one before a restart.
             let new = |range: &&mut RangeChain| range.state.config.epoch < state.config.epoch;
             if let Some(range) = self.ranges.get_mut(&id).filter(new) {
                 range.state = state.clone();
@@ -302,7 +302,7 @@ impl Chain {
         }
     }
 
-    /// Whether a survey or an operation on the range's configuration is in progress.
+    /// Whether a health check of the chain or an operation on its configuration is in progress.
     #[must_use]
     pub fn is_changing(&self, range: RangeId) -> bool {
         self.ranges.get(&range).is_some_and(|it| it.register.is_busy() || it.survey.is_open())
@@ -318,7 +318,8 @@ impl Chain {
         rows: Rows<'_>,
         out: &mut Effects,
     ) {
-        // An unconfirmed node ignores messages, but refuses requests, because their routers wait.
+        // Until its peers confirm whether it is new or has lost data, a node ignores messages. It
+        // still refuses client requests explicitly, because their routers wait for an answer.
         if self.voter_state() == VoterState::Unconfirmed && !matches!(message, Message::Request(_))
         {
             return;
@@ -395,7 +396,8 @@ impl Chain {
         }
     }
 
-    /// Ends a batch of messages: requests one confirmation per range for all reads of the batch.
+    /// Ends a batch of messages. For each range, the tail asks another replica to confirm that its
+    /// epoch is still current, once for all reads of the batch.
     pub fn flush(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
         let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         for range in self.ranges.values_mut() {
@@ -444,7 +446,8 @@ impl Core {
 impl RangeChain {
     fn new(core: &mut Core, id: RangeId, stored: &StoredChains, now: Time) -> RangeChain {
         let replicas = core.settings.ring.preference_list(id);
-        // A node stores its member states when it is admitted, so a missing one means lost data.
+        // A node stores a `MemberState` per range when it joins the cluster, so a missing one means
+        // lost data.
         let state = stored.member_states.get(&id).cloned().unwrap_or_else(MemberState::lost);
         let row = stored.configs.get(&id).cloned();
         RangeChain {

@@ -30,10 +30,11 @@ use crate::{
 };
 use std::collections::VecDeque;
 
-/// How long a single-member chain holds a write's answer for a confirmation, in request timeouts.
+/// How long a single-member chain delays a write's answer while it waits for another replica to
+/// confirm its epoch, in request timeouts.
 const ANSWER_TIMEOUTS: u32 = 20;
 
-/// How long a scan's request waits for a confirmation, in request timeouts. The scan then retries.
+/// How long a key scan waits for the epoch to be confirmed, in request timeouts. It then retries.
 const LISTING_TIMEOUTS: u32 = 5;
 
 /// Limit on waiting scan requests per range. Further ones are dropped, and the scan retries.
@@ -119,7 +120,7 @@ impl Reads {
         false
     }
 
-    /// Whether each of the other replicas has failed to confirm since the last response.
+    /// Whether every other replica has timed out when asked to confirm the epoch.
     pub(super) fn is_failing(&self, replicas: usize) -> bool {
         self.failed + 1 >= replicas.max(2)
     }
@@ -190,7 +191,7 @@ impl RangeChain {
         self.send_confirm(core, io);
     }
 
-    /// Whether requests are parked and no replica confirms the epoch. The only member of a chain
+    /// Whether requests are waiting and no replica confirms the epoch. The only member of a chain
     /// then accepts no writes, and must keep asking in order to notice when a replica is back.
     fn is_isolated(&self) -> bool {
         !self.parked.is_empty() && self.reads.is_failing(self.replicas.len())
@@ -319,7 +320,7 @@ impl RangeChain {
             self.reads.candidate += 1;
             self.reads.failed += 1;
             if self.is_sealed() || confirmation.covers.is_empty() && !self.is_isolated() {
-                // A confirmation would be useless: the epoch is sealed, or no read is waiting.
+                // Stop asking: this node has accepted a later configuration, or no read is waiting.
                 self.requeue(confirmation.covers);
             } else {
                 self.reads.confirmation = Some(confirmation);

@@ -171,8 +171,8 @@ impl RangeChain {
         }
     }
 
-    /// Withdraws an operator's permission to restart the chain from this node, if the chain works
-    /// without this node, and so has better data.
+    /// An operator may allow the chain to restart from this node despite its data loss. This
+    /// withdraws that permission if the chain works without this node, and so has better data.
     fn revoke_accepted_loss(&mut self, core: &Core, io: &mut ChainIo<'_>) {
         if self.state.is_loss_accepted() && self.state.config.since(core.me).is_none() {
             self.state.in_sync_since = 0;

@@ -75,7 +75,7 @@ pub(super) struct Transfer {
     intervals: VecDeque<(u64, u64)>,
     wanted: BTreeMap<Key, Stamp>,
     changed: u64,
-    /// Rows changed by the previous `Mirror` pass.
+    /// The number of rows that changed in the previous pass of copying the tail (`Mirror`).
     previously_changed: Option<u64>,
     /// This pass skipped values because the disk is nearly full.
     skipped_values: bool,
@@ -341,7 +341,7 @@ impl RangeChain {
         };
         let records: Vec<_> = body.records.iter().filter(matches).collect();
         if records.is_empty() {
-            // The records were collected meanwhile, or the source has lost its store.
+            // The listed keys were garbage-collected meanwhile, or the source has lost its store.
             return self.give_up(io.now.mono);
         }
         for (key, record) in records {

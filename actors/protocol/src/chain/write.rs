@@ -25,7 +25,7 @@ use crate::{
 };
 use std::{collections::VecDeque, time::Duration};
 
-/// Limit on parked requests per range. Further ones are refused.
+/// Limit on requests per range that wait for a working chain. Further ones are refused.
 const PARKED_MAX: usize = 4_096;
 
 /// Limit on keys with unacknowledged writes. At the limit the head refuses writes to other keys.
@@ -40,7 +40,7 @@ const ACK_EVERY: Duration = Duration::from_millis(10);
 
 const ACKS_MAX: usize = 256;
 
-/// A request that waits for a working chain or for a confirmation.
+/// A request that waits for a working chain, or for another replica to confirm the epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Parked {
     pub(super) from: NodeId,
@@ -121,8 +121,8 @@ impl RangeChain {
         None
     }
 
-    /// Whether the head may apply a new write: not while it suspects a broken chain. A parked
-    /// request can still be answered with "not applied", while an applied one cannot.
+    /// Whether the head may apply a new write: not while it suspects a broken chain. A write that
+    /// is held back can still be refused as "not applied", while an applied one cannot.
     fn may_apply(&self) -> bool {
         let isolated = self.is_alone() && self.reads.is_failing(self.replicas.len());
         !(self.survey.is_open() || self.broken || self.awaiting_peer || isolated)
@@ -146,8 +146,8 @@ impl RangeChain {
         if read && Some(parked.from) != config.tail() { config.tail() } else { config.head() }
     }
 
-    /// Serves the parked requests, or passes them to the responsible member, once the chain works.
-    /// A request waits at only one node, so that node's "not applied" is final.
+    /// Serves the waiting requests, or passes them to the head or tail, once the chain works. A
+    /// request waits at only one node, so if that node refuses it, no other node can apply it.
     pub(super) fn release(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         for parked in std::mem::take(&mut self.parked) {
             let responsible = self.responsible_member(&parked).filter(|node| *node != core.me);
@@ -214,8 +214,8 @@ impl RangeChain {
         io.send(to, Forward { range: self.id, config, key, record, answers });
     }
 
-    /// Sends the answers of committed writes. A chain of one member first needs a confirmation, so
-    /// a range stops when two of its three replicas are gone.
+    /// Sends the answers of committed writes. A chain of one member first has another replica
+    /// confirm its epoch, so a range stops serving when two of its three replicas are gone.
     fn send_answers(&mut self, core: &Core, answers: Vec<Answer>, io: &mut ChainIo<'_>) {
         for answer in answers {
             if self.is_alone() {

@@ -1,5 +1,6 @@
-//! Reference counts for pruning rule 5 of the search. For each state that a required operation
-//! needs, they count the remaining operations that need it and those that may produce it.
+//! Reference counts that let the search backtrack once a needed state is unreachable (its rule 5).
+//! A state is *needed* if an operation with a known reply is legal only in that state. For each
+//! such state, the remaining operations that need it and those that may produce it are counted.
 
 #![expect(
     clippy::indexing_slicing,
@@ -9,7 +10,8 @@
 use super::search::{End, Model, Produces, Timed};
 use std::collections::BTreeMap;
 
-/// Limit on calls of [`Model::may_produce`] before a search. Beyond it, rule 5 is disabled.
+/// Limit on calls of [`Model::may_produce`] before a search. If more would be necessary, the search
+/// does not prune by unreachable states.
 const CHECKS_MAX: usize = 10_000_000;
 
 pub(super) struct Needs {
@@ -61,7 +63,7 @@ pub(super) fn collect<M: Model>(
         needs.put_back(op);
     }
     if !affordable {
-        // Disable rule 5: an extra producer that is never taken keeps every state reachable.
+        // Disable this pruning: an extra producer that is never taken keeps every state reachable.
         needs.producers.iter_mut().for_each(|producers| *producers += 1);
     }
     (needs, indices)

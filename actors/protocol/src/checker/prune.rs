@@ -67,7 +67,7 @@ fn by_groups(
     }
 }
 
-/// Drops the reply of a successful `DEL`, which makes the operation blind.
+/// Drops the reply of a successful `DEL`, which makes the operation legal in every state.
 fn drop_del_reply((index, op): &Item) -> Item {
     let mut op = op.clone();
     if let ObservedOp { command: Command::Del, reply: reply @ Some(Reply::Int(1)) } = &mut op.op {
@@ -76,7 +76,7 @@ fn drop_del_reply((index, op): &Item) -> Item {
     (*index, op)
 }
 
-/// For each item, whether it is in the closure of the items that `seed` selects.
+/// For each item, whether `seed` selects it, or it could have observed such an item, transitively.
 fn closure(
     register: Register,
     items: &[Item],

@@ -129,7 +129,7 @@ fn text(number: i64) -> Value {
 }
 
 impl Register {
-    /// Returns `op` without its reply, or `None` if `op` is pure and so would constrain nothing.
+    /// Returns `op` without its reply, or `None` if `op` is read-only and would constrain nothing.
     pub(super) fn forget_reply(&self, op: &ObservedOp) -> Option<ObservedOp> {
         (!self.is_pure(op)).then(|| ObservedOp { command: op.command.clone(), reply: None })
     }

@@ -126,11 +126,11 @@ enum SearchStep {
     Optional(usize),
 }
 
-/// A configuration on the current path.
+/// A node on the current search path: a set of linearized operations and the resulting state.
 struct SearchNode {
     /// The step that led to this configuration. `None` at the root.
     step: Option<SearchStep>,
-    /// The pure operations that were taken together with `step`.
+    /// The read-only operations that were linearized immediately after `step`.
     pure: Vec<usize>,
     /// An index into `Search::states`.
     state: usize,
@@ -138,11 +138,11 @@ struct SearchNode {
     required: Vec<usize>,
     /// The index in `Search::kinds` of the optional operations to try next.
     kind: usize,
-    /// The number of consecutive optional steps that led here.
+    /// How many consecutive steps before this node took an operation with an unknown outcome.
     optional_streak: usize,
 }
 
-/// Equal optional operations, sorted by call time.
+/// A group of equal operations with unknown outcomes, sorted by call time.
 struct OptionalKind {
     ops: Vec<usize>,
 }
@@ -152,12 +152,12 @@ struct Search<'a, M: Model> {
     ops: &'a [Timed<M::Op>],
     list: Entries,
     needs: Needs,
-    /// For each interned state, its index in `needs`, if an operation needs it.
+    /// For each state in `states`, its index in `needs`, if some operation is legal only in it.
     needed: Vec<Option<usize>>,
     /// The index in `needs` of each needed state.
     need_indices: BTreeMap<M::State, usize>,
     kinds: Vec<OptionalKind>,
-    /// Indices of the `kinds` whose effect depends on the state.
+    /// Indices of the groups in `kinds` whose operation depends on the state that it finds.
     state_dependent: Vec<usize>,
     states: Vec<M::State>,
     ids: BTreeMap<M::State, usize>,
@@ -221,7 +221,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
         let horizon = self.list.horizon();
         while let Some(kind) = self.kinds.get(self.path[node].kind) {
-            // Kinds are sorted by their first call, so no later kind has been called either.
+            // The groups are sorted by their first call, so all later ones also start too late.
             if kind.ops.first().is_none_or(|op| self.ops[*op].call > horizon) {
                 return None;
             }
@@ -266,7 +266,8 @@ impl<'a, M: Model> Search<'a, M> {
         })
     }
 
-    /// Whether `next` is also reached without one of the optional operations just before `op`.
+    /// Whether the state `next` is also reached if one of the unknown-outcome operations directly
+    /// before `op` is left out.
     fn has_redundant_step(&self, node: usize, op: usize, next: &M::State) -> bool {
         let first = node - self.path[node].optional_streak;
         (first..node).any(|left_out| {
@@ -283,7 +284,8 @@ impl<'a, M: Model> Search<'a, M> {
         self.used.binary_search_by_key(&kind, |used| used.0).map_or(0, |at| self.used[at].1)
     }
 
-    /// Takes `step` and all pure operations that become legal. Backtracks if rule 4 or 5 applies.
+    /// Takes `step` and all read-only operations that become legal. Backtracks if the result was
+    /// already explored (rule 4), or a state that an operation needs is unreachable (rule 5).
     fn enter(&mut self, step: Option<SearchStep>, state: usize) {
         let op = match step {
             Some(SearchStep::Required(op)) => {
@@ -337,7 +339,8 @@ impl<'a, M: Model> Search<'a, M> {
         })
     }
 
-    /// Marks the current configuration as visited. Returns false if rule 4 prunes it.
+    /// Marks the current search node as visited. Returns false if an earlier visit had the same
+    /// state and required operations, and a subset of the optional ones (rule 4).
     fn visit(&mut self, state: usize) -> bool {
         let visited = self.visited.entry((self.taken, state)).or_default();
         if visited.iter().any(|other| is_subset(other, &self.used)) {
@@ -483,7 +486,7 @@ impl Entries {
         }
     }
 
-    /// Puts `op` back into the list. Operations must return in reverse order of [`Self::lift`].
+    /// Puts `op` back into the list. Calls must undo those of [`Self::lift`] in reverse order.
     fn unlift(&mut self, op: usize) {
         for entry in [self.count + op, op] {
             let (before, after) = (self.previous[entry], self.next[entry]);

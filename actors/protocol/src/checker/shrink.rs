@@ -102,7 +102,8 @@ impl SearchBudget {
         search(&self.register, &ops, STEPS_MAX) == SearchResult::Impossible
     }
 
-    /// Like [`Self::impossible`], with the larger limit for prefixes and outside the budget.
+    /// Like [`Self::impossible`], but limited by `PREFIX_STEPS_MAX`, and exempt from
+    /// `SEARCHES_MAX`.
     fn impossible_prefix(&self, items: &[Item]) -> bool {
         let ops: Vec<_> = items.iter().map(|(_, op)| op.clone()).collect();
         search(&self.register, &ops, PREFIX_STEPS_MAX) == SearchResult::Impossible
@@ -144,7 +145,7 @@ fn prefix(register: Register, items: &[Item], end: u64) -> Vec<Item> {
         .collect()
 }
 
-/// Converts an operation to one with an unknown outcome. Returns `None` if it is pure.
+/// Converts an operation to one with an unknown outcome. Returns `None` if it is read-only.
 fn optional(register: Register, (index, op): &Item) -> Option<Item> {
     let forgotten = register.forget_reply(&op.op)?;
     Some((*index, Timed { op: forgotten, call: op.call, end: End::Optional }))
@@ -158,7 +159,7 @@ fn relax(
     mut relaxed_ops: Vec<Item>,
 ) -> (Vec<Item>, Vec<Item>) {
     let register = budget.register;
-    // Try pure operations first: a write and a read are a clearer example than two reads.
+    // Try to drop reads first: a write and a read are a clearer counterexample than two reads.
     required.sort_by_key(|(_, op)| !register.is_pure(&op.op));
     let mut group = required.len().div_ceil(2).max(1);
     loop {
@@ -185,7 +186,8 @@ fn relax(
     }
 }
 
-/// Keeps only the optional operations without which a required one would look unneeded (step 4).
+/// Keeps only those unknown-outcome operations that explain the counterexample: without them, one
+/// of the `required` operations would look irrelevant to the violation (step 4).
 fn keep_explanatory(
     budget: &SearchBudget,
     required: &[Item],

@@ -21,7 +21,7 @@ names! {
         Scan = "scan",
         /// The membership table.
         Membership = "membership",
-        /// The flow recorder.
+        /// The recorder of trace events.
         Flow = "flow",
     }
 }
@@ -34,14 +34,14 @@ pub mod callers {
     pub const DETECTOR: u64 = 1;
     /// The caller id of anti-entropy.
     pub const CATCH_UP: u64 = 2;
-    /// The caller id of the tombstone sweep.
+    /// The caller id of the sweep, the background task that removes old tombstones.
     pub const SWEEP: u64 = 3;
     /// The caller id of key scans.
     pub const SCAN: u64 = 4;
     /// The caller id of chain replication.
     pub const CHAIN: u64 = 5;
-    /// The caller id of quorum reads. All routers of a node share it: the key identifies the
-    /// router, and the RPC's number identifies the operation.
+    /// The caller id of quorum reads, shared by all routers of a node. A response finds its router
+    /// by the key, and its operation by the RPC's sequence number.
     pub const ROUTER: u64 = 6;
     /// The caller id of requests for a peer's status.
     pub const PEER_STATUS: u64 = 7;

@@ -1,4 +1,4 @@
-//! Messages of anti-entropy, scans and the tombstone sweep.
+//! Messages of anti-entropy, key scans and tombstone garbage collection.
 
 use super::RpcId;
 use crate::{
@@ -26,7 +26,7 @@ pub struct Digests {
     /// One [digest](crate::register::digest) per bucket. A scan gets [key
     /// counts](crate::register::counts) instead.
     pub buckets: Vec<u64>,
-    /// Whether the sender is a voter. A learner's rows cannot be trusted.
+    /// Whether the sender votes. If not, it may have lost data, and its rows cannot be trusted.
     pub votes: bool,
     /// The number of live keys in the range. For a scan it excludes expired keys.
     pub live: u64,
@@ -58,7 +58,8 @@ pub struct Listed {
     pub next: Option<u64>,
     /// Whether the sender is a voter.
     pub votes: bool,
-    /// The sender's durable absent floor: tombstones up to this round may have been collected.
+    /// The sender may have garbage-collected tombstones with ballot rounds up to this durable
+    /// bound.
     pub absent_floor: u64,
 }
 

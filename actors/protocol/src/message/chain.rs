@@ -39,7 +39,8 @@ pub enum RegisterMessage {
     State(State),
     /// The replica abstains.
     NoVote(NoVote),
-    /// A learner's request to rewrite the register, because the other two replicas differ.
+    /// Asks for a rewrite of the register, so that its replicas agree. Sent by a node that lost its
+    /// data and found that the other two replicas differ.
     Settle,
 }
 
@@ -83,7 +84,7 @@ pub struct Acked {
     pub range: RangeId,
     /// The sender's epoch.
     pub epoch: u64,
-    /// The committed stamp of each key.
+    /// The ballot and version that the tail has stored for each key.
     pub entries: Vec<(Key, Option<Stamp>)>,
 }
 

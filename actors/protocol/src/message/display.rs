@@ -55,7 +55,7 @@ impl fmt::Display for Message {
             Message::Confirm(m) => write!(f, " range={} e{}", m.range, m.config.epoch),
             Message::Confirmed(m) => write!(f, " range={} e{}", m.range, m.epoch),
             Message::Survey(m) => write!(f, " range={} e{}", m.range, m.config.epoch),
-            // `Level` means in sync. The old name stays, because flow records store this text.
+            // `Level` is the old name of `InSync`. It stays, because stored traces contain it.
             Message::Present(m) if m.fitness == Fitness::InSync => {
                 write!(f, " range={} e{} Level", m.range, m.epoch)
             }

@@ -1,4 +1,4 @@
-//! Messages for failure detection, membership, flow records and client notifications.
+//! Messages for failure detection, membership, tracing and client notifications.
 
 use super::RpcId;
 use crate::record::{Key, Value, dedup::OpId};
@@ -38,11 +38,11 @@ pub struct Welcome {
     pub known_store: u64,
     /// The largest incarnation of the starting node that the peer has seen.
     pub incarnation: u64,
-    /// The peer's ceiling.
+    /// An upper bound on the Paxos rounds that the peer has promised or used.
     pub ceiling: u64,
 }
 
-/// Asks a node to save its in-memory flow records for a request that was slow, failed or was
+/// Asks a node to save its in-memory trace events for a request that was slow, failed or was
 /// retried. Only diagnostics depend on it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Keep {
@@ -61,8 +61,8 @@ pub struct News {
     pub topic: Topic,
     /// The channel or the key.
     pub name: Value,
-    /// The published message. For `Awaited`: the sender's wait queue and the age of its oldest
-    /// waiter, or empty.
+    /// The published message. For `Awaited`: what the sender's blocked clients wait for, and how
+    /// long the oldest has waited; or empty.
     pub body: Value,
 }
 

@@ -25,9 +25,10 @@ pub struct Request {
     pub command: Command,
     /// Milliseconds within which the coordinator should answer, by its own clock.
     pub timeout_ms: u32,
-    /// The time after which no coordinator may start the request, because its deduplication entry
-    /// may have been collected with a tombstone. It refers to the steady clock of the node that
-    /// holds the request, so a sender converts it to the receiver's clock.
+    /// The time after which no coordinator may start the request: the key's tombstone may be gone
+    /// by then, and with it the proof that the request was already applied. The time is on the
+    /// monotonic clock of the node that holds the request, so a sender converts it for the
+    /// receiver.
     pub expires: WallMillis,
 }
 

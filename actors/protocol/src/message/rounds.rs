@@ -101,7 +101,7 @@ impl StoredRecord {
     }
 }
 
-/// The replica abstains from a round, because it is a learner, is overloaded, or lacks disk space.
+/// The replica abstains, because it is recovering lost data, is overloaded, or lacks disk space.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NoVote {
     /// The key.

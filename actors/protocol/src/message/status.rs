@@ -20,7 +20,7 @@ pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(200);
 /// Requests a peer's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskCondition {
-    /// The RPC id. Its sequence number is the time of the caller's steady clock.
+    /// The RPC id. Its sequence number is the time of sending, by the caller's monotonic clock.
     pub rpc: RpcId,
 }
 
@@ -31,7 +31,7 @@ pub struct Condition {
     pub rpc: RpcId,
     /// The wall clock, in Unix milliseconds.
     pub wall: WallMillis,
-    /// The steady clock, in Unix milliseconds.
+    /// The node's monotonic clock, which started at the wall-clock time, in Unix milliseconds.
     pub steady: WallMillis,
     /// The store's id.
     pub store: u64,

@@ -180,7 +180,7 @@ messages! {
     11 Probe:        Detector    -> Detector,    Other,   IN_ORDER;
     12 Alive:        Detector    -> Detector,    Other,   IN_ORDER;
     13 Missed:       Detector    -> Sync,        Other,   IN_ORDER;
-    // Anti-entropy, scans and the sweep.
+    // Anti-entropy, key scans and tombstone garbage collection.
     14 AskDigests:   Caller       -> Replica,     Other,   IN_ORDER;
     15 Digests:      Replica     -> Caller,       Other,   IN_ORDER;
     16 AskList:      Caller       -> Replica,     Other,   IN_ORDER;

@@ -153,7 +153,7 @@ impl Headroom {
             Headroom::Low => record.datum.value().is_none_or(|new| {
                 let old = stored.and_then(|stored| stored.datum.value());
                 let intends = |stored: &Record| matches!(&stored.datum, Datum::Locked(locked) if locked.intends(new));
-                // A transaction may finish, because its intent already holds the new value.
+                // A transaction may commit, because the stored record already holds its new value.
                 old.is_some_and(|old| new.len() < old.len() || new == old)
                     || stored.is_some_and(intends)
             }),

@@ -73,15 +73,15 @@ impl Incarnations {
         self.0.is_empty()
     }
 
-    /// Whether a peer remembers something that this directory has forgotten. `commits` is the
-    /// store's last commit at the start of the current incarnation.
+    /// Whether this directory is an older copy: a peer has seen a start or a commit that it lacks.
+    /// `commits` is the store's last commit at the start of the current incarnation.
     #[must_use]
     pub fn is_rolled_back(&self, past: PeerRecollection, commits: u64) -> bool {
         let (Some(first), Some(current)) = (self.0.first(), self.0.last()) else { return false };
         if past.replaced {
             return true;
         }
-        // Ignore incarnations before the first recorded one: their data was since lost or recopied.
+        // Starts before the first recorded one prove no rollback: their data was lost or recopied.
         if past.incarnation < *first || past.incarnation == *current {
             return false;
         }
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(peer.later_than(1, 40), Some(30));
         assert!(peer.recollection(1, 7).replaced);
         assert_eq!((peer.store, peer.latest_store, peer.later_than(2, 30)), (1, 2, None));
-        // If the replaced store is admitted anyway, it replaces the other one.
+        // If the old store 1 is accepted again, store 2 becomes the replaced one.
         peer.observe(1, 50);
         assert_eq!((peer.former.as_slice(), peer.later_than(1, 50)), (&[2][..], None));
     }

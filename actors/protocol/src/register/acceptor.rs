@@ -38,9 +38,9 @@ pub enum VoterState {
 /// The acceptor's persistent state, apart from the records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AcceptorState {
-    /// No round above this one was promised or used.
+    /// An upper bound on the Paxos rounds that this node has promised or used.
     pub ceiling: u64,
-    /// The largest round of a collected tombstone.
+    /// The largest ballot round among the tombstones that were garbage-collected here.
     pub absent_floor: u64,
 }
 
@@ -74,7 +74,8 @@ impl Acceptor {
         self.voter_state
     }
 
-    /// The ceiling, which is durable once the effects returned so far have been executed.
+    /// The upper bound on the rounds promised or used. It is durable once the effects returned so
+    /// far have been executed.
     #[must_use]
     pub fn ceiling(&self) -> u64 {
         self.promises.ceiling()
@@ -85,8 +86,8 @@ impl Acceptor {
         self.absent_floor
     }
 
-    /// Becomes a learner. `peers_ceiling` must be the largest ceiling of **all** peers, so that the
-    /// floor covers every promise that this node has forgotten.
+    /// Stops voting after a data loss, and refuses every round up to `peers_ceiling`. That must
+    /// bound the rounds of **all** peers, so that this node honors every promise it has forgotten.
     pub fn learn(&mut self, peers_ceiling: u64, out: &mut Effects) {
         self.voter_state = VoterState::Learner;
         self.promises.raise_floor(peers_ceiling, out);
@@ -143,7 +144,7 @@ impl Acceptor {
         if stamp.ballot < promised {
             return Self::refuse(from, &key, stamp.ballot, promised, out);
         }
-        // A later version of the same ballot includes this one, so the vote needs no write.
+        // If a later version of this ballot is stored, it includes this one: vote without a write.
         if stored.is_none_or(|stored| stored.stamp < stamp) {
             if !self.headroom.admits(&record, stored) {
                 let (round, reason) = (Round::Ballot(stamp.ballot), Reason::Overloaded);
@@ -167,7 +168,7 @@ impl Acceptor {
         out.push(Effect::Send { to: from, message });
     }
 
-    /// Builds a voter's response to a query. It reports durable state, so it waits for no sync.
+    /// Builds a voter's response to a query. The record is already durable, so no fsync is needed.
     #[must_use]
     pub fn answer_to(request: &Query, stored: Option<&Record>) -> State {
         let stored = match stored {
@@ -200,7 +201,8 @@ impl Acceptor {
         }
     }
 
-    /// Removes a tombstone that all replicas hold, and raises the absent floor to its round.
+    /// Removes a tombstone that all replicas hold. From then on, keys without a record refuse every
+    /// round up to the tombstone's, so that a delayed accept cannot bring the value back.
     pub fn collect(&mut self, request: &Collect, stored: Option<&Record>, out: &mut Effects) {
         let Some(record) = stored.filter(|record| record.stamp == request.stamp) else { return };
         if record.datum.deleted_at().is_none() {

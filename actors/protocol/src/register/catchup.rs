@@ -99,7 +99,7 @@ pub struct CatchUp {
     until: Time,
     /// Replicas that take part in the current range, including this node.
     participants: Vec<NodeId>,
-    /// Buckets that differed in every comparison of the current check.
+    /// Buckets whose digests differed in every comparison since this check of the range began.
     differing: Vec<usize>,
     /// Consecutive comparisons that have not shrunk `differing`.
     fruitless: u32,
@@ -109,8 +109,9 @@ pub struct CatchUp {
     wanted: BTreeMap<NodeId, BTreeMap<Key, Stamp>>,
     to_repair: VecDeque<Key>,
     repairing: BTreeSet<Key>,
-    /// Keys that the previous check found missing, each with the stamp to reach. The first check
-    /// fixes that stamp, so that continuing writes cannot prolong the pass.
+    /// Keys in which this replica was behind at the previous check of the range, each with the
+    /// ballot and version to reach. The first check fixes that target, so that continuing writes
+    /// cannot prolong the pass.
     missing: BTreeMap<Key, Stamp>,
     still_missing: BTreeMap<Key, Stamp>,
     checks: u32,
@@ -203,7 +204,7 @@ impl CatchUp {
                 }
             }
             CatchUpStage::Listing { .. } => self.give_up_range(now, out),
-            // Repairs have their own deadlines, and always end.
+            // Only key rewrites are pending. They have their own deadlines, so keep waiting.
             CatchUpStage::Copying { from: None, .. } => self.until = now + RPC_TIMEOUT,
             CatchUpStage::Copying { .. } => self.give_up_range(now, out),
         }
@@ -214,7 +215,7 @@ impl CatchUp {
             (CatchUpStage::Digests { rpc, answers, learners }, Message::Digests(body))
                 if *rpc == body.rpc =>
             {
-                // Another learner's rows cannot be trusted.
+                // A peer that does not vote may have lost data, so its digests are ignored.
                 if body.votes || from == self.me {
                     answers.insert(from, body);
                 } else {
@@ -246,9 +247,9 @@ impl CatchUp {
         }
     }
 
-    /// Abandons the current range if `peer`, which has lost its store, is one of its replicas: its
-    /// rows no longer prove its votes. Call this before sending the peer a `Welcome`. A later pass
-    /// retries the range.
+    /// Abandons the current range if `peer`, which has lost its store, is one of its replicas: the
+    /// rows that it listed earlier no longer count as votes. Call this before answering the peer's
+    /// greeting with a `Welcome`. A later pass retries the range.
     pub fn forget(&mut self, now: Time, peer: NodeId, out: &mut Vec<Step>) {
         let affected = self
             .ranges
@@ -310,7 +311,8 @@ impl CatchUp {
         let may_shrink = !self.differing.is_empty()
             && self.fruitless < FRUITLESS_COMPARISONS
             && self.comparisons < COMPARISONS_MAX;
-        // Compare again only if all responded: equal buckets may still differ at a silent replica.
+        // Repeat the comparison only if all replicas responded. Otherwise it could rule out a
+        // bucket that differs only at the silent replica.
         let all_answered = answers.len() == self.ring.replicas();
         if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
             return self.ask_digests(now, *range, out);
@@ -377,7 +379,8 @@ impl CatchUp {
             None => rows.values().find(collected).map(|row| row.stamp),
         };
         let others: Vec<_> = answers.keys().filter(|from| **from != self.me).collect();
-        // Only a row proves a vote. A replica's absent floor may come from another key.
+        // A peer counts as holding a tombstone only if it lists the row. Its largest collected
+        // round (`absent_floor`) proves nothing, because that may come from another key.
         let stamps: Vec<_> =
             others.iter().map(|from| rows.get(*from).map(|row| row.stamp)).collect();
         let agreed = stamps.len() + 1 == self.ring.replicas()
@@ -439,8 +442,8 @@ impl CatchUp {
         }
     }
 
-    /// Installs fetched records. Only the exact stamp that both others listed is known to be
-    /// chosen, so a newer record is left to the next check.
+    /// Installs fetched records. Only the ballot and version that both other replicas listed is
+    /// known to be chosen, so a newer record is left to the next check of the range.
     fn copy(&mut self, now: Time, from: NodeId, body: Records, out: &mut Vec<Step>) {
         let Some(wanted) = self.wanted.get_mut(&from) else { return };
         let none = body.records.is_empty();
@@ -473,7 +476,7 @@ impl CatchUp {
         } else if self.checks == 1 {
             self.start_range(now, out);
         } else {
-            // Give installs and accepts time to arrive before the next check.
+            // Give copied records and writes in flight time to arrive before checking again.
             self.until = now + RETRY_EVERY / 10;
         }
     }

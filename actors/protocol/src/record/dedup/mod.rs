@@ -31,9 +31,10 @@ use std::fmt;
 /// largest key (64 KiB), and 64 KiB for everything else.
 pub const RESULTS_BYTES_MAX: usize = 896 * 1024;
 
-/// Limit on the results per router in one record. If more than five routers write the key, they
-/// share five times this number. The limit is reached only while one operation hangs and others
-/// overtake it. Every result enlarges each accept of the key.
+/// Limit on the results per router in one record, because each `Accept` of the key carries them
+/// all. If more than five routers write the key, they share five times this number. The limit is
+/// reached only while one operation hangs, which keeps the results of later ones from being
+/// dropped.
 pub const RESULTS_MAX: usize = 4_096;
 
 /// The maximum encoded size of a result, excluding its reply.
@@ -274,7 +275,9 @@ mod tests {
             watermarks.raise(NodeId(4), Finished { incarnation: 1, routers, below: 6 });
         }
         decoded.forget_finished(&watermarks);
-        // In order: finished, in flight, other router's number, later incarnation, invalid report.
+        // Only the first operation is finished. The second is at the watermark, the third belongs
+        // to another router, the fourth to a later incarnation, and the fifth's watermark was
+        // invalid.
         let expected = [DedupStatus::Stale, applied(6), applied(5), applied(4), applied(4)];
         assert_eq!(ops.map(|op| decoded.lookup(op)), expected);
         assert_eq!(decoded.len(), 4);

@@ -33,7 +33,7 @@ pub struct Watermarks(Option<Arc<BTreeMap<NodeId, NodeWatermarks>>>);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct NodeWatermarks {
     incarnation: u64,
-    /// The [`Finished::below`] of each router, indexed by its residue class.
+    /// The [`Finished::below`] of each router, indexed by sequence number modulo the router count.
     below: Vec<u64>,
 }
 
