@@ -190,14 +190,16 @@ controls! {
     control_chain_unknown_reported_as_not_applied: Chain HonestUnknown 0,
 }
 
-/// Even with the `installs` invariant ignored, the control is caught, because data is lost.
+/// If anti-entropy installs unchosen records, data is lost. So this negative control is caught even
+/// with the `installs` invariant ignored.
 #[test]
 fn installing_any_newer_record_loses_chosen_or_observed_data() {
     let violation = caught(Rule::InstallChosen, Strategy::Quorum, 20, &["installs"]);
     assert!(["chosen", "linearizability"].contains(&violation.rule), "{violation:?}");
 }
 
-/// A late request whose result was dropped is applied again, and clients observe that.
+/// If the deduplication table forgets that an operation has ended, a late duplicate of it is
+/// applied again, and clients observe that.
 #[test]
 fn control_results_dropped_without_making_their_requests_stale() {
     let inner = &["stamps", "chosen", "installs", "counts"];

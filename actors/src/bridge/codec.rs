@@ -37,11 +37,13 @@ const LENGTH_BYTES: usize = 4;
 /// The smallest length that a frame may declare: tag and checksum of an empty body.
 const FOLLOWING_MIN: usize = 6;
 
-/// The largest frame that needs no announcement. No configuration has a smaller limit.
+/// The largest frame that is sent without an `ANNOUNCEMENT` of its length. Every receiver accepts
+/// this size, whatever its configured limit.
 pub const PLAIN_BYTES_MAX: usize = 960 * 1024;
 /// The largest frame: the largest configurable value plus its metadata.
 pub const FRAME_BYTES_MAX: usize = 1 << 30;
-/// The tag of an announcement. Its body is the length of the next frame, u32 LE, header included.
+/// The tag of a frame that announces a large frame. Its body is the length of the next frame, u32
+/// LE, header included.
 pub const ANNOUNCEMENT: u16 = 0x7fff;
 pub const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + LENGTH_BYTES;
 
@@ -152,7 +154,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// `limit` is the largest unannounced frame, in bytes, header included.
+    /// `limit` is the largest frame accepted without an `ANNOUNCEMENT`, in bytes, header included.
     #[must_use]
     pub fn new(limit: usize) -> Decoder {
         Decoder { limit }

@@ -29,8 +29,8 @@ use std::{
 };
 use tokio::{task::spawn_local, time::timeout};
 
-/// How long a dialer waits for the dial-back: half its handshake timeout, so that the log can name
-/// the slow step.
+/// How long the listener waits for its dial-back to the connecting peer: half of that peer's
+/// handshake timeout, so that the log can name the dial-back as the slow step.
 const WAIT: Duration = Duration::from_millis(500);
 
 /// The incarnations that have answered at the peers' addresses.
@@ -115,9 +115,9 @@ impl DialBack {
             self.note(answerer);
             return Ok(answerer);
         };
-        // Dial both in parallel, because the configured address may time out. An answer from it
-        // wins immediately: a host with several addresses may dial from one on which it does not
-        // listen.
+        // Dial both addresses in parallel, because the configured one may time out. An answer from
+        // the configured address wins immediately: a host with several addresses may dial from one
+        // on which it does not listen.
         let configured = pin!(configured);
         let moved = pin!(with_timeout(self.identify_at(net, elsewhere, peer.id)));
         let (configured, moved) = match select(configured, moved).await {

@@ -215,7 +215,7 @@ impl ProofKey {
 struct Transcript {
     hello: Hello,
     offer: Offer,
-    /// `PeerRecollection::default()` in versions before [`VERSION_PAST`].
+    /// What the listener remembers of the dialer; the default before [`VERSION_PAST`].
     past: PeerRecollection,
 }
 
@@ -376,7 +376,7 @@ mod tests {
         }
     }
 
-    /// Returns a recollection for nodes 1 and 2, and `None` for any other dialer.
+    /// Returns what the listener remembers of nodes 1 and 2, and `None` for any other dialer.
     fn remembers(hello: &Hello) -> Option<PeerRecollection> {
         let past = PeerRecollection { incarnation: 300, commits: 7, replaced: true };
         [1, 2].contains(&hello.from.0).then_some(past)

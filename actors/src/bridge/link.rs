@@ -72,8 +72,8 @@ const STABLE_AFTER: Duration = Duration::from_millis(500);
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Connections that are logged before the rate limit applies: enough for a few restarts.
 pub(super) const CONNECTION_LOG_BURST: u32 = 4;
-/// How often the link yields before a write: a message can wake a reader, a router and a
-/// coordinator in turn.
+/// How often the link's task yields before a write, so that more messages share the write. One
+/// message can wake three tasks in sequence: a reader, a router and a coordinator.
 const TURNS: usize = 3;
 /// The capacity in bytes that an empty buffer may keep.
 const IDLE_CAPACITY_MAX: usize = 1024 * 1024;
@@ -184,7 +184,8 @@ impl PeerClock {
             PeerClock::OldVersion => {
                 let now = now();
                 let half = u64::try_from(grace.as_millis() / 2).unwrap_or(u64::MAX);
-                // The wall clock may have been set, and then differs from the steady clock.
+                // Convert the deadline from the monotonic (steady) clock to the wall clock. The two
+                // differ if the wall clock has been set.
                 let ahead = now.wall.cast_signed().saturating_sub(now.steady.cast_signed());
                 request.expires.saturating_add_signed(ahead).saturating_add(half)
             }
@@ -258,7 +259,8 @@ impl Link {
             return (Sent::Unconnected, 0, false);
         }
         let waiting = queue.waiting.len() + queue.writing_bytes;
-        // A value stored under a larger limit must still get through, alone if necessary.
+        // An empty buffer takes a frame of any valid size, because a value that was stored under a
+        // larger size limit must still reach the peer.
         let limit = if waiting == 0 {
             codec::FRAME_BYTES_MAX
         } else {
@@ -271,7 +273,8 @@ impl Link {
             Message::Request(request) => {
                 let clock = recorder.clock();
                 if request.expires < clock.steady() {
-                    // Otherwise `NO_DEADLINE` would give the expired request a new lifetime.
+                    // Drop the expired request. If the peer's clock is unknown, it would be sent
+                    // with `NO_DEADLINE` and get a new lifetime.
                     return (Sent::TooLate, 0, false);
                 }
                 let expires =
@@ -304,8 +307,8 @@ impl Link {
         self.0.redial.notify_one();
     }
 
-    /// Shortens the backoff to its minimum after another peer was reached. The minimum stays, so
-    /// that peers which accept and close do not make this node spin.
+    /// Shortens the backoff to its minimum after another peer was reached. The backoff is not
+    /// skipped, so that peers which accept and close do not make this node spin.
     pub(super) fn redial_soon(&self) {
         self.0.others.notify_one();
     }
@@ -387,8 +390,8 @@ impl Link {
                     failures += 1;
                     self.0.counters.lock().dial_failures += 1;
                     addresses.failed(peer);
-                    // Only `info`: peers start and stop, and the failure detector warns if a
-                    // request times out.
+                    // Logged as `info`, not as a warning: peers routinely start and stop, and the
+                    // failure detector warns if a request times out.
                     let line =
                         || format!("cannot reach node {peer} at {}: {error}", addresses.name(peer));
                     self.0.logs.unreachable.info(line);
@@ -545,8 +548,8 @@ struct DroppedFrames {
 }
 
 impl Queue {
-    /// Starts a connection attempt. The peer's clock is reset, because a new incarnation may
-    /// answer.
+    /// Starts a connection attempt. Forgets the peer's clock offset, as the peer may have
+    /// restarted.
     fn dial(&mut self) {
         self.state = State::Dialing;
         self.clock = PeerClock::Unknown;

@@ -61,7 +61,8 @@ impl LiveRows {
     }
 }
 
-/// Encodes a range's counts as the total of live keys and the list described in the module comment.
+/// Encodes a range's counts as the total of live keys and a list: the total of expiring keys, then
+/// (database, live, expiring) for each nonempty database except 0.
 #[must_use]
 pub fn encode_counts(counts: &KeyCounts) -> (u64, Vec<u64>) {
     let KeyCount { live, expiring } = sum(counts);

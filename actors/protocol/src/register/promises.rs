@@ -10,10 +10,12 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// The ceiling is raised by this many rounds at a time: one disk sync per million prepares.
+/// The ceiling, the durable upper bound on promised rounds, is raised by this many rounds at a
+/// time: one disk sync per million prepares.
 pub const CEILING_STEP: u64 = 1 << 20;
-/// Limit on remembered promises, which take about 100 bytes each plus the key. At the limit the
-/// floor rises to the largest promised round, which covers them all, and the map is cleared.
+/// Limit on remembered promises, which take about 100 bytes each plus the key. At the limit the map
+/// is cleared. To keep those promises, the acceptor then refuses, for all keys, every round up to
+/// the largest that it promised.
 pub const PROMISES_MAX: usize = 1 << 16;
 /// Limit on the total size of the promised keys. Reaching it also clears the map.
 const PROMISED_KEYS_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -38,7 +40,7 @@ impl PromiseTable {
         self.ceiling
     }
 
-    /// The promise that the floor implies for every key.
+    /// The ballot that counts as promised for every key: the last ballot of the round `floor`.
     pub(super) fn floor(&self) -> Ballot {
         Ballot::last_of(self.floor)
     }
@@ -59,7 +61,8 @@ impl PromiseTable {
         self.last_used
     }
 
-    /// Stores a promise. Returns false if clearing a full map raised the floor above `ballot`.
+    /// Stores a promise. Returns false if `ballot` is below the promise that holds for all keys
+    /// (`floor`), which rises when a full map is cleared.
     pub(super) fn insert(&mut self, key: &Key, ballot: Ballot, out: &mut Effects) -> bool {
         self.raise_ceiling(ballot.round, out);
         let full = self.by_key.len() >= PROMISES_MAX || self.key_bytes >= PROMISED_KEYS_BYTES_MAX;

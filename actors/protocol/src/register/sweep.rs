@@ -5,11 +5,11 @@
 //! - An expired value is read through its coordinator, which writes the tombstone.
 //! - A key with intents, commit markers or refusals is handed to transaction recovery.
 //! - A tombstone older than the grace period is collected once **all** replicas hold exactly that
-//!   tombstone, or have collected it. No replica can then bring the value back, and each replica's
-//!   absent floor rejects older accepts.
+//!   tombstone, or have collected it. No replica can then bring the value back: each remembers the
+//!   highest round that it has collected (its *absent floor*), and rejects older accepts.
 //!
-//! The other replicas collect a tombstone first. This node's row goes in a later round, after
-//! theirs are seen to be gone. Otherwise a tombstone left at one of them would never be found.
+//! The other replicas collect a tombstone first. This node's row goes in a later pass, after theirs
+//! are seen to be gone. Otherwise a tombstone left at one of them would never be found.
 //!
 //! A tombstone also holds the key's deduplication table, so it must outlive every request whose
 //! result it records. The grace period cannot guarantee that, because it compares the wall clocks
@@ -39,7 +39,7 @@ pub const PAGE_EVERY: Duration = Duration::from_millis(250);
 
 pub const ROUND_EVERY: Duration = Duration::from_secs(10);
 
-/// Limit on tombstones that are timed for collection at once (about 10 MB). Further ones wait.
+/// Limit on tombstones in their waiting period before collection (about 10 MB). Others start later.
 const WATCHED_MAX: usize = 1 << 18;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub struct Sweep {
     /// Old tombstones by key prefix, each with the time when it was first seen at all replicas.
     watched: BTreeMap<u64, (Stamp, Time)>,
     rpc: RpcId,
-    /// Intervals that remain in this round. The current one is last.
+    /// Intervals of key prefixes that this pass has yet to list. The current one is last.
     intervals: Vec<(u64, u64)>,
     stage: SweepStage,
     until: Time,
@@ -102,8 +102,8 @@ impl Sweep {
             ring,
             range,
             grace,
-            // Two lifetimes: one until an operation sends its last request, and one more until that
-            // request arrives.
+            // A request may arrive for two lifetimes: one until its operation sends the last
+            // request, and one more while that request is in transit.
             watch: lifetime * 2,
             watched: BTreeMap::new(),
             rpc,
@@ -118,7 +118,7 @@ impl Sweep {
         self.until
     }
 
-    /// Lists the next page when it is due. A page that timed out is left to the next round.
+    /// Lists the next page when it is due. A page that timed out waits for the next pass.
     pub fn wake(&mut self, now: Now, out: &mut Vec<Step>) {
         if now.mono < self.until {
             return;
@@ -217,7 +217,7 @@ impl Sweep {
         };
         for (key, stamp) in old {
             let prefix = key.prefix();
-            // The page of a replica with more rows may end before this key.
+            // Skip the key if a replica's page ended before it: that replica's row is unknown.
             if answers.values().any(|listed| listed.next.is_some_and(|next| next <= prefix)) {
                 continue;
             }
@@ -232,8 +232,8 @@ impl Sweep {
             if watched.is_none_or(|(_, since)| now.mono.since(*since) < self.watch) {
                 continue;
             }
-            // The local tombstone is collected last, in a later round. While it exists, the sweep
-            // resends `Collect` to replicas that missed it.
+            // The local tombstone is collected last, in a later pass over the range. While it
+            // exists, the sweep resends `Collect` to replicas that missed it.
             let holds = |listed: &Listed| listed.rows.iter().any(|row| row.key == key);
             let others = answers.iter().filter(|(from, _)| **from != self.me);
             let mut left: Vec<_> =

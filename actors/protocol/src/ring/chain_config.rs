@@ -122,9 +122,9 @@ impl fmt::Display for Config {
 pub struct MemberState {
     /// The newest configuration known. The replica serves no older one.
     pub config: Config,
-    /// The [join epoch](Member::since) of the membership in which the node copied every committed
-    /// write. The node is in sync only while that membership lasts. Special values: 0 for not in
-    /// sync, and [`LOSS_ACCEPTED`].
+    /// The [epoch in which the node joined](Member::since) the chain, once it has copied every
+    /// committed write. If it leaves and rejoins, the epochs differ and it is no longer in sync.
+    /// Special values: 0 for not in sync, and [`LOSS_ACCEPTED`].
     pub in_sync_since: u64,
     /// Whether every row is committed or was received in the current membership. A former member
     /// may still hold uncommitted writes that the chain has dropped.
@@ -178,8 +178,9 @@ impl MemberState {
         }
     }
 
-    /// Adopts a configuration while in the state `LOSS_ACCEPTED`. If this node restarts the chain
-    /// alone, its data becomes authoritative. If the chain continues without it, that state ends.
+    /// Adopts a configuration after an operator has accepted this node's data loss. If the node
+    /// restarts the chain alone, its data becomes authoritative. If the chain continues without it,
+    /// the operator's permission (`LOSS_ACCEPTED`) lapses.
     fn moved_after_loss(&self, config: Config, me: NodeId) -> MemberState {
         let since = config.since(me);
         let alone = config.members.len() == 1 && since == Some(config.epoch);

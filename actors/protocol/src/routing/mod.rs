@@ -59,10 +59,11 @@ pub fn request_lifetime(deadline: Duration, grace: Duration) -> Duration {
     (deadline + STALL_MAX).min(grace / 2)
 }
 
-/// Limit on resends of one attempt after reconnects. A link may break repeatedly, either way.
+/// Limit on resends of one attempt, because each reconnect, in either direction, causes one.
 const RESENDS_MAX: usize = 8;
 
-/// If a node answers other requests, the router waits for it up to the deadline divided by this.
+/// The router waits for a slow node, one that still answers other requests, for at most
+/// `deadline / SLOW_DIVISOR`.
 const SLOW_DIVISOR: u32 = 4;
 
 #[derive(Clone, Debug)]
@@ -100,7 +101,8 @@ pub struct Routing {
     step: u64,
     pending: Window<Pending>,
     /// The operations in flight, as ([`Key::prefix`], sequence number). Keys with equal prefixes
-    /// count as one, which only keeps their results longer and sends their reads to coordinators.
+    /// count as one key. That is harmless: their results stay longer in the deduplication tables,
+    /// and their reads go to coordinators.
     by_key: BTreeSet<(u64, u64)>,
     timers: BTreeSet<(Time, u64)>,
     /// When each node last answered any request.
@@ -229,7 +231,7 @@ impl Routing {
             expires,
         };
         self.pending.push(seq, pending);
-        // Either call also sets the operation's first timer.
+        // Both `start_quorum_read` and `try_next_replica` set the operation's first timer.
         if !self.start_quorum_read(now, seq, &suspected, out) {
             self.try_next_replica(now, seq, None, suspected, out);
         }
@@ -277,7 +279,8 @@ impl Routing {
         if let Some(reply) = pending.final_unrecorded_reply() {
             return self.finish(seq, Verdict::Reply(reply), None, out);
         }
-        // After a resend, a node may refuse one copy while it still works on the other.
+        // Retry only once the latest attempt and all its resends are answered: a node may refuse
+        // one copy while it still works on another.
         let is_latest = at + pending.latest_attempts().len() >= pending.attempts.len();
         if is_latest && pending.waits_on().is_none() {
             let has_untried = pending.distinct_attempts() < pending.replicas.len();
@@ -347,7 +350,7 @@ impl Routing {
         }
     }
 
-    /// When `node` last responded, advanced by any stalls of this node since then.
+    /// When `node` last responded, plus the time for which this node has been stalled since then.
     #[must_use]
     pub fn last_heard(&self, node: NodeId) -> Option<Time> {
         self.heard.get(&node).copied()

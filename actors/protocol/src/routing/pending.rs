@@ -27,7 +27,7 @@ pub(super) enum AttemptStatus {
     Unknown,
     /// The coordinator never proposed the operation.
     NotProposed(Reason),
-    /// The command changed nothing, and its result was not recorded.
+    /// The command changed nothing, and its result is not in the key's deduplication table.
     Unrecorded(Reply),
 }
 
@@ -67,7 +67,8 @@ impl Pending {
         self.attempts.iter().filter(|attempt| !attempt.resend).count()
     }
 
-    /// Returns a reply that is in no deduplication table, once no attempt can apply the write.
+    /// Returns the reply of a write that changed nothing, once no other attempt can apply the
+    /// write. No deduplication table holds that reply, so until then the outcome could change.
     pub(super) fn final_unrecorded_reply(&self) -> Option<Reply> {
         let is_final = |status: &AttemptStatus| {
             matches!(status, AttemptStatus::NotProposed(_) | AttemptStatus::Unrecorded(_))

@@ -22,14 +22,14 @@ use crate::{
 };
 use std::time::Duration;
 
-/// A reason for falling back to a coordinator, as shown in flow records.
+/// A reason for falling back to a coordinator, as shown in request traces.
 const DISAGREEMENT: &str = "the replicas asked do not agree";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadResponse {
     /// No response yet.
     Open,
-    /// The replica holds a record with this stamp, or none.
+    /// The replica holds a record with this stamp (ballot and version), or no record.
     Holds(Option<Stamp>),
     /// The replica does not vote, or its response was discarded.
     Void,
@@ -122,7 +122,8 @@ impl Routing {
         let (Some(size), Some(pending)) = (self.config.reads, self.pending.get_mut(seq)) else {
             return false;
         };
-        // This operation is the newest, so it is also the oldest only if it is alone on its key.
+        // A quorum read must be the only operation in flight on its key. This operation is the
+        // newest, so that is the case exactly if it is also the oldest.
         if !pending.command.is_read() || super::oldest(&self.by_key, &pending.key) != Some(seq) {
             return false;
         }
@@ -223,8 +224,8 @@ impl Routing {
         if !quorum.is_met_by(reading.nodes(|response| response == ReadResponse::Holds(stamp))) {
             return self.check_read(now.mono, seq, suspected, out);
         }
-        // Sample only reads that the first quorum answered. The others include a hedge delay, which
-        // would feed back into the estimate.
+        // Only reads that the first queried replicas answered are latency samples. The others
+        // include a hedge delay, which would feed back into the estimate.
         if pending.attempts.is_empty() && reading.first_agree_on(stamp, quorum) {
             self.read_hedge.sample(now.mono.since(reading.sent));
         }
@@ -391,7 +392,7 @@ impl Routing {
         self.void_queries(now, node);
     }
 
-    /// Discards the open queries to `node` and its responses, and makes the affected reads due now.
+    /// Discards the open queries to `node` and its responses. The affected reads' timers fire now.
     pub(super) fn void_queries(&mut self, now: Time, node: NodeId) {
         let mut due = Vec::new();
         for (seq, pending) in self.pending.iter_mut() {

@@ -15,7 +15,7 @@ pub enum Step {
     Request {
         to: NodeId,
         request: Request,
-        /// The reason for this attempt, for flow records, if it is a fallback or a resend.
+        /// Why this attempt is sent, if it is a fallback or a resend. Shown in request traces.
         why: Option<&'static str>,
     },
     /// Query a replica for a quorum read. Pass the response to
@@ -24,7 +24,7 @@ pub enum Step {
     Finish {
         op: OpId,
         verdict: Verdict,
-        /// The stamp that a quorum read found, or the default stamp if there is no record.
+        /// The ballot and version that a quorum read found; the default if there is no record.
         agreed: Option<Stamp>,
     },
     /// Report that `node` has not answered in time. The request was sent at `sent`.

@@ -44,9 +44,9 @@ pub const KEYS_MAX: usize = 1_024;
 /// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
 pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 1024 keys at most");
 const _: () = assert!(KEYS_MAX == 1_024, "the error text states the limit");
-/// How long commit markers and refusals must stay at their keys after an attempt's votes were
-/// requested, unless the attempt's own router removes them. That router may need them for the
-/// duration of two operations.
+/// How long a key must keep an attempt's outcome (a commit marker or a stored no vote) after the
+/// votes were requested, unless the attempt's own router removes it. That router may need it during
+/// two operations: requesting the votes, and querying those that got no answer.
 pub const MARKER_RETENTION: Duration = DEADLINE_MAX.saturating_add(STALL_MAX).saturating_mul(3);
 /// The maximum age of an attempt's reads. Over a longer time, a key could be deleted, lose its
 /// tombstone, and be rewritten up to the same version.
@@ -87,8 +87,9 @@ pub trait Registers {
     /// attempt's messages can still arrive.
     fn forget_later(&self, txn: TxnId, keys: Vec<Key>);
 
-    /// Schedules [`forget`] for an attempt whose router has finished and has every answer. The
-    /// implementation should batch these calls, because each removal costs a write per key.
+    /// Schedules [`forget`] without the long delay of `forget_later`, because the attempt's router
+    /// has finished and has no unanswered request. The implementation should batch these calls,
+    /// because each removal costs a write per key.
     fn forget_soon(&self, txn: TxnId, keys: &[Key]);
 }
 
@@ -271,8 +272,9 @@ async fn attempt(
         return Ok(Err(Vec::new()));
     }
     let txn = reserved.unwrap_or_else(|| registers.new_txn_id());
-    // Older nodes refuse a tombstone's fingerprint. They accept the plain version, which is safe to
-    // send for reserved keys.
+    // Each key votes on whether it is unchanged since the read. A tombstone is identified by its
+    // version and deletion time (`fingerprint`), which older nodes refuse. They accept the plain
+    // version, which is safe for reserved keys because their tombstones cannot be collected soon.
     let expected = seen.into_iter().map(|(key, (datum, version))| {
         let is_pinned = pinned.contains(&key);
         (key, if is_pinned { version } else { fingerprint(datum.as_ref(), version) })
@@ -335,7 +337,7 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
     None
 }
 
-/// Ends a reservation. A delayed vote may recreate it at a key, until recovery removes it.
+/// Ends a reservation. A delayed request may reserve a key again, until recovery releases it.
 async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
     step_all(registers, keys, |_| TxnStep::Finish { txn: reservation, committed: false }).await
 }
@@ -426,7 +428,8 @@ async fn vote(
     let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
     let open: Vec<Key> =
         keys.iter().zip(&votes).filter(is_open).map(|(key, _)| key.clone()).collect();
-    // A vote request may still be in flight, so only a stored refusal counts as a no.
+    // An unanswered vote request may still arrive. So `Settle` makes each such key report its vote,
+    // or store a no vote if it has not voted.
     let settled = step_all(registers, &open, |_| TxnStep::Settle(txn)).await;
     let why = settled.iter().find_map(|answer| match answer {
         KeyAnswer::Unknown(text) | KeyAnswer::NotApplied(text) => Some(text.clone()),
@@ -444,8 +447,8 @@ async fn vote(
         };
     }
     if votes.iter().all(|vote| *vote == Vote::Yes) {
-        // After a long pause, recovery may have aborted the attempt and removed its refusal before
-        // the last vote request arrived.
+        // After a long pause the yes votes prove nothing: recovery may have aborted the attempt,
+        // and removed its stored no vote, before the last vote request arrived.
         return if is_recent { Ok(Ok(keys)) } else { Err(PAUSED) };
     }
     if votes.contains(&Vote::No) {
@@ -457,7 +460,8 @@ async fn vote(
         });
         let conflicts = conflicts.collect();
         step_all(registers, &keys, |_| TxnStep::Finish { txn, committed: false }).await;
-        // Clean up only the `open` keys. The others hold no refusal, or recovery will remove it.
+        // Only the `open` keys were sent `Settle`, which may have stored a no vote. If another key
+        // holds one, recovery removes it.
         registers.forget_later(txn, open);
         return Ok(Err(conflicts));
     }

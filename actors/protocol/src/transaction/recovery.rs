@@ -55,7 +55,8 @@ impl ConflictTracker {
         }
         let has_time = registers.back_off(tries).await;
         if !has_time {
-            // Recover the other attempts now: on a slow system, no request may reach the threshold.
+            // The request gives up, so recover its remaining conflicts now. On a slow system, every
+            // request might time out before `CONFLICTS_BEFORE_RECOVERY` conflicts.
             for (txn, primary, blocked) in others {
                 resolve(registers, txn, &primary, &blocked).await;
             }
@@ -71,8 +72,8 @@ pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, 
     if let Some(intent) = locked.intents.iter().find(|intent| intent.txn == txn) {
         return resolve(registers, txn, &intent.primary, blocked).await;
     }
-    // Confirm the refusal through the key's register. If `locked` was never chosen, the key may
-    // instead hold a commit marker that other keys still need.
+    // `locked` shows no intent. Confirm that the key has stored a no vote before removing it: if
+    // `locked` was never chosen, the key may instead hold a commit marker that other keys need.
     if step_all(registers, blocked, |_| TxnStep::Settle(txn)).await
         == [KeyAnswer::Txn(TxnReply::No)]
     {
@@ -112,7 +113,8 @@ async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked:
         _ => return,
     };
     let answers = step_all(registers, &keys, |_| TxnStep::Finish { txn, committed }).await;
-    // Commit markers must stay until every key has applied its intent. An abort is final.
+    // Commit markers must stay until every key has applied its intent. After an abort, the cleanup
+    // need not wait for every key.
     if !committed || answers.iter().all(|answer| matches!(answer, KeyAnswer::Txn(_))) {
         registers.forget_later(txn, keys);
     }

@@ -20,8 +20,9 @@ const ME: NodeId = NodeId(5554);
 const AHEAD: NodeId = NodeId(5558);
 const MISSING: [usize; 3] = [0, 77, 255];
 
-/// Runs a pass, and returns the buckets that it listed in each range where [`AHEAD`] answered as a
-/// voter. The first `unvoted` answers of that node are those of a learner.
+/// Runs one anti-entropy pass, and returns the buckets whose rows it requested, for each range
+/// where the node [`AHEAD`] answered as a voter. That node's first `unvoted` answers say that it
+/// does not vote yet.
 fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>> {
     let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
     let mut catch_up = CatchUp::new(ME, ring.clone(), learner, Default::default());

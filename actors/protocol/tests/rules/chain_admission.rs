@@ -38,7 +38,7 @@ fn only_a_voter_is_in_sync() {
     assert!(chain(&stored, VoterState::Voter).is_in_sync());
     let mut learner = chain(&stored, VoterState::Unconfirmed);
     assert!(!learner.is_in_sync());
-    // A later incarnation keeps the member states of an earlier one.
+    // A learner that resumes after a restart keeps its stored chain states, but is not in sync.
     learner.learn(Time::default(), 0, true, &mut Effects::new());
     assert!(!learner.is_in_sync());
 }

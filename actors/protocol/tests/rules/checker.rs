@@ -111,7 +111,7 @@ fn doubled_increment() {
         replied(1, (40, 50), Command::IncrBy(1), Reply::Int(4)),
     ]);
     assert!(violation.operations.len() <= 3, "{violation}");
-    // An increment with an unknown outcome explains one gap, but not two.
+    // An increment with an unknown outcome explains one skipped counter value, but not two.
     let unknown = lost(2, 5, Command::IncrBy(1));
     let first = replied(1, (20, 30), Command::IncrBy(1), Reply::Int(2));
     accepted([unknown.clone(), first.clone()]);

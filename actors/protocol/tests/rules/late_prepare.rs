@@ -47,8 +47,8 @@ struct Scenario {
     proposer: Proposer,
     /// The replica that missed the deletion. It is also the coordinator.
     lagging: NodeId,
-    /// Negative control: the lagging replica lists the tombstone before it holds it. The sweep's
-    /// waiting period then starts as soon as the sweeping node sees its own tombstone.
+    /// Negative control: the lagging replica reports the tombstone before it holds it. The wait
+    /// before collection then starts too early, when the collecting node sees its own tombstone.
     waits_from_first_copy: bool,
 }
 

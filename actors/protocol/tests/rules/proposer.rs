@@ -486,7 +486,8 @@ fn a_thrifty_read_waits_only_briefly_for_the_third_replica() {
     let begun = fx.begins;
     fx.wake(at(2).mono + LAST_REPLICA_WAIT);
     assert_eq!(fx.begins, begun + 1, "a ballot begins for the write-back");
-    // If one of the first two is silent, the quorum needs the third, so it gets the full timeout.
+    // If one of the first two replicas is silent, the quorum needs the third replica, so the
+    // proposer waits for it for the full timeout.
     let mut silent = Fixture::new(CachedState::default());
     silent.proposer.set_thrifty(true);
     silent.request(0, Request { command: Command::Get, ..request(2_000) });

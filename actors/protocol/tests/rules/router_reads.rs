@@ -200,7 +200,8 @@ fn same_counts_only_for_the_stamp_that_was_sent() {
     }
     assert_eq!(fx.take_verdict(), None);
 
-    // `Same` also does not count for a stamp that the local replica does not hold.
+    // A `Same` response omits the record, so it cannot complete the read unless the local replica
+    // holds that version.
     let me = replicas()[0];
     let mut fx = Fixture::new(me);
     fx.submit(Command::Get);
@@ -435,7 +436,7 @@ fn answers_from_a_lost_store_are_discarded() {
     fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
     assert_eq!(fx.take_verdict(), None, "a repeated answer does not count either");
 
-    // The same holds after the read has fallen back to a coordinator.
+    // A wiped replica's answer is also discarded after the read has fallen back to a coordinator.
     let mut fx = Fixture::new(non_replica());
     fx.submit(Command::Get);
     let mut queries = fx.take_queries();
@@ -558,7 +559,8 @@ fn hedges_are_limited_by_a_budget() {
             let queries = fx.take_queries();
             fx.wake_at(from + 10);
             fx.take_queries();
-            // Refusals are not latency samples. Slow answers would raise the hedge delay.
+            // End the read with refusals. Late answers would be latency samples, and raise the
+            // hedge delay.
             queries.iter().for_each(|(to, query)| fx.refuses(*to, query));
             fx.wake_at(from + 2_100);
             fx.steps.clear();
@@ -593,7 +595,7 @@ fn timeouts_lead_to_the_third_replica_and_then_to_a_responsive_coordinator() {
     fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
     fx.wake_at(99);
     assert_eq!(fx.steps, []);
-    // The second replica answered too long ago for the read to count as merely slow.
+    // At the timeout no replica has answered recently, so the router queries the third one.
     fx.wake_at(100);
     let third = fx.take_queries();
     let silent = Step::TimedOut { op, node: queries[0].0, role: PeerRole::Replica, sent: Time(0) };

@@ -27,14 +27,14 @@ use std::{
     task::{Context as Poller, Poll, Waker},
 };
 
-/// How the key's coordinator treats the fingerprint of a tombstone.
+/// How a key's coordinator treats a tombstone's fingerprint (version and deletion time) in a vote.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Fingerprints {
     #[default]
     Compared,
     /// Negative control: only the version is compared.
     Ignored,
-    /// The coordinator runs an older release.
+    /// The coordinator runs an older release, which refuses fingerprints.
     Refused,
 }
 
@@ -171,7 +171,8 @@ fn a_router_that_was_paused_reads_again() {
         scenario.collect_and_rewrite();
         scenario.clock.set(u64::try_from(READ_AGE_MAX.as_millis()).unwrap());
     };
-    // In the control the router's clock does not show the pause, and two increments are lost.
+    // The second case is the negative control: the router's clock does not show the pause, so the
+    // router does not read again, and two writes are lost.
     for (pause, count) in [(noticed, 101), (Scenario::collect_and_rewrite, 3)] {
         let scenario = Scenario::with_counter(Fingerprints::Compared, Command::IncrBy(1));
         scenario.after_reads.set(Some(pause));

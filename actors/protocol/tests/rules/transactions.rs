@@ -56,7 +56,7 @@ enum Broken {
     ReadersDoNotVote,
     /// A refused vote does not name the conflicting attempt.
     ConflictNotNamed,
-    /// An attempt's markers are removed while its router may still need them.
+    /// An attempt's commit markers are removed while its router may still need them.
     EarlyCleanup,
     /// No key can be reserved.
     NoReservations,
@@ -638,7 +638,7 @@ fn competing_writes(seed: u64, broken: Broken) -> u64 {
         let node = Node::new(&world);
         async move {
             let command = |number| vec![command.into(), key(number)];
-            // The transaction watches a key that is never written.
+            // The transaction also `WATCH`es a key that is never written, which must not abort it.
             let watched = WatchedKey { database: None, key: key(3), version: 0 };
             let args = exec_arguments(&[watched], &[command(0), command(1), command(2)]);
             let keys = (0..4).map(|number| Key::from(&key(number)[..]));

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default)]
 pub struct AntiEntropy {
     comparisons: BTreeMap<RpcId, Comparison>,
-    /// Ceilings of the peers that have welcomed this learner.
+    /// The peers that have answered this node's `Greet`, each with its bound on promised rounds.
     welcomes: BTreeMap<NodeId, u64>,
     /// Keys that the learner still has to copy.
     missing: BTreeSet<Key>,
@@ -114,7 +114,7 @@ impl Node {
         self.greet(cx);
     }
 
-    /// Greets the peers that have not yet welcomed this node.
+    /// After the loss of the store, sends `Greet` to each peer that has not yet replied `Welcome`.
     pub fn greet(&mut self, cx: &mut StepContext<'_>) {
         if self.voter_state() != VoterState::Unconfirmed {
             return;

@@ -256,7 +256,6 @@ impl World {
             return Ok(());
         }
         let (of, submitted) = (key.clone(), command.clone());
-        // The invariants learn of the operation before they check its first effects.
         let op = self.with(node, |node, cx| node.submit(&of, submitted, cx))?;
         self.clients.call(client, self.now, node, op, key, command);
         Ok(())

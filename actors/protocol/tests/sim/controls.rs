@@ -21,9 +21,10 @@ pub enum Rule {
     WriteBack,
     /// Records carry no deduplication table.
     ExactlyOnce,
-    /// The deduplication table drops a router's watermark together with its last result.
+    /// When the deduplication table drops a router's last result, it also forgets which of that
+    /// router's operations have ended.
     FinishedIsStale,
-    /// A restarted node's floor is 0.
+    /// A restarted node forgets the durable bound on its promises, and so may break them.
     DurableCeiling,
     /// A replica answers before its write is durable.
     AnswerAfterSync,
@@ -31,7 +32,7 @@ pub enum Rule {
     FreshBallot,
     /// Catch-up installs any newer record, chosen or not.
     InstallChosen,
-    /// The failed condition of a retried operation is not recorded.
+    /// The failed condition of a retried operation is not stored in the deduplication table.
     RecordFailure,
     /// A node that lost its store votes without catching up.
     LearnerSilent,

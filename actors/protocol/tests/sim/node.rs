@@ -86,7 +86,8 @@ pub struct Node {
     proposers: BTreeMap<Key, Proposer>,
     cached: BTreeMap<Key, CachedState>,
     watermarks: Watermarks,
-    /// The last `RpcId::caller` assigned. It starts at the router's id, which is thus never reused.
+    /// The last `RpcId::caller` assigned. It starts at the router's id, so no other caller gets
+    /// that.
     callers: u64,
     pub(super) anti_entropy: super::catch_up::AntiEntropy,
 }
@@ -205,7 +206,8 @@ impl Node {
         cx: &mut StepContext<'_>,
     ) {
         if self.reset_in.get(&from).is_some_and(|incarnation| sent_in < *incarnation) {
-            // In production, this message would belong to a closed connection.
+            // The sender has since lost its store. In production, its old connection would be
+            // closed.
             return;
         }
         if let Message::Finished(finished) = message {
@@ -452,7 +454,8 @@ impl Node {
                 Step::Finish { op, verdict, .. } => {
                     let verdict = self.tamper.verdict(verdict);
                     cx.out.push(Output::Finish { op, verdict });
-                    // Report the watermark at once, while earlier attempts may be in flight.
+                    // Sometimes tell all nodes at once that the operation has ended, while its
+                    // earlier attempts may still be in flight.
                     if self.chain.is_none() && cx.rng.chance(250) {
                         let report =
                             |to| Output::Send { to, message: self.routing.finished().into() };
@@ -488,7 +491,8 @@ impl Node {
         let rpc = self.next_rpc();
         let seed = u64::from(self.id.0) << 32 | rpc.caller;
         let mut proposer = Proposer::new(key.clone(), config, cached, rpc, seed);
-        // In production this depends on suspicions. Here half of the coordinators are thrifty.
+        // Half of the coordinators query only a quorum at first. In production, all do so while no
+        // node is suspected.
         proposer.set_thrifty(rpc.caller % 2 == 1);
         proposer
     }

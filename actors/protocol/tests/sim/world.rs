@@ -36,7 +36,8 @@ const TICK: u64 = 40_000;
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "most events are messages")]
 pub(super) enum Event {
-    /// A message arrives. A node's message to itself sets `incarnation`, and is lost on a restart.
+    /// A message arrives. `incarnation` is set for a node's message to itself, which a restart
+    /// loses.
     Deliver {
         incarnation: Option<u64>,
         /// The sender's incarnation.
@@ -112,7 +113,7 @@ impl World {
         let mut rng = Rng::new(seed);
         let mut chaos = Chaos::draw(&mut rng);
         if broken == Some(Rule::LostVotesDropped) {
-            // Other mixes of faults rarely expose the removal of this rule.
+            // Without frequent losses of stores, this negative control is rarely caught.
             chaos = chaos.with_frequent_wipes();
         }
         let ids = [5554, 5556, 5558, 5560, 5562].into_iter().take(chaos.nodes).map(NodeId);

@@ -84,8 +84,8 @@ impl StateBuilder {
         if let Some(next) = applied.next {
             self.datum = Some(next);
         }
-        // An earlier attempt or round may still be chosen. So even a failed condition is recorded,
-        // or the command could succeed after the client was told that it failed.
+        // An earlier attempt or round may still be chosen. So even a failed condition goes into the
+        // deduplication table, or the command could succeed after it was reported as failed.
         let record = !read && (request.record || proposed);
         if changes || record {
             self.writes += 1;
@@ -162,7 +162,8 @@ mod tests {
         }
     }
 
-    /// Returns a state in which router 1 is at its result limit, because its operation 1 hangs.
+    /// Returns a state that holds the maximum number of results for router 1. None can be dropped,
+    /// because that router's operation 1 has not finished.
     fn full() -> StateBuilder {
         let mut builder = StateBuilder::new(None, Context::new(1, 100));
         for seq in 2..RESULTS_MAX as u64 + 2 {

@@ -91,7 +91,7 @@ impl Config {
     }
 }
 
-/// A coordinator's knowledge of its key, cached for the key's next coordinator on this node.
+/// What a proposer knows about its key. The node caches it for the key's next proposer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CachedState {
     /// The ballot under which this node may write, if any.
@@ -131,8 +131,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// `rpc` is the first RPC id. Its incarnation and caller id must never have been used together.
-    /// `seed` drives the random backoff.
+    /// Creates the proposer of `key`. `rpc` is its first RPC id, whose pair of incarnation and
+    /// caller id must be new. `seed` drives the random backoff.
     #[must_use]
     pub fn new(key: Key, config: Config, cache: CachedState, rpc: RpcId, seed: u64) -> Proposer {
         Proposer {
@@ -190,7 +190,8 @@ impl Proposer {
         self.thrifty = thrifty;
     }
 
-    /// Sets the watermarks below which new states drop their deduplication results.
+    /// Sets each router's watermark: the sequence number below which its operations have ended. New
+    /// states drop the results of those operations from their deduplication tables.
     pub fn set_watermarks(&mut self, watermarks: Watermarks) {
         self.watermarks = watermarks;
     }
@@ -282,8 +283,8 @@ impl Proposer {
         }
     }
 
-    /// Enters a phase that times out at `until`, or at the first deadline of a waiting request. An
-    /// accept is never cut short for a deadline.
+    /// Enters a phase that times out at `until`, or at the first deadline of a waiting request. The
+    /// accept phase ignores those deadlines.
     fn enter(&mut self, phase: Phase, until: Time) {
         let batch = match &phase {
             Phase::Accepting { .. } => None,

@@ -381,7 +381,8 @@ impl Proposer {
                 *refused = true;
                 self.on_ballot_refused(now, out);
             }
-            // A round above `previous_max` identifies the new ballot. Other refusals are outdated.
+            // The local replica refused the ballot that it just allocated. Only that ballot has a
+            // round above all rounds seen so far; other refusals are for earlier ballots.
             Phase::Beginning if from == self.config.me && body.ballot.round > previous_max => {
                 self.give_up(now, out);
             }
@@ -424,8 +425,8 @@ impl Proposer {
         self.check_votes(now, out);
     }
 
-    /// Ends the round if a quorum is no longer possible. An abstention alone does not shorten the
-    /// timeout, because the remaining replicas are now needed.
+    /// Ends the round if a quorum is no longer possible. Unlike a refused ballot, an abstention
+    /// (`NoVote`) does not shorten the timeout, because the remaining replicas are now needed.
     fn check_votes(&mut self, now: Now, out: &mut Effects) {
         let (tally, quorum) = match &self.phase {
             Phase::Preparing { tally, .. } => (tally, self.config.read_quorum()),
@@ -464,8 +465,8 @@ impl Proposer {
             return;
         }
         if taken_over && self.failures == 0 && !self.config.contended {
-            // Count two failures, so that one success does not allow another immediate retry.
-            // Otherwise competing coordinators would never back off.
+            // Retry without a backoff, but count two failures. A success subtracts only one, so the
+            // next refusal backs off. Otherwise competing coordinators would never back off.
             self.failures = 2;
             return self.advance(now, out);
         }
@@ -499,8 +500,8 @@ impl Proposer {
         }
     }
 
-    /// Discards the responses of `from`, which has lost its store. Its promises are discarded too,
-    /// although its new floor would honor them.
+    /// Discards the responses of `from`, which has lost its store. That includes its promises,
+    /// although it will still honor them by refusing all old ballots.
     pub(super) fn forget_votes(&mut self, from: NodeId) {
         match &mut self.phase {
             Phase::Preparing { promises, tally, .. } => {

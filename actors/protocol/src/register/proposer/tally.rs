@@ -15,7 +15,8 @@ impl VoteTally {
         VoteTally { replicas, answers: SmallVec::new() }
     }
 
-    /// Counts a vote. It overrides a refusal, which may have been for the same ballot's prepare.
+    /// Counts a vote. It overrides an earlier refusal from that replica, which may have answered
+    /// the ballot's prepare rather than its accept.
     pub(super) fn vote(&mut self, from: NodeId) {
         self.answer(from, true);
     }

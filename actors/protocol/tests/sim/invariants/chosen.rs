@@ -38,7 +38,8 @@ impl Chosen {
                 }
             }
             Fact::Welcomed { at } => {
-                // A lost vote still counts only if it was already part of a majority.
+                // The node has lost its store. Its votes still count only for states already
+                // chosen.
                 for voters in self.accepted.values_mut().filter(|voters| voters.len() < MAJORITY) {
                     voters.remove(at);
                 }

@@ -40,7 +40,8 @@ pub enum Fact {
     Configured { at: NodeId, range: RangeId, config: Config },
     /// A node lost its store.
     Wiped { at: NodeId },
-    /// All peers have welcomed a wiped node. Its earlier votes must no longer count.
+    /// All peers have acknowledged that a node lost its store. Its earlier votes must not count
+    /// now.
     Welcomed { at: NodeId },
 }
 
