@@ -204,7 +204,8 @@ impl PeerListener {
                 dialer = Some(dials);
                 verified = shared.dial_back.check(net, dials).await;
             }
-            // An unverified dialer must not mistake the real peer's past for its own.
+            // Only a verified dialer is told what this node remembers about the peer. An impostor
+            // would mistake the real peer's history for its own.
             let is_verified = connection != IDENTIFY_ONLY && verified.is_ok();
             Some(if is_verified {
                 shared.inbound.past(from, store)
@@ -298,8 +299,8 @@ impl PeerListener {
         }
     }
 
-    /// Delivers all complete frames. A request without a deadline was sent early in the connection,
-    /// and gets `first_deadline`.
+    /// Delivers all complete frames. A request has no deadline if the peer sent it before it knew
+    /// this node's clock. Such a request gets `first_deadline`.
     fn deliver(
         &self,
         decoder: &Decoder,
@@ -413,7 +414,7 @@ impl ActiveConnections {
         let close = Rc::new(Notify::new());
         let current = ActiveConnection { peer, connection, close: close.clone() };
         let old = self.0.insert(peer.id, current);
-        // Only a connection that is still being read holds a second reference.
+        // The old connection is still open if its reader task holds a second reference to `close`.
         let superseded = old.as_ref().is_some_and(|old| Rc::strong_count(&old.close) > 1);
         if let Some(old) = old {
             old.close.notify_one();

@@ -11,8 +11,9 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// `TCP_USER_TIMEOUT`. By default the kernel waits 15 minutes, and after a partition up to two
-/// minutes between retransmissions, whereas a new connection succeeds immediately.
+/// How long sent bytes may stay unacknowledged before the connection is closed
+/// (`TCP_USER_TIMEOUT`). The kernel's default is 15 minutes, with up to two minutes between
+/// retransmissions. After a partition, a new connection recovers much sooner.
 pub const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Idle time before TCP keepalive probes start, as in Redis. A host that has vanished is detected

@@ -125,7 +125,8 @@ impl PeerAddresses {
         let needs_lookup = self.0.borrow().get(&peer).is_some_and(PeerLocation::needs_lookup);
         if needs_lookup {
             let (addresses, net) = (self.clone(), net.clone());
-            // A separate task, so that a late answer serves the next attempt.
+            // The lookup runs in its own task, so that a DNS answer after the timeout still serves
+            // the next connection attempt.
             let looking = spawn_local(async move { addresses.look_up(&net, peer).await });
             let _ = timeout(LOOK_UP_TIME, looking).await;
         }

@@ -18,8 +18,8 @@ use std::{
     time::Duration,
 };
 
-/// `RegisterDecides`: a member that is silent this long counts as dead. Shorter than a survey's
-/// timeout.
+/// For the control `RegisterDecides`: a member counts as dead if it leaves a health check
+/// (`Survey`) unanswered this long. The check's own timeout is longer.
 const SUSPECT_AFTER: Duration = Duration::from_millis(60);
 
 #[derive(Default)]
@@ -79,7 +79,8 @@ impl ChainTamper {
         });
     }
 
-    /// Runs one step of the chains and alters its effects.
+    /// Runs one step of the chain state machine, and alters its effects as the active control
+    /// requires.
     pub(crate) fn act(
         &mut self,
         chain: &mut Chain,
@@ -118,7 +119,8 @@ impl ChainTamper {
         }
     }
 
-    /// `RegisterDecides`: removes members that have not answered a survey, without consensus.
+    /// For the control `RegisterDecides`: removes members that have not answered a health check
+    /// (`Survey`), without consensus.
     pub(crate) fn tick(&mut self, chain: &mut Chain, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if !is_broken(Rule::RegisterDecides) {
             return;

@@ -37,9 +37,10 @@ pub enum Rule {
     WriteBack,
     /// Records carry a deduplication table. Disabled: the table is always empty.
     ExactlyOnce,
-    /// The ceiling is durable. Disabled: a restarted node's floor is 0.
+    /// An acceptor stores an upper bound on the rounds that it has promised, and refuses them all
+    /// after a restart. Disabled: a restarted node has forgotten that bound.
     DurableCeiling,
-    /// A replica answers after the sync. Disabled: it answers before.
+    /// A replica answers only after its write is synced to disk. Disabled: it answers before.
     AnswerAfterSync,
     /// A ballot is abandoned after a timeout. Disabled: another value is proposed with the same
     /// ballot and version.
@@ -49,15 +50,16 @@ pub enum Rule {
     /// If a retried command's condition fails, that result enters the deduplication table.
     /// Disabled: it does not.
     RecordFailure,
-    /// A learner does not vote. Disabled: it votes as soon as it has restarted.
+    /// A node that may have lost data (a learner) does not vote. Disabled: it votes as soon as it
+    /// has restarted.
     LearnerSilent,
     /// A node reports "not applied" only when that is certain. Disabled: also when the outcome is
     /// unknown.
     HonestUnknown,
     /// A tail confirms its epoch with another node before it answers reads. Disabled: it does not.
     TailConfirms,
-    /// Only the configuration register changes a chain. Disabled: a silent member is removed
-    /// directly.
+    /// A chain's members change only by consensus, in the configuration register. Disabled: a
+    /// silent member is removed without consensus.
     RegisterDecides,
     /// A write of an older epoch is refused. Disabled: it is stored, forwarded and answered.
     OldEpochRefused,
@@ -65,17 +67,19 @@ pub enum Rule {
     HeadKeeps,
     /// A node that joins a chain copies the chain's data. Disabled: it copies nothing.
     JoinerCopies,
-    /// A node's member state is durable. Disabled: a restarted node is back in the initial chains.
+    /// A node stores the newest configuration of each of its chains durably. Disabled: a restarted
+    /// node is back in the initial chains.
     DurableSeat,
-    /// A node whose store ends before its end mark becomes a learner. Disabled: it votes.
+    /// A node whose store lacks its last acknowledged commit (the end mark) stops voting until it
+    /// has copied its data back. Disabled: it votes.
     EndMark,
     /// Journals are rewritten after an unclean shutdown. Disabled: they are only read.
     JournalsAnew,
     /// A copy of a range is incomplete if it skipped values for lack of disk space. Disabled: it
     /// counts as complete.
     SparedCounts,
-    /// A node becomes a learner if its peers know a later incarnation than its directory does.
-    /// Disabled: it votes.
+    /// A node stops voting if its peers know a later incarnation than its data directory does,
+    /// which shows that the directory is an old copy. Disabled: it votes.
     LivesCompared,
 }
 
@@ -181,7 +185,8 @@ impl Tamper {
         {
             rpc.caller += 1 << 40;
             *proposer = Proposer::new(key.clone(), config.clone(), cached, *rpc, rpc.caller);
-            // Reversed, so that the reused ballot carries a different value.
+            // The requests are replayed in reverse, so that the reused ballot carries a different
+            // value.
             for request in requests.into_iter().rev() {
                 proposer.request(now, request, out);
             }
@@ -247,8 +252,8 @@ impl Tamper {
         }
     }
 
-    /// `FreshBallot`: after a timeout, returns the state before the proposal and the unanswered
-    /// requests.
+    /// For the control `FreshBallot`: if the proposer has just abandoned its ballot, returns its
+    /// state from before the proposal and the unanswered requests, so that it can reuse the ballot.
     fn reuse_ballot(
         &mut self,
         cached: &CachedState,
@@ -268,20 +273,21 @@ impl Tamper {
     }
 }
 
-/// `SparedCounts`: on a nearly full disk, removes the values from a listing, so that none appears
-/// to be skipped.
+/// For the control `SparedCounts`: on a nearly full disk, removes all but the tombstones from a
+/// peer's list of rows, so that the copy appears to have skipped no value.
 pub(crate) fn hide_values(listed: &mut Listed, short: bool) {
     if short && is_broken(Rule::SparedCounts) {
         listed.rows.retain(|row| row.deleted_at.is_some());
     }
 }
 
-/// Buffers the listings of one request until both peers have answered.
+/// Buffers the peers' lists of rows for one catch-up request, until both peers have answered.
 #[derive(Default)]
 pub(crate) struct Listings(BTreeMap<NodeId, Listed>);
 
 impl Listings {
-    /// `InstallChosen`: makes each peer appear to hold the newer of both peers' records.
+    /// For the control `InstallChosen`: makes both peers appear to hold the newer of their two
+    /// records of each key, so that catch-up takes that record as chosen.
     pub(crate) fn incoming(
         &mut self,
         me: NodeId,

@@ -258,7 +258,8 @@ impl Metrics {
         COMMANDS.into_iter().zip(self.latency.iter().map(Histogram::read))
     }
 
-    /// Counts a router's quorum read once, although it is called for each queried replica.
+    /// Counts a router's quorum read. The router calls this for each replica that it queries, so
+    /// only the `first` call counts.
     pub fn read_round(&self, first: bool) {
         if let (true, [read, ..]) = (first, &self.rounds) {
             read.increment();
@@ -305,7 +306,8 @@ impl From<&Command> for CommandKind {
             Command::Step(_) => COMMANDS.len() - 1,
             Command::Call(call) => {
                 let group = call.spec().map_or("generic", |spec| spec.group);
-                // The label "set" belongs to the command SET.
+                // The group of set commands is labeled "sets", because "set" labels the command
+                // SET.
                 let group = if group == "set" { "sets" } else { group };
                 let groups = COMMANDS.iter().skip(GROUPS);
                 GROUPS
@@ -323,7 +325,7 @@ impl From<&Command> for CommandKind {
 pub struct RoundClassifier {
     /// A prepare was sent, and nothing has been written under its ballot yet.
     preparing: bool,
-    /// The largest version seen.
+    /// The largest record version seen. An `Accept` that does not exceed it is a write-back.
     version: u64,
 }
 
@@ -341,7 +343,8 @@ impl RoundClassifier {
         self.version = self.version.max(version.unwrap_or(0));
     }
 
-    /// Observes an effect. Each round is counted by its message to the local replica `me`.
+    /// Counts the consensus round that `effect` starts, if any. Of a message to all replicas, only
+    /// the copy to the local replica `me` counts.
     pub fn sent(&mut self, me: NodeId, effect: &Effect, metrics: &Metrics) {
         let kind = match effect {
             Effect::Begin { .. } => {

@@ -97,8 +97,8 @@ impl PeerStatuses {
         table.values().flat_map(|status| status.differences.iter()).map(str::to_owned).collect()
     }
 
-    /// Stores a peer's report, and returns the mismatches that are new. The previous clock offset
-    /// stays if `clock` is `None`. `own` holds this node's limits.
+    /// Stores a peer's report, and returns the newly found mismatches with this node's clock and
+    /// limits (`own`). The previous clock offset stays if `clock` is `None`.
     pub(crate) fn note(
         &self,
         peer: NodeId,

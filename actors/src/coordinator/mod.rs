@@ -155,8 +155,8 @@ impl Coordinator {
                     let id = recorder.record(|record| {
                         trace::describe(record, note, from, &self.key, cause);
                     });
-                    // A decision becomes the flow cause of later effects. `Serves` is not a
-                    // decision.
+                    // In the trace, each decision becomes the cause of the effects after it.
+                    // `Serves` is not a decision, so the cause stays.
                     match note {
                         Note::Serves { .. } => {}
                         Note::Round { .. } => (cause.id, self.requests.round) = (id, id),

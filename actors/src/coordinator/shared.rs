@@ -10,8 +10,9 @@ use simpledynamo_protocol::{
 };
 use std::cell::{Cell, RefCell};
 
-/// The round timeout, as a multiple of the request timeout. Any two of three replicas end a round,
-/// so only overload or a double failure reaches it, and an earlier retry would add to the overload.
+/// The timeout of a consensus round, as a multiple of the request timeout. Any two of three
+/// replicas complete a round, so it times out only under overload or a double failure. An earlier
+/// retry would add to the overload.
 const ROUND_TIMEOUT_FACTOR: u32 = 5;
 
 pub(crate) struct CoordinatorShared {

@@ -29,14 +29,14 @@ impl RequestTracker {
         }
     }
 
-    /// Whether the records caused by `cause` are written to disk. A round serves many requests, and
-    /// is kept if any of them is.
+    /// Whether the trace records that follow from `cause` are written to disk. A consensus round
+    /// serves many requests, so its records are written if any of them has the `keep` flag.
     pub(super) fn keeps(&self, cause: Cause) -> bool {
         cause.keep || self.kept > 0
     }
 
-    /// Returns the origin of an outgoing message. For an answer, `handling` is the time since its
-    /// request arrived.
+    /// Returns the cause and timings with which an outgoing message is traced. For an answer,
+    /// `handling` is the time since its request arrived.
     pub(super) fn origin(&mut self, cause: Cause, message: &Message) -> Origin {
         let Message::Answer(answer) = message else { return cause.into() };
         let answered =

@@ -22,7 +22,8 @@ pub(super) struct LivenessLog {
 }
 
 impl LivenessLog {
-    /// Marks the peer as suspected. To have that logged, returns the number of suppressed lines.
+    /// Marks the peer as suspected. Returns `None` if the change should not be logged, or else the
+    /// number of log lines suppressed before it.
     pub(super) fn suspected(&mut self, now: Time) -> Option<u64> {
         let rare = self.last.is_none_or(|last| now.since(last) >= LINE_EVERY);
         let is_notable = rare || now.since(self.since) >= STABLE_AFTER;

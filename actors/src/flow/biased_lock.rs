@@ -126,7 +126,8 @@ mod tests {
                 drop(lock.lock());
                 got.send(())
             });
-            // Record continuously, as under load. The reader must not need a tick.
+            // Record continuously, as under load. The reader must get the lock without the periodic
+            // release at a router tick.
             let gets = (0..1_000_000).any(|_| {
                 lock.keep(lock.take());
                 thread::yield_now();

@@ -6,7 +6,8 @@ use simpledynamo_protocol::{message::Message, ring::NodeId};
 impl Draft<'_> {
     pub(super) fn describe(&mut self, from: NodeId, to: NodeId, message: &Message) {
         (self.packed.from, self.packed.to) = (from, to);
-        // `named` is repeated in each arm, so that the compiler can fold it to constants.
+        // Each arm calls `named` itself: there the message type is known, so the compiler can
+        // reduce the call to constants.
         match message {
             Message::Request(m) => {
                 self.named(message);

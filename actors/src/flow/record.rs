@@ -82,7 +82,7 @@ names! {
         Receive = "receive",
         /// A message was dropped before it was written to the network.
         Drop = "drop",
-        /// The router picked a coordinator other than the first.
+        /// The router picked a coordinator other than the first of the key's replicas.
         Choose = "choose",
         /// A coordinator did not answer in time. `handling` is the time waited.
         TimeOut = "timeout",
@@ -269,7 +269,7 @@ pub struct Record {
     pub message: RecordId,
     /// The record that led to this one.
     pub cause: RecordId,
-    /// Set only if the node knows the request. Otherwise the causes lead to it.
+    /// The request's id, if this node knows it. Otherwise a reader finds it by following `cause`.
     pub request: OpId,
     pub attempt: u32,
     pub from: Endpoint,
@@ -316,7 +316,7 @@ impl Record {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cause {
     pub id: RecordRef,
-    /// Always write the resulting records to disk.
+    /// Whether the trace records that follow from this cause are always written to disk.
     pub keep: bool,
     /// The arrival time, in microseconds since the node's start.
     pub at: u64,

@@ -210,7 +210,8 @@ impl Recorder {
         }
     }
 
-    /// Calls [`Recorder::turn`] on a worker thread only, where an actor message starts a new turn.
+    /// Refreshes the cached timestamp ([`Recorder::turn`]), but only on a worker thread, whose
+    /// input arrives as actor messages.
     pub fn turn_if_worker(&self) {
         if self.0.is_worker {
             self.turn();
@@ -222,7 +223,7 @@ impl Recorder {
         self.0.time.set(now.0);
     }
 
-    /// The timestamp of this turn, in microseconds since the node's start.
+    /// The timestamp cached for this event-loop turn, in microseconds since the node's start.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.0.time.get()
@@ -248,8 +249,8 @@ impl Recorder {
         let mut buffer = shared.buffer.take();
         if mono >= buffer.anchored {
             buffer.anchored = mono + ANCHOR_EVERY;
-            // Read both clocks now. The turn's timestamp may be milliseconds old, which would skew
-            // diagrams that span several nodes.
+            // The offset needs fresh readings of both clocks. The cached timestamp may be
+            // milliseconds old, which would skew trace diagrams that span several nodes.
             let clock = &self.0.common.clock;
             buffer.offset = clock.wall_micros().wrapping_sub(clock.mono().0);
         }
@@ -309,9 +310,9 @@ impl Recorder {
         self.send(shared.node, message, origin, |_| Ok(0))
     }
 
-    /// Records a request to the local replica, but only if everything is recorded or the request is
-    /// kept. Otherwise the replica's answer carries the timings and the request's cause, which
-    /// saves a record that no diagram would show.
+    /// Traces a request to the local replica, but only in mode `All` or if the request has the
+    /// `keep` flag. Otherwise the trace record of the replica's answer carries the timings and the
+    /// request's cause, which saves a record that no diagram would show.
     pub fn local_request(&self, message: &Message, origin: Origin) -> Cause {
         if self.records_all(origin.cause.keep) {
             return self.local(message, origin);
@@ -364,7 +365,7 @@ impl Recorder {
         let mut name = RecordRef::NONE;
         self.record_at(shared, |record, _| {
             record.describe(from, shared.node, message);
-            // A node in the middle of a chain has no other record that names the request.
+            // Add the request id: at a node in the middle of a chain, no other trace record has it.
             if self.0.common.all
                 && let Message::Forward(forward) = message
                 && let Some(answer) = forward.answers.first()
@@ -382,8 +383,8 @@ impl Recorder {
         Cause { id: name, keep, at: self.now() }
     }
 
-    /// Whether recording the receipt is left to [`Recorder::receipt`], as it is for the messages of
-    /// reads and uncontended writes.
+    /// Whether the message's `receive` record is deferred to [`Recorder::receipt`], which may omit
+    /// it. That applies to the frequent messages of reads and uncontended writes.
     fn defers_receipt(&self, message: &Message, keep: bool) -> bool {
         let frequent = matches!(
             message,
@@ -396,7 +397,8 @@ impl Recorder {
         frequent && !self.records_all(keep)
     }
 
-    /// Whether a request with this `keep` flag gets all its records, including the optional ones.
+    /// Whether a request with this `keep` flag is traced in full, including the trace records that
+    /// are otherwise omitted to save time.
     #[must_use]
     pub fn records_all(&self, keep: bool) -> bool {
         keep || self.0.common.all
@@ -422,7 +424,8 @@ impl Recorder {
         Some(Receipt { record, after })
     }
 
-    /// Records the receipt, unless a newer record names the message as its cause.
+    /// Adds the deferred `receive` record, unless a newer trace record names the message as its
+    /// cause and so already implies its arrival.
     pub fn finish_receipt(&self, receipt: Option<Receipt>) {
         let (Some(shared), Some(receipt)) = (&self.0.common.shared, receipt) else { return };
         let buffer = shared.buffer.take();
@@ -454,9 +457,9 @@ impl Recorder {
         micros >= self.0.common.slow
     }
 
-    /// Writes the buffered records of `request` and `key` from the time `since` on. Returns true if
-    /// the caller must notify the key's replicas, and false if the rate limit applies or everything
-    /// is written anyway.
+    /// Writes to disk the buffered trace records of `request` and `key` from the time `since` on.
+    /// Returns true if the caller must ask the key's replicas to write theirs, and false if the
+    /// rate limit applies or everything is written anyway.
     pub fn keep(&self, request: OpId, key: &Key, since: u64) -> bool {
         let Some(shared) = self.0.common.shared.as_ref().filter(|_| !self.0.common.all) else {
             return false;

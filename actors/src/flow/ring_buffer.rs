@@ -13,8 +13,9 @@ use super::{
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Records in the staging area: 16 KiB, small enough to stay in cache, and large enough that
-/// `memcpy` writes the ring without reading it first. With 32, a record costs 25 % more under load.
+/// How many new records are collected before they are copied to the ring. Their 16 KiB stay in the
+/// CPU cache, yet let `memcpy` write the ring without reading it first. With a limit of 32, a
+/// record costs 25 % more under load.
 const STAGED_MAX: usize = 128;
 
 /// The number of ring slots that share one Bloom filter.
@@ -109,7 +110,8 @@ impl RecordBuffer {
         Some(Draft { packed, interner: &mut self.interner })
     }
 
-    /// Completes the open record, and queues it for the writer if it is kept.
+    /// Completes the open record, and queues it for the disk writer if its `keep` flag or `all` is
+    /// set.
     pub(super) fn close(&mut self, all: bool) {
         let Some(packed) = self.staged.last_mut() else { return };
         packed.keep |= all;
@@ -119,7 +121,7 @@ impl RecordBuffer {
         }
     }
 
-    /// Whether a staged record after `seq` has this `cause`.
+    /// Whether a record that is newer than `seq`, and not yet moved to the ring, has this `cause`.
     pub(super) fn names_since(&self, seq: u64, cause: RecordRef) -> bool {
         let after = usize::try_from(self.seq - seq).unwrap_or(usize::MAX);
         self.staged.iter().rev().take(after).any(|record| record.cause == cause)
@@ -382,7 +384,8 @@ mod tests {
         let concerns = |n: &u64| n % 97 == 5 || (!n.is_multiple_of(3) && n % 89 == 11);
         let oldest = records.saturating_sub(capacity as u64);
         let expected: Vec<_> = (since.max(oldest)..records).filter(concerns).collect();
-        // The oldest records of a full ring may have lost their filter bits.
+        // The search may miss the oldest records of a full ring: their Bloom filter is reset when
+        // their block starts to be overwritten.
         let short = expected.len() - found.len().min(expected.len());
         let what = format!("since {since} of {records} records in {capacity}");
         assert_eq!(found, expected.get(short..).unwrap_or_default(), "{what}");

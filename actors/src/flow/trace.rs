@@ -12,7 +12,7 @@ pub struct Trace {
     /// The sequence number of the send record. The handshake identifies the sender's node and
     /// incarnation.
     pub seq: u64,
-    /// Always write the resulting records to disk.
+    /// Whether the receiver must write the trace records that follow from this message to disk.
     pub keep: bool,
     pub cause: WireCause,
 }

@@ -129,7 +129,7 @@ impl Mix {
     }
 
     /// Sends `per_mille` of the operations to two additional keys whose values expire. The ordinary
-    /// checker leaves these keys undecided.
+    /// linearizability checker gives no verdict on these keys.
     #[must_use]
     pub fn expiring(mut self, per_mille: u64) -> Mix {
         self.expiring = per_mille;
@@ -377,7 +377,7 @@ impl Clients {
             }
             Ok(Completed { verdict: Verdict::Unknown, .. }) => Outcome::Unknown,
             Err(oneshot::error::TryRecvError::Closed) => {
-                // The node is shutting down, so this does not count as a refusal.
+                // The node is shutting down, so this failure is not listed in `refused`.
                 self.end(number, now, Outcome::Unknown, rng);
                 return true;
             }

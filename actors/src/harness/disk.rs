@@ -72,7 +72,7 @@ pub(super) struct SimDisk {
     state: Arc<Mutex<DiskState>>,
     /// The writes that became durable since the last [`SimDisk::take_durable_writes`].
     newly_durable: Arc<Mutex<Vec<Write>>>,
-    /// The end mark: the last acknowledged commit.
+    /// The number of the last acknowledged commit (the end mark), which reveals lost commits.
     mark: Arc<AtomicU64>,
     /// Records that are in the page cache but not on the disk.
     page_cache: Arc<Mutex<Vec<(Key, Stamp)>>>,
@@ -155,7 +155,7 @@ impl SimDisk {
         MarkState::At(self.mark.load(Ordering::Relaxed))
     }
 
-    /// Moves the end mark to the last commit. All commits must be durable.
+    /// Notes the last commit as the last acknowledged one. All commits must be durable.
     fn set_mark(&self) {
         self.mark.store(self.rows.last_commit(), Ordering::Relaxed);
     }
@@ -209,7 +209,7 @@ impl SimDisk {
         let _ = self.rows.commit(&[Write::Ceiling(0)], Durability::Sync);
     }
 
-    /// Resets the node's member states to those of the initial chains.
+    /// Resets the node's stored chain configurations and sync status to those of a new cluster.
     #[cfg(feature = "broken-rules")]
     pub(super) fn forget_member_states(
         &self,

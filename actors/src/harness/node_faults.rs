@@ -101,7 +101,8 @@ impl World {
         self.nodes.get(&node.id()).is_some_and(SimNode::is_up)
     }
 
-    /// Whether the node is a voter, not a learner.
+    /// Whether the node votes in quorums. After a loss of data it does not, until it has copied the
+    /// data back.
     pub(super) fn votes(&self, node: NodeId) -> bool {
         self.wire.borrow().identities.get(&node).is_some_and(MemoryIdentity::votes)
     }

@@ -118,8 +118,9 @@ fn large_frame_is_announced_and_passes_any_limit() {
     let (decoded, error) = drain(&mut bytes.clone(), PLAIN_BYTES_MAX);
     assert_eq!((decoded, error), (expected(&[plain, large, Missed {}.into()]), None));
 
-    // A flipped bit in the announcement or the announced frame's length is an error. Only a flip in
-    // the announcement's own length may leave the decoder waiting.
+    // A large frame is preceded by a small frame that announces it. A flipped bit in that
+    // announcement or in the large frame's length is an error. Only a flip in the announcement's
+    // own length may leave the decoder waiting.
     let alone = bytes.split_off(before);
     for bit in 0..8 * (ANNOUNCEMENT_BYTES + 4) {
         let mut flipped = alone.clone();

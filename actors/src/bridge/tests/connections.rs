@@ -353,7 +353,8 @@ fn request_deadlines_are_converted_to_the_receivers_clock() {
             Message::Request(request) => request.expires,
             other => panic!("{other}"),
         };
-        // The receiver's clock is unknown, so the receiver counts from the start of the connection.
+        // The sender does not know the receiver's clock yet, so it cannot convert the deadline. The
+        // receiver grants one request lifetime from the start of the connection instead.
         let now = Clock::system().steady();
         one.send(TWO, &request(now + 9 * HOUR), Cause::NONE);
         until(|| at_two.received().len() == 1).await;

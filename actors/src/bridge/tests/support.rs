@@ -258,7 +258,7 @@ impl Inbox {
         self.0.later.set(Some(incarnation));
     }
 
-    /// Sets the recorded past of every peer.
+    /// Sets what this node claims to remember about the earlier incarnations of any peer.
     pub(super) fn remembers(&self, past: PeerRecollection) {
         self.0.past.set(past);
     }

@@ -93,7 +93,8 @@ impl<T> Shards<T> {
         self.at(Position::of(key).prefix() >> (u64::BITS - SLICE_BITS))
     }
 
-    /// The shard for a slice number or an operation's sequence number.
+    /// The shard for `number`, which is the top bits of a ring position or an operation's sequence
+    /// number.
     fn at(&self, number: u64) -> &T {
         let index = usize::try_from(number % self.count() as u64).unwrap_or(0);
         index.checked_sub(1).and_then(|other| self.others.get(other)).unwrap_or(&self.first)

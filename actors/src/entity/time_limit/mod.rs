@@ -36,8 +36,9 @@ const SLOW_FOR: Duration = Duration::from_secs(10);
 /// that type are refused.
 const ABANDONED_MAX: u64 = 4;
 
-/// The `pace` of a message type whose handler was fast. 0: the handler has never run here. Larger
-/// values: the handler counts as slow until that many ms after `BEGIN`.
+/// The value of `pace` (a message type's speed so far) that means "the handler was fast". 0 means
+/// that it has never run here. A larger value means that it counts as slow until that many
+/// milliseconds after `BEGIN`.
 const FAST: u64 = 1;
 
 static BEGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -147,7 +148,7 @@ fn run_on_thread(handling: &Handling<'_>, handler: Handler, most: Duration) -> T
     };
     let (stats, is_over) = (handling.message.figures.clone(), over.clone());
     let thread_main = move || {
-        // `Err`: the caller has stopped waiting, which `over` shows too.
+        // Sending fails only if the caller has stopped waiting. The flag `over` reports that below.
         let _ = sender.send(HandlerProgress::Begun);
         let began = Instant::now();
         let end = work.execute(handler);

@@ -1,9 +1,10 @@
 //! Invariant: a ballot is used only by its own node and for one key, also across restarts
 //! (CASPaxos, §2.2).
 //!
-//! Exception: a node that lost its disk knows only its peers' ceilings, so it may reuse a ballot
-//! whose prepare reached no peer. Nothing was proposed with such a ballot, because a quorum of
-//! promises includes a peer, and that peer first made its ceiling durable.
+//! Exception: a node that lost its disk knows only its peers' ceilings (their durable upper bounds
+//! on promised rounds), so it may reuse a ballot whose prepare reached no peer. Nothing was
+//! proposed with such a ballot, because a quorum of promises includes a peer, and that peer first
+//! made its ceiling durable.
 
 use simpledynamo_protocol::{
     message::Message,

@@ -1,4 +1,5 @@
-//! Invariant: no round above the durable ceiling is promised.
+//! Invariant: a replica promises no round above its ceiling, the upper bound on promised rounds
+//! that it has stored on disk.
 
 use crate::{harness::disk::SimDisk, storage::Store};
 use simpledynamo_protocol::message::Message;

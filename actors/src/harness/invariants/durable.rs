@@ -24,7 +24,7 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
         _ => None,
     };
     let collected = |floor: u64, stamp: Stamp| match message {
-        // With chains, the floor of absent keys is a version, not a round.
+        // `floor` bounds the collected tombstones: by version with chains, and otherwise by round.
         Message::Forward(_) => floor >= stamp.version,
         _ => floor >= stamp.ballot.round,
     };
@@ -36,8 +36,9 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
         // The record may have been a tombstone that was collected in the meantime.
         None => disk.meta().is_ok_and(|meta| collected(meta.absent_floor, stamp)),
     };
-    // The sender was removed from the chain while this message was queued, and discarded the write
-    // in order to rejoin. A member that stayed in the chain must still have it.
+    // A forwarded write may be missing if its sender was removed from the chain while the message
+    // was queued, and discarded the write in order to rejoin. A member that stayed in the chain
+    // must still have it.
     let removed = || {
         matches!(message, Message::Forward(forward) if disk.member_state(forward.range).is_some_and(|member| {
             member.config.since(from).is_none_or(|since| since > forward.config.epoch)

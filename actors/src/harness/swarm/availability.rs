@@ -25,8 +25,8 @@ use simpledynamo_protocol::{
 };
 use std::time::Duration;
 
-/// A disturbance counts for this long after its end. Reconnecting takes up to half a second, and a
-/// suspicion ends with the next answered probe.
+/// How long a node still counts as faulty after its fault has ended. Reconnecting takes up to half
+/// a second, and peers suspect the node until it answers their next probe.
 const MARGIN: Duration = ms(1_500);
 
 /// Whether the case's link faults and timeouts are mild enough to require replies at all.

@@ -42,11 +42,12 @@ const RECOVERY: Duration = Duration::from_millis(2_500);
 /// A tombstone grace period that ends within a run, but exceeds twice the deadline.
 const SHORT_GRACE: Duration = Duration::from_secs(8);
 
-/// The size of a value whose frame exceeds [`PLAIN_BYTES_MAX`], and must be announced to the peer.
+/// A value size whose frame exceeds [`PLAIN_BYTES_MAX`], so that the sender must announce the frame
+/// before it sends it.
 const ABOVE_A_PLAIN_FRAME: usize = PLAIN_BYTES_MAX + 1_000;
 
-/// The RNG stream of client faults, chosen so that it adds no fault to the seeds of
-/// `tests/seeds/failed.txt` and of the negative controls.
+/// The RNG stream from which client faults are drawn. With this number, the seeds in
+/// `tests/seeds/failed.txt` and those of the negative controls get no additional fault.
 const CLIENT_FAULTS_STREAM: u64 = 773;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -245,7 +246,8 @@ impl CaseGenerator {
             self.older_copies(&config, &mut schedule);
         }
         if self.one_of(&[0, 0, 0, 0, 1]) == 1 {
-            // Tombstones are collected in these runs, because wrong clocks could break that.
+            // Runs with wrong clocks also collect tombstones, because a wrong clock could break the
+            // collection.
             config.tombstone_grace = SHORT_GRACE;
             mix = mix.think(ms(0)..ms(u64::from(clients) * 30));
             self.wrong_clocks(&config, &mut schedule);
@@ -299,8 +301,8 @@ impl CaseGenerator {
         if self.one_of(&[0, 0, 1]) == 1 {
             add(None, None, None, LinkAction::Reorder(500));
         }
-        // Unequal latencies, as between data centers. They reveal a missing write-back without any
-        // failure.
+        // Unequal latencies, as between data centers. With them, a read that fails to write back
+        // the newest state is detected even if no node fails.
         let wild = if intensity == Intensity::Wild { 150 } else { 25 };
         let max = self.one_of(&[0, 8, wild]) * 1_000;
         if max > 0 {
@@ -522,7 +524,7 @@ const STEPS: [u16; 9] = [
     State::TAG,
 ];
 
-/// Maps a message type of the register to its counterpart in chains.
+/// Maps a message type of the quorum protocol to its counterpart in chain replication.
 fn in_chains(tag: u16) -> u16 {
     match tag {
         Accept::TAG => Forward::TAG,

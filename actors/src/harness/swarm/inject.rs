@@ -44,7 +44,7 @@ enum DiskOnRestart {
     Wiped,
     /// The journal loses this many commits.
     Cut(usize),
-    /// The disk is kept and copied. The copy replaces it after this time.
+    /// The node keeps its disk, and a backup is taken. The backup is restored after this time.
     Copied(Duration),
     /// The disk is replaced by a copy from before the last start.
     Older,
@@ -120,8 +120,8 @@ impl Injector {
         injector
     }
 
-    /// Stops injecting. Polls once more, because a crash may just have ended the last operation,
-    /// and the node is about to be restarted.
+    /// Stops injecting faults. A last poll notes any crash that ended the final operation, before
+    /// the crashed node is restarted.
     pub(super) fn end(&self, world: &mut World) {
         self.finished.set(true);
         self.poll(world);
@@ -174,7 +174,8 @@ impl Injector {
     }
 
     fn restart(&self, node: NodeId, disk: DiskOnRestart, world: &mut World) {
-        // Not a scheduled fault: a crash has coincided with a nearly full disk.
+        // The statistics count a start on a nearly full disk, although it is a coincidence of two
+        // faults and is never scheduled itself.
         if world.nodes.get(&node).is_some_and(|node| node.disk.is_nearly_full()) {
             *self.state.borrow_mut().faults.entry("start on a nearly full disk").or_default() += 1;
         }
@@ -342,7 +343,8 @@ impl Injector {
             }
             Fault::Link { .. } => self.disturb_links(scheduled, rule_id, world),
             Fault::Vanish { node } => return world.clients.vanish(*node, now, &mut world.rng),
-            // Pipelines and scripts are counted later, when they have taken effect.
+            // The statistics count pipelined requests and scripts later, when they have taken
+            // effect.
             Fault::Pipeline => {
                 self.state.borrow_mut().pipelines += 1;
                 return false;
