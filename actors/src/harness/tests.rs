@@ -27,8 +27,8 @@ fn with_an_older_directory(mut t: Sim) -> Result<Sim, Failure> {
     Ok(t)
 }
 
-/// The older directory claims that the node is in sync. The commit that clears this claim fails, so
-/// the next incarnation must still distrust it.
+/// The node restarts on an older copy of its directory, which says that it is in sync. The commit
+/// that clears this state fails, so the next incarnation must still distrust the directory.
 #[test]
 fn a_learner_whose_first_commit_fails_starts_over() -> Result<(), Failure> {
     for seed in 0..6 {
@@ -78,8 +78,8 @@ fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<()
     Ok(())
 }
 
-/// A head on an older directory would reuse versions. It cannot notice the rollback while it is
-/// partitioned.
+/// A chain's head that restarts on an older copy of its directory would assign version numbers
+/// twice. It cannot notice the rollback while it is partitioned.
 #[test]
 fn a_rolled_back_head_decides_nothing_while_partitioned() -> Result<(), Failure> {
     let nodes = vec![5554, 5556, 5558];

@@ -303,7 +303,7 @@ impl Wire {
         }
         conn.pipes[side].partial.extend_from_slice(bytes);
         loop {
-            // A trigger may have crashed the node at the previous message.
+            // An injected fault may have crashed the node when it sent the previous message.
             if !self.is_up(node, incarnation) {
                 return Ok(());
             }
@@ -358,7 +358,8 @@ impl Wire {
         self.trigger(Step::Sent, from, to, message.tag());
     }
 
-    /// Crashes node `at` if a trigger fires. Returns whether one did.
+    /// Crashes node `at` if a crash was scheduled for this message. Returns whether the node
+    /// crashed.
     fn trigger(&mut self, step: Step, at: NodeId, peer: NodeId, tag: u16) -> bool {
         let mut fired = false;
         self.triggers.retain_mut(|trigger| {

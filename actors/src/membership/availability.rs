@@ -81,7 +81,7 @@ impl Membership {
 
     /// Polls a peer that has just polled this node, because it may have started to vote.
     pub(super) fn poll_back(&mut self, peer: NodeId) {
-        // Only once this node votes: two non-voters would poll each other in a tight loop.
+        // Poll back only if this node votes: two non-voters would poll each other in a tight loop.
         if self.phase == Phase::Serving && !self.votes(peer, false) {
             self.request_status(peer);
         }
@@ -103,7 +103,7 @@ impl Membership {
     }
 
     fn note_absence(&mut self) {
-        // Chains detect lagging members themselves.
+        // Only quorum replication clears `in_sync` here. Chains detect lagging members themselves.
         self.progress.in_sync &= self.settings.replication == Replication::Chain;
         self.deps.anti_entropy.do_send(WasDisconnected);
     }

@@ -7,9 +7,9 @@
 //! - A member that still has its store votes from the start.
 //! - A node with an empty store asks **every** peer which store id it has recorded for this node.
 //!   If none knows another id, the node is new and votes. Otherwise it has lost acknowledged data.
-//!   It becomes a learner, with the largest of the peers' ceilings as its floor, and votes once
-//!   anti-entropy has caught up.
-//! - A peer records the greeting node durably before it answers.
+//!   It becomes a non-voting learner, and votes once anti-entropy has caught up. In place of its
+//!   lost promises, it refuses all rounds up to the largest that a peer may have promised or used.
+//! - A peer durably stores the asking node's store id before it answers.
 //!
 //! The actor also exchanges [status reports](crate::common::peer_status) with every peer.
 
@@ -161,7 +161,8 @@ impl Membership {
         ctx.run_later(GREET_EVERY, Membership::greet);
     }
 
-    /// Decides between voting and learning, once all peers have answered.
+    /// Decides whether this node is new and may vote, or must first recover lost data. Runs once
+    /// all peers have answered its greeting.
     fn admit(&mut self, ctx: &mut Context<Self>) {
         if std::mem::replace(&mut self.admitted, true) {
             return;
@@ -199,8 +200,8 @@ impl Membership {
                 self.set_router_phase(Phase::Serving);
             }
         } else {
-            // The initial chain member states must be durable before a later incarnation relies on
-            // them.
+            // Persist the admission only once the initial state of each chain is durable, because a
+            // later incarnation relies on that state.
             self.once_durable(RoleChange::Vote, ctx, |membership| {
                 let admitted = membership.identity().admit();
                 if let Err(error) = admitted {
@@ -347,8 +348,8 @@ impl Handler<Progress> for Membership {
     fn handle(&mut self, progress: Progress, ctx: &mut Context<Self>) {
         self.progress = progress;
         if progress.caught_up && self.phase == Phase::Learning {
-            // The change is queued behind all copied records. With chains the replica already
-            // votes.
+            // The role change is queued behind all copied records, so the node votes only once they
+            // are durable. With chain replication the replica already votes.
             self.once_durable(RoleChange::Vote, ctx, |membership| {
                 if membership.phase != Phase::Learning {
                     return;

@@ -51,16 +51,17 @@ pub struct AskRequestStats;
 #[rtype(result = "()")]
 pub struct EnterPhase(pub Phase);
 
-/// Membership → replica: changes its role, after all queued installs. The result is whether the
-/// change is durable.
+/// Membership → replica: makes it a learner or a voter, once all queued records from anti-entropy
+/// are stored. The result is whether the change is durable.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "bool")]
 pub enum RoleChange {
-    /// Store records without voting.
+    /// Become a learner, which stores records but does not vote.
     Learn {
-        /// The largest ceiling of all peers. No promise that this node has lost is above it.
+        /// The largest round that any peer may have promised or used. No promise that this node has
+        /// lost is above it.
         ceiling: u64,
-        /// An earlier incarnation has already started to learn.
+        /// Whether an earlier incarnation has already begun to recover from the same data loss.
         again: bool,
     },
     Vote,

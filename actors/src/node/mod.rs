@@ -115,7 +115,8 @@ pub struct Stopper {
     identity: Arc<Mutex<Identity>>,
     recorder: Recorder,
     flow_writer: Option<JoinHandle<()>>,
-    /// The outbox and the watch notifier. Dropping the set ends both.
+    /// The background tasks for entities: message and timer delivery (the outbox), and watch
+    /// notifications. Dropping the set ends both.
     tasks: JoinSet<()>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each key gets version 1 under the first ballot of its first replica, identically on all
 //! replicas. A running cluster could reach the same state by writing every key once and stopping.
-//! The ceiling marks that round as used.
+//! That ballot's round is stored as used, so no node uses it again.
 //!
 //! Caveat: this does not work with chains, where a record's ballot contains its chain's epoch.
 

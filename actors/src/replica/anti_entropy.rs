@@ -214,7 +214,8 @@ impl AntiEntropy {
             record.from(NodeId(0), FlowActor::Sync);
             record.bytes(copied);
         });
-        // If something was missed during this pass, another one is already scheduled.
+        // The node is up to date unless its disk is nearly full or another pass is scheduled, which
+        // happens if it missed something during this one.
         let current = self.catch_up.next_wake().is_none() && !self.short;
         // A learner has now compared everything, and may vote.
         self.caught_up |= current || self.learner;
@@ -262,7 +263,8 @@ impl AntiEntropy {
                         .to_owned()
                 });
             }
-            // Starting a pass during another one would mark the node as out of sync.
+            // Skip the periodic pass while one is running: starting it would mark the node as out
+            // of sync.
             if self.catch_up.is_busy() {
                 self.last_pass = now.mono;
             } else {

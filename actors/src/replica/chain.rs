@@ -155,13 +155,14 @@ impl ReplicaProtocol for Chains {
         self.chain.ceiling()
     }
 
-    /// Every member stores a tombstone before it is collected, so any missing one was collected.
+    /// Tombstones of any round may have been collected: every chain member stores a tombstone
+    /// before its collection, so a member can lack one only because it was collected.
     fn absent_floor(&self) -> u64 {
         u64::MAX
     }
 
-    /// A listing counts only from a voter, because a learner's member states may claim more than it
-    /// holds. For a scan, the node must also be the tail.
+    /// Only a voter's listing counts: a node that is recovering lost data may have stored chain
+    /// state that wrongly says it is in sync. For a scan, the node must also be the tail.
     fn votes(&self, range: RangeId, rpc: RpcId) -> bool {
         if self.chain.voter_state() != VoterState::Voter {
             return false;
@@ -179,7 +180,8 @@ impl ReplicaProtocol for Chains {
     }
 }
 
-/// Whether this is a client's scan, for which the tail confirms its epoch first, as for a read.
+/// Whether the message belongs to a client's scan. As for a read, the tail answers only after
+/// confirming that its chain configuration (epoch) is still current.
 fn waits_for_the_epoch(message: &Message) -> bool {
     match message {
         Message::AskDigests(AskDigests { rpc, .. }) | Message::AskList(AskList { rpc, .. }) => {
@@ -189,12 +191,13 @@ fn waits_for_the_epoch(message: &Message) -> bool {
     }
 }
 
-/// Whether a message from a chain to its own node goes back to the writer. Requests do, because
-/// this node must decide them.
+/// Whether the writer handles a message that the chain has addressed to its own node. That includes
+/// client requests, because this node must decide them.
 pub(super) fn is_for_writer(message: &Message) -> bool {
     match message {
         Message::Request(_) => true,
-        // The writer sends announcements to the routers.
+        // The routers must learn of a new chain configuration, so its announcement leaves the
+        // writer.
         Message::Announce(_) => false,
         message => message.receiver() == Actor::Replica,
     }

@@ -71,7 +71,7 @@ impl ReplicaHandle {
         self.enqueue(Work::Begin { key, above, cause });
     }
 
-    /// Answers a query of the local router. Also returns the cause for flow records.
+    /// Answers a query of the local router. Also returns the answer's trace context.
     pub fn query_local(&self, query: &Query, cause: Cause) -> Option<(Message, Cause)> {
         let PendingAnswer { message, origin, .. } = self.query(self.0.me, query, cause)?;
         let cause = self.0.locals.recorder.local(&message, origin);
@@ -83,7 +83,8 @@ impl ReplicaHandle {
     fn query(&self, from: NodeId, query: &Query, cause: Cause) -> Option<PendingAnswer> {
         let votes = self.0.queue.borrow().as_ref().map(Queue::votes)?;
         if !votes {
-            // Refuse explicitly, so that the caller does not wait for a learner.
+            // This node is still recovering lost data. Refuse explicitly, so that the caller does
+            // not wait for its answer.
             let (key, round) = (query.key.clone(), Round::Query(query.rpc));
             let message = NoVote { key, round, reason: Reason::Learning }.into();
             return Some(PendingAnswer { to: from, message, origin: Origin::from(cause) });

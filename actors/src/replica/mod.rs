@@ -137,7 +137,7 @@ impl Handler<Forget> for Replica {
         let (done, forgotten) = oneshot::channel();
         self.enqueue_reliably(Work::Forget { node, done });
         Box::pin(async move {
-            // `Err`: the writer has exited, so no vote counts anymore.
+            // `Err` means that the writer has exited, so the peer's votes cannot be counted anyway.
             let _ = forgotten.await;
         })
     }
@@ -147,7 +147,7 @@ impl Handler<Resend> for Replica {
     type Result = ();
 
     fn handle(&mut self, Resend(node): Resend, _: &mut Context<Self>) {
-        // With quorums, the coordinators resend.
+        // Only chains resend from the replica. With quorum replication, the coordinators resend.
         if self.handle.has_chains() {
             self.handle.enqueue(Work::Resend(node));
         }

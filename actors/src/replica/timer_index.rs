@@ -46,7 +46,8 @@ impl TimerIndex {
         entities.keys().map(|(at, _)| *at).find(|at| *at > now)
     }
 
-    /// Wakes [`TimerIndex::changed`], so that the outbox reconsiders the due entities.
+    /// Wakes [`TimerIndex::changed`], so that the task that delivers timers, messages and jobs
+    /// checks again which entities are due.
     pub(crate) fn wake(&self) {
         self.0.changed.notify_one();
     }

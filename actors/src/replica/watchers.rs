@@ -90,7 +90,8 @@ impl WatchNotifier {
         loop {
             tokio::select! {
                 notifications = heard.recv() => match notifications {
-                    // An announcement with a body is about a blocking command, not an entity.
+                    // Only an `Awaited` notification with an empty body asks to watch an entity.
+                    // One with a body comes from a blocking command.
                     Ok(News { topic: Topic::Awaited, name, body }) if body.is_empty() => {
                         self.watched.watch(Key::from(&name[..]));
                     }

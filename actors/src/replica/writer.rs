@@ -50,7 +50,7 @@ const CHANGE_LOG_BURST: u32 = 32;
 
 pub struct WriterDeps {
     pub metrics: Arc<Metrics>,
-    /// The zero point of flow record timestamps. `None` if recording is off.
+    /// The zero point of the timestamps in trace records. `None` if tracing is off.
     pub time_from: Option<Instant>,
     pub space: Arc<DiskSpace>,
     pub due: TimerIndex,
@@ -68,7 +68,7 @@ pub struct Writer {
     shared: Arc<Shared>,
     receiver: QueueReceiver,
     clock: Clock,
-    /// With chains: the enqueue time of the current work.
+    /// The time at which the current work was queued. It is set only with chain replication.
     now: Now,
     fatal: Fatal,
     batch: Batch,
@@ -90,11 +90,12 @@ struct Batch {
     /// Listings that are answered after the commit.
     reads: Vec<(NodeId, Message, Origin)>,
     operations: u64,
-    /// The origin of the last work that had a cause, used for a chain's per-batch messages.
+    /// The trace context of the batch's last traced work. The messages that a chain sends once per
+    /// batch are attributed to it.
     latest: Origin,
-    /// Notified after the commit.
+    /// The callers that wait for a role change or a `Forget`. They are notified after the commit.
     settled: Vec<oneshot::Sender<()>>,
-    /// When the batch was started, as a flow record timestamp.
+    /// When the batch was started, on the clock of the trace records.
     gathered: u64,
 }
 
@@ -221,7 +222,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The current flow record timestamp, or 0 if recording is off.
+    /// The current time for trace records, in microseconds, or 0 if tracing is off.
     fn time(&self) -> u64 {
         let micros = self.time_from.map_or(0, |from| from.elapsed().as_micros());
         u64::try_from(micros).unwrap_or(u64::MAX)
@@ -273,7 +274,8 @@ impl Writer {
                     self.batch.out.push(PendingAnswer { to, message, origin })
                 }
                 Effect::List { to, request } => self.batch.reads.push((to, request, origin)),
-                // Only coordinators begin ballots and note decisions.
+                // Only a coordinator's state machine produces these effects, so the replica ignores
+                // them.
                 Effect::Begin { .. } | Effect::Note(_) => {}
             }
         }

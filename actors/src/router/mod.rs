@@ -66,7 +66,7 @@ struct Client {
     key: Key,
     command: CommandKind,
     since: Time,
-    /// The flow record of its command.
+    /// The trace event of the client's command.
     cause: Cause,
     retried: bool,
 }
@@ -93,7 +93,7 @@ pub struct Router {
     full_disks: FullDisks,
     yields: YieldCounter,
     last_tick: Time,
-    /// The time and content of the last watermark report.
+    /// The time and content of the last report of which operations have finished.
     reported: (Time, message::Finished),
     stats: RequestStats,
     #[cfg(feature = "broken-rules")]
@@ -192,7 +192,7 @@ impl Router {
         // A step may finish an operation but never starts another, so no step is added during the
         // loop.
         let mut steps = std::mem::take(&mut self.steps);
-        // The last timeout, which is the flow cause of its operation's retry or failure.
+        // The last timeout. The trace names it as the cause of its operation's retry or failure.
         let mut last_timeout: Option<(OpId, Cause)> = None;
         let caused = |op: OpId, last_timeout: Option<(OpId, Cause)>, otherwise: Cause| {
             last_timeout.filter(|(of, _)| *of == op).map_or(otherwise, |(_, timeout)| timeout)
@@ -227,7 +227,8 @@ impl Router {
         self.steps = steps;
     }
 
-    /// Sends a request to a coordinator. `why` explains the choice of `to`, unless `cause` does.
+    /// Sends a request to the coordinator `to`. The trace explains that choice with the text `why`,
+    /// or else with the triggering event `cause`.
     fn send_request(
         &mut self,
         to: NodeId,
@@ -250,8 +251,8 @@ impl Router {
         }
     }
 
-    /// Completes an operation. `agreed` is the stamp of a read's quorum, if that has no flow record
-    /// of its own.
+    /// Completes an operation. `agreed` is the stamp (ballot and version) on which a read's quorum
+    /// agreed, if it has not been traced yet.
     fn finish(&mut self, op: OpId, verdict: Verdict, cause: Cause, agreed: Option<Stamp>) {
         self.stats.operations += 1;
         let client = self.clients.remove(&op.seq);
@@ -284,7 +285,8 @@ impl Router {
     fn take(&mut self, delivery: FromNode) {
         match &delivery.message {
             message::Message::Request(_) => return self.coordinate(delivery),
-            // These two are unsolicited, so they do not show that the peer answers requests.
+            // A peer sends `Finished` and `Announce` unasked, so they do not show that it answers
+            // requests.
             message::Message::Finished(finished) => {
                 return self.note_finished(delivery.from, *finished);
             }

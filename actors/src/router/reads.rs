@@ -11,7 +11,8 @@ use simpledynamo_protocol::{
 
 impl Router {
     pub(super) fn query(&mut self, to: NodeId, op: OpId, query: Query, cause: Cause) {
-        // A query after a timeout has no flow cause, so the client's command serves as its cause.
+        // A query after a timeout has no triggering trace event, so the trace names the client's
+        // command as its cause.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         let cause = if cause.id.is_some() { Cause { keep: begun.keep, ..cause } } else { begun };
         let message = query.into();

@@ -11,7 +11,8 @@ use std::sync::Arc;
 /// A router's shard, and the state that it shares with the other routers.
 pub struct RouterPart {
     pub shard_index: ShardIndex,
-    /// The main thread's heartbeat, if the node has workers.
+    /// When the main thread last ran and each peer was last heard from. `None` without worker
+    /// threads.
     pub heartbeat: Option<Arc<Heartbeat>>,
     pub full_disks: FullDisks,
 }

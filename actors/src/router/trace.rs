@@ -1,5 +1,5 @@
-//! Router tracing: flow records for a request's start, retries and end, and the decision to keep
-//! them.
+//! Router tracing: creates the trace events (flow records) for a request's start, retries and end,
+//! and decides whether they are written to disk.
 
 use super::{Client, Router};
 use crate::flow::{Actor, Cause, Draft, Event};
@@ -15,9 +15,10 @@ use simpledynamo_protocol::{
 /// The quorum that completed a read.
 #[derive(Clone, Copy)]
 pub(super) struct Agreement {
-    /// The record that the reply names as its cause.
+    /// The trace event that the reply names as its cause.
     pub(super) cause: Cause,
-    /// The agreed stamp, if the quorum has no record of its own.
+    /// The stamp (ballot and version) on which the replicas agreed, if no separate trace event
+    /// holds it.
     pub(super) unrecorded: Option<Stamp>,
 }
 
@@ -47,10 +48,11 @@ impl Router {
         Cause { id, keep, at }
     }
 
-    /// Adds the flow record for a timeout of a coordinator or a queried replica.
+    /// Traces the timeout of a coordinator or a queried replica.
     pub(super) fn note_timeout(&self, op: OpId, node: NodeId, role: PeerRole, sent: Time) -> Cause {
         let waited = self.deps.clock.mono().since(sent);
-        // `NONE` if another coordinator has completed the request meanwhile.
+        // The client's trace context, or `NONE` if another coordinator has completed the request
+        // meanwhile.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         let id = self.deps.recorder.record(|record| {
             self.about(record, (op, 0), node);
@@ -66,8 +68,9 @@ impl Router {
         Cause { id, ..Cause::NONE }
     }
 
-    /// Records the choice of a coordinator, and returns the cause for the message to it. `because`
-    /// is the timeout or answer that led to a retry. `why` is any other reason.
+    /// Traces the choice of a coordinator, and returns the trace context for the request to it.
+    /// `because` is the timeout or answer that led to a retry. `why` is any other reason for the
+    /// choice.
     pub(super) fn note_choice(
         &mut self,
         to: NodeId,
@@ -103,8 +106,8 @@ impl Router {
         Cause { id, keep, at: begun.at }
     }
 
-    /// Records a read's quorum if everything is recorded or the request is kept. Otherwise the
-    /// reply's record carries the stamp.
+    /// Traces that a quorum agreed on a read's result, if this request is traced in full. Otherwise
+    /// the agreed stamp (ballot and version) is returned, for the reply's trace event.
     pub(super) fn note_agreement(&self, op: OpId, stamp: Stamp, cause: Cause) -> Agreement {
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         if !self.deps.recorder.records_all(begun.keep) {
@@ -122,8 +125,8 @@ impl Router {
         Agreement { cause: Cause { id, ..cause }, unrecorded: None }
     }
 
-    /// Records the reply. If the request was slow, failed or retried, this node and the key's
-    /// replicas write their records of it to disk.
+    /// Traces the reply. If the request was slow, failed or retried, this node and the key's
+    /// replicas write their trace events for that request to disk.
     pub(super) fn note_end(
         &self,
         op: OpId,

@@ -10,7 +10,8 @@ use std::time::Duration;
 const REPORT_EVERY: Duration = Duration::from_millis(250);
 
 impl Router {
-    /// Sends this router's watermark to all nodes, if a report is due and the watermark has moved.
+    /// Sends this router's watermark, below which all its operations have finished, to all nodes.
+    /// Does so only if a report is due and the watermark has moved.
     pub(super) fn report_finished(&mut self) {
         let (at, before) = self.reported;
         if self.settings.replication == Replication::Chain || self.now.mono.since(at) < REPORT_EVERY

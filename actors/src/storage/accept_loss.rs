@@ -1,11 +1,13 @@
-//! `dynamo accept-loss`: an operator lets a learner vote although it may have lost writes.
+//! `dynamo accept-loss`: an operator lets a node that is recovering lost data (a learner) vote,
+//! although it may lack acknowledged writes.
 //!
-//! The ceiling must also be raised. Its last increase may have been lost with the writes, and a
-//! reused round would give two different values the same stamp. It therefore jumps by more rounds
-//! than any cluster uses.
+//! The command also raises the ceiling, the stored upper bound on the rounds that the node has
+//! used. Its last increase may have been lost with the writes, and a reused round would give two
+//! different values the same ballot and version. It therefore jumps by more rounds than any cluster
+//! uses.
 //!
-//! With chain replication the node also resets its member states. It may then restart a range's
-//! chain from its own data, if no other node of the range has more.
+//! With chain replication the node also resets its state in each chain. It may then restart a
+//! range's chain from its own data, if no other node of the range has more.
 
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, end_mark::EndMark,
@@ -44,8 +46,9 @@ pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, St
     }
     // Every file system supports `fdatasync`.
     let store = EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.with_lock(dir);
-    // A lost store may already have raised its ceiling by `LOST_ROUNDS`. The incarnation is a time
-    // in microseconds, which grows faster than rounds do, so it serves as a lower bound.
+    // The new bound on used rounds must also exceed that of a lost store, which may already have
+    // been raised by `LOST_ROUNDS`. So it is at least the incarnation: a time in microseconds,
+    // which grows faster than rounds do.
     let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(file.incarnation);
     let states =
         chains.iter().map(|range| Write::MemberState(*range, MemberState::loss_accepted()));

@@ -109,8 +109,9 @@ impl RecordCache {
     pub fn put(&self, key: &Key, cached: Cached) {
         let entry = Entry::new(key, cached);
         if entry.bytes > self.entry_bytes_max {
-            // An oversized insert would leave a reader's reservation in place, and the reader would
-            // fill it with the previous state. Removal cancels the reservation.
+            // The entry is too large to cache. A concurrent reader may have reserved the key's
+            // slot, and would fill it with the previous state. Removal cancels that reservation; an
+            // oversized insert would not.
             self.cache.remove(key);
         } else {
             self.cache.insert(key.clone(), entry);

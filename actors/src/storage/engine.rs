@@ -47,8 +47,8 @@ const IDLE_POLL_EVERY: Duration = Duration::from_millis(20);
 const IDLE_POLLS: u32 = 10;
 /// Polls before the wait times out. An engine that stays busy is already freeing space.
 const IDLE_POLLS_MAX: u32 = 1_500;
-/// A start immediately repeats failed background work, so a permanent failure recurs within this
-/// time after the start.
+/// A background failure this soon after a start is taken to be permanent, unless the disk is nearly
+/// full: a start immediately repeats the work that failed before.
 const PROBATION: Duration = Duration::from_secs(60);
 /// Row key of the layout version. The row also shows that the store was created completely.
 const LAYOUT: &[u8] = b"\x00layout";
@@ -61,7 +61,8 @@ pub(super) struct Engine {
     database: Database,
     path: PathBuf,
     checkpoint: AtomicU64,
-    /// Serializes batches, so that each one in the journals names its predecessor's number.
+    /// Serializes batch writes, so that each batch in the journals stores the correct commit number
+    /// of the batch before it.
     write_lock: Mutex<()>,
     /// The last result of [`Engine::measure_size`].
     size_on_disk: AtomicU64,
@@ -281,8 +282,9 @@ impl Engine {
         let flushed = tree.get_highest_persisted_seqno().map_or(0, |newest| newest + 1);
         let row = tree.get(LAST_COMMIT, flushed.max(first.sequence));
         let row = row.map_err(|e| self.error("read", e.into()))?;
-        // An older release may have stored the number 0 (see `repair_zeroed_number`). Flushes are
-        // in order, so table files that overlap the journals also prove that nothing is missing.
+        // An older release may have overwritten the commit number with 0 (see
+        // `repair_zeroed_number`). In that case an overlap of table files and journals proves that
+        // no commit is missing, because fjall flushes in order.
         let overlaps = row.is_some() && flushed > first.sequence;
         let number = self.number_of(row)?;
         if number >= first.before || number == 0 && overlaps {

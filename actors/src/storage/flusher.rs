@@ -148,7 +148,8 @@ impl FlushState {
         }
     }
 
-    /// Calls the listener if the disk has space for a restart, then waits.
+    /// Reports the flusher's failure to the listener, provided that the disk has space for a
+    /// restart. Then waits until the next check.
     fn report_failure(&self, work: &mut MutexGuard<'_, FlushWork>) {
         let disk = MutexGuard::unlocked(work, || self.engine.disk_stats());
         let has_space = disk.size == 0 || disk.free >= START_BYTES;
@@ -189,8 +190,8 @@ impl FlushState {
         self.failed.load(Ordering::SeqCst)
     }
 
-    /// Returns the flusher's failure, if any. The failure is also kept for the listener, because a
-    /// compaction only logs its errors.
+    /// Returns a copy of the flusher's failure, if any. The original stays for the failure
+    /// listener, because the caller may be a compaction, which only logs its errors.
     pub(super) fn check(&self) -> Result<(), StoreError> {
         if !self.has_failed() {
             return Ok(());

@@ -81,7 +81,8 @@ impl Identity {
         } else if file.incarnations.is_empty() && !new {
             file.incarnations.begin(before);
         }
-        // An earlier incarnation's unsynced commits count as unsynced until `synced` is called.
+        // Commits that an earlier incarnation left unsynced may still be only in the page cache, so
+        // the flag stays set until `synced` is called.
         file.unsynced = (unsynced && same_boot) || expected.durability == Durability::Os;
         let was_clean = std::mem::replace(&mut file.clean, false);
         file.boot.clone_from(&expected.boot);
@@ -161,8 +162,9 @@ impl Identity {
     #[must_use]
     pub fn has_forgotten(&self, past: PeerRecollection, commits: u64) -> bool {
         let file = &self.file;
-        // A learner that has not begun to catch up will copy everything anyway. It only needs a
-        // store id and an incarnation that its peers accept.
+        // A node that knows of its data loss and has not begun to catch up will copy everything
+        // anyway, so a rollback of its data is harmless. It only needs a store id and an
+        // incarnation that its peers accept.
         let copies_all = file.learner.is_some() && !file.begun;
         self.rolled_back
             || past.replaced
@@ -184,7 +186,7 @@ impl Identity {
         })
     }
 
-    /// Whether [`Identity::begin_learning`] was called since the last loss.
+    /// Whether [`Identity::begin_learning`] was called since the node last lost data.
     #[must_use]
     pub fn has_begun_learning(&self) -> bool {
         self.file.learner.is_some() && self.file.begun
@@ -339,7 +341,8 @@ fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
 pub(super) fn record_loss(file: &mut IdentityFile, why: &str) {
     file.learner = Some(why.to_owned());
     file.begun = false;
-    // After a loss, earlier incarnations cannot be compared with what peers remember of them.
+    // Clear the history of incarnations, which serves to detect rollbacks. After a data loss it
+    // cannot be compared with what the peers remember.
     file.incarnations = Incarnations::default();
 }
 

@@ -45,12 +45,12 @@ use std::{
     time::Duration,
 };
 
-/// The simulated time within which tombstones must be collected after all faults have ended:
-/// several sweeps.
+/// The simulated time within which tombstones must be collected after all faults have ended. It
+/// allows for several passes of the tombstone collector.
 const COLLECT_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// How often a final read is retried if the deadline is short: each replica's connection may be
-/// stale.
+/// Retries of a read at the end of a run, if the deadline is short. Each attempt may be lost on a
+/// stale connection to another replica.
 const READ_RETRIES: u32 = 3;
 
 /// The kind of check that a run has failed.
@@ -215,7 +215,8 @@ impl Case {
         outcome.faults.clone_from(&injector.state.borrow().faults);
         done.map_err(|failure| (Broke::Convergence, failure))?;
         t.heal_and_settle().map_err(|failure| (Broke::Convergence, failure))?;
-        // One more poll counts the learners that became voters after the clients had finished.
+        // Poll the fault injector once more, to count the nodes that finished recovering their lost
+        // data after the clients had stopped.
         injector.poll(t);
         outcome.relearned = injector.state.borrow().relearned;
         if !injector.state.borrow().scripts.is_empty() {

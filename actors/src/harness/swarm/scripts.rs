@@ -1,8 +1,9 @@
-//! Hostile scripts: each overwrites a key of the clients and then exceeds a limit.
+//! Hostile scripts: each overwrites a key that the clients use, and then exceeds a resource limit.
 //!
-//! The coordinator must stop the script at its small budget and hand it back. Which limit it hits
-//! first does not change that reply, so the run stays deterministic. The second execution, with
-//! the full budget, belongs to the front end and is covered by `dynamo torture`.
+//! A coordinator runs a script with only a small budget, so it must stop these scripts and reply
+//! that they are over budget. Which limit it hits first does not change that reply, so the run
+//! stays deterministic. The second execution, with the full budget, belongs to the front end and is
+//! covered by `dynamo torture`.
 //!
 //! The scripts are not in the history, so the checker rejects a read that sees one of their writes.
 

@@ -84,7 +84,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// `rpc` is the id of its queries.
+    /// Creates the scan actor. `rpc` identifies its queries to the replicas.
     #[must_use]
     pub fn new(deps: ScanDeps, config: Config, rpc: RpcId) -> Scan {
         let (routers, clock) = (deps.routers.clone(), deps.clock.clone());
@@ -259,9 +259,9 @@ async fn exists(
     let (reply, end) = oneshot::channel();
     routers.do_send(Execute { key: key.clone(), command: Command::Exists, keep: false, reply });
     let exists = match end.await {
-        // The key has an intent. Wait for its transaction, and recover it if necessary.
+        // A transaction has locked the key. Wait for that transaction, and recover it if necessary.
         Ok(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) => {
-            // `EXISTS` does not use the context.
+            // `resume` requires a command context, but `EXISTS` ignores it, so a dummy suffices.
             let unused = (command::Context::new(0, 0), false);
             let end = transactions.resume(&key, &Command::Exists, *txn_reply, unused, |_| {}).await;
             // If the outcome stays unknown, listing an extra key is better than missing one.
@@ -278,9 +278,9 @@ async fn exists(
 
 /// The merged listings of one interval from several replicas.
 struct MergedListing {
-    /// Live keys on whose stamp all listings agree, sorted by key.
+    /// Live keys whose stamp (ballot and version) is the same in all listings, sorted by key.
     live: Vec<(Key, Stamp)>,
-    /// Keys on which the listings disagree, or that have an intent.
+    /// Keys on which the listings disagree, or that a transaction has locked.
     needs_quorum_read: Vec<Key>,
     /// The ring position at which the shortest listing ends.
     next: Option<u64>,

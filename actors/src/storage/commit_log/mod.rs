@@ -191,7 +191,7 @@ impl ClosedSegment {
 pub(super) struct LogStart {
     /// The engine's checkpoint must be at least this; otherwise it has lost commits.
     pub(super) checkpoint: u64,
-    /// Whether the log has a commit whose previous commit number is 0.
+    /// Whether the log continues from commit number 0. If so, a 0 in the engine needs no repair.
     pub(super) from_zero: bool,
 }
 
@@ -271,7 +271,8 @@ pub(super) fn salvage(dir: &Path, checkpoint: u64, visit: VisitRow<'_>) -> Resul
     commits.sort_by_key(|commit| commit.number);
     let mut last = checkpoint;
     for commit in commits {
-        // A checkpoint of 0 does not show where the log must start.
+        // A missing predecessor counts as a gap, except after a checkpoint of 0, which does not
+        // show at which commit the log must start.
         gaps += u64::from(commit.before != last && last > 0);
         last = commit.number;
         commit.rows.for_each(|(key, value)| visit(key, value));

@@ -241,7 +241,8 @@ impl<'a> Frames<'a> {
         Some((damage_at, before))
     }
 
-    /// Returns where the next frame may start: right here, or after a sync at the next block.
+    /// Returns the two offsets at which the next frame may start: directly after the previous frame
+    /// or, if that one was synced, at the next block boundary.
     fn next_offsets(&self) -> [usize; 2] {
         [self.at, self.at.next_multiple_of(BLOCK_BYTES)]
     }

@@ -167,7 +167,8 @@ struct PowerCutLog {
 impl PowerCutLog {
     /// Runs a step, and checks recovery from a power cut at each point during and after it.
     fn step<T>(&mut self, what: &str, step: impl FnOnce(&mut Sample) -> T) -> T {
-        // Unsynced commits may survive in any order, so such a node restarts as a learner.
+        // A power cut may keep any subset of the unsynced commits. A node with such commits copies
+        // its data from its peers, so its replay tolerates damage.
         let lenient = self.sample.last > self.synced;
         let result = step(&mut self.sample);
         let end = power_cut::recorded();
@@ -240,7 +241,8 @@ fn a_power_cut_at_any_point_loses_no_synced_commit_and_leaves_no_damage() {
     }
 }
 
-/// A learner drops the commits after a damaged one, and then reuses their numbers.
+/// A node that recovers from a damaged log drops the later commits and reuses their numbers, so the
+/// segment with the dropped commits must not reappear.
 #[test]
 fn a_segment_removed_at_a_start_stays_removed_after_a_power_cut() {
     power_cut::start_recording();

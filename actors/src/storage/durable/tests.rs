@@ -78,7 +78,8 @@ fn a_compaction_without_new_commits_keeps_the_commit_number() {
     }
 }
 
-/// A restart repairs a zeroed commit number, so this test checks the number without one.
+/// This test does not restart the store, because a restart would repair a commit number that fell
+/// to 0.
 #[test]
 fn the_engines_commit_number_never_falls() {
     let dir = tempfile::tempdir().unwrap();
