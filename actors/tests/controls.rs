@@ -1,8 +1,9 @@
-//! Negative controls: the swarm must detect each disabled protocol rule within [`SEEDS`] seeds.
+//! Negative controls: each test disables one protocol rule, and the simulations with random faults
+//! (the swarm) must detect the resulting bug within [`SEEDS`] seeds.
 //!
 //! Only a safety violation counts: a violated invariant or a nonlinearizable history. A control
-//! first runs the seed that last caught it. If that seed no longer does, the control searches from
-//! seed 0 and prints the new seed for the table below.
+//! first runs the seed that last caught its bug. If that seed no longer does, the control searches
+//! from seed 0 and prints the new seed for the table below.
 //!
 //! Environment variables: `SHOW=1` prints the violation, `OPERATIONS=60` limits the operations for
 //! a shorter timeline, and `COUNT=300` counts how many of 300 seeds detect the bug.

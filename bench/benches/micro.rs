@@ -93,7 +93,7 @@ fn acceptor_prepare(bencher: Bencher) {
     });
 }
 
-/// Measures a read at a replica when the caller already has a record with the same stamp.
+/// Measures a read at a replica when the caller already has the same version of the record.
 #[divan::bench]
 fn acceptor_query(bencher: Bencher) {
     let acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);

@@ -171,7 +171,8 @@ impl Cluster {
                 }
                 thread::sleep(Duration::from_millis(200));
             }
-            // Keep the slowed commands out of the slow log. Older versions lack this setting.
+            // Callgrind makes every command slow, so keep them out of the slow log. Older versions
+            // lack this setting.
             let _ = cluster.request(at, "CONFIG SET slowlog-log-slower-than 1000000000");
         }
         Ok(cluster)

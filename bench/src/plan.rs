@@ -17,7 +17,8 @@ use std::{io, net::SocketAddr, ops::Range, rc::Rc, time::Duration};
 /// Size of the table of Zipf draws; many times the number of hot keys.
 const ZIPF_DRAWS: usize = 1 << 20;
 const ZIPF_EXPONENT: f64 = 0.99;
-/// Number of distinct offsets into the random block.
+/// Values are slices of one block of random bytes. This is the number of offsets at which they can
+/// start.
 const VALUE_OFFSETS: usize = 4096;
 pub const KEY_BYTES: usize = 16;
 /// The minimum length of a value: the key's number (8 bytes) and the offset (2 bytes).
@@ -258,7 +259,7 @@ impl Dataset {
 pub struct Operation {
     pub write: bool,
     pub key: u64,
-    /// The value's offset into the random block, for [`Dataset::put_value`].
+    /// Where the value starts in the shared block of random bytes; see [`Dataset::put_value`].
     pub offset: usize,
 }
 
@@ -355,7 +356,7 @@ mod tests {
             first += u64::from(op.key == 0);
             writes += u64::from(op.write);
         }
-        // With 1,000 keys the first gets 1 / H(1000, 0.99) = 13 %.
+        // By Zipf's law with exponent 0.99, the first of 1,000 keys gets 13 % of the draws.
         assert!((11_000..15_000).contains(&first), "{first}");
         assert!((49_000..51_000).contains(&writes), "{writes}");
     }

@@ -165,8 +165,8 @@ impl JobWorker {
         let mut lease_end = self.executor.now() + millis(LEASE);
         let mut taken = self.executor.execute(key, jobs::postpone(key, 0, lease_end)).await;
         if taken.is_err() {
-            // The lease may have been taken despite the error. Check for it, or the job would not
-            // run until the lease expires.
+            // The failed request may still have given this worker the lease. Try to renew it to
+            // find out, or the job would not run until the lease expires.
             taken = self.executor.execute(key, jobs::postpone(key, lease_end, lease_end)).await;
         }
         let Ok(Reply::Bulk(job)) = taken else { return };

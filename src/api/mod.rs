@@ -350,7 +350,8 @@ impl Ring {
                 Execute { key: key.clone(), command: command.clone(), keep: false, reply };
             embedded.execute.do_send(execute);
             match errors::into_reply(end.await.ok(), read)? {
-                // A transaction has locked the entity, and nothing was applied. Queue it below.
+                // A transaction has locked the entity, and nothing was applied. The command is
+                // resent below, through the queue that waits for such locks.
                 Reply::Txn(_) => {}
                 reply => return Ok(reply),
             }

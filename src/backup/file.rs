@@ -14,7 +14,7 @@ use std::io::{self, Read, Write};
 const HEADER: &[u8] = b"REDIS0010\xfa\x0ddynamo-backup\x011";
 /// Name of the auxiliary field before each part.
 const PART: &[u8] = b"dynamo-part";
-/// Length of that field: opcode, name length, name, value length and three numbers.
+/// Length of the `PART` field: opcode, name length, name, value length and three 8-byte numbers.
 const PART_FIELD: usize = 1 + 1 + PART.len() + 1 + 3 * 8;
 const END: u8 = 0xff;
 /// A part is closed when it reaches this size.
@@ -84,7 +84,7 @@ fn sum(bytes: &[u8]) -> u64 {
 
 /// A part whose checksum has been verified.
 pub(crate) struct BackupPart {
-    /// Input for [`simpledynamo_data::rdb::File::part`].
+    /// The part's keys in RDB encoding, which [`simpledynamo_data::rdb::File::part`] decodes.
     pub(crate) bytes: Bytes,
     pub(crate) keys: u64,
 }

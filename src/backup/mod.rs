@@ -97,7 +97,7 @@ impl KeySender {
             counts.fail(&key, TOO_LARGE);
             return true;
         }
-        // For RESTORE, 0 means no expiry.
+        // `RESTORE` reads an expiry of 0 as "never", so use 1 ms for a key that expired at time 0.
         let expires_at = expires_at.map(|at| at.max(1));
         self.put(DumpedKey { database, key, expires_at, dump }).await
     }

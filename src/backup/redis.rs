@@ -115,7 +115,8 @@ impl<'a> RedisServer<'a> {
         for (host, port) in slots.values().cloned().collect::<BTreeSet<_>>() {
             let primary = RedisServer { host, port, login: self.login };
             let fetched = async {
-                // Probe first: behind a tunnel, another server may have the announced address.
+                // Check first that the server is a cluster node: behind a tunnel, the address that
+                // the cluster announces may lead to an unrelated server.
                 primary.query_text("CLUSTER NODES").await?;
                 fetch_all(&Servers::Redis(&primary), keys, counts).await?;
                 primary.query_text("CLUSTER NODES").await
@@ -133,7 +134,8 @@ impl<'a> RedisServer<'a> {
                 }
             }
         }
-        // A key that moves from a later primary to an earlier one is in neither listing.
+        // The primaries are read one by one, so a key that moved from an unread primary to an
+        // already read one was missed.
         if migrating || self.slots().await? != slots {
             let why = "slots of the Redis Cluster moved during the import; import again";
             counts.leave_out("any key that changed its primary", why);

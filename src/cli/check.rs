@@ -16,7 +16,8 @@ use std::{
     path::PathBuf,
 };
 
-/// Enough for a fully escaped value at the default size limit, plus its previous value.
+/// The longest input line. It fits an operation with two fully escaped values of the default
+/// maximum size: the one written and the previous one.
 const LINE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// This many operations take about 1.5 GB of memory.
 const OPERATIONS_MAX: usize = 5_000_000;

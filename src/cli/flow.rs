@@ -23,12 +23,13 @@ use std::{
 };
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
-/// How long after a reply, in microseconds, more flow records of its request may appear. The reply
+/// How long after a reply, in microseconds, more trace events of its request may appear. The reply
 /// does not wait for the third replica's vote.
 const SETTLE_MICROS: u64 = 300_000;
-/// `(records, seconds)`: with more records than this, `--follow` keeps only the last `seconds`.
+/// `(count, seconds)`: with more than `count` trace events in memory, `--follow` keeps only those
+/// of the last `seconds`.
 const FOLLOW_LIMIT: (usize, u64) = (200_000, 30);
-/// Allowance for clock skew between hosts when fetching records by time, in microseconds.
+/// Allowance for clock skew between hosts when fetching trace events by time, in microseconds.
 const CLOCK_SKEW_MICROS: u64 = 20_000;
 /// The number of requests that are listed when no filter is given.
 const LIST_LENGTH: usize = 20;
@@ -164,8 +165,9 @@ impl FlowArguments {
         key.is_some() || slow.is_some() || *failed || node.is_some() || *format != Format::Text
     }
 
-    /// Whether a request passes the filters. An unanswered request has waited until `collected_at`.
-    /// Without its command record, its duration is unknown: the reply record may be lost too.
+    /// Whether a request passes the filters. An unanswered request counts as lasting until
+    /// `collected_at`, unless the trace event of its command is missing. The event of its reply may
+    /// then be missing too, so its duration is unknown.
     fn matches(&self, summary: &RequestSummary, collected_at: u64) -> bool {
         let age = collected_at.saturating_sub(summary.began);
         let took = summary.took.or((!summary.command.is_empty()).then_some(age));
@@ -191,7 +193,7 @@ fn now() -> u64 {
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Collects the records that the filters may need.
+/// Collects the trace events that the command line's filters may need.
 async fn collect(
     cluster: &Cluster,
     paths: &ClusterPaths,
@@ -204,7 +206,7 @@ async fn collect(
     let mut index = TraceIndex::default();
     let mut silent = read(cluster, paths, &wanted, &mut index).await?;
     if let Some(request) = arguments.request {
-        // Read again by key, because the replicas' flow records lack the request id.
+        // Read again by key, because the replicas' trace events lack the request id.
         let summary = index.summary(request).ok_or_else(|| unknown(request))?;
         if !summary.key.is_empty() {
             wanted.key = Some(summary.key);
@@ -225,7 +227,7 @@ async fn collect(
     Ok(index)
 }
 
-/// Completes a trace by fetching all flow records of its time span. This finds the queries that a
+/// Completes a trace by fetching all trace events of its time span. This finds the queries that a
 /// chain's tail sends on behalf of many requests, which carry no request id and no key.
 async fn fill_gaps(
     cluster: &Cluster,

@@ -49,7 +49,8 @@ pub(super) struct IdentityFile {
     /// Whether the last incarnation shut down cleanly, with everything synced.
     pub(super) clean: bool,
     pub(super) member: bool,
-    /// Whether the store has an end mark. Absent in files of older releases.
+    /// Whether the store has an end mark, the file with the number of the last acknowledged commit.
+    /// Absent in identity files of older releases.
     #[serde(default)]
     pub(super) marked: bool,
     /// The newest data format version that all nodes support.
@@ -58,7 +59,8 @@ pub(super) struct IdentityFile {
     /// The reason why this node is a learner, if it is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) learner: Option<String>,
-    /// Whether the learner has dropped the state that its loss may have made stale.
+    /// Whether the node, after losing data, has dropped all state that the loss may have made
+    /// stale.
     #[serde(default)]
     pub(super) begun: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -153,7 +155,8 @@ pub struct MemoryIdentity {
 }
 
 impl MemoryIdentity {
-    /// `store` becomes the store id of the identity that is created here.
+    /// Creates an empty identity file. The identity that is later created in it gets `store` as the
+    /// id of its store.
     #[must_use]
     pub fn new(store: u64) -> MemoryIdentity {
         MemoryIdentity { store, text: Arc::default() }

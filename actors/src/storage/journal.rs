@@ -90,7 +90,8 @@ impl JournalScan {
                 Ok(Some(format!("unreadable entry at byte {good}, before later commits")))
             }
             JournalTail::Torn | JournalTail::Commits => {
-                // fjall also truncates torn writes, but does not tolerate all of them.
+                // Truncate the journal here: fjall would truncate most torn writes itself, but
+                // fails on some.
                 let file = File::options().write(true).open(journal)?;
                 file.set_len(good)?;
                 file.sync_all()?;
@@ -103,7 +104,8 @@ impl JournalScan {
         self.first
     }
 
-    /// Returns the last nonzero commit number, if the newest batch has the number 0.
+    /// Detects that an older release reset the commit number to 0. If the newest batch has the
+    /// number 0, returns the last nonzero one.
     pub(super) fn zeroed(&self) -> Option<u64> {
         self.last_nonzero.filter(|_| self.last == Some(0))
     }
@@ -126,7 +128,8 @@ fn skip_batch(reader: &mut BufReader<File>) -> io::Result<Option<Batch>> {
                     return Ok(None);
                 };
                 let is_item = kind == VALUE || kind == TOMBSTONE && value == [0; 4];
-                // Without compression both lengths are equal.
+                // An item holds its value's length twice, before and after compression. Values are
+                // not compressed, so the two must be equal.
                 if !is_item || value != [v0, v1, v2, v3] {
                     return Ok(None);
                 }

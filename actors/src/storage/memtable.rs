@@ -30,7 +30,7 @@ fn partition_of(key: &[u8]) -> usize {
     }
 }
 
-/// A row in a single allocation. Clones do not see later writes.
+/// A row in a single allocation. A clone is a snapshot: later writes to the row do not change it.
 #[derive(Clone)]
 pub(super) struct MemtableRow {
     /// The key, the value, and spare capacity.

@@ -73,16 +73,17 @@ use std::{ops::ControlFlow, sync::Arc};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// No round above this one has been promised or used.
+    /// An upper bound on the Paxos rounds (ballot numbers) that this node has promised or used.
     pub ceiling: u64,
-    /// The largest round of a collected tombstone.
+    /// The largest Paxos round of any garbage-collected tombstone. For a key without a record, the
+    /// replica refuses every `Accept` up to this round.
     pub absent_floor: u64,
 }
 
 /// A row without its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedRow {
-    /// The part that is sent to other nodes.
+    /// The key and its metadata: the part of a listing that is sent to other nodes.
     pub row: Row,
     /// When the entity at this key next has scheduled work.
     pub due_at: Option<WallMillis>,
@@ -119,7 +120,8 @@ pub trait Store: Send + Sync + 'static {
         visit: &mut dyn FnMut(Key, Record) -> ControlFlow<()>,
     ) -> Result<(), StoreError>;
 
-    /// Like [`Store::range`], without values and deduplication tables.
+    /// Like [`Store::range`], but visits only each record's metadata, without its value and its
+    /// table for deduplicating requests.
     fn list(
         &self,
         from: u64,

@@ -54,7 +54,8 @@ impl NodeStore {
         let store = open_rows(&mut identity, &rows, method)?.with_lock(dir);
         let store = check_end_mark(&mut identity, store, path)?;
         if expected.durability == Durability::Sync {
-            // An earlier incarnation may have run without syncs.
+            // An earlier run of this node may have committed without fsync, so make its commits
+            // durable now.
             store.commit(&[], Durability::Sync)?;
             identity.synced()?;
         }
@@ -75,7 +76,8 @@ fn open_rows(
     if !identity.stopped_cleanly() && rows.is_dir() {
         journal_rewrite::rewrite_journals(rows)?;
     }
-    // A learner that has not begun to catch up does not depend on its old commits.
+    // A node that has lost data (a learner) and has not begun to copy it back does not depend on
+    // its old commits, so its log is opened leniently.
     let lenient = identity.learner().is_some() && !identity.has_begun_learning();
     match EngineStore::open_log(rows, lenient, method) {
         Err(damage) if damage.is_corrupt() => {
@@ -89,19 +91,22 @@ fn open_rows(
     }
 }
 
-/// Compares the store with its end mark, then starts a new mark.
+/// Detects lost commits by comparing the store with its end mark, the separately stored number of
+/// the last acknowledged commit. Then writes a new mark.
 fn check_end_mark(
     identity: &mut Identity,
     store: EngineStore,
     path: &Path,
 ) -> Result<EngineStore, StoreError> {
     let mark = MarkState::read(path)?;
-    // Record any loss first, because the new mark will agree with the store.
+    // Persist any loss of commits first: once the end mark is rewritten to match the store, the
+    // loss can no longer be detected.
     identity.check_end_mark(store.last_commit(), mark)?;
     if let MarkState::At(number) = mark
         && number > store.last_commit()
     {
-        // Skip the lost commit numbers durably before the old mark is replaced.
+        // Commits were lost. Skip their numbers durably, so that they are not reused, before the
+        // end mark that holds the last of them is replaced.
         store.skip_commit_numbers(number);
         store.commit(&[Write::Ceiling(store.meta()?.ceiling)], Durability::Sync)?;
     }

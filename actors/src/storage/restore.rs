@@ -63,7 +63,8 @@ impl Restore {
         let lenient = file.learner.is_some() && !file.begun;
         // Every file system supports `fdatasync`.
         let store = EngineStore::open_log(&rows, lenient, SyncMethod::Fdatasync)?;
-        // With chain replication, a learner serves each range as soon as it has copied that range.
+        // With chain replication, a node that is recovering lost data (a learner) serves each range
+        // as soon as it has copied that range, so it may already vote.
         let joined =
             !lenient && store.chains()?.member_states.values().any(|state| state.in_sync_since > 0);
         let votes = joined || file.member && file.learner.is_none();
@@ -90,11 +91,12 @@ impl Restore {
     pub fn merge(mut self, name: &str) -> Result<Restored, StoreError> {
         let (path, store, votes) = (self.dir.path().to_owned(), &self.store, self.votes);
         let mark = MarkState::read(&path)?;
-        // Check the end mark now: the merge's commits would hide a truncated log from the next
-        // start.
+        // Compare the store with the last acknowledged commit number (the end mark) now: the
+        // merge's commits would hide a truncated log from the next start.
         let intact = matches!(mark, MarkState::At(number) if number <= store.last_commit());
         if !votes || !intact {
-            // The next start treats the store as it does after any other loss.
+            // Note the data loss in the identity file, so that the next start handles it like any
+            // other loss.
             let why = self.file.learner.take();
             record_loss(&mut self.file, why.as_deref().unwrap_or("its commit log is truncated"));
             IdentityLocation::Disk(self.dir.clone()).save(&self.file)?;
@@ -122,7 +124,8 @@ fn merge_into(store: &EngineStore, from: &Path, votes: bool) -> Result<Restored,
                 if wanted {
                     restored.copied += 1;
                     bytes += key.len() + record.bytes() + WRITE_BYTES;
-                    // The stored ceiling may be among the damaged rows.
+                    // The stored upper bound on Paxos rounds may be among the damaged rows, so
+                    // raise the bound to cover each copied record.
                     ceiling = ceiling.max(record.stamp.ballot.round);
                 } else {
                     restored.superseded += 1;

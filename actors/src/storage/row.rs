@@ -41,12 +41,12 @@ const LONG_KEY_HEAD_BYTES: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - DIGEST_
 
 /// The table of records. Metadata is in table 0.
 pub(super) const DATA_TABLE: u8 = 0x01;
-/// The first unused table.
+/// The first unused table prefix. It is the exclusive end of a scan over all records.
 const END_TABLE: u8 = 0x02;
 
-/// Row key of [`super::Meta::ceiling`].
+/// Row key of [`super::Meta::ceiling`], the upper bound on promised or used Paxos rounds.
 pub(super) const CEILING: &[u8] = b"\x00ceiling";
-/// Row key of [`super::Meta::absent_floor`].
+/// Row key of [`super::Meta::absent_floor`], the largest Paxos round of a collected tombstone.
 pub(super) const ABSENT_FLOOR: &[u8] = b"\x00absent_floor";
 /// Row key of [`super::Store::last_commit`].
 pub(super) const LAST_COMMIT: &[u8] = b"\x00last_commit";

@@ -22,8 +22,8 @@ const SCRATCH: &str = "store.salvage";
 /// Receives each intact row, as the write that stores it.
 type Visit<'a> = &'a mut dyn FnMut(Write) -> Result<(), StoreError>;
 
-/// Visits the intact rows of the set-aside store at `path`, except its member states. Returns the
-/// number of damaged parts that were skipped.
+/// Visits the intact rows of the damaged store at `path`, except those with the node's state as a
+/// chain member. Returns the number of damaged parts that were skipped.
 pub(super) fn read(path: &Path, visit: Visit<'_>) -> Result<u64, StoreError> {
     let scratch = path.with_file_name(SCRATCH);
     let remove = || match fs::remove_dir_all(&scratch) {

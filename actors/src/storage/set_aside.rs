@@ -35,9 +35,9 @@ pub(super) fn move_aside(rows: &Path, incarnation: u64) -> Result<PathBuf, Store
     if exists(rows)? {
         directory::rename(rows, &aside)?;
     } else if let Some(newest) = rows.parent().and_then(|dir| damaged_stores(dir).pop()) {
-        // An earlier start probably crashed between renaming the store and its log. But `newest`
-        // could also be a much older store, so its name is not returned, and restoring it needs
-        // `--force`.
+        // The store is missing: an earlier start probably crashed after renaming it to `newest`,
+        // but before renaming its log. As `newest` could also be a much older store, its name is
+        // not returned, and `restore-store` needs `--force` for it.
         let its_log = log_of_damaged(&rows.with_file_name(newest));
         if !exists(&its_log)? {
             log_aside = its_log;

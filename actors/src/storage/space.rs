@@ -31,8 +31,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A measurement costs microseconds, and within this interval a disk can fill only a small part of
-/// the reserve.
+/// The minimum time between two measurements of free space. One costs microseconds, and in this
+/// time writes can fill only a small part of the space that is reserved for compactions.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 
 /// The minimum time between two major compactions.
@@ -102,9 +102,9 @@ impl DiskSpace {
         self.deleted.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Starts a compaction if it may free enough space. `deleted` omits deletions before the node's
-    /// start and the engine's obsolete files, so a small store also compacts when the disk becomes
-    /// nearly full.
+    /// Starts a compaction if it may free enough space. The `deleted` counter is an underestimate:
+    /// it misses the engine's obsolete files, and deletions before the node started. A small store
+    /// therefore also compacts whenever the disk becomes nearly full.
     fn compact(&self, DiskStatus { usage, headroom }: DiskStatus, becomes_short: bool) {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));
         let mut compacted_at = self.compacted_at.lock();

@@ -1,13 +1,15 @@
-//! Cleanup: removes the commit markers and refusals of finished transactions from their keys.
+//! Cleanup: removes the votes that finished transactions have left in their keys. A stored yes vote
+//! is a commit marker, and a stored no vote is a refusal.
 
 use super::TransactionsInner;
 use simpledynamo_data::value::{Key, intent::TxnId};
 use simpledynamo_protocol::transaction::{self, MARKER_RETENTION, Registers};
 use std::{rc::Rc, time::Duration};
 
-/// How long markers are batched, so that one write per key removes many.
+/// How long removals of commit markers are batched, so that one write per key removes many.
 const CLEANUP_BATCH_DELAY: Duration = Duration::from_millis(100);
-/// The most markers and refusals scheduled for removal. The sweep finds any others later.
+/// The most stored votes (commit markers and refusals) that can be scheduled for removal. A
+/// background pass over the store finds any others later.
 const TO_FORGET_MAX: usize = 65_536;
 
 impl TransactionsInner {
@@ -21,8 +23,8 @@ impl TransactionsInner {
         }
         let shared = self.clone();
         tokio::task::spawn_local(async move {
-            // Wait twice the retention time, because a node that recovers the transaction may be
-            // late.
+            // Keep the stored votes for twice their minimum retention time, because a node that
+            // recovers the transaction may be late to read them.
             tokio::time::sleep(2 * MARKER_RETENTION).await;
             shared.clone().forget(markers.clone()).await;
             let mut scheduled = shared.to_forget.borrow_mut();
@@ -46,7 +48,8 @@ impl TransactionsInner {
         }
     }
 
-    /// Removes markers, and retries unreachable keys for up to [`MARKER_RETENTION`].
+    /// Removes the stored votes of finished transactions from their keys. Unreachable keys are
+    /// retried for up to [`MARKER_RETENTION`].
     async fn forget(self: Rc<Self>, markers: Vec<(Key, TxnId)>) {
         let driver = self.driver(false, MARKER_RETENTION);
         let (mut left, mut tries) = (markers, 0);

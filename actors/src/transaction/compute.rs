@@ -21,7 +21,8 @@ pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
 impl TxnDriver {
     pub(super) async fn compute_within_limits(&self, work: TxnWork) -> TxnOutput {
         if self.computed.get() > COMPUTE_MAX {
-            // A script fails with a budget of 0 steps. Other commands use no steps.
+            // The time limit is exceeded. A budget of 0 steps makes any script fail, while other
+            // commands use no steps and still run.
             return work.compute(0);
         }
         let began = Instant::now();
@@ -30,8 +31,8 @@ impl TxnDriver {
         if !done.exceeded_steps() {
             return done;
         }
-        // Entity handlers need no permit: each has its own thread and time limit, so the blocking
-        // thread only waits.
+        // Entity handlers do not count toward the limit on concurrent long scripts: each has its
+        // own thread and time limit, so the blocking thread only waits for it.
         let spec = work.args.first().and_then(|name| table::find(name));
         let is_entity = spec.is_some_and(|spec| spec.group == "entity");
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };

@@ -58,7 +58,8 @@ pub enum Initiator {
     Outbox,
     /// The program that embeds the node.
     Program,
-    /// The sweep and scans, which only recover other nodes' transactions.
+    /// Key scans and the background cleanup task. They only recover other nodes' abandoned
+    /// transactions.
     Recovery,
 }
 
@@ -78,9 +79,9 @@ struct TransactionsInner {
     rng: Cell<u64>,
     locks: KeyLocks,
     long_scripts: Semaphore,
-    /// Commit markers and refusals whose removal is scheduled.
+    /// The stored yes votes (commit markers) and no votes (refusals) whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
-    /// Commit markers of finished transactions, batched for removal.
+    /// The stored yes votes (commit markers) of finished transactions, batched for removal.
     markers: RefCell<Vec<(Key, TxnId)>>,
 }
 
@@ -92,7 +93,7 @@ pub struct AtomicCommand {
     /// The stored keys that the command is known to need. It may discover more.
     pub keys: Vec<Key>,
     pub context: Context,
-    /// Always write its flow records to disk.
+    /// Whether the command's trace events are always written to disk.
     pub keep: bool,
 }
 
@@ -206,8 +207,9 @@ impl Transactions {
         transaction::read_keys(&self.0.driver(keep, TIMEOUT), keys).await
     }
 
-    /// Recovers the transaction `txn`, which was found in `locked`, the contents of `key`. Does
-    /// nothing if only its scheduled cleanup is left.
+    /// Recovers the possibly abandoned transaction `txn`, which was found in `locked`, the stored
+    /// state of `key`. Does nothing if `txn` has finished at this key and its cleanup is already
+    /// scheduled.
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
         let is_open = locked.intents.iter().any(|intent| intent.txn == txn && !intent.finished);
         if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {

@@ -108,8 +108,8 @@ fn resumed_tail_lists_no_stale_keys() -> Result<(), Failure> {
     t.heal_and_settle()
 }
 
-/// The node's latency exceeds the timeouts for confirmations and surveys, but not enough to remove
-/// it. Its late answers must count at any position in a chain.
+/// One node is so slow that its answers to the tail's epoch checks and to failure probes time out,
+/// but not slow enough to be removed. Its late answers must count at any position in a chain.
 #[test]
 fn slow_node_is_waited_for() -> Result<(), Failure> {
     for (seed, late) in [(0, 15), (1, 30), (2, 45), (3, 60), (4, 75), (5, 90), (6, 150)] {
@@ -197,8 +197,8 @@ fn partitioned_node_rejoins() -> Result<(), Failure> {
 #[test]
 fn node_that_receives_nothing_removes_no_member() -> Result<(), Failure> {
     let mut t = chains(12);
-    // After rejoining, 5560 owns the ballots of its configuration registers, so it can propose
-    // without a prepare.
+    // Pause 5560, so that it rejoins its chains. It then holds the latest Paxos ballot for their
+    // configurations, and can propose a change without a prepare phase.
     t.after(ms(100), |t| t.pause("5560", ms(600)));
     let history = t.clients(8).run(Mix::default().keys(40)).operations(1_500)?;
     history.assert_linearizable()?;
@@ -308,7 +308,8 @@ fn joining_node_delays_reads_only_briefly() -> Result<(), Failure> {
 
 /// Counts the sent messages of a type.
 fn sent(t: &Sim, name: &str) -> usize {
-    // The log indents arrivals, but not sends.
+    // In the message log, lines for received messages are indented, and lines for sent ones are
+    // not.
     let sent = |line: &&String| line.get(12..).is_some_and(|rest| !rest.starts_with(' '));
     let named = |line: &&String| line.split(' ').any(|word| word == name);
     t.messages().iter().filter(sent).filter(named).count()
@@ -325,7 +326,7 @@ fn writes_and_reads_send_the_expected_messages() -> Result<(), Failure> {
         t.client("5554").set(&format!("k{n}"), "v")?;
     }
     assert_eq!(sent(&t, "Forward"), 2 * EACH);
-    // No answer is sent if the tail is the client's node.
+    // The tail sends no `Answer` message if the client is connected to the tail itself.
     assert!(sent(&t, "Answer") <= EACH);
     assert_eq!(sent(&t, "Confirm"), 0);
     for n in 0..EACH {
@@ -375,7 +376,7 @@ fn node_that_cannot_copy_one_range_answers_for_the_others() -> Result<(), Failur
     let mut t = Config { nodes: vec![5554, 5556, 5558], ..config(16) }.start();
     assert_eq!(t.client("5554").set("kept", "v")?, Outcome::Reply(Reply::Ok));
     t.disk("5558").low(ms(60_000));
-    // Lets the node measure its disk before it copies.
+    // Delay the messages to 5558, so that it notices its full disk before it starts to copy.
     for other in ["5554", "5556"] {
         t.latency(other, "5558", ms(60)..ms(65));
     }

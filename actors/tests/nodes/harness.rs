@@ -94,7 +94,8 @@ fn lost_requests_are_resent_on_reconnect() -> Result<(), Failure> {
         let history = t.clients(20).run(Mix::default()).operations(2_000)?;
         let took = |operation: &Operation| Some(operation.returned? - operation.call);
         let slowest = history.operations.iter().filter_map(took).max();
-        // The bound is one timeout. Waiting for the round or its coordinator would take five.
+        // No operation may take as long as one request timeout (100 ms). Without the resend, it
+        // would wait five times that long for the Paxos round or its coordinator.
         assert!(slowest.is_some_and(|it| it < 100_000), "seed {seed}: {slowest:?} µs");
         history.assert_linearizable()?;
     }
@@ -359,10 +360,11 @@ impl Actor for OneRequest {
     }
 }
 
-/// A router that is not a replica has the answer of a node that then loses its store, and waits for
-/// a second answer. Together they would form a quorum for a value that only one replica holds. The
-/// router is notified of the new incarnation twice: by the connection, and before the restarted
-/// node is admitted. The test fails without these notifications.
+/// A node that is not a replica routes a read. It gets an answer from one replica, which then loses
+/// its store. Counted with a second answer, that stale one would form a quorum for a value that
+/// only one replica holds. The router must discard it when told of the restart, which happens
+/// twice: by the connection, and before the restarted node is admitted. The test fails without
+/// these notifications.
 #[test]
 fn router_discards_answers_of_an_earlier_incarnation() -> Result<(), Failure> {
     let key = "greeting";
@@ -435,7 +437,7 @@ fn one_nearly_full_disk_fails_no_write() -> Result<(), Failure> {
         } else {
             disk.low(ms(60_000))
         }
-        // Lets the node measure its disk.
+        // Give the node time to notice that its disk is nearly full.
         t.advance(ms(200))?;
         let history = t.clients(5).run(Mix::default()).operations(500)?;
         assert_eq!(history.outcomes(), (500, 0, 0), "replied, not applied, unknown");
@@ -462,7 +464,7 @@ fn nearly_full_disks_refuse_writes_but_allow_reads_and_deletes() -> Result<(), F
         for node in full {
             t.disk(*node).low(ms(60_000));
         }
-        // Lets the peers report their disks.
+        // Give the nodes time to tell each other that their disks are nearly full.
         t.advance(ms(2_500))?;
         assert!(is_refused_immediately(&mut t, "new")?, "{}", replication.name());
         assert!(is_refused_immediately(&mut t, "old")?);
@@ -487,7 +489,7 @@ fn disks_that_stay_nearly_full_across_restarts_lose_no_key() -> Result<(), Failu
         NODES.into_iter().for_each(|node| t.disk(node).low(ms(20_000)));
         for _ in 0..2 {
             NODES.into_iter().for_each(|node| t.restart(node).keep_disk());
-            // Lets the peers report their disks.
+            // Give the nodes time to tell each other that their disks are nearly full.
             t.advance(ms(2_500))?;
             assert!(t.all_vote(), "{}", replication.name());
             assert!(is_refused_immediately(&mut t, "new")?, "{}", replication.name());
@@ -542,7 +544,8 @@ fn few_coordinators_serve_many_keys_and_stop_when_idle() -> Result<(), Failure> 
     Ok(())
 }
 
-/// A queued anti-entropy pass implies missed writes, so a large store would never be in sync.
+/// A node with a queued anti-entropy pass is assumed to have missed writes. If periodic passes
+/// queued up behind the long passes of a large store, the node would never count as in sync.
 #[test]
 fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
     const LATE: NodeId = NodeId(5558);

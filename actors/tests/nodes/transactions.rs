@@ -36,7 +36,8 @@ fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
     })
 }
 
-/// Acts as the router of `RENAME oldN newN`, and stops after `writes` of its four writes.
+/// Simulates a node that dies while it runs `RENAME oldN newN` as a transaction: performs only the
+/// first `writes` of the four steps (two votes, then two commits).
 fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
     let (old, new) = (format!("old{writes}"), format!("new{writes}"));
     t.client(NODE).set(&old, "v")?;
@@ -58,7 +59,8 @@ fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The keys that exist after all four renames. Only the first rename lacks a vote and aborts.
+/// The keys that exist once the four abandoned renames are recovered. The first one stopped before
+/// its second vote and aborts; the others commit.
 const RENAMED: [&str; 4] = ["new2", "new3", "new4", "old1"];
 
 fn scan(t: &mut Sim, node: NodeId) -> Result<Vec<String>, Failure> {

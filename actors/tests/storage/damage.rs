@@ -225,7 +225,7 @@ fn an_older_release_can_open_a_directory_only_after_a_clean_shutdown() {
     node.identity.stop_clean().unwrap();
     drop(node);
     assert!(format().contains("format = 1"), "{}", format());
-    // An older release ignores the commit log.
+    // Remove the commit log to simulate an older release, which would ignore it.
     fs::remove_dir_all(dir.path().join("store.log")).unwrap();
     let node = open(dir.path());
     assert_eq!(node.store.get(b"same").unwrap().map(|record| record.stamp.version), Some(1));

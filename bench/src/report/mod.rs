@@ -10,7 +10,8 @@ use crate::{meter::Record, plan::Workload};
 use std::{collections::BTreeMap, fs, io, path::Path};
 pub use tables::thousands;
 
-/// The parameters that are equal in all rounds of one measurement (a cell).
+/// The parameters that identify a measurement. Its repetitions share them, and form one cell of the
+/// report.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub kind: String,

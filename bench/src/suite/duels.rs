@@ -8,9 +8,10 @@
 use super::servers::Group;
 use crate::meter::Record;
 
-/// The `kind` of a paired run's records. Their `system` is one of [`SIDES`].
+/// The `kind` field in the results of a paired run. Their `system` field is one of [`SIDES`].
 pub const KIND: &str = "duel";
-/// The stored names of SimpleDynamo and its baseline.
+/// The names under which a paired run's results are stored: SimpleDynamo's, then the other
+/// system's.
 pub const SIDES: [&str; 2] = ["ring", "rival"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -42,7 +42,7 @@ pub struct Settings {
     /// Pairs of client count and pipeline depth.
     shapes: &'static [(usize, usize)],
     workloads: &'static [Workload],
-    /// Groups that are measured only with the reduced set [`SECONDARY`].
+    /// Server configurations that get only the few runs listed in [`SECONDARY`].
     secondary: &'static [Group],
     /// Seconds that a failover run continues after the fault.
     pub after_fault: f64,
@@ -56,7 +56,7 @@ pub struct Settings {
     /// The number of keys, of [`CACHE_VALUE`] bytes each, in runs with more data than memory.
     pub cache_keys: u64,
     ring_sizes: &'static [u32],
-    /// How many of [`DUELS`] to run.
+    /// How many of the paired comparisons in [`DUELS`] to run.
     duels: usize,
 }
 
@@ -78,7 +78,7 @@ pub const TEN_CACHES_KEYS: u64 = 2_500_000;
 
 use Workload::{Mixed, Read, Write, Zipf};
 
-/// The record kind of runs that compare other write commands with `SET`.
+/// The `kind` field in the results of runs that compare other write commands with `SET`.
 pub const COMMANDS: &str = "commands";
 
 /// The (clients, pipeline depth) pairs and the workloads of groups that get only a few runs.
@@ -124,7 +124,8 @@ const DEFAULT: Settings = Settings {
     key_counts: &[10_000, 100_000, 1_000_000],
     value_sizes: &[10, 100, 1_000, 10_000, 100_000, 1 << 20],
     client_counts: &[1, 16, 64, 256, 1_000, 5_000],
-    // 384 MB per node on average: ten times the record cache (4 MiB) plus the block cache (32 MiB).
+    // These keys take 384 MB per node on average, ten times the sum of the record cache (4 MiB) and
+    // the block cache (32 MiB).
     cache_keys: 160_000,
     ring_sizes: &[5, 10, 20, 30, 50],
     duels: DUELS.len(),
@@ -177,10 +178,11 @@ pub enum Task {
         workload: Workload,
         connections: usize,
         pipeline: usize,
-        /// The key count and value size to preload, if they differ from the block's.
+        /// The key count and value size to preload, if this run needs other data than its servers
+        /// were started with.
         refill: Option<(u64, usize)>,
     },
-    /// Alternating runs of SimpleDynamo and the block's servers.
+    /// Alternating runs of SimpleDynamo and the system that it is compared with.
     Duel(Duel),
     /// An open loop at half of the best measured rate.
     HalfPeak {
@@ -331,7 +333,8 @@ impl Settings {
         Block { title, group: Some(group), limits: "", fill: self.keys, parts }
     }
 
-    /// Plans a run of each write command, if the group has a system in `COMPARED`.
+    /// Plans a run of each write command (`SET`, `RPUSH` and so on) for those of the group's
+    /// systems that are listed in `COMPARED`.
     fn commands(&self, group: Group) -> Vec<Part> {
         let compared = systems(group).iter().filter(|name| COMPARED.contains(name));
         let runs = compared.flat_map(|system| {
