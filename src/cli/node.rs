@@ -40,7 +40,7 @@ const AWAIT_ROOM: &str = "--await-room";
 /// How often free space is checked. The node waits at least one interval, so that it does not
 /// restart in a tight loop when `statvfs` shows space but a quota is exhausted.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The warning is repeated after this many checks.
+/// The warning about a full disk is repeated after this many checks of the free space.
 const WARN_EVERY: u32 = 300;
 
 pub(super) fn run(
@@ -125,7 +125,7 @@ fn restart(bytes: Option<u64>) -> Failure {
 fn exit_with_parent(owner: i32) -> Result<(), Failure> {
     prctl::set_pdeathsig(Signal::SIGTERM)
         .map_err(|error| Failure::new(format!("cannot watch parent process {owner}: {error}")))?;
-    // If the parent exited before the call, no signal will come.
+    // If the parent exited before `set_pdeathsig`, the kernel will never send the signal.
     if unistd::getppid().as_raw() != owner {
         return Err(Failure::new(format!("process {owner}, which started this node, has ended")));
     }

@@ -136,7 +136,7 @@ fn read(
         let all = Arc::new(all);
         for sender in &senders {
             if sender.send(Arc::clone(&all)).is_err() {
-                // That thread has failed, and its result holds the error.
+                // The receiving thread has failed, and its own result reports the error.
                 return Ok(());
             }
         }

@@ -1,7 +1,9 @@
-//! `restore-store`: copies the records of a set-aside store back into a stopped node.
+//! `restore-store`: copies the records of a set-aside store (one that the node renamed because it
+//! was damaged) back into a stopped node.
 //!
-//! Without `--force` it restores only the store whose damage made the node a learner. The node has
-//! not voted since, so no tombstone of its ranges was collected, and no deleted key can come back.
+//! Without `--force` it restores only the store whose damage made the node a learner, a node that
+//! does not vote. The node has not voted since, so no tombstone of its key ranges was collected,
+//! and no deleted key can come back.
 
 use super::{ClusterPaths, Failure, OneNode, out};
 use crate::config::Cluster;

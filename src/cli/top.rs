@@ -40,7 +40,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Throughput samples kept for the chart: more than a terminal has columns.
 const RATE_SAMPLES: usize = 512;
 const CHART_HEIGHT: u16 = 6;
-/// Columns in order of priority for a narrow window. The others rank below, from left to right.
+/// The columns that a narrow window keeps, most important first. The remaining columns follow in
+/// their table order.
 const FIRST_COLUMNS: [&str; 7] = ["NODE", "STATE", "OP/S", "P99", "FAILED/S", SUSPECTED, "KEYS"];
 const SUSPECTED: &str = "SUSPECTED BY";
 const COLUMN_GAP: u16 = 2;

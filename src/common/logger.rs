@@ -27,7 +27,8 @@ pub fn init(level: LevelFilter, id: NodeId, path: &Path) {
         builder.filter_level(level.min(LevelFilter::Warn)).filter_module("simpledynamo", level);
         builder.parse_default_env();
     } else {
-        // The global maximum level does the filtering, because it can change at run time.
+        // Let all levels through here. `log::max_level` filters instead, because it can change at
+        // run time.
         builder.filter_level(LevelFilter::Warn).filter_module("simpledynamo", LevelFilter::Trace);
     }
     builder.format(move |to, record| {
@@ -53,7 +54,8 @@ pub fn init(level: LevelFilter, id: NodeId, path: &Path) {
     }
 }
 
-/// Splits a message log line into its leading time, formatted as a timestamp, and the rest.
+/// Splits the log text about an actor message into its leading time, formatted as a timestamp, and
+/// the rest.
 fn split_time(text: &str) -> Option<(String, &str)> {
     let (micros, rest) = text.split_once(' ')?;
     Some((utc(micros.parse().ok()?).replace(" UTC", "Z").replace(' ', "T"), rest))

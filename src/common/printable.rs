@@ -77,7 +77,7 @@ mod tests {
             (b"a\r\n\tb\\\"\x08\0\x7f", r#""a\r\n\tb\\\"\b\x00\x7f""#),
             ("Grüße".as_bytes(), r#""Grüße""#),
             (b"\xff\xc3", r#""\xff\xc3""#),
-            // The single-character form of CSI.
+            // U+009B starts a terminal escape sequence, like `ESC [`.
             ("\u{9b}2J".as_bytes(), r#""\xc2\x9b2J""#),
             ("\u{202e}x".as_bytes(), r#""\xe2\x80\xaex""#),
         ] {

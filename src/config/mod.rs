@@ -125,7 +125,7 @@ impl Cluster {
         Cluster::read(file, environment)?.load_tls()
     }
 
-    /// Rereads the file for a running process, which keeps its TLS dialer.
+    /// Rereads the file for a running process. The result reuses the loaded TLS client (`Dialer`).
     pub fn read_again(&self, environment: &Environment) -> Result<Cluster, ConfigError> {
         let mut again = Cluster::read(&self.file, environment)?;
         let tls = self.nodes.first().and_then(|node| node.tls);
@@ -136,8 +136,8 @@ impl Cluster {
         Ok(again)
     }
 
-    /// Specializes the configuration for the process that runs node `id`, so that renewed
-    /// certificates must cover that node's hosts.
+    /// Returns the configuration for the process that runs node `id`. A renewed TLS certificate
+    /// must then be valid for that node's hosts.
     pub(crate) fn for_node(mut self, id: NodeId) -> Result<Cluster, ConfigError> {
         let hosts = self.node(id)?.hosts();
         if let Some(files) = &mut self.tls {
@@ -166,7 +166,7 @@ impl Cluster {
         }
     }
 
-    /// Loads the files named in `[tls]`, and gives each node the dialer.
+    /// Loads the files named in `[tls]` into a TLS client (`Dialer`), and stores it in each `Node`.
     fn load_tls(mut self) -> Result<Cluster, ConfigError> {
         let Some(files) = &self.tls else { return Ok(self) };
         let dialer = Dialer::load(files).map_err(|why| ConfigError::of_file(&self.file, why))?;

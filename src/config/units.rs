@@ -86,7 +86,7 @@ fn parse(text: &str, units: &Units) -> Result<u64, UnitError> {
     let known = units.iter().find(|(names, _)| named(names));
     let (_, factor) = known.ok_or(UnitError::Other)?;
     let whole = whole.parse::<u64>().ok().and_then(|whole| whole.checked_mul(*factor));
-    // Ignore digits beyond the ninth, which change a GiB by about a byte.
+    // Ignore decimal places after the ninth: even for GiB they amount to only about one byte.
     let digits = &fraction[..fraction.len().min(9)];
     let scale = 10_u64.pow(u32::try_from(digits.len()).unwrap_or(0));
     let part = digits.parse::<u64>().unwrap_or(0) * factor / scale;

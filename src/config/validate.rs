@@ -24,9 +24,10 @@ use toml::Spanned;
 
 /// Range of `request_timeout`, `hedge_after` and `deadline`. Timers are too coarse below 1 ms.
 const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=DEADLINE_MAX;
-/// A tombstone must outlive every request in flight: this many deadlines, plus [`GRACE_SKEW`].
+/// A tombstone must outlive every request in flight, so `tombstone_grace` must be at least this
+/// many times `deadline`, plus [`GRACE_SKEW`].
 const GRACE_DEADLINES: u32 = 10;
-/// Allowance for clock skew.
+/// The part of the minimum `tombstone_grace` that allows for clock skew.
 const GRACE_SKEW: Duration = Duration::from_secs(60);
 /// Largest `value_bytes`, the same limit as in Redis.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
@@ -34,8 +35,8 @@ pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
 const FRAME_BYTES_MAX: usize = 1 << 30;
 /// Bytes that a record may need in a frame besides its key, value and results.
 const RECORD_OVERHEAD: usize = 64 * 1024;
-/// Range of `flow_memory`. Less would not hold one request; more could not be served over HTTP in
-/// time.
+/// Range of `flow_memory`, the buffer for trace records. A smaller one would not hold one request's
+/// trace; a larger one could not be served over HTTP in time.
 const FLOW_MEMORY: (usize, usize) = (64 << 10, 1 << 30);
 /// Range of `flow_files`. Smaller files would rotate constantly.
 const FLOW_FILES: (usize, usize) = (1 << 20, 1 << 40);
@@ -61,7 +62,7 @@ fn fail<T>(span: Option<Range<usize>>, what: impl Into<String>) -> Checked<T> {
 /// Converts a TOML parse error, and adds advice.
 pub(super) fn syntax(error: &toml::de::Error) -> Finding {
     let message = error.message().trim_end().replace('\n', ", ");
-    // The rest of this message would name Rust types.
+    // Drop the "expected …" part of a type error, because it would name Rust types.
     let message =
         match message.strip_prefix("invalid type: ").and_then(|it| it.split_once(", expected")) {
             Some((found, _)) => format!("{found} does not belong here"),
@@ -165,8 +166,8 @@ fn replication(raw: &Setting<String>) -> Checked<Replication> {
     }
 }
 
-/// Chains have at most three replicas. A tail confirms its epoch with one other node, and two nodes
-/// are a majority only of three.
+/// Rejects chains of more than three replicas. A chain's tail asks only one other node whether the
+/// chain's membership is still current, and two nodes are no majority of more than three.
 fn check_chain_length(replication: Replication, replicas: u32, raw: &ClusterFile) -> Checked<()> {
     if replication == Replication::Quorum || replicas <= 3 {
         return Ok(());

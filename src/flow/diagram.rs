@@ -55,7 +55,7 @@ pub struct Arrow {
     pub travel: Option<u64>,
     pub from: usize,
     pub to: usize,
-    /// For example `Accept v8`.
+    /// The message kind and a detail, for example `Accept v8` for version 8.
     pub label: String,
     /// Why the message did not arrive; empty if it did.
     pub lost: String,
@@ -208,7 +208,7 @@ impl<'a> Drawing<'a> {
 /// Builds a short arrow label, such as `Accept v8`. The ballot appears in the diagram's notes.
 fn label(line: &FlowLine) -> String {
     let mut label = line.kind.clone();
-    // For a dropped message, `reason` holds the cause of the drop.
+    // For a dropped message, `reason` says why it was dropped, which is not part of the label.
     let reason = if line.event == Event::Drop { "" } else { line.reason.as_str() };
     let version = || if line.version == 0 { String::new() } else { format!("v{}", line.version) };
     let rest = match line.kind.as_str() {

@@ -25,7 +25,7 @@ use tokio::{
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// This many flow records take a few hundred MiB of memory.
+/// The limit on trace records read from files. This many take a few hundred MiB of memory.
 pub const RECORDS_MAX: usize = 1_000_000;
 
 /// Selects records that match `request` or `key`, or all records if both are `None`.
@@ -78,7 +78,7 @@ pub fn read_files(
     index: &mut TraceIndex,
 ) -> io::Result<()> {
     let request = wanted.request.map(|request| format!("\"request\":\"{request}\""));
-    // The key is escaped once more inside JSON.
+    // The search is in unparsed lines, so the already escaped key also needs JSON escaping.
     let key = wanted.key.as_ref().map(|key| format!("\"key\":{}", serde_json::json!(key)));
     for node in &cluster.nodes {
         let directory = node_dir(data_dir, node.id).join(files::DIRECTORY);

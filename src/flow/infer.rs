@@ -1,8 +1,8 @@
-//! Inferred records: restores the events that the recorder omits because other records imply them.
+//! Inferred records: restores the trace events that the recorder omits because others imply them.
 //!
-//! Unless everything is recorded, a receive is omitted if it immediately causes another record
-//! (`simpledynamo_actors::flow::Recorder::receipt`). For a read that the router made itself, the
-//! reply record also stands for the quorum.
+//! Unless everything is traced, the receive event of a message is omitted if it immediately causes
+//! another event (`simpledynamo_actors::flow::Recorder::receipt`). If the client's node served a
+//! read from a quorum without a coordinator, the reply event also stands for the quorum event.
 
 use super::line::FlowLine;
 use simpledynamo_actors::flow::{Event, RecordId};
@@ -30,9 +30,10 @@ pub(super) fn insert_implied(lines: Vec<FlowLine>) -> Vec<FlowLine> {
     all
 }
 
-/// Reconstructs the receive of `sent` from the first record that it caused.
+/// Reconstructs the receive event of the message `sent` from `led_to`, the first event it caused.
 fn receipt(sent: FlowLine, led_to: &FlowLine) -> FlowLine {
-    // A send record holds the queueing and handling time of the message that caused it.
+    // A send event states how long the message that caused it was queued and handled, so that
+    // message arrived this much earlier.
     let ago = if led_to.event == Event::Send { led_to.queue + led_to.handling } else { 0 };
     FlowLine {
         wall: led_to.wall.saturating_sub(ago),
@@ -48,7 +49,7 @@ fn receipt(sent: FlowLine, led_to: &FlowLine) -> FlowLine {
     }
 }
 
-/// The quorum record that a reply implies, if any.
+/// Returns the omitted "quorum reached" event that the reply to a read implies, if any.
 fn quorum(line: &FlowLine) -> Option<FlowLine> {
     let recorded = line.event == Event::Reply && !line.kind.is_empty();
     recorded.then(|| FlowLine {

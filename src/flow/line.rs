@@ -62,13 +62,13 @@ pub struct FlowLine {
         skip_serializing_if = "Option::is_none"
     )]
     pub to: Option<ActorAddress>,
-    /// The name of the message, command or round.
+    /// The kind of the message, client command or Paxos round that this record describes.
     #[serde(default, rename = "type", skip_serializing_if = "String::is_empty")]
     pub kind: String,
     /// The key, escaped and possibly shortened.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// For example `3.5554`.
+    /// The Paxos ballot as `round.node`, for example `3.5554`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub ballot: String,
     /// The key's version.
@@ -77,15 +77,15 @@ pub struct FlowLine {
     /// Size of the frame.
     #[serde(default, skip_serializing_if = "zero")]
     pub bytes: u64,
-    /// Microseconds spent in a queue.
+    /// Microseconds that the message which caused this event waited in a queue.
     #[serde(default, skip_serializing_if = "zero")]
     pub queue: u64,
-    /// Microseconds spent handling.
+    /// Microseconds spent handling the message that caused this event.
     #[serde(default, skip_serializing_if = "zero")]
     pub handling: u64,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Whether the record was inferred from another one instead of being recorded.
+    /// Whether this event was inferred from another one, instead of being traced by a node.
     #[serde(skip)]
     pub inferred: bool,
 }

@@ -1,9 +1,10 @@
-//! The trace index: all collected flow records, and the traces built from them.
+//! The trace index: all collected flow records (trace events), and the traces built from them.
 //!
-//! A request's trace consists of its own records, the rounds that it joined, and everything that
-//! these caused (a send, its receive, and so on). The walk stops at other requests and at `Keep`
-//! messages, which only ask a peer to save its records. A round that the request did not join is
-//! left out, even if the request waited for it.
+//! A request's trace consists of its own records, the Paxos rounds that served it (one round can
+//! serve many requests), and everything that these caused: a send, its receive, and so on. The
+//! search along these links stops at other requests and at `Keep` messages, which only ask a peer
+//! to save its flow records. A round that did not serve the request is left out, even if the
+//! request waited for it.
 
 use super::{infer, line::FlowLine};
 use simpledynamo_actors::flow::{Event, RecordId};
@@ -112,7 +113,7 @@ impl TraceIndex {
         let id = line.id();
         let last = self.last.entry((line.node, line.incarnation)).or_default();
         *last = (*last).max(line.seq);
-        // A `Lost` marker has no id of its own.
+        // A `Lost` marker only reports dropped records, and has no id of its own to index it by.
         if line.event == Event::Lost || self.lines.contains_key(&id) {
             return;
         }
@@ -205,8 +206,8 @@ impl TraceIndex {
                 let cause = self.lines.get(cause);
                 cause.is_some_and(|cause| cause.request.is_none() && cause.key.is_empty())
             };
-            // Also follow the cause backward if it is a round that the request joined, or a query
-            // that a chain's tail sent for many requests.
+            // Also include this record's cause if that is shared with other requests: a Paxos round
+            // that this request joined, or a query that a chain's tail sent for many requests.
             next.extend(line.cause.filter(|cause| line.event == Event::Join || shared(cause)));
             next.extend(line.message);
             let message = line.message.unwrap_or(id);

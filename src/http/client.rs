@@ -48,7 +48,7 @@ async fn get_with(
     let text = String::from_utf8(bytes).map_err(|_| invalid("the response is not UTF-8"))?;
     let (head, body) = text.split_once("\r\n\r\n").ok_or_else(|| invalid("incomplete response"))?;
     let first = head.lines().next().unwrap_or_default();
-    // Escaped, because the server may not be a node.
+    // The response is escaped for the terminal, because any program could be listening there.
     let refusal = || invalid(&printable(&format!("{first}: {}", body.trim_end())));
     match first.split(' ').nth(1) {
         Some("200") => Ok(Ok(body.to_owned())),

@@ -31,8 +31,9 @@ impl Unit {
         }
     }
 
-    /// Returns the `le` label for the bucket of values below `limit`. For times it is `limit`
-    /// itself, because they are truncated: a recorded 63 µs can be anything up to 64 µs.
+    /// Returns the inclusive upper bound (the `le` label) of the bucket of values below `limit`.
+    /// For counts it is `limit - 1`. For times it is `limit`, because they are truncated: a
+    /// recorded 63 µs can be anything up to 64 µs.
     fn bound(self, limit: u64) -> f64 {
         match self {
             Unit::Seconds => self.shown(limit),

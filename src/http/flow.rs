@@ -1,9 +1,9 @@
-//! `/flow`: the flow records in memory as JSON Lines, oldest first.
+//! `/flow`: the flow records (trace events) in memory as JSON Lines, oldest first.
 //!
-//! The response holds the newest [`RECORDS_MAX`] records at most. `request` and `key` filter them;
-//! node-wide records are always included. `since` and `until` are microseconds since the Unix
-//! epoch. `after` skips records up to that sequence number, but only if `life` is the current
-//! incarnation.
+//! The response holds the newest [`RECORDS_MAX`] records at most. The query parameters `request`
+//! and `key` filter them; records about the whole node are always included. `since` and `until` are
+//! microseconds since the Unix epoch. `after` skips records up to that sequence number, but only if
+//! the parameter `life` equals the node's current incarnation.
 
 use super::HttpState;
 use axum::{
@@ -14,7 +14,8 @@ use axum::{
 use serde::Deserialize;
 use simpledynamo_actors::flow::{Filter, request_id};
 
-/// This many records are about 5 MB, and take the node's thread tens of milliseconds to format.
+/// The limit on trace records per response. This many are about 5 MB, and take the node's thread
+/// tens of milliseconds to format.
 const RECORDS_MAX: usize = 16_384;
 
 #[derive(Debug, Default, Deserialize)]

@@ -28,7 +28,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long a request protects its connection from eviction. Every response starts sooner.
+/// How long an unanswered request protects its connection from eviction. The server starts every
+/// response within this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct BoundedListener {

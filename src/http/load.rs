@@ -14,7 +14,8 @@ use std::{
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// These samples span five seconds: short enough to show a fault, long enough for a quantile.
+/// The samples in the sliding window. They span five seconds: short enough to show a fault, and
+/// long enough for a quantile.
 const WINDOW_SAMPLES: usize = 10;
 
 /// A node's load over the last five seconds. The JSON is a stable interface: fields may only be

@@ -27,7 +27,7 @@ pub(super) struct MetricInputs<'a> {
     pub(super) clocks: Vec<(NodeId, ClockOffset)>,
     /// When the node's certificate expires, if it uses TLS.
     pub(super) certificate_end: Option<SystemTime>,
-    /// The number of set-aside stores in the node's directory.
+    /// The number of stores in the node's directory that were renamed because they were damaged.
     pub(super) damaged_stores: usize,
     pub(super) metrics: &'a Metrics,
     pub(super) flow: Counts,

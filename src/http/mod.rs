@@ -136,7 +136,7 @@ pub async fn serve(
     tokio::select! {
         ended = server => ended,
         _ = stop.wait_for(|stop| *stop) => Ok(()),
-        // These two never return.
+        // The load sampler and the status poller never return. They are here only to be polled.
         () = sampling => Ok(()),
         () = watching => Ok(()),
     }

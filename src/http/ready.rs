@@ -1,7 +1,8 @@
-//! Readiness, and operator warnings about blocked learners, damaged stores and disk space.
+//! Readiness, and operator warnings about damaged stores, disk space and blocked learners (nodes
+//! that must copy their data back before they vote).
 //!
-//! A node is ready while each of its ranges has a quorum of reachable voters. This is judged from
-//! the last few seconds of peer traffic, with or without clients.
+//! A node is ready while each of its key ranges has a quorum of reachable voters. This is judged
+//! from the last few seconds of peer traffic, with or without clients.
 
 use simpledynamo_actors::{
     messages::{Member, Phase, Status, Table},
@@ -27,8 +28,9 @@ pub(super) fn not_ready_reason(status: &Status, table: &Table) -> Option<String>
     Some(format!("no quorum for {:.1} % of the ring: {}", 100.0 * share, why.join("; ")))
 }
 
-/// Returns a warning if this learner cannot copy a range because another reachable replica does not
-/// vote either. `without_vote` lists the peers that report not voting.
+/// Returns a warning if this node must copy its data back before it votes, but cannot, because
+/// another reachable replica does not vote either. `without_vote` lists the peers that report not
+/// voting.
 pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Option<String> {
     let missing = status.unserved.iter().flat_map(|range| &range.without);
     let blocking: BTreeSet<_> = missing.filter(|node| without_vote.contains(node)).collect();
@@ -43,7 +45,7 @@ pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Optio
     ))
 }
 
-/// Returns a warning if the node's directory holds any set-aside `stores`.
+/// Returns a warning that names the damaged `stores` in the node's directory, if there are any.
 pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String> {
     let advice = if status.phase == Phase::Serving {
         "delete the copy once the cluster has its data; otherwise see `dynamo restore-store --help`"

@@ -34,15 +34,15 @@ pub struct StatusPage {
     pub refused: u64,
     /// Operations that failed with an unknown outcome.
     pub unknown: u64,
-    /// Attempts at another coordinator.
+    /// Requests that were sent again, to another coordinator.
     pub retries: u64,
-    /// Retries that were sent before the timeout.
+    /// Hedged requests: retries that were sent before the previous attempt had timed out.
     pub hedges: u64,
     /// Messages to peers that were dropped because the queue was full.
     pub dropped: u64,
-    /// Durable commits.
+    /// The number of durable commits to the node's store.
     pub commits: u64,
-    /// Operations in those commits.
+    /// The total number of operations in the store's commits.
     pub committed: u64,
     /// Every node as this one sees it, in ring order.
     pub nodes: Vec<MemberRow>,
@@ -72,10 +72,10 @@ pub struct StatusPage {
     /// A warning if the certificate expires soon or a renewal was rejected.
     #[serde(default)]
     pub certificate: Option<String>,
-    /// A warning if the node is a learner that waits for other learners.
+    /// A warning if the node cannot copy its data back because other replicas do not vote either.
     #[serde(default)]
     pub learner_blocked: Option<String>,
-    /// A warning while the node's directory holds a set-aside store.
+    /// A warning while the node's directory holds a store that was renamed because it was damaged.
     #[serde(default)]
     pub store_damaged: Option<String>,
     #[serde(default)]
@@ -108,7 +108,8 @@ pub struct MemberRow {
 }
 
 impl StatusPage {
-    /// The phase, or `no quorum` if the node accepts clients but cannot serve all of its ranges.
+    /// Returns `phase`, or `no quorum` if the node accepts clients but some of its keys lack a
+    /// quorum.
     #[must_use]
     pub fn state(&self) -> &str {
         match self.phase.as_str() {

@@ -17,7 +17,7 @@ use tokio::{
 
 /// Timeout for connecting and the first PING.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Longer than any error message.
+/// The length limit of a reply line. It is longer than any error message.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 /// Pipelined commands are flushed when this many bytes are buffered.
 const UNSENT_BYTES: usize = 64 * 1024;

@@ -64,8 +64,8 @@ impl Drop for MergedLog {
     }
 }
 
-/// Adds `new` lines to `held`. Removes and returns, in time order, all lines up to the latest
-/// timestamp that was already held.
+/// Adds `new` lines to `held`. Removes and returns, in time order, the lines that were held before
+/// and the new lines that are not later than those.
 fn merge(held: &mut Vec<String>, new: Vec<String>) -> Vec<String> {
     fn time(line: &str) -> &str {
         line.split(' ').next().unwrap_or_default()
@@ -94,7 +94,8 @@ impl LogTail {
 
     /// The complete lines that were written since the last call.
     fn lines(&mut self) -> Vec<String> {
-        // Checked before reading, so that a rotated file is read to its end.
+        // Check for rotation before reading, so that the old file is read to its end before the
+        // switch.
         let is_current = self.reads(&self.path);
         self.read();
         if !is_current && let Ok(new) = File::open(&self.path) {
@@ -112,7 +113,7 @@ impl LogTail {
 
     fn read(&mut self) {
         if let Some(file) = &mut self.file {
-            // After an error, the next call continues from here.
+            // A read error is ignored: the next call continues at the same file position.
             let _ = file.read_to_end(&mut self.partial);
         }
     }

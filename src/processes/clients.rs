@@ -1,7 +1,7 @@
 //! Clients of real processes. Each runs one operation at a time, at a random available node, and
 //! records the outcome in the history.
 //!
-//! A connection to a node that was killed meanwhile only gives an unknown outcome. Any other
+//! If the node was killed during an operation, the history just gets an unknown outcome. Any other
 //! failure is also listed in `Cluster::refused`.
 
 use super::{
@@ -209,7 +209,8 @@ pub(super) async fn work(group: Rc<ClientGroup>, mut asker: Asker, mut rng: Rng)
             continue;
         };
         let kills = shared.kills(node);
-        // A node is marked unavailable before it is killed.
+        // Failures count only while the node is alive. It is marked unavailable before it is
+        // killed, so this check cannot miss a kill.
         let is_alive = || shared.kills(node) == kills && shared.is_open(node);
         let began = Instant::now();
         let stalled = || shared.stalls.stalled_since(began);

@@ -112,7 +112,7 @@ impl Ring {
 async fn open(shared: Rc<ClientsState>, node: usize) {
     let kills_before = shared.kills(node);
     let Some(node_config) = shared.cluster.nodes.get(node) else { return };
-    // A timeout is reported by `until_serving`.
+    // A timeout is ignored here, because `until_serving` reports a node that does not start.
     if timeout(WAIT_TIMEOUT, wait_until_serving(&shared.cluster, node_config)).await.is_ok()
         && shared.kills(node) == kills_before
         && let Some(state) = shared.availability.get(node)

@@ -48,7 +48,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct FleetConfig {
-    /// A part of the directory's name.
+    /// A label that appears in the name of the cluster's temporary directory.
     pub(crate) name: &'static str,
     /// The `dynamo` binary.
     pub(crate) program: PathBuf,
@@ -256,7 +256,8 @@ impl Fleet {
         })
     }
 
-    /// Changes the faults of the bytes from `from` to `to`, whichever node opened the connection.
+    /// Changes the faults injected into traffic from node `from` to node `to`, whichever of them
+    /// opened the connection.
     pub(crate) fn flow(&self, from: usize, to: usize, change: impl Fn(&mut Flow)) {
         for link in &self.links.all {
             if (link.from, link.to) == (from, to) {

@@ -47,9 +47,10 @@ pub(super) struct Ticks {
     processors: u64,
     /// The time of all processors, including idle time.
     total: u64,
-    /// `total` without idle time and the time of processes with a lower priority than this one.
+    /// Busy time: `total` minus idle time, and minus the time of processes with a lower priority
+    /// than this one.
     busy: u64,
-    /// The time of this process and of each of its nodes, by pid.
+    /// The processor time of this process and of each node that it started, by pid.
     own: BTreeMap<u32, u64>,
 }
 
@@ -74,8 +75,8 @@ impl Ticks {
         Some(Ticks { processors: lines.count() as u64, total, busy, own })
     }
 
-    /// Returns the share (0 to 1) of the cluster's processor need that other programs have taken
-    /// since `before`.
+    /// Returns the fraction (0 to 1) of the processor time that the cluster needs but that other
+    /// programs have taken since `before`.
     pub(super) fn taken_since(&self, before: &Ticks) -> f64 {
         let used = |(pid, ticks): (&u32, &u64)| {
             ticks.saturating_sub(before.own.get(pid).copied().unwrap_or(0))
@@ -101,7 +102,8 @@ fn of_process(pid: u32) -> Option<(u64, i64)> {
 mod tests {
     use super::*;
 
-    /// Returns the share that other programs took during 100 ticks on each processor.
+    /// Returns `taken_since` for an interval of 100 ticks per processor, in which the host used
+    /// `busy` ticks and the cluster `own` of them.
     fn taken(processors: u64, busy: u64, own: u64) -> f64 {
         let after =
             Ticks { processors, total: 100 * processors, busy, own: BTreeMap::from([(1, own)]) };

@@ -39,8 +39,9 @@ impl Processes {
     }
 }
 
-/// Waits until every running, unpaused node is available and votes. With chains it must also be in
-/// sync, as in the simulation, because a rejoining node still counts as a failure.
+/// Waits until every running, unpaused node is available and votes. With chain replication it must
+/// also be in sync, as in the simulation, because a node counts as failed until it has rejoined its
+/// chains.
 pub(super) async fn wait_serving(shared: Rc<ClientsState>) {
     let chains = shared.cluster.replication == Replication::Chain;
     for node in 0..shared.availability.len() {

@@ -69,7 +69,7 @@ use tokio::{
 /// The client id that the history shows for operations of `Cluster::client`.
 const SINGLE_CLIENT: u32 = u32::MAX;
 
-/// The maximum number of waits of [`WAIT_TIMEOUT`] for one condition while the host stalls.
+/// A wait that times out while the host stalls is repeated, up to this many waits in total.
 const STALLED_WAITS_MAX: usize = 5;
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());

@@ -1,9 +1,9 @@
 //! TCP proxies that hold, delay or cut the peer links.
 //!
 //! In node A's configuration, B's peer address is that of the proxy A → B. Each direction of a
-//! proxy has its own [`Flow`]. A one-way partition holds the forward bytes of one proxy and the
-//! backward bytes (hellos) of the opposite one. All proxies run on a separate thread, so links work
-//! while the owner is blocked.
+//! proxy has its own fault state ([`Flow`]). A one-way partition from A to B holds all that A
+//! sends: its messages in the proxy A → B, and its handshake replies in the proxy B → A. All
+//! proxies run on a separate thread, so links work while the thread that created them is blocked.
 //!
 //! A proxy holds one chunk of [`CHUNK_BYTES`]; further bytes stay in the socket buffers. A held
 //! link still accepts connections, but their handshake does not complete.
@@ -61,9 +61,9 @@ pub(crate) struct Proxy {
     /// The index of the node that is dialed.
     pub(crate) to: usize,
     pub(crate) address: SocketAddr,
-    /// The faults of the bytes that the dialing node sends.
+    /// The faults injected into traffic from the dialing node.
     pub(crate) forward: watch::Sender<Flow>,
-    /// The faults of the bytes that the dialing node receives.
+    /// The faults injected into traffic back to the dialing node.
     pub(crate) backward: watch::Sender<Flow>,
 }
 

@@ -2,10 +2,10 @@
 //! time.
 //!
 //! Timeouts are meaningless while the host is overloaded. Two probe threads, independent of the
-//! nodes, measure lost time. The processor probe loses the share of its sleep that other programs
-//! took from the cluster ([`super::foreign_load`]). The disk probe syncs a small file. Each also
-//! loses the time by which it is late. The host stalls when a probe loses [`LOST_MAX`] within one
-//! [`WINDOW`].
+//! nodes, each repeat a step: the processor probe sleeps, and the disk probe fsyncs a small file.
+//! The time by which a step ends late is *lost time*. The processor probe also counts as lost the
+//! share of its sleep that other programs took from the cluster ([`super::foreign_load`]). The host
+//! stalls when a probe's lost time reaches [`LOST_MAX`] within one [`WINDOW`].
 
 use super::foreign_load::Ticks;
 use std::{
@@ -18,23 +18,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Lost time is added up over windows of this length.
+/// A probe adds up its delays (its lost time) over windows of this length.
 const WINDOW: Duration = Duration::from_millis(400);
-/// A window in which a probe loses this much time is a stall. Equals the default `request_timeout`.
+/// The total delay of a probe in one window that counts as a stall: the default `request_timeout`.
 const LOST_MAX: Duration = Duration::from_millis(100);
 /// Time that a cluster gets to recover from a stall: the default `deadline`.
 const RECOVERY: Duration = Duration::from_secs(2);
-/// How long the processor probe sleeps; only the excess is lost. Much longer than a kernel tick.
+/// The processor probe's sleep, much longer than a kernel tick. Oversleeping counts as lost time.
 const SLEEP: Duration = Duration::from_millis(200);
 /// The disk probe's pause between two syncs.
 const SYNC_PAUSE: Duration = Duration::from_millis(50);
-/// The time that a slow but idle disk needs for a sync.
+/// The time allowed for the disk probe's fsync: what a slow but idle disk needs.
 const SYNC_ALLOWANCE: Duration = Duration::from_millis(20);
 
 /// The measurements of one probe.
 struct StallProbe {
     allowance: Duration,
-    /// The start of the step that is running.
+    /// When the probe's current step (one sleep, or one pause and fsync) started.
     step: Instant,
     window: Instant,
     /// Lost time in the current window.
@@ -49,12 +49,14 @@ impl StallProbe {
         StallProbe { allowance, step: now, window: now, lost, last_stall: None, stalled }
     }
 
-    /// Returns the time lost in the current window, including the running step.
+    /// Returns the probe's total delay in the current window, including that of the unfinished
+    /// step.
     fn lost(&self, now: Instant) -> Duration {
         self.lost + (now - self.step).saturating_sub(self.allowance)
     }
 
-    /// Ends a step. `taken` is the time that other programs took during it.
+    /// Ends one iteration of the probe. `taken` is the time that other programs took from the
+    /// cluster during it.
     fn end_step(&mut self, now: Instant, taken: Duration) {
         self.lost = self.lost(now) + taken;
         self.step = now;
@@ -120,7 +122,8 @@ fn lock(probe: &Mutex<StallProbe>) -> MutexGuard<'_, StallProbe> {
     probe.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Repeats `step` on a thread, until the returned probe is dropped.
+/// Repeats `step` on a thread, until the returned probe is dropped. A step that takes longer than
+/// `allowance` is late.
 fn spawn(
     allowance: Duration,
     mut step: impl FnMut() -> Duration + Send + 'static,

@@ -1,4 +1,5 @@
-//! `dynamo simulate`: runs the swarm, one seed per run and one run per core.
+//! `dynamo simulate`: runs many short simulations with random faults (the swarm), one seed per run
+//! and one run per core.
 //!
 //! Shrinking and the determinism check run seeds in child processes (this program with `--terse`),
 //! because a panic aborts a release build.

@@ -38,7 +38,7 @@ pub(super) struct Accounts {
     wrong: RefCell<Vec<String>>,
 }
 
-/// What a teller knows about its counter.
+/// A teller's last seen counter value, and its numbers of acknowledged and uncertain transfers.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     last: i64,
@@ -62,7 +62,8 @@ pub(super) fn counter_key(teller: u32) -> String {
     format!("transfers:{teller}")
 }
 
-/// Starts the tellers and auditors. Each ends with a final read.
+/// Starts the clients that transfer (tellers) and that check the sum (auditors). Each ends with a
+/// final read.
 pub(super) fn begin(shared: &Rc<TortureState>) -> Vec<JoinHandle<()>> {
     // Client ids up to `shared.clients` belong to the load clients and the history's final reader.
     let client = |number: u32| LoadClient::new(shared.clients + 1 + number, Rc::clone(shared));

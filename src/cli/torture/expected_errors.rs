@@ -1,10 +1,13 @@
 //! Expected errors: which errors the injected faults explain.
 //!
-//! A disturbed node may fail in any way. Every other node must succeed, with two exceptions:
-//! - A slow node that answers within the timeout keeps its keys, and delays each step of a
-//!   transaction on them. Transactions on the same keys run one at a time, so they can time out at
-//!   any node.
-//! - With chains, a nearly full disk blocks writes at every node.
+//! A node that a fault hits (a disturbed node) may fail in any way. Every other node must succeed,
+//! with two exceptions.
+//!
+//! A slow node that answers within the timeout remains the coordinator of its keys, and delays each
+//! step of a transaction on them. Transactions on the same keys run one at a time, so they can time
+//! out at any node.
+//!
+//! With chain replication, a nearly full disk blocks writes at every node.
 
 use super::faults::Fault;
 
@@ -21,7 +24,7 @@ pub(super) struct FaultLog {
     ended: usize,
 }
 
-/// A point in the run: the number of faults that had ended.
+/// A point in the run, given as the number of faults that had ended by then.
 #[derive(Clone, Copy)]
 pub(super) struct FaultMark(usize);
 
@@ -52,7 +55,8 @@ impl FaultLog {
         self.since(mark).iter().any(|(at, _)| *at == node)
     }
 
-    /// Whether a nearly full disk has blocked writes since `mark`. A chain needs all its members.
+    /// Whether a nearly full disk has blocked writes since `mark`. This happens only with chain
+    /// replication, where a write needs every replica.
     pub(super) fn blocks_writes(&self, mark: FaultMark) -> bool {
         self.chains && self.since(mark).iter().any(|(_, fault)| *fault == Fault::Disk)
     }

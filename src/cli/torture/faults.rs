@@ -1,4 +1,5 @@
-//! The fault schedule: one node at a time, and the next only when the last is in sync again.
+//! The fault schedule: a fault hits one node, and the next fault starts only when that node is in
+//! sync again.
 //!
 //! The seed determines the node, the fault and its duration. Faults are drawn without replacement,
 //! so that even a short run includes each of them.
@@ -12,9 +13,9 @@ use std::{fmt, ops::Range, time::Duration};
 use tokio::time::sleep;
 
 const FAULT_INTERVAL: Range<Duration> = ms(200)..ms(1_000);
-/// Fault durations. The range spans the timeouts, the deadline and the reconnect time.
+/// Fault durations: from shorter to longer than the nodes' deadline and reconnect time.
 pub(super) const FAULT_DURATION: Range<Duration> = ms(200)..ms(3_500);
-/// Delays of a slow link. The range spans the request timeout.
+/// Delays of a slow link. Some are shorter than the request timeout, and some are longer.
 const LINK_DELAY: Range<Duration> = ms(5)..ms(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -70,7 +71,7 @@ impl Fault {
             FaultKind::Delay => vec![Fault::Delay],
             FaultKind::Cut => vec![Fault::Cut],
             FaultKind::Disk => vec![Fault::Disk],
-            // These disturb no node, and run alongside the schedule.
+            // These kinds are misbehaving clients, which run alongside the scheduled node faults.
             FaultKind::Pipelines | FaultKind::Vanish | FaultKind::Scripts => Vec::new(),
         };
         kinds.iter().flat_map(faults).collect()

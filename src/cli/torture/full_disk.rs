@@ -27,7 +27,7 @@ const SPARE_BYTES: u64 = 192 << 20;
 pub(super) struct SmallDisk {
     helper: Child,
     root: PathBuf,
-    /// The free space that the ballast leaves: less than the smallest reserve of a store.
+    /// The space that the ballast file leaves free: less than any store reserves for compactions.
     free_bytes: u64,
     /// The original path of the directory that was moved here.
     borrowed: Option<PathBuf>,
@@ -165,8 +165,8 @@ fn fill(root: &Path, free_bytes: u64) -> io::Result<()> {
     Ok(posix_fallocate(&ballast, old.cast_signed(), (new - old).cast_signed())?)
 }
 
-/// Waits until a write that `node` coordinates succeeds through every node, so that none believes
-/// its disk is still full. Returns the node's warning about a set-aside store, if any.
+/// Waits until a write that `node` coordinates succeeds through every node, so that no node still
+/// considers the disk full. Returns the node's warning about a damaged store, if any.
 async fn recovered(shared: &TortureState, node: usize) -> Option<String> {
     let mut keys = (0..).map(|number| format!("disk-probe:{number}"));
     let key = keys.find(|key| shared.coordinator(&key.as_str().into()) == node)?;

@@ -386,7 +386,7 @@ async fn session(
     }
     let (compared, different) = verify::compare(shared, totals.slices).await?;
     stats::print_compared(compared, &different)?;
-    // On a busy host, undisturbed nodes time out too.
+    // `--busy` ignores unexpected errors: on a busy host, even nodes without a fault time out.
     let unexpected = if arguments.busy { 0 } else { shared.stats.borrow().unexpected() };
     let clients = (shared.accounts.wrong(), shared.events.violations());
     let wrong = failed_checks(&totals, different.len(), unexpected, clients);

@@ -40,7 +40,8 @@ pub(super) async fn run(mut client: LoadClient) {
         }
         let (key, list) = (format!("hostile:{round}"), format!("hostile-list:{round}"));
         let script = format!("redis.call('SET', KEYS[1], 'written') {body}");
-        // A script with one key starts at the key's coordinator, any other at the client's node.
+        // Vary the number of keys: a script with one key starts at that key's coordinator, and one
+        // with two keys at the client's node.
         let eval: &[&str] = match body.contains("KEYS[2]") || client.below(2) == 0 {
             true => &["EVAL", &script, "2", &key, &list],
             false => &["EVAL", &script, "1", &key],

@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// This many operations take about 6 MB of memory.
+/// The number of operations after which a new history slice starts. They take about 6 MB.
 pub(super) const SLICE_OPERATIONS: usize = 20_000;
 pub(super) const WAITING_MAX: usize = 8;
 
@@ -27,7 +27,7 @@ pub(super) struct Slice {
     in_flight: u32,
 }
 
-/// The slices that are still open.
+/// The history slices that have not yet been sent to the checker.
 pub(super) struct Slices {
     current: u32,
     open: BTreeMap<u32, Slice>,

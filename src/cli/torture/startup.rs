@@ -91,7 +91,7 @@ impl StartupClient<'_> {
                 (client.await?, PipelineChecker::default())
             }
         };
-        // Transactions at other nodes increment this key meanwhile.
+        // The bank workload increments this key meanwhile, so its reads contend with transactions.
         let contended = counter_key(0);
         let mut batch: Vec<Vec<&str>> = Vec::new();
         if checker.in_multi {

@@ -1,8 +1,8 @@
 //! Statistics and the printed report.
 //!
 //! A gap is a period without any successful operation. It is attributed to the last fault that
-//! started before its end. A second gap covers only the keys whose first coordinator is the
-//! disturbed node, which must fail over.
+//! started before its end. Gaps are also measured separately for the keys whose first coordinator
+//! is the faulty node, because those keys must fail over.
 
 use super::{
     SLICE_OPERATIONS,

@@ -1,4 +1,5 @@
-//! Verification: checks each complete slice for linearizability, and compares the replicas.
+//! Verification: checks each complete history slice (all operations on one set of keys) for
+//! linearizability, and compares the replicas.
 //!
 //! Each key of a slice is first read once more, which reveals lost writes. The checker runs on
 //! another thread while the clients continue.
@@ -31,7 +32,8 @@ use tokio::{
 const READS_MAX: usize = 10;
 /// The number of keys that are read at one node before the reader moves to the next.
 const READS_PER_NODE: usize = 25;
-/// Replicas are compared only for this many of the last slices, so that a long run ends promptly.
+/// Replicas are compared only for the last this many history slices, so that a long run ends
+/// promptly.
 pub(super) const SLICES_COMPARED: u32 = 20;
 /// The time for the replicas to converge: two passes of anti-entropy.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +47,7 @@ pub(super) struct CheckTotals {
     pub(super) keys: usize,
     /// Keys that are not linearizable.
     pub(super) wrong: usize,
-    /// Keys for which the checker exceeded its limit.
+    /// Keys whose linearizability is unknown: the search reached its limit, or depends on a clock.
     pub(super) undecided: usize,
     /// Keys whose final read failed.
     pub(super) unread: usize,
@@ -53,7 +55,7 @@ pub(super) struct CheckTotals {
     pub(super) first: Option<String>,
 }
 
-/// Checks slices until the channel is closed.
+/// Checks each history slice from `complete` for linearizability, until the channel is closed.
 pub(super) async fn check_slices(
     shared: Rc<TortureState>,
     mut complete: mpsc::Receiver<Slice>,

@@ -18,14 +18,16 @@ const TIMEOUT: Duration = ms(5_000);
 const RETRIES: u64 = 100;
 const JOBS: [&str; 3] = ["1", "2", "3"];
 
-/// Runs rounds until the run ends. `local` is connected to the node of the vanishing client.
+/// Repeats the check until the run ends. `local` is connected to the same node as the client that
+/// disconnects in `BLPOP`, and `remote` to any node.
 pub(super) async fn run(mut local: LoadClient, mut remote: LoadClient) {
     let shared = local.shared();
     let mut checked = false;
     for round in 0_u64.. {
         local.go_to_any();
         remote.go_to_any();
-        // Continue past the end of a short run if faults have interrupted every round so far.
+        // Continue past the end of a short run if faults have kept every check so far from
+        // completing.
         let undecided = !checked && shared.events.violations() == 0;
         let retry = undecided && round < RETRIES && shared.time_is_over();
         if !(shared.running() || retry) || !local.connected().await {
@@ -69,7 +71,8 @@ async fn vanish(observer: &mut LoadClient, key: &str) -> Option<()> {
     // Pipeline another command behind the `BLPOP`, except in one round of five.
     let follower = followers.get(usize::try_from(observer.below(5)).ok()?);
     client.send_all(follower.into_iter(), TIMEOUT).await.ok()?;
-    // Give up unless the client is still blocked: a pop that ended with an error may take effect.
+    // Skip the check if the `BLPOP` has already returned: after an error reply, the pop could still
+    // take a job.
     client
         .read_reply(POLL_INTERVAL)
         .await

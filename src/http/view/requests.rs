@@ -28,11 +28,13 @@ use tokio::{
 };
 
 const REQUESTS_PER_NODE: usize = 40;
-/// Far more records than a request causes at one node, even if it is retried at every replica.
+/// The limit on trace records fetched from one node. A request causes far fewer there, even if it
+/// is retried at every replica.
 const RECORDS_PER_NODE: usize = 4_096;
 /// Allowance for clock skew between nodes.
 const SLACK_MICROS: u64 = 1_000_000;
-/// The skew allowance for queries by time alone. It is smaller, because they match many records.
+/// The smaller allowance for clock skew in a query that filters only by time, and therefore matches
+/// many records.
 const NEAR_MICROS: u64 = 50_000;
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -78,7 +80,7 @@ struct RequestList {
 /// `/view/requests/own`: this node's command and reply records, as JSON Lines.
 pub(super) async fn own(State(state): State<HttpState>) -> Response {
     let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
-    // Two records per request.
+    // Each request has two trace records: its command and its reply.
     (kind, state.node.flow.requests(2 * REQUESTS_PER_NODE)).into_response()
 }
 
@@ -88,7 +90,7 @@ pub(super) async fn recent(State(state): State<HttpState>) -> Response {
     let (texts, silent) = gather(&state, "/view/requests/own", own).await;
     let requests = spawn_blocking(move || {
         let index = read(&texts);
-        // Skip replies whose command record has been overwritten.
+        // Skip requests whose command is unknown because newer trace records have overwritten it.
         let complete = index.summaries().into_iter().filter(|summary| !summary.command.is_empty());
         let mut requests: Vec<_> = complete.map(RequestRow::from).collect();
         requests.reverse();
@@ -124,8 +126,9 @@ pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<Strin
     }
     let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
     let (drawn, silent) = match draw(texts, id).await {
-        // Some causes carry neither the request id nor the key, such as a query that a chain's tail
-        // sends for many reads. Fetch all records from the time of the request.
+        // The trace has gaps. Some records carry neither the request id nor the key, such as a
+        // query that a chain's tail sends for many reads, so fetch all records from the time of the
+        // request.
         Ok(Some(drawn)) if !drawn.missing.is_empty() => {
             let near = SLACK_MICROS - NEAR_MICROS;
             let (since, until) = (since.saturating_add(near), until - near);

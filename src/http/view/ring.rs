@@ -35,7 +35,8 @@ use tokio::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Together with [`POLL_INTERVAL`], this shows a silent node within a second.
+/// The timeout of a status poll. With [`POLL_INTERVAL`] added, the page shows an unresponsive node
+/// within a second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The limit on event streams: a quarter of all connections, so that other routes stay reachable.
 pub(in crate::http) const STREAMS_MAX: usize = 16;

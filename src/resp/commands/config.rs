@@ -57,7 +57,7 @@ const SETTINGS: &[Setting] = &[
         name: "maxclients",
         get: |shared| i64::try_from(shared.clients_max.get()).unwrap_or(i64::MAX),
         set: |shared, clients| shared.clients_max.set(usize::try_from(clients).unwrap_or(1)),
-        // File descriptors and memory are sized for `limits.clients`.
+        // `limits.clients` is the maximum, because file descriptors and memory are sized for it.
         range: |shared| (1, i64::try_from(shared.settings.limits.clients).unwrap_or(i64::MAX)),
     },
     Setting {
@@ -163,7 +163,7 @@ enum ConfigChange {
     Setting(&'static Setting, i64),
     Notify(EventMask),
     Inert(&'static str, String),
-    /// A fixed setting is set to the value that it already has.
+    /// No change: the client has set a read-only setting to the value that it already has.
     None,
 }
 

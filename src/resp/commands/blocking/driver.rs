@@ -1,4 +1,5 @@
-//! Wait queue driver: one task that executes the queues' probes and sends their messages.
+//! Wait queue driver: one task that does the I/O of the blocked clients' queues. It reads awaited
+//! keys to see whether they have data (probes), and sends the queues' messages to other nodes.
 
 use super::{
     is_busy,
@@ -18,9 +19,10 @@ use simpledynamo_data::{frame::Frame, types::stream::EntryId, value::database::D
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// The limit on probes in flight: a small part of `Limits::requests`.
+/// The limit on concurrent reads of awaited keys: a small part of `Limits::requests`.
 const PROBES_MAX: usize = 256;
-/// A batch has at most this many write notifications, and this many queue announcements.
+/// A batch for the other nodes has at most this many notifications of writes, and this many
+/// announcements of waiting clients.
 const BATCH_MAX: usize = 64;
 /// The pause after a batch. Writes to one key during the pause share a notification.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
@@ -85,7 +87,7 @@ async fn send_messages(shared: &Shared) {
         }
         let messages = queues.borrow_mut().messages(shared.settings.me, BATCH_MAX, now);
         if messages.is_empty() {
-            // A timeout means that the next sweep is due.
+            // A timeout means that it is time to forget the expired announcements of other nodes.
             let _ = timeout_at(sweep_at, messages_due.notified()).await;
         } else {
             messages.into_iter().for_each(|it| shared.node.broadcast.do_send(Broadcast(it)));

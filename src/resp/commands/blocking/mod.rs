@@ -29,8 +29,8 @@ use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub(crate) const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The initial polling interval of `DYNAMO WATCH`. The command polls because the replicas may not
-/// know of the watcher yet.
+/// The initial polling interval of `DYNAMO WATCH`. The command polls because a replica sends no
+/// write notifications until it has heard of the waiting client.
 const WATCH_POLL: Duration = Duration::from_millis(5);
 /// The pause after an attempt that was refused as busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -44,8 +44,8 @@ const OVERRUN: Failure = Failure::Borrowed(
 pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key, seen @ ..] = call.args else { return Err(call.wrong_arguments()) };
     let name = Value::from(&call.key(key)?[..]);
-    // Announce the watcher to this node's replica; the wait queue tells the other nodes. Sending
-    // fails only if there is no receiver.
+    // Tell this node's replica that a client waits for the key; the wait queue tells the other
+    // nodes. Sending fails only if there is no receiver.
     let _ =
         call.shared.node.notifications.send(News { topic: Topic::Awaited, name, body: "".into() });
     let plan = WaitPlan::of_entity(Bytes::copy_from_slice(key), owned(seen), WATCH_TIMEOUT);
@@ -131,9 +131,9 @@ impl BlockingCommand {
         self.block(registration, deadline, was_empty).await
     }
 
-    /// Runs `work`, under the first key's lock if `is_transaction`. A started transaction cannot be
-    /// canceled, so commands wait at this lock instead. Returns `None` if the connection closed
-    /// during the wait.
+    /// Runs `work`, under a local lock on the first key if `is_transaction`. A started transaction
+    /// cannot be canceled, so competing commands wait at this lock, where they can still give up.
+    /// Returns `None` if the connection closed during the wait.
     async fn with_key_lock<T>(
         &self,
         is_transaction: bool,
@@ -226,7 +226,8 @@ impl BlockingCommand {
             (self.check_permission)()?;
             let keys = registration.begin_turns()?.filter(|_| !timed_out);
             if keys.is_none() && !timed_out && plan.demand.consumes() {
-                // The previous attempt has already used the turn of this wake-up.
+                // This wake-up is stale: the previous attempt has already used the turn (the right
+                // to make one attempt) that it signals.
                 continue;
             }
             let Some(reply) = self.later_attempt(keys.unwrap_or(plan.keys.len())).await else {
@@ -237,8 +238,8 @@ impl BlockingCommand {
                 reply if is_empty_reply(&reply) => {}
                 Frame::Error(text) if is_busy(&text) => {
                     sleep(BUSY_PAUSE).await;
-                    // Retry at once for `XREAD` and `DYNAMO WATCH`: their queues do not repeat a
-                    // wake-up.
+                    // `XREAD` and `DYNAMO WATCH` retry without waiting for another wake-up, because
+                    // their wait queues would not repeat it.
                     is_woken = !plan.demand.consumes();
                 }
                 reply => return Ok(reply),

@@ -127,7 +127,8 @@ impl WaitPlan {
         }
         let (mut demand, mut timeout) = (Demand::Entries, Some(Duration::ZERO));
         let mut options = head.get(1..).unwrap_or_default();
-        // A group or a consumer may have the name of an option.
+        // Skip each option together with its values, because a group or a consumer could be named
+        // like an option, such as `BLOCK`.
         while let [option, after @ ..] = options {
             options = match after {
                 [group, _consumer, after @ ..] if args::is(option, "GROUP") => {
@@ -202,7 +203,8 @@ impl WaitPlan {
 
     /// Whether an [attempt](WaitPlan::attempt) with this many keys is a transaction.
     pub(super) fn needs_transaction(&self, keys: usize) -> bool {
-        // The tail of a move has a destination and a timeout. The tail of a pop has only a timeout.
+        // `BLMOVE` and `BRPOPLPUSH` have a destination key after the source, so their `tail` is
+        // longer than the lone timeout of `BLPOP`.
         let is_move = self.demand == Demand::List && !self.counted && self.tail.len() > 1;
         is_move || if self.ids.is_empty() { keys > 1 } else { self.keys.len() > 1 }
     }
@@ -228,8 +230,8 @@ impl WaitPlan {
             match executor.execute(&self.command(range)).await {
                 reply if is_empty_reply(&reply) => {}
                 reply if is_pop => return reply,
-                // Earlier batches have assigned entries to the consumer, so return those instead of
-                // the error.
+                // `XREADGROUP` has already assigned entries of the earlier streams to the consumer,
+                // so return those entries instead of the error.
                 Frame::Error(text)
                     if self.demand.consumes()
                         && !parts.is_empty()
@@ -272,8 +274,8 @@ impl WaitPlan {
         }
     }
 
-    /// Reads the consumer's history after the largest id. The read returns no entry, but it checks
-    /// the group and creates the consumer, as every `XREADGROUP` does.
+    /// Runs `XREADGROUP` with the largest possible id. That returns no entry, but it checks that
+    /// the group exists and creates the consumer, as every `XREADGROUP` does.
     async fn register_consumer(&self, executor: &Executor) -> Result<(), Failure> {
         let largest = Bytes::from(EntryId::LAST.to_string());
         for keys in self.keys.chunks(KEYS_MAX) {
