@@ -290,7 +290,7 @@ fn job_waits_for_a_worker_and_is_retried_until_it_succeeds() {
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     runtime().block_on(async {
         ask_until_handled::<Clerk, _>(&nodes[0], "a", "one", || Write).await;
-        // Restart the last node with a function for the job.
+        // Restart the last node as a worker for `mail` jobs. Its handler fails the first two tries.
         drop(nodes.pop());
         let mail = move |Mail(number), id: String| {
             let sender = sender.clone();
@@ -305,7 +305,7 @@ fn job_waits_for_a_worker_and_is_retried_until_it_succeeds() {
         let [Some((1, id)), ..] = &tries else { panic!("{tries:?}") };
         assert!(tries.iter().flatten().all(|(number, again)| (*number, again) == (1, id)));
         ask_until_handled::<Clerk, _>(&nodes[0], "a", "two", || Write).await;
-        // The first job may run again, but the second must follow.
+        // The first job may be delivered again, but the second job must eventually arrive.
         while let Some((number, next)) = received.recv().await {
             assert_eq!(number == 1, next == *id);
             if number == 2 {

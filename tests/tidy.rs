@@ -247,7 +247,7 @@ fn every_file_has_a_module_comment() {
 
 #[test]
 fn nothing_is_left_unfinished() {
-    // The words are assembled, so that this file does not match itself.
+    // Each forbidden word is split in two, so that the check does not flag this file.
     let words = [("TO", "DO"), ("FIX", "ME"), ("XX", "X:"), ("dbg", "!("), ("todo", "!(")];
     let words = words.map(|(a, b)| format!("{a}{b}"));
     let mut found = Vec::new();
@@ -296,7 +296,8 @@ fn commands_named(text: &str) -> BTreeSet<String> {
     let mut named = BTreeSet::new();
     for before in ["dynamo ", "--release -- "] {
         for (at, _) in text.match_indices(before) {
-            // Only typed commands count: after a backtick, a slash or a line break.
+            // `dynamo X` counts as a command, and not as prose, only after a backtick, a slash or a
+            // line break.
             let typed = text[..at].chars().next_back().is_none_or(|c| "`/\n".contains(c));
             if before == "dynamo " && !typed {
                 continue;
@@ -363,7 +364,7 @@ fn every_field_of_the_configuration_is_documented() {
     let mut missing = Vec::new();
     for of in ["ClusterFile", "TlsFile", "LimitsFile", "LoggingFile", "NodeFile"] {
         for field in fields(of) {
-            // These are tables, whose fields are in the other structs.
+            // These fields are TOML tables. Their own fields are checked with the other structs.
             if ["limits", "logging", "node", "tls"].contains(&field.as_str()) {
                 continue;
             }

@@ -301,7 +301,7 @@ fn raise_file_limit(clients: usize) -> Result<usize, ServeError> {
     Ok(clients.min(left.clients))
 }
 
-/// Aborts the process on a panic in a node thread, after saving the recent flow records. actix
+/// Aborts the process on a panic in a node thread, after saving the recent request traces. actix
 /// would stop only the panicking actor and leave half a node running.
 fn abort_on_panic(flow: Reader) {
     let usual = std::panic::take_hook();

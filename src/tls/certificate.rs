@@ -170,7 +170,8 @@ impl Certificate {
 /// Returns warnings, or an error if the certificate is unusable.
 pub(crate) fn check_files(files: &TlsFiles, nodes: &[Vec<Host>]) -> Result<Vec<String>, String> {
     let name = files.certificate.display();
-    // A host that only runs the command-line tools needs neither file.
+    // An unreadable certificate or key is only a warning, because a host that only runs the
+    // command-line tools needs neither.
     for file in [&files.certificate, &files.key] {
         if let Err(error) = fs::File::open(file) {
             return Ok(vec![format!("{name} was not checked: {}: {error}", file.display())]);

@@ -51,7 +51,8 @@ fn the_cluster_password_changes_at_run_time() {
     };
     users.set_passwords(vec!["old".into(), "new".into()]);
     assert!(logs_in(b"old") && logs_in(b"new"));
-    // The same holds after rules have changed the user.
+    // New cluster passwords also apply after ACL rules have changed `default`. Its own password and
+    // restrictions remain.
     users.set(b"default", &words(">own -keys")).unwrap();
     users.set_passwords(vec!["new".into()]);
     assert!(!logs_in(b"old") && logs_in(b"new"));
@@ -101,7 +102,7 @@ fn an_invalid_rule_gets_the_error_of_redis_and_changes_nothing() {
     }
     assert!(users.set(b"a b", &[]).unwrap_err().contains("can't contain spaces"));
     assert!(users.set(&CLUSTER_USER, &[]).is_err());
-    // Rules are limited in size, because scripts carry them.
+    // A user's rules are limited in size, because they are sent along with every script.
     let many: Vec<Bytes> = (0..10_000).map(|key| format!("~key:{key}").into()).collect();
     assert!(users.set(b"me", &many).unwrap_err().contains("64 KiB"));
 }

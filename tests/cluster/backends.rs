@@ -147,7 +147,8 @@ fn paused_node_answers_after_it_resumes(t: &mut impl Cluster) -> Result<(), Fail
     Ok(t.history().assert_linearizable()?)
 }
 
-/// The negative control for `refused`, on which `phases.rs` relies.
+/// A negative control: `Cluster::refused` must list failed operations, because `phases.rs` takes an
+/// empty list to mean that none failed.
 fn clients_are_refused_when_two_of_three_are_gone(t: &mut impl Cluster) -> Result<(), Failure> {
     same(t.refused(), Vec::new())?;
     t.crash("5554");

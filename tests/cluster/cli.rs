@@ -719,8 +719,8 @@ fn node_with_workers_has_them_and_stops_cleanly() {
     assert!(log.contains("keys are spread over 3 workers"), "{log}");
 }
 
-/// The size of a log's first segment reveals the sync method: only direct writes are padded to
-/// whole blocks, and the segment ends with its last write.
+/// The test infers the sync method from the size of the commit log's first segment. The file ends
+/// with its last write, and only direct I/O pads writes to whole blocks.
 #[test]
 fn fdatasync_is_used_if_configured_and_keys_survive_a_switch() {
     let sandbox = Sandbox::new();

@@ -83,7 +83,7 @@ impl FiveNodes {
         assert!(output.status.success(), "{arguments:?}: {output:?}");
     }
 
-    /// Shuts every node down cleanly, so that all its records are written.
+    /// Shuts every node down cleanly, so that all its trace records are written.
     fn stop(&self) {
         for id in IDS {
             let file = self.dir.path().join(format!("data/{id}/pid"));
@@ -99,7 +99,7 @@ impl FiveNodes {
         Cluster::load(&file, &Environment::default()).unwrap()
     }
 
-    /// Fetches the flow records in the nodes' memory. Returns `None` if a node times out.
+    /// Fetches the trace records in the nodes' memory. Returns `None` if a node times out.
     fn in_memory(&self) -> Option<TraceIndex> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (mut index, wanted) = (TraceIndex::default(), gather::RecordFilter::default());
@@ -192,8 +192,8 @@ fn work(me: u64, clients: &[SocketAddr], stop: &AtomicBool, done: &AtomicU64) {
     }
 }
 
-/// Whether a reply's causes lead back to its command, or to a record that a killed node had not
-/// written yet.
+/// Whether a reply's chain of causes leads back to its command, or to a trace record that a killed
+/// node had not written yet.
 fn leads_to_its_command(index: &TraceIndex, trace: &RequestTrace, reply: RecordId) -> bool {
     let mut next = vec![reply];
     let mut seen = BTreeSet::new();
@@ -210,8 +210,8 @@ fn leads_to_its_command(index: &TraceIndex, trace: &RequestTrace, reply: RecordI
         if line.event == Event::Command && line.request == Some(trace.request) {
             return true;
         }
-        // Another request's completion may have started the round, so also follow this request's
-        // own messages.
+        // The cause of a consensus round may be the completion of another request. The search
+        // therefore also continues from this request's own messages.
         let joins = |own: &&FlowLine| own.event == Event::Join && own.cause == Some(id);
         let leads = line.request == Some(trace.request);
         if line.event == Event::Round && (leads || trace.lines.iter().any(|own| joins(&own))) {
@@ -300,8 +300,8 @@ fn every_diagram_of_a_thousand_requests_is_complete_under_kills_and_pauses() {
     control(&index);
 }
 
-/// By default a receive is recorded only if no other record implies it. Diagrams built from the
-/// nodes' memory must still be complete.
+/// By default a node traces the receipt of a message only if no other trace record implies it.
+/// Diagrams built from the nodes' memory must still be complete.
 #[test]
 fn inferred_receives_complete_the_diagrams() {
     let nodes = FiveNodes::start(NO_RETRIES);
@@ -311,7 +311,8 @@ fn inferred_receives_complete_the_diagrams() {
         .iter()
         .map(|node| BufReader::new(TcpStream::connect(node).unwrap()))
         .collect();
-    // Select by id, because on a busy host the nodes also make repair requests for these keys.
+    // Collect the request ids to select traces by, because on a busy host the nodes also make
+    // repair requests for these keys.
     let mut requests = Vec::new();
     for turn in 0..40 {
         for (at, connection) in connections.iter_mut().enumerate() {
@@ -337,8 +338,8 @@ fn inferred_receives_complete_the_diagrams() {
         let (guessed, taken): (Vec<_>, Vec<_>) = receipts.partition(|line| line.inferred);
         (recorded, inferred) = (recorded + taken.len(), inferred + guessed.len());
     }
-    // On a busy host replicas lag. No later record implies the receipt of a late reply, so it is
-    // recorded.
+    // Most receives should be inferred. The bound is relaxed on a busy host, where replicas reply
+    // late: no later trace record implies the receipt of a late reply, so it is recorded.
     let least = if was_busy || host_is_busy() { requests.len() } else { recorded };
     assert!(inferred > least, "{recorded} receives were recorded, {inferred} inferred");
 }

@@ -15,7 +15,8 @@ fn values_at_the_size_limit_are_restored() {
     const LIMIT: usize = 64 * 1024;
     let node = OneNode::configure("[limits]\nvalue_bytes = \"64KiB\"").start();
     assert_eq!(node.ask(&[b"SET", b"string", &[b'x'; LIMIT]]), b"+OK");
-    // Each element takes 101 bytes when stored, and 102 in a dump.
+    // Each element takes 101 bytes when stored and 102 in a dump, so the list is within the limit
+    // but its dump is not.
     let mut push: Vec<&[u8]> = vec![b"RPUSH", b"list"];
     push.extend([&[b'e'; 100][..]; LIMIT / 101]);
     assert_eq!(node.ask(&push), b":648");
@@ -31,7 +32,7 @@ fn values_at_the_size_limit_are_restored() {
         assert!(node.ask(&[b"DUMP", key]) == *dump);
         assert_eq!(node.ask(&[b"RESTORE", key, b"0", dump, b"REPLACE"]), b"+OK");
     }
-    // The limit still holds for the value itself.
+    // A dump may exceed the limit, but `RESTORE` refuses one whose decoded value does.
     let above = [&b"\x00\x80\x00\x01\x00\x01"[..], &[b'x'; LIMIT + 1], b"\x0b\x00", &[0; 8]];
     let refused = String::from_utf8(node.ask(&[b"RESTORE", b"k", b"0", &above.concat()])).unwrap();
     assert!(refused.contains("limits.value_bytes"), "{refused}");

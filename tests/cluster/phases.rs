@@ -129,7 +129,7 @@ fn phase_4_every_operation_with_each_node_dead(t: &mut impl Cluster) -> Result<(
     for (dead, id) in ids.iter().enumerate() {
         t.crash(*id);
         for i in 0..20 {
-            // Rotate through the live nodes, with keys of every range.
+            // Rotate through the live nodes, with keys spread over the hash ring.
             let at = ids[(dead + 1 + i % 4) % ids.len()];
             let key = &format!("r-{dead}-{i}");
             expect_outcome(t.client(at).get(key)?, "nil", id)?;
@@ -213,7 +213,7 @@ fn each_node_in_turn_pauses_under_load(t: &mut impl Cluster) -> Result<(), Failu
     }
     let history = t.finish()?;
     let (_, not_applied, unknown) = history.outcomes();
-    // `end` checks refused operations against the host's stalls.
+    // If operations failed, `end` judges them instead: it excuses timeouts while the host stalled.
     if t.refused().is_empty() {
         same((not_applied, unknown), (0, 0), "a paused node loses nothing")?;
     }
@@ -245,7 +245,8 @@ fn mix(keys: u64) -> Mix {
     Mix::default().keys(keys).think(ms(0)..ms(1))
 }
 
-/// Stops the clients, and checks that nothing was refused and that the cluster settles.
+/// Stops the clients. Checks that operations failed only through a node's crash or a stall of the
+/// host, and then runs the checks of `settled`.
 fn end(t: &mut impl Cluster) -> Result<(), Failure> {
     t.finish()?;
     same(

@@ -1,4 +1,5 @@
-//! The documented recovery of a cluster whose nodes have all set their stores aside.
+//! The documented recovery of a cluster in which every node has found its store damaged, renamed
+//! it, and started empty.
 
 use crate::support::{LONG_DEADLINE, free_ports};
 use std::{

@@ -76,7 +76,8 @@ fn client_certificates_are_required_at_every_port_and_refusals_are_logged() {
     }
 }
 
-/// Whether a request over TLS gets a response. The subcommands would time out on a busy host.
+/// Whether a request over TLS gets a response. It connects directly, because a `dynamo` subcommand
+/// would time out on a busy host.
 fn answers(dialer: &Dialer, address: Address, request: &str) -> bool {
     let ask = async {
         let mut stream = tls::connect(Some(dialer), address).await?;

@@ -95,8 +95,8 @@ fn every_shard_forgets_the_votes_of_a_former_incarnation() -> Result<(), Failure
         t.cut(third, first, true);
         t.disk(first).slow(ms(300)..ms(301));
         t.after(ms(30), move |t| t.restart(second).wipe_disk());
-        // Only the third replica can complete the quorum, and it is reconnected long after the
-        // first replica's vote.
+        // The second replica's vote is lost with its disk, so the write needs the third replica.
+        // The partition heals long after the first replica's slow disk has stored its vote.
         t.after(ms(1_000), Faults::heal);
         assert_eq!(t.client(first).set(&key, "after")?, Outcome::Reply(Reply::Ok), "{key}");
         let held = [t.held(second, &key)?, t.held(third, &key)?];

@@ -235,8 +235,8 @@ fn chains_of_dcd9321_keep_their_data() {
     check_data_of_dcd9321("dcd9321/chain.tar.gz");
 }
 
-/// Checks a cluster whose nodes were all killed. Half of its commits are in the engines, and half
-/// in the commit logs.
+/// Checks the data of a cluster whose nodes were all killed. Half of its writes had reached the
+/// storage engines, and half were only in the commit logs.
 fn check_data_of_ce54385(archive: &str) {
     let cluster = Cluster::start(archive);
     let mut nodes: Vec<_> =

@@ -161,7 +161,8 @@ fn flow(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn last(call: &mut Call<'_>) -> Result<Action, Failure> {
     let tracker = Rc::clone(&call.session.tracker);
-    // A task, so that it runs after all earlier commands have finished.
+    // The reply is computed in a task, because a task starts only after all earlier commands have
+    // finished.
     Ok(task(
         async move { Ok(tracker.last.get().map_or(Frame::Nil, |op| Frame::text(op.to_string()))) },
     ))

@@ -50,7 +50,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 fn pattern(bytes: &Bytes) -> Result<Bytes, Failure> {
     glob::check_length(bytes.len())?;
-    // A slice would pin the whole input buffer.
+    // Copy the pattern, because a slice would keep the whole input buffer alive.
     Ok(Bytes::copy_from_slice(bytes))
 }
 

@@ -13,7 +13,8 @@ use simpledynamo_data::{
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
-/// The limit on the key listings of one script, one per pattern. It equals the limit on its keys.
+/// How many patterns one script may list keys for, with `KEYS` or `SCAN`. It equals the limit on a
+/// script's keys.
 const LISTINGS_MAX: usize = 1_024;
 /// The memory limit for the key listings of one script.
 const LISTED_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -85,7 +86,8 @@ fn evalsha(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, Failure> {
     let args = acl::with_user_rules(&call.session.user, args);
-    // A single-key action replies straight to the client, so it cannot request a key listing.
+    // A script that may call `KEYS` or `SCAN` cannot take the single-key path. That path replies
+    // straight to the client, so nothing would fetch the keys for the script.
     if !may_list && let Some(action) = data::on_one_key(call, &args) {
         return action;
     }

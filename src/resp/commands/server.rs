@@ -29,8 +29,9 @@ fn time(_: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)])))
 }
 
-/// Replies with the write quorum minus one node, which counts as Redis's master. Never waits,
-/// whatever the timeout: every acknowledged write is already durable on a write quorum.
+/// Replies with the size of a write quorum minus one, because Redis does not count the master.
+/// Never waits, whatever the timeout: every acknowledged write is already durable on a write
+/// quorum.
 fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, replicas, millis] = call.args else { return Err(call.wrong_arguments()) };
     args::need_integer(replicas)?;
@@ -40,6 +41,6 @@ fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let others = call.shared.settings.write_quorum.saturating_sub(1);
     let frame = Frame::count(others as u64);
-    // A task, so that it runs after the earlier writes of the pipeline have finished.
+    // The reply comes from a task, because a task waits for the earlier writes of the pipeline.
     Ok(Action::Task(Box::pin(async move { frame })))
 }

@@ -121,7 +121,8 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     let selected = commands.iter().rev().find_map(|command| selects(command));
     let activity = Rc::clone(&call.session.activity);
     activity.selecting.set(selected.is_some());
-    // A task, because a pipelined `WATCH` may still be reading its keys.
+    // `EXEC` runs as a task, which waits for earlier commands: a pipelined `WATCH` may still be
+    // reading its keys.
     Ok(Action::Task(Box::pin(async move {
         let reply = execute(&executor, &watched, &commands, failed).await;
         if let (Some(selected), Frame::Array(_)) = (selected, &reply) {
@@ -159,7 +160,8 @@ async fn execute(
     if commands.is_empty() && watched.is_empty() {
         return Frame::Array(Vec::new());
     }
-    // Abort after a long watch: a tombstone may have been collected, which resets a key's version.
+    // Abort after a long watch, because a change could go unnoticed: a deleted key's version
+    // restarts once its tombstone is collected.
     let age = executor.shared.clock.now().steady.saturating_sub(set.since.get());
     if !watched.is_empty() && Duration::from_millis(age) > executor.shared.node.tombstone_grace / 2
     {

@@ -172,7 +172,8 @@ impl Client {
         }
     }
 
-    /// Runs one turn. Returns false when the connection is closing and every reply has been sent.
+    /// Runs one iteration of the connection's event loop. Returns false when the connection is
+    /// closing and every reply has been sent.
     async fn turn(&mut self) -> io::Result<bool> {
         if self.shared.loading.get() && !self.input.is_empty() {
             self.shared.refresh_loading().await;
@@ -212,7 +213,8 @@ impl Client {
         let Client { shared, socket, pipeline, output, .. } = self;
         let socket = &*socket;
         let takes_messages = output.takes_messages();
-        // A blocked command proceeds even if its output is full: other waiters queue behind it.
+        // A blocked command proceeds even if its output is full, because it would otherwise hold up
+        // the clients that wait behind it for the same key.
         let work = !pipeline.is_empty() && (output.has_capacity(0) || pipeline.is_only_blocked());
         let unsent = !output.is_empty() || socket.has_unsent();
         let awaits_budget = output.waits_for_budget(pipeline.len());
@@ -246,7 +248,8 @@ impl Client {
         Ok(true)
     }
 
-    /// Whether input may be read while a command waits. If not, a blocking command is interrupted.
+    /// Whether more input may be read while a command is blocked or paused. If not, a blocking
+    /// command is interrupted.
     fn may_read_ahead(&mut self) -> bool {
         if self.input_closed || self.closing {
             self.session.unblocker.interrupt(UnblockReason::Closed);
@@ -284,8 +287,8 @@ impl Client {
     fn read(&mut self) -> io::Result<()> {
         let mut buffer = self.shared.read_buffer.borrow_mut();
         match self.socket.read(&mut buffer) {
-            // The input has ended, but a blocking command may complete without blocking, and the
-            // commands after it must then run.
+            // The input has ended, but the connection does not close yet: the blocking command may
+            // complete without blocking, and the commands after it must then run.
             Ok(0) if self.blocking => self.input_closed = true,
             Ok(0) => self.closing = true,
             Ok(count) => {

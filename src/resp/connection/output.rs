@@ -90,14 +90,15 @@ impl Output {
         }
         self.unsent += bytes;
         self.budget.charge(bytes);
-        // The estimate rises immediately and decays slowly.
+        // The estimate of the reply size rises immediately and decays slowly.
         self.typical = bytes.max(self.typical - self.typical / 8);
         if self.open.len() >= CHUNK_BYTES {
             self.seal_chunk();
         }
     }
 
-    /// Returns and resets the bytes that evictions must free for this connection's large replies.
+    /// Returns and resets `overdraft`: the bytes to free by disconnecting other clients, because
+    /// this connection's large replies went beyond the shared hard limit.
     pub(super) fn take_overdraft(&mut self) -> usize {
         std::mem::take(&mut self.overdraft)
     }

@@ -59,7 +59,8 @@ enum SlotState {
         command: Command,
         op: KeyOperation,
     },
-    /// A single-key command that waits for a transaction, has become one, or is a batched read.
+    /// A single-key command that continues in its own future: it waits for a transaction, runs as a
+    /// transaction, or is part of a batch of reads.
     Continued {
         work: LocalBoxFuture<'static, Frame>,
         op: KeyOperation,

@@ -25,7 +25,7 @@ use simpledynamo_data::{
 use std::sync::Arc;
 
 pub(crate) fn categories(spec: &Spec) -> Categories {
-    // As in Redis, a container command belongs to no group.
+    // As in Redis, a command with subcommands gets no ACL category from its command group.
     let group = if spec.subcommands.is_empty() { spec.group } else { "" };
     Categories::of(spec.name, spec.flags, group)
 }

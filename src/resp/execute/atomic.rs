@@ -81,8 +81,8 @@ impl Executor {
         self.execute_atomically(&args, keys).await.unwrap_or_else(Frame::Error)
     }
 
-    /// Hands a single-key command to the transaction layer, after its coordinator has returned a
-    /// [`TxnReply`].
+    /// Hands a single-key command to the transaction layer, because its coordinator could not
+    /// execute it alone. `txn_reply` gives the reason, such as a locked key.
     pub(crate) async fn continue_as_transaction(
         &self,
         key: &Key,

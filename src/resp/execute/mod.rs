@@ -79,8 +79,8 @@ impl Executor {
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
         match &keys[..] {
             [] => self.execute_keyless(args).await,
-            // A coordinator resolves all key names in the database of its own key, so that must be
-            // the selected database.
+            // The key's coordinator looks up all key names in that key's database, so it can
+            // execute the command only if that is the selected database.
             [key] if Database::of(key).0 == self.database => {
                 let typed = operation::TypedCommand::new(args, self.shared.random());
                 Ok(self.execute_on_key(key.clone(), Command::Call(typed), ReplyShape::Plain).await)
@@ -119,8 +119,8 @@ impl Executor {
         reply
     }
 
-    /// Finishes a single-key command for which the coordinator returned a [`TxnReply`] instead of a
-    /// result.
+    /// Finishes a single-key command that its coordinator could not execute alone, for example
+    /// because a transaction has locked the key. `txn_reply` gives the reason.
     pub(crate) async fn resume(
         self,
         key: Key,
@@ -138,7 +138,8 @@ impl Executor {
     async fn execute_keyless(&self, args: &[Bytes]) -> Result<Frame, Failure> {
         let exec = Execution::new(self.context(), self.shared.random()).publishing();
         let mut exec = exec.in_database(self.database);
-        // `changes` fails if a script inside the command has aborted the execution.
+        // `changes` is called only for its error, which shows that a script inside the command has
+        // aborted the execution.
         match exec.execute(args).and_then(|reply| exec.changes().map(|_| reply)) {
             Ok(reply) => {
                 self.publish_all(&exec.published());

@@ -59,8 +59,8 @@ impl Call<'_> {
         command: Command,
         shape: ReplyShape,
     ) -> Result<Action, Failure> {
-        // `SET … IFEQ` has two values. Each may be within its limit while their sum exceeds a
-        // frame.
+        // The command must fit into one message between nodes. `SET … IFEQ` has two values, and
+        // their sum can be too large although each is within its limit.
         const ENVELOPE_BYTES: usize = 1_024;
         let frame = self.shared.settings.limits.frame_bytes;
         let total = bytes.len() + command.size() + ENVELOPE_BYTES;

@@ -5,7 +5,8 @@ use tokio::sync::Notify;
 
 /// The soft limit of all outputs, in multiples of `Limits::client_output_bytes`.
 pub(crate) const SOFT_LIMIT: usize = 8;
-/// The hard limit of all outputs, in the same unit. Above it, a large reply evicts other clients.
+/// The hard limit of all outputs, in multiples of `Limits::client_output_bytes`. Above it, a large
+/// reply disconnects other clients.
 pub(crate) const HARD_LIMIT: usize = SOFT_LIMIT + 2;
 
 pub(crate) struct OutputBudget {

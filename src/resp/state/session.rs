@@ -206,7 +206,7 @@ impl Session {
 /// Tracing and timing state that a connection shares with its requests in flight.
 #[derive(Debug, Default)]
 pub(crate) struct RequestTracker {
-    /// Whether the flow records of every request are written to disk (`DYNAMO FLOW ON`).
+    /// Whether the trace of every request is written to disk (`DYNAMO FLOW ON`).
     pub(crate) keep: Cell<bool>,
     /// The most recently completed request, for `DYNAMO LAST`.
     pub(crate) last: Cell<Option<OpId>>,

@@ -28,7 +28,7 @@ pub(crate) struct Transaction {
     pub(crate) watched: RefCell<Rc<WatchSet>>,
 }
 
-/// The keys that guard one transaction.
+/// The keys that `WATCH` has registered for one transaction.
 #[derive(Debug, Default)]
 pub(crate) struct WatchSet {
     pub(crate) keys: RefCell<Vec<WatchedKey>>,

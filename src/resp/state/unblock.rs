@@ -11,7 +11,8 @@ pub(crate) enum UnblockReason {
     Error,
     /// The client has closed the connection, or the node is stopping.
     Closed,
-    /// Too much input follows the command. Reading would have to stop, and could miss a close.
+    /// The input behind the blocked command has reached its limit. The server would have to stop
+    /// reading, and could then miss a disconnect.
     Overrun,
 }
 

@@ -117,7 +117,7 @@ async fn a_script_has_the_permissions_of_its_user() {
     }
     let may = "return {redis.acl_check_cmd('get', 'app:1') and 1, redis.acl_check_cmd('get', 'x')}";
     assert_eq!(script(&mut user, may, "0").await, "*2\r\n:1\r\n$-1\r\n");
-    // The same holds for `EVALSHA`, also inside a transaction.
+    // A script run by `EVALSHA` is also limited to its user's keys, even inside a transaction.
     let name = admin.ask("SCRIPT LOAD \"return redis.call('get', 'other')\"").await;
     let name = name.lines().nth(1).unwrap().to_owned();
     assert_eq!(kind(&user.ask(&format!("EVALSHA {name} 0")).await), "script's key");
@@ -153,7 +153,7 @@ async fn permission_changes_apply_immediately() {
     user.expect("SET a 1", "+OK\r\n").await;
     admin.expect("ACL SETUSER app resetkeys ~b", "+OK\r\n").await;
     assert_eq!(kind(&user.ask("GET a").await), "key");
-    // A blocked command is checked again.
+    // A blocked command's permissions are checked again before it pops.
     user.send("BLPOP b 0\r\n").await;
     while !admin.ask("INFO clients").await.contains("blocked_clients:1\r\n") {}
     admin.expect("ACL SETUSER app resetkeys", "+OK\r\n").await;

@@ -248,7 +248,7 @@ async fn a_connection_that_closes_behind_another_transaction_takes_nothing() {
     second.send("PING\r\nBLMOVE q done LEFT LEFT 0\r\n").await;
     second.stream.shutdown().await.unwrap();
     assert_eq!(second.reply().await, "+PONG\r\n");
-    // The close arrived before this request.
+    // After this round trip, the server has received the close of `second`.
     admin.expect("PING", "+PONG\r\n").await;
     {
         let mut state = server.state.borrow_mut();

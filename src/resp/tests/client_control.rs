@@ -47,7 +47,7 @@ async fn client_kill_closes_other_connections_and_its_own() {
     assert_eq!(next.ask("CLIENT LIST").await.matches("id=").count(), 1);
 }
 
-/// The killed client still waits for a reply that never arrives.
+/// The killed connection stays open, because the fake node never answers its earlier `SET`.
 #[actix::test]
 async fn shutdown_does_not_hang_on_a_client_that_killed_itself() {
     let server = TestServer::start(settings()).await;
@@ -188,7 +188,8 @@ async fn a_waiter_that_gets_its_turn_during_a_pause_pops_after_the_pause() {
     while !admin.ask("INFO clients").await.contains("blocked_clients:1\r\n") {}
     admin.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
     unpaused.connect().await.expect("RPUSH q job", ":1\r\n").await;
-    // The next operation is the periodic probe, which finds the element.
+    // The fake node's next operation is the periodic read of the blocked client's key. It finds the
+    // element, but the pause must prevent the pop.
     let before = server.state.borrow().operations();
     until(|| server.state.borrow().operations() > before).await;
     admin.expect("LLEN q", ":1\r\n").await;

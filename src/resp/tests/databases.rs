@@ -143,7 +143,8 @@ async fn scripts_use_the_database_of_their_client() {
     three
         .run_all(&[
             ("EVAL \"redis.call('set',KEYS[1],'3') return KEYS[1]\" 1 k", "$1\r\nk\r\n"),
-            // Undeclared keys, alone and beside a declared key.
+            // Keys that a script does not declare in `KEYS` are also in the client's database,
+            // whether or not the script declares another key.
             ("EVAL \"return redis.call('get','k')\" 0", "$1\r\n3\r\n"),
             ("EVAL \"redis.call('set','n',redis.call('get',KEYS[1])) return 1\" 1 k", ":1\r\n"),
             ("GET n", "$1\r\n3\r\n"),

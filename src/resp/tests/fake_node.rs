@@ -168,7 +168,8 @@ impl Handler<ExportKeys> for FakeNode {
         let state = self.state.borrow();
         let mut found = state.live(from).filter(|(at, _)| *at <= to).peekable();
         let (mut chosen, mut needs_quorum_read) = (Vec::new(), Vec::new());
-        // Every second key is reported as needing a quorum read.
+        // Every second key is reported as if its replicas disagreed, so that the caller must read
+        // it separately.
         for (at, key) in found.by_ref().take(4) {
             if chosen.len() > needs_quorum_read.len() {
                 needs_quorum_read.push(key);

@@ -151,7 +151,7 @@ async fn multi_key_commands_are_atomic() {
     ] {
         client.expect(line, reply).await;
     }
-    // No intent or refusal of a transaction remains.
+    // Eventually no key holds a transaction's lock (intent), or remembers a refused transaction.
     let is_free = |row: &Record| match &row.datum {
         Datum::Locked(locked) => locked.intents.is_empty() && locked.refused.is_empty(),
         _ => true,

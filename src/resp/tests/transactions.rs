@@ -103,7 +103,7 @@ async fn exec_after_a_failed_watch_executes_nothing() {
         assert_starts(&client.ask(&watch).await, error);
         assert_starts(&exec(&mut client, "SET a 1").await, end);
         client.expect("GET a", NIL).await;
-        // The failure affects only one transaction, and `UNWATCH` clears it.
+        // A failed `WATCH` aborts only the next transaction, and none after an `UNWATCH`.
         assert_eq!(exec(&mut client, "SET b 1").await, COMMITTED);
         pipeline(&mut client, &[&watch, "UNWATCH"]).await;
         assert_eq!(exec(&mut client, "SET b 1").await, COMMITTED);

@@ -30,10 +30,11 @@ pub(super) const GRACE: Duration = Duration::from_millis(100);
 const LINGER: Duration = Duration::from_secs(2);
 /// The memory of a lease in addition to its key and group.
 const LEASE_BYTES: usize = 256;
-/// The memory limit of all leases. A queue without a lease relies on its periodic probe.
+/// The memory limit of all leases. Beyond it, a remote queue is not notified of this node's writes,
+/// and finds them only by its periodic probe.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The body of an `Awaited` notification.
+/// The body of an `Awaited` message, which tells other nodes that clients wait for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Announcement {
     pub(super) node: NodeId,
@@ -77,15 +78,16 @@ impl Announcement {
     }
 }
 
-/// A queue and the node that announced it. The node is `None` for an empty announcement, whose
-/// lease ends with its first notification.
+/// A remote queue and the node that announced it. The node is `None` if the announcement had no
+/// body; such a lease ends after one write has been reported.
 type LeaseId = (QueueId, Option<NodeId>);
 
 struct Lease {
     until: Instant,
-    /// When the remote node's oldest waiter arrived. `None` if that node has no priority.
+    /// When the remote node's oldest waiter arrived. `None` if no element should be left for that
+    /// node.
     since: Option<Instant>,
-    /// The time until which an element is left for the remote node, if one is.
+    /// If an element is being left for the remote node's waiter, the deadline for taking it.
     grace_until: Option<Instant>,
 }
 
@@ -253,7 +255,8 @@ mod tests {
         assert_eq!(divide(1, &[ago(9), ago(1)], now), (1, 0));
         assert_eq!(divide(2, &[ago(9), ago(1)], now), (1, 1));
         assert_eq!(divide(9, &[ago(9), ago(1)], now), (2, 1));
-        // A third party took the element, so the next one gets a new grace period.
+        // Some other client took the element that was left for node 1, so node 1 gets a new grace
+        // period for the next element.
         assert_eq!(divide(0, &[ago(1)], now + GRACE), (0, 0));
         assert_eq!(divide(1, &[ago(1)], now + GRACE), (0, 1));
         assert_eq!(divide(1, &[ago(1)], now + 2 * GRACE), (1, 0));

@@ -38,7 +38,8 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    /// Changes the queues, and wakes the driver if the change gave it work.
+    /// Changes the queues, and wakes the background loops that probe keys and send messages if the
+    /// change gave them work.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut WaitQueues) -> T) -> T {
         let mut queues = self.queues.borrow_mut();
         let due = queues.next_due();
@@ -97,11 +98,12 @@ impl Shared {
     }
 }
 
-/// A waiter's membership in its queues. On drop, the waiter's turns pass to the next waiters.
+/// A waiter's membership in its queues. On drop, any attempts granted to it pass to the next
+/// waiters.
 pub(crate) struct Registration<'a> {
     waiters: &'a Waiters,
     waiter: Rc<BlockedClient>,
-    /// The positions of the keys whose turns the current attempt uses.
+    /// The positions of the keys whose queues granted the current attempt.
     turns: Vec<usize>,
     bytes: usize,
 }
@@ -132,15 +134,16 @@ impl<'a> Registration<'a> {
         self.waiter.woken.notified().await;
     }
 
-    /// Claims the turns granted so far. Returns how many of the command's first keys an attempt
-    /// must include to cover them, or `None` if there is no turn.
+    /// Claims the turns (rights to try a key once) granted so far. Returns how many keys, counted
+    /// from the command's first, the attempt needs to include every granted key. `None` if there is
+    /// no turn.
     pub(crate) fn begin_turns(&mut self) -> Result<Option<usize>, Failure> {
         self.turns.extend(self.waiter.turns.take());
         let keys = self.turns.iter().max().map(|position| position + 1);
         self.waiter.failure.take().map_or(Ok(keys), Err)
     }
 
-    /// Ends the turns of an attempt that took nothing.
+    /// Tells the queues that granted the current attempt that it took nothing.
     pub(crate) fn end_futile_turns(&mut self) {
         self.end_turns(true);
     }

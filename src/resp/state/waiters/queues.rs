@@ -32,12 +32,14 @@ use tokio::{sync::Notify, time::Instant};
 
 /// The shortest probe interval of an idle queue.
 const POLL_MIN: Duration = Duration::from_secs(1);
-/// The idle probe interval is this times the number of queues: about 500 probes per second.
+/// An idle queue is probed at this interval times the number of queues, so that all idle queues
+/// together cause about 500 probes per second.
 const POLL_PER_QUEUE: Duration = Duration::from_millis(2);
-/// The longest probe interval, and the age at which an announcement is repeated. Their sum is
-/// shorter than a lease.
+/// The longest probe interval, and the age at which a queue is announced to the other nodes again.
+/// Their sum is below `WATCH_TTL`, after which those nodes forget the queue.
 const POLL_MAX: Duration = Duration::from_secs(WATCH_TTL.as_secs() / 3);
-/// A queue backs off after this many consecutive probes whose turns served no waiter.
+/// A queue is probed only every `BACKOFF` after this many consecutive probes found elements that no
+/// waiter then got.
 const FUTILE_MAX: u32 = 3;
 /// The waiters get the error after this many consecutive failed probes. One slow read must not
 /// unblock all workers, but the clients of an isolated node must learn of the failure.
@@ -52,7 +54,7 @@ pub(crate) enum Demand {
     SortedSet,
     /// An entry that has not been delivered to this consumer group.
     Group(Bytes),
-    /// A stream entry after the waiter's id.
+    /// A stream entry after the id that the waiter gave to `XREAD`.
     Entries,
     /// Any write to an entity.
     Change,
@@ -85,7 +87,8 @@ pub(crate) struct BlockedClient {
     pub(crate) arrival: Arrival,
     /// The queue of each key of the command.
     pub(crate) queues: Vec<QueueId>,
-    /// The positions of the keys for which the command has been granted a turn.
+    /// The positions of the keys for which the command has been granted a turn: the right to make
+    /// one attempt to take an element.
     pub(crate) turns: RefCell<Vec<usize>>,
     /// The error of a probe, which ends the command.
     pub(crate) failure: RefCell<Option<Failure>>,
@@ -125,16 +128,19 @@ enum QueueState {
     Probing {
         stale: bool,
     },
-    /// Waiters are making attempts. The number counts the turns that have not ended.
+    /// Waiters are trying to take elements. The number counts the attempts that were granted and
+    /// have not ended.
     Serving(usize),
 }
 
 struct WaitQueue {
     entries: BTreeMap<Arrival, QueueEntry>,
     state: QueueState,
-    /// How many elements the last probe found beyond those that waiters needed.
+    /// How many more elements the last probe found than the waiters needed. New commands may take
+    /// them without queueing.
     surplus: usize,
-    /// How many probes have granted turns since a waiter was last served or the key was empty.
+    /// How many probes have let waiters make an attempt since a waiter was last served or the key
+    /// was empty.
     futile: u32,
     /// Consecutive failed probes.
     failures: u32,
@@ -157,7 +163,7 @@ impl WaitQueues {
         self.queues.is_empty() && self.leases.is_empty()
     }
 
-    /// Whether a new command may make an attempt without overtaking a waiter.
+    /// Whether a new command may try to take an element at once, without overtaking a waiter.
     pub(crate) fn admit(&mut self, ids: &[QueueId]) -> bool {
         ids.iter().all(|id| match self.queues.get_mut(id) {
             Some(queue) if id.1.consumes() && !queue.entries.is_empty() => {
@@ -186,7 +192,8 @@ impl WaitQueues {
             let entry = queue.entries.entry(waiter.arrival).or_insert(entry);
             entry.after = entry.after.min(after);
             let is_oldest = queue.entries.keys().next() == Some(&waiter.arrival);
-            // A queue of entity watchers has no probes that would renew its announcement.
+            // Announce the queue to other nodes if its oldest waiter has changed, or if renewal is
+            // due. Probes also renew announcements, but a queue of entity watchers is never probed.
             if is_oldest || queue.announced + POLL_MAX <= waiter.arrival.0 {
                 self.announcements.push(id);
             }
@@ -215,7 +222,8 @@ impl WaitQueues {
         }
     }
 
-    /// Ends a turn. `futile` means that the waiter's attempt found nothing.
+    /// Ends a waiter's turn, its one attempt to take an element. `futile` means that it found
+    /// nothing.
     pub(crate) fn end_turn(&mut self, id: &QueueId, futile: bool, now: Instant) {
         let Some(queue) = self.queues.get_mut(id) else { return };
         let QueueState::Serving(turns) = queue.state else { return };
@@ -258,7 +266,8 @@ impl WaitQueues {
         let announcement = Announcement::decode(body);
         if let Some(Announcement { demand, .. }) = &announcement {
             let id = (key.clone(), demand.clone());
-            // An element that was left for the announcing node may be free again.
+            // Probe again: an element that was left for the announcing node's older waiter may now
+            // be free for local waiters.
             if self.leases.has_priority(&id) {
                 self.schedule(&id);
             }
@@ -269,15 +278,15 @@ impl WaitQueues {
     fn schedule(&mut self, id: &QueueId) {
         let Some(queue) = self.queues.get_mut(id) else { return };
         match queue.state {
-            // Even a failed attempt counts as a write, so a queue that backs off must ignore
-            // writes.
+            // A queue that is backing off ignores writes. Even a failed pop counts as a write, and
+            // would trigger the next probe at once.
             QueueState::Idle(_) if queue.futile >= FUTILE_MAX => {}
             QueueState::Idle(_) | QueueState::Scheduled => {
                 self.set_state(id, QueueState::Scheduled);
                 self.scheduled.push(id);
             }
             QueueState::Probing { .. } => queue.state = QueueState::Probing { stale: true },
-            // The queue is probed anyway when its last turn ends.
+            // The queue is probed anyway when the last of the current attempts ends.
             QueueState::Serving(_) => {}
         }
     }
