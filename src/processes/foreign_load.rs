@@ -1,4 +1,4 @@
-//! Foreign load: the processor time that other programs take from a test cluster, read from
+//! Foreign load: the CPU time that other programs take from a test cluster, read from
 //! `/proc`.
 //!
 //! The scheduler favors threads that sleep, so a sleeping probe hardly notices a host that gives
@@ -13,18 +13,18 @@ use std::{
     time::Duration,
 };
 
-/// The number of processors that a test cluster keeps busy.
+/// The number of cores that a test cluster keeps busy.
 const PROCESSORS_NEEDED: u64 = 2;
 
 /// The pids of the nodes that this process has started and that still exist.
 static NODES: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
-/// Counts the processor time of `pid` as the cluster's own.
+/// Counts the CPU time of `pid` as the cluster's own.
 pub(super) fn add_node(pid: u32) {
     NODES.lock().unwrap_or_else(PoisonError::into_inner).push(pid);
 }
 
-/// Whether other programs take more than half of the processor time that a test cluster needs. The
+/// Whether other programs take more than half of the CPU time that a test cluster needs. The
 /// measurement takes a tenth of a second.
 #[must_use]
 pub fn host_is_busy() -> bool {
@@ -41,16 +41,16 @@ pub fn timeouts_for_this_host() -> &'static str {
     if host_is_busy() { longer } else { "" }
 }
 
-/// Processor times at one moment, in clock ticks.
+/// CPU times at one moment, in clock ticks.
 #[derive(Default)]
 pub(super) struct Ticks {
     processors: u64,
-    /// The time of all processors, including idle time.
+    /// The time of all cores, including idle time.
     total: u64,
     /// Busy time: `total` minus idle time, and minus the time of processes with a lower priority
     /// than this one.
     busy: u64,
-    /// The processor time of this process and of each node that it started, by pid.
+    /// The CPU time of this process and of each node that it started, by pid.
     own: BTreeMap<u32, u64>,
 }
 
@@ -75,7 +75,7 @@ impl Ticks {
         Some(Ticks { processors: lines.count() as u64, total, busy, own })
     }
 
-    /// Returns the fraction (0 to 1) of the processor time that the cluster needs but that other
+    /// Returns the fraction (0 to 1) of the CPU time that the cluster needs but that other
     /// programs have taken since `before`.
     pub(super) fn taken_since(&self, before: &Ticks) -> f64 {
         let used = |(pid, ticks): (&u32, &u64)| {
@@ -89,7 +89,7 @@ impl Ticks {
     }
 }
 
-/// Returns the processor time and the niceness of a process.
+/// Returns the CPU time and the niceness of a process.
 fn of_process(pid: u32) -> Option<(u64, i64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // Field 2 is the program's name and may contain anything, so parsing starts after it.
@@ -102,7 +102,7 @@ fn of_process(pid: u32) -> Option<(u64, i64)> {
 mod tests {
     use super::*;
 
-    /// Returns `taken_since` for an interval of 100 ticks per processor, in which the host used
+    /// Returns `taken_since` for an interval of 100 ticks per core, in which the host used
     /// `busy` ticks and the cluster `own` of them.
     fn taken(processors: u64, busy: u64, own: u64) -> f64 {
         let after =

@@ -105,7 +105,7 @@ impl Config {
     }
 
     /// Like [`Config::start`], but does not wait for other clusters of this process to end. For
-    /// tests that run in parallel, one per processor.
+    /// tests that run in parallel, one per core.
     ///
     /// # Panics
     /// If the cluster does not start.

@@ -1,9 +1,9 @@
-//! Stall detection: measures whether the host gives a test cluster its processor and its disk in
+//! Stall detection: measures whether the host gives a test cluster its core and its disk in
 //! time.
 //!
 //! Timeouts are meaningless while the host is overloaded. Two probe threads, independent of the
-//! nodes, each repeat a step: the processor probe sleeps, and the disk probe fsyncs a small file.
-//! The time by which a step ends late is *lost time*. The processor probe also counts as lost the
+//! nodes, each repeat a step: the CPU probe sleeps, and the disk probe fsyncs a small file.
+//! The time by which a step ends late is *lost time*. The CPU probe also counts as lost the
 //! share of its sleep that other programs took from the cluster ([`super::foreign_load`]). The host
 //! stalls when a probe's lost time reaches [`LOST_MAX`] within one [`WINDOW`].
 
@@ -24,7 +24,7 @@ const WINDOW: Duration = Duration::from_millis(400);
 const LOST_MAX: Duration = Duration::from_millis(100);
 /// Time that a cluster gets to recover from a stall: the default `deadline`.
 const RECOVERY: Duration = Duration::from_secs(2);
-/// The processor probe's sleep, much longer than a kernel tick. Oversleeping counts as lost time.
+/// How long the CPU probe sleeps; much longer than a kernel tick. A late wake-up counts as delay.
 const SLEEP: Duration = Duration::from_millis(200);
 /// The disk probe's pause between two syncs.
 const SYNC_PAUSE: Duration = Duration::from_millis(50);

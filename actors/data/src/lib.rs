@@ -2,7 +2,7 @@
 //!
 //! Commands are pure functions. The key's contents, the time and an RNG seed go in, and new
 //! contents and a reply come out, so a command has the same result on every node. The only clocks
-//! that this package reads limit the processor time of scripts.
+//! that this package reads limit the CPU time of scripts.
 //!
 //! A module imports only modules that are listed below it.
 //!

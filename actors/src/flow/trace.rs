@@ -20,7 +20,7 @@ pub struct Trace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WireCause {
     Nothing,
-    /// A record of the sender's current incarnation.
+    /// The sequence number of a trace event that the sender has recorded since its last start.
     Own(u64),
     Other(RecordId),
 }

@@ -46,8 +46,8 @@ fn a_learner_whose_first_commit_fails_starts_over() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The older directory still has the value, and the tombstone that would override it has been
-/// collected.
+/// A node restarts from a copy of its directory that predates the `DEL`. The copy still has the
+/// value, and all nodes have collected the tombstone.
 #[test]
 fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<(), Failure> {
     for replication in [Replication::Quorum, Replication::Chain] {

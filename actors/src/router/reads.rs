@@ -18,7 +18,7 @@ impl Router {
         let message = query.into();
         if to == self.me {
             let cause = self.deps.recorder.local_request(&message, cause.into());
-            // The answer is handled after the current steps, so that queries to peers go out first.
+            // The local answer is queued, so that the queries to peers are sent first.
             if let Message::Query(query) = &message {
                 self.local_answers.extend(self.deps.replica.query_local(query, cause));
             }

@@ -123,7 +123,7 @@ async fn the_slowest_reader_is_disconnected_when_all_outputs_together_are_too_la
     assert!(admin.ask(mget.trim_end()).await.len() > 900_000, "a client that reads is served");
 }
 
-/// Measures this thread's processor time, which the load of the host does not inflate.
+/// Measures this thread's CPU time, which the load of the host does not inflate.
 #[actix::test]
 async fn subscribing_to_many_channels_takes_linear_time() {
     let micros = || {

@@ -1,9 +1,9 @@
-//! The limits of a running script: steps, processor time and memory.
+//! The limits of a running script: steps, CPU time and memory.
 //!
 //! A step is one instruction of the interpreter, about 5 ns. Commands and library functions are
 //! charged in steps too, so most scripts reach the limit at the same point on every host. Some
 //! instructions have a cost that no counter sees: comparing or concatenating long strings,
-//! colliding table keys, garbage collection. The thread's processor time limits those. That clock
+//! colliding table keys, garbage collection. The thread's CPU time limits those. That clock
 //! can only discard an execution, and never changes a result.
 //!
 //! Caveat: the interpreter cannot be interrupted within [`HOOK_STEPS`] instructions. The memory
@@ -24,11 +24,11 @@ pub(super) const VALUE_STEPS: u64 = 16;
 pub(super) const RESULTS_MAX: usize = 8_000;
 /// The number of bytes whose copying is charged as one step.
 const BYTES_PER_STEP: usize = 16;
-/// Processor time allowed per step: three times the usual cost.
+/// CPU time allowed per step: three times the usual cost.
 const STEP_NANOS: u64 = 15;
 /// The clock is read after library functions have been charged this many steps.
 const POLL_STEPS: u64 = 256;
-/// Runs shorter than this are measured in wall time, because processor time costs a system call.
+/// Runs shorter than this are measured in wall time, because CPU time costs a system call.
 const SHORT: Duration = Duration::from_micros(200);
 /// The stack that a script may use: half of a thread's stack. The limit is in bytes and not in
 /// calls, because frame sizes depend on the build.
@@ -37,7 +37,7 @@ const STACK_BYTES: usize = 1024 * 1024;
 /// Why a script must end. `pcall` does not catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Halt {
-    /// The script has used up its steps or its processor time.
+    /// The script has used up its steps or its CPU time.
     Work,
     /// Lua values, a buffer or the reply need too much memory.
     Memory,
@@ -59,10 +59,10 @@ pub(super) struct Budget {
     memory: Cell<usize>,
     /// The memory limit of the whole interpreter, in bytes.
     ceiling: Cell<usize>,
-    /// Wall time and processor time at the start.
+    /// Wall time and CPU time at the start.
     started: Cell<(Instant, Duration)>,
-    /// The earliest wall time at which the script can reach its processor time limit. Until then,
-    /// the processor time need not be read.
+    /// The earliest wall time at which the script can reach its CPU time limit. Until then,
+    /// the CPU time need not be read.
     deadline: Cell<Instant>,
     /// The stack pointer at the start.
     stack: Cell<usize>,
@@ -78,7 +78,7 @@ fn processor_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
 
-/// The processor time allowed for this many steps.
+/// The CPU time allowed for this many steps.
 pub(super) fn time_for(steps: u64) -> Duration {
     Duration::from_nanos(steps.saturating_mul(STEP_NANOS))
 }
@@ -137,7 +137,7 @@ impl Budget {
         self.spend((bytes / BYTES_PER_STEP) as u64)
     }
 
-    /// Fails if the processor time is used up.
+    /// Fails if the CPU time is used up.
     pub(super) fn poll(&self) -> mlua::Result<()> {
         self.unpolled.set(0);
         let now = Instant::now();
@@ -177,7 +177,7 @@ impl Budget {
         self.granted.get() - self.steps.get()
     }
 
-    /// Lowers the total step budget to `steps`, and the processor time limit in proportion.
+    /// Lowers the total step budget to `steps`, and the CPU time limit in proportion.
     pub(super) fn shrink_to(&self, steps: u64) {
         let (spent, steps) = (self.spent(), steps.min(self.granted.get()));
         self.granted.set(steps);
@@ -185,7 +185,7 @@ impl Budget {
         self.deadline.set(self.started.get().0);
     }
 
-    /// Returns the steps charged so far, or the processor time converted to steps if that is more.
+    /// Returns the steps charged so far, or the CPU time converted to steps if that is more.
     pub(super) fn cost(&self) -> u64 {
         let (wall, processor) = self.started.get();
         let time = match wall.elapsed() {

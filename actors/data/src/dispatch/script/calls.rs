@@ -63,7 +63,7 @@ impl<'a> Commands<'a> {
         }
         loop {
             let done = self.execute(spec, &args);
-            // A command's own work is not counted in steps, so check the processor time after each
+            // A command's own work is not counted in steps, so check the CPU time after each
             // one.
             let in_time = self.budget.poll();
             match done {
