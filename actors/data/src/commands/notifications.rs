@@ -76,10 +76,10 @@ impl EventBuilder<'_> {
     /// Emits an event for the key after the last `STORE` or `STOREDIST`.
     pub(super) fn emit_stored(&mut self, name: &'static str) {
         let is_store = |arg: &Bytes| args::is(arg, "STORE") || args::is(arg, "STOREDIST");
-        let is_key = |arg: &Bytes| self.keys.iter().any(|key| key.key == arg);
         let options = self.args.get(2..).unwrap_or_default().windows(2);
-        let store = options.rev().find(|pair| matches!(pair, [a, b] if is_store(a) && is_key(b)));
-        if let Some([_, key]) = store {
+        let store = options.rev().find(|pair| pair.first().is_some_and(is_store));
+        // Only a command that stores its result replies with a count.
+        if let (Some([_, key]), Frame::Int(_)) = (store, self.reply) {
             self.push(name.into(), key.clone());
         }
     }
