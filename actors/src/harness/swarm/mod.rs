@@ -268,6 +268,12 @@ impl Case {
     /// message on it, so the read is retried if the deadline leaves no time for that.
     fn read(&self, t: &mut Sim, node: NodeId, key: &Key) -> Result<OpOutcome, Failure> {
         let mut outcome = t.ask_key(node, key.clone(), Command::Get)?;
+        if t.nodes.get(&node).is_some_and(|node| node.needs_restart()) {
+            // The node was restored from an older copy just before healing. A peer has only now
+            // reported that, so the node exited in order to restart as a learner.
+            t.heal_and_settle()?;
+            outcome = t.ask_key(node, key.clone(), Command::Get)?;
+        }
         for _ in 0..READ_RETRIES {
             if matches!(outcome, OpOutcome::Reply(_)) || availability::has_time(self) {
                 break;
