@@ -41,7 +41,7 @@ fn stamp(round: u64) -> Stamp {
 /// A record with a 100 B value.
 fn record(round: u64) -> Record {
     let datum = Datum::Live { value: vec![b'v'; 100].into(), expires_at: None };
-    Record { stamp: stamp(round), datum, recent: DedupTable::default() }
+    Record { stamp: stamp(round), datum, dedup: DedupTable::default() }
 }
 
 fn accept() -> Message {
@@ -99,7 +99,7 @@ fn acceptor_query(bencher: Bencher) {
     let acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
     let (stored, mut effects) = (record(1), Vec::new());
     let rpc = RpcId { incarnation: 1, caller: 1, n: 1 };
-    let query = Query { key: key(), rpc, have: Some(stored.stamp) };
+    let query = Query { key: key(), rpc, cached: Some(stored.stamp) };
     bencher.bench_local(|| {
         effects.clear();
         acceptor.query(PEER, black_box(&query), Some(&stored), &mut effects);
