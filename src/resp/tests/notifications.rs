@@ -65,7 +65,7 @@ async fn commands_publish_their_key_events() {
             "*2\r\n$3\r\nmin\r\n*1\r\n*2\r\n$2\r\nNX\r\n$1\r\n2\r\n",
             "zpopmax min, del min",
         ),
-        ("DEL db 3 store", ":3\r\n", "del 3, del db, del store"),
+        ("DEL db 3 store", ":3\r\n", "del db, del 3, del store"),
         ("SADD s x", ":1\r\n", "sadd s"),
         ("SADD s x", ":0\r\n", ""),
         ("SMOVE s t x", ":1\r\n", "srem s, sadd t, del s"),
