@@ -9,6 +9,7 @@ use super::{
     fetch_all, is_transient, key_queue,
 };
 use crate::{
+    common::plural::plural,
     config::{Cluster, Node},
     local::{
         client::{Client, Reply},
@@ -55,7 +56,7 @@ pub(crate) async fn read_cluster(
             fetch_all(&servers, &keys, &counts).await?;
             match counts.failed.into_inner() {
                 0 => Ok(()),
-                failed => Err(Failure::new(format!("{failed} keys cannot be read"))),
+                failed => Err(Failure::new(format!("{} cannot be read", plural(failed, "key")))),
             }
         };
         return tokio::try_join!(fetch, pack(found, &pages)).map(|_| ());

@@ -16,8 +16,11 @@ pub(crate) use restore::store_all;
 pub(crate) use scan::{Servers, fetch_all};
 
 use crate::{
-    common::out,
-    common::printable::{printable, quoted},
+    common::{
+        out,
+        plural::plural,
+        printable::{printable, quoted},
+    },
     config::VALUE_BYTES_MAX,
     local::failure::Failure,
 };
@@ -160,7 +163,11 @@ impl CopyCounts {
             0 => format!("{copied} keys copied"),
             total => {
                 let total = total.max(done);
-                format!("{copied} keys copied of about {total} ({} %)", 100 * done / total)
+                format!(
+                    "{} copied of about {total} ({} %)",
+                    plural(copied, "key"),
+                    100 * done / total
+                )
             }
         }
     }
@@ -185,13 +192,15 @@ impl CopyCounts {
         let [copied, existing, failed] =
             [&self.copied, &self.existing, &self.failed].map(|count| count.load(Relaxed));
         out::line(format!(
-            "{copied} keys copied in {:.1} s, {existing} left as they were, {failed} failed",
+            "{} copied in {:.1} s, {existing} skipped (already in the cluster), {failed} failed",
+            plural(copied, "key"),
             begun.elapsed().as_secs_f64()
         ))?;
         match failed {
             0 => Ok(()),
             failed => Err(Failure::new(format!(
-                "the copy is incomplete: {failed} left out, each named above"
+                "the copy is incomplete: {} could not be copied; see the messages above",
+                plural(failed, "item")
             ))),
         }
     }

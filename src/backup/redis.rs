@@ -67,6 +67,10 @@ impl<'a> RedisServer<'a> {
         let mut client = Servers::Redis(self).connect(0).await?;
         let args: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
         match client.call(&args, REPLY_TIMEOUT).await {
+            Ok(Reply::Error(text)) if text.starts_with("NOAUTH") => Err(Failure::new(format!(
+                "{self} requires authentication (NOAUTH): set REDIS_PASSWORD or add --password, \
+                 and add --user NAME for an ACL user"
+            ))),
             Ok(Reply::Error(text)) => {
                 Err(Failure::new(format!("{self} refused {command}: {text}")))
             }
@@ -78,7 +82,7 @@ impl<'a> RedisServer<'a> {
     async fn query_text(&self, command: &str) -> Result<String, Failure> {
         match self.query(command).await? {
             Reply::Bulk(Some(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
-            _ => Err(Failure::new(format!("{self} answered {command} without a text"))),
+            _ => Err(Failure::new(format!("{self} sent an unexpected reply to {command}"))),
         }
     }
 
@@ -128,7 +132,7 @@ impl<'a> RedisServer<'a> {
                     counts.leave_out(
                         &what,
                         &format!(
-                            "{why}; if it has another address from here, import from that one too"
+                            "{why}; if this host reaches it at another address, import from there"
                         ),
                     );
                 }

@@ -8,6 +8,7 @@ use super::{
     database, redis::RedisServer,
 };
 use crate::{
+    common::plural::plural,
     config::Cluster,
     local::{
         client::{Client, Reply},
@@ -119,9 +120,9 @@ fn unexpected(reply: &Reply) -> FetchEnd {
 impl Servers<'_> {
     /// Connects to the first server that answers, starting at index `from`.
     pub(crate) async fn connect(&self, from: usize) -> Result<Client, Failure> {
-        let mut why = String::new();
         match self {
             Servers::Cluster(cluster) => {
+                let mut why = String::new();
                 let password = cluster.password.as_ref().map(|password| password.0.as_str());
                 let nodes = cluster.nodes.len();
                 for node in cluster.nodes.iter().cycle().skip(from % nodes.max(1)).take(nodes) {
@@ -130,13 +131,13 @@ impl Servers<'_> {
                         Err(error) => why = format!("{}: {error}", node.client),
                     }
                 }
+                Err(Failure::new(format!("cannot connect to any node; {why}")))
             }
-            Servers::Redis(server) => match server.connect().await {
-                Ok(client) => return Ok(client),
-                Err(error) => why = format!("{server}: {error}"),
-            },
+            Servers::Redis(server) => server
+                .connect()
+                .await
+                .map_err(|error| Failure::new(format!("cannot connect to {server}: {error}"))),
         }
-        Err(Failure::new(format!("no server answers; {why}")))
     }
 
     /// Runs `work` on a connection. If the connection breaks, calls `work` again with a new one.
@@ -224,7 +225,9 @@ async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Datab
                 counts.expected.fetch_add(keys, Relaxed);
                 found.push(database);
             }
-            Err(why) => counts.leave_out(&format!("each of {keys} keys"), &why),
+            Err(why) => {
+                counts.leave_out(&format!("database {number} ({})", plural(keys, "key")), &why)
+            }
         }
     }
     Ok(found)

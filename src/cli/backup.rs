@@ -12,6 +12,7 @@ use crate::{
         key_queue, page_queue, read_cluster, store_all,
     },
     cli::client::Reply,
+    common::plural::plural,
     config::{Cluster, parse_size},
     http::client,
 };
@@ -20,6 +21,7 @@ use futures::future::join_all;
 use simpledynamo_data::{rdb, value::database::Database};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
+    fmt::Display,
     fs::{self, File},
     io::{self, BufReader, BufWriter},
     path::{Path, PathBuf},
@@ -73,6 +75,12 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
     if file.is_dir() {
         return Err(Failure::new(format!("{} is a directory: name a file", file.display())));
     }
+    let parent = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let cannot_write =
+        |why: &dyn Display| Failure::new(format!("cannot write {}: {why}", file.display()));
+    if parent.try_exists().is_ok_and(|exists| !exists) {
+        return Err(cannot_write(&format!("the directory {} does not exist", parent.display())));
+    }
     let mut stop = StopSignals::new()?;
     let mut partial = name.to_owned();
     partial.push(".partial");
@@ -80,7 +88,7 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
     let (counts, begun) = (CopyCounts::default(), Instant::now());
     let (found, receiver) = page_queue();
     let write = write(receiver, &partial, *rate, &counts);
-    let write = async { write.await.map_err(io_failure(&partial)) };
+    let write = async { write.await.map_err(|error| cannot_write(&error)) };
     let copied = async {
         let ((), bytes) = tokio::try_join!(read_cluster(cluster, found), write)?;
         fs::rename(&partial, file).map_err(io_failure(file))?;
@@ -98,13 +106,10 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
     out::progress("");
     // Best effort: the failure is reported in any case.
     let bytes = copied.inspect_err(|_| drop(fs::remove_file(&partial)))?;
-    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))
-        .and_then(|parent| parent.sync_all())
-        .map_err(io_failure(file))?;
-    let keys = counts.copied.load(Relaxed);
+    File::open(parent).and_then(|parent| parent.sync_all()).map_err(io_failure(file))?;
+    let keys = plural(counts.copied.load(Relaxed), "key");
     out::line(format!(
-        "{keys} keys in {}, {}, after {:.1} s",
+        "{keys} in {}, {}, after {:.1} s",
         file.display(),
         file_size(bytes),
         begun.elapsed().as_secs_f64()
@@ -177,8 +182,8 @@ fn check_file(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
 
 pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
     let (parts, keys) = check_file(&arguments.file, true)?;
-    let parts = if parts == 1 { "1 part".to_owned() } else { format!("{parts} parts") };
-    out::line(format!("{} is intact: {keys} keys in {parts}", arguments.file.display()))?;
+    let (parts, keys) = (plural(parts, "part"), plural(keys, "key"));
+    out::line(format!("{} is intact: {keys} in {parts}", arguments.file.display()))?;
     Ok(())
 }
 
@@ -191,17 +196,18 @@ pub(super) async fn restore(
     // Check the whole file first, so that nothing is restored from a damaged one.
     let (_, expected) = check_file(file, false)?;
     if *offline {
-        out::line(format!("{expected} keys to restore"))?;
+        out::line(format!("{} to restore", plural(expected, "key")))?;
         return restore_offline::restore(cluster, paths, file, node, expected).await;
     }
     let existing = count_keys(cluster).await?;
     if existing > 0 && !replace {
         return Err(Failure::new(format!(
-            "the cluster already has {existing} keys: --replace restores over them, `FLUSHALL` \
-             removes them"
+            "the cluster already has {}: add --replace to overwrite existing keys, or empty the \
+             cluster with `FLUSHALL`",
+            plural(existing, "key")
         )));
     }
-    out::line(format!("{expected} keys to restore"))?;
+    out::line(format!("{} to restore", plural(expected, "key")))?;
     let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
     let begun = Instant::now();
     let (keys, receiver) = key_queue(cluster.limits.value_bytes);

@@ -6,6 +6,7 @@ use super::{
     out::{self, GREEN, PLAIN, YELLOW},
 };
 use crate::{
+    common::plural::plural,
     config::{Cluster, Node, size, time},
     tls,
 };
@@ -22,9 +23,10 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
         Replication::Chain => "chain replication (quorum sizes are ignored)".to_owned(),
     };
     out::line(format!(
-        "{GREEN}{} is valid{PLAIN}: {} nodes, {replicas} replicas of each key, {strategy}",
+        "{GREEN}{} is valid{PLAIN}: {}, {} of each key, {strategy}",
         cluster.file.display(),
-        cluster.nodes.len()
+        plural(cluster.nodes.len(), "node"),
+        plural(replicas, "replica")
     ))?;
     out::line(format!(
         "next coordinator after {}, error after {}, values up to {}, keys up to {}, durability \
@@ -39,13 +41,13 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
         },
         match cluster.workers {
             0 => "one thread per node".to_owned(),
-            workers => format!("{workers} workers per node"),
+            workers => format!("{} per node", plural(workers, "worker")),
         },
         if cluster.secrets.is_empty() { "not set" } else { "set" },
         if cluster.password.is_some() { "set" } else { "not set" },
     ))?;
     if let Some(file) = &cluster.users_file {
-        out::line(format!("{} users in {}", users.count(), file.display()))?;
+        out::line(format!("{} in {}", plural(users.count(), "user"), file.display()))?;
     }
     out::line("in ring order:")?;
     let ring = cluster.ring();

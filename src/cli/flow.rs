@@ -9,6 +9,7 @@ use super::{
     out::{self, BOLD, PLAIN, RED},
 };
 use crate::{
+    common::plural::plural,
     config::{Cluster, parse_time},
     flow::{
         RequestSummary, RequestTrace, TraceIndex, diagram, display_key, export, gather, html, text,
@@ -122,15 +123,15 @@ pub(super) async fn run(
         .filter(|summary| arguments.matches(summary, collected_at))
         .collect();
     if chosen.is_empty() && arguments.failed {
-        let among = index.len();
-        out::note(format!("no matching request failed, among {among} records"));
+        let among = plural(index.len(), "record");
+        out::note(format!("no matching request among {among} has failed"));
         return Ok(());
     }
     if chosen.is_empty() {
         return Err(Failure::new(format!(
-            "no matching request among {} records: record a connection's requests with DYNAMO \
+            "no matching request among {}: record a connection's requests with DYNAMO \
              FLOW ON, or all requests with flow = \"all\" under [logging]",
-            index.len()
+            plural(index.len(), "record")
         )));
     }
     if arguments.list || !arguments.filters() {
@@ -146,7 +147,8 @@ pub(super) async fn run(
     write(&traces, arguments.format)?;
     if older > 0 {
         out::note(format!(
-            "{older} older requests also match: --list lists them, --limit draws more"
+            "{} not shown: --list lists all matches, --limit draws more",
+            plural(older, "older request")
         ));
     }
     Ok(())
@@ -214,7 +216,10 @@ async fn collect(
         }
     }
     if index.skipped() > 0 {
-        out::note(format!("skipped {} lines that this version cannot parse", index.skipped()));
+        out::note(format!(
+            "skipped {} that this version cannot parse",
+            plural(index.skipped(), "line")
+        ));
     }
     if index.permission_denied() {
         out::note("only the nodes' user can read their record files; showing in-memory records");

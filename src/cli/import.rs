@@ -11,6 +11,7 @@ use crate::{
         redis::{RedisLogin, RedisServer},
         store_all,
     },
+    common::plural::plural,
     config::Cluster,
     tls::Dialer,
 };
@@ -76,9 +77,10 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     match (found.and(stored), counts.copied.load(Relaxed)) {
         (Ok(()), _) => counts.conclude(begun),
         (Err(failure), 0) => Err(failure),
-        (Err(failure), copied) => {
-            Err(Failure::new(format!("the import stopped after {copied} keys: {failure}")))
-        }
+        (Err(failure), copied) => Err(Failure::new(format!(
+            "the import stopped after {}: {failure}",
+            plural(copied, "key")
+        ))),
     }
 }
 
@@ -163,9 +165,14 @@ async fn from_server(
         server_name: sni.as_deref(),
     };
     // A URL may contain a password, so it is not echoed.
-    let shown = if from.contains("://") { "a URL" } else { from };
+    if from.contains("://") {
+        return Err(Failure::new(
+            "URLs are not supported: name the server as HOST:PORT. Pass the password in \
+             REDIS_PASSWORD or with --password, the user with --user, and add --tls for rediss://",
+        ));
+    }
     let server = RedisServer::at(from, &login).ok_or_else(|| {
-        Failure::new(format!("{shown} is neither a file nor the HOST:PORT of a server"))
+        Failure::new(format!("{from} is neither a file nor the HOST:PORT of a server"))
     })?;
     server.fetch(keys, counts).await
 }

@@ -2,6 +2,7 @@
 
 use super::{CONFIG, ClusterPaths, Failure, out, quoted};
 use crate::{
+    common::plural::plural,
     config::{BUILT_IN, Cluster, Environment},
     tls::authority::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, create},
 };
@@ -103,10 +104,9 @@ pub(super) fn run(
         return Ok(out::line(format!("edit it, then: dynamo up{option}"))?);
     }
     out::line(format!(
-        "wrote {}: {} nodes, with a secret and a password; copy it to every host{}, then run on \
-         each:",
+        "wrote {}: {}, with a secret and a password; copy it to every host{}, then run on each:",
         path.display(),
-        nodes.len(),
+        plural(nodes.len(), "node"),
         if *tls {
             format!(" with {TLS}/{AUTHORITY}, {TLS}/{CERTIFICATE} and {TLS}/{KEY}")
         } else {

@@ -120,7 +120,7 @@ enum Command {
     /// First run `dynamo restore-store ID` at each node that has set a damaged store aside. Then,
     /// one node at a time: stop it, accept its loss, start it. Repeat until two replicas of the
     /// range vote, and choose the nodes with the most data. The command is refused if both other
-    /// replicas vote.
+    /// replicas vote, or if the node has a set-aside store that was never restored.
     AcceptLoss(accept_loss::AcceptLossArguments),
     /// Copy the records of a set-aside damaged store back into a stopped node's store.
     ///

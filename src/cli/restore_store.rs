@@ -4,13 +4,20 @@
 //! Without `--force` it restores only the store whose damage made the node a learner, a node that
 //! does not vote. The node has not voted since, so no tombstone of its key ranges was collected,
 //! and no deleted key can come back.
+//!
+//! A completed restore leaves the marker file `store.damaged-N.restored`, which `accept-loss`
+//! checks.
 
 use super::{ClusterPaths, Failure, OneNode, out};
-use crate::config::Cluster;
+use crate::{common::plural::plural, config::Cluster};
 use clap::Args;
 use simpledynamo_actors::{
     settings::Replication,
     storage::{Restore, Restored, StoreError, damaged_stores},
+};
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
 };
 
 #[derive(Args, Debug)]
@@ -63,9 +70,15 @@ pub(super) fn run(
     }
     let Restored { copied, superseded, damaged } =
         restore.merge(name).map_err(|error| not_restored(name, &error))?;
+    let marker = marker(&dir, name);
+    // The marker needs no sync: if it is lost, `accept-loss` only asks for another restore.
+    File::create(&marker)
+        .map_err(|error| Failure::new(format!("cannot write {}: {error}", marker.display())))?;
     out::line(format!(
-        "node {id}: {copied} records restored from {name}, {superseded} already present or \
-         superseded, {damaged} damaged parts skipped"
+        "node {id}: {} restored from {name}, {superseded} already present or superseded, {} \
+         skipped",
+        plural(copied, "record"),
+        plural(damaged, "damaged part")
     ))?;
     Ok(out::line(if votes {
         format!("start the node with: {}", paths.command(&format!("start {id}")))
@@ -75,6 +88,15 @@ pub(super) fn run(
             paths.command("accept-loss --help")
         )
     })?)
+}
+
+/// Returns the newest set-aside store in the node directory `dir` that was never restored.
+pub(super) fn newest_unrestored(dir: &Path) -> Option<String> {
+    damaged_stores(dir).into_iter().rfind(|name| !marker(dir, name).exists())
+}
+
+fn marker(dir: &Path, store: &str) -> PathBuf {
+    dir.join(format!("{store}.restored"))
 }
 
 fn not_restored(name: &str, error: &StoreError) -> Failure {

@@ -64,6 +64,13 @@ fn send(
                 beside.data_option()
             )));
         }
+        if !paths.node_dir(id).exists() {
+            return Err(Failure::new(format!(
+                "node {id} has never run here ({} does not exist): change to the directory where \
+                 the cluster was started, or name its data directory with --data-dir DIR",
+                paths.node_dir(id).display()
+            )));
+        }
         return Err(Failure::new(format!(
             "node {id} is not running in {}: start it with: {}",
             paths.node_dir(id).display(),

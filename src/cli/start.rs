@@ -5,7 +5,11 @@ use super::{
     launch::{ProcessLifetime, check_startable, describe, launch, wait_until_serving},
     out,
 };
-use crate::config::Cluster;
+use crate::{
+    common::printable::printable,
+    config::{Cluster, Node},
+    http::{StatusPage, client},
+};
 use simpledynamo_protocol::ring::NodeId;
 use std::time::Duration;
 use tokio::{
@@ -18,6 +22,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After this time the user is shown the log of the starting node.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
+
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Starts the node and returns once it answers.
 pub(super) async fn run(
@@ -39,9 +45,10 @@ pub(super) async fn run(
         tokio::select! {
             () = &mut notice, if !notice_shown => {
                 notice_shown = true;
+                let why = why_not_ready(cluster, &node).await;
                 out::note(format!(
-                    "node {id} is running but does not answer yet; waiting up to {} s. The end of \
-                     its log:{}",
+                    "node {id} is running but is not ready yet{why}. Waiting up to {} s. The end \
+                     of its log:{}",
                     START_TIMEOUT.as_secs(),
                     launched.tail()
                 ));
@@ -49,9 +56,12 @@ pub(super) async fn run(
             done = &mut wait => {
                 let pid = launched.child.id();
                 out::line(describe(cluster, &node, pid))?;
-                return done.map_err(|_| Failure::new(format!(
-                    "node {id} is running but has not answered a read for {} s: are enough of the \
-                     other nodes up? The end of its log:{}",
+                if done.is_ok() {
+                    return Ok(());
+                }
+                let why = why_not_ready(cluster, &node).await;
+                return Err(Failure::new(format!(
+                    "node {id} is running but is not ready after {} s{why}. The end of its log:{}",
                     START_TIMEOUT.as_secs(),
                     launched.tail()
                 )));
@@ -63,4 +73,20 @@ pub(super) async fn run(
             }
         }
     }
+}
+
+/// Asks the node why it does not serve reads. Returns `: REASON`, or nothing if it gives no reason.
+async fn why_not_ready(cluster: &Cluster, node: &Node) -> String {
+    let page = timeout(STATUS_TIMEOUT, client::status(node, &cluster.passwords())).await;
+    let why = page.ok().and_then(Result::ok).and_then(reason);
+    why.map_or_else(String::new, |why| format!(": {}", printable(&why)))
+}
+
+fn reason(page: StatusPage) -> Option<String> {
+    let unreachable = page.links.iter().filter(|link| !link.connected);
+    let unreachable: Vec<_> = unreachable.map(|link| format!("node {}", link.to)).collect();
+    if page.state() != "starting" || unreachable.is_empty() {
+        return page.not_ready;
+    }
+    Some(format!("it needs an answer from every peer, and cannot reach {}", unreachable.join(", ")))
 }

@@ -106,6 +106,7 @@ impl PolledNode {
         match (self.state, why) {
             ("serving", _) if page.is_some_and(|page| page.level) => None,
             ("serving", _) => Some("serving, but not in sync yet".to_owned()),
+            (state, Some(why)) if why.starts_with(state) => Some(why.clone()),
             (state, Some(why)) => Some(format!("{state}: {why}")),
             (state, None) => Some(state.to_owned()),
         }

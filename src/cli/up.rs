@@ -20,6 +20,7 @@ use crate::{
     common::{
         logger,
         pidfile::{ClaimError, PidFile, holder},
+        plural::plural,
     },
     config::Cluster,
     local::merged_log::MergedLog,
@@ -29,11 +30,12 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use simpledynamo_actors::settings::address::Host;
+use simpledynamo_actors::{settings::address::Host, storage::damaged_stores};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
+    path::PathBuf,
     time::Duration,
 };
 use tokio::{
@@ -62,7 +64,8 @@ pub(super) async fn run(cluster: &Cluster, paths: &ClusterPaths) -> Result<(), F
     }
     if paths.is_built_in() {
         out::note(
-            "there is no cluster.toml here: starting the built-in ring of five; `dynamo init` writes its file, to edit it",
+            "no cluster.toml in this directory: starting the built-in five-node cluster. To change \
+             its settings, run `dynamo init` and edit the file",
         );
     }
     let logs = cluster.nodes.iter().map(|node| paths.log(node.id));
@@ -80,7 +83,7 @@ pub(super) async fn run(cluster: &Cluster, paths: &ClusterPaths) -> Result<(), F
         () = supervisor.stop() => return end,
         _ = signals.stop.next() => {}
     }
-    out::note("a second signal: killing what is left");
+    out::note("second signal received: killing the remaining nodes");
     supervisor.kill().await;
     end
 }
@@ -90,14 +93,14 @@ fn claim(paths: &ClusterPaths) -> Result<PidFile, Failure> {
     let dir = &paths.data_dir;
     let path = dir.join("up.pid");
     let cannot = |error| {
-        let what = "choose a directory that can be written with --data-dir DIR";
+        let what = "choose a writable directory with --data-dir DIR";
         Failure::new(format!("cannot write {}: {error}: {what}", path.display()))
     };
     std::fs::create_dir_all(dir).map_err(cannot)?;
     PidFile::claim(&path).map_err(|claimed| match claimed {
         ClaimError::HeldBy(pid) => Failure::new(format!(
-            "another `up` runs in {}{}: stop that one first, or choose another directory with \
-             --data-dir DIR",
+            "another `dynamo up` is already using the data directory {}{}: stop it first, or choose \
+             another directory with --data-dir DIR",
             dir.display(),
             pid.map_or_else(String::new, |pid| format!(" (pid {pid})"))
         )),
@@ -119,10 +122,15 @@ impl Supervisor<'_> {
     /// Starts the nodes and supervises them until a stop signal or a failed start.
     async fn supervise(&mut self, signals: &mut SupervisorSignals) -> Result<(), Failure> {
         let began = Instant::now();
+        let mut reported = BTreeSet::new();
+        self.warn_of_set_aside_stores(&mut reported);
         for node in &self.cluster.nodes {
             self.launched.push(launch(self.paths, node, ProcessLifetime::Owned)?);
         }
-        if !self.start(signals).await? {
+        let started = self.start(signals).await;
+        // A node may have set its store aside during this start.
+        self.warn_of_set_aside_stores(&mut reported);
+        if !started? {
             out::note("stopping before all nodes were up");
             return Ok(());
         }
@@ -133,8 +141,25 @@ impl Supervisor<'_> {
                 _ = signals.child.recv() => self.report_exits()?,
                 () = sleep(RESTARTED_POLL_INTERVAL), if !self.exited.is_empty() => self.report_restarts(),
                 name = signals.stop.next() => {
-                    out::note(format!("{name}: stopping {} nodes", self.alive().len()));
+                    out::note(format!("{name}: stopping {}", plural(self.alive().len(), "node")));
                     return Ok(());
+                }
+            }
+        }
+    }
+
+    /// Prints a warning for each set-aside store that is not in `reported` yet.
+    fn warn_of_set_aside_stores(&self, reported: &mut BTreeSet<PathBuf>) {
+        for id in self.cluster.nodes.iter().map(|node| node.id) {
+            let dir = self.paths.node_dir(id);
+            for store in damaged_stores(&dir).into_iter().map(|name| dir.join(name)) {
+                if reported.insert(store.clone()) {
+                    out::note(format!(
+                        "{YELLOW}warning:{PLAIN} node {id} has set a damaged store aside as {}: \
+                         check the disk, and run `{}` for the next step",
+                        store.display(),
+                        self.paths.command("status")
+                    ));
                 }
             }
         }
@@ -245,7 +270,7 @@ impl Supervisor<'_> {
                 self.restarted.insert(*id, pid);
                 out::note(format!("node {id} is back (pid {pid})"));
             } else if let Some(pid) = before {
-                report_exit(self.paths, *id, pid, "has ended");
+                report_exit(self.paths, *id, pid, "has exited");
             }
         }
     }
@@ -258,7 +283,10 @@ impl Supervisor<'_> {
         if timeout(STOP_TIMEOUT, self.ended()).await.is_err() {
             let left: Vec<_> = self.alive().iter().map(|(id, _)| id.to_string()).collect();
             let seconds = STOP_TIMEOUT.as_secs();
-            out::note(format!("still there after {seconds} s, killed: {}", left.join(", ")));
+            out::note(format!(
+                "killing nodes that did not stop in {seconds} s: {}",
+                left.join(", ")
+            ));
             self.kill().await;
         }
     }

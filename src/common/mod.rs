@@ -6,4 +6,5 @@ pub mod logger;
 pub(crate) mod out;
 pub mod permissions;
 pub mod pidfile;
+pub(crate) mod plural;
 pub mod printable;

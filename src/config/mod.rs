@@ -153,15 +153,15 @@ impl Cluster {
             .and_then(|open| open.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
         match read {
             Ok(length) if length as u64 > FILE_BYTES_MAX => fail(format!(
-                "is longer than {FILE_BYTES_MAX} bytes: name a cluster.toml with --config FILE"
+                "the file is longer than {FILE_BYTES_MAX} bytes: name a cluster.toml with --config FILE"
             )),
             Ok(_) => Cluster::parse(file, &text, environment),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                fail("is not text: save it as UTF-8".to_owned())
+                fail("the file is not text: save it as UTF-8".to_owned())
             }
             Err(error) => fail(format!(
-                "cannot be read ({error}): run where your cluster.toml is, or name it with \
-                 --config FILE"
+                "cannot read the file ({error}): change to the directory of your cluster.toml, or \
+                 name it with --config FILE"
             )),
         }
     }
@@ -191,7 +191,7 @@ impl Cluster {
     pub fn node(&self, id: NodeId) -> Result<&Node, ConfigError> {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(|| {
             let ids: Vec<_> = self.nodes.iter().map(|node| node.id.to_string()).collect();
-            let what = format!("has no node {id}: name one of {}", ids.join(", "));
+            let what = format!("there is no node {id}; the node ids are {}", ids.join(", "));
             ConfigError::of_file(&self.file, what)
         })
     }

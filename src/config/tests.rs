@@ -98,7 +98,7 @@ fn settings_are_one_nodes_view() {
     assert_eq!(settings.ring.replicas(), 3);
     assert_eq!(
         cluster.settings(NodeId(7), Path::new("data")).unwrap_err().to_string(),
-        "cluster.toml: has no node 7: name one of 5554, 5556, 5558, 5560, 5562"
+        "cluster.toml: there is no node 7; the node ids are 5554, 5556, 5558, 5560, 5562"
     );
 }
 
@@ -116,7 +116,7 @@ fn identity_is_ids_strategy_and_quorums_and_not_addresses() {
 
 #[test]
 fn syntax_errors_have_a_location_and_advice() {
-    let see = ": see the comments of the shipped cluster.toml for how it is written";
+    let see = ": see the comments in the file that `dynamo init` writes";
     let text = head("replicas = \n");
     assert!(text.starts_with("cluster.toml:1:12: ") && text.ends_with(see), "{text}");
     let text = finding("limits = 5");
@@ -511,13 +511,13 @@ fn peer_with_a_wildcard_address_is_rejected() {
 fn file_that_cannot_be_read_is_named() {
     let error = Cluster::load(Path::new("no/such.toml"), &Environment::default()).unwrap_err();
     let text = error.to_string();
-    assert!(text.starts_with("no/such.toml: cannot be read (No such file"), "{text}");
+    assert!(text.starts_with("no/such.toml: cannot read the file (No such file"), "{text}");
     assert!(text.ends_with("or name it with --config FILE"), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.toml");
     let load = || Cluster::load(&path, &Environment::default()).unwrap_err().to_string();
     std::fs::write(&path, b"a = \"\xff\"").unwrap();
-    assert_eq!(load(), format!("{}: is not text: save it as UTF-8", path.display()));
+    assert_eq!(load(), format!("{}: the file is not text: save it as UTF-8", path.display()));
     std::fs::write(&path, "#".repeat(1024 * 1024 + 1)).unwrap();
     assert!(load().contains("is longer than 1048576 bytes"), "{}", load());
 }

@@ -72,7 +72,7 @@ pub(super) fn syntax(error: &toml::de::Error) -> Finding {
         text if text.contains(": write ") => "",
         text if text.starts_with("unknown field") => ": correct its spelling or remove it",
         text if text.starts_with("duplicate key") => ": keep one of the two",
-        _ => ": see the comments of the shipped cluster.toml for how it is written",
+        _ => ": see the comments in the file that `dynamo init` writes",
     };
     Finding { span: error.span(), what: format!("{message}{advice}") }
 }

@@ -66,7 +66,11 @@ fn node(out: &mut Exposition, inputs: &MetricInputs<'_>) {
         phases.sample(&[("phase", &phase.name())], u8::from(*phase == status.phase));
     }
     let help = "1 while the node can serve all of its ranges.";
-    out.gauge("dynamo_ready", help, u8::from(ready::not_ready_reason(status, table).is_none()));
+    out.gauge(
+        "dynamo_ready",
+        help,
+        u8::from(ready::not_ready_reason(status, table, &[]).is_none()),
+    );
     let help = "1 while the node is known to be in sync with the other replicas.";
     out.gauge("dynamo_level", help, u8::from(status.in_sync));
     out.gauge("dynamo_memory_resident_bytes", "Resident memory of the process.", resident);

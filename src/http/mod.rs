@@ -168,7 +168,7 @@ fn routes(state: HttpState) -> Router {
 
 async fn ready(State(state): State<HttpState>) -> Response {
     let Some(report) = state.report().await else { return unavailable() };
-    match ready::not_ready_reason(&report.status, &report.table) {
+    match ready::not_ready_reason(&report.status, &report.table, &state.peers_without_vote()) {
         None => {
             let disk = ready::disk_short(&report.traffic.disk);
             let disk = disk.map(|what| format!("{what}\n")).unwrap_or_default();
@@ -199,9 +199,11 @@ impl HttpState {
 
     async fn status_page(&self) -> Option<StatusPage> {
         let report = self.report().await?;
-        let page = StatusPage::new(&report, self.node.peers.differences(), self.load.get());
+        let without_vote = self.peers_without_vote();
+        let page =
+            StatusPage::new(&report, &without_vote, self.node.peers.differences(), self.load.get());
         let certificate = self.settings.tls.as_ref().and_then(|tls| tls.expiry().1);
-        let learner_blocked = ready::learner_blocked(&report.status, &self.peers_without_vote());
+        let learner_blocked = ready::learner_blocked(&report.status, &without_vote);
         let store_damaged =
             ready::store_damaged(&damaged_stores(&self.settings.dir), &report.status);
         Some(StatusPage { certificate, learner_blocked, store_damaged, ..page })

@@ -11,8 +11,13 @@ use simpledynamo_actors::{
 use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::collections::BTreeSet;
 
-/// Why the node is not ready; `None` if it is.
-pub(super) fn not_ready_reason(status: &Status, table: &Table) -> Option<String> {
+/// Why the node is not ready; `None` if it is. `without_vote` lists the peers that report not
+/// voting.
+pub(super) fn not_ready_reason(
+    status: &Status,
+    table: &Table,
+    without_vote: &[NodeId],
+) -> Option<String> {
     if status.phase == Phase::Starting {
         let why = "starting: a node with a new or empty store waits until every peer reports \
             whether it had an earlier store";
@@ -24,7 +29,8 @@ pub(super) fn not_ready_reason(status: &Status, table: &Table) -> Option<String>
     let is_unserved = |node: &&Member| status.unserved.iter().any(|it| it.owner == node.id);
     let share: f64 = table.nodes.iter().filter(is_unserved).map(|owner| owner.share).sum();
     let missing: BTreeSet<_> = status.unserved.iter().flat_map(|it| &it.without).copied().collect();
-    let why: Vec<_> = missing.into_iter().map(|node| absence(node, table.me)).collect();
+    let why: Vec<_> =
+        missing.into_iter().map(|node| absence(node, table.me, without_vote)).collect();
     Some(format!("no quorum for {:.1} % of the ring: {}", 100.0 * share, why.join("; ")))
 }
 
@@ -40,7 +46,7 @@ pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Optio
     let blocking: Vec<_> = blocking.into_iter().map(ToString::to_string).collect();
     Some(format!(
         "waiting for replicas that do not vote either: {}. Replicas that have lost data cannot copy \
-         from each other; if this lasts, see `dynamo accept-loss --help`",
+         from each other; if this persists, see `dynamo accept-loss --help`",
         blocking.join(", ")
     ))
 }
@@ -48,7 +54,8 @@ pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Optio
 /// Returns a warning that names the damaged `stores` in the node's directory, if there are any.
 pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String> {
     let advice = if status.phase == Phase::Serving {
-        "delete the copy once the cluster has its data; otherwise see `dynamo restore-store --help`"
+        "delete that store once the node is in sync; if data is missing, see `dynamo \
+         restore-store --help`"
     } else {
         "see `dynamo restore-store --help` if this node cannot copy from its peers"
     };
@@ -74,11 +81,14 @@ pub(super) fn disk_short(disk: &DiskStatus) -> Option<String> {
 }
 
 /// Explains why a node is missing from a quorum.
-fn absence(node: NodeId, me: NodeId) -> String {
+fn absence(node: NodeId, me: NodeId, without_vote: &[NodeId]) -> String {
     if node == me {
-        return "this node has lost data and does not vote yet".to_owned();
+        "this node has lost data and does not vote yet".to_owned()
+    } else if without_vote.contains(&node) {
+        format!("node {node} is up but does not vote yet")
+    } else {
+        format!("node {node} does not answer")
     }
-    format!("node {node} does not answer, or does not vote yet")
 }
 
 #[cfg(test)]
@@ -98,19 +108,19 @@ mod tests {
         };
         let table = Table { me: NodeId(1), nodes: [1, 2, 3, 4].map(member).into() };
         let mut status = Status { phase: Phase::Serving, ..Status::default() };
-        assert_eq!(not_ready_reason(&status, &table), None);
+        assert_eq!(not_ready_reason(&status, &table, &[NodeId(3)]), None);
         let unserved = |owner, without: [u32; 2]| Unserved {
             owner: NodeId(owner),
             without: without.map(NodeId).into(),
         };
         status.unserved = vec![unserved(1, [2, 3]), unserved(4, [1, 2])];
         assert_eq!(
-            not_ready_reason(&status, &table).unwrap(),
+            not_ready_reason(&status, &table, &[NodeId(3)]).unwrap(),
             "no quorum for 50.0 % of the ring: this node has lost data and does not vote yet; \
-             node 2 does not answer, or does not vote yet; node 3 does not answer, or does not vote yet"
+             node 2 does not answer; node 3 is up but does not vote yet"
         );
         status.phase = Phase::Starting;
-        assert!(not_ready_reason(&status, &table).unwrap().starts_with("starting: "));
+        assert!(not_ready_reason(&status, &table, &[NodeId(3)]).unwrap().starts_with("starting: "));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use super::{NodeReport, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
 use simpledynamo_protocol::message::MessageClass;
+use simpledynamo_protocol::ring::NodeId;
 use std::collections::BTreeMap;
 
 /// A node's status and its view of the cluster.
@@ -132,6 +133,7 @@ impl StatusPage {
 
     pub(super) fn new(
         NodeReport { status, table, traffic }: &NodeReport,
+        without_vote: &[NodeId],
         differences: Vec<String>,
         load: Load,
     ) -> StatusPage {
@@ -164,7 +166,7 @@ impl StatusPage {
             committed: status.committed,
             nodes: table.nodes.iter().map(row).collect(),
             caught_up: Some(status.caught_up),
-            not_ready: ready::not_ready_reason(status, table),
+            not_ready: ready::not_ready_reason(status, table, without_vote),
             queued: traffic.queued,
             queued_bytes: traffic.queued_bytes,
             disk_bytes: traffic.disk_bytes,

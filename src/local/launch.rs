@@ -73,7 +73,7 @@ pub(crate) fn launch_program(
     let dir = paths.node_dir(node.id);
     let named = |path: PathBuf| {
         move |error: io::Error| {
-            let what = "choose a directory that can be written with --data-dir DIR";
+            let what = "choose a writable directory with --data-dir DIR";
             Failure::new(format!("cannot write {}: {error}: {what}", path.display()))
         }
     };
@@ -123,7 +123,7 @@ impl NodeProcess {
         let (log, tail) = (self.log.display(), self.tail());
         let last = if tail.is_empty() { "it left no log" } else { "the end of its log" };
         Failure::new(format!(
-            "node {id} did not start, it {}; {last} ({log}):{tail}",
+            "node {id} did not start: it {}; {last} ({log}):{tail}",
             describe_exit(status)
         ))
     }
@@ -132,9 +132,9 @@ impl NodeProcess {
 pub(crate) fn describe_exit(status: ExitStatus) -> String {
     let signal = status.signal().map(nix::sys::signal::Signal::try_from);
     match (status.code(), signal) {
-        (Some(code), _) => format!("ended with exit code {code}"),
-        (None, Some(Ok(signal))) => format!("was ended by {signal}"),
-        (None, _) => "was ended by a signal".to_owned(),
+        (Some(code), _) => format!("exited with code {code}"),
+        (None, Some(Ok(signal))) => format!("was killed by {signal}"),
+        (None, _) => "was killed by a signal".to_owned(),
     }
 }
 

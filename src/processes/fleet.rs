@@ -207,7 +207,7 @@ impl Fleet {
         let Some(mut launched) = self.launched.get_mut(node).and_then(Option::take) else {
             return Ok(());
         };
-        let what = format!("node {} obeys SIGTERM", launched.node.id);
+        let what = format!("node {} exits after SIGTERM", launched.node.id);
         let exit = async {
             while matches!(launched.child.try_wait(), Ok(None)) {
                 sleep(POLL_INTERVAL).await;

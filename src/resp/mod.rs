@@ -55,7 +55,7 @@ pub async fn serve(
     settings: ClientSettings,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let shared = Rc::new(Shared::new(node, settings, listener.local_addr()?.port(), &TABLE));
+    let shared = Rc::new(Shared::new(node, settings, listener.local_addr()?, &TABLE));
     let mut connections = JoinSet::new();
     let users_watcher = tokio::task::spawn_local({
         let shared = Rc::clone(&shared);

@@ -20,6 +20,7 @@ use crate::{
     common::{
         permissions,
         pidfile::{ClaimError, PidFile},
+        plural::plural,
     },
     config::{Cluster, ConfigError, Node, node_dir},
     http,
@@ -150,7 +151,7 @@ pub async fn start(
         tls: http_tls,
     };
     if settings.workers > 0 {
-        log::info!("keys are spread over {} workers", handle.execute.count());
+        log::info!("keys are spread over {}", plural(handle.execute.count(), "worker"));
     }
     abort_on_panic(handle.flow.clone());
     let client_settings = ClientSettings {
@@ -195,7 +196,7 @@ impl RunningNode {
             return NodeFault::Node(ServeError::NeedsRestart(why));
         }
         self.node.flow.crash("the node ended itself");
-        let what = format!("node {} ended: {why}", self.id);
+        let what = format!("node {} stopped: {why}", self.id);
         NodeFault::Node(if full {
             ServeError::DiskFull { what, bytes: START_BYTES }
         } else {
@@ -251,7 +252,7 @@ pub async fn run(cluster: &Cluster, id: NodeId, data_dir: &Path) -> Result<(), S
     systemd::stopping();
     tokio::select! {
         () = running.stop() => log::info!("stopped"),
-        () = signals.next() => log::warn!("a second signal: stopping immediately"),
+        () = signals.next() => log::warn!("second signal received: stopping immediately"),
     }
     end
 }
@@ -328,7 +329,7 @@ fn other(what: &str, error: &dyn fmt::Display) -> ServeError {
 
 fn claim(id: NodeId, dir: &Path) -> Result<PidFile, ServeError> {
     std::fs::create_dir_all(dir).map_err(|error| {
-        let what = "choose a directory that can be written with --data-dir DIR";
+        let what = "choose a writable directory with --data-dir DIR";
         ServeError::Other(format!("cannot create {}: {error}: {what}", dir.display()))
     })?;
     let path = dir.join("pid");

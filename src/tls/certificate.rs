@@ -4,6 +4,7 @@
 //! authority's file is read only at startup.
 
 use super::{TlsFiles, verify};
+use crate::common::plural::plural;
 use rustls::{
     RootCertStore, SignatureScheme,
     client::ResolvesClientCert,
@@ -209,9 +210,9 @@ impl Validity {
             return Some(format!("the certificate {file} has expired: {advice}"));
         };
         let lifetime = self.end.duration_since(self.start).unwrap_or_default();
-        let days = left.as_secs() / DAY;
+        let days = plural(left.as_secs() / DAY, "day");
         let is_soon = left < EXPIRY_WARNING.min(lifetime / LIFETIME_DIVISOR);
-        is_soon.then(|| format!("the certificate {file} expires in {days} days: {advice}"))
+        is_soon.then(|| format!("the certificate {file} expires in {days}: {advice}"))
     }
 }
 

@@ -190,7 +190,7 @@ impl TlsPorts {
     pub fn load(files: &TlsFiles) -> Result<TlsPorts, String> {
         let own = Arc::new(Certificate::load(files)?);
         if let Err(why) = own.check(true) {
-            log::warn!("other nodes will refuse {why}");
+            log::warn!("other nodes will refuse the certificate {why}");
         }
         let trusted = Arc::new(trusted(&files.authority)?);
         let acceptor = |wants_certificate: bool| {

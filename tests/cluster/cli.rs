@@ -204,8 +204,8 @@ fn wrong_usage_is_exit_code_2() {
     let sandbox = Sandbox::new();
     for command in ["node", "kill", "pause", "resume", "start"] {
         let (code, _, err) = sandbox.run(&[command, "7"]);
-        let expected = "error: cluster.toml: has no node 7: name one of 5554, 5556, 5558, 5560, \
-                        5562\n";
+        let expected = "error: cluster.toml: there is no node 7; the node ids are 5554, 5556, \
+                        5558, 5560, 5562\n";
         assert_eq!((code, err.as_str()), (2, expected), "{command}");
     }
 }
@@ -282,7 +282,7 @@ fn up_runs_the_cluster_until_it_is_stopped() {
 
     let (code, _, err) = sandbox.run(&["up"]);
     assert_eq!(code, 1);
-    assert!(err.contains("another `up` runs in data"), "{err}");
+    assert!(err.contains("already using the data directory data"), "{err}");
     let (code, _, err) = sandbox.run(&["node", "5554"]);
     assert_eq!(code, 1);
     assert!(err.contains("node 5554 is already running in data/5554"), "{err}");
@@ -318,6 +318,32 @@ fn keys_are_set_read_and_deleted_at_any_live_node() {
 }
 
 #[test]
+fn up_warns_once_of_each_set_aside_store() {
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
+    assert!(!sandbox.up_stderr().contains("warning"), "{}", sandbox.up_stderr());
+    sandbox.succeed(&["status", "--wait", "120s"]);
+    assert_eq!(up.stop(), 0);
+    // One store was set aside earlier, and another is set aside during the start.
+    fs::create_dir(sandbox.path().join("data/5554/store.damaged-7")).unwrap();
+    fs::remove_dir_all(sandbox.path().join("data/5558/store")).unwrap();
+    fs::write(sandbox.path().join("data/5558/store"), "damage").unwrap();
+    let up = sandbox.up();
+    let err = sandbox.up_stderr();
+    for store in ["data/5554/store.damaged-7", "data/5558/store.damaged-"] {
+        assert_eq!(err.matches(&format!("aside as {store}")).count(), 1, "{err}");
+    }
+    assert!(up.lines.iter().all(|line| !line.contains("damaged")), "{:?}", up.lines);
+    assert_eq!(up.stop(), 0);
+}
+
+#[test]
+fn kill_does_not_advise_a_start_where_no_cluster_has_run() {
+    let (code, _, err) = Sandbox::new().run(&["kill", "5558"]);
+    assert!(code == 1 && err.contains("--data-dir DIR") && !err.contains("start 5558"), "{err}");
+}
+
+#[test]
 fn import_brings_each_key_to_the_database_of_its_number() {
     let sandbox = Sandbox::new();
     let mut file = b"REDIS0011\xfe\0\0\x01a\x02hi\xfe\x03\0\x01b\x01c".to_vec();
@@ -332,7 +358,7 @@ fn import_brings_each_key_to_the_database_of_its_number() {
     assert_eq!(sandbox.run(&["get", "b"]).0, 1);
     // Import from a running server: the cluster itself, so all keys already exist.
     let out = sandbox.succeed(&["import", &format!("127.0.0.1:{}", sandbox.clients[0])]);
-    assert!(out.contains(" 2 left as they were, 0 failed"), "{out}");
+    assert!(out.contains(" 2 skipped (already in the cluster), 0 failed"), "{out}");
     assert_eq!(up.stop(), 0);
 }
 
@@ -360,7 +386,7 @@ fn nodes_are_killed_paused_resumed_and_started() {
     }
     until("the note", || sandbox.up_stderr().contains("start 5558"));
     assert!(
-        sandbox.up_stderr().contains("was ended by SIGKILL; bring it back with: "),
+        sandbox.up_stderr().contains("was killed by SIGKILL; bring it back with: "),
         "{}",
         sandbox.up_stderr()
     );
@@ -613,7 +639,7 @@ fn node_that_cannot_start_is_named_with_its_log() {
     fs::create_dir_all(sandbox.path().join("data/5560/pid")).unwrap();
     let (code, out, err) = sandbox.run(&["up"]);
     assert_eq!((code, out.as_str()), (1, ""));
-    assert!(err.contains("node 5560 did not start, it ended with exit code 1"), "{err}");
+    assert!(err.contains("node 5560 did not start: it exited with code 1"), "{err}");
     assert!(err.contains("data/5560/log") && err.contains("cannot claim data/5560/pid"), "{err}");
     assert_eq!(
         sandbox.states(),

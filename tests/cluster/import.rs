@@ -53,6 +53,8 @@ fn a_backup_that_ends_early_leaves_no_file() {
     let (code, text) = node.run(&["backup", "data"]);
     assert!(code == 1 && text.contains("is a directory"), "{text}");
     assert!(!node.path().join("data.partial").exists());
+    let (code, text) = node.run(&["backup", "no/c.rdb"]);
+    assert!(code == 1 && text.contains("no/c.rdb: the directory no does not exist"), "{text}");
     let (_, text) = node.run(&["backup", "small.rdb"]);
     let bytes = fs::metadata(node.path().join("small.rdb")).unwrap().len();
     assert!(text.contains(&format!(", {bytes} B, ")), "{text}");
@@ -67,7 +69,7 @@ fn backup_progress_has_a_total() {
     let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "1B"]);
     let mut backup = backup.stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(backup.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let has_total = progress.any(|line| line.contains("keys copied of about 1 "));
+    let has_total = progress.any(|line| line.contains(" copied of about 1 "));
     backup.kill().unwrap();
     backup.wait().unwrap();
     assert!(has_total);

@@ -2,6 +2,7 @@
 //! it, and started empty.
 
 use crate::support::{LONG_DEADLINE, free_ports};
+use simpledynamo_actors::storage::damaged_stores;
 use std::{
     collections::BTreeMap,
     fs,
@@ -86,7 +87,12 @@ impl Drop for ThreeNodes {
     }
 }
 
-fn set_aside_stores_are_reported_and_restored(replication: &str) {
+fn at_all(status: &str, text: &str) -> bool {
+    status.matches(text).count() == IDS.len()
+}
+
+/// Returns three stopped nodes, each of which has set its store aside.
+fn with_set_aside_stores(replication: &str) -> ThreeNodes {
     let mut nodes = ThreeNodes::new(replication);
     IDS.into_iter().for_each(|id| nodes.start(id));
     nodes.run("status --wait 120s").unwrap();
@@ -96,11 +102,35 @@ fn set_aside_stores_are_reported_and_restored(replication: &str) {
 
     IDS.iter().for_each(|id| nodes.damage(id));
     IDS.into_iter().for_each(|id| nodes.start(id));
-    let at_all = |status: &str, text| status.matches(text).count() == IDS.len();
+
     nodes.until("status", |it| at_all(it, "accept-loss") && at_all(it, "set aside"));
 
     IDS.iter().for_each(|id| nodes.kill(id));
+    nodes
+}
+
+#[test]
+fn accept_loss_skips_a_set_aside_store_only_if_it_is_moved_away_or_with_force() {
+    // With chains the command does not query the other nodes, which are stopped here.
+    let nodes = with_set_aside_stores("chain");
+    assert!(nodes.run("accept-loss 1").unwrap_err().contains("never restored"));
+    assert!(nodes.run("accept-loss 1 --force").unwrap().contains("will vote"));
+    assert!(nodes.run("accept-loss 1").unwrap().contains("nothing to accept"));
+
+    let dir = nodes.dir.path().join("data/2");
+    let [store] = damaged_stores(&dir).try_into().unwrap();
+    fs::rename(dir.join(&store), nodes.dir.path().join(&store)).unwrap();
+    assert!(nodes.run("accept-loss 2").unwrap().contains("will vote"));
+}
+
+fn set_aside_stores_are_reported_and_restored(replication: &str) {
+    let mut nodes = with_set_aside_stores(replication);
     for id in IDS {
+        let refused = nodes.run(&format!("accept-loss {id}")).unwrap_err();
+        assert!(
+            refused.contains(&format!("restore-store {id} --from store.damaged-")),
+            "{refused}"
+        );
         nodes.run(&format!("restore-store {id}")).unwrap();
         nodes.start(id);
     }

@@ -184,7 +184,10 @@ impl Membership {
                 return self.fatal.store(&error);
             }
             let ceiling = self.welcomes.values().map(|welcome| welcome.ceiling).max().unwrap_or(0);
-            log::warn!("this node has lost its data: it copies it from its peers, then votes");
+            log::warn!(
+                "this node has lost its data: it will not vote until it has copied the data from \
+                 its peers"
+            );
             let again = self.identity().has_begun_learning();
             self.once_durable(RoleChange::Learn { ceiling, again }, ctx, |membership| {
                 let begun = membership.identity().begin_learning();
@@ -207,7 +210,7 @@ impl Membership {
                 if let Err(error) = admitted {
                     return membership.fatal.store(&error);
                 }
-                log::info!("this node is new to the cluster: it votes");
+                log::info!("this node is new to the cluster and now votes");
                 membership.enter(Phase::Serving);
             });
         }
@@ -358,7 +361,7 @@ impl Handler<Progress> for Membership {
                 if let Err(error) = ended {
                     return membership.fatal.store(&error);
                 }
-                log::info!("this node has recovered its lost data: it votes");
+                log::info!("this node has recovered its lost data and votes again");
                 membership.phase = Phase::Serving;
                 membership.set_router_phase(Phase::Serving);
             });

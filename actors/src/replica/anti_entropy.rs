@@ -196,7 +196,7 @@ impl AntiEntropy {
         if self.copied > self.reported && now.since(self.last_report) >= REPORT_EVERY {
             self.last_report = now;
             let copied = self.copied;
-            self.logs.progress.info(|| format!("catching up: {copied} records copied so far"));
+            self.logs.progress.info(|| format!("catching up; records copied so far: {copied}"));
             self.report_progress();
         }
     }
@@ -205,7 +205,7 @@ impl AntiEntropy {
         if !self.caught_up || copied > 0 || repaired > 0 {
             self.logs.in_sync.info(|| {
                 format!(
-                    "in sync with the other replicas: {copied} records copied, {repaired} repaired"
+                    "in sync with the other replicas; records copied: {copied}, repaired: {repaired}"
                 )
             });
         }
@@ -259,7 +259,7 @@ impl AntiEntropy {
             if self.learner {
                 self.logs.learning.warn(|| {
                     "still copying this node's lost data: both other replicas of each range must \
-                     answer and vote; if they have lost data too, see dynamo accept-loss"
+                     answer and vote; if they have lost data too, see `dynamo accept-loss`"
                         .to_owned()
                 });
             }

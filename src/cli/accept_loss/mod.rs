@@ -12,17 +12,24 @@
 //!
 //! Otherwise one more voter is safe: every quorum includes a replica that holds the records.
 //!
+//! `--force` is also required while the node has a set-aside store that was never restored, because
+//! the node would vote without the records in that store.
+//!
 //! "Finished copying" means `caught_up`, not `level`. While ranges lack a quorum, nodes keep
 //! suspecting each other, so none stays in sync for long. A caught-up node may still lack single
 //! records until its next anti-entropy pass.
 
 use super::{
     ClusterPaths, Failure, OneNode, out,
+    restore_store::newest_unrestored,
     status::{self, PolledNode, ReplicaState, WRONG_PASSWORD},
 };
 use crate::config::Cluster;
 use clap::Args;
-use simpledynamo_actors::{settings::Replication, storage::accept_loss};
+use simpledynamo_actors::{
+    settings::Replication,
+    storage::{Restore, accept_loss},
+};
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::collections::BTreeSet;
 
@@ -30,7 +37,8 @@ use std::collections::BTreeSet;
 pub(super) struct AcceptLossArguments {
     #[command(flatten)]
     node: OneNode,
-    /// Accept the loss even if this node may outvote a replica that still has the data
+    /// Accept the loss even if this node may outvote a replica that still has the data, or has a
+    /// set-aside store that was never restored
     #[arg(long)]
     force: bool,
 }
@@ -60,6 +68,7 @@ pub(super) async fn run(
     if !dir.exists() {
         return Err(Failure::new(format!("node {id} has no data in {}", dir.display())));
     }
+    check_restored(paths, arguments)?;
     let chains = match cluster.replication {
         Replication::Chain => cluster.ring().ranges_of(id),
         Replication::Quorum => {
@@ -71,11 +80,39 @@ pub(super) async fn run(
     let start = paths.command(&format!("start {id}"));
     Ok(out::line(match why {
         Some(why) => format!(
-            "node {id} will vote with its remaining data, although {why}: acknowledged writes may \
-             be gone; start it with: {start}"
+            "node {id}: data loss accepted (cause: {why})\n\
+             From its next start it will vote with the data that it has now. Acknowledged writes \
+             that no other replica holds are lost.\n\
+             Start it with: {start}"
         ),
         None => format!("node {id} has no recorded data loss: nothing to accept"),
     })?)
+}
+
+/// Fails if the node would begin to vote without the records of a set-aside store.
+fn check_restored(
+    paths: &ClusterPaths,
+    AcceptLossArguments { node, force }: &AcceptLossArguments,
+) -> Result<(), Failure> {
+    let (id, dir) = (node.id, paths.node_dir(node.id));
+    let Some(name) = newest_unrestored(&dir) else { return Ok(()) };
+    let store = dir.join(&name);
+    if *force {
+        out::note(format!("warning: the set-aside store {} was never restored", store.display()));
+        return Ok(());
+    }
+    // Once the node votes, a restore is no longer safe, so it is not recommended.
+    if Restore::open(&dir).map_err(|error| Failure::new(error.to_string()))?.votes() {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "node {id} would vote without the records in its set-aside store {}, which was never \
+         restored. If that store is outdated or unreadable, move it out of {} and try again. \
+         Otherwise restore it first: {}",
+        store.display(),
+        dir.display(),
+        paths.command(&format!("restore-store {id} --from {name}"))
+    )))
 }
 
 /// Fails if there is no loss to accept, or if a replica that holds the data could be outvoted.

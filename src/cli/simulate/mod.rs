@@ -7,6 +7,7 @@
 mod report;
 
 use super::{Failure, Strategy, out};
+use crate::common::plural::plural;
 use clap::Args;
 use report::{FailureKind, SeedRun, failure_report};
 use simpledynamo_actors::harness::swarm::{
@@ -157,8 +158,8 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     if let Some(wrong) = selection.faults.iter().flatten().find(|number| **number >= case.faults())
     {
         return Err(Failure::usage(format!(
-            "seed {seed} has {} faults, numbered from 0: there is no fault {wrong}",
-            case.faults()
+            "seed {seed} has {}, numbered from 0: there is no fault {wrong}",
+            plural(case.faults(), "fault")
         )));
     }
     if arguments.shrink {
@@ -244,7 +245,7 @@ fn shrink_seed(case: &Case, seed: u64) -> Result<(), Failure> {
         },
         |tries, selection| {
             let faults = selection.faults.as_ref().map_or(0, BTreeSet::len);
-            out::progress(format!("{tries} runs, {faults} faults left"));
+            out::progress(format!("{}, {} left", plural(tries, "run"), plural(faults, "fault")));
         },
     );
     out::progress("");
@@ -285,7 +286,11 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
         return Ok(());
     }
     out::line(&totals.stats)?;
-    out::line(format!("wall time   {:.1} s with {jobs} jobs", started.elapsed().as_secs_f64()))?;
+    out::line(format!(
+        "wall time   {:.1} s with {}",
+        started.elapsed().as_secs_f64(),
+        plural(jobs, "job")
+    ))?;
     if arguments.check_determinism {
         let text = format!("{again} --jobs {jobs} --terse");
         let args: Vec<_> = text.split(' ').map(str::to_owned).collect();
@@ -299,7 +304,7 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
     match totals.failed.as_slice() {
         [] => Ok(out::line("all checks passed")?),
         [seed] => Err(Failure::new(format!("seed {seed} failed"))),
-        seeds => Err(Failure::new(format!("{} seeds failed", seeds.len()))),
+        seeds => Err(Failure::new(format!("{} failed", plural(seeds.len(), "seed")))),
     }
 }
 

@@ -93,7 +93,9 @@ async fn transfer(mut client: LoadClient, teller: u32) {
                 tally.acknowledged += 1;
                 accounts.transfers.set(accounts.transfers.get() + 1);
                 if count == tally.last || !tally.explains(count) {
-                    accounts.violation(format!("teller {teller} counts {count} after {tally:?}"));
+                    accounts.violation(format!(
+                        "bank client {teller} read a transfer count of {count} after {tally:?}"
+                    ));
                 }
                 tally.last = count;
             }
@@ -108,10 +110,12 @@ async fn transfer(mut client: LoadClient, teller: u32) {
     let read = |client| last(client, vec!["GET".to_owned(), counter_key(teller)]);
     match read(&mut client).await {
         Some(count) if tally.explains(count) => {}
-        Some(count) => {
-            accounts.violation(format!("teller {teller} ends with {count} after {tally:?}"))
+        Some(count) => accounts.violation(format!(
+            "bank client {teller} has a final transfer count of {count} after {tally:?}"
+        )),
+        None => {
+            accounts.violation(format!("the transfer count of bank client {teller} cannot be read"))
         }
-        None => accounts.violation(format!("the count of teller {teller} cannot be read")),
     }
 }
 

@@ -22,11 +22,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The values of `--faults`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum FaultKind {
-    /// SIGKILL and a restart.
+    /// A node is killed with SIGKILL and restarted.
     Kill,
-    /// SIGSTOP and SIGCONT.
+    /// A node is paused with SIGSTOP and resumed.
     Pause,
-    /// A node's peer links carry nothing: in both directions, outward, or inward.
+    /// A node is cut off from its peers: in both directions, outbound only, or inbound only.
     Partition,
     /// A node's peer links are slow.
     Delay,

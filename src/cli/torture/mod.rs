@@ -94,6 +94,7 @@ pub(super) struct TortureArguments {
     /// Write every operation to FILE, as one line of JSON.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
+    /// The kinds of faults to inject, separated by commas, such as kill,pause; default: all.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<FaultKind>,
     /// Report unexpected errors without failing the run, for a host with other load.

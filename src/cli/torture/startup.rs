@@ -156,7 +156,7 @@ impl PipelineChecker {
                 };
                 let latest = self.latest.insert((*key).to_owned(), value.unwrap_or(0));
                 let least = latest.unwrap_or(0) + i64::from(*command == "INCR");
-                require(value >= Some(least), "a pipeline went back in time")
+                require(value >= Some(least), "a pipeline read a stale value")
             }
             _ => Ok(()),
         }

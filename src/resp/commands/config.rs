@@ -109,12 +109,12 @@ fn fixed(shared: &Shared) -> Vec<(&'static str, String)> {
     let limits = &shared.settings.limits;
     vec![
         ("appendonly", "yes".to_owned()),
-        ("bind", "127.0.0.1".to_owned()),
+        ("bind", shared.address.ip().to_string()),
         ("client-output-buffer-limit", format!("normal {} 0 0", limits.client_output_bytes)),
         ("databases", DATABASES.to_string()),
         ("maxmemory", "0".to_owned()),
         ("maxmemory-policy", "noeviction".to_owned()),
-        ("port", shared.port.to_string()),
+        ("port", shared.address.port().to_string()),
         ("proto-max-bulk-len", limits.value_bytes.to_string()),
         ("save", String::new()),
         ("tcp-keepalive", KEEPALIVE.as_secs().to_string()),

@@ -94,7 +94,7 @@ fn server(shared: &Shared, status: &Status) -> String {
         usize::BITS,
         std::process::id(),
         run_id(status),
-        shared.port,
+        shared.address.port(),
         wall_millis().saturating_mul(1_000),
         uptime / 86_400,
         shared.settings.me,

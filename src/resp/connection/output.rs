@@ -20,8 +20,8 @@ use std::{collections::VecDeque, io, rc::Rc};
 
 /// The unsent bytes that a connection may always buffer.
 pub(super) const MIN_BYTES: usize = 16 * 1024;
-/// The size at which a chunk is sealed. A backlog is freed chunk by chunk as it is sent, and is
-/// never copied as a whole.
+/// The size at which a chunk is sealed. A backlog is freed chunk by chunk as it is sent, so
+/// growing it never copies more than one chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The capacity that an empty output keeps.
 const IDLE_BYTES: usize = 4 * 1024;

@@ -51,6 +51,7 @@ use spec::CommandTable;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    net::SocketAddr,
     rc::Rc,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -90,7 +91,8 @@ pub(crate) struct Shared {
     pub(crate) table: &'static CommandTable,
     pub(crate) node: NodeHandle,
     pub(crate) settings: ClientSettings,
-    pub(crate) port: u16,
+    /// The address that the client listener is bound to.
+    pub(crate) address: SocketAddr,
     pub(crate) started: Instant,
     /// The open connections, by id.
     pub(crate) clients: RefCell<BTreeMap<u64, Session>>,
@@ -154,7 +156,7 @@ impl Shared {
     pub(crate) fn new(
         node: NodeHandle,
         settings: ClientSettings,
-        port: u16,
+        address: SocketAddr,
         table: &'static CommandTable,
     ) -> Shared {
         let clock = Clock::system();
@@ -172,7 +174,7 @@ impl Shared {
             rate_sample: Cell::new((Instant::now(), 0, 0)),
             keys: Cell::default(),
             settings,
-            port,
+            address,
             started: Instant::now(),
             clients: RefCell::default(),
             accepted: Cell::new(0),

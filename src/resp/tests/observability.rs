@@ -1,9 +1,13 @@
 //! Observability: `MONITOR`, `SLOWLOG`, `LATENCY`, `INFO` and `CONFIG SET`.
 
-use super::{TestClient, TestServer, request, settings};
-use crate::{resp::ClientSettings, users::Users};
+use super::{FakeNode, TestClient, TestServer, request, settings};
+use crate::{
+    resp::{ClientSettings, serve},
+    users::Users,
+};
 use simpledynamo_actors::settings::Limits;
 use std::time::Duration;
+use tokio::{net::TcpListener, sync::watch};
 
 /// Returns the next command that a monitor receives, without its timestamp and address.
 async fn shown(monitor: &mut TestClient) -> String {
@@ -227,4 +231,15 @@ async fn config_set_is_atomic() {
     );
     client.expect("CONFIG SET maxclients 2", "+OK\r\n").await;
     server.connect().await.expect("PING", "+PONG\r\n").await;
+}
+
+#[actix::test]
+async fn config_get_bind_returns_the_listening_address() {
+    let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (node, _state) = FakeNode::start(settings().ring);
+    let (_stop, stopped) = watch::channel(false);
+    tokio::task::spawn_local(serve(listener, node, settings(), stopped));
+    let mut client = TestClient::connect(address).await;
+    client.expect("CONFIG GET bind", "*2\r\n$4\r\nbind\r\n$9\r\n127.0.0.2\r\n").await;
 }

@@ -189,7 +189,7 @@ with tempfile.TemporaryDirectory() as home:
             rings[0].set(NAMES[0], "mine")
             rings[0].delete(NAMES[1])
             told = run("import", f"127.0.0.1:{port}")
-            assert f" {2 * KEYS - 1} left as they were, 0 failed" in told, told
+            assert f" {2 * KEYS - 1} skipped (already in the cluster), 0 failed" in told, told
             equal(rings[0].get(NAMES[0]), b"mine")
 
         @check
@@ -221,7 +221,7 @@ with tempfile.TemporaryDirectory() as home:
             assert "WRONGPASS" in run(*command, "wrong", code=1)
             assert "certificate" in run(*command, "word", "--sni", "other.example", code=1)
             told = run(*command, "word")
-            assert f" {2 * KEYS - 1} left as they were, 0 failed" in told, told
+            assert f" {2 * KEYS - 1} skipped (already in the cluster), 0 failed" in told, told
 
         file = f"{home}/ring.rdb"
 
@@ -233,7 +233,7 @@ with tempfile.TemporaryDirectory() as home:
             assert "--replace restores over them" in run("restore", file, code=1)
             for ring in rings:
                 ring.flushdb()
-            assert ", 0 left as they were, 0 failed" in run("restore", file, "--replace")
+            assert ", 0 skipped (already in the cluster), 0 failed" in run("restore", file, "--replace")
             for source, ring in zip(sources, rings):
                 compare(source, ring)
 

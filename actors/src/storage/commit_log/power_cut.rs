@@ -3,7 +3,7 @@
 //! The log works on real files, and [`super::disk`] records each operation of the test's thread.
 //! The simulated disk replays a prefix of them, and then loses power:
 //!
-//! - Each block that was written and not synced is kept, lost or destroyed as a whole.
+//! - Each block that was written and not synced is entirely kept, lost or corrupted.
 //! - A length that was not synced is kept or lost. A direct write does not sync the length.
 //! - Of the changes to the directory since its last sync, the first few are kept.
 
