@@ -395,7 +395,7 @@ fn nodes_are_killed_paused_resumed_and_started() {
     until("the note that it is back", || sandbox.up_stderr().contains("node 5558 is back (pid "));
     sandbox.succeed(&["kill", "5558"]);
     until("the note of its second end", || {
-        sandbox.up_stderr().contains(") has ended; bring it back with: ")
+        sandbox.up_stderr().contains(") has exited; bring it back with: ")
     });
     sandbox.succeed(&["start", "5558"]);
 

@@ -230,7 +230,7 @@ with tempfile.TemporaryDirectory() as home:
             told = run("backup", file)
             assert f" keys in {file}, " in told, told
             assert f"{file} is intact: " in run("verify", file)
-            assert "--replace restores over them" in run("restore", file, code=1)
+            assert "add --replace to overwrite" in run("restore", file, code=1)
             for ring in rings:
                 ring.flushdb()
             assert ", 0 skipped (already in the cluster), 0 failed" in run("restore", file, "--replace")
