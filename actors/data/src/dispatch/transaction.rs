@@ -39,6 +39,40 @@ pub(super) fn apply_locked(locked: &LockedKey, command: &Command, context: Conte
     Applied { next, ..applied }
 }
 
+fn vote(locked: &mut LockedKey, intent: &Intent, seen: u64) -> TxnReply {
+    let txn = intent.txn;
+    if let Some(Intent { keys, finished, .. }) = locked.intents.iter().find(|it| it.txn == txn) {
+        return TxnReply::Yes { keys: keys.clone(), finished: *finished };
+    }
+    let is_same =
+        seen == locked.written || seen == fingerprint(Some(&locked.datum), locked.written);
+    if !is_same || locked.refused.contains(&txn) {
+        return TxnReply::No;
+    }
+    // A `Busy` reply counts as a no vote. It names the blocking transaction, so that the caller can
+    // finish that one if its node is dead.
+    let conflict = locked.conflict_for(txn, intent.write.is_some());
+    if let Some(conflict) = conflict.or_else(|| locked.excess_marker()) {
+        return busy(conflict);
+    }
+    locked.intents.push(intent.clone());
+    TxnReply::Yes { keys: Vec::new(), finished: false }
+}
+
+/// Stores a reservation even beside read intents, and replies `Busy` until those have ended. The
+/// reservation keeps new read intents out, so overlapping readers cannot starve a writer.
+fn reserve(locked: &mut LockedKey, reservation: &Intent) -> TxnReply {
+    let txn = reservation.txn;
+    if !locked.intents.iter().any(|intent| intent.txn == txn) {
+        if let Some(conflict) = locked.conflict_for(txn, false).or_else(|| locked.excess_marker()) {
+            return busy(conflict);
+        }
+        locked.intents.push(reservation.clone());
+    }
+    let reserved = TxnReply::Yes { keys: Vec::new(), finished: false };
+    locked.conflict_for(txn, true).map_or(reserved, busy)
+}
+
 pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Context) -> Applied {
     let before = LockedKey::new(current, context.version, context.wall);
     let unchanged = |txn_reply: TxnReply| Applied { next: None, reply: txn_reply.into() };
@@ -52,28 +86,8 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
             return unchanged(TxnReply::Found { datum, version: locked.written });
         }
         TxnStep::Vote { intent, seen } => {
-            let txn = intent.txn;
-            if let Some(existing) = locked.intents.iter().find(|other| other.txn == txn) {
-                return unchanged(TxnReply::Yes {
-                    keys: existing.keys.clone(),
-                    finished: existing.finished,
-                });
-            }
             let reserves = *seen == ANY_VERSION && intent.write.is_none();
-            let is_same = *seen == locked.written
-                || *seen == fingerprint(Some(&locked.datum), locked.written);
-            if !is_same && !reserves || locked.refused.contains(&txn) {
-                return unchanged(TxnReply::No);
-            }
-            // A `Busy` reply counts as a no vote. It names the blocking transaction, so that the
-            // caller can finish that one if its node is dead.
-            let writes = reserves || intent.write.is_some();
-            let conflict = locked.conflict_for(txn, writes).or_else(|| locked.excess_marker());
-            if let Some(conflict) = conflict {
-                return unchanged(busy(conflict));
-            }
-            locked.intents.push(intent.clone());
-            TxnReply::Yes { keys: Vec::new(), finished: false }
+            if reserves { reserve(&mut locked, intent) } else { vote(&mut locked, intent, *seen) }
         }
         TxnStep::Settle(txn) => match locked.intents.iter().find(|other| other.txn == *txn) {
             Some(Intent { keys, finished, .. }) => {
@@ -152,6 +166,33 @@ mod tests {
         let refused = apply_step(&vote(2, Some(live("b", None))), Some(&reading), now());
         assert_eq!(txn_reply(&refused), TxnReply::Busy { txn: TxnId(0, 1), primary: "k".into() });
         assert_eq!(refused.next, None);
+    }
+
+    #[test]
+    fn a_reservation_waits_for_read_intents_and_keeps_new_ones_out() {
+        let (txn, primary) = (TxnId(0, 2).reservation(), Key::from("k"));
+        let intent =
+            Intent { txn, primary: primary.clone(), keys: vec![], write: None, finished: false };
+        let reserve = TxnStep::Vote { intent, seen: ANY_VERSION };
+        let busy = |txn| TxnReply::Busy { txn, primary: primary.clone() };
+        let yes = TxnReply::Yes { keys: Vec::new(), finished: false };
+        let mut datum = live("a", None);
+        for (step, reply) in [
+            (vote(1, None), yes.clone()),
+            (reserve.clone(), busy(TxnId(0, 1))),
+            (vote(3, None), busy(txn)),
+            (reserve.clone(), busy(TxnId(0, 1))),
+            (
+                TxnStep::Finish { txn: TxnId(0, 1), committed: true },
+                TxnReply::Yes { keys: Vec::new(), finished: true },
+            ),
+            (reserve, yes.clone()),
+            (vote(2, Some(live("b", None))), yes),
+        ] {
+            let applied = apply_step(&step, Some(&datum), now());
+            assert_eq!(txn_reply(&applied), reply, "{step:?}");
+            datum = applied.next.unwrap_or(datum);
+        }
     }
 
     #[test]

@@ -68,7 +68,8 @@ impl TxnStep {
 /// The reply to a [`TxnStep`], or the reason why a command had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TxnReply {
-    /// No effect: another transaction attempt has locked the key.
+    /// Another transaction attempt has locked the key. The request had no effect, except that a
+    /// reservation may have been stored.
     Busy {
         /// The attempt that holds the lock.
         #[serde(rename = "run")]

@@ -101,7 +101,7 @@ pub struct LockedKey {
     pub datum: Datum,
     /// The key's version when `datum` was written. Transaction votes do not change it.
     pub written: u64,
-    /// One write intent or several read intents, and any commit markers.
+    /// One write intent or several read intents, at most one reservation, and any commit markers.
     #[serde(rename = "intentions")]
     pub intents: Vec<Intent>,
     /// The attempts that this key has refused.
@@ -172,11 +172,12 @@ impl LockedKey {
         open.into_iter().find(|intent| writes || intent.write.is_some())
     }
 
-    /// Like `conflict`, for a vote on `txn`. Ignores the lock that `txn` took before reading.
+    /// Like `conflict`, for a vote on `txn`. A reservation blocks every vote except that of its own
+    /// attempt.
     pub(crate) fn conflict_for(&self, txn: TxnId, writes: bool) -> Option<&Intent> {
         let others = self.intents.iter().filter(|other| other.txn != txn.reservation());
         let mut open = others.filter(|intent| !intent.finished);
-        open.find(|intent| writes || intent.write.is_some())
+        open.find(|intent| writes || intent.write.is_some() || intent.txn.is_reservation())
     }
 
     /// Returns the expiry, or `None` while an unfinished intent keeps the key from expiring.
