@@ -177,8 +177,12 @@ impl Joining {
                 let (execute, has_served) =
                     (node.execute.clone(), Arc::new(AtomicBool::new(false)));
                 let (clock, initiator) = (Clock::system(), Initiator::Program);
-                let transactions =
-                    Transactions::new(NodeId(id), execute.clone(), clock.clone(), initiator);
+                let transactions = Transactions::new(
+                    NodeId(id),
+                    node.transactions.clone(),
+                    clock.clone(),
+                    initiator,
+                );
                 let value_bytes_max = cluster.limits.value_bytes;
                 let executor = KeyExecutor { transactions, clock, entities, value_bytes_max };
                 if let Err(error) =

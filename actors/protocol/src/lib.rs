@@ -9,7 +9,7 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | `transaction` | two-phase commit across keys |
+//! | `transaction` | two-phase commit across keys, batches, leases |
 //! | `routing` | choice of a coordinator, retries, hedging, quorum reads |
 //! | `chain` | chain replication |
 //! | `register` | the quorum register (CASPaxos), anti-entropy, tombstone collection |

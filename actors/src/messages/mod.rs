@@ -50,6 +50,31 @@ pub struct Execute {
     pub reply: oneshot::Sender<Completed>,
 }
 
+/// Transactions → lease manager: requests a lease on contended keys.
+#[derive(Message, Debug)]
+#[rtype(result = "()")]
+pub struct AcquireLease {
+    /// The ring positions of the keys (their 64-bit prefixes).
+    pub keys: Vec<u64>,
+    /// Once the lease is granted, receives whether another request was ahead of this one.
+    pub granted: oneshot::Sender<bool>,
+    /// The lease ends when the sender of this channel is dropped.
+    pub released: oneshot::Receiver<()>,
+}
+
+/// The actors and settings that transactions need.
+#[derive(Clone)]
+pub struct TransactionDeps {
+    /// Executes single-key commands, with one router per shard.
+    pub execute: Shards<Recipient<Execute>>,
+    /// Grants leases.
+    pub leases: Recipient<AcquireLease>,
+    /// How long a transaction retries conflicts, not counting its time in queues.
+    pub deadline: Duration,
+    /// The node's limit on requests in flight.
+    pub requests: usize,
+}
+
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completed {
@@ -299,6 +324,8 @@ names! {
 pub struct NodeHandle {
     /// Executes single-key commands, with one router per shard.
     pub execute: Shards<Recipient<Execute>>,
+    /// The dependencies of a front end's transactions.
+    pub transactions: TransactionDeps,
     /// Lists the cluster's keys.
     pub scan: Recipient<ScanPage>,
     /// Exports keys with their values.

@@ -70,6 +70,7 @@ impl Inbound for Dispatcher {
             },
             Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause }),
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause }),
+            Actor::Leases => addresses.leases.do_send(FromNode { from, message, cause }),
             Actor::Membership => {
                 addresses.membership.do_send(FromNode { from, message, cause });
             }

@@ -27,7 +27,7 @@ use crate::{
     entity::outbox::Outbox,
     flow::{self, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
-    messages::{Execute, MessageBatcher, NodeHandle},
+    messages::{Execute, MessageBatcher, NodeHandle, TransactionDeps},
     replica::{
         Chains, Close, LocalRecipients, Queue, Replica, ReplicaHandle, ReplicaProtocol, Shared,
         Writer, WriterDeps,
@@ -46,7 +46,7 @@ use crate::{
         fatal::{Fatal, StopReason},
         space::{DiskSpace, FullDisks},
     },
-    transaction::{Initiator, Transactions},
+    transaction::{Initiator, LeaseManager, Transactions},
 };
 use actix::{Addr, AsyncContext, Context, Recipient};
 use simpledynamo_protocol::{
@@ -59,6 +59,7 @@ use simpledynamo_protocol::{
         sweep::Sweep,
     },
     ring::NodeId,
+    transaction::leases::NodeLeases,
 };
 use std::{
     fmt, io,
@@ -343,11 +344,7 @@ pub(crate) async fn wire<N: Net>(
         flow_writer,
         tasks,
     };
-    let grace = node.settings.tombstone_grace;
-    Ok((
-        node.addresses.handle((node.peers, notifications, expired), node.metrics, flow, grace),
-        stopper,
-    ))
+    Ok((node.handle(notifications, expired, flow), stopper))
 }
 
 /// Creates the writer's state machine for the configured replication strategy.
@@ -409,10 +406,30 @@ impl Node {
         Router::new(self.settings.clone(), self.incarnation, part, deps, detector)
     }
 
+    fn transaction_deps(&self) -> TransactionDeps {
+        TransactionDeps {
+            execute: self.addresses.executors(),
+            leases: self.addresses.leases.clone().recipient(),
+            deadline: self.settings.deadline,
+            requests: self.settings.limits.requests,
+        }
+    }
+
+    fn transactions(&self, initiator: Initiator) -> Transactions {
+        Transactions::new(self.settings.me, self.transaction_deps(), self.clock.clone(), initiator)
+    }
+
+    fn lease_manager(&self) -> LeaseManager {
+        let Settings { me, ring, request_timeout, .. } = &self.settings;
+        // The timeout covers a round trip, and the interval until a request is repeated.
+        let (timeout, first_id) = (2 * *request_timeout, self.first_rpc(callers::LEASES));
+        let leases = NodeLeases::new(*me, ring.nodes().collect(), timeout, first_id);
+        LeaseManager::new(leases, self.clock.clone(), self.bridge.sender())
+    }
+
     fn outbox(&self, due: TimerIndex, notifier: WatchNotifier) -> Outbox {
         let Settings { me, ring, entities, limits, .. } = self.settings.clone();
-        let (clock, execute) = (self.clock.clone(), self.addresses.executors());
-        let transactions = Transactions::new(me, execute, clock.clone(), Initiator::Outbox);
+        let (clock, transactions) = (self.clock.clone(), self.transactions(Initiator::Outbox));
         let value_bytes_max = limits.value_bytes;
         Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, notifier }
     }
@@ -495,6 +512,7 @@ impl Node {
             metrics,
             recorder,
             space,
+            transactions: self.transactions(Initiator::Recovery),
         };
         AntiEntropy::new(deps, catch_up, sweep, self.has_chains())
     }
@@ -502,7 +520,8 @@ impl Node {
     fn scan(&self) -> Scan {
         let (routers, replica) = (self.addresses.executors(), self.addresses.replica.clone());
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
-        let deps = ScanDeps { me, clock, routers, replica, bridge };
+        let transactions = self.transactions(Initiator::Recovery);
+        let deps = ScanDeps { me, clock, routers, replica, bridge, transactions };
         let Settings { ring, mut read_quorum, mut write_quorum, deadline, .. } =
             self.settings.clone();
         if self.has_chains() {
@@ -511,6 +530,34 @@ impl Node {
         }
         let config = scan::Config { ring, read_quorum, write_quorum, deadline };
         Scan::new(deps, config, self.first_rpc(callers::SCAN))
+    }
+
+    fn handle(
+        self,
+        notifications: broadcast::Sender<News>,
+        expired: broadcast::Sender<Key>,
+        flow: flow::Reader,
+    ) -> NodeHandle {
+        let Addresses { replica, membership, scan, .. } = self.addresses.clone();
+        NodeHandle {
+            tombstone_grace: self.settings.tombstone_grace,
+            execute: self.addresses.executors(),
+            transactions: self.transaction_deps(),
+            scan: scan.clone().recipient(),
+            chosen: scan.clone().recipient(),
+            count: scan.recipient(),
+            local_get: replica.clone().recipient(),
+            local_page: replica.recipient(),
+            table: membership.clone().recipient(),
+            status: membership.clone().recipient(),
+            traffic: membership.clone().recipient(),
+            broadcast: membership.recipient(),
+            notifications,
+            expired,
+            peers: self.peers,
+            metrics: self.metrics,
+            flow,
+        }
     }
 }
 
@@ -523,6 +570,7 @@ struct Contexts {
     membership: Context<Membership>,
     anti_entropy: Context<AntiEntropy>,
     scan: Context<Scan>,
+    leases: Context<LeaseManager>,
 }
 
 impl Contexts {
@@ -534,6 +582,7 @@ impl Contexts {
         self.detector.run(node.detector());
         self.anti_entropy.run(node.anti_entropy(!voter));
         self.scan.run(node.scan());
+        self.leases.run(node.lease_manager());
         self.membership.run(membership);
     }
 
@@ -546,6 +595,7 @@ impl Contexts {
             membership: self.membership.address(),
             anti_entropy: self.anti_entropy.address(),
             scan: self.scan.address(),
+            leases: self.leases.address(),
         }
     }
 }
@@ -573,6 +623,7 @@ struct Addresses {
     membership: Addr<Membership>,
     anti_entropy: Addr<AntiEntropy>,
     scan: Addr<Scan>,
+    leases: Addr<LeaseManager>,
 }
 
 impl Addresses {
@@ -592,36 +643,5 @@ impl Addresses {
 
     fn executors(&self) -> Shards<Recipient<Execute>> {
         self.shards.map(|shard| shard.router.clone().recipient())
-    }
-
-    fn handle(
-        self,
-        (peers, notifications, expired): (
-            PeerStatuses,
-            broadcast::Sender<News>,
-            broadcast::Sender<Key>,
-        ),
-        metrics: Arc<Metrics>,
-        flow: flow::Reader,
-        tombstone_grace: std::time::Duration,
-    ) -> NodeHandle {
-        NodeHandle {
-            tombstone_grace,
-            execute: self.executors(),
-            scan: self.scan.clone().recipient(),
-            chosen: self.scan.clone().recipient(),
-            count: self.scan.recipient(),
-            local_get: self.replica.clone().recipient(),
-            local_page: self.replica.recipient(),
-            table: self.membership.clone().recipient(),
-            status: self.membership.clone().recipient(),
-            traffic: self.membership.clone().recipient(),
-            broadcast: self.membership.recipient(),
-            notifications,
-            expired,
-            peers,
-            metrics,
-            flow,
-        }
     }
 }

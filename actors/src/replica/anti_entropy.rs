@@ -20,7 +20,7 @@ use crate::{
     },
     replica::Replica,
     storage::space::DiskSpace,
-    transaction::{Initiator, Transactions},
+    transaction::Transactions,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
 use simpledynamo_protocol::{
@@ -64,6 +64,7 @@ pub struct AntiEntropyDeps {
     pub metrics: Arc<Metrics>,
     pub recorder: Recorder,
     pub space: Arc<DiskSpace>,
+    pub transactions: Transactions,
 }
 
 /// Rate limits for the log, because passes repeat forever in a range without a quorum.
@@ -79,7 +80,6 @@ pub struct AntiEntropy {
     deps: AntiEntropyDeps,
     catch_up: CatchUp,
     sweep: Option<Sweep>,
-    transactions: Transactions,
     /// The cluster uses chains, which do their own catch-up.
     chains: bool,
     /// Whether membership has admitted the node.
@@ -111,9 +111,7 @@ impl AntiEntropy {
         chains: bool,
     ) -> AntiEntropy {
         let now = deps.clock.mono();
-        let (routers, clock) = (deps.routers.clone(), deps.clock.clone());
         AntiEntropy {
-            transactions: Transactions::new(deps.me, routers, clock, Initiator::Recovery),
             deps,
             catch_up,
             sweep,
@@ -291,7 +289,7 @@ impl AntiEntropy {
                 sweep::Step::Recover { key } => {
                     actix::spawn(recover(
                         self.deps.replica.clone(),
-                        self.transactions.clone(),
+                        self.deps.transactions.clone(),
                         key,
                     ));
                 }

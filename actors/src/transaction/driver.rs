@@ -1,49 +1,81 @@
 //! Transaction driver: gives the commit protocol access to keys, clocks and timers.
 
 use super::TransactionsInner;
-use crate::messages::{Completed, Execute, Verdict, errors};
+use crate::messages::{AcquireLease, Completed, Execute, Verdict, errors};
 use futures::future::join_all;
 use simpledynamo_data::{
     operation::{Command, Reply},
     value::{Key, intent::TxnId},
 };
 use simpledynamo_protocol::{
+    ring::Position,
     time::Now,
     transaction::{KeyAnswer, Registers, TxnOutput, TxnWork},
 };
-use std::{cell::Cell, rc::Rc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
 use tokio::{sync::oneshot, time::Instant};
 
 /// The longest backoff between two attempts, in milliseconds.
 const PAUSE_MAX: u64 = 32;
+/// A conflict is retried this often even after the time limit, which one slow key can use up.
+const TRIES_MIN: u32 = 5;
 
-/// Implements [`Registers`] for one transaction, and holds its deadline.
+/// Implements [`Registers`] for one batch, and holds its deadline and its lease.
 pub(super) struct TxnDriver {
     pub(super) shared: Rc<TransactionsInner>,
-    keep: bool,
-    until: Instant,
-    /// The time spent executing the transaction's commands, over all restarts.
+    pub(super) keep: bool,
+    /// How long conflicts are retried. The wait for a lease does not count.
+    time_limit: Duration,
+    began: Cell<Instant>,
+    /// The keys of the lease, sorted. Dropping the sender releases it.
+    lease: RefCell<Option<(Vec<Key>, oneshot::Sender<()>)>>,
+    /// Whether the lease was checked against the keys of a failed attempt. That happens only once,
+    /// because each new lease starts at the end of the queue.
+    is_lease_final: Cell<bool>,
+    /// Whether requests wait for a permit. A future that a connection polls must not hold permits,
+    /// because a client can stall it.
+    is_throttled: bool,
+    /// The time spent executing a transaction alone, over all restarts.
     pub(super) computed: Cell<Duration>,
+    /// The time spent executing transactions since the task last yielded for that reason.
+    pub(super) unyielded: Cell<Duration>,
 }
 
 impl TransactionsInner {
     pub(super) fn driver(self: &Rc<Self>, keep: bool, time_limit: Duration) -> TxnDriver {
-        let until = Instant::now() + time_limit;
-        TxnDriver { shared: self.clone(), keep, until, computed: Cell::default() }
+        TxnDriver {
+            shared: self.clone(),
+            keep,
+            time_limit,
+            began: Cell::new(Instant::now()),
+            lease: RefCell::default(),
+            is_lease_final: Cell::new(false),
+            is_throttled: false,
+            computed: Cell::default(),
+            unyielded: Cell::default(),
+        }
+    }
+
+    /// Creates a driver for a spawned task, which may have many requests.
+    pub(super) fn task_driver(self: &Rc<Self>, keep: bool, time_limit: Duration) -> TxnDriver {
+        TxnDriver { is_throttled: true, ..self.driver(keep, time_limit) }
     }
 }
 
 impl Registers for TxnDriver {
     async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-        let ends = commands.into_iter().map(|(key, command)| {
-            let read = command.is_read();
-            let end = errors::check_key(&key).map(|()| self.start(key, command));
-            async move {
-                match end {
-                    Ok(end) => answer(end.await.ok(), read),
-                    Err(text) => KeyAnswer::NotApplied(text),
-                }
+        let ends = commands.into_iter().map(|(key, command)| async move {
+            if let Err(text) = errors::check_key(&key) {
+                return KeyAnswer::NotApplied(text);
             }
+            let _permit =
+                if self.is_throttled { self.shared.requests.acquire().await.ok() } else { None };
+            let read = command.is_read();
+            answer(self.start(key, command).await.ok(), read)
         });
         join_all(ends).await
     }
@@ -59,7 +91,19 @@ impl Registers for TxnDriver {
     async fn back_off(&self, tries: u32) -> bool {
         let most = (1 << tries.min(10)).min(PAUSE_MAX) * 1_000;
         tokio::time::sleep(Duration::from_micros(self.shared.random() % most)).await;
-        Instant::now() < self.until
+        tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit
+    }
+
+    async fn acquire_lease(&self, keys: &[Key]) -> bool {
+        self.shared.contended.borrow_mut().insert(keys, Instant::now());
+        // A lease from before the first attempt has only the keys that one group has declared.
+        let covers =
+            |(leased, _): &(Vec<Key>, _)| keys.iter().all(|key| leased.binary_search(key).is_ok());
+        if self.is_lease_final.replace(true) || self.lease.borrow().as_ref().is_some_and(covers) {
+            return false;
+        }
+        self.wait_for_lease(keys).await;
+        true
     }
 
     fn now(&self) -> Now {
@@ -79,8 +123,21 @@ impl TxnDriver {
     pub(super) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, end) = oneshot::channel();
         let keep = self.keep;
-        self.shared.execute.do_send(Execute { key, command, keep, reply });
+        self.shared.deps.execute.do_send(Execute { key, command, keep, reply });
         end
+    }
+
+    /// Gives up the batch's lease, if any, and waits for one on these sorted keys.
+    pub(super) async fn wait_for_lease(&self, keys: &[Key]) {
+        let ((release, released), (granted, grant)) = (oneshot::channel(), oneshot::channel());
+        self.lease.replace(Some((keys.to_vec(), release)));
+        let positions = keys.iter().map(|key| Position::of(key).prefix()).collect();
+        self.shared.deps.leases.do_send(AcquireLease { keys: positions, granted, released });
+        // An error means that the node is stopping, and the next request then fails.
+        if grant.await == Ok(true) {
+            self.shared.contended.borrow_mut().insert(keys, Instant::now());
+        }
+        self.began.set(Instant::now());
     }
 }
 

@@ -1,24 +1,25 @@
 //! Transaction runtime: runs the protocol's two-phase commit ([`transaction`]) on a node.
 //!
-//! Transactions of one node on the same keys run one after the other. Those of different nodes can
-//! conflict: a key then refuses one of them, which retries after a backoff.
+//! The transactions of one node queue by their keys, and are executed in batches (`queue`). Batches
+//! of different nodes can conflict. They then queue for a lease on the keys ([`LeaseManager`]).
 
 mod cleanup;
 mod compute;
+mod contention;
 mod driver;
-mod key_locks;
+mod lease_manager;
+mod queue;
 mod single_key;
 #[cfg(test)]
 mod tests;
 
-use crate::{
-    common::{clock::Clock, shards::Shards},
-    messages::Execute,
-};
-use actix::Recipient;
+pub use lease_manager::LeaseManager;
+
+use crate::{common::clock::Clock, messages::TransactionDeps};
 use bytes::Bytes;
 use compute::LONG_SCRIPTS_MAX;
-use key_locks::KeyLocks;
+use contention::ContendedKeys;
+use queue::{TxnGroup, TxnQueue};
 use simpledynamo_data::{
     common::{args::Failure, splitmix},
     operation::Context,
@@ -31,26 +32,24 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     ring::NodeId,
     time::WallMillis,
-    transaction::{self, KeyReads, MARKER_RETENTION, TxnResult},
+    transaction::{self, KEYS_MAX, KeyReads, TxnBody, TxnRequest, TxnResult},
 };
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
-    pin::pin,
     rc::Rc,
-    time::Duration,
+    sync::Arc,
 };
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::sync::{Semaphore, oneshot};
 
-/// How long a transaction waits for its local locks and retries conflicts before it fails with
-/// `BUSY`.
-const TIMEOUT: Duration = Duration::from_secs(2);
-const LOCK_TIMEOUT_ERROR: Failure = Failure::Borrowed(
-    "BUSY - not applied: other transactions at the same keys did not end in time, try again",
-);
+/// A group ends once its transactions name this many keys, counting repetitions.
+const GROUP_KEYS_MAX: usize = 4 * KEYS_MAX;
+const ABANDONED: Failure = Failure::Borrowed("UNKNOWN - the node abandoned the transaction");
+
+/// The results of transactions, in order. An error is the text for the client. Unless it starts
+/// with `UNKNOWN`, nothing was applied.
+pub type TxnResults = Vec<Result<TxnResult, Failure>>;
+
 /// The part of a node that starts a transaction. It is encoded in the transaction id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Initiator {
@@ -69,7 +68,7 @@ pub struct Transactions(Rc<TransactionsInner>);
 
 struct TransactionsInner {
     me: NodeId,
-    execute: Shards<Recipient<Execute>>,
+    deps: TransactionDeps,
     clock: Clock,
     initiator: Initiator,
     /// The creation time, which is part of each transaction id.
@@ -77,7 +76,10 @@ struct TransactionsInner {
     /// The counter of the last transaction id.
     last: Cell<u64>,
     rng: Cell<u64>,
-    locks: KeyLocks,
+    queue: RefCell<TxnQueue>,
+    contended: RefCell<ContendedKeys>,
+    /// Limits the requests in flight, so that large batches wait instead of overloading the router.
+    requests: Semaphore,
     long_scripts: Semaphore,
     /// The stored yes votes (commit markers) and no votes (refusals) whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
@@ -120,28 +122,30 @@ impl Transactions {
     #[must_use]
     pub fn new(
         me: NodeId,
-        execute: Shards<Recipient<Execute>>,
+        deps: TransactionDeps,
         clock: Clock,
         initiator: Initiator,
     ) -> Transactions {
         let began = clock.now().wall;
         Transactions(Rc::new(TransactionsInner {
             me,
-            execute,
+            requests: Semaphore::new(deps.requests.div_ceil(2)),
+            deps,
             clock,
             initiator,
             began,
             last: Cell::default(),
             rng: Cell::new(began ^ initiator as u64),
-            locks: KeyLocks::default(),
+            queue: RefCell::default(),
+            contended: RefCell::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),
             markers: RefCell::default(),
         }))
     }
 
-    /// Executes a command atomically. The transaction runs to its end even if the future is
-    /// dropped. `on_applied` is called with the changed keys once they have applied the commit.
+    /// Executes a command atomically. `on_applied` is called with the changed keys once they have
+    /// applied the commit. If the future is dropped, the command may or may not take effect.
     ///
     /// # Errors
     /// The error text for the client. Unless it starts with `UNKNOWN`, nothing was applied.
@@ -150,61 +154,46 @@ impl Transactions {
         command: AtomicCommand,
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
-        let task = tokio::task::spawn_local(self.clone().drive(command, on_applied));
-        task.await.unwrap_or_else(|_| Err("UNKNOWN - the node abandoned the transaction".into()))
+        self.execute_group(vec![command], on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 
-    async fn drive(
-        self,
-        command: AtomicCommand,
+    /// Executes commands in order, each like [`Transactions::execute`]. Returns the results of the
+    /// first commands, at least one. The other commands were not executed.
+    pub async fn execute_group(
+        &self,
+        commands: Vec<AtomicCommand>,
         on_applied: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<TxnResult, Failure> {
-        let AtomicCommand { args, database, mut keys, context, keep } = command;
-        // A script names its keys in any order, and may repeat them.
-        keys.sort_unstable();
-        keys.dedup();
-        let began = Instant::now();
-        let locks = self.0.locks.take(&keys);
-        let (locks, time_limit) = match self.0.initiator {
-            Initiator::Clients => {
-                let locks = timeout(TIMEOUT, locks).await.map_err(|_| LOCK_TIMEOUT_ERROR)?;
-                (locks, TIMEOUT.saturating_sub(began.elapsed()))
+    ) -> TxnResults {
+        let (mut requests, mut key_count, mut keep_any) = (Vec::new(), 0, false);
+        for AtomicCommand { args, database, keys, context, keep } in commands {
+            (key_count, keep_any) = (key_count + keys.len(), keep_any || keep);
+            let (body, seed) = (TxnBody::Args(args), self.0.random());
+            requests.push(Arc::new(TxnRequest { body, database, keys, context, seed }));
+            if key_count >= GROUP_KEYS_MAX {
+                break;
             }
-            // These callers do not retry, so they wait for the locks without a timeout.
-            Initiator::Outbox | Initiator::Program | Initiator::Recovery => (locks.await, TIMEOUT),
-        };
-        let driver = self.0.driver(keep, time_limit);
-        let done = transaction::execute(
-            &driver,
-            &args,
-            database,
-            keys.iter().cloned(),
-            context,
-            self.0.random(),
-        );
-        let result = done.await;
-        if let Ok(TxnResult { committed: Some(committed), .. }) = &result {
-            let (shared, committed) = (self.0.clone(), committed.clone());
-            // The client's reply does not wait until every key has applied the commit.
-            tokio::task::spawn_local(async move {
-                let driver = shared.driver(keep, MARKER_RETENTION);
-                let mut end = pin!(transaction::finish(&driver, &committed));
-                let ended = timeout(TIMEOUT, &mut end).await;
-                on_applied(committed.keys());
-                drop(locks);
-                shared.locks.remove_unused();
-                if ended.is_err() {
-                    end.await;
-                }
-            });
         }
-        self.0.locks.remove_unused();
-        result
+        self.submit(requests, keep_any, on_applied).await
+    }
+
+    async fn submit(
+        &self,
+        requests: Vec<Arc<TxnRequest>>,
+        keep: bool,
+        on_applied: impl FnOnce(&[Key]) + 'static,
+    ) -> TxnResults {
+        let count = requests.len();
+        if count == 0 {
+            return Vec::new();
+        }
+        let (reply, results) = oneshot::channel();
+        self.0.enqueue(TxnGroup { requests, keep, reply, on_applied: Box::new(on_applied) });
+        results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count])
     }
 
     /// Reads each key's value and version. The reads are not atomic together.
     pub async fn read(&self, keys: Vec<Key>, keep: bool) -> Result<KeyReads, Failure> {
-        transaction::read_keys(&self.0.driver(keep, TIMEOUT), keys).await
+        transaction::read_keys(&self.0.driver(keep, self.0.deps.deadline), keys).await
     }
 
     /// Recovers the possibly abandoned transaction `txn`, which was found in `locked`, the stored
@@ -213,7 +202,8 @@ impl Transactions {
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
         let is_open = locked.intents.iter().any(|intent| intent.txn == txn && !intent.finished);
         if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {
-            transaction::recover(&self.0.driver(false, TIMEOUT), key, locked, txn).await;
+            let driver = self.0.driver(false, self.0.deps.deadline);
+            transaction::recover(&driver, key, locked, txn).await;
         }
     }
 }

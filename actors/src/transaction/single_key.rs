@@ -1,16 +1,20 @@
 //! Single-key commands that meet a locked key, or turn out to need a transaction.
 
-use super::{AtomicCommand, TIMEOUT, Transactions};
+use super::{ABANDONED, Transactions};
 use crate::messages::errors;
 use simpledynamo_data::{
     common::args::Failure,
-    frame::Frame,
     operation::{Command, Context, Reply, TxnReply},
     value::{Key, database::Database},
 };
 use simpledynamo_protocol::transaction::{
-    Conflict, ConflictTracker, KeyAnswer, Registers, TxnResult,
+    Conflict, ConflictTracker, KeyAnswer, Registers, TxnBody, TxnRequest, TxnResult,
 };
+use std::sync::Arc;
+
+/// A write that has found its key locked this many times queues as a transaction, which cannot
+/// starve. A transaction locks the key in turn, so queuing earlier could keep a hot key locked.
+const TRIES_BEFORE_QUEUING: u32 = 5;
 
 impl Transactions {
     /// Executes a single-key command, and waits for transactions that have locked the key.
@@ -22,12 +26,13 @@ impl Transactions {
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
         let read = command.is_read();
-        let end = self.0.driver(keep, TIMEOUT).start(key.clone(), command.clone()).await.ok();
+        let driver = self.0.driver(keep, self.0.deps.deadline);
+        let end = driver.start(key.clone(), command.clone()).await.ok();
         match errors::into_reply(end, read)? {
             Reply::Txn(txn_reply) => {
                 self.resume(key, &command, *txn_reply, (context, keep), on_applied).await
             }
-            reply => Ok(TxnResult { reply: reply.into(), committed: None, published: Vec::new() }),
+            reply => Ok(without_transaction(reply)),
         }
     }
 
@@ -41,57 +46,57 @@ impl Transactions {
         (context, keep): (Context, bool),
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
-        let driver = self.0.driver(keep, TIMEOUT);
-        let (mut txn_reply, mut tracker) = (txn_reply, ConflictTracker::default());
-        for tries in 1.. {
-            let other = match txn_reply {
-                TxnReply::Busy { txn, primary } => {
-                    let conflicts = vec![Conflict { key: key.clone(), txn, primary }];
-                    if !tracker.wait(&driver, tries, conflicts).await {
-                        return Err("BUSY - not applied: transactions at this key did not end in time, try again".into());
-                    }
-                    None
-                }
-                TxnReply::Needs(other) => Some(Some(other)),
-                TxnReply::Standalone => Some(None),
+        let driver = self.0.driver(keep, self.0.deps.deadline);
+        let (mut txn_reply, mut tracker, mut tries) = (txn_reply, ConflictTracker::default(), 0);
+        let other = loop {
+            tries += 1;
+            let conflict = match txn_reply {
+                TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
+                TxnReply::Needs(other) => break Some(other),
+                TxnReply::Standalone => break None,
                 _ => return Err("ERR a node sent an unexpected reply".into()),
             };
-            if let Some(other) = other {
-                let atomic = with_more_keys(key, command, other, context, keep)?;
-                return self.execute(atomic, on_applied).await;
+            if tries >= TRIES_BEFORE_QUEUING && may_queue(command) {
+                break None;
             }
-            let mut answers = driver.execute_all(vec![(key.clone(), command.clone())]).await;
-            match answers.pop() {
+            if !tracker.wait(&driver, tries, vec![conflict]).await {
+                return Err(
+                    "BUSY - not applied: transactions at this key did not end in time, try again"
+                        .into(),
+                );
+            }
+            match driver.execute_all(vec![(key.clone(), command.clone())]).await.pop() {
                 Some(KeyAnswer::Txn(next)) => txn_reply = next,
-                Some(KeyAnswer::Reply(reply)) => {
-                    let reply = Frame::from(reply);
-                    return Ok(TxnResult { reply, committed: None, published: Vec::new() });
-                }
+                Some(KeyAnswer::Reply(reply)) => return Ok(without_transaction(reply)),
                 Some(KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text)) => return Err(text),
-                None => break,
+                None => return Err(ABANDONED),
             }
-        }
-        Err(Failure::default())
+        };
+        let body = match command {
+            Command::Call(call) => {
+                TxnBody::Args(call.args().ok_or("ERR the arguments cannot be read")?)
+            }
+            _ => TxnBody::Operation(key.clone(), command.clone()),
+        };
+        // The coordinator reports the other key without its database prefix.
+        let database = Database::of(key).0;
+        let keys = std::iter::once(key.clone()).chain(other.map(|it| database.key(&it))).collect();
+        let request = TxnRequest { body, database, keys, context, seed: self.0.random() };
+        self.submit(vec![Arc::new(request)], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 }
 
-/// Turns a single-key command into a transaction, which includes the `other` key that it needs.
-fn with_more_keys(
-    key: &Key,
-    command: &Command,
-    other: Option<Key>,
-    context: Context,
-    keep: bool,
-) -> Result<AtomicCommand, Failure> {
-    let Command::Call(call) = command else {
-        return Err("ERR the command needs another key".into());
+/// Whether a command that finds its key locked should queue as a transaction. A read needs only a
+/// gap between two commits, and this node may not know an entity's type.
+fn may_queue(command: &Command) -> bool {
+    let is_data = match command {
+        Command::Call(call) => call.spec().is_some_and(|spec| spec.group != "entity"),
+        Command::Step(_) | Command::Rewrite => false,
+        _ => true,
     };
-    let args = call.args().ok_or("ERR the arguments cannot be read")?;
-    // The coordinator reports the key without its database prefix.
-    let database = Database::of(key).0;
-    let mut keys = vec![key.clone()];
-    keys.extend(other.map(|name| database.key(&name)));
-    keys.sort_unstable();
-    keys.dedup();
-    Ok(AtomicCommand { args, database, keys, context, keep })
+    is_data && !command.is_read()
+}
+
+fn without_transaction(reply: Reply) -> TxnResult {
+    TxnResult { reply: reply.into(), written: Vec::new(), published: Vec::new() }
 }

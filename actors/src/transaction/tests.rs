@@ -1,19 +1,29 @@
 //! Tests of the limits on scripts.
 
-use super::{Initiator, TIMEOUT, Transactions, compute::COMPUTE_MAX, driver::TxnDriver};
-use crate::{common::clock::Clock, messages::Execute};
+use super::{Initiator, Transactions, compute::COMPUTE_MAX, driver::TxnDriver};
+use crate::{
+    common::clock::Clock,
+    messages::{AcquireLease, Execute, TransactionDeps},
+};
 use actix::{Actor, AsyncContext, Handler};
 use futures::future::poll_immediate;
 use simpledynamo_data::{frame::Frame, operation::Context, value::database::Database};
-use simpledynamo_protocol::{ring::NodeId, transaction};
-use std::sync::mpsc;
+use simpledynamo_protocol::{
+    ring::NodeId,
+    transaction::{self, TxnBody, TxnRequest},
+};
+use std::{
+    sync::{Arc, mpsc},
+    time::Duration,
+};
 use tokio::sync::oneshot;
 
+const TIMEOUT: Duration = Duration::from_secs(2);
 const SHORT_SCRIPT: &str = "return 1";
 /// A script that exceeds the budget for running on the node's thread.
 const LONG_SCRIPT: &str = "for i = 1, 2500000 do end return 1";
 
-/// Stands in for the router, which scripts without keys do not use.
+/// Stands in for the router and the lease manager, which scripts without keys do not use.
 struct UnusedRouter;
 
 impl Actor for UnusedRouter {
@@ -26,13 +36,20 @@ impl Handler<Execute> for UnusedRouter {
     fn handle(&mut self, _: Execute, _: &mut Self::Context) {}
 }
 
+impl Handler<AcquireLease> for UnusedRouter {
+    type Result = ();
+
+    fn handle(&mut self, _: AcquireLease, _: &mut Self::Context) {}
+}
+
 /// Runs a test with one blocking thread, so that blocking tasks run in the order of their spawning.
 fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().max_blocking_threads(1).build().unwrap();
-    let router = actix::Context::<UnusedRouter>::new().address().recipient();
-    let transactions =
-        Transactions::new(NodeId(1), router.into(), Clock::system(), Initiator::Clients);
+    let unused = actix::Context::<UnusedRouter>::new().address();
+    let (execute, leases) = (unused.clone().recipient().into(), unused.recipient());
+    let deps = TransactionDeps { execute, leases, deadline: TIMEOUT, requests: 1 };
+    let transactions = Transactions::new(NodeId(1), deps, Clock::system(), Initiator::Clients);
     runtime.block_on(test(transactions));
 }
 
@@ -49,10 +66,11 @@ fn block_thread() -> (mpsc::Sender<()>, oneshot::Receiver<()>) {
 
 /// Executes a script within the driver's limits. Returns whether it ran to its end.
 async fn completes(driver: &TxnDriver, script: &'static str) -> bool {
-    let args = ["EVAL".into(), script.into(), "0".into()];
-    let context = Context::new(0, 1024 * 1024);
-    let result = transaction::execute(driver, &args, Database::ZERO, [], context, 0).await;
-    result.is_ok_and(|result| result.reply == Frame::Int(1))
+    let body = TxnBody::Args(vec!["EVAL".into(), script.into(), "0".into()]);
+    let (database, context) = (Database::ZERO, Context::new(0, 1024 * 1024));
+    let request = TxnRequest { body, database, keys: Vec::new(), context, seed: 0 };
+    let mut batch = transaction::execute(driver, &[Arc::new(request)]).await;
+    batch.results.remove(0).is_ok_and(|result| result.reply == Frame::Int(1))
 }
 
 #[test]
@@ -98,7 +116,7 @@ fn time_on_the_blocking_thread_counts_toward_the_time_limit() {
         let (blocked, _) = block_thread();
         let mut script = Box::pin(completes(&driver, LONG_SCRIPT));
         assert_eq!(poll_immediate(&mut script).await, None);
-        tokio::time::advance(COMPUTE_MAX + std::time::Duration::from_secs(1)).await;
+        tokio::time::advance(COMPUTE_MAX + Duration::from_secs(1)).await;
         drop(blocked);
         assert!(script.await);
         assert!(!completes(&driver, SHORT_SCRIPT).await);

@@ -12,6 +12,7 @@ mod backup;
 mod chain;
 mod entities;
 mod harness;
+mod transaction_queues;
 mod transactions;
 
 /// The allocator of real nodes. It also speeds up the simulations considerably.

@@ -35,7 +35,9 @@ pub(crate) fn call(
     if spec.has("blocking") {
         return blocking::wait(call);
     }
-    on_one_key(call, call.args).unwrap_or_else(|| Ok(as_task(call)))
+    on_one_key(call, call.args).unwrap_or_else(|| {
+        Ok(call.on_several_keys(&owned(call.args)).unwrap_or_else(|| as_task(call)))
+    })
 }
 
 fn as_task(call: &Call<'_>) -> Action {

@@ -20,7 +20,7 @@ mod latency;
 pub(super) mod monitor;
 mod multi_key;
 pub(super) mod pubsub;
-mod scripting;
+pub(super) mod scripting;
 mod server;
 mod slowlog;
 mod sort;

@@ -5,10 +5,15 @@ use super::{
 };
 use crate::resp::execute::acl;
 use bytes::Bytes;
+use futures::future::LocalBoxFuture;
+use simpledynamo_actors::transaction::AtomicCommand;
 use simpledynamo_data::{
     commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     common::glob,
-    dispatch::script::{self, ListingRequest},
+    dispatch::{
+        script::{self, ListingRequest},
+        table,
+    },
 };
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
@@ -86,13 +91,30 @@ fn evalsha(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, Failure> {
     let args = acl::with_user_rules(&call.session.user, args);
-    // A script that may call `KEYS` or `SCAN` cannot take the single-key path. That path replies
-    // straight to the client, so nothing would fetch the keys for the script.
-    if !may_list && let Some(action) = data::on_one_key(call, &args) {
+    // A script that may call `KEYS` or `SCAN` must run as a task. The other actions reply straight
+    // to the client, so nothing would fetch the keys for the script.
+    if !may_list
+        && let Some(action) =
+            data::on_one_key(call, &args).or_else(|| call.on_several_keys(&args).map(Ok))
+    {
         return action;
     }
     let done = execute_with_listings(Executor::of(call), args);
     Ok(Action::Task(Box::pin(async { done.await.unwrap_or_else(Frame::Error) })))
+}
+
+/// Returns the task that executes a script again, if it has requested a key listing although its
+/// text names neither `KEYS` nor `SCAN`. That request is the last reply of its batch.
+pub(crate) fn retry_with_listings(
+    executor: &Executor,
+    command: &AtomicCommand,
+    reply: &Frame,
+) -> Option<LocalBoxFuture<'static, Frame>> {
+    ListingRequest::of(reply)?;
+    table::find(command.args.first()?).filter(|spec| spec.group == GROUP)?;
+    let executor = Executor { database: command.database, ..executor.clone() };
+    let done = execute_with_listings(executor, command.args.clone());
+    Some(Box::pin(async { done.await.unwrap_or_else(Frame::Error) }))
 }
 
 /// Executes a script. Whenever it requests a key listing, fetches the keys and executes it again.

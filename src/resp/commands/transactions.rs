@@ -15,7 +15,7 @@ use crate::resp::{
     },
 };
 use bytes::Bytes;
-use simpledynamo_data::{dispatch::table, value::database::Database};
+use simpledynamo_data::{dispatch::table, exec_arguments, value::database::Database};
 use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 use std::{rc::Rc, time::Duration};
 
@@ -119,6 +119,13 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     transaction.clear();
     let executor = Executor::of(call);
     let selected = commands.iter().rev().find_map(|command| selects(command));
+    let is_plain = !failed && watched.is_unused() && selected.is_none();
+    if is_plain
+        && !call.shared.tracks_key_events()
+        && let Some(action) = call.on_several_keys(&exec_arguments(&[], &commands))
+    {
+        return Ok(action);
+    }
     let activity = Rc::clone(&call.session.activity);
     activity.selecting.set(selected.is_some());
     // `EXEC` runs as a task, which waits for earlier commands: a pipelined `WATCH` may still be
@@ -186,6 +193,7 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err("ERR WATCH inside MULTI is not allowed".into());
     }
     let set = Rc::clone(&call.session.transaction.watched.borrow());
+    set.is_requested.set(true);
     let names = owned(call.args.get(1..).unwrap_or_default());
     let checked = names.iter().try_for_each(|name| call.key(name).map(drop));
     checked.inspect_err(|_| set.refused.set(true))?;

@@ -1,9 +1,12 @@
 //! Pipelining: runs the commands of one connection concurrently, and replies in order.
 //!
 //! A command starts immediately unless the client could observe the reordering. A single-key
-//! command waits for earlier commands on its key. A task (a multi-key command, `SCAN`, …) waits for
-//! all earlier commands, and all later commands wait for it. The command that must wait is
-//! deferred, and no further command is accepted until it starts.
+//! command waits for earlier commands on its key. A task (`MGET`, `SCAN`, …) waits for all earlier
+//! commands, and all later commands wait for it. The command that must wait is deferred, and no
+//! further command is accepted until it starts.
+//!
+//! Transactions are ordered like tasks, but consecutive ones are accepted while they wait. When the
+//! first of them is the oldest command, they start together as a group, which one batch can commit.
 //!
 //! Concurrent reads of one key could overtake each other, so a read also waits for an earlier read,
 //! but without holding up later commands. All waiting reads of a key then share one operation.
@@ -13,11 +16,16 @@
 
 use super::read_batch;
 use crate::resp::{
+    commands::scripting,
     execute::{self, Executor},
     state::{Action, command_stats::CallRecord},
 };
+use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use simpledynamo_actors::messages::{Completed, Verdict};
+use simpledynamo_actors::{
+    messages::{Completed, Verdict},
+    transaction::AtomicCommand,
+};
 use simpledynamo_data::{
     commands::spec::ReplyShape,
     frame::{Frame, Protocol},
@@ -38,6 +46,9 @@ pub(crate) const WINDOW: usize = 128;
 /// The limit on the value bytes that one connection has in flight, so that a pipeline of
 /// maximum-size values does not hold [`WINDOW`] of them.
 const VALUE_BYTES: usize = 8 * 1024 * 1024;
+/// The size limit of a connection's first group of transactions. The limit then follows the number
+/// that a batch has taken, because a batch reads the keys even of those that turn out not to fit.
+const FIRST_GROUP_MAX: usize = 16;
 
 struct Slot {
     state: SlotState,
@@ -67,6 +78,8 @@ enum SlotState {
         /// When the command entered this state, and how long it had taken until then.
         since: (Instant, Duration),
     },
+    /// A transaction that has not been answered. It may be part of the running group.
+    Transaction(Box<AtomicCommand>),
     Task(LocalBoxFuture<'static, Frame>, Instant),
     Wait(LocalBoxFuture<'static, Frame>, Instant),
 }
@@ -108,6 +121,11 @@ pub(super) struct Pipeline {
     queued: usize,
     /// Whether a task is running. No other command may start then, except an immediate reply.
     runs_task: bool,
+    /// The number of unanswered transactions. Later commands of other kinds wait for them.
+    transactions: usize,
+    /// The running group of transactions: its replies, and when it started.
+    group: Option<(LocalBoxFuture<'static, Vec<Frame>>, Instant)>,
+    group_max: usize,
     deferred: Option<DeferredCommand>,
 }
 
@@ -120,6 +138,9 @@ impl Pipeline {
             bytes: 0,
             queued: 0,
             runs_task: false,
+            transactions: 0,
+            group: None,
+            group_max: FIRST_GROUP_MAX,
             deferred: None,
         }
     }
@@ -162,16 +183,21 @@ impl Pipeline {
 
     fn must_wait(&self, action: &Action) -> bool {
         match action {
-            Action::Reply(_) | Action::Close(_) | Action::Disconnect => false,
+            Action::Reply(_) | Action::Close(_) | Action::Disconnect | Action::Transaction(_) => {
+                false
+            }
             Action::Single { key, command, .. } => {
                 self.runs_task
+                    || self.transactions > 0
                     || match self.keys.get(key) {
                         None => false,
                         Some(KeyAccess::Reads { .. }) => !command.is_read(),
                         Some(KeyAccess::Write) => true,
                     }
             }
-            Action::Task(_) | Action::Wait(_) => self.runs_task || !self.keys.is_empty(),
+            Action::Task(_) | Action::Wait(_) => {
+                self.runs_task || self.transactions > 0 || !self.keys.is_empty()
+            }
         }
     }
 
@@ -181,6 +207,11 @@ impl Pipeline {
             Action::Reply(frame) | Action::Close(frame) => SlotState::Done(frame),
             Action::Disconnect => return,
             Action::Single { key, command, shape } => self.start_single(key, command, shape),
+            Action::Transaction(command) => {
+                self.transactions += 1;
+                self.bytes += memory_of(&command);
+                SlotState::Transaction(command)
+            }
             Action::Task(work) => {
                 self.runs_task = true;
                 SlotState::Task(work, Instant::now())
@@ -276,7 +307,11 @@ impl Pipeline {
         let slot = self.slots.get_mut(at)?;
         let (frame, took) = match &mut slot.state {
             SlotState::Done(frame) => return Some(std::mem::replace(frame, Frame::Nil)),
-            SlotState::Queued { .. } => return None,
+            SlotState::Transaction(_) if at == 0 => {
+                self.poll_group(cx)?;
+                return self.poll_slot(at, cx);
+            }
+            SlotState::Queued { .. } | SlotState::Transaction(_) => return None,
             SlotState::Task(work, since) => {
                 let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
                 self.runs_task = false;
@@ -321,6 +356,40 @@ impl Pipeline {
         Some(frame)
     }
 
+    /// Polls the group of transactions at the front, and starts it if necessary. Returns `Some`
+    /// once the slots have its replies. Transactions without a reply join the next group.
+    fn poll_group(&mut self, cx: &mut Context<'_>) -> Option<()> {
+        let (work, since) = self.group.get_or_insert_with(|| {
+            // Only immediate replies can be among the transactions: other commands are deferred.
+            let commands = self.slots.iter().filter_map(|slot| match &slot.state {
+                SlotState::Transaction(command) => Some(AtomicCommand::clone(command)),
+                _ => None,
+            });
+            let commands = commands.take(self.group_max).collect();
+            (Box::pin(self.executor.clone().execute_group(commands)), Instant::now())
+        });
+        let Poll::Ready(replies) = work.as_mut().poll(cx) else { return None };
+        let (since, took) = (*since, since.elapsed());
+        self.group = None;
+        self.group_max = FIRST_GROUP_MAX.max(2 * replies.len());
+        let mut replies = replies.into_iter();
+        for slot in &mut self.slots {
+            let SlotState::Transaction(command) = &slot.state else { continue };
+            let Some(frame) = replies.next() else { break };
+            self.transactions -= 1;
+            self.bytes -= memory_of(command);
+            if let Some(work) = scripting::retry_with_listings(&self.executor, command, &frame) {
+                (slot.state, self.runs_task) = (SlotState::Task(work, since), true);
+                break;
+            }
+            if let Some(record) = slot.record.take() {
+                self.executor.shared.record_call(record, took, &frame);
+            }
+            slot.state = SlotState::Done(frame);
+        }
+        Some(())
+    }
+
     /// Releases the key of a finished command, and starts the reads queued behind it.
     fn release_key(&mut self, op: &KeyOperation) {
         let KeyOperation { key, read, was_queued, size, .. } = op;
@@ -340,4 +409,11 @@ impl Pipeline {
             }
         }
     }
+}
+
+/// The memory of a waiting transaction. The running group has a copy of both lists.
+fn memory_of(command: &AtomicCommand) -> usize {
+    let args = command.args.iter().map(|arg| arg.len());
+    let keys = command.keys.iter().map(|key| key.len());
+    args.chain(keys).map(|length| length + 2 * size_of::<Bytes>()).sum()
 }

@@ -17,7 +17,7 @@ use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
 
 impl Executor {
     /// Executes commands atomically unless a watched key has changed, and publishes their keyspace
-    /// notifications. Every `EXEC` passes through here.
+    /// notifications.
     pub(crate) async fn transact(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
         if self.shared.tracks_key_events() {
             self.exec_with_events(watched, commands).await
@@ -26,8 +26,7 @@ impl Executor {
         }
     }
 
-    /// Executes a data command on several keys as one transaction. The transaction runs to its end
-    /// even if the client disconnects.
+    /// Executes a data command on several keys as one transaction.
     pub(crate) async fn execute_atomically(
         &self,
         args: &[Bytes],
@@ -38,6 +37,14 @@ impl Executor {
         let command = AtomicCommand { args: args.to_vec(), database, keys, context, keep };
         let result = self.shared.transactions.execute(command, self.waiter_callback()).await;
         result.map(|result| self.publish(result))
+    }
+
+    /// Executes transactions in order. Returns the replies to the first ones, at least one. The
+    /// others were not executed.
+    pub(crate) async fn execute_group(self, commands: Vec<AtomicCommand>) -> Vec<Frame> {
+        let results = self.shared.transactions.execute_group(commands, self.waiter_callback());
+        let results = results.await.into_iter();
+        results.map(|result| result.map_or_else(Frame::Error, |it| self.publish(it))).collect()
     }
 
     /// Reads the current versions of keys, which `EXEC` later compares.

@@ -3,14 +3,18 @@
 use super::{Session, Shared, Spec};
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use simpledynamo_actors::{messages::errors::check_length, settings::KEY_BYTES_MAX};
+use simpledynamo_actors::{
+    messages::errors::check_length, settings::KEY_BYTES_MAX, transaction::AtomicCommand,
+};
 use simpledynamo_data::{
     commands::spec::ReplyShape,
     common::args::{self, Failure},
+    dispatch::table,
     frame::Frame,
     operation::{Command, Context},
     value::{Key, database::Database},
 };
+use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 use std::rc::Rc;
 
 /// One invocation of a command.
@@ -73,6 +77,18 @@ impl Call<'_> {
         let key = if command.needs_space() { self.new_key(bytes)? } else { self.key(bytes)? };
         Ok(Action::Single { key, command, shape })
     }
+
+    /// Returns the action that executes `args` as a transaction, if the command has several keys.
+    pub(crate) fn on_several_keys(&self, args: &[Bytes]) -> Option<Action> {
+        let database = self.database();
+        let keys = table::find(args.first()?)?.stored_keys(args, database);
+        if keys.len() < 2 || !self.shared.node.peers.all_support(FORMAT_COLLECTIONS) {
+            return None;
+        }
+        let (args, keys) = (args.to_vec(), keys.into_iter().collect());
+        let (context, keep) = (self.context(), self.session.tracker.keep.get());
+        Some(Action::Transaction(Box::new(AtomicCommand { args, database, keys, context, keep })))
+    }
 }
 
 /// The result of a command handler, which the connection's pipeline carries out.
@@ -85,6 +101,8 @@ pub(crate) enum Action {
     Disconnect,
     /// A single-key command for the key's coordinator.
     Single { key: Key, command: Command, shape: ReplyShape },
+    /// A transaction on several keys. Consecutive ones of a connection can share a batch.
+    Transaction(Box<AtomicCommand>),
     /// A task that starts after all earlier commands of the connection have finished.
     Task(LocalBoxFuture<'static, Frame>),
     /// Like `Task`, but it may block until the connection closes.

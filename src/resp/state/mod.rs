@@ -160,8 +160,8 @@ impl Shared {
         table: &'static CommandTable,
     ) -> Shared {
         let clock = Clock::system();
-        let (me, execute) = (settings.me, node.execute.clone());
-        let transactions = Transactions::new(me, execute, clock.clone(), Initiator::Clients);
+        let (me, deps) = (settings.me, node.transactions.clone());
+        let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Clients);
         let clients_max = settings.limits.clients;
         let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
         Shared {

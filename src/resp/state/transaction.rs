@@ -38,6 +38,14 @@ pub(crate) struct WatchSet {
     pub(crate) refused: Cell<bool>,
     /// Whether a `WATCH` failed to read its keys, which then count as changed.
     pub(crate) unread: Cell<bool>,
+    /// Whether a `WATCH` was received. It may still be reading its keys.
+    pub(crate) is_requested: Cell<bool>,
+}
+
+impl WatchSet {
+    pub(crate) fn is_unused(&self) -> bool {
+        !self.is_requested.get() && !self.refused.get()
+    }
 }
 
 impl Transaction {

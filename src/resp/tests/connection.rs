@@ -352,16 +352,3 @@ impl TestClient {
         String::from_utf8_lossy(&self.unread).into_owned()
     }
 }
-
-#[actix::test]
-async fn a_transaction_behind_a_stuck_one_is_refused_as_busy() {
-    let server = TestServer::start(settings()).await;
-    let (mut first, mut second) = (server.connect().await, server.connect().await);
-    server.state.borrow_mut().hold = true;
-    first.send("MSETNX a 1 b 2\r\n").await;
-    until(|| !server.state.borrow().waiting.is_empty()).await;
-    let requests = server.state.borrow().waiting.len();
-    let refused = second.ask("MSETNX a 3 b 4").await;
-    assert!(refused.starts_with("-BUSY - not applied: "), "{refused}");
-    assert_eq!(server.state.borrow().waiting.len(), requests, "the refused command sent a request");
-}

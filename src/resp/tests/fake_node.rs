@@ -7,14 +7,14 @@ use simpledynamo_actors::{
     common::peer_status::PeerStatuses,
     flow::Reader,
     messages::{
-        AskStatus, AskTable, AskTraffic, Broadcast, Completed, CountKeys, Execute, ExportKeys,
-        ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase,
-        RequestStats, ScanPage, Status, Table, Traffic, Verdict,
+        AcquireLease, AskStatus, AskTable, AskTraffic, Broadcast, Completed, CountKeys, Execute,
+        ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page,
+        Phase, RequestStats, ScanPage, Status, Table, Traffic, TransactionDeps, Verdict,
     },
 };
-use simpledynamo_data::value::database::Database;
+use simpledynamo_data::value::{database::Database, intent::TxnId};
 use simpledynamo_protocol::{
-    command::{Applied, Context as At, apply},
+    command::{Applied, Command, Context as At, TxnReply, apply},
     message::Reason,
     record::{
         Datum, Key, Record,
@@ -36,6 +36,8 @@ pub(super) struct FakeState {
     pub(super) verdicts: BTreeMap<Key, Verdict>,
     /// Whether commands are held in `waiting` instead of being executed.
     pub(super) hold: bool,
+    /// Whether every key looks locked to commands that are no steps of a transaction.
+    pub(super) takes_only_transactions: bool,
     pub(super) waiting: Vec<Execute>,
     pub(super) max_waiting: usize,
     /// The duration reported for every command.
@@ -57,8 +59,11 @@ impl FakeState {
         let Execute { key, command, reply, .. } = execute;
         self.operations += 1;
         let op = OpId { router: NodeId(5554), incarnation: 1, seq: self.operations };
-        if let Some(verdict) = self.verdicts.get(&key) {
-            let _ = reply.send(Completed { op, verdict: verdict.clone(), took: self.takes });
+        let is_locked = self.takes_only_transactions && !matches!(command, Command::Step(_));
+        let busy = TxnReply::Busy { txn: TxnId(0, 0), primary: key.clone() };
+        let locked = is_locked.then(|| Verdict::Reply(busy.into()));
+        if let Some(verdict) = self.verdicts.get(&key).cloned().or(locked) {
+            let _ = reply.send(Completed { op, verdict, took: self.takes });
             return;
         }
         let row = (Position::of(&key).prefix(), key);
@@ -106,6 +111,12 @@ impl FakeNode {
         peers.allow(simpledynamo_protocol::message::status::DATA_FORMAT);
         let handle = NodeHandle {
             execute: address.clone().recipient().into(),
+            transactions: TransactionDeps {
+                execute: address.clone().recipient().into(),
+                leases: address.clone().recipient(),
+                deadline: std::time::Duration::from_secs(60),
+                requests: 8_192,
+            },
             scan: address.clone().recipient(),
             chosen: address.clone().recipient(),
             count: address.clone().recipient(),
@@ -140,6 +151,13 @@ impl Handler<Execute> for FakeNode {
         } else {
             state.execute(message);
         }
+    }
+}
+
+impl Handler<AcquireLease> for FakeNode {
+    type Result = ();
+    fn handle(&mut self, request: AcquireLease, _: &mut Self::Context) {
+        let _ = request.granted.send(false);
     }
 }
 

@@ -165,11 +165,12 @@ async fn no_command_names_a_key_that_cannot_be_stored() {
     let server = TestServer::start(settings()).await;
     let mut client = server.connect().await;
     client.expect("MSET a 1 b 2", "+OK\r\n").await;
+    client.expect("SADD s x", ":1\r\n").await;
     let before = server.state.borrow().rows.len();
     for line in [
         "RENAME a ''",
         "MSETNX c 1 '' 2",
-        "SUNIONSTORE '' a b",
+        "SUNIONSTORE '' s t",
         "BLPOP '' 1",
         "LPUSH '' 1",
         "EVAL \"return redis.call('set','',1)\" 0",

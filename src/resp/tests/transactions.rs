@@ -253,3 +253,85 @@ async fn scan_filters_by_type() {
         client.expect(&format!("SCAN 0 {options}"), "*2\r\n$1\r\n0\r\n*0\r\n").await;
     }
 }
+
+const COUNT: &str = "EVAL \"redis.call('INCR', KEYS[2]) return redis.call('INCR', KEYS[1])\" 2 n";
+
+#[actix::test]
+async fn transactions_that_wait_for_the_same_key_share_a_batch() {
+    let server = TestServer::start(settings()).await;
+    let mut clients = Vec::new();
+    server.state.borrow_mut().hold = true;
+    for _ in 0..20 {
+        let mut client = server.connect().await;
+        // The node queues the script before it sends the reply to `PING`.
+        client.send(format!("PING\r\n{COUNT} m\r\n")).await;
+        assert_eq!(client.reply().await, "+PONG\r\n");
+        clients.push(client);
+    }
+    until(|| server.state.borrow().waiting.len() == 2).await;
+    server.state.borrow_mut().hold = false;
+    server.state.borrow_mut().release(2);
+    for (client, count) in clients.iter_mut().zip(1..) {
+        assert_eq!(client.reply().await, format!(":{count}\r\n"));
+    }
+    let operations = server.state.borrow().operations();
+    assert!(operations <= 2 * 2 * 4, "two batches, two keys, four steps: {operations}");
+}
+
+#[actix::test]
+async fn pipelined_transactions_share_batches_and_keep_their_order() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    let script = format!("{COUNT} m");
+    let replies = pipeline(&mut client, &vec![&*script; 100]).await;
+    assert_eq!(replies, (1..=100).map(|count| format!(":{count}\r\n")).collect::<Vec<_>>());
+    let operations = server.state.borrow().operations();
+    assert!(operations < 200, "alone they need at least 600 operations: {operations}");
+
+    // The scripts share only an undeclared key. The long one leaves its batch.
+    let append = |text: &str, work: u32| {
+        format!(
+            "EVAL \"for _ = 1, {work} do end return redis.call('APPEND', 'log', '{text}')\" 2 {text}1 {text}2"
+        )
+    };
+    let (a, b, c, d) = (append("a", 0), append("b", 2_500_000), append("c", 0), append("d", 0));
+    let multi = ["MULTI", "APPEND log e", "SET e 1", "EXEC"];
+    let lines =
+        [&[&*a, &b, "PING", &c, "APPEND log x", &d][..], &multi, &["RENAME log end", "GET end"]];
+    let replies = pipeline(&mut client, &lines.concat()).await;
+    assert_eq!(replies[..6], [":1\r\n", ":2\r\n", "+PONG\r\n", ":3\r\n", ":4\r\n", ":5\r\n"]);
+    assert_eq!(replies[11], "$6\r\nabcxde\r\n");
+}
+
+#[actix::test]
+async fn a_script_that_turns_out_to_list_keys_keeps_its_place_in_the_pipeline() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    let list = "EVAL \"return #redis.call(ARGV[1], '*')\" 2 a b keys";
+    let lines = ["SELECT 1", "MSETNX a 1 b 1", list, "MSETNX c 1 d 1", list];
+    assert_eq!(pipeline(&mut client, &lines).await[1..], [":1\r\n", ":2\r\n", ":1\r\n", ":4\r\n"]);
+}
+
+#[actix::test]
+async fn a_pipelined_watch_guards_a_transaction_on_several_keys() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    let lines = ["WATCH a", "MSETNX a 1 b 1", "MULTI", "SET a 2", "SET b 2", "EXEC"];
+    assert_eq!(pipeline(&mut client, &lines).await[5], CONFLICT);
+}
+
+#[actix::test]
+async fn a_command_that_keeps_finding_its_key_locked_queues_as_a_transaction() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    client.expect("SELECT 2", OK).await;
+    server.state.borrow_mut().takes_only_transactions = true;
+    for (command, reply) in [
+        ("SET k 1 GET", NIL),
+        ("INCR k", ":2\r\n"),
+        ("LPUSH k x", "-WRONGTYPE "),
+        ("DEL k", ":1\r\n"),
+    ] {
+        assert_starts(&client.ask(command).await, reply);
+    }
+}

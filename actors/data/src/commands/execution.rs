@@ -1,12 +1,13 @@
 //! Command execution: an in-memory working set of keys that commands read and change.
 //!
-//! The caller loads the keys. A command that needs another key stops with [`Stop::Fetch`], and the
-//! caller fetches that key and starts over. Nothing is stored here: [`Execution::changes`] returns
-//! the writes at the end.
+//! The caller loads the keys, or provides a [`KeySource`]. A command that needs another key stops
+//! with [`Stop::Fetch`], and the caller fetches that key and starts over. Nothing is stored here:
+//! [`Execution::changes`] returns the writes at the end.
 //!
 //! An execution runs either *inline*, on a thread that also serves other requests, or *offloaded*
 //! to a dedicated thread, where scripts get a larger budget.
 
+use super::key_source::KeySource;
 use crate::{
     acl::ScriptUser,
     common::{args::Failure, splitmix},
@@ -80,6 +81,7 @@ pub(crate) struct KeyListing {
 #[derive(Debug)]
 pub struct Execution {
     keys: BTreeMap<Key, KeySlot>,
+    source: Option<KeySource>,
     /// The selected database. `None` when a key's coordinator executes a single-key command: it
     /// loads that key without a database prefix.
     database: Option<Database>,
@@ -122,7 +124,6 @@ struct KeySlot {
     written: bool,
     /// Whether a command overwrote the whole value. `WATCH` must notice even an identical value.
     replaced: bool,
-    used: bool,
     /// The bytes that `now` contributes to [`Execution::key_memory`].
     memory: usize,
 }
@@ -149,6 +150,7 @@ impl Execution {
     pub fn new(context: Context, seed: u64) -> Execution {
         Execution {
             keys: BTreeMap::new(),
+            source: None,
             database: None,
             context,
             rng: seed,
@@ -161,6 +163,12 @@ impl Execution {
             published: None,
             user: None,
         }
+    }
+
+    /// Takes keys from `source` when a command first uses them.
+    #[must_use]
+    pub fn reading(self, source: KeySource) -> Execution {
+        Execution { source: Some(source), ..self }
     }
 
     /// Allows `PUBLISH`. The caller must send the messages after the commit.
@@ -252,12 +260,22 @@ impl Execution {
         self.key_memory
     }
 
-    pub(crate) fn key_count(&self) -> usize {
-        self.keys.len()
+    /// The keys that were loaded. With a [`KeySource`], these are the keys that commands have used.
+    pub fn loaded_keys(&self) -> impl Iterator<Item = &Key> {
+        self.keys.keys()
     }
 
-    pub(crate) fn unused_key_count(&self) -> usize {
-        self.keys.values().filter(|slot| !slot.used).count()
+    /// Lets the execution guess missing keys from now on, if its [`KeySource`] allows that.
+    pub(crate) fn start_speculating(&mut self) {
+        if let Some(source) = &mut self.source {
+            source.has_script = true;
+        }
+    }
+
+    /// The keys that were assumed not to exist. If one does exist, the execution is void.
+    #[must_use]
+    pub fn guessed_keys(&self) -> &[Key] {
+        self.source.as_ref().map_or(&[], |source| &source.guessed)
     }
 
     /// Returns each written storage key, with `true` if the key exists now.
@@ -281,15 +299,7 @@ impl Execution {
         self.key_memory += before.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
         self.keys.insert(
             key,
-            KeySlot {
-                version,
-                before,
-                now,
-                written: false,
-                replaced: false,
-                used: false,
-                memory: 0,
-            },
+            KeySlot { version, before, now, written: false, replaced: false, memory: 0 },
         );
     }
 
@@ -324,18 +334,27 @@ impl Execution {
 
     fn slot(&mut self, name: &[u8]) -> Result<&mut KeySlot, Stop> {
         let key = self.stored(name);
-        let slot = self.keys.get_mut(&*key).ok_or_else(|| Stop::Fetch(vec![Key::from(&*key)]))?;
-        slot.used = true;
-        Ok(slot)
+        self.load_from_source(&key);
+        self.keys.get_mut(&*key).ok_or_else(|| Stop::Fetch(vec![Key::from(&*key)]))
+    }
+
+    fn load_from_source(&mut self, key: &[u8]) {
+        if let Some(source) = &mut self.source
+            && !self.keys.contains_key(key)
+            && let Some((key, datum, version)) = source.get(key, self.keys.len())
+        {
+            self.load(key, datum, version);
+        }
     }
 
     /// Stops with [`Stop::Fetch`] if any of these keys is not loaded. Requesting them together
     /// avoids one restart per key.
-    pub fn need(&self, names: impl IntoIterator<Item = Vec<u8>>) -> Result<(), Stop> {
+    pub fn need(&mut self, names: impl IntoIterator<Item = Vec<u8>>) -> Result<(), Stop> {
         let (keys_max, bytes_max) = FETCH_MAX;
         let (mut missing, mut bytes) = (Vec::new(), 0);
         for name in names {
             let key = self.stored(&name);
+            self.load_from_source(&key);
             if self.keys.contains_key(&*key) {
                 continue;
             }

@@ -10,6 +10,7 @@ pub(crate) mod geo;
 mod geohash;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;
+pub mod key_source;
 pub(crate) mod keyless;
 pub(crate) mod keys;
 mod lcs;

@@ -278,7 +278,7 @@ fn lookup_value(
 
 /// Fetches all keys that the patterns refer to. Fails if their names exceed the reply budget.
 fn need<'a>(
-    exec: &Execution,
+    exec: &mut Execution,
     patterns: impl Iterator<Item = &'a [u8]>,
     elements: &[Bytes],
 ) -> Result<(), Stop> {

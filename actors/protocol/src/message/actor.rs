@@ -23,6 +23,8 @@ names! {
         Membership = "membership",
         /// The recorder of trace events.
         Flow = "flow",
+        /// The lease manager, which orders contending transactions.
+        Leases = "leases",
     }
 }
 
@@ -45,6 +47,8 @@ pub mod callers {
     pub const ROUTER: u64 = 6;
     /// The caller id of requests for a peer's status.
     pub const PEER_STATUS: u64 = 7;
+    /// The caller id of requests for leases.
+    pub const LEASES: u64 = 8;
     /// The caller id of a node's first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
@@ -59,6 +63,7 @@ pub mod callers {
             CHAIN => Actor::Replica,
             ROUTER => Actor::Router,
             PEER_STATUS => Actor::Membership,
+            LEASES => Actor::Leases,
             _ => Actor::Coordinator,
         }
     }

@@ -11,6 +11,7 @@ pub mod chain;
 mod display;
 #[doc(hidden)]
 pub mod encoding;
+mod leases;
 mod peers;
 mod request;
 mod rounds;
@@ -20,6 +21,7 @@ mod table;
 pub use crate::record::dedup::Finished;
 pub use actor::{Actor, callers};
 pub use anti_entropy::*;
+pub use leases::*;
 pub use peers::*;
 pub use request::*;
 pub use rounds::*;

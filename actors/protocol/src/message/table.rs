@@ -4,6 +4,7 @@ use super::{
     Finished, RpcId,
     actor::{Actor, callers},
     anti_entropy::*,
+    leases::*,
     peers::*,
     request::*,
     rounds::*,
@@ -196,6 +197,10 @@ messages! {
     25 Condition:    Membership  -> Membership,  Other,   IN_ORDER;
     26 News:         Client      -> Client,      Other,   IN_ORDER;
     27 Finished:     Router      -> Router,      Other,   ANY_ORDER;
+    // Leases for contending transactions.
+    28 AskLease:     Leases      -> Leases,      Other,   ANY_ORDER;
+    29 LeaseState:   Leases      -> Leases,      Other,   ANY_ORDER;
+    30 EndLease:     Leases      -> Leases,      Other,   ANY_ORDER;
     // Chain replication.
     40 ConfigRound:  Replica     -> Replica,     Other,   ANY_ORDER;
     41 Forward:      Replica     -> Replica,     Accept,  ANY_ORDER;

@@ -9,36 +9,42 @@
 //! A read-only attempt needs no votes. It reads all keys twice. If none has changed, their contents
 //! coexisted between the two reads.
 //!
-//! After repeated conflicts a transaction *reserves* its keys, which blocks other writers until it
-//! has voted. Safety does not depend on reservations, so any node may remove a stale one.
+//! One attempt commits a whole *batch* of transactions. After a conflict the batch queues for a
+//! [lease](leases) on its keys, which orders it among the batches of other nodes. After repeated
+//! conflicts it also *reserves* its keys, which blocks all other writes and votes until it has
+//! voted. Safety depends on neither, so any node may remove a stale reservation.
 //!
 //! The caller provides the network and the clock through [`Registers`].
 
+mod batch;
+pub mod key_queues;
+pub mod leases;
 mod recovery;
+#[cfg(test)]
+mod tests;
+mod work;
 
+pub use batch::BATCH_MAX;
 pub use recovery::{Conflict, ConflictTracker, recover};
+pub use simpledynamo_data::commands::key_source::KeyReads;
+pub use work::{TxnBody, TxnOutput, TxnRequest, TxnWork};
 
 use crate::{
     routing::{DEADLINE_MAX, STALL_MAX},
     time::{Now, WallMillis},
 };
-use bytes::Bytes;
+use batch::{BatchOutput, TxnBatch, is_disk_full};
 use simpledynamo_data::{
-    commands::execution::{Execution, Publication, Stop},
+    commands::execution::Publication,
     common::args::Failure,
     frame::Frame,
-    operation::{Command, Context, Reply, TxnReply, TxnStep},
+    operation::{Command, Reply, TxnReply, TxnStep},
     value::{
         Datum, Key,
-        database::Database,
         intent::{ANY_VERSION, Intent, TxnId, fingerprint},
     },
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    future::Future,
-    time::Duration,
-};
+use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 pub const KEYS_MAX: usize = 1_024;
 /// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
@@ -72,7 +78,7 @@ pub trait Registers {
     /// Executes each command on its key, concurrently and at most once. The answers are in order.
     fn execute_all(&self, commands: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
 
-    /// Runs the computation of an attempt. A long script must not block other work.
+    /// Executes one transaction. A long script must not block other work.
     fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput>;
 
     /// Returns an id that no attempt has had.
@@ -80,6 +86,10 @@ pub trait Registers {
 
     /// Backs off for a time that grows with `tries`. Returns false after the deadline.
     fn back_off(&self, tries: u32) -> impl Future<Output = bool>;
+
+    /// Waits for a lease on the keys, and keeps it until the batch has finished. Returns false
+    /// immediately if the batch keeps a lease that it has already.
+    fn acquire_lease(&self, keys: &[Key]) -> impl Future<Output = bool>;
 
     fn now(&self) -> Now;
 
@@ -93,72 +103,23 @@ pub trait Registers {
     fn forget_soon(&self, txn: TxnId, keys: &[Key]);
 }
 
-/// The contents and version of each key that an attempt has read.
-pub type KeyReads = BTreeMap<Key, (Option<Datum>, u64)>;
-
-#[derive(Clone, Debug)]
-pub struct TxnWork {
-    /// The command's name and arguments.
-    pub args: Vec<Bytes>,
-    /// The database that the command's keys refer to.
-    pub database: Database,
-    /// The size limits, and the wall-clock time after the attempt's last read.
-    pub context: Context,
-    /// The RNG seed, which is the same for all attempts.
-    pub seed: u64,
-    seen: KeyReads,
-}
-
-#[derive(Clone, Debug)]
-pub struct TxnOutput {
-    reply: Result<Frame, Stop>,
-    changes: Vec<(Key, Datum)>,
-    published: Vec<Publication>,
-}
-
 /// The result of a transaction that has taken effect.
 #[derive(Clone, Debug)]
 pub struct TxnResult {
     pub reply: Frame,
-    /// Set if the transaction wrote anything. Pass it to [`finish`], preferably after replying.
-    pub committed: Option<CommittedTxn>,
+    /// The keys that the transaction has changed.
+    pub written: Vec<Key>,
     /// Pub/sub messages that the caller must now publish.
     pub published: Vec<Publication>,
 }
 
-impl CommittedTxn {
-    #[must_use]
-    pub fn keys(&self) -> &[Key] {
-        &self.keys
-    }
-}
-
-impl TxnOutput {
-    /// Whether a script exceeded its budget of steps.
-    #[must_use]
-    pub fn exceeded_steps(&self) -> bool {
-        self.reply == Err(Stop::Standalone)
-    }
-}
-
-impl TxnWork {
-    /// Runs the computation on this thread. A script may take up to `steps` steps.
-    #[must_use]
-    pub fn compute(&self, steps: u64) -> TxnOutput {
-        let exec = Execution::new(self.context, self.seed).in_database(self.database);
-        let mut exec = exec.with_steps(steps).publishing();
-        for (key, (datum, version)) in &self.seen {
-            exec.load(key.clone(), datum.clone(), fingerprint(datum.as_ref(), *version));
-        }
-        let reply = exec.execute(&self.args);
-        // A command that fails has no effect.
-        match reply.and_then(|reply| Ok((reply, exec.changes()?))) {
-            Ok((reply, changes)) => {
-                TxnOutput { reply: Ok(reply), changes, published: exec.published() }
-            }
-            Err(stop) => TxnOutput { reply: Err(stop), changes: Vec::new(), published: Vec::new() },
-        }
-    }
+#[derive(Clone, Debug)]
+pub struct BatchResult {
+    /// The results of the first requests, at least one. The other requests were not executed. An
+    /// error is the text for the client. Unless it starts with `UNKNOWN`, nothing was applied.
+    pub results: Vec<Result<TxnResult, Failure>>,
+    /// Set if the batch wrote anything. Pass it to [`finish`], preferably after replying.
+    pub committed: Option<CommittedTxn>,
 }
 
 /// A committed attempt whose intents have not all been applied yet.
@@ -166,138 +127,125 @@ impl TxnWork {
 pub struct CommittedTxn {
     txn: TxnId,
     keys: Vec<Key>,
-    is_reserved: bool,
+    reserved: Vec<Key>,
 }
 
-const UNSUPPORTED: Failure = Failure::Borrowed(
-    "REFUSED - not applied: this node does not know the type of the entity, or the message for it",
-);
+/// Why an attempt had no effect. Both lists are empty if a key has merely changed.
+#[derive(Default)]
+struct Aborted {
+    conflicts: Vec<Conflict>,
+    /// The keys that could not vote, with their errors.
+    refusals: Vec<(Key, Failure)>,
+}
 
 const TIMED_OUT: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
+);
+
+const UNCONFIRMED: Failure = Failure::Borrowed(
+    "NOQUORUM - not applied: a key did not confirm in time what the transaction has read",
 );
 
 const PAUSED: Failure = Failure::Borrowed(
     "UNKNOWN - the outcome is not known: this node was paused while the keys voted",
 );
 
-/// Executes a command atomically on several keys. `args` refers to keys of `database`, while `keys`
-/// are in their stored form.
-///
-/// # Errors
-/// Returns the error for the client. Unless it starts with `UNKNOWN`, the command had no effect.
-pub async fn execute(
-    registers: &impl Registers,
-    args: &[Bytes],
-    database: Database,
-    keys: impl IntoIterator<Item = Key>,
-    context: Context,
-    seed: u64,
-) -> Result<TxnResult, Failure> {
-    let work = TxnWork { args: args.to_vec(), database, context, seed, seen: KeyReads::new() };
-    let mut wanted: BTreeSet<Key> = keys.into_iter().collect();
-    let mut tracker = ConflictTracker::default();
-    for tries in 1.. {
-        let began = registers.now().steady;
-        let reserved: Vec<Key> = wanted.iter().cloned().collect();
-        let txn =
-            if tries <= OPTIMISTIC_ATTEMPTS { None } else { reserve(registers, &reserved).await };
-        let end = attempt(registers, &work, &mut wanted, txn, began).await;
-        if let Some(txn) = txn
-            && !matches!(end, Ok(Ok(TxnResult { committed: Some(_), .. })))
-        {
-            release(registers, txn.reservation(), &reserved).await;
-        }
-        let conflicts = match end? {
-            Ok(result) => return Ok(result),
-            Err(conflicts) => conflicts,
-        };
-        if !tracker.wait(registers, tries, conflicts).await {
-            break;
-        }
-    }
-    Err(TIMED_OUT)
+/// Executes the first of these requests, and as many further ones as fit into one batch. They take
+/// effect in order.
+pub async fn execute(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
+    let mut batch = TxnBatch::new(requests);
+    let result = attempt_until_committed(registers, &mut batch).await;
+    result.unwrap_or_else(|text| BatchResult {
+        results: vec![Err(text); batch.len()],
+        committed: None,
+    })
 }
 
-/// Makes one attempt, under the id `reserved` if its keys are reserved. The inner error means a
-/// conflict: the attempt had no effect, and the error lists the known conflicting attempts.
+async fn attempt_until_committed(
+    registers: &impl Registers,
+    batch: &mut TxnBatch<'_>,
+) -> Result<BatchResult, Failure> {
+    let (mut tracker, mut tries) = (ConflictTracker::default(), 0);
+    loop {
+        tries += 1;
+        let began = registers.now().steady;
+        let mut reserved = None;
+        if tries > OPTIMISTIC_ATTEMPTS {
+            let keys = batch.keys();
+            reserved = reserve(registers, &keys).await.map(|txn| (txn, keys));
+        }
+        let end = attempt(registers, batch, reserved.as_ref(), began).await;
+        if let Some((txn, keys)) = &reserved
+            && !matches!(end, Ok(Ok(BatchResult { committed: Some(_), .. })))
+        {
+            release(registers, txn.reservation(), keys).await;
+        }
+        let Aborted { conflicts, mut refusals } = match end? {
+            Ok(result) => return Ok(result),
+            Err(aborted) => aborted,
+        };
+        let refusal = refusals.first().map(|(_, text)| text.clone());
+        // An overloaded or starting node may accept the next attempt. A full disk will not.
+        refusals.retain(|(_, text)| is_disk_full(text) || tries > OPTIMISTIC_ATTEMPTS);
+        batch.add_refusals(refusals);
+        let has_new_lease = refusal.is_none() && registers.acquire_lease(&batch.keys()).await;
+        if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
+            return Err(refusal.unwrap_or(TIMED_OUT));
+        }
+    }
+}
+
+/// Makes one attempt. If keys are reserved for it, `reserved` has its id and those keys, sorted.
 async fn attempt(
     registers: &impl Registers,
-    work: &TxnWork,
-    wanted: &mut BTreeSet<Key>,
-    reserved: Option<TxnId>,
+    batch: &mut TxnBatch<'_>,
+    reserved: Option<&(TxnId, Vec<Key>)>,
     began: WallMillis,
-) -> Result<Result<TxnResult, Vec<Conflict>>, Failure> {
-    // Reserving has just rewritten these keys, so their tombstones cannot be collected soon.
-    let pinned = if reserved.is_some() { wanted.clone() } else { BTreeSet::new() };
-    let mut seen = KeyReads::new();
-    let mut context = work.context;
-    let done = loop {
-        if wanted.len() > KEYS_MAX {
-            return Err(TOO_MANY_KEYS);
-        }
-        let missing = wanted.iter().filter(|key| !seen.contains_key(*key)).cloned().collect();
-        let read = read_keys(registers, missing).await?;
-        // Advance the time, so that a script never sees a time before the writes that it reads. Do
-        // not advance it for absent keys: a script that derives a key's name from the time must get
-        // the same name when it is run again.
-        if seen.is_empty() || read.values().any(|(datum, _)| datum.is_some()) {
-            context.wall = registers.now().wall;
-        }
-        seen.extend(read);
-        let done = registers.compute(TxnWork { seen: seen.clone(), context, ..work.clone() }).await;
-        match done.reply {
-            Err(Stop::Fetch(keys)) => wanted.extend(keys),
-            _ => break done,
-        }
-    };
-    let Some(reply) = client_reply(done.reply) else {
-        return Err("ERR the script exceeded its step limit and had no effect".into());
-    };
-    let published = done.published;
-    if done.changes.is_empty() {
-        let states = |seen: &KeyReads| {
-            let states =
-                seen.values().map(|(datum, version)| fingerprint(datum.as_ref(), *version));
-            states.collect::<Vec<_>>()
+) -> Result<Result<BatchResult, Aborted>, Failure> {
+    let BatchOutput { results, reads, changes } = batch.compute(registers).await?;
+    let state = |(datum, version): &(Option<Datum>, u64)| fingerprint(datum.as_ref(), *version);
+    if changes.is_empty() {
+        let unchanged = reads.len() < 2 || {
+            let (again, refusals) = read_each(registers, reads.keys().cloned().collect()).await;
+            if !refusals.is_empty() {
+                return Ok(Err(Aborted { refusals, ..Aborted::default() }));
+            }
+            again.values().map(state).eq(reads.values().map(state))
+                && since(registers, began) < READ_AGE_MAX
         };
-        let unchanged = seen.len() < 2 || {
-            let again = read_keys(registers, seen.keys().cloned().collect()).await?;
-            states(&again) == states(&seen) && since(registers, began) < READ_AGE_MAX
-        };
-        let result = TxnResult { reply, committed: None, published };
-        return Ok(if unchanged { Ok(result) } else { Err(Vec::new()) });
+        let result = BatchResult { results, committed: None };
+        return Ok(if unchanged { Ok(result) } else { Err(Aborted::default()) });
     }
     if since(registers, began) >= READ_AGE_MAX {
-        return Ok(Err(Vec::new()));
+        return Ok(Err(Aborted::default()));
     }
-    let txn = reserved.unwrap_or_else(|| registers.new_txn_id());
+    let (txn, reserved) = reserved.cloned().unwrap_or_else(|| (registers.new_txn_id(), Vec::new()));
     // Each key votes on whether it is unchanged since the read. A tombstone is identified by its
     // version and deletion time (`fingerprint`), which older nodes refuse. They accept the plain
-    // version, which is safe for reserved keys because their tombstones cannot be collected soon.
-    let expected = seen.into_iter().map(|(key, (datum, version))| {
-        let is_pinned = pinned.contains(&key);
-        (key, if is_pinned { version } else { fingerprint(datum.as_ref(), version) })
+    // version, which is safe for a reserved key: reserving has just rewritten it, so its tombstone
+    // cannot be collected soon.
+    let expected = reads.into_iter().map(|(key, read)| {
+        let is_reserved = reserved.binary_search(&key).is_ok();
+        (key, if is_reserved { read.1 } else { state(&read) })
     });
-    let voted = vote(registers, txn, &expected.collect(), done.changes).await?;
-    Ok(voted.map(|keys| {
-        let committed = CommittedTxn { txn, keys, is_reserved: reserved.is_some() };
-        TxnResult { reply, committed: Some(committed), published }
-    }))
+    Ok(match vote(registers, txn, &expected.collect(), changes).await {
+        Ok(Ok(keys)) => {
+            Ok(BatchResult { results, committed: Some(CommittedTxn { txn, keys, reserved }) })
+        }
+        Ok(Err(aborted)) => Err(aborted),
+        Err(unknown) => {
+            // A transaction that writes nothing is certainly not applied.
+            let error =
+                |it: TxnResult| if it.written.is_empty() { UNCONFIRMED } else { unknown.clone() };
+            let results =
+                results.into_iter().map(|result| Err(result.map_or_else(|text| text, error)));
+            Ok(BatchResult { results: results.collect(), committed: None })
+        }
+    })
 }
 
 fn since(registers: &impl Registers, then: WallMillis) -> Duration {
     Duration::from_millis(registers.now().steady.saturating_sub(then))
-}
-
-/// The reply for the client, or `None` if the computation did not complete.
-fn client_reply(reply: Result<Frame, Stop>) -> Option<Frame> {
-    match reply {
-        Ok(reply) => Some(reply),
-        Err(Stop::Error(text)) => Some(Frame::Error(text)),
-        Err(Stop::Unsupported) => Some(Frame::Error(UNSUPPORTED)),
-        Err(Stop::Standalone | Stop::Fetch(_)) => None,
-    }
 }
 
 /// Reserves each key as soon as it is free. Returns the id for the attempt, or `None` on failure.
@@ -347,8 +295,16 @@ async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -
 /// # Errors
 /// Returns the error for the client.
 pub async fn read_keys(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads, Failure> {
-    let (mut seen, mut left, mut tracker) = (KeyReads::new(), keys, ConflictTracker::default());
-    for tries in 1.. {
+    let (reads, refusals) = read_each(registers, keys).await;
+    refusals.into_iter().next().map_or(Ok(reads), |(_, text)| Err(text))
+}
+
+/// Like [`read_keys`], but returns the error of each key that cannot be read.
+async fn read_each(registers: &impl Registers, keys: Vec<Key>) -> (KeyReads, Vec<(Key, Failure)>) {
+    let (mut seen, mut left, mut refusals) = (KeyReads::new(), keys, Vec::new());
+    let (mut tracker, mut tries) = (ConflictTracker::default(), 0);
+    while !left.is_empty() {
+        tries += 1;
         let commands = left.iter().map(|key| (key.clone(), TxnStep::Read.into())).collect();
         let answers = registers.execute_all(commands).await;
         let mut busy = Vec::new();
@@ -362,20 +318,20 @@ pub async fn read_keys(registers: &impl Registers, keys: Vec<Key>) -> Result<Key
                     busy.push(Conflict { key, txn, primary });
                 }
                 KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
-                    return Err("ERR a key's coordinator does not support transactions".into());
+                    let text = "ERR a key's coordinator does not support transactions";
+                    refusals.push((key, text.into()));
                 }
                 // Even an unknown outcome means no effect here: nothing has been written yet.
-                KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => return Err(text),
+                KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => {
+                    refusals.push((key, text));
+                }
             }
         }
-        if busy.is_empty() {
-            return Ok(seen);
-        }
-        if !tracker.wait(registers, tries, busy).await {
-            return Err(TIMED_OUT);
+        if !busy.is_empty() && !tracker.wait(registers, tries, busy).await {
+            refusals.extend(left.drain(..).map(|key| (key, TIMED_OUT)));
         }
     }
-    Ok(seen)
+    (seen, refusals)
 }
 
 async fn step_all(
@@ -404,17 +360,15 @@ impl From<&KeyAnswer> for Vote {
     }
 }
 
-/// Collects the votes, and returns the keys if all voted yes. If a key votes no, aborts the attempt
-/// and returns the conflicting attempts.
+/// Collects the votes, and returns the keys if all voted yes. Otherwise aborts the attempt.
 async fn vote(
     registers: &impl Registers,
     txn: TxnId,
     seen: &BTreeMap<Key, u64>,
-    changes: Vec<(Key, Datum)>,
-) -> Result<Result<Vec<Key>, Vec<Conflict>>, Failure> {
+    mut writes: BTreeMap<Key, Datum>,
+) -> Result<Result<Vec<Key>, Aborted>, Failure> {
     let keys: Vec<Key> = seen.keys().cloned().collect();
-    let Some(primary) = keys.first().cloned() else { return Ok(Err(Vec::new())) };
-    let mut writes: BTreeMap<Key, Datum> = changes.into_iter().collect();
+    let Some(primary) = keys.first().cloned() else { return Ok(Err(Aborted::default())) };
     let to_command = |(key, version): (&Key, &u64)| {
         let keys = if *key == primary { keys.clone() } else { Vec::new() };
         let write = writes.remove(key);
@@ -452,18 +406,21 @@ async fn vote(
         return if is_recent { Ok(Ok(keys)) } else { Err(PAUSED) };
     }
     if votes.contains(&Vote::No) {
-        let conflicts = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
-            KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
-                Some(Conflict { key: key.clone(), txn, primary })
+        let mut aborted = Aborted::default();
+        for (key, answer) in keys.iter().cloned().zip(answers) {
+            match answer {
+                KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
+                    aborted.conflicts.push(Conflict { key, txn, primary });
+                }
+                KeyAnswer::NotApplied(text) => aborted.refusals.push((key, text)),
+                _ => {}
             }
-            _ => None,
-        });
-        let conflicts = conflicts.collect();
+        }
         step_all(registers, &keys, |_| TxnStep::Finish { txn, committed: false }).await;
         // Only the `open` keys were sent `Settle`, which may have stored a no vote. If another key
         // holds one, recovery removes it.
         registers.forget_later(txn, open);
-        return Ok(Err(conflicts));
+        return Ok(Err(aborted));
     }
     let why = why.unwrap_or_default();
     Err(format!("UNKNOWN - the outcome is not known: a key did not report its vote: {why}").into())
@@ -473,12 +430,12 @@ async fn vote(
 /// markers. Only the router that executed the attempt may call this: other nodes cannot know
 /// whether that router still needs the markers.
 pub async fn finish(registers: &impl Registers, committed: &CommittedTxn) {
-    let CommittedTxn { txn, keys, is_reserved } = committed;
+    let CommittedTxn { txn, keys, reserved } = committed;
     let mut unfinished = keys.clone();
     for tries in 1.. {
-        // Release the reservation in the same batch, so that each key needs only one write.
+        // Release the reservation in the same round, so that each key needs only one write.
         let put = unfinished.iter().map(|key| (key, *txn, true));
-        let drop = keys.iter().filter(|_| *is_reserved && tries == 1);
+        let drop = reserved.iter().filter(|_| tries == 1);
         let drop = drop.map(|key| (key, txn.reservation(), false));
         let step = |(key, txn, committed): (&Key, _, _)| {
             (Key::clone(key), TxnStep::Finish { txn, committed }.into())
@@ -510,124 +467,4 @@ fn without_answer<T>(items: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
         .filter(|(_, answer)| !is_step_reply(answer))
         .map(|(one, _)| one)
         .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::time::Time;
-    use simpledynamo_data::{WatchedKey, commands::execution::STEPS_OFFLOADED, exec_arguments};
-    use std::{cell::Cell, task};
-
-    const TOMBSTONE: Datum = Datum::Tombstone { at: 5 };
-    const PAUSE_MILLIS: u64 = READ_AGE_MAX.as_secs() * 1_000;
-
-    /// Fake keys `a` and `b` at version 2. They vote yes only after they have been reserved.
-    #[derive(Default)]
-    struct FakeKeys {
-        /// Both keys hold [`TOMBSTONE`] for this many rounds of requests, and then a string.
-        deleted_rounds: u32,
-        /// No key has a row.
-        absent: bool,
-        /// The durations, in milliseconds, of a round of requests and of reserving one key.
-        round_millis: u64,
-        reserve_millis: u64,
-        rounds: Cell<u32>,
-        clock: Cell<u64>,
-        reserved: Cell<bool>,
-    }
-
-    impl FakeKeys {
-        fn reply(&self, command: &Command) -> TxnReply {
-            let Command::Step(step) = command else { panic!("{command}") };
-            if let TxnStep::Vote { seen: ANY_VERSION, .. } = **step {
-                self.reserved.set(true);
-                self.clock.update(|now| now + self.reserve_millis);
-            }
-            let string = Datum::Live { value: "1".into(), expires_at: None };
-            let datum = if self.rounds.get() < self.deleted_rounds { TOMBSTONE } else { string };
-            match **step {
-                TxnStep::Read if self.absent => TxnReply::Found { datum: None, version: 0 },
-                TxnStep::Read => TxnReply::Found { datum: Some(datum), version: 2 },
-                _ if self.reserved.get() => TxnReply::Yes { keys: Vec::new(), finished: false },
-                _ => TxnReply::No,
-            }
-        }
-
-        fn transact(&self, args: &[Bytes]) -> Result<Frame, Failure> {
-            let (keys, context) = ([Key::from("a"), Key::from("b")], Context::new(0, 100));
-            let future = std::pin::pin!(execute(self, args, Database::ZERO, keys, context, 0));
-            let polled = future.poll(&mut task::Context::from_waker(task::Waker::noop()));
-            let task::Poll::Ready(result) = polled else { panic!("nothing here waits") };
-            result.map(|result| result.reply)
-        }
-    }
-
-    impl Registers for FakeKeys {
-        async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-            let answers = commands.iter().map(|(_, it)| KeyAnswer::Txn(self.reply(it))).collect();
-            self.rounds.update(|rounds| rounds + 1);
-            self.clock.update(|now| now + self.round_millis);
-            answers
-        }
-        async fn compute(&self, work: TxnWork) -> TxnOutput {
-            work.compute(STEPS_OFFLOADED)
-        }
-        fn new_txn_id(&self) -> TxnId {
-            TxnId(0, self.rounds.get().into())
-        }
-        async fn back_off(&self, tries: u32) -> bool {
-            tries <= OPTIMISTIC_ATTEMPTS
-        }
-        fn now(&self) -> Now {
-            Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
-        }
-        fn forget_later(&self, _: TxnId, _: Vec<Key>) {}
-        fn forget_soon(&self, _: TxnId, _: &[Key]) {}
-    }
-
-    fn command(args: &[&'static str]) -> Vec<Bytes> {
-        args.iter().map(|arg| Bytes::from(*arg)).collect()
-    }
-
-    #[test]
-    fn a_read_only_transaction_retries_if_a_tombstones_version_is_reused() {
-        let keys = FakeKeys { deleted_rounds: 1, ..FakeKeys::default() };
-        assert_eq!(keys.transact(&command(&["EXISTS", "a", "b"])), Ok(Frame::Int(2)));
-    }
-
-    #[test]
-    fn a_read_only_transaction_rejects_expired_reads() {
-        for (round_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIMED_OUT))] {
-            let keys = FakeKeys { round_millis, ..FakeKeys::default() };
-            assert_eq!(keys.transact(&command(&["EXISTS", "a", "b"])), result);
-        }
-    }
-
-    #[test]
-    fn the_age_of_reads_includes_the_reservation() {
-        for (reserve_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIMED_OUT))] {
-            let keys = FakeKeys { reserve_millis, ..FakeKeys::default() };
-            assert_eq!(keys.transact(&command(&["DEL", "a", "b"])), result);
-        }
-    }
-
-    #[test]
-    fn reading_an_absent_key_keeps_the_scripts_time() {
-        let keys = FakeKeys { absent: true, round_millis: 250, ..FakeKeys::default() };
-        let script = "local t = redis.call('TIME')[2]; redis.call('GET', t); return t";
-        let reply = keys.transact(&command(&["EVAL", script, "0"]));
-        assert_eq!(reply, Ok(Frame::Bulk("250000".into())));
-        assert_eq!(keys.rounds.get(), 3, "declared keys, the derived key, validation");
-    }
-
-    #[test]
-    fn watch_distinguishes_a_tombstone_from_a_value_with_the_same_version() {
-        for (version, executes) in [(fingerprint(Some(&TOMBSTONE), 2), true), (2, false)] {
-            let keys = FakeKeys { deleted_rounds: u32::MAX, ..FakeKeys::default() };
-            let watched = WatchedKey { database: None, key: "a".into(), version };
-            let reply = keys.transact(&exec_arguments(&[watched], &[command(&["EXISTS", "b"])]));
-            assert_eq!(reply == Ok(Frame::Array(vec![Frame::Int(0)])), executes, "{reply:?}");
-        }
-    }
 }

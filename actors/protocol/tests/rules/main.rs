@@ -12,6 +12,7 @@
 #[path = "../fixtures/mod.rs"]
 mod fixtures;
 mod histories;
+mod scripted_keys;
 mod stores;
 
 mod acceptor;
@@ -22,12 +23,14 @@ mod catch_up_under_load;
 mod chain_admission;
 mod checker;
 mod late_prepare;
+mod leases;
 mod model;
 mod proposer;
 mod router;
 mod router_reads;
 mod router_retries;
 mod tombstones;
+mod transaction_batches;
 mod transaction_reads;
 mod transactions;
 

@@ -1,57 +1,22 @@
 //! Scripted schedules for the time between a transaction's reads and its votes: a tombstone is
 //! collected, the router is paused, the clock advances.
 
-use bytes::Bytes;
+use crate::scripted_keys::{Fingerprints, Scenario, request};
 use simpledynamo_data::{
-    commands::execution::STEPS_OFFLOADED,
     exec_arguments,
     frame::Frame,
-    operation::{TxnReply, TxnStep},
-    value::{
-        database::Database,
-        intent::{Intent, LockedKey, TxnId, is_tombstone_fingerprint},
-    },
+    operation::TxnStep,
+    value::intent::{Intent, LockedKey, TxnId},
 };
 use simpledynamo_protocol::{
-    command::{Command, Context, Reply, apply},
+    command::Command,
     record::{Datum, Key},
-    time::{Now, Time},
-    transaction::{
-        KeyAnswer, READ_AGE_MAX, Registers, TxnOutput, TxnWork, execute, finish, recover,
-    },
+    transaction::{READ_AGE_MAX, recover},
 };
 use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
     pin::pin,
-    task::{Context as Poller, Poll, Waker},
+    task::{Context as Poller, Waker},
 };
-
-/// How a key's coordinator treats a tombstone's fingerprint (version and deletion time) in a vote.
-#[derive(Clone, Copy, Default, PartialEq)]
-enum Fingerprints {
-    #[default]
-    Compared,
-    /// Negative control: only the version is compared.
-    Ignored,
-    /// The coordinator runs an older release, which refuses fingerprints.
-    Refused,
-}
-
-/// Registers that answer immediately.
-#[derive(Default)]
-struct Scenario {
-    rows: RefCell<BTreeMap<Key, (Option<Datum>, u64)>>,
-    clock: Cell<u64>,
-    last_id: Cell<u64>,
-    fingerprints: Fingerprints,
-    /// Milliseconds that each round of requests takes.
-    latency: u64,
-    /// Attempts whose cleanup was scheduled.
-    scheduled: RefCell<Vec<TxnId>>,
-    /// Runs once, after the transaction's first reads.
-    after_reads: Cell<Option<fn(&Scenario)>>,
-}
 
 impl Scenario {
     /// Increments `n` and then applies `second`, so that `n` has version 2.
@@ -60,17 +25,6 @@ impl Scenario {
         scenario.apply("n".into(), &Command::IncrBy(1));
         scenario.apply("n".into(), &second);
         scenario
-    }
-
-    fn apply(&self, key: Key, command: &Command) -> Reply {
-        let mut rows = self.rows.borrow_mut();
-        let (datum, version) = rows.entry(key).or_default();
-        let context = Context { version: *version, ..Context::new(self.clock.get(), 1 << 20) };
-        let applied = apply(command, datum.as_ref(), context);
-        if let Some(next) = applied.next {
-            (*datum, *version) = (Some(next), *version + 1);
-        }
-        applied.reply
     }
 
     /// Removes the record of `n`, and then writes `n` twice: version 2 again, with the value 100.
@@ -83,71 +37,10 @@ impl Scenario {
 
     /// Runs `command` and an increment of another key as one transaction. Returns the first reply.
     fn transact(&self, command: &[&'static str]) -> Frame {
-        let command: Vec<Bytes> = command.iter().map(|arg| Bytes::from(*arg)).collect();
+        let command = command.iter().map(|arg| (*arg).into()).collect();
         let args = exec_arguments(&[], &[command, vec!["INCR".into(), "other".into()]]);
-        let keys = [Key::from("n"), Key::from("other")];
-        let task = pin!(async {
-            let context = Context::new(self.clock.get(), 1 << 20);
-            let result = execute(self, &args, Database::ZERO, keys, context, 0).await.unwrap();
-            finish(self, &result.committed.unwrap()).await;
-            result.reply.into_parts().unwrap().remove(0)
-        });
-        let Poll::Ready(reply) = task.poll(&mut Poller::from_waker(Waker::noop())) else {
-            panic!()
-        };
-        reply
+        self.run_batch(&[request(args, 0)]).remove(0).into_parts().unwrap().remove(0)
     }
-
-    fn answer(&self, key: Key, mut command: Command) -> KeyAnswer {
-        if let Command::Step(step) = &mut command
-            && let TxnStep::Vote { seen, intent } = &mut **step
-            && is_tombstone_fingerprint(*seen)
-            && !intent.txn.is_reservation()
-        {
-            match self.fingerprints {
-                Fingerprints::Compared => {}
-                Fingerprints::Ignored => *seen = 2,
-                Fingerprints::Refused => return KeyAnswer::Txn(TxnReply::No),
-            }
-        }
-        let Reply::Txn(reply) = self.apply(key, &command) else { panic!("{command}") };
-        KeyAnswer::Txn(*reply)
-    }
-}
-
-impl Registers for Scenario {
-    async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-        let answers =
-            commands.into_iter().map(|(key, command)| self.answer(key, command)).collect();
-        self.clock.set(self.clock.get() + self.latency);
-        if let Some(event) = self.after_reads.take() {
-            event(self);
-        }
-        answers
-    }
-
-    async fn compute(&self, work: TxnWork) -> TxnOutput {
-        work.compute(STEPS_OFFLOADED)
-    }
-
-    fn new_txn_id(&self) -> TxnId {
-        self.last_id.set(self.last_id.get() + 1);
-        TxnId(0, self.last_id.get())
-    }
-
-    async fn back_off(&self, tries: u32) -> bool {
-        tries < 10
-    }
-
-    fn now(&self) -> Now {
-        Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
-    }
-
-    fn forget_later(&self, txn: TxnId, _: Vec<Key>) {
-        self.scheduled.borrow_mut().push(txn);
-    }
-
-    fn forget_soon(&self, _: TxnId, _: &[Key]) {}
 }
 
 #[test]

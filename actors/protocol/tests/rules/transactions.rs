@@ -4,26 +4,25 @@
 //! Each key is modeled as a register that applies a command exactly once, as the rest of the
 //! protocol guarantees. A transaction appends its id to several lists, counts one list and appends
 //! to others, or reads several lists. The final lists therefore show which transactions took
-//! effect, and in which order. Each rule has a negative control.
+//! effect, and in which order. A node submits up to three transactions as a batch, and some are
+//! scripts that guess their keys. Each rule has a negative control.
 
+use crate::scripted_keys::{compute, request};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
-    common::splitmix,
+    common::{args::Failure, splitmix},
     exec_arguments,
     frame::Frame,
     operation::{TxnReply, TxnStep},
-    value::{
-        database::Database,
-        intent::{ANY_VERSION, TxnId},
-    },
+    value::intent::{ANY_VERSION, TxnId},
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
     record::{Datum, Key},
     time::{Now, Time},
     transaction::{
-        CommittedTxn, KeyAnswer, MARKER_RETENTION, Registers, TxnOutput, TxnResult, TxnWork,
+        BatchResult, KeyAnswer, MARKER_RETENTION, Registers, TxnOutput, TxnResult, TxnWork,
         execute, finish, recover,
     },
 };
@@ -287,7 +286,7 @@ impl Registers for Node {
     }
 
     async fn compute(&self, work: TxnWork) -> TxnOutput {
-        work.compute(1_000)
+        compute(&work)
     }
 
     fn new_txn_id(&self) -> TxnId {
@@ -295,6 +294,11 @@ impl Registers for Node {
         let txn = TxnId(0, self.world.last_id.get() + self.id_offset);
         self.begin(Some(txn));
         txn
+    }
+
+    /// Safety must not depend on leases, so these nodes go without them.
+    async fn acquire_lease(&self, _: &[Key]) -> bool {
+        false
     }
 
     fn now(&self) -> Now {
@@ -342,62 +346,105 @@ fn numbers(frame: &Frame) -> Vec<u64> {
     elements.iter().map(number).collect()
 }
 
-async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>>>) {
-    let node = Node::new(&world);
-    for operation in 0..OPERATIONS {
+/// A transaction on at least two keys.
+struct Workload {
+    id: u64,
+    keys: BTreeSet<Bytes>,
+    writes: bool,
+    /// The key that a writing transaction counts, instead of appending to it.
+    counted: Option<Bytes>,
+}
+
+/// Executes the commands in ARGV, without declaring their keys.
+const SCRIPT: &str = "local replies = {}
+    for at, line in ipairs(ARGV) do
+        local words = {}
+        for word in line:gmatch('%S+') do words[#words + 1] = word end
+        replies[at] = redis.call(unpack(words))
+    end
+    return replies";
+
+impl Workload {
+    fn random(rng: &Rng, id: u64) -> Workload {
         let mut keys: BTreeSet<Bytes> = BTreeSet::new();
         while keys.len() < 2 {
-            keys.insert(key(world.rng.next() % KEYS));
-            keys.insert(key(world.rng.next() % KEYS));
+            keys.insert(key(rng.next() % KEYS));
+            keys.insert(key(rng.next() % KEYS));
         }
-        let id = number * 1_000 + operation;
-        let writes = world.rng.one_in(2);
-        let counted = keys.first().cloned().filter(|_| writes && world.rng.one_in(2));
+        let writes = rng.one_in(2);
+        let counted = keys.first().cloned().filter(|_| writes && rng.one_in(2));
+        Workload { id, keys, writes, counted }
+    }
+
+    fn arguments(&self, is_script: bool) -> Vec<Bytes> {
         let command = |key: &Bytes| -> Vec<Bytes> {
-            if counted.as_ref() == Some(key) {
+            if self.counted.as_ref() == Some(key) {
                 vec!["LLEN".into(), key.clone()]
-            } else if writes {
-                vec!["RPUSH".into(), key.clone(), id.to_string().into()]
+            } else if self.writes {
+                vec!["RPUSH".into(), key.clone(), self.id.to_string().into()]
             } else {
                 vec!["LRANGE".into(), key.clone(), "0".into(), "-1".into()]
             }
         };
-        let commands: Vec<_> = keys.iter().map(command).collect();
-        let args = exec_arguments(&[], &commands);
-        let wanted = keys.iter().map(|key| Key::from(&key[..]));
-        let result = execute(&node, &args, Database::ZERO, wanted, World::context(0), id).await;
-        let committed: Option<CommittedTxn> = match result {
-            Ok(TxnResult { reply, committed, .. }) => {
+        let commands: Vec<_> = self.keys.iter().map(command).collect();
+        if !is_script {
+            return exec_arguments(&[], &commands);
+        }
+        let lines = commands.iter().map(|words| words.join(&b' ').into());
+        ["EVAL".into(), SCRIPT.into(), "0".into()].into_iter().chain(lines).collect()
+    }
+
+    fn observe(self, result: Result<TxnResult, Failure>, seen: &mut Vec<Observation>) {
+        let Workload { id, mut keys, writes, counted } = self;
+        keys.retain(|key| counted.as_ref() != Some(key));
+        match result {
+            Ok(TxnResult { reply, .. }) => {
                 let Frame::Array(parts) = reply else { panic!("{reply:?}") };
-                if let (Some(key), Frame::Int(count)) = (&counted, &parts[0]) {
-                    let count = usize::try_from(*count).unwrap();
-                    seen.borrow_mut().push(Observation::Counted(id, key.clone(), count));
-                    keys.remove(key);
+                if let (Some(key), Frame::Int(count)) = (counted, &parts[0]) {
+                    seen.push(Observation::Counted(id, key, usize::try_from(*count).unwrap()));
                 }
-                seen.borrow_mut().push(if writes {
+                seen.push(if writes {
                     Observation::Wrote(id, keys, Some(true))
                 } else {
                     Observation::Read(keys.into_iter().zip(parts.iter().map(numbers)).collect())
                 });
-                committed
             }
-            Err(text) => {
+            Err(text) if writes => {
                 let known = (!text.starts_with("UNKNOWN")).then_some(false);
-                counted.iter().for_each(|key| {
-                    keys.remove(key);
-                });
-                if writes {
-                    seen.borrow_mut().push(Observation::Wrote(id, keys, known));
-                }
-                None
+                seen.push(Observation::Wrote(id, keys, known));
             }
-        };
+            Err(_) => {}
+        }
+    }
+}
+
+async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>>>) {
+    let (node, rng) = (Node::new(&world), &world.rng);
+    for operation in 0..OPERATIONS {
+        let ids = number * 1_000 + operation * 10..;
+        let length = if rng.one_in(3) { 2 + usize::from(rng.one_in(2)) } else { 1 };
+        let batch: Vec<_> = ids.take(length).map(|id| Workload::random(rng, id)).collect();
+        let requests = batch.iter().map(|it| request(it.arguments(rng.one_in(8)), it.id));
+        let BatchResult { results, committed } =
+            execute(&node, &requests.collect::<Vec<_>>()).await;
+        for (workload, result) in batch.into_iter().zip(results) {
+            workload.observe(result, &mut seen.borrow_mut());
+        }
         if let Some(committed) = committed
-            && !world.rng.one_in(4)
+            && !rng.one_in(4)
         {
             finish(&node, &committed).await;
         }
     }
+}
+
+/// Executes and finishes one transaction, which must succeed. Returns its reply.
+async fn transact(node: &Node, args: Vec<Bytes>) -> Frame {
+    let BatchResult { mut results, committed } = execute(node, &[request(args, 0)]).await;
+    if let Some(committed) = committed {
+        finish(node, &committed).await;
+    }
+    results.remove(0).unwrap().reply
 }
 
 /// Sweeps all keys `rounds` times, and recovers the attempts found in a stale copy of each key.
@@ -491,12 +538,7 @@ fn run_world(world: Rc<World>) -> Result<(), String> {
         let (world, to, name) = (Rc::clone(&world), Rc::clone(&seen), key.clone());
         let mut read = Box::pin(async move {
             let command = vec!["LRANGE".into(), name.clone(), "0".into(), "-1".into()];
-            let args = exec_arguments(&[], &[command]);
-            let wanted = [Key::from(&name[..])];
-            let TxnResult { reply, .. } =
-                execute(&Node::new(&world), &args, Database::ZERO, wanted, World::context(0), 0)
-                    .await
-                    .unwrap();
+            let reply = transact(&Node::new(&world), exec_arguments(&[], &[command])).await;
             let Frame::Array(parts) = reply else { panic!() };
             *to.borrow_mut() = numbers(&parts[0]);
         });
@@ -523,13 +565,8 @@ fn write_all(
     let keys: BTreeSet<Bytes> = (0..KEYS).map(key).collect();
     let push = |key: &Bytes| vec!["RPUSH".into(), key.clone(), LAST.to_string().into()];
     let args = exec_arguments(&[], &keys.iter().map(push).collect::<Vec<_>>());
-    let wanted: Vec<Key> = keys.iter().map(|key| Key::from(&key[..])).collect();
     let node = Node::new(world);
-    let mut write = Box::pin(async move {
-        let result =
-            execute(&node, &args, Database::ZERO, wanted, World::context(0), 0).await.unwrap();
-        finish(&node, &result.committed.unwrap()).await;
-    });
+    let mut write = Box::pin(transact(&node, args));
     for _ in 0..100_000 {
         if write.as_mut().poll(poller).is_ready() {
             seen.borrow_mut().push(Observation::Wrote(LAST, keys, Some(true)));
@@ -641,10 +678,8 @@ fn competing_writes(seed: u64, broken: Broken) -> u64 {
             // The transaction also `WATCH`es a key that is never written, which must not abort it.
             let watched = WatchedKey { database: None, key: key(3), version: 0 };
             let args = exec_arguments(&[watched], &[command(0), command(1), command(2)]);
-            let keys = (0..4).map(|number| Key::from(&key(number)[..]));
-            let result =
-                execute(&node, &args, Database::ZERO, keys, World::context(0), 0).await.unwrap();
-            assert_ne!(result.reply, Frame::NilArray, "its own votes changed what it watches");
+            let reply = transact(&node, args).await;
+            assert_ne!(reply, Frame::NilArray, "its own votes changed what it watches");
         }
     });
     let written = Rc::new(Cell::new(0));
@@ -658,12 +693,7 @@ fn competing_writes(seed: u64, broken: Broken) -> u64 {
                 if number > 3 {
                     commands.push(add(number + 1));
                 }
-                let keys: Vec<_> = commands.iter().map(|args| Key::from(&args[1][..])).collect();
-                let args = exec_arguments(&[], &commands);
-                let result = execute(&node, &args, Database::ZERO, keys, World::context(0), 0)
-                    .await
-                    .unwrap();
-                finish(&node, &result.committed.unwrap()).await;
+                transact(&node, exec_arguments(&[], &commands)).await;
                 written.set(written.get() + 1);
             }
         }
@@ -705,11 +735,7 @@ fn contend(seed: u64) -> (u64, Vec<u64>) {
             let node = Node::new(&world);
             let args = exec_arguments(&[], &[0, 1].map(|at| vec!["INCR".into(), key(at)]));
             while finished.borrow().iter().sum::<u64>() < 1_000 {
-                let keys = [0, 1].map(|at| Key::from(&key(at)[..]));
-                let result = execute(&node, &args, Database::ZERO, keys, World::context(0), 0)
-                    .await
-                    .unwrap();
-                finish(&node, &result.committed.unwrap()).await;
+                transact(&node, args.clone()).await;
                 finished.borrow_mut()[number] += 1;
             }
         }

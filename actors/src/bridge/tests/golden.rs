@@ -78,6 +78,9 @@ pub(super) fn examples() -> Vec<Message> {
         condition(rpc).into(),
         News { topic: Topic::Channel, name: "c".into(), body: "m".into() }.into(),
         Finished { incarnation: 2, routers: 1, below: 300 }.into(),
+        AskLease { rpc, keys: vec![1, u64::MAX] }.into(),
+        LeaseState { rpc, granted: true }.into(),
+        EndLease { rpc }.into(),
     ];
     all.extend(chain_examples(range, rpc, (key, record), answer));
     all
@@ -171,6 +174,9 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     ),
     (26, "News", "0b0000001a0090cb3d53000163016d"),
     (27, "Finished", "0a0000001b00923aceda0201ac02"),
+    (28, "AskLease", "160000001c007858b4c20207ac020201ffffffffffffffffff01"),
+    (29, "LeaseState", "0b0000001d006f56eb3c0207ac0201"),
+    (30, "EndLease", "0a0000001e0093d78e8e0207ac02"),
     (40, "ConfigRound", "0d0000002800c5f0702c0400016b03b22b"),
     (
         41,

@@ -18,7 +18,7 @@ use crate::{
     flow::Cause,
     messages::{Completed, CountKeys, Execute, FromNode, Page, ScanPage, Verdict},
     replica::Replica,
-    transaction::{Initiator, Transactions},
+    transaction::Transactions,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -52,6 +52,7 @@ pub struct ScanDeps {
     pub routers: Shards<Recipient<Execute>>,
     pub replica: Addr<Replica>,
     pub bridge: BridgeSender,
+    pub transactions: Transactions,
 }
 
 pub struct Config {
@@ -80,16 +81,13 @@ pub struct Scan {
     config: Config,
     rpc: RpcId,
     queries: BTreeMap<RpcId, PendingQuery>,
-    transactions: Transactions,
 }
 
 impl Scan {
     /// Creates the scan actor. `rpc` identifies its queries to the replicas.
     #[must_use]
     pub fn new(deps: ScanDeps, config: Config, rpc: RpcId) -> Scan {
-        let (routers, clock) = (deps.routers.clone(), deps.clock.clone());
-        let transactions = Transactions::new(deps.me, routers, clock, Initiator::Recovery);
-        Scan { deps, config, rpc, queries: BTreeMap::new(), transactions }
+        Scan { deps, config, rpc, queries: BTreeMap::new() }
     }
 
     /// Queries all replicas of a range. The receiver yields `needed` answers, or fails at the
@@ -205,7 +203,7 @@ impl Handler<ScanPage> for Scan {
         };
         let listings = self.list(range, self.config.read_quorum, (from, to), page.rows);
         let (routers, wall) = (self.deps.routers.clone(), self.deps.clock.now().wall);
-        let transactions = self.transactions.clone();
+        let transactions = self.deps.transactions.clone();
         Box::pin(async move {
             let merged = MergedListing::of(listings.await?, wall);
             let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();

@@ -2,9 +2,7 @@
 
 use super::{
     budget::{Budget, Halt, VALUE_STEPS},
-    listing,
-    prefetch::Prefetch,
-    values,
+    listing, values,
 };
 use crate::{
     acl::{CommandAccess, ScriptUser},
@@ -24,8 +22,8 @@ use mlua::{Error, MultiValue, Value};
 const COMMAND_STEPS: u64 = 100;
 /// Each argument of a write counts against the output limit with its length plus this many bytes.
 const ARGUMENT_BYTES: usize = 16;
-/// A script that continues past a missing key, to find more keys to fetch, may take this many times
-/// the steps that it took before that key.
+/// A script that has guessed a key may take this many times the steps that it took before the
+/// guess. A wrong guess may have sent it into an endless loop.
 const SPECULATION_FACTOR: u64 = 4;
 
 pub(super) struct Commands<'a> {
@@ -34,7 +32,7 @@ pub(super) struct Commands<'a> {
     read_only: bool,
     /// Why a command could not be executed.
     stop: Option<Stop>,
-    prefetch: Option<Prefetch>,
+    has_guessed: bool,
 }
 
 impl<'a> Commands<'a> {
@@ -43,7 +41,8 @@ impl<'a> Commands<'a> {
         budget: &'a Budget,
         read_only: bool,
     ) -> Commands<'a> {
-        Commands { exec, budget, read_only, stop: None, prefetch: None }
+        exec.start_speculating();
+        Commands { exec, budget, read_only, stop: None, has_guessed: false }
     }
 
     /// Executes a command and returns its reply, which may be an error. Fails if the script must
@@ -61,20 +60,22 @@ impl<'a> Commands<'a> {
         {
             return Err(self.budget.halt(Halt::Output));
         }
-        loop {
-            let done = self.execute(spec, &args);
-            // A command's own work is not counted in steps, so check the CPU time after each
-            // one.
-            let in_time = self.budget.poll();
-            match done {
-                Ok(reply) => return self.within_limits(in_time, reply),
-                Err(stop @ Stop::Error(_)) if self.exec.check_aborted().is_err() => {
-                    self.stopped(stop)?
-                }
-                Err(Stop::Error(text)) => return self.within_limits(in_time, Frame::Error(text)),
-                Err(stop) => self.stopped(stop)?,
+        let done = self.execute(spec, &args);
+        if !self.has_guessed && !self.exec.guessed_keys().is_empty() {
+            self.has_guessed = true;
+            self.budget.shrink_to(STEPS_INLINE.max(SPECULATION_FACTOR * self.budget.cost()));
+        }
+        // A command's own work is not counted in steps, so check the CPU time after each one.
+        let in_time = self.budget.poll();
+        match done {
+            Ok(reply) => self.within_limits(in_time, reply),
+            Err(Stop::Error(text)) if self.exec.check_aborted().is_ok() => {
+                self.within_limits(in_time, Frame::Error(text))
             }
-            in_time?;
+            Err(stop) => {
+                self.stop = Some(stop);
+                Err(self.budget.halt(Halt::Command))
+            }
         }
     }
 
@@ -97,32 +98,9 @@ impl<'a> Commands<'a> {
         in_time.map(|()| reply)
     }
 
-    /// Handles a command that ended without a reply. Returns `Ok` if the script can continue as if
-    /// the missing keys did not exist, to find more keys to fetch.
-    fn stopped(&mut self, stop: Stop) -> mlua::Result<()> {
-        match (stop, &mut self.prefetch) {
-            (Stop::Fetch(keys), Some(prefetch)) => {
-                if prefetch.guess(self.exec, keys) {
-                    return Ok(());
-                }
-            }
-            (Stop::Fetch(keys), None) => match Prefetch::start(self.exec, keys) {
-                Ok(prefetch) => {
-                    self.prefetch = Some(prefetch);
-                    self.budget
-                        .shrink_to(STEPS_INLINE.max(SPECULATION_FACTOR * self.budget.cost()));
-                    return Ok(());
-                }
-                Err(keys) => self.stop = Some(Stop::Fetch(keys)),
-            },
-            (stop, _) => self.stop = Some(stop),
-        }
-        Err(self.budget.halt(Halt::Command))
-    }
-
     /// Returns the `Stop` that invalidates the script's result, if a command raised one.
     pub(super) fn finish(self) -> Option<Stop> {
-        self.prefetch.map(|prefetch| Stop::Fetch(prefetch.finish(self.exec))).or(self.stop)
+        self.stop
     }
 
     /// Looks up the command and checks that the script may call it.

@@ -26,7 +26,7 @@ use mlua::{
 };
 use std::{
     cell::{Cell, RefCell},
-    collections::HashMap,
+    collections::BTreeMap,
     rc::Rc,
     time::Instant,
 };
@@ -86,8 +86,9 @@ pub(super) struct Interpreter {
     /// The table in which `redis.call` and `redis.pcall` are set.
     redis: Table,
     /// Compiled scripts are stored in Lua's registry, because each `Function` handle would take one
-    /// of the 8,000 stack slots that also hold the arguments of a command.
-    compiled: HashMap<Bytes, RegistryKey>,
+    /// of the 8,000 stack slots that also hold the arguments of a command. The map's key is the
+    /// length and the text, so that a lookup need not hash the text.
+    compiled: BTreeMap<(usize, Bytes), RegistryKey>,
     compiled_bytes: usize,
     budget: Rc<Budget>,
     state: Rc<ScriptState>,
@@ -117,7 +118,7 @@ impl Interpreter {
             own.spend(HOOK_STEPS.into())?;
             own.poll().map(|()| VmState::Continue)
         })?;
-        let (compiled, compiled_bytes) = (HashMap::new(), 0);
+        let (compiled, compiled_bytes) = (BTreeMap::new(), 0);
         Ok(Interpreter {
             lua,
             compiler,
@@ -221,7 +222,7 @@ impl Interpreter {
     fn compile(&mut self, script: &Bytes) -> mlua::Result<Result<Function, Stop>> {
         let Interpreter { lua, budget, .. } = self;
         budget.spend_bytes(script.len())?;
-        if let Some(function) = self.compiled.get(script) {
+        if let Some(function) = self.compiled.get(&(script.len(), script.clone())) {
             return lua.registry_value(function).map(Ok);
         }
         let text = match Shebang::of(script) {
@@ -247,7 +248,8 @@ impl Interpreter {
         }
         self.compiled_bytes += bytes;
         // Copy the script, because the argument shares the client's whole input buffer.
-        self.compiled.insert(Bytes::copy_from_slice(script), lua.create_registry_value(&function)?);
+        let text = Bytes::copy_from_slice(script);
+        self.compiled.insert((text.len(), text), lua.create_registry_value(&function)?);
         Ok(Ok(function))
     }
 

@@ -22,7 +22,6 @@ mod json;
 mod listing;
 mod msgpack;
 mod pattern;
-mod prefetch;
 mod random;
 mod shebang;
 mod strings;

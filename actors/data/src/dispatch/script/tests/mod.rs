@@ -3,7 +3,6 @@
 mod limits;
 mod listing;
 mod patterns;
-mod prefetch;
 
 use crate::{
     commands::execution::{Execution, STEPS_OFFLOADED, Stop},

@@ -1,0 +1,323 @@
+//! Batches: several transactions that share the reads and the votes of one attempt.
+//!
+//! The transactions are executed in order, and each sees the changes of those before it. One that
+//! fails leaves no change and does not affect the others. A batch only ever shrinks from its end,
+//! so the transactions that it leaves to a later batch keep their order.
+
+use super::{
+    KEYS_MAX, Registers, TOO_MANY_KEYS, TxnResult, read_each, since,
+    work::{TxnOutput, TxnRequest, TxnWork},
+};
+use simpledynamo_data::{
+    commands::{
+        execution::{STEPS_OFFLOADED, Stop},
+        key_source::KeyReads,
+    },
+    common::args::Failure,
+    frame::Frame,
+    value::{Datum, Key, WallMillis, intent::fingerprint},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// The most transactions in a batch.
+pub const BATCH_MAX: usize = 128;
+/// A batch ends once its values and replies have this many bytes.
+const BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The total length of a batch's keys, all of which the primary key's intent lists.
+const KEY_BYTES_MAX: usize = 48 * 1024;
+/// A batch ends once one execution of its transactions has taken this long.
+const EXECUTION_TIME_MAX: Duration = Duration::from_millis(250);
+/// After this many executions, a batch ends before the first transaction that still lacks a key.
+const EXECUTIONS_MAX: usize = 6;
+/// Scripts stop guessing once an attempt has read this many keys, or values of this many bytes.
+const GUESSING_READS_MAX: (usize, usize) = (2 * KEYS_MAX, 2 * BYTES_MAX);
+/// The most keys that an attempt reads. A script that derives its keys from the time may need other
+/// keys in each execution.
+const READS_MAX: usize = (EXECUTIONS_MAX + 4) * KEYS_MAX;
+/// The fingerprint of a key that an earlier transaction of the batch has written. No stored key has
+/// it, so `WATCH` sees the change.
+const UNCOMMITTED: u64 = 1 << 61;
+
+const UNSUPPORTED: Failure = Failure::Borrowed(
+    "REFUSED - not applied: this node does not know the type of the entity, or the message for it",
+);
+const STEP_LIMIT: Failure = Failure::Borrowed(
+    "ERR the script exceeded its step limit (200 million steps, or 3 s of CPU time) and had no effect",
+);
+const _: () = assert!(STEPS_OFFLOADED == 200_000_000, "the error text states the limit");
+
+pub(super) struct TxnBatch<'a> {
+    requests: &'a [Arc<TxnRequest>],
+    /// The keys that the last attempt has used.
+    used: BTreeSet<Key>,
+    /// The error of each key that has refused a read or a vote.
+    refusals: BTreeMap<Key, Failure>,
+}
+
+/// The outcome of a batch if its keys are still unchanged.
+pub(super) struct BatchOutput {
+    pub(super) results: Vec<Result<TxnResult, Failure>>,
+    /// The keys on which the results depend, as they were read.
+    pub(super) reads: KeyReads,
+    pub(super) changes: BTreeMap<Key, Datum>,
+}
+
+/// One execution of all transactions of a batch.
+#[derive(Default)]
+struct BatchExecution {
+    transactions: Vec<Provisional>,
+    /// The keys that the successful transactions have used.
+    used: BTreeSet<Key>,
+    changes: BTreeMap<Key, Datum>,
+}
+
+/// A transaction's result, which holds only if no guess up to this transaction was wrong.
+struct Provisional {
+    /// `None` if the transaction stopped early.
+    result: Option<Result<TxnResult, Failure>>,
+    /// The keys that it guessed or lacked.
+    unread: Vec<Key>,
+}
+
+impl<'a> TxnBatch<'a> {
+    /// Takes the first request, and as many further ones as the limits allow.
+    pub(super) fn new(requests: &'a [Arc<TxnRequest>]) -> TxnBatch<'a> {
+        let mut keys = BTreeSet::new();
+        // An entity derives job ids from its key's version, which a batch advances only once.
+        let fitting = requests.iter().take(BATCH_MAX).take_while(|request| {
+            keys.extend(&request.keys);
+            keys.len() <= KEYS_MAX && !request.is_for_entity()
+        });
+        let length = fitting.count().max(1);
+        let mut batch = TxnBatch { requests, used: BTreeSet::new(), refusals: BTreeMap::new() };
+        batch.truncate(length);
+        batch
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.requests.len()
+    }
+
+    fn truncate(&mut self, length: usize) {
+        self.requests = self.requests.get(..length).unwrap_or(self.requests);
+    }
+
+    fn declared(&self) -> BTreeSet<Key> {
+        self.requests.iter().flat_map(|request| request.keys.iter().cloned()).collect()
+    }
+
+    /// The available keys that the next attempt probably needs.
+    pub(super) fn keys(&self) -> Vec<Key> {
+        self.declared().union(&self.used).filter(|key| self.is_readable(key)).cloned().collect()
+    }
+
+    /// Makes the transactions that need these keys fail with these errors.
+    pub(super) fn add_refusals(&mut self, refusals: Vec<(Key, Failure)>) {
+        self.refusals.extend(refusals);
+    }
+
+    fn is_readable(&self, key: &Key) -> bool {
+        self.refusals.get(key).is_none_or(is_disk_full)
+    }
+
+    /// Reads the keys and executes the transactions, until no guess is wrong and no key is missing.
+    pub(super) async fn compute(
+        &mut self,
+        registers: &impl Registers,
+    ) -> Result<BatchOutput, Failure> {
+        if self.declared().len() > KEYS_MAX {
+            return Err(TOO_MANY_KEYS);
+        }
+        let mut reads = self.read(registers, self.keys()).await;
+        let mut wall = registers.now().wall;
+        let mut executions = 0;
+        while reads.len() <= READS_MAX {
+            let BatchExecution { transactions, used, changes } =
+                self.execute(registers, &reads, wall).await;
+            executions += 1;
+            let unread = transactions.iter().flat_map(|txn| txn.unread.iter().cloned());
+            let found = self.read(registers, BTreeSet::from_iter(unread)).await;
+            let exists = |key: &Key| found.get(key).is_some_and(|(datum, _)| datum.is_some());
+            let was_right = |key: &Key| !exists(key) && !self.refusals.contains_key(key);
+            let results: Vec<_> = transactions
+                .into_iter()
+                .map_while(|txn| txn.result.filter(|_| txn.unread.iter().all(was_right)))
+                .collect();
+            // Advance the time, so that a script never sees a time before the writes that it reads.
+            // Do not advance it for absent keys: a script that derives a key's name from the time
+            // must get the same name when it is run again.
+            if found.keys().any(exists) {
+                wall = registers.now().wall;
+            }
+            reads.extend(found);
+            if results.len() == self.len() {
+                reads.retain(|key, _| used.contains(key));
+                self.used = used;
+                return Ok(BatchOutput { results, reads, changes });
+            }
+            if executions >= EXECUTIONS_MAX || !may_guess(&reads) {
+                self.truncate(results.len().max(1));
+            }
+        }
+        Err(TOO_MANY_KEYS)
+    }
+
+    /// Reads keys. One that cannot be read is returned as absent, and fails the transactions that
+    /// use it.
+    async fn read(
+        &mut self,
+        registers: &impl Registers,
+        keys: impl IntoIterator<Item = Key>,
+    ) -> KeyReads {
+        let (readable, mut absent): (Vec<_>, Vec<_>) =
+            keys.into_iter().partition(|key| self.is_readable(key));
+        let (mut reads, refusals) = read_each(registers, readable).await;
+        absent.extend(refusals.iter().map(|(key, _)| key.clone()));
+        self.add_refusals(refusals);
+        reads.extend(absent.into_iter().map(|key| (key, (None, 0))));
+        reads
+    }
+
+    /// Executes the transactions once, and ends the batch early if it reaches a limit.
+    async fn execute(
+        &mut self,
+        registers: &impl Registers,
+        reads: &KeyReads,
+        wall: WallMillis,
+    ) -> BatchExecution {
+        let keys = reads.iter().map(|(key, (datum, version))| {
+            (key.clone(), (datum.clone(), fingerprint(datum.as_ref(), *version)))
+        });
+        let mut keys = Arc::new(keys.collect::<KeyReads>());
+        let (may_guess, began) = (may_guess(reads), registers.now().steady);
+        let (mut done, mut size) = (BatchExecution::default(), BatchSize::default());
+        while let Some(request) = self.requests.get(done.transactions.len()).cloned() {
+            let (position, is_alone) = (done.transactions.len(), self.len() == 1);
+            let work = TxnWork { request, is_alone, keys: Arc::clone(&keys), may_guess, wall };
+            let mut output = registers.compute(work).await;
+            if output.exceeded_steps() && !is_alone {
+                self.truncate(position.max(1));
+                continue;
+            }
+            size.add(&output, &keys);
+            if size.has_too_many_keys() && position > 0 {
+                self.truncate(position);
+                continue;
+            }
+            let needs_listing = output.needs_listing();
+            let failure = self.failure(&output);
+            let (used, changes) =
+                (std::mem::take(&mut output.used), std::mem::take(&mut output.changes));
+            let written = changes.iter().map(|(key, _)| key.clone()).collect();
+            if failure.is_none() {
+                done.used.extend(used);
+                for (key, datum) in changes {
+                    Arc::make_mut(&mut keys)
+                        .insert(key.clone(), (Some(datum.clone()), UNCOMMITTED));
+                    done.changes.insert(key, datum);
+                }
+            }
+            done.transactions.push(Provisional::new(output, written, failure));
+            let is_full = size.bytes >= BYTES_MAX || since(registers, began) >= EXECUTION_TIME_MAX;
+            if is_full || needs_listing {
+                self.truncate(position + 1);
+            }
+        }
+        done
+    }
+
+    /// Returns the error if the transaction must fail without any effect.
+    fn failure(&self, output: &TxnOutput) -> Option<Failure> {
+        let stores_value = |key: &Key| {
+            output.changes.iter().any(|(changed, datum)| changed == key && datum.value().is_some())
+        };
+        let refusal = output.used.iter().find_map(|key| {
+            self.refusals.get(key).filter(|text| !is_disk_full(text) || stores_value(key))
+        });
+        let keys = output.used.len() + BTreeSet::from_iter(lacking(output)).len();
+        refusal
+            .cloned()
+            .or((keys > KEYS_MAX).then_some(TOO_MANY_KEYS))
+            .or(output.exceeded_steps().then_some(STEP_LIMIT))
+    }
+}
+
+/// Whether a key has refused a vote for lack of space. It can still be read and deleted.
+pub(super) fn is_disk_full(error: &Failure) -> bool {
+    error.starts_with("OOM ")
+}
+
+fn may_guess(reads: &KeyReads) -> bool {
+    let bytes = reads.values().filter_map(|(datum, _)| datum.as_ref()).map(value_bytes);
+    reads.len() < GUESSING_READS_MAX.0 && bytes.sum::<usize>() < GUESSING_READS_MAX.1
+}
+
+fn value_bytes(datum: &Datum) -> usize {
+    datum.value().map_or(0, |value| value.len())
+}
+
+/// The keys at which an execution has stopped.
+fn lacking(output: &TxnOutput) -> &[Key] {
+    match &output.reply {
+        Err(Stop::Fetch(keys)) => keys,
+        _ => &[],
+    }
+}
+
+impl Provisional {
+    fn new(output: TxnOutput, written: Vec<Key>, failure: Option<Failure>) -> Provisional {
+        let TxnOutput { reply, published, guessed: mut unread, .. } = output;
+        if let Some(text) = failure {
+            return Provisional { result: Some(Err(text)), unread };
+        }
+        let reply = match reply {
+            Ok(reply) => Some(reply),
+            Err(Stop::Error(text)) => Some(Frame::Error(text)),
+            Err(Stop::Unsupported) => Some(Frame::Error(UNSUPPORTED)),
+            Err(Stop::Standalone) => None,
+            Err(Stop::Fetch(keys)) => {
+                unread.extend(keys);
+                None
+            }
+        };
+        let result = reply.map(|reply| Ok(TxnResult { reply, written, published }));
+        Provisional { result, unread }
+    }
+}
+
+/// The keys and the memory that a batch has needed so far.
+#[derive(Default)]
+struct BatchSize {
+    keys: BTreeSet<Key>,
+    key_bytes: usize,
+    bytes: usize,
+}
+
+impl BatchSize {
+    /// Adds a transaction that was executed on the contents `before`.
+    fn add(&mut self, output: &TxnOutput, before: &KeyReads) {
+        let length_before = |key: &Key| {
+            before.get(key).and_then(|(datum, _)| datum.as_ref()).map_or(0, value_bytes)
+        };
+        for key in output.used.iter().chain(lacking(output)) {
+            if self.keys.insert(key.clone()) {
+                self.key_bytes += key.len();
+                self.bytes += length_before(key);
+            }
+        }
+        for (key, datum) in &output.changes {
+            self.bytes += value_bytes(datum).saturating_sub(length_before(key));
+        }
+        self.bytes += output.reply.as_ref().map_or(0, Frame::size);
+        let published = output.published.iter().map(|it| it.channel.len() + it.message.len());
+        self.bytes += published.sum::<usize>();
+    }
+
+    fn has_too_many_keys(&self) -> bool {
+        self.keys.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX
+    }
+}

@@ -1,0 +1,206 @@
+//! Leases: advisory locks with which the transactions of different nodes queue for contended keys.
+//!
+//! One node, the *lease manager*, grants leases in order of arrival. It is the first node of the
+//! ring that answers. A node repeats its request while it waits and while it holds the lease, and
+//! the manager drops a request that is no longer repeated. The manager's table is thus soft state:
+//! a new or restarted manager rebuilds it from the repeated requests.
+//!
+//! Safety does not depend on leases. After a fault two nodes may hold a lease on the same key, and
+//! their transactions then conflict and retry.
+
+use super::key_queues::{KeyQueues, QueueTicket};
+use crate::{
+    message::{AskLease, EndLease, LeaseState, Message, RpcId},
+    ring::NodeId,
+    time::Time,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// How many times a request is repeated within the timeout.
+const REPEATS_PER_TIMEOUT: u32 = 4;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaseEffect {
+    Send(NodeId, Message),
+    /// This node now holds the lease. `waited` is true if another request was ahead of it.
+    Granted {
+        id: RpcId,
+        waited: bool,
+    },
+}
+
+/// A lease that this node holds or waits for.
+#[derive(Debug)]
+struct OwnLease {
+    keys: Vec<u64>,
+    manager: NodeId,
+    /// When the manager last answered, or was first asked.
+    heard: Time,
+    waited: bool,
+    granted: bool,
+}
+
+/// The manager's entry for a lease.
+#[derive(Clone, Copy, Debug)]
+struct LeaseEntry {
+    ticket: QueueTicket,
+    /// When the request was last repeated.
+    heard: Time,
+}
+
+/// One node's part of the protocol: its own leases, and those that it manages.
+#[derive(Debug)]
+pub struct NodeLeases {
+    me: NodeId,
+    /// All nodes, in ring order.
+    nodes: Vec<NodeId>,
+    /// The silence after which a manager is replaced, or a request is dropped.
+    timeout: Duration,
+    last_id: RpcId,
+    own: BTreeMap<RpcId, OwnLease>,
+    /// Nodes that did not answer as the manager. Those of older versions never do.
+    silent: BTreeSet<NodeId>,
+    queues: KeyQueues<u64>,
+    entries: BTreeMap<(NodeId, RpcId), LeaseEntry>,
+    requesters: BTreeMap<QueueTicket, (NodeId, RpcId)>,
+    effects: Vec<LeaseEffect>,
+}
+
+impl NodeLeases {
+    /// The ids of this node's leases follow `first_id`.
+    #[must_use]
+    pub fn new(me: NodeId, nodes: Vec<NodeId>, timeout: Duration, first_id: RpcId) -> NodeLeases {
+        NodeLeases {
+            me,
+            nodes,
+            timeout,
+            last_id: first_id,
+            own: BTreeMap::new(),
+            silent: BTreeSet::new(),
+            queues: KeyQueues::default(),
+            entries: BTreeMap::new(),
+            requesters: BTreeMap::new(),
+            effects: Vec::new(),
+        }
+    }
+
+    /// Returns the effects of the calls since the last time, for the caller to execute.
+    pub fn take_effects(&mut self) -> Vec<LeaseEffect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// The time between calls of [`NodeLeases::tick`], or `None` while there is no lease.
+    #[must_use]
+    pub fn tick_interval(&self) -> Option<Duration> {
+        let is_idle = self.own.is_empty() && self.entries.is_empty();
+        (!is_idle).then(|| self.timeout / REPEATS_PER_TIMEOUT)
+    }
+
+    /// Requests a lease on the keys at these ring positions, and returns its id.
+    pub fn acquire(&mut self, now: Time, keys: Vec<u64>) -> RpcId {
+        self.last_id.n += 1;
+        let (rpc, manager) = (self.last_id, self.manager());
+        let lease =
+            OwnLease { keys: keys.clone(), manager, heard: now, waited: false, granted: false };
+        self.own.insert(rpc, lease);
+        self.send(now, manager, AskLease { rpc, keys });
+        rpc
+    }
+
+    /// Ends a lease, or withdraws the request for it.
+    pub fn release(&mut self, now: Time, rpc: RpcId) {
+        if let Some(lease) = self.own.remove(&rpc) {
+            self.send(now, lease.manager, EndLease { rpc });
+        }
+    }
+
+    pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
+        match message {
+            Message::AskLease(request) => self.enqueue(now, from, request),
+            Message::EndLease(EndLease { rpc }) => self.dequeue(now, (from, rpc)),
+            Message::LeaseState(answer) => self.answered(now, from, answer),
+            _ => {}
+        }
+    }
+
+    /// Repeats this node's requests, and drops the requests that other nodes no longer repeat.
+    pub fn tick(&mut self, now: Time) {
+        self.repeat_requests(now);
+        let expired = self.entries.iter().filter(|(_, it)| now.since(it.heard) > self.timeout);
+        for requester in expired.map(|(requester, _)| *requester).collect::<Vec<_>>() {
+            self.dequeue(now, requester);
+        }
+    }
+
+    fn manager(&self) -> NodeId {
+        self.nodes.iter().copied().find(|node| !self.silent.contains(node)).unwrap_or(self.me)
+    }
+
+    fn send(&mut self, now: Time, to: NodeId, message: impl Into<Message>) {
+        if to == self.me {
+            self.receive(now, to, message.into());
+        } else {
+            self.effects.push(LeaseEffect::Send(to, message.into()));
+        }
+    }
+
+    fn repeat_requests(&mut self, now: Time) {
+        if self.own.is_empty() {
+            return;
+        }
+        let unanswered = self.own.values().filter(|lease| now.since(lease.heard) > self.timeout);
+        self.silent.extend(unanswered.map(|lease| lease.manager).filter(|node| *node != self.me));
+        let manager = self.manager();
+        let mut messages: Vec<(NodeId, Message)> = Vec::new();
+        for (&rpc, lease) in &mut self.own {
+            if lease.manager != manager {
+                messages.push((lease.manager, EndLease { rpc }.into()));
+                (lease.manager, lease.heard) = (manager, now);
+            }
+            messages.push((manager, AskLease { rpc, keys: lease.keys.clone() }.into()));
+        }
+        // Probe the skipped nodes, so that all nodes agree on the manager again when one is back.
+        let probe = AskLease { rpc: RpcId { n: 0, ..self.last_id }, keys: Vec::new() };
+        let skipped = self.nodes.iter().take_while(|node| **node != manager);
+        messages.extend(skipped.map(|node| (*node, probe.clone().into())));
+        for (to, message) in messages {
+            self.send(now, to, message);
+        }
+    }
+
+    fn answered(&mut self, now: Time, from: NodeId, LeaseState { rpc, granted }: LeaseState) {
+        self.silent.remove(&from);
+        let Some(lease) = self.own.get_mut(&rpc).filter(|lease| lease.manager == from) else {
+            return;
+        };
+        lease.heard = now;
+        lease.waited |= !granted;
+        if granted && !std::mem::replace(&mut lease.granted, true) {
+            self.effects.push(LeaseEffect::Granted { id: rpc, waited: lease.waited });
+        }
+    }
+
+    fn enqueue(&mut self, now: Time, from: NodeId, AskLease { rpc, keys }: AskLease) {
+        let entry = self.entries.entry((from, rpc)).or_insert_with(|| {
+            let ticket = self.queues.push(keys.into_iter().collect());
+            self.requesters.insert(ticket, (from, rpc));
+            LeaseEntry { ticket, heard: now }
+        });
+        entry.heard = now;
+        let granted = self.queues.is_first(entry.ticket);
+        self.send(now, from, LeaseState { rpc, granted });
+    }
+
+    fn dequeue(&mut self, now: Time, requester: (NodeId, RpcId)) {
+        let Some(LeaseEntry { ticket, .. }) = self.entries.remove(&requester) else { return };
+        self.requesters.remove(&ticket);
+        for next in self.queues.remove(ticket) {
+            if let Some(&(node, rpc)) = self.requesters.get(&next) {
+                self.send(now, node, LeaseState { rpc, granted: true });
+            }
+        }
+    }
+}

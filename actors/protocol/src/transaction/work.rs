@@ -1,0 +1,106 @@
+//! Transaction work: the execution of one transaction on the keys that its attempt has read.
+
+use super::KEYS_MAX;
+use bytes::Bytes;
+use simpledynamo_data::{
+    commands::{
+        execution::{Execution, Publication, Stop},
+        key_source::{KeyReads, KeySource},
+    },
+    dispatch::{script::ListingRequest, table},
+    frame::Frame,
+    operation::{Command, Context},
+    value::{Datum, Key, WallMillis, database::Database},
+};
+use std::sync::Arc;
+
+/// A command that must take effect atomically.
+#[derive(Clone, Debug)]
+pub struct TxnRequest {
+    pub body: TxnBody,
+    /// The database that the command's keys refer to.
+    pub database: Database,
+    /// The stored keys that the command is known to need. It may discover more.
+    pub keys: Vec<Key>,
+    /// The size limits and entity types. The attempt sets the time.
+    pub context: Context,
+    /// The RNG seed, which is the same for all attempts.
+    pub seed: u64,
+}
+
+#[derive(Clone, Debug)]
+pub enum TxnBody {
+    /// A command's name and arguments.
+    Args(Vec<Bytes>),
+    /// A string or expiry operation on a stored key.
+    Operation(Key, Command),
+}
+
+impl TxnRequest {
+    /// Whether the command addresses an entity.
+    #[must_use]
+    pub fn is_for_entity(&self) -> bool {
+        let TxnBody::Args(args) = &self.body else { return false };
+        args.first().and_then(|name| table::find(name)).is_some_and(|spec| spec.group == "entity")
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct TxnWork {
+    pub request: Arc<TxnRequest>,
+    /// Whether the transaction has its batch to itself. Only then may it use a dedicated thread.
+    pub is_alone: bool,
+    /// The keys' contents after the earlier transactions of the batch, with their fingerprints.
+    pub(super) keys: Arc<KeyReads>,
+    pub(super) may_guess: bool,
+    pub(super) wall: WallMillis,
+}
+
+#[derive(Clone, Debug)]
+pub struct TxnOutput {
+    pub(super) reply: Result<Frame, Stop>,
+    pub(super) changes: Vec<(Key, Datum)>,
+    pub(super) published: Vec<Publication>,
+    /// The keys on which the result depends, including the guessed ones.
+    pub(super) used: Vec<Key>,
+    /// The keys that were not read, and that a script has assumed not to exist.
+    pub(super) guessed: Vec<Key>,
+}
+
+impl TxnOutput {
+    /// Whether a script exceeded its budget of steps. That is not known while it rests on guesses.
+    #[must_use]
+    pub fn exceeded_steps(&self) -> bool {
+        self.reply == Err(Stop::Standalone) && self.guessed.is_empty()
+    }
+
+    /// Whether a script has called `KEYS` or `SCAN`. The caller must list the keys and execute the
+    /// script again, before any later transaction of the same client.
+    pub(super) fn needs_listing(&self) -> bool {
+        let Err(Stop::Error(text)) = &self.reply else { return false };
+        ListingRequest::of(&Frame::Error(text.clone())).is_some()
+    }
+}
+
+impl TxnWork {
+    /// Runs the computation on this thread. A script may take up to `steps` steps.
+    #[must_use]
+    pub fn compute(&self, steps: u64) -> TxnOutput {
+        let TxnRequest { body, database, context, seed, .. } = &*self.request;
+        let exec = Execution::new(Context { wall: self.wall, ..*context }, *seed);
+        let source =
+            KeySource::new(Arc::clone(&self.keys), if self.may_guess { KEYS_MAX } else { 0 });
+        let mut exec = exec.reading(source).in_database(*database).with_steps(steps).publishing();
+        let reply = match body {
+            TxnBody::Args(args) => exec.execute(args),
+            TxnBody::Operation(key, command) => exec.apply(Database::of(key).1, command),
+        };
+        // A command that fails has no effect.
+        let (reply, changes, published) = match reply.and_then(|it| Ok((it, exec.changes()?))) {
+            Ok((reply, changes)) => (Ok(reply), changes, exec.published()),
+            Err(stop) => (Err(stop), Vec::new(), Vec::new()),
+        };
+        let (used, guessed) = (exec.loaded_keys().cloned().collect(), exec.guessed_keys().to_vec());
+        TxnOutput { reply, changes, published, used, guessed }
+    }
+}

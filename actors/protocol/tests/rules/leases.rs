@@ -1,0 +1,211 @@
+//! Leases on five simulated nodes. Without faults, leases on a key never overlap and are granted in
+//! order. With lost, duplicated and reordered messages and crashed nodes, no request waits forever.
+
+use simpledynamo_data::common::splitmix;
+use simpledynamo_protocol::{
+    message::{Message, RpcId},
+    ring::NodeId,
+    time::Time,
+    transaction::leases::{LeaseEffect, NodeLeases},
+};
+use std::{collections::BTreeSet, time::Duration};
+
+const NODES: u32 = 5;
+const KEYS: u64 = 4;
+/// All times are in milliseconds.
+const TIMEOUT: u64 = 200;
+const LATENCY_MAX: u64 = 5;
+/// A holder may outlast the timeout.
+const HOLD_MAX: u64 = 2 * TIMEOUT;
+const FAULTS_END: u64 = 10_000;
+/// By this time the nodes agree on the manager again, and leases from the faults have ended.
+const SETTLED: u64 = FAULTS_END + 5_000;
+const END: u64 = SETTLED + 5_000;
+/// The longest wait: for two leases of each other node, and for each node to time out twice.
+const WAIT_MAX: u64 = 2 * NODES as u64 * (HOLD_MAX + 2 * TIMEOUT);
+
+/// The rule that a negative control removes.
+#[derive(Clone, Copy, PartialEq)]
+enum Without {
+    Nothing,
+    /// The first node never drops a request.
+    Expiry,
+    /// The other nodes never replace a silent manager.
+    Failover,
+    /// A holder does not repeat its request.
+    Renewal,
+    /// A node that was silent is not probed.
+    Probes,
+}
+
+struct Request {
+    id: RpcId,
+    keys: BTreeSet<u64>,
+    since: u64,
+    /// When the holder releases the lease. `None` while it waits.
+    until: Option<u64>,
+}
+
+struct Node {
+    /// `None` while the node is down, or runs a version without leases.
+    leases: Option<NodeLeases>,
+    request: Option<Request>,
+    next_tick: u64,
+}
+
+struct Cluster {
+    rng: u64,
+    now: u64,
+    has_faults: bool,
+    without: Without,
+    nodes: Vec<Node>,
+    /// Messages with their arrival time, sender and receiver.
+    network: Vec<(u64, u32, NodeId, Message)>,
+}
+
+impl Cluster {
+    fn below(&mut self, bound: u64) -> u64 {
+        splitmix::next(&mut self.rng) % bound
+    }
+
+    fn is_faulty(&self) -> bool {
+        self.has_faults && self.now < FAULTS_END
+    }
+
+    fn start(&self, node: u32) -> Node {
+        let is_patient = match self.without {
+            Without::Expiry => node == 0,
+            Without::Failover => node > 0,
+            _ => false,
+        };
+        let timeout = Duration::from_millis(if is_patient { 2 * END } else { TIMEOUT });
+        let first_id = RpcId { incarnation: self.now, caller: 0, n: 0 };
+        let leases =
+            NodeLeases::new(NodeId(node), (0..NODES).map(NodeId).collect(), timeout, first_id);
+        Node { leases: Some(leases), request: None, next_tick: 0 }
+    }
+
+    /// Advances one node by a millisecond.
+    fn step(&mut self, at: u32) -> Result<(), String> {
+        let (now, index) = (self.now, at as usize);
+        let time = Time(now * 1_000);
+        if self.is_faulty() && self.below(3_000) == 0 {
+            let is_down = self.nodes[index].leases.is_none();
+            self.nodes[index] = self.start(at);
+            self.nodes[index].leases.take_if(|_| !is_down);
+        }
+        let keys = BTreeSet::from([self.below(KEYS), self.below(KEYS)]);
+        let wants_lease = now < END && self.below(20) == 0;
+        let arrived = self.network.extract_if(.., |(due, _, to, _)| *due <= now && to.0 == at);
+        let arrived: Vec<_> = arrived.collect();
+        let Node { leases: Some(leases), request, next_tick } = &mut self.nodes[index] else {
+            return Ok(());
+        };
+        for (_, from, _, message) in arrived {
+            leases.receive(time, NodeId(from), message);
+        }
+        match request {
+            None if wants_lease => {
+                let id = leases.acquire(time, keys.iter().copied().collect());
+                *request = Some(Request { id, keys, since: now, until: None });
+            }
+            Some(Request { id, until: Some(until), .. }) if *until <= now => {
+                leases.release(time, *id);
+                *request = None;
+            }
+            Some(Request { since, until: None, .. }) if now > *since + WAIT_MAX => {
+                return Err(format!("node {at} has waited since {since}"));
+            }
+            _ => {}
+        }
+        if *next_tick <= now && leases.tick_interval().is_some() {
+            leases.tick(time);
+            *next_tick = now + TIMEOUT / 4;
+        }
+        leases.take_effects().into_iter().try_for_each(|effect| self.apply(at, effect))
+    }
+
+    fn apply(&mut self, at: u32, effect: LeaseEffect) -> Result<(), String> {
+        let request = self.nodes[at as usize].request.as_ref();
+        let holds = request.is_some_and(|request| request.until.is_some());
+        match effect {
+            LeaseEffect::Send(_, Message::AskLease(ask))
+                if self.without == Without::Renewal && holds
+                    || self.without == Without::Probes && ask.keys.is_empty() => {}
+            LeaseEffect::Send(to, message) => {
+                let is_faulty = self.is_faulty();
+                let copies = if is_faulty { [0, 2, 1, 1, 1][self.below(5) as usize] } else { 1 };
+                for _ in 0..copies {
+                    let latency = if is_faulty { self.below(TIMEOUT) } else { LATENCY_MAX };
+                    self.network.push((self.now + latency, at, to, message.clone()));
+                }
+            }
+            LeaseEffect::Granted { id, .. } => {
+                assert_eq!(request.map(|request| request.id), Some(id));
+                self.check_grant(at)?;
+                let until = self.now + 1 + self.below(HOLD_MAX);
+                self.nodes[at as usize].request.as_mut().unwrap().until = Some(until);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_grant(&self, at: u32) -> Result<(), String> {
+        if self.has_faults && self.now < SETTLED {
+            return Ok(());
+        }
+        let own = self.nodes[at as usize].request.as_ref().unwrap();
+        let others = (0..NODES).filter(|other| *other != at);
+        let others = others.filter_map(|other| self.nodes[other as usize].request.as_ref());
+        for other in others.filter(|other| !other.keys.is_disjoint(&own.keys)) {
+            if other.until.is_some() {
+                return Err(format!("two holders at {}", self.now));
+            }
+            if other.since + LATENCY_MAX < own.since {
+                return Err(format!("a request of {} was overtaken", other.since));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs one random schedule. A node that is down when the faults end stays down.
+fn run(seed: u64, has_faults: bool, without: Without) -> Result<(), String> {
+    let (nodes, network) = (Vec::new(), Vec::new());
+    let mut cluster = Cluster { rng: seed, now: 0, has_faults, without, nodes, network };
+    cluster.nodes = (0..NODES).map(|node| cluster.start(node)).collect();
+    while cluster.now < END + WAIT_MAX + HOLD_MAX {
+        cluster.now += 1;
+        (0..NODES).try_for_each(|node| cluster.step(node))?;
+    }
+    let mut running = cluster.nodes.iter().filter_map(|node| node.leases.as_ref());
+    let is_idle = running.all(|leases| leases.tick_interval().is_none());
+    if is_idle { Ok(()) } else { Err("a lease remains at the end".into()) }
+}
+
+#[test]
+fn leases_are_exclusive_and_granted_in_order() {
+    for seed in 0..20 {
+        assert_eq!(run(seed, false, Without::Nothing), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn faults_block_no_request_and_leases_are_exclusive_again_afterwards() {
+    for seed in 0..100 {
+        assert_eq!(run(seed, true, Without::Nothing), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn each_rule_has_a_control_that_fails() {
+    for (without, has_faults, violation) in [
+        (Without::Expiry, true, "has waited"),
+        (Without::Failover, true, "has waited"),
+        (Without::Renewal, false, "two holders"),
+        (Without::Probes, true, "two holders"),
+    ] {
+        let mut violations = (0..200).filter_map(|seed| run(seed, has_faults, without).err());
+        assert!(violations.any(|found| found.contains(violation)), "{violation}");
+    }
+}

@@ -1,0 +1,162 @@
+//! Scripted keys: registers that answer immediately, for transaction tests with a fixed schedule.
+
+use bytes::Bytes;
+use simpledynamo_data::{
+    commands::execution::{STEPS_INLINE, STEPS_OFFLOADED},
+    dispatch::table,
+    frame::Frame,
+    operation::{TxnReply, TxnStep},
+    value::{
+        database::Database,
+        intent::{TxnId, is_tombstone_fingerprint},
+    },
+};
+use simpledynamo_protocol::{
+    command::{Command, Context, Reply, apply},
+    record::{Datum, Key},
+    time::{Now, Time},
+    transaction::{
+        BatchResult, KeyAnswer, Registers, TxnBody, TxnOutput, TxnRequest, TxnWork, execute, finish,
+    },
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    pin::pin,
+    sync::Arc,
+    task::{Context as Poller, Poll, Waker},
+};
+
+/// The transaction for a command, with the keys that the command declares.
+pub fn request(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
+    let (database, context) = (Database::ZERO, Context::new(0, 1 << 20));
+    let keys = table::find(&args[0]).unwrap().stored_keys(&args, database).into_iter().collect();
+    Arc::new(TxnRequest { body: TxnBody::Args(args), database, keys, context, seed })
+}
+
+/// Executes a transaction as a node does: with the small budget first.
+pub fn compute(work: &TxnWork) -> TxnOutput {
+    let output = work.compute(STEPS_INLINE);
+    if output.exceeded_steps() && work.is_alone { work.compute(STEPS_OFFLOADED) } else { output }
+}
+
+/// How a key's coordinator treats a tombstone's fingerprint (version and deletion time) in a vote.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub enum Fingerprints {
+    #[default]
+    Compared,
+    /// Negative control: only the version is compared.
+    Ignored,
+    /// The coordinator runs an older release, which refuses fingerprints.
+    Refused,
+}
+
+/// Answers a request in place of its key, or returns `None` to let the key answer.
+pub type Intercept = fn(&Scenario, &Key, &Command) -> Option<KeyAnswer>;
+
+#[derive(Default)]
+pub struct Scenario {
+    pub rows: RefCell<BTreeMap<Key, (Option<Datum>, u64)>>,
+    pub clock: Cell<u64>,
+    pub last_id: Cell<u64>,
+    pub fingerprints: Fingerprints,
+    /// Milliseconds that each round of requests takes.
+    pub latency: u64,
+    /// Attempts whose cleanup was scheduled.
+    pub scheduled: RefCell<Vec<TxnId>>,
+    /// Runs once, after the transaction's first reads.
+    pub after_reads: Cell<Option<fn(&Scenario)>>,
+    pub intercept: Option<Intercept>,
+    /// The name of each request, with its key.
+    pub requests: RefCell<Vec<(&'static str, Key)>>,
+    /// How many times any transaction was executed.
+    pub executions: Cell<usize>,
+}
+
+impl Scenario {
+    pub fn apply(&self, key: Key, command: &Command) -> Reply {
+        let mut rows = self.rows.borrow_mut();
+        let (datum, version) = rows.entry(key).or_default();
+        let context = Context { version: *version, ..Context::new(self.clock.get(), 1 << 20) };
+        let applied = apply(command, datum.as_ref(), context);
+        if let Some(next) = applied.next {
+            (*datum, *version) = (Some(next), *version + 1);
+        }
+        applied.reply
+    }
+
+    /// Commits and finishes one batch. Returns the replies to the requests that it has taken.
+    pub fn run_batch(&self, requests: &[Arc<TxnRequest>]) -> Vec<Frame> {
+        let task = pin!(async {
+            let BatchResult { results, committed } = execute(self, requests).await;
+            if let Some(committed) = committed {
+                finish(self, &committed).await;
+            }
+            results.into_iter().map(|it| it.map_or_else(Frame::Error, |it| it.reply)).collect()
+        });
+        let Poll::Ready(replies) = task.poll(&mut Poller::from_waker(Waker::noop())) else {
+            panic!("nothing here waits")
+        };
+        replies
+    }
+
+    fn answer(&self, key: Key, mut command: Command) -> KeyAnswer {
+        self.requests.borrow_mut().push((command.name(), key.clone()));
+        if let Some(answer) = self.intercept.and_then(|intercept| intercept(self, &key, &command)) {
+            return answer;
+        }
+        if let Command::Step(step) = &mut command
+            && let TxnStep::Vote { seen, intent } = &mut **step
+            && is_tombstone_fingerprint(*seen)
+            && !intent.txn.is_reservation()
+        {
+            match self.fingerprints {
+                Fingerprints::Compared => {}
+                Fingerprints::Ignored => *seen = 2,
+                Fingerprints::Refused => return KeyAnswer::Txn(TxnReply::No),
+            }
+        }
+        let Reply::Txn(reply) = self.apply(key, &command) else { panic!("{command}") };
+        KeyAnswer::Txn(*reply)
+    }
+}
+
+impl Registers for Scenario {
+    async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+        let answers =
+            commands.into_iter().map(|(key, command)| self.answer(key, command)).collect();
+        self.clock.set(self.clock.get() + self.latency);
+        if let Some(event) = self.after_reads.take() {
+            event(self);
+        }
+        answers
+    }
+
+    async fn compute(&self, work: TxnWork) -> TxnOutput {
+        self.executions.update(|count| count + 1);
+        compute(&work)
+    }
+
+    fn new_txn_id(&self) -> TxnId {
+        self.last_id.set(self.last_id.get() + 1);
+        TxnId(0, self.last_id.get())
+    }
+
+    async fn back_off(&self, tries: u32) -> bool {
+        tries < 10
+    }
+
+    async fn acquire_lease(&self, _: &[Key]) -> bool {
+        false
+    }
+
+    fn now(&self) -> Now {
+        Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
+    }
+
+    fn forget_later(&self, txn: TxnId, _: Vec<Key>) {
+        self.scheduled.borrow_mut().push(txn);
+    }
+
+    fn forget_soon(&self, _: TxnId, _: &[Key]) {}
+}

@@ -1,0 +1,83 @@
+//! Lease manager: the actor that runs a node's part of the [lease protocol](NodeLeases).
+
+use crate::{
+    bridge::BridgeSender,
+    common::clock::Clock,
+    flow::Cause,
+    messages::{AcquireLease, FromNode},
+};
+use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, WrapFuture};
+use simpledynamo_protocol::{
+    message::RpcId,
+    transaction::leases::{LeaseEffect, NodeLeases},
+};
+use std::collections::BTreeMap;
+use tokio::sync::oneshot;
+
+pub struct LeaseManager {
+    leases: NodeLeases,
+    clock: Clock,
+    bridge: BridgeSender,
+    /// This node's batches that wait for a lease.
+    waiting: BTreeMap<RpcId, oneshot::Sender<bool>>,
+    is_tick_scheduled: bool,
+}
+
+impl LeaseManager {
+    #[must_use]
+    pub fn new(leases: NodeLeases, clock: Clock, bridge: BridgeSender) -> LeaseManager {
+        LeaseManager { leases, clock, bridge, waiting: BTreeMap::new(), is_tick_scheduled: false }
+    }
+
+    fn apply_effects(&mut self, ctx: &mut Context<Self>) {
+        for effect in self.leases.take_effects() {
+            match effect {
+                LeaseEffect::Send(to, message) => {
+                    self.bridge.send(to, &message, Cause::NONE);
+                }
+                LeaseEffect::Granted { id, waited } => {
+                    if let Some(granted) = self.waiting.remove(&id) {
+                        // A batch that has ended releases its lease in any case.
+                        let _ = granted.send(waited);
+                    }
+                }
+            }
+        }
+        if let Some(interval) = self.leases.tick_interval().filter(|_| !self.is_tick_scheduled) {
+            self.is_tick_scheduled = true;
+            ctx.run_later(interval, |manager, ctx| {
+                manager.is_tick_scheduled = false;
+                manager.leases.tick(manager.clock.mono());
+                manager.apply_effects(ctx);
+            });
+        }
+    }
+}
+
+impl Actor for LeaseManager {
+    type Context = Context<Self>;
+}
+
+impl Handler<AcquireLease> for LeaseManager {
+    type Result = ();
+
+    fn handle(&mut self, request: AcquireLease, ctx: &mut Context<Self>) {
+        let id = self.leases.acquire(self.clock.mono(), request.keys);
+        self.waiting.insert(id, request.granted);
+        ctx.spawn(request.released.into_actor(self).map(move |_, manager, ctx| {
+            manager.waiting.remove(&id);
+            manager.leases.release(manager.clock.mono(), id);
+            manager.apply_effects(ctx);
+        }));
+        self.apply_effects(ctx);
+    }
+}
+
+impl Handler<FromNode> for LeaseManager {
+    type Result = ();
+
+    fn handle(&mut self, FromNode { from, message, .. }: FromNode, ctx: &mut Context<Self>) {
+        self.leases.receive(self.clock.mono(), from, message);
+        self.apply_effects(ctx);
+    }
+}

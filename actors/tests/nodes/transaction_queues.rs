@@ -1,0 +1,165 @@
+//! Contending transactions at all five nodes: none is refused for waiting, also while the lease
+//! manager or the holder of a lease crashes.
+
+use bytes::Bytes;
+use simpledynamo_actors::{
+    common::clock::Clock,
+    harness::{Config, Failure, Faults, Sim},
+    settings::Replication,
+    transaction::{AtomicCommand, Initiator, Transactions},
+};
+use simpledynamo_data::{exec_arguments, frame::Frame, value::database::Database};
+use simpledynamo_protocol::{
+    command::{Command, Context},
+    ring::NodeId,
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    time::Duration,
+};
+
+/// The nodes in ring order, so the first is the lease manager.
+const NODES: [u32; 5] = [5562, 5556, 5554, 5558, 5560];
+const CONTEXT: Context = Context::new(0, 1 << 20);
+
+/// The replies that the clients of each node have received.
+#[derive(Default)]
+struct Replies {
+    by_node: RefCell<BTreeMap<u32, Vec<Frame>>>,
+    is_stopped: Cell<bool>,
+}
+
+impl Replies {
+    fn all(&self) -> Vec<Frame> {
+        self.by_node.borrow().values().flatten().cloned().collect()
+    }
+}
+
+/// Starts `count` clients at a node. Each repeats `request` until the test stops it.
+fn start_clients<F: Future<Output = Frame>>(
+    t: &mut Sim,
+    (node, initiator): (u32, Initiator),
+    count: usize,
+    replies: &Rc<Replies>,
+    request: impl Fn(Transactions) -> F + Copy + 'static,
+) -> Result<(), Failure> {
+    let replies = Rc::clone(replies);
+    t.inside(NodeId(node), move |handle| async move {
+        let clock = Clock::with_wall(|| 1_000);
+        let transactions = Transactions::new(NodeId(node), handle.transactions, clock, initiator);
+        for _ in 0..count {
+            let (transactions, replies) = (transactions.clone(), Rc::clone(&replies));
+            tokio::task::spawn_local(async move {
+                while !replies.is_stopped.get() {
+                    let reply = request(transactions.clone()).await;
+                    replies.by_node.borrow_mut().entry(node).or_default().push(reply);
+                }
+            });
+        }
+        Some(())
+    })
+}
+
+/// Runs single-key commands as one transaction, and returns the reply to the first.
+async fn transact(transactions: Transactions, commands: &[[&str; 2]]) -> Frame {
+    let keys = commands.iter().map(|[_, key]| (*key).into()).collect();
+    let words = |words: &[&str; 2]| words.map(|word| Bytes::from(word.to_owned())).to_vec();
+    let args = exec_arguments(&[], &commands.iter().map(words).collect::<Vec<_>>());
+    let command =
+        AtomicCommand { args, database: Database::ZERO, keys, context: CONTEXT, keep: false };
+    let result = transactions.execute(command, |_| {}).await;
+    result.map_or_else(Frame::Error, |result| result.reply.into_parts().unwrap().remove(0))
+}
+
+/// Returns the numbers in the replies, sorted. Panics at an error.
+fn counts(replies: &[Frame]) -> Vec<i64> {
+    let count = |reply: &Frame| if let Frame::Int(n) = reply { *n } else { panic!("{reply:?}") };
+    let mut counts: Vec<_> = replies.iter().map(count).collect();
+    counts.sort_unstable();
+    counts
+}
+
+/// Makes each round of a transaction take long enough for those of other nodes to overlap it.
+fn slow_down(t: &mut Sim) {
+    for from in NODES {
+        for to in NODES.into_iter().filter(|to| *to != from) {
+            t.latency(from, to, Duration::from_millis(4)..Duration::from_millis(6));
+        }
+    }
+}
+
+fn contend(config: Config) -> Result<(Sim, Rc<Replies>), Failure> {
+    let (mut t, replies) = (config.start(), Rc::default());
+    slow_down(&mut t);
+    for node in NODES {
+        start_clients(&mut t, (node, Initiator::Clients), 8, &replies, |transactions| {
+            transact(transactions, &[["INCR", "a"], ["INCR", "b"], ["INCR", "c"]])
+        })?;
+    }
+    Ok((t, replies))
+}
+
+#[test]
+fn contending_nodes_get_equal_shares_and_no_error() -> Result<(), Failure> {
+    let (mut t, replies) = contend(Config::new(1))?;
+    t.advance(Duration::from_secs(6))?;
+    replies.is_stopped.set(true);
+    t.advance(Duration::from_secs(2))?;
+    let counts = counts(&replies.all());
+    assert_eq!(counts, (1..).take(counts.len()).collect::<Vec<_>>());
+    let shares: Vec<_> = replies.by_node.borrow().values().map(Vec::len).collect();
+    let is_fair = |share: &usize| *share >= counts.len() / 6;
+    assert!(counts.len() > 500 && shares.len() == 5 && shares.iter().all(is_fair), "{shares:?}");
+    Ok(())
+}
+
+#[test]
+fn a_crash_of_the_manager_or_of_a_holder_refuses_no_transaction() -> Result<(), Failure> {
+    for (seed, victim) in (0..).zip(NODES) {
+        let replication = [Replication::Quorum, Replication::Chain][usize::from(seed % 2 == 1)];
+        let (mut t, replies) = contend(Config { replication, ..Config::new(seed) })?;
+        // Crash the victim at a commit, while it still holds its lease.
+        let answered = || replies.by_node.borrow().get(&victim).map_or(0, Vec::len);
+        while answered() < 10 {
+            t.advance(Duration::from_millis(1))?;
+        }
+        t.crash(victim);
+        let before = replies.all().len();
+        t.advance(Duration::from_secs(3))?;
+        let counts = counts(&replies.all());
+        assert!(counts.len() > before + 100, "{victim}: {before}, then {}", counts.len());
+        assert!(counts.is_sorted_by(|a, b| a < b), "{victim}: a count was returned twice");
+    }
+    Ok(())
+}
+
+#[test]
+fn overlapping_readers_do_not_starve_a_writer() -> Result<(), Failure> {
+    let (mut t, reads, writes) = (Config::new(1).start(), Rc::default(), Rc::<Replies>::default());
+    slow_down(&mut t);
+    for node in NODES {
+        start_clients(
+            &mut t,
+            (node, Initiator::Clients),
+            1,
+            &reads,
+            move |transactions| async move {
+                transact(transactions, &[["INCR", &format!("own{node}")], ["GET", "flag"]]).await
+            },
+        )?;
+    }
+    t.advance(Duration::from_millis(200))?;
+    start_clients(&mut t, (NODES[1], Initiator::Program), 1, &writes, |transactions| async move {
+        let key = "flag".into();
+        let written =
+            transactions.execute_on_key(&key, Command::IncrBy(1), (CONTEXT, false), |_| {});
+        written.await.map_or_else(Frame::Error, |result| result.reply)
+    })?;
+    t.advance(Duration::from_secs(5))?;
+    let (reads, writes) = (counts(&reads.all()), counts(&writes.all()));
+    assert!(reads.len() > 20 && writes.len() > 5, "{} reads, writes {writes:?}", reads.len());
+    assert_eq!(writes, (1..).take(writes.len()).collect::<Vec<_>>());
+    Ok(())
+}
