@@ -132,9 +132,9 @@ fn shards_under_every_kind_of_fault_stay_linearizable() {
 }
 
 /// This seed delays one node by 45 ms for more than 3 s. The node stays in its chains, and
-/// transactions time out.
+/// contending transactions must wait for it without being refused.
 #[test]
-fn transactions_behind_a_slow_node_stay_atomic() {
+fn transactions_behind_a_slow_node_stay_atomic_and_are_not_refused() {
     let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let mut command = small_torture("0.02", 20_279);

@@ -4,15 +4,13 @@
 //! with two exceptions.
 //!
 //! A slow node that answers within the timeout remains the coordinator of its keys, and delays each
-//! step of a transaction on them. Transactions on the same keys run one at a time, so they can time
-//! out at any node.
+//! step of a transaction on them. Transactions on the same keys wait for each other, so their replies
+//! can be late at any node.
 //!
 //! With chain replication, a nearly full disk blocks writes at every node.
 
 use super::faults::Fault;
 
-/// The start of the error for a transaction that conflicted with others.
-const CONTENDED: &str = "BUSY not applied: other transactions ";
 /// The error text recorded when a transaction exceeds the reply timeout of a single-key command.
 pub(super) const LATE_REPLY: &str = "the reply to a transaction came late";
 
@@ -64,8 +62,7 @@ impl FaultLog {
     /// Whether the faults since `mark` explain this error from `node`.
     pub(super) fn explains(&self, error: &str, node: usize, mark: FaultMark) -> bool {
         let was_slow = self.since(mark).iter().any(|(_, fault)| *fault == Fault::Delay);
-        let has_waited = error.starts_with(CONTENDED) || error == LATE_REPLY;
-        self.disturbed(node, mark) || (was_slow && has_waited)
+        self.disturbed(node, mark) || (was_slow && error == LATE_REPLY)
     }
 }
 
@@ -73,6 +70,8 @@ impl FaultLog {
 mod tests {
     use super::*;
     use crate::cli::torture::faults::Directions;
+
+    const CONTENDED: &str = "BUSY not applied: other transactions ";
 
     #[test]
     fn fault_explains_only_operations_that_overlap_it() {
@@ -82,7 +81,7 @@ mod tests {
         log.begin(0, Fault::Delay);
         let during = log.mark();
         log.end();
-        for (error, node) in [("NOQUORUM", 0), (CONTENDED, 1), (LATE_REPLY, 1)] {
+        for (error, node) in [("NOQUORUM", 0), (LATE_REPLY, 1)] {
             assert!(log.explains(error, node, before) && log.explains(error, node, during));
             assert!(!log.explains(error, node, log.mark()), "{error}");
         }
@@ -92,7 +91,7 @@ mod tests {
     fn slow_node_explains_no_other_error_of_its_peers() {
         let mut log = FaultLog::default();
         log.begin(0, Fault::Delay);
-        for error in ["NOQUORUM", "UNKNOWN", "BUSY not applied", "connection: no answer in time"] {
+        for error in ["NOQUORUM", "UNKNOWN", CONTENDED, "connection: no answer in time"] {
             assert!(!log.explains(error, 1, log.mark()), "{error}");
         }
     }

@@ -60,8 +60,8 @@ const PROGRESS: Duration = Duration::from_millis(500);
 
 pub(super) const CAVEATS: &str = "\
 An error is expected if the client's node was disturbed during the operation. While a node is
-slow, a multi-key transaction may also get BUSY or a late reply at any node. With chains, writes
-may fail at any node while a disk is nearly full.
+slow, a multi-key transaction may also get a late reply at any node. With chains, writes may fail
+at any node while a disk is nearly full.
 
 The history is checked in slices of 20,000 operations on fresh keys, so memory stays bounded.
 `dynamo check` can check a file from --record again.
