@@ -147,9 +147,9 @@ impl<'a> TxnBatch<'a> {
                 .into_iter()
                 .map_while(|txn| txn.result.filter(|_| txn.unread.iter().all(was_right)))
                 .collect();
-            // Advance the time, so that a script never sees a time before the writes that it reads.
-            // Do not advance it for absent keys: a script that derives a key's name from the time
-            // must get the same name when it is run again.
+            // If a key was found, the next execution gets a new time, so that a script never sees a
+            // time before the writes that it reads. Otherwise the time stays, or a script that
+            // derives a key's name from the time would need another key in each execution.
             if found.keys().any(exists) {
                 wall = registers.now().wall;
             }

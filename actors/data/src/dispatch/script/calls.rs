@@ -132,7 +132,7 @@ impl<'a> Commands<'a> {
     }
 }
 
-/// Whether a script's command counts as a write. As in Redis, all replicated commands do.
+/// Whether a script's command counts as a write. As in Redis, `PFCOUNT` and publishing count too.
 fn writes(spec: &CommandSpec<CommandHandler>) -> bool {
     spec.has("write") || matches!(spec.name, "pfcount" | "publish" | "spublish")
 }
