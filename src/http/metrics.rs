@@ -98,7 +98,7 @@ fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.counter("dynamo_hedges_total", help, status.requests.hedges);
     out.gauge(
         "dynamo_coordinators",
-        "Keys that this node is coordinating.",
+        "Coordinator actors at this node, including idle ones.",
         status.requests.coordinators,
     );
     let help = "Rounds started, by kind: read, fast (a write in one round trip), prepare (a write \

@@ -15,6 +15,7 @@
 //! | `store.log/` | the commit log |
 //! | `store.end` | the end mark: the number of the last acknowledged commit |
 //! | `store.damaged-N/`, `store.damaged-N.log/` | a damaged store that incarnation N set aside; only [`Restore`] reads it |
+//! | `store.damaged-N.restored` | an empty file, written by `dynamo restore-store` once it has restored that store |
 //!
 //! Reads may see a batch shortly before `commit` returns, but never before it is durable (with
 //! [`Durability::Os`]: before it is in the page cache).
