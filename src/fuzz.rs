@@ -67,9 +67,10 @@ pub fn stored_records(bytes: &[u8]) {
     storage::fuzz(key, value);
 }
 
-/// Fuzzes the decoders of collections, of `DUMP` payloads, and of replies from other nodes.
+/// Fuzzes the decoders of collections, pages, `DUMP` payloads, and replies from other nodes.
 pub fn contents(bytes: &[u8]) {
     data::types::fuzz(bytes);
+    data::fuzz::pages(bytes);
     data::rdb::fuzz(bytes);
     data::frame::fuzz(bytes);
 }

@@ -189,7 +189,8 @@ mod tests {
             let content = KeyData::Text((&value[..]).into());
             let mut live = LiveKey { content, expires_at: (number % 2 == 0).then_some(5) };
             let mut keys = FragmentWriter::default();
-            keys.add(Database::new(usize::from(number % 3)).unwrap(), &[number], &mut live);
+            keys.add(Database::new(usize::from(number % 3)).unwrap(), &[number], &mut live)
+                .unwrap();
             let (bytes, keys) = keys.end();
             writer.add(&KeysPage { bytes, keys }).unwrap();
         }

@@ -94,7 +94,13 @@ impl KeySender {
             counts.fail(&key, TOO_LARGE);
             return true;
         }
-        let dump = Bytes::from(rdb::dump_within(&mut content, self.value_bytes));
+        let dump = match rdb::dump_within(&mut content, self.value_bytes) {
+            Ok(dump) => Bytes::from(dump),
+            Err(error) => {
+                counts.fail(&key, &error.to_string());
+                return true;
+            }
+        };
         // A node would treat a longer payload as a protocol error, and close the connection.
         if dump.len() > VALUE_BYTES_MAX.max(2 * self.value_bytes) {
             counts.fail(&key, TOO_LARGE);
@@ -120,9 +126,14 @@ impl KeySender {
 /// names of its pending entries. In memory it can be far smaller, because equal strings are shared.
 fn shared_bytes(content: &KeyData) -> usize {
     let KeyData::Stream(stream) = content else { return 0 };
-    let fields = stream.range(..).flat_map(|(_, fields)| fields);
-    let pending = stream.groups().flat_map(|(_, group)| group.pending(..));
-    fields.chain(pending.map(|(_, delivery)| &delivery.consumer)).map(Bytes::len).sum()
+    // A decoded stream is packed, so these reads cannot fail.
+    let mut sizes =
+        stream.map_all(|_, fields| fields.iter().map(Bytes::len).sum()).unwrap_or_default();
+    for (_, group) in stream.groups().unwrap_or_default() {
+        let consumers = stream.consumers(group).unwrap_or_default();
+        sizes.extend(consumers.iter().map(|(name, consumer)| name.len() * consumer.pending()));
+    }
+    sizes.into_iter().sum()
 }
 
 impl KeyReceiver {

@@ -1,5 +1,5 @@
-//! Command fuzzing: invariants of arbitrary command sequences, for a fuzz target and a property
-//! test.
+//! Fuzzing: invariants of arbitrary command sequences and of arbitrary pages, for fuzz targets and
+//! property tests.
 
 use crate::{
     commands::execution::{Execution, Stop},
@@ -7,11 +7,18 @@ use crate::{
     frame::Protocol,
     operation::Context,
     rdb,
-    types::KeyData,
-    value::{Datum, Key},
+    types::{
+        LiveKey,
+        tree::{PageSource, Paging},
+    },
+    value::{
+        CollectionType, Datum, Key, Value, packed,
+        page::{PageName, TreeNode},
+        root::PagedRoot,
+    },
 };
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 /// A small value size limit, so that commands reach it.
@@ -20,9 +27,10 @@ const STEPS: u64 = 20_000;
 /// Commands that run other commands, and so may fail after some writes.
 const EXECUTE_OTHERS: [&str; 5] = ["eval", "eval_ro", "evalsha", "evalsha_ro", "exec"];
 
-/// Executes one command per line. An unknown command name is mapped to a known one.
+/// Executes one command per line, on packed and on paged collections. An unknown command name is
+/// mapped to a known one.
 pub fn commands(bytes: &[u8]) {
-    let mut store = BTreeMap::new();
+    let (mut packed, mut paged) = (BTreeMap::new(), BTreeMap::new());
     for line in bytes.split(|byte| *byte == b'\n') {
         let mut args: Vec<Bytes> =
             line.split(|byte| *byte == b' ').map(Bytes::copy_from_slice).collect();
@@ -32,12 +40,13 @@ pub fn commands(bytes: &[u8]) {
                 TABLE.get(name.iter().map(|byte| usize::from(*byte)).sum::<usize>() % TABLE.len());
             *name = any.map_or("ping", |spec| spec.name).into();
         }
-        execute(&args, &mut store);
+        execute(&args, &mut packed, None);
+        execute(&args, &mut paged, Some(&Paging::TINY));
     }
 }
 
-fn execute(args: &[Bytes], store: &mut BTreeMap<Key, Datum>) {
-    let context = Context::new(1_000_000, VALUE_BYTES_MAX);
+fn execute(args: &[Bytes], store: &mut BTreeMap<Key, Datum>, paging: Option<&'static Paging>) {
+    let context = Context { paging, ..Context::new(1_000_000, VALUE_BYTES_MAX) };
     let mut exec = Execution::new(context, 7).with_steps(STEPS).publishing();
     for key in KEYS {
         exec.load(key.into(), store.get(&Key::from(key)).cloned(), 1);
@@ -58,16 +67,15 @@ fn execute(args: &[Bytes], store: &mut BTreeMap<Key, Datum>) {
             let nothing = changes.as_ref().is_ok_and(Vec::is_empty);
             assert!(!is_simple || nothing, "{args:?} fails with {text:?} and changes {changes:?}");
         }
-        Err(Stop::Fetch(_) | Stop::Standalone | Stop::Unsupported) => return,
+        Err(Stop::Fetch(_) | Stop::Pages(_) | Stop::Standalone | Stop::Unsupported) => return,
     }
     for (key, datum) in changes.unwrap_or_default() {
-        if let Datum::Packed { kind, value, .. } = &datum {
-            let mut content = KeyData::Packed(*kind, value.clone());
-            let dumped = Bytes::from(rdb::dump(&mut content));
-            let restored = rdb::restore(&dumped).map(|mut content| rdb::dump(&mut content));
+        if let Some(LiveKey { mut content, .. }) = LiveKey::of(&datum) {
+            let dumped = rdb::dump(&mut content);
+            let restored = rdb::restore(&dumped.clone().unwrap_or_default().into());
             assert_eq!(
-                restored.as_deref(),
-                Ok(&*dumped),
+                restored.map(|mut content| rdb::dump(&mut content)),
+                Ok(dumped),
                 "{args:?} stores a value that does not survive DUMP and RESTORE"
             );
         }
@@ -75,9 +83,64 @@ fn execute(args: &[Bytes], store: &mut BTreeMap<Key, Datum>) {
     }
 }
 
+/// Pages that are addressed by their numbers alone.
+#[derive(Debug)]
+struct NumberedPages(Vec<Option<Arc<TreeNode>>>);
+
+impl PageSource for NumberedPages {
+    fn page(&self, _: &Key, name: PageName) -> Option<Arc<TreeNode>> {
+        self.0.get(usize::try_from(name.number).ok()?)?.clone()
+    }
+}
+
+/// Commands that read and change each tree of a type.
+const PAGE_COMMANDS: [(CollectionType, &str); 5] = [
+    (CollectionType::List, "dump k|lindex k 3|lrem k -2 a|rpush k a|lpop k 2|ltrim k 1 -2"),
+    (CollectionType::Set, "dump k|sscan k 9|sadd k a|spop k 2|srem k a"),
+    (CollectionType::Hash, "dump k|hscan k 9|hrandfield k|hset k a 1|hdel k a"),
+    (CollectionType::SortedSet, "dump k|zscan k 9|zrank k a|zadd k 1 a|zcount k (0 5|zpopmax k 2"),
+    (
+        CollectionType::Stream,
+        "dump k|xinfo stream k full|xadd k maxlen 3 * f v|xreadgroup group g c streams k >|\
+         xautoclaim k g d 0 0|xpending k g|xack k g 1-0|xgroup destroy k g",
+    ),
+];
+
+/// Decodes a page, or a packed list of a root and its pages. Each node has only one encoding, and
+/// no command panics, however inconsistent the trees are.
+pub fn pages(bytes: &[u8]) {
+    let decode = |bytes: &[u8]| {
+        let page = TreeNode::decode_page(&bytes.into())?;
+        assert!(*page.encode() == *bytes, "a page has two encodings");
+        Some(Arc::new(page))
+    };
+    decode(bytes);
+    let parts = packed::unpack(&bytes.into()).unwrap_or_default();
+    let [encoded, pages @ ..] = &parts[..] else { return };
+    let source = Rc::new(NumberedPages(pages.iter().map(|page| decode(page)).collect()));
+    let encoded = Value::from(&encoded[..]);
+    let Some(root) = PagedRoot::decode(&encoded).map(Arc::new) else { return };
+    assert!(root.encode() == encoded, "a root has two encodings");
+    // Links that share pages can describe a tree of any size.
+    if root.bytes() > 16 * VALUE_BYTES_MAX {
+        return;
+    }
+    let context = Context { paging: Some(&Paging::TINY), ..Context::new(1_000, VALUE_BYTES_MAX) };
+    for (kind, lines) in PAGE_COMMANDS {
+        let mut exec = Execution::new(context, 7).with_pages(source.clone());
+        let datum = Datum::Paged { kind, root: Arc::clone(&root), expires_at: None };
+        exec.load("k".into(), Some(datum), 1);
+        for line in lines.split('|') {
+            let _ = exec.execute(&line.split(' ').map(Bytes::from).collect::<Vec<_>>());
+        }
+        let _ = exec.changes();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{types::tree::tests::TestRng, value::page::PageStamp};
     use proptest::{collection::vec, prelude::*, sample::select};
 
     const WORDS: &str = "a b c a b c 0 1 2 -1 3 -2 7 10 1.5 x y z xx (1 [x - + * $ > = ~ -inf +inf nan \
@@ -138,6 +201,32 @@ mod tests {
     fn lines() -> impl Strategy<Value = Vec<u8>> {
         let line = prop_oneof![3 => valid_command(), 1 => random_command()];
         vec(line, 1..20).prop_map(|lines| lines.join("\n").into_bytes())
+    }
+
+    #[test]
+    fn no_command_panics_on_damaged_pages() {
+        let mut store = BTreeMap::new();
+        let adds = "rpush a N|sadd a N|hset a N N|zadd a N N|xadd a N f v";
+        let rng = &mut TestRng(1);
+        for add in adds.split('|') {
+            let adds = (1..25).map(|number| add.replace('N', &number.to_string()));
+            let group = ["xgroup create a g 0", "xreadgroup group g c count 9 streams a >"];
+            for line in adds.chain(group.map(String::from)) {
+                let args: Vec<_> = line.split(' ').map(|word| word.to_owned().into()).collect();
+                execute(&args, &mut store, Some(&Paging::TINY));
+            }
+            let (_, mut datum) = store.pop_first().unwrap();
+            let sealed = datum.seal(PageStamp { round: 1, node: 1, version: 1 });
+            let mut parts = vec![datum.roots()[0].encode()];
+            parts.extend(sealed.into_iter().map(|(_, page)| page));
+            let valid = packed::pack(&parts);
+            for _ in 0..600 {
+                let (mut damaged, any) = (valid.to_vec(), rng.below(256) as u8);
+                let byte = &mut damaged[rng.below(valid.len())];
+                *byte = rng.pick(&[0, 1, any, byte.wrapping_add(1), byte.wrapping_sub(1)]);
+                pages(&damaged);
+            }
+        }
     }
 
     proptest! {

@@ -15,8 +15,8 @@
 //! | `frame` | RESP2 and RESP3 replies |
 //! | `entity` | the internal commands that address entities and jobs |
 //! | [`operation`] | commands and replies as nodes send them; string operations |
-//! | `types` | list, set, sorted set, hash, stream and entity |
-//! | [`value`] | keys, stored values, transaction intents, numbered databases |
+//! | `types` | list, set, sorted set, hash, stream and entity; the B+tree of large collections |
+//! | [`value`] | keys, stored values, pages, transaction intents, numbered databases |
 //! | `common` | argument parsing, numbers, glob patterns, an RNG |
 
 #[doc(hidden)]

@@ -303,7 +303,10 @@ impl AntiEntropy {
 async fn recover(replica: Addr<Replica>, transactions: Transactions, key: Key) -> Option<()> {
     let locked = async || match replica.send(LocalGet { key: key.clone() }).await.ok()??.datum {
         Datum::Locked(locked) => Some(locked),
-        Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => None,
+        Datum::Live { .. }
+        | Datum::Packed { .. }
+        | Datum::Paged { .. }
+        | Datum::Tombstone { .. } => None,
     };
     let before: BTreeSet<_> = locked().await?.txns().collect();
     tokio::time::sleep(ABANDONED_AFTER).await;

@@ -157,12 +157,13 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
         BorrowedDatum::Locked(locked) => locked.datum.due_at(),
         BorrowedDatum::Live { .. }
         | BorrowedDatum::Packed { .. }
+        | BorrowedDatum::Paged { .. }
         | BorrowedDatum::Tombstone { .. } => None,
     };
     let (expires_at, deleted_at) = match listed.datum {
-        BorrowedDatum::Live { expires_at, .. } | BorrowedDatum::Packed { expires_at, .. } => {
-            (expires_at, None)
-        }
+        BorrowedDatum::Live { expires_at, .. }
+        | BorrowedDatum::Packed { expires_at, .. }
+        | BorrowedDatum::Paged { expires_at, .. } => (expires_at, None),
         BorrowedDatum::Tombstone { at } => (None, Some(at)),
         BorrowedDatum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
@@ -212,6 +213,7 @@ enum BorrowedDatum<'a> {
     Tombstone { at: WallMillis },
     Packed { _kind: CollectionType, _value: &'a [u8], expires_at: Option<WallMillis> },
     Locked(Box<LockedKey>),
+    Paged { _kind: CollectionType, _root: &'a [u8], expires_at: Option<WallMillis> },
 }
 
 /// Returns the value with its checksum filled in.
@@ -295,6 +297,7 @@ pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use simpledynamo_data::value::root::PagedRoot;
     use simpledynamo_protocol::{
         command::Reply,
         record::{
@@ -361,7 +364,9 @@ mod tests {
         let key = row_key(b"k");
         let kind = CollectionType::Hash;
         let packed = Datum::Packed { kind, value: Value::from("hello"), expires_at: Some(5) };
-        for record in [live(), record(Datum::Tombstone { at: 9 }), record(packed)] {
+        let root = PagedRoot { header: Value::from("h"), trees: vec![Default::default()] };
+        let paged = Datum::Paged { kind, root: root.into(), expires_at: Some(6) };
+        for record in [live(), record(Datum::Tombstone { at: 9 }), record(packed), record(paged)] {
             let ListedRow { row, due_at } =
                 decode_listed(&key, &encode(&key, b"k", &record).unwrap()).unwrap();
             assert_eq!(due_at, record.datum.due_at());

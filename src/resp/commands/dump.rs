@@ -36,7 +36,7 @@ async fn page(executor: &Executor, request: ExportKeys) -> Result<Frame, Failure
     for (key, datum) in chosen {
         if let Some(mut live) = LiveKey::of(&datum) {
             let (database, name) = Database::of(&key);
-            found.add(database, name, &mut live);
+            found.add(database, name, &mut live).map_err(|error| format!("ERR {error}"))?;
         }
     }
     let reads = stream::iter(needs_quorum_read).map(|key| read(executor, key));

@@ -148,7 +148,9 @@ impl Executor {
             Err(Stop::Error(text)) => Err(text),
             Err(Stop::Fetch(keys)) => self.execute_atomically(args, keys).await,
             Err(Stop::Unsupported) => Err("ERR this node does not support the command".into()),
-            Err(Stop::Standalone) => self.execute_atomically(args, Vec::new()).await,
+            Err(Stop::Standalone | Stop::Pages(_)) => {
+                self.execute_atomically(args, Vec::new()).await
+            }
         }
     }
 }

@@ -64,8 +64,15 @@ pub(super) fn check_reply(
 }
 
 pub(crate) fn stored_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
-    let stored = exec.get(key)?.map(|live| live.content.store(None));
-    Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))
+    Ok(exec.get(key)?.map_or(0, |live| live.content.stored_bytes()))
+}
+
+/// Like [`stored_bytes`], for a command that processes all of a packed collection, but usually only
+/// some pages of a paged one.
+pub(crate) fn searched_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
+    const PAGED_BYTES_MAX: usize = 64 * 1024;
+    let is_paged = exec.get(key)?.is_some_and(|live| live.content.is_paged());
+    Ok(stored_bytes(exec, key)?.min(if is_paged { PAGED_BYTES_MAX } else { usize::MAX }))
 }
 
 /// Fails if repetitions in `keys` would make a command process too many bytes again. Meant for

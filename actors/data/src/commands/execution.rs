@@ -1,8 +1,9 @@
 //! Command execution: an in-memory working set of keys that commands read and change.
 //!
 //! The caller loads the keys, or provides a [`KeySource`]. A command that needs another key stops
-//! with [`Stop::Fetch`], and the caller fetches that key and starts over. Nothing is stored here:
-//! [`Execution::changes`] returns the writes at the end.
+//! with [`Stop::Fetch`], and the caller fetches that key and starts over. [`Stop::Pages`] does the
+//! same for the pages of a large collection. Nothing is stored here: [`Execution::changes`] returns
+//! the writes at the end.
 //!
 //! An execution runs either *inline*, on a thread that also serves other requests, or *offloaded*
 //! to a dedicated thread, where scripts get a larger budget.
@@ -13,8 +14,11 @@ use crate::{
     common::{args::Failure, splitmix},
     frame::Frame,
     operation::{self, Command, Context, WRONG_TYPE},
-    types::{Collection, KeyData, LiveKey},
-    value::{Datum, Key, Value, WallMillis, database::Database},
+    types::{
+        self, Collection, KeyData, LiveKey,
+        tree::{PageSource, Pager, Paging, TreeError, TreeResult},
+    },
+    value::{Datum, Key, Value, WallMillis, database::Database, page::PageName},
 };
 use bytes::Bytes;
 use std::{
@@ -34,12 +38,24 @@ pub enum Stop {
     /// The caller must load these keys and start over. They include the database prefix if the
     /// execution has a selected database.
     Fetch(Vec<Key>),
+    /// The caller must add these pages to its page source and start over. Each key is named as it
+    /// was loaded.
+    Pages(Vec<(Key, PageName)>),
     /// This node does not know the entity type or message.
     Unsupported,
     /// The client's node must execute the command as a transaction of its own. The cause is a
     /// script or entity handler that exceeds its budget, or a command that publishes or needs to
     /// know its database.
     Standalone,
+}
+
+impl From<TreeError> for Stop {
+    fn from(error: TreeError) -> Stop {
+        match error {
+            TreeError::Missing(pages) => Stop::Pages(pages.into_iter().collect()),
+            TreeError::Corrupt => format!("ERR {error}").into(),
+        }
+    }
 }
 
 impl From<Failure> for Stop {
@@ -101,6 +117,7 @@ pub struct Execution {
     published: Option<Vec<Publication>>,
     /// The ACL user of scripts. `None` allows everything.
     user: Option<Rc<ScriptUser>>,
+    pages: Option<Rc<dyn PageSource>>,
 }
 
 /// The script budget on a thread that also serves other requests, in steps: about 10 ms.
@@ -115,6 +132,8 @@ pub(crate) const OUTPUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(crate) const KEY_MEMORY_MAX: usize = 128 * 1024 * 1024;
 /// Estimated memory overhead of one element of a decoded collection, in bytes.
 const ELEMENT_BYTES: usize = 48;
+/// Estimated memory of unsealed tree nodes, per byte of their encoding.
+const NODE_OVERHEAD: usize = 4;
 
 #[derive(Debug)]
 struct KeySlot {
@@ -133,6 +152,9 @@ impl KeySlot {
     fn update_memory(&mut self) -> isize {
         let memory = self.now.as_ref().map_or(0, |live| match &live.content {
             KeyData::Text(value) | KeyData::Packed(_, value) => value.len(),
+            KeyData::Paged(_, root, _) => root.unsealed_bytes() * NODE_OVERHEAD,
+            // The pages of a collection are in the source, so only its changes count.
+            opened if opened.is_paged() => opened.store(None).size() * NODE_OVERHEAD,
             KeyData::List(list) => list.len() * ELEMENT_BYTES,
             KeyData::Set(set) => set.len() * ELEMENT_BYTES,
             KeyData::SortedSet(set) => set.len() * 2 * ELEMENT_BYTES,
@@ -162,6 +184,7 @@ impl Execution {
             aborted: None,
             published: None,
             user: None,
+            pages: None,
         }
     }
 
@@ -175,6 +198,12 @@ impl Execution {
     #[must_use]
     pub fn publishing(self) -> Execution {
         Execution { published: Some(Vec::new()), ..self }
+    }
+
+    /// Sets the source of pages for the keys that are loaded afterwards.
+    #[must_use]
+    pub fn with_pages(self, source: Rc<dyn PageSource>) -> Execution {
+        Execution { pages: Some(source), ..self }
     }
 
     /// Selects a database. Keys must then be loaded under their stored names, with its prefix.
@@ -295,8 +324,12 @@ impl Execution {
 
     pub fn load(&mut self, key: Key, before: Option<Datum>, version: u64) {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
-        let now = live.and_then(LiveKey::of);
-        self.key_memory += before.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
+        let pager = || {
+            let paging = *self.context.paging.unwrap_or(&Paging::DEFAULT);
+            Rc::new(Pager { key: key.clone(), source: self.pages.clone(), paging })
+        };
+        let now = live.and_then(|datum| LiveKey::with_pager(datum, pager));
+        self.key_memory += before.as_ref().map_or(0, Datum::size);
         self.keys.insert(
             key,
             KeySlot { version, before, now, written: false, replaced: false, memory: 0 },
@@ -386,7 +419,10 @@ impl Execution {
     }
 
     /// Replaces or deletes a key. Returns the old value.
-    pub fn put(&mut self, key: &[u8], next: Option<LiveKey>) -> Result<Option<LiveKey>, Stop> {
+    pub fn put(&mut self, key: &[u8], mut next: Option<LiveKey>) -> Result<Option<LiveKey>, Stop> {
+        if let Some(live) = next.as_mut().filter(|live| live.content.is_paged()) {
+            live.content.move_to(&self.stored(key))?;
+        }
         let slot = self.slot(key)?;
         slot.written = true;
         let next = next.filter(|live| !live.content.is_empty_collection());
@@ -459,6 +495,19 @@ impl Execution {
         Ok(result)
     }
 
+    /// Like [`Execution::write`], for a change that may read pages.
+    pub fn try_write<T: Collection, R>(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(&mut T) -> TreeResult<R>,
+    ) -> Result<R, Stop> {
+        self.write(key, change)?.map_err(|error| match Stop::from(error) {
+            // A transaction or script would continue after the error, and commit half a change.
+            Stop::Error(reason) => self.abort(reason),
+            stop => stop,
+        })
+    }
+
     /// Applies a string or expiry operation. Such operations never read a collection's elements, so
     /// they are given an empty collection of the same type.
     pub fn apply(&mut self, key: &[u8], command: &Command) -> CommandResult {
@@ -481,7 +530,7 @@ impl Execution {
                 self.put(key, Some(LiveKey { content: KeyData::Text(value), expires_at }))?;
             }
             Some(Datum::Locked(_)) => {}
-            Some(Datum::Packed { expires_at, .. }) => {
+            Some(Datum::Packed { expires_at, .. } | Datum::Paged { expires_at, .. }) => {
                 if let Some(live) = &mut slot.now {
                     live.expires_at = expires_at;
                     slot.written = true;
@@ -511,18 +560,14 @@ impl Execution {
                 Some(_) => None,
             };
             let is_write = |next: &Datum| slot.replaced || Some(next) != slot.before.as_ref();
-            let Some(next) = next.filter(is_write) else { continue };
-            let bytes = next.value().map_or(0, |value| value.len());
-            if bytes > max {
-                let kind = next.kind_name();
-                return Err(format!(
-                    "ERR the {kind} would have {bytes} bytes: the largest value has {max} (limits.value_bytes)"
-                )
-                .into());
+            let Some(mut next) = next.filter(is_write) else { continue };
+            if let Some(paging) = self.context.paging {
+                next = types::page_if_large(next, paging, max);
             }
+            check_size(&next, max)?;
             // Copies of a collection share memory until they are encoded here, so only now does
             // their total size show.
-            total += bytes;
+            total += next.size();
             if has_script && total > KEY_MEMORY_MAX {
                 return Err(format!(
                     "ERR the script would store more than {} MiB, so it had no effect",
@@ -534,4 +579,20 @@ impl Execution {
         }
         Ok(changes)
     }
+}
+
+/// Fails if a value, or one element of a paged collection, has more than `max` bytes.
+fn check_size(datum: &Datum, max: usize) -> Result<(), Stop> {
+    let (part, bytes) = match datum {
+        Datum::Paged { root, .. } => ("an element of ", root.largest_element()),
+        other => ("", other.size()),
+    };
+    if bytes <= max {
+        return Ok(());
+    }
+    let kind = datum.kind_name();
+    Err(format!(
+        "ERR {part}the {kind} would have {bytes} bytes: the largest value has {max} (limits.value_bytes)"
+    )
+    .into())
 }

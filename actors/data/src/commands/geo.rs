@@ -1,11 +1,12 @@
 //! Geospatial commands. A location is a sorted set member whose score is a
 //! [geohash](super::geohash).
 //!
-//! A search scans all members. The value size limit keeps that within a few milliseconds.
+//! A search scans all members of a packed set. In a paged set it scans the geohash cells that cover
+//! its area.
 
 use super::{
     SLOW_READ, SLOW_WRITE, arity_error,
-    geohash::Coordinates,
+    geohash::{Coordinates, HASHES},
     sets::put,
     sorted_sets::{ZaddOptions, zadd_events, zadd_with},
 };
@@ -21,11 +22,17 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::SortedSet,
+    types::{
+        Bound, SortedSet,
+        tree::{TreeResult, try_each, try_map},
+    },
 };
 use bytes::Bytes;
+use std::ops::Range;
 
 const GROUP: &str = "geo";
+/// The number of members that a search examines before it checks whether `ANY` is satisfied.
+const CHUNK_MEMBERS: usize = 16;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
@@ -117,18 +124,18 @@ fn geopos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
     let set = exec.read_or_empty::<SortedSet>(key)?;
     let point = |member: &Bytes| {
-        set.score(member).map_or(Frame::NilArray, |score| coordinates_frame(at(score)))
+        Ok(set.score(member)?.map_or(Frame::NilArray, |score| coordinates_frame(at(score))))
     };
-    Ok(Frame::Array(members.iter().map(point).collect()))
+    Ok(Frame::Array(try_map(members, point)?))
 }
 
 fn geohash(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
     let set = exec.read_or_empty::<SortedSet>(key)?;
     let text = |member: &Bytes| {
-        set.score(member).map_or(Frame::Nil, |score| Frame::text(at(score).text()))
+        Ok(set.score(member)?.map_or(Frame::Nil, |score| Frame::text(at(score).text())))
     };
-    Ok(Frame::Array(members.iter().map(text).collect()))
+    Ok(Frame::Array(try_map(members, text)?))
 }
 
 fn distance_text(meters: f64, unit: f64) -> Frame {
@@ -143,7 +150,7 @@ fn geodist(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         _ => return Err(SYNTAX.into()),
     };
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    let (Some(from), Some(to)) = (set.score(from), set.score(to)) else { return Ok(Frame::Nil) };
+    let (Some(from), Some(to)) = (set.score(from)?, set.score(to)?) else { return Ok(Frame::Nil) };
     Ok(distance_text(at(from).distance(at(to)), unit))
 }
 
@@ -239,7 +246,7 @@ fn member_coordinates(
     member: &[u8],
 ) -> Result<Option<Coordinates>, Stop> {
     let Some(set) = exec.read::<SortedSet>(key)? else { return Ok(None) };
-    let score = set.score(member).ok_or("ERR could not decode requested zset member")?;
+    let score = set.score(member)?.ok_or("ERR could not decode requested zset member")?;
     Ok(Some(at(score)))
 }
 
@@ -360,10 +367,28 @@ fn radius(exec: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool
 /// A search result: the distance from the center in meters, the score and the member.
 type GeoMatch = (f64, f64, Bytes);
 
+/// Returns ascending ranges of ranks that have all members within the area of a search.
+fn candidates(set: &SortedSet, search: &GeoSearch<'_>) -> TreeResult<Vec<Range<usize>>> {
+    if !set.is_paged() {
+        return Ok(std::iter::once(0..set.len()).collect());
+    }
+    let cells = match search.area {
+        Area::Radius(radius) => search.center.cover(radius, radius),
+        Area::Box(width, height) => search.center.cover(height / 2.0, width / 2.0),
+    };
+    let scores =
+        |cell: Range<u64>| (Bound::Inclusive(cell.start as f64), Bound::Exclusive(cell.end as f64));
+    // A score that is no geohash also stands for a position, which may be within any area.
+    let below = (Bound::First, Bound::Exclusive(0.0));
+    let above = (Bound::Inclusive(HASHES as f64), Bound::Last);
+    let all = [below].into_iter().chain(cells.into_iter().map(scores)).chain([above]);
+    try_map(all, |(from, to)| set.by_score(from, to))
+}
+
 fn find(exec: &mut Execution, search: &GeoSearch<'_>, has_center: bool) -> CommandResult {
     let options = &search.options;
     let set = exec.read_or_empty::<SortedSet>(search.key)?;
-    let within = |(score, member): (f64, &Bytes)| -> Option<GeoMatch> {
+    let within = |score: f64, member: &Bytes| -> Option<GeoMatch> {
         let point = at(score);
         let distance = search.center.distance(point);
         let fits = match search.area {
@@ -378,8 +403,18 @@ fn find(exec: &mut Execution, search: &GeoSearch<'_>, has_center: bool) -> Comma
     };
     let max = options.count.unwrap_or(usize::MAX);
     let taken = if options.any { max } else { usize::MAX };
-    let all = set.range(0..if has_center { set.len() } else { 0 });
-    let mut found: Vec<GeoMatch> = all.filter_map(within).take(taken).collect();
+    let mut found: Vec<GeoMatch> = Vec::new();
+    let ranges = if has_center { candidates(&set, search)? } else { Vec::new() };
+    let chunks = ranges.into_iter().flat_map(|ranks| {
+        ranks.clone().step_by(CHUNK_MEMBERS).map(move |at| at..ranks.end.min(at + CHUNK_MEMBERS))
+    });
+    try_each(chunks, |chunk| {
+        if found.len() < taken {
+            set.map_range(chunk, |score, member| found.extend(within(score, member)))?;
+        }
+        Ok(())
+    })?;
+    found.truncate(taken);
     // COUNT without ANY implies ascending order.
     let order = options.descending.or((options.count.is_some() && !options.any).then_some(false));
     if let Some(descending) = order {

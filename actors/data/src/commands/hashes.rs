@@ -15,7 +15,10 @@ use crate::{
     },
     frame::Frame,
     operation::{NOT_FINITE, OVERFLOW},
-    types::Hash,
+    types::{
+        Hash,
+        tree::{try_count, try_map},
+    },
 };
 use bytes::Bytes;
 
@@ -63,33 +66,33 @@ fn hset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if !odd.is_empty() {
         return Err(arity_error(args).into());
     }
-    let new = exec.write(key, |hash: &mut Hash| {
-        let set = |[field, value]: &[Bytes; 2]| hash.insert(field.clone(), value.clone()).is_none();
-        pairs.iter().map(set).filter(|new| *new).count()
+    let new = exec.try_write(key, |hash: &mut Hash| {
+        try_count(pairs, |[field, value]| hash.insert(field, value))
     })?;
     Ok(if args::is(name, "HMSET") { Frame::Ok } else { Frame::length(new) })
 }
 
 fn hsetnx(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field, value] = args else { return Err(arity_error(args).into()) };
-    if exec.read_or_empty::<Hash>(key)?.get(field).is_some() {
+    if exec.read_or_empty::<Hash>(key)?.get(field)?.is_some() {
         return Ok(Frame::Int(0));
     }
-    exec.write(key, |hash: &mut Hash| hash.insert(field.clone(), value.clone()))?;
+    exec.try_write(key, |hash: &mut Hash| hash.insert(field, value))?;
     Ok(Frame::Int(1))
 }
 
 fn hget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::bulk_or_nil(exec.read_or_empty::<Hash>(key)?.get(field)))
+    Ok(Frame::bulk_or_nil(exec.read_or_empty::<Hash>(key)?.get(field)?.as_ref()))
 }
 
 fn hmget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, fields @ ..] = args else { return Err(arity_error(args).into()) };
     let hash = exec.read_or_empty::<Hash>(key)?;
-    let values: Vec<_> = fields.iter().map(|field| hash.get(field)).collect();
-    cost::check_reply(exec, key, values.iter().map(|value| value.map_or(0, Bytes::len)))?;
-    Ok(Frame::Array(values.into_iter().map(Frame::bulk_or_nil).collect()))
+    let values = try_map(fields, |field| hash.get(field))?;
+    let values = values.iter().map(Option::as_ref);
+    cost::check_reply(exec, key, values.clone().map(|value| value.map_or(0, Bytes::len)))?;
+    Ok(Frame::Array(values.map(Frame::bulk_or_nil).collect()))
 }
 
 fn hdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -97,8 +100,8 @@ fn hdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if exec.read::<Hash>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let deleted = exec
-        .write(key, |hash: &mut Hash| fields.iter().filter(|field| hash.remove(field)).count())?;
+    let deleted =
+        exec.try_write(key, |hash: &mut Hash| try_count(fields, |field| hash.remove(field)))?;
     Ok(Frame::length(deleted))
 }
 
@@ -109,44 +112,44 @@ fn hlen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn hstrlen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::length(exec.read_or_empty::<Hash>(key)?.get(field).map_or(0, Bytes::len)))
+    Ok(Frame::length(exec.read_or_empty::<Hash>(key)?.get(field)?.map_or(0, |value| value.len())))
 }
 
 fn hexists(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::flag(exec.read_or_empty::<Hash>(key)?.get(field).is_some()))
+    Ok(Frame::flag(exec.read_or_empty::<Hash>(key)?.get(field)?.is_some()))
 }
 
 fn hkeys(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
     let hash = exec.read_or_empty::<Hash>(key)?;
-    Ok(Frame::Array(hash.iter().map(|(field, _)| Frame::bulk(field)).collect()))
+    Ok(Frame::Array(hash.map_all(|field, _| Frame::bulk(field))?))
 }
 
 fn hvals(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
     let hash = exec.read_or_empty::<Hash>(key)?;
-    Ok(Frame::Array(hash.iter().map(|(_, value)| Frame::bulk(value)).collect()))
+    Ok(Frame::Array(hash.map_all(|_, value| Frame::bulk(value))?))
 }
 
-fn pair((field, value): (&Bytes, &Bytes)) -> (Frame, Frame) {
+fn pair(field: &Bytes, value: &Bytes) -> (Frame, Frame) {
     (Frame::bulk(field), Frame::bulk(value))
 }
 
 fn hgetall(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::Map(exec.read_or_empty::<Hash>(key)?.iter().map(pair).collect()))
+    Ok(Frame::Map(exec.read_or_empty::<Hash>(key)?.map_all(pair)?))
 }
 
 fn hincrby(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field, by] = args else { return Err(arity_error(args).into()) };
     let by = args::need_integer(by)?;
     let hash = exec.read_or_empty::<Hash>(key)?;
-    let current = hash.get(field).map_or(Some(0), |value| number::integer(value));
+    let current = hash.get(field)?.map_or(Some(0), |value| number::integer(&value));
     let current = current.ok_or("ERR hash value is not an integer")?;
     let sum = current.checked_add(by).ok_or(OVERFLOW)?;
     drop(hash);
-    exec.write(key, |hash: &mut Hash| hash.insert(field.clone(), sum.to_string().into()))?;
+    exec.try_write(key, |hash: &mut Hash| hash.insert(field, &sum.to_string().into()))?;
     Ok(Frame::Int(sum))
 }
 
@@ -157,11 +160,12 @@ fn hincrbyfloat(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Err("ERR value is NaN or Infinity".into());
     }
     let hash = exec.read_or_empty::<Hash>(key)?;
-    let current = hash.get(field).map_or(Some(LongDouble::ZERO), |value| LongDouble::parse(value));
+    let current =
+        hash.get(field)?.map_or(Some(LongDouble::ZERO), |value| LongDouble::parse(&value));
     let current = current.ok_or("ERR hash value is not a float")?;
     let sum = Bytes::from(current.checked_add(by).ok_or(NOT_FINITE)?.print());
     drop(hash);
-    exec.write(key, |hash: &mut Hash| hash.insert(field.clone(), sum.clone()))?;
+    exec.try_write(key, |hash: &mut Hash| hash.insert(field, &sum))?;
     Ok(Frame::bulk(&sum))
 }
 
@@ -171,7 +175,7 @@ fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         [] => {
             let hash = exec.read_or_empty::<Hash>(key)?;
             let at = exec.random_below(hash.len());
-            return Ok(hash.at(at).map_or(Frame::Nil, |(field, _)| Frame::bulk(field)));
+            return Ok(hash.at(at)?.map_or(Frame::Nil, |(field, _)| Frame::bulk(&field)));
         }
         [count] => (RandomChoice::parse(count)?, false),
         [count, with] if args::is(with, "WITHVALUES") => (RandomChoice::parse(count)?, true),
@@ -181,16 +185,15 @@ fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     };
     let hash = exec.read_or_empty::<Hash>(key)?;
-    let indexes = count.indexes(exec, hash.len())?;
-    let chosen = indexes.iter().filter_map(|at| hash.at(*at));
-    let lengths = |(field, value): (&Bytes, &Bytes)| {
+    let chosen = count.pick(exec, hash.len(), |at| hash.at(at))?;
+    let lengths = |(field, value): &(Bytes, Bytes)| {
         std::iter::once(field.len()).chain(with_values.then_some(value.len()))
     };
-    cost::check_reply(exec, key, chosen.clone().flat_map(lengths))?;
+    cost::check_reply(exec, key, chosen.iter().flat_map(lengths))?;
     Ok(if with_values {
-        Frame::Pairs(chosen.map(pair).collect())
+        Frame::Pairs(chosen.iter().map(|(field, value)| pair(field, value)).collect())
     } else {
-        Frame::Array(chosen.map(|(field, _)| Frame::bulk(field)).collect())
+        Frame::Array(chosen.iter().map(|(field, _)| Frame::bulk(field)).collect())
     })
 }
 
@@ -198,9 +201,11 @@ fn hscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let scan = ElementScan::parse(options)?;
     let hash = exec.read_or_empty::<Hash>(key)?;
-    Ok(scan.step(
-        hash.iter(),
-        |(field, _)| field,
-        |(field, value), out| out.extend([Frame::bulk(field), Frame::bulk(value)]),
-    ))
+    let (mut matches, mut found) = (scan.filter(), Vec::new());
+    let next = hash.scan(scan.step, |field, value| {
+        if matches(field) {
+            found.extend([Frame::bulk(field), Frame::bulk(value)]);
+        }
+    })?;
+    Ok(ElementScan::reply(next, found))
 }

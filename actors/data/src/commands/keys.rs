@@ -4,7 +4,7 @@ use super::{SLOW_READ, SLOW_WRITE, arity_error, help, no_subcommand, sort, strin
 use crate::{
     acl::KeyAccess,
     commands::{
-        execution::{CommandResult, Execution, Stop},
+        execution::{CommandResult, Execution},
         notifications::{EventBuilder, Notify},
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
@@ -15,7 +15,7 @@ use crate::{
     frame::Frame,
     operation::Command,
     rdb,
-    types::{Hash, KeyData, List, LiveKey, Set, SortedSet},
+    types::{Hash, KeyData, List, LiveKey, Set, SortedSet, tree::TreeResult},
     value::{CollectionType, database::Database},
 };
 use bytes::Bytes;
@@ -146,7 +146,7 @@ fn move_key(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 /// Returns the encoding that Redis would use for this value, for `OBJECT ENCODING`.
-fn encoding(live: &mut LiveKey) -> Option<&'static str> {
+fn encoding(live: &mut LiveKey) -> TreeResult<&'static str> {
     /// Redis's listpack limits: the number of elements, and bytes per element.
     const SMALL: (usize, usize) = (128, 64);
     /// Redis's size limit of an intset.
@@ -155,12 +155,14 @@ fn encoding(live: &mut LiveKey) -> Option<&'static str> {
     const EMBEDDED_MAX: usize = 44;
     /// Redis's byte limit of a list in a single listpack.
     const LISTPACK_BYTES: usize = 8 * 1024;
-    let fits = |count: usize, mut longest: Box<dyn Iterator<Item = usize> + '_>| {
-        count <= SMALL.0 && longest.all(|length| length <= SMALL.1)
+    /// A collection of more stored bytes exceeds all those limits, so its pages are not read.
+    const PAGED_BYTES_MAX: usize = 64 * 1024;
+    let fits = |lengths: Vec<usize>| {
+        lengths.len() <= SMALL.0 && lengths.into_iter().all(|length| length <= SMALL.1)
     };
     let content = &mut live.content;
     if let KeyData::Text(value) = content {
-        return Some(if number::integer(value).is_some() {
+        return Ok(if number::integer(value).is_some() {
             "int"
         } else if value.len() <= EMBEDDED_MAX {
             "embstr"
@@ -168,29 +170,32 @@ fn encoding(live: &mut LiveKey) -> Option<&'static str> {
             "raw"
         });
     }
+    let is_large = content.is_paged() && content.stored_bytes() > PAGED_BYTES_MAX;
     if let Some(list) = content.collection::<List>() {
-        let bytes: usize = list.iter().map(|element| element.len() + 2).sum();
-        return Some(if bytes <= LISTPACK_BYTES { "listpack" } else { "quicklist" });
+        let bytes = || list.map_all(|element| element.len() + 2).map(|all| all.iter().sum());
+        return Ok(if !is_large && LISTPACK_BYTES >= bytes()? { "listpack" } else { "quicklist" });
     }
     if let Some(set) = content.collection::<Set>() {
-        let integers = set.iter().all(|member| number::integer(member).is_some());
-        return Some(if integers && set.len() <= INTEGERS_MAX {
+        return Ok(if is_large || set.len() > INTEGERS_MAX {
+            "hashtable"
+        } else if !set.map_all(|member| number::integer(member))?.contains(&None) {
             "intset"
-        } else if fits(set.len(), Box::new(set.iter().map(Bytes::len))) {
+        } else if fits(set.map_all(Bytes::len)?) {
             "listpack"
         } else {
             "hashtable"
         });
     }
     if let Some(set) = content.collection::<SortedSet>() {
-        let small = fits(set.len(), Box::new(set.iter().map(|(_, member)| member.len())));
-        return Some(if small { "listpack" } else { "skiplist" });
+        let is_small = !is_large && set.len() <= SMALL.0 && fits(set.map_all(|_, m| m.len())?);
+        return Ok(if is_small { "listpack" } else { "skiplist" });
     }
     if let Some(hash) = content.collection::<Hash>() {
-        let lengths = hash.iter().map(|(field, value)| field.len().max(value.len()));
-        return Some(if fits(hash.len(), Box::new(lengths)) { "listpack" } else { "hashtable" });
+        let longer = |field: &Bytes, value: &Bytes| field.len().max(value.len());
+        let is_small = !is_large && hash.len() <= SMALL.0 && fits(hash.map_all(longer)?);
+        return Ok(if is_small { "listpack" } else { "hashtable" });
     }
-    Some(live.content.kind().map_or("raw", CollectionType::name))
+    Ok(live.content.kind().map_or("raw", CollectionType::name))
 }
 
 const OBJECT_HELP: &[&str] = &[
@@ -213,7 +218,7 @@ fn object(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     };
     let Some(live) = exec.get(key)? else { return Ok(Frame::Nil) };
     match subcommand {
-        "ENCODING" => encoding(live).map(Frame::text).ok_or(Stop::from(SYNTAX)),
+        "ENCODING" => Ok(Frame::text(encoding(live)?)),
         "REFCOUNT" => Ok(Frame::Int(1)),
         // Access times are not tracked.
         "IDLETIME" => Ok(Frame::Int(0)),
@@ -239,15 +244,14 @@ fn memory(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         _ => return Err(no_subcommand(args, &["USAGE", "HELP"])),
     };
     let Some(live) = exec.get(key)? else { return Ok(Frame::Nil) };
-    let value = live.content.store(None).value().map_or(0, |value| value.len());
-    Ok(Frame::length(key.len() + value))
+    Ok(Frame::length(key.len() + live.content.stored_bytes()))
 }
 
 fn dump(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
     match exec.get(key)? {
         None => Ok(Frame::Nil),
-        Some(live) => Ok(Frame::Bulk(rdb::dump(&mut live.content).into())),
+        Some(live) => Ok(Frame::Bulk(rdb::dump(&mut live.content)?.into())),
     }
 }
 

@@ -96,18 +96,13 @@ fn push(exec: &mut Execution, args: &[Bytes], end: ListEnd, only_existing: bool)
     if exec.read::<List>(key)?.is_none() && only_existing {
         return Ok(Frame::Int(0));
     }
-    let length = exec.write(key, |list: &mut List| {
-        elements.iter().for_each(|element| list.push(end, element.clone()));
-        list.len()
-    })?;
+    let length =
+        exec.try_write(key, |list: &mut List| list.push(end, elements).map(|()| list.len()))?;
     Ok(Frame::length(length))
 }
 
 fn take(exec: &mut Execution, key: &[u8], end: ListEnd, count: usize) -> Result<Vec<Frame>, Stop> {
-    exec.write(key, |list: &mut List| {
-        let taken = std::iter::from_fn(|| list.pop(end)).take(count);
-        taken.map(|element| Frame::bulk(&element)).collect()
-    })
+    exec.try_write(key, |list: &mut List| list.pop(end, count, |element| Frame::bulk(&element)))
 }
 
 fn pop(exec: &mut Execution, args: &[Bytes], end: ListEnd) -> CommandResult {
@@ -192,11 +187,9 @@ fn move_element(
         return Ok(Frame::Nil);
     }
     exec.read::<List>(to.0)?;
-    let Some(element) = exec.write(from.0, |list: &mut List| list.pop(from.1))? else {
-        return Ok(Frame::Nil);
-    };
-    exec.write(to.0, |list: &mut List| list.push(to.1, element.clone()))?;
-    Ok(Frame::bulk(&element))
+    let moved = exec.try_write(from.0, |list: &mut List| list.pop(from.1, 1, |element| element))?;
+    exec.try_write(to.0, |list: &mut List| list.push(to.1, &moved))?;
+    Ok(Frame::bulk_or_nil(moved.first()))
 }
 
 fn llen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -207,19 +200,17 @@ fn llen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 fn lindex(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, at] = args else { return Err(arity_error(args).into()) };
     let list = exec.read_or_empty::<List>(key)?;
-    let at = resolve_index(args::need_integer(at)?, list.len());
-    Ok(Frame::bulk_or_nil(at.and_then(|at| list.get(at))))
+    let Some(at) = resolve_index(args::need_integer(at)?, list.len()) else {
+        return Ok(Frame::Nil);
+    };
+    Ok(Frame::bulk_or_nil(list.get(at)?.as_ref()))
 }
 
 fn lset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, at, element] = args else { return Err(arity_error(args).into()) };
     let length = exec.read::<List>(key)?.ok_or("ERR no such key")?.len();
     let at = resolve_index(args::need_integer(at)?, length).ok_or("ERR index out of range")?;
-    exec.write(key, |list: &mut List| {
-        if let Some(slot) = list.get_mut(at) {
-            *slot = element.clone();
-        }
-    })?;
+    exec.try_write(key, |list: &mut List| list.set(at, element))?;
     Ok(Frame::Ok)
 }
 
@@ -233,12 +224,12 @@ fn linsert(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Err(SYNTAX.into());
     };
     let Some(list) = exec.read::<List>(key)? else { return Ok(Frame::Int(0)) };
-    let Some(at) = list.iter().position(|other| other == pivot) else { return Ok(Frame::Int(-1)) };
+    let Some(at) = list.find(pivot, ListEnd::Left, usize::MAX, 1)?.pop() else {
+        return Ok(Frame::Int(-1));
+    };
     drop(list);
-    let length = exec.write(key, |list: &mut List| {
-        list.insert(at + after, element.clone());
-        list.len()
-    })?;
+    let length = exec
+        .try_write(key, |list: &mut List| list.insert(at + after, element).map(|()| list.len()))?;
     Ok(Frame::length(length))
 }
 
@@ -247,7 +238,7 @@ fn lrange(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (start, end) = (args::need_integer(start)?, args::need_integer(end)?);
     let list = exec.read_or_empty::<List>(key)?;
     let range = index_range(start, end, list.len());
-    Ok(Frame::Array(list.range(range).map(|element| Frame::bulk(element)).collect()))
+    Ok(Frame::Array(list.map_range(range, |element| Frame::bulk(element))?))
 }
 
 fn ltrim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -256,7 +247,7 @@ fn ltrim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if let Some(list) = exec.read::<List>(key)? {
         let range = index_range(start, end, list.len());
         drop(list);
-        exec.write(key, |list: &mut List| list.keep(&range))?;
+        exec.try_write(key, |list: &mut List| list.keep(&range))?;
     }
     Ok(Frame::Ok)
 }
@@ -295,20 +286,9 @@ fn lpos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     };
     let scan_limit = if max == 0 { list.len() } else { max };
     let skipped = usize::try_from(rank.unsigned_abs() - 1).unwrap_or(usize::MAX);
-    let fits = |(at, other): (usize, &Bytes)| (other == element).then_some(at);
-    let found: Vec<usize> = if rank > 0 {
-        list.iter()
-            .enumerate()
-            .take(scan_limit)
-            .filter_map(fits)
-            .skip(skipped)
-            .take(wanted)
-            .collect()
-    } else {
-        let back = list.iter().enumerate().rev();
-        back.take(scan_limit).filter_map(fits).skip(skipped).take(wanted).collect()
-    };
-    let mut found = found.into_iter().map(Frame::length);
+    let end = if rank > 0 { ListEnd::Left } else { ListEnd::Right };
+    let found = list.find(element, end, scan_limit, skipped.saturating_add(wanted))?;
+    let mut found = found.into_iter().skip(skipped).map(Frame::length);
     Ok(match count {
         None => found.next().unwrap_or(Frame::Nil),
         Some(_) => Frame::Array(found.collect()),
@@ -326,7 +306,7 @@ fn lrem(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         max => max,
     };
     let end = if count < 0 { ListEnd::Right } else { ListEnd::Left };
-    Ok(Frame::length(exec.write(key, |list: &mut List| list.remove(end, max, element))?))
+    Ok(Frame::length(exec.try_write(key, |list: &mut List| list.remove(end, max, element))?))
 }
 
 fn rpoplpush_events(events: &mut EventBuilder<'_>) {

@@ -32,9 +32,10 @@ use crate::{
     commands::execution::{Execution, Stop},
     common::args::{self, Failure},
     frame::Frame,
+    types::tree::{TreeResult, try_each},
 };
 use bytes::Bytes;
-use std::ops::Range;
+use std::{collections::HashMap, ops::Range};
 
 /// Flags of commands whose time grows with the number of elements.
 const SLOW_READ: &[&str] = &["readonly"];
@@ -93,7 +94,20 @@ impl RandomChoice {
         Ok(if count < 0 { RandomChoice::Repeating(max) } else { RandomChoice::Distinct(max) })
     }
 
-    /// Picks random indexes below `length`. The caller checks the size of its reply.
+    /// Picks random elements of a collection with `length` elements, and reads them with `at`. The
+    /// caller checks the size of its reply.
+    fn pick<T>(
+        self,
+        exec: &mut Execution,
+        length: usize,
+        mut at: impl FnMut(usize) -> TreeResult<Option<T>>,
+    ) -> Result<Vec<T>, Stop> {
+        let indexes = self.indexes(exec, length)?;
+        let mut chosen = Vec::with_capacity(indexes.len());
+        try_each(indexes, |index| at(index).map(|element| chosen.extend(element)))?;
+        Ok(chosen)
+    }
+
     fn indexes(self, exec: &mut Execution, length: usize) -> Result<Vec<usize>, Failure> {
         /// The largest count if elements may repeat.
         const REPEATED_MAX: usize = 1024 * 1024;
@@ -107,6 +121,16 @@ impl RandomChoice {
                 Ok((0..count).map(|_| exec.random_below(length)).collect())
             }
             RandomChoice::Distinct(count) if count >= length => Ok((0..length).collect()),
+            // The same shuffle as below, but it stores only the indexes that have moved.
+            RandomChoice::Distinct(count) if count < length / 64 => {
+                let mut moved = HashMap::new();
+                let pick = |at| {
+                    let other = at + exec.random_below(length - at);
+                    let displaced = moved.get(&at).copied().unwrap_or(at);
+                    moved.insert(other, displaced).unwrap_or(other)
+                };
+                Ok((0..count).map(pick).collect())
+            }
             RandomChoice::Distinct(count) => {
                 let mut all: Vec<usize> = (0..length).collect();
                 for at in 0..count {
@@ -150,6 +174,17 @@ fn split_numkeys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Fail
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_few_distinct_indexes_are_the_start_of_a_full_shuffle() {
+        for seed in 0..20 {
+            let [few, many] = [99, 6_000].map(|count| {
+                let mut exec = Execution::new(crate::operation::Context::new(0, 0), seed);
+                RandomChoice::Distinct(count).indexes(&mut exec, 6_400).unwrap()
+            });
+            assert_eq!(few, many[..99]);
+        }
+    }
 
     #[test]
     fn indexes_resolve_as_in_redis() {

@@ -16,7 +16,10 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::{Collection, KeyData, LiveKey, Set},
+    types::{
+        Collection, KeyData, LiveKey, Set,
+        tree::{TreeResult, try_count, try_each, try_map},
+    },
 };
 use bytes::Bytes;
 use std::{collections::HashSet, rc::Rc};
@@ -73,9 +76,8 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
 
 fn sadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
-    let new = exec.write(key, |set: &mut Set| {
-        members.iter().filter(|member| set.insert((*member).clone())).count()
-    })?;
+    let new =
+        exec.try_write(key, |set: &mut Set| try_count(members, |member| set.insert(member)))?;
     Ok(Frame::length(new))
 }
 
@@ -84,8 +86,8 @@ fn srem(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if exec.read::<Set>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let removed = exec
-        .write(key, |set: &mut Set| members.iter().filter(|member| set.remove(member)).count())?;
+    let removed =
+        exec.try_write(key, |set: &mut Set| try_count(members, |member| set.remove(member)))?;
     Ok(Frame::length(removed))
 }
 
@@ -93,26 +95,26 @@ fn smove(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, from, to, member] = args else { return Err(arity_error(args).into()) };
     let Some(source) = exec.read::<Set>(from)? else { return Ok(Frame::Int(0)) };
     exec.read::<Set>(to)?;
-    if !source.contains(member) {
+    if !source.contains(member)? {
         return Ok(Frame::Int(0));
     }
     drop(source);
     if from != to {
-        exec.write(from, |set: &mut Set| set.remove(member))?;
-        exec.write(to, |set: &mut Set| set.insert(member.clone()))?;
+        exec.try_write(from, |set: &mut Set| set.remove(member))?;
+        exec.try_write(to, |set: &mut Set| set.insert(member))?;
     }
     Ok(Frame::Int(1))
 }
 
 fn sismember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, member] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::flag(exec.read_or_empty::<Set>(key)?.contains(member)))
+    Ok(Frame::flag(exec.read_or_empty::<Set>(key)?.contains(member)?))
 }
 
 fn smismember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
     let set = exec.read_or_empty::<Set>(key)?;
-    Ok(Frame::Array(members.iter().map(|member| Frame::flag(set.contains(member))).collect()))
+    Ok(Frame::Array(try_map(members, |member| set.contains(member).map(Frame::flag))?))
 }
 
 fn scard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -120,13 +122,13 @@ fn scard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(Frame::length(exec.read_or_empty::<Set>(key)?.len()))
 }
 
-fn frames(set: &Set) -> Frame {
-    Frame::Set(set.iter().map(|member| Frame::bulk(member)).collect())
+fn frames(set: &Set) -> CommandResult {
+    Ok(Frame::Set(set.map_all(|member| Frame::bulk(member))?))
 }
 
 fn smembers(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
-    Ok(frames(&*exec.read_or_empty::<Set>(key)?))
+    frames(&*exec.read_or_empty::<Set>(key)?)
 }
 
 fn spop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -143,8 +145,8 @@ fn spop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let mut taken = Vec::new();
     let max = count.unwrap_or(1).min(length);
     let picks: Vec<_> = (0..max).map(|at| exec.random_below(length - at)).collect();
-    exec.write(key, |set: &mut Set| {
-        taken.extend(picks.into_iter().filter_map(|at| set.take(at)).map(|one| Frame::bulk(&one)));
+    exec.try_write(key, |set: &mut Set| {
+        try_each(picks, |at| set.take(at).map(|one| taken.extend(one.as_deref().map(Frame::bulk))))
     })?;
     Ok(if count.is_some() { Frame::Set(taken) } else { taken.pop().unwrap_or(Frame::Nil) })
 }
@@ -159,19 +161,21 @@ fn srandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let set = exec.read_or_empty::<Set>(key)?;
     let Some(count) = count else {
         let at = exec.random_below(set.len());
-        return Ok(Frame::bulk_or_nil(set.get(at)));
+        return Ok(Frame::bulk_or_nil(set.at(at)?.as_ref()));
     };
-    let indexes = count.indexes(exec, set.len())?;
-    let chosen = indexes.iter().filter_map(|at| set.get(*at));
-    cost::check_reply(exec, key, chosen.clone().map(Bytes::len))?;
-    Ok(Frame::Array(chosen.map(|member| Frame::bulk(member)).collect()))
+    let chosen = count.pick(exec, set.len(), |at| set.at(at))?;
+    cost::check_reply(exec, key, chosen.iter().map(Bytes::len))?;
+    Ok(Frame::Array(chosen.iter().map(|member| Frame::bulk(member)).collect()))
 }
 
 fn sscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let scan = ElementScan::parse(options)?;
     let set = exec.read_or_empty::<Set>(key)?;
-    Ok(scan.step(set.iter(), |member| *member, |member, out| out.push(Frame::bulk(member))))
+    let (mut matches, mut found) = (scan.filter(), Vec::new());
+    let next =
+        set.scan(scan.step, |name| found.extend(matches(name).then(|| Frame::bulk(name))))?;
+    Ok(ElementScan::reply(next, found))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -189,23 +193,54 @@ fn combine(exec: &mut Execution, keys: &[Bytes], how: SetOperation) -> Result<Se
     for key in first.iter().chain(cost::distinct(others)) {
         sets.push(exec.read_or_empty::<Set>(key)?);
     }
+    // The result has the order of the first set. A paged set has none to keep, so an intersection
+    // may start from the smallest set.
+    if how == SetOperation::Inter && sets.first().is_some_and(|first| first.is_paged()) {
+        sets.sort_by_key(|set| set.len());
+    }
     let [first, others @ ..] = &sets[..] else { return Ok(Set::default()) };
     Ok(match how {
-        SetOperation::Union => sets.iter().flat_map(|set| set.iter()).cloned().collect(),
-        SetOperation::Inter => {
-            let in_all = |member: &&Bytes| others.iter().all(|set| set.contains(member));
-            first.iter().filter(in_all).cloned().collect()
+        SetOperation::Union => {
+            try_map(&sets, |set| set.map_all(Bytes::clone))?.into_iter().flatten().collect()
         }
-        SetOperation::Diff => {
-            let subtracted = others.iter().flat_map(|set| set.iter());
-            let gone: HashSet<_> = subtracted.filter(|member| first.contains(member)).collect();
-            first.iter().filter(|member| !gone.contains(member)).cloned().collect()
-        }
+        SetOperation::Inter => intersection(first, others)?,
+        SetOperation::Diff => difference(first, others)?,
     })
 }
 
+fn intersection(first: &Set, others: &[Rc<Set>]) -> TreeResult<Set> {
+    let mut common = Vec::new();
+    try_each(first.map_all(Bytes::clone)?, |member| {
+        for set in others {
+            if !set.contains(&member)? {
+                return Ok(());
+            }
+        }
+        common.push(member);
+        Ok(())
+    })?;
+    Ok(common.into_iter().collect())
+}
+
+fn difference(first: &Set, others: &[Rc<Set>]) -> TreeResult<Set> {
+    let (members, mut gone) = (first.map_all(Bytes::clone)?, HashSet::new());
+    for other in others {
+        // The members of the smaller set are looked up in the larger one.
+        let (candidates, larger) = if other.len() < first.len() {
+            (&other.map_all(Bytes::clone)?, first)
+        } else {
+            (&members, &**other)
+        };
+        try_each(candidates, |member| {
+            gone.extend(larger.contains(member)?.then(|| member.clone()));
+            Ok(())
+        })?;
+    }
+    Ok(members.into_iter().filter(|member| !gone.contains(member)).collect())
+}
+
 fn combine_and_reply(exec: &mut Execution, args: &[Bytes], how: SetOperation) -> CommandResult {
-    Ok(frames(&combine(exec, args.get(1..).unwrap_or_default(), how)?))
+    frames(&combine(exec, args.get(1..).unwrap_or_default(), how)?)
 }
 
 fn combine_and_store(exec: &mut Execution, args: &[Bytes], how: SetOperation) -> CommandResult {

@@ -18,7 +18,7 @@ use crate::{
     value::Value,
 };
 use bytes::Bytes;
-use std::{cmp::Ordering, rc::Rc};
+use std::cmp::Ordering;
 
 /// The most bytes in all patterns of one `SORT`, because each is expanded for every element.
 const PATTERN_BYTES_MAX: usize = 4_096;
@@ -263,13 +263,13 @@ fn lookup_value(
         SortLookup::Nothing => Ok(None),
         SortLookup::Text(key) => exec.text(&key),
         SortLookup::Field(key, field) => {
-            let value = |hash: Rc<Hash>| hash.get(field).map(|value| (&value[..]).into());
-            exec.read::<Hash>(&key).map(|hash| hash.and_then(value))
+            let hash = exec.read_or_empty::<Hash>(&key);
+            hash.and_then(|hash| Ok(hash.get(field)?.map(|value| (&value[..]).into())))
         }
     };
     let found = match found {
         // As in Redis, a key of another type counts as missing.
-        Err(Stop::Error(_)) => None,
+        Err(Stop::Error(text)) if text == WRONG_TYPE => None,
         found => found?,
     };
     budget.take(found.as_ref().map_or(0, |value| value.len()))?;
@@ -312,14 +312,13 @@ fn elements(exec: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Sto
         return Ok((Vec::new(), Order::Given));
     };
     if let Some(list) = content.collection::<List>() {
-        return Ok((list.iter().cloned().collect(), Order::Given));
+        return Ok((list.map_all(Bytes::clone)?, Order::Given));
     }
     if let Some(set) = content.collection::<SortedSet>() {
-        let members = set.iter().map(|(_, member)| member.clone());
-        return Ok((members.collect(), Order::Given));
+        return Ok((set.map_all(|_, member| member.clone())?, Order::Given));
     }
     let set = content.collection::<Set>().ok_or(WRONG_TYPE)?;
-    Ok((set.iter().cloned().collect(), Order::None))
+    Ok((set.map_all(Bytes::clone)?, Order::None))
 }
 
 pub(super) fn sort(exec: &mut Execution, args: &[Bytes]) -> CommandResult {

@@ -5,6 +5,7 @@
 
 use std::{
     cmp::Ordering,
+    fmt,
     hash::{Hash, Hasher},
     ops::Deref,
     sync::Arc,
@@ -52,6 +53,12 @@ impl From<&[u8]> for ShortBytes {
 impl From<Vec<u8>> for ShortBytes {
     fn from(from: Vec<u8>) -> ShortBytes {
         from.as_slice().into()
+    }
+}
+
+impl fmt::Debug for ShortBytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "b\"{}\"", self.escape_ascii())
     }
 }
 

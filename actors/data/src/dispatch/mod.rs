@@ -11,7 +11,7 @@ pub mod table;
 mod tests;
 mod transaction;
 
-pub use operation::apply;
+pub use operation::{apply, apply_with_pages};
 
 use crate::{
     commands::{

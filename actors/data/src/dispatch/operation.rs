@@ -10,24 +10,71 @@ use crate::{
     },
     frame::Frame,
     operation::{Applied, Command, Context, Reply, TxnReply, TxnStep, TypedCommand, strings},
-    types::{packed, registry},
-    value::{Datum, Key},
+    types::{packed, registry, tree::PageSource},
+    value::{
+        Datum, Key,
+        page::{PageName, TreeNode},
+    },
 };
-use std::fmt;
+use std::{fmt, rc::Rc, sync::Arc};
+
+/// A key as it is stored, with its database prefix, and the source of its pages.
+pub(super) type KeyPages<'a> = Option<(&'a Key, &'a Rc<dyn PageSource>)>;
 
 /// Applies `command` to a key that holds `current` (`None` if it was never written). The function
 /// is pure, so every coordinator computes the same result.
 ///
 /// An expired value counts as absent. If the command writes nothing, the value is replaced by a
 /// tombstone dated `context.wall`, so that a node with a slower clock cannot see it again.
+///
+/// A command that needs a page gets [`TxnReply::Standalone`].
 #[must_use]
 #[inline]
 pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
+    try_apply(command, current, context, None)
+        .unwrap_or_else(|_| Applied { next: None, reply: TxnReply::Standalone.into() })
+}
+
+/// Like [`apply`], with access to the pages of `key`. The new contents may have unsealed nodes, and
+/// further commands can be applied to them before they are [sealed](Datum::seal).
+///
+/// # Errors
+/// The pages that the source lacks. The command has no effect.
+#[inline]
+pub fn apply_with_pages(
+    command: &Command,
+    current: Option<&Datum>,
+    context: Context,
+    key: &Key,
+    source: &Rc<dyn PageSource>,
+) -> Result<Applied, Vec<PageName>> {
+    try_apply(command, current, context, Some((key, source)))
+}
+
+#[inline]
+pub(super) fn try_apply(
+    command: &Command,
+    current: Option<&Datum>,
+    context: Context,
+    pages: KeyPages<'_>,
+) -> Result<Applied, Vec<PageName>> {
     match (command, current) {
-        (Command::Step(step), _) => transaction::apply_step(step, current, context),
-        (_, Some(Datum::Locked(locked))) => transaction::apply_locked(locked, command, context),
-        (Command::Call(call), _) => call.apply(current, context),
-        _ => strings::apply(command, current, context),
+        (Command::Step(step), _) => Ok(transaction::apply_step(step, current, context)),
+        (_, Some(Datum::Locked(locked))) => {
+            transaction::apply_locked(locked, command, context, pages)
+        }
+        (Command::Call(call), _) => call.apply(current, context, pages),
+        _ => Ok(strings::apply(command, current, context)),
+    }
+}
+
+/// The pages of one key, for an execution that loads the key without its database prefix.
+#[derive(Debug)]
+struct PagesOfKey(Key, Rc<dyn PageSource>);
+
+impl PageSource for PagesOfKey {
+    fn page(&self, _: &Key, name: PageName) -> Option<Arc<TreeNode>> {
+        self.1.page(&self.0, name)
     }
 }
 
@@ -151,9 +198,15 @@ impl TypedCommand {
     }
 
     /// Applies the command to its key. After an error, none of its writes take effect.
-    fn apply(&self, current: Option<&Datum>, context: Context) -> Applied {
-        match self.run(current, context) {
+    fn apply(
+        &self,
+        current: Option<&Datum>,
+        context: Context,
+        pages: KeyPages<'_>,
+    ) -> Result<Applied, Vec<PageName>> {
+        Ok(match self.run(current, context, pages) {
             Ok(applied) => applied,
+            Err(Stop::Pages(pages)) => return Err(pages.into_iter().map(|(_, it)| it).collect()),
             Err(Stop::Error(text)) => {
                 let expired = current.is_some_and(|datum| datum.expired(context.wall));
                 let next = expired.then_some(Datum::Tombstone { at: context.wall });
@@ -170,13 +223,21 @@ impl TypedCommand {
                     reply: other.map_or(TxnReply::Standalone, TxnReply::Needs).into(),
                 }
             }
-        }
+        })
     }
 
-    fn run(&self, current: Option<&Datum>, context: Context) -> Result<Applied, Stop> {
+    fn run(
+        &self,
+        current: Option<&Datum>,
+        context: Context,
+        pages: KeyPages<'_>,
+    ) -> Result<Applied, Stop> {
         let args = self.args().ok_or("ERR the arguments cannot be read")?;
         let spec = self.spec().ok_or("ERR this node does not know the command")?;
         let mut exec = Execution::new(context, self.seed);
+        if let (Some(Datum::Paged { .. }), Some((key, source))) = (current, pages) {
+            exec = exec.with_pages(Rc::new(PagesOfKey(key.clone(), Rc::clone(source))));
+        }
         if let Some(key) = spec.keys_of(&args).first() {
             exec.load(Key::from(&key[..]), current.cloned(), context.version);
         }

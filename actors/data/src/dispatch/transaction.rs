@@ -2,12 +2,13 @@
 //! (locks with pending writes) block ordinary commands. [`crate::value::intent`] defines the stored
 //! state.
 
-use super::apply;
+use super::operation::{KeyPages, try_apply};
 use crate::{
     operation::{Applied, Command, Context, Reply, TxnReply, TxnStep},
     value::{
         Datum,
         intent::{ANY_VERSION, Intent, LockedKey, MARKERS_MAX, fingerprint},
+        page::PageName,
     },
 };
 use std::sync::Arc;
@@ -17,17 +18,22 @@ fn busy(intent: &Intent) -> TxnReply {
 }
 
 /// Applies an ordinary command to a key that holds locks or outcomes of transactions.
-pub(super) fn apply_locked(locked: &LockedKey, command: &Command, context: Context) -> Applied {
+pub(super) fn apply_locked(
+    locked: &LockedKey,
+    command: &Command,
+    context: Context,
+    pages: KeyPages<'_>,
+) -> Result<Applied, Vec<PageName>> {
     if *command == Command::Rewrite {
         let next = Some(Datum::Locked(Arc::new(locked.clone())));
-        return Applied { next, reply: Reply::Ok };
+        return Ok(Applied { next, reply: Reply::Ok });
     }
-    let busy = |intent: &Intent| Applied { next: None, reply: busy(intent).into() };
+    let busy = |intent: &Intent| Ok(Applied { next: None, reply: busy(intent).into() });
     if let Some(intent) = locked.conflict(!command.is_read()) {
         return busy(intent);
     }
     let within = Context { version: locked.written, ..context };
-    let applied = apply(command, Some(&locked.datum), within);
+    let applied = try_apply(command, Some(&locked.datum), within, pages)?;
     // A read of an expired key writes a tombstone, so even a transaction's read lock blocks it.
     if let Some(intent) = locked.conflict(true).filter(|_| applied.next.is_some()) {
         return busy(intent);
@@ -36,7 +42,7 @@ pub(super) fn apply_locked(locked: &LockedKey, command: &Command, context: Conte
         let written = context.version + 1;
         LockedKey { datum, written, ..locked.clone() }.into_datum(written)
     });
-    Applied { next, ..applied }
+    Ok(Applied { next, ..applied })
 }
 
 fn vote(locked: &mut LockedKey, intent: &Intent, seen: u64) -> TxnReply {
@@ -134,6 +140,7 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dispatch::apply;
     use crate::value::{
         Key, Value, WallMillis,
         intent::{LOCKED_ABSENT, LOCKED_PRESENT, TxnId},

@@ -15,7 +15,7 @@ pub use transaction::{TxnReply, TxnStep};
 
 use crate::{
     common::args::Failure,
-    types::registry::EntityTypes,
+    types::{registry::EntityTypes, tree::Paging},
     value::{Datum, Value, WallMillis},
 };
 use serde::{Deserialize, Serialize};
@@ -215,7 +215,7 @@ impl Reply {
             Reply::Bulk(value) | Reply::Packed(value) => value.len(),
             Reply::Txn(txn_reply) => match &**txn_reply {
                 TxnReply::Found { datum, .. } => {
-                    datum.as_ref().and_then(Datum::value).map_or(8, |value| value.len())
+                    datum.as_ref().filter(|datum| datum.value().is_some()).map_or(8, Datum::size)
                 }
                 TxnReply::Yes { keys, .. } => keys.iter().map(|key| key.len() + 1).sum(),
                 _ => 64,
@@ -245,13 +245,15 @@ pub struct Context {
     pub version: u64,
     /// The entity types (user-defined actors) that this node can run.
     pub entities: EntityTypes,
+    /// If set, a large collection becomes [`Datum::Paged`] when a command changes it.
+    pub paging: Option<&'static Paging>,
 }
 
 impl Context {
     /// Creates a context for a key that was never written, on a node without entity types.
     #[must_use]
     pub const fn new(wall: WallMillis, value_bytes_max: usize) -> Context {
-        Context { wall, value_bytes_max, version: 0, entities: EntityTypes::NONE }
+        Context { wall, value_bytes_max, version: 0, entities: EntityTypes::NONE, paging: None }
     }
 
     /// Converts an argument to a value.

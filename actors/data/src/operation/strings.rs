@@ -11,8 +11,9 @@
 use super::{Applied, Command, Condition, Context, ExpireIf, Expiry, Reply, TtlUnit};
 use crate::{
     common::{long_double::LongDouble, number},
-    value::{CollectionType, Datum, Value, WallMillis},
+    value::{CollectionType, Datum, Value, WallMillis, root::PagedRoot},
 };
+use std::sync::Arc;
 
 /// The error for a command on a key of another data type.
 pub(crate) const WRONG_TYPE: &str =
@@ -29,10 +30,14 @@ pub(crate) fn apply(command: &Command, current: Option<&Datum>, context: Context
     let expired = current.is_some_and(|datum| datum.expired(context.wall));
     let live = match current.filter(|_| !expired) {
         Some(Datum::Live { value, expires_at }) => {
-            Some(Live { kind: None, value, expires_at: *expires_at })
+            Some(Live { kind: None, value, root: None, expires_at: *expires_at })
         }
         Some(Datum::Packed { kind, value, expires_at }) => {
-            Some(Live { kind: Some(*kind), value, expires_at: *expires_at })
+            Some(Live { kind: Some(*kind), value, root: None, expires_at: *expires_at })
+        }
+        Some(Datum::Paged { kind, root, expires_at }) => {
+            let value = &root.header;
+            Some(Live { kind: Some(*kind), value, root: Some(root), expires_at: *expires_at })
         }
         Some(Datum::Tombstone { .. } | Datum::Locked(_)) | None => None,
     };
@@ -69,16 +74,18 @@ struct Live<'a> {
     /// `None` for a string.
     kind: Option<CollectionType>,
     value: &'a Value,
+    /// The root of a paged collection.
+    root: Option<&'a Arc<PagedRoot>>,
     expires_at: Option<WallMillis>,
 }
 
 impl Live<'_> {
     /// Returns the same value with another expiry.
     fn until(self, expires_at: Option<WallMillis>) -> Datum {
-        let value = self.value.clone();
-        match self.kind {
-            None => Datum::Live { value, expires_at },
-            Some(kind) => Datum::Packed { kind, value, expires_at },
+        match (self.kind, self.root) {
+            (None, _) => Datum::Live { value: self.value.clone(), expires_at },
+            (Some(kind), None) => Datum::Packed { kind, value: self.value.clone(), expires_at },
+            (Some(kind), Some(root)) => Datum::Paged { kind, root: Arc::clone(root), expires_at },
         }
     }
 }

@@ -57,7 +57,7 @@ impl TxnStep {
     pub fn size(&self) -> usize {
         match self {
             TxnStep::Vote { intent: Intent { write, keys, .. }, .. } => {
-                let value = write.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
+                let value = write.as_ref().map_or(0, Datum::size);
                 value + keys.iter().map(|key| key.len()).sum::<usize>()
             }
             TxnStep::Read | TxnStep::Settle(_) | TxnStep::Finish { .. } | TxnStep::Forget(_) => 0,

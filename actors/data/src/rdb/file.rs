@@ -199,8 +199,8 @@ mod tests {
         {
             let database = Database::new(number).unwrap();
             let mut live = LiveKey { content, expires_at };
-            one.add(database, b"k", &mut live);
-            let dumped = rdb::dump(&mut live.content);
+            one.add(database, b"k", &mut live).unwrap();
+            let dumped = rdb::dump(&mut live.content).unwrap();
             assert!(other.add_dumped(database, b"k", expires_at, &dumped));
         }
         assert!(!other.add_dumped(Database::ZERO, b"k", None, b"short"));

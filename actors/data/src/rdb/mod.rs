@@ -20,7 +20,7 @@ pub use writer::{FileChecksum, FragmentWriter, put_auxiliary};
 
 use crate::{
     common::number,
-    types::{Hash, KeyData, List, Set, SortedSet, StoredEntity, Stream},
+    types::{Hash, KeyData, List, Set, SortedSet, StoredEntity, Stream, tree::TreeResult},
     value::CollectionType,
 };
 use bytes::Bytes;
@@ -105,30 +105,29 @@ impl std::fmt::Display for PayloadError {
     }
 }
 
-#[must_use]
-pub fn dump(content: &mut KeyData) -> Vec<u8> {
+/// Builds a `DUMP` payload. It can fail only for a paged collection.
+pub fn dump(content: &mut KeyData) -> TreeResult<Vec<u8>> {
     let mut out = Vec::new();
-    write(content, &mut out);
-    with_footer(out)
+    write(content, &mut out)?;
+    Ok(with_footer(out))
 }
 
 /// Builds a `RESTORE` payload that is at most a few bytes longer than the larger of the stored
 /// value and `value_bytes`.
 ///
 /// Redis's format can be several times as long as the stored value, and then does not fit into a
-/// message between nodes. Such a collection is dumped in its stored form.
-#[must_use]
-pub fn dump_within(content: &mut KeyData, value_bytes: usize) -> Vec<u8> {
-    let plain = dump(content);
+/// message between nodes. Such a collection is dumped in its stored form, unless it is paged.
+pub fn dump_within(content: &mut KeyData, value_bytes: usize) -> TreeResult<Vec<u8>> {
+    let plain = dump(content)?;
     let index = (0..).zip(STORED_TYPES).find(|(_, kind)| Some(*kind) == content.kind());
-    match index {
+    Ok(match index.filter(|_| !content.is_paged()) {
         Some((index, _)) if plain.len() > value_bytes.saturating_add(DUMP_OVERHEAD) => {
             let mut out = vec![STORED, index];
             put_text(&mut out, content.store(None).value().map_or(&[], |value| &value[..]));
             with_footer(out)
         }
         _ => plain,
-    }
+    })
 }
 
 fn with_footer(mut out: Vec<u8>) -> Vec<u8> {
@@ -160,7 +159,8 @@ pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyData, Pay
     if kind == STORED {
         // Convert to Redis's format and decode again, so the usual validation applies.
         let mut content = read_stored(&mut from, value_bytes)?;
-        return restore_within(&dump(&mut content).into(), value_bytes);
+        let plain = dump(&mut content).map_err(|_| PayloadError::Malformed)?;
+        return restore_within(&plain.into(), value_bytes);
     }
     match read(kind, dialect, &mut from) {
         Some(Ok(content)) if from.is_empty() && !content.is_empty_collection() => Ok(content),
@@ -268,10 +268,7 @@ fn set(members: Vec<Bytes>) -> KeyData {
 
 fn hash(fields: Vec<Bytes>) -> Option<KeyData> {
     let (pairs, odd) = fields.as_chunks::<2>();
-    let mut hash = Hash::default();
-    for [field, value] in pairs {
-        hash.insert(field.clone(), value.clone());
-    }
+    let hash = pairs.iter().map(|[field, value]| (field.clone(), value.clone())).collect();
     odd.is_empty().then(|| KeyData::Hash(Rc::new(hash)))
 }
 
@@ -321,39 +318,40 @@ fn put_text(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 /// Appends the type and the value.
-fn write(content: &mut KeyData, out: &mut Vec<u8>) {
+fn write(content: &mut KeyData, out: &mut Vec<u8>) -> TreeResult<()> {
     if let KeyData::Text(value) = content {
         out.push(TEXT);
         put_text(out, value);
     } else if let Some(list) = content.collection::<List>() {
         out.push(LIST);
         put_length(out, list.len() as u64);
-        list.iter().for_each(|element| put_text(out, element));
+        list.map_all(|element| put_text(out, element))?;
     } else if let Some(set) = content.collection::<Set>() {
         out.push(SET);
         put_length(out, set.len() as u64);
-        set.iter().for_each(|member| put_text(out, member));
+        set.map_all(|member| put_text(out, member))?;
     } else if let Some(hash) = content.collection::<Hash>() {
         out.push(HASH);
         put_length(out, hash.len() as u64);
-        for (field, value) in hash.iter() {
+        hash.map_all(|field, value| {
             put_text(out, field);
             put_text(out, value);
-        }
+        })?;
     } else if let Some(set) = content.collection::<SortedSet>() {
         out.push(SORTED_SET);
         put_length(out, set.len() as u64);
-        for (score, member) in set.iter() {
+        set.map_all(|score, member| {
             put_text(out, member);
             out.extend(score.to_le_bytes());
-        }
+        })?;
     } else if let Some(stream) = content.collection::<Stream>() {
         out.push(STREAM_3);
-        stream::write(stream, out);
+        stream::write(stream, out)?;
     } else if content.collection::<StoredEntity>().is_some() {
         out.push(ENTITY);
         put_text(out, content.store(None).value().map_or(&[], |value| &value[..]));
     }
+    Ok(())
 }
 
 /// Fuzz target: any payload that decodes must survive a round trip.
@@ -364,8 +362,8 @@ pub fn fuzz(bytes: &[u8]) {
     dumped.extend([0; 8]);
     let Ok(mut content) = restore(&dumped.into()) else { return };
     let once = dump(&mut content);
-    let again = restore(&Bytes::from(once.clone())).map(|mut content| dump(&mut content));
-    assert!(again.as_ref() == Ok(&once), "the round trip changed the dump");
+    let again = restore(&once.clone().unwrap_or_default().into()).map(|mut it| dump(&mut it));
+    assert!(again == Ok(once), "the round trip changed the dump");
 }
 
 #[cfg(test)]

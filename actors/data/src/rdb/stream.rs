@@ -8,7 +8,10 @@ use super::{
 };
 use crate::{
     common::number,
-    types::stream::{Consumer, Delivery, EntryId, Group, Stream},
+    types::{
+        stream::{Consumer, Delivery, EntryId, Stream},
+        tree::{ScanOrder, TreeResult},
+    },
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -46,11 +49,12 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
         let last = id(from)?;
         let read = if version >= 2 { Some(from.length()?) } else { stream.count_up_to(last) };
         // A count of read entries of `u64::MAX` means that the count is unknown.
-        let mut group = Group::new(last, read.filter(|read| *read != u64::MAX));
+        let group = stream.create_group(&name, last, read.filter(|read| *read != u64::MAX)).ok()?;
+        let mut pending = BTreeMap::new();
         for _ in 0..from.length()? {
             let (id, at, times) = (raw_id(from)?, from.millis()?, from.length()?);
             from.charge(0)?;
-            group.set_delivery(id, Delivery { consumer: Bytes::new(), at, times });
+            pending.insert(id, Delivery { consumer: Bytes::new(), at, times });
         }
         for _ in 0..from.length()? {
             let (name, seen) = (from.element()?, from.millis()?);
@@ -58,21 +62,21 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
             let active = (active != u64::MAX).then_some(active);
             for _ in 0..from.length()? {
                 from.charge(name.len())?;
-                let id = raw_id(from)?;
-                group.set_delivery(id, Delivery { consumer: name.clone(), ..*group.delivery(id)? });
+                pending.get_mut(&raw_id(from)?)?.consumer = name.clone();
             }
-            *group.consumer_mut(&name) = Consumer { seen, active };
+            let times = |one: &mut Consumer| (one.seen, one.active) = (seen, active);
+            stream.update_consumer(group, &name, times).ok()?;
         }
         if version >= 5 {
             for _ in 0..from.length()? {
-                group.delivery(raw_id(from)?)?;
-                group.consumer_mut(&Bytes::new());
+                pending.get(&raw_id(from)?)?;
+                stream.update_consumer(group, &Bytes::new(), |_| ()).ok()?;
             }
         }
-        if group.pending(..).any(|(_, one)| !group.has_consumer(&one.consumer)) {
-            return None;
+        for (id, delivery) in pending {
+            stream.consumer(group, &delivery.consumer).ok()??;
+            stream.set_delivery(group, id, delivery).ok()?;
         }
-        stream.insert_group(name, group);
     }
     if version >= 4 {
         skip_producers(from)?;
@@ -138,32 +142,32 @@ fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Sour
         }
         let _parts_of_entry = parts.next()?;
         if flags & DELETED == 0 {
-            stream.restore(id, entry);
+            stream.restore(id, entry).ok()?;
         }
     }
     parts.next().is_none().then_some(())
 }
 
-pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
+pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) -> TreeResult<()> {
     // `SAME_FIELDS` is never used, so the master entry needs no field names.
     let mut packs: Vec<(EntryId, u64, Listpack)> = Vec::new();
-    for (id, fields) in stream.range(..) {
+    stream.map_all(|id, fields| {
         if packs.last().is_none_or(|(_, _, pack)| pack.bytes() > PACK_BYTES)
             || packs.last().is_some_and(|(first, ..)| first.number > id.number)
         {
             packs.push((id, 0, Listpack::default()));
         }
-        let Some((first, count, pack)) = packs.last_mut() else { continue };
+        let Some((first, count, pack)) = packs.last_mut() else { return };
         *count += 1;
         pack.number(0);
-        pack.number(id.millis - first.millis);
+        pack.number(id.millis.wrapping_sub(first.millis));
         pack.number(id.number - first.number);
         pack.number(fields.len() as u64 / 2);
         fields.iter().for_each(|part| pack.text(part));
         // The number of listpack elements in this entry: fields, values, flags, two id parts and
         // the field count.
         pack.number(fields.len() as u64 + 4);
-    }
+    })?;
     put_length(out, packs.len() as u64);
     for (first, count, pack) in packs {
         let mut key = Vec::new();
@@ -177,30 +181,37 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
         put_length(out, id.number);
     }
     put_length(out, stream.entries_added());
-    put_length(out, stream.groups().len() as u64);
-    for (name, group) in stream.groups() {
-        put_text(out, name);
-        put_length(out, group.last_id().millis);
-        put_length(out, group.last_id().number);
-        put_length(out, group.entries_read().unwrap_or(u64::MAX));
-        put_length(out, group.pending_count() as u64);
-        for (id, pending) in group.pending(..) {
-            put_raw_id(out, id);
-            out.extend(pending.at.to_le_bytes());
-            put_length(out, pending.times);
-        }
-        put_length(out, group.consumers().len() as u64);
-        let mut owned: BTreeMap<&Bytes, Vec<EntryId>> = BTreeMap::new();
-        for (id, pending) in group.pending(..) {
-            owned.entry(&pending.consumer).or_default().push(id);
-        }
-        for (name, consumer) in group.consumers() {
+    put_length(out, stream.group_count() as u64);
+    for (name, group) in stream.groups()? {
+        put_text(out, &name);
+        put_length(out, group.last_id.millis);
+        put_length(out, group.last_id.number);
+        put_length(out, group.entries_read.unwrap_or(u64::MAX));
+        put_length(out, stream.pending_count(group, usize::MAX)? as u64);
+        let consumers = stream.consumers(group)?;
+        let mut owned: BTreeMap<_, _> = consumers.iter().map(|(name, _)| (name, vec![])).collect();
+        stream.map_pending(
+            group,
+            EntryId::ALL,
+            ScanOrder::Ascending,
+            usize::MAX,
+            |id, pending| {
+                put_raw_id(out, id);
+                out.extend(pending.at.to_le_bytes());
+                put_length(out, pending.times);
+                if let Some(ids) = owned.get_mut(&pending.consumer) {
+                    ids.push(id);
+                }
+            },
+        )?;
+        put_length(out, consumers.len() as u64);
+        for ((name, consumer), ids) in consumers.iter().zip(owned.into_values()) {
             put_text(out, name);
             out.extend(consumer.seen.to_le_bytes());
             out.extend(consumer.active.unwrap_or(u64::MAX).to_le_bytes());
-            let ids = owned.remove(name).unwrap_or_default();
             put_length(out, ids.len() as u64);
             ids.into_iter().for_each(|id| put_raw_id(out, id));
         }
     }
+    Ok(())
 }

@@ -3,13 +3,17 @@
 use super::*;
 use crate::types::{
     entity::OutgoingMessage,
-    stream::{Consumer, Delivery, EntryId, Group},
+    stream::{Consumer, Delivery, EntryId},
 };
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 fn bytes(hex: &str) -> Bytes {
     let digit = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
     (0..hex.len()).step_by(2).map(digit).collect()
+}
+
+fn dump(content: &mut KeyData) -> Vec<u8> {
+    super::dump(content).unwrap()
 }
 
 fn restored(hex: &str) -> crate::value::Datum {
@@ -29,18 +33,17 @@ fn every_type_survives_a_round_trip() {
     let mut stream = Stream::default();
     for number in 0..300 {
         let id = EntryId { millis: 5, number };
-        stream.append(id, vec!["field".into(), number.to_string().into()]);
+        stream.append(id, vec!["field".into(), number.to_string().into()]).unwrap();
     }
-    let mut group = Group::new(stream.last_id(), Some(300));
-    *group.consumer_mut(&"c".into()) = Consumer { seen: 7, active: Some(8) };
+    let group = stream.create_group(&"g".into(), stream.last_id(), Some(300)).unwrap();
+    let times = |consumer: &mut Consumer| (consumer.seen, consumer.active) = (7, Some(8));
+    stream.update_consumer(group, &"c".into(), times).unwrap();
     let pending = Delivery { consumer: "c".into(), at: 9, times: 2 };
-    group.set_delivery(stream.last_id(), pending);
-    stream.insert_group("g".into(), group);
+    stream.set_delivery(group, stream.last_id(), pending).unwrap();
     let list = (0..200).map(|at| Bytes::from(vec![b'x'; at])).collect::<List>();
     let set = ["a", "b"].into_iter().map(Bytes::from).collect::<Set>();
     let sorted = [("a".into(), 1.5), ("b".into(), f64::INFINITY)].into_iter().collect();
-    let mut hash = Hash::default();
-    hash.insert("f".into(), "v".into());
+    let hash = Hash::from_iter([("f".into(), "v".into())]);
     let outbox =
         [OutgoingMessage { to: "b".into(), message: "Add".into(), body: "1".into() }].into();
     let entity = StoredEntity { version: 2, state: "s".into(), outbox, ..StoredEntity::default() };
@@ -93,14 +96,12 @@ fn stored_bytes(content: &KeyData) -> usize {
 fn densest() -> Vec<KeyData> {
     let mut stream = Stream::default();
     for millis in 1..5_000 {
-        stream.append(EntryId { millis, number: 0 }, vec![Bytes::new(); 2]);
+        stream.append(EntryId { millis, number: 0 }, vec![Bytes::new(); 2]).unwrap();
     }
-    let mut group = Group::default();
-    group.consumer_mut(&Bytes::new());
-    let delivery = Delivery { consumer: Bytes::new(), at: 0, times: 1 };
-    stream.range(..).for_each(|(id, _)| group.set_delivery(id, delivery.clone()));
     let mut pending = stream.clone();
-    pending.insert_group("g".into(), group);
+    let group = pending.create_group(&"g".into(), EntryId::FIRST, None).unwrap();
+    let delivery = Delivery { consumer: Bytes::new(), at: 0, times: 1 };
+    stream.map_all(|id, _| pending.set_delivery(group, id, delivery.clone()).unwrap()).unwrap();
     vec![
         list(vec![Bytes::new(); 30_000]),
         list(vec![Bytes::from(vec![b'x'; 100]); 300]),
@@ -114,7 +115,7 @@ fn densest() -> Vec<KeyData> {
 fn a_value_at_the_size_limit_is_restored() {
     for mut content in densest() {
         let limit = stored_bytes(&content);
-        let short = dump_within(&mut content, limit);
+        let short = dump_within(&mut content, limit).unwrap();
         assert!(short.len() <= limit + DUMP_OVERHEAD, "{} bytes for {limit}", short.len());
         for dumped in [short, dump(&mut content)] {
             let back = restore_within(&dumped.into(), limit).unwrap();
@@ -127,7 +128,7 @@ fn a_value_at_the_size_limit_is_restored() {
 fn a_stream_with_distant_ids_is_restored() {
     let mut stream = Stream::default();
     for id in [EntryId { millis: 1, number: 1 }, EntryId::LAST] {
-        stream.append(id, vec!["f".into(), "v".into()]);
+        stream.append(id, vec!["f".into(), "v".into()]).unwrap();
     }
     let mut content = KeyData::Stream(Rc::new(stream));
     assert_eq!(restore(&dump(&mut content).into()).unwrap().store(None), content.store(None));
@@ -192,8 +193,9 @@ fn streams_of_redis_8_are_read() {
     };
     assert_eq!(stream(IDEMPOTENT_STREAM, 13).len(), 2);
     let nacked = stream(NACKED_STREAM, 14);
-    let pending = nacked.group(b"g").unwrap().pending(..);
-    assert_eq!(pending.map(|(_, it)| it.consumer.clone()).collect::<Vec<_>>(), ["", "c"]);
+    let group = nacked.group(&"g".into()).unwrap().unwrap();
+    let owners = nacked.filter_pending(group, EntryId::ALL, 9, |_, it| Some(it.consumer.clone()));
+    assert_eq!(owners.unwrap(), ["", "c"]);
 }
 
 #[test]

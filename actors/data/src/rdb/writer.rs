@@ -5,7 +5,10 @@ use super::{
     file::{AUXILIARY, DATABASE, ENTITY_FIELD, MILLISECONDS},
     put_length, put_text, write,
 };
-use crate::{types::LiveKey, value::database::Database};
+use crate::{
+    types::{LiveKey, tree::TreeResult},
+    value::database::Database,
+};
 use crc::Digest;
 
 pub fn put_auxiliary(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
@@ -26,12 +29,14 @@ pub struct FragmentWriter {
 }
 
 impl FragmentWriter {
-    pub fn add(&mut self, database: Database, name: &[u8], live: &mut LiveKey) {
+    /// Appends a key. It can fail only for a paged collection, and then appends nothing.
+    pub fn add(&mut self, database: Database, name: &[u8], live: &mut LiveKey) -> TreeResult<()> {
         let mut body = std::mem::take(&mut self.body);
         body.clear();
-        write(&mut live.content, &mut body);
+        write(&mut live.content, &mut body)?;
         self.put(database, name, live.expires_at, &body);
         self.body = body;
+        Ok(())
     }
 
     /// Appends a key from its `DUMP` payload. Returns false if the payload is too short.

@@ -1,14 +1,48 @@
 //! The Redis hash type. A small hash keeps its fields in insertion order.
+//!
+//! A paged hash is one [`NameTree`]. Its values start with a varint that is reserved for the
+//! field's expiry. This version writes 0, "no expiry", and refuses any other number.
 
 use super::{
+    Form, Pageable,
+    name_tree::NameTree,
     packed::{Packer, Unpacker},
+    scan::ScanStep,
     set::ORDERED_MAX,
+    tree::{Pager, Tree, TreeError, TreeResult},
 };
 use bytes::Bytes;
 use indexmap::IndexMap;
+use std::rc::Rc;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hash(IndexMap<Bytes, Bytes>);
+const NO_EXPIRY: u8 = 0;
+
+#[derive(Clone, Debug, Default)]
+pub struct Hash(Form<IndexMap<Bytes, Bytes>, NameTree>);
+
+fn encode_value(value: &[u8]) -> Bytes {
+    [&[NO_EXPIRY], value].concat().into()
+}
+
+fn decode_value(stored: &Bytes) -> TreeResult<Bytes> {
+    if stored.first() == Some(&NO_EXPIRY) { Ok(stored.slice(1..)) } else { Err(TreeError::Corrupt) }
+}
+
+impl Pageable for Hash {
+    fn open(header: Unpacker, trees: Vec<Tree>) -> Option<Hash> {
+        let [tree] = trees.try_into().ok()?;
+        header.end(Hash(Form::Paged(NameTree::open(tree))))
+    }
+
+    fn trees(&self) -> Vec<&Tree> {
+        self.0.paged().map(NameTree::tree).into_iter().collect()
+    }
+
+    fn to_paged(&self, pager: &Rc<Pager>) -> TreeResult<Hash> {
+        let fields = self.map_all(|field, value| NameTree::element(field, encode_value(value)))?;
+        Ok(Hash(Form::Paged(NameTree::load(fields, pager)?)))
+    }
+}
 
 impl Hash {
     pub(super) fn read_from(mut from: Unpacker) -> Option<Hash> {
@@ -19,12 +53,13 @@ impl Hash {
                 return None;
             }
         }
-        from.end(Hash(fields))
+        from.end(Hash(Form::Packed(fields)))
     }
 
     pub(super) fn write_to(&self, to: &mut Packer) {
-        to.number(self.0.len() as u64);
-        for (field, value) in &self.0 {
+        let Form::Packed(fields) = &self.0 else { return };
+        to.number(fields.len() as u64);
+        for (field, value) in fields {
             to.bytes(field);
             to.bytes(value);
         }
@@ -32,40 +67,82 @@ impl Hash {
 
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.len()
+        match &self.0 {
+            Form::Packed(fields) => fields.len(),
+            Form::Paged(fields) => fields.len(),
+        }
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.len() == 0
     }
 
-    #[must_use]
-    pub fn get(&self, field: &[u8]) -> Option<&Bytes> {
-        self.0.get(field)
+    pub fn get(&self, field: &[u8]) -> TreeResult<Option<Bytes>> {
+        match &self.0 {
+            Form::Packed(fields) => Ok(fields.get(field).cloned()),
+            Form::Paged(fields) => fields.get(field)?.as_ref().map(decode_value).transpose(),
+        }
     }
 
-    #[must_use]
-    pub fn at(&self, at: usize) -> Option<(&Bytes, &Bytes)> {
-        self.0.get_index(at)
+    /// The field and the value at an index of the hash's own order.
+    pub fn at(&self, at: usize) -> TreeResult<Option<(Bytes, Bytes)>> {
+        match &self.0 {
+            Form::Packed(fields) => {
+                Ok(fields.get_index(at).map(|(field, value)| (field.clone(), value.clone())))
+            }
+            Form::Paged(fields) => {
+                fields.at(at)?.map(|(field, value)| Ok((field, decode_value(&value)?))).transpose()
+            }
+        }
     }
 
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Bytes, &Bytes)> {
-        self.0.iter()
+    /// Maps all fields and their values.
+    pub fn map_all<T>(&self, mut map: impl FnMut(&Bytes, &Bytes) -> T) -> TreeResult<Vec<T>> {
+        match &self.0 {
+            Form::Packed(fields) => {
+                Ok(fields.iter().map(|(field, value)| map(field, value)).collect())
+            }
+            Form::Paged(fields) => fields
+                .map_range(0..fields.len(), |field, value| Ok(map(field, &decode_value(value)?))),
+        }
     }
 
-    /// Returns the old value.
-    pub fn insert(&mut self, field: Bytes, value: Bytes) -> Option<Bytes> {
-        self.0.insert(field, value)
+    /// Visits the fields and values of one step of a scan. Returns the next cursor.
+    pub fn scan(&self, step: ScanStep, mut visitor: impl FnMut(&Bytes, &Bytes)) -> TreeResult<u64> {
+        match &self.0 {
+            _ if step.takes_all(self.len()) => self.map_all(visitor).map(|_| 0),
+            Form::Packed(fields) => {
+                Ok(step.select(fields.iter(), |(field, _)| field, |(f, value)| visitor(f, value)))
+            }
+            Form::Paged(fields) => fields
+                .scan(step, |field, value| decode_value(value).map(|value| visitor(field, &value))),
+        }
+    }
+
+    /// Returns whether the field is new.
+    pub fn insert(&mut self, field: &Bytes, value: &Bytes) -> TreeResult<bool> {
+        match &mut self.0 {
+            Form::Packed(fields) => Ok(fields.insert(field.clone(), value.clone()).is_none()),
+            Form::Paged(fields) => Ok(fields.insert(field, encode_value(value))?.is_none()),
+        }
     }
 
     /// Returns whether the field existed.
-    pub fn remove(&mut self, field: &[u8]) -> bool {
-        if self.0.len() > ORDERED_MAX {
-            self.0.swap_remove(field).is_some()
-        } else {
-            self.0.shift_remove(field).is_some()
-        }
+    pub fn remove(&mut self, field: &[u8]) -> TreeResult<bool> {
+        let removed = match &mut self.0 {
+            Form::Packed(fields) if fields.len() > ORDERED_MAX => fields.swap_remove(field),
+            Form::Packed(fields) => fields.shift_remove(field),
+            Form::Paged(fields) => fields.remove(field)?,
+        };
+        Ok(removed.is_some())
+    }
+}
+
+/// A repeated field gets its last value.
+impl FromIterator<(Bytes, Bytes)> for Hash {
+    fn from_iter<I: IntoIterator<Item = (Bytes, Bytes)>>(fields: I) -> Hash {
+        Hash(Form::Packed(fields.into_iter().collect()))
     }
 }
 
@@ -75,13 +152,18 @@ mod tests {
 
     #[test]
     fn hash_encoding_is_stable() {
-        let mut hash = Hash::default();
-        hash.insert("name".into(), "Ada".into());
-        hash.insert("age".into(), "36".into());
+        let fields = [("name".into(), "Ada".into()), ("age".into(), "36".into())];
         let mut to = Packer::default();
-        hash.write_to(&mut to);
+        Hash::from_iter(fields.clone()).write_to(&mut to);
         let value = to.into_value();
         assert_eq!(&*value, b"\x02\x04name\x03Ada\x03age\x0236");
-        assert_eq!(Hash::read_from(Unpacker::new(&value)), Some(hash));
+        let read = Hash::read_from(Unpacker::new(&value)).unwrap();
+        assert_eq!(read.map_all(|field, value| (field.clone(), value.clone())).unwrap(), fields);
+    }
+
+    #[test]
+    fn a_field_with_an_expiry_is_refused() {
+        assert_eq!(decode_value(&encode_value(b"v")), Ok("v".into()));
+        assert_eq!(decode_value(&"\x07v".into()), Err(TreeError::Corrupt));
     }
 }

@@ -1,8 +1,12 @@
 //! Data types: the in-memory form and the stored encoding of each collection.
 //!
-//! A collection is stored as one value, usually an element count followed by length-prefixed
-//! elements (see [`packed`]). Commands use only the methods of each type, so the storage can change
-//! without changing them.
+//! A collection has one of two forms. A *packed* one is stored as one value, usually an element
+//! count followed by length-prefixed elements (see [`packed`]), and is decoded as a whole. A
+//! *paged* one consists of [B+trees](tree), and only the pages that a command needs are read.
+//!
+//! Commands use only the methods of each type, which hide the form. A method that reads elements
+//! can fail, because a page may be missing. After a failed change the collection may be changed in
+//! part, so the execution must be discarded.
 //!
 //! The encodings are a stored format. The tests of each type pin its bytes.
 
@@ -10,32 +14,81 @@ pub mod entity;
 mod hash;
 mod list;
 mod message_stats;
-pub mod packed;
+mod name_tree;
+mod ordered_map;
 pub(crate) mod registry;
+mod scan;
 mod set;
-mod sorted_set;
+pub(crate) mod sorted_set;
 pub mod stream;
+pub mod tree;
 
+pub use crate::value::packed;
 pub use entity::StoredEntity;
 use entity::StoredEntity as Entity;
 pub use hash::Hash;
 pub use list::{List, ListEnd};
 pub use message_stats::MessageStats;
+pub use scan::ScanStep;
 pub use set::Set;
 pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
 
-use crate::value::{CollectionType, Datum, Value, WallMillis};
+use crate::value::{CollectionType, Datum, Key, Value, WallMillis, root::PagedRoot};
 use packed::{Packer, Unpacker};
-use std::rc::Rc;
+use std::{rc::Rc, sync::Arc};
+use tree::{Pager, Paging, Tree, TreeError, TreeResult, try_map};
 
-/// A data type that is stored as [`Datum::Packed`].
-pub trait Collection: Clone + Default {
+/// The in-memory form of a collection. A new collection is packed.
+#[derive(Clone, Debug)]
+enum Form<A, B> {
+    Packed(A),
+    Paged(B),
+}
+
+impl<A: Default, B> Default for Form<A, B> {
+    fn default() -> Form<A, B> {
+        Form::Packed(A::default())
+    }
+}
+
+impl<A, B> Form<A, B> {
+    fn paged(&self) -> Option<&B> {
+        match self {
+            Form::Packed(_) => None,
+            Form::Paged(paged) => Some(paged),
+        }
+    }
+}
+
+/// The paged form of a data type. The defaults are for a type that has none.
+pub trait Pageable: Sized {
+    /// Opens a paged collection without reading a page. `None` if the root is malformed.
+    fn open(_header: Unpacker, _trees: Vec<Tree>) -> Option<Self> {
+        None
+    }
+
+    /// The trees in their stored order, or none if the collection is packed.
+    fn trees(&self) -> Vec<&Tree> {
+        Vec::new()
+    }
+
+    /// Builds new trees with the same contents.
+    fn to_paged(&self, _pager: &Rc<Pager>) -> TreeResult<Self> {
+        Err(TreeError::Corrupt)
+    }
+}
+
+impl Pageable for Entity {}
+
+/// A data type that is stored as [`Datum::Packed`] or [`Datum::Paged`].
+pub trait Collection: Clone + Default + Pageable {
     const KIND: CollectionType;
 
-    /// Decodes a collection. `None` if the bytes are malformed.
+    /// Decodes a packed collection. `None` if the bytes are malformed.
     fn read(from: Unpacker) -> Option<Self>;
 
+    /// Encodes all that is in no tree: a packed collection, or the header of a paged one.
     fn write(&self, to: &mut Packer);
 
     fn is_empty(&self) -> bool;
@@ -53,6 +106,8 @@ pub enum KeyData {
     Text(Value),
     /// A collection that has not been decoded yet.
     Packed(CollectionType, Value),
+    /// A paged collection that has not been opened yet.
+    Paged(CollectionType, Arc<PagedRoot>, Rc<Pager>),
     List(Rc<List>),
     Set(Rc<Set>),
     SortedSet(Rc<SortedSet>),
@@ -67,7 +122,7 @@ impl KeyData {
     pub fn kind(&self) -> Option<CollectionType> {
         match self {
             KeyData::Text(_) => None,
-            KeyData::Packed(kind, _) => Some(*kind),
+            KeyData::Packed(kind, _) | KeyData::Paged(kind, ..) => Some(*kind),
             KeyData::List(_) => Some(CollectionType::List),
             KeyData::Set(_) => Some(CollectionType::Set),
             KeyData::SortedSet(_) => Some(CollectionType::SortedSet),
@@ -81,9 +136,11 @@ impl KeyData {
     #[must_use]
     pub fn is_empty_collection(&self) -> bool {
         match self {
-            KeyData::Text(_) | KeyData::Packed(..) | KeyData::Stream(_) | KeyData::Entity(_) => {
-                false
-            }
+            KeyData::Text(_)
+            | KeyData::Packed(..)
+            | KeyData::Paged(..)
+            | KeyData::Stream(_)
+            | KeyData::Entity(_) => false,
             KeyData::List(list) => list.is_empty(),
             KeyData::Set(set) => set.is_empty(),
             KeyData::SortedSet(set) => set.is_empty(),
@@ -94,34 +151,128 @@ impl KeyData {
     /// Encodes the value for storage.
     #[must_use]
     pub fn store(&self, expires_at: Option<WallMillis>) -> Datum {
-        fn packed<T: Collection>(of: &T, expires_at: Option<WallMillis>) -> Datum {
-            let mut bytes = Packer::default();
-            of.write(&mut bytes);
-            Datum::Packed { kind: T::KIND, value: bytes.into_value(), expires_at }
-        }
         match self {
             KeyData::Text(value) => Datum::Live { value: value.clone(), expires_at },
             KeyData::Packed(kind, value) => {
                 Datum::Packed { kind: *kind, value: value.clone(), expires_at }
             }
-            KeyData::List(list) => packed(&**list, expires_at),
-            KeyData::Set(set) => packed(&**set, expires_at),
-            KeyData::SortedSet(set) => packed(&**set, expires_at),
-            KeyData::Hash(hash) => packed(&**hash, expires_at),
-            KeyData::Stream(stream) => packed(&**stream, expires_at),
-            KeyData::Entity(entity) => packed(&**entity, expires_at),
+            KeyData::Paged(kind, root, _) => {
+                Datum::Paged { kind: *kind, root: Arc::clone(root), expires_at }
+            }
+            KeyData::List(list) => store(&**list, expires_at),
+            KeyData::Set(set) => store(&**set, expires_at),
+            KeyData::SortedSet(set) => store(&**set, expires_at),
+            KeyData::Hash(hash) => store(&**hash, expires_at),
+            KeyData::Stream(stream) => store(&**stream, expires_at),
+            KeyData::Entity(entity) => store(&**entity, expires_at),
         }
     }
 
     /// Returns the collection if it has type `T`, and decodes it on first use.
     pub fn collection<T: Collection>(&mut self) -> Option<&mut Rc<T>> {
-        if let KeyData::Packed(kind, value) = self
-            && *kind == T::KIND
-        {
-            *self = T::into_content(Rc::new(T::read(Unpacker::new(value))?));
-        }
+        let decoded = match self {
+            KeyData::Packed(kind, value) if *kind == T::KIND => T::read(Unpacker::new(value))?,
+            KeyData::Paged(kind, root, pager) if *kind == T::KIND => {
+                T::open(Unpacker::new(&root.header), open_trees(root, pager))?
+            }
+            _ => return T::of(self),
+        };
+        *self = T::into_content(Rc::new(decoded));
         T::of(self)
     }
+
+    /// The trees of a paged collection. Any other value has none.
+    #[must_use]
+    pub fn trees(&self) -> Vec<Tree> {
+        let trees = match self {
+            KeyData::Text(_) | KeyData::Packed(..) | KeyData::Entity(_) => return Vec::new(),
+            KeyData::Paged(_, root, pager) => return open_trees(root, pager),
+            KeyData::List(list) => list.trees(),
+            KeyData::Set(set) => set.trees(),
+            KeyData::SortedSet(set) => set.trees(),
+            KeyData::Hash(hash) => hash.trees(),
+            KeyData::Stream(stream) => stream.trees(),
+        };
+        trees.into_iter().cloned().collect()
+    }
+
+    #[must_use]
+    pub fn is_paged(&self) -> bool {
+        !self.trees().is_empty()
+    }
+
+    /// The size of the stored value, with all its pages.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        match self.store(None) {
+            Datum::Paged { root, .. } => root.bytes(),
+            other => other.size(),
+        }
+    }
+
+    /// Prepares the value for being stored at `key`. A tree must never link to a page of another
+    /// key, whose garbage collection would remove it. Such a tree is therefore read and copied.
+    pub fn move_to(&mut self, key: &[u8]) -> TreeResult<()> {
+        let trees = self.trees();
+        let foreign = trees.first().map(Tree::pager).filter(|pager| *pager.key != *key);
+        if let Some(pager) = foreign
+            && let Datum::Paged { kind, root, .. } = self.store(None)
+        {
+            let trees = try_map(&trees, Tree::unsealed_root)?;
+            let root = PagedRoot { header: root.header.clone(), trees };
+            let pager = Pager { key: Key::from(key), source: None, paging: pager.paging };
+            *self = KeyData::Paged(kind, Arc::new(root), Rc::new(pager));
+        }
+        Ok(())
+    }
+}
+
+fn open_trees(root: &PagedRoot, pager: &Rc<Pager>) -> Vec<Tree> {
+    root.trees.iter().map(|tree| Tree::open(tree, pager)).collect()
+}
+
+fn store<T: Collection>(collection: &T, expires_at: Option<WallMillis>) -> Datum {
+    let mut bytes = Packer::default();
+    collection.write(&mut bytes);
+    let (kind, value, trees) = (T::KIND, bytes.into_value(), collection.trees());
+    if trees.is_empty() {
+        return Datum::Packed { kind, value, expires_at };
+    }
+    let trees = trees.into_iter().map(|tree| Arc::clone(tree.root())).collect();
+    Datum::Paged { kind, root: Arc::new(PagedRoot { header: value, trees }), expires_at }
+}
+
+/// Converts a packed collection that exceeds the sizes of `paging`, or the value size limit, to its
+/// paged form with unsealed nodes. Returns any other value as it is.
+#[must_use]
+pub fn page_if_large(datum: Datum, paging: &Paging, value_bytes_max: usize) -> Datum {
+    fn convert<T: Collection>(
+        value: &Value,
+        expires_at: Option<WallMillis>,
+        paging: &Paging,
+    ) -> Option<Datum> {
+        let paged = T::read(Unpacker::new(value))?.to_paged(&Pager::detached(*paging)).ok()?;
+        Some(store(&paged, expires_at))
+    }
+    let Datum::Packed { kind, value, expires_at } = &datum else { return datum };
+    let (ordered_count, ordered_bytes) = paging.ordered;
+    let keeps_order = || {
+        matches!(kind, CollectionType::Set | CollectionType::Hash)
+            && value.len() <= ordered_bytes
+            && Unpacker::new(value).number().is_some_and(|count| count <= ordered_count as u64)
+    };
+    if (value.len() <= paging.packed_bytes || keeps_order()) && value.len() <= value_bytes_max {
+        return datum;
+    }
+    let paged = match kind {
+        CollectionType::List => convert::<List>(value, *expires_at, paging),
+        CollectionType::Set => convert::<Set>(value, *expires_at, paging),
+        CollectionType::SortedSet => convert::<SortedSet>(value, *expires_at, paging),
+        CollectionType::Hash => convert::<Hash>(value, *expires_at, paging),
+        CollectionType::Stream => convert::<Stream>(value, *expires_at, paging),
+        CollectionType::Entity => None,
+    };
+    paged.unwrap_or(datum)
 }
 
 /// The value and expiry of an existing key.
@@ -132,17 +283,26 @@ pub struct LiveKey {
 }
 
 impl LiveKey {
-    /// Converts stored contents. `None` for a tombstone.
+    /// Converts stored contents, without access to their pages. `None` for a tombstone.
     #[must_use]
     pub fn of(datum: &Datum) -> Option<LiveKey> {
+        LiveKey::with_pager(datum, || Pager::detached(Paging::DEFAULT))
+    }
+
+    /// Like [`LiveKey::of`]. `pager` is called for a paged collection.
+    #[must_use]
+    pub fn with_pager(datum: &Datum, pager: impl FnOnce() -> Rc<Pager>) -> Option<LiveKey> {
         let (content, expires_at) = match datum {
             Datum::Live { value, expires_at } => (KeyData::Text(value.clone()), *expires_at),
             Datum::Packed { kind, value, expires_at } => {
                 (KeyData::Packed(*kind, value.clone()), *expires_at)
             }
+            Datum::Paged { kind, root, expires_at } => {
+                (KeyData::Paged(*kind, Arc::clone(root), pager()), *expires_at)
+            }
             Datum::Tombstone { .. } => return None,
             // `Locked` is never nested.
-            Datum::Locked(locked) => return LiveKey::of(&locked.datum),
+            Datum::Locked(locked) => return LiveKey::with_pager(&locked.datum, pager),
         };
         Some(LiveKey { content, expires_at })
     }

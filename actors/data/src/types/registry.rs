@@ -207,7 +207,7 @@ impl EntityTypes {
         let (kind, value) = match stored {
             Datum::Locked(locked) => return self.show(key, &locked.datum),
             Datum::Packed { kind, value, .. } => (*kind, value.clone()),
-            Datum::Live { .. } | Datum::Tombstone { .. } => return None,
+            Datum::Live { .. } | Datum::Paged { .. } | Datum::Tombstone { .. } => return None,
         };
         let mut content = KeyData::Packed(kind, value);
         let entity = content.collection::<StoredEntity>()?;

@@ -3,8 +3,14 @@
 pub mod database;
 pub mod intent;
 pub(crate) mod key_bytes;
+#[doc(hidden)]
+pub mod packed;
+#[doc(hidden)]
+pub mod page;
+#[doc(hidden)]
+pub mod root;
 
-use crate::value::{intent::LockedKey, key_bytes::KeyBytes};
+use crate::value::{intent::LockedKey, key_bytes::KeyBytes, root::PagedRoot};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
 
@@ -192,6 +198,15 @@ pub enum Datum {
     /// Any other variant, together with transaction state.
     #[serde(rename = "Held")]
     Locked(Arc<LockedKey>),
+    /// A large collection, whose elements are in pages outside the record.
+    Paged {
+        /// The data type.
+        kind: CollectionType,
+        /// The roots of the collection's trees.
+        root: Arc<PagedRoot>,
+        /// The expiry, if any.
+        expires_at: Option<WallMillis>,
+    },
 }
 
 /// The data types other than strings. The variant index is stored, so add new variants at the end.
@@ -237,7 +252,9 @@ impl Datum {
     #[must_use]
     pub fn expires_at(&self) -> Option<WallMillis> {
         match self {
-            Datum::Live { expires_at, .. } | Datum::Packed { expires_at, .. } => *expires_at,
+            Datum::Live { expires_at, .. }
+            | Datum::Packed { expires_at, .. }
+            | Datum::Paged { expires_at, .. } => *expires_at,
             Datum::Tombstone { .. } => None,
             Datum::Locked(locked) => locked.expires_at(),
         }
@@ -249,7 +266,7 @@ impl Datum {
         match self {
             Datum::Tombstone { at } => Some(*at),
             Datum::Locked(locked) => locked.deleted_at(),
-            Datum::Live { .. } | Datum::Packed { .. } => None,
+            Datum::Live { .. } | Datum::Packed { .. } | Datum::Paged { .. } => None,
         }
     }
 
@@ -259,7 +276,10 @@ impl Datum {
         match self {
             Datum::Packed { kind: CollectionType::Entity, value, .. } => entity_due(value),
             Datum::Locked(locked) => locked.datum.due_at(),
-            Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => None,
+            Datum::Live { .. }
+            | Datum::Packed { .. }
+            | Datum::Paged { .. }
+            | Datum::Tombstone { .. } => None,
         }
     }
 
@@ -269,7 +289,7 @@ impl Datum {
         match self {
             Datum::Packed { kind, .. } => *kind == CollectionType::Entity,
             Datum::Locked(locked) => locked.datum.is_entity(),
-            Datum::Live { .. } | Datum::Tombstone { .. } => false,
+            Datum::Live { .. } | Datum::Paged { .. } | Datum::Tombstone { .. } => false,
         }
     }
 
@@ -282,13 +302,25 @@ impl Datum {
         }
     }
 
-    /// The string or the encoded collection. `None` for a tombstone.
+    /// The string, the encoded collection, or the header of a paged one. `None` for a tombstone.
     #[must_use]
     pub fn value(&self) -> Option<&Value> {
         match self {
             Datum::Live { value, .. } | Datum::Packed { value, .. } => Some(value),
+            Datum::Paged { root, .. } => Some(&root.header),
             Datum::Tombstone { .. } => None,
             Datum::Locked(locked) => locked.datum.value(),
+        }
+    }
+
+    /// The approximate bytes that the committed contents take in a message. Pages do not count.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            Datum::Live { value, .. } | Datum::Packed { value, .. } => value.len(),
+            Datum::Paged { root, .. } => root.unsealed_bytes(),
+            Datum::Tombstone { .. } => 0,
+            Datum::Locked(locked) => locked.datum.size(),
         }
     }
 
@@ -297,7 +329,7 @@ impl Datum {
     pub fn kind_name(&self) -> &'static str {
         match self {
             Datum::Live { .. } => "string",
-            Datum::Packed { kind, .. } => kind.name(),
+            Datum::Packed { kind, .. } | Datum::Paged { kind, .. } => kind.name(),
             Datum::Tombstone { .. } => "none",
             Datum::Locked(locked) => locked.datum.kind_name(),
         }

@@ -93,7 +93,9 @@ fn contents_after(contents: &Contents, op: &ClockedOp, wall: u64) -> Option<Cont
     Some(match applied.next {
         Some(Datum::Live { value, expires_at }) => Some((value, expires_at)),
         // These histories contain no collections or transactions.
-        Some(Datum::Tombstone { .. } | Datum::Packed { .. } | Datum::Locked(_)) => None,
+        Some(
+            Datum::Tombstone { .. } | Datum::Packed { .. } | Datum::Locked(_) | Datum::Paged { .. },
+        ) => None,
         None => contents.clone(),
     })
 }

@@ -38,6 +38,9 @@ impl fmt::Display for Record {
             Datum::Packed { kind, value, .. } => {
                 write!(f, "{} {} of {} B", self.stamp, kind.name(), value.len())
             }
+            Datum::Paged { kind, root, .. } => {
+                write!(f, "{} paged {} of {} B", self.stamp, kind.name(), root.bytes())
+            }
             Datum::Tombstone { .. } => write!(f, "{} deleted", self.stamp),
             Datum::Locked(locked) => {
                 write!(f, "{} {} in a transaction", self.stamp, locked.datum.kind_name())

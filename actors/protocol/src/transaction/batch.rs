@@ -278,7 +278,7 @@ impl Provisional {
             Ok(reply) => Some(reply),
             Err(Stop::Error(text)) => Some(Frame::Error(text)),
             Err(Stop::Unsupported) => Some(Frame::Error(UNSUPPORTED)),
-            Err(Stop::Standalone) => None,
+            Err(Stop::Standalone | Stop::Pages(_)) => None,
             Err(Stop::Fetch(keys)) => {
                 unread.extend(keys);
                 None

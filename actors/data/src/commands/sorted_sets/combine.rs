@@ -1,7 +1,7 @@
 //! Sorted set algebra: `ZUNION`, `ZINTER`, `ZDIFF` and their variants. Members of plain sets have a
 //! score of 1.
 
-use super::members_frame;
+use super::range_frame;
 use crate::{
     commands::{
         cost,
@@ -14,7 +14,10 @@ use crate::{
     },
     frame::Frame,
     operation::WRONG_TYPE,
-    types::{LiveKey, Set, SortedSet},
+    types::{
+        LiveKey, Set, SortedSet,
+        tree::{ScanOrder, TreeResult, try_each},
+    },
 };
 use bytes::Bytes;
 use std::{collections::HashMap, rc::Rc};
@@ -93,17 +96,63 @@ impl CombineOptions {
     }
 }
 
-/// Reads a sorted set. A plain set is converted, with a score of 1 for each member.
-fn members(exec: &mut Execution, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
-    match exec.get(key)? {
-        None => Ok(Rc::default()),
-        Some(LiveKey { content, .. }) => {
-            if let Some(set) = content.collection::<SortedSet>() {
-                return Ok(Rc::clone(set));
-            }
-            let set = content.collection::<Set>().ok_or(WRONG_TYPE)?;
-            Ok(Rc::new(set.iter().map(|member| (member.clone(), 1.0)).collect()))
+/// An input of the algebra.
+enum Operand {
+    Sorted(Rc<SortedSet>),
+    Plain(Rc<Set>),
+}
+
+impl Operand {
+    fn read(exec: &mut Execution, key: &[u8]) -> Result<Operand, Stop> {
+        let Some(LiveKey { content, .. }) = exec.get(key)? else {
+            return Ok(Operand::Sorted(Rc::default()));
+        };
+        if let Some(set) = content.collection::<SortedSet>() {
+            return Ok(Operand::Sorted(Rc::clone(set)));
         }
+        Ok(Operand::Plain(Rc::clone(content.collection::<Set>().ok_or(WRONG_TYPE)?)))
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Operand::Sorted(set) => set.len(),
+            Operand::Plain(set) => set.len(),
+        }
+    }
+
+    fn is_paged(&self) -> bool {
+        match self {
+            Operand::Sorted(set) => set.is_paged(),
+            Operand::Plain(set) => set.is_paged(),
+        }
+    }
+
+    fn visit_all(&self, mut visitor: impl FnMut(f64, &Bytes)) -> TreeResult<()> {
+        match self {
+            Operand::Sorted(set) => set.map_all(visitor).map(drop),
+            Operand::Plain(set) => set.map_all(|member| visitor(1.0, member)).map(drop),
+        }
+    }
+
+    /// Visits at least those members that `other` has too. A larger paged set is not read in full.
+    fn visit_common(
+        &self,
+        other: &Operand,
+        mut visitor: impl FnMut(f64, &Bytes),
+    ) -> TreeResult<()> {
+        if !self.is_paged() || self.len() <= other.len() {
+            return self.visit_all(visitor);
+        }
+        let mut candidates = Vec::new();
+        other.visit_all(|_, member| candidates.push(member.clone()))?;
+        try_each(&candidates, |member| {
+            let score = match self {
+                Operand::Sorted(set) => set.score(member)?,
+                Operand::Plain(set) => set.contains(member)?.then_some(1.0),
+            };
+            score.into_iter().for_each(|score| visitor(score, member));
+            Ok(())
+        })
     }
 }
 
@@ -116,15 +165,21 @@ fn combine(
     cost::check_repeats(exec, keys)?;
     let mut sets = Vec::with_capacity(keys.len());
     for key in keys {
-        sets.push(members(exec, key)?);
+        sets.push(Operand::read(exec, key)?);
     }
+    // The set that has every member of the result.
+    let superset = match how {
+        Combine::Union => None,
+        Combine::Inter => sets.iter().min_by_key(|set| set.len()),
+        Combine::Diff => sets.first(),
+    };
     let weighted = |score: f64, weight: f64| {
         let score = score * weight;
         if score.is_nan() { 0.0 } else { score }
     };
     let mut scores: HashMap<Bytes, (f64, usize)> = HashMap::new();
     for (at, (set, weight)) in sets.iter().zip(&options.weights).enumerate() {
-        for (score, member) in set.iter() {
+        let add = |score, member: &Bytes| {
             let score = weighted(score, *weight);
             match scores.get_mut(member) {
                 Some((sum, times)) if how != Combine::Diff => {
@@ -137,6 +192,10 @@ fn combine(
                 }
                 None => {}
             }
+        };
+        match superset {
+            Some(superset) => set.visit_common(superset, add)?,
+            None => set.visit_all(add)?,
         }
     }
     let stays = |times: usize| match how {
@@ -153,7 +212,7 @@ pub(super) fn combined(exec: &mut Execution, args: &[Bytes], how: Combine) -> Co
     let (keys, input) = keys(args, 1)?;
     let options = CombineOptions::parse(input, keys.len(), how, false)?;
     let set = combine(exec, keys, how, &options)?;
-    Ok(members_frame(set.iter(), options.with_scores))
+    Ok(range_frame(&set, 0..set.len(), ScanOrder::Ascending, options.with_scores)?)
 }
 
 /// Executes `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE`.

@@ -19,21 +19,22 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::SortedSet,
+    types::{
+        SortedSet,
+        sorted_set::ONE_BY_ONE_MAX,
+        tree::{ScanOrder, TreeResult, try_each, try_map},
+    },
 };
 use bytes::Bytes;
 use combine::{Combine, combined, stored};
 use range::{RangeBy, lexcount, parse_range, store_range, zrange, zremrange};
-use std::collections::{HashMap, HashSet};
+use std::{collections::HashMap, ops::Range};
 
 const GROUP: &str = "sorted-set";
 const BLOCKING: &[&str] = &["write", "blocking", "fast"];
 
 /// The most bytes that a score takes as text.
 const SCORE_BYTES: usize = 24;
-/// The most members that a command inserts or removes individually. Each change shifts part of the
-/// set, so a larger command rebuilds the set instead.
-const ONE_BY_ONE_MAX: usize = 256;
 
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
@@ -163,16 +164,17 @@ fn add(
     }
     if rules.increment {
         let set = exec.read_or_empty::<SortedSet>(key)?;
-        let sums = pairs.iter().map(|(by, member)| set.score(member).unwrap_or(0.0) + by);
-        if sums.into_iter().any(f64::is_nan) {
-            return Err("ERR resulting score is not a number (NaN)".into());
+        for (by, member) in pairs {
+            if (set.score(member)?.unwrap_or(0.0) + by).is_nan() {
+                return Err("ERR resulting score is not a number (NaN)".into());
+            }
         }
     }
-    exec.write(key, |set: &mut SortedSet| {
+    exec.try_write(key, |set: &mut SortedSet| {
         let mut done = Added::default();
         let mut batch: HashMap<&Bytes, f64> = HashMap::new();
-        for (score, member) in pairs {
-            let before = batch.get(member).copied().or_else(|| set.score(member));
+        try_each(pairs, |(score, member)| {
+            let before = batch.get(member).map_or_else(|| set.score(member), |it| Ok(Some(*it)))?;
             let score = if rules.increment { before.unwrap_or(0.0) + score } else { *score };
             done.score = match before {
                 Some(_) if rules.only_new => None,
@@ -185,17 +187,17 @@ fn add(
                 if pairs.len() > ONE_BY_ONE_MAX {
                     batch.insert(member, score);
                 } else {
-                    set.insert(member.clone(), score);
+                    set.insert(member, score)?;
                 }
                 done.new += usize::from(before.is_none());
                 done.changed += usize::from(before.is_some_and(|before| before != score));
             }
-        }
+            Ok(())
+        })?;
         if !batch.is_empty() {
-            let old = set.iter().map(|(score, member)| (member, score));
-            *set = old.chain(batch).map(|(member, score)| (member.clone(), score)).collect();
+            set.insert_many(batch)?;
         }
-        done
+        Ok(done)
     })
 }
 
@@ -265,16 +267,7 @@ fn zrem(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if exec.read::<SortedSet>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let removed = exec.write(key, |set: &mut SortedSet| {
-        if members.len() <= ONE_BY_ONE_MAX {
-            return members.iter().filter(|member| set.remove(member).is_some()).count();
-        }
-        let (gone, before): (HashSet<_>, _) = (members.iter().collect(), set.len());
-        let kept = set.iter().filter(|(_, member)| !gone.contains(member));
-        *set = kept.map(|(score, member)| (member.clone(), score)).collect();
-        before - set.len()
-    })?;
-    Ok(Frame::length(removed))
+    Ok(Frame::length(exec.try_write(key, |set: &mut SortedSet| set.remove(members))?))
 }
 
 fn zcard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -284,14 +277,14 @@ fn zcard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn zscore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, member] = args else { return Err(arity_error(args).into()) };
-    Ok(exec.read_or_empty::<SortedSet>(key)?.score(member).map_or(Frame::Nil, Frame::Double))
+    Ok(exec.read_or_empty::<SortedSet>(key)?.score(member)?.map_or(Frame::Nil, Frame::Double))
 }
 
 fn zmscore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    let score = |member: &Bytes| set.score(member).map_or(Frame::Nil, Frame::Double);
-    Ok(Frame::Array(members.iter().map(score).collect()))
+    let score = |member: &Bytes| Ok(set.score(member)?.map_or(Frame::Nil, Frame::Double));
+    Ok(Frame::Array(try_map(members, score)?))
 }
 
 fn rank(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult {
@@ -303,7 +296,7 @@ fn rank(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult {
         _ => return Err(arity_error(args).into()),
     };
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    let (Some(rank), Some(score)) = (set.rank(member), set.score(member)) else {
+    let Some((rank, score)) = set.rank(member)? else {
         return Ok(if with_score { Frame::NilArray } else { Frame::Nil });
     };
     let rank = Frame::length(if reverse { set.len() - 1 - rank } else { rank });
@@ -313,7 +306,7 @@ fn rank(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult {
 fn zcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
     let range = parse_range(RangeBy::Score, from, to)?;
-    Ok(Frame::length(range.ranks(&*exec.read_or_empty::<SortedSet>(key)?).len()))
+    Ok(Frame::length(range.ranks(&*exec.read_or_empty::<SortedSet>(key)?)?.len()))
 }
 
 fn member_frames((score, member): (f64, impl AsRef<[u8]>)) -> (Frame, Frame) {
@@ -332,22 +325,32 @@ fn members_frame(
     }
 }
 
+/// Like [`members_frame`], for a range of ranks in this order.
+fn range_frame(
+    set: &SortedSet,
+    ranks: Range<usize>,
+    order: ScanOrder,
+    with_scores: bool,
+) -> TreeResult<Frame> {
+    Ok(if with_scores {
+        Frame::Pairs(order.arrange(set.map_range(ranks, |score, m| member_frames((score, m)))?))
+    } else {
+        Frame::Array(order.arrange(set.map_range(ranks, |_, member| Frame::bulk(member))?))
+    })
+}
+
 fn take(
     exec: &mut Execution,
     key: &[u8],
     lowest: bool,
     count: usize,
 ) -> Result<Vec<(f64, Bytes)>, Stop> {
-    exec.write(key, |set: &mut SortedSet| {
-        let length = set.len();
-        let count = count.min(length);
-        if lowest {
-            set.take(0..count)
-        } else {
-            let mut taken = set.take(length - count..length);
-            taken.reverse();
-            taken
-        }
+    let order = if lowest { ScanOrder::Ascending } else { ScanOrder::Descending };
+    exec.try_write(key, |set: &mut SortedSet| {
+        let ranks = order.first(&(0..set.len()), count);
+        let taken = set.map_range(ranks.clone(), |score, member| (score, member.clone()))?;
+        set.remove_range(ranks)?;
+        Ok(order.arrange(taken))
     })
 }
 
@@ -419,7 +422,7 @@ fn zrandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         [] => {
             let set = exec.read_or_empty::<SortedSet>(key)?;
             let at = exec.random_below(set.len());
-            return Ok(Frame::bulk_or_nil(set.at(at).map(|(_, member)| member)));
+            return Ok(set.at(at)?.map_or(Frame::Nil, |(_, member)| Frame::bulk(&member)));
         }
         [count] => (RandomChoice::parse(count)?, false),
         [count, with] if args::is(with, "WITHSCORES") => (RandomChoice::parse(count)?, true),
@@ -429,12 +432,11 @@ fn zrandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     };
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    let indexes = count.indexes(exec, set.len())?;
-    let chosen = indexes.iter().filter_map(|at| set.at(*at));
-    let lengths = |(_, member): (f64, &Bytes)| {
+    let chosen = count.pick(exec, set.len(), |at| set.at(at))?;
+    let lengths = |(_, member): &(f64, Bytes)| {
         std::iter::once(member.len()).chain(with_scores.then_some(SCORE_BYTES))
     };
-    cost::check_reply(exec, key, chosen.clone().flat_map(lengths))?;
+    cost::check_reply(exec, key, chosen.iter().flat_map(lengths))?;
     Ok(members_frame(chosen, with_scores))
 }
 
@@ -442,13 +444,13 @@ fn zscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let scan = ElementScan::parse(options)?;
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    Ok(scan.step(
-        set.iter(),
-        |(_, member)| member,
-        |(score, member), out| {
-            out.extend([Frame::bulk(member), Frame::text(number::double(*score))]);
-        },
-    ))
+    let (mut matches, mut found) = (scan.filter(), Vec::new());
+    let next = set.scan(scan.step, |score, member| {
+        if matches(member) {
+            found.extend([Frame::bulk(member), Frame::text(number::double(score))]);
+        }
+    })?;
+    Ok(ElementScan::reply(next, found))
 }
 
 /// Emits `zadd` even for a reply of 0, because a score may have changed, unless `NX` was given.

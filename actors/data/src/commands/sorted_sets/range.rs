@@ -1,6 +1,6 @@
 //! Sorted set ranges: by rank, by score and lexicographic.
 
-use super::members_frame;
+use super::range_frame;
 use crate::{
     commands::{
         arity_error,
@@ -13,7 +13,10 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::{Bound, SortedSet},
+    types::{
+        Bound, SortedSet,
+        tree::{ScanOrder, TreeResult},
+    },
 };
 use bytes::Bytes;
 use std::ops::Range;
@@ -32,9 +35,9 @@ pub(super) enum ParsedRange {
 }
 
 impl ParsedRange {
-    pub(super) fn ranks(&self, set: &SortedSet) -> Range<usize> {
+    pub(super) fn ranks(&self, set: &SortedSet) -> TreeResult<Range<usize>> {
         match self {
-            ParsedRange::Rank(start, end) => index_range(*start, *end, set.len()),
+            ParsedRange::Rank(start, end) => Ok(index_range(*start, *end, set.len())),
             ParsedRange::Score(from, to) => set.by_score(*from, *to),
             ParsedRange::Lex(from, to) => set.by_member(borrowed(from), borrowed(to)),
         }
@@ -130,28 +133,27 @@ impl RangeOptions {
         Ok(options)
     }
 
-    fn members<'a>(
-        &self,
-        set: &'a SortedSet,
-        from: &Bytes,
-        to: &Bytes,
-    ) -> Result<Vec<(f64, &'a Bytes)>, Failure> {
+    fn order(&self) -> ScanOrder {
+        if self.reverse { ScanOrder::Descending } else { ScanOrder::Ascending }
+    }
+
+    fn bounds(&self, from: &Bytes, to: &Bytes) -> Result<ParsedRange, Failure> {
         let is_swapped = self.reverse && self.by != RangeBy::Rank;
         let (from, to) = if is_swapped { (to, from) } else { (from, to) };
-        let mut ranks = parse_range(self.by, from, to)?.ranks(set);
+        parse_range(self.by, from, to)
+    }
+
+    /// The ranks that are within the bounds and the limit.
+    fn ranks(&self, set: &SortedSet, bounds: &ParsedRange) -> TreeResult<Range<usize>> {
+        let ranks = bounds.ranks(set)?;
         if self.reverse && self.by == RangeBy::Rank {
-            ranks = set.len() - ranks.end..set.len() - ranks.start;
+            return Ok(set.len() - ranks.end..set.len() - ranks.start);
         }
-        let mut members: Vec<_> = set.range(ranks).collect();
-        if self.reverse {
-            members.reverse();
-        }
-        if let Some((skip, count)) = self.limit {
-            let Ok(skip) = usize::try_from(skip) else { return Ok(Vec::new()) };
-            members.drain(..skip.min(members.len()));
-            members.truncate(usize::try_from(count).unwrap_or(usize::MAX));
-        }
-        Ok(members)
+        let Some((skip, count)) = self.limit else { return Ok(ranks) };
+        // A negative offset skips everything.
+        let [skip, count] = [skip, count].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+        let order = self.order();
+        Ok(order.first(&order.skip(&ranks, skip), count))
     }
 }
 
@@ -164,20 +166,19 @@ pub(super) fn zrange(
     let [_, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let options = RangeOptions::parse(options, by, reverse, false)?;
     // Invalid bounds are an error even if the key does not exist.
-    options.members(&SortedSet::default(), from, to)?;
+    let bounds = options.bounds(from, to)?;
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    Ok(members_frame(options.members(&set, from, to)?, options.with_scores))
+    Ok(range_frame(&set, options.ranks(&set, &bounds)?, options.order(), options.with_scores)?)
 }
 
 /// Executes `ZRANGESTORE`.
 pub(super) fn store_range(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, into, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let options = RangeOptions::parse(options, None, false, true)?;
-    options.members(&SortedSet::default(), from, to)?;
+    let bounds = options.bounds(from, to)?;
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    let members = options.members(&set, from, to)?;
-    let chosen: SortedSet =
-        members.into_iter().map(|(score, member)| (member.clone(), score)).collect();
+    let ranks = options.ranks(&set, &bounds)?;
+    let chosen = SortedSet::from_iter(set.map_range(ranks, |score, name| (name.clone(), score))?);
     let length = chosen.len();
     put(exec, into, chosen)?;
     Ok(Frame::length(length))
@@ -187,14 +188,14 @@ pub(super) fn zremrange(exec: &mut Execution, args: &[Bytes], by: RangeBy) -> Co
     let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
     let range = parse_range(by, from, to)?;
     let Some(set) = exec.read::<SortedSet>(key)? else { return Ok(Frame::Int(0)) };
-    let ranks = range.ranks(&set);
+    let ranks = range.ranks(&set)?;
     drop(set);
-    let count = exec.write(key, |set: &mut SortedSet| set.take(ranks).len())?;
-    Ok(Frame::length(count))
+    exec.try_write(key, |set: &mut SortedSet| set.remove_range(ranks.clone()))?;
+    Ok(Frame::length(ranks.len()))
 }
 
 pub(super) fn lexcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
     let range = parse_range(RangeBy::Lex, from, to)?;
-    Ok(Frame::length(range.ranks(&*exec.read_or_empty::<SortedSet>(key)?).len()))
+    Ok(Frame::length(range.ranks(&*exec.read_or_empty::<SortedSet>(key)?)?.len()))
 }

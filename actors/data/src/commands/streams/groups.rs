@@ -1,7 +1,8 @@
 //! Consumer groups: `XGROUP` and `XREADGROUP`.
 
 use super::{
-    BAD_ID, arity_error, bound, check_pending, entry_frame, id, no_group, read::StreamRead,
+    BAD_ID, arity_error, bound, check_pending, entry_frame, find_group, id, no_group,
+    read::StreamRead,
 };
 use crate::{
     commands::{
@@ -12,7 +13,10 @@ use crate::{
     },
     common::args::{self, SYNTAX},
     frame::Frame,
-    types::stream::{Delivery, EntryId, Group, Stream},
+    types::{
+        stream::{Delivery, EntryId, Group, Stream},
+        tree::{ScanOrder, TreeResult, try_each, try_map},
+    },
 };
 use bytes::Bytes;
 
@@ -36,51 +40,42 @@ pub(super) fn xgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         [_, subcommand, key, group, from, options @ ..] if args::is(subcommand, "CREATE") => {
             create(exec, key, group, from, options)
         }
-        [_, subcommand, key, group, from, options @ ..] if args::is(subcommand, "SETID") => {
-            let read = entries_read(options)?;
-            let last = existing(exec, key, group)?.last_id();
-            let from = start(from, last)?;
-            exec.write(key, |stream: &mut Stream| {
-                if let Some(group) = stream.group_mut(group) {
-                    group.set_position(from, read);
-                }
-            })?;
+        [_, subcommand, key, name, from, options @ ..] if args::is(subcommand, "SETID") => {
+            let entries_read = entries_read(options)?;
+            let mut group = existing(exec, key, name)?;
+            group.last_id = start(from, exec.read_or_empty::<Stream>(key)?.last_id())?;
+            group.entries_read = entries_read;
+            exec.try_write(key, |stream: &mut Stream| stream.set_position(name, group))?;
             Ok(Frame::Ok)
         }
-        [_, subcommand, key, group] if args::is(subcommand, "DESTROY") => {
+        [_, subcommand, key, name] if args::is(subcommand, "DESTROY") => {
             exec.read::<Stream>(key)?.ok_or(NO_KEY)?;
-            let removed = exec.write(key, |stream: &mut Stream| stream.remove_group(group))?;
-            Ok(Frame::flag(removed))
+            Ok(Frame::flag(exec.try_write(key, |stream: &mut Stream| stream.remove_group(name))?))
         }
-        [_, subcommand, key, group, consumer] if args::is(subcommand, "CREATECONSUMER") => {
-            existing(exec, key, group)?;
-            let seen = exec.wall();
-            let new = exec.write(key, |stream: &mut Stream| {
-                let group = stream.group_mut(group)?;
-                let is_new = !group.has_consumer(consumer);
+        [_, subcommand, key, name, consumer] if args::is(subcommand, "CREATECONSUMER") => {
+            let (group, now) = (existing(exec, key, name)?, exec.wall());
+            let is_new = exec.try_write(key, |stream: &mut Stream| {
+                let is_new = stream.consumer(group, consumer)?.is_none();
                 if is_new {
-                    group.consumer_mut(consumer).seen = seen;
+                    stream.update_consumer(group, consumer, |consumer| consumer.seen = now)?;
                 }
-                Some(is_new)
+                Ok(is_new)
             })?;
-            Ok(Frame::flag(new == Some(true)))
+            Ok(Frame::flag(is_new))
         }
-        [_, subcommand, key, group, consumer] if args::is(subcommand, "DELCONSUMER") => {
-            existing(exec, key, group)?;
-            let pending = exec.write(key, |stream: &mut Stream| {
-                Some(stream.group_mut(group)?.remove_consumer(consumer))
-            })?;
-            Ok(Frame::length(pending.unwrap_or(0)))
+        [_, subcommand, key, name, consumer] if args::is(subcommand, "DELCONSUMER") => {
+            let group = existing(exec, key, name)?;
+            let remove = |stream: &mut Stream| stream.remove_consumer(group, consumer);
+            Ok(Frame::length(exec.try_write(key, remove)?))
         }
         _ => Err(no_subcommand(args, SUBCOMMANDS)),
     }
 }
 
-/// Reads the stream. Fails unless it has this group.
-fn existing(exec: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::Rc<Stream>, Stop> {
-    let stream = exec.read::<Stream>(key)?.ok_or(NO_KEY)?;
-    if stream.group(group).is_some() {
-        return Ok(stream);
+/// Returns the group. Fails if it or the key does not exist.
+fn existing(exec: &mut Execution, key: &Bytes, group: &Bytes) -> Result<Group, Stop> {
+    if let Some(found) = exec.read::<Stream>(key)?.ok_or(NO_KEY)?.group(group)? {
+        return Ok(found);
     }
     let (group, key) = (args::text(group), args::text(key));
     Err(format!("NOGROUP No such consumer group '{group}' for key name '{key}'").into())
@@ -124,29 +119,26 @@ fn create(
     }
     let stream = stream.unwrap_or_default();
     let last = start(from, stream.last_id())?;
-    if stream.group(name).is_some() {
+    if stream.group(name)?.is_some() {
         return Err("BUSYGROUP Consumer Group name already exists".into());
     }
     drop(stream);
-
-    exec.write(key, |stream: &mut Stream| {
-        stream.insert_group(name.clone(), Group::new(last, read))
-    })?;
+    exec.try_write(key, |stream: &mut Stream| stream.create_group(name, last, read))?;
     Ok(Frame::Ok)
 }
 
 /// Tries `XREADGROUP` once, without blocking. Returns nil if the group has no new entries.
 pub(super) fn xreadgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let reading = StreamRead::parse(args)?;
-    let (group, consumer) = reading.group.ok_or(SYNTAX)?;
+    let (name, consumer) = reading.group.ok_or(SYNTAX)?;
     cost::check_repeats(exec, reading.streams.iter().map(|(key, _)| *key))?;
     let mut wanted = Vec::new();
     for (key, input) in &reading.streams {
-        let stream = exec.read::<Stream>(key)?;
-        let Some(new) = stream.and_then(|stream| undelivered(&stream, group, reading.max())) else {
-            return Err(no_group(key, group, " in XREADGROUP with GROUP option"));
+        let Some(group) = find_group(exec, key, name)? else {
+            return Err(no_group(key, name, " in XREADGROUP with GROUP option"));
         };
         if *input == ">" && !reading.no_ack {
+            let new = undelivered(exec, key, group, reading.max())?;
             check_pending(exec, consumer, new)?;
         }
         wanted.push(match &input[..] {
@@ -158,10 +150,12 @@ pub(super) fn xreadgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
     let (now, max) = (exec.wall(), reading.max());
     let mut found = Vec::new();
     for ((key, _), after) in reading.streams.iter().zip(wanted) {
-        let entries = exec.write(key, |stream: &mut Stream| {
-            let reader = GroupReader { group, consumer, now };
+        let entries = exec.try_write(key, |stream: &mut Stream| {
+            // A key may be named twice, so the position is read again.
+            let Some(group) = stream.group(name)? else { return Ok(None) };
+            let reader = GroupReader { name, group, consumer, now };
             match after {
-                Some(after) => Some(redeliver_pending(stream, &reader, after, max)),
+                Some(after) => redeliver_pending(stream, &reader, after, max).map(Some),
                 None => deliver_new(stream, &reader, max, reading.no_ack),
             }
         })?;
@@ -172,22 +166,23 @@ pub(super) fn xreadgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
     Ok(if found.is_empty() { Frame::NilArray } else { Frame::Keyed(found) })
 }
 
-/// Counts up to `max` undelivered entries. `None` if the group does not exist.
-fn undelivered(stream: &Stream, group: &Bytes, max: usize) -> Option<usize> {
-    let next = stream.group(group)?.last_id().next();
-    Some(next.map_or(0, |next| stream.range(next..).take(max).count()))
+/// Counts up to `max` undelivered entries.
+fn undelivered(exec: &mut Execution, key: &[u8], group: Group, max: usize) -> Result<usize, Stop> {
+    let Some(next) = group.last_id.next() else { return Ok(0) };
+    Ok(exec.read_or_empty::<Stream>(key)?.count(next.., max)?)
 }
 
 /// Tells a blocked client whether to retry: replies with the number of new entries, or with 1 if
 /// `XREADGROUP` would fail.
 pub(super) fn is_ready(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, group] = args else { return Err(arity_error(args).into()) };
-    let new = exec.read::<Stream>(key)?.and_then(|stream| undelivered(&stream, group, usize::MAX));
-    Ok(Frame::length(new.unwrap_or(1)))
+    let Some(group) = find_group(exec, key, group)? else { return Ok(Frame::Int(1)) };
+    Ok(Frame::length(undelivered(exec, key, group, usize::MAX)?))
 }
 
 struct GroupReader<'a> {
-    group: &'a Bytes,
+    name: &'a Bytes,
+    group: Group,
     consumer: &'a Bytes,
     now: u64,
 }
@@ -198,23 +193,20 @@ fn redeliver_pending(
     reader: &GroupReader<'_>,
     after: EntryId,
     max: usize,
-) -> Vec<Frame> {
-    let Some(group) = stream.group_mut(reader.group) else { return Vec::new() };
-    group.consumer_mut(reader.consumer).seen = reader.now;
-    let Some(from) = after.next() else { return Vec::new() };
-    let own = group.pending(from..).filter(|(_, delivery)| delivery.consumer == reader.consumer);
-    let own: Vec<_> = own.take(max).map(|(id, delivery)| (id, delivery.times)).collect();
-    let redeliver = |(id, times): (EntryId, u64)| {
-        let Some(reply) = stream.get(id).map(|fields| entry_frame((id, fields))) else {
-            return Frame::Array(vec![Frame::text(id.to_string()), Frame::NilArray]);
+) -> TreeResult<Vec<Frame>> {
+    let &GroupReader { group, consumer, now, .. } = reader;
+    stream.update_consumer(group, consumer, |consumer| consumer.seen = now)?;
+    let Some(from) = after.next() else { return Ok(Vec::new()) };
+    let ids = from..=EntryId::LAST;
+    let own = stream.pending_of(group, consumer, ids, max, |id, one| Some((id, one.times)))?;
+    try_map(own, |(id, times)| {
+        let Some(reply) = stream.get(id)?.map(|fields| entry_frame(id, &fields)) else {
+            return Ok(Frame::Array(vec![Frame::text(id.to_string()), Frame::NilArray]));
         };
-        if let Some(group) = stream.group_mut(reader.group) {
-            let consumer = reader.consumer.clone();
-            group.set_delivery(id, Delivery { consumer, at: reader.now, times: times + 1 });
-        }
-        reply
-    };
-    own.into_iter().map(redeliver).collect()
+        let delivery =
+            Delivery { consumer: consumer.clone(), at: now, times: times.saturating_add(1) };
+        stream.set_delivery(group, id, delivery).map(|()| reply)
+    })
 }
 
 /// Delivers new entries. `None` if there are none.
@@ -223,28 +215,36 @@ fn deliver_new(
     reader: &GroupReader<'_>,
     max: usize,
     no_ack: bool,
-) -> Option<Vec<Frame>> {
-    let group = stream.group(reader.group)?;
-    let from = group.last_id().next()?;
-    let ids: Vec<EntryId> = stream.range(from..).take(max).map(|(id, _)| id).collect();
-    // If deleted entries have left a gap, recompute the number of entries that the group has read
-    // instead of incrementing it.
-    let mut read = group.entries_read();
+) -> TreeResult<Option<Vec<Frame>>> {
+    let &GroupReader { name, mut group, consumer, now } = reader;
+    let Some(from) = group.last_id.next() else { return Ok(None) };
+    let mut ids = Vec::new();
+    let entries = stream.map_range(from.., ScanOrder::Ascending, max, |id, fields| {
+        ids.push(id);
+        entry_frame(id, fields)
+    })?;
+    stream.update_consumer(group, consumer, |consumer| {
+        consumer.seen = now;
+        consumer.active = if ids.is_empty() { consumer.active } else { Some(now) };
+    })?;
+    if ids.is_empty() {
+        return Ok(None);
+    }
     for id in &ids {
-        read = match read {
-            Some(read) if !stream.has_gap_after(*id) => Some(read + 1),
+        group.last_id = *id;
+        // If deleted entries have left a gap, recompute the number of entries that the group has
+        // read instead of incrementing it.
+        group.entries_read = match group.entries_read {
+            Some(read) if !stream.has_gap_after(*id) => Some(read.saturating_add(1)),
             _ => stream.count_up_to(*id),
         };
     }
-    let group = stream.group_mut(reader.group)?;
-    group.consumer_mut(reader.consumer).seen = reader.now;
-    group.set_position(*ids.last()?, read);
-    group.consumer_mut(reader.consumer).active = Some(reader.now);
+    stream.set_position(name, group)?;
     if !no_ack {
-        let delivery = Delivery { consumer: reader.consumer.clone(), at: reader.now, times: 1 };
-        ids.iter().for_each(|id| group.set_delivery(*id, delivery.clone()));
+        let delivery = Delivery { consumer: consumer.clone(), at: now, times: 1 };
+        try_each(ids, |id| stream.set_delivery(group, id, delivery.clone()))?;
     }
-    Some(stream.range(from..).take(max).map(entry_frame).collect())
+    Ok(Some(entries))
 }
 
 pub(super) fn ids(input: &[Bytes]) -> Result<Vec<EntryId>, Stop> {

@@ -8,7 +8,10 @@ use crate::{
     },
     common::args::{self, SYNTAX},
     frame::Frame,
-    types::stream::{Consumer, Delivery, EntryId, Group, Stream},
+    types::{
+        stream::{Consumer, Delivery, EntryId, Group, Stream},
+        tree::{ScanOrder, TreeResult, try_map},
+    },
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -27,67 +30,56 @@ pub(super) fn xinfo(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         [_, subcommand, key, options @ ..] if args::is(subcommand, "STREAM") => {
             let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
             match options {
-                [] => Ok(summary(&stream)),
-                [full] if args::is(full, "FULL") => Ok(full_info(&stream, 10)),
+                [] => Ok(summary(&stream)?),
+                [full] if args::is(full, "FULL") => Ok(full_info(&stream, 10)?),
                 [full, word, count] if args::is(full, "FULL") && args::is(word, "COUNT") => {
                     let count = usize::try_from(args::need_integer(count)?).unwrap_or(10);
-                    Ok(full_info(&stream, if count == 0 { usize::MAX } else { count }))
+                    Ok(full_info(&stream, if count == 0 { usize::MAX } else { count })?)
                 }
                 _ => Err(SYNTAX.into()),
             }
         }
         [_, subcommand, key] if args::is(subcommand, "GROUPS") => {
             let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
-            let describe = |(name, group): (&Bytes, &Group)| {
-                Frame::map([
-                    ("name", Frame::bulk(name)),
-                    ("consumers", Frame::length(group.consumers().len())),
-                    ("pending", Frame::length(group.pending_count())),
-                    ("last-delivered-id", Frame::text(group.last_id().to_string())),
-                    ("entries-read", group.entries_read().map_or(Frame::Nil, Frame::count)),
+            let describe = |(name, group): (Bytes, Group)| {
+                Ok(Frame::map([
+                    ("name", Frame::bulk(&name)),
+                    ("consumers", Frame::length(stream.consumer_count(group)?)),
+                    ("pending", Frame::length(stream.pending_count(group, usize::MAX)?)),
+                    ("last-delivered-id", Frame::text(group.last_id.to_string())),
+                    ("entries-read", group.entries_read.map_or(Frame::Nil, Frame::count)),
                     ("lag", lag(&stream, group)),
-                ])
+                ]))
             };
-            Ok(Frame::Array(stream.groups().map(describe).collect()))
+            Ok(Frame::Array(try_map(stream.groups()?, describe)?))
         }
         [_, subcommand, key, name] if args::is(subcommand, "CONSUMERS") => {
             let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
-            let group = stream.group(name).ok_or_else(|| {
+            let group = stream.group(name)?.ok_or_else(|| {
                 let (name, key) = (args::text(name), args::text(key));
                 format!("NOGROUP No such consumer group '{name}' for key name '{key}'")
             })?;
             let since = |then: u64| Frame::count(now.saturating_sub(then));
-            let pending = by_consumer(group);
-            let describe = |(name, consumer): (&Bytes, &Consumer)| {
+            let describe = |(name, consumer): &(Bytes, Consumer)| {
                 Frame::map([
                     ("name", Frame::bulk(name)),
-                    ("pending", Frame::length(pending.get(name).map_or(0, Vec::len))),
+                    ("pending", Frame::length(consumer.pending())),
                     ("idle", since(consumer.seen)),
                     ("inactive", consumer.active.map_or(Frame::Int(-1), since)),
                 ])
             };
-            Ok(Frame::Array(group.consumers().map(describe).collect()))
+            Ok(Frame::Array(stream.consumers(group)?.iter().map(describe).collect()))
         }
         _ => Err(no_subcommand(args, &["STREAM", "GROUPS", "CONSUMERS", "HELP"])),
     }
 }
 
-type PendingByConsumer<'a> = BTreeMap<&'a Bytes, Vec<(EntryId, &'a Delivery)>>;
-
-fn by_consumer(group: &Group) -> PendingByConsumer<'_> {
-    let mut pending = PendingByConsumer::new();
-    for entry in group.pending(..) {
-        pending.entry(&entry.1.consumer).or_default().push(entry);
-    }
-    pending
-}
-
 /// The number of entries not yet delivered to a group, or nil if it is unknown.
-fn lag(stream: &Stream, group: &Group) -> Frame {
-    let read = match group.entries_read() {
+fn lag(stream: &Stream, group: Group) -> Frame {
+    let read = match group.entries_read {
         _ if stream.entries_added() == 0 => Some(0),
-        Some(read) if !stream.has_gap_after(group.last_id()) => Some(read),
-        _ => stream.count_up_to(group.last_id()),
+        Some(read) if !stream.has_gap_after(group.last_id) => Some(read),
+        _ => stream.count_up_to(group.last_id),
     };
     read.map_or(Frame::Nil, |read| Frame::count(stream.entries_added().saturating_sub(read)))
 }
@@ -111,61 +103,68 @@ fn common_fields(stream: &Stream) -> Vec<(Frame, Frame)> {
     pairs
 }
 
-fn summary(stream: &Stream) -> Frame {
-    let entry = |entry: Option<_>| entry.map_or(Frame::Nil, entry_frame);
+fn summary(stream: &Stream) -> TreeResult<Frame> {
+    let end = |order| Ok(stream.map_range(.., order, 1, entry_frame)?.pop().unwrap_or(Frame::Nil));
     let mut pairs = common_fields(stream);
     pairs.extend([
-        (Frame::text("groups"), Frame::length(stream.groups().len())),
-        (Frame::text("first-entry"), entry(stream.range(..).next())),
-        (Frame::text("last-entry"), entry(stream.range(..).next_back())),
+        (Frame::text("groups"), Frame::length(stream.group_count())),
+        (Frame::text("first-entry"), end(ScanOrder::Ascending)?),
+        (Frame::text("last-entry"), end(ScanOrder::Descending)?),
     ]);
-    Frame::Map(pairs)
+    Ok(Frame::Map(pairs))
 }
 
-fn full_info(stream: &Stream, max: usize) -> Frame {
-    let consumer = |all: &PendingByConsumer<'_>, (name, consumer): (&Bytes, &Consumer)| {
-        let own = all.get(name).map_or(&[][..], Vec::as_slice);
-        let pending = own.iter().take(max).map(|(id, pending)| {
-            let parts = [
-                Frame::text(id.to_string()),
-                Frame::count(pending.at),
-                Frame::count(pending.times),
-            ];
-            Frame::Array(parts.into())
-        });
+/// Describes a group's consumers, each with its first `max` pending entries.
+fn full_consumers(stream: &Stream, group: Group, max: usize) -> TreeResult<Vec<Frame>> {
+    let consumers = stream.consumers(group)?;
+    let mut shown: BTreeMap<_, _> = consumers.iter().map(|(name, _)| (name, Vec::new())).collect();
+    let wanted = consumers.iter().map(|(_, consumer)| consumer.pending().min(max));
+    let wanted = wanted.fold(0, usize::saturating_add);
+    stream.filter_pending(group, EntryId::ALL, wanted, |id, pending| {
+        let own = shown.get_mut(&pending.consumer).filter(|own| own.len() < max)?;
+        let (at, times) = (Frame::count(pending.at), Frame::count(pending.times));
+        own.push(Frame::Array(vec![Frame::text(id.to_string()), at, times]));
+        Some(())
+    })?;
+    let describe = |((name, consumer), pending): (&(Bytes, Consumer), Vec<Frame>)| {
         Frame::map([
             ("name", Frame::bulk(name)),
             ("seen-time", Frame::count(consumer.seen)),
             ("active-time", consumer.active.map_or(Frame::Int(-1), Frame::count)),
-            ("pel-count", Frame::length(own.len())),
-            ("pending", Frame::Array(pending.collect())),
+            ("pel-count", Frame::length(consumer.pending())),
+            ("pending", Frame::Array(pending)),
         ])
     };
-    let group = |(name, group): (&Bytes, &Group)| {
-        let all = by_consumer(group);
-        let pending = group.pending(..).take(max).map(|(id, pending)| {
-            Frame::Array(vec![
-                Frame::text(id.to_string()),
-                Frame::bulk(&pending.consumer),
-                Frame::count(pending.at),
-                Frame::count(pending.times),
-            ])
-        });
-        Frame::map([
-            ("name", Frame::bulk(name)),
-            ("last-delivered-id", Frame::text(group.last_id().to_string())),
-            ("entries-read", group.entries_read().map_or(Frame::Nil, Frame::count)),
-            ("lag", lag(stream, group)),
-            ("pel-count", Frame::length(group.pending_count())),
-            ("pending", Frame::Array(pending.collect())),
-            ("consumers", Frame::Array(group.consumers().map(|one| consumer(&all, one)).collect())),
+    Ok(consumers.iter().zip(shown.into_values()).map(describe).collect())
+}
+
+fn full_info(stream: &Stream, max: usize) -> TreeResult<Frame> {
+    let delivery = |id: EntryId, pending: &Delivery| {
+        Frame::Array(vec![
+            Frame::text(id.to_string()),
+            Frame::bulk(&pending.consumer),
+            Frame::count(pending.at),
+            Frame::count(pending.times),
         ])
+    };
+    let group = |(name, group): (Bytes, Group)| {
+        let pending =
+            stream.map_pending(group, EntryId::ALL, ScanOrder::Ascending, max, delivery)?;
+        Ok(Frame::map([
+            ("name", Frame::bulk(&name)),
+            ("last-delivered-id", Frame::text(group.last_id.to_string())),
+            ("entries-read", group.entries_read.map_or(Frame::Nil, Frame::count)),
+            ("lag", lag(stream, group)),
+            ("pel-count", Frame::length(stream.pending_count(group, usize::MAX)?)),
+            ("pending", Frame::Array(pending)),
+            ("consumers", Frame::Array(full_consumers(stream, group, max)?)),
+        ]))
     };
     let mut pairs = common_fields(stream);
-    let entries = stream.range(..).take(max).map(entry_frame).collect();
+    let entries = stream.map_range(.., ScanOrder::Ascending, max, entry_frame)?;
     pairs.extend([
         (Frame::text("entries"), Frame::Array(entries)),
-        (Frame::text("groups"), Frame::Array(stream.groups().map(group).collect())),
+        (Frame::text("groups"), Frame::Array(try_map(stream.groups()?, group)?)),
     ]);
-    Frame::Map(pairs)
+    Ok(Frame::Map(pairs))
 }

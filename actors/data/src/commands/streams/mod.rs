@@ -21,7 +21,10 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::stream::{EntryId, Stream, StreamEntry},
+    types::{
+        stream::{EntryId, Group, Stream},
+        tree::{ScanOrder, TreeResult, try_count},
+    },
 };
 use bytes::Bytes;
 
@@ -99,7 +102,7 @@ fn bound(input: &[u8], is_end: bool) -> Result<EntryId, Failure> {
     }
 }
 
-fn entry_frame((id, fields): StreamEntry<'_>) -> Frame {
+fn entry_frame(id: EntryId, fields: &[Bytes]) -> Frame {
     let fields = fields.iter().map(|part| Frame::bulk(part)).collect();
     Frame::Array(vec![Frame::text(id.to_string()), Frame::Array(fields)])
 }
@@ -156,22 +159,12 @@ impl Trim {
     }
 
     /// Trims the stream. Returns the number of deleted entries.
-    fn apply(self, stream: &mut Stream) -> usize {
-        let mut deleted = 0;
-        while deleted < self.max
-            && let Some(first) = stream.first()
-        {
-            let is_excess = match self.to {
-                Threshold::Length(length) => stream.len() > length,
-                Threshold::Id(id) => first < id,
-            };
-            if !is_excess {
-                break;
-            }
-            stream.trim_first();
-            deleted += 1;
-        }
-        deleted
+    fn apply(self, stream: &mut Stream) -> TreeResult<usize> {
+        let excess = match self.to {
+            Threshold::Length(length) => stream.len().saturating_sub(length).min(self.max),
+            Threshold::Id(id) => stream.count(..id, self.max)?,
+        };
+        stream.trim(excess).map(|()| excess)
     }
 }
 
@@ -244,11 +237,9 @@ fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         None => return Ok(Frame::Nil),
     };
     let id = wanted.choose(last, exec.wall())?;
-    exec.write(key, |stream: &mut Stream| {
-        stream.append(id, fields.to_vec());
-        if let Some(trim) = trim {
-            trim.apply(stream);
-        }
+    exec.try_write(key, |stream: &mut Stream| {
+        stream.append(id, fields.to_vec())?;
+        trim.map_or(Ok(0), |trim| trim.apply(stream))
     })?;
     Ok(Frame::text(id.to_string()))
 }
@@ -279,12 +270,8 @@ fn xrange(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult 
     if from > to {
         return Ok(Frame::Array(Vec::new()));
     }
-    let range = stream.range(from..=to);
-    Ok(Frame::Array(if reverse {
-        range.rev().take(max).map(entry_frame).collect()
-    } else {
-        range.take(max).map(entry_frame).collect()
-    }))
+    let order = if reverse { ScanOrder::Descending } else { ScanOrder::Ascending };
+    Ok(Frame::Array(stream.map_range(from..=to, order, max, entry_frame)?))
 }
 
 fn xdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -293,9 +280,8 @@ fn xdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if exec.read::<Stream>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let deleted = exec.write(key, |stream: &mut Stream| {
-        ids.into_iter().filter(|id| stream.delete(*id)).count()
-    })?;
+    let deleted =
+        exec.try_write(key, |stream: &mut Stream| try_count(ids, |id| stream.delete(id)))?;
     Ok(Frame::length(deleted))
 }
 
@@ -308,7 +294,7 @@ fn xtrim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if exec.read::<Stream>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    Ok(Frame::length(exec.write(key, |stream: &mut Stream| trim.apply(stream))?))
+    Ok(Frame::length(exec.try_write(key, |stream: &mut Stream| trim.apply(stream))?))
 }
 
 fn xsetid(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -334,7 +320,8 @@ fn xsetid(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Err(SYNTAX.into());
     }
     let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
-    if stream.range(..).next_back().is_some_and(|(top, _)| last < top) {
+    let top = stream.map_range(.., ScanOrder::Descending, 1, |id, _| id)?.pop();
+    if top.is_some_and(|top| last < top) {
         return Err(
             "ERR The ID specified in XSETID is smaller than the target stream top item".into()
         );
@@ -363,15 +350,25 @@ fn last_id(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 /// Fails if this many pending entries, each stored with the consumer's name, exceed a value's size.
+/// If the stream can be paged, they only must not take too much memory.
 fn check_pending(exec: &Execution, consumer: &[u8], entries: usize) -> Result<(), Stop> {
-    let max = exec.value_bytes_max();
+    const PAGED_BYTES_MAX: usize = 64 * 1024 * 1024;
+    let (max, limit) = match exec.context().paging {
+        None => (exec.value_bytes_max(), " (limits.value_bytes)"),
+        Some(_) => (PAGED_BYTES_MAX, ""),
+    };
     if consumer.len().saturating_mul(entries) > max {
         return Err(format!(
-            "ERR the pending entries would have more than {max} bytes (limits.value_bytes): use COUNT or a shorter consumer name"
+            "ERR the pending entries would have more than {max} bytes{limit}: use COUNT or a shorter consumer name"
         )
         .into());
     }
     Ok(())
+}
+
+/// Returns the group, or `None` if it or the key does not exist.
+fn find_group(exec: &mut Execution, key: &[u8], name: &Bytes) -> Result<Option<Group>, Stop> {
+    Ok(exec.read_or_empty::<Stream>(key)?.group(name)?)
 }
 
 fn no_group(key: &[u8], group: &[u8], context: &str) -> Stop {

@@ -1,6 +1,8 @@
 //! Pending entries: `XACK`, `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 
-use super::{arity_error, bound, check_pending, entry_frame, groups::ids, id, no_group};
+use super::{
+    arity_error, bound, check_pending, entry_frame, find_group, groups::ids, id, no_group,
+};
 use crate::{
     commands::{
         cost,
@@ -11,22 +13,19 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::stream::{Delivery, EntryId, Group, Stream},
+    types::{
+        stream::{Consumer, Delivery, EntryId, Group, Stream},
+        tree::{ScanOrder, TreeResult, try_count, try_each, try_map},
+    },
 };
 use bytes::Bytes;
-use std::collections::BTreeMap;
 
 pub(super) fn xack(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, group, input @ ..] = args else { return Err(arity_error(args).into()) };
-    let stream = exec.read::<Stream>(key)?;
-    if stream.is_none_or(|stream| stream.group(group).is_none()) {
-        return Ok(Frame::Int(0));
-    }
+    let Some(group) = find_group(exec, key, group)? else { return Ok(Frame::Int(0)) };
     let ids = ids(input)?;
-    let count = exec.write(key, |stream: &mut Stream| {
-        let Some(group) = stream.group_mut(group) else { return 0 };
-        ids.into_iter().filter(|id| group.acknowledge(*id)).count()
-    })?;
+    let count = exec
+        .try_write(key, |stream: &mut Stream| try_count(ids, |id| stream.acknowledge(group, id)))?;
     Ok(Frame::length(count))
 }
 
@@ -56,47 +55,45 @@ pub(super) fn xpending(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     };
     let now = exec.wall();
-    let stream = exec.read::<Stream>(key)?;
-    let group = stream.as_ref().and_then(|stream| stream.group(name));
-    let group = group.ok_or_else(|| no_group(key, name, ""))?;
-    let Some((from, to, count, consumer)) = range else { return Ok(summary(group)) };
+    let stream = exec.read_or_empty::<Stream>(key)?;
+    let group = stream.group(name)?.ok_or_else(|| no_group(key, name, ""))?;
+    let Some((from, to, count, consumer)) = range else { return Ok(summary(&stream, group)?) };
     if from > to {
         return Ok(Frame::Array(Vec::new()));
     }
-    let fits = |(_, pending): &(EntryId, &Delivery)| {
-        consumer.is_none_or(|consumer| pending.consumer == consumer)
-            && now.saturating_sub(pending.at) >= idle
+    let show = |id: EntryId, pending: &Delivery| {
+        (now.saturating_sub(pending.at) >= idle).then(|| {
+            Frame::Array(vec![
+                Frame::text(id.to_string()),
+                Frame::bulk(&pending.consumer),
+                since(now, pending.at),
+                Frame::count(pending.times),
+            ])
+        })
     };
-    let show = |(id, pending): (EntryId, &Delivery)| {
-        Frame::Array(vec![
-            Frame::text(id.to_string()),
-            Frame::bulk(&pending.consumer),
-            since(now, pending.at),
-            Frame::count(pending.times),
-        ])
-    };
-    Ok(Frame::Array(group.pending(from..=to).filter(fits).take(count).map(show).collect()))
+    Ok(Frame::Array(match consumer {
+        Some(consumer) => stream.pending_of(group, consumer, from..=to, count, show)?,
+        None => stream.filter_pending(group, from..=to, count, show)?,
+    }))
 }
 
-fn summary(group: &Group) -> Frame {
-    let (Some((first, _)), Some((last, _))) =
-        (group.pending(..).next(), group.pending(..).next_back())
+fn summary(stream: &Stream, group: Group) -> TreeResult<Frame> {
+    let end = |order| stream.map_pending(group, EntryId::ALL, order, 1, |id, _| id);
+    let (Some(first), Some(last)) =
+        (end(ScanOrder::Ascending)?.pop(), end(ScanOrder::Descending)?.pop())
     else {
-        return Frame::Array(vec![Frame::Int(0), Frame::Nil, Frame::Nil, Frame::NilArray]);
+        return Ok(Frame::Array(vec![Frame::Int(0), Frame::Nil, Frame::Nil, Frame::NilArray]));
     };
-    let mut counts: BTreeMap<&Bytes, u64> = BTreeMap::new();
-    for (_, pending) in group.pending(..) {
-        *counts.entry(&pending.consumer).or_default() += 1;
-    }
-    let consumer = |(name, count): (&Bytes, u64)| {
-        Frame::Array(vec![Frame::bulk(name), Frame::text(count.to_string())])
+    let owners = stream.consumers(group)?.into_iter().filter(|(_, one)| one.pending() > 0);
+    let owner = |(name, consumer): (Bytes, Consumer)| {
+        Frame::Array(vec![Frame::bulk(&name), Frame::text(consumer.pending().to_string())])
     };
-    Frame::Array(vec![
-        Frame::length(group.pending_count()),
+    Ok(Frame::Array(vec![
+        Frame::length(stream.pending_count(group, usize::MAX)?),
         Frame::text(first.to_string()),
         Frame::text(last.to_string()),
-        Frame::Array(counts.into_iter().map(consumer).collect()),
-    ])
+        Frame::Array(owners.map(owner).collect()),
+    ]))
 }
 
 /// The options for transferring pending entries to a consumer.
@@ -115,26 +112,23 @@ struct Claim<'a> {
 impl Claim<'_> {
     /// Claims one entry and returns its reply, or `None` if it is not claimed. A deleted entry is
     /// removed from the pending list.
-    fn take(&self, stream: &mut Stream, group: &Bytes, id: EntryId) -> Option<Frame> {
-        let exists = stream.get(id).is_some();
-        let group = stream.group_mut(group)?;
-        if !exists {
-            group.acknowledge(id);
-            return None;
-        }
-        let before = match group.delivery(id) {
+    fn take(&self, stream: &mut Stream, group: Group, id: EntryId) -> TreeResult<Option<Frame>> {
+        let Some(fields) = stream.get(id)? else {
+            return stream.acknowledge(group, id).map(|_| None);
+        };
+        let before = match stream.delivery(group, id)? {
             Some(delivery) if self.now.saturating_sub(delivery.at) >= self.idle => delivery.times,
             None if self.force => 1,
-            _ => return None,
+            _ => return Ok(None),
         };
-        let times = self.times.unwrap_or_else(|| before + u64::from(!self.ids_only));
-        group.set_delivery(id, Delivery { consumer: self.consumer.clone(), at: self.at, times });
-        group.consumer_mut(self.consumer).active = Some(self.now);
-        Some(if self.ids_only {
-            Frame::text(id.to_string())
-        } else {
-            entry_frame((id, stream.get(id)?))
-        })
+        let reply =
+            if self.ids_only { Frame::text(id.to_string()) } else { entry_frame(id, &fields) };
+        let times = self.times.unwrap_or_else(|| before.saturating_add((!self.ids_only).into()));
+        let delivery = Delivery { consumer: self.consumer.clone(), at: self.at, times };
+        stream.set_delivery(group, id, delivery)?;
+        stream
+            .update_consumer(group, self.consumer, |consumer| consumer.active = Some(self.now))?;
+        Ok(Some(reply))
     }
 }
 
@@ -158,10 +152,7 @@ pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         force: false,
         ids_only: false,
     };
-    let stream = exec.read::<Stream>(key)?;
-    if stream.is_none_or(|stream| stream.group(name).is_none()) {
-        return Err(no_group(key, name, ""));
-    }
+    let mut group = find_group(exec, key, name)?.ok_or_else(|| no_group(key, name, ""))?;
     // The options start at the first argument that is not an id.
     let count = rest.iter().take_while(|input| id(input, 0).is_ok()).count();
     let (input, mut options) = rest.split_at(count);
@@ -206,20 +197,21 @@ pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         };
     }
     let stream = exec.read_or_empty::<Stream>(key)?;
-    let entries = ids.iter().filter_map(|id| stream.get(*id));
-    check_pending(exec, consumer, entries.clone().count())?;
+    let entries = try_map(&ids, |id| stream.get(*id))?;
+    check_pending(exec, consumer, entries.iter().flatten().count())?;
     if !claim.ids_only {
-        cost::check_reply(exec, key, entries.flatten().map(Bytes::len))?;
+        let fields = entries.iter().flatten().flat_map(|fields| fields.iter());
+        cost::check_reply(exec, key, fields.map(Bytes::len))?;
     }
+    drop(entries);
     drop(stream);
-    let claimed = exec.write(key, |stream: &mut Stream| {
-        if let Some(group) = stream.group_mut(name) {
-            group.set_position(group.last_id().max(last.unwrap_or_default()), group.entries_read());
-            group.consumer_mut(consumer).seen = now;
-        }
-        ids.into_iter().filter_map(|id| claim.take(stream, name, id)).collect()
+    group.last_id = group.last_id.max(last.unwrap_or_default());
+    let claimed = exec.try_write(key, |stream: &mut Stream| {
+        stream.set_position(name, group)?;
+        stream.update_consumer(group, consumer, |consumer| consumer.seen = now)?;
+        try_map(ids, |id| claim.take(stream, group, id))
     })?;
-    Ok(Frame::Array(claimed))
+    Ok(Frame::Array(claimed.into_iter().flatten().collect()))
 }
 
 pub(super) fn xautoclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -248,29 +240,28 @@ pub(super) fn xautoclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
             _ => return Err(SYNTAX.into()),
         };
     }
-    let pending = exec.read::<Stream>(key)?.and_then(|it| Some(it.group(name)?.pending_count()));
-    check_pending(exec, consumer, pending.ok_or_else(|| no_group(key, name, ""))?.min(count))?;
+    let group = find_group(exec, key, name)?.ok_or_else(|| no_group(key, name, ""))?;
+    let pending = exec.read_or_empty::<Stream>(key)?.pending_count(group, count)?;
+    check_pending(exec, consumer, pending)?;
     let claim = Claim { consumer, idle, now, at: now, times: None, force: false, ids_only };
-    let (next, claimed, deleted) = exec.write(key, |stream: &mut Stream| {
-        let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
-        let Some(group) = stream.group_mut(name) else {
-            return (EntryId::FIRST, claimed, deleted);
-        };
-        group.consumer_mut(consumer).seen = now;
-        let ids: Vec<_> = group.pending(start..).map(|(id, _)| id).collect();
-        let mut scans = count.saturating_mul(SCANS_PER_ENTRY);
-        let mut ids = ids.into_iter();
-        for id in ids.by_ref() {
-            if stream.get(id).is_none() {
-                deleted.push(Frame::text(id.to_string()));
+    let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
+    let next = exec.try_write(key, |stream: &mut Stream| {
+        stream.update_consumer(group, consumer, |consumer| consumer.seen = now)?;
+        let (rest, scans) = (start..=EntryId::LAST, count.saturating_mul(SCANS_PER_ENTRY));
+        // The id after the examined ones is the next cursor.
+        let ids = stream.map_pending(group, rest, ScanOrder::Ascending, scans + 1, |id, _| id)?;
+        let mut examined = 0;
+        try_each(ids.iter().take(scans), |id| {
+            if claimed.len() + deleted.len() < count {
+                examined += 1;
+                if stream.get(*id)?.is_none() {
+                    deleted.push(Frame::text(id.to_string()));
+                }
+                claimed.extend(claim.take(stream, group, *id)?);
             }
-            claimed.extend(claim.take(stream, name, id));
-            scans -= 1;
-            if scans == 0 || claimed.len() + deleted.len() >= count {
-                break;
-            }
-        }
-        (ids.next().unwrap_or_default(), claimed, deleted)
+            Ok(())
+        })?;
+        Ok(ids.get(examined).copied().unwrap_or_default())
     })?;
     Ok(Frame::Array(vec![
         Frame::text(next.to_string()),

@@ -8,7 +8,7 @@ use crate::{
     },
     common::args::{self, Failure, SYNTAX},
     frame::Frame,
-    types::Stream,
+    types::{Stream, tree::ScanOrder},
 };
 use bytes::Bytes;
 
@@ -119,7 +119,7 @@ pub(super) fn xread(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             _ => id(input, 0)?,
         };
         let Some(from) = after.next() else { continue };
-        let entries: Vec<_> = stream.range(from..).take(reading.max()).map(entry_frame).collect();
+        let entries = stream.map_range(from.., ScanOrder::Ascending, reading.max(), entry_frame)?;
         if !entries.is_empty() {
             found.push((Frame::bulk(key), Frame::Array(entries)));
         }

@@ -5,7 +5,7 @@
 
 use crate::{
     commands::{
-        cost::{ReplyBudget, stored_bytes},
+        cost::{ReplyBudget, searched_bytes, stored_bytes},
         execution::{Execution, Stop},
     },
     dispatch::table,
@@ -68,8 +68,11 @@ impl TransactionBudget {
 
 /// Estimates the steps that a command spends on its keys.
 fn steps(exec: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
-    let mut sizes =
-        || keys().iter().map(|key| stored_bytes(exec, key)).collect::<Result<Vec<_>, _>>();
+    let searches = name.starts_with("geo")
+        || matches!(name, "hscan" | "sscan" | "zscan" | "memory" | "object")
+        || matches!(name, "xinfo" | "xautoclaim" | "xpending");
+    let size = if searches { searched_bytes } else { stored_bytes };
+    let mut sizes = || keys().iter().map(|key| size(exec, key)).collect::<Result<Vec<_>, _>>();
     let sum = |sizes: Vec<usize>| sizes.into_iter().sum::<usize>();
     Ok(match name {
         "append" | "setrange" | "setbit" | "bitfield" | "bitfield_ro" | "bitcount" | "bitpos"

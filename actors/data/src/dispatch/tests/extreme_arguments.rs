@@ -242,7 +242,8 @@ fn restore_accepts_a_payload_longer_than_the_largest_value() {
     let mut exec = Execution::new(Context::new(0, LARGE), 0);
     exec.load("k".into(), None, 0);
     let mut content = crate::types::KeyData::Text(vec![b'x'; LARGE].into());
-    let args = ["RESTORE".into(), "k".into(), "0".into(), crate::rdb::dump(&mut content).into()];
+    let args =
+        ["RESTORE".into(), "k".into(), "0".into(), crate::rdb::dump(&mut content).unwrap().into()];
     assert_eq!(exec.execute(&args), Ok(crate::frame::Frame::Ok));
     assert_eq!(exec.changes(), Ok(vec![("k".into(), content.store(None))]));
 }

@@ -1,3 +1,4 @@
 //! Tests that span the command table.
 
 mod extreme_arguments;
+mod paged;

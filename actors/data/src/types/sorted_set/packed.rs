@@ -1,9 +1,10 @@
-//! The Redis sorted set type, ordered by score and then by member.
+//! The packed form of a sorted set.
 //!
 //! The members are kept in a sorted vector, so ranks and ranges are fast. A lookup by member is a
 //! linear search until [`SEARCHES`] lookups have been made, and then builds a hash index.
 
-use super::packed::{Packer, Unpacker};
+use super::Bound;
+use crate::types::packed::{Packer, Unpacker};
 use bytes::Bytes;
 use std::{
     cell::{Cell, OnceCell},
@@ -18,22 +19,11 @@ const SEARCHES: u32 = 8;
 const UNINDEXED_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default)]
-pub struct SortedSet {
+pub(super) struct PackedSortedSet {
     /// The scores and members, in sorted order. No score is NaN.
     members: Vec<(f64, Bytes)>,
     scores: OnceCell<HashMap<Bytes, f64>>,
     searches: Cell<u32>,
-}
-
-/// One end of a score range or a lexicographic range.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Bound<T> {
-    /// Less than all values.
-    First,
-    /// Greater than all values.
-    Last,
-    Inclusive(T),
-    Exclusive(T),
 }
 
 impl<T: PartialOrd> Bound<T> {
@@ -62,8 +52,8 @@ fn order(left: (f64, &[u8]), right: (f64, &[u8])) -> Ordering {
     left.0.partial_cmp(&right.0).unwrap_or(Ordering::Equal).then_with(|| left.1.cmp(right.1))
 }
 
-impl SortedSet {
-    pub(super) fn read_from(mut from: Unpacker) -> Option<SortedSet> {
+impl PackedSortedSet {
+    pub(super) fn read_from(mut from: Unpacker) -> Option<PackedSortedSet> {
         let (count, capacity) = from.count()?;
         let mut members: Vec<(f64, Bytes)> = Vec::with_capacity(capacity);
         for _ in 0..count {
@@ -76,7 +66,7 @@ impl SortedSet {
             }
             members.push((score, member));
         }
-        from.end(SortedSet { members, ..SortedSet::default() })
+        from.end(PackedSortedSet { members, ..PackedSortedSet::default() })
     }
 
     pub(super) fn write_to(&self, to: &mut Packer) {
@@ -87,32 +77,27 @@ impl SortedSet {
         }
     }
 
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.members.len()
     }
 
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.members.is_empty()
-    }
-
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (f64, &Bytes)> {
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (f64, &Bytes)> {
         self.range(0..self.len())
     }
 
     /// The scores and members of a range of ranks. Empty if the range is out of bounds.
-    pub fn range(&self, ranks: Range<usize>) -> impl ExactSizeIterator<Item = (f64, &Bytes)> {
+    pub(super) fn range(
+        &self,
+        ranks: Range<usize>,
+    ) -> impl ExactSizeIterator<Item = (f64, &Bytes)> {
         self.members.get(ranks).unwrap_or_default().iter().map(|(score, member)| (*score, member))
     }
 
-    #[must_use]
-    pub fn at(&self, rank: usize) -> Option<(f64, &Bytes)> {
+    pub(super) fn at(&self, rank: usize) -> Option<(f64, &Bytes)> {
         self.members.get(rank).map(|(score, member)| (*score, member))
     }
 
-    #[must_use]
-    pub fn score(&self, member: &[u8]) -> Option<f64> {
+    pub(super) fn score(&self, member: &[u8]) -> Option<f64> {
         if self.members.len() <= UNINDEXED_MAX || self.searches.get() < SEARCHES {
             self.searches.set(self.searches.get().saturating_add(1));
             let found = self.members.iter().find(|(_, other)| *other == *member);
@@ -124,18 +109,12 @@ impl SortedSet {
         scores.get(member).copied()
     }
 
-    #[must_use]
-    pub fn rank(&self, member: &[u8]) -> Option<usize> {
-        let score = self.score(member)?;
-        self.search(score, member).ok()
-    }
-
-    fn search(&self, score: f64, member: &[u8]) -> Result<usize, usize> {
+    pub(super) fn search(&self, score: f64, member: &[u8]) -> Result<usize, usize> {
         self.members.binary_search_by(|(s, m)| order((*s, m), (score, member)))
     }
 
     /// Sets a member's score, which must not be NaN. Returns the old score.
-    pub fn insert(&mut self, member: Bytes, score: f64) -> Option<f64> {
+    pub(super) fn insert(&mut self, member: Bytes, score: f64) -> Option<f64> {
         let before = self.score(&member);
         if let Some(before) = before {
             if before.to_bits() == score.to_bits() {
@@ -155,7 +134,7 @@ impl SortedSet {
     }
 
     /// Returns the removed member's score.
-    pub fn remove(&mut self, member: &[u8]) -> Option<f64> {
+    pub(super) fn remove(&mut self, member: &[u8]) -> Option<f64> {
         let score = self.score(member)?;
         if let Ok(at) = self.search(score, member) {
             self.members.remove(at);
@@ -166,24 +145,21 @@ impl SortedSet {
         Some(score)
     }
 
-    /// Removes and returns a range of ranks.
-    pub fn take(&mut self, ranks: Range<usize>) -> Vec<(f64, Bytes)> {
+    pub(super) fn remove_range(&mut self, ranks: Range<usize>) {
         self.scores = OnceCell::new();
         let end = ranks.end.min(self.members.len());
-        self.members.drain(ranks.start.min(end)..end).collect()
+        self.members.drain(ranks.start.min(end)..end);
     }
 
     /// The ranks whose scores are between two bounds.
-    #[must_use]
-    pub fn by_score(&self, from: Bound<f64>, to: Bound<f64>) -> Range<usize> {
+    pub(super) fn by_score(&self, from: Bound<f64>, to: Bound<f64>) -> Range<usize> {
         let start = self.members.partition_point(|(score, _)| from.is_after(score));
         let end = self.members.partition_point(|(score, _)| to.reaches(score));
         start..end.max(start)
     }
 
     /// The ranks whose members are between two bounds. Meaningful only if all scores are equal.
-    #[must_use]
-    pub fn by_member(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
+    pub(super) fn by_member(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
         let start = self.members.partition_point(|(_, member)| from.is_after(&&**member));
         let end = self.members.partition_point(|(_, member)| to.reaches(&&**member));
         start..end.max(start)
@@ -191,13 +167,13 @@ impl SortedSet {
 }
 
 /// A repeated member gets its last score.
-impl FromIterator<(Bytes, f64)> for SortedSet {
-    fn from_iter<I: IntoIterator<Item = (Bytes, f64)>>(members: I) -> SortedSet {
+impl FromIterator<(Bytes, f64)> for PackedSortedSet {
+    fn from_iter<I: IntoIterator<Item = (Bytes, f64)>>(members: I) -> PackedSortedSet {
         let scores: HashMap<Bytes, f64> = members.into_iter().collect();
         let mut members: Vec<_> =
             scores.into_iter().map(|(member, score)| (score, member)).collect();
         members.sort_unstable_by(|left, right| order((left.0, &left.1), (right.0, &right.1)));
-        SortedSet { members, ..SortedSet::default() }
+        PackedSortedSet { members, ..PackedSortedSet::default() }
     }
 }
 
@@ -207,7 +183,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn bytes(set: &SortedSet) -> crate::value::Value {
+    fn bytes(set: &PackedSortedSet) -> crate::value::Value {
         let mut to = Packer::default();
         set.write_to(&mut to);
         to.into_value()
@@ -215,14 +191,14 @@ mod tests {
 
     #[test]
     fn sorted_set_encoding_is_stable() {
-        let set: SortedSet = [("b".into(), 1.5), ("a".into(), 2.0)].into_iter().collect();
+        let set: PackedSortedSet = [("b".into(), 1.5), ("a".into(), 2.0)].into_iter().collect();
         let value = bytes(&set);
         let golden = b"\x02\0\0\0\0\0\0\xf8\x3f\x01b\0\0\0\0\0\0\0\x40\x01a";
         assert_eq!(&*value, golden);
-        let read = SortedSet::read_from(Unpacker::new(&value)).unwrap();
+        let read = PackedSortedSet::read_from(Unpacker::new(&value)).unwrap();
         assert!(read.iter().eq(set.iter()));
         let unordered = b"\x02\0\0\0\0\0\0\0\x40\x01a\0\0\0\0\0\0\xf8\x3f\x01b";
-        assert!(SortedSet::read_from(Unpacker::new(&unordered[..].into())).is_none());
+        assert!(PackedSortedSet::read_from(Unpacker::new(&unordered[..].into())).is_none());
     }
 
     proptest! {
@@ -230,7 +206,7 @@ mod tests {
         fn lookups_and_order_match_a_model(
             steps in prop::collection::vec((0..200_u8, prop::option::weighted(0.7, -4..4_i8)), 0..400),
         ) {
-            let (mut set, mut model) = (SortedSet::default(), BTreeMap::new());
+            let (mut set, mut model) = (PackedSortedSet::default(), BTreeMap::new());
             for (member, score) in steps {
                 let name = Bytes::from(vec![member]);
                 match score.map(f64::from) {
@@ -245,7 +221,7 @@ mod tests {
             let found: Vec<_> = set.iter().map(|(score, member)| (score, member[0])).collect();
             prop_assert_eq!(&found, &sorted);
             for (rank, (score, member)) in sorted.iter().enumerate() {
-                prop_assert_eq!(set.rank(&[*member]), Some(rank));
+                prop_assert_eq!(set.search(*score, &[*member]), Ok(rank));
                 prop_assert_eq!(set.score(&[*member]), Some(*score));
             }
             let between = set.by_score(Bound::Inclusive(-1.0), Bound::Exclusive(2.0));

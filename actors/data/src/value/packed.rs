@@ -3,8 +3,8 @@
 //! Numbers are LEB128 varints, and byte strings are length-prefixed. Decoded strings share the
 //! input's memory.
 
-use crate::value::Value;
-use bytes::Bytes;
+use super::Value;
+use bytes::{Buf, Bytes};
 
 /// The most elements to preallocate for an untrusted count.
 const PREALLOCATE_MAX: u64 = 1 << 16;
@@ -12,6 +12,12 @@ const PREALLOCATE_MAX: u64 = 1 << 16;
 /// Decodes the output of a [`Packer`]. Each method returns `None` if the input is truncated.
 #[derive(Clone, Debug)]
 pub struct Unpacker(Bytes);
+
+impl From<Bytes> for Unpacker {
+    fn from(bytes: Bytes) -> Unpacker {
+        Unpacker(bytes)
+    }
+}
 
 impl Unpacker {
     #[must_use]
@@ -34,7 +40,7 @@ impl Unpacker {
                 if at > 0 && *byte == 0 {
                     return None;
                 }
-                let _ = self.0.split_to(at + 1);
+                self.0.advance(at + 1);
                 return Some(number);
             }
         }
@@ -50,7 +56,7 @@ impl Unpacker {
     /// Reads a little-endian `u64`.
     pub fn fixed64(&mut self) -> Option<u64> {
         let fixed64 = self.0.first_chunk().copied().map(u64::from_le_bytes)?;
-        let _ = self.0.split_to(8);
+        self.0.advance(8);
         Some(fixed64)
     }
 
@@ -96,6 +102,11 @@ impl Packer {
 
     #[must_use]
     pub fn into_value(self) -> Value {
+        self.0.into()
+    }
+
+    #[must_use]
+    pub fn into_bytes(self) -> Bytes {
         self.0.into()
     }
 }
