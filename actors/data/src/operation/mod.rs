@@ -246,6 +246,7 @@ pub struct Context {
     /// The entity types (user-defined actors) that this node can run.
     pub entities: EntityTypes,
     /// If set, a large collection becomes [`Datum::Paged`] when a command changes it.
+    #[doc(hidden)]
     pub paging: Option<&'static Paging>,
 }
 

@@ -199,6 +199,7 @@ pub enum Datum {
     #[serde(rename = "Held")]
     Locked(Arc<LockedKey>),
     /// A large collection, whose elements are in pages outside the record.
+    #[doc(hidden)]
     Paged {
         /// The data type.
         kind: CollectionType,

@@ -74,7 +74,7 @@ pub enum Broke {
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
-    /// The overrides of the case.
+    /// The options that override what the seed has generated.
     pub selection: Selection,
     /// The replication strategy.
     pub replication: Replication,

@@ -76,7 +76,7 @@ impl CommitLog {
         method: SyncMethod,
     ) -> Result<(CommitLog, Option<SpareSegment>), StoreError> {
         directory::create(dir)?;
-        // Remove the files of a segment creation or reuse that a crash interrupted.
+        // Remove the temporary files that a crash left while a segment was created or reused.
         for path in files(dir)?.filter(|path| path.extension() == Some(OsStr::new(TEMPORARY))) {
             remove(&path)?;
         }
