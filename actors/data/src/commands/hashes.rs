@@ -185,11 +185,10 @@ fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     };
     let hash = exec.read_or_empty::<Hash>(key)?;
-    let chosen = count.pick(exec, hash.len(), |at| hash.at(at))?;
     let lengths = |(field, value): &(Bytes, Bytes)| {
         std::iter::once(field.len()).chain(with_values.then_some(value.len()))
     };
-    cost::check_reply(exec, key, chosen.iter().flat_map(lengths))?;
+    let chosen = count.pick(exec, (key, hash.len()), |at| hash.at(at), lengths)?;
     Ok(if with_values {
         Frame::Pairs(chosen.iter().map(|(field, value)| pair(field, value)).collect())
     } else {

@@ -94,17 +94,24 @@ impl RandomChoice {
         Ok(if count < 0 { RandomChoice::Repeating(max) } else { RandomChoice::Distinct(max) })
     }
 
-    /// Picks random elements of a collection with `length` elements, and reads them with `at`. The
-    /// caller checks the size of its reply.
-    fn pick<T>(
+    /// Picks random elements of the collection at `key`, which has `length` elements, and reads
+    /// them with `at`. Fails if the reply, with strings of these `lengths`, would be too large.
+    fn pick<T, L: IntoIterator<Item = usize>>(
         self,
         exec: &mut Execution,
-        length: usize,
-        mut at: impl FnMut(usize) -> TreeResult<Option<T>>,
+        (key, length): (&Bytes, usize),
+        at: impl Fn(usize) -> TreeResult<Option<T>>,
+        lengths: impl Fn(&T) -> L,
     ) -> Result<Vec<T>, Stop> {
         let indexes = self.indexes(exec, length)?;
+        if indexes.len() > length {
+            // Repetitions may far exceed the collection, so check them before they take memory.
+            let elements = indexes.iter().filter_map(|index| at(*index).ok()?);
+            cost::check_reply(exec, key, elements.flat_map(|element| lengths(&element)))?;
+        }
         let mut chosen = Vec::with_capacity(indexes.len());
         try_each(indexes, |index| at(index).map(|element| chosen.extend(element)))?;
+        cost::check_reply(exec, key, chosen.iter().flat_map(lengths))?;
         Ok(chosen)
     }
 

@@ -22,6 +22,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
+use indexmap::IndexSet;
 use std::{collections::HashSet, rc::Rc};
 
 const GROUP: &str = "set";
@@ -163,8 +164,7 @@ fn srandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         let at = exec.random_below(set.len());
         return Ok(Frame::bulk_or_nil(set.at(at)?.as_ref()));
     };
-    let chosen = count.pick(exec, set.len(), |at| set.at(at))?;
-    cost::check_reply(exec, key, chosen.iter().map(Bytes::len))?;
+    let chosen = count.pick(exec, (key, set.len()), |at| set.at(at), |member| [member.len()])?;
     Ok(Frame::Array(chosen.iter().map(|member| Frame::bulk(member)).collect()))
 }
 
@@ -201,7 +201,10 @@ fn combine(exec: &mut Execution, keys: &[Bytes], how: SetOperation) -> Result<Se
     let [first, others @ ..] = &sets[..] else { return Ok(Set::default()) };
     Ok(match how {
         SetOperation::Union => {
-            try_map(&sets, |set| set.map_all(Bytes::clone))?.into_iter().flatten().collect()
+            // One set at a time, because the sets may be many and have the same members.
+            let mut union = IndexSet::new();
+            try_each(&sets, |set| set.map_all(|member| union.insert(member.clone())).map(drop))?;
+            union.into_iter().collect()
         }
         SetOperation::Inter => intersection(first, others)?,
         SetOperation::Diff => difference(first, others)?,

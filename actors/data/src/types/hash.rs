@@ -142,7 +142,12 @@ impl Hash {
 /// A repeated field gets its last value.
 impl FromIterator<(Bytes, Bytes)> for Hash {
     fn from_iter<I: IntoIterator<Item = (Bytes, Bytes)>>(fields: I) -> Hash {
-        Hash(Form::Packed(fields.into_iter().collect()))
+        // `collect` would reserve room for repeated fields, too.
+        let mut distinct = IndexMap::default();
+        for (field, value) in fields {
+            distinct.insert(field, value);
+        }
+        Hash(Form::Packed(distinct))
     }
 }
 

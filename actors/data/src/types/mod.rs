@@ -198,7 +198,15 @@ impl KeyData {
 
     #[must_use]
     pub fn is_paged(&self) -> bool {
-        !self.trees().is_empty()
+        match self {
+            KeyData::Text(_) | KeyData::Packed(..) | KeyData::Entity(_) => false,
+            KeyData::Paged(..) => true,
+            KeyData::List(list) => !list.trees().is_empty(),
+            KeyData::Set(set) => set.is_paged(),
+            KeyData::SortedSet(set) => set.is_paged(),
+            KeyData::Hash(hash) => !hash.trees().is_empty(),
+            KeyData::Stream(stream) => !stream.trees().is_empty(),
+        }
     }
 
     /// The size of the stored value, with all its pages.

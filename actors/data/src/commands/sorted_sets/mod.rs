@@ -4,8 +4,8 @@ mod combine;
 mod range;
 
 use super::{
-    MOVABLE_READ, MOVABLE_WRITE, RandomChoice, SLOW_READ, SLOW_WRITE, arity_error, cost,
-    parse_count, scan::ElementScan, split_numkeys,
+    MOVABLE_READ, MOVABLE_WRITE, RandomChoice, SLOW_READ, SLOW_WRITE, arity_error, parse_count,
+    scan::ElementScan, split_numkeys,
 };
 use crate::{
     acl::KeyAccess,
@@ -432,11 +432,10 @@ fn zrandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     };
     let set = exec.read_or_empty::<SortedSet>(key)?;
-    let chosen = count.pick(exec, set.len(), |at| set.at(at))?;
     let lengths = |(_, member): &(f64, Bytes)| {
         std::iter::once(member.len()).chain(with_scores.then_some(SCORE_BYTES))
     };
-    cost::check_reply(exec, key, chosen.iter().flat_map(lengths))?;
+    let chosen = count.pick(exec, (key, set.len()), |at| set.at(at), lengths)?;
     Ok(members_frame(chosen, with_scores))
 }
 
