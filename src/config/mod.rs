@@ -160,8 +160,8 @@ impl Cluster {
                 fail("the file is not text: save it as UTF-8".to_owned())
             }
             Err(error) => fail(format!(
-                "cannot read the file ({error}): change to the directory of your cluster.toml, or \
-                 name it with --config FILE"
+                "cannot be read ({error}): change to the directory of your cluster.toml, or give \
+                 its path with --config FILE"
             )),
         }
     }

@@ -511,7 +511,7 @@ fn peer_with_a_wildcard_address_is_rejected() {
 fn file_that_cannot_be_read_is_named() {
     let error = Cluster::load(Path::new("no/such.toml"), &Environment::default()).unwrap_err();
     let text = error.to_string();
-    assert!(text.starts_with("no/such.toml: cannot read the file (No such file"), "{text}");
+    assert!(text.starts_with("no/such.toml: cannot be read (No such file"), "{text}");
     assert!(text.ends_with("or name it with --config FILE"), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.toml");
