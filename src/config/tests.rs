@@ -512,7 +512,7 @@ fn file_that_cannot_be_read_is_named() {
     let error = Cluster::load(Path::new("no/such.toml"), &Environment::default()).unwrap_err();
     let text = error.to_string();
     assert!(text.starts_with("no/such.toml: cannot be read (No such file"), "{text}");
-    assert!(text.ends_with("or name it with --config FILE"), "{text}");
+    assert!(text.ends_with("or give its path with --config FILE"), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.toml");
     let load = || Cluster::load(&path, &Environment::default()).unwrap_err().to_string();
