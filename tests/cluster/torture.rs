@@ -101,7 +101,9 @@ fn lost_acknowledged_writes_are_detected() {
     let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let mut command = small_torture("0.02", seeds::of_commit());
-    command.args(["--faults", "pause", "--lose-one-in", "20"]).env("TMPDIR", dir.path());
+    // A busy host completes only a few hundred operations, and a lost write shows only if its key
+    // is read before the next write.
+    command.args(["--faults", "pause", "--lose-one-in", "3"]).env("TMPDIR", dir.path());
     let (code, out, err) = decode(command.output().unwrap());
     assert_eq!(code, 1, "{out}{err}");
     assert!(out.contains("NOT linearizable") && out.contains('├'), "{out}");
