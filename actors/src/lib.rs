@@ -36,6 +36,8 @@ pub mod messages;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]
+pub mod pages;
+#[doc(hidden)]
 pub mod replica;
 #[doc(hidden)]
 pub mod router;

@@ -41,7 +41,7 @@ fn stamp(round: u64) -> Stamp {
 /// A record with a 100 B value.
 fn record(round: u64) -> Record {
     let datum = Datum::Live { value: vec![b'v'; 100].into(), expires_at: None };
-    Record { stamp: stamp(round), datum, dedup: DedupTable::default() }
+    Record { stamp: stamp(round), datum, dedup: DedupTable::default(), pages: None }
 }
 
 fn accept() -> Message {

@@ -307,6 +307,7 @@ impl Cluster {
             secrets: self.secrets.clone(),
             data_dir: node_dir(data_dir, id),
             entities: EntityTypes::NONE,
+            paging: &simpledynamo_protocol::pages::Paging::DEFAULT,
         })
     }
 }

@@ -59,7 +59,12 @@ impl Handler<LocalGet> for Node {
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
         let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5) }, version: 8 };
         let datum = Datum::Live { value: key.to_vec().into(), expires_at: None };
-        (*key != *b"none").then(|| Record { stamp, datum, dedup: DedupTable::default() })
+        (*key != *b"none").then(|| Record {
+            stamp,
+            datum,
+            dedup: DedupTable::default(),
+            pages: None,
+        })
     }
 }
 

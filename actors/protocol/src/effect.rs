@@ -9,6 +9,7 @@ use crate::{
     },
     ring::{NodeId, RangeId, chain_config::MemberState},
 };
+use simpledynamo_data::value::{page::PageName, root::NewPages};
 use std::time::Duration;
 
 /// A change to a replica's durable state.
@@ -25,6 +26,16 @@ pub enum Write {
     Config(RangeId, Record),
     /// Chains: the newest known configuration, and this node's state in it.
     MemberState(RangeId, MemberState),
+    /// Changes a key's pages. A `Put` stores the new pages of its record by itself.
+    Pages(Key, PageWrite),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PageWrite {
+    Add(NewPages),
+    Remove(Vec<PageName>),
+    /// Removes the key from the store's index of keys with pages.
+    Unlist,
 }
 
 /// Effects must be executed in order. An [`Effect::Send`] that follows an [`Effect::Persist`] must

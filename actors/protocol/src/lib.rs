@@ -13,6 +13,7 @@
 //! | `routing` | choice of a coordinator, retries, hedging, quorum reads |
 //! | `chain` | chain replication |
 //! | `register` | the quorum register (CASPaxos), anti-entropy, tombstone collection |
+//! | `pages` | the pages of large collections: access, catch-up and garbage collection |
 //! | `checker` | linearizability checker |
 //! | `node` | incarnations, failure detection, disk headroom, mismatches between peers |
 //! | [`message`] | all messages between nodes, and their encoding |
@@ -33,6 +34,8 @@ pub mod message;
 pub mod names;
 #[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
+pub mod pages;
 pub mod record;
 #[doc(hidden)]
 pub mod register;

@@ -24,6 +24,7 @@ use actix::{Actor, ActorContext, Context, Handler};
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Note},
     message,
+    pages::PageAccess,
     record::Key,
     register::proposer::Proposer,
     ring::NodeId,
@@ -43,6 +44,7 @@ pub struct CoordinatorDeps {
     pub bridge: BridgeSender,
     pub metrics: Arc<Metrics>,
     pub recorder: Recorder,
+    pub pages: PageAccess,
 }
 
 pub struct Coordinator {
@@ -92,7 +94,10 @@ impl Coordinator {
         #[cfg(feature = "broken-rules")]
         self.tamper.begin(key.clone(), config.clone(), rpc);
         let seed = rpc.caller ^ rpc.incarnation << 32 ^ u64::from(config.me.0) << 48;
-        self.proposer = Some(Proposer::new(key.clone(), config, cached, rpc, seed));
+        self.proposer = Some(
+            Proposer::new(key.clone(), config, cached, rpc, seed)
+                .with_pages(self.deps.pages.clone()),
+        );
         (self.key, self.rounds, self.requests) =
             (key.clone(), RoundClassifier::default(), RequestTracker::default());
     }

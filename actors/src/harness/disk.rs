@@ -22,7 +22,8 @@ use simpledynamo_protocol::{
     chain,
     effect::Write,
     node::headroom::{DiskUsage, Headroom},
-    record::{Key, Record, ballot::Stamp},
+    pages::PageName,
+    record::{Key, Record, Value, ballot::Stamp},
     ring::{NodeId, RangeId},
 };
 use std::{
@@ -311,6 +312,27 @@ impl Store for SimDisk {
         visit: &mut dyn FnMut(ListedRow) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         self.rows.list(from, to, visit)
+    }
+
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError> {
+        self.rows.page(key, name)
+    }
+
+    fn page_names(
+        &self,
+        key: &Key,
+        first: PageName,
+        visit: &mut dyn FnMut(PageName, usize) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.rows.page_names(key, first, visit)
+    }
+
+    fn paged_keys(
+        &self,
+        from: u64,
+        visit: &mut dyn FnMut(Key) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.rows.paged_keys(from, visit)
     }
 
     fn meta(&self) -> Result<Meta, StoreError> {

@@ -174,6 +174,7 @@ impl Config {
             secrets: Vec::new(),
             data_dir: PathBuf::new(),
             entities: self.entities,
+            paging: &simpledynamo_protocol::pages::Paging::DEFAULT,
         }
     }
 

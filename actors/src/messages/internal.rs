@@ -15,8 +15,9 @@ use crate::{
 };
 use actix::Message;
 use simpledynamo_protocol::{
+    effect::PageWrite,
     message::{self, Probe},
-    record::{Key, Record, dedup::OpId},
+    record::{Key, Record, ballot::Stamp, dedup::OpId},
     ring::NodeId,
     time::Time,
 };
@@ -150,6 +151,18 @@ pub struct WasDisconnected;
 pub struct Install {
     pub key: Key,
     pub record: Record,
+}
+
+/// Walker → replica: changes the stored pages. The result is whether the change and all earlier work
+/// are durable.
+#[derive(Message, Debug)]
+#[rtype(result = "bool")]
+pub enum WritePages {
+    Write(Key, PageWrite),
+    /// Removes the key from the index of keys with pages, if its record still has this stamp.
+    Unlist(Key, Option<Stamp>),
+    /// Changes nothing.
+    Flush,
 }
 
 /// Anti-entropy → membership: catch-up progress. With chains, the replica sends it.

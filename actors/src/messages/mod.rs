@@ -29,6 +29,7 @@ use simpledynamo_protocol::{
     command::Command,
     message::{News, Reason},
     names,
+    pages::{FetchedPages, PageName, PageStore},
     record::{Datum, Key, Record, dedup::OpId},
     register::counts::KeyCounts,
     ring::{NodeId, availability::Unserved},
@@ -73,6 +74,45 @@ pub struct TransactionDeps {
     pub deadline: Duration,
     /// The node's limit on requests in flight.
     pub requests: usize,
+    /// Access to the pages of large collections. Without it, collections stay packed.
+    pub pages: Option<PageDeps>,
+}
+
+/// A node's access to the pages of large collections.
+#[derive(Clone)]
+pub struct PageDeps {
+    /// The local pages.
+    pub store: Arc<dyn PageStore>,
+    /// Fetches pages from other nodes.
+    pub fetch: Recipient<FetchPages>,
+    /// Keeps the pages of a long read.
+    pub keep: Recipient<KeepPages>,
+    /// The memory that one command may use for large collections.
+    pub memory_bytes: usize,
+}
+
+/// Transactions, walker → page service: fetches pages from the key's other replicas. The result is
+/// `None` if a replica that may have them does not answer within the deadline.
+#[derive(Message, Debug)]
+#[rtype(result = "Option<FetchedPages>")]
+pub struct FetchPages {
+    /// The stored key.
+    pub key: Key,
+    /// The pages. The result may cover only some of them.
+    pub names: Vec<PageName>,
+    /// Whether to fetch also the descendants that a command probably needs next.
+    pub prefetch: bool,
+}
+
+/// Transactions → page service: asks a key's replicas to keep the pages of an old root. A long read
+/// repeats this every [`PIN_EVERY`](simpledynamo_protocol::pages::schedule::PIN_EVERY).
+#[derive(Message, Debug)]
+#[rtype(result = "()")]
+pub struct KeepPages {
+    /// The stored key.
+    pub key: Key,
+    /// How long ago the root was read.
+    pub age: Duration,
 }
 
 /// The result of an operation.

@@ -6,6 +6,7 @@ use crate::{
     common::{peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder},
     messages::{FromNode, Heard, MessageBatcher, PeerConnected, Probed},
+    pages::PageCache,
     replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
 };
@@ -31,6 +32,7 @@ pub(super) struct Dispatcher {
     pub(super) notifications: broadcast::Sender<News>,
     pub(super) fatal: Fatal,
     pub(super) recorder: Recorder,
+    pub(super) pages: Arc<PageCache>,
 }
 
 impl Dispatcher {
@@ -71,7 +73,11 @@ impl Inbound for Dispatcher {
             Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause }),
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause }),
             Actor::Leases => addresses.leases.do_send(FromNode { from, message, cause }),
+            Actor::Pages => addresses.pages.do_send(FromNode { from, message, cause }),
             Actor::Membership => {
+                if let Message::Greet(_) = message {
+                    self.pages.clear();
+                }
                 addresses.membership.do_send(FromNode { from, message, cause });
             }
             Actor::Flow => {

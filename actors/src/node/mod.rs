@@ -27,10 +27,11 @@ use crate::{
     entity::outbox::Outbox,
     flow::{self, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
-    messages::{Execute, MessageBatcher, NodeHandle, TransactionDeps},
+    messages::{Execute, MessageBatcher, NodeHandle, PageDeps, TransactionDeps},
+    pages::{PageCache, PageService, PageServiceDeps, WalkDeps, Walker},
     replica::{
-        Chains, Close, LocalRecipients, Queue, Replica, ReplicaHandle, ReplicaProtocol, Shared,
-        Writer, WriterDeps,
+        Chains, Close, LocalRecipients, PendingWalks, Queue, Replica, ReplicaHandle,
+        ReplicaProtocol, Shared, Writer, WriterDeps,
         anti_entropy::{AntiEntropy, AntiEntropyDeps},
         timer_index::TimerIndex,
         watchers::{WatchNotifier, WatchedKeys},
@@ -52,6 +53,7 @@ use actix::{Addr, AsyncContext, Context, Recipient};
 use simpledynamo_protocol::{
     chain::{self, Chain},
     message::{News, RpcId, callers},
+    pages::{PageAccess, schedule::WalkSchedule},
     record::Key,
     register::{
         acceptor::{Acceptor, AcceptorState, VoterState},
@@ -63,6 +65,7 @@ use simpledynamo_protocol::{
 };
 use std::{
     fmt, io,
+    ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},
     thread::JoinHandle,
 };
@@ -116,8 +119,8 @@ pub struct Stopper {
     identity: Arc<Mutex<Identity>>,
     recorder: Recorder,
     flow_writer: Option<JoinHandle<()>>,
-    /// The background tasks for entities: message and timer delivery (the outbox), and watch
-    /// notifications. Dropping the set ends both.
+    /// The background tasks: the outbox and the watch notifications of entities, and the walker of
+    /// pages. Dropping the set ends them.
     tasks: JoinSet<()>,
 }
 
@@ -258,7 +261,20 @@ pub(crate) async fn wire<N: Net>(
     let meta = store.meta().inspect_err(mark_damage)?;
     let persisted = AcceptorState { ceiling: meta.ceiling, absent_floor: meta.absent_floor };
     let chain_state = store.chains().inspect_err(mark_damage)?;
-    let protocol = protocol(&settings, incarnation, persisted, &chain_state, voter_state, &clock);
+    let mut has_pages = false;
+    let indexed = store.paged_keys(0, &mut |_| {
+        has_pages = true;
+        ControlFlow::Break(())
+    });
+    indexed.inspect_err(mark_damage)?;
+    let walks = PendingWalks::new(WalkSchedule::new(settings.paging, has_pages));
+    let (peers, cache) = (PeerStatuses::default(), (settings.limits.cache_bytes / 2, incarnation));
+    let pages =
+        PageCache::new(store.inner().clone(), cache, settings.paging, peers.clone(), fatal.clone());
+    let pages = Arc::new(pages);
+    let (stored, access) =
+        ((persisted, &chain_state), (PageAccess::new(pages.clone()), walks.clone()));
+    let protocol = protocol(&settings, incarnation, stored, voter_state, access, &clock);
     let ring = settings.ring.clone();
     let metrics = Arc::new(Metrics::of(settings.entities));
     let due = TimerIndex::default();
@@ -271,6 +287,8 @@ pub(crate) async fn wire<N: Net>(
         due: due.clone(),
         expired: expired.clone(),
         watched: watched.clone(),
+        walks: walks.clone(),
+        identity: identity.clone(),
     };
     let (durability, writer_store) = (settings.durability, store.clone());
     let (writer, queue, shared) =
@@ -285,7 +303,6 @@ pub(crate) async fn wire<N: Net>(
     let (sender, locals) = (bridge.sender(&recorder), addresses.locals(&recorder));
     let replica_handle =
         ReplicaHandle::new(me, store.clone(), queue.clone(), chains, sender, locals, fatal.clone());
-    let peers = PeerStatuses::default();
     let (notifications, _) = broadcast::channel(NOTIFICATIONS_MAX);
     let dispatcher = Dispatcher {
         addresses: addresses.clone(),
@@ -298,6 +315,7 @@ pub(crate) async fn wire<N: Net>(
         notifications: notifications.clone(),
         fatal: fatal.clone(),
         recorder: recorder.clone(),
+        pages: pages.clone(),
     };
     let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
     let flow = recorder.reader();
@@ -314,6 +332,8 @@ pub(crate) async fn wire<N: Net>(
         full_disks,
         metrics,
         recorder,
+        pages,
+        walks,
     };
     let threads = workers.map(|workers| workers.run(&node.shard_parts(&store, &queue)));
     let has_shards = threads.is_some();
@@ -328,6 +348,7 @@ pub(crate) async fn wire<N: Net>(
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
     tasks.spawn_local(notifier.run());
+    tasks.spawn_local(node.walker(store.clone(), mode).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
     let writer = drive(writer, replica.clone())?;
     let recorder = node.recorder.clone();
@@ -351,9 +372,9 @@ pub(crate) async fn wire<N: Net>(
 fn protocol(
     settings: &Settings,
     incarnation: u64,
-    persisted: AcceptorState,
-    chain_state: &chain::StoredChains,
+    (persisted, chain_state): (AcceptorState, &chain::StoredChains),
     voter_state: VoterState,
+    (pages, walks): (PageAccess, PendingWalks),
     clock: &Clock,
 ) -> Box<dyn ReplicaProtocol> {
     if settings.replication == Replication::Quorum {
@@ -368,7 +389,7 @@ fn protocol(
     };
     let chain =
         Chain::new(chain_settings, incarnation, persisted, chain_state, voter_state, clock.mono());
-    Box::new(Chains::new(chain))
+    Box::new(Chains::new(chain.with_pages(pages), settings.ring.clone(), walks))
 }
 
 /// The dependencies from which a node's actors are built.
@@ -384,6 +405,8 @@ struct Node {
     full_disks: FullDisks,
     metrics: Arc<Metrics>,
     recorder: Recorder,
+    pages: Arc<PageCache>,
+    walks: PendingWalks,
 }
 
 impl Node {
@@ -401,7 +424,8 @@ impl Node {
         let (router, replica) = (shards.of(&[]).batcher.clone(), self.replica_handle.clone());
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
+        let pages = PageAccess::new(self.pages.clone());
+        let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder, pages };
         let part = RouterPart::all(self.full_disks.clone());
         Router::new(self.settings.clone(), self.incarnation, part, deps, detector)
     }
@@ -412,6 +436,12 @@ impl Node {
             leases: self.addresses.leases.clone().recipient(),
             deadline: self.settings.deadline,
             requests: self.settings.limits.requests,
+            pages: Some(PageDeps {
+                store: self.pages.clone(),
+                fetch: self.addresses.pages.clone().recipient(),
+                keep: self.addresses.pages.clone().recipient(),
+                memory_bytes: self.settings.limits.command_bytes(),
+            }),
         }
     }
 
@@ -425,6 +455,29 @@ impl Node {
         let (timeout, first_id) = (2 * *request_timeout, self.first_rpc(callers::LEASES));
         let leases = NodeLeases::new(*me, ring.nodes().collect(), timeout, first_id);
         LeaseManager::new(leases, self.clock.clone(), self.bridge.sender())
+    }
+
+    fn page_service(&self) -> PageService {
+        let Settings { me, ring, request_timeout, deadline, .. } = self.settings.clone();
+        let (clock, bridge) = (self.clock.clone(), self.bridge.sender());
+        let (cache, walks) = (self.pages.clone(), self.walks.clone());
+        let deps =
+            PageServiceDeps { me, ring, request_timeout, deadline, clock, bridge, cache, walks };
+        PageService::new(deps, self.first_rpc(callers::PAGES))
+    }
+
+    fn walker(&self, store: Arc<dyn Store>, mode: ShardMode) -> Walker {
+        let deps = WalkDeps {
+            store,
+            replica: self.addresses.replica.clone(),
+            fetch: self.addresses.pages.clone().recipient(),
+            space: self.full_disks.own().clone(),
+            fatal: self.fatal.clone(),
+            has_threads: mode == ShardMode::Threads,
+        };
+        let chain_ring = self.has_chains().then(|| self.settings.ring.clone());
+        let requests = (self.addresses.executors(), self.transactions(Initiator::Recovery));
+        Walker::new(deps, self.walks.clone(), chain_ring, self.clock.clone(), requests)
     }
 
     fn outbox(&self, due: TimerIndex, notifier: WatchNotifier) -> Outbox {
@@ -467,6 +520,7 @@ impl Node {
             heartbeat: self.heartbeat(),
             full_disks: self.full_disks.clone(),
             addresses: self.addresses.clone(),
+            pages: PageAccess::new(self.pages.clone()),
         }
     }
 
@@ -513,6 +567,7 @@ impl Node {
             recorder,
             space,
             transactions: self.transactions(Initiator::Recovery),
+            walks: self.walks.clone(),
         };
         AntiEntropy::new(deps, catch_up, sweep, self.has_chains())
     }
@@ -571,6 +626,7 @@ struct Contexts {
     anti_entropy: Context<AntiEntropy>,
     scan: Context<Scan>,
     leases: Context<LeaseManager>,
+    pages: Context<PageService>,
 }
 
 impl Contexts {
@@ -583,6 +639,7 @@ impl Contexts {
         self.anti_entropy.run(node.anti_entropy(!voter));
         self.scan.run(node.scan());
         self.leases.run(node.lease_manager());
+        self.pages.run(node.page_service());
         self.membership.run(membership);
     }
 
@@ -596,6 +653,7 @@ impl Contexts {
             anti_entropy: self.anti_entropy.address(),
             scan: self.scan.address(),
             leases: self.leases.address(),
+            pages: self.pages.address(),
         }
     }
 }
@@ -624,6 +682,7 @@ struct Addresses {
     anti_entropy: Addr<AntiEntropy>,
     scan: Addr<Scan>,
     leases: Addr<LeaseManager>,
+    pages: Addr<PageService>,
 }
 
 impl Addresses {

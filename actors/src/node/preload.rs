@@ -63,7 +63,8 @@ impl Preload {
     pub fn put(&mut self, key: &Key, datum: &Datum) -> Result<(), StartError> {
         let Some(node) = self.coordinators.get(&self.ring.range_of(key)) else { return Ok(()) };
         let stamp = Stamp { ballot: Ballot { round: ROUND, node: *node }, version: 1 };
-        let record = Record { stamp, datum: datum.clone(), dedup: DedupTable::default() };
+        let record =
+            Record { stamp, datum: datum.clone(), dedup: DedupTable::default(), pages: None };
         self.batch.push(Write::Put(key.clone(), record));
         if self.batch.len() < BATCH { Ok(()) } else { self.commit() }
     }

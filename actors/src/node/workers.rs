@@ -17,6 +17,7 @@ use crate::{
     storage::{CachedStore, Store, fatal::Fatal, space::FullDisks},
 };
 use actix::{Arbiter, AsyncContext, Context};
+use simpledynamo_protocol::pages::PageAccess;
 use std::{io, sync::Arc};
 use tokio::sync::oneshot;
 
@@ -44,6 +45,7 @@ pub(super) struct ShardParts {
     pub(super) heartbeat: Arc<Heartbeat>,
     pub(super) full_disks: FullDisks,
     pub(super) addresses: Addresses,
+    pub(super) pages: PageAccess,
 }
 
 /// The contexts of a shard's actors, before these run.
@@ -68,7 +70,16 @@ impl ShardContexts {
         let (me, sender) = (settings.me, bridge.clone());
         let replica = ReplicaHandle::new(me, store, queue, false, sender, locals, fatal);
         self.replica.run(Replica::new(replica.clone()).on_worker());
-        let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
+        let deps = CoordinatorDeps {
+            me,
+            clock,
+            router,
+            replica,
+            bridge,
+            metrics,
+            recorder,
+            pages: parts.pages,
+        };
         let part = RouterPart {
             shard_index,
             heartbeat: Some(parts.heartbeat),

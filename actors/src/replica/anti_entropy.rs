@@ -4,6 +4,8 @@
 //! every `PASS_EVERY`. Keys that need repair are rewritten through the router, at most
 //! [`REPAIRS_MAX`](simpledynamo_protocol::register::catchup::REPAIRS_MAX) at a time.
 //!
+//! A pass counts only once the [walker](super::PendingWalks) has also copied the missing pages.
+//!
 //! [`Progress`] has two flags. `in_sync` is for operators: it is cleared whenever anything
 //! may have been missed, until a later pass finds nothing missing. `caught_up` is for
 //! `accept-loss`: only a stall, a partition or a nearly full disk clears it. That matters in a
@@ -18,7 +20,7 @@ use crate::{
         Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
         WasDisconnected,
     },
-    replica::Replica,
+    replica::{PendingWalks, Replica},
     storage::space::DiskSpace,
     transaction::Transactions,
 };
@@ -26,6 +28,7 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
 use simpledynamo_protocol::{
     command::Command,
     message::{self, callers},
+    pages::schedule::Barrier,
     record::{Datum, Key},
     register::{
         catchup::{self, CatchUp},
@@ -65,6 +68,7 @@ pub struct AntiEntropyDeps {
     pub recorder: Recorder,
     pub space: Arc<DiskSpace>,
     pub transactions: Transactions,
+    pub walks: PendingWalks,
 }
 
 /// Rate limits for the log, because passes repeat forever in a range without a quorum.
@@ -74,6 +78,13 @@ struct AntiEntropyLogs {
     in_sync: LogLimiter,
     stalled: LogLimiter,
     learning: LogLimiter,
+}
+
+#[derive(Clone, Copy)]
+struct FinishedPass {
+    copied: u64,
+    repaired: u64,
+    pages: Barrier,
 }
 
 pub struct AntiEntropy {
@@ -96,6 +107,8 @@ pub struct AntiEntropy {
     last_pass: Time,
     last_report: Time,
     steps: Vec<catchup::Step>,
+    /// A pass that has copied all records, and waits for their pages.
+    finished: Option<FinishedPass>,
     logs: AntiEntropyLogs,
     #[cfg(feature = "broken-rules")]
     listings: crate::broken::Listings,
@@ -127,6 +140,7 @@ impl AntiEntropy {
             last_pass: now,
             last_report: now,
             steps: Vec::new(),
+            finished: None,
             logs: AntiEntropyLogs::default(),
             #[cfg(feature = "broken-rules")]
             listings: Default::default(),
@@ -181,14 +195,29 @@ impl AntiEntropy {
                 catchup::Step::Send { to, message } => self.send(to, message),
                 catchup::Step::Install { key, record } => {
                     self.copied += 1;
+                    // The pass may end before the writer has seen the record.
+                    if record.pages.is_some() {
+                        self.deps.walks.add_incomplete(&key);
+                    }
                     self.deps.replica.do_send(Install { key, record });
                 }
                 catchup::Step::Repair { key } => {
                     self.deps.metrics.repairs.increment();
                     self.execute(key, Command::Rewrite, Some(ctx.address()));
                 }
-                catchup::Step::InSync { copied, repaired } => self.pass_finished(copied, repaired),
+                catchup::Step::InSync { copied, repaired } => {
+                    // A learner needs only the pages of its first complete pass.
+                    if self.finished.is_none() || !self.learner {
+                        let pages = self.deps.walks.schedule().barrier();
+                        self.finished = Some(FinishedPass { copied, repaired, pages });
+                    }
+                }
             }
+        }
+        let has_pages =
+            |pass: &mut FinishedPass| self.deps.walks.schedule().has_passed(pass.pages, |_| true);
+        if let Some(FinishedPass { copied, repaired, .. }) = self.finished.take_if(has_pages) {
+            self.pass_finished(copied, repaired);
         }
         let now = self.deps.clock.mono();
         if self.copied > self.reported && now.since(self.last_report) >= REPORT_EVERY {

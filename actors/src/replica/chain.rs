@@ -7,18 +7,19 @@
 //! a stall of the process or the disk, timeouts are suspended until the backlog has been read, so
 //! that a local stall is not blamed on other nodes.
 
-use super::{overlay::BatchRows, protocol::ReplicaProtocol};
+use super::{PendingWalks, overlay::BatchRows, protocol::ReplicaProtocol};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects},
     message::{Actor, AskDigests, AskList, Message, RpcId, callers},
     node::headroom::Headroom,
+    pages::schedule::Barrier,
     record::Key,
     register::acceptor::VoterState,
-    ring::{NodeId, RangeId},
+    ring::{NodeId, RangeId, Ring},
     time::{Now, Time},
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::messages::RoleChange;
 
@@ -35,18 +36,25 @@ pub struct Chains {
     started: bool,
     last_tick: Time,
     unread: u32,
+    ring: Ring,
+    walks: PendingWalks,
+    /// The barrier of each wait for pages.
+    barriers: BTreeMap<RpcId, Barrier>,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::ChainTamper,
 }
 
 impl Chains {
     #[must_use]
-    pub fn new(chain: Chain) -> Chains {
+    pub fn new(chain: Chain, ring: Ring, walks: PendingWalks) -> Chains {
         Chains {
             chain,
             started: false,
             last_tick: Time::default(),
             unread: 0,
+            ring,
+            walks,
+            barriers: BTreeMap::new(),
             #[cfg(feature = "broken-rules")]
             tamper: Default::default(),
         }
@@ -56,6 +64,29 @@ impl Chains {
     fn start(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if !std::mem::replace(&mut self.started, true) {
             self.act(now, rows, out, Chain::start);
+        }
+    }
+
+    /// Continues the state transfers whose pages the walker has copied.
+    fn check_pages(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
+        let waits: Vec<_> = self.chain.awaiting_pages().collect();
+        if waits.is_empty() && self.barriers.is_empty() {
+            return;
+        }
+        let joining = waits.iter().filter(|(.., is_tail)| *is_tail).map(|(range, ..)| *range);
+        self.walks.set_joining(joining.collect());
+        self.barriers.retain(|id, _| waits.iter().any(|(_, wait, _)| wait == id));
+        for (range, id, _) in waits {
+            let schedule = self.walks.schedule();
+            let barrier = *self.barriers.entry(id).or_insert_with(|| schedule.barrier());
+            let has_passed =
+                schedule.has_passed(barrier, |key| self.ring.range_of_key(key) == range);
+            drop(schedule);
+            if has_passed {
+                self.act(now, &mut *rows, out, |chain, now, rows, out| {
+                    chain.pages_copied(now, range, rows, out);
+                });
+            }
         }
     }
 
@@ -132,6 +163,7 @@ impl ReplicaProtocol for Chains {
 
     fn flush(&mut self, now: Now, rows: &mut BatchRows<'_>, out: &mut Effects) {
         let rows = &mut |key: &Key| rows.read(key).cloned();
+        self.check_pages(now, rows, out);
         self.act(now, rows, out, Chain::flush);
     }
 
@@ -206,6 +238,7 @@ pub(super) fn is_for_writer(message: &Message) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use simpledynamo_protocol::pages::{Paging, schedule::WalkSchedule};
     use simpledynamo_protocol::{
         chain::{Settings, StoredChains},
         register::acceptor::AcceptorState,
@@ -228,8 +261,9 @@ mod tests {
                 entities: simpledynamo_data::entity::EntityTypes::NONE,
             };
             let (acceptor_state, now) = (AcceptorState::default(), Time::default());
-            let chains =
-                Chains::new(Chain::new(settings, 2, acceptor_state, &stored, voter_state, now));
+            let chain = Chain::new(settings, 2, acceptor_state, &stored, voter_state, now);
+            let walks = PendingWalks::new(WalkSchedule::new(&Paging::DEFAULT, false));
+            let chains = Chains::new(chain, ring.clone(), walks);
             assert!(stored.member_states.keys().all(|range| chains.votes(*range, rpc) == counts));
         }
     }

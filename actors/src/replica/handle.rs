@@ -179,6 +179,7 @@ fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)>
         },
         Work::Install { .. }
         | Work::RoleChange { .. }
+        | Work::Pages { .. }
         | Work::Tick
         | Work::Resend(_)
         | Work::Forget { .. } => return None,

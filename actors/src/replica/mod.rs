@@ -20,6 +20,7 @@ mod protocol;
 mod queue;
 mod startup_scan;
 pub mod timer_index;
+mod walks;
 pub mod watchers;
 mod writer;
 
@@ -27,6 +28,7 @@ pub use chain::Chains;
 pub use handle::ReplicaHandle;
 pub use protocol::ReplicaProtocol;
 pub use queue::{Queue, Shared, Work};
+pub use walks::PendingWalks;
 pub use writer::{Writer, WriterDeps};
 
 use crate::{
@@ -34,7 +36,7 @@ use crate::{
     flow::{Origin, Recorder},
     messages::{
         Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, MessageBatcher, Progress,
-        Resend, RoleChange,
+        Resend, RoleChange, WritePages,
     },
 };
 use actix::{
@@ -180,6 +182,16 @@ impl Handler<RoleChange> for Replica {
         let (done, durable) = oneshot::channel();
         self.enqueue_reliably(Work::RoleChange { change, done });
         // `Err`: the writer exited before the change was durable.
+        Box::pin(async move { durable.await.is_ok() })
+    }
+}
+
+impl Handler<WritePages> for Replica {
+    type Result = ResponseFuture<bool>;
+
+    fn handle(&mut self, write: WritePages, _: &mut Context<Self>) -> Self::Result {
+        let (done, durable) = oneshot::channel();
+        self.enqueue_reliably(Work::Pages { write, done });
         Box::pin(async move { durable.await.is_ok() })
     }
 }

@@ -55,9 +55,11 @@ fn left_by(write: &Write) -> Option<(&Key, Option<&Record>)> {
     match write {
         Write::Put(key, record) => Some((key, Some(record))),
         Write::Remove(key) => Some((key, None)),
-        Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) | Write::MemberState(..) => {
-            None
-        }
+        Write::Ceiling(_)
+        | Write::AbsentFloor(_)
+        | Write::Config(..)
+        | Write::MemberState(..)
+        | Write::Pages(..) => None,
     }
 }
 
@@ -70,15 +72,26 @@ impl Overlay {
         self.bytes >= OVERLAY_BYTES
     }
 
+    /// Adds a write. If it replaces a record and either record has pages, calls `on_pages` with both.
     pub(super) fn add(
         &mut self,
         mut write: Write,
         store: &CachedStore<Arc<dyn Store>>,
+        on_pages: impl FnOnce(&Key, Option<&Record>, Option<&Record>),
     ) -> Result<(), StoreError> {
         if let Write::Put(key, _) | Write::Remove(key) = &mut write {
             let row = TouchedRow::of(key, &mut self.rows, &mut self.bytes, store)?;
-            row.written = Some(self.writes.len());
+            let written = row.written.replace(self.writes.len());
             key.set_prefix(row.prefix);
+            let old = match written {
+                Some(at) => self.writes.get(at).and_then(|write| left_by(write)?.1),
+                None => row.old.as_ref(),
+            };
+            if let Some((key, new)) = left_by(&write)
+                && old.into_iter().chain(new).any(|record| record.pages.is_some())
+            {
+                on_pages(key, old, new);
+            }
         }
         if let Write::Put(_, record) = &write {
             self.bytes += record.bytes();
@@ -143,12 +156,13 @@ mod tests {
         let store: Arc<dyn Store> = Arc::new(VolatileStore::default());
         let store = CachedStore::new(store, RecordCache::new(0));
         let datum = Datum::Live { value: vec![0; OVERLAY_BYTES / 8].into(), expires_at: None };
-        let large = Record { stamp: Default::default(), datum, dedup: Default::default() };
+        let large =
+            Record { stamp: Default::default(), datum, dedup: Default::default(), pages: None };
         let keys: Vec<_> = (0..20).map(|number| Key::from(vec![number])).collect();
         let puts: Vec<_> = keys.iter().map(|key| Write::Put(key.clone(), large.clone())).collect();
         store.commit(&puts, Durability::Sync).unwrap();
         let mut overlay = Overlay::default();
-        overlay.add(Write::Remove(keys[0].clone()), &store).unwrap();
+        overlay.add(Write::Remove(keys[0].clone()), &store, |_, _, _| {}).unwrap();
         let mut rows = BatchRows { overlay: &mut overlay, store: &store, failed: None };
         assert!(keys[1..].iter().all(|key| rows.read(key).is_some()));
         assert_eq!(rows.read(&keys[0]), None);

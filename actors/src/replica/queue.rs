@@ -2,9 +2,14 @@
 //!
 //! Rejected work is returned to the caller, which refuses the request or retries later.
 
-use crate::{common::clock::Clock, flow::Cause, messages::RoleChange};
+use crate::{
+    common::clock::Clock,
+    flow::Cause,
+    messages::{RoleChange, WritePages},
+};
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
+    effect::PageWrite,
     message::{Message, Reason},
     record::{Key, Record},
     ring::NodeId,
@@ -39,6 +44,8 @@ pub enum Work {
     Install { key: Key, record: Record },
     /// Change the replica's role. `done` is notified once the change is durable.
     RoleChange { change: RoleChange, done: oneshot::Sender<()> },
+    /// Change the stored pages. `done` is notified once the change is durable.
+    Pages { write: WritePages, done: oneshot::Sender<()> },
     /// Chains: check for timeouts.
     Tick,
     /// Chains: this peer has reconnected.
@@ -53,6 +60,7 @@ impl Work {
             Work::Message { cause, .. } | Work::Begin { cause, .. } => *cause,
             Work::Install { .. }
             | Work::RoleChange { .. }
+            | Work::Pages { .. }
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => Cause::NONE,
@@ -67,10 +75,14 @@ impl Work {
                 64 + forward.record.as_ref().map_or(0, record)
             }
             Work::Message { message: Message::Request(request), .. } => 64 + request.command.size(),
+            Work::Pages { write: WritePages::Write(_, PageWrite::Add(pages)), .. } => {
+                pages.iter().map(|(_, page)| 64 + page.len()).sum()
+            }
             Work::Install { record: stored, .. } => record(stored),
             Work::Message { .. }
             | Work::Begin { .. }
             | Work::RoleChange { .. }
+            | Work::Pages { .. }
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => 64,

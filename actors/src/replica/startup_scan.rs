@@ -99,7 +99,8 @@ mod tests {
         let mut written = Digests::new(ring.clone());
         for number in 0..2_000_u64 {
             let datum = Datum::Live { value: "v".into(), expires_at: Some(1_000 + number % 7) };
-            let record = Record { stamp: Default::default(), datum, dedup: Default::default() };
+            let record =
+                Record { stamp: Default::default(), datum, dedup: Default::default(), pages: None };
             let key = Key::from(number.to_string().as_str());
             written.change(&key, None, Some(&record));
             store.commit(&[Write::Put(key, record)], Durability::Sync).unwrap();

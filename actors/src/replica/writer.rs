@@ -9,7 +9,7 @@
 //! Listings and digests are answered here too, after the preceding writes are committed.
 
 use super::{
-    Committed, PendingAnswer, Replica, listing,
+    Committed, PendingAnswer, PendingWalks, Replica, listing,
     overlay::{BatchRows, Overlay},
     protocol::ReplicaProtocol,
     queue::{Queue, QueueReceiver, Shared, Work},
@@ -18,21 +18,22 @@ use super::{
 use crate::{
     common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, threads::claim_thread},
     flow::{Cause, Origin},
+    messages::WritePages,
     replica::{timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
-    storage::{CachedStore, Store, StoreError, fatal::Fatal, space::DiskSpace},
+    storage::{CachedStore, Identity, Store, StoreError, fatal::Fatal, space::DiskSpace},
 };
 use actix::Addr;
 use simpledynamo_protocol::{
-    effect::{Effect, Effects, Write},
+    effect::{Effect, Effects, PageWrite, Write},
     message::Message,
-    record::{Datum, Key, Record},
+    record::{Datum, Key, Record, stamp_of},
     register::{acceptor::VoterState, digest::Digests},
     ring::{NodeId, Ring},
     time::{Now, WallMillis},
 };
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     thread::JoinHandle,
     time::Duration,
 };
@@ -57,6 +58,8 @@ pub struct WriterDeps {
     /// Receives the keys that were deleted because they had expired.
     pub expired: broadcast::Sender<Key>,
     pub(crate) watched: WatchedKeys,
+    pub walks: PendingWalks,
+    pub identity: Arc<Mutex<Identity>>,
 }
 
 pub struct Writer {
@@ -80,6 +83,9 @@ pub struct Writer {
     due: TimerIndex,
     expired: broadcast::Sender<Key>,
     watched: WatchedKeys,
+    walks: PendingWalks,
+    /// The identity, until it has recorded that the store has pages.
+    identity: Option<Arc<Mutex<Identity>>>,
 }
 
 #[derive(Default)]
@@ -93,7 +99,7 @@ struct Batch {
     /// The trace context of the batch's last traced work. The messages that a chain sends once per
     /// batch are attributed to it.
     latest: Origin,
-    /// The callers that wait for a role change or a `Forget`. They are notified after the commit.
+    /// The callers that wait for their work. They are notified after the commit.
     settled: Vec<oneshot::Sender<()>>,
     /// When the batch was started, on the clock of the trace records.
     gathered: u64,
@@ -133,6 +139,8 @@ impl Writer {
             due: deps.due,
             expired: deps.expired,
             watched: deps.watched,
+            walks: deps.walks,
+            identity: Some(deps.identity),
         };
         writer.publish();
         writer.publish_votes();
@@ -243,6 +251,10 @@ impl Writer {
                 settled = Some(done);
                 protocol.change_role(now, change, out);
             }
+            Work::Pages { write, done } => {
+                settled = Some(done);
+                out.extend(page_write(write, rows).map(Effect::Persist));
+            }
             Work::Tick => protocol.tick(now, rows, out),
             Work::Resend(node) => protocol.resend(now, node, rows, out),
             Work::Forget { node, done } => {
@@ -287,7 +299,15 @@ impl Writer {
         if let Write::MemberState(range, member) = &write {
             self.changes.info(|| format!("range {range}: the chain is {}", member.config));
         }
-        self.batch.overlay.add(write, &self.store)
+        let mut has_pages = matches!(write, Write::Pages(..));
+        self.batch.overlay.add(write, &self.store, |key, old, new| {
+            has_pages = true;
+            self.walks.replace(key, old, new);
+        })?;
+        match self.identity.take_if(|_| has_pages) {
+            Some(identity) => identity.lock().unwrap_or_else(PoisonError::into_inner).allow_pages(),
+            None => Ok(()),
+        }
     }
 
     /// Makes the batch durable, and updates digests and counters.
@@ -351,6 +371,16 @@ impl Writer {
                 Ok(None)
             }
         }
+    }
+}
+
+fn page_write(write: WritePages, rows: &mut BatchRows<'_>) -> Option<Write> {
+    match write {
+        WritePages::Write(key, write) => Some(Write::Pages(key, write)),
+        WritePages::Unlist(key, stamp) => {
+            (stamp_of(rows.read(&key)) == stamp).then_some(Write::Pages(key, PageWrite::Unlist))
+        }
+        WritePages::Flush => None,
     }
 }
 

@@ -123,7 +123,8 @@ impl Router {
             chains: settings.replication == Replication::Chain,
         };
         let routing = Routing::new(settings.me, incarnation, settings.ring.clone(), config)
-            .sharded(shard_index.of as u64, shard_index.index as u64);
+            .sharded(shard_index.of as u64, shard_index.index as u64)
+            .with_pages(deps.pages.clone());
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(shard_index.of);
         let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(shard_index.of));

@@ -7,6 +7,7 @@ pub mod secret;
 use crate::settings::{address::Address, secret::Secret};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
+    pages::Paging,
     ring::{NodeId, Ring},
     routing::{DEADLINE_MAX, request_lifetime},
 };
@@ -56,6 +57,14 @@ pub struct Limits {
     pub cache_bytes: usize,
     /// Coordinators per node above which idle ones are reused or stopped.
     pub coordinators: usize,
+}
+
+impl Limits {
+    /// The memory that one command may use for the elements and nodes of large collections.
+    #[must_use]
+    pub fn command_bytes(&self) -> usize {
+        self.client_output_bytes.saturating_mul(16).max(16 << 20)
+    }
 }
 
 impl Default for Limits {
@@ -190,6 +199,9 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The registered entity types.
     pub entities: EntityTypes,
+    /// The sizes of pages. Only tests use other than the default ones.
+    #[doc(hidden)]
+    pub paging: &'static Paging,
 }
 
 impl Settings {

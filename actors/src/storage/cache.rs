@@ -20,7 +20,8 @@ use simpledynamo_protocol::{
     chain,
     effect::Write,
     node::headroom::DiskUsage,
-    record::{Key, Record},
+    pages::PageName,
+    record::{Key, Record, Value},
 };
 use std::{
     hash::{BuildHasher, RandomState},
@@ -198,7 +199,8 @@ impl<S: Store> Store for CachedStore<S> {
                 Write::Ceiling(_)
                 | Write::AbsentFloor(_)
                 | Write::Config(..)
-                | Write::MemberState(..) => {}
+                | Write::MemberState(..)
+                | Write::Pages(..) => {}
             }
         }
         Ok(())
@@ -220,6 +222,27 @@ impl<S: Store> Store for CachedStore<S> {
         visit: &mut dyn FnMut(ListedRow) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         self.store.list(from, to, visit)
+    }
+
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError> {
+        self.store.page(key, name)
+    }
+
+    fn page_names(
+        &self,
+        key: &Key,
+        first: PageName,
+        visit: &mut dyn FnMut(PageName, usize) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.store.page_names(key, first, visit)
+    }
+
+    fn paged_keys(
+        &self,
+        from: u64,
+        visit: &mut dyn FnMut(Key) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.store.paged_keys(from, visit)
     }
 
     fn meta(&self) -> Result<Meta, StoreError> {
@@ -265,7 +288,7 @@ mod tests {
         let stamp = Stamp { ballot: Ballot::ZERO, version };
         let value = Value::from(vec![b'x'; bytes]);
         let datum = Datum::Live { value, expires_at: None };
-        Some(Record { stamp, datum, dedup: DedupTable::default() })
+        Some(Record { stamp, datum, dedup: DedupTable::default(), pages: None })
     }
 
     fn fetch(cache: &RecordCache, key: &Key, cached: Cached) -> Cached {

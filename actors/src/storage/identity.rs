@@ -18,7 +18,7 @@
 
 use super::{
     IdentityLocation, MarkState, StoreError,
-    identity_file::{FORMAT, FORMAT_CLEAN, Hex, IdentityFile, Peer},
+    identity_file::{FORMAT, FORMAT_CLEAN, FORMAT_PAGES, Hex, IdentityFile, Peer},
 };
 use crate::settings::Durability;
 use simpledynamo_protocol::{
@@ -86,7 +86,7 @@ impl Identity {
         file.unsynced = (unsynced && same_boot) || expected.durability == Durability::Os;
         let was_clean = std::mem::replace(&mut file.clean, false);
         file.boot.clone_from(&expected.boot);
-        file.format = FORMAT;
+        file.format = file.format.max(FORMAT);
         file.incarnation = next_incarnation(before, expected.now, expected.salt);
         file.incarnations.begin(file.incarnation);
         location.save(&file)?;
@@ -255,6 +255,14 @@ impl Identity {
         })
     }
 
+    /// Locks out the releases that cannot read pages. Call this before the first page is stored.
+    pub fn allow_pages(&mut self) -> Result<(), StoreError> {
+        if self.file.format >= FORMAT_PAGES {
+            return Ok(());
+        }
+        self.change(|file| file.format = FORMAT_PAGES)
+    }
+
     /// Persists that the commits of all earlier incarnations are synced.
     pub fn synced(&mut self) -> Result<(), StoreError> {
         let unsynced = self.durability == Durability::Os;
@@ -266,7 +274,9 @@ impl Identity {
     pub fn stop_clean(&mut self) -> Result<(), StoreError> {
         self.change(|file| {
             file.clean = true;
-            file.format = FORMAT_CLEAN;
+            if file.format < FORMAT_PAGES {
+                file.format = FORMAT_CLEAN;
+            }
         })
     }
 

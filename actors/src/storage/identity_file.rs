@@ -26,6 +26,9 @@ const CHECK: &str = "# check ";
 pub(super) const FORMAT: u32 = 3;
 /// The format version after a clean shutdown, when the engine has every commit.
 pub(super) const FORMAT_CLEAN: u32 = 1;
+
+/// The format version of a store that has had pages, whether or not its node runs.
+pub(super) const FORMAT_PAGES: u32 = 4;
 /// The limit on the bytes read from the file, far above what the largest cluster needs.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -268,7 +271,7 @@ fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
-    if format > FORMAT {
+    if format > FORMAT_PAGES {
         return Err(StoreError::TooNew { path: path.into(), format });
     }
     toml::from_str(body).map_err(unreadable)

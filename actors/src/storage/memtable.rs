@@ -4,13 +4,17 @@
 //! active memtable takes new rows while the sealed one is flushed.
 //!
 //! A memtable consists of hash tables, partitioned by key prefix. This keeps range scans and
-//! rehashing short, and both block commits.
+//! rehashing short, and both block commits. The rows of pages are in an ordered set instead, because
+//! one key can have any number of them.
 
 use super::row::DATA_TABLE;
 use fjall::{UserKey, UserValue};
 use foldhash::quality::RandomState;
 use hashbrown::{HashTable, hash_table::Entry};
-use std::{hash::BuildHasher, iter, sync::Arc};
+use std::{
+    borrow::Borrow, cmp::Ordering, collections::BTreeSet, hash::BuildHasher, iter, ops::Bound,
+    sync::Arc,
+};
 
 /// A row's value, or `None` if the row is removed.
 pub(super) type RowState = Option<UserValue>;
@@ -20,6 +24,11 @@ const ROW_BYTES: usize = 96;
 /// Spare capacity per row, so that a slightly longer value can overwrite it in place.
 const SPARE_BYTES: usize = 16;
 const PARTITIONS: usize = 256;
+
+/// Whether the row is a page, or in the index of keys with pages. These sort after all other rows.
+fn is_ordered(key: &[u8]) -> bool {
+    key.first().is_some_and(|table| *table > DATA_TABLE)
+}
 
 /// Returns a key's partition. Partitions are in key order.
 fn partition_of(key: &[u8]) -> usize {
@@ -74,7 +83,35 @@ impl MemtableRow {
     }
 }
 
+impl Borrow<[u8]> for MemtableRow {
+    fn borrow(&self) -> &[u8] {
+        self.key()
+    }
+}
+
+/// Rows compare by their keys.
+impl Ord for MemtableRow {
+    fn cmp(&self, other: &MemtableRow) -> Ordering {
+        self.key().cmp(other.key())
+    }
+}
+
+impl PartialOrd for MemtableRow {
+    fn partial_cmp(&self, other: &MemtableRow) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for MemtableRow {
+    fn eq(&self, other: &MemtableRow) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for MemtableRow {}
+
 pub(super) struct Memtable {
+    ordered: BTreeSet<MemtableRow>,
     partitions: Box<[HashTable<MemtableRow>; PARTITIONS]>,
     hasher: RandomState,
     pub(super) bytes: usize,
@@ -85,7 +122,13 @@ pub(super) struct Memtable {
 impl Default for Memtable {
     fn default() -> Memtable {
         let partitions = Box::new([const { HashTable::new() }; PARTITIONS]);
-        Memtable { partitions, hasher: RandomState::default(), bytes: 0, last: 0 }
+        Memtable {
+            ordered: BTreeSet::new(),
+            partitions,
+            hasher: RandomState::default(),
+            bytes: 0,
+            last: 0,
+        }
     }
 }
 
@@ -97,11 +140,18 @@ impl Memtable {
             rows.extend(partition);
             rows.split_at_mut(before).1.sort_unstable_by_key(|row: &&MemtableRow| row.key());
         }
+        rows.extend(&self.ordered);
         rows
     }
 
     /// Sets or removes a row. The key must not be empty.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
+        if is_ordered(key) {
+            let row = MemtableRow::new(key, value);
+            self.bytes += ROW_BYTES + row.bytes.len();
+            self.bytes -= self.ordered.replace(row).map_or(0, |old| ROW_BYTES + old.bytes.len());
+            return;
+        }
         let hash = |key: &[u8]| self.hasher.hash_one(key);
         #[expect(clippy::indexing_slicing, reason = "partition_of is below PARTITIONS")]
         let partition = &mut self.partitions[partition_of(key)];
@@ -121,6 +171,9 @@ impl Memtable {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&MemtableRow> {
+        if is_ordered(key) {
+            return self.ordered.get(key);
+        }
         self.partitions
             .get(partition_of(key))?
             .find(self.hasher.hash_one(key), |row| row.key() == key)
@@ -151,9 +204,10 @@ impl Memtables {
         limit: usize,
     ) -> (Vec<MemtableRow>, Option<UserKey>) {
         let mut rows: Vec<&MemtableRow> = Vec::new();
-        for partition in partition_of(first)..=partition_of(end) {
-            let tables = iter::once(&self.active).chain(self.sealed.as_deref());
-            let all = tables.filter_map(|table| table.partitions.get(partition)).flatten();
+        let tables = || iter::once(&self.active).chain(self.sealed.as_deref());
+        let partitions = if is_ordered(first) { 0 } else { partition_of(end) + 1 };
+        for partition in partition_of(first)..partitions {
+            let all = tables().filter_map(|table| table.partitions.get(partition)).flatten();
             let mut within: Vec<_> = all.filter(|row| (first..end).contains(&row.key())).collect();
             // The sort is stable, so the active memtable shadows the sealed one.
             within.sort_by_key(|row| row.key());
@@ -162,6 +216,14 @@ impl Memtables {
             if rows.len() > limit {
                 break;
             }
+        }
+        if rows.len() <= limit && is_ordered(end) {
+            let bounds = (Bound::Included(first), Bound::Excluded(end));
+            let ordered = tables().map(|table| table.ordered.range::<[u8], _>(bounds));
+            let mut within: Vec<_> = ordered.flat_map(|rows| rows.take(limit + 1)).collect();
+            within.sort();
+            within.dedup();
+            rows.append(&mut within);
         }
         let rest = rows.get(limit).map(|row| UserKey::from(row.key()));
         (rows.into_iter().take(limit).cloned().collect(), rest)

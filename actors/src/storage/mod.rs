@@ -38,6 +38,7 @@ mod journal_rewrite;
 mod manifest;
 mod memtable;
 mod open;
+mod page_row;
 mod restore;
 mod row;
 mod salvage;
@@ -67,7 +68,8 @@ use simpledynamo_protocol::{
     effect::Write,
     message::Row,
     node::headroom::DiskUsage,
-    record::{Key, Record},
+    pages::PageName,
+    record::{Key, Record, Value},
     time::WallMillis,
 };
 use std::{ops::ControlFlow, sync::Arc};
@@ -110,7 +112,8 @@ pub trait Store: Send + Sync + 'static {
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError>;
 
     /// Visits the records whose position prefix is in `from..=to`, in ring order. The scan sees one
-    /// snapshot, or several in sequence if there are many unflushed rows.
+    /// snapshot, or several in sequence if there are many unflushed rows. The records may lack their
+    /// new pages.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] at the first damaged row.
@@ -128,6 +131,25 @@ pub trait Store: Send + Sync + 'static {
         from: u64,
         to: u64,
         visit: &mut dyn FnMut(ListedRow) -> ControlFlow<()>,
+    ) -> Result<(), StoreError>;
+
+    /// Reads a page of a large collection. Fails like [`Store::get`].
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError>;
+
+    /// Visits the names and sizes of a key's pages from `first` on, in order.
+    fn page_names(
+        &self,
+        key: &Key,
+        first: PageName,
+        visit: &mut dyn FnMut(PageName, usize) -> ControlFlow<()>,
+    ) -> Result<(), StoreError>;
+
+    /// Visits the index of keys with pages, in ring order from the position prefix `from` on. Each
+    /// write of a page or of a record with [`pages`](Record::pages) adds its key.
+    fn paged_keys(
+        &self,
+        from: u64,
+        visit: &mut dyn FnMut(Key) -> ControlFlow<()>,
     ) -> Result<(), StoreError>;
 
     /// Reads the metadata. Fields that were never committed are 0.
@@ -195,6 +217,27 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         visit: &mut dyn FnMut(ListedRow) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         (**self).list(from, to, visit)
+    }
+
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError> {
+        (**self).page(key, name)
+    }
+
+    fn page_names(
+        &self,
+        key: &Key,
+        first: PageName,
+        visit: &mut dyn FnMut(PageName, usize) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        (**self).page_names(key, first, visit)
+    }
+
+    fn paged_keys(
+        &self,
+        from: u64,
+        visit: &mut dyn FnMut(Key) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        (**self).paged_keys(from, visit)
     }
 
     fn meta(&self) -> Result<Meta, StoreError> {

@@ -15,7 +15,10 @@ use super::{
     identity_file::IdentityFile, journal_rewrite, open::STORE, salvage,
 };
 use crate::settings::{Durability, SyncMethod};
-use simpledynamo_protocol::{effect::Write, record::Record};
+use simpledynamo_protocol::{
+    effect::{PageWrite, Write},
+    record::Record,
+};
 use std::path::Path;
 
 /// Records are committed in batches of about this many bytes.
@@ -138,7 +141,11 @@ fn merge_into(store: &EngineStore, from: &Path, votes: bool) -> Result<Restored,
             }
             Write::AbsentFloor(round) => *round > meta.absent_floor,
             Write::Config(range, record) => wins(record, chains.configs.get(range)),
-            Write::Remove(_) | Write::MemberState(..) => false,
+            Write::Pages(_, PageWrite::Add(pages)) => {
+                bytes += pages.iter().map(|(_, page)| page.len() + WRITE_BYTES).sum::<usize>();
+                true
+            }
+            Write::Remove(_) | Write::MemberState(..) | Write::Pages(..) => false,
         };
         batch.extend(wanted.then_some(write));
         if bytes >= BATCH_BYTES {

@@ -5,6 +5,9 @@
 //! CRC-32 and the postcard encoding of the record. The checksum also covers the row key, so a value
 //! under the wrong key counts as damage.
 //!
+//! A record's new pages have [rows of their own](super::page_row), and only their names stay in the
+//! record.
+//!
 //! The engine panics on keys above 65,535 bytes, including our nine-byte header. A client key
 //! longer than [`WHOLE_KEY_BYTES_MAX`] is stored as its first bytes plus its SHA-256, and the rest
 //! of it precedes the record in the value. Only such row keys have the maximum length. Every read
@@ -21,7 +24,10 @@ use simpledynamo_data::value::{entity_due, intent::LockedKey};
 use simpledynamo_protocol::{
     codec::Encoded,
     message::Row,
-    record::{CollectionType, Datum, Key, Record, Value, ballot::Stamp, dedup::DedupTable},
+    record::{
+        CollectionType, Datum, Key, Record, RecordPages, Value, WITH_PAGES, ballot::Stamp,
+        dedup::DedupTable,
+    },
     ring::Position,
     time::WallMillis,
 };
@@ -41,7 +47,7 @@ const LONG_KEY_HEAD_BYTES: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - DIGEST_
 
 /// The table of records. Metadata is in table 0.
 pub(super) const DATA_TABLE: u8 = 0x01;
-/// The first unused table prefix. It is the exclusive end of a scan over all records.
+/// The table after the records. It is the exclusive end of a scan over all records.
 const END_TABLE: u8 = 0x02;
 
 /// Row key of [`super::Meta::ceiling`], the upper bound on promised or used Paxos rounds.
@@ -119,6 +125,17 @@ pub(super) fn append_value(
     record: &Record,
 ) -> Result<(), Damage> {
     let value_at = row.len();
+    let named;
+    let record = match &record.pages {
+        Some(pages) if !pages.new.is_empty() => {
+            let empty = Value::from("");
+            let new = pages.new.iter().map(|(name, _)| (*name, empty.clone())).collect();
+            let pages = Some(RecordPages { previous: pages.previous, new }.into());
+            named = Record { pages, ..record.clone() };
+            &named
+        }
+        _ => record,
+    };
     row.reserve(OVERHEAD_BYTES + record.bytes());
     if value_at - key_at == ENGINE_KEY_BYTES_MAX {
         let rest = key.get(LONG_KEY_HEAD_BYTES..).unwrap_or_default();
@@ -140,7 +157,14 @@ pub(super) fn encode_number(row_key: &[u8], number: u64) -> Vec<u8> {
     seal(row_key, value)
 }
 
+/// Decodes a record without its new pages.
 pub(super) fn decode(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Damage> {
+    let (key, record) = decode_with_names(row_key, value)?;
+    Ok((key, if record.pages.is_some() { record.without_new_pages() } else { record }))
+}
+
+/// Decodes a record whose new pages have only their names.
+pub(super) fn decode_with_names(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Damage> {
     let (key, mut rest) = open(row_key, value)?;
     let record = Record::take(&mut rest).ok_or("the record cannot be decoded")?;
     if rest.is_empty() { Ok((key, record)) } else { Err("trailing bytes after the record") }
@@ -150,6 +174,14 @@ pub(super) fn decode(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Dama
 pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, Damage> {
     let (mut key, body) = open(row_key, value)?;
     key.cache_prefix();
+    let mut rest = body;
+    if Stamp::take(&mut rest).is_some() && rest.first() == Some(&WITH_PAGES) {
+        let Record { stamp, datum, .. } =
+            Record::take(&mut { body }).ok_or("the record cannot be decoded")?;
+        let (expires_at, deleted_at) = datum.listed();
+        let row = Row { key, stamp, expires_at, deleted_at };
+        return Ok(ListedRow { row, due_at: datum.due_at() });
+    }
     let (listed, _rest): (RecordPrefix<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
     let due_at = match &listed.datum {
@@ -288,7 +320,8 @@ pub fn fuzz(row_key: &[u8], value: &[u8]) {
 #[must_use]
 pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
     let datum = Datum::Live { value: Value::from("hello"), expires_at: Some(1_700_000_000_000) };
-    let record = Record { stamp: Stamp::default(), datum, dedup: DedupTable::default() };
+    let record =
+        Record { stamp: Stamp::default(), datum, dedup: DedupTable::default(), pages: None };
     let key = row_key(b"greeting");
     let value = encode(&key, b"greeting", &record).unwrap_or_default();
     (key, value)
@@ -313,7 +346,7 @@ mod tests {
         let op = OpId { router: NodeId(5554), incarnation: 2, seq: 300 };
         dedup.record(op, 299, &Reply::Int(-1));
         let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5556) }, version: 7 };
-        Record { stamp, datum, dedup }
+        Record { stamp, datum, dedup, pages: None }
     }
 
     fn live() -> Record {
@@ -364,7 +397,11 @@ mod tests {
         let key = row_key(b"k");
         let kind = CollectionType::Hash;
         let packed = Datum::Packed { kind, value: Value::from("hello"), expires_at: Some(5) };
-        let root = PagedRoot { header: Value::from("h"), trees: vec![Default::default()] };
+        let root = PagedRoot {
+            header: Value::from("h"),
+            trees: vec![Default::default()],
+            copied_from: None,
+        };
         let paged = Datum::Paged { kind, root: root.into(), expires_at: Some(6) };
         for record in [live(), record(Datum::Tombstone { at: 9 }), record(packed), record(paged)] {
             let ListedRow { row, due_at } =

@@ -10,11 +10,16 @@ use super::{
     StoreError, chain_row, commit_log,
     engine::Engine,
     memtable::Memtable,
+    page_row::{self, INDEX_TABLE, KeyAddress, PAGE_TABLE},
     row::{self, ABSENT_FLOOR, CEILING, DATA_TABLE},
     set_aside::log_of_damaged,
 };
-use simpledynamo_protocol::{chain::StoredChains, effect::Write};
-use std::{fs, io, path::Path};
+use simpledynamo_protocol::{
+    chain::StoredChains,
+    effect::{PageWrite, Write},
+    record::Key,
+};
+use std::{collections::BTreeMap, fs, io, ops::Range, path::Path};
 
 /// The name of the scratch copy, beside the damaged store.
 const SCRATCH: &str = "store.salvage";
@@ -57,31 +62,37 @@ fn read_rows(engine: &Engine, log: &Path, visit: Visit<'_>) -> Result<u64, Store
     let mut logged = Memtable::default();
     let gaps =
         commit_log::salvage(log, engine.checkpoint(), &mut |key, value| logged.set(key, value))?;
-    let mut bad_rows = 0;
-    let mut take = |row_key: &[u8], value: &[u8]| match decode(row_key, value) {
+    let (mut bad_rows, mut paged_keys) = (0, BTreeMap::new());
+    let mut take = |row_key: &[u8], value: &[u8]| match decode(row_key, value, &mut paged_keys) {
         Ok(write) => write.map_or(Ok(()), &mut *visit),
         Err(_) => {
             bad_rows += 1;
             Ok(())
         }
     };
-    let bad_blocks = scan(engine, &mut |row_key, value| match logged.get(row_key) {
-        Some(_newer) => Ok(()),
-        None => take(row_key, value),
-    })?;
-    for row in logged.sorted() {
-        row.value().map_or(Ok(()), |value| take(row.key(), value))?;
+    // A page's row does not name its key, so all other tables go first.
+    let mut bad_blocks = 0;
+    for tables in [0..INDEX_TABLE, INDEX_TABLE..PAGE_TABLE, PAGE_TABLE..PAGE_TABLE + 1] {
+        bad_blocks += scan(engine, &tables, &mut |row_key, value| match logged.get(row_key) {
+            Some(_newer) => Ok(()),
+            None => take(row_key, value),
+        })?;
+        for row in logged.sorted() {
+            let is_selected = row.key().first().is_some_and(|table| tables.contains(table));
+            row.value().filter(|_| is_selected).map_or(Ok(()), |value| take(row.key(), value))?;
+        }
     }
     Ok(gaps + bad_blocks + bad_rows)
 }
 
 type VisitBytes<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError>;
 
-/// Visits the engine's rows in order. After an error the scan resumes at a later ring position, and
-/// doubles the distance until a read succeeds. Returns the number of damaged parts.
-fn scan(engine: &Engine, visit: VisitBytes<'_>) -> Result<u64, StoreError> {
+/// Visits the rows of some tables in order. After an error the scan resumes at a later ring position
+/// of the last table, and doubles the distance until a read succeeds.
+/// Returns the number of damaged parts.
+fn scan(engine: &Engine, tables: &Range<u8>, visit: VisitBytes<'_>) -> Result<u64, StoreError> {
     let snapshot = engine.snapshot();
-    let (mut from, end) = (vec![0], row::row_range(0, u64::MAX).1);
+    let (mut from, end) = (vec![tables.start], vec![tables.end]);
     let (mut position, mut step, mut damaged) = (0_u64, 0_u64, 0);
     'resume: loop {
         for row in engine.range(&snapshot, (from, end.clone())) {
@@ -89,11 +100,13 @@ fn scan(engine: &Engine, visit: VisitBytes<'_>) -> Result<u64, StoreError> {
                 damaged += u64::from(step == 0);
                 step = step.saturating_mul(2).max(1);
                 let Some(next) = position.checked_add(step) else { return Ok(damaged) };
-                from = row::row_range(next, u64::MAX).0;
+                from = [&[tables.end - 1][..], &next.to_be_bytes()].concat();
                 position = next;
                 continue 'resume;
             };
-            if let Some(([DATA_TABLE, prefix @ ..], _)) = row_key.split_first_chunk::<9>() {
+            if let Some(([DATA_TABLE..=PAGE_TABLE, prefix @ ..], _)) =
+                row_key.split_first_chunk::<9>()
+            {
                 position = u64::from_be_bytes(*prefix);
             }
             step = 0;
@@ -103,12 +116,30 @@ fn scan(engine: &Engine, visit: VisitBytes<'_>) -> Result<u64, StoreError> {
     }
 }
 
-/// Returns the write that stores a row, or `None` if the row is not restored.
-fn decode(row_key: &[u8], value: &[u8]) -> Result<Option<Write>, row::Damage> {
+/// Returns the write that stores a row, or `None` if the row is not restored. `paged_keys` collects
+/// the keys that may have pages.
+fn decode(
+    row_key: &[u8],
+    value: &[u8],
+    paged_keys: &mut BTreeMap<KeyAddress, Key>,
+) -> Result<Option<Write>, row::Damage> {
     Ok(match row_key {
         [DATA_TABLE, ..] => {
             let (key, record) = row::decode(row_key, value)?;
+            if record.pages.is_some() {
+                paged_keys.insert(KeyAddress::of(&key), key.clone());
+            }
             Some(Write::Put(key, record))
+        }
+        [INDEX_TABLE, ..] => {
+            let key = page_row::decode_index(row_key, value)?;
+            paged_keys.insert(KeyAddress::of(&key), key);
+            None
+        }
+        [PAGE_TABLE, ..] => {
+            let (address, name) = page_row::decode_name(row_key)?;
+            let page = PageWrite::Add(vec![(name, page_row::decode_page(row_key, value)?)]);
+            paged_keys.get(&address).map(|key| Write::Pages(key.clone(), page))
         }
         CEILING => Some(Write::Ceiling(row::decode_number(row_key, value)?)),
         ABSENT_FLOOR => Some(Write::AbsentFloor(row::decode_number(row_key, value)?)),

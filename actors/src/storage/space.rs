@@ -38,8 +38,8 @@ const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// The minimum time between two major compactions.
 const COMPACT_EVERY: Duration = Duration::from_secs(600);
 
-/// Replaces `COMPACT_EVERY` while the disk is nearly full.
-const COMPACT_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
+/// Replaces `COMPACT_EVERY` while the disk is nearly full, or the store is mostly deleted data.
+const COMPACT_URGENTLY_EVERY: Duration = Duration::from_secs(10);
 
 /// How often a small store on a nearly full disk tries to compact, even without known deletions.
 const COMPACT_SMALL_EVERY: Duration = Duration::from_secs(60);
@@ -109,8 +109,9 @@ impl DiskSpace {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));
         let mut compacted_at = self.compacted_at.lock();
         let since = |span| compacted_at.is_none_or(|compacted_at| compacted_at.elapsed() >= span);
+        let is_urgent = short || usage.is_mostly_deleted(deleted);
         let worth = usage.is_compaction_worthwhile(headroom, deleted)
-            && since(if short { COMPACT_WHEN_FULL_EVERY } else { COMPACT_EVERY });
+            && since(if is_urgent { COMPACT_URGENTLY_EVERY } else { COMPACT_EVERY });
         let unknown = short && usage.is_small() && (becomes_short || since(COMPACT_SMALL_EVERY));
         let fits = usage.is_small() || usage.fits_compaction(deleted);
         if (worth || unknown) && fits && usage.fits_flush() {
@@ -215,6 +216,7 @@ mod tests {
         storage::{Meta, StoreError},
     };
     use simpledynamo_protocol::{chain::StoredChains, effect::Write, record::Record};
+    use simpledynamo_protocol::{pages::PageName, record::Value};
     use std::ops::ControlFlow;
 
     #[derive(Default)]
@@ -240,6 +242,24 @@ mod tests {
             _: u64,
             _: u64,
             _: &mut dyn FnMut(crate::storage::ListedRow) -> ControlFlow<()>,
+        ) -> Result<(), StoreError> {
+            Ok(())
+        }
+        fn page(&self, _: &Key, _: PageName) -> Result<Option<Value>, StoreError> {
+            Ok(None)
+        }
+        fn page_names(
+            &self,
+            _: &Key,
+            _: PageName,
+            _: &mut dyn FnMut(PageName, usize) -> ControlFlow<()>,
+        ) -> Result<(), StoreError> {
+            Ok(())
+        }
+        fn paged_keys(
+            &self,
+            _: u64,
+            _: &mut dyn FnMut(Key) -> ControlFlow<()>,
         ) -> Result<(), StoreError> {
             Ok(())
         }

@@ -10,13 +10,14 @@ use super::{ListedRow, Meta, Store, StoreError, row};
 use crate::settings::Durability;
 use simpledynamo_protocol::{
     chain,
-    effect::Write,
+    effect::{PageWrite, Write},
     message::Row,
-    record::{Key, Record},
+    pages::PageName,
+    record::{Key, Record, Value},
     ring::{RangeId, chain_config::MemberState},
 };
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::ControlFlow,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -40,6 +41,9 @@ type SortKey = (u64, Key);
 #[derive(Clone, Debug)]
 enum Undo {
     Row(SortKey, Option<Record>),
+    Page((Key, PageName), Option<Value>),
+    /// Whether the key was in the index of keys with pages.
+    Listed(SortKey, bool),
     Meta(Meta),
     LastCommit(u64),
     Config(RangeId, Option<Record>),
@@ -49,6 +53,8 @@ enum Undo {
 #[derive(Clone, Debug, Default)]
 struct Disk {
     rows: BTreeMap<SortKey, Record>,
+    pages: BTreeMap<(Key, PageName), Value>,
+    paged_keys: BTreeSet<SortKey>,
     meta: Meta,
     last_commit: u64,
     /// The next commit's number must exceed this one. A crash resets it.
@@ -143,9 +149,32 @@ impl Disk {
         }
     }
 
+    fn add_pages(&mut self, key: &Key, pages: &[(PageName, Value)]) {
+        let is_new = self.paged_keys.insert(sort_key(key));
+        self.unsynced.push(Undo::Listed(sort_key(key), !is_new));
+        for (name, page) in pages {
+            let old = self.pages.insert((key.clone(), *name), page.clone());
+            self.unsynced.push(Undo::Page((key.clone(), *name), old));
+        }
+    }
+
     fn apply(&mut self, write: &Write) {
         let undo = match write {
+            Write::Pages(key, PageWrite::Add(pages)) => return self.add_pages(key, pages),
+            Write::Pages(key, PageWrite::Remove(names)) => {
+                for page in names.iter().map(|name| (key.clone(), *name)) {
+                    let old = self.pages.remove(&page);
+                    self.unsynced.push(Undo::Page(page, old));
+                }
+                return;
+            }
+            Write::Pages(key, PageWrite::Unlist) => {
+                Undo::Listed(sort_key(key), self.paged_keys.remove(&sort_key(key)))
+            }
             Write::Put(key, record) => {
+                if let Some(pages) = &record.pages {
+                    self.add_pages(key, &pages.new);
+                }
                 let sort_key = sort_key(key);
                 Undo::Row(sort_key.clone(), self.rows.insert(sort_key, record.clone()))
             }
@@ -182,6 +211,10 @@ impl Disk {
             Undo::Row(sort_key, None) => {
                 self.rows.remove(&sort_key);
             }
+            Undo::Page(name, Some(page)) => drop(self.pages.insert(name, page)),
+            Undo::Page(name, None) => drop(self.pages.remove(&name)),
+            Undo::Listed(sort_key, true) => drop(self.paged_keys.insert(sort_key)),
+            Undo::Listed(sort_key, false) => drop(self.paged_keys.remove(&sort_key)),
             Undo::Meta(meta) => self.meta = meta,
             Undo::LastCommit(number) => self.last_commit = number,
             Undo::Config(range, Some(record)) => {
@@ -217,7 +250,9 @@ impl Store for VolatileStore {
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {
         for write in batch {
             match write {
-                Write::Put(key, _) | Write::Remove(key) => row::check_key(key)?,
+                Write::Put(key, _) | Write::Remove(key) | Write::Pages(key, _) => {
+                    row::check_key(key)?
+                }
                 Write::Ceiling(_)
                 | Write::AbsentFloor(_)
                 | Write::Config(..)
@@ -267,6 +302,34 @@ impl Store for VolatileStore {
             let row = Row { key, stamp: record.stamp, expires_at, deleted_at };
             visit(ListedRow { row, due_at: record.datum.due_at() })
         })
+    }
+
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError> {
+        Ok(self.disk().pages.get(&(key.clone(), name)).cloned())
+    }
+
+    fn page_names(
+        &self,
+        key: &Key,
+        first: PageName,
+        visit: &mut dyn FnMut(PageName, usize) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let disk = self.disk();
+        let pages = disk.pages.range((key.clone(), first)..).take_while(|((of, _), _)| of == key);
+        let pages: Vec<_> = pages.map(|((_, name), page)| (*name, page.len())).collect();
+        drop(disk);
+        let _ = pages.into_iter().try_for_each(|(name, size)| visit(name, size));
+        Ok(())
+    }
+
+    fn paged_keys(
+        &self,
+        from: u64,
+        visit: &mut dyn FnMut(Key) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let keys: Vec<_> = self.disk().paged_keys.range((from, Key::from(""))..).cloned().collect();
+        let _ = keys.into_iter().try_for_each(|(_, key)| visit(key));
+        Ok(())
     }
 
     fn meta(&self) -> Result<Meta, StoreError> {

@@ -1,9 +1,9 @@
 //! Script limits: where a transaction's commands execute, and for how long.
 //!
-//! Commands first execute on the node's thread, with a small budget. A script that exceeds it
-//! leaves its batch, and restarts on a blocking thread with the full budget.
+//! Commands first execute on the node's thread, with a small budget of steps and pages. One that
+//! exceeds it leaves its batch, and restarts on a blocking thread with the full budget.
 
-use super::driver::TxnDriver;
+use super::{driver::TxnDriver, pages};
 use simpledynamo_data::commands::execution::{STEPS_INLINE, STEPS_OFFLOADED};
 use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::time::Duration;
@@ -19,34 +19,57 @@ const YIELD_AFTER: Duration = Duration::from_millis(2);
 
 impl TxnDriver {
     pub(super) async fn compute_within_limits(&self, work: TxnWork) -> TxnOutput {
-        if self.computed.get() > COMPUTE_MAX {
-            // The time limit is exceeded. A budget of 0 steps makes any script fail, while other
-            // commands use no steps and still run.
-            return work.compute(0);
-        }
+        // Past the time limit, a budget of 0 steps makes any script fail, while other commands use
+        // no steps and still run.
+        let is_late = self.computed.get() > COMPUTE_MAX;
+        let (inline, offloaded) = if is_late { (0, 0) } else { (STEPS_INLINE, STEPS_OFFLOADED) };
         if self.unyielded.get() >= YIELD_AFTER {
             self.unyielded.set(Duration::ZERO);
             tokio::task::yield_now().await;
         }
-        let began = Instant::now();
-        let done = work.compute(STEPS_INLINE);
-        self.unyielded.set(self.unyielded.get() + began.elapsed());
-        if !work.is_alone {
+        let run = |source| {
+            let began = Instant::now();
+            let done = work.compute_with_pages(inline, source);
+            self.unyielded.update(|spent| spent + began.elapsed());
+            if work.is_alone {
+                self.computed.update(|spent| spent + began.elapsed());
+            }
+            done
+        };
+        let done = match &self.shared.deps.pages {
+            Some(deps) => pages::compute_inline(deps, |source| run(Some(source))).await,
+            None => run(None),
+        };
+        if !work.is_alone || !done.exceeded_steps() {
             return done;
         }
-        self.computed.set(self.computed.get() + began.elapsed());
-        if !done.exceeded_steps() {
-            return done;
-        }
+        let keys = work.paged_keys().cloned().collect();
+        let alone = self.offload(work, offloaded);
+        let alone = match &self.shared.deps.pages {
+            Some(deps) => tokio::select! {
+                biased;
+                alone = alone => alone,
+                never = pages::keep(deps, keys) => match never {},
+            },
+            None => alone.await,
+        };
+        alone.unwrap_or(done)
+    }
+
+    async fn offload(&self, work: TxnWork, steps: u64) -> Option<TxnOutput> {
         // Entity handlers do not count toward the limit on concurrent long scripts: each has its
         // own thread and time limit, so the blocking thread only waits for it.
         let is_entity = work.request.is_for_entity();
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };
-        let began = Instant::now();
-        let alone = tokio::task::spawn_blocking(move || work.compute(STEPS_OFFLOADED)).await;
+        let (began, deps) = (Instant::now(), self.shared.deps.pages.clone());
+        let alone = tokio::task::spawn_blocking(move || match deps {
+            Some(deps) => pages::compute_blocking(deps, &work, steps),
+            None => work.compute(steps),
+        });
+        let alone = alone.await.ok();
         if !is_entity {
-            self.computed.set(self.computed.get() + began.elapsed());
+            self.computed.update(|spent| spent + began.elapsed());
         }
-        alone.unwrap_or(done)
+        alone
     }
 }

@@ -1,6 +1,6 @@
 //! Transaction driver: gives the commit protocol access to keys, clocks and timers.
 
-use super::TransactionsInner;
+use super::{TransactionsInner, pages};
 use crate::messages::{AcquireLease, Completed, Execute, Verdict, errors};
 use futures::future::join_all;
 use simpledynamo_data::{
@@ -8,6 +8,7 @@ use simpledynamo_data::{
     value::{Key, intent::TxnId},
 };
 use simpledynamo_protocol::{
+    pages::{PageError, PageName, TreeNode},
     ring::Position,
     time::Now,
     transaction::{KeyAnswer, Registers, TxnOutput, TxnWork},
@@ -15,6 +16,7 @@ use simpledynamo_protocol::{
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 use tokio::{sync::oneshot, time::Instant};
@@ -22,7 +24,7 @@ use tokio::{sync::oneshot, time::Instant};
 /// The longest backoff between two attempts, in milliseconds.
 const PAUSE_MAX: u64 = 32;
 /// A conflict is retried this often even after the time limit, which one slow key can use up.
-const TRIES_MIN: u32 = 5;
+const TRIES_MIN: u32 = 7;
 
 /// Implements [`Registers`] for one batch, and holds its deadline and its lease.
 pub(super) struct TxnDriver {
@@ -82,6 +84,15 @@ impl Registers for TxnDriver {
 
     fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput> {
         self.compute_within_limits(work)
+    }
+
+    async fn read_pages(
+        &self,
+        key: &Key,
+        names: Vec<PageName>,
+    ) -> Result<Vec<Arc<TreeNode>>, PageError> {
+        pages::read(self.shared.deps.pages.as_ref().ok_or(PageError::Unavailable)?, key, names)
+            .await
     }
 
     fn new_txn_id(&self) -> TxnId {

@@ -8,6 +8,7 @@ mod compute;
 mod contention;
 mod driver;
 mod lease_manager;
+mod pages;
 mod queue;
 mod single_key;
 #[cfg(test)]
@@ -110,6 +111,14 @@ impl TransactionsInner {
         TxnId(u64::from(self.me.0) << 44 ^ self.began, number | self.initiator as u64)
     }
 
+    /// Enables paged collections in a command's context, once every node can read them.
+    fn with_paging(&self, context: Context) -> Context {
+        Context {
+            paging: self.deps.pages.as_ref().and_then(|pages| pages.store.paging()),
+            ..context
+        }
+    }
+
     fn random(&self) -> u64 {
         let mut state = self.rng.get();
         let random = splitmix::next(&mut state);
@@ -168,6 +177,7 @@ impl Transactions {
         for AtomicCommand { args, database, keys, context, keep } in commands {
             (key_count, keep_any) = (key_count + keys.len(), keep_any || keep);
             let (body, seed) = (TxnBody::Args(args), self.0.random());
+            let context = self.0.with_paging(context);
             requests.push(Arc::new(TxnRequest { body, database, keys, context, seed }));
             if key_count >= GROUP_KEYS_MAX {
                 break;
@@ -203,6 +213,10 @@ impl Transactions {
         let is_open = locked.intents.iter().any(|intent| intent.txn == txn && !intent.finished);
         if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {
             let driver = self.0.driver(false, self.0.deps.deadline);
+            // A live transaction that keeps a reservation for long holds a lease.
+            if txn.is_reservation() {
+                driver.wait_for_lease(std::slice::from_ref(key)).await;
+            }
             transaction::recover(&driver, key, locked, txn).await;
         }
     }

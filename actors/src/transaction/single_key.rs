@@ -81,6 +81,7 @@ impl Transactions {
         // The coordinator reports the other key without its database prefix.
         let database = Database::of(key).0;
         let keys = std::iter::once(key.clone()).chain(other.map(|it| database.key(&it))).collect();
+        let context = self.0.with_paging(context);
         let request = TxnRequest { body, database, keys, context, seed: self.0.random() };
         self.submit(vec![Arc::new(request)], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }

@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 fn record(version: u64, text: &str) -> Record {
     let stamp = Stamp { ballot: Ballot { round: 1, node: NodeId(5554) }, version };
     let datum = Datum::Live { value: Value::from(text), expires_at: None };
-    Record { stamp, datum, dedup: DedupTable::default() }
+    Record { stamp, datum, dedup: DedupTable::default(), pages: None }
 }
 
 fn put(key: &[u8], version: u64) -> Write {

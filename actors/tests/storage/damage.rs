@@ -46,7 +46,7 @@ pub(crate) fn open(path: &Path) -> NodeStore {
 fn commit(node: &NodeStore, version: u64) {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("v".repeat(50).as_str()), expires_at: None };
-    let record = Record { stamp, datum, dedup: DedupTable::default() };
+    let record = Record { stamp, datum, dedup: DedupTable::default(), pages: None };
     let keys = ["same".to_owned(), format!("key {version}")];
     let batch = keys.map(|key| Write::Put(Key::from(&*key), record.clone()));
     node.store.commit(&batch, Durability::Sync).unwrap();

@@ -32,7 +32,7 @@ const ACK: &str = "ack ";
 fn put(key: &str, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from(key.repeat(20).as_str()), expires_at: None };
-    Write::Put(Key::from(key), Record { stamp, datum, dedup: DedupTable::default() })
+    Write::Put(Key::from(key), Record { stamp, datum, dedup: DedupTable::default(), pages: None })
 }
 
 fn version(store: &dyn Store, key: &str) -> Option<u64> {
@@ -103,7 +103,7 @@ fn commits_wait_for_an_engine_that_is_behind_and_none_is_lost() {
     for key in 0..300_u32 {
         let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
         let datum = Datum::Live { value: value.clone(), expires_at: None };
-        let record = Record { stamp, datum, dedup: DedupTable::default() };
+        let record = Record { stamp, datum, dedup: DedupTable::default(), pages: None };
         let write = Write::Put(Key::from(format!("k{key}").as_str()), record);
         store.commit(&[write], Durability::Os).unwrap();
     }
@@ -396,7 +396,7 @@ fn compaction_frees_the_space_of_deleted_rows() {
     };
     let write = |key: u32, version, datum| {
         let stamp = Stamp { ballot: Ballot::ZERO, version };
-        let record = Record { stamp, datum, dedup: DedupTable::default() };
+        let record = Record { stamp, datum, dedup: DedupTable::default(), pages: None };
         store.commit(&[Write::Put(Key::from(format!("k{key}").as_str()), record)], Durability::Os)
     };
     for key in 0..40 {

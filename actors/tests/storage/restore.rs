@@ -21,7 +21,7 @@ use std::{fs, path::Path, time::Duration};
 fn put(key: u64, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("value"), expires_at: None };
-    let record = Record { stamp, datum, dedup: DedupTable::default() };
+    let record = Record { stamp, datum, dedup: DedupTable::default(), pages: None };
     Write::Put(Key::from(format!("key {key}").as_str()), record)
 }
 
@@ -136,6 +136,7 @@ fn a_damaged_table_fails_one_start_and_is_then_set_aside() {
 
     let (me, second) = (NodeId(5554), Duration::from_secs(1));
     let settings = Settings {
+        paging: &simpledynamo_protocol::pages::Paging::DEFAULT,
         me,
         listen: ([127, 0, 0, 1], 0).into(),
         peers: Vec::new(),

@@ -16,7 +16,7 @@ use simpledynamo_protocol::{
 fn put(key: &str, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Write::Put(Key::from(key), Record { stamp, datum, dedup: DedupTable::default() })
+    Write::Put(Key::from(key), Record { stamp, datum, dedup: DedupTable::default(), pages: None })
 }
 
 fn version(store: &dyn Store, key: &str) -> Option<u64> {

@@ -248,7 +248,8 @@ mod tests {
     fn entity_state_is_shown_if_its_type_is_known() {
         let entity = StoredEntity { version: 1, state: vec![7].into(), ..StoredEntity::default() };
         let datum = KeyData::Entity(Rc::new(entity)).store(None);
-        let record = Record { stamp: Stamp::default(), datum, dedup: DedupTable::default() };
+        let record =
+            Record { stamp: Stamp::default(), datum, dedup: DedupTable::default(), pages: None };
         let shown = |types| RecordView::new(b"stock/shelf", &record, types).entity.unwrap();
         let known = EntityTypes::new([Stock::entity_type()]).unwrap();
         assert_eq!(shown(known).state.as_deref(), Some("{\n  \"cups\": 7\n}"));

@@ -75,7 +75,8 @@ impl FakeState {
         if let Some(datum) = next {
             let version = current.map_or(0, |record| record.stamp.version) + 1;
             let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5554) }, version };
-            self.rows.insert(row, Record { stamp, datum, dedup: DedupTable::default() });
+            self.rows
+                .insert(row, Record { stamp, datum, dedup: DedupTable::default(), pages: None });
         }
         let _ = reply.send(Completed { op, verdict: Verdict::Reply(result), took: self.takes });
     }
@@ -112,6 +113,7 @@ impl FakeNode {
         let handle = NodeHandle {
             execute: address.clone().recipient().into(),
             transactions: TransactionDeps {
+                pages: None,
                 execute: address.clone().recipient().into(),
                 leases: address.clone().recipient(),
                 deadline: std::time::Duration::from_secs(60),

@@ -39,7 +39,7 @@ pub enum Stop {
     /// execution has a selected database.
     Fetch(Vec<Key>),
     /// The caller must add these pages to its page source and start over. Each key is named as it
-    /// was loaded.
+    /// was loaded. The list is empty if the source's memory budget is exceeded.
     Pages(Vec<(Key, PageName)>),
     /// This node does not know the entity type or message.
     Unsupported,
@@ -53,6 +53,7 @@ impl From<TreeError> for Stop {
     fn from(error: TreeError) -> Stop {
         match error {
             TreeError::Missing(pages) => Stop::Pages(pages.into_iter().collect()),
+            TreeError::OverBudget => Stop::Pages(Vec::new()),
             TreeError::Corrupt => format!("ERR {error}").into(),
         }
     }
@@ -326,7 +327,9 @@ impl Execution {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
         let pager = || {
             let paging = *self.context.paging.unwrap_or(&Paging::DEFAULT);
-            Rc::new(Pager { key: key.clone(), source: self.pages.clone(), paging })
+            let foreign = live.and_then(|datum| datum.root()?.copied_from.as_ref());
+            let (key, is_foreign) = (foreign.unwrap_or(&key).clone(), foreign.is_some());
+            Rc::new(Pager { key, source: self.pages.clone(), paging, is_foreign })
         };
         let now = live.and_then(|datum| LiveKey::with_pager(datum, pager));
         self.key_memory += before.as_ref().map_or(0, Datum::size);

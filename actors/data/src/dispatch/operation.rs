@@ -10,7 +10,10 @@ use crate::{
     },
     frame::Frame,
     operation::{Applied, Command, Context, Reply, TxnReply, TxnStep, TypedCommand, strings},
-    types::{packed, registry, tree::PageSource},
+    types::{
+        packed, registry,
+        tree::{MemoryBudget, PageSource},
+    },
     value::{
         Datum, Key,
         page::{PageName, TreeNode},
@@ -76,6 +79,10 @@ impl PageSource for PagesOfKey {
     fn page(&self, _: &Key, name: PageName) -> Option<Arc<TreeNode>> {
         self.1.page(&self.0, name)
     }
+
+    fn memory(&self) -> Option<&MemoryBudget> {
+        self.1.memory()
+    }
 }
 
 impl Command {
@@ -103,7 +110,7 @@ impl Command {
             | Command::Persist
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_some_and(|spec| spec.has("readonly")),
-            Command::Step(step) => **step == TxnStep::Read,
+            Command::Step(step) => matches!(**step, TxnStep::Read | TxnStep::Inspect),
         }
     }
 
@@ -131,9 +138,12 @@ impl Command {
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
             // A full disk refuses only votes, not later steps, so a transaction can always finish.
-            Command::Step(step) => {
-                matches!(&**step, TxnStep::Vote { intent, .. } if intent.write.as_ref().is_some_and(|write| write.value().is_some()))
-            }
+            Command::Step(step) => match &**step {
+                TxnStep::Vote { intent, .. } => {
+                    intent.write.as_ref().is_some_and(|write| write.value().is_some())
+                }
+                step => matches!(step, TxnStep::Piece { .. }),
+            },
         }
     }
 

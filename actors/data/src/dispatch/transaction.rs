@@ -8,7 +8,7 @@ use crate::{
     value::{
         Datum,
         intent::{ANY_VERSION, Intent, LockedKey, MARKERS_MAX, fingerprint},
-        page::PageName,
+        page::{PageName, PageStamp},
     },
 };
 use std::sync::Arc;
@@ -94,6 +94,26 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
         TxnStep::Vote { intent, seen } => {
             let reserves = *seen == ANY_VERSION && intent.write.is_none();
             if reserves { reserve(&mut locked, intent) } else { vote(&mut locked, intent, *seen) }
+        }
+        TxnStep::VoteOnDraft { intent, seen } => {
+            let has = |txn| locked.intents.iter().any(|other| other.txn == txn);
+            if !has(intent.txn.reservation()) && !has(intent.txn) {
+                return unchanged(TxnReply::No);
+            }
+            vote(&mut locked, intent, *seen)
+        }
+        // The contents stay the same. The coordinator adds the pages to the record.
+        TxnStep::Piece { reservation, .. } => {
+            if current.and_then(Datum::reservation) != Some(*reservation) {
+                return unchanged(TxnReply::No);
+            }
+            let reply = TxnReply::Yes { keys: Vec::new(), finished: false }.into();
+            return Applied { next: current.cloned(), reply };
+        }
+        // The caller knows the stamp, and fills it in.
+        TxnStep::Inspect => {
+            let (datum, stamp) = (current.cloned(), PageStamp::default());
+            return unchanged(TxnReply::Inspected { datum, stamp });
         }
         TxnStep::Settle(txn) => match locked.intents.iter().find(|other| other.txn == *txn) {
             Some(Intent { keys, finished, .. }) => {

@@ -5,6 +5,8 @@ use super::{Command, Reply};
 use crate::value::{
     Datum, Key,
     intent::{Intent, TxnId},
+    page::PageStamp,
+    root::NewPages,
 };
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +39,17 @@ pub enum TxnStep {
     /// Removes the key's stored outcome (commit marker or no vote) of a transaction attempt, after
     /// all keys have finished that attempt.
     Forget(TxnId),
+    /// Reads the contents with their transaction state, and waits for no intent.
+    #[doc(hidden)]
+    Inspect,
+    /// Stores pages of a draft, if the key still has the reservation. A draft is a change that is
+    /// too large for one record.
+    #[doc(hidden)]
+    Piece { reservation: TxnId, pages: NewPages },
+    /// Like `Vote`, for a write that links to the pages of a draft. The vote is no if the attempt
+    /// has lost its reservation, because those pages may then have been removed.
+    #[doc(hidden)]
+    VoteOnDraft { intent: Intent, seen: u64 },
 }
 
 impl TxnStep {
@@ -45,7 +58,9 @@ impl TxnStep {
     pub fn name(&self) -> &'static str {
         match self {
             TxnStep::Read => "LOOK",
-            TxnStep::Vote { .. } => "VOTE",
+            TxnStep::Vote { .. } | TxnStep::VoteOnDraft { .. } => "VOTE",
+            TxnStep::Inspect => "INSPECT",
+            TxnStep::Piece { .. } => "PIECE",
             TxnStep::Settle(_) => "SETTLE",
             TxnStep::Finish { .. } => "FINISH",
             TxnStep::Forget(_) => "FORGET",
@@ -56,11 +71,17 @@ impl TxnStep {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            TxnStep::Vote { intent: Intent { write, keys, .. }, .. } => {
+            TxnStep::Piece { pages, .. } => pages.iter().map(|(_, page)| page.len()).sum(),
+            TxnStep::Vote { intent: Intent { write, keys, .. }, .. }
+            | TxnStep::VoteOnDraft { intent: Intent { write, keys, .. }, .. } => {
                 let value = write.as_ref().map_or(0, Datum::size);
                 value + keys.iter().map(|key| key.len()).sum::<usize>()
             }
-            TxnStep::Read | TxnStep::Settle(_) | TxnStep::Finish { .. } | TxnStep::Forget(_) => 0,
+            TxnStep::Read
+            | TxnStep::Inspect
+            | TxnStep::Settle(_)
+            | TxnStep::Finish { .. }
+            | TxnStep::Forget(_) => 0,
         }
     }
 }
@@ -101,6 +122,9 @@ pub enum TxnReply {
     },
     /// No effect: the node does not know the entity type or message.
     Unsupported,
+    /// The reply to `TxnStep::Inspect`. `stamp` is that of the last record that `datum` includes.
+    #[doc(hidden)]
+    Inspected { datum: Option<Datum>, stamp: PageStamp },
 }
 
 impl From<TxnStep> for Command {

@@ -1,7 +1,7 @@
 //! Data types: the in-memory form and the stored encoding of each collection.
 //!
 //! A collection has one of two forms. A *packed* one is stored as one value, usually an element
-//! count followed by length-prefixed elements (see [`packed`]), and is decoded as a whole. A
+//! count followed by length-prefixed elements (see [`packed`]), and is decoded in full. A
 //! *paged* one consists of [B+trees](tree), and only the pages that a command needs are read.
 //!
 //! Commands use only the methods of each type, which hide the form. A method that reads elements
@@ -34,7 +34,7 @@ pub use set::Set;
 pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
 
-use crate::value::{CollectionType, Datum, Key, Value, WallMillis, root::PagedRoot};
+use crate::value::{CollectionType, Datum, Value, WallMillis, root::PagedRoot};
 use packed::{Packer, Unpacker};
 use std::{rc::Rc, sync::Arc};
 use tree::{Pager, Paging, Tree, TreeError, TreeResult, try_map};
@@ -218,19 +218,25 @@ impl KeyData {
         }
     }
 
-    /// Prepares the value for being stored at `key`. A tree must never link to a page of another
-    /// key, whose garbage collection would remove it. Such a tree is therefore read and copied.
+    /// Prepares the value for being stored at `key`. A stored tree must never link to a page of
+    /// another key, whose garbage collection would remove it. A small tree is therefore copied now,
+    /// and a large one [by the commit](PagedRoot::copied_from).
     pub fn move_to(&mut self, key: &[u8]) -> TreeResult<()> {
         let trees = self.trees();
-        let foreign = trees.first().map(Tree::pager).filter(|pager| *pager.key != *key);
-        if let Some(pager) = foreign
-            && let Datum::Paged { kind, root, .. } = self.store(None)
-        {
-            let trees = try_map(&trees, Tree::unsealed_root)?;
-            let root = PagedRoot { header: root.header.clone(), trees };
-            let pager = Pager { key: Key::from(key), source: None, paging: pager.paging };
-            *self = KeyData::Paged(kind, Arc::new(root), Rc::new(pager));
+        let moves = |pager: &&Rc<Pager>| pager.is_foreign || *pager.key != *key;
+        let Some(old) = trees.first().map(Tree::pager).filter(moves) else { return Ok(()) };
+        let Datum::Paged { kind, root, .. } = self.store(None) else { return Ok(()) };
+        let mut root = Arc::unwrap_or_clone(root);
+        let has_foreign_pages =
+            *old.key != *key && root.trees.iter().any(|tree| !tree.pages().is_empty());
+        let is_foreign = has_foreign_pages && root.bytes() > old.paging.piece_bytes;
+        if has_foreign_pages && !is_foreign {
+            root.trees = try_map(&trees, Tree::unsealed_root)?;
         }
+        root.copied_from = is_foreign.then(|| old.key.clone());
+        let key = root.copied_from.clone().unwrap_or_else(|| key.into());
+        let pager = Pager { key, source: old.source.clone(), paging: old.paging, is_foreign };
+        *self = KeyData::Paged(kind, Arc::new(root), Rc::new(pager));
         Ok(())
     }
 }
@@ -243,11 +249,16 @@ fn store<T: Collection>(collection: &T, expires_at: Option<WallMillis>) -> Datum
     let mut bytes = Packer::default();
     collection.write(&mut bytes);
     let (kind, value, trees) = (T::KIND, bytes.into_value(), collection.trees());
-    if trees.is_empty() {
+    let Some(pager) = trees.first().map(|tree| tree.pager()) else {
         return Datum::Packed { kind, value, expires_at };
-    }
+    };
+    let copied_from = pager.is_foreign.then(|| pager.key.clone());
     let trees = trees.into_iter().map(|tree| Arc::clone(tree.root())).collect();
-    Datum::Paged { kind, root: Arc::new(PagedRoot { header: value, trees }), expires_at }
+    Datum::Paged {
+        kind,
+        root: Arc::new(PagedRoot { header: value, trees, copied_from }),
+        expires_at,
+    }
 }
 
 /// Converts a packed collection that exceeds the sizes of `paging`, or the value size limit, to its

@@ -5,7 +5,7 @@
 //! keys have voted yes. Any request that finds an intent can therefore determine the outcome and
 //! finish the transaction. docs/protocol.md has the rules and the correctness argument.
 
-use crate::value::{Datum, Key, Value, WallMillis};
+use crate::value::{Datum, Key, WallMillis};
 use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc};
 
@@ -211,8 +211,8 @@ impl LockedKey {
 
     /// Whether an unfinished intent would write this value.
     #[must_use]
-    pub fn intends(&self, value: &Value) -> bool {
+    pub fn intends(&self, datum: &Datum) -> bool {
         let writes = self.intents.iter().filter_map(|intent| intent.write.as_ref());
-        writes.into_iter().any(|write| write.value() == Some(value))
+        writes.into_iter().any(|write| write.has_same_value(datum))
     }
 }

@@ -10,7 +10,11 @@ pub mod page;
 #[doc(hidden)]
 pub mod root;
 
-use crate::value::{intent::LockedKey, key_bytes::KeyBytes, root::PagedRoot};
+use crate::value::{
+    intent::{LockedKey, TxnId},
+    key_bytes::KeyBytes,
+    root::PagedRoot,
+};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
 
@@ -323,6 +327,34 @@ impl Datum {
             Datum::Tombstone { .. } => 0,
             Datum::Locked(locked) => locked.datum.size(),
         }
+    }
+
+    /// The size of the committed contents with all their pages, in bytes.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        self.root().map_or_else(|| self.size(), PagedRoot::bytes)
+    }
+
+    /// The contents without transaction state.
+    #[must_use]
+    pub fn committed(&self) -> &Datum {
+        match self {
+            Datum::Locked(locked) => &locked.datum,
+            other => other,
+        }
+    }
+
+    /// Whether both have the same committed value, whatever their expiries.
+    #[must_use]
+    pub fn has_same_value(&self, other: &Datum) -> bool {
+        self.value() == other.value() && self.root() == other.root()
+    }
+
+    /// The transaction attempt's reservation that the key holds, if any.
+    #[must_use]
+    pub fn reservation(&self) -> Option<TxnId> {
+        let Datum::Locked(locked) = self else { return None };
+        locked.intents.iter().map(|intent| intent.txn).find(|txn| txn.is_reservation())
     }
 
     /// The type name that `TYPE` returns.

@@ -35,7 +35,9 @@ const NAMED: u64 = 0;
 const UNSEALED: u64 = 1;
 
 /// The stamp of the record that sealed a page. It has the same order as the stamps of records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct PageStamp {
     /// The round of the record's ballot.
     pub round: u64,
@@ -44,12 +46,26 @@ pub struct PageStamp {
     pub version: u64,
 }
 
-/// Identifies a page among those of one key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// Identifies a page among those of one key. A page's name is greater than those of its children.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct PageName {
     pub stamp: PageStamp,
-    /// The page's index among the new pages of its record.
+    /// The page's index among the new pages of its record or draft.
     pub number: u64,
+}
+
+impl PageName {
+    /// The number of a draft's first page. A record seals fewer pages than this.
+    pub const FIRST_DRAFT_NUMBER: u64 = 1 << 24;
+
+    /// Whether the page was sent ahead of its root, as part of a *draft*: a change that is too large
+    /// for one record.
+    #[must_use]
+    pub fn is_draft(self) -> bool {
+        self.number >= PageName::FIRST_DRAFT_NUMBER
+    }
 }
 
 /// An entry of a leaf. Keys are ordered bytewise. In a tree that is ordered by position, all keys
@@ -216,6 +232,12 @@ impl TreeNode {
         let node = TreeNode::read(&mut from, HEIGHT_MAX)?;
         let is_sealed = node.links.iter().all(|link| matches!(link.child, ChildNode::Page(_)));
         from.end(node).filter(|node| is_sealed && node.count > 0)
+    }
+
+    /// Whether an encoded page has links. This is cheaper than decoding it.
+    #[must_use]
+    pub fn is_inner_page(page: &[u8]) -> bool {
+        page.first().is_some_and(|height| *height > 0)
     }
 
     pub(super) fn write(&self, to: &mut Packer) {

@@ -4,7 +4,7 @@
 //! that commands have made since it was last sealed. Sealing turns those nodes into pages.
 
 use super::{
-    Datum, Value,
+    Datum, Key, Value,
     packed::{Packer, Unpacker},
     page::{ChildLink, ChildNode, PageName, PageStamp, TreeNode},
 };
@@ -18,6 +18,9 @@ pub struct PagedRoot {
     pub header: Value,
     /// The root node of each tree. The data type determines their number and meaning.
     pub trees: Vec<Arc<TreeNode>>,
+    /// The key whose pages the trees link to, if that is another key. Such a root exists only in a
+    /// transaction's memory: the commit copies the pages.
+    pub copied_from: Option<Key>,
 }
 
 /// The encoded pages that one record adds.
@@ -61,12 +64,13 @@ impl PagedRoot {
         let count = from.number().filter(|count| (1..=TREES_MAX).contains(count))?;
         let trees = (0..count).map(|_| TreeNode::read_root(&mut from).map(Arc::new));
         let trees = trees.collect::<Option<_>>()?;
-        from.end(PagedRoot { header, trees })
+        from.end(PagedRoot { header, trees, copied_from: None })
     }
 }
 
 impl Serialize for PagedRoot {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        assert!(self.copied_from.is_none(), "a stored tree must not link to another key's pages");
         self.encode().serialize(serializer)
     }
 }
@@ -79,6 +83,16 @@ impl<'de> Deserialize<'de> for PagedRoot {
 }
 
 impl Datum {
+    /// The root of the committed contents, if they are paged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn root(&self) -> Option<&PagedRoot> {
+        match self.committed() {
+            Datum::Paged { root, .. } => Some(root),
+            _ => None,
+        }
+    }
+
     /// The roots of the committed contents and of all intents.
     #[doc(hidden)]
     #[must_use]
@@ -125,7 +139,9 @@ impl Datum {
 /// Seals the descendants of a root node, which itself stays in the record.
 pub(crate) fn seal_tree(root: &mut Arc<TreeNode>, stamp: PageStamp, pages: &mut NewPages) {
     if !root.is_leaf() {
-        *root = Arc::new(seal_children(root, stamp, pages));
+        if root.links().iter().any(|link| matches!(link.child, ChildNode::Unsealed(_))) {
+            *root = Arc::new(seal_children(root, stamp, pages));
+        }
     } else if let Some(copy) = TreeNode::decode_page(&root.encode()) {
         // Elements share the memory of the requests that brought them. A record can be cached for
         // long, so it gets a copy.

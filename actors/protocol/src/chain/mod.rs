@@ -8,6 +8,7 @@
 //! | module | subject |
 //! |---|---|
 //! | `write` | applying, forwarding and acknowledging writes |
+//! | `pages` | writes that wait until the tail has the key's new pages |
 //! | `read` | reads at the tail, after a confirmation of the epoch |
 //! | `reconfigure` | surveys of the members; proposing and adopting a new chain |
 //! | `config_register` | the register that stores the configuration |
@@ -33,6 +34,7 @@
 
 mod config_register;
 mod learner;
+mod pages;
 mod read;
 mod reconfigure;
 mod state_transfer;
@@ -43,6 +45,7 @@ use crate::{
     effect::{Effect, Effects, Write},
     message::{self, Collect, Message, RpcId, callers},
     node::headroom::Headroom,
+    pages::PageAccess,
     record::{Key, Record, ballot::Stamp},
     register::acceptor::{Acceptor, AcceptorState, VoterState},
     ring::{
@@ -114,6 +117,7 @@ struct Core {
     last_rpc: u64,
     last_op: u64,
     headroom: Headroom,
+    pages: PageAccess,
 }
 
 impl Core {
@@ -141,6 +145,7 @@ struct RangeChain {
     unacked_check: Option<Time>,
     acks: Vec<(Key, Option<Stamp>)>,
     acks_due: Option<Time>,
+    page_acks: pages::PageAcks,
     reads: read::Reads,
     survey: reconfigure::SurveyState,
     survey_after: Time,
@@ -205,13 +210,29 @@ impl Chain {
         let register = AcceptorState { ceiling: acceptor_state.ceiling, absent_floor: 0 };
         let acceptor = Acceptor::new(me, register, voter_state);
         let absent_floor = acceptor_state.absent_floor;
-        let (last_rpc, last_op, headroom) = Default::default();
-        let mut core =
-            Core { me, settings, acceptor, absent_floor, incarnation, last_rpc, last_op, headroom };
+        let (last_rpc, last_op, headroom, pages) = Default::default();
+        let mut core = Core {
+            me,
+            settings,
+            acceptor,
+            absent_floor,
+            incarnation,
+            last_rpc,
+            last_op,
+            headroom,
+            pages,
+        };
         let ids = core.settings.ring.ranges_of(me);
         let ranges =
             ids.into_iter().map(|id| (id, RangeChain::new(&mut core, id, stored, now))).collect();
         Chain { core, ranges }
+    }
+
+    /// Gives the chains access to pages. The caller must then serve [`Chain::awaiting_pages`].
+    #[must_use]
+    pub fn with_pages(mut self, pages: PageAccess) -> Chain {
+        self.core.pages = pages;
+        self
     }
 
     #[must_use]
@@ -402,6 +423,22 @@ impl Chain {
         let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         for range in self.ranges.values_mut() {
             range.flush_reads(&mut self.core, io);
+            range.flush_acks(&self.core, io);
+        }
+    }
+
+    /// The ranges whose state transfer has copied the records, and waits for their pages. Each has
+    /// an id of the wait, and whether this node is already the tail.
+    pub fn awaiting_pages(&self) -> impl Iterator<Item = (RangeId, RpcId, bool)> {
+        self.ranges.values().filter_map(RangeChain::awaiting_pages)
+    }
+
+    /// Continues a state transfer. The replica must have all pages of the records that it held
+    /// when the range's current wait began.
+    pub fn pages_copied(&mut self, now: Now, range: RangeId, rows: Rows<'_>, out: &mut Effects) {
+        let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
+        if let Some(range) = self.ranges.get_mut(&range) {
+            range.pages_copied(&mut self.core, io);
         }
     }
 
@@ -460,6 +497,7 @@ impl RangeChain {
             unacked_check: None,
             acks: Vec::new(),
             acks_due: None,
+            page_acks: pages::PageAcks::default(),
             reads: read::Reads::default(),
             survey: reconfigure::SurveyState::Idle,
             survey_after: Time::default(),
@@ -483,7 +521,8 @@ impl RangeChain {
     }
 
     fn next_wake(&self, core: &Core) -> Option<Time> {
-        let parked = self.parked.iter().map(|parked| parked.deadline).min();
+        let parked =
+            self.parked.iter().chain(self.page_acks.held()).map(|parked| parked.deadline).min();
         [
             self.register.next_wake(),
             self.learning.as_ref().map(learner::Learning::next_wake),

@@ -19,7 +19,7 @@
 
 use super::{ChainIo, Core, RangeChain, config_register::RegisterOp, write::Parked};
 use crate::{
-    command::{Context, apply},
+    command::Context,
     effect::Effect,
     message::{
         Answer, Message, Outcome, Reason, RpcId,
@@ -280,10 +280,11 @@ impl RangeChain {
         };
         let request = &parked.request;
         let stored = io.row(&request.key);
-        let version = stored.as_ref().map_or(0, |record| record.stamp.version);
-        let context = Context { version, ..core.settings.context(io.now) };
+        let stamp = stored.as_ref().map(|record| record.stamp).unwrap_or_default();
+        let context = Context { version: stamp.version, ..core.settings.context(io.now) };
         let datum = stored.as_ref().map(|record| &record.datum);
-        let applied = apply(&request.command, datum, context);
+        let applied = core.pages.apply((&request.key, &request.command), (stamp, datum), context);
+        let applied = applied.unwrap_or_else(Into::into);
         if applied.reply.is_unsupported() {
             return parked.refuse(Reason::Unsupported, io);
         }

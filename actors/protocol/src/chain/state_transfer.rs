@@ -10,6 +10,8 @@
 //!    that the predecessor holds all commits of earlier epochs. Writes of the new epoch arrive
 //!    through the chain meanwhile. The new tail serves no reads until it is *in sync*.
 //!
+//! Steps 1 and 3 end with a wait until the replica has the pages of the copied records.
+//!
 //! A member also catches up whenever its predecessor may not know what it lacks: after a restart of
 //! either, when the predecessor changes, and periodically.
 //!
@@ -31,7 +33,7 @@ use crate::{
         catchup::{DISK_FULL_RETRY_EVERY, LIST_ROWS, RPC_TIMEOUT},
         digest,
     },
-    ring::NodeId,
+    ring::{NodeId, RangeId},
     time::Time,
 };
 use std::{
@@ -44,6 +46,9 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 
 /// How often a member that is in sync compares its rows with its predecessor's.
 const PASS_EVERY: Duration = Duration::from_secs(30);
+
+/// A pass that has waited this long for pages starts again. The copied pages are kept.
+const PAGES_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A replica joins the chain once a copy pass has changed at most this many rows. Reads then wait
 /// while the replica copies the remaining changes.
@@ -62,6 +67,7 @@ enum TransferStage {
     Digests { mine: Option<Digests>, theirs: Option<Digests> },
     Listing { to: u64, mine: Option<Listed>, theirs: Option<Listed> },
     Fetching { next: Option<u64>, to: u64 },
+    AwaitingPages { since: Time },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -79,6 +85,8 @@ pub(super) struct Transfer {
     previously_changed: Option<u64>,
     /// This pass skipped values because the disk is nearly full.
     skipped_values: bool,
+    /// Whether a pass was repeated because its wait for pages was long.
+    is_repeated: bool,
 }
 
 impl Transfer {
@@ -94,6 +102,7 @@ impl Transfer {
             changed: 0,
             previously_changed: None,
             skipped_values: false,
+            is_repeated: false,
         }
     }
 
@@ -121,7 +130,7 @@ impl RangeChain {
             (true, false) => PASS_EVERY,
             (false, _) => RETRY_EVERY,
         };
-        self.copy.previously_changed = None;
+        (self.copy.previously_changed, self.copy.is_repeated) = (None, false);
         self.copy.schedule(now + pause);
     }
 
@@ -269,7 +278,7 @@ impl RangeChain {
     fn next_interval(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         match self.copy.intervals.pop_front() {
             Some((from, to)) => self.list(core, from, to, io),
-            None => self.finish_pass(core, io),
+            None => self.await_pages(core, io),
         }
     }
 
@@ -383,6 +392,35 @@ impl RangeChain {
                 }
             }
         }
+    }
+
+    /// Ends the pass, after a wait for pages if its end lets this node join or be in sync.
+    fn await_pages(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let is_final = match self.copy.kind {
+            TransferKind::Mirror => !self.copy.skipped_values && self.copy.has_converged(),
+            TransferKind::CatchUp => !self.state.is_in_sync(core.me),
+        };
+        if !is_final || !core.pages.has_store() {
+            return self.finish_pass(core, io);
+        }
+        self.copy.stage = TransferStage::AwaitingPages { since: io.now.mono };
+        (self.copy.rpc, self.copy.until) = (core.next_rpc(), io.now.mono + PAGES_TIMEOUT);
+    }
+
+    pub(super) fn awaiting_pages(&self) -> Option<(RangeId, RpcId, bool)> {
+        let wait = (self.id, self.copy.rpc, self.copy.kind == TransferKind::CatchUp);
+        matches!(self.copy.stage, TransferStage::AwaitingPages { .. }).then_some(wait)
+    }
+
+    pub(super) fn pages_copied(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let TransferStage::AwaitingPages { since } = self.copy.stage else { return };
+        // Reads wait while a new tail catches up, so it first copies what has changed meanwhile.
+        let is_outdated = io.now.mono.since(since) > RPC_TIMEOUT;
+        if self.copy.kind == TransferKind::Mirror && is_outdated && !self.copy.is_repeated {
+            (self.copy.previously_changed, self.copy.is_repeated) = (None, true);
+            return self.copy.schedule(io.now.mono);
+        }
+        self.finish_pass(core, io);
     }
 
     fn finish_pass(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {

@@ -35,7 +35,10 @@ const UNACKED_MAX: usize = 16_384;
 /// Routers get any further answers by retrying.
 const ANSWERS_MAX: usize = 16;
 
-/// How long acknowledgments are batched. They are not urgent, because no client waits for them.
+/// No further request joins a record once the replies that travel with it exceed this size.
+const REPLY_BYTES_MAX: usize = 256 * 1024;
+
+/// How long acknowledgments are batched. No client waits for them, unless the record has pages.
 const ACK_EVERY: Duration = Duration::from_millis(10);
 
 const ACKS_MAX: usize = 256;
@@ -54,6 +57,8 @@ pub(super) struct Unacked {
     stamp: Option<Stamp>,
     answers: Vec<Answer>,
     sent: Time,
+    /// Whether the record with `stamp` has new pages.
+    has_pages: bool,
 }
 
 impl Parked {
@@ -123,7 +128,7 @@ impl RangeChain {
 
     /// Whether the head may apply a new write: not while it suspects a broken chain. A write that
     /// is held back can still be refused as "not applied", while an applied one cannot.
-    fn may_apply(&self) -> bool {
+    pub(super) fn may_apply(&self) -> bool {
         let isolated = self.is_alone() && self.reads.is_failing(self.replicas.len());
         !(self.survey.is_open() || self.broken || self.awaiting_peer || isolated)
     }
@@ -160,31 +165,57 @@ impl RangeChain {
     }
 
     pub(super) fn apply_at_head(&mut self, core: &mut Core, parked: Parked, io: &mut ChainIo<'_>) {
-        let request = &parked.request;
-        let key = request.key.clone();
+        let key = parked.request.key.clone();
         if self.unacked.len() >= UNACKED_MAX && !self.unacked.contains_key(&key) {
             return parked.refuse(Reason::Overloaded, io);
         }
         let stored = io.row(&key);
-        let context = core.settings.context(io.now);
-        let mut builder = StateBuilder::new(stored.as_ref(), context);
-        let outcome = builder.serve(request, false);
-        let answer = Answer { op: request.op, attempt: request.attempt, outcome };
-        if matches!(answer.outcome, Outcome::NotProposed(_)) {
-            return io.send(request.op.router, answer);
+        if self.awaits_ack(&key, stored.as_ref()) {
+            return self.hold(core, parked, stored, io);
+        }
+        let mut only = Some(parked);
+        self.apply_batch(core, &key, stored, || only.take(), io);
+    }
+
+    /// Applies as many of a key's requests as fit into one record, and forwards that record.
+    pub(super) fn apply_batch(
+        &mut self,
+        core: &mut Core,
+        key: &Key,
+        stored: Option<Record>,
+        mut next: impl FnMut() -> Option<Parked>,
+        io: &mut ChainIo<'_>,
+    ) {
+        let mut builder = StateBuilder::new(stored.as_ref(), core.settings.context(io.now));
+        let (mut answers, mut reply_bytes) = (Vec::with_capacity(1), 0);
+        while !builder.is_full(&core.pages)
+            && reply_bytes <= REPLY_BYTES_MAX
+            && let Some(Parked { request, .. }) = next()
+        {
+            let outcome = builder.serve(&request, false, &core.pages);
+            if let Outcome::Done { reply, .. } = &outcome {
+                reply_bytes += reply.size();
+            }
+            let answer = Answer { op: request.op, attempt: request.attempt, outcome };
+            match answer.outcome {
+                Outcome::NotProposed(_) => io.send(request.op.router, answer),
+                _ => answers.push(answer),
+            }
+        }
+        if answers.is_empty() {
+            return;
         }
         let record = if builder.changed() {
             let ballot = Ballot { round: self.state.config.epoch, node: core.me };
-            let mut record = builder.into_record(ballot, stored.as_ref());
-            if stored.is_none() {
-                record.stamp.version += core.absent_floor;
-            }
-            io.put(&key, record.clone());
+            let version = stored.as_ref().map_or(core.absent_floor, |stored| stored.stamp.version);
+            let (start, base) = (Stamp { ballot, version }, (stored.as_ref(), true));
+            let record = builder.into_record(start, base, (key, &core.pages));
+            io.put(key, record.clone());
             Some(record)
         } else {
             stored
         };
-        self.forward(core, key, record, vec![answer], io);
+        self.forward(core, key.clone(), record, answers, io);
     }
 
     /// Forwards a locally stored record to the successor. The tail instead sends the answers, and
@@ -198,14 +229,18 @@ impl RangeChain {
         io: &mut ChainIo<'_>,
     ) {
         let now = io.now.mono;
+        let has_pages = record.as_ref().is_some_and(|record| !record.new_pages().is_empty());
         let Some(to) = self.state.config.after(core.me) else {
             self.send_answers(core, answers, io);
+            self.page_acks.is_urgent |= has_pages;
             return self.acknowledge(core, key, stamp_of(record.as_ref()), io);
         };
         let stamp = stamp_of(record.as_ref());
-        let empty = Unacked { stamp, answers: Vec::new(), sent: now };
+        let empty = Unacked { stamp, answers: Vec::new(), sent: now, has_pages };
         let unacked = self.unacked.entry(key.clone()).or_insert(empty);
-        unacked.stamp = unacked.stamp.max(stamp);
+        if stamp > unacked.stamp {
+            (unacked.stamp, unacked.has_pages) = (stamp, has_pages);
+        }
         unacked.sent = now;
         let free = ANSWERS_MAX.saturating_sub(unacked.answers.len());
         unacked.answers.extend(answers.iter().take(free).cloned());
@@ -233,6 +268,13 @@ impl RangeChain {
         self.acks.push((key, stamp));
         self.acks_due.get_or_insert(io.now.mono + ACK_EVERY);
         if self.acks.len() >= ACKS_MAX {
+            self.send_acks(core, io);
+        }
+    }
+
+    /// Sends the acknowledgments now if the head waits for one of them.
+    pub(super) fn flush_acks(&mut self, core: &Core, io: &mut ChainIo<'_>) {
+        if std::mem::take(&mut self.page_acks.is_urgent) && !self.acks.is_empty() {
             self.send_acks(core, io);
         }
     }
@@ -286,8 +328,14 @@ impl RangeChain {
             return;
         }
         for (key, stamp) in acked.entries {
-            if self.unacked.get(&key).is_some_and(|unacked| unacked.stamp <= stamp) {
-                self.unacked.remove(&key);
+            if self.unacked.get(&key).is_some_and(|unacked| unacked.stamp <= stamp)
+                && let Some(Unacked { stamp: Some(stamp), has_pages: true, .. }) =
+                    self.unacked.remove(&key)
+            {
+                self.page_acks.is_urgent = true;
+                if self.state.config.head() == Some(core.me) {
+                    self.pages_acked(core, &key, stamp, io);
+                }
             }
             self.acknowledge(core, key, stamp, io);
         }
@@ -299,6 +347,7 @@ impl RangeChain {
     /// After a reconfiguration, resends unacknowledged writes to the new successor. If this node
     /// has become the tail, they are now committed.
     pub(super) fn settle_unacked(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        self.parked.extend(self.page_acks.take_held());
         self.acks.clear();
         self.acks_due = None;
         if self.state.config.since(core.me).is_none() {
@@ -351,6 +400,7 @@ impl RangeChain {
             std::mem::take(&mut self.parked).into_iter().partition(|it| it.deadline <= now);
         self.parked = rest;
         expired.into_iter().for_each(|parked| parked.refuse(Reason::NoQuorum, io));
+        self.page_acks.expire(io);
         if self.acks_due.is_some_and(|due| due <= now) {
             self.send_acks(core, io);
         }

@@ -25,6 +25,8 @@ names! {
         Flow = "flow",
         /// The lease manager, which orders contending transactions.
         Leases = "leases",
+        /// The page service, which exchanges the pages of large collections.
+        Pages = "pages",
     }
 }
 
@@ -49,6 +51,8 @@ pub mod callers {
     pub const PEER_STATUS: u64 = 7;
     /// The caller id of requests for leases.
     pub const LEASES: u64 = 8;
+    /// The caller id of requests for pages.
+    pub const PAGES: u64 = 9;
     /// The caller id of a node's first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
@@ -64,6 +68,7 @@ pub mod callers {
             ROUTER => Actor::Router,
             PEER_STATUS => Actor::Membership,
             LEASES => Actor::Leases,
+            PAGES => Actor::Pages,
             _ => Actor::Coordinator,
         }
     }

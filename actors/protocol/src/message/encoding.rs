@@ -5,7 +5,7 @@
 //! are already encoded, such as those of a [`DedupTable`](crate::record::dedup::DedupTable). All
 //! other types use serde.
 //!
-//! A type's derived `Serialize` defines its format. [`fuzz`] checks that this module agrees.
+//! A type's `Serialize` defines its format. [`fuzz`] checks that this module agrees.
 
 use crate::{
     codec::{Encoded, Sink},
@@ -15,7 +15,7 @@ use crate::{
         State, StoredRecord, chain::Forward,
     },
     record::{
-        Datum, Record,
+        Datum, Record, RecordPages, WITH_PAGES,
         ballot::{Ballot, Stamp},
         dedup::OpId,
     },
@@ -47,7 +47,6 @@ structs! {
     Stamp { ballot, version }
     OpId { router, incarnation, seq }
     RpcId { incarnation, caller, n }
-    Record { stamp, datum, dedup }
     Request { op, attempt, done_below, record, key, command, timeout_ms, expires }
     Answer { op, attempt, outcome }
     Promise { key, ballot, record }
@@ -56,6 +55,28 @@ structs! {
     Query { key, rpc, cached }
     State { key, rpc, stored }
     Forward { range, config, key, record, answers }
+}
+
+impl Encoded for Record {
+    #[inline]
+    fn put(&self, out: &mut impl Sink) {
+        self.stamp.put(out);
+        if let Some(pages) = &self.pages {
+            put_by_serde(&(WITH_PAGES, pages), out);
+        }
+        self.datum.put(out);
+        self.dedup.put(out);
+    }
+
+    #[inline]
+    fn take(input: &mut &[u8]) -> Option<Record> {
+        let stamp = Stamp::take(input)?;
+        let pages = match input {
+            [WITH_PAGES, ..] => Some(take_by_serde::<(u8, RecordPages)>(input)?.1.into()),
+            _ => None,
+        };
+        Some(Record { stamp, datum: Encoded::take(input)?, dedup: Encoded::take(input)?, pages })
+    }
 }
 
 /// Implements [`Encoded`] by hand for the listed enum variants, each given with its index and

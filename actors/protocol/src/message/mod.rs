@@ -12,6 +12,7 @@ mod display;
 #[doc(hidden)]
 pub mod encoding;
 mod leases;
+mod pages;
 mod peers;
 mod request;
 mod rounds;
@@ -22,6 +23,7 @@ pub use crate::record::dedup::Finished;
 pub use actor::{Actor, callers};
 pub use anti_entropy::*;
 pub use leases::*;
+pub use pages::*;
 pub use peers::*;
 pub use request::*;
 pub use rounds::*;

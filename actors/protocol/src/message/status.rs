@@ -64,11 +64,14 @@ pub struct Condition {
 
 /// The newest data format that this version can read. Each format includes the earlier ones,
 /// starting with strings. A new format is used only once every node has reported support for it.
-pub const DATA_FORMAT: u32 = FORMAT_ENTITIES;
+pub const DATA_FORMAT: u32 = FORMAT_PAGES;
 /// The data format that adds lists, hashes, sets, sorted sets, streams and transaction state.
 pub const FORMAT_COLLECTIONS: u32 = 1;
 /// The data format that adds entities.
 pub const FORMAT_ENTITIES: u32 = 2;
+
+/// The data format that adds paged collections.
+pub const FORMAT_PAGES: u32 = 3;
 
 /// The state of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

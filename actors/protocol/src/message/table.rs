@@ -5,6 +5,7 @@ use super::{
     actor::{Actor, callers},
     anti_entropy::*,
     leases::*,
+    pages::*,
     peers::*,
     request::*,
     rounds::*,
@@ -201,6 +202,10 @@ messages! {
     28 AskLease:     Leases      -> Leases,      Other,   ANY_ORDER;
     29 LeaseState:   Leases      -> Leases,      Other,   ANY_ORDER;
     30 EndLease:     Leases      -> Leases,      Other,   ANY_ORDER;
+    // The pages of large collections.
+    31 AskPages:     Pages       -> Pages,       Other,   ANY_ORDER;
+    32 Pages:        Pages       -> Pages,       Other,   ANY_ORDER;
+    33 PinPages:     Pages       -> Pages,       Other,   ANY_ORDER;
     // Chain replication.
     40 ConfigRound:  Replica     -> Replica,     Other,   ANY_ORDER;
     41 Forward:      Replica     -> Replica,     Accept,  ANY_ORDER;

@@ -68,13 +68,20 @@ impl DiskUsage {
 impl DiskUsage {
     /// Whether a full compaction is worthwhile after `deleted` bytes of values were deleted. If
     /// space is low, `deleted` must reach 1/16 of the files' size. Otherwise it must reach 1/4, and
-    /// the store must be small.
+    /// the store must be small or [mostly deleted](DiskUsage::is_mostly_deleted).
     #[must_use]
     pub fn is_compaction_worthwhile(&self, headroom: Headroom, deleted: u64) -> bool {
         if headroom.is_short() {
             return deleted >= (self.files / 16).max(1 << 20);
         }
         deleted >= (self.files / 4).max(16 << 20) && self.is_small()
+            || self.is_mostly_deleted(deleted)
+    }
+
+    /// Whether a full compaction would free more bytes than it writes, and at least 64 MiB.
+    #[must_use]
+    pub fn is_mostly_deleted(&self, deleted: u64) -> bool {
+        deleted >= (self.files / 2).max(64 << 20)
     }
 
     /// Whether a scan or a compaction of all rows takes only a few seconds.
@@ -150,13 +157,17 @@ impl Headroom {
         match self {
             Headroom::Ample | Headroom::Scarce => true,
             Headroom::Exhausted => false,
-            Headroom::Low => record.datum.value().is_none_or(|new| {
-                let old = stored.and_then(|stored| stored.datum.value());
-                let intends = |stored: &Record| matches!(&stored.datum, Datum::Locked(locked) if locked.intends(new));
-                // A transaction may commit, because the stored record already holds its new value.
-                old.is_some_and(|old| new.len() < old.len() || new == old)
-                    || stored.is_some_and(intends)
-            }),
+            Headroom::Low if record.new_pages().iter().any(|(name, _)| name.is_draft()) => false,
+            Headroom::Low => {
+                let new = &record.datum;
+                let frees_or_keeps = |old: &Datum| {
+                    new.stored_bytes() < old.stored_bytes()
+                        || new.has_same_value(old)
+                        // A transaction may commit, because its intent holds the new value already.
+                        || matches!(old, Datum::Locked(locked) if locked.intends(new))
+                };
+                new.value().is_none() || stored.is_some_and(|stored| frees_or_keeps(&stored.datum))
+            }
         }
     }
 }
@@ -175,7 +186,7 @@ mod tests {
     fn record(value: Option<&str>) -> Record {
         let live = |value: &str| Datum::Live { value: Value::from(value), expires_at: None };
         let datum = value.map_or(Datum::Tombstone { at: 1 }, live);
-        Record { stamp: Default::default(), datum, dedup: Default::default() }
+        Record { stamp: Default::default(), datum, dedup: Default::default(), pages: None }
     }
 
     #[test]

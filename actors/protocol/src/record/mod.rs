@@ -2,15 +2,18 @@
 
 pub mod ballot;
 pub mod dedup;
+#[doc(hidden)]
+mod new_pages;
 
 use crate::record::{ballot::Stamp, dedup::DedupTable};
-use serde::{Deserialize, Serialize};
-use std::fmt;
+use std::{fmt, sync::Arc};
 
+#[doc(hidden)]
+pub use new_pages::{RecordPages, WITH_PAGES};
 pub use simpledynamo_data::value::{CollectionType, Datum, Key, Value};
 
 /// One state of a key's register.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
     /// The ballot and version, which identify this state and order it among the key's states.
     pub stamp: Stamp,
@@ -18,13 +21,22 @@ pub struct Record {
     pub datum: Datum,
     /// The results of recent operations that this state contains.
     pub dedup: DedupTable,
+    /// Set if the key has pages, or may still have some at a replica.
+    #[doc(hidden)]
+    pub pages: Option<Arc<RecordPages>>,
 }
 
 impl Record {
-    /// The size of the value and the deduplication table, in bytes.
+    /// Creates a record of a key without pages.
+    #[must_use]
+    pub fn new(stamp: Stamp, datum: Datum, dedup: DedupTable) -> Record {
+        Record { stamp, datum, dedup, pages: None }
+    }
+
+    /// The size of the value, the deduplication table and the new pages, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.datum.value().map_or(0, |value| value.len()) + self.dedup.bytes()
+        self.datum.size() + self.dedup.bytes() + self.new_page_bytes()
     }
 }
 

@@ -176,7 +176,7 @@ impl Acceptor {
             Some(record) if request.cached == Some(record.stamp) => {
                 StoredRecord::Same(record.stamp)
             }
-            Some(record) => StoredRecord::Record(record.clone()),
+            Some(record) => StoredRecord::Record(record.without_new_pages()),
         };
         State { key: request.key.clone(), rpc: request.rpc, stored }
     }

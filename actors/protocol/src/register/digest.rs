@@ -197,6 +197,7 @@ mod tests {
             stamp: Stamp { ballot: Ballot { round: 1, node: NodeId(5554) }, version },
             datum: Datum::Live { value: Value::from("v"), expires_at: None },
             dedup: crate::record::dedup::DedupTable::default(),
+            pages: None,
         }
     }
 

@@ -23,6 +23,7 @@ pub use step::{PeerRole, Step, Verdict};
 use crate::{
     command::Command,
     message::{Answer, Finished, Outcome, Reason, Request},
+    pages::PageAccess,
     record::{Key, ballot::Stamp, dedup::OpId},
     ring::{NodeId, RangeId, Ring, chain_config::Config as Chain},
     routing::hedge::Hedge,
@@ -116,6 +117,7 @@ pub struct Routing {
     /// A separate latency estimate and hedge budget for quorum reads, which are faster.
     read_hedge: Hedge,
     hedges: u64,
+    pages: PageAccess,
 }
 
 impl Routing {
@@ -142,7 +144,13 @@ impl Routing {
             hedge,
             read_hedge,
             hedges: 0,
+            pages: PageAccess::default(),
         }
+    }
+
+    #[must_use]
+    pub fn with_pages(self, pages: PageAccess) -> Routing {
+        Routing { pages, ..self }
     }
 
     /// Makes this router one of several on its node. It then uses only the sequence numbers that

@@ -13,8 +13,9 @@
 
 use super::{PeerRole, Routing, Step, Unanswered, Verdict, pending::Pending};
 use crate::{
-    command::{Context, apply},
+    command::Context,
     message::{Message, NoVote, Query, Round, RpcId, State, StoredRecord, callers},
+    pages::PageShortage,
     record::{Record, ballot::Stamp, stamp_of},
     register::proposer::LAST_REPLICA_WAIT,
     ring::{NodeId, quorum::Quorum},
@@ -241,7 +242,15 @@ impl Routing {
         let datum = record.map(|record| &record.datum);
         let version = record.map_or(0, |record| record.stamp.version);
         let context = Context { version, entities, ..Context::new(now.wall, usize::MAX) };
-        let applied = apply(&pending.command, datum, context);
+        let (command, current) =
+            ((&pending.key, &pending.command), (stamp.unwrap_or_default(), datum));
+        let applied = match self.pages.apply(command, current, context) {
+            Err(PageShortage::Missing) => {
+                let why = "this node lacks a page of the collection";
+                return self.fall_back(now.mono, seq, why, suspected, out);
+            }
+            applied => applied.unwrap_or_else(Into::into),
+        };
         if applied.reply.is_unsupported() {
             let why = "this node does not know the message";
             return self.fall_back(now.mono, seq, why, suspected, out);

@@ -5,9 +5,10 @@
 //! so the transactions that it leaves to a later batch keep their order.
 
 use super::{
-    KEYS_MAX, Registers, TOO_MANY_KEYS, TxnResult, read_each, since,
+    KEYS_MAX, Registers, TOO_MANY_KEYS, TxnResult, page_failure, read_each, since,
     work::{TxnOutput, TxnRequest, TxnWork},
 };
+use crate::pages::{PageError, PageName, Paging};
 use simpledynamo_data::{
     commands::{
         execution::{STEPS_OFFLOADED, Stop},
@@ -38,6 +39,13 @@ const GUESSING_READS_MAX: (usize, usize) = (2 * KEYS_MAX, 2 * BYTES_MAX);
 /// The most keys that an attempt reads. A script that derives its keys from the time may need other
 /// keys in each execution.
 const READS_MAX: usize = (EXECUTIONS_MAX + 4) * KEYS_MAX;
+/// How often a batch reads its keys again because a root was outdated.
+const REREADS_MAX: usize = 3;
+
+const OUTDATED: Failure = Failure::Borrowed(
+    "BUSY - not applied: a large collection changed faster than this node could read it, try again",
+);
+
 /// The fingerprint of a key that an earlier transaction of the batch has written. No stored key has
 /// it, so `WATCH` sees the change.
 const UNCOMMITTED: u64 = 1 << 61;
@@ -73,6 +81,8 @@ struct BatchExecution {
     /// The keys that the successful transactions have used.
     used: BTreeSet<Key>,
     changes: BTreeMap<Key, Datum>,
+    /// The pages that no replica has.
+    absent: BTreeSet<(Key, PageName)>,
 }
 
 /// A transaction's result, which holds only if no guess up to this transaction was wrong.
@@ -100,6 +110,11 @@ impl<'a> TxnBatch<'a> {
 
     pub(super) fn len(&self) -> usize {
         self.requests.len()
+    }
+
+    pub(super) fn paging(&self) -> &'static Paging {
+        let paging = self.requests.first().and_then(|request| request.context.paging);
+        paging.unwrap_or(&Paging::DEFAULT)
     }
 
     fn truncate(&mut self, length: usize) {
@@ -134,10 +149,21 @@ impl<'a> TxnBatch<'a> {
         }
         let mut reads = self.read(registers, self.keys()).await;
         let mut wall = registers.now().wall;
-        let mut executions = 0;
+        let (mut executions, mut rereads, mut absent_before) = (0, 0, BTreeSet::new());
         while reads.len() <= READS_MAX {
-            let BatchExecution { transactions, used, changes } =
+            let BatchExecution { transactions, used, changes, absent } =
                 self.execute(registers, &reads, wall).await;
+            // A page is lost only if a root that was read after its absence still links to it.
+            if !absent.is_subset(&absent_before) {
+                if rereads == REREADS_MAX {
+                    return Err(OUTDATED);
+                }
+                rereads += 1;
+                absent_before.extend(absent);
+                reads = self.read(registers, reads.into_keys()).await;
+                wall = registers.now().wall;
+                continue;
+            }
             executions += 1;
             let unread = transactions.iter().flat_map(|txn| txn.unread.iter().cloned());
             let found = self.read(registers, BTreeSet::from_iter(unread)).await;
@@ -210,6 +236,9 @@ impl<'a> TxnBatch<'a> {
             }
             let needs_listing = output.needs_listing();
             let failure = self.failure(&output);
+            if let Some((key, PageError::Absent(name))) = &output.page_error {
+                done.absent.insert((key.clone(), *name));
+            }
             let (used, changes) =
                 (std::mem::take(&mut output.used), std::mem::take(&mut output.changes));
             let written = changes.iter().map(|(key, _)| key.clone()).collect();
@@ -241,6 +270,7 @@ impl<'a> TxnBatch<'a> {
         let keys = output.used.len() + BTreeSet::from_iter(lacking(output)).len();
         refusal
             .cloned()
+            .or_else(|| output.page_error.as_ref().map(|(key, error)| page_failure(key, *error)))
             .or((keys > KEYS_MAX).then_some(TOO_MANY_KEYS))
             .or(output.exceeded_steps().then_some(STEP_LIMIT))
     }
@@ -252,12 +282,8 @@ pub(super) fn is_disk_full(error: &Failure) -> bool {
 }
 
 fn may_guess(reads: &KeyReads) -> bool {
-    let bytes = reads.values().filter_map(|(datum, _)| datum.as_ref()).map(value_bytes);
+    let bytes = reads.values().filter_map(|(datum, _)| datum.as_ref()).map(Datum::size);
     reads.len() < GUESSING_READS_MAX.0 && bytes.sum::<usize>() < GUESSING_READS_MAX.1
-}
-
-fn value_bytes(datum: &Datum) -> usize {
-    datum.value().map_or(0, |value| value.len())
 }
 
 /// The keys at which an execution has stopped.
@@ -278,7 +304,10 @@ impl Provisional {
             Ok(reply) => Some(reply),
             Err(Stop::Error(text)) => Some(Frame::Error(text)),
             Err(Stop::Unsupported) => Some(Frame::Error(UNSUPPORTED)),
-            Err(Stop::Standalone | Stop::Pages(_)) => None,
+            Err(Stop::Standalone) => None,
+            Err(Stop::Pages(_)) => {
+                Some(Frame::error("ERR this node cannot read large collections"))
+            }
             Err(Stop::Fetch(keys)) => {
                 unread.extend(keys);
                 None
@@ -301,7 +330,7 @@ impl BatchSize {
     /// Adds a transaction that was executed on the contents `before`.
     fn add(&mut self, output: &TxnOutput, before: &KeyReads) {
         let length_before = |key: &Key| {
-            before.get(key).and_then(|(datum, _)| datum.as_ref()).map_or(0, value_bytes)
+            before.get(key).and_then(|(datum, _)| datum.as_ref()).map_or(0, Datum::size)
         };
         for key in output.used.iter().chain(lacking(output)) {
             if self.keys.insert(key.clone()) {
@@ -310,7 +339,7 @@ impl BatchSize {
             }
         }
         for (key, datum) in &output.changes {
-            self.bytes += value_bytes(datum).saturating_sub(length_before(key));
+            self.bytes += datum.size().saturating_sub(length_before(key));
         }
         self.bytes += output.reply.as_ref().map_or(0, Frame::size);
         let published = output.published.iter().map(|it| it.channel.len() + it.message.len());

@@ -16,7 +16,9 @@
 //!
 //! The caller provides the network and the clock through [`Registers`].
 
+mod attempt;
 mod batch;
+mod draft;
 pub mod key_queues;
 pub mod leases;
 mod recovery;
@@ -25,15 +27,17 @@ mod tests;
 mod work;
 
 pub use batch::BATCH_MAX;
+pub use draft::{DraftError, DraftWriter};
 pub use recovery::{Conflict, ConflictTracker, recover};
 pub use simpledynamo_data::commands::key_source::KeyReads;
 pub use work::{TxnBody, TxnOutput, TxnRequest, TxnWork};
 
 use crate::{
+    pages::{PageError, PageName, TreeNode},
     routing::{DEADLINE_MAX, STALL_MAX},
     time::{Now, WallMillis},
 };
-use batch::{BatchOutput, TxnBatch, is_disk_full};
+use batch::TxnBatch;
 use simpledynamo_data::{
     commands::execution::Publication,
     common::args::Failure,
@@ -41,10 +45,16 @@ use simpledynamo_data::{
     operation::{Command, Reply, TxnReply, TxnStep},
     value::{
         Datum, Key,
-        intent::{ANY_VERSION, Intent, TxnId, fingerprint},
+        database::Database,
+        intent::{ANY_VERSION, Intent, TxnId},
     },
 };
-use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::Future,
+    sync::Arc,
+    time::Duration,
+};
 
 pub const KEYS_MAX: usize = 1_024;
 /// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
@@ -57,9 +67,6 @@ pub const MARKER_RETENTION: Duration = DEADLINE_MAX.saturating_add(STALL_MAX).sa
 /// The maximum age of an attempt's reads. Over a longer time, a key could be deleted, lose its
 /// tombstone, and be rewritten up to the same version.
 pub const READ_AGE_MAX: Duration = STALL_MAX;
-/// The number of attempts before a transaction reserves its keys.
-const OPTIMISTIC_ATTEMPTS: u32 = 2;
-
 /// The outcome of one command on one key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum KeyAnswer {
@@ -80,6 +87,15 @@ pub trait Registers {
 
     /// Executes one transaction. A long script must not block other work.
     fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput>;
+
+    /// Reads pages of a key from any of its replicas. The default is for registers without pages.
+    fn read_pages(
+        &self,
+        _key: &Key,
+        _names: Vec<PageName>,
+    ) -> impl Future<Output = Result<Vec<Arc<TreeNode>>, PageError>> {
+        std::future::ready(Err(PageError::Unavailable))
+    }
 
     /// Returns an id that no attempt has had.
     fn new_txn_id(&self) -> TxnId;
@@ -142,10 +158,6 @@ const TIMED_OUT: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
 );
 
-const UNCONFIRMED: Failure = Failure::Borrowed(
-    "NOQUORUM - not applied: a key did not confirm in time what the transaction has read",
-);
-
 const PAUSED: Failure = Failure::Borrowed(
     "UNKNOWN - the outcome is not known: this node was paused while the keys voted",
 );
@@ -154,93 +166,25 @@ const PAUSED: Failure = Failure::Borrowed(
 /// effect in order.
 pub async fn execute(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
     let mut batch = TxnBatch::new(requests);
-    let result = attempt_until_committed(registers, &mut batch).await;
+    let result = attempt::until_committed(registers, &mut batch).await;
     result.unwrap_or_else(|text| BatchResult {
         results: vec![Err(text); batch.len()],
         committed: None,
     })
 }
 
-async fn attempt_until_committed(
-    registers: &impl Registers,
-    batch: &mut TxnBatch<'_>,
-) -> Result<BatchResult, Failure> {
-    let (mut tracker, mut tries) = (ConflictTracker::default(), 0);
-    loop {
-        tries += 1;
-        let began = registers.now().steady;
-        let mut reserved = None;
-        if tries > OPTIMISTIC_ATTEMPTS {
-            let keys = batch.keys();
-            reserved = reserve(registers, &keys).await.map(|txn| (txn, keys));
+/// The client's error for a page of `key` that is unavailable or lost.
+#[must_use]
+pub fn page_failure(key: &Key, error: PageError) -> Failure {
+    let name = Key::from(Database::of(key).1);
+    Failure::from(match error {
+        PageError::Unavailable => {
+            format!("NOQUORUM - not applied: no replica sent a page of key '{name}' in time")
         }
-        let end = attempt(registers, batch, reserved.as_ref(), began).await;
-        if let Some((txn, keys)) = &reserved
-            && !matches!(end, Ok(Ok(BatchResult { committed: Some(_), .. })))
-        {
-            release(registers, txn.reservation(), keys).await;
-        }
-        let Aborted { conflicts, mut refusals } = match end? {
-            Ok(result) => return Ok(result),
-            Err(aborted) => aborted,
-        };
-        let refusal = refusals.first().map(|(_, text)| text.clone());
-        // An overloaded or starting node may accept the next attempt. A full disk will not.
-        refusals.retain(|(_, text)| is_disk_full(text) || tries > OPTIMISTIC_ATTEMPTS);
-        batch.add_refusals(refusals);
-        let has_new_lease = refusal.is_none() && registers.acquire_lease(&batch.keys()).await;
-        if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
-            return Err(refusal.unwrap_or(TIMED_OUT));
-        }
-    }
-}
-
-/// Makes one attempt. If keys are reserved for it, `reserved` has its id and those keys, sorted.
-async fn attempt(
-    registers: &impl Registers,
-    batch: &mut TxnBatch<'_>,
-    reserved: Option<&(TxnId, Vec<Key>)>,
-    began: WallMillis,
-) -> Result<Result<BatchResult, Aborted>, Failure> {
-    let BatchOutput { results, reads, changes } = batch.compute(registers).await?;
-    let state = |(datum, version): &(Option<Datum>, u64)| fingerprint(datum.as_ref(), *version);
-    if changes.is_empty() {
-        let unchanged = reads.len() < 2 || {
-            let (again, refusals) = read_each(registers, reads.keys().cloned().collect()).await;
-            if !refusals.is_empty() {
-                return Ok(Err(Aborted { refusals, ..Aborted::default() }));
-            }
-            again.values().map(state).eq(reads.values().map(state))
-                && since(registers, began) < READ_AGE_MAX
-        };
-        let result = BatchResult { results, committed: None };
-        return Ok(if unchanged { Ok(result) } else { Err(Aborted::default()) });
-    }
-    if since(registers, began) >= READ_AGE_MAX {
-        return Ok(Err(Aborted::default()));
-    }
-    let (txn, reserved) = reserved.cloned().unwrap_or_else(|| (registers.new_txn_id(), Vec::new()));
-    // Each key votes on whether it is unchanged since the read. A tombstone is identified by its
-    // version and deletion time (`fingerprint`), which older nodes refuse. They accept the plain
-    // version, which is safe for a reserved key: reserving has just rewritten it, so its tombstone
-    // cannot be collected soon.
-    let expected = reads.into_iter().map(|(key, read)| {
-        let is_reserved = reserved.binary_search(&key).is_ok();
-        (key, if is_reserved { read.1 } else { state(&read) })
-    });
-    Ok(match vote(registers, txn, &expected.collect(), changes).await {
-        Ok(Ok(keys)) => {
-            Ok(BatchResult { results, committed: Some(CommittedTxn { txn, keys, reserved }) })
-        }
-        Ok(Err(aborted)) => Err(aborted),
-        Err(unknown) => {
-            // A transaction that writes nothing is certainly not applied.
-            let error =
-                |it: TxnResult| if it.written.is_empty() { UNCONFIRMED } else { unknown.clone() };
-            let results =
-                results.into_iter().map(|result| Err(result.map_or_else(|text| text, error)));
-            Ok(BatchResult { results: results.collect(), committed: None })
-        }
+        PageError::Absent(_) => format!(
+            "ERR a part of key '{name}' is lost at all its replicas: delete the key, or restore it \
+             from a backup"
+        ),
     })
 }
 
@@ -365,7 +309,7 @@ async fn vote(
     registers: &impl Registers,
     txn: TxnId,
     seen: &BTreeMap<Key, u64>,
-    mut writes: BTreeMap<Key, Datum>,
+    (mut writes, drafts): (BTreeMap<Key, Datum>, &BTreeSet<Key>),
 ) -> Result<Result<Vec<Key>, Aborted>, Failure> {
     let keys: Vec<Key> = seen.keys().cloned().collect();
     let Some(primary) = keys.first().cloned() else { return Ok(Err(Aborted::default())) };
@@ -373,7 +317,12 @@ async fn vote(
         let keys = if *key == primary { keys.clone() } else { Vec::new() };
         let write = writes.remove(key);
         let intent = Intent { txn, primary: primary.clone(), keys, write, finished: false };
-        (key.clone(), TxnStep::Vote { intent, seen: *version }.into())
+        let step = if drafts.contains(key) {
+            TxnStep::VoteOnDraft { intent, seen: *version }
+        } else {
+            TxnStep::Vote { intent, seen: *version }
+        };
+        (key.clone(), step.into())
     };
     let commands = seen.iter().map(to_command).collect();
     let sent = registers.now().steady;

@@ -1,11 +1,14 @@
 //! Tests of an attempt against two fake keys: validation of reads, their age, and the time.
 
-use super::*;
+use super::{attempt::OPTIMISTIC_ATTEMPTS, *};
 use crate::time::Time;
 use bytes::Bytes;
 use simpledynamo_data::{
-    WatchedKey, commands::execution::STEPS_OFFLOADED, exec_arguments, operation::Context,
-    value::database::Database,
+    WatchedKey,
+    commands::execution::STEPS_OFFLOADED,
+    exec_arguments,
+    operation::Context,
+    value::{database::Database, intent::fingerprint},
 };
 use std::{cell::Cell, task};
 

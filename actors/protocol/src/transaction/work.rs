@@ -1,18 +1,21 @@
 //! Transaction work: the execution of one transaction on the keys that its attempt has read.
 
 use super::KEYS_MAX;
+use crate::pages::{PageError, PageName};
 use bytes::Bytes;
 use simpledynamo_data::{
     commands::{
         execution::{Execution, Publication, Stop},
         key_source::{KeyReads, KeySource},
     },
+    common::args::Failure,
     dispatch::{script::ListingRequest, table},
     frame::Frame,
     operation::{Command, Context},
+    types::tree::PageSource,
     value::{Datum, Key, WallMillis, database::Database},
 };
-use std::sync::Arc;
+use std::{rc::Rc, sync::Arc};
 
 /// A command that must take effect atomically.
 #[derive(Clone, Debug)]
@@ -65,9 +68,42 @@ pub struct TxnOutput {
     pub(super) used: Vec<Key>,
     /// The keys that were not read, and that a script has assumed not to exist.
     pub(super) guessed: Vec<Key>,
+    /// The key of a page that the execution could not get, and the reason.
+    pub(super) page_error: Option<(Key, PageError)>,
 }
 
 impl TxnOutput {
+    /// The pages at which the execution has stopped, if it did.
+    #[must_use]
+    pub fn missing_pages(&self) -> Option<&[(Key, PageName)]> {
+        match &self.reply {
+            Err(Stop::Pages(pages)) => Some(pages),
+            _ => None,
+        }
+    }
+
+    fn stopped(self, stop: Stop) -> TxnOutput {
+        TxnOutput { reply: Err(stop), changes: Vec::new(), published: Vec::new(), ..self }
+    }
+
+    /// Discards the effects, because the execution needs a dedicated thread.
+    #[must_use]
+    pub fn too_long(self) -> TxnOutput {
+        self.stopped(Stop::Standalone)
+    }
+
+    /// Discards the effects, and replies with an error.
+    #[must_use]
+    pub fn refused(self, text: Failure) -> TxnOutput {
+        self.stopped(Stop::Error(text))
+    }
+
+    /// Discards the effects, because a page of `key` could not be fetched.
+    #[must_use]
+    pub fn without_page(self, key: Key, error: PageError) -> TxnOutput {
+        TxnOutput { page_error: Some((key, error)), ..self.stopped(Stop::Pages(Vec::new())) }
+    }
+
     /// Whether a script exceeded its budget of steps. That is not known while it rests on guesses.
     #[must_use]
     pub fn exceeded_steps(&self) -> bool {
@@ -86,11 +122,26 @@ impl TxnWork {
     /// Runs the computation on this thread. A script may take up to `steps` steps.
     #[must_use]
     pub fn compute(&self, steps: u64) -> TxnOutput {
+        self.compute_with_pages(steps, None)
+    }
+
+    /// The keys that were read and have pages.
+    pub fn paged_keys(&self) -> impl Iterator<Item = &Key> {
+        let is_paged = |datum: &Option<Datum>| datum.as_ref().and_then(Datum::root).is_some();
+        self.keys.iter().filter(move |(_, (datum, _))| is_paged(datum)).map(|(key, _)| key)
+    }
+
+    /// Like [`TxnWork::compute`], with a source for the pages of large collections.
+    #[must_use]
+    pub fn compute_with_pages(&self, steps: u64, pages: Option<Rc<dyn PageSource>>) -> TxnOutput {
         let TxnRequest { body, database, context, seed, .. } = &*self.request;
         let exec = Execution::new(Context { wall: self.wall, ..*context }, *seed);
         let source =
             KeySource::new(Arc::clone(&self.keys), if self.may_guess { KEYS_MAX } else { 0 });
         let mut exec = exec.reading(source).in_database(*database).with_steps(steps).publishing();
+        if let Some(pages) = pages {
+            exec = exec.with_pages(pages);
+        }
         let reply = match body {
             TxnBody::Args(args) => exec.execute(args),
             TxnBody::Operation(key, command) => exec.apply(Database::of(key).1, command),
@@ -101,6 +152,6 @@ impl TxnWork {
             Err(stop) => (Err(stop), Vec::new(), Vec::new()),
         };
         let (used, guessed) = (exec.loaded_keys().cloned().collect(), exec.guessed_keys().to_vec());
-        TxnOutput { reply, changes, published, used, guessed }
+        TxnOutput { reply, changes, published, used, guessed, page_error: None }
     }
 }

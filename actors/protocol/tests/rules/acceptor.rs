@@ -46,7 +46,7 @@ impl Replica {
                 Effect::Persist(Write::Remove(_)) => self.stored = None,
                 Effect::Persist(Write::Ceiling(ceiling)) => self.durable.ceiling = *ceiling,
                 Effect::Persist(Write::AbsentFloor(floor)) => self.durable.absent_floor = *floor,
-                Effect::Persist(Write::Config(..) | Write::MemberState(..)) => {}
+                Effect::Persist(Write::Config(..) | Write::MemberState(..) | Write::Pages(..)) => {}
                 Effect::Send { .. }
                 | Effect::Begin { .. }
                 | Effect::List { .. }
@@ -103,7 +103,7 @@ fn ballot(round: u64, node: NodeId) -> Ballot {
 
 fn state(ballot: Ballot, version: u64) -> Record {
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Record { stamp: Stamp { ballot, version }, datum, dedup: DedupTable::default() }
+    Record { stamp: Stamp { ballot, version }, datum, dedup: DedupTable::default(), pages: None }
 }
 
 fn tombstone(ballot: Ballot, version: u64) -> Record {
@@ -124,6 +124,7 @@ fn names(effects: &Effects) -> Vec<&'static str> {
             Effect::Persist(Write::Ceiling(_)) => "ceiling",
             Effect::Persist(Write::AbsentFloor(_)) => "absent floor",
             Effect::Persist(Write::Config(..) | Write::MemberState(..)) => "chain",
+            Effect::Persist(Write::Pages(..)) => "pages",
             Effect::Send { message, .. } => message.name(),
             Effect::Begin { .. } => "begin",
             Effect::List { .. } | Effect::Note(_) => "note",
@@ -352,7 +353,7 @@ fn a_nearly_full_disk_neither_stores_nor_votes_for_a_new_value() {
     let live = |version, value: &str| {
         let stamp = Stamp { ballot: Ballot { round: 1, node: A }, version };
         let datum = Datum::Live { value: Value::from(value), expires_at: None };
-        Record { stamp, datum, dedup: DedupTable::default() }
+        Record { stamp, datum, dedup: DedupTable::default(), pages: None }
     };
     let mut replica = Replica::voter();
     replica.prepare(Ballot { round: 1, node: A });
@@ -369,7 +370,12 @@ fn a_nearly_full_disk_neither_stores_nor_votes_for_a_new_value() {
     let next = Ballot { round: 2, node: B };
     assert!(matches!(last_message(&replica.prepare(next)), Some(Message::Promise(_))));
     let stamp = Stamp { ballot: next, version: 3 };
-    let gone = Record { stamp, datum: Datum::Tombstone { at: 1 }, dedup: DedupTable::default() };
+    let gone = Record {
+        stamp,
+        datum: Datum::Tombstone { at: 1 },
+        dedup: DedupTable::default(),
+        pages: None,
+    };
     assert!(matches!(last_message(&replica.accept(gone.clone())), Some(Message::Accepted(_))));
     assert_eq!(replica.stored, Some(gone));
 }

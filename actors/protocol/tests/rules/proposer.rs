@@ -438,6 +438,7 @@ fn an_old_acknowledgment_does_not_confirm_a_later_write_back() {
         stamp: Stamp { ballot: Ballot { round: 5, node: C }, version: 2 },
         datum: Datum::Tombstone { at: WALL },
         dedup: DedupTable::default(),
+        pages: None,
     };
     let Some((_, Message::Query(query))) = fx.sent.first().cloned() else {
         panic!("expected a query: {:?}", fx.sent)
@@ -469,6 +470,7 @@ fn a_thrifty_read_waits_only_briefly_for_the_third_replica() {
         stamp: Stamp { ballot: ballot(1), version: 2 },
         datum: Datum::Tombstone { at: WALL },
         dedup: DedupTable::default(),
+        pages: None,
     };
     let mut fx = Fixture::new(CachedState { owned: None, record: Some(record), chosen: true });
     fx.proposer.set_thrifty(true);

@@ -47,7 +47,12 @@ fn state_at(version: u64) -> StoredRecord {
 }
 
 fn state_with(version: u64, datum: Datum) -> StoredRecord {
-    StoredRecord::Record(Record { stamp: stamp(version), datum, dedup: Default::default() })
+    StoredRecord::Record(Record {
+        stamp: stamp(version),
+        datum,
+        dedup: Default::default(),
+        pages: None,
+    })
 }
 
 fn value(version: u64) -> Option<Verdict> {

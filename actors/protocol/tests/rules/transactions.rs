@@ -170,10 +170,12 @@ impl World {
         let (txn, keys) = self.to_forget.borrow_mut().swap_remove(usize::try_from(at).unwrap());
         let is_about = |command: &Command| match command {
             Command::Step(step) => match &**step {
-                TxnStep::Vote { intent, .. } => intent.txn == txn,
+                TxnStep::Vote { intent, .. } | TxnStep::VoteOnDraft { intent, .. } => {
+                    intent.txn == txn
+                }
                 TxnStep::Settle(other) | TxnStep::Forget(other) => *other == txn,
                 TxnStep::Finish { txn: other, .. } => *other == txn,
-                TxnStep::Read => false,
+                TxnStep::Read | TxnStep::Inspect | TxnStep::Piece { .. } => false,
             },
             _ => false,
         };

@@ -164,6 +164,7 @@ impl Node {
             member.is_some_and(|member| member.config.tail() == Some(at))
         };
         match write {
+            Write::Pages(..) => unreachable!("this simulation has no pages"),
             Write::Put(key, record) => {
                 cx.facts.push(Fact::Stored { key: key.clone(), record: record.clone() });
                 if is_tail(&ring.range_of(&key)) {

@@ -33,6 +33,7 @@ impl Contents {
             Write::Remove(key) => {
                 self.rows.remove(key);
             }
+            Write::Pages(..) => unreachable!("this simulation has no pages"),
             Write::Ceiling(ceiling) => self.durable.ceiling = *ceiling,
             Write::AbsentFloor(floor) => self.durable.absent_floor = *floor,
             Write::Config(range, record) => {

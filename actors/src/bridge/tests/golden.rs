@@ -30,7 +30,7 @@ pub(super) fn examples() -> Vec<Message> {
     let mut dedup = DedupTable::default();
     dedup.record(op, 299, &Reply::Int(-1));
     let datum = Datum::Live { value: "v".into(), expires_at: Some(1_000) };
-    let record = Record { stamp, datum, dedup };
+    let record = Record { stamp, datum, dedup, pages: None };
     let command = Command::Set {
         value: "v".into(),
         condition: command::Condition::IfEquals("w".into()),

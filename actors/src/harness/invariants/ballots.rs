@@ -58,7 +58,12 @@ mod tests {
 
     fn accept(key: &str) -> Message {
         let stamp = Stamp { ballot: BALLOT, version: 1 };
-        let record = Record { stamp, datum: Datum::Tombstone { at: 1 }, dedup: Default::default() };
+        let record = Record {
+            stamp,
+            datum: Datum::Tombstone { at: 1 },
+            dedup: Default::default(),
+            pages: None,
+        };
         Accept { key: Key::from(key), record }.into()
     }
 

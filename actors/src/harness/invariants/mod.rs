@@ -101,6 +101,7 @@ impl Invariants {
             }
             Write::Ceiling(_)
             | Write::AbsentFloor(_)
+            | Write::Pages(..)
             | Write::Config(..)
             | Write::MemberState(..) => {}
         }

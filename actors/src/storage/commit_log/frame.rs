@@ -61,7 +61,15 @@ impl Frame {
         })
     }
 
-    /// Adds a metadata row.
+    /// Removes a row that is no record.
+    pub(in crate::storage) fn unset(&mut self, row_key: &[u8]) -> Result<(), Damage> {
+        self.add(|bytes| {
+            bytes.extend_from_slice(row_key);
+            Ok(None)
+        })
+    }
+
+    /// Adds a row that is no record.
     pub(in crate::storage) fn set(&mut self, row_key: &[u8], value: &[u8]) -> Result<(), Damage> {
         self.add(|bytes| {
             bytes.extend_from_slice(row_key);

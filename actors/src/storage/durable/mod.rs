@@ -14,6 +14,7 @@ use super::{
     engine::Engine,
     flusher::Flusher,
     memtable::{self, Memtable},
+    page_row::{self, KeyAddress},
     row::{self, ABSENT_FLOOR, CEILING, Damage},
 };
 use crate::settings::{Durability, SyncMethod};
@@ -21,9 +22,10 @@ use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
     chain,
-    effect::Write,
+    effect::{PageWrite, Write},
     node::headroom::DiskUsage,
-    record::{Key, Record},
+    pages::PageName,
+    record::{Key, Record, Value},
     ring::RangeId,
 };
 use std::{
@@ -170,6 +172,23 @@ impl EngineStore {
         newest.map_or_else(|| self.engine().get(row_key), Ok)
     }
 
+    fn page_at(&self, address: KeyAddress, name: PageName) -> Result<Option<Value>, StoreError> {
+        let row_key = address.page_key(name);
+        let page = self.row(&row_key)?.map(|value| page_row::decode_page(&row_key, &value));
+        page.transpose().map_err(|damage| self.engine().damage(&row_key, damage))
+    }
+
+    /// Fills in a decoded record's new pages. Those that were garbage already are left out.
+    fn with_pages(&self, key: &Key, mut record: Record) -> Result<Record, StoreError> {
+        if let Some(pages) = record.pages.as_mut().map(Arc::make_mut) {
+            let address = KeyAddress::of(key);
+            for (name, _) in std::mem::take(&mut pages.new) {
+                pages.new.extend(self.page_at(address, name)?.map(|page| (name, page)));
+            }
+        }
+        Ok(record)
+    }
+
     fn number(&self, row_key: &[u8]) -> Result<u64, StoreError> {
         let number = self.row(row_key)?.map(|value| row::decode_number(row_key, &value));
         let number = number.transpose().map_err(|damage| self.engine().damage(row_key, damage))?;
@@ -219,25 +238,54 @@ enum Target<'a> {
 }
 
 impl Target<'_> {
-    fn of(write: &Write) -> Target<'_> {
-        match write {
+    fn of(write: &Write) -> Option<Target<'_>> {
+        Some(match write {
+            Write::Pages(..) => return None,
             Write::Put(key, _) | Write::Remove(key) => Target::Key(key),
             Write::Ceiling(_) => Target::Ceiling,
             Write::AbsentFloor(_) => Target::AbsentFloor,
             Write::Config(range, _) => Target::Config(*range),
             Write::MemberState(range, _) => Target::MemberState(*range),
-        }
+        })
     }
 }
 
-/// Returns the batch's last write to each row, in any order. Earlier ones need no storing.
+/// Returns the batch's last write to each row but the pages, in any order.
+/// Earlier ones need no storing.
 fn last_writes(batch: &[Write]) -> impl Iterator<Item = &Write> {
     let mut later = HashSet::with_capacity_and_hasher(batch.len(), RandomState::default());
-    batch.iter().rev().filter(move |write| later.insert(Target::of(write)))
+    batch
+        .iter()
+        .rev()
+        .filter(move |write| Target::of(write).is_some_and(|target| later.insert(target)))
+}
+
+/// Adds the page rows of a write. A record that the batch overwrites still brings its pages.
+fn add_pages(frame: &mut Frame, write: &Write) -> Result<(), Damage> {
+    let (key, pages) = match write {
+        Write::Put(key, record) if record.pages.is_some() => (key, record.new_pages()),
+        Write::Pages(key, PageWrite::Add(pages)) => (key, pages.as_slice()),
+        Write::Pages(key, PageWrite::Remove(names)) => {
+            let address = KeyAddress::of(key);
+            return names.iter().try_for_each(|name| frame.unset(&address.page_key(*name)));
+        }
+        Write::Pages(key, PageWrite::Unlist) => {
+            return frame.unset(&KeyAddress::of(key).index_key());
+        }
+        _ => return Ok(()),
+    };
+    let address = KeyAddress::of(key);
+    let row_key = address.index_key();
+    frame.set(&row_key, &page_row::encode_index(&row_key, key))?;
+    pages.iter().try_for_each(|(name, page)| {
+        let row_key = address.page_key(*name);
+        frame.set(&row_key, &page_row::encode_page(&row_key, page))
+    })
 }
 
 fn add(frame: &mut Frame, write: &Write) -> Result<(), Damage> {
     match write {
+        Write::Pages(..) => Ok(()),
         Write::Put(key, record) => frame.put(key, record),
         Write::Remove(key) => frame.remove(key),
         Write::Ceiling(round) => frame.set(CEILING, &row::encode_number(CEILING, *round)),
@@ -260,8 +308,8 @@ impl Store for EngineStore {
         row::check_key(key)?;
         let row_key = row::row_key(key);
         let Some(value) = self.row(&row_key)? else { return Ok(None) };
-        match row::decode(&row_key, &value) {
-            Ok((stored, record)) if *stored == *key => Ok(Some(record)),
+        match row::decode_with_names(&row_key, &value) {
+            Ok((stored, record)) if *stored == *key => self.with_pages(&stored, record).map(Some),
             Ok(_) => Err(self.engine().damage(&row_key, "the row holds another key")),
             Err(damage) => Err(self.engine().damage(&row_key, damage)),
         }
@@ -273,14 +321,14 @@ impl Store for EngineStore {
             return Err(self.engine().failed());
         }
         writer.frame.clear();
+        let invalid = |damage| StoreError::corrupt(&self.path, format!("invalid write: {damage}"));
         for write in last_writes(batch) {
             if let Write::Put(key, _) | Write::Remove(key) = write {
                 row::check_key(key)?;
             }
-            add(&mut writer.frame, write).map_err(|damage| {
-                StoreError::corrupt(&self.path, format!("invalid write: {damage}"))
-            })?;
+            add(&mut writer.frame, write).map_err(invalid)?;
         }
+        batch.iter().try_for_each(|write| add_pages(&mut writer.frame, write)).map_err(invalid)?;
         let done = match (writer.frame.is_empty(), durability) {
             (false, _) => self.write(&mut writer, durability),
             (true, Durability::Sync) => self.sync(&mut writer),
@@ -312,6 +360,29 @@ impl Store for EngineStore {
             return Ok(());
         }
         self.scan(row::row_range(from, to), row::decode_listed, visit)
+    }
+
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError> {
+        self.page_at(KeyAddress::of(key), name)
+    }
+
+    fn page_names(
+        &self,
+        key: &Key,
+        first: PageName,
+        visit: &mut dyn FnMut(PageName, usize) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let decode =
+            |row_key: &[u8], value: &[u8]| Ok((page_row::decode_name(row_key)?.1, value.len()));
+        self.scan(KeyAddress::of(key).page_range(first), decode, |(name, size)| visit(name, size))
+    }
+
+    fn paged_keys(
+        &self,
+        from: u64,
+        visit: &mut dyn FnMut(Key) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.scan(page_row::index_range(from), page_row::decode_index, visit)
     }
 
     fn meta(&self) -> Result<Meta, StoreError> {

@@ -13,7 +13,7 @@ fn add_key(store: &EngineStore, durability: Durability) {
     let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
     let datum = Datum::Live { value: Value::from("value"), expires_at: None };
     let key = Key::from(format!("key {}", keys(store)).as_str());
-    let record = Record { stamp, datum, dedup: DedupTable::default() };
+    let record = Record { stamp, datum, dedup: DedupTable::default(), pages: None };
     store.commit(&[Write::Put(key, record)], durability).unwrap();
 }
 
@@ -183,7 +183,8 @@ fn a_synced_commit_waits_for_the_flush_of_an_unsynced_segment() {
         let store = EngineStore::open(&dir.path().join("store")).unwrap();
         // Large enough to force a rotation.
         let datum = Datum::Live { value: Value::from(vec![b'v'; 64 << 20]), expires_at: None };
-        let record = Record { stamp: Stamp::default(), datum, dedup: DedupTable::default() };
+        let record =
+            Record { stamp: Stamp::default(), datum, dedup: DedupTable::default(), pages: None };
         store.commit(&[Write::Put(Key::from("large"), record)], Durability::Os).unwrap();
         store.commit(batch, Durability::Sync).unwrap();
         assert_eq!(store.engine().checkpoint(), 1, "{batch:?}");

@@ -22,7 +22,9 @@ mod splice;
 pub(crate) mod tests;
 
 pub use crate::value::page::Element;
-pub use pager::{PageSource, Pager, Paging, TreeError, TreeResult, try_count, try_each, try_map};
+pub use pager::{
+    MemoryBudget, PageSource, Pager, Paging, TreeError, TreeResult, try_count, try_each, try_map,
+};
 
 use crate::value::page::{ChildLink, ChildNode, TreeNode};
 use bytes::Bytes;
@@ -33,7 +35,10 @@ use std::{
 };
 
 /// The number of elements that a scan reads first, and the most that it reads at once.
-const SCAN_WINDOW: (usize, usize) = (8, 1 << 16);
+const SCAN_WINDOW: (usize, usize) = (8, 1 << 10);
+
+/// The estimated memory of an element that a command has read, beyond its bytes.
+const ELEMENT_OVERHEAD: usize = 96;
 
 #[derive(Clone, Debug)]
 pub struct Tree {
@@ -176,7 +181,10 @@ impl Tree {
         mut map: impl FnMut(&Element) -> TreeResult<T>,
     ) -> TreeResult<Vec<T>> {
         let (ranks, mut mapped) = (within(&ranks, 0..self.len()), Vec::new());
-        self.visit(&self.root, ranks, &mut |element| map(element).map(|one| mapped.push(one)))?;
+        self.visit(&self.root, ranks, &mut |element| {
+            self.pager.charge(ELEMENT_OVERHEAD + element.key.len() + element.value.len())?;
+            map(element).map(|one| mapped.push(one))
+        })?;
         Ok(mapped)
     }
 
@@ -206,7 +214,8 @@ impl Tree {
         let (mut rest, (mut length, length_max)) = (within(&ranks, 0..self.len()), SCAN_WINDOW);
         while !rest.is_empty() {
             let window = order.first(&rest, length);
-            let elements = self.map_range(window.clone(), |element| Ok(element.clone()))?;
+            let read = || self.map_range(window.clone(), |element| Ok(element.clone()));
+            let elements = self.pager.refunding(read)?;
             for (rank, element) in order.arrange(window.zip(&elements).collect()) {
                 if visitor(rank, element)?.is_break() {
                     return Ok(());

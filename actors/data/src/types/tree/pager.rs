@@ -3,8 +3,9 @@
 use crate::value::{
     Key,
     page::{ChildLink, ChildNode, PageName, TreeNode},
+    root::PagedRoot,
 };
-use std::{collections::BTreeSet, fmt, rc::Rc, sync::Arc};
+use std::{cell::Cell, collections::BTreeSet, fmt, rc::Rc, sync::Arc};
 
 /// The most pages that one error names.
 const MISSING_MAX: usize = 1_024;
@@ -14,6 +15,28 @@ const MISSING_MAX: usize = 1_024;
 pub trait PageSource: fmt::Debug {
     /// Returns a page of the key, or `None` if it is not available here.
     fn page(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
+
+    /// The limit on the memory that commands may fill from these pages, if there is one.
+    fn memory(&self) -> Option<&MemoryBudget> {
+        None
+    }
+}
+
+/// The bytes that an execution may still use for the elements that it reads from trees, and for the
+/// nodes that it creates.
+#[derive(Debug)]
+pub struct MemoryBudget(Cell<Option<usize>>);
+
+impl MemoryBudget {
+    #[must_use]
+    pub fn new(bytes: usize) -> MemoryBudget {
+        MemoryBudget(Cell::new(Some(bytes)))
+    }
+
+    #[must_use]
+    pub fn is_exceeded(&self) -> bool {
+        self.0.get().is_none()
+    }
 }
 
 /// The sizes of pages, and the sizes from which collections are paged. They are not part of the
@@ -29,6 +52,8 @@ pub struct Paging {
     /// The number of elements and the size up to which a hash or set stays packed, and so keeps its
     /// insertion order.
     pub ordered: (usize, usize),
+    /// The size of the pages that one write carries, at which a larger change is cut into pieces.
+    pub piece_bytes: usize,
 }
 
 impl Paging {
@@ -37,11 +62,25 @@ impl Paging {
         separator_bytes: 64,
         packed_bytes: 4 * 1024,
         ordered: (512, 32 * 1024),
+        piece_bytes: 512 * 1024,
     };
 
     /// For tests: every collection is paged, and a page has a few elements.
-    pub const TINY: Paging =
-        Paging { page_bytes: 64, separator_bytes: 10, packed_bytes: 0, ordered: (0, 0) };
+    pub const TINY: Paging = Paging {
+        page_bytes: 64,
+        separator_bytes: 10,
+        packed_bytes: 0,
+        ordered: (0, 0),
+        piece_bytes: 512,
+    };
+
+    /// Whether the new pages of a root are too many for one record, so that a transaction must send
+    /// them ahead as a *draft*.
+    #[must_use]
+    pub fn needs_draft(&self, root: &PagedRoot) -> bool {
+        root.copied_from.is_some()
+            || root.unsealed_bytes() > 2 * self.piece_bytes + root.largest_element()
+    }
 }
 
 /// Why a paged collection could not be read or changed.
@@ -51,6 +90,8 @@ pub enum TreeError {
     Missing(BTreeSet<(Key, PageName)>),
     /// A page contradicts its link, or an element is not valid for its data type.
     Corrupt,
+    /// The source's [`MemoryBudget`] is exceeded.
+    OverBudget,
 }
 
 impl fmt::Display for TreeError {
@@ -58,6 +99,7 @@ impl fmt::Display for TreeError {
         f.write_str(match self {
             TreeError::Missing(_) => "a page of the collection is not available",
             TreeError::Corrupt => "a page of the collection is corrupt",
+            TreeError::OverBudget => "the command needs too much memory",
         })
     }
 }
@@ -71,13 +113,34 @@ pub struct Pager {
     /// Without a source, every page is missing.
     pub source: Option<Rc<dyn PageSource>>,
     pub paging: Paging,
+    /// Whether the trees were moved or copied from `key` to another key.
+    pub is_foreign: bool,
 }
 
 impl Pager {
     /// Creates a pager for trees that have no pages.
     #[must_use]
     pub fn detached(paging: Paging) -> Rc<Pager> {
-        Rc::new(Pager { key: Key::from(""), source: None, paging })
+        Rc::new(Pager { key: Key::from(""), source: None, paging, is_foreign: false })
+    }
+
+    fn budget(&self) -> Option<&Cell<Option<usize>>> {
+        Some(&self.source.as_ref()?.memory()?.0)
+    }
+
+    /// Deducts memory from the source's budget.
+    pub(super) fn charge(&self, bytes: usize) -> TreeResult<()> {
+        let Some(budget) = self.budget() else { return Ok(()) };
+        budget.update(|left| left?.checked_sub(bytes));
+        budget.get().map(drop).ok_or(TreeError::OverBudget)
+    }
+
+    /// Runs `read`, whose result the caller frees soon, and refunds its memory.
+    pub(super) fn refunding<T>(&self, read: impl FnOnce() -> TreeResult<T>) -> TreeResult<T> {
+        let before = self.budget().map(|budget| (budget, budget.get()));
+        let result = read()?;
+        before.inspect(|(budget, left)| budget.set(*left));
+        Ok(result)
     }
 
     /// Follows a link of a node at `height`.

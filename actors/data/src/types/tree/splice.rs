@@ -51,6 +51,8 @@ impl Tree {
         {
             root = self.pager.child(root.height(), only)?;
         }
+        // A decoded node takes about twice the memory of its encoding.
+        self.pager.charge(2 * root.unsealed_bytes().saturating_sub(self.root.unsealed_bytes()))?;
         self.root = root;
         Ok(())
     }

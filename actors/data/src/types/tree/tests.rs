@@ -114,7 +114,8 @@ struct Fixture {
 impl Fixture {
     fn new(paging: Paging) -> Fixture {
         let store = Rc::new(PageStore::default());
-        let pager = Pager { key: "k".into(), source: Some(store.clone()), paging };
+        let pager =
+            Pager { key: "k".into(), source: Some(store.clone()), paging, is_foreign: false };
         Fixture { tree: Tree::empty(&Rc::new(pager)), store }
     }
 
@@ -125,7 +126,7 @@ impl Fixture {
             match operation(&mut self.tree) {
                 Ok(result) => return result,
                 Err(TreeError::Missing(pages)) => self.store.fetch(pages),
-                Err(TreeError::Corrupt) => panic!("corrupt"),
+                Err(error) => panic!("{error}"),
             }
             assert!(Arc::ptr_eq(&before, &self.tree.root), "a failed operation changed the tree");
         }

@@ -2,16 +2,18 @@
 
 use super::{Proposer, QueuedRequest, answer};
 use crate::{
-    command::{Command, Context, apply},
+    command::{Command, Context, TxnStep},
     effect::Effects,
     message::{Outcome, Reason, Request},
+    pages::{NewPages, PageAccess},
     record::{
-        Datum, Record,
-        ballot::{Ballot, Stamp},
+        Datum, Key, Record, RecordPages,
+        ballot::Stamp,
         dedup::{DecodedTable, DedupStatus, DedupTable},
     },
     time::Now,
 };
+use std::sync::Arc;
 
 /// Limit on requests per round. A larger batch would only delay its first requests.
 pub(super) const BATCH_MAX: usize = 128;
@@ -44,8 +46,12 @@ impl AppliedRequest {
 pub(crate) struct StateBuilder {
     datum: Option<Datum>,
     dedup: DecodedTable,
-    version: u64,
+    base: Stamp,
     writes: u64,
+    /// The number of requests served, and the size of their commands.
+    load: (usize, usize),
+    /// The pages of drafts that the requests have brought.
+    draft_pages: NewPages,
     context: Context,
 }
 
@@ -54,14 +60,22 @@ impl StateBuilder {
         StateBuilder {
             datum: base.map(|record| record.datum.clone()),
             dedup: base.map(|record| record.dedup.decode()).unwrap_or_default(),
-            version: base.map_or(0, |record| record.stamp.version),
+            base: base.map(|record| record.stamp).unwrap_or_default(),
             writes: 0,
+            load: (0, 0),
+            draft_pages: Vec::new(),
             context,
         }
     }
 
     /// Applies one request. `proposed` is set if an earlier accept, possibly chosen, contained it.
-    pub(crate) fn serve(&mut self, request: &Request, proposed: bool) -> Outcome {
+    pub(crate) fn serve(
+        &mut self,
+        request: &Request,
+        proposed: bool,
+        pages: &PageAccess,
+    ) -> Outcome {
+        self.load = (self.load.0 + 1, self.load.1 + request.command.size());
         match self.dedup.lookup(request.op) {
             DedupStatus::Applied(Some(reply)) => return Outcome::Done { reply, recorded: true },
             DedupStatus::Applied(None) => return Outcome::ResultLost,
@@ -75,14 +89,22 @@ impl StateBuilder {
         }
         let entities = self.context.entities;
         let entities = if request.attempt > 1 { entities.in_doubt() } else { entities };
-        let context = Context { version: self.version + self.writes, entities, ..self.context };
-        let applied = apply(&request.command, self.datum.as_ref(), context);
+        let context =
+            Context { version: self.base.version + self.writes, entities, ..self.context };
+        let (command, current) =
+            ((&request.key, &request.command), (self.base, self.datum.as_ref()));
+        let applied = pages.apply(command, current, context).unwrap_or_else(Into::into);
         if applied.reply.is_unsupported() {
             return Outcome::NotProposed(Reason::Unsupported);
         }
         let changes = applied.next.is_some();
         if let Some(next) = applied.next {
             self.datum = Some(next);
+            if let Command::Step(step) = &request.command
+                && let TxnStep::Piece { pages, .. } = &**step
+            {
+                self.draft_pages.extend_from_slice(pages);
+            }
         }
         // An earlier attempt or round may still be chosen. So even a failed condition goes into the
         // deduplication table, or the command could succeed after it was reported as failed.
@@ -102,14 +124,43 @@ impl StateBuilder {
         self.writes > 0
     }
 
-    /// Builds the new record under `ballot`. The version advances by the number of writes.
-    pub(crate) fn into_record(self, ballot: Ballot, base: Option<&Record>) -> Record {
-        let version = base.map_or(0, |record| record.stamp.version) + self.writes;
-        Record {
-            stamp: Stamp { ballot, version },
-            datum: self.datum.unwrap_or(Datum::Tombstone { at: self.context.wall }),
-            dedup: DedupTable::from(&self.dedup),
+    /// Whether a further request must wait for the next record.
+    pub(crate) fn is_full(&self, pages: &PageAccess) -> bool {
+        let (requests, bytes) = self.load;
+        let root = self.datum.as_ref().filter(|_| self.changed()).and_then(Datum::root);
+        requests >= BATCH_MAX
+            || bytes > BATCH_BYTES_MAX
+            || root.is_some_and(|root| root.unsealed_bytes() > pages.paging().piece_bytes)
+    }
+
+    /// Builds the new record, and seals the new nodes of its trees. Its version is that of `start`
+    /// plus the number of writes. `is_chosen` tells whether `base` is known to be chosen.
+    pub(crate) fn into_record(
+        self,
+        start: Stamp,
+        (base, is_chosen): (Option<&Record>, bool),
+        (key, pages): (&Key, &PageAccess),
+    ) -> Record {
+        let stamp = Stamp { version: start.version + self.writes, ..start };
+        let datum = self.datum.unwrap_or(Datum::Tombstone { at: self.context.wall });
+        let mut record = Record::new(stamp, datum, DedupTable::from(&self.dedup));
+        // Until a record without pages is chosen, a replica that gets only the newest record must
+        // be able to tell from it that the key has pages.
+        let has_roots = |datum: &Datum| !datum.roots().is_empty();
+        let may_have_pages = |base: &Record| {
+            base.pages.is_some()
+                && (!is_chosen || has_roots(&base.datum) || base.datum.reservation().is_some())
+        };
+        if has_roots(&record.datum)
+            || !self.draft_pages.is_empty()
+            || base.is_some_and(may_have_pages)
+        {
+            let mut new = record.datum.seal(stamp.into());
+            pages.cache(key, &new);
+            new.extend(self.draft_pages);
+            record.pages = Some(Arc::new(RecordPages { previous: self.base, new }));
         }
+        record
     }
 }
 
@@ -126,11 +177,9 @@ impl Proposer {
         let mut builder = StateBuilder::new(self.cache.record.as_ref(), self.context(now));
         builder.dedup.forget_finished(&self.watermarks);
         let mut served = Vec::with_capacity(self.queue.len().min(BATCH_MAX));
-        let mut bytes = 0;
-        while served.len() < BATCH_MAX && bytes <= BATCH_BYTES_MAX {
+        while !builder.is_full(&self.pages) {
             let Some(waiting) = self.queue.pop_front() else { break };
-            bytes += Command::size(&waiting.request.command);
-            let outcome = builder.serve(&waiting.request, waiting.proposed);
+            let outcome = builder.serve(&waiting.request, waiting.proposed, &self.pages);
             served.push(AppliedRequest { waiting, outcome });
         }
         (builder, served)
@@ -142,10 +191,7 @@ mod tests {
     use super::*;
     use crate::{
         command::Reply,
-        record::{
-            Key,
-            dedup::{OpId, RESULTS_MAX},
-        },
+        record::dedup::{OpId, RESULTS_MAX},
         ring::NodeId,
     };
 
@@ -167,7 +213,10 @@ mod tests {
     fn full() -> StateBuilder {
         let mut builder = StateBuilder::new(None, Context::new(1, 100));
         for seq in 2..RESULTS_MAX as u64 + 2 {
-            assert!(matches!(builder.serve(&increment(1, seq, 1), false), Outcome::Done { .. }));
+            assert!(matches!(
+                builder.serve(&increment(1, seq, 1), false, &PageAccess::default()),
+                Outcome::Done { .. }
+            ));
         }
         builder
     }
@@ -183,25 +232,40 @@ mod tests {
     #[test]
     fn a_router_at_its_result_limit_is_refused_until_it_finishes_operations() {
         let mut builder = full();
-        assert_eq!(builder.serve(&increment(1, 9_000, 1), false), overloaded());
-        assert_eq!(builder.serve(&increment(1, 9_000, 9_000), false), counted(RESULTS_MAX + 1));
+        assert_eq!(
+            builder.serve(&increment(1, 9_000, 1), false, &PageAccess::default()),
+            overloaded()
+        );
+        assert_eq!(
+            builder.serve(&increment(1, 9_000, 9_000), false, &PageAccess::default()),
+            counted(RESULTS_MAX + 1)
+        );
         assert_eq!(builder.dedup.len(), 1, "finished results are dropped");
     }
 
     #[test]
     fn the_result_limit_blocks_neither_other_routers_nor_reads() {
         let mut builder = full();
-        assert_eq!(builder.serve(&increment(2, 1, 1), false), counted(RESULTS_MAX + 1));
+        assert_eq!(
+            builder.serve(&increment(2, 1, 1), false, &PageAccess::default()),
+            counted(RESULTS_MAX + 1)
+        );
         let mut read = increment(1, 9_000, 1);
         read.command = Command::Get;
-        assert!(matches!(builder.serve(&read, false), Outcome::Done { .. }));
+        assert!(matches!(
+            builder.serve(&read, false, &PageAccess::default()),
+            Outcome::Done { .. }
+        ));
     }
 
     #[test]
     fn a_possibly_applied_operation_is_never_refused_as_overloaded() {
         let mut builder = full();
-        assert_eq!(builder.serve(&increment(1, 2, 1), true), counted(1));
-        assert_eq!(builder.serve(&increment(1, 2, 1), false), counted(1));
-        assert_eq!(builder.serve(&increment(1, 1, 1), true), counted(RESULTS_MAX + 1));
+        assert_eq!(builder.serve(&increment(1, 2, 1), true, &PageAccess::default()), counted(1));
+        assert_eq!(builder.serve(&increment(1, 2, 1), false, &PageAccess::default()), counted(1));
+        assert_eq!(
+            builder.serve(&increment(1, 1, 1), true, &PageAccess::default()),
+            counted(RESULTS_MAX + 1)
+        );
     }
 }

@@ -33,6 +33,7 @@ mod tally;
 use crate::{
     effect::{Effect, Effects, Note, RoundKind},
     message::{Answer, Message, Outcome, Reason, Request, RpcId},
+    pages::PageAccess,
     record::{
         Key, Record,
         ballot::{Ballot, Stamp},
@@ -126,6 +127,7 @@ pub struct Proposer {
     failures: u32,
     thrifty: bool,
     watermarks: Watermarks,
+    pages: PageAccess,
     rpc: RpcId,
     seed: u64,
 }
@@ -146,9 +148,15 @@ impl Proposer {
             failures: 0,
             thrifty: false,
             watermarks: Watermarks::default(),
+            pages: PageAccess::default(),
             rpc,
             seed: seed | 1,
         }
+    }
+
+    #[must_use]
+    pub fn with_pages(self, pages: PageAccess) -> Proposer {
+        Proposer { pages, ..self }
     }
 
     /// Queues a client's request, and starts a round if none is in progress.

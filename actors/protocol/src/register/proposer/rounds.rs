@@ -137,10 +137,21 @@ impl Proposer {
     /// another coordinator may have taken over the key.
     pub(super) fn write_or_confirm(&mut self, now: Now, out: &mut Effects) {
         let Some(ballot) = self.cache.owned else { return };
-        let (builder, served) = self.apply_batch(now);
-        if builder.changed() {
-            let record = builder.into_record(ballot, self.cache.record.as_ref());
-            return self.start_accept(now, record, served, out);
+        // The new pages of a record that is not known to be chosen may be at only one replica. No
+        // record may be built on it until it is written back with them.
+        let has_unchosen_pages = !self.cache.chosen
+            && self.cache.record.as_ref().is_some_and(|record| !record.new_pages().is_empty());
+        let mut served = Vec::new();
+        if !has_unchosen_pages {
+            let builder;
+            (builder, served) = self.apply_batch(now);
+            if builder.changed() {
+                let base = self.cache.record.as_ref();
+                let start = Stamp { ballot, version: base.map_or(0, |base| base.stamp.version) };
+                let pages = (&self.key, &self.pages);
+                let record = builder.into_record(start, (base, self.cache.chosen), pages);
+                return self.start_accept(now, record, served, out);
+            }
         }
         match self.cache.record.clone() {
             Some(state) if !self.cache.chosen => {
@@ -291,7 +302,7 @@ impl Proposer {
         let mut back = Vec::new();
         let mut builder = StateBuilder::new(self.cache.record.as_ref(), self.context(now));
         for mut waiting in batch.by_ref() {
-            let outcome = builder.serve(&waiting.request, waiting.proposed);
+            let outcome = builder.serve(&waiting.request, waiting.proposed, &self.pages);
             if builder.changed() {
                 waiting.changes = true;
                 back.push(waiting);

@@ -28,7 +28,7 @@ pub fn stamp(round: u64, version: u64) -> Stamp {
 
 pub fn live(round: u64, version: u64) -> Record {
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Record { stamp: stamp(round, version), datum, dedup: DedupTable::default() }
+    Record { stamp: stamp(round, version), datum, dedup: DedupTable::default(), pages: None }
 }
 
 pub fn tombstone(round: u64, version: u64, at: u64) -> Record {

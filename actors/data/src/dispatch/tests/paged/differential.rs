@@ -12,8 +12,13 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Collections start packed and are converted later.
-const MIXED: Paging =
-    Paging { page_bytes: 150, separator_bytes: 64, packed_bytes: 200, ordered: (20, 400) };
+const MIXED: Paging = Paging {
+    page_bytes: 150,
+    separator_bytes: 64,
+    packed_bytes: 200,
+    ordered: (20, 400),
+    piece_bytes: 512,
+};
 
 // Command templates, which `expand` and `word` explain. The first of each list adds elements.
 

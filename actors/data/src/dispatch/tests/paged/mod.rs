@@ -213,7 +213,8 @@ fn a_script_is_not_charged_for_the_pages_of_its_keys() {
     let name = PageName { stamp: PageStamp { round: 1, node: 1, version: 1 }, number: 0 };
     let (count, separator, child) = (1 << 30, b""[..].into(), ChildNode::Page(name));
     let tree = TreeNode::inner(6, vec![ChildLink { count, bytes: 1 << 36, separator, child }]);
-    let root = Arc::new(PagedRoot { header: "".into(), trees: vec![Arc::new(tree)] });
+    let root =
+        Arc::new(PagedRoot { header: "".into(), trees: vec![Arc::new(tree)], copied_from: None });
     let mut keys = Keyspace::new(None);
     keys.keys
         .insert("l".into(), Datum::Paged { kind: CollectionType::List, root, expires_at: None });

@@ -1,0 +1,199 @@
+//! Page access: applies commands with the pages that this node has.
+//!
+//! A coordinator never waits for a page, and spends only a few milliseconds on a command. It leaves
+//! any other command to a transaction at the client's node.
+
+use super::{PageName, Paging, TreeNode};
+use crate::{
+    command::{Applied, Command, Context, Reply, TxnReply},
+    record::{Datum, Key, Value, ballot::Stamp},
+};
+use simpledynamo_data::{
+    dispatch::{apply, apply_with_pages},
+    types::tree::{MemoryBudget, PageSource},
+};
+use std::{
+    cell::Cell,
+    fmt,
+    hash::{Hash, Hasher},
+    rc::Rc,
+    sync::Arc,
+};
+
+/// The page accesses of a command on a thread that also serves other requests.
+const INLINE_ACCESSES: usize = 32 * 1024;
+
+/// A read from the store counts as this many accesses.
+const STORE_READ_ACCESSES: usize = 32;
+
+/// The memory of a command on a thread that also serves other requests.
+const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
+
+/// A node's pages: a cache in front of its store.
+pub trait PageStore: Send + Sync {
+    /// The sizes of pages, once every node of the cluster can read pages.
+    fn paging(&self) -> Option<&'static Paging>;
+
+    fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
+
+    /// Reads a page from the store, and caches it.
+    fn load(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
+
+    fn cache(&self, key: &Key, pages: &[(PageName, Value)]);
+}
+
+/// The page source of one execution, with a limit on its work and its memory.
+pub struct PageReader {
+    store: Arc<dyn PageStore>,
+    accesses: Cell<Option<usize>>,
+    memory: MemoryBudget,
+}
+
+impl PageReader {
+    /// Creates a reader for a thread that also serves other requests.
+    #[must_use]
+    pub fn inline(store: Arc<dyn PageStore>) -> PageReader {
+        let accesses = Cell::new(Some(INLINE_ACCESSES));
+        PageReader { store, accesses, memory: MemoryBudget::new(INLINE_MEMORY_BYTES) }
+    }
+
+    /// Creates a reader for a dedicated thread.
+    #[must_use]
+    pub fn offloaded(store: Arc<dyn PageStore>, memory_bytes: usize) -> PageReader {
+        let accesses = Cell::new(Some(usize::MAX));
+        PageReader { store, accesses, memory: MemoryBudget::new(memory_bytes) }
+    }
+
+    /// Whether a limit is exceeded. The reader then returns no more pages.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.accesses.get().is_none() || self.memory.is_exceeded()
+    }
+
+    fn spend(&self, accesses: usize) -> Option<()> {
+        self.accesses.update(|left| left?.checked_sub(accesses));
+        (!self.is_exhausted()).then_some(())
+    }
+}
+
+impl PageSource for PageReader {
+    fn page(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {
+        self.spend(1)?;
+        self.store.cached(key, name).or_else(|| {
+            self.spend(STORE_READ_ACCESSES)?;
+            self.store.load(key, name)
+        })
+    }
+
+    fn memory(&self) -> Option<&MemoryBudget> {
+        Some(&self.memory)
+    }
+}
+
+impl fmt::Debug for PageReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PageReader")
+    }
+}
+
+/// Why a command could not be applied here. It had no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageShortage {
+    /// This node lacks a page.
+    Missing,
+    /// The command reads or writes too many pages.
+    TooLarge,
+}
+
+impl From<PageShortage> for Applied {
+    fn from(_: PageShortage) -> Applied {
+        Applied { next: None, reply: TxnReply::Standalone.into() }
+    }
+}
+
+/// A state machine's handle on its node's pages. With the default, collections stay packed. The
+/// handle is not part of the machine's state, so all handles compare as equal.
+#[derive(Clone, Default)]
+pub struct PageAccess(Option<Arc<dyn PageStore>>);
+
+impl PageAccess {
+    #[must_use]
+    pub fn new(store: Arc<dyn PageStore>) -> PageAccess {
+        PageAccess(Some(store))
+    }
+
+    pub(crate) fn has_store(&self) -> bool {
+        self.0.is_some()
+    }
+
+    pub(crate) fn paging(&self) -> &'static Paging {
+        self.0.as_ref().and_then(|store| store.paging()).unwrap_or(&Paging::DEFAULT)
+    }
+
+    pub(crate) fn cache(&self, key: &Key, pages: &[(PageName, Value)]) {
+        self.0.iter().for_each(|store| store.cache(key, pages));
+    }
+
+    /// Applies a command to `current`, which includes the record with the stamp `base`.
+    #[inline]
+    pub(crate) fn apply(
+        &self,
+        (key, command): (&Key, &Command),
+        (base, current): (Stamp, Option<&Datum>),
+        context: Context,
+    ) -> Result<Applied, PageShortage> {
+        if let (Command::Call(_), Some(store)) = (command, &self.0) {
+            return self.call(store, (key, command), current, context);
+        }
+        let mut applied = apply(command, current, context);
+        if let Reply::Txn(txn_reply) = &mut applied.reply
+            && let TxnReply::Inspected { stamp, .. } = &mut **txn_reply
+        {
+            *stamp = base.into();
+        }
+        Ok(applied)
+    }
+
+    fn call(
+        &self,
+        store: &Arc<dyn PageStore>,
+        (key, command): (&Key, &Command),
+        current: Option<&Datum>,
+        context: Context,
+    ) -> Result<Applied, PageShortage> {
+        let context = Context { paging: store.paging(), ..context };
+        let applied = if current.and_then(Datum::root).is_some() {
+            let reader = Rc::new(PageReader::inline(Arc::clone(store)));
+            let source: Rc<dyn PageSource> = reader.clone();
+            let applied = apply_with_pages(command, current, context, key, &source);
+            if reader.is_exhausted() {
+                return Err(PageShortage::TooLarge);
+            }
+            applied.map_err(|_| PageShortage::Missing)?
+        } else {
+            apply(command, current, context)
+        };
+        match applied.next.as_ref().and_then(Datum::root) {
+            Some(root) if self.paging().needs_draft(root) => Err(PageShortage::TooLarge),
+            _ => Ok(applied),
+        }
+    }
+}
+
+impl fmt::Debug for PageAccess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PageAccess")
+    }
+}
+
+impl PartialEq for PageAccess {
+    fn eq(&self, _: &PageAccess) -> bool {
+        true
+    }
+}
+
+impl Eq for PageAccess {}
+
+impl Hash for PageAccess {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}

@@ -1,0 +1,217 @@
+//! Attempts: a batch computes its changes and has its keys vote, until it commits or gives up.
+
+use super::{
+    Aborted, BatchResult, CommittedTxn, ConflictTracker, KeyReads, READ_AGE_MAX, Registers,
+    TIMED_OUT, TxnResult,
+    batch::{BatchOutput, TxnBatch, is_disk_full},
+    draft::{DraftError, DraftWriter},
+    page_failure, read_each, release, reserve, since, vote,
+};
+use crate::{pages::PageError, time::WallMillis};
+use simpledynamo_data::{
+    common::args::Failure,
+    value::{
+        Datum, Key,
+        intent::{TxnId, fingerprint},
+    },
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The number of attempts before a transaction reserves its keys.
+pub(super) const OPTIMISTIC_ATTEMPTS: u32 = 2;
+
+const UNCONFIRMED: Failure = Failure::Borrowed(
+    "NOQUORUM - not applied: a key did not confirm in time what the transaction has read",
+);
+
+pub(super) async fn until_committed(
+    registers: &impl Registers,
+    batch: &mut TxnBatch<'_>,
+) -> Result<BatchResult, Failure> {
+    let (mut tracker, mut tries, mut has_drafts) = (ConflictTracker::default(), 0, false);
+    loop {
+        tries += 1;
+        let read_at = registers.now().steady;
+        let mut attempt =
+            TxnAttempt { registers, reserved: None, read_at, drafts: BTreeSet::new() };
+        if tries > OPTIMISTIC_ATTEMPTS || has_drafts {
+            attempt.reserve(batch.keys()).await;
+        }
+        let end = match batch.compute(registers).await {
+            Ok(output) => attempt.commit(batch, output).await.map_err(Ok),
+            Err(text) => Err(Err(text)),
+        };
+        has_drafts |= !attempt.drafts.is_empty();
+        if let Some((txn, keys)) = &attempt.reserved
+            && !matches!(end, Ok(BatchResult { committed: Some(_), .. }))
+        {
+            release(registers, txn.reservation(), keys).await;
+        }
+        let Aborted { conflicts, mut refusals } = match end {
+            Ok(result) => return Ok(result),
+            Err(aborted) => aborted?,
+        };
+        let refusal = refusals.first().map(|(_, text)| text.clone());
+        // An overloaded or starting node may accept the next attempt. A full disk will not.
+        refusals.retain(|(_, text)| is_disk_full(text) || tries > OPTIMISTIC_ATTEMPTS);
+        batch.add_refusals(refusals);
+        let has_new_lease = refusal.is_none() && registers.acquire_lease(&batch.keys()).await;
+        if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
+            return Err(refusal.unwrap_or(TIMED_OUT));
+        }
+    }
+}
+
+struct TxnAttempt<'a, R> {
+    registers: &'a R,
+    /// If keys are reserved for the attempt: its id, and those keys in order.
+    reserved: Option<(TxnId, Vec<Key>)>,
+    /// A time before all reads.
+    read_at: WallMillis,
+    /// The keys whose changes need a [draft](super::draft).
+    drafts: BTreeSet<Key>,
+}
+
+fn state((datum, version): &(Option<Datum>, u64)) -> u64 {
+    fingerprint(datum.as_ref(), *version)
+}
+
+impl<R: Registers> TxnAttempt<'_, R> {
+    async fn reserve(&mut self, keys: Vec<Key>) {
+        self.reserved = reserve(self.registers, &keys).await.map(|txn| (txn, keys));
+    }
+
+    /// Validates the reads of a computed batch, and commits its changes.
+    async fn commit(
+        &mut self,
+        batch: &mut TxnBatch<'_>,
+        BatchOutput { results, mut reads, mut changes }: BatchOutput,
+    ) -> Result<BatchResult, Aborted> {
+        if changes.is_empty() && reads.len() < 2 {
+            return Ok(BatchResult { results, committed: None });
+        }
+        let is_large =
+            |datum: &Datum| datum.root().is_some_and(|it| batch.paging().needs_draft(it));
+        let large = changes.iter().filter(|(_, datum)| is_large(datum));
+        self.drafts = large.map(|(key, _)| key.clone()).collect();
+        if !self.drafts.is_empty() {
+            Box::pin(self.send_drafts(batch, &mut reads, &mut changes)).await?;
+        }
+        if since(self.registers, self.read_at) >= READ_AGE_MAX / 2 {
+            self.refresh(&mut reads).await?;
+        }
+        if changes.is_empty() {
+            let again = self.read_again(&reads).await?;
+            let is_unchanged = again.values().map(state).eq(reads.values().map(state));
+            let result = BatchResult { results, committed: None };
+            return (is_unchanged && self.is_recent())
+                .then_some(result)
+                .ok_or_else(Aborted::default);
+        }
+        if !self.is_recent() {
+            return Err(Aborted::default());
+        }
+        let (txn, reserved) =
+            self.reserved.clone().unwrap_or_else(|| (self.registers.new_txn_id(), Vec::new()));
+        // Each key votes on whether it is unchanged since the read. A tombstone is identified by its
+        // version and deletion time (`fingerprint`), which older nodes refuse. They accept the plain
+        // version, which is safe for a reserved key: reserving has just rewritten it, so its
+        // tombstone cannot be collected soon.
+        let expected = reads.into_iter().map(|(key, read)| {
+            let is_reserved = reserved.binary_search(&key).is_ok();
+            (key, if is_reserved { read.1 } else { state(&read) })
+        });
+        match vote(self.registers, txn, &expected.collect(), (changes, &self.drafts)).await {
+            Ok(keys) => {
+                let committed = Some(CommittedTxn { txn, keys: keys?, reserved });
+                Ok(BatchResult { results, committed })
+            }
+            Err(unknown) => {
+                // A transaction that writes nothing is certainly not applied.
+                let error = |it: TxnResult| {
+                    if it.written.is_empty() { UNCONFIRMED } else { unknown.clone() }
+                };
+                let results =
+                    results.into_iter().map(|result| Err(result.map_or_else(|text| text, error)));
+                Ok(BatchResult { results: results.collect(), committed: None })
+            }
+        }
+    }
+
+    fn is_recent(&self) -> bool {
+        since(self.registers, self.read_at) < READ_AGE_MAX
+    }
+
+    async fn read_again(&self, reads: &KeyReads) -> Result<KeyReads, Aborted> {
+        let (again, refusals) = read_each(self.registers, reads.keys().cloned().collect()).await;
+        if refusals.is_empty() {
+            Ok(again)
+        } else {
+            Err(Aborted { refusals, ..Aborted::default() })
+        }
+    }
+
+    /// Replaces old reads by new ones, if these have the same contents and so give the same results.
+    async fn refresh(&mut self, reads: &mut KeyReads) -> Result<(), Aborted> {
+        fn live(read: &(Option<Datum>, u64)) -> (u64, Option<&Datum>) {
+            (state(read), read.0.as_ref().filter(|datum| datum.value().is_some()))
+        }
+        let read_at = self.registers.now().steady;
+        let again = self.read_again(reads).await?;
+        if !again.values().map(live).eq(reads.values().map(live)) {
+            return Err(Aborted::default());
+        }
+        (*reads, self.read_at) = (again, read_at);
+        Ok(())
+    }
+
+    /// Reserves the keys, sends the drafts, and replaces their roots in `changes`.
+    async fn send_drafts(
+        &mut self,
+        batch: &mut TxnBatch<'_>,
+        reads: &mut KeyReads,
+        changes: &mut BTreeMap<Key, Datum>,
+    ) -> Result<(), Aborted> {
+        // Other writers wait for the lease, instead of ending the reservation.
+        if self.reserved.is_none() {
+            self.registers.acquire_lease(&batch.keys()).await;
+            self.reserve(batch.keys()).await;
+            self.refresh(reads).await?;
+        }
+        let is_reserved =
+            |keys: &[Key]| self.drafts.iter().all(|it| keys.binary_search(it).is_ok());
+        let reserved = self.reserved.as_ref().filter(|(_, keys)| is_reserved(keys));
+        let reservation = reserved.ok_or_else(Aborted::default)?.0.reservation();
+        for key in self.drafts.clone() {
+            let Some(Datum::Paged { root, .. }) = changes.get_mut(&key) else { continue };
+            let piece_bytes = batch.paging().piece_bytes;
+            let written = async {
+                let draft =
+                    DraftWriter::open(self.registers, key.clone(), reservation, piece_bytes);
+                draft.await?.write(root).await
+            };
+            let refusals = match written.await {
+                Ok(written) => {
+                    *root = Arc::new(written);
+                    continue;
+                }
+                Err(DraftError::Interrupted) => Vec::new(),
+                Err(DraftError::Refused(text)) => vec![(key, text)],
+                Err(DraftError::Page(source, error)) => {
+                    // The page is lost only if its root is still the key's.
+                    self.refresh(reads).await?;
+                    let refusal = vec![(source.clone(), page_failure(&source, error))];
+                    if error != PageError::Unavailable {
+                        batch.add_refusals(refusal.clone());
+                    }
+                    refusal
+                }
+            };
+            return Err(Aborted { refusals, ..Aborted::default() });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,203 @@
+//! Page service: the actor that fetches pages from a key's replicas, and answers their requests.
+//!
+//! No single replica need have all pages of a key, so a fetch asks one after another.
+
+use super::PageCache;
+use crate::{
+    bridge::BridgeSender,
+    common::clock::Clock,
+    flow::Cause,
+    messages::{FetchPages, FromNode, KeepPages},
+    replica::PendingWalks,
+};
+use actix::{Actor, Context, Handler, ResponseFuture};
+use simpledynamo_protocol::{
+    message::{AskPages, Message, Pages, PinPages, RpcId},
+    pages::{FetchedPages, PageName, TreeNode},
+    record::Key,
+    ring::{NodeId, Ring},
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
+
+/// The most pages that one request names, and the size at which its answer ends.
+const NAMES_MAX: usize = 512;
+const ANSWER_BYTES: usize = 512 * 1024;
+
+/// No page is prefetched into an answer of this size.
+const PREFETCH_BYTES: usize = 64 * 1024;
+
+pub struct PageServiceDeps {
+    pub me: NodeId,
+    pub ring: Ring,
+    pub request_timeout: Duration,
+    pub deadline: Duration,
+    pub clock: Clock,
+    pub bridge: BridgeSender,
+    pub cache: Arc<PageCache>,
+    pub walks: PendingWalks,
+}
+
+pub struct PageService(Rc<PageFetcher>);
+
+struct PageFetcher {
+    deps: PageServiceDeps,
+    rpc: Cell<RpcId>,
+    waiting: RefCell<BTreeMap<RpcId, oneshot::Sender<Pages>>>,
+    /// When each peer last failed to answer or lacked a page. Such peers are asked last.
+    failed: RefCell<BTreeMap<NodeId, Instant>>,
+}
+
+impl PageService {
+    /// `rpc` is the first RPC id.
+    #[must_use]
+    pub fn new(deps: PageServiceDeps, rpc: RpcId) -> PageService {
+        let (waiting, failed) = Default::default();
+        PageService(Rc::new(PageFetcher { deps, rpc: Cell::new(rpc), waiting, failed }))
+    }
+}
+
+impl PageFetcher {
+    /// Returns as soon as a replica has sent a requested page, or all have reported one as absent.
+    async fn fetch(
+        &self,
+        FetchPages { key, mut names, prefetch }: FetchPages,
+    ) -> Option<FetchedPages> {
+        let PageServiceDeps { me, ring, request_timeout, deadline, .. } = &self.deps;
+        let mut peers = ring.replicas_of_key(&key).to_vec();
+        peers.retain(|peer| peer != me);
+        peers.sort_by_key(|peer| self.failed.borrow().get(peer).copied());
+        names.truncate(NAMES_MAX);
+        let (mut peers, mut timeouts, began) = (VecDeque::from(peers), 0, Instant::now());
+        while let Some(peer) = peers.pop_front() {
+            let wait = *request_timeout * (1 << (timeouts / 2).min(4));
+            match self.ask(peer, &key, (&names, prefetch), wait).await {
+                Some(Pages { pages, .. }) if !pages.is_empty() => {
+                    return Some(FetchedPages { pages, absent: Vec::new() });
+                }
+                Some(Pages { absent, .. }) => names = absent,
+                None if began.elapsed() >= *deadline => return None,
+                None => {
+                    timeouts += 1;
+                    peers.push_back(peer);
+                }
+            }
+            self.failed.borrow_mut().insert(peer, Instant::now());
+        }
+        Some(FetchedPages { pages: Vec::new(), absent: names })
+    }
+
+    async fn ask(
+        &self,
+        peer: NodeId,
+        key: &Key,
+        (names, prefetch): (&[PageName], bool),
+        wait: Duration,
+    ) -> Option<Pages> {
+        self.rpc.update(|rpc| RpcId { n: rpc.n + 1, ..rpc });
+        let (rpc, (reply, answer)) = (self.rpc.get(), oneshot::channel());
+        self.waiting.borrow_mut().insert(rpc, reply);
+        let request = AskPages { rpc, key: key.clone(), names: names.to_vec(), prefetch };
+        self.deps.bridge.send(peer, &request.into(), Cause::NONE);
+        let answer = timeout(wait, answer).await;
+        self.waiting.borrow_mut().remove(&rpc);
+        answer.ok()?.ok()
+    }
+
+    fn answer(&self, AskPages { rpc, mut key, names, prefetch }: AskPages) -> Pages {
+        key.cache_prefix();
+        let (mut pages, mut absent, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let requested = BTreeSet::from_iter(names.iter().copied());
+        let mut names: VecDeque<_> = names.into_iter().take(NAMES_MAX).collect();
+        while let Some(name) = names.pop_front() {
+            let is_requested = requested.contains(&name);
+            if bytes >= if is_requested { ANSWER_BYTES } else { PREFETCH_BYTES } {
+                break;
+            }
+            let Some(page) = self.deps.cache.encoded(&key, name) else {
+                absent.extend(is_requested.then_some(name));
+                continue;
+            };
+            bytes += page.len();
+            if prefetch && bytes < PREFETCH_BYTES && TreeNode::is_inner_page(&page) {
+                names.extend(
+                    TreeNode::decode_page(&page).iter().flat_map(|it| likely_next(name, it)),
+                );
+            }
+            pages.push((name, page));
+        }
+        Pages { rpc, pages, absent }
+    }
+}
+
+/// The children of a page that its reader probably needs and lacks: those that were written with
+/// the page, and those at the ends of a queue.
+fn likely_next(name: PageName, page: &TreeNode) -> impl Iterator<Item = PageName> {
+    let children = page.pages();
+    let last = children.len().saturating_sub(1);
+    let is_likely = move |(at, (child, _)): &(usize, (PageName, u8))| {
+        *at == 0 || *at == last || (child.stamp == name.stamp && !child.is_draft())
+    };
+    children.into_iter().enumerate().filter(is_likely).map(|(_, (child, _))| child)
+}
+
+impl Actor for PageService {
+    type Context = Context<Self>;
+}
+
+impl Handler<FetchPages> for PageService {
+    type Result = ResponseFuture<Option<FetchedPages>>;
+
+    fn handle(&mut self, request: FetchPages, _: &mut Context<Self>) -> Self::Result {
+        let fetcher = Rc::clone(&self.0);
+        Box::pin(async move { fetcher.fetch(request).await })
+    }
+}
+
+impl Handler<KeepPages> for PageService {
+    type Result = ();
+
+    fn handle(&mut self, KeepPages { key, age }: KeepPages, _: &mut Context<Self>) {
+        let PageServiceDeps { me, ring, clock, bridge, walks, .. } = &self.0.deps;
+        for replica in ring.replicas_of_key(&key) {
+            if replica == me {
+                walks.schedule().pin(clock.mono(), key.clone(), age);
+            } else {
+                let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+                bridge.send(*replica, &PinPages { key: key.clone(), age }.into(), Cause::NONE);
+            }
+        }
+    }
+}
+
+impl Handler<FromNode> for PageService {
+    type Result = ();
+
+    fn handle(&mut self, FromNode { from, message, .. }: FromNode, _: &mut Context<Self>) {
+        let PageServiceDeps { clock, bridge, walks, .. } = &self.0.deps;
+        match message {
+            Message::AskPages(request) => {
+                bridge.send(from, &self.0.answer(request).into(), Cause::NONE);
+            }
+            Message::Pages(pages) => {
+                if let Some(reply) = self.0.waiting.borrow_mut().remove(&pages.rpc) {
+                    // The fetch may have been dropped.
+                    let _ = reply.send(pages);
+                }
+            }
+            Message::PinPages(PinPages { key, age }) => {
+                walks.schedule().pin(clock.mono(), key, Duration::from_millis(age));
+            }
+            other => log::debug!("from {from}: not for the page service: {other}"),
+        }
+    }
+}

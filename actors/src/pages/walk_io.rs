@@ -1,0 +1,104 @@
+//! One walk's access to the local store, the writer and the other replicas.
+
+use crate::{
+    messages::{FetchPages, WritePages},
+    replica::Replica,
+    storage::{Store, StoreError, fatal::Fatal, space::DiskSpace},
+};
+use actix::{Addr, Recipient};
+use simpledynamo_protocol::{
+    effect::PageWrite,
+    node::headroom::Headroom,
+    pages::{
+        FetchedPages, PageName, TreeNode,
+        walk::{LinkedPage, WalkIo},
+    },
+    record::Key,
+};
+use std::{ops::ControlFlow, sync::Arc};
+
+/// The page names that one step lists.
+const LISTED_MAX: usize = 4_096;
+
+pub(crate) struct WalkDeps {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) replica: Addr<Replica>,
+    pub(crate) fetch: Recipient<FetchPages>,
+    pub(crate) space: Arc<DiskSpace>,
+    pub(crate) fatal: Fatal,
+    /// Whether reads of the store run on a blocking thread. A simulation has no threads.
+    pub(crate) has_threads: bool,
+}
+
+impl WalkDeps {
+    /// Reads from the store without delaying requests. A failure of the store stops the node.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> Option<T> {
+        let store = Arc::clone(&self.store);
+        let result = if self.has_threads {
+            tokio::task::spawn_blocking(move || read(&*store)).await.ok()?
+        } else {
+            read(&*store)
+        };
+        result.map_err(|error| self.fatal.store(&error)).ok()
+    }
+
+    pub(super) async fn commit(&self, write: WritePages) -> Option<()> {
+        self.replica.send(write).await.ok()?.then_some(())
+    }
+}
+
+pub(super) struct KeyWalk<'a> {
+    pub(super) deps: &'a WalkDeps,
+    pub(super) key: &'a Key,
+}
+
+impl WalkIo for KeyWalk<'_> {
+    async fn load(&self, pages: Vec<LinkedPage>) -> Option<Vec<Option<Vec<LinkedPage>>>> {
+        let key = self.key.clone();
+        let load = move |store: &dyn Store| {
+            let links = |(name, height): LinkedPage| {
+                Ok(store.page(&key, name)?.and_then(|page| match height {
+                    0 => Some(Vec::new()),
+                    _ => TreeNode::decode_page(&page).map(|node| node.pages()),
+                }))
+            };
+            pages.into_iter().map(links).collect()
+        };
+        self.deps.read(load).await
+    }
+
+    async fn list(&self, first: PageName) -> Option<Vec<(PageName, u32)>> {
+        let key = self.key.clone();
+        let list = move |store: &dyn Store| {
+            let mut names = Vec::new();
+            store.page_names(&key, first, &mut |name, size| {
+                names.push((name, u32::try_from(size).unwrap_or(u32::MAX)));
+                if names.len() < LISTED_MAX {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            })?;
+            Ok(names)
+        };
+        self.deps.read(list).await
+    }
+
+    async fn fetch(&self, names: Vec<PageName>) -> Option<FetchedPages> {
+        if self.deps.space.measure().headroom.is_short() {
+            return None;
+        }
+        let request = FetchPages { key: self.key.clone(), names, prefetch: false };
+        self.deps.fetch.send(request).await.ok()?
+    }
+
+    async fn write(&self, write: PageWrite) -> Option<()> {
+        if self.deps.space.measure().headroom == Headroom::Exhausted {
+            return None;
+        }
+        self.deps.commit(WritePages::Write(self.key.clone(), write)).await
+    }
+}
