@@ -43,4 +43,7 @@ pub mod value;
 pub use commands::{
     SortLookup, SortOptions, WeightedElement, keys_of_streams_at, may_amplify, sort_lookup,
 };
-pub use dispatch::exec::{WatchedKey, arguments as exec_arguments, refused as refused_in_exec};
+pub use dispatch::exec::{
+    WatchedKey, arguments as exec_arguments, group::arguments as group_arguments,
+    refused as refused_in_exec,
+};

@@ -9,6 +9,7 @@
 //!
 //! Every wait is cancel-safe, so a stopping node can interrupt any of them.
 
+mod key_group;
 mod output;
 pub(super) mod parser;
 pub(super) mod pipeline;

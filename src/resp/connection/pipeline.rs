@@ -1,20 +1,23 @@
 //! Pipelining: runs the commands of one connection concurrently, and replies in order.
 //!
-//! A command starts immediately unless the client could observe the reordering. A single-key
-//! command waits for earlier commands on its key. A task (`MGET`, `SCAN`, …) waits for all earlier
-//! commands, and all later commands wait for it. The command that must wait is deferred, and no
-//! further command is accepted until it starts.
+//! A command starts immediately unless the client could observe the reordering. A task (`MGET`,
+//! `SCAN`, …) waits for all earlier commands, and all later commands wait for it. The command that
+//! must wait is deferred, and no further command is accepted until it starts.
 //!
 //! Transactions are ordered like tasks, but consecutive ones are accepted while they wait. When the
 //! first of them is the oldest command, they start together as a group, which one batch can commit.
 //!
-//! Concurrent reads of one key could overtake each other, so a read also waits for an earlier read,
-//! but without holding up later commands. All waiting reads of a key then share one operation.
+//! A single-key command queues behind earlier commands on its key, without holding up later
+//! commands. Even reads do, because they could overtake each other. The queued commands of a key
+//! then share one operation: a [`KeyGroup`], or a [batch](read_batch) if they are all reads.
 //!
 //! Commands are not spawned: the connection polls their futures. It polls only the oldest, unless a
-//! deferred command or a queued read depends on a later one.
+//! deferred or queued command depends on a later one.
 
-use super::read_batch;
+use super::{
+    key_group::{GroupOutcome, KeyGroup},
+    read_batch,
+};
 use crate::resp::{
     commands::scripting,
     execute::{self, Executor},
@@ -58,6 +61,16 @@ struct Slot {
     record: Option<CallRecord>,
 }
 
+impl Slot {
+    /// Returns the command if it is queued on `key`.
+    fn queued_on(&self, key: &Key) -> Option<(&Command, &KeyOperation)> {
+        match &self.state {
+            SlotState::Queued { command, op } if op.key == *key => Some((command, op)),
+            _ => None,
+        }
+    }
+}
+
 enum SlotState {
     Done(Frame),
     Single {
@@ -65,7 +78,7 @@ enum SlotState {
         command: Command,
         op: KeyOperation,
     },
-    /// A read that waits for an earlier read of its key.
+    /// A command that waits for earlier commands on its key, or is part of a running [`KeyGroup`].
     Queued {
         command: Command,
         op: KeyOperation,
@@ -90,18 +103,16 @@ struct KeyOperation {
     shape: ReplyShape,
     read: bool,
     was_queued: bool,
+    /// False once the command has been part of a group that was not applied.
+    may_group: bool,
     size: usize,
 }
 
-/// The commands in flight on one key: reads, or one write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum KeyAccess {
-    /// The `running` reads share one operation, and the `queued` reads wait for its end.
-    Reads {
-        running: usize,
-        queued: usize,
-    },
-    Write,
+/// The commands in flight on one key. The `running` commands share one operation, and the `queued`
+/// commands wait for its end.
+struct KeyAccess {
+    running: usize,
+    queued: usize,
 }
 
 struct DeferredCommand {
@@ -115,9 +126,13 @@ pub(super) struct Pipeline {
     executor: Executor,
     slots: VecDeque<Slot>,
     keys: BTreeMap<Key, KeyAccess>,
+    /// The keys that have queued commands and no running one. They start in the connection's next
+    /// turn, so that the commands that it accepts first can join them.
+    ready: Vec<Key>,
+    key_groups: Vec<KeyGroup>,
     /// The total size of the values in flight, in bytes.
     bytes: usize,
-    /// The number of unfinished reads that were queued behind another read.
+    /// The number of unfinished commands that were queued behind another on their key.
     queued: usize,
     /// Whether a task is running. No other command may start then, except an immediate reply.
     runs_task: bool,
@@ -135,6 +150,8 @@ impl Pipeline {
             executor,
             slots: VecDeque::new(),
             keys: BTreeMap::new(),
+            ready: Vec::new(),
+            key_groups: Vec::new(),
             bytes: 0,
             queued: 0,
             runs_task: false,
@@ -186,14 +203,12 @@ impl Pipeline {
             Action::Reply(_) | Action::Close(_) | Action::Disconnect | Action::Transaction(_) => {
                 false
             }
-            Action::Single { key, command, .. } => {
+            Action::Single { key, .. } => {
+                // A traced command needs its own request, which must start before tracing ends.
+                let is_traced = self.executor.router.tracker.keep.get();
                 self.runs_task
                     || self.transactions > 0
-                    || match self.keys.get(key) {
-                        None => false,
-                        Some(KeyAccess::Reads { .. }) => !command.is_read(),
-                        Some(KeyAccess::Write) => true,
-                    }
+                    || (is_traced && self.keys.contains_key(key))
             }
             Action::Task(_) | Action::Wait(_) => {
                 self.runs_task || self.transactions > 0 || !self.keys.is_empty()
@@ -228,40 +243,91 @@ impl Pipeline {
     fn start_single(&mut self, key: Key, command: Command, shape: ReplyShape) -> SlotState {
         let (read, size) = (command.is_read(), command.size());
         self.bytes += size;
-        let op = KeyOperation { key, shape, read, was_queued: false, size };
+        let op = KeyOperation { key, shape, read, was_queued: false, may_group: true, size };
         match self.keys.entry(op.key.clone()) {
             Entry::Vacant(entry) => {
-                let reads = KeyAccess::Reads { running: 1, queued: 0 };
-                entry.insert(if read { reads } else { KeyAccess::Write });
+                entry.insert(KeyAccess { running: 1, queued: 0 });
                 let result = self.executor.router.start(op.key.clone(), command.clone());
                 SlotState::Single { result, command, op }
             }
-            // Because of `must_wait`, this is a read of a key that has only reads in flight.
             Entry::Occupied(mut access) => {
-                if let KeyAccess::Reads { queued, .. } = access.get_mut() {
-                    *queued += 1;
-                }
+                access.get_mut().queued += 1;
                 self.queued += 1;
                 SlotState::Queued { command, op: KeyOperation { was_queued: true, ..op } }
             }
         }
     }
 
+    /// Starts the next operation of a key that has queued commands and no running one.
     fn start_queued(&mut self, key: &Key) {
-        let (mut slots, mut commands) = (Vec::new(), Vec::new());
-        for slot in &mut self.slots {
-            if let SlotState::Queued { command, op } = &slot.state
-                && op.key == *key
-            {
-                commands.push((command.clone(), op.shape));
-                slots.push((op.clone(), slot));
+        let queued = self.slots.iter().filter_map(|slot| slot.queued_on(key));
+        let members = queued.clone().map_while(|(command, op)| op.may_group.then_some(command));
+        let running = if let Some(group) = KeyGroup::of(&self.executor, key, members) {
+            let count = group.count;
+            self.key_groups.push(group);
+            count
+        } else {
+            let reads = queued.map_while(|(it, op)| op.read.then(|| (it.clone(), op.shape)));
+            let reads: Vec<_> = reads.collect();
+            let count = reads.len().max(1);
+            let mut batch = read_batch::batch(&self.executor, key, reads);
+            let since = (Instant::now(), Duration::ZERO);
+            let slots = self.slots.iter_mut().filter(|slot| slot.queued_on(key).is_some());
+            for slot in slots.take(count) {
+                let SlotState::Queued { command, op } = &slot.state else { continue };
+                let op = op.clone();
+                slot.state = if let Some(work) = batch.next() {
+                    SlotState::Continued { work, op, since }
+                } else {
+                    let result = self.executor.router.start(key.clone(), command.clone());
+                    SlotState::Single { result, command: command.clone(), op }
+                };
+            }
+            count
+        };
+        if let Some(access) = self.keys.get_mut(key) {
+            *access = KeyAccess { running, queued: access.queued - running };
+        }
+    }
+
+    /// Starts the operations of the ready keys, and finishes the groups that have an outcome.
+    fn poll_queued(&mut self, cx: &mut Context<'_>) {
+        for key in std::mem::take(&mut self.ready) {
+            self.start_queued(&key);
+        }
+        for mut group in std::mem::take(&mut self.key_groups) {
+            match group.poll(cx) {
+                Poll::Ready(outcome) => self.finish_key_group(&group, outcome),
+                Poll::Pending => self.key_groups.push(group),
             }
         }
-        let since = (Instant::now(), Duration::ZERO);
-        let batch = read_batch::batch(&self.executor, key, commands);
-        for ((op, slot), work) in slots.into_iter().zip(batch) {
-            slot.state = SlotState::Continued { work, op, since };
+    }
+
+    /// Gives the commands of a group their replies, or queues them again to be sent separately.
+    fn finish_key_group(&mut self, group: &KeyGroup, mut outcome: GroupOutcome) {
+        let KeyGroup { key, count, since, .. } = group;
+        let (shared, took, mut unanswered) = (&self.executor.shared, since.elapsed(), 0);
+        let slots = self.slots.iter_mut().filter(|slot| slot.queued_on(key).is_some());
+        for (at, slot) in slots.take(*count).enumerate() {
+            let SlotState::Queued { command, op } = &mut slot.state else { continue };
+            let Some(frame) = outcome.take_reply(at, op.read) else {
+                op.may_group = false;
+                unanswered += 1;
+                continue;
+            };
+            let frame = op.shape.of(frame);
+            self.bytes -= op.size;
+            self.queued -= 1;
+            shared.stats.record_lookup(command, &frame);
+            if let Some(record) = slot.record.take() {
+                shared.record_call(record, took, &frame);
+            }
+            slot.state = SlotState::Done(frame);
         }
+        if let Some(access) = self.keys.get_mut(key) {
+            access.queued += unanswered;
+        }
+        self.end_running(key, *count);
     }
 
     /// Passes finished replies to `reply` in order, each with its command's protocol, until `reply`
@@ -273,6 +339,9 @@ impl Pipeline {
     ) -> Poll<()> {
         let mut changed = Poll::Pending;
         let mut has_space = true;
+        if self.queued > 0 {
+            self.poll_queued(cx);
+        }
         while has_space && let Some(frame) = self.poll_slot(0, cx) {
             changed = Poll::Ready(());
             if let Frame::Error(text) = &frame {
@@ -299,7 +368,7 @@ impl Pipeline {
                 }
             }
         }
-        changed
+        if self.ready.is_empty() { changed } else { Poll::Ready(()) }
     }
 
     /// Polls a slot. If its command has finished, releases its key and returns its reply.
@@ -390,7 +459,7 @@ impl Pipeline {
         Some(())
     }
 
-    /// Releases the key of a finished command, and starts the reads queued behind it.
+    /// Releases the key of a finished command.
     fn release_key(&mut self, op: &KeyOperation) {
         let KeyOperation { key, read, was_queued, size, .. } = op;
         self.bytes -= *size;
@@ -398,11 +467,16 @@ impl Pipeline {
         if !*read {
             self.executor.shared.wake_waiters(key);
         }
+        self.end_running(key, 1);
+    }
+
+    /// Notes that `count` commands on a key are no longer running.
+    fn end_running(&mut self, key: &Key, count: usize) {
         match self.keys.get_mut(key) {
-            Some(KeyAccess::Reads { running, .. }) if *running > 1 => *running -= 1,
-            Some(KeyAccess::Reads { running, queued }) if *queued > 0 => {
-                *running = std::mem::take(queued);
-                self.start_queued(key);
+            Some(access) if access.running > count => access.running -= count,
+            Some(access) if access.queued > 0 => {
+                access.running = 0;
+                self.ready.push(key.clone());
             }
             _ => {
                 self.keys.remove(key);

@@ -34,19 +34,15 @@ async fn commands_on_one_key_take_effect_in_order() {
         let state = &server.state;
         until(move || state.borrow().waiting.len() == count)
     };
-    // The second read of `a` waits for the first. The write waits for both, and holds up the rest.
-    waiting(2).await;
-    // The second read and then the write start, although `GET b` has not finished.
-    for _ in 0..2 {
-        server.state.borrow_mut().waiting.rotate_left(1);
-        server.state.borrow_mut().release(1);
-        waiting(2).await;
-    }
-    let kinds = |at: usize| server.state.borrow().waiting[at].command.name();
-    assert_eq!((kinds(0), kinds(1)), ("GET", "SET"));
-    server.state.borrow_mut().waiting.reverse();
+    // The later commands on `a` wait for the first, but do not hold up `GET c`.
+    waiting(3).await;
+    // They start as a group, although `GET b` has not finished.
+    server.state.borrow_mut().waiting.rotate_left(1);
     server.state.borrow_mut().release(1);
     waiting(3).await;
+    let kinds = |at: usize| server.state.borrow().waiting[at].command.name();
+    assert_eq!([0, 1, 2].map(kinds), ["GET", "GET", "EXEC|ALL"]);
+    server.state.borrow_mut().waiting.reverse();
     server.state.borrow_mut().release(3);
     for reply in ["$-1\r\n", "$-1\r\n", "$-1\r\n", "+OK\r\n", "$1\r\n1\r\n", "$-1\r\n"] {
         assert_eq!(client.reply().await, reply);

@@ -6,6 +6,7 @@ mod client_control;
 mod connection;
 mod databases;
 mod fake_node;
+mod key_groups;
 mod limits;
 mod notifications;
 mod observability;

@@ -313,6 +313,17 @@ impl Execution {
         written.map(|(key, slot)| (key, slot.now.is_some()))
     }
 
+    /// Marks the keys that have changed so far as overwritten, so that `WATCH` notices a change
+    /// even if a later command undoes it.
+    pub(crate) fn mark_changed_keys(&mut self) -> Result<(), Stop> {
+        if self.keys.values().any(|slot| slot.written && !slot.replaced) {
+            for (key, _) in self.changes()? {
+                self.keys.entry(key).and_modify(|slot| slot.replaced = true);
+            }
+        }
+        Ok(())
+    }
+
     /// Makes [`Execution::changes`] fail with `reason`, so an enclosing transaction has no effect.
     pub(crate) fn abort(&mut self, reason: Failure) -> Stop {
         Stop::Error(self.aborted.get_or_insert(reason).clone())

@@ -1,6 +1,7 @@
 //! `EXEC`: a client's `MULTI` block and watched keys, packed into one internal command.
 
 mod budget;
+pub(crate) mod group;
 
 use crate::{
     commands::{
@@ -76,7 +77,8 @@ pub fn arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> 
 type Parts = (Vec<WatchedKey>, Vec<Vec<Bytes>>);
 
 fn parts(args: &[Bytes]) -> Option<Parts> {
-    let count = usize::try_from(number::integer(args.get(1)?)?).ok()?;
+    let count = if group::is_group(args) { 0 } else { number::integer(args.get(1)?)? };
+    let count = usize::try_from(count).ok()?;
     let (watched, commands) = args.get(2..)?.split_at_checked(count.checked_mul(2)?)?;
     let (pairs, _) = watched.as_chunks::<2>();
     let watched = pairs.iter().map(WatchedKey::parse).collect::<Option<Vec<_>>>()?;
@@ -131,6 +133,9 @@ fn watch(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     const MALFORMED: Failure = Failure::Borrowed("ERR the transaction cannot be read");
     let (watched, commands) = parts(args).ok_or(MALFORMED)?;
+    if group::is_group(args) {
+        return group::execute(exec, &commands);
+    }
     for WatchedKey { database, key, version } in watched {
         let now = match database {
             Some(database) => exec.within(database, |exec| exec.version(&key))?,
