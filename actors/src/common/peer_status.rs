@@ -7,7 +7,7 @@
 
 use parking_lot::RwLock;
 use simpledynamo_protocol::{
-    message::status::{ClockOffset, Condition, Disk},
+    message::status::{ClockOffset, Condition, DATA_FORMAT, Disk},
     node::mismatch::{NodeLimits, PeerMismatch},
     ring::NodeId,
 };
@@ -46,6 +46,8 @@ pub struct PeerStatuses {
     any_full: Arc<AtomicBool>,
     /// The newest value format that every node can read.
     data_format: Arc<AtomicU32>,
+    /// Whether any peer's last report named an older format than this version's.
+    any_older: Arc<AtomicBool>,
 }
 
 impl PeerStatuses {
@@ -79,6 +81,12 @@ impl PeerStatuses {
     #[must_use]
     pub fn all_support(&self, data_format: u32) -> bool {
         self.data_format.load(Ordering::Relaxed) >= data_format
+    }
+
+    /// Whether every node reads this version's format, and none has been downgraded since.
+    #[must_use]
+    pub fn all_current(&self) -> bool {
+        self.all_support(DATA_FORMAT) && !self.any_older.load(Ordering::Relaxed)
     }
 
     pub fn allow(&self, data_format: u32) {
@@ -120,6 +128,8 @@ impl PeerStatuses {
         table.insert(peer, status);
         let full = table.values().any(|status| status.status.disk == Disk::Full);
         self.any_full.store(full, Ordering::Relaxed);
+        let older = table.values().any(|status| status.status.data_format < DATA_FORMAT);
+        self.any_older.store(older, Ordering::Relaxed);
         changed
     }
 }

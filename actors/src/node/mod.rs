@@ -334,6 +334,7 @@ pub(crate) async fn wire<N: Net>(
         recorder,
         pages,
         walks,
+        has_threads: mode == ShardMode::Threads,
     };
     let threads = workers.map(|workers| workers.run(&node.shard_parts(&store, &queue)));
     let has_shards = threads.is_some();
@@ -348,7 +349,7 @@ pub(crate) async fn wire<N: Net>(
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
     tasks.spawn_local(notifier.run());
-    tasks.spawn_local(node.walker(store.clone(), mode).run());
+    tasks.spawn_local(node.walker(store.clone()).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
     let writer = drive(writer, replica.clone())?;
     let recorder = node.recorder.clone();
@@ -407,6 +408,8 @@ struct Node {
     recorder: Recorder,
     pages: Arc<PageCache>,
     walks: PendingWalks,
+    /// False in a simulation.
+    has_threads: bool,
 }
 
 impl Node {
@@ -461,19 +464,28 @@ impl Node {
         let Settings { me, ring, request_timeout, deadline, .. } = self.settings.clone();
         let (clock, bridge) = (self.clock.clone(), self.bridge.sender());
         let (cache, walks) = (self.pages.clone(), self.walks.clone());
-        let deps =
-            PageServiceDeps { me, ring, request_timeout, deadline, clock, bridge, cache, walks };
+        let deps = PageServiceDeps {
+            me,
+            ring,
+            request_timeout,
+            deadline,
+            clock,
+            bridge,
+            cache,
+            walks,
+            has_threads: self.has_threads,
+        };
         PageService::new(deps, self.first_rpc(callers::PAGES))
     }
 
-    fn walker(&self, store: Arc<dyn Store>, mode: ShardMode) -> Walker {
+    fn walker(&self, store: Arc<dyn Store>) -> Walker {
         let deps = WalkDeps {
             store,
             replica: self.addresses.replica.clone(),
             fetch: self.addresses.pages.clone().recipient(),
             space: self.full_disks.own().clone(),
             fatal: self.fatal.clone(),
-            has_threads: mode == ShardMode::Threads,
+            has_threads: self.has_threads,
         };
         let chain_ring = self.has_chains().then(|| self.settings.ring.clone());
         let requests = (self.addresses.executors(), self.transactions(Initiator::Recovery));

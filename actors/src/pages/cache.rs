@@ -12,7 +12,6 @@ use quick_cache::{
     sync::{Cache, DefaultLifecycle},
 };
 use simpledynamo_protocol::{
-    message::status::FORMAT_PAGES,
     pages::{PageName, PageStore, Paging, TreeNode},
     record::{Key, Value},
 };
@@ -101,7 +100,7 @@ impl PageCache {
 
 impl PageStore for PageCache {
     fn paging(&self) -> Option<&'static Paging> {
-        self.peers.all_support(FORMAT_PAGES).then_some(self.paging)
+        self.peers.all_current().then_some(self.paging)
     }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {

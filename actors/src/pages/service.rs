@@ -26,12 +26,16 @@ use std::{
 };
 use tokio::{
     sync::oneshot,
+    task::spawn_blocking,
     time::{Instant, timeout},
 };
 
 /// The most pages that one request names, and the size at which its answer ends.
 const NAMES_MAX: usize = 512;
 const ANSWER_BYTES: usize = 512 * 1024;
+
+/// A request for more pages is answered on a blocking thread, because they may be on the disk.
+const INLINE_NAMES_MAX: usize = 4;
 
 /// No page is prefetched into an answer of this size.
 const PREFETCH_BYTES: usize = 64 * 1024;
@@ -45,6 +49,8 @@ pub struct PageServiceDeps {
     pub bridge: BridgeSender,
     pub cache: Arc<PageCache>,
     pub walks: PendingWalks,
+    /// Whether large requests are answered on a blocking thread. A simulation has no threads.
+    pub has_threads: bool,
 }
 
 pub struct PageService(Rc<PageFetcher>);
@@ -112,31 +118,29 @@ impl PageFetcher {
         self.waiting.borrow_mut().remove(&rpc);
         answer.ok()?.ok()
     }
+}
 
-    fn answer(&self, AskPages { rpc, mut key, names, prefetch }: AskPages) -> Pages {
-        key.cache_prefix();
-        let (mut pages, mut absent, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let requested = BTreeSet::from_iter(names.iter().copied());
-        let mut names: VecDeque<_> = names.into_iter().take(NAMES_MAX).collect();
-        while let Some(name) = names.pop_front() {
-            let is_requested = requested.contains(&name);
-            if bytes >= if is_requested { ANSWER_BYTES } else { PREFETCH_BYTES } {
-                break;
-            }
-            let Some(page) = self.deps.cache.encoded(&key, name) else {
-                absent.extend(is_requested.then_some(name));
-                continue;
-            };
-            bytes += page.len();
-            if prefetch && bytes < PREFETCH_BYTES && TreeNode::is_inner_page(&page) {
-                names.extend(
-                    TreeNode::decode_page(&page).iter().flat_map(|it| likely_next(name, it)),
-                );
-            }
-            pages.push((name, page));
+fn answer(cache: &PageCache, AskPages { rpc, mut key, names, prefetch }: AskPages) -> Pages {
+    key.cache_prefix();
+    let (mut pages, mut absent, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let requested = BTreeSet::from_iter(names.iter().copied());
+    let mut names: VecDeque<_> = names.into_iter().take(NAMES_MAX).collect();
+    while let Some(name) = names.pop_front() {
+        let is_requested = requested.contains(&name);
+        if bytes >= if is_requested { ANSWER_BYTES } else { PREFETCH_BYTES } {
+            break;
         }
-        Pages { rpc, pages, absent }
+        let Some(page) = cache.encoded(&key, name) else {
+            absent.extend(is_requested.then_some(name));
+            continue;
+        };
+        bytes += page.len();
+        if prefetch && bytes < PREFETCH_BYTES && TreeNode::is_inner_page(&page) {
+            names.extend(TreeNode::decode_page(&page).iter().flat_map(|it| likely_next(name, it)));
+        }
+        pages.push((name, page));
     }
+    Pages { rpc, pages, absent }
 }
 
 /// The children of a page that its reader probably needs and lacks: those that were written with
@@ -183,10 +187,21 @@ impl Handler<FromNode> for PageService {
     type Result = ();
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, _: &mut Context<Self>) {
-        let PageServiceDeps { clock, bridge, walks, .. } = &self.0.deps;
+        let PageServiceDeps { clock, bridge, cache, walks, has_threads, .. } = &self.0.deps;
         match message {
+            Message::AskPages(request)
+                if *has_threads && request.names.len() > INLINE_NAMES_MAX =>
+            {
+                let (cache, bridge) = (Arc::clone(cache), bridge.clone());
+                actix::spawn(async move {
+                    // `Err`: the node is stopping.
+                    if let Ok(pages) = spawn_blocking(move || answer(&cache, request)).await {
+                        bridge.send(from, &pages.into(), Cause::NONE);
+                    }
+                });
+            }
             Message::AskPages(request) => {
-                bridge.send(from, &self.0.answer(request).into(), Cause::NONE);
+                bridge.send(from, &answer(cache, request).into(), Cause::NONE);
             }
             Message::Pages(pages) => {
                 if let Some(reply) = self.0.waiting.borrow_mut().remove(&pages.rpc) {

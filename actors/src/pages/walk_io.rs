@@ -15,7 +15,7 @@ use simpledynamo_protocol::{
     },
     record::Key,
 };
-use std::{ops::ControlFlow, sync::Arc};
+use std::{cell::Cell, ops::ControlFlow, sync::Arc};
 
 /// The page names that one step lists.
 const LISTED_MAX: usize = 4_096;
@@ -53,6 +53,10 @@ impl WalkDeps {
 pub(super) struct KeyWalk<'a> {
     pub(super) deps: &'a WalkDeps,
     pub(super) key: &'a Key,
+    /// The walk fetches pages only while the disk's headroom is at least this.
+    pub(super) headroom_min: Headroom,
+    /// The bytes of the pages that the walk has stored.
+    pub(super) added: Cell<usize>,
 }
 
 impl WalkIo for KeyWalk<'_> {
@@ -88,7 +92,7 @@ impl WalkIo for KeyWalk<'_> {
     }
 
     async fn fetch(&self, names: Vec<PageName>) -> Option<FetchedPages> {
-        if self.deps.space.measure().headroom.is_short() {
+        if self.deps.space.measure().headroom > self.headroom_min {
             return None;
         }
         let request = FetchPages { key: self.key.clone(), names, prefetch: false };
@@ -98,6 +102,9 @@ impl WalkIo for KeyWalk<'_> {
     async fn write(&self, write: PageWrite) -> Option<()> {
         if self.deps.space.measure().headroom == Headroom::Exhausted {
             return None;
+        }
+        if let PageWrite::Add(pages) = &write {
+            self.added.update(|sum| sum + pages.iter().map(|(_, page)| page.len()).sum::<usize>());
         }
         self.deps.commit(WritePages::Write(self.key.clone(), write)).await
     }

@@ -15,16 +15,17 @@ use actix::Recipient;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_protocol::{
     command::{Command, Reply, TxnReply, TxnStep},
+    node::headroom::Headroom,
     pages::{
         PageName, PageStamp,
-        schedule::GARBAGE_DELAY,
+        schedule::{GARBAGE_DELAY, WalkKind},
         walk::{self, WalkIo, WalkRoots},
     },
     record::{Datum, Key, Record, stamp_of},
     ring::Ring,
 };
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
     time::Duration,
@@ -47,6 +48,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// How often a new tail checks whether it may go by its own record.
 const JOINING_CHECK_EVERY: Duration = Duration::from_millis(10);
+
+/// How often, and after which pause, a chosen record is read again that is older than the own one.
+const REREADS: (u32, Duration) = (4, Duration::from_millis(50));
 
 /// The keys that one step of a scan lists.
 const SCANNED_MAX: usize = 1_024;
@@ -102,7 +106,8 @@ impl Walker {
             {
                 let mut schedule = self.walks.schedule();
                 if scans.is_empty() {
-                    scans.extend(schedule.scan_position().map(|from| self.scan(from)));
+                    scans
+                        .extend(schedule.scan_position().map(|(kind, from)| self.scan(kind, from)));
                 }
                 while copies.len() < COPIES_MAX
                     && let Some(key) = schedule.next_incomplete(&last_copied, &copying)
@@ -131,7 +136,7 @@ impl Walker {
     }
 
     /// Adds the next keys of the store's index to the schedule.
-    async fn scan(&self, from: u64) -> Option<()> {
+    async fn scan(&self, kind: WalkKind, from: u64) -> Option<()> {
         self.deps.commit(WritePages::Flush).await?;
         let listed = self.deps.read(move |store| {
             let (mut keys, mut next) = (Vec::<Key>::new(), None);
@@ -147,7 +152,7 @@ impl Walker {
             Ok((keys, next))
         });
         let (keys, next) = listed.await?;
-        self.walks.schedule().scanned(&keys, next);
+        self.walks.schedule().scanned(kind, &keys, next);
         Some(())
     }
 
@@ -179,23 +184,28 @@ impl Walker {
     /// Like [`Walker::chosen`]. A chain's new tail answers no reads until it has its pages, but its
     /// own records are the chosen ones.
     async fn chosen_or_own(&self, key: &Key) -> Option<Option<(PageStamp, Datum)>> {
-        let Some(range) = self.chain_ring.as_ref().map(|ring| ring.range_of_key(key)) else {
-            return self.chosen(key).await;
-        };
         let own = async {
-            while !self.walks.is_joining(range) {
-                sleep(JOINING_CHECK_EVERY).await;
-            }
+            self.joining(key).await;
             let own = self.own(key).await?.map(|record| (record.stamp.into(), record.datum));
-            self.walks.is_joining(range).then_some(own)
+            self.is_joining(key).then_some(own)
         };
-        if self.walks.is_joining(range) {
+        if self.is_joining(key) {
             return own.await;
         }
         tokio::select! {
             biased;
             chosen = self.chosen(key) => chosen,
             own = own => own,
+        }
+    }
+
+    /// Waits until this node is the new tail of the key's chain, which never happens with quorums.
+    async fn joining(&self, key: &Key) {
+        if self.chain_ring.is_none() {
+            return std::future::pending().await;
+        }
+        while !self.is_joining(key) {
+            sleep(JOINING_CHECK_EVERY).await;
         }
     }
 
@@ -206,27 +216,33 @@ impl Walker {
         key
     }
 
+    fn is_joining(&self, key: &Key) -> bool {
+        self.chain_ring.as_ref().is_some_and(|ring| self.walks.is_joining(ring.range_of_key(key)))
+    }
+
     async fn try_copy(&self, key: &Key) -> Option<()> {
-        let (io, mut absent) = (KeyWalk { deps: &self.deps, key }, BTreeSet::<PageName>::new());
+        let mut absent = BTreeSet::new();
         loop {
             let began = self.walks.schedule().barrier();
             let Some((stamp, datum)) = self.chosen_or_own(key).await? else {
                 self.walks.schedule().completed(key, began, None);
                 return Some(());
             };
-            let (roots, verified) =
-                (WalkRoots::new(stamp, &datum), self.verified.borrow().get(key).copied());
-            let report = walk::copy_missing(&io, &roots, verified).await?;
+            // The reads of a range wait for its new tail, which therefore uses its disk's reserve.
+            let headroom_min = if self.is_joining(key) { Headroom::Low } else { Headroom::Scarce };
+            let io = KeyWalk { deps: &self.deps, key, headroom_min, added: Cell::default() };
+            let roots = WalkRoots::new(stamp, &datum);
+            let verified = self.verified.borrow().get(key).copied();
+            let report = walk::copy_missing(&io, &roots, verified).await;
+            self.walks.schedule().copied(key, stamp, io.added.get(), datum.stored_bytes());
             // The root may be outdated. A page is lost only if a later root still links to it.
-            if !report.absent.is_subset(&absent) {
-                absent = report.absent;
+            let absent_before = std::mem::replace(&mut absent, report?.absent);
+            if !absent.is_subset(&absent_before) {
                 continue;
             }
-            if !report.absent.is_empty() {
-                let lost = report.absent.len();
-                self.losses.warn(|| {
-                    format!("pages of key {key} that are lost at all its replicas: {lost}")
-                });
+            if !absent.is_empty() {
+                let lost = absent.len();
+                self.losses.warn(|| format!("pages of key {key} lost at all its replicas: {lost}"));
             } else if roots.reservation.is_none() && !roots.links.is_empty() {
                 let mut verified = self.verified.borrow_mut();
                 if verified.len() >= VERIFIED_MAX {
@@ -235,13 +251,20 @@ impl Walker {
                 verified.insert(key.clone(), stamp);
             }
             let is_repeated = self.walks.schedule().completed(key, began, roots.reservation);
-            if let (true, Some(txn), Datum::Locked(locked)) =
-                (is_repeated, roots.reservation, &datum)
-            {
-                self.transactions.recover(key, locked, txn).await;
+            let (Some(txn), Datum::Locked(locked)) = (roots.reservation, &datum) else {
+                return Some(());
+            };
+            if self.is_joining(key) {
+                self.execute(key, TxnStep::Finish { txn, committed: false }.into()).await?;
+                continue;
             }
-            // A key with a reservation stays due, so it is walked again after a pause.
-            return roots.reservation.is_none().then_some(());
+            if is_repeated {
+                // The recovery waits for a live transaction, and a join must not wait for that.
+                let recovery = self.transactions.recover(key, locked, txn);
+                tokio::select! { biased; () = recovery => {}, () = self.joining(key) => {} }
+            }
+            // A key with a reservation stays due, and is walked again after a pause.
+            return None;
         }
     }
 
@@ -253,13 +276,30 @@ impl Walker {
         key
     }
 
+    /// Reads the chosen record, and tells whether it includes the writes that have made the key due.
+    /// Those may still be in flight.
+    async fn chosen_since_due(&self, key: &Key) -> Option<(Option<(PageStamp, Datum)>, bool)> {
+        let _permit = self.reads.acquire().await.ok()?;
+        let own = self.own(key).await?.map(|own| PageStamp::from(own.stamp));
+        let (mut rereads, pause) = REREADS;
+        loop {
+            let chosen = self.chosen(key).await?;
+            let is_current = chosen.as_ref().map(|(stamp, _)| *stamp) >= own;
+            if is_current || rereads == 0 {
+                return Some((chosen, is_current));
+            }
+            rereads -= 1;
+            sleep(pause).await;
+        }
+    }
+
     /// Returns `None` if the key must be walked again.
     async fn try_collect(&self, key: &Key) -> Option<()> {
-        let io = KeyWalk { deps: &self.deps, key };
-        let permit = self.reads.acquire().await.ok()?;
-        let Some((stamp, datum)) = self.chosen(key).await? else {
-            let own = self.own(key).await?;
-            if io.list(PageName::default()).await?.is_empty() && own.is_none() {
+        let (headroom_min, added) = (Headroom::Exhausted, Cell::default());
+        let io = KeyWalk { deps: &self.deps, key, headroom_min, added };
+        let (chosen, is_current) = self.chosen_since_due(key).await?;
+        let Some((stamp, datum)) = chosen else {
+            if is_current && io.list(PageName::default()).await?.is_empty() {
                 return self.deps.commit(WritePages::Unlist(key.clone(), None)).await;
             }
             // The key's first write may be on its way. A tombstone supersedes it, or it is chosen.
@@ -267,9 +307,8 @@ impl Walker {
             return None;
         };
         let (roots, read_at) = (WalkRoots::new(stamp, &datum), self.clock.mono());
-        let is_plain = |datum: &Datum| datum.roots().is_empty() && datum.reservation().is_none();
-        let is_chosen_plain = is_plain(&datum);
-        drop((permit, datum));
+        let is_paged = datum.may_have_pages();
+        drop(datum);
         sleep(GARBAGE_DELAY).await;
         while self.walks.schedule().is_pinned(self.clock.mono(), key, read_at) {
             sleep(GARBAGE_DELAY / 10).await;
@@ -281,16 +320,14 @@ impl Walker {
         let report = walk::collect_garbage(&io, &roots).await?;
         self.deps.space.note_deleted(report.removed_bytes);
         let is_settled = |own: &Record| {
-            own.pages.is_none() || (PageStamp::from(own.stamp) <= stamp && is_plain(&own.datum))
+            own.pages.is_none()
+                || (PageStamp::from(own.stamp) <= stamp && !own.datum.may_have_pages())
         };
-        if is_complete
-            && is_chosen_plain
-            && !report.has_pages
-            && own.as_ref().is_none_or(is_settled)
-        {
+        if is_complete && !is_paged && !report.has_pages && own.as_ref().is_none_or(is_settled) {
             self.verified.borrow_mut().remove(key);
             self.deps.commit(WritePages::Unlist(key.clone(), stamp_of(own.as_ref()))).await?;
         }
-        (is_complete && !report.has_draft).then_some(())
+        let is_final = is_complete || (is_paged && !report.is_partial);
+        (is_current && is_final && !report.has_draft).then_some(())
     }
 }

@@ -185,6 +185,7 @@ impl AntiEntropy {
         let short = self.deps.space.measure().headroom.is_short();
         if std::mem::replace(&mut self.short, short) != short {
             self.catch_up.set_disk_full(short);
+            self.deps.walks.schedule().set_disk_full(short);
             self.mark_out_of_sync(true);
         }
     }

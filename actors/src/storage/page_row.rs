@@ -90,3 +90,97 @@ pub(super) fn decode_name(row_key: &[u8]) -> Result<(KeyAddress, PageName), Dama
     };
     decode().ok_or("not the name of a page")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::row;
+    use proptest::prelude::*;
+    use simpledynamo_data::value::{
+        page::{ChildLink, ChildNode, Element},
+        root::PagedRoot,
+    };
+    use simpledynamo_protocol::{
+        codec::Encoded,
+        pages::TreeNode,
+        record::{
+            CollectionType, Datum, Record, RecordPages,
+            ballot::{Ballot, Stamp},
+            dedup::DedupTable,
+        },
+        ring::NodeId,
+    };
+    use std::sync::Arc;
+
+    const STAMP: Stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5554) }, version: 9 };
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// A list of one element, in one page.
+    fn record() -> Record {
+        let leaf = TreeNode::leaf(vec![Element { key: "".into(), value: "v".into() }]);
+        let (bytes, separator) = (leaf.bytes(), b"".as_slice().into());
+        let link =
+            ChildLink { count: 1, bytes, separator, child: ChildNode::Unsealed(leaf.into()) };
+        let trees = vec![Arc::new(TreeNode::inner(1, vec![link]))];
+        let root = Arc::new(PagedRoot { header: "".into(), trees, copied_from: None });
+        let mut datum = Datum::Paged { kind: CollectionType::List, root, expires_at: None };
+        let pages =
+            RecordPages { previous: Stamp { version: 8, ..STAMP }, new: datum.seal(STAMP.into()) };
+        Record { stamp: STAMP, datum, dedup: DedupTable::default(), pages: Some(pages.into()) }
+    }
+
+    #[test]
+    fn a_paged_record_has_golden_bytes_on_the_wire() {
+        let mut bytes = Vec::new();
+        record().put(&mut bytes);
+        assert_eq!(
+            hex(&bytes),
+            "03b22b097f03b22b080103b22b090005000100017604000d000101010103000003b22b09000000"
+        );
+        assert_eq!(postcard::to_allocvec(&record()).unwrap(), bytes);
+        assert_eq!(postcard::from_bytes(&bytes), Ok(record()));
+        assert_eq!(Record::take(&mut bytes.as_slice()), Some(record()));
+    }
+
+    #[test]
+    fn the_rows_of_a_paged_key_have_golden_bytes() {
+        let (key, record) = (Key::from("k"), record());
+        let (address, (name, page)) = (KeyAddress::of(&key), &record.new_pages()[0]);
+        let (index_key, page_key) = (address.index_key(), address.page_key(*name));
+        let rows = [
+            row::encode(&row::row_key(&key), &key, &record).unwrap(),
+            encode_index(&index_key, &key),
+            index_key,
+            encode_page(&page_key, page),
+            page_key,
+        ];
+        assert_eq!(
+            rows.map(|bytes| hex(&bytes)),
+            [
+                "01d53b766203b22b097f03b22b080103b22b09000004000d000101010103000003b22b09000000",
+                "067a807e3f6b",
+                "0213fbd79c3d390e5d8254c329a92850f6d539dd376f4816ee",
+                "079e345df90001000176",
+                "0313fbd79c3d390e5d8254c329a92850f6d539dd376f4816ee\
+                 0000000000000003000015b200000000000000090000000000000000"
+            ]
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_rows_never_panic_and_names_survive_a_round_trip(
+            row_key in proptest::collection::vec(any::<u8>(), 50..56),
+            value: Vec<u8>,
+        ) {
+            let value = seal(&row_key, value);
+            let _ = (decode_index(&row_key, &value), decode_page(&row_key, &value));
+            if let Ok((address, name)) = decode_name(&row_key) {
+                prop_assert_eq!(&address.page_key(name)[1..], &row_key[1..]);
+            }
+        }
+    }
+}

@@ -10,6 +10,7 @@ mod driver;
 mod lease_manager;
 mod pages;
 mod queue;
+mod reservations;
 mod single_key;
 #[cfg(test)]
 mod tests;
@@ -213,9 +214,8 @@ impl Transactions {
         let is_open = locked.intents.iter().any(|intent| intent.txn == txn && !intent.finished);
         if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {
             let driver = self.0.driver(false, self.0.deps.deadline);
-            // A live transaction that keeps a reservation for long holds a lease.
-            if txn.is_reservation() {
-                driver.wait_for_lease(std::slice::from_ref(key)).await;
+            if txn.is_reservation() && self.is_reservation_alive(key).await {
+                return;
             }
             transaction::recover(&driver, key, locked, txn).await;
         }

@@ -42,7 +42,7 @@ fn position(key: &[u8]) -> u64 {
     Position::of(key).prefix()
 }
 
-fn every_store(test: fn(&dyn Store)) {
+pub(super) fn every_store(test: fn(&dyn Store)) {
     test(&VolatileStore::new());
     let dir = tempfile::tempdir().unwrap();
     test(&EngineStore::open(&dir.path().join("store")).unwrap());

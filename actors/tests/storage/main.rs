@@ -6,5 +6,6 @@ mod conformance;
 mod damage;
 mod durable;
 mod identity;
+mod pages;
 mod restore;
 mod volatile;

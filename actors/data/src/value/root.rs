@@ -107,6 +107,13 @@ impl Datum {
         }
     }
 
+    /// Whether the key has a root, or a reservation, which may have a draft.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_have_pages(&self) -> bool {
+        !self.roots().is_empty() || self.reservation().is_some()
+    }
+
     /// Turns the unsealed nodes below all [roots](Datum::roots) into pages, and returns them,
     /// children first. A key must never be sealed twice with one stamp.
     #[doc(hidden)]

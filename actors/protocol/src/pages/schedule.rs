@@ -7,7 +7,7 @@
 //! event gets a number. A [`Barrier`] is passed once the events up to its number are resolved, so
 //! later writes cannot prolong the wait for it.
 
-use super::Paging;
+use super::{PageStamp, Paging};
 use crate::{
     record::{Key, Record},
     time::Time,
@@ -45,10 +45,26 @@ struct Incomplete {
     reserved: Option<(TxnId, Barrier)>,
 }
 
+/// The set that a scan fills.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalkKind {
+    Copy,
+    Collect,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct IndexScan {
-    event: u64,
-    position: u64,
+    /// The event that caused the running scan, and the ring position that it has reached.
+    running: Option<(u64, u64)>,
+    /// The event that has made another scan necessary.
+    requested: Option<u64>,
+}
+
+impl IndexScan {
+    fn position(&mut self, keys: usize) -> Option<u64> {
+        self.running = self.running.or_else(|| Some((self.requested.take()?, 0)));
+        self.running.filter(|_| keys < KEYS_MAX / 2).map(|(_, position)| position)
+    }
 }
 
 #[derive(Debug)]
@@ -57,9 +73,9 @@ pub struct WalkSchedule {
     events: u64,
     incomplete: BTreeMap<Key, Incomplete>,
     garbage: BTreeSet<Key>,
-    scan: Option<IndexScan>,
-    /// The event that made another scan necessary.
-    overflow: Option<u64>,
+    incomplete_scan: IndexScan,
+    garbage_scan: IndexScan,
+    is_disk_full: bool,
     /// When each pin ends, by its key and the time when its root was read.
     pins: BTreeMap<(Key, u64), Time>,
 }
@@ -69,8 +85,23 @@ impl WalkSchedule {
     #[must_use]
     pub fn new(paging: &'static Paging, has_pages: bool) -> WalkSchedule {
         let (incomplete, garbage, pins) = Default::default();
-        let overflow = has_pages.then_some(0);
-        WalkSchedule { paging, events: 0, incomplete, garbage, scan: None, overflow, pins }
+        let scan = IndexScan { running: None, requested: has_pages.then_some(0) };
+        let (incomplete_scan, garbage_scan, is_disk_full) = (scan, scan, false);
+        WalkSchedule {
+            paging,
+            events: 0,
+            incomplete,
+            garbage,
+            incomplete_scan,
+            garbage_scan,
+            is_disk_full,
+            pins,
+        }
+    }
+
+    /// While the disk is nearly full, all garbage is due at once.
+    pub fn set_disk_full(&mut self, is_disk_full: bool) {
+        self.is_disk_full = is_disk_full;
     }
 
     /// Notes that the replica replaces the record `old` by `new`. Returns whether a walk is due.
@@ -89,12 +120,9 @@ impl WalkSchedule {
         has_gap || has_garbage
     }
 
-    /// Whether a write makes garbage collection due. That should happen whenever the garbage has
-    /// reached half the size of the tree. Counting would need memory for each key, so each write
-    /// decides by a pseudorandom number, in proportion to the garbage that it leaves.
     fn leaves_garbage(&self, key: &Key, old: Option<&Record>, new: &Record, has_gap: bool) -> bool {
         let Some(root) = new.datum.root() else { return true };
-        let (mut written, garbage_min) = (new.new_page_bytes(), 4 * self.paging.packed_bytes);
+        let mut written = new.new_page_bytes();
         if has_gap {
             let before = old.map_or(0, |old| old.stamp.version);
             let missed = usize::try_from(new.stamp.version.abs_diff(before)).unwrap_or(usize::MAX);
@@ -102,9 +130,24 @@ impl WalkSchedule {
         }
         let before = old.map_or(0, |old| old.datum.stored_bytes());
         let garbage = written.saturating_add(before).saturating_sub(root.bytes());
-        let mut seed = key.prefix() ^ new.stamp.version ^ new.stamp.ballot.round.rotate_left(32);
-        let threshold = (root.bytes() / 2).max(garbage_min);
+        self.is_due(key, new.stamp.into(), garbage, root.bytes())
+    }
+
+    /// Whether `garbage` more bytes make garbage collection due. That should happen whenever the
+    /// garbage has reached half the size of the tree. Counting would need memory for each key, so a
+    /// pseudorandom number decides, in proportion to the new garbage.
+    fn is_due(&self, key: &Key, stamp: PageStamp, garbage: usize, tree_bytes: usize) -> bool {
+        let garbage_min = 4 * self.paging.packed_bytes;
+        let threshold = if self.is_disk_full { 1 } else { (tree_bytes / 2).max(garbage_min) };
+        let mut seed = key.prefix() ^ stamp.version ^ stamp.round.rotate_left(32);
         garbage_min == 0 || splitmix::next(&mut seed) % (threshold as u64) < garbage as u64
+    }
+
+    /// Notes that a walk has stored `bytes` of pages, which a newer record may have dropped.
+    pub fn copied(&mut self, key: &Key, stamp: PageStamp, bytes: usize, tree_bytes: usize) {
+        if bytes > 0 && self.is_due(key, stamp, bytes, tree_bytes) {
+            self.add_garbage(key);
+        }
     }
 
     pub fn add_incomplete(&mut self, key: &Key) {
@@ -114,7 +157,7 @@ impl WalkSchedule {
 
     fn add_event(&mut self, key: &Key, event: u64) {
         if self.incomplete.len() >= KEYS_MAX && !self.incomplete.contains_key(key) {
-            self.overflow.get_or_insert(event);
+            self.incomplete_scan.requested.get_or_insert(event);
             return;
         }
         let new = Incomplete { oldest: event, newest: 0, reserved: None };
@@ -126,28 +169,27 @@ impl WalkSchedule {
         if self.garbage.len() < KEYS_MAX {
             self.garbage.insert(key.clone());
         } else {
-            self.overflow.get_or_insert(self.events + 1);
+            self.garbage_scan.requested = Some(0);
         }
     }
 
-    /// The ring position from which the index must be listed next, if the schedule has space.
-    pub fn scan_position(&mut self) -> Option<u64> {
-        if self.scan.is_none() {
-            self.scan = self.overflow.take().map(|event| IndexScan { event, position: 0 });
-        }
-        let has_space = self.incomplete.len() < KEYS_MAX / 2;
-        self.scan.filter(|_| has_space).map(|scan| scan.position)
+    /// The ring position from which the index must be listed next, for a set that has space.
+    pub fn scan_position(&mut self) -> Option<(WalkKind, u64)> {
+        let copy = self.incomplete_scan.position(self.incomplete.len());
+        let collect = self.garbage_scan.position(self.garbage.len());
+        copy.map(|from| (WalkKind::Copy, from)).or(collect.map(|from| (WalkKind::Collect, from)))
     }
 
-    /// Adds the keys that the scan has listed. `next` is `None` at the end of the index.
-    pub fn scanned(&mut self, keys: &[Key], next: Option<u64>) {
-        let Some(scan) = self.scan else { return };
-        for key in keys {
+    /// Adds the keys that a scan has listed. `next` is `None` at the end of the index.
+    pub fn scanned(&mut self, kind: WalkKind, keys: &[Key], next: Option<u64>) {
+        if kind == WalkKind::Collect {
+            keys.iter().for_each(|key| self.add_garbage(key));
+            self.garbage_scan.running = next.map(|position| (0, position));
+        } else if let Some((event, _)) = self.incomplete_scan.running {
             self.events += 1;
-            self.add_event(key, scan.event);
-            self.add_garbage(key);
+            keys.iter().for_each(|key| self.add_event(key, event));
+            self.incomplete_scan.running = next.map(|position| (event, position));
         }
-        self.scan = next.map(|position| IndexScan { position, ..scan });
     }
 
     #[must_use]
@@ -157,7 +199,8 @@ impl WalkSchedule {
 
     /// Whether the selected keys have all pages that they lacked when the barrier was taken.
     pub fn has_passed(&self, Barrier(event): Barrier, select: impl Fn(&Key) -> bool) -> bool {
-        let mut scans = self.scan.map(|scan| scan.event).into_iter().chain(self.overflow);
+        let IndexScan { running, requested } = self.incomplete_scan;
+        let mut scans = running.map(|(cause, _)| cause).into_iter().chain(requested);
         scans.all(|scan| scan > event)
             && !self.incomplete.iter().any(|(key, entry)| entry.oldest <= event && select(key))
     }

@@ -94,10 +94,8 @@ pub async fn copy_missing(
             }
         }
         while !missing.is_empty() {
-            let FetchedPages { mut pages, absent } =
-                io.fetch(missing.iter().copied().collect()).await?;
-            pages.retain(|(name, _)| missing.remove(name));
-            report.absent.extend(absent.into_iter().filter(|name| missing.remove(name)));
+            let FetchedPages { pages, absent } = fetch_some(io, &mut missing).await?;
+            report.absent.extend(absent);
             for (_, page) in &pages {
                 stack.extend(TreeNode::decode_page(page)?.pages().into_iter().filter(is_new));
             }
@@ -108,6 +106,14 @@ pub async fn copy_missing(
     Some(report)
 }
 
+/// Fetches some of the `missing` pages, and removes those from the set that the result covers.
+async fn fetch_some(io: &impl WalkIo, missing: &mut BTreeSet<PageName>) -> Option<FetchedPages> {
+    let mut fetched = io.fetch(missing.iter().copied().collect()).await?;
+    fetched.pages.retain(|(name, _)| missing.remove(name));
+    fetched.absent.retain(|name| missing.remove(name));
+    Some(fetched)
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GarbageReport {
     pub removed: u64,
@@ -116,6 +122,8 @@ pub struct GarbageReport {
     pub has_pages: bool,
     /// Whether unlinked pages were kept, because they may belong to a draft.
     pub has_draft: bool,
+    /// Whether pages were kept because no replica has an inner page that may link to them.
+    pub is_partial: bool,
 }
 
 /// Removes the local pages that neither `roots` nor any later chosen record links to.
@@ -133,7 +141,7 @@ pub async fn collect_garbage(io: &impl WalkIo, roots: &WalkRoots) -> Option<Garb
             names.extend(listed.iter().take(old).map(|(name, _)| *name));
             sizes.extend(listed.iter().take(old).map(|(_, size)| *size));
         }
-        let marks = mark(io, roots, &names).await?;
+        let marks = mark(io, roots, &names, &mut report).await?;
         let mut garbage = Vec::new();
         for ((name, size), is_marked) in names.into_iter().zip(sizes).zip(marks) {
             let is_draft = !is_marked && name.is_draft() && roots.reservation.is_some();
@@ -157,11 +165,16 @@ pub async fn collect_garbage(io: &impl WalkIo, roots: &WalkRoots) -> Option<Garb
 }
 
 /// Tells for each of the sorted `names` whether `roots` may link to it.
-async fn mark(io: &impl WalkIo, roots: &WalkRoots, names: &[PageName]) -> Option<Vec<bool>> {
+async fn mark(
+    io: &impl WalkIo,
+    roots: &WalkRoots,
+    names: &[PageName],
+    report: &mut GarbageReport,
+) -> Option<Vec<bool>> {
     let mut marks = vec![false; names.len()];
     let (mut stack, mut links) = (Vec::new(), roots.links.clone());
-    // All descendants of a page have smaller names, so a missing page may link to any of those.
-    let mut largest_missing = None;
+    // All descendants of a page have smaller names, so an absent page may link to any of those.
+    let mut largest_absent = None;
     loop {
         for (name, height) in links.drain(..) {
             if let Some(mark) = names.binary_search(&name).ok().and_then(|at| marks.get_mut(at)) {
@@ -175,14 +188,24 @@ async fn mark(io: &impl WalkIo, roots: &WalkRoots, names: &[PageName]) -> Option
             break;
         }
         let step = stack.split_off(stack.len().saturating_sub(STEP_PAGES));
+        let mut missing = BTreeSet::new();
         for ((name, _), children) in step.iter().zip(io.load(step.clone()).await?) {
             match children {
                 Some(children) => links.extend(children),
-                None => largest_missing = largest_missing.max(Some(*name)),
+                None => drop(missing.insert(*name)),
+            }
+        }
+        // These pages are not stored, so a replica with a nearly full disk can free space, too.
+        while !missing.is_empty() {
+            let FetchedPages { pages, absent } = fetch_some(io, &mut missing).await?;
+            largest_absent = largest_absent.max(absent.into_iter().max());
+            for (_, page) in &pages {
+                links.extend(TreeNode::decode_page(page)?.pages());
             }
         }
     }
-    let unknown = names.partition_point(|name| Some(*name) < largest_missing);
+    report.is_partial |= largest_absent.is_some();
+    let unknown = names.partition_point(|name| Some(*name) < largest_absent);
     marks.iter_mut().take(unknown).for_each(|mark| *mark = true);
     Some(marks)
 }

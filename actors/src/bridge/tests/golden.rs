@@ -11,6 +11,7 @@ use simpledynamo_protocol::{
         status::{AskCondition, Condition, Disk},
         *,
     },
+    pages::PageName,
     record::{
         Datum, Key, Record,
         ballot::{Ballot, Stamp},
@@ -27,6 +28,7 @@ pub(super) fn examples() -> Vec<Message> {
     let ballot = Ballot { round: 3, node: NodeId(5554) };
     let stamp = Stamp { ballot, version: 9 };
     let range = RangeId(4);
+    let page = PageName { stamp: stamp.into(), number: 1 };
     let mut dedup = DedupTable::default();
     dedup.record(op, 299, &Reply::Int(-1));
     let datum = Datum::Live { value: "v".into(), expires_at: Some(1_000) };
@@ -81,6 +83,9 @@ pub(super) fn examples() -> Vec<Message> {
         AskLease { rpc, keys: vec![1, u64::MAX] }.into(),
         LeaseState { rpc, granted: true }.into(),
         EndLease { rpc }.into(),
+        AskPages { rpc, key: key.clone(), names: vec![page], prefetch: true }.into(),
+        Pages { rpc, pages: vec![(page, "p".into())], absent: vec![page] }.into(),
+        PinPages { key: key.clone(), age: 2_000 }.into(),
     ];
     all.extend(chain_examples(range, rpc, (key, record), answer));
     all
@@ -177,6 +182,9 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (28, "AskLease", "160000001c007858b4c20207ac020201ffffffffffffffffff01"),
     (29, "LeaseState", "0b0000001d006f56eb3c0207ac0201"),
     (30, "EndLease", "0a0000001e0093d78e8e0207ac02"),
+    (31, "AskPages", "130000001f00cf1440570207ac02016b0103b22b090101"),
+    (32, "Pages", "180000002000669a200a0207ac020103b22b090101700103b22b0901"),
+    (33, "PinPages", "0a000000210006b5e1d5016bd00f"),
     (40, "ConfigRound", "0d0000002800c5f0702c0400016b03b22b"),
     (
         41,

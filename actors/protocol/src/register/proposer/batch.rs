@@ -124,6 +124,11 @@ impl StateBuilder {
         self.writes > 0
     }
 
+    /// Whether the state has a root, or a reservation that may have a draft.
+    pub(crate) fn has_pages(&self) -> bool {
+        self.datum.as_ref().is_some_and(Datum::may_have_pages)
+    }
+
     /// Whether a further request must wait for the next record.
     pub(crate) fn is_full(&self, pages: &PageAccess) -> bool {
         let (requests, bytes) = self.load;
@@ -146,15 +151,10 @@ impl StateBuilder {
         let mut record = Record::new(stamp, datum, DedupTable::from(&self.dedup));
         // Until a record without pages is chosen, a replica that gets only the newest record must
         // be able to tell from it that the key has pages.
-        let has_roots = |datum: &Datum| !datum.roots().is_empty();
-        let may_have_pages = |base: &Record| {
-            base.pages.is_some()
-                && (!is_chosen || has_roots(&base.datum) || base.datum.reservation().is_some())
-        };
-        if has_roots(&record.datum)
-            || !self.draft_pages.is_empty()
-            || base.is_some_and(may_have_pages)
-        {
+        let had_pages =
+            |base: &Record| base.pages.is_some() && (!is_chosen || base.datum.may_have_pages());
+        let has_pages = !record.datum.roots().is_empty() || !self.draft_pages.is_empty();
+        if has_pages || base.is_some_and(had_pages) {
             let mut new = record.datum.seal(stamp.into());
             pages.cache(key, &new);
             new.extend(self.draft_pages);

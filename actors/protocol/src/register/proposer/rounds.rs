@@ -137,21 +137,20 @@ impl Proposer {
     /// another coordinator may have taken over the key.
     pub(super) fn write_or_confirm(&mut self, now: Now, out: &mut Effects) {
         let Some(ballot) = self.cache.owned else { return };
-        // The new pages of a record that is not known to be chosen may be at only one replica. No
-        // record may be built on it until it is written back with them.
+        let (builder, mut served) = self.apply_batch(now);
+        // The new pages of a record that is not known to be chosen may be at only one replica. It is
+        // written back with them before a record may link to them. A deletion need not wait, so it
+        // works even if the replicas have no space for those pages.
         let has_unchosen_pages = !self.cache.chosen
             && self.cache.record.as_ref().is_some_and(|record| !record.new_pages().is_empty());
-        let mut served = Vec::new();
-        if !has_unchosen_pages {
-            let builder;
-            (builder, served) = self.apply_batch(now);
-            if builder.changed() {
-                let base = self.cache.record.as_ref();
-                let start = Stamp { ballot, version: base.map_or(0, |base| base.stamp.version) };
-                let pages = (&self.key, &self.pages);
-                let record = builder.into_record(start, (base, self.cache.chosen), pages);
-                return self.start_accept(now, record, served, out);
-            }
+        if has_unchosen_pages && builder.has_pages() {
+            self.requeue(served.drain(..).map(|served| served.waiting));
+        } else if builder.changed() {
+            let base = self.cache.record.as_ref();
+            let start = Stamp { ballot, version: base.map_or(0, |base| base.stamp.version) };
+            let pages = (&self.key, &self.pages);
+            let record = builder.into_record(start, (base, self.cache.chosen), pages);
+            return self.start_accept(now, record, served, out);
         }
         match self.cache.record.clone() {
             Some(state) if !self.cache.chosen => {
