@@ -97,7 +97,11 @@ impl PageSource for NumberedPages {
 const PAGE_COMMANDS: [(CollectionType, &str); 5] = [
     (CollectionType::List, "dump k|lindex k 3|lrem k -2 a|rpush k a|lpop k 2|ltrim k 1 -2"),
     (CollectionType::Set, "dump k|sscan k 9|sadd k a|spop k 2|srem k a"),
-    (CollectionType::Hash, "dump k|hscan k 9|hrandfield k|hset k a 1|hdel k a"),
+    (
+        CollectionType::Hash,
+        "dump k|hscan k 9|hrandfield k|hset k a 1|hpexpire k 5 fields 2 a 7|hpersist k fields 1 9|\
+         hincrby k 8 1|hdel k a",
+    ),
     (CollectionType::SortedSet, "dump k|zscan k 9|zrank k a|zadd k 1 a|zcount k (0 5|zpopmax k 2"),
     (
         CollectionType::Stream,
@@ -125,7 +129,9 @@ pub fn pages(bytes: &[u8]) {
     if root.bytes() > 16 * VALUE_BYTES_MAX {
         return;
     }
-    let context = Context { paging: Some(&Paging::TINY), ..Context::new(1_000, VALUE_BYTES_MAX) };
+    // At this time, some fields of a hash from `execute` have expired.
+    let context =
+        Context { paging: Some(&Paging::TINY), ..Context::new(1_000_015, VALUE_BYTES_MAX) };
     for (kind, lines) in PAGE_COMMANDS {
         let mut exec = Execution::new(context, 7).with_pages(source.clone());
         let datum = Datum::Paged { kind, root: Arc::clone(&root), expires_at: None };
@@ -156,7 +162,8 @@ mod tests {
     const SHAPES: &str = "set K 1|append K x|getrange K 0 -1|substr K 0 2|setrange K 2 x|setbit K 7 1|bitop AND K K K|\
         lcs K K LEN|rpush K 1 2 3|lrange K 0 -1|lset K 0 x|ltrim K 0 1|linsert K BEFORE 1 x|lmove K K LEFT RIGHT|\
         blmove K K LEFT RIGHT 0|lmpop 2 K K LEFT COUNT 2|blmpop 0 2 K K RIGHT|sort K ALPHA DESC|hset K f 1|\
-        hincrby K f 2|sadd K a b 1|smove K K a|sintercard 2 K K LIMIT 1|sunionstore K K K|zadd K 1 x 2 y|\
+        hexpire K 10 NX FIELDS 1 f|hsetex K PX 7 FIELDS 2 f 1 x 2|hgetex K EX 2 FIELDS 1 f|httl K FIELDS 1 f|\
+        hpersist K FIELDS 1 x|hgetdel K FIELDS 1 f|hincrby K f 2|sadd K a b 1|smove K K a|sintercard 2 K K LIMIT 1|sunionstore K K K|zadd K 1 x 2 y|\
         zrange K 0 -1 WITHSCORES|zrevrange K 0 -1|zrangebyscore K -inf +inf|zrevrangebyscore K +inf -inf|\
         zrangebylex K - +|zrevrangebylex K + -|zremrangebylex K [x [x|zlexcount K - +|zcount K 0 5|zunion 2 K K|\
         zinter 2 K K|zdiff 2 K K|zunionstore K 2 K K WEIGHTS 1 2|zinterstore K 2 K K AGGREGATE MAX|\
@@ -206,7 +213,8 @@ mod tests {
     #[test]
     fn no_command_panics_on_damaged_pages() {
         let mut store = BTreeMap::new();
-        let adds = "rpush a N|sadd a N|hset a N N|zadd a N N|xadd a N f v";
+        let adds = "rpush a N|sadd a N|hset a N N|zadd a N N|xadd a N f v|\
+            hsetex a px N fields 1 N N";
         let rng = &mut TestRng(1);
         for add in adds.split('|') {
             let adds = (1..25).map(|number| add.replace('N', &number.to_string()));

@@ -10,8 +10,8 @@ use simpledynamo_data::{
     dispatch::table,
     exec_arguments,
     frame::Frame,
-    operation::{Command, Reply, TxnReply},
-    value::{Datum, Key, intent},
+    operation::{Command, Reply, TxnReply, TypedCommand},
+    value::{Key, database::Database, intent},
 };
 use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
 
@@ -52,17 +52,26 @@ impl Executor {
         let (transactions, keep) = (&self.shared.transactions, self.router.tracker.keep.get());
         let keys: Vec<Key> = names.iter().map(|name| self.database.key(name)).collect();
         let mut read = transactions.read(keys.clone(), keep).await?;
-        // Delete expired values first, or their later deletion would count as a change.
+        // Delete expired values and fields first, or their later deletion would count as a change.
         let wall = self.context().wall;
-        let is_expired = |datum: &Option<Datum>| datum.as_ref().is_some_and(|it| it.expired(wall));
-        let expired = read.iter().filter(|(_, (datum, _))| is_expired(datum));
-        let expired: Vec<Key> = expired.map(|(key, _)| key.clone()).collect();
-        for key in &expired {
+        let mut expired = Vec::new();
+        for (key, (datum, _)) in &read {
+            let command = match datum {
+                Some(datum) if datum.expired(wall) => Command::Exists,
+                Some(datum) if datum.has_due_fields(wall) => {
+                    let args = ["HLEN".into(), Bytes::copy_from_slice(Database::of(key).1)];
+                    Command::Call(TypedCommand::new(&args, 0))
+                }
+                _ => continue,
+            };
+            // `HLEN` finds another type if the key has been replaced meanwhile.
             if let Frame::Error(text) =
-                self.execute_on_key(key.clone(), Command::Exists, ReplyShape::Plain).await
+                self.execute_on_key(key.clone(), command, ReplyShape::Plain).await
+                && !text.starts_with("WRONGTYPE")
             {
                 return Err(text);
             }
+            expired.push(key.clone());
         }
         read.extend(transactions.read(expired, keep).await?);
         let watched = |(name, key): (&Bytes, Key)| {

@@ -10,6 +10,7 @@ use super::Executor;
 use crate::resp::state::{
     Shared,
     notifications::{EventMask, Notifications},
+    wall_millis,
 };
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -187,5 +188,5 @@ impl Executor {
 
 fn events_of(args: &[Bytes], reply: &Frame, keys: &[KeyPresence]) -> Vec<KeyspaceEvent> {
     let spec = args.first().and_then(|name| table::find(name));
-    spec.map(|spec| spec.events(args, reply, keys)).unwrap_or_default()
+    spec.map(|spec| spec.events(args, reply, keys, wall_millis())).unwrap_or_default()
 }

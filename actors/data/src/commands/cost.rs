@@ -112,7 +112,7 @@ pub fn may_amplify(name: &str, args: &[Bytes]) -> bool {
         "srandmember" | "hrandfield" | "zrandmember" => {
             rest.first().is_some_and(|count| count.starts_with(b"-"))
         }
-        "hmget" | "xclaim" => distinct(rest).count() < rest.len(),
+        "hmget" | "hgetex" | "xclaim" => distinct(rest).count() < rest.len(),
         "sort" | "sort_ro" => rest.iter().any(|option| args::is(option, "GET")),
         _ => false,
     }

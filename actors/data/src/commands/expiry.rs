@@ -67,7 +67,7 @@ impl ExpiryUnit {
     }
 
     /// Converts to Unix milliseconds, which may be negative. `None` on overflow.
-    fn timestamp(self, number: i64, now: WallMillis) -> Option<i64> {
+    pub(super) fn timestamp(self, number: i64, now: WallMillis) -> Option<i64> {
         let millis = match self {
             ExpiryUnit::Seconds | ExpiryUnit::AtSeconds => number.checked_mul(1_000)?,
             ExpiryUnit::Millis | ExpiryUnit::AtMillis => number,

@@ -1,10 +1,12 @@
 //! Hash commands.
+//!
+//! A command reaches a hash through [`read_hash`] or [`write_hash`], which apply field expiry.
 
 use super::{RandomChoice, SLOW_READ, arity_error, cost, scan::ElementScan};
 use crate::{
     acl::KeyAccess,
     commands::{
-        execution::{CommandResult, Execution},
+        execution::{CommandResult, Execution, Stop},
         notifications::Notify,
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
@@ -17,12 +19,16 @@ use crate::{
     operation::{NOT_FINITE, OVERFLOW},
     types::{
         Hash,
-        tree::{try_count, try_map},
+        tree::{Paging, TreeResult, try_count, try_map},
     },
 };
 use bytes::Bytes;
+use std::rc::Rc;
 
-const GROUP: &str = "hash";
+pub(super) const GROUP: &str = "hash";
+/// The number of expired fields that a write removes, in addition to one for each field that it
+/// names. Removal thus outpaces insertion, and its cost is proportional to the command.
+const PURGE_MIN: usize = 8;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
@@ -60,13 +66,68 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "2.8.0", "Iterates over the fields."),
 ];
 
+/// Returns the key's hash without its expired fields. Newly expired fields make this a write, so
+/// that a node with a slower clock cannot show them again.
+pub(super) fn read_hash(exec: &mut Execution, key: &[u8]) -> Result<Rc<Hash>, Stop> {
+    let hash = exec.read_or_empty::<Hash>(key)?;
+    if !hash.has_due_fields(exec.wall()) {
+        return Ok(hash);
+    }
+    expire_fields(exec, key)?;
+    exec.read_or_empty(key)
+}
+
+/// Marks the newly expired fields, if the key holds a hash. Returns whether there were any.
+pub(crate) fn expire_fields(exec: &mut Execution, key: &[u8]) -> Result<bool, Stop> {
+    let wall = exec.wall();
+    let paged = exec.get(key)?.filter(|live| live.content.is_paged());
+    let hash = paged.and_then(|live| live.content.collection::<Hash>());
+    let is_due = hash.is_some_and(|hash| hash.has_due_fields(wall));
+    if is_due {
+        write_hash(exec, key, 0, |_| Ok(()))?;
+    }
+    Ok(is_due)
+}
+
+/// Changes up to `fields` fields of the key's hash, after its expired fields are hidden.
+pub(super) fn write_hash<R>(
+    exec: &mut Execution,
+    key: &[u8],
+    fields: usize,
+    change: impl FnOnce(&mut Hash) -> TreeResult<R>,
+) -> Result<R, Stop> {
+    let wall = exec.wall();
+    exec.try_write(key, |hash: &mut Hash| {
+        hash.expire(wall, PURGE_MIN + fields)?;
+        change(hash)
+    })
+}
+
+/// Fails unless all nodes read paged collections, the only form that stores a field expiry.
+pub(super) fn field_expiry_paging(exec: &Execution) -> Result<&'static Paging, Stop> {
+    const TOO_OLD: &str =
+        "ERR the expiry of hash fields needs a newer data format: upgrade all nodes";
+    Ok(exec.context().paging.ok_or(TOO_OLD)?)
+}
+
+/// Prepares a hash for `RESTORE`: drops its expired fields, and checks that the rest can be stored.
+pub(super) fn restorable(exec: &Execution, hash: &Hash) -> Result<Hash, Stop> {
+    let mut fields = hash.all_with_expiries()?;
+    fields.retain(|(_, _, at)| at.is_none_or(|at| at > exec.wall()));
+    let hash = Hash::with_expiries(fields)?;
+    if hash.has_expiries() {
+        field_expiry_paging(exec)?;
+    }
+    Ok(hash)
+}
+
 fn hset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [name, key, rest @ ..] = args else { return Err(arity_error(args).into()) };
     let (pairs, odd) = rest.as_chunks::<2>();
     if !odd.is_empty() {
         return Err(arity_error(args).into());
     }
-    let new = exec.try_write(key, |hash: &mut Hash| {
+    let new = write_hash(exec, key, pairs.len(), |hash| {
         try_count(pairs, |[field, value]| hash.insert(field, value))
     })?;
     Ok(if args::is(name, "HMSET") { Frame::Ok } else { Frame::length(new) })
@@ -74,21 +135,25 @@ fn hset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn hsetnx(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field, value] = args else { return Err(arity_error(args).into()) };
-    if exec.read_or_empty::<Hash>(key)?.get(field)?.is_some() {
+    if read_hash(exec, key)?.get(field)?.is_some() {
         return Ok(Frame::Int(0));
     }
-    exec.try_write(key, |hash: &mut Hash| hash.insert(field, value))?;
+    write_hash(exec, key, 1, |hash| hash.insert(field, value))?;
     Ok(Frame::Int(1))
 }
 
 fn hget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::bulk_or_nil(exec.read_or_empty::<Hash>(key)?.get(field)?.as_ref()))
+    Ok(Frame::bulk_or_nil(read_hash(exec, key)?.get(field)?.as_ref()))
 }
 
 fn hmget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, fields @ ..] = args else { return Err(arity_error(args).into()) };
-    let hash = exec.read_or_empty::<Hash>(key)?;
+    get_fields(exec, key, fields)
+}
+
+pub(super) fn get_fields(exec: &mut Execution, key: &[u8], fields: &[Bytes]) -> CommandResult {
+    let hash = read_hash(exec, key)?;
     let values = try_map(fields, |field| hash.get(field))?;
     let values = values.iter().map(Option::as_ref);
     cost::check_reply(exec, key, values.clone().map(|value| value.map_or(0, Bytes::len)))?;
@@ -101,34 +166,34 @@ fn hdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Ok(Frame::Int(0));
     }
     let deleted =
-        exec.try_write(key, |hash: &mut Hash| try_count(fields, |field| hash.remove(field)))?;
+        write_hash(exec, key, fields.len(), |hash| try_count(fields, |field| hash.remove(field)))?;
     Ok(Frame::length(deleted))
 }
 
 fn hlen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::length(exec.read_or_empty::<Hash>(key)?.len()))
+    Ok(Frame::length(read_hash(exec, key)?.len()))
 }
 
 fn hstrlen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::length(exec.read_or_empty::<Hash>(key)?.get(field)?.map_or(0, |value| value.len())))
+    Ok(Frame::length(read_hash(exec, key)?.get(field)?.map_or(0, |value| value.len())))
 }
 
 fn hexists(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::flag(exec.read_or_empty::<Hash>(key)?.get(field)?.is_some()))
+    Ok(Frame::flag(read_hash(exec, key)?.get(field)?.is_some()))
 }
 
 fn hkeys(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
-    let hash = exec.read_or_empty::<Hash>(key)?;
+    let hash = read_hash(exec, key)?;
     Ok(Frame::Array(hash.map_all(|field, _| Frame::bulk(field))?))
 }
 
 fn hvals(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
-    let hash = exec.read_or_empty::<Hash>(key)?;
+    let hash = read_hash(exec, key)?;
     Ok(Frame::Array(hash.map_all(|_, value| Frame::bulk(value))?))
 }
 
@@ -138,18 +203,18 @@ fn pair(field: &Bytes, value: &Bytes) -> (Frame, Frame) {
 
 fn hgetall(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::Map(exec.read_or_empty::<Hash>(key)?.map_all(pair)?))
+    Ok(Frame::Map(read_hash(exec, key)?.map_all(pair)?))
 }
 
 fn hincrby(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, field, by] = args else { return Err(arity_error(args).into()) };
     let by = args::need_integer(by)?;
-    let hash = exec.read_or_empty::<Hash>(key)?;
+    let hash = read_hash(exec, key)?;
     let current = hash.get(field)?.map_or(Some(0), |value| number::integer(&value));
     let current = current.ok_or("ERR hash value is not an integer")?;
     let sum = current.checked_add(by).ok_or(OVERFLOW)?;
     drop(hash);
-    exec.try_write(key, |hash: &mut Hash| hash.insert(field, &sum.to_string().into()))?;
+    write_hash(exec, key, 1, |hash| hash.update(field, &sum.to_string().into()))?;
     Ok(Frame::Int(sum))
 }
 
@@ -159,13 +224,13 @@ fn hincrbyfloat(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if !by.is_finite() {
         return Err("ERR value is NaN or Infinity".into());
     }
-    let hash = exec.read_or_empty::<Hash>(key)?;
+    let hash = read_hash(exec, key)?;
     let current =
         hash.get(field)?.map_or(Some(LongDouble::ZERO), |value| LongDouble::parse(&value));
     let current = current.ok_or("ERR hash value is not a float")?;
     let sum = Bytes::from(current.checked_add(by).ok_or(NOT_FINITE)?.print());
     drop(hash);
-    exec.try_write(key, |hash: &mut Hash| hash.insert(field, &sum))?;
+    write_hash(exec, key, 1, |hash| hash.update(field, &sum))?;
     Ok(Frame::bulk(&sum))
 }
 
@@ -173,7 +238,7 @@ fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (count, with_values) = match options {
         [] => {
-            let hash = exec.read_or_empty::<Hash>(key)?;
+            let hash = read_hash(exec, key)?;
             let at = exec.random_below(hash.len());
             return Ok(hash.at(at)?.map_or(Frame::Nil, |(field, _)| Frame::bulk(&field)));
         }
@@ -184,7 +249,7 @@ fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             return Err(SYNTAX.into());
         }
     };
-    let hash = exec.read_or_empty::<Hash>(key)?;
+    let hash = read_hash(exec, key)?;
     let lengths = |(field, value): &(Bytes, Bytes)| {
         std::iter::once(field.len()).chain(with_values.then_some(value.len()))
     };
@@ -199,7 +264,7 @@ fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 fn hscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let scan = ElementScan::parse(options)?;
-    let hash = exec.read_or_empty::<Hash>(key)?;
+    let hash = read_hash(exec, key)?;
     let (mut matches, mut found) = (scan.filter(), Vec::new());
     let next = hash.scan(scan.step, |field, value| {
         if matches(field) {

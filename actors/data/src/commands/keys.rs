@@ -1,6 +1,8 @@
 //! Generic key commands: `DEL`, `RENAME`, `COPY`, `OBJECT`, `DUMP`, `RESTORE` and others.
 
-use super::{SLOW_READ, SLOW_WRITE, arity_error, help, no_subcommand, sort, strings::native};
+use super::{
+    SLOW_READ, SLOW_WRITE, arity_error, hashes, help, no_subcommand, sort, strings::native,
+};
 use crate::{
     acl::KeyAccess,
     commands::{
@@ -19,6 +21,7 @@ use crate::{
     value::{CollectionType, database::Database},
 };
 use bytes::Bytes;
+use std::rc::Rc;
 
 const GROUP: &str = "generic";
 const SAME_KEY: &str = "ERR source and destination objects are the same";
@@ -193,7 +196,8 @@ fn encoding(live: &mut LiveKey) -> TreeResult<&'static str> {
     if let Some(hash) = content.collection::<Hash>() {
         let longer = |field: &Bytes, value: &Bytes| field.len().max(value.len());
         let is_small = !is_large && hash.len() <= SMALL.0 && fits(hash.map_all(longer)?);
-        return Ok(if is_small { "listpack" } else { "hashtable" });
+        let small = if hash.has_expiries() { "listpackex" } else { "listpack" };
+        return Ok(if is_small { small } else { "hashtable" });
     }
     Ok(live.content.kind().map_or("raw", CollectionType::name))
 }
@@ -249,6 +253,7 @@ fn memory(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn dump(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key] = args else { return Err(arity_error(args).into()) };
+    hashes::expire_fields(exec, key)?;
     match exec.get(key)? {
         None => Ok(Frame::Nil),
         Some(live) => Ok(Frame::Bulk(rdb::dump(&mut live.content)?.into())),
@@ -284,7 +289,12 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let ttl = args::need_integer(ttl)?;
     let ttl = u64::try_from(ttl).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
     let content = rdb::restore_within(bytes, exec.value_bytes_max());
-    let content = content.map_err(|error| format!("ERR {error}"))?;
+    let content = match content.map_err(|error| format!("ERR {error}"))? {
+        KeyData::Hash(hash) if hash.has_expiries() => {
+            KeyData::Hash(Rc::new(hashes::restorable(exec, &hash)?))
+        }
+        other => other,
+    };
     let expires_at = match ttl {
         0 => None,
         at if absolute => Some(at),

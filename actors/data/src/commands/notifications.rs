@@ -5,7 +5,11 @@
 //! removed gets a `del` event.
 
 use super::spec::{CommandHandler, CommandSpec};
-use crate::{common::args, frame::Frame, value::database::Database};
+use crate::{
+    common::args,
+    frame::Frame,
+    value::{WallMillis, database::Database},
+};
 use bytes::Bytes;
 use std::borrow::Cow;
 
@@ -49,6 +53,8 @@ pub struct EventBuilder<'a> {
     pub(super) args: &'a [Bytes],
     pub(super) reply: &'a Frame,
     pub(super) keys: &'a [KeyPresence],
+    /// The time just after the command, which tells a past expiry from a future one.
+    pub(super) wall: WallMillis,
     /// The `notify-keyspace-events` class letter for the events that are emitted next.
     pub(super) class: u8,
     /// The database of the next events, if it is not the selected one.
@@ -131,6 +137,7 @@ impl CommandSpec<CommandHandler> {
         args: &[Bytes],
         reply: &Frame,
         keys: &[KeyPresence],
+        wall: WallMillis,
     ) -> Vec<KeyspaceEvent> {
         if matches!(reply, Frame::Error(_)) || keys.is_empty() {
             return Vec::new();
@@ -145,8 +152,16 @@ impl CommandSpec<CommandHandler> {
             _ => b'g',
         };
         let (database, events) = (None, Vec::new());
-        let mut call =
-            EventBuilder { args, reply, keys, class, database, reports_deletions: true, events };
+        let mut call = EventBuilder {
+            args,
+            reply,
+            keys,
+            wall,
+            class,
+            database,
+            reports_deletions: true,
+            events,
+        };
         match (self.notify, call.changed()) {
             (Notify::Default | Notify::IfKeyExists, true) => call.emit(self.name, 1),
             (Notify::IfKeyExists, _) if call.any_key_exists() => call.emit(self.name, 1),

@@ -14,7 +14,7 @@ use crate::{
     },
     frame::Frame,
     operation::WRONG_TYPE,
-    types::{Hash, List, LiveKey, Set, SortedSet},
+    types::{List, LiveKey, Set, SortedSet},
     value::Value,
 };
 use bytes::Bytes;
@@ -263,7 +263,7 @@ fn lookup_value(
         SortLookup::Nothing => Ok(None),
         SortLookup::Text(key) => exec.text(&key),
         SortLookup::Field(key, field) => {
-            let hash = exec.read_or_empty::<Hash>(&key);
+            let hash = super::hashes::read_hash(exec, &key);
             hash.and_then(|hash| Ok(hash.get(field)?.map(|value| (&value[..]).into())))
         }
     };

@@ -4,8 +4,8 @@ use super::{exec, script};
 use crate::{
     acl::{self, Categories, CommandAccess},
     commands::{
-        bitmaps, entities, expiry, geo, hashes, hyperloglog, keyless, keys, keys_of_streams_at,
-        lists, sets, sorted_sets,
+        bitmaps, entities, expiry, geo, hash_expiry, hashes, hyperloglog, keyless, keys,
+        keys_of_streams_at, lists, sets, sorted_sets,
         spec::{CommandHandler, CommandSpec},
         streams, strings,
     },
@@ -20,6 +20,7 @@ const ALL: &[&[CommandSpec<CommandHandler>]] = &[
     expiry::COMMANDS,
     keys::COMMANDS,
     hashes::COMMANDS,
+    hash_expiry::COMMANDS,
     lists::COMMANDS,
     sets::COMMANDS,
     sorted_sets::COMMANDS,

@@ -61,6 +61,20 @@ pub enum ExpireIf {
     SomeEarlier,
 }
 
+impl ExpireIf {
+    /// Whether the expiry may change from `current` to `at`.
+    pub(crate) fn allows(self, current: Option<WallMillis>, at: WallMillis) -> bool {
+        match self {
+            ExpireIf::Always => true,
+            ExpireIf::None => current.is_none(),
+            ExpireIf::Some => current.is_some(),
+            ExpireIf::Later => current.is_some_and(|current| at > current),
+            ExpireIf::Earlier => current.is_none_or(|current| at < current),
+            ExpireIf::SomeEarlier => current.is_some_and(|current| at < current),
+        }
+    }
+}
+
 /// The unit in which an expiry is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TtlUnit {

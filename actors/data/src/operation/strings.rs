@@ -173,14 +173,7 @@ fn get_and_expire(live: Option<Live<'_>>, expiry: Expiry, wall: WallMillis) -> A
 
 fn expire_at(live: Option<Live<'_>>, at: WallMillis, only: ExpireIf, wall: WallMillis) -> Applied {
     let Some(live) = live else { return unchanged(Reply::Int(0)) };
-    let holds = match only {
-        ExpireIf::Always => true,
-        ExpireIf::None => live.expires_at.is_none(),
-        ExpireIf::Some => live.expires_at.is_some(),
-        ExpireIf::Later => live.expires_at.is_some_and(|current| at > current),
-        ExpireIf::Earlier => live.expires_at.is_none_or(|current| at < current),
-        ExpireIf::SomeEarlier => live.expires_at.is_some_and(|current| at < current),
-    };
+    let holds = only.allows(live.expires_at, at);
     if holds { expire(live, Some(at), Reply::Int(1), wall) } else { unchanged(Reply::Int(0)) }
 }
 

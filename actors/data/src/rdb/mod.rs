@@ -8,6 +8,7 @@
 //! 7.2, and the output of later servers.
 
 mod encodings;
+mod field_expiry;
 mod file;
 mod source;
 mod stream;
@@ -28,7 +29,7 @@ use crc::{CRC_64_REDIS, Crc};
 use source::Source;
 use std::rc::Rc;
 
-/// The format version that is written: that of Redis 7.2.
+/// The format version that is written: that of Redis 7.2. Only field expiries need a later one.
 const VERSION: u16 = 11;
 /// Valkey's own format versions begin here. Redis keeps the lower numbers.
 const FIRST_VALKEY_VERSION: u16 = 80;
@@ -131,7 +132,8 @@ pub fn dump_within(content: &mut KeyData, value_bytes: usize) -> TreeResult<Vec<
 }
 
 fn with_footer(mut out: Vec<u8>) -> Vec<u8> {
-    out.extend(VERSION.to_le_bytes());
+    let has_field_expiry = out.first() == Some(&field_expiry::REDIS_HASH);
+    out.extend(if has_field_expiry { field_expiry::VERSION } else { VERSION }.to_le_bytes());
     let sum = CHECKSUM.checksum(&out);
     out.extend(sum.to_le_bytes());
     out
@@ -187,7 +189,9 @@ fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Decoded> {
         (MODULE, _) => Some(Err(UnsupportedValue::Module(unsupported::skip_module(from)?))),
         (TEXT..=SORTED_SET | HASH_ZIPMAP..=STREAM_3 | ENTITY, _)
         | (STREAM_4 | STREAM_5, Dialect::Redis) => read_supported(kind, from).map(Ok),
-        _ => unsupported::read(kind, dialect, from),
+        (field_expiry::REDIS_HASH | field_expiry::REDIS_LISTPACK, Dialect::Redis)
+        | (field_expiry::VALKEY_HASH, Dialect::Valkey) => field_expiry::read(kind, from).map(Ok),
+        _ => unsupported::skip(kind, dialect, from).map(Err),
     }
 }
 
@@ -331,6 +335,9 @@ fn write(content: &mut KeyData, out: &mut Vec<u8>) -> TreeResult<()> {
         put_length(out, set.len() as u64);
         set.map_all(|member| put_text(out, member))?;
     } else if let Some(hash) = content.collection::<Hash>() {
+        if hash.has_expiries() {
+            return field_expiry::write(hash, out);
+        }
         out.push(HASH);
         put_length(out, hash.len() as u64);
         hash.map_all(|field, value| {

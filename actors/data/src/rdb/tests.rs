@@ -162,14 +162,7 @@ const IDEMPOTENT_STREAM: &str = "1a011000000000000000010000000000000001313100000
     8915000101000002010167000081ffffffffffffffff00004064406401017001016981000001a2aee98915000100";
 
 /// Values as Redis 8.8 and Valkey 9.1 dump them, with the format version.
-const UNSUPPORTED: [(&str, u16, &str); 6] = [
-    (
-        "1900d8c32cbb0300001d1d00000006008161020101f400d8c32cbb0300000981620202010001ff",
-        14,
-        "expiry",
-    ),
-    ("1800d8c32cbb03000002010161c001000162c002", 14, "expiry"),
-    ("16020161c00100d8c32cbb0300000162c002ffffffffffffffff", 80, "expiry"),
+const UNSUPPORTED: [(&str, u16, &str); 3] = [
     ("1c01010000030178", 14, "arrays"),
     (
         "1c050000030568656c6c6f0101010000000000000002020000000000000c400300c30921016161e0140001\
@@ -211,6 +204,24 @@ fn an_unsupported_value_is_named_and_the_next_key_is_read() {
         assert!(matches!(&first, Some(FileItem::Unsupported(key, _)) if key == "u"), "{first:?}");
         assert_eq!(file.next_entry().unwrap().unwrap().key, "k");
     }
+}
+
+#[test]
+fn field_expiries_of_redis_and_valkey_are_read() {
+    let expected = [("b", "2", None), ("a", "1", Some(4_102_444_800_000))];
+    let expected = expected.map(|(field, value, at)| (Bytes::from(field), Bytes::from(value), at));
+    for (hex, version) in [
+        ("1900d8c32cbb0300001d1d00000006008161020101f400d8c32cbb0300000981620202010001ff", 14),
+        ("1800d8c32cbb03000002010161c001000162c002", 14),
+        ("16020161c00100d8c32cbb0300000162c002ffffffffffffffff", 80),
+    ] {
+        let mut content = restore(&payload(&bytes(hex), version)).unwrap();
+        assert_eq!(content.collection::<Hash>().unwrap().all_with_expiries().unwrap(), expected);
+        let written = bytes("1800d8c32cbb03000002000162013201016101310c00");
+        assert!(dump(&mut content).starts_with(&written));
+    }
+    let overflowing = payload(&bytes("18ffffffffffffff7f01020161c001"), 14);
+    assert_eq!(restore(&overflowing).err(), Some(PayloadError::Malformed));
 }
 
 #[test]

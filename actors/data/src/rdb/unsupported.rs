@@ -1,22 +1,14 @@
 //! Unsupported types of Redis and Valkey. They are parsed to their end, so that an import can
 //! report the key and continue.
 
-use super::{Decoded, Dialect, Source, encodings, hash};
-use bytes::Bytes;
+use super::{Dialect, Source};
 use std::fmt;
 
-/// Redis 7.4: hashes with field expiry.
-const REDIS_HASH_EXPIRING: u8 = 24;
-const REDIS_HASH_LISTPACK_EXPIRING: u8 = 25;
 /// The array type of Redis 8.8.
 const REDIS_ARRAY: u8 = 28;
-/// Valkey 9.0: hashes with field expiry.
-const VALKEY_HASH_EXPIRING: u8 = 22;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnsupportedValue {
-    /// A hash in which at least one field expires.
-    FieldExpiry,
     Array,
     /// A value of the module type with this id.
     Module(u64),
@@ -27,9 +19,6 @@ pub enum UnsupportedValue {
 impl fmt::Display for UnsupportedValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            UnsupportedValue::FieldExpiry => {
-                f.write_str("hash fields with an expiry are not supported")
-            }
             UnsupportedValue::Array => f.write_str("arrays are not supported"),
             UnsupportedValue::Module(id) => {
                 write!(f, "the module type {} is not supported", module_name(*id))
@@ -39,38 +28,12 @@ impl fmt::Display for UnsupportedValue {
     }
 }
 
-/// Reads a value of a type newer than Redis 7.2. `None` if it is malformed.
-pub(super) fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Decoded> {
-    let (mut fields, mut expires) = (Vec::new(), false);
+/// Skips a value of an unsupported type, and returns the reason. `None` if it is malformed.
+pub(super) fn skip(kind: u8, dialect: Dialect, from: &mut Source) -> Option<UnsupportedValue> {
     match (kind, dialect) {
-        (REDIS_HASH_EXPIRING, Dialect::Redis) => {
-            let _earliest_expiry = from.millis()?;
-            for _ in 0..from.length()? {
-                expires |= from.length()? != 0;
-                fields.extend(from.texts(2)?);
-            }
-        }
-        (REDIS_HASH_LISTPACK_EXPIRING, Dialect::Redis) => {
-            let _earliest_expiry = from.millis()?;
-            for triple in from.unpack(encodings::listpack)?.chunks(3) {
-                let [field, value, expiry] = triple else { return None };
-                expires |= expiry != "0";
-                fields.extend([field, value].map(Bytes::clone));
-            }
-        }
-        (VALKEY_HASH_EXPIRING, Dialect::Valkey) => {
-            for _ in 0..from.length()? {
-                fields.extend(from.texts(2)?);
-                expires |= from.millis()? != u64::MAX;
-            }
-        }
-        (REDIS_ARRAY, Dialect::Redis) => {
-            return skip_array(from).map(|()| Err(UnsupportedValue::Array));
-        }
-        _ => return Some(Err(UnsupportedValue::UnknownType(kind))),
+        (REDIS_ARRAY, Dialect::Redis) => skip_array(from).map(|()| UnsupportedValue::Array),
+        _ => Some(UnsupportedValue::UnknownType(kind)),
     }
-    // A hash keeps this encoding after its last field expiry is removed, and is then supported.
-    if expires { Some(Err(UnsupportedValue::FieldExpiry)) } else { hash(fields).map(Ok) }
 }
 
 fn skip_array(from: &mut Source) -> Option<()> {

@@ -1,6 +1,8 @@
 //! Keys, values, and the stored contents of a key.
 
 pub mod database;
+#[doc(hidden)]
+pub mod field_expiry;
 pub mod intent;
 pub(crate) mod key_bytes;
 #[doc(hidden)]
@@ -249,13 +251,15 @@ impl Datum {
         self.expires_at().is_some_and(|at| at <= wall)
     }
 
-    /// The expiry. `None` for a tombstone or a persistent key.
+    /// When the key ceases to exist: at its expiry, or with the last field of a hash. `None` for a
+    /// tombstone or a persistent key.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallMillis> {
         match self {
-            Datum::Live { expires_at, .. }
-            | Datum::Packed { expires_at, .. }
-            | Datum::Paged { expires_at, .. } => *expires_at,
+            Datum::Live { expires_at, .. } | Datum::Packed { expires_at, .. } => *expires_at,
+            Datum::Paged { kind, root, expires_at } => {
+                field_expiry::paged_expiry(*kind, &root.header, *expires_at)
+            }
             Datum::Tombstone { .. } => None,
             Datum::Locked(locked) => locked.expires_at(),
         }

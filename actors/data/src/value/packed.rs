@@ -66,6 +66,12 @@ impl Unpacker {
         Some((count, usize::try_from(count.min(PREALLOCATE_MAX)).ok()?))
     }
 
+    /// Returns the unread input.
+    #[must_use]
+    pub fn rest(self) -> Bytes {
+        self.0
+    }
+
     /// Returns `value` if all input has been consumed.
     #[must_use]
     pub fn end<T>(&self, value: T) -> Option<T> {

@@ -5,6 +5,7 @@ mod budget;
 use crate::{
     commands::{
         execution::{CommandResult, Execution, Stop},
+        hashes,
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
@@ -132,11 +133,14 @@ fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     const MALFORMED: Failure = Failure::Borrowed("ERR the transaction cannot be read");
     let (watched, commands) = parts(args).ok_or(MALFORMED)?;
     for WatchedKey { database, key, version } in watched {
-        let now = match database {
-            Some(database) => exec.within(database, |exec| exec.version(&key))?,
-            None => exec.version(&key)?,
+        let has_changed = |exec: &mut Execution| {
+            Ok(exec.version(&key)? != version || hashes::expire_fields(exec, &key)?)
         };
-        if now != version {
+        let has_changed = match database {
+            Some(database) => exec.within(database, has_changed)?,
+            None => has_changed(exec)?,
+        };
+        if has_changed {
             return Ok(Frame::NilArray);
         }
     }

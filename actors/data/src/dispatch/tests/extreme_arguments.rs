@@ -125,7 +125,8 @@ fn check(stored: &Stored, what: &str, args: &[Bytes]) -> Option<String> {
 fn a_command_that_multiplies_its_key_is_refused() {
     let stored = stored();
     let lines = "srandmember set -{n}|hrandfield hash -{n}|hrandfield hash -{n} WITHVALUES|\
-        zrandmember zset -{n} WITHSCORES|hmget hash f*|mget text*|bitop XOR none text*|\
+        zrandmember zset -{n} WITHSCORES|hmget hash f*|hgetex hash FIELDS {n} f*|\
+        mget text*|bitop XOR none text*|\
         zunion {n} zsets*|zinterstore none {n} sets*|zintercard {n} zset*|zdiff {n} zsets*|\
         sort list ALPHA GET,#*|sort lists GET,#* STORE none|sort same BY *ext ALPHA|\
         sort same BY nosort GET *ext|sort lists GET LARGE";

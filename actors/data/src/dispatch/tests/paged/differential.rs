@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const MIXED: Paging =
     Paging { page_bytes: 150, separator_bytes: 64, packed_bytes: 200, ordered: (20, 400) };
 
+/// A hash with a field expiry has no packed form, so it is compared with trees of a single leaf.
+const ONE_LEAF: Paging = Paging { page_bytes: 1 << 20, ..Paging::DEFAULT };
+
 // Command templates, which `expand` and `word` explain. The first of each list adds elements.
 
 const LISTS: &str = "rpush %k %m*|lpush %k %m*|rpush %k %m*|rpushx %k %m|lpushx %k %m|lpop %k|\
@@ -29,6 +32,13 @@ const HASHES: &str = "hset %k %m,%m*|hmset %k %m,%c*|hsetnx %k %m %m|hget %k %m|
     hdel %k %m*|hdel %k %m|hlen %k|hstrlen %k %m|hexists %k %m|hkeys %k|hvals %k|hgetall %k|\
     hincrby %k %m %i|hincrbyfloat %k %m 0.5|hrandfield %k %i|hrandfield %k %i WITHVALUES|\
     hscan %k 0|hscan %k %h COUNT %c MATCH *1*/*m*|rpush list a b|sort list BY nosort GET *->m1";
+
+const FIELD_EXPIRY: &str = "hsetex %k PX 9/60/900 FIELDS 3 %m %m %m %c %m %m|hset %k %m,%m*|\
+    hsetex %k FNX/FXX KEEPTTL FIELDS 1 %m %c|hpexpire %k %c/40/300 FIELDS 4 %m %m %m %m|\
+    hexpire %k 0/1 NX/XX/GT/LT FIELDS 2 %m %m|hexpireat/hpexpireat %k 1001/1000300 FIELDS 1 %m|\
+    httl/hpttl/hexpiretime/hpexpiretime %k FIELDS 2 %m %m|hpersist/hgetdel %k FIELDS 2 %m %m|\
+    hgetex %k PX %c/70 FIELDS 2 %m %m|hgetex %k PERSIST FIELDS 1 %m|hdel %k %m*|hmget %k %m*|\
+    hincrby %k %m %i|hlen %k|hgetall %k|hrandfield %k %i WITHVALUES|hscan %k 0/%h COUNT %c";
 
 const SETS: &str = "sadd %k %m*|sadd %k %m*|sadd %k %m|srem %k %m*|smove %k %k %m|scard %k|\
     sismember %k %m|smismember %k %m*|smembers %k|spop %k %c|srandmember %k %i|sscan %k 0|\
@@ -210,7 +220,7 @@ impl Pair {
                 "set" => "smembers k",
                 _ => return vec![dumped.escape_ascii().to_string()],
             };
-            let mut copy = Keyspace::new(None);
+            let mut copy = Keyspace { context: keys.context, ..Keyspace::new(None) };
             copy.execute(&[words("restore k 0"), vec![dumped.to_vec().into()]].concat());
             sorted(&copy.run(read))
         };
@@ -225,7 +235,8 @@ fn compare_forms(family: &str) {
     for seed in 0..4 {
         let rng = &mut TestRng(seed);
         let paging = if seed == 0 { &MIXED } else { &Paging::TINY };
-        let mut pair = Pair { packed: Keyspace::new(None), paged: Keyspace::new(Some(paging)) };
+        let packed = Keyspace::new((family == FIELD_EXPIRY).then_some(&ONE_LEAF));
+        let mut pair = Pair { packed, paged: Keyspace::new(Some(paging)) };
         for step in 0..500 {
             pair.packed.context.wall += 1;
             pair.paged.context.wall += 1;
@@ -236,7 +247,8 @@ fn compare_forms(family: &str) {
             let template = if refills { &own[0] } else { &from[rng.below(from.len())] };
             let args = words(&expand(template, rng, step));
             // Nested replies are compared as they are, so they must have a defined order.
-            let is_ordered = ![HASHES, SETS].contains(&family) || template.contains("%m");
+            let is_ordered =
+                ![HASHES, FIELD_EXPIRY, SETS].contains(&family) || template.contains("%m");
             match rng.below(12) {
                 0 if is_ordered => {
                     pair.execute(&exec::arguments(&[], &[args.clone(), args]));
@@ -279,6 +291,11 @@ fn hashes() {
 }
 
 #[test]
+fn field_expiry() {
+    compare_forms(FIELD_EXPIRY);
+}
+
+#[test]
 fn sets() {
     compare_forms(SETS);
 }
@@ -305,7 +322,8 @@ fn streams() {
 
 #[test]
 fn every_command_on_collections_has_a_template() {
-    let all = templates(&[LISTS, HASHES, SETS, SORTED_SETS, EQUAL_SCORES, GEO, STREAMS].join("|"));
+    let all = [LISTS, HASHES, FIELD_EXPIRY, SETS, SORTED_SETS, EQUAL_SCORES, GEO, STREAMS];
+    let all = templates(&all.join("|"));
     let names = all.iter().filter_map(|template| template.split(' ').next());
     let names: BTreeSet<_> = names.flat_map(|names| names.split('/')).collect();
     let groups = ["list", "hash", "set", "sorted-set", "geo", "stream"];

@@ -2,6 +2,7 @@
 //! only paged collections have.
 
 mod differential;
+mod field_expiry;
 mod page_counts;
 
 use crate::{

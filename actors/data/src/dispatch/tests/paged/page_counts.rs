@@ -102,6 +102,37 @@ fn hash() {
 }
 
 #[test]
+fn hash_whose_fields_expire_at_once() {
+    let now = Keyspace::new(None).context.wall;
+    let expiry = |n| (n > 0).then_some(now + if n < 4 { 9_000 } else { 1 });
+    let fields = (0..ELEMENTS).map(|n| (name(n), value(), expiry(n)));
+    let mut keys = keyspace(Hash::with_expiries(fields.collect()).unwrap());
+    let stored = |keys: &Keyspace| keys.datum("k").roots()[0].trees[1].count();
+    check(
+        &mut keys,
+        &[("HTTL k FIELDS 1 name:%r", 30, 3, 0), ("HPEXPIRE k 2 FIELDS 1 name:%r", 30, 13, 12)],
+    );
+    keys.context.wall += 2;
+    check(
+        &mut keys,
+        &[
+            ("HLEN k", 1, 16, 12),
+            ("HLEN k", 1, 0, 0),
+            ("HGETALL k", 1, 14, 0),
+            ("DUMP k", 1, 14, 0),
+            ("HSCAN k 0", 1, 14, 0),
+            ("HRANDFIELD k 2", 9, 11, 0),
+            ("HSETEX k EX 5 FIELDS 1 new:%n %v", 100, 18, 18),
+        ],
+    );
+    assert_eq!(keys.execute(&words("HLEN k")), Frame::Int(104));
+    assert!(stored(&keys) < ELEMENTS - 800, "writes remove more fields than they add");
+    keys.context.wall += 9_000;
+    check(&mut keys, &[("HLEN k", 1, 3, 0)]);
+    assert_eq!(stored(&keys), 0);
+}
+
+#[test]
 fn set() {
     let mut keys = keyspace((0..ELEMENTS).map(name).collect::<Set>());
     keys.execute(&words("SADD small name:1 other"));

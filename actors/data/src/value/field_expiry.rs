@@ -1,0 +1,118 @@
+//! The header of a hash with field expiries: all that is known about them without reading a page.
+//!
+//! The encoding is four little-endian `u64` and a flag byte, in the order of the struct's fields.
+
+use super::{CollectionType, Datum, NEVER, WallMillis, packed::Packer};
+
+/// A summary of a hash's field expiries. A field is *live* until a write marks it as expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FieldExpiries {
+    /// The earliest expiry of a live field, or [`NEVER`].
+    pub(crate) earliest: WallMillis,
+    /// The latest expiry of a live field, or 0.
+    pub(crate) latest: WallMillis,
+    /// The expiry of the field that was last marked as expired, or 0.
+    pub(crate) watermark: WallMillis,
+    /// The number of expired fields that are still stored. Unless it is 0, these are exactly the
+    /// fields whose expiry is at most `watermark`.
+    pub(crate) expired: usize,
+    /// Whether the hash has a field without an expiry.
+    pub(crate) has_persistent: bool,
+}
+
+impl FieldExpiries {
+    pub(crate) const NONE: FieldExpiries = FieldExpiries {
+        earliest: NEVER,
+        latest: 0,
+        watermark: 0,
+        expired: 0,
+        has_persistent: false,
+    };
+
+    pub(crate) fn decode(header: &[u8]) -> Option<FieldExpiries> {
+        let (&[earliest, latest, watermark, expired], &[flag @ (0 | 1)]) = header.as_chunks()
+        else {
+            return None;
+        };
+        Some(FieldExpiries {
+            earliest: u64::from_le_bytes(earliest),
+            latest: u64::from_le_bytes(latest),
+            watermark: u64::from_le_bytes(watermark),
+            expired: usize::try_from(u64::from_le_bytes(expired)).ok()?,
+            has_persistent: flag == 1,
+        })
+    }
+
+    pub(crate) fn write_to(self, to: &mut Packer) {
+        for number in [self.earliest, self.latest, self.watermark, self.expired as u64] {
+            to.fixed64(number);
+        }
+        to.number(self.has_persistent.into());
+    }
+
+    fn of(datum: &Datum) -> Option<FieldExpiries> {
+        match datum {
+            Datum::Paged { kind: CollectionType::Hash, root, .. } => Self::decode(&root.header),
+            Datum::Locked(locked) => FieldExpiries::of(&locked.datum),
+            _ => None,
+        }
+    }
+}
+
+/// When a paged collection with this header ceases to exist: at the key's expiry, or earlier if it
+/// is a hash whose fields all expire.
+pub(super) fn paged_expiry(
+    kind: CollectionType,
+    header: &[u8],
+    expires_at: Option<WallMillis>,
+) -> Option<WallMillis> {
+    let fields = FieldExpiries::decode(header).filter(|_| kind == CollectionType::Hash);
+    let last_field = fields.filter(|it| !it.has_persistent).map(|it| it.latest);
+    expires_at.into_iter().chain(last_field).min()
+}
+
+/// [`Datum::expires_at`] of a paged collection, from its encoded root, which is not decoded.
+#[must_use]
+pub fn encoded_root_expiry(
+    kind: CollectionType,
+    root: &[u8],
+    expires_at: Option<WallMillis>,
+) -> Option<WallMillis> {
+    // The root starts with the header, and a hash's header has a length prefix of one byte.
+    let header = root.split_first().and_then(|(length, rest)| rest.get(..usize::from(*length)));
+    paged_expiry(kind, header.unwrap_or_default(), expires_at)
+}
+
+/// What has expired in one write of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expiration {
+    Key,
+    /// Some fields of a hash.
+    Fields,
+    /// The last fields of a hash, which is therefore deleted.
+    LastFields,
+}
+
+impl Expiration {
+    /// Compares a key's contents before and after a write.
+    #[must_use]
+    pub fn between(old: &Datum, new: &Datum) -> Option<Expiration> {
+        let Datum::Tombstone { at } = new else {
+            let (old, new) = (FieldExpiries::of(old)?, FieldExpiries::of(new)?);
+            let has_advanced = new.watermark != old.watermark && new.watermark >= old.earliest;
+            return has_advanced.then_some(Expiration::Fields);
+        };
+        let end = old.expires_at().filter(|end| end <= at)?;
+        let by_fields =
+            FieldExpiries::of(old).is_some_and(|it| !it.has_persistent && it.latest == end);
+        Some(if by_fields { Expiration::LastFields } else { Expiration::Key })
+    }
+}
+
+impl Datum {
+    /// Whether this is a hash with a field that has expired at `wall`, but is not marked so yet.
+    #[must_use]
+    pub fn has_due_fields(&self, wall: WallMillis) -> bool {
+        FieldExpiries::of(self).is_some_and(|fields| fields.earliest <= wall)
+    }
+}
