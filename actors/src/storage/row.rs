@@ -17,7 +17,7 @@ use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use simpledynamo_data::value::{entity_due, intent::LockedKey};
+use simpledynamo_data::value::{entity_due, field_expiry::encoded_root_expiry, intent::LockedKey};
 use simpledynamo_protocol::{
     codec::Encoded,
     message::Row,
@@ -161,9 +161,12 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
         | BorrowedDatum::Tombstone { .. } => None,
     };
     let (expires_at, deleted_at) = match listed.datum {
-        BorrowedDatum::Live { expires_at, .. }
-        | BorrowedDatum::Packed { expires_at, .. }
-        | BorrowedDatum::Paged { expires_at, .. } => (expires_at, None),
+        BorrowedDatum::Live { expires_at, .. } | BorrowedDatum::Packed { expires_at, .. } => {
+            (expires_at, None)
+        }
+        BorrowedDatum::Paged { kind, root, expires_at } => {
+            (encoded_root_expiry(kind, root, expires_at), None)
+        }
         BorrowedDatum::Tombstone { at } => (None, Some(at)),
         BorrowedDatum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
@@ -213,7 +216,7 @@ enum BorrowedDatum<'a> {
     Tombstone { at: WallMillis },
     Packed { _kind: CollectionType, _value: &'a [u8], expires_at: Option<WallMillis> },
     Locked(Box<LockedKey>),
-    Paged { _kind: CollectionType, _root: &'a [u8], expires_at: Option<WallMillis> },
+    Paged { kind: CollectionType, root: &'a [u8], expires_at: Option<WallMillis> },
 }
 
 /// Returns the value with its checksum filled in.
@@ -364,7 +367,11 @@ mod tests {
         let key = row_key(b"k");
         let kind = CollectionType::Hash;
         let packed = Datum::Packed { kind, value: Value::from("hello"), expires_at: Some(5) };
-        let root = PagedRoot { header: Value::from("h"), trees: vec![Default::default()] };
+        // The header of a hash whose only field expires at time 3, before the key.
+        let root = PagedRoot {
+            header: [&[3][..], &[0; 7], &[3], &[0; 24]].concat().into(),
+            trees: vec![Default::default()],
+        };
         let paged = Datum::Paged { kind, root: root.into(), expires_at: Some(6) };
         for record in [live(), record(Datum::Tombstone { at: 9 }), record(packed), record(paged)] {
             let ListedRow { row, due_at } =
