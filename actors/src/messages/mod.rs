@@ -25,6 +25,7 @@ use crate::{
     storage::space::DiskStatus,
 };
 use actix::{Message, Recipient};
+use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
     command::Command,
     message::{News, Reason},
@@ -348,9 +349,9 @@ pub struct NodeHandle {
     pub tombstone_grace: Duration,
     /// Notifications from other nodes for this node's clients.
     pub notifications: broadcast::Sender<News>,
-    /// Keys that this node's store has deleted because they expired. They are reported only while
-    /// there is a subscriber.
-    pub expired: broadcast::Sender<Key>,
+    /// Keys whose value or hash fields this node's store has deleted because they expired. They are
+    /// reported only while there is a subscriber.
+    pub expired: broadcast::Sender<(Key, Expiration)>,
     /// The peers' last status reports.
     pub peers: PeerStatuses,
     /// The node's metrics.

@@ -49,6 +49,7 @@ use crate::{
     transaction::{Initiator, LeaseManager, Transactions},
 };
 use actix::{Addr, AsyncContext, Context, Recipient};
+use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
     chain::{self, Chain},
     message::{News, RpcId, callers},
@@ -535,7 +536,7 @@ impl Node {
     fn handle(
         self,
         notifications: broadcast::Sender<News>,
-        expired: broadcast::Sender<Key>,
+        expired: broadcast::Sender<(Key, Expiration)>,
         flow: flow::Reader,
     ) -> NodeHandle {
         let Addresses { replica, membership, scan, .. } = self.addresses.clone();

@@ -23,10 +23,11 @@ use crate::{
     storage::{CachedStore, Store, StoreError, fatal::Fatal, space::DiskSpace},
 };
 use actix::Addr;
+use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
     message::Message,
-    record::{Datum, Key, Record},
+    record::{Key, Record},
     register::{acceptor::VoterState, digest::Digests},
     ring::{NodeId, Ring},
     time::{Now, WallMillis},
@@ -54,8 +55,8 @@ pub struct WriterDeps {
     pub time_from: Option<Instant>,
     pub space: Arc<DiskSpace>,
     pub due: TimerIndex,
-    /// Receives the keys that were deleted because they had expired.
-    pub expired: broadcast::Sender<Key>,
+    /// Receives the keys whose value or hash fields were deleted because they had expired.
+    pub expired: broadcast::Sender<(Key, Expiration)>,
     pub(crate) watched: WatchedKeys,
 }
 
@@ -78,7 +79,7 @@ pub struct Writer {
     time_from: Option<Instant>,
     space: Arc<DiskSpace>,
     due: TimerIndex,
-    expired: broadcast::Sender<Key>,
+    expired: broadcast::Sender<(Key, Expiration)>,
     watched: WatchedKeys,
 }
 
@@ -298,8 +299,11 @@ impl Writer {
         let mut deleted = 0;
         let has_subscribers = self.expired.receiver_count() > 0;
         for (key, old, new) in self.batch.overlay.changes() {
-            if has_subscribers && ends_expired(old, new) {
-                let _ = self.expired.send(key.clone());
+            if has_subscribers
+                && let Some((old, new)) = old.zip(new)
+                && let Some(expiration) = Expiration::between(&old.datum, &new.datum)
+            {
+                let _ = self.expired.send((key.clone(), expiration));
             }
             self.digests.change(key, old, new);
             self.due.change(key, due_at(old), due_at(new));
@@ -352,12 +356,6 @@ impl Writer {
             }
         }
     }
-}
-
-/// Whether this write deletes a value that had already expired.
-fn ends_expired(old: Option<&Record>, new: Option<&Record>) -> bool {
-    let expired_at = old.and_then(|record| record.datum.expires_at());
-    matches!((expired_at, new.map(|record| &record.datum)), (Some(end), Some(Datum::Tombstone { at })) if end <= *at)
 }
 
 fn bytes_of(record: Option<&Record>) -> u64 {

@@ -1,4 +1,4 @@
-//! Keyspace notifications: publishes the events of commands and of expired keys.
+//! Keyspace notifications: publishes the events of commands and of expired keys and fields.
 //!
 //! While notifications are enabled, a write runs as a transaction that tests its keys with `EXISTS`
 //! before and after. The events follow from those results and the reply. The node that received the
@@ -20,7 +20,7 @@ use simpledynamo_data::{
     dispatch::table,
     frame::Frame,
     operation::Command,
-    value::{Key, database::Database},
+    value::{Key, database::Database, field_expiry::Expiration},
 };
 use simpledynamo_protocol::message::Topic;
 use std::rc::Rc;
@@ -45,7 +45,7 @@ impl Shared {
         if let Some(task) = expiry.take() {
             task.abort();
         }
-        if mask.has_any(b"x") {
+        if mask.has_any(b"xhg") {
             let shared = Rc::clone(self);
             let task = tokio::task::spawn_local(async move { shared.publish_expirations().await });
             expiry.replace(Some(task));
@@ -56,11 +56,11 @@ impl Shared {
         let mut expired = self.node.expired.subscribe();
         loop {
             match expired.recv().await {
-                Ok(key) => {
+                Ok((key, expiration)) => {
                     let ring = &self.settings.ring;
                     let replicas = ring.preference_list(ring.range_of(&key));
                     if replicas.first() == Some(&self.settings.me) {
-                        self.publish_key_event(b'x', "expired", &key);
+                        self.publish_expiration(&key, expiration);
                     }
                 }
                 // The broadcast buffer has overflowed, and the oldest events are lost.
@@ -68,6 +68,15 @@ impl Shared {
                 Err(RecvError::Closed) => return,
             }
         }
+    }
+
+    fn publish_expiration(&self, key: &Key, expiration: Expiration) {
+        let events: &[_] = match expiration {
+            Expiration::Key => &[(b'x', "expired")],
+            Expiration::Fields => &[(b'h', "hexpired")],
+            Expiration::LastFields => &[(b'h', "hexpired"), (b'g', "del")],
+        };
+        events.iter().for_each(|(class, name)| self.publish_key_event(*class, name, key));
     }
 
     fn publish_key_event(&self, class: u8, name: &'static str, stored_key: &Key) {

@@ -12,7 +12,7 @@ use simpledynamo_actors::{
         Phase, RequestStats, ScanPage, Status, Table, Traffic, TransactionDeps, Verdict,
     },
 };
-use simpledynamo_data::value::{database::Database, intent::TxnId};
+use simpledynamo_data::value::{database::Database, field_expiry::Expiration, intent::TxnId};
 use simpledynamo_protocol::{
     command::{Applied, Command, Context as At, TxnReply, apply},
     message::Reason,
@@ -42,7 +42,7 @@ pub(super) struct FakeState {
     pub(super) max_waiting: usize,
     /// The duration reported for every command.
     pub(super) takes: std::time::Duration,
-    pub(super) expired: Option<broadcast::Sender<Key>>,
+    pub(super) expired: Option<broadcast::Sender<(Key, Expiration)>>,
     operations: u64,
 }
 
