@@ -134,13 +134,16 @@ fn a_scan_returns_each_live_field_once() {
     assert_eq!(found.len(), 800);
 }
 
+/// A value and its expiry.
+type ModelField = (i64, Option<WallMillis>);
+
 /// Each command has a clock that is up to 30 ms behind. The model forgets a field at the first
 /// command that finds it expired, so a field that reappears is a difference.
 #[test]
 fn random_commands_with_skewed_clocks_agree_with_a_model() {
     for (seed, names, most) in [(1, 4, 2), (2, 30, 10), (3, 120, 40)] {
         let (rng, mut keys) = (&mut TestRng(seed), Keyspace::new(Some(&Paging::TINY)));
-        let mut model: BTreeMap<String, (i64, Option<WallMillis>)> = BTreeMap::new();
+        let mut model: BTreeMap<String, ModelField> = BTreeMap::new();
         for now in (NOW..).step_by(3).take(400) {
             let wall = now - rng.below(30) as u64;
             model.retain(|_, (_, at)| at.is_none_or(|at| at > wall));
@@ -149,8 +152,7 @@ fn random_commands_with_skewed_clocks_agree_with_a_model() {
             let fields: Vec<_> = (0..count).map(|_| format!("f{}", rng.below(names))).collect();
             let list = format!("FIELDS {count} {}", fields.join(" "));
             let pairs = fields.join(" 7 ") + " 7";
-            let mut each = |step: &dyn Fn(&mut (i64, Option<WallMillis>)) -> String,
-                            absent: &str| {
+            let mut each = |step: &dyn Fn(&mut ModelField) -> String, absent: &str| {
                 let reply = |field| model.get_mut(field).map_or(absent.into(), step);
                 fields.iter().map(reply).collect::<Vec<_>>().join(" ")
             };
