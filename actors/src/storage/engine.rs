@@ -35,8 +35,10 @@ use std::{
 
 const KEYSPACE: &str = "rows";
 /// Threads for flushes and compactions. With only one, flushes starve behind compactions, and
-/// memory was measured to reach 1.5 GB.
-const WORKER_THREADS: usize = 2;
+/// memory was measured to reach 1.5 GB. The first thread only flushes, and spins for as long as a
+/// compaction is requested that no other thread is free to take. With two, that is during every
+/// compaction.
+const WORKER_THREADS: usize = 3;
 /// Size at which fjall flushes its own memtable to a table file.
 const MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 const CACHE_BYTES: u64 = 32 * 1024 * 1024;

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Upper limit on the reserve. It covers the largest compaction (one 64 MiB file and about a dozen
-/// files of the next level), while the input files of another compaction still exist.
+/// files of the next level) together with a second one.
 pub const RESERVE_MAX: u64 = 2 << 30;
 
 /// A store up to this size can be fully compacted in a few seconds.
