@@ -136,22 +136,11 @@ fn answer(cache: &PageCache, AskPages { rpc, mut key, names, prefetch }: AskPage
         };
         bytes += page.len();
         if prefetch && bytes < PREFETCH_BYTES && TreeNode::is_inner_page(&page) {
-            names.extend(TreeNode::decode_page(&page).iter().flat_map(|it| likely_next(name, it)));
+            names.extend(TreeNode::decode_page(&page).iter().flat_map(TreeNode::hot_pages));
         }
         pages.push((name, page));
     }
     Pages { rpc, pages, absent }
-}
-
-/// The children of a page that its reader probably needs and lacks: those that were written with
-/// the page, and those at the ends of a queue.
-fn likely_next(name: PageName, page: &TreeNode) -> impl Iterator<Item = PageName> {
-    let children = page.pages();
-    let last = children.len().saturating_sub(1);
-    let is_likely = move |(at, (child, _)): &(usize, (PageName, u8))| {
-        *at == 0 || *at == last || (child.stamp == name.stamp && !child.is_draft())
-    };
-    children.into_iter().enumerate().filter(is_likely).map(|(_, (child, _))| child)
 }
 
 impl Actor for PageService {

@@ -27,6 +27,12 @@ impl TxnDriver {
             self.unyielded.set(Duration::ZERO);
             tokio::task::yield_now().await;
         }
+        if let Some(deps) = &self.shared.deps.pages
+            && work.request.is_script()
+            && !self.has_prefetched.replace(true)
+        {
+            pages::prefetch(deps, &work).await;
+        }
         let run = |source| {
             let began = Instant::now();
             let done = work.compute_with_pages(inline, source);
@@ -43,7 +49,7 @@ impl TxnDriver {
         if !work.is_alone || !done.exceeded_steps() {
             return done;
         }
-        let keys = work.paged_keys().cloned().collect();
+        let keys = work.roots().map(|(key, _)| key.clone()).collect();
         let alone = self.offload(work, offloaded);
         let alone = match &self.shared.deps.pages {
             Some(deps) => tokio::select! {

@@ -45,6 +45,7 @@ pub(super) struct TxnDriver {
     pub(super) computed: Cell<Duration>,
     /// The time spent executing transactions since the task last yielded for that reason.
     pub(super) unyielded: Cell<Duration>,
+    pub(super) has_prefetched: Cell<bool>,
 }
 
 impl TransactionsInner {
@@ -59,6 +60,7 @@ impl TransactionsInner {
             is_throttled: false,
             computed: Cell::default(),
             unyielded: Cell::default(),
+            has_prefetched: Cell::default(),
         }
     }
 

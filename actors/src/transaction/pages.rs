@@ -4,6 +4,7 @@
 //! the execution starts again. On a dedicated thread it waits for each page, and reads ahead.
 
 use crate::messages::{FetchPages, KeepPages, PageDeps};
+use futures::future::join_all;
 use simpledynamo_data::types::tree::{MemoryBudget, PageSource};
 use simpledynamo_protocol::{
     pages::{FetchedPages, PageError, PageName, PageReader, TreeNode, schedule::PIN_EVERY},
@@ -16,8 +17,14 @@ use tokio::time::{Instant, sleep};
 /// An execution moves to a dedicated thread after this many fetches, or this many fetched bytes.
 const INLINE_FETCHES_MAX: (usize, usize) = (48, 2 * 1024 * 1024);
 
+const PREFETCHED_KEYS_MAX: usize = 16;
+
 /// Fetched pages. An execution keeps its own, because the cache may evict them.
 type PageMap = BTreeMap<(Key, PageName), Arc<TreeNode>>;
+
+fn local(deps: &PageDeps, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {
+    deps.store.cached(key, name).or_else(|| deps.store.load(key, name))
+}
 
 /// Fetches `wanted` and, as far as one answer holds them, the `others`. Returns the fetched bytes.
 async fn fetch(
@@ -55,7 +62,7 @@ pub(super) async fn read(
 ) -> Result<Vec<Arc<TreeNode>>, PageError> {
     let (mut found, mut missing) = (PageMap::new(), Vec::new());
     for name in &names {
-        match deps.store.cached(key, *name).or_else(|| deps.store.load(key, *name)) {
+        match local(deps, key, *name) {
             Some(page) => drop(found.insert((key.clone(), *name), page)),
             None => missing.push(*name),
         }
@@ -67,6 +74,23 @@ pub(super) async fn read(
     }
     let page = |name| found.get(&(key.clone(), name)).cloned().ok_or(PageError::Absent(name));
     names.into_iter().map(page).collect()
+}
+
+/// Fetches the ends and the newest pages of all trees at the same time. A script would otherwise
+/// start again for each tree of a queue.
+pub(super) async fn prefetch(deps: &PageDeps, work: &TxnWork) {
+    let fetches = work.roots().take(PREFETCHED_KEYS_MAX).map(|(key, root)| async move {
+        let mut names: Vec<_> = root.trees.iter().flat_map(|tree| tree.hot_pages()).collect();
+        names.retain(|name| local(deps, key, *name).is_none());
+        if names.is_empty() {
+            return;
+        }
+        let request = FetchPages { key: key.clone(), names, prefetch: true };
+        if let Ok(Some(fetched)) = deps.fetch.send(request).await {
+            deps.store.cache(key, &fetched.pages);
+        }
+    });
+    join_all(fetches).await;
 }
 
 #[derive(Debug)]

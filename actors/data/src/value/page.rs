@@ -216,6 +216,22 @@ impl TreeNode {
         pages
     }
 
+    /// The children that a reader most likely needs and lacks: those at the two ends, where queues
+    /// change, and those of the latest write.
+    #[must_use]
+    pub fn hot_pages(&self) -> Vec<PageName> {
+        let page = |link: &ChildLink| match link.child {
+            ChildNode::Page(name) => Some(name),
+            ChildNode::Unsealed(_) => None,
+        };
+        let pages = || self.links.iter().filter_map(page);
+        let (first, last) = (pages().next(), pages().next_back());
+        let latest = pages().map(|name| name.stamp).max();
+        // The pages of a draft all have one stamp.
+        let is_latest = |name: &PageName| Some(name.stamp) == latest && !name.is_draft();
+        pages().filter(|name| [first, last].contains(&Some(*name)) || is_latest(name)).collect()
+    }
+
     /// Encodes the node with its unsealed descendants.
     #[must_use]
     pub fn encode(&self) -> Value {

@@ -13,7 +13,7 @@ use simpledynamo_data::{
     frame::Frame,
     operation::{Command, Context},
     types::tree::PageSource,
-    value::{Datum, Key, WallMillis, database::Database},
+    value::{Datum, Key, WallMillis, database::Database, root::PagedRoot},
 };
 use std::{rc::Rc, sync::Arc};
 
@@ -43,8 +43,17 @@ impl TxnRequest {
     /// Whether the command addresses an entity.
     #[must_use]
     pub fn is_for_entity(&self) -> bool {
-        let TxnBody::Args(args) = &self.body else { return false };
-        args.first().and_then(|name| table::find(name)).is_some_and(|spec| spec.group == "entity")
+        self.command_group() == Some("entity")
+    }
+
+    #[must_use]
+    pub fn is_script(&self) -> bool {
+        self.command_group() == Some("scripting")
+    }
+
+    fn command_group(&self) -> Option<&'static str> {
+        let TxnBody::Args(args) = &self.body else { return None };
+        Some(table::find(args.first()?)?.group)
     }
 }
 
@@ -125,10 +134,9 @@ impl TxnWork {
         self.compute_with_pages(steps, None)
     }
 
-    /// The keys that were read and have pages.
-    pub fn paged_keys(&self) -> impl Iterator<Item = &Key> {
-        let is_paged = |datum: &Option<Datum>| datum.as_ref().and_then(Datum::root).is_some();
-        self.keys.iter().filter(move |(_, (datum, _))| is_paged(datum)).map(|(key, _)| key)
+    /// The paged collections among the keys that were read.
+    pub fn roots(&self) -> impl Iterator<Item = (&Key, &PagedRoot)> {
+        self.keys.iter().filter_map(|(key, (datum, _))| Some((key, datum.as_ref()?.root()?)))
     }
 
     /// Like [`TxnWork::compute`], with a source for the pages of large collections.
