@@ -12,7 +12,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
-    command::{Command, Condition, Expiry, Reply},
+    command::{Command, Condition, Expiry, Reply, TypedCommand},
     message::{Accept, Accepted, Digests, Listed, Query, Request},
     record::Key,
     ring::NodeId,
@@ -475,6 +475,37 @@ fn nearly_full_disks_refuse_writes_but_allow_reads_and_deletes() -> Result<(), F
         t.advance(ms(60_000))?;
         assert_eq!(t.client("5554").set("new", "c")?, ok());
         t.heal_and_settle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn consumers_drain_a_stream_on_nearly_full_disks() -> Result<(), Failure> {
+    for replication in [Replication::Quorum, Replication::Chain] {
+        // The short stream is packed, and the long one is paged.
+        for entries in [3, 100] {
+            let mut t =
+                Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(63) }.start();
+            let call = |t: &mut Sim, line: &str| {
+                let words: Vec<&str> = line.split(' ').collect();
+                t.client("5554").ask("events", Command::Call(TypedCommand::new(&words, 0)))
+            };
+            // Give the nodes time to tell each other that they can read pages.
+            t.advance(ms(2_500))?;
+            for id in 1..=entries {
+                call(&mut t, &format!("XADD events {id} body {}", "x".repeat(200)))?;
+            }
+            assert_eq!(call(&mut t, "XGROUP CREATE events g 0")?, ok());
+            t.ids().into_iter().for_each(|node| t.disk(node).low(ms(60_000)));
+            t.advance(ms(2_500))?;
+            assert_eq!(call(&mut t, "XADD events * body x")?, Outcome::NotApplied);
+            call(&mut t, "XREADGROUP GROUP g first COUNT 2 STREAMS events >")?;
+            let claimed = call(&mut t, "XCLAIM events g second 0 2 JUSTID")?;
+            assert_eq!(claimed, Outcome::Reply(Reply::Array(vec![Reply::Bulk("2-0".into())])));
+            assert_eq!(call(&mut t, "XACK events g 1 2")?, Outcome::Reply(Reply::Int(2)));
+            assert_eq!(call(&mut t, "XTRIM events MINID 3")?, Outcome::Reply(Reply::Int(2)));
+            t.heal_and_settle()?;
+        }
     }
     Ok(())
 }

@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "7.4.0", "Returns the Unix time in seconds at which fields expire."),
     reader("hpexpiretime", -5, |exec, args| httl(exec, args, AtMillis))
         .about(GROUP, "7.4.0", "Returns the Unix time in milliseconds at which fields expire."),
-    writer("hpersist", -5, hpersist).never_grows().access(KeyAccess::WRITE)
+    writer("hpersist", -5, hpersist).allowed_on_full_disk().access(KeyAccess::WRITE)
         .notify(Notify::Custom(hpersist_events))
         .about(GROUP, "7.4.0", "Removes the expiry of fields."),
     writer("hgetex", -5, hgetex).notify(Notify::Custom(hgetex_events))
@@ -51,7 +51,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("hsetex", -6, hsetex).access(KeyAccess::WRITE)
         .notify(Notify::OnChangeWith(hsetex_events))
         .about(GROUP, "8.0.0", "Sets fields of a hash with an expiry."),
-    writer("hgetdel", -5, hgetdel).never_grows().notify(Notify::Custom(hgetdel_events))
+    writer("hgetdel", -5, hgetdel).allowed_on_full_disk().notify(Notify::Custom(hgetdel_events))
         .about(GROUP, "8.0.0", "Returns the values of fields, and deletes the fields."),
 ];
 

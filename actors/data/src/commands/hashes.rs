@@ -42,7 +42,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader("hget", 3, hget).deterministic().about(GROUP, "2.0.0", "Returns the value of a field."),
     reader("hmget", -3, hmget).deterministic()
         .about(GROUP, "2.0.0", "Returns the values of fields."),
-    writer("hdel", -3, hdel).never_grows().deterministic().access(KeyAccess::WRITE)
+    writer("hdel", -3, hdel).allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "2.0.0", "Deletes fields."),
     reader("hlen", 2, hlen).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "2.0.0", "Returns the number of fields."),

@@ -29,10 +29,10 @@ const SAME_KEY: &str = "ERR source and destination objects are the same";
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("del", -2, |exec, args| count_over_keys(exec, args, &Command::Del)).keys(1, -1, 1)
-        .never_grows().access(KeyAccess::WRITE).notify(Notify::Never)
+        .allowed_on_full_disk().access(KeyAccess::WRITE).notify(Notify::Never)
         .about(GROUP, "1.0.0", "Deletes keys."),
     writer("unlink", -2, |exec, args| count_over_keys(exec, args, &Command::Del)).keys(1, -1, 1)
-        .never_grows().access(KeyAccess::WRITE).notify(Notify::Never)
+        .allowed_on_full_disk().access(KeyAccess::WRITE).notify(Notify::Never)
         .about(GROUP, "4.0.0", "Deletes keys; the same as DEL."),
     reader("exists", -2, |exec, args| count_over_keys(exec, args, &Command::Exists)).keys(1, -1, 1)
         .access(KeyAccess::METADATA).about(GROUP, "1.0.0", "Counts the keys that exist."),

@@ -37,9 +37,11 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("rpushx", -3, |exec, args| push(exec, args, ListEnd::Right, true)).deterministic()
         .access(KeyAccess::WRITE).notify(Notify::OnChange("rpush"))
         .about(GROUP, "2.2.0", "Appends elements to a list that exists."),
-    writer("lpop", -2, |exec, args| pop(exec, args, ListEnd::Left)).never_grows().deterministic()
+    writer("lpop", -2, |exec, args| pop(exec, args, ListEnd::Left))
+        .allowed_on_full_disk().deterministic()
         .about(GROUP, "1.0.0", "Pops the first elements of a list."),
-    writer("rpop", -2, |exec, args| pop(exec, args, ListEnd::Right)).never_grows().deterministic()
+    writer("rpop", -2, |exec, args| pop(exec, args, ListEnd::Right))
+        .allowed_on_full_disk().deterministic()
         .about(GROUP, "1.0.0", "Pops the last elements of a list."),
     reader("llen", 2, llen).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "1.0.0", "Returns the length of a list."),
@@ -51,11 +53,11 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "2.2.0", "Inserts an element before or after another one."),
     reader("lrange", 4, lrange).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns a range of elements."),
-    writer("ltrim", 4, ltrim).flags(SLOW_WRITE).never_grows().deterministic()
+    writer("ltrim", 4, ltrim).flags(SLOW_WRITE).allowed_on_full_disk().deterministic()
         .access(KeyAccess::WRITE).about(GROUP, "1.0.0", "Keeps a range of elements only."),
     reader("lpos", -3, lpos).flags(SLOW_READ).deterministic()
         .about(GROUP, "6.0.6", "Returns the indexes of an element."),
-    writer("lrem", 4, lrem).flags(SLOW_WRITE).never_grows().deterministic()
+    writer("lrem", 4, lrem).flags(SLOW_WRITE).allowed_on_full_disk().deterministic()
         .access(KeyAccess::WRITE).about(GROUP, "1.0.0", "Removes equal elements."),
     writer("rpoplpush", 3, rpoplpush).keys(1, 2, 1).flags(SLOW_WRITE).deterministic()
         .accesses(KeyAccess::READ_WRITE, KeyAccess::WRITE)
@@ -66,15 +68,15 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .notify(Notify::OnChangeWith(lmove_events))
         .about(GROUP, "6.2.0", "Moves an element from one list to another."),
     writer("lmpop", -4, |exec, args| lmpop(exec, args, 1)).keys(0, 0, 0).counted(1)
-        .flags(&["write", "movablekeys"]).never_grows().deterministic()
+        .flags(&["write", "movablekeys"]).allowed_on_full_disk().deterministic()
         .notify(Notify::OnChangeWith(lmpop_events))
         .about(GROUP, "7.0.0", "Pops elements of the first non-empty list."),
     writer("blpop", -3, |exec, args| pop_first(exec, args, ListEnd::Left)).keys(1, -2, 1)
-        .flags(BLOCKING).never_grows()
+        .flags(BLOCKING).allowed_on_full_disk()
         .notify(Notify::OnChangeWith(|events| events.emit_popped("lpop")))
         .about(GROUP, "2.0.0", "Pops the first element of a list or blocks until there is one."),
     writer("brpop", -3, |exec, args| pop_first(exec, args, ListEnd::Right)).keys(1, -2, 1)
-        .flags(BLOCKING).never_grows()
+        .flags(BLOCKING).allowed_on_full_disk()
         .notify(Notify::OnChangeWith(|events| events.emit_popped("rpop")))
         .about(GROUP, "2.0.0", "Pops the last element of a list or blocks until there is one."),
     writer("brpoplpush", 4, rpoplpush).keys(1, 2, 1).flags(BLOCKING)
@@ -86,7 +88,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .notify(Notify::OnChangeWith(lmove_events))
         .about(GROUP, "6.2.0", "Moves an element from one list to another or blocks until there is one."),
     writer("blmpop", -5, |exec, args| lmpop(exec, args, 2)).keys(0, 0, 0).counted(2)
-        .flags(&["write", "blocking", "movablekeys"]).never_grows()
+        .flags(&["write", "blocking", "movablekeys"]).allowed_on_full_disk()
         .notify(Notify::OnChangeWith(lmpop_events))
         .about(GROUP, "7.0.0", "Pops elements of the first non-empty list or blocks until there is one."),
 ];

@@ -31,7 +31,7 @@ const GROUP: &str = "set";
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("sadd", -3, sadd).deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.0.0", "Adds members to a set."),
-    writer("srem", -3, srem).never_grows().deterministic().access(KeyAccess::WRITE)
+    writer("srem", -3, srem).allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.0.0", "Removes members from a set."),
     writer("smove", 4, smove).keys(1, 2, 1).deterministic()
         .accesses(KeyAccess::READ_WRITE, KeyAccess::WRITE)
@@ -45,7 +45,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "1.0.0", "Returns the number of members."),
     reader("smembers", 2, smembers).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns all members."),
-    writer("spop", -2, spop).never_grows().about(GROUP, "1.0.0", "Pops random members."),
+    writer("spop", -2, spop).allowed_on_full_disk().about(GROUP, "1.0.0", "Pops random members."),
     reader("srandmember", -2, srandmember).flags(SLOW_READ)
         .about(GROUP, "1.0.0", "Returns random members."),
     reader("sscan", -3, sscan).flags(SLOW_READ).deterministic()

@@ -32,7 +32,7 @@ pub struct CommandSpec<R: 'static> {
     pub run: R,
     /// The subcommands, one of which the first argument selects.
     pub subcommands: &'static [CommandSpec<R>],
-    pub may_grow: bool,
+    pub needs_space: bool,
     /// Whether a call's result depends only on the key's contents, not on the clock or the RNG.
     pub is_deterministic: fn(&[Bytes]) -> bool,
     /// The ACL permissions needed on the first key, and on the other keys.
@@ -104,7 +104,7 @@ impl<R: Copy> CommandSpec<R> {
             summary: "",
             run,
             subcommands: &[],
-            may_grow: false,
+            needs_space: false,
             is_deterministic: |_| false,
             key_access: (KeyAccess::READ, KeyAccess::READ),
             adjust_access: |_, _| (),
@@ -118,7 +118,7 @@ impl<R: Copy> CommandSpec<R> {
     pub const fn write(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
         CommandSpec {
             flags: &["write", "fast"],
-            may_grow: true,
+            needs_space: true,
             ..CommandSpec::read(name, arity, run)
         }
         .access(KeyAccess::READ_WRITE)
@@ -149,9 +149,9 @@ impl<R: Copy> CommandSpec<R> {
         CommandSpec { group, since, summary, ..self }
     }
 
-    /// Marks a write that only removes data, and so is allowed on a nearly full disk.
-    pub(crate) const fn never_grows(self) -> CommandSpec<R> {
-        CommandSpec { may_grow: false, ..self }
+    /// Marks a write that only removes data, or that a stream's consumers need to drain it.
+    pub(crate) const fn allowed_on_full_disk(self) -> CommandSpec<R> {
+        CommandSpec { needs_space: false, ..self }
     }
 
     pub(crate) const fn deterministic(self) -> CommandSpec<R> {
@@ -186,10 +186,10 @@ impl<R: Copy> CommandSpec<R> {
         self.flags.contains(&flag)
     }
 
-    /// Whether the command can make a key larger. A nearly full disk refuses such commands.
+    /// Whether a nearly full disk refuses the command.
     #[must_use]
     pub fn needs_space(&self) -> bool {
-        self.may_grow
+        self.needs_space
     }
 
     /// Whether the arity allows this number of arguments, including the name.

@@ -44,7 +44,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about("string", "2.6.0", "Sets the value of a key and its expiry in milliseconds."),
     CommandSpec::write("getset", 3, native(getset)).notify(Notify::Always("set"))
         .about("string", "1.0.0", "Sets the value of a key and returns the previous one."),
-    CommandSpec::write("getdel", 2, native(getdel)).never_grows().notify(Notify::Never)
+    CommandSpec::write("getdel", 2, native(getdel)).allowed_on_full_disk().notify(Notify::Never)
         .about("string", "6.2.0", "Deletes a key and returns its value."),
     CommandSpec::write("getex", -2, native(getex)).notify(Notify::OnChangeWith(getex_events))
         .about("string", "6.2.0", "Returns the value of a key and sets its expiry."),

@@ -7,7 +7,7 @@
 //! | headroom | the replica stores |
 //! |---|---|
 //! | [`Headroom::Ample`], [`Headroom::Scarce`] | everything |
-//! | [`Headroom::Low`] | deletions, shorter or unchanged values, and commits of stored intents |
+//! | [`Headroom::Low`] | deletions, values that do not grow, commits of stored intents, deliveries |
 //! | [`Headroom::Exhausted`] | nothing |
 //!
 //! A replica does not vote for a record that it does not store. To the register it is just an
@@ -19,6 +19,7 @@ use crate::{
     message::status::Disk,
     record::{Datum, Record},
 };
+use simpledynamo_data::types::stream::Stream;
 
 /// Upper limit on the reserve. It covers the largest compaction (one 64 MiB file and about a dozen
 /// files of the next level) together with a second one.
@@ -163,6 +164,7 @@ impl Headroom {
                 let frees_or_keeps = |old: &Datum| {
                     new.stored_bytes() < old.stored_bytes()
                         || new.has_same_value(old)
+                        || adds_no_stream_entry(new, old)
                         // A transaction may commit, because its intent holds the new value already.
                         || matches!(old, Datum::Locked(locked) if locked.intends(new))
                 };
@@ -170,6 +172,12 @@ impl Headroom {
             }
         }
     }
+}
+
+/// A delivery makes a stream's pending list longer. It may use the reserve, because consumers could
+/// otherwise never drain the stream that filled the disk.
+fn adds_no_stream_entry(new: &Datum, old: &Datum) -> bool {
+    Stream::stored_last_id(new).is_some_and(|last| Stream::stored_last_id(old) == Some(last))
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "1.2.0", "Adds members or updates their scores."),
     writer("zincrby", 4, zincrby).deterministic().notify(Notify::Always("zincr"))
         .about(GROUP, "1.2.0", "Adds to a member's score."),
-    writer("zrem", -3, zrem).never_grows().deterministic().access(KeyAccess::WRITE)
+    writer("zrem", -3, zrem).allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.2.0", "Removes members."),
     reader("zcard", 2, zcard).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "1.2.0", "Returns the number of members."),
@@ -81,31 +81,32 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "6.2.0", "Stores a range of members."),
     writer("zremrangebyrank", 4, |exec, args| zremrange(exec, args, RangeBy::Rank))
-        .flags(SLOW_WRITE).never_grows().deterministic().access(KeyAccess::WRITE)
+        .flags(SLOW_WRITE).allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "2.0.0", "Removes the members in a range of ranks."),
     writer("zremrangebyscore", 4, |exec, args| zremrange(exec, args, RangeBy::Score))
-        .flags(SLOW_WRITE).never_grows().deterministic().access(KeyAccess::WRITE)
+        .flags(SLOW_WRITE).allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.2.0", "Removes the members in a range of scores."),
     writer("zremrangebylex", 4, |exec, args| zremrange(exec, args, RangeBy::Lex)).flags(SLOW_WRITE)
-        .never_grows().deterministic().access(KeyAccess::WRITE)
+        .allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "2.8.9", "Removes the members in a lexicographic range."),
-    writer("zpopmin", -2, |exec, args| pop(exec, args, true)).never_grows().deterministic()
+    writer("zpopmin", -2, |exec, args| pop(exec, args, true)).allowed_on_full_disk().deterministic()
         .about(GROUP, "5.0.0", "Pops the members with the lowest scores."),
-    writer("zpopmax", -2, |exec, args| pop(exec, args, false)).never_grows().deterministic()
+    writer("zpopmax", -2, |exec, args| pop(exec, args, false))
+        .allowed_on_full_disk().deterministic()
         .about(GROUP, "5.0.0", "Pops the members with the highest scores."),
     writer("bzpopmin", -3, |exec, args| pop_first(exec, args, true)).keys(1, -2, 1).flags(BLOCKING)
-        .never_grows().notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmin")))
+        .allowed_on_full_disk().notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmin")))
         .about(GROUP, "5.0.0", "Pops the member with the lowest score or blocks until there is one."),
     writer("bzpopmax", -3, |exec, args| pop_first(exec, args, false)).keys(1, -2, 1)
-        .flags(BLOCKING).never_grows()
+        .flags(BLOCKING).allowed_on_full_disk()
         .notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmax")))
         .about(GROUP, "5.0.0", "Pops the member with the highest score or blocks until there is one."),
     writer("zmpop", -4, |exec, args| zmpop(exec, args, 1)).keys(0, 0, 0).counted(1)
-        .flags(MOVABLE_WRITE).never_grows().deterministic()
+        .flags(MOVABLE_WRITE).allowed_on_full_disk().deterministic()
         .notify(Notify::OnChangeWith(zmpop_events))
         .about(GROUP, "7.0.0", "Pops members of the first non-empty sorted set."),
     writer("bzmpop", -5, |exec, args| zmpop(exec, args, 2)).keys(0, 0, 0).counted(2)
-        .flags(&["write", "blocking", "movablekeys"]).never_grows()
+        .flags(&["write", "blocking", "movablekeys"]).allowed_on_full_disk()
         .notify(Notify::OnChangeWith(zmpop_events))
         .about(GROUP, "7.0.0", "Pops members of the first non-empty sorted set or blocks until there are some."),
     reader("zrandmember", -2, zrandmember).flags(SLOW_READ)

@@ -40,9 +40,9 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "5.0.0", "Returns a range of entries."),
     reader("xrevrange", -4, |exec, args| xrange(exec, args, true)).flags(SLOW_READ).deterministic()
         .about(GROUP, "5.0.0", "Returns a range of entries, the last first."),
-    writer("xdel", -3, xdel).never_grows().deterministic().access(KeyAccess::WRITE)
+    writer("xdel", -3, xdel).allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "5.0.0", "Deletes entries."),
-    writer("xtrim", -4, xtrim).flags(SLOW_WRITE).never_grows().deterministic()
+    writer("xtrim", -4, xtrim).flags(SLOW_WRITE).allowed_on_full_disk().deterministic()
         .access(KeyAccess::WRITE).about(GROUP, "5.0.0", "Deletes the oldest entries."),
     writer("xsetid", -3, xsetid).access(KeyAccess::WRITE)
         .about(GROUP, "5.0.0", "Sets the last id of a stream."),
@@ -50,7 +50,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "5.0.0", "Returns the entries after an id, and may wait for some."),
     reader("xread|last", 2, last_id)
         .about(GROUP, "5.0.0", "Returns the last id of a stream for `$`."),
-    writer("xreadgroup", -7, groups::xreadgroup).keys(0, 0, 0)
+    writer("xreadgroup", -7, groups::xreadgroup).keys(0, 0, 0).allowed_on_full_disk()
         .flags(&["write", "blocking", "movablekeys"]).access(KeyAccess::READ).notify(Notify::Never)
         .about(GROUP, "5.0.0", "Returns entries to a consumer of a group, and may wait for some."),
     reader("xreadgroup|ready", 3, groups::is_ready)
@@ -58,13 +58,16 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("xgroup", -2, groups::xgroup).keys(2, 2, 1).flags(SLOW_WRITE).access(KeyAccess::WRITE)
         .notify(Notify::OnChangeWith(groups::xgroup_events))
         .about(GROUP, "5.0.0", "Creates and removes groups and consumers."),
-    writer("xack", -4, pending::xack).never_grows().access(KeyAccess::WRITE).notify(Notify::Never)
+    writer("xack", -4, pending::xack)
+        .allowed_on_full_disk().access(KeyAccess::WRITE).notify(Notify::Never)
         .about(GROUP, "5.0.0", "Acknowledges entries that were delivered to a consumer."),
     reader("xpending", -3, pending::xpending).flags(SLOW_READ)
         .about(GROUP, "5.0.0", "Returns the pending entries of a group."),
     writer("xclaim", -6, pending::xclaim).access(KeyAccess::WRITE).notify(Notify::Never)
+        .allowed_on_full_disk()
         .about(GROUP, "5.0.0", "Transfers pending entries to another consumer."),
     writer("xautoclaim", -6, pending::xautoclaim).access(KeyAccess::WRITE).notify(Notify::Never)
+        .allowed_on_full_disk()
         .about(GROUP, "6.2.0", "Transfers the oldest pending entries to another consumer."),
     reader("xinfo", -2, info::xinfo).keys(2, 2, 1).flags(SLOW_READ)
         .about(GROUP, "5.0.0", "Describes a stream, its groups and their consumers."),
