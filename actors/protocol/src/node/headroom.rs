@@ -7,7 +7,7 @@
 //! | headroom | the replica stores |
 //! |---|---|
 //! | [`Headroom::Ample`], [`Headroom::Scarce`] | everything |
-//! | [`Headroom::Low`] | deletions, values that do not grow, commits of stored intents, deliveries |
+//! | [`Headroom::Low`] | deletions, values that do not grow, commits, and stream deliveries |
 //! | [`Headroom::Exhausted`] | nothing |
 //!
 //! A replica does not vote for a record that it does not store. To the register it is just an
