@@ -281,10 +281,12 @@ pub(crate) async fn wire<N: Net>(
     let due = TimerIndex::default();
     let watched = WatchedKeys::default();
     let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
+    let full_disks = FullDisks::new(me, space, peers.clone());
     let deps = WriterDeps {
         metrics: metrics.clone(),
         time_from,
-        space: space.clone(),
+        full_disks: full_disks.clone(),
+        write_quorum: settings.write_quorum,
         due: due.clone(),
         expired: expired.clone(),
         watched: watched.clone(),
@@ -320,7 +322,6 @@ pub(crate) async fn wire<N: Net>(
     };
     let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
     let flow = recorder.reader();
-    let full_disks = FullDisks::new(me, space, peers.clone());
     let node = Node {
         addresses,
         replica_handle,

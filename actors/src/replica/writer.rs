@@ -21,13 +21,18 @@ use crate::{
     messages::WritePages,
     replica::{timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
-    storage::{CachedStore, Identity, Store, StoreError, fatal::Fatal, space::DiskSpace},
+    storage::{
+        CachedStore, Identity, Store, StoreError,
+        fatal::Fatal,
+        space::{DiskStatus, FullDisks},
+    },
 };
 use actix::Addr;
 use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
     effect::{Effect, Effects, PageWrite, Write},
-    message::Message,
+    message::{Accept, Message},
+    node::headroom::Headroom,
     record::{Key, Record, stamp_of},
     register::{acceptor::VoterState, digest::Digests},
     ring::{NodeId, Ring},
@@ -54,7 +59,8 @@ pub struct WriterDeps {
     pub metrics: Arc<Metrics>,
     /// The zero point of the timestamps in trace records. `None` if tracing is off.
     pub time_from: Option<Instant>,
-    pub space: Arc<DiskSpace>,
+    pub full_disks: FullDisks,
+    pub write_quorum: usize,
     pub due: TimerIndex,
     /// Receives the keys whose value or hash fields were deleted because they had expired.
     pub expired: broadcast::Sender<(Key, Expiration)>,
@@ -80,7 +86,8 @@ pub struct Writer {
     measured_at: Option<Instant>,
     changes: LogLimiter,
     time_from: Option<Instant>,
-    space: Arc<DiskSpace>,
+    full_disks: FullDisks,
+    write_quorum: usize,
     due: TimerIndex,
     expired: broadcast::Sender<(Key, Expiration)>,
     watched: WatchedKeys,
@@ -136,7 +143,8 @@ impl Writer {
             measured_at: None,
             changes: LogLimiter::of(CHANGE_LOG_BURST),
             time_from: deps.time_from,
-            space: deps.space,
+            full_disks: deps.full_disks,
+            write_quorum: deps.write_quorum,
             due: deps.due,
             expired: deps.expired,
             watched: deps.watched,
@@ -183,7 +191,8 @@ impl Writer {
 
     /// Takes one batch from the queue, and runs the protocol on it.
     fn gather(&mut self) -> Result<(), StoreError> {
-        self.protocol.set_headroom(self.space.measure().headroom);
+        let disk = self.full_disks.own().measure();
+        self.protocol.set_headroom(disk.headroom);
         let (mut operations, mut bytes) = (0, 0);
         self.batch.gathered = self.time();
         self.batch.latest = Origin::from(Cause::NONE);
@@ -198,12 +207,26 @@ impl Writer {
             self.now.steady = self.now.steady.max(queued.now.steady);
             self.now.wall = queued.now.wall;
             (operations, bytes) = (operations + 1, bytes + queued.bytes);
+            if disk.headroom == Headroom::Low
+                && let Work::Message { message: Message::Accept(accept), .. } = &queued.work
+            {
+                self.protocol.set_headroom(self.headroom_for(accept, disk));
+            }
             self.step(queued.work)?;
         }
         self.receiver.release(operations, bytes);
         self.decide(self.batch.latest, |protocol, now, rows, out| protocol.flush(now, rows, out))?;
         self.batch.operations = operations as u64;
         Ok(())
+    }
+
+    /// The headroom by which a nearly full replica decides on a record.
+    fn headroom_for(&self, Accept { key, record }: &Accept, disk: DiskStatus) -> Headroom {
+        let replicas = self.ring.replicas_of(key);
+        let is_refused =
+            !self.full_disks.preventing_quorum(&replicas, self.write_quorum).is_empty();
+        let may_drain = is_refused && disk.usage.allows_draining(record);
+        if may_drain { Headroom::Scarce } else { disk.headroom }
     }
 
     /// Commits the batch and sends its answers.
@@ -334,7 +357,7 @@ impl Writer {
         self.store.commit(self.batch.overlay.writes(), self.durability)?;
         self.metrics.commit_time.record_time(began.elapsed());
         self.metrics.commit_operations.record(self.batch.operations);
-        self.space.note_deleted(deleted);
+        self.full_disks.own().note_deleted(deleted);
         self.shared.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.committed.fetch_add(self.batch.operations, Ordering::Relaxed);
         self.publish();

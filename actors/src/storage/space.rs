@@ -199,11 +199,17 @@ impl FullDisks {
                 (members, needed)
             }
         };
+        self.preventing_quorum(&nodes, needed)
+    }
+
+    /// Returns the full nodes among `nodes` if fewer than `needed` others remain, or else none.
+    #[must_use]
+    pub fn preventing_quorum(&self, nodes: &[NodeId], needed: usize) -> Vec<NodeId> {
         let is_full = |node: &NodeId| {
             if *node == self.me { self.space.is_short() } else { self.peers.is_full(*node) }
         };
         let full: Vec<_> = nodes.iter().copied().filter(is_full).collect();
-        let quorum = Quorum::new(&nodes, needed);
+        let quorum = Quorum::new(nodes, needed);
         if quorum.is_met_without(|node| full.contains(&node)) { Vec::new() } else { full }
     }
 }

@@ -7,8 +7,11 @@
 //! | headroom | the replica stores |
 //! |---|---|
 //! | [`Headroom::Ample`], [`Headroom::Scarce`] | everything |
-//! | [`Headroom::Low`] | deletions, values that do not grow, commits, and stream deliveries |
+//! | [`Headroom::Low`] | deletions, shorter or unchanged values, and commits of stored intents |
 //! | [`Headroom::Exhausted`] | nothing |
+//!
+//! While full disks leave a key without a quorum, half of the reserve serves to
+//! [drain](DiskUsage::allows_draining) its collection.
 //!
 //! A replica does not vote for a record that it does not store. To the register it is just an
 //! unresponsive replica, so safety does not depend on disk space.
@@ -19,7 +22,6 @@ use crate::{
     message::status::Disk,
     record::{Datum, Record},
 };
-use simpledynamo_data::types::stream::Stream;
 
 /// Upper limit on the reserve. It covers the largest compaction (one 64 MiB file and about a dozen
 /// files of the next level) together with a second one.
@@ -59,6 +61,17 @@ impl DiskUsage {
     #[must_use]
     pub fn reserve(&self) -> u64 {
         (self.files + 2 * self.memory + self.min_reserve()).min(RESERVE_MAX)
+    }
+
+    /// Whether a nearly full replica stores `record` even if it is larger than the stored one,
+    /// given that routers refuse to grow its key. A pop leaves a larger record if the replica has
+    /// missed pushes, and a stream's delivery adds a pending entry. Without these writes, consumers
+    /// could not drain the queue that has filled the disk.
+    #[must_use]
+    pub fn allows_draining(&self, record: &Record) -> bool {
+        matches!(record.datum, Datum::Packed { .. } | Datum::Paged { .. })
+            && !has_draft_pages(record)
+            && self.free >= self.reserve() / 2
     }
 
     fn min_reserve(&self) -> u64 {
@@ -158,13 +171,12 @@ impl Headroom {
         match self {
             Headroom::Ample | Headroom::Scarce => true,
             Headroom::Exhausted => false,
-            Headroom::Low if record.new_pages().iter().any(|(name, _)| name.is_draft()) => false,
+            Headroom::Low if has_draft_pages(record) => false,
             Headroom::Low => {
                 let new = &record.datum;
                 let frees_or_keeps = |old: &Datum| {
                     new.stored_bytes() < old.stored_bytes()
                         || new.has_same_value(old)
-                        || adds_no_stream_entry(new, old)
                         // A transaction may commit, because its intent holds the new value already.
                         || matches!(old, Datum::Locked(locked) if locked.intends(new))
                 };
@@ -174,16 +186,15 @@ impl Headroom {
     }
 }
 
-/// A delivery makes a stream's pending list longer. It may use the reserve, because consumers could
-/// otherwise never drain the stream that filled the disk.
-fn adds_no_stream_entry(new: &Datum, old: &Datum) -> bool {
-    Stream::stored_last_id(new).is_some_and(|last| Stream::stored_last_id(old) == Some(last))
+fn has_draft_pages(record: &Record) -> bool {
+    record.new_pages().iter().any(|(name, _)| name.is_draft())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::record::Value;
+    use simpledynamo_data::value::CollectionType;
 
     const MIB: u64 = 1 << 20;
 
@@ -254,6 +265,18 @@ mod tests {
             assert!(!Headroom::Exhausted.admits(new, stored));
         }
     }
+
+    #[test]
+    fn only_collections_drain_and_only_down_to_half_the_reserve() {
+        let (kind, value) = (CollectionType::List, Value::from("packed"));
+        let list =
+            Record { datum: Datum::Packed { kind, value, expires_at: None }, ..record(None) };
+        // The reserve is 100 MiB.
+        assert!(disk(1_000, 50, 36).allows_draining(&list));
+        assert!(!disk(1_000, 49, 36).allows_draining(&list));
+        assert!(!disk(1_000, 50, 36).allows_draining(&record(Some("a string"))));
+    }
+
     #[test]
     fn compaction_must_free_enough_space_and_fit() {
         for (files, deleted, headroom, worth) in [

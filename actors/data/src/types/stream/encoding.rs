@@ -13,14 +13,11 @@
 //! Numbers are 8 big-endian bytes in keys, and varints elsewhere.
 
 use super::{Consumer, Delivery, EntryId, Group, Stream};
-use crate::{
-    types::{
-        Form, Pageable,
-        ordered_map::{Codec, OrderedMap},
-        packed::{Packer, Unpacker},
-        tree::{Pager, Tree, TreeResult},
-    },
-    value::{CollectionType, Datum},
+use crate::types::{
+    Form, Pageable,
+    ordered_map::{Codec, OrderedMap},
+    packed::{Packer, Unpacker},
+    tree::{Pager, Tree, TreeResult},
 };
 use bytes::Bytes;
 use std::{collections::BTreeMap, rc::Rc};
@@ -87,18 +84,6 @@ fn read_counters(from: &mut Unpacker) -> Option<Stream> {
 }
 
 impl Stream {
-    /// The last id of a stored stream, in either format. `None` if the datum is not a stream.
-    #[must_use]
-    pub fn stored_last_id(datum: &Datum) -> Option<EntryId> {
-        match datum.committed() {
-            Datum::Packed { kind: CollectionType::Stream, .. }
-            | Datum::Paged { kind: CollectionType::Stream, .. } => {
-                read_id(&mut Unpacker::new(datum.value()?))
-            }
-            _ => None,
-        }
-    }
-
     pub(in crate::types) fn read_from(mut from: Unpacker) -> Option<Stream> {
         let counters = read_counters(&mut from)?;
         let mut entries = BTreeMap::new();
