@@ -7,7 +7,7 @@ use simpledynamo_protocol::transaction::{self, MARKER_RETENTION, Registers};
 use std::{rc::Rc, time::Duration};
 
 /// How long removals of commit markers are batched, so that one write per key removes many.
-const CLEANUP_BATCH_DELAY: Duration = Duration::from_millis(100);
+pub(super) const CLEANUP_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The most stored votes (commit markers and refusals) that can be scheduled for removal. A
 /// background pass over the store finds any others later.
 const TO_FORGET_MAX: usize = 65_536;

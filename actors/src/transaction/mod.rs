@@ -18,8 +18,9 @@ pub use lease_manager::LeaseManager;
 
 use crate::{common::clock::Clock, messages::TransactionDeps};
 use bytes::Bytes;
+use cleanup::CLEANUP_BATCH_DELAY;
 use compute::LONG_SCRIPTS_MAX;
-use contention::ContendedKeys;
+use contention::{CONTENDED_FOR, RecentKeys};
 use queue::{TxnGroup, TxnQueue};
 use simpledynamo_data::{
     common::{args::Failure, splitmix},
@@ -78,7 +79,9 @@ struct TransactionsInner {
     last: Cell<u64>,
     rng: Cell<u64>,
     queue: RefCell<TxnQueue>,
-    contended: RefCell<ContendedKeys>,
+    contended: RefCell<RecentKeys>,
+    /// The keys that batches have declared within [`CLEANUP_BATCH_DELAY`].
+    declared: RefCell<RecentKeys>,
     /// Limits the requests in flight, so that large batches wait instead of overloading the router.
     requests: Semaphore,
     long_scripts: Semaphore,
@@ -146,7 +149,8 @@ impl Transactions {
             last: Cell::default(),
             rng: Cell::new(began ^ initiator as u64),
             queue: RefCell::default(),
-            contended: RefCell::default(),
+            contended: RefCell::new(RecentKeys::new(CONTENDED_FOR)),
+            declared: RefCell::new(RecentKeys::new(CLEANUP_BATCH_DELAY)),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),
             markers: RefCell::default(),

@@ -5,9 +5,10 @@
 //! along the groups that wait behind it.
 
 use super::{TransactionsInner, TxnResults};
+use futures::future::{FusedFuture, FutureExt, join};
 use simpledynamo_data::value::Key;
 use simpledynamo_protocol::transaction::{
-    self, BATCH_MAX, BatchResult, MARKER_RETENTION, TxnRequest,
+    self, BATCH_MAX, BatchResult, CommittedTxn, MARKER_RETENTION, TxnRequest,
     key_queues::{KeyQueues, QueueTicket},
 };
 use std::{
@@ -92,14 +93,19 @@ impl TxnQueue {
         groups
     }
 
-    /// Removes the groups that a batch has answered, and puts the others back in their places.
-    /// Returns the groups that must now start a batch.
-    fn end_batch(
+    /// Frees some keys of the groups that a batch has answered. Returns the groups that must now
+    /// start a batch.
+    fn release(
         &mut self,
         answered: &[QueueTicket],
-        others: Vec<(QueueTicket, TxnGroup)>,
+        is_free: impl Fn(&Key) -> bool,
     ) -> Vec<QueueTicket> {
-        self.waiting.extend(others);
+        let first = answered.iter().flat_map(|ticket| self.order.release(*ticket, &is_free));
+        first.filter(|ticket| self.waiting.contains_key(ticket)).collect()
+    }
+
+    /// Removes the groups that a batch has answered. Returns the groups that must now start a batch.
+    fn end_batch(&mut self, answered: &[QueueTicket]) -> Vec<QueueTicket> {
         let first = answered.iter().flat_map(|ticket| self.order.remove(*ticket));
         first.filter(|ticket| self.waiting.contains_key(ticket)).collect()
     }
@@ -121,13 +127,13 @@ impl TransactionsInner {
         let mut driver = self.task_driver(false, self.deps.deadline);
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
-        if self.contended.borrow().contains_any(&keys, Instant::now()) {
+        if keys.iter().any(|key| self.contended.borrow().contains(key, Instant::now())) {
             driver.wait_for_lease(&keys).await;
         }
         let groups = self.queue.borrow_mut().take_batch(first);
         driver.keep = groups.iter().any(|(_, group)| group.keep);
         let requests: Vec<_> = groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
-        let BatchResult { results, committed } = transaction::execute(&driver, &requests).await;
+        let BatchResult { results, mut committed } = transaction::execute(&driver, &requests).await;
 
         let (mut results, mut others) = (results.into_iter(), Vec::new());
         let (mut answered, mut callbacks) = (Vec::new(), Vec::new());
@@ -144,23 +150,52 @@ impl TransactionsInner {
             let _ = group.reply.send(own);
         }
 
-        // The next batch would only meet this one's intents, so it waits until they are applied.
-        let finisher = self.task_driver(driver.keep, MARKER_RETENTION);
-        let mut finish = pin!(async {
-            if let Some(committed) = &committed {
-                transaction::finish(&finisher, committed).await;
-            }
-        });
-        let is_finished = timeout(self.deps.deadline, &mut finish).await.is_ok();
-        // Dropping the driver releases the lease.
-        drop((driver, requests));
-        for (on_applied, written) in callbacks {
-            on_applied(&written);
+        if let Some(committed) = &mut committed {
+            self.expedite_hot_keys(committed, &requests);
         }
-        let first = self.queue.borrow_mut().end_batch(&answered, others);
+        drop(requests);
+
+        // The next batch would only meet this one's intents, so it waits until they are applied.
+        let (finisher, committed) = (self.task_driver(driver.keep, MARKER_RETENTION), &committed);
+        let (marked, is_marked) = oneshot::channel::<()>();
+        let mut finish = pin!(
+            async {
+                let Some(committed) = committed else { return drop(marked) };
+                if transaction::finish_marked(&finisher, committed).await {
+                    drop(marked);
+                    transaction::finish_deferred(&finisher, committed).await;
+                }
+            }
+            .fuse()
+        );
+        let hand_over = async {
+            let _ = timeout(self.deps.deadline, is_marked).await;
+            // Dropping the driver releases the lease.
+            drop(driver);
+            for (on_applied, written) in callbacks {
+                on_applied(&written);
+            }
+            let is_free = |key: &Key| committed.as_ref().is_none_or(|it| !it.defers(key));
+            self.queue.borrow_mut().waiting.extend(others);
+            let first = self.queue.borrow_mut().release(&answered, is_free);
+            self.start_batches(first);
+        };
+        let _ = join(timeout(self.deps.deadline, &mut finish), hand_over).await;
+        let first = self.queue.borrow_mut().end_batch(&answered);
         self.start_batches(first);
-        if !is_finished {
+        if !finish.is_terminated() {
             finish.await;
+        }
+    }
+
+    /// Lets the keys that other batches probably wait for skip the second round. Their commit
+    /// markers cost little, because one write removes those of many batches.
+    fn expedite_hot_keys(&self, committed: &mut CommittedTxn, requests: &[Arc<TxnRequest>]) {
+        let (contended, mut declared) = (self.contended.borrow(), self.declared.borrow_mut());
+        let now = Instant::now();
+        committed.expedite(|key| declared.contains(key, now) || contended.contains(key, now));
+        for request in requests {
+            declared.insert(&request.keys, now);
         }
     }
 }

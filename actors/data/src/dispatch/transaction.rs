@@ -7,7 +7,7 @@ use crate::{
     operation::{Applied, Command, Context, Reply, TxnReply, TxnStep},
     value::{
         Datum,
-        intent::{ANY_VERSION, Intent, LockedKey, MARKERS_MAX, fingerprint},
+        intent::{ANY_VERSION, Intent, LockedKey, MARKERS_MAX, TxnId, fingerprint},
         page::{PageName, PageStamp},
     },
 };
@@ -79,6 +79,28 @@ fn reserve(locked: &mut LockedKey, reservation: &Intent) -> TxnReply {
     locked.conflict_for(txn, true).map_or(reserved, busy)
 }
 
+fn finish(locked: &mut LockedKey, txn: TxnId, committed: bool, context: Context) -> TxnReply {
+    let Some((at, intent)) = locked.intents.iter_mut().enumerate().find(|(_, it)| it.txn == txn)
+    else {
+        return TxnReply::Yes { keys: Vec::new(), finished: false };
+    };
+    if !committed && !intent.finished {
+        // Return the aborted attempt's key list, so the caller can unlock its other keys.
+        return TxnReply::Yes { keys: locked.intents.remove(at).keys, finished: false };
+    }
+    intent.finished = true;
+    if let Some(datum) = intent.write.take() {
+        (locked.datum, locked.written) = (datum, context.version + 1);
+    }
+    TxnReply::Yes { keys: Vec::new(), finished: true }
+}
+
+fn forget(locked: &mut LockedKey, txn: TxnId) -> TxnReply {
+    locked.intents.retain(|other| other.txn != txn || !other.finished);
+    locked.refused.retain(|other| *other != txn);
+    TxnReply::Yes { keys: Vec::new(), finished: true }
+}
+
 pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Context) -> Applied {
     let before = LockedKey::new(current, context.version, context.wall);
     let unchanged = |txn_reply: TxnReply| Applied { next: None, reply: txn_reply.into() };
@@ -128,30 +150,12 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
                 TxnReply::No
             }
         },
-        TxnStep::Finish { txn, committed } => {
-            let mut keys = Vec::new();
-            let open = locked.intents.iter().position(|other| other.txn == *txn && !other.finished);
-            match open {
-                Some(at) if *committed => {
-                    if let Some(intent) = locked.intents.get_mut(at) {
-                        intent.finished = true;
-                        if let Some(datum) = intent.write.take() {
-                            locked.datum = datum;
-                            locked.written = context.version + 1;
-                        }
-                    }
-                }
-                // Return the aborted attempt's key list, so the caller can unlock its other keys.
-                Some(at) => keys = locked.intents.remove(at).keys,
-                None => {}
-            }
-            TxnReply::Yes { keys, finished: *committed }
+        TxnStep::Finish { txn, committed } => finish(&mut locked, *txn, *committed, context),
+        TxnStep::Apply(txn) => {
+            finish(&mut locked, *txn, true, context);
+            forget(&mut locked, *txn)
         }
-        TxnStep::Forget(txn) => {
-            locked.intents.retain(|other| other.txn != *txn || !other.finished);
-            locked.refused.retain(|other| other != txn);
-            TxnReply::Yes { keys: Vec::new(), finished: true }
-        }
+        TxnStep::Forget(txn) => forget(&mut locked, *txn),
     };
     let changed = locked != before;
     Applied { next: changed.then(|| locked.into_datum(context.version + 1)), reply: reply.into() }
@@ -163,7 +167,7 @@ mod tests {
     use crate::dispatch::apply;
     use crate::value::{
         Key, Value, WallMillis,
-        intent::{LOCKED_ABSENT, LOCKED_PRESENT, TxnId},
+        intent::{LOCKED_ABSENT, LOCKED_PRESENT},
     };
 
     fn now() -> Context {

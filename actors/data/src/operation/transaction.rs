@@ -29,6 +29,7 @@ pub enum TxnStep {
     /// vote, so that it cannot vote yes later.
     Settle(TxnId),
     /// Unlocks the key, and applies the pending write if the transaction committed. Idempotent.
+    /// The reply tells whether the key has the attempt's commit marker.
     Finish {
         /// The transaction attempt to finish.
         #[serde(rename = "run")]
@@ -50,6 +51,10 @@ pub enum TxnStep {
     /// has lost its reservation, because those pages may then have been removed.
     #[doc(hidden)]
     VoteOnDraft { intent: Intent, seen: u64 },
+    /// Finishes a committed attempt without leaving a commit marker. The primary key must already
+    /// have its marker.
+    #[doc(hidden)]
+    Apply(TxnId),
 }
 
 impl TxnStep {
@@ -63,6 +68,7 @@ impl TxnStep {
             TxnStep::Piece { .. } => "PIECE",
             TxnStep::Settle(_) => "SETTLE",
             TxnStep::Finish { .. } => "FINISH",
+            TxnStep::Apply(_) => "APPLY",
             TxnStep::Forget(_) => "FORGET",
         }
     }
@@ -81,6 +87,7 @@ impl TxnStep {
             | TxnStep::Inspect
             | TxnStep::Settle(_)
             | TxnStep::Finish { .. }
+            | TxnStep::Apply(_)
             | TxnStep::Forget(_) => 0,
         }
     }

@@ -126,7 +126,7 @@ impl<R: Registers> TxnAttempt<'_, R> {
         });
         match vote(self.registers, txn, &expected.collect(), (changes, &self.drafts)).await {
             Ok(keys) => {
-                let committed = Some(CommittedTxn { txn, keys: keys?, reserved });
+                let committed = Some(CommittedTxn::new(txn, keys?, reserved, batch.is_upgraded()));
                 Ok(BatchResult { results, committed })
             }
             Err(unknown) => {

@@ -117,6 +117,11 @@ impl<'a> TxnBatch<'a> {
         paging.unwrap_or(&Paging::DEFAULT)
     }
 
+    /// Whether all nodes know the steps and the recovery rules of data format 3.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.requests.first().is_some_and(|request| request.context.paging.is_some())
+    }
+
     fn truncate(&mut self, length: usize) {
         self.requests = self.requests.get(..length).unwrap_or(self.requests);
     }

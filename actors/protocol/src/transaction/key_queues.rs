@@ -45,10 +45,23 @@ impl<K: Ord + Clone> KeyQueues<K> {
 
     /// Removes a request, and returns the requests that have thereby become first.
     pub fn remove(&mut self, ticket: QueueTicket) -> Vec<QueueTicket> {
-        let successors: BTreeSet<_> = self.successors(ticket).collect();
-        for key in self.keys.remove(&ticket).unwrap_or_default() {
+        let first = self.release(ticket, |_| true);
+        self.keys.remove(&ticket);
+        first
+    }
+
+    /// Removes a request from the queues of some keys. Returns the requests that have become first.
+    pub fn release(
+        &mut self,
+        ticket: QueueTicket,
+        is_free: impl Fn(&K) -> bool,
+    ) -> Vec<QueueTicket> {
+        let Some(keys) = self.keys.get_mut(&ticket) else { return Vec::new() };
+        let mut successors = BTreeSet::new();
+        for key in keys.extract_if(.., is_free) {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.remove(&ticket);
+            successors.extend(queue.range(ticket..).next().copied());
             if queue.is_empty() {
                 self.queues.remove(&key);
             }
@@ -111,6 +124,13 @@ mod tests {
     fn removing_a_waiting_request_frees_only_those_that_waited_for_it_alone() {
         let (mut queues, [_, ab, b, _]) = queues(["a", "ab", "b", "a"]);
         assert_eq!(queues.remove(ab), [b]);
+    }
+
+    #[test]
+    fn releasing_a_key_frees_only_the_requests_that_need_no_other() {
+        let (mut queues, [abc, a, bc]) = queues(["abc", "a", "bc"]);
+        assert_eq!(queues.release(abc, |key| *key != 'c'), [a]);
+        assert_eq!(queues.remove(abc), [bc]);
     }
 
     #[test]

@@ -18,6 +18,7 @@
 
 mod attempt;
 mod batch;
+mod completion;
 mod draft;
 pub mod key_queues;
 pub mod leases;
@@ -27,6 +28,7 @@ mod tests;
 mod work;
 
 pub use batch::BATCH_MAX;
+pub use completion::{CommittedTxn, finish, finish_deferred, finish_marked, forget};
 pub use draft::{DraftError, DraftWriter};
 pub use recovery::{Conflict, ConflictTracker, recover};
 pub use simpledynamo_data::commands::key_source::KeyReads;
@@ -136,14 +138,6 @@ pub struct BatchResult {
     pub results: Vec<Result<TxnResult, Failure>>,
     /// Set if the batch wrote anything. Pass it to [`finish`], preferably after replying.
     pub committed: Option<CommittedTxn>,
-}
-
-/// A committed attempt whose intents have not all been applied yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommittedTxn {
-    txn: TxnId,
-    keys: Vec<Key>,
-    reserved: Vec<Key>,
 }
 
 /// Why an attempt had no effect. Both lists are empty if a key has merely changed.
@@ -373,47 +367,4 @@ async fn vote(
     }
     let why = why.unwrap_or_default();
     Err(format!("UNKNOWN - the outcome is not known: a key did not report its vote: {why}").into())
-}
-
-/// Applies a committed attempt's intents at all its keys, and schedules the removal of its commit
-/// markers. Only the router that executed the attempt may call this: other nodes cannot know
-/// whether that router still needs the markers.
-pub async fn finish(registers: &impl Registers, committed: &CommittedTxn) {
-    let CommittedTxn { txn, keys, reserved } = committed;
-    let mut unfinished = keys.clone();
-    for tries in 1.. {
-        // Release the reservation in the same round, so that each key needs only one write.
-        let put = unfinished.iter().map(|key| (key, *txn, true));
-        let drop = reserved.iter().filter(|_| tries == 1);
-        let drop = drop.map(|key| (key, txn.reservation(), false));
-        let step = |(key, txn, committed): (&Key, _, _)| {
-            (Key::clone(key), TxnStep::Finish { txn, committed }.into())
-        };
-        let answers = registers.execute_all(put.chain(drop).map(step).collect()).await;
-        unfinished = without_answer(unfinished, &answers);
-        if unfinished.is_empty() {
-            // Every key has applied its intent, so recovery no longer needs the commit markers.
-            return registers.forget_soon(*txn, keys);
-        }
-        if !registers.back_off(tries).await {
-            return;
-        }
-    }
-}
-
-/// Removes the refusals and commit markers of attempts. Returns the pairs that got no answer.
-pub async fn forget(registers: &impl Registers, markers: Vec<(Key, TxnId)>) -> Vec<(Key, TxnId)> {
-    let to_command = |(key, txn): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*txn).into());
-    let answers = registers.execute_all(markers.iter().map(to_command).collect()).await;
-    without_answer(markers, &answers)
-}
-
-fn without_answer<T>(items: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
-    let is_step_reply = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Txn(_));
-    items
-        .into_iter()
-        .zip(answers)
-        .filter(|(_, answer)| !is_step_reply(answer))
-        .map(|(one, _)| one)
-        .collect()
 }

@@ -4,7 +4,7 @@
 //! does so after it has met the same intent several times. The sweep does so for keys that no
 //! request uses.
 
-use super::{KeyAnswer, Registers, Vote, release, step_all};
+use super::{KeyAnswer, Registers, Vote, completion::decide, release, step_all};
 use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{
@@ -104,7 +104,10 @@ async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked:
             if answers.iter().all(|answer| Vote::from(answer) == Vote::Yes) {
                 (keys, true)
             } else if answers.iter().any(is_no) {
-                (keys, false)
+                // A key that has applied its intent without a marker also answers no. The primary
+                // key then has a marker, so an abort is decided there.
+                let Some(committed) = decide(registers, txn, primary, false).await else { return };
+                (keys, committed)
             } else {
                 return;
             }

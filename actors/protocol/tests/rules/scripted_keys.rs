@@ -13,6 +13,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
+    pages::Paging,
     record::{Datum, Key},
     time::{Now, Time},
     transaction::{
@@ -29,6 +30,13 @@ use std::{
 
 /// The transaction for a command, with the keys that the command declares.
 pub fn request(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
+    let mut request = request_before_upgrade(args, seed);
+    Arc::make_mut(&mut request).context.paging = Some(&Paging::DEFAULT);
+    request
+}
+
+/// Like [`request`], in a cluster that may have nodes of an older data format.
+pub fn request_before_upgrade(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
     let (database, context) = (Database::ZERO, Context::new(0, 1 << 20));
     let keys = table::find(&args[0]).unwrap().stored_keys(&args, database).into_iter().collect();
     Arc::new(TxnRequest { body: TxnBody::Args(args), database, keys, context, seed })

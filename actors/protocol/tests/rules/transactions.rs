@@ -7,7 +7,7 @@
 //! effect, and in which order. A node submits up to three transactions as a batch, and some are
 //! scripts that guess their keys. Each rule has a negative control.
 
-use crate::scripted_keys::{compute, request};
+use crate::scripted_keys::{compute, request, request_before_upgrade};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
@@ -23,7 +23,7 @@ use simpledynamo_protocol::{
     time::{Now, Time},
     transaction::{
         BatchResult, KeyAnswer, MARKER_RETENTION, Registers, TxnOutput, TxnResult, TxnWork,
-        execute, finish, recover,
+        execute, finish, finish_deferred, recover,
     },
 };
 use std::{
@@ -63,6 +63,12 @@ enum Broken {
     PauseUnnoticed,
     /// There is no sweep, so an attempt is recovered only when a request conflicts with it.
     NoSweep,
+    /// The primary key does not report its commit marker to a recovery that asks it to abort.
+    MarkerIgnored,
+    /// Keys apply their intents without a marker before the primary key has one.
+    PrimaryNotFirst,
+    /// The primary key's marker is removed while another key has not applied its intent.
+    PrimaryForgetsEarly,
 }
 
 struct Rng(Cell<u64>);
@@ -89,6 +95,8 @@ struct World {
     faults: Cell<bool>,
     /// Whether routers pause between votes, and a sweep recovers attempts.
     has_pauses: Cell<bool>,
+    /// Whether some of the steps after the votes are slow.
+    has_slow_steps: bool,
     broken: Broken,
     last_id: Cell<u64>,
     /// Attempts whose routers may still send requests.
@@ -108,6 +116,10 @@ impl Future for Delay {
         self.0 = self.0.saturating_sub(1);
         if self.0 == 0 { Poll::Ready(()) } else { Poll::Pending }
     }
+}
+
+fn yes(finished: bool) -> Reply {
+    TxnReply::Yes { keys: Vec::new(), finished }.into()
 }
 
 impl World {
@@ -146,6 +158,16 @@ impl World {
         let reply = self.apply(key, &command);
         let Command::Step(step) = command else { return reply };
         match *step {
+            TxnStep::Finish { committed: false, .. } if self.broken == Broken::MarkerIgnored => {
+                if reply == yes(true) {
+                    return yes(false);
+                }
+            }
+            TxnStep::Apply(txn) if self.broken == Broken::PrimaryForgetsEarly => {
+                for number in 0..KEYS {
+                    self.apply(&Key::from(&self::key(number)[..]), &TxnStep::Forget(txn).into());
+                }
+            }
             TxnStep::Vote { .. } if self.broken == Broken::ConflictNotNamed => {
                 let busy = matches!(&reply, Reply::Txn(txn_reply) if matches!(**txn_reply, TxnReply::Busy { .. }));
                 return if busy { TxnReply::No.into() } else { reply };
@@ -173,7 +195,9 @@ impl World {
                 TxnStep::Vote { intent, .. } | TxnStep::VoteOnDraft { intent, .. } => {
                     intent.txn == txn
                 }
-                TxnStep::Settle(other) | TxnStep::Forget(other) => *other == txn,
+                TxnStep::Settle(other) | TxnStep::Apply(other) | TxnStep::Forget(other) => {
+                    *other == txn
+                }
                 TxnStep::Finish { txn: other, .. } => *other == txn,
                 TxnStep::Read | TxnStep::Inspect | TxnStep::Piece { .. } => false,
             },
@@ -253,7 +277,11 @@ impl Registers for Node {
         }
         let mut answers: Vec<Option<KeyAnswer>> = vec![None; commands.len()];
         for at in order {
-            Delay(1 + world.rng.next() % 4).await;
+            // Some requests are slow enough for a whole recovery to overtake them.
+            let is_late_step = matches!(commands[at].1.name(), "SETTLE" | "FINISH" | "APPLY");
+            let may_be_slow = world.has_slow_steps && world.faults.get() && is_late_step;
+            let is_slow = may_be_slow && world.rng.one_in(4);
+            Delay(1 + world.rng.next() % if is_slow { 200 } else { 4 }).await;
             let (key, command) = commands[at].clone();
             let is_vote =
                 matches!(&command, Command::Step(step) if matches!(**step, TxnStep::Vote { .. }));
@@ -426,15 +454,21 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>
         let ids = number * 1_000 + operation * 10..;
         let length = if rng.one_in(3) { 2 + usize::from(rng.one_in(2)) } else { 1 };
         let batch: Vec<_> = ids.take(length).map(|id| Workload::random(rng, id)).collect();
+        // A node learns at any time that all nodes are upgraded.
+        let request = if rng.one_in(4) { request_before_upgrade } else { request };
         let requests = batch.iter().map(|it| request(it.arguments(rng.one_in(8)), it.id));
         let BatchResult { results, committed } =
             execute(&node, &requests.collect::<Vec<_>>()).await;
         for (workload, result) in batch.into_iter().zip(results) {
             workload.observe(result, &mut seen.borrow_mut());
         }
-        if let Some(committed) = committed
+        if let Some(mut committed) = committed
             && !rng.one_in(4)
         {
+            committed.expedite(|_| rng.one_in(4));
+            if world.broken == Broken::PrimaryNotFirst {
+                finish_deferred(&node, &committed).await;
+            }
             finish(&node, &committed).await;
         }
     }
@@ -656,6 +690,7 @@ impl World {
             late: RefCell::default(),
             faults: Cell::new(true),
             has_pauses: Cell::new(false),
+            has_slow_steps: seed % 8 == 1 || broken == Broken::MarkerIgnored,
             broken,
             last_id: Cell::new(0),
             open: RefCell::default(),
@@ -842,4 +877,19 @@ fn control_a_refused_vote_does_not_name_the_conflict() {
 #[test]
 fn control_cleanup_while_the_router_may_still_ask() {
     assert_caught(Broken::EarlyCleanup);
+}
+
+#[test]
+fn control_recovery_ignores_the_marker_at_the_primary_key() {
+    assert_caught(Broken::MarkerIgnored);
+}
+
+#[test]
+fn control_a_key_applies_without_a_marker_before_the_primary_key_has_one() {
+    assert_caught(Broken::PrimaryNotFirst);
+}
+
+#[test]
+fn control_the_primary_key_forgets_before_all_keys_have_applied() {
+    assert_caught(Broken::PrimaryForgetsEarly);
 }
