@@ -20,8 +20,7 @@
 //! connection::output    reply frames → bytes
 //! ```
 //!
-//! `MGET`, `MSET`, multi-key `DEL`, `KEYS`, `SCAN` and a large `SORT` work key by key, and are not
-//! atomic.
+//! `KEYS`, `SCAN` and a large `SORT` work key by key, and are not atomic.
 
 mod commands;
 mod connection;

@@ -3,14 +3,14 @@
 
 use super::TransactionsInner;
 use simpledynamo_data::value::{Key, intent::TxnId};
-use simpledynamo_protocol::transaction::{self, MARKER_RETENTION, Registers};
+use simpledynamo_protocol::transaction::{self, MARKER_RETENTION, Registers, limits::KEYS_MAX};
 use std::{rc::Rc, time::Duration};
 
 /// How long removals of commit markers are batched, so that one write per key removes many.
 pub(super) const CLEANUP_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The most stored votes (commit markers and refusals) that can be scheduled for removal. A
 /// background pass over the store finds any others later.
-const TO_FORGET_MAX: usize = 65_536;
+const TO_FORGET_MAX: usize = 4 * KEYS_MAX;
 
 impl TransactionsInner {
     pub(super) fn forget_later(self: &Rc<Self>, txn: TxnId, keys: Vec<Key>) {

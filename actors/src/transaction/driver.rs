@@ -2,7 +2,7 @@
 
 use super::{TransactionsInner, pages};
 use crate::messages::{AcquireLease, Completed, Execute, Verdict, errors};
-use futures::future::join_all;
+use futures::{StreamExt, future::join_all, stream};
 use simpledynamo_data::{
     operation::{Command, Reply},
     value::{Key, intent::TxnId},
@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
     pages::{PageError, PageName, TreeNode},
     ring::Position,
     time::Now,
-    transaction::{KeyAnswer, Registers, TxnOutput, TxnWork},
+    transaction::{self, KeyAnswer, Registers, TxnOutput, TxnWork, limits::BATCH_KEYS_MAX},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -26,12 +26,19 @@ const PAUSE_MAX: u64 = 32;
 /// A conflict is retried this often even after the time limit, which one slow key can use up.
 const TRIES_MIN: u32 = 7;
 
+/// The requests in flight for a command that does not know the size of its keys' values.
+pub(super) const NARROW_WINDOW: usize = 64;
+
 /// Implements [`Registers`] for one batch, and holds its deadline and its lease.
 pub(super) struct TxnDriver {
     pub(super) shared: Rc<TransactionsInner>,
     pub(super) keep: bool,
     /// How long conflicts are retried. The wait for a lease does not count.
-    time_limit: Duration,
+    time_limit: Cell<Duration>,
+    /// The most requests in flight.
+    pub(super) window: usize,
+    /// Whether the batch is a large transaction, whose lease has only its primary key.
+    is_large: Cell<bool>,
     began: Cell<Instant>,
     /// The keys of the lease, sorted. Dropping the sender releases it.
     lease: RefCell<Option<(Vec<Key>, oneshot::Sender<()>)>>,
@@ -52,7 +59,9 @@ impl TransactionsInner {
         TxnDriver {
             shared: self.clone(),
             keep,
-            time_limit,
+            time_limit: Cell::new(time_limit),
+            window: BATCH_KEYS_MAX,
+            is_large: Cell::new(false),
             began: Cell::new(Instant::now()),
             lease: RefCell::default(),
             is_lease_final: Cell::new(false),
@@ -70,6 +79,7 @@ impl TransactionsInner {
 
 impl Registers for TxnDriver {
     async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+        let count = commands.len();
         let ends = commands.into_iter().map(|(key, command)| async move {
             if let Err(text) = errors::check_key(&key) {
                 return KeyAnswer::NotApplied(text);
@@ -79,7 +89,13 @@ impl Registers for TxnDriver {
             let read = command.is_read();
             answer(self.start(key, command).await.ok(), read)
         });
-        join_all(ends).await
+        if count <= self.window {
+            return join_all(ends).await;
+        }
+        let ends = ends.enumerate().map(|(at, end)| async move { (at, end.await) });
+        let mut ends: Vec<_> = stream::iter(ends).buffer_unordered(self.window).collect().await;
+        ends.sort_unstable_by_key(|(at, _)| *at);
+        ends.into_iter().map(|(_, answer)| answer).collect()
     }
 
     fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput> {
@@ -102,19 +118,49 @@ impl Registers for TxnDriver {
     async fn back_off(&self, tries: u32) -> bool {
         let most = (1 << tries.min(10)).min(PAUSE_MAX) * 1_000;
         tokio::time::sleep(Duration::from_micros(self.shared.random() % most)).await;
-        tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit
+        tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit.get()
     }
 
     async fn acquire_lease(&self, keys: &[Key]) -> bool {
+        // A request for a lease is repeated many times a second, so it must be short.
+        if let Some(primary) = keys.first().filter(|_| keys.len() > BATCH_KEYS_MAX) {
+            self.is_large.set(true);
+            self.time_limit.set(self.shared.deadline_for(keys.len()));
+            let is_new = !self.has_lease_on(primary);
+            if is_new {
+                self.wait_for_lease(std::slice::from_ref(primary)).await;
+            }
+            return is_new;
+        }
         self.shared.contended.borrow_mut().insert(keys, Instant::now());
         // A lease from before the first attempt has only the keys that one group has declared.
-        let covers =
-            |(leased, _): &(Vec<Key>, _)| keys.iter().all(|key| leased.binary_search(key).is_ok());
-        if self.is_lease_final.replace(true) || self.lease.borrow().as_ref().is_some_and(covers) {
+        if self.is_lease_final.replace(true)
+            || (self.lease.borrow().is_some() && keys.iter().all(|key| self.has_lease_on(key)))
+        {
             return false;
         }
         self.wait_for_lease(keys).await;
         true
+    }
+
+    async fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) {
+        // The attempt's router cannot have a lease that this batch has.
+        if !self.shared.is_upgraded() || self.is_large.get() || self.has_lease_on(primary) {
+            return transaction::resolve(self, txn, primary, blocked).await;
+        }
+        // A batch that kept its lease while it waits for another one could deadlock.
+        let leased = self.lease.take().map(|(keys, _)| keys);
+        // A connection may poll this future, and must not be able to stall a lease.
+        let recovery =
+            self.shared.clone().recover_abandoned(txn, primary.clone(), blocked.to_vec());
+        let waited = tokio::task::spawn_local(recovery).await.unwrap_or_default();
+        self.began.update(|began| began + waited);
+        if let Some(keys) = leased {
+            let began = self.began.get();
+            self.wait_for_lease(&keys).await;
+            // Otherwise a key that stays locked would keep the batch retrying forever.
+            self.began.set(began);
+        }
     }
 
     fn now(&self) -> Now {
@@ -138,17 +184,24 @@ impl TxnDriver {
         end
     }
 
-    /// Gives up the batch's lease, if any, and waits for one on these sorted keys.
-    pub(super) async fn wait_for_lease(&self, keys: &[Key]) {
+    fn has_lease_on(&self, key: &Key) -> bool {
+        self.lease.borrow().as_ref().is_some_and(|(keys, _)| keys.binary_search(key).is_ok())
+    }
+
+    /// Gives up the batch's lease, if any, and waits for one on these sorted keys. Returns whether
+    /// another request was ahead.
+    pub(super) async fn wait_for_lease(&self, keys: &[Key]) -> bool {
         let ((release, released), (granted, grant)) = (oneshot::channel(), oneshot::channel());
         self.lease.replace(Some((keys.to_vec(), release)));
         let positions = keys.iter().map(|key| Position::of(key).prefix()).collect();
         self.shared.deps.leases.do_send(AcquireLease { keys: positions, granted, released });
         // An error means that the node is stopping, and the next request then fails.
-        if grant.await == Ok(true) {
+        let waited = grant.await == Ok(true);
+        if waited {
             self.shared.contended.borrow_mut().insert(keys, Instant::now());
         }
         self.began.set(Instant::now());
+        waited
     }
 }
 

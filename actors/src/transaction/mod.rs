@@ -10,6 +10,7 @@ mod driver;
 mod lease_manager;
 mod pages;
 mod queue;
+mod recovery;
 mod single_key;
 #[cfg(test)]
 mod tests;
@@ -21,10 +22,11 @@ use bytes::Bytes;
 use cleanup::CLEANUP_BATCH_DELAY;
 use compute::LONG_SCRIPTS_MAX;
 use contention::{CONTENDED_FOR, RecentKeys};
+use driver::NARROW_WINDOW;
 use queue::{TxnGroup, TxnQueue};
 use simpledynamo_data::{
     common::{args::Failure, splitmix},
-    operation::Context,
+    operation::{Context, KeySummary},
     value::{
         Key,
         database::Database,
@@ -34,18 +36,21 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     ring::NodeId,
     time::WallMillis,
-    transaction::{self, KEYS_MAX, KeyReads, TxnBody, TxnRequest, TxnResult},
+    transaction::{
+        self, KeyReads, SnapshotError, TxnBody, TxnRequest, TxnResult, limits::BATCH_KEYS_MAX,
+    },
 };
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Mutex, Semaphore, oneshot};
 
 /// A group ends once its transactions name this many keys, counting repetitions.
-const GROUP_KEYS_MAX: usize = 4 * KEYS_MAX;
+const GROUP_KEYS_MAX: usize = 4 * BATCH_KEYS_MAX;
 const ABANDONED: Failure = Failure::Borrowed("UNKNOWN - the node abandoned the transaction");
 
 /// The results of transactions, in order. An error is the text for the client. Unless it starts
@@ -89,6 +94,8 @@ struct TransactionsInner {
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
     /// The stored yes votes (commit markers) of finished transactions, batched for removal.
     markers: RefCell<Vec<(Key, TxnId)>>,
+    /// The attempts that are being recovered. The recoveries of one attempt take turns.
+    recoveries: RefCell<BTreeMap<TxnId, Rc<Mutex<()>>>>,
 }
 
 /// A command that must take effect atomically.
@@ -120,6 +127,17 @@ impl TransactionsInner {
             paging: self.deps.pages.as_ref().and_then(|pages| pages.store.paging()),
             ..context
         }
+    }
+
+    /// Whether every node has reported data format 3.
+    fn is_upgraded(&self) -> bool {
+        self.deps.pages.as_ref().is_some_and(|pages| pages.store.paging().is_some())
+    }
+
+    /// The deadline of a transaction with this many keys.
+    fn deadline_for(&self, keys: usize) -> Duration {
+        let rounds = u32::try_from(keys.div_ceil(BATCH_KEYS_MAX)).unwrap_or(u32::MAX);
+        self.deps.deadline.saturating_mul(rounds.max(1))
     }
 
     fn random(&self) -> u64 {
@@ -154,6 +172,7 @@ impl Transactions {
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),
             markers: RefCell::default(),
+            recoveries: RefCell::default(),
         }))
     }
 
@@ -190,6 +209,39 @@ impl Transactions {
         self.submit(requests, keep_any, on_applied).await
     }
 
+    /// Whether every node supports [`Transactions::snapshot`] and [`Transactions::write_blindly`].
+    #[must_use]
+    pub fn is_upgraded(&self) -> bool {
+        self.0.is_upgraded()
+    }
+
+    /// Executes [`TxnBody::SetAll`] or [`TxnBody::DeleteAll`] like [`Transactions::execute`]. The
+    /// keys are of one database, and fit into a transaction.
+    pub async fn write_blindly(
+        &self,
+        keys: Vec<Key>,
+        body: TxnBody,
+        (context, keep): (Context, bool),
+        on_applied: impl FnOnce(&[Key]) + 'static,
+    ) -> Result<TxnResult, Failure> {
+        let database = keys.first().map_or(Database::ZERO, |key| Database::of(key).0);
+        let context = self.0.with_paging(context);
+        let request = Arc::new(TxnRequest { body, database, keys, context, seed: 0 });
+        self.submit(vec![request], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
+    }
+
+    /// Reads keys atomically, with their string values if these have a limit, `bytes_max`.
+    pub async fn snapshot(
+        &self,
+        keys: &[Key],
+        bytes_max: Option<usize>,
+        keep: bool,
+    ) -> Result<Vec<KeySummary>, SnapshotError> {
+        let mut driver = self.0.driver(keep, self.0.deadline_for(keys.len()));
+        driver.window = NARROW_WINDOW;
+        transaction::snapshot(&driver, keys, bytes_max).await
+    }
+
     async fn submit(
         &self,
         requests: Vec<Arc<TxnRequest>>,
@@ -214,13 +266,8 @@ impl Transactions {
     /// state of `key`. Does nothing if `txn` has finished at this key and its cleanup is already
     /// scheduled.
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
-        let is_open = locked.intents.iter().any(|intent| intent.txn == txn && !intent.finished);
-        if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {
+        if self.0.needs_recovery(key, locked, txn) {
             let driver = self.0.driver(false, self.0.deps.deadline);
-            // A live transaction that keeps a reservation for long holds a lease.
-            if txn.is_reservation() {
-                driver.wait_for_lease(std::slice::from_ref(key)).await;
-            }
             transaction::recover(&driver, key, locked, txn).await;
         }
     }

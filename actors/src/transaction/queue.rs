@@ -4,12 +4,13 @@
 //! all earlier groups that have one of its keys. When it is first, it starts a batch, and takes
 //! along the groups that wait behind it.
 
-use super::{TransactionsInner, TxnResults};
+use super::{GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver::NARROW_WINDOW};
 use futures::future::{FusedFuture, FutureExt, join};
 use simpledynamo_data::value::Key;
 use simpledynamo_protocol::transaction::{
     self, BATCH_MAX, BatchResult, CommittedTxn, MARKER_RETENTION, TxnRequest,
     key_queues::{KeyQueues, QueueTicket},
+    limits::BATCH_KEYS_MAX,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -127,12 +128,17 @@ impl TransactionsInner {
         let mut driver = self.task_driver(false, self.deps.deadline);
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
-        if keys.iter().any(|key| self.contended.borrow().contains(key, Instant::now())) {
+        let is_contended = |key| self.contended.borrow().contains(key, Instant::now());
+        // A longer list has a large transaction, which gets its own lease.
+        if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX && keys.iter().any(is_contended) {
             driver.wait_for_lease(&keys).await;
         }
         let groups = self.queue.borrow_mut().take_batch(first);
         driver.keep = groups.iter().any(|(_, group)| group.keep);
         let requests: Vec<_> = groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
+        if requests.iter().all(|request| request.is_blind()) {
+            driver.window = NARROW_WINDOW;
+        }
         let BatchResult { results, mut committed } = transaction::execute(&driver, &requests).await;
 
         let (mut results, mut others) = (results.into_iter(), Vec::new());
@@ -156,7 +162,11 @@ impl TransactionsInner {
         drop(requests);
 
         // The next batch would only meet this one's intents, so it waits until they are applied.
-        let (finisher, committed) = (self.task_driver(driver.keep, MARKER_RETENTION), &committed);
+        let mut finisher = self.task_driver(driver.keep, MARKER_RETENTION);
+        finisher.window = driver.window;
+        let (committed, mut driver) = (&committed, Some(driver));
+        let key_count = committed.as_ref().map_or(0, CommittedTxn::key_count);
+        let deadline = self.deadline_for(key_count);
         let (marked, is_marked) = oneshot::channel::<()>();
         let mut finish = pin!(
             async {
@@ -169,9 +179,9 @@ impl TransactionsInner {
             .fuse()
         );
         let hand_over = async {
-            let _ = timeout(self.deps.deadline, is_marked).await;
-            // Dropping the driver releases the lease.
-            drop(driver);
+            let _ = timeout(deadline, is_marked).await;
+            // Dropping the driver releases the lease, which a large transaction still needs.
+            driver.take_if(|_| key_count <= BATCH_KEYS_MAX);
             for (on_applied, written) in callbacks {
                 on_applied(&written);
             }
@@ -180,7 +190,8 @@ impl TransactionsInner {
             let first = self.queue.borrow_mut().release(&answered, is_free);
             self.start_batches(first);
         };
-        let _ = join(timeout(self.deps.deadline, &mut finish), hand_over).await;
+        let _ = join(timeout(deadline, &mut finish), hand_over).await;
+        drop(driver);
         let first = self.queue.borrow_mut().end_batch(&answered);
         self.start_batches(first);
         if !finish.is_terminated() {
@@ -194,7 +205,7 @@ impl TransactionsInner {
         let (contended, mut declared) = (self.contended.borrow(), self.declared.borrow_mut());
         let now = Instant::now();
         committed.expedite(|key| declared.contains(key, now) || contended.contains(key, now));
-        for request in requests {
+        for request in requests.iter().filter(|request| request.keys.len() <= BATCH_KEYS_MAX) {
             declared.insert(&request.keys, now);
         }
     }

@@ -16,7 +16,7 @@ use simpledynamo_data::{
     sort_lookup,
     value::Value,
 };
-use simpledynamo_protocol::transaction::TOO_MANY_KEYS;
+use simpledynamo_protocol::transaction::limits;
 use std::pin::pin;
 
 /// Returns the action for a `SORT` that looks up other keys, or `None` for any other command.
@@ -29,7 +29,7 @@ pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     let (executor, args) = (Executor::of(call), owned(call.args));
     Some(Action::Task(Box::pin(async move {
         match executor.execute(&args).await {
-            Frame::Error(text) if text == TOO_MANY_KEYS => {
+            Frame::Error(text) if limits::is_exceeded(&text) => {
                 executor.sort_key_by_key(&args).await.unwrap_or_else(Frame::Error)
             }
             reply => reply,

@@ -26,6 +26,9 @@ const DISCARDED: Failure =
 const UNGUARDED: Failure =
     Failure::Borrowed("EXECABORT Transaction discarded because WATCH was refused.");
 const WATCHED_MAX: usize = 1_024;
+/// The size of a transaction's commands, as a multiple of `limits.frame_bytes`. Beyond the first
+/// frame, the memory that each argument takes besides its bytes counts too.
+const QUEUED_FRAMES_MAX: usize = 16;
 
 const GROUP: &str = "transactions";
 const FLAGS: &[&str] = &["noscript", "loading", "stale", "fast"];
@@ -88,11 +91,13 @@ pub(crate) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
         let name = call.spec.name;
         return Err(format!("ERR '{name}' is not supported inside a transaction").into());
     }
-    let bytes = args.iter().map(Bytes::len).sum::<usize>() + transaction.bytes.get();
-    let max = call.shared.settings.limits.frame_bytes;
+    let (before, frame) = (transaction.bytes.get(), call.shared.settings.limits.frame_bytes);
+    let overhead = if before > frame { size_of::<Bytes>() * args.len() } else { 0 };
+    let bytes = before + args.iter().map(Bytes::len).sum::<usize>() + overhead;
+    let max = frame.saturating_mul(QUEUED_FRAMES_MAX);
     if bytes > max {
         return Err(format!(
-            "ERR the commands of the transaction exceed {max} bytes (limits.frame_bytes)"
+            "ERR the commands of the transaction exceed {max} bytes ({QUEUED_FRAMES_MAX} times limits.frame_bytes)"
         )
         .into());
     }

@@ -106,7 +106,7 @@ impl Executor {
     }
 
     /// Returns a callback that wakes the clients blocked on the written keys.
-    fn waiter_callback(&self) -> impl FnOnce(&[Key]) + 'static {
+    pub(super) fn waiter_callback(&self) -> impl FnOnce(&[Key]) + 'static {
         let shared = self.shared.clone();
         move |keys| keys.iter().for_each(|key| shared.wake_waiters(key))
     }

@@ -3,11 +3,12 @@
 
 pub(super) mod acl;
 mod atomic;
+mod key_by_key;
 mod multi_key;
 pub(super) mod notifications;
 mod router_client;
 
-pub(super) use multi_key::{KEYS_IN_FLIGHT, each, partly_applied, write_each};
+pub(super) use key_by_key::{KEYS_IN_FLIGHT, each, partly_applied, write_each};
 pub(super) use router_client::RouterClient;
 
 use super::state::{Call, Shared};
@@ -77,11 +78,13 @@ impl Executor {
             return Err(UPGRADE_NEEDED);
         }
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
+        let bytes = args.iter().map(Bytes::len).sum::<usize>();
+        let fits_frame = bytes <= self.shared.settings.limits.frame_bytes;
         match &keys[..] {
             [] => self.execute_keyless(args).await,
             // The key's coordinator looks up all key names in that key's database, so it can
             // execute the command only if that is the selected database.
-            [key] if Database::of(key).0 == self.database => {
+            [key] if fits_frame && Database::of(key).0 == self.database => {
                 let typed = operation::TypedCommand::new(args, self.shared.random());
                 Ok(self.execute_on_key(key.clone(), Command::Call(typed), ReplyShape::Plain).await)
             }

@@ -86,7 +86,7 @@ async fn sort_in_a_transaction_obeys_the_key_limit() {
     let mut client = server.connect().await;
     fill(&mut client, 1_030).await;
     client.send("MULTI\r\nSORT l BY w:* STORE m\r\nSET a 1\r\nEXEC\r\nEXISTS a m\r\n").await;
-    let too_many = "-ERR a transaction has 1024 keys at most\r\n";
+    let too_many = "-ERR a transaction has 1024 keys at most until every node is upgraded\r\n";
     for reply in ["+OK\r\n", "+QUEUED\r\n", "+QUEUED\r\n", too_many, ":0\r\n"] {
         assert_eq!(client.reply().await, reply);
     }

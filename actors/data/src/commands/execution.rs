@@ -125,7 +125,8 @@ pub struct Execution {
 pub const STEPS_INLINE: u64 = 2_000_000;
 /// The script budget on a dedicated thread, in steps: about a second.
 pub const STEPS_OFFLOADED: u64 = 200_000_000;
-/// The limits of one [`Stop::Fetch`]: the number of keys, and their total length in bytes.
+/// The limits of one [`Stop::Fetch`]: the number of keys, and their total length in bytes. Both
+/// grow with the keys that are loaded, so that a command with many keys restarts only a few times.
 const FETCH_MAX: (usize, usize) = (1_024, 256 * 1024);
 /// Bytes that the scripts of one execution may write, publish and return in total.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -397,7 +398,10 @@ impl Execution {
     /// Stops with [`Stop::Fetch`] if any of these keys is not loaded. Requesting them together
     /// avoids one restart per key.
     pub fn need(&mut self, names: impl IntoIterator<Item = Vec<u8>>) -> Result<(), Stop> {
-        let (keys_max, bytes_max) = FETCH_MAX;
+        let limits = |loaded: usize| {
+            let scale = (loaded / FETCH_MAX.0).max(1);
+            (scale * FETCH_MAX.0, scale * FETCH_MAX.1)
+        };
         let (mut missing, mut bytes) = (Vec::new(), 0);
         for name in names {
             let key = self.stored(&name);
@@ -407,6 +411,7 @@ impl Execution {
             }
             bytes += key.len();
             missing.push(Key::from(&*key));
+            let (keys_max, bytes_max) = limits(self.keys.len());
             if missing.len() >= keys_max || bytes >= bytes_max {
                 break;
             }

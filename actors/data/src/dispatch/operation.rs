@@ -110,7 +110,9 @@ impl Command {
             | Command::Persist
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_some_and(|spec| spec.has("readonly")),
-            Command::Step(step) => matches!(**step, TxnStep::Read | TxnStep::Inspect),
+            Command::Step(step) => {
+                matches!(**step, TxnStep::Read | TxnStep::Inspect | TxnStep::Peek { .. })
+            }
         }
     }
 
@@ -139,7 +141,7 @@ impl Command {
             Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
             // A full disk refuses only votes, not later steps, so a transaction can always finish.
             Command::Step(step) => match &**step {
-                TxnStep::Vote { intent, .. } => {
+                TxnStep::Vote { intent, .. } | TxnStep::BlindVote(intent) => {
                     intent.write.as_ref().is_some_and(|write| write.value().is_some())
                 }
                 step => matches!(step, TxnStep::Piece { .. }),

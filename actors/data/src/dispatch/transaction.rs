@@ -2,9 +2,9 @@
 //! (locks with pending writes) block ordinary commands. [`crate::value::intent`] defines the stored
 //! state.
 
-use super::operation::{KeyPages, try_apply};
+use super::operation::{KeyPages, apply, try_apply};
 use crate::{
-    operation::{Applied, Command, Context, Reply, TxnReply, TxnStep},
+    operation::{Applied, Command, Context, KeySummary, Reply, TxnReply, TxnStep},
     value::{
         Datum,
         intent::{ANY_VERSION, Intent, LockedKey, MARKERS_MAX, TxnId, fingerprint},
@@ -101,6 +101,25 @@ fn forget(locked: &mut LockedKey, txn: TxnId) -> TxnReply {
     TxnReply::Yes { keys: Vec::new(), finished: true }
 }
 
+/// Like any other read, a peek waits for a write intent, and deletes an expired value.
+fn peek(current: Option<&Datum>, context: Context, with_value: bool) -> Applied {
+    let Applied { next, reply } = apply(&Command::Exists, current, context);
+    if matches!(reply, Reply::Txn(_)) {
+        return Applied { next, reply };
+    }
+    let (datum, written) = match next.as_ref().or(current) {
+        Some(Datum::Locked(locked)) => (Some(&locked.datum), locked.written),
+        Some(datum) => (Some(datum), context.version + u64::from(next.is_some())),
+        None => (None, 0),
+    };
+    let value = match datum {
+        Some(Datum::Live { value, .. }) if with_value => Some(value.clone()),
+        _ => None,
+    };
+    let (fingerprint, exists) = (fingerprint(datum, written), reply == Reply::Int(1));
+    Applied { next, reply: TxnReply::Peeked(KeySummary { fingerprint, exists, value }).into() }
+}
+
 pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Context) -> Applied {
     let before = LockedKey::new(current, context.version, context.wall);
     let unchanged = |txn_reply: TxnReply| Applied { next: None, reply: txn_reply.into() };
@@ -116,6 +135,14 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
         TxnStep::Vote { intent, seen } => {
             let reserves = *seen == ANY_VERSION && intent.write.is_none();
             if reserves { reserve(&mut locked, intent) } else { vote(&mut locked, intent, *seen) }
+        }
+        TxnStep::Peek { value } => return peek(current, context, *value),
+        TxnStep::BlindVote(intent) => {
+            let is_absent = locked.datum.value().is_none() || locked.datum.expired(context.wall);
+            if is_absent && matches!(intent.write, Some(Datum::Tombstone { .. })) {
+                return peek(current, context, false);
+            }
+            vote(&mut locked, intent, before.written)
         }
         TxnStep::VoteOnDraft { intent, seen } => {
             let has = |txn| locked.intents.iter().any(|other| other.txn == txn);
@@ -164,7 +191,6 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatch::apply;
     use crate::value::{
         Key, Value, WallMillis,
         intent::{LOCKED_ABSENT, LOCKED_PRESENT},
@@ -233,6 +259,16 @@ mod tests {
         let later = Context { wall: 2_000, ..now() };
         let read = apply(&Command::Get, Some(&reading), later);
         assert!(matches!(txn_reply(&read), TxnReply::Busy { .. }) && read.next.is_none());
+    }
+
+    #[test]
+    fn a_peek_deletes_an_expired_value_and_reports_the_tombstone() {
+        let step = TxnStep::Peek { value: true };
+        let first = apply_step(&step, Some(&live("a", Some(500))), now());
+        let second = apply_step(&step, first.next.as_ref(), Context { version: 2, ..now() });
+        assert_eq!(first.next, Some(Datum::Tombstone { at: 1_000 }));
+        assert_eq!(first.reply, second.reply);
+        assert!(matches!(txn_reply(&first), TxnReply::Peeked(it) if !it.exists));
     }
 
     #[test]

@@ -11,7 +11,7 @@ mod transaction;
 
 pub use call::TypedCommand;
 pub(crate) use strings::{NOT_FINITE, OVERFLOW, TOO_LONG, WRONG_TYPE};
-pub use transaction::{TxnReply, TxnStep};
+pub use transaction::{KeySummary, TxnReply, TxnStep};
 
 use crate::{
     common::args::Failure,
@@ -218,6 +218,7 @@ impl Reply {
                     datum.as_ref().filter(|datum| datum.value().is_some()).map_or(8, Datum::size)
                 }
                 TxnReply::Yes { keys, .. } => keys.iter().map(|key| key.len() + 1).sum(),
+                TxnReply::Peeked(KeySummary { value: Some(value), .. }) => 16 + value.len(),
                 _ => 64,
             },
             Reply::Status(text) | Reply::Error(text) => text.len(),

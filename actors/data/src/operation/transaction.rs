@@ -3,7 +3,7 @@
 
 use super::{Command, Reply};
 use crate::value::{
-    Datum, Key,
+    Datum, Key, Value,
     intent::{Intent, TxnId},
     page::PageStamp,
     root::NewPages,
@@ -55,6 +55,13 @@ pub enum TxnStep {
     /// have its marker.
     #[doc(hidden)]
     Apply(TxnId),
+    /// Reads like `EXISTS`, or like `GET` if `value` is set, and adds the key's fingerprint.
+    #[doc(hidden)]
+    Peek { value: bool },
+    /// Like `Vote`, at any version. If the intent deletes a key that does not exist, the key does
+    /// not vote, and replies as to `Peek`.
+    #[doc(hidden)]
+    BlindVote(Intent),
 }
 
 impl TxnStep {
@@ -63,7 +70,8 @@ impl TxnStep {
     pub fn name(&self) -> &'static str {
         match self {
             TxnStep::Read => "LOOK",
-            TxnStep::Vote { .. } | TxnStep::VoteOnDraft { .. } => "VOTE",
+            TxnStep::Vote { .. } | TxnStep::VoteOnDraft { .. } | TxnStep::BlindVote(_) => "VOTE",
+            TxnStep::Peek { .. } => "PEEK",
             TxnStep::Inspect => "INSPECT",
             TxnStep::Piece { .. } => "PIECE",
             TxnStep::Settle(_) => "SETTLE",
@@ -79,12 +87,14 @@ impl TxnStep {
         match self {
             TxnStep::Piece { pages, .. } => pages.iter().map(|(_, page)| page.len()).sum(),
             TxnStep::Vote { intent: Intent { write, keys, .. }, .. }
+            | TxnStep::BlindVote(Intent { write, keys, .. })
             | TxnStep::VoteOnDraft { intent: Intent { write, keys, .. }, .. } => {
                 let value = write.as_ref().map_or(0, Datum::size);
                 value + keys.iter().map(|key| key.len()).sum::<usize>()
             }
             TxnStep::Read
             | TxnStep::Inspect
+            | TxnStep::Peek { .. }
             | TxnStep::Settle(_)
             | TxnStep::Finish { .. }
             | TxnStep::Apply(_)
@@ -132,6 +142,21 @@ pub enum TxnReply {
     /// The reply to `TxnStep::Inspect`. `stamp` is that of the last record that `datum` includes.
     #[doc(hidden)]
     Inspected { datum: Option<Datum>, stamp: PageStamp },
+    /// The reply to `TxnStep::Peek`.
+    #[doc(hidden)]
+    Peeked(KeySummary),
+}
+
+/// What `TxnStep::Peek` reports of a key.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct KeySummary {
+    /// The key's [`fingerprint`](crate::value::intent::fingerprint).
+    pub fingerprint: u64,
+    /// Whether the key has a value of any type.
+    pub exists: bool,
+    /// The value, if it was requested and is a string.
+    pub value: Option<Value>,
 }
 
 impl From<TxnStep> for Command {

@@ -4,7 +4,9 @@ use super::{
     Aborted, BatchResult, CommittedTxn, ConflictTracker, KeyReads, READ_AGE_MAX, Registers,
     TIMED_OUT, TxnResult,
     batch::{BatchOutput, TxnBatch, is_disk_full},
+    blind,
     draft::{DraftError, DraftWriter},
+    limits::BATCH_KEYS_MAX,
     page_failure, read_each, release, reserve, since, vote,
 };
 use crate::{pages::PageError, time::WallMillis};
@@ -32,17 +34,30 @@ pub(super) async fn until_committed(
     batch: &mut TxnBatch<'_>,
 ) -> Result<BatchResult, Failure> {
     let (mut tracker, mut tries, mut has_drafts) = (ConflictTracker::default(), 0, false);
+    let mut blocked_itself = false;
     loop {
         tries += 1;
+        let blind_requests = batch.blind_requests();
+        if let Some(text) = blind_requests.and_then(|_| batch.refusal()) {
+            return Err(text);
+        }
         let read_at = registers.now().steady;
         let mut attempt =
             TxnAttempt { registers, reserved: None, read_at, drafts: BTreeSet::new() };
-        if tries > OPTIMISTIC_ATTEMPTS || has_drafts {
+        if (tries > OPTIMISTIC_ATTEMPTS && !blocked_itself) || has_drafts {
             attempt.reserve(batch.keys()).await;
         }
-        let end = match batch.compute(registers).await {
-            Ok(output) => attempt.commit(batch, output).await.map_err(Ok),
-            Err(text) => Err(Err(text)),
+        let end = if let Some(requests) = blind_requests {
+            if requests.iter().any(|request| request.keys.len() > BATCH_KEYS_MAX) {
+                registers.acquire_lease(&batch.keys()).await;
+            }
+            let end = blind::attempt(registers, requests, attempt.reserved.clone()).await;
+            end.map_or_else(|text| Err(Err(text)), |end| end.map_err(Ok))
+        } else {
+            match batch.compute(registers).await {
+                Ok(output) => attempt.commit(batch, output).await.map_err(Ok),
+                Err(text) => Err(Err(text)),
+            }
         };
         has_drafts |= !attempt.drafts.is_empty();
         if let Some((txn, keys)) = &attempt.reserved
@@ -54,9 +69,16 @@ pub(super) async fn until_committed(
             Ok(result) => return Ok(result),
             Err(aborted) => aborted?,
         };
+        // A peek cannot delete an expired value while the key is reserved.
+        let reservation = attempt.reserved.map(|(txn, _)| txn.reservation());
+        blocked_itself = conflicts.iter().any(|conflict| Some(conflict.txn) == reservation);
         let refusal = refusals.first().map(|(_, text)| text.clone());
-        // An overloaded or starting node may accept the next attempt. A full disk will not.
-        refusals.retain(|(_, text)| is_disk_full(text) || tries > OPTIMISTIC_ATTEMPTS);
+        // An overloaded or starting node may accept the next attempt. A full disk will not. A blind
+        // write has no reads that would find a key without a quorum before the others are locked.
+        let is_final = |text: &Failure| {
+            is_disk_full(text) || (blind_requests.is_some() && text.starts_with("NOQUORUM "))
+        };
+        refusals.retain(|(_, text)| is_final(text) || tries > OPTIMISTIC_ATTEMPTS);
         batch.add_refusals(refusals);
         let has_new_lease = refusal.is_none() && registers.acquire_lease(&batch.keys()).await;
         if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
@@ -99,6 +121,10 @@ impl<R: Registers> TxnAttempt<'_, R> {
         self.drafts = large.map(|(key, _)| key.clone()).collect();
         if !self.drafts.is_empty() {
             Box::pin(self.send_drafts(batch, &mut reads, &mut changes)).await?;
+        }
+        // The votes of a large attempt take long, and its lease keeps recovery away meanwhile.
+        if reads.len() > BATCH_KEYS_MAX && !changes.is_empty() {
+            self.registers.acquire_lease(&Vec::from_iter(reads.keys().cloned())).await;
         }
         if since(self.registers, self.read_at) >= READ_AGE_MAX / 2 {
             self.refresh(&mut reads).await?;

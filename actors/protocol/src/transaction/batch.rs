@@ -5,8 +5,10 @@
 //! so the transactions that it leaves to a later batch keep their order.
 
 use super::{
-    KEYS_MAX, Registers, TOO_MANY_KEYS, TxnResult, page_failure, read_each, since,
-    work::{TxnOutput, TxnRequest, TxnWork},
+    Registers, TxnResult,
+    limits::{self, BATCH_KEYS_MAX, VALUE_BYTES_MAX, VALUES_TOO_LONG},
+    page_failure, read_each, since,
+    work::{TxnBody, TxnOutput, TxnRequest, TxnWork},
 };
 use crate::pages::{PageError, PageName, Paging};
 use simpledynamo_data::{
@@ -20,6 +22,7 @@ use simpledynamo_data::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem::discriminant,
     sync::Arc,
     time::Duration,
 };
@@ -34,11 +37,13 @@ const KEY_BYTES_MAX: usize = 48 * 1024;
 const EXECUTION_TIME_MAX: Duration = Duration::from_millis(250);
 /// After this many executions, a batch ends before the first transaction that still lacks a key.
 const EXECUTIONS_MAX: usize = 6;
-/// Scripts stop guessing once an attempt has read this many keys, or values of this many bytes.
-const GUESSING_READS_MAX: (usize, usize) = (2 * KEYS_MAX, 2 * BYTES_MAX);
-/// The most keys that an attempt reads. A script that derives its keys from the time may need other
-/// keys in each execution.
-const READS_MAX: usize = (EXECUTIONS_MAX + 4) * KEYS_MAX;
+/// Scripts stop guessing once an attempt has read values of this many bytes, in total and per key.
+const GUESSING_BYTES_MAX: (usize, usize) = (2 * BYTES_MAX, 2 * 1024);
+/// Scripts stop guessing once an attempt has read this multiple of its key limit.
+const GUESSING_READS_FACTOR: usize = 3;
+/// An attempt reads at most this multiple of a transaction's key limit. A script that derives its
+/// keys from the time may need other keys in each execution.
+const READS_FACTOR: usize = EXECUTIONS_MAX + 4;
 /// How often a batch reads its keys again because a root was outdated.
 const REREADS_MAX: usize = 3;
 
@@ -96,11 +101,18 @@ struct Provisional {
 impl<'a> TxnBatch<'a> {
     /// Takes the first request, and as many further ones as the limits allow.
     pub(super) fn new(requests: &'a [Arc<TxnRequest>]) -> TxnBatch<'a> {
-        let mut keys = BTreeSet::new();
+        let (mut keys, mut name_bytes, mut value_bytes) = (BTreeSet::new(), 0, 0);
         // An entity derives job ids from its key's version, which a batch advances only once.
         let fitting = requests.iter().take(BATCH_MAX).take_while(|request| {
-            keys.extend(&request.keys);
-            keys.len() <= KEYS_MAX && !request.is_for_entity()
+            let new_keys = request.keys.iter().filter(|key| keys.insert(*key));
+            name_bytes += new_keys.map(|key| key.len()).sum::<usize>();
+            if let TxnBody::SetAll(values) = &request.body {
+                value_bytes += values.iter().map(|value| value.len()).sum::<usize>();
+            }
+            // The size of other transactions is known only after their execution.
+            let is_full =
+                request.is_blind() && (name_bytes > KEY_BYTES_MAX || value_bytes > BYTES_MAX);
+            keys.len() <= BATCH_KEYS_MAX && !is_full && !request.is_for_entity()
         });
         let length = fitting.count().max(1);
         let mut batch = TxnBatch { requests, used: BTreeSet::new(), refusals: BTreeMap::new() };
@@ -120,6 +132,23 @@ impl<'a> TxnBatch<'a> {
     /// Whether all nodes know the steps and the recovery rules of data format 3.
     pub(super) fn is_upgraded(&self) -> bool {
         self.requests.first().is_some_and(|request| request.context.paging.is_some())
+    }
+
+    /// The requests, if they can vote without a read. After a refusal, several requests need an
+    /// execution to tell which of them fail.
+    pub(super) fn blind_requests(&self) -> Option<&'a [Arc<TxnRequest>]> {
+        let first = self.requests.first().filter(|first| first.is_blind())?;
+        let is_alike = |it: &Arc<TxnRequest>| discriminant(&it.body) == discriminant(&first.body);
+        let is_uniform = self.refusals.is_empty() && self.requests.iter().all(is_alike);
+        (self.len() == 1 || is_uniform).then_some(self.requests)
+    }
+
+    /// The error for a blind write that is alone in its batch, if one of its keys has refused.
+    pub(super) fn refusal(&self) -> Option<Failure> {
+        let request = self.requests.first()?;
+        let stores_values = matches!(request.body, TxnBody::SetAll(_));
+        let mut refusals = request.keys.iter().filter_map(|key| self.refusals.get(key));
+        refusals.find(|text| stores_values || !is_disk_full(text)).cloned()
     }
 
     fn truncate(&mut self, length: usize) {
@@ -149,13 +178,12 @@ impl<'a> TxnBatch<'a> {
         &mut self,
         registers: &impl Registers,
     ) -> Result<BatchOutput, Failure> {
-        if self.declared().len() > KEYS_MAX {
-            return Err(TOO_MANY_KEYS);
-        }
-        let mut reads = self.read(registers, self.keys()).await;
+        limits::check(&self.declared(), self.is_upgraded())?;
+        let (keys_max, too_many_keys) = limits::keys_max(self.is_upgraded());
+        let mut reads = self.read(registers, self.keys(), &KeyReads::new()).await?;
         let mut wall = registers.now().wall;
         let (mut executions, mut rereads, mut absent_before) = (0, 0, BTreeSet::new());
-        while reads.len() <= READS_MAX {
+        while reads.len() <= READS_FACTOR * keys_max {
             let BatchExecution { transactions, used, changes, absent } =
                 self.execute(registers, &reads, wall).await;
             // A page is lost only if a root that was read after its absence still links to it.
@@ -165,13 +193,13 @@ impl<'a> TxnBatch<'a> {
                 }
                 rereads += 1;
                 absent_before.extend(absent);
-                reads = self.read(registers, reads.into_keys()).await;
+                reads = self.read(registers, reads.into_keys(), &KeyReads::new()).await?;
                 wall = registers.now().wall;
                 continue;
             }
             executions += 1;
             let unread = transactions.iter().flat_map(|txn| txn.unread.iter().cloned());
-            let found = self.read(registers, BTreeSet::from_iter(unread)).await;
+            let found = self.read(registers, BTreeSet::from_iter(unread), &reads).await?;
             let exists = |key: &Key| found.get(key).is_some_and(|(datum, _)| datum.is_some());
             let was_right = |key: &Key| !exists(key) && !self.refusals.contains_key(key);
             let results: Vec<_> = transactions
@@ -190,27 +218,52 @@ impl<'a> TxnBatch<'a> {
                 self.used = used;
                 return Ok(BatchOutput { results, reads, changes });
             }
-            if executions >= EXECUTIONS_MAX || !may_guess(&reads) {
+            if executions >= EXECUTIONS_MAX || self.guess_limit(&reads) == 0 {
                 self.truncate(results.len().max(1));
             }
         }
-        Err(TOO_MANY_KEYS)
+        Err(too_many_keys)
     }
 
-    /// Reads keys. One that cannot be read is returned as absent, and fails the transactions that
-    /// use it.
+    /// The number of keys up to which a script may guess.
+    fn guess_limit(&self, reads: &KeyReads) -> usize {
+        let (keys_max, _) = limits::keys_max(self.is_upgraded() && self.len() == 1);
+        let (total, per_key) = GUESSING_BYTES_MAX;
+        let is_affordable = reads.len() < GUESSING_READS_FACTOR * keys_max
+            && value_bytes(reads) < total.max(per_key * reads.len());
+        if is_affordable { keys_max } else { 0 }
+    }
+
+    /// Reads keys in addition to those in `held`. One that cannot be read is returned as absent, and
+    /// fails the transactions that use it.
     async fn read(
         &mut self,
         registers: &impl Registers,
         keys: impl IntoIterator<Item = Key>,
-    ) -> KeyReads {
+        held: &KeyReads,
+    ) -> Result<KeyReads, Failure> {
         let (readable, mut absent): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.is_readable(key));
-        let (mut reads, refusals) = read_each(registers, readable).await;
-        absent.extend(refusals.iter().map(|(key, _)| key.clone()));
-        self.add_refusals(refusals);
+        let is_large = self.len() == 1 && held.len() + readable.len() > BATCH_KEYS_MAX;
+        let (mut reads, mut bytes) = (KeyReads::new(), value_bytes(held));
+        for keys in readable.chunks(BATCH_KEYS_MAX) {
+            if is_large && bytes > VALUE_BYTES_MAX {
+                return Err(VALUES_TOO_LONG);
+            }
+            let (found, refusals) = read_each(registers, keys.to_vec()).await;
+            // Each further round could take as long as the deadline.
+            if let Some((_, text)) = refusals.first().filter(|_| readable.len() > BATCH_KEYS_MAX)
+                && is_large
+            {
+                return Err(text.clone());
+            }
+            bytes += value_bytes(&found);
+            reads.extend(found);
+            absent.extend(refusals.iter().map(|(key, _)| key.clone()));
+            self.add_refusals(refusals);
+        }
         reads.extend(absent.into_iter().map(|key| (key, (None, 0))));
-        reads
+        Ok(reads)
     }
 
     /// Executes the transactions once, and ends the batch early if it reaches a limit.
@@ -224,11 +277,11 @@ impl<'a> TxnBatch<'a> {
             (key.clone(), (datum.clone(), fingerprint(datum.as_ref(), *version)))
         });
         let mut keys = Arc::new(keys.collect::<KeyReads>());
-        let (may_guess, began) = (may_guess(reads), registers.now().steady);
+        let (guess_limit, began) = (self.guess_limit(reads), registers.now().steady);
         let (mut done, mut size) = (BatchExecution::default(), BatchSize::default());
         while let Some(request) = self.requests.get(done.transactions.len()).cloned() {
             let (position, is_alone) = (done.transactions.len(), self.len() == 1);
-            let work = TxnWork { request, is_alone, keys: Arc::clone(&keys), may_guess, wall };
+            let work = TxnWork { request, is_alone, keys: Arc::clone(&keys), guess_limit, wall };
             let mut output = registers.compute(work).await;
             if output.exceeded_steps() && !is_alone {
                 self.truncate(position.max(1));
@@ -267,16 +320,17 @@ impl<'a> TxnBatch<'a> {
     /// Returns the error if the transaction must fail without any effect.
     fn failure(&self, output: &TxnOutput) -> Option<Failure> {
         let stores_value = |key: &Key| {
-            output.changes.iter().any(|(changed, datum)| changed == key && datum.value().is_some())
+            let at = output.changes.binary_search_by(|(changed, _)| changed.cmp(key)).ok();
+            at.and_then(|at| output.changes.get(at)?.1.value()).is_some()
         };
         let refusal = output.used.iter().find_map(|key| {
             self.refusals.get(key).filter(|text| !is_disk_full(text) || stores_value(key))
         });
-        let keys = output.used.len() + BTreeSet::from_iter(lacking(output)).len();
+        let keys = output.used.iter().chain(BTreeSet::from_iter(lacking(output)));
         refusal
             .cloned()
             .or_else(|| output.page_error.as_ref().map(|(key, error)| page_failure(key, *error)))
-            .or((keys > KEYS_MAX).then_some(TOO_MANY_KEYS))
+            .or(limits::check(keys, self.is_upgraded()).err())
             .or(output.exceeded_steps().then_some(STEP_LIMIT))
     }
 }
@@ -286,9 +340,8 @@ pub(super) fn is_disk_full(error: &Failure) -> bool {
     error.starts_with("OOM ")
 }
 
-fn may_guess(reads: &KeyReads) -> bool {
-    let bytes = reads.values().filter_map(|(datum, _)| datum.as_ref()).map(Datum::size);
-    reads.len() < GUESSING_READS_MAX.0 && bytes.sum::<usize>() < GUESSING_READS_MAX.1
+fn value_bytes(reads: &KeyReads) -> usize {
+    reads.values().filter_map(|(datum, _)| datum.as_ref()).map(Datum::size).sum()
 }
 
 /// The keys at which an execution has stopped.
@@ -352,6 +405,6 @@ impl BatchSize {
     }
 
     fn has_too_many_keys(&self) -> bool {
-        self.keys.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX
+        self.keys.len() > BATCH_KEYS_MAX || self.key_bytes > KEY_BYTES_MAX
     }
 }

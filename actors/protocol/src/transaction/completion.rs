@@ -19,6 +19,8 @@ pub struct CommittedTxn {
     /// The keys of the second round, sorted.
     deferred: Vec<Key>,
     reserved: Vec<Key>,
+    /// Whether the primary key has its commit marker already.
+    pub(super) is_primary_finished: bool,
 }
 
 impl CommittedTxn {
@@ -29,7 +31,7 @@ impl CommittedTxn {
         let (deferred, marked) = keys.into_iter().partition(|key| {
             may_defer && Some(key) != primary.as_ref() && reserved.binary_search(key).is_err()
         });
-        CommittedTxn { txn, marked, deferred, reserved }
+        CommittedTxn { txn, marked, deferred, reserved, is_primary_finished: false }
     }
 
     /// Moves the hot keys to the first round.
@@ -60,8 +62,9 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedTxn) {
 
 /// The first round of [`finish`]. Returns whether all its keys have answered.
 pub async fn finish_marked(registers: &impl Registers, committed: &CommittedTxn) -> bool {
-    let CommittedTxn { txn, marked, reserved, .. } = committed;
-    let mut unfinished = marked.clone();
+    let CommittedTxn { txn, marked, reserved, is_primary_finished, .. } = committed;
+    let mut unfinished: Vec<_> =
+        marked.iter().skip(usize::from(*is_primary_finished)).cloned().collect();
     for tries in 1.. {
         // Release the reservation in the same round, so that each key needs only one write.
         let put = unfinished.iter().map(|key| (key, *txn, true));

@@ -9,6 +9,8 @@
 //! A read-only attempt needs no votes. It reads all keys twice. If none has changed, their contents
 //! coexisted between the two reads.
 //!
+//! `MGET` and `EXISTS` use such a [`snapshot()`] directly. `MSET` and `DEL` vote without a read (`blind`).
+//!
 //! One attempt commits a whole *batch* of transactions. After a conflict the batch queues for a
 //! [lease](leases) on its keys, which orders it among the batches of other nodes. After repeated
 //! conflicts it also *reserves* its keys, which blocks all other writes and votes until it has
@@ -18,11 +20,14 @@
 
 mod attempt;
 mod batch;
+mod blind;
 mod completion;
 mod draft;
 pub mod key_queues;
 pub mod leases;
+pub mod limits;
 mod recovery;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod work;
@@ -30,8 +35,9 @@ mod work;
 pub use batch::BATCH_MAX;
 pub use completion::{CommittedTxn, finish, finish_deferred, finish_marked, forget};
 pub use draft::{DraftError, DraftWriter};
-pub use recovery::{Conflict, ConflictTracker, recover};
+pub use recovery::{Conflict, ConflictTracker, recover, resolve};
 pub use simpledynamo_data::commands::key_source::KeyReads;
+pub use snapshot::{SnapshotError, snapshot};
 pub use work::{TxnBody, TxnOutput, TxnRequest, TxnWork};
 
 use crate::{
@@ -58,10 +64,6 @@ use std::{
     time::Duration,
 };
 
-pub const KEYS_MAX: usize = 1_024;
-/// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
-pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 1024 keys at most");
-const _: () = assert!(KEYS_MAX == 1_024, "the error text states the limit");
 /// How long a key must keep an attempt's outcome (a commit marker or a stored no vote) after the
 /// votes were requested, unless the attempt's own router removes it. That router may need it during
 /// two operations: requesting the votes, and querying those that got no answer.
@@ -69,6 +71,10 @@ pub const MARKER_RETENTION: Duration = DEADLINE_MAX.saturating_add(STALL_MAX).sa
 /// The maximum age of an attempt's reads. Over a longer time, a key could be deleted, lose its
 /// tombstone, and be rewritten up to the same version.
 pub const READ_AGE_MAX: Duration = STALL_MAX;
+/// The longest time between two peeks that prove a key unchanged. This is half of the time for which
+/// a tombstone waits to be collected, after which the key's versions restart.
+const PEEK_INTERVAL_MAX: Duration = DEADLINE_MAX.saturating_add(STALL_MAX);
+
 /// The outcome of one command on one key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum KeyAnswer {
@@ -83,7 +89,7 @@ pub enum KeyAnswer {
 }
 
 /// A transaction's access to keys, clocks and computation. Implemented by nodes and by tests.
-pub trait Registers {
+pub trait Registers: Sized {
     /// Executes each command on its key, concurrently and at most once. The answers are in order.
     fn execute_all(&self, commands: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
 
@@ -108,6 +114,12 @@ pub trait Registers {
     /// Waits for a lease on the keys, and keeps it until the batch has finished. Returns false
     /// immediately if the batch keeps a lease that it has already.
     fn acquire_lease(&self, keys: &[Key]) -> impl Future<Output = bool>;
+
+    /// Recovers an attempt that blocks keys, by [`resolve`]. An implementation may first wait for
+    /// the attempt's router, and do nothing if that has finished the attempt.
+    fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) -> impl Future<Output = ()> {
+        resolve(self, txn, primary, blocked)
+    }
 
     fn now(&self) -> Now;
 
@@ -147,6 +159,25 @@ struct Aborted {
     /// The keys that could not vote, with their errors.
     refusals: Vec<(Key, Failure)>,
 }
+
+impl Aborted {
+    /// Notes the reason, if any, that a key's answer gives.
+    fn add(&mut self, key: Key, answer: KeyAnswer) {
+        match answer {
+            KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
+                self.conflicts.push(Conflict { key, txn, primary });
+            }
+            KeyAnswer::NotApplied(text) => self.refusals.push((key, text)),
+            _ => {}
+        }
+    }
+}
+
+const NO_VOTE: Failure =
+    Failure::Borrowed("NOQUORUM - not applied: a key did not report its vote in time");
+
+const NO_SUPPORT: Failure =
+    Failure::Borrowed("ERR a key's coordinator does not support transactions");
 
 const TIMED_OUT: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
@@ -223,9 +254,10 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
     None
 }
 
-/// Ends a reservation. A delayed request may reserve a key again, until recovery releases it.
-async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
-    step_all(registers, keys, |_| TxnStep::Finish { txn: reservation, committed: false }).await
+/// Ends a reservation or an aborted attempt. A delayed request may lock a key again, until recovery
+/// releases it.
+async fn release(registers: &impl Registers, txn: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
+    step_all(registers, keys, |_| TxnStep::Finish { txn, committed: false }).await
 }
 
 /// Reads each key separately. If an intent is about to write a key, waits until it is finished.
@@ -255,10 +287,7 @@ async fn read_each(registers: &impl Registers, keys: Vec<Key>) -> (KeyReads, Vec
                     left.push(key.clone());
                     busy.push(Conflict { key, txn, primary });
                 }
-                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
-                    let text = "ERR a key's coordinator does not support transactions";
-                    refusals.push((key, text.into()));
-                }
+                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => refusals.push((key, NO_SUPPORT)),
                 // Even an unknown outcome means no effect here: nothing has been written yet.
                 KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => {
                     refusals.push((key, text));
@@ -321,6 +350,18 @@ async fn vote(
     let commands = seen.iter().map(to_command).collect();
     let sent = registers.now().steady;
     let answers = registers.execute_all(commands).await;
+    tally(registers, txn, (keys, answers), sent, false).await
+}
+
+/// Completes [`vote`] from the answers to requests that were sent at `sent`. With `may_decide`, a
+/// missing vote aborts the attempt, which is safe only once all nodes have data format 3.
+async fn tally(
+    registers: &impl Registers,
+    txn: TxnId,
+    (keys, answers): (Vec<Key>, Vec<KeyAnswer>),
+    sent: WallMillis,
+    may_decide: bool,
+) -> Result<Result<Vec<Key>, Aborted>, Failure> {
     let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
     let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
     let open: Vec<Key> =
@@ -348,23 +389,38 @@ async fn vote(
         // and removed its stored no vote, before the last vote request arrived.
         return if is_recent { Ok(Ok(keys)) } else { Err(PAUSED) };
     }
-    if votes.contains(&Vote::No) {
-        let mut aborted = Aborted::default();
-        for (key, answer) in keys.iter().cloned().zip(answers) {
-            match answer {
-                KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
-                    aborted.conflicts.push(Conflict { key, txn, primary });
-                }
-                KeyAnswer::NotApplied(text) => aborted.refusals.push((key, text)),
-                _ => {}
+    let mut aborted = Aborted::default();
+    if !votes.contains(&Vote::No) {
+        // The intents would block their keys until the silent keys are back.
+        let has_intent = may_decide && votes.first() == Some(&Vote::Yes);
+        let decision = match keys.first().filter(|_| has_intent) {
+            Some(primary) => completion::decide(registers, txn, primary, false).await,
+            None => None,
+        };
+        match decision.filter(|_| since(registers, sent) < MARKER_RETENTION) {
+            Some(true) => return Ok(Ok(keys)),
+            Some(false) => {
+                let silent = keys.iter().zip(&votes).filter(is_open);
+                aborted.refusals.extend(silent.map(|(key, _)| (key.clone(), NO_VOTE)));
+            }
+            None => {
+                let why = why.unwrap_or_default();
+                let text = "UNKNOWN - the outcome is not known: a key did not report its vote";
+                return Err(format!("{text}: {why}").into());
             }
         }
-        step_all(registers, &keys, |_| TxnStep::Finish { txn, committed: false }).await;
-        // Only the `open` keys were sent `Settle`, which may have stored a no vote. If another key
-        // holds one, recovery removes it.
-        registers.forget_later(txn, open);
-        return Ok(Err(aborted));
     }
-    let why = why.unwrap_or_default();
-    Err(format!("UNKNOWN - the outcome is not known: a key did not report its vote: {why}").into())
+    let mut locked = Vec::new();
+    for ((key, answer), vote) in keys.into_iter().zip(answers).zip(votes) {
+        if vote == Vote::No {
+            aborted.add(key, answer);
+        } else {
+            locked.push(key);
+        }
+    }
+    release(registers, txn, &locked).await;
+    // Only the `open` keys were sent `Settle`, which may have stored a no vote. If another key
+    // holds one, recovery removes it.
+    registers.forget_later(txn, open);
+    Ok(Err(aborted))
 }

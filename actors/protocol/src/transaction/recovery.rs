@@ -48,7 +48,7 @@ impl ConflictTracker {
             let times = self.0.entry(txn).or_default();
             *times += 1;
             if times.is_multiple_of(CONFLICTS_BEFORE_RECOVERY) {
-                resolve(registers, txn, &primary, &blocked).await;
+                registers.recover(txn, &primary, &blocked).await;
             } else {
                 others.push((txn, primary, blocked));
             }
@@ -58,7 +58,7 @@ impl ConflictTracker {
             // The request gives up, so recover its remaining conflicts now. On a slow system, every
             // request might time out before `CONFLICTS_BEFORE_RECOVERY` conflicts.
             for (txn, primary, blocked) in others {
-                resolve(registers, txn, &primary, &blocked).await;
+                registers.recover(txn, &primary, &blocked).await;
             }
         }
         has_time
@@ -70,7 +70,7 @@ impl ConflictTracker {
 pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, txn: TxnId) {
     let blocked = std::slice::from_ref(key);
     if let Some(intent) = locked.intents.iter().find(|intent| intent.txn == txn) {
-        return resolve(registers, txn, &intent.primary, blocked).await;
+        return registers.recover(txn, &intent.primary, blocked).await;
     }
     // `locked` shows no intent. Confirm that the key has stored a no vote before removing it: if
     // `locked` was never chosen, the key may instead hold a commit marker that other keys need.
@@ -82,7 +82,7 @@ pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, 
 }
 
 /// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it.
-async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked: &[Key]) {
+pub async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked: &[Key]) {
     let known_keys: Vec<Key> =
         BTreeSet::from_iter(blocked.iter().chain([primary])).into_iter().cloned().collect();
     if txn.is_reservation() {
@@ -101,16 +101,16 @@ async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked:
         Some(KeyAnswer::Txn(TxnReply::Yes { keys, .. })) => {
             let answers = step_all(registers, &keys, |_| TxnStep::Settle(txn)).await;
             let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Txn(TxnReply::No));
-            if answers.iter().all(|answer| Vote::from(answer) == Vote::Yes) {
-                (keys, true)
-            } else if answers.iter().any(is_no) {
-                // A key that has applied its intent without a marker also answers no. The primary
-                // key then has a marker, so an abort is decided there.
-                let Some(committed) = decide(registers, txn, primary, false).await else { return };
-                (keys, committed)
-            } else {
+            let is_unanimous = answers.iter().all(|answer| Vote::from(answer) == Vote::Yes);
+            if !is_unanimous && !answers.iter().any(is_no) {
                 return;
             }
+            // The primary key decides. A no may come from a key that has since applied its intent
+            // without a marker, and the router may have aborted because it missed a yes.
+            let Some(committed) = decide(registers, txn, primary, is_unanimous).await else {
+                return;
+            };
+            (keys, committed)
         }
         Some(KeyAnswer::Txn(TxnReply::No)) => (known_keys, false),
         _ => return,

@@ -1,6 +1,5 @@
 //! Transaction work: the execution of one transaction on the keys that its attempt has read.
 
-use super::KEYS_MAX;
 use crate::pages::{PageError, PageName};
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -11,9 +10,9 @@ use simpledynamo_data::{
     common::args::Failure,
     dispatch::{script::ListingRequest, table},
     frame::Frame,
-    operation::{Command, Context},
+    operation::{Command, Condition, Context, Expiry},
     types::tree::PageSource,
-    value::{Datum, Key, WallMillis, database::Database},
+    value::{Datum, Key, Value, WallMillis, database::Database},
 };
 use std::{rc::Rc, sync::Arc};
 
@@ -37,9 +36,20 @@ pub enum TxnBody {
     Args(Vec<Bytes>),
     /// A string or expiry operation on a stored key.
     Operation(Key, Command),
+    /// Sets the request's keys to these strings. All nodes must have data format 3.
+    SetAll(Vec<Value>),
+    /// Deletes the request's keys, and replies with an array of the count, 0 or 1, for each. All
+    /// nodes must have data format 3.
+    DeleteAll,
 }
 
 impl TxnRequest {
+    /// Whether the command can vote without a read.
+    #[must_use]
+    pub fn is_blind(&self) -> bool {
+        matches!(self.body, TxnBody::SetAll(_) | TxnBody::DeleteAll)
+    }
+
     /// Whether the command addresses an entity.
     #[must_use]
     pub fn is_for_entity(&self) -> bool {
@@ -55,7 +65,8 @@ pub struct TxnWork {
     pub is_alone: bool,
     /// The keys' contents after the earlier transactions of the batch, with their fingerprints.
     pub(super) keys: Arc<KeyReads>,
-    pub(super) may_guess: bool,
+    /// A script guesses no key once it has this many.
+    pub(super) guess_limit: usize,
     pub(super) wall: WallMillis,
 }
 
@@ -134,10 +145,9 @@ impl TxnWork {
     /// Like [`TxnWork::compute`], with a source for the pages of large collections.
     #[must_use]
     pub fn compute_with_pages(&self, steps: u64, pages: Option<Rc<dyn PageSource>>) -> TxnOutput {
-        let TxnRequest { body, database, context, seed, .. } = &*self.request;
+        let TxnRequest { body, database, keys, context, seed } = &*self.request;
         let exec = Execution::new(Context { wall: self.wall, ..*context }, *seed);
-        let source =
-            KeySource::new(Arc::clone(&self.keys), if self.may_guess { KEYS_MAX } else { 0 });
+        let source = KeySource::new(Arc::clone(&self.keys), self.guess_limit);
         let mut exec = exec.reading(source).in_database(*database).with_steps(steps).publishing();
         if let Some(pages) = pages {
             exec = exec.with_pages(pages);
@@ -145,6 +155,17 @@ impl TxnWork {
         let reply = match body {
             TxnBody::Args(args) => exec.execute(args),
             TxnBody::Operation(key, command) => exec.apply(Database::of(key).1, command),
+            TxnBody::SetAll(values) => {
+                keys.iter().zip(values.iter().cloned()).try_fold(Frame::Ok, |_, (key, value)| {
+                    let (condition, expiry) = (Condition::Always, Expiry::Clear);
+                    let set = Command::Set { value, condition, expiry, get: false };
+                    exec.apply(Database::of(key).1, &set)
+                })
+            }
+            TxnBody::DeleteAll => {
+                let counts = keys.iter().map(|key| exec.apply(Database::of(key).1, &Command::Del));
+                counts.collect::<Result<_, _>>().map(Frame::Array)
+            }
         };
         // A command that fails has no effect.
         let (reply, changes, published) = match reply.and_then(|it| Ok((it, exec.changes()?))) {

@@ -35,6 +35,12 @@ pub fn request(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
     request
 }
 
+/// The transaction for `MSET` or `DEL` outside `MULTI`.
+pub fn blind_request(keys: Vec<Key>, body: TxnBody) -> Arc<TxnRequest> {
+    let context = Context { paging: Some(&Paging::DEFAULT), ..Context::new(0, 1 << 20) };
+    Arc::new(TxnRequest { body, database: Database::ZERO, keys, context, seed: 0 })
+}
+
 /// Like [`request`], in a cluster that may have nodes of an older data format.
 pub fn request_before_upgrade(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
     let (database, context) = (Database::ZERO, Context::new(0, 1 << 20));

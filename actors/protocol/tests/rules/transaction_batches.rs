@@ -1,7 +1,7 @@
 //! Batches: their transactions have the results that they would have one after the other, whatever
 //! scripts guess, and one transaction's failure or size does not affect the others.
 
-use crate::scripted_keys::{Intercept, Scenario, request, request_before_upgrade};
+use crate::scripted_keys::{Intercept, Scenario, blind_request, request, request_before_upgrade};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
@@ -15,7 +15,10 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     command::{Command, Context, Reply},
     record::{Datum, Key},
-    transaction::{KeyAnswer, TOO_MANY_KEYS, TxnRequest},
+    transaction::{
+        KeyAnswer, TxnBody, TxnRequest,
+        limits::{KEYS_MAX, TOO_MANY_KEYS},
+    },
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -203,6 +206,60 @@ fn only_the_primary_key_gets_a_commit_marker_once_all_nodes_are_upgraded() {
         assert_eq!(scenario.run_batch(&[request]), [Frame::Ok]);
         assert_eq!([scenario.count("FINISH"), scenario.count("APPLY")], steps);
     }
+}
+
+fn set_all(keys: &str) -> Arc<TxnRequest> {
+    let keys: Vec<_> = keys.split(' ').map(Key::from).collect();
+    blind_request(keys.clone(), TxnBody::SetAll(vec!["1".into(); keys.len()]))
+}
+
+fn delete_all(keys: &str) -> Arc<TxnRequest> {
+    blind_request(keys.split(' ').map(Key::from).collect(), TxnBody::DeleteAll)
+}
+
+#[test]
+fn blind_writes_read_nothing_and_store_nothing_at_absent_keys() {
+    let scenario = Scenario::default();
+    let counts = |counts: [i64; 2]| Frame::Array(counts.map(Frame::Int).into());
+    assert_eq!(scenario.run_batch(&[set_all("a b"), set_all("b c")]), [Frame::Ok, Frame::Ok]);
+    let replies = scenario.run_batch(&[delete_all("a b"), delete_all("b x")]);
+    assert_eq!(replies, [counts([1, 1]), counts([0, 0])]);
+    assert_eq!(scenario.run_batch(&[delete_all("x y")]), [counts([0, 0])]);
+    assert_eq!(scenario.count("LOOK"), 0);
+    for key in ["x", "y"] {
+        assert_eq!(scenario.rows.borrow()[&Key::from(key)], (None, 0));
+    }
+}
+
+#[test]
+fn a_blind_write_that_meets_a_silent_or_full_key_fails_alone_and_leaves_no_lock() {
+    let silent: Intercept = |_, key, command| {
+        let text = "NOQUORUM - no answer".into();
+        let answer =
+            if command.is_read() { KeyAnswer::NotApplied(text) } else { KeyAnswer::Unknown(text) };
+        (**key == *b"z").then_some(answer)
+    };
+    let full: Intercept = |_, key, command| {
+        (**key == *b"z" && command.needs_space()).then_some(KeyAnswer::NotApplied("OOM ".into()))
+    };
+    for (intercept, code) in [(silent, "NOQUORUM "), (full, "OOM ")] {
+        let scenario = Scenario::intercepting(intercept);
+        for requests in [&[set_all("a z")][..], &[set_all("a z"), set_all("b c")]] {
+            let replies = scenario.run_all(requests);
+            assert!(matches!(&replies[0], Frame::Error(it) if it.starts_with(code)), "{replies:?}");
+            assert!(replies[1..].iter().all(|reply| *reply == Frame::Ok));
+            assert_eq!(scenario.apply("a".into(), &Command::Exists), Reply::Int(0));
+        }
+    }
+}
+
+#[test]
+fn a_script_discovers_the_most_keys_in_a_few_executions() {
+    let scenario = Scenario::default();
+    let text = format!("for i = 1, {KEYS_MAX} do redis.call('SET', i, i) end return 1");
+    assert_eq!(scenario.run_batch(&[script(&text)]), [Frame::Int(1)]);
+    assert!(scenario.executions.get() < 16, "{}", scenario.executions.get());
+    assert_eq!(scenario.count("VOTE"), KEYS_MAX);
 }
 
 #[test]

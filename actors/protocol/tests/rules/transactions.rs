@@ -7,6 +7,8 @@
 //! effect, and in which order. A node submits up to three transactions as a batch, and some are
 //! scripts that guess their keys. Each rule has a negative control.
 
+mod multi_key;
+
 use crate::scripted_keys::{compute, request, request_before_upgrade};
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -69,6 +71,12 @@ enum Broken {
     PrimaryNotFirst,
     /// The primary key's marker is removed while another key has not applied its intent.
     PrimaryForgetsEarly,
+    /// The primary key confirms a commit although the attempt was aborted there.
+    AbortIgnored,
+    /// A snapshot does not check its fingerprints.
+    SinglePeek,
+    /// A deletion does not confirm that its absent keys are still absent.
+    AbsenceNotConfirmed,
 }
 
 struct Rng(Cell<u64>);
@@ -97,6 +105,8 @@ struct World {
     has_pauses: Cell<bool>,
     /// Whether some of the steps after the votes are slow.
     has_slow_steps: bool,
+    /// One request in this many fails.
+    loss_interval: Cell<u64>,
     broken: Broken,
     last_id: Cell<u64>,
     /// Attempts whose routers may still send requests.
@@ -163,6 +173,9 @@ impl World {
                     return yes(false);
                 }
             }
+            TxnStep::Finish { committed: true, .. } if self.broken == Broken::AbortIgnored => {
+                return yes(true);
+            }
             TxnStep::Apply(txn) if self.broken == Broken::PrimaryForgetsEarly => {
                 for number in 0..KEYS {
                     self.apply(&Key::from(&self::key(number)[..]), &TxnStep::Forget(txn).into());
@@ -192,14 +205,16 @@ impl World {
         let (txn, keys) = self.to_forget.borrow_mut().swap_remove(usize::try_from(at).unwrap());
         let is_about = |command: &Command| match command {
             Command::Step(step) => match &**step {
-                TxnStep::Vote { intent, .. } | TxnStep::VoteOnDraft { intent, .. } => {
-                    intent.txn == txn
-                }
+                TxnStep::Vote { intent, .. }
+                | TxnStep::VoteOnDraft { intent, .. }
+                | TxnStep::BlindVote(intent) => intent.txn == txn,
                 TxnStep::Settle(other) | TxnStep::Apply(other) | TxnStep::Forget(other) => {
                     *other == txn
                 }
                 TxnStep::Finish { txn: other, .. } => *other == txn,
-                TxnStep::Read | TxnStep::Inspect | TxnStep::Piece { .. } => false,
+                TxnStep::Read | TxnStep::Peek { .. } | TxnStep::Inspect | TxnStep::Piece { .. } => {
+                    false
+                }
             },
             _ => false,
         };
@@ -283,8 +298,7 @@ impl Registers for Node {
             let is_slow = may_be_slow && world.rng.one_in(4);
             Delay(1 + world.rng.next() % if is_slow { 200 } else { 4 }).await;
             let (key, command) = commands[at].clone();
-            let is_vote =
-                matches!(&command, Command::Step(step) if matches!(**step, TxnStep::Vote { .. }));
+            let is_vote = matches!(&command, Command::Step(step) if step.name() == "VOTE");
             if world.has_pauses.get() && world.faults.get() && is_vote && world.rng.one_in(10) {
                 self.stall().await;
             }
@@ -299,18 +313,23 @@ impl Registers for Node {
                 answers[at] = Some(to_answer(reply));
                 continue;
             }
-            answers[at] = Some(if !world.faults.get() || !world.rng.one_in(12) {
-                to_answer(world.perform(&key, command))
-            } else if command.is_read() || world.rng.one_in(3) {
-                KeyAnswer::NotApplied("NOQUORUM".into())
-            } else {
-                if world.rng.one_in(2) {
-                    world.perform(&key, command);
+            if let Some(reply) = self.unchecked_peek(&key, &command) {
+                answers[at] = Some(to_answer(reply));
+                continue;
+            }
+            answers[at] =
+                Some(if !world.faults.get() || !world.rng.one_in(world.loss_interval.get()) {
+                    to_answer(world.perform(&key, command))
+                } else if command.is_read() || world.rng.one_in(3) {
+                    KeyAnswer::NotApplied("NOQUORUM".into())
                 } else {
-                    world.late.borrow_mut().push((key, command));
-                }
-                KeyAnswer::Unknown("no answer".into())
-            });
+                    if world.rng.one_in(2) {
+                        world.perform(&key, command);
+                    } else {
+                        world.late.borrow_mut().push((key, command));
+                    }
+                    KeyAnswer::Unknown("no answer".into())
+                });
         }
         answers.into_iter().map(Option::unwrap).collect()
     }
@@ -523,13 +542,12 @@ fn run_with_pauses(seed: u64, broken: Broken) -> Result<(), String> {
     run_world(world)
 }
 
-fn run_world(world: Rc<World>) -> Result<(), String> {
-    let seen = Rc::new(RefCell::new(Vec::new()));
-    let mut tasks: Vec<Option<Pin<Box<dyn Future<Output = ()>>>>> = (0..CLIENTS)
-        .map(|n| Some(Box::pin(client(Rc::clone(&world), n as u64, Rc::clone(&seen))) as _))
-        .collect();
+type Task = Option<Pin<Box<dyn Future<Output = ()>>>>;
+
+/// Runs the tasks in a random order, with crashes and late messages, and then ends the faults.
+fn run_tasks(world: &Rc<World>, mut tasks: Vec<Task>) -> Result<(), String> {
     if world.has_pauses.get() {
-        tasks.push(Some(Box::pin(sweep(Rc::clone(&world), 8))));
+        tasks.push(Some(Box::pin(sweep(Rc::clone(world), 8))));
     }
     let mut poller = Poller::from_waker(Waker::noop());
     let mut polls = 0_u64;
@@ -565,8 +583,17 @@ fn run_world(world: Rc<World>) -> Result<(), String> {
     // The faults end. Later transactions recover the unfinished attempts.
     world.faults.set(false);
     if world.has_pauses.get() {
-        sweep_all(&world, &mut poller)?;
+        sweep_all(world, &mut poller)?;
     }
+    Ok(())
+}
+
+fn run_world(world: Rc<World>) -> Result<(), String> {
+    let seen = Rc::new(RefCell::new(Vec::new()));
+    let clients = (0..CLIENTS)
+        .map(|n| Some(Box::pin(client(Rc::clone(&world), n as u64, Rc::clone(&seen))) as _));
+    run_tasks(&world, clients.collect())?;
+    let mut poller = Poller::from_waker(Waker::noop());
     write_all(&world, &mut poller, &seen)?;
     let mut end = BTreeMap::new();
     for number in 0..KEYS {
@@ -690,6 +717,7 @@ impl World {
             late: RefCell::default(),
             faults: Cell::new(true),
             has_pauses: Cell::new(false),
+            loss_interval: Cell::new(12),
             has_slow_steps: seed % 8 == 1 || broken == Broken::MarkerIgnored,
             broken,
             last_id: Cell::new(0),

@@ -23,7 +23,7 @@ use simpledynamo_data::{
     types::stream::EntryId,
     value::Key,
 };
-use simpledynamo_protocol::transaction::KEYS_MAX;
+use simpledynamo_protocol::transaction::limits::BATCH_KEYS_MAX;
 use std::{ops::Range, time::Duration};
 
 /// The longest timeout, in seconds.
@@ -278,7 +278,7 @@ impl WaitPlan {
     /// the group exists and creates the consumer, as every `XREADGROUP` does.
     async fn register_consumer(&self, executor: &Executor) -> Result<(), Failure> {
         let largest = Bytes::from(EntryId::LAST.to_string());
-        for keys in self.keys.chunks(KEYS_MAX) {
+        for keys in self.keys.chunks(BATCH_KEYS_MAX) {
             let args = [&self.head, keys, &vec![largest.clone(); keys.len()]].concat();
             if let Frame::Error(text) = executor.execute(&args).await {
                 return Err(text);
@@ -292,7 +292,7 @@ const UNREADABLE: Failure = Failure::Borrowed("ERR another node sent a malformed
 
 /// Splits `0..keys` into ranges that each fit into a transaction.
 fn batches(keys: usize) -> impl Iterator<Item = Range<usize>> {
-    (0..keys).step_by(KEYS_MAX).map(move |start| start..keys.min(start + KEYS_MAX))
+    (0..keys).step_by(BATCH_KEYS_MAX).map(move |start| start..keys.min(start + BATCH_KEYS_MAX))
 }
 
 /// Builds the read that returns a key's number of available elements, or a stream's last id.
@@ -317,7 +317,7 @@ async fn probe_all(
         return Ok(vec![executor.execute_without_events(&probe(demand, key)).await]);
     }
     let mut replies = Vec::with_capacity(keys.len());
-    for keys in keys.chunks(KEYS_MAX) {
+    for keys in keys.chunks(BATCH_KEYS_MAX) {
         let probes: Vec<_> = keys.iter().map(|key| probe(demand, key)).collect();
         match executor.execute_without_events(&exec_arguments(&[], &probes)).await {
             Frame::Error(text) => return Err(text),

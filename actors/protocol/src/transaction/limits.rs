@@ -1,0 +1,83 @@
+//! The limits on the keys of a transaction.
+
+use simpledynamo_data::{common::args::Failure, value::Key};
+
+/// The most keys of a batch of several transactions. A transaction with more keys is *large*.
+pub const BATCH_KEYS_MAX: usize = 1_024;
+/// The most keys of one transaction.
+pub const KEYS_MAX: usize = 65_536;
+/// The total length of a large transaction's keys, all of which the primary key's intent lists.
+pub const NAME_BYTES_MAX: usize = 4 << 20;
+/// A large transaction reads no further keys once it holds values of this many bytes.
+pub(super) const VALUE_BYTES_MAX: usize = 256 << 20;
+
+pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 65536 keys at most");
+const BEFORE_UPGRADE: Failure =
+    Failure::Borrowed("ERR a transaction has 1024 keys at most until every node is upgraded");
+const NAMES_TOO_LONG: Failure =
+    Failure::Borrowed("ERR a transaction has 1024 keys at most if their names exceed 4 MiB");
+pub(super) const VALUES_TOO_LONG: Failure =
+    Failure::Borrowed("ERR a transaction has 1024 keys at most if their values exceed 256 MiB");
+const _: () = assert!(
+    BATCH_KEYS_MAX == 1_024
+        && KEYS_MAX == 65_536
+        && NAME_BYTES_MAX >> 20 == 4
+        && VALUE_BYTES_MAX >> 20 == 256,
+    "the error texts state the limits"
+);
+
+/// Whether an error reports one of these limits. The transaction had no effect.
+#[must_use]
+pub fn is_exceeded(error: &Failure) -> bool {
+    [TOO_MANY_KEYS, BEFORE_UPGRADE, NAMES_TOO_LONG, VALUES_TOO_LONG].contains(error)
+}
+
+/// The most keys of a transaction, and the error for more. Nodes before data format 3 would abort a
+/// large transaction while its router is still at work.
+pub(super) fn keys_max(is_upgraded: bool) -> (usize, Failure) {
+    if is_upgraded { (KEYS_MAX, TOO_MANY_KEYS) } else { (BATCH_KEYS_MAX, BEFORE_UPGRADE) }
+}
+
+/// Checks the distinct keys of a transaction.
+pub(super) fn check<'a>(
+    keys: impl IntoIterator<Item = &'a Key>,
+    is_upgraded: bool,
+) -> Result<(), Failure> {
+    let sum = |(count, bytes), key: &Key| (count + 1, bytes + key.len());
+    let ((count, bytes), (max, error)) =
+        (keys.into_iter().fold((0, 0), sum), keys_max(is_upgraded));
+    if count > max {
+        return Err(error);
+    }
+    if count > BATCH_KEYS_MAX && bytes > NAME_BYTES_MAX { Err(NAMES_TOO_LONG) } else { Ok(()) }
+}
+
+/// Splits keys into consecutive chunks that each fit into a transaction.
+pub fn chunks(mut keys: &[Key]) -> impl Iterator<Item = &[Key]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = keys.iter().take(KEYS_MAX).take_while(|key| {
+            bytes += key.len();
+            bytes <= NAME_BYTES_MAX
+        });
+        let length = fitting.count().max(1);
+        keys.split_off(..length)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_are_as_long_as_the_limits_allow() {
+        for (length, count, expected) in
+            [(1, 0, &[][..]), (64, KEYS_MAX + 1, &[KEYS_MAX, 1]), (2_048, 3_000, &[2_048, 952])]
+        {
+            let keys = vec![Key::from(&vec![b'k'; length][..]); count];
+            assert_eq!(chunks(&keys).map(<[Key]>::len).collect::<Vec<_>>(), expected);
+            assert!(chunks(&keys).all(|chunk| check(chunk, true).is_ok()));
+            assert_eq!(check(&keys, true).is_err(), expected.len() > 1);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Snapshots: atomic reads of several keys that take no lock and join no queue.
+//!
+//! All keys are read, and then their fingerprints are read again. If none has changed, the contents
+//! coexisted between the two rounds. Otherwise the changed keys are read anew, and the check is
+//! repeated. A key that was read alone needs no check: the snapshot is of the moment of that read.
+
+use super::{
+    Conflict, ConflictTracker, KeyAnswer, NO_SUPPORT, PEEK_INTERVAL_MAX, Registers, TIMED_OUT,
+    since,
+};
+use simpledynamo_data::{
+    common::args::Failure,
+    operation::{KeySummary, TxnReply, TxnStep},
+    value::Key,
+};
+
+/// How often the fingerprints are checked before the snapshot gives up.
+const CHECKS_MAX: usize = 3;
+/// The size of the values is checked after this many keys.
+const VALUES_PER_ROUND: usize = 64;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SnapshotError {
+    /// The keys keep changing. A transaction can read them, because it can reserve them.
+    Contended,
+    /// The values exceed the caller's limit.
+    TooLong,
+    /// The error for the client.
+    Failed(Failure),
+}
+
+/// Reads keys atomically, with their string values if these have a limit, `bytes_max`. All nodes
+/// must have data format 3.
+pub async fn snapshot(
+    registers: &impl Registers,
+    keys: &[Key],
+    bytes_max: Option<usize>,
+) -> Result<Vec<KeySummary>, SnapshotError> {
+    let length = |summary: &KeySummary| summary.value.as_ref().map_or(0, |value| value.len());
+    let (began, mut bytes) = (registers.now().steady, 0);
+    // Each key with its last read, and whether that read is out of date.
+    let mut reads: Vec<_> = keys.iter().map(|key| (key, KeySummary::default(), true)).collect();
+    for _ in 0..CHECKS_MAX {
+        let mut stale: Vec<_> = reads.iter_mut().filter(|(.., is_stale)| *is_stale).collect();
+        let is_alone = stale.len() == 1;
+        for round in stale.chunks_mut(bytes_max.map_or(usize::MAX, |_| VALUES_PER_ROUND)) {
+            let keys = round.iter().map(|(key, ..)| *key).collect();
+            let found = peek_all(registers, keys, bytes_max.is_some()).await?;
+            for ((_, old, _), new) in round.iter_mut().map(|read| &mut **read).zip(found) {
+                bytes = bytes + length(&new) - length(old);
+                *old = new;
+            }
+            if bytes_max.is_some_and(|max| bytes > max) {
+                return Err(SnapshotError::TooLong);
+            }
+        }
+        let mut checked = Vec::new();
+        for read in &mut reads {
+            if !(std::mem::take(&mut read.2) && is_alone) {
+                checked.push(read);
+            }
+        }
+        let again = peek_all(registers, checked.iter().map(|(key, ..)| *key).collect(), false);
+        for ((_, old, is_stale), new) in checked.into_iter().zip(again.await?) {
+            *is_stale = old.fingerprint != new.fingerprint;
+        }
+        if since(registers, began) >= PEEK_INTERVAL_MAX {
+            break;
+        }
+        if reads.iter().all(|(.., is_stale)| !is_stale) {
+            return Ok(reads.into_iter().map(|(_, summary, _)| summary).collect());
+        }
+    }
+    Err(SnapshotError::Contended)
+}
+
+/// Peeks at each key. If an intent is about to write a key, waits until it is finished.
+async fn peek_all(
+    registers: &impl Registers,
+    keys: Vec<&Key>,
+    value: bool,
+) -> Result<Vec<KeySummary>, SnapshotError> {
+    let mut found = vec![KeySummary::default(); keys.len()];
+    let mut left: Vec<_> = keys.into_iter().zip(&mut found).collect();
+    let (mut tracker, mut tries) = (ConflictTracker::default(), 0);
+    while !left.is_empty() {
+        tries += 1;
+        let commands =
+            left.iter().map(|(key, _)| (Key::clone(key), TxnStep::Peek { value }.into()));
+        let answers = registers.execute_all(commands.collect()).await;
+        let mut conflicts = Vec::new();
+        for ((key, summary), answer) in std::mem::take(&mut left).into_iter().zip(answers) {
+            match answer {
+                KeyAnswer::Txn(TxnReply::Peeked(peeked)) => *summary = peeked,
+                KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
+                    conflicts.push(Conflict { key: key.clone(), txn, primary });
+                    left.push((key, summary));
+                }
+                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
+                    return Err(SnapshotError::Failed(NO_SUPPORT));
+                }
+                KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => {
+                    return Err(SnapshotError::Failed(text));
+                }
+            }
+        }
+        if !conflicts.is_empty() && !tracker.wait(registers, tries, conflicts).await {
+            return Err(SnapshotError::Failed(TIMED_OUT));
+        }
+    }
+    Ok(found)
+}
