@@ -266,7 +266,7 @@ impl Transactions {
     /// state of `key`. Does nothing if `txn` has finished at this key and its cleanup is already
     /// scheduled.
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
-        if self.0.needs_recovery(key, locked, txn) {
+        if self.0.needs_recovery(key, locked, txn) && !self.0.has_recovery_backlog(txn) {
             let driver = self.0.driver(false, self.0.deps.deadline);
             transaction::recover(&driver, key, locked, txn).await;
         }

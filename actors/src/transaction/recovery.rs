@@ -16,7 +16,19 @@ use simpledynamo_protocol::transaction::{self, KeyAnswer, Registers};
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
+/// The most recoveries of one attempt that background tasks start. Each sweep finds all keys of a
+/// large attempt again for as long as it runs.
+const BACKGROUND_RECOVERIES_MAX: usize = 1_024;
+
 impl TransactionsInner {
+    /// Whether a background task should leave `txn` to the recoveries that have begun.
+    pub(super) fn has_recovery_backlog(&self, txn: TxnId) -> bool {
+        let recoveries = self.recoveries.borrow();
+        recoveries
+            .get(&txn)
+            .is_some_and(|mutex| Rc::strong_count(mutex) > BACKGROUND_RECOVERIES_MAX)
+    }
+
     /// Whether `txn` has an open intent in the state `locked` of `key`, or a stored vote whose
     /// removal is not scheduled.
     pub(super) fn needs_recovery(&self, key: &Key, locked: &LockedKey, txn: TxnId) -> bool {

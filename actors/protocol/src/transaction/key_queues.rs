@@ -58,7 +58,9 @@ impl<K: Ord + Clone> KeyQueues<K> {
     ) -> Vec<QueueTicket> {
         let Some(keys) = self.keys.get_mut(&ticket) else { return Vec::new() };
         let mut successors = BTreeSet::new();
-        for key in keys.extract_if(.., is_free) {
+        let (free, kept): (BTreeSet<K>, _) = std::mem::take(keys).into_iter().partition(is_free);
+        *keys = kept;
+        for key in free {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.remove(&ticket);
             successors.extend(queue.range(ticket..).next().copied());
