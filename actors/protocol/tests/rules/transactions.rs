@@ -168,10 +168,10 @@ impl World {
         let reply = self.apply(key, &command);
         let Command::Step(step) = command else { return reply };
         match *step {
-            TxnStep::Finish { committed: false, .. } if self.broken == Broken::MarkerIgnored => {
-                if reply == yes(true) {
-                    return yes(false);
-                }
+            TxnStep::Finish { committed: false, .. }
+                if self.broken == Broken::MarkerIgnored && reply == yes(true) =>
+            {
+                return yes(false);
             }
             TxnStep::Finish { committed: true, .. } if self.broken == Broken::AbortIgnored => {
                 return yes(true);
