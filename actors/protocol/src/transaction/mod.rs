@@ -9,6 +9,8 @@
 //! A read-only attempt needs no votes. It reads all keys twice. If none has changed, their contents
 //! coexisted between the two reads.
 //!
+//! `MGET` and `EXISTS` use such a [`snapshot()`] directly. `MSET` and `DEL` vote without a read (`blind`).
+//!
 //! One attempt commits a whole *batch* of transactions. After a conflict the batch queues for a
 //! [lease](leases) on its keys, which orders it among the batches of other nodes. After repeated
 //! conflicts it also *reserves* its keys, which blocks all other writes and votes until it has
@@ -18,18 +20,24 @@
 
 mod attempt;
 mod batch;
+mod blind;
+mod completion;
 mod draft;
 pub mod key_queues;
 pub mod leases;
+pub mod limits;
 mod recovery;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod work;
 
 pub use batch::BATCH_MAX;
+pub use completion::{CommittedTxn, finish, finish_deferred, finish_marked, forget};
 pub use draft::{DraftError, DraftWriter};
-pub use recovery::{Conflict, ConflictTracker, recover};
+pub use recovery::{Conflict, ConflictTracker, recover, resolve};
 pub use simpledynamo_data::commands::key_source::KeyReads;
+pub use snapshot::{SnapshotError, snapshot};
 pub use work::{TxnBody, TxnOutput, TxnRequest, TxnWork};
 
 use crate::{
@@ -56,10 +64,6 @@ use std::{
     time::Duration,
 };
 
-pub const KEYS_MAX: usize = 1_024;
-/// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
-pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 1024 keys at most");
-const _: () = assert!(KEYS_MAX == 1_024, "the error text states the limit");
 /// How long a key must keep an attempt's outcome (a commit marker or a stored no vote) after the
 /// votes were requested, unless the attempt's own router removes it. That router may need it during
 /// two operations: requesting the votes, and querying those that got no answer.
@@ -67,6 +71,10 @@ pub const MARKER_RETENTION: Duration = DEADLINE_MAX.saturating_add(STALL_MAX).sa
 /// The maximum age of an attempt's reads. Over a longer time, a key could be deleted, lose its
 /// tombstone, and be rewritten up to the same version.
 pub const READ_AGE_MAX: Duration = STALL_MAX;
+/// The longest time between two peeks that prove a key unchanged. This is half of the time for which
+/// a tombstone waits to be collected, after which the key's versions restart.
+const PEEK_INTERVAL_MAX: Duration = DEADLINE_MAX.saturating_add(STALL_MAX);
+
 /// The outcome of one command on one key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum KeyAnswer {
@@ -81,7 +89,7 @@ pub enum KeyAnswer {
 }
 
 /// A transaction's access to keys, clocks and computation. Implemented by nodes and by tests.
-pub trait Registers {
+pub trait Registers: Sized {
     /// Executes each command on its key, concurrently and at most once. The answers are in order.
     fn execute_all(&self, commands: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
 
@@ -106,6 +114,12 @@ pub trait Registers {
     /// Waits for a lease on the keys, and keeps it until the batch has finished. Returns false
     /// immediately if the batch keeps a lease that it has already.
     fn acquire_lease(&self, keys: &[Key]) -> impl Future<Output = bool>;
+
+    /// Recovers an attempt that blocks keys, by [`resolve`]. An implementation may first wait for
+    /// the attempt's router, and do nothing if that has finished the attempt.
+    fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) -> impl Future<Output = ()> {
+        resolve(self, txn, primary, blocked)
+    }
 
     fn now(&self) -> Now;
 
@@ -138,14 +152,6 @@ pub struct BatchResult {
     pub committed: Option<CommittedTxn>,
 }
 
-/// A committed attempt whose intents have not all been applied yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommittedTxn {
-    txn: TxnId,
-    keys: Vec<Key>,
-    reserved: Vec<Key>,
-}
-
 /// Why an attempt had no effect. Both lists are empty if a key has merely changed.
 #[derive(Default)]
 struct Aborted {
@@ -153,6 +159,25 @@ struct Aborted {
     /// The keys that could not vote, with their errors.
     refusals: Vec<(Key, Failure)>,
 }
+
+impl Aborted {
+    /// Notes the reason, if any, that a key's answer gives.
+    fn add(&mut self, key: Key, answer: KeyAnswer) {
+        match answer {
+            KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
+                self.conflicts.push(Conflict { key, txn, primary });
+            }
+            KeyAnswer::NotApplied(text) => self.refusals.push((key, text)),
+            _ => {}
+        }
+    }
+}
+
+const NO_VOTE: Failure =
+    Failure::Borrowed("NOQUORUM - not applied: a key did not report its vote in time");
+
+const NO_SUPPORT: Failure =
+    Failure::Borrowed("ERR a key's coordinator does not support transactions");
 
 const TIMED_OUT: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
@@ -229,9 +254,10 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
     None
 }
 
-/// Ends a reservation. A delayed request may reserve a key again, until recovery releases it.
-async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
-    step_all(registers, keys, |_| TxnStep::Finish { txn: reservation, committed: false }).await
+/// Ends a reservation or an aborted attempt. A delayed request may lock a key again, until recovery
+/// releases it.
+async fn release(registers: &impl Registers, txn: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
+    step_all(registers, keys, |_| TxnStep::Finish { txn, committed: false }).await
 }
 
 /// Reads each key separately. If an intent is about to write a key, waits until it is finished.
@@ -261,10 +287,7 @@ async fn read_each(registers: &impl Registers, keys: Vec<Key>) -> (KeyReads, Vec
                     left.push(key.clone());
                     busy.push(Conflict { key, txn, primary });
                 }
-                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
-                    let text = "ERR a key's coordinator does not support transactions";
-                    refusals.push((key, text.into()));
-                }
+                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => refusals.push((key, NO_SUPPORT)),
                 // Even an unknown outcome means no effect here: nothing has been written yet.
                 KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => {
                     refusals.push((key, text));
@@ -327,6 +350,18 @@ async fn vote(
     let commands = seen.iter().map(to_command).collect();
     let sent = registers.now().steady;
     let answers = registers.execute_all(commands).await;
+    tally(registers, txn, (keys, answers), sent, false).await
+}
+
+/// Completes [`vote`] from the answers to requests that were sent at `sent`. With `may_decide`, a
+/// missing vote aborts the attempt, which is safe only once all nodes have data format 3.
+async fn tally(
+    registers: &impl Registers,
+    txn: TxnId,
+    (keys, answers): (Vec<Key>, Vec<KeyAnswer>),
+    sent: WallMillis,
+    may_decide: bool,
+) -> Result<Result<Vec<Key>, Aborted>, Failure> {
     let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
     let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
     let open: Vec<Key> =
@@ -354,66 +389,38 @@ async fn vote(
         // and removed its stored no vote, before the last vote request arrived.
         return if is_recent { Ok(Ok(keys)) } else { Err(PAUSED) };
     }
-    if votes.contains(&Vote::No) {
-        let mut aborted = Aborted::default();
-        for (key, answer) in keys.iter().cloned().zip(answers) {
-            match answer {
-                KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
-                    aborted.conflicts.push(Conflict { key, txn, primary });
-                }
-                KeyAnswer::NotApplied(text) => aborted.refusals.push((key, text)),
-                _ => {}
+    let mut aborted = Aborted::default();
+    if !votes.contains(&Vote::No) {
+        // The intents would block their keys until the silent keys are back.
+        let has_intent = may_decide && votes.first() == Some(&Vote::Yes);
+        let decision = match keys.first().filter(|_| has_intent) {
+            Some(primary) => completion::decide(registers, txn, primary, false).await,
+            None => None,
+        };
+        match decision.filter(|_| since(registers, sent) < MARKER_RETENTION) {
+            Some(true) => return Ok(Ok(keys)),
+            Some(false) => {
+                let silent = keys.iter().zip(&votes).filter(is_open);
+                aborted.refusals.extend(silent.map(|(key, _)| (key.clone(), NO_VOTE)));
+            }
+            None => {
+                let why = why.unwrap_or_default();
+                let text = "UNKNOWN - the outcome is not known: a key did not report its vote";
+                return Err(format!("{text}: {why}").into());
             }
         }
-        step_all(registers, &keys, |_| TxnStep::Finish { txn, committed: false }).await;
-        // Only the `open` keys were sent `Settle`, which may have stored a no vote. If another key
-        // holds one, recovery removes it.
-        registers.forget_later(txn, open);
-        return Ok(Err(aborted));
     }
-    let why = why.unwrap_or_default();
-    Err(format!("UNKNOWN - the outcome is not known: a key did not report its vote: {why}").into())
-}
-
-/// Applies a committed attempt's intents at all its keys, and schedules the removal of its commit
-/// markers. Only the router that executed the attempt may call this: other nodes cannot know
-/// whether that router still needs the markers.
-pub async fn finish(registers: &impl Registers, committed: &CommittedTxn) {
-    let CommittedTxn { txn, keys, reserved } = committed;
-    let mut unfinished = keys.clone();
-    for tries in 1.. {
-        // Release the reservation in the same round, so that each key needs only one write.
-        let put = unfinished.iter().map(|key| (key, *txn, true));
-        let drop = reserved.iter().filter(|_| tries == 1);
-        let drop = drop.map(|key| (key, txn.reservation(), false));
-        let step = |(key, txn, committed): (&Key, _, _)| {
-            (Key::clone(key), TxnStep::Finish { txn, committed }.into())
-        };
-        let answers = registers.execute_all(put.chain(drop).map(step).collect()).await;
-        unfinished = without_answer(unfinished, &answers);
-        if unfinished.is_empty() {
-            // Every key has applied its intent, so recovery no longer needs the commit markers.
-            return registers.forget_soon(*txn, keys);
-        }
-        if !registers.back_off(tries).await {
-            return;
+    let mut locked = Vec::new();
+    for ((key, answer), vote) in keys.into_iter().zip(answers).zip(votes) {
+        if vote == Vote::No {
+            aborted.add(key, answer);
+        } else {
+            locked.push(key);
         }
     }
-}
-
-/// Removes the refusals and commit markers of attempts. Returns the pairs that got no answer.
-pub async fn forget(registers: &impl Registers, markers: Vec<(Key, TxnId)>) -> Vec<(Key, TxnId)> {
-    let to_command = |(key, txn): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*txn).into());
-    let answers = registers.execute_all(markers.iter().map(to_command).collect()).await;
-    without_answer(markers, &answers)
-}
-
-fn without_answer<T>(items: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
-    let is_step_reply = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Txn(_));
-    items
-        .into_iter()
-        .zip(answers)
-        .filter(|(_, answer)| !is_step_reply(answer))
-        .map(|(one, _)| one)
-        .collect()
+    release(registers, txn, &locked).await;
+    // Only the `open` keys were sent `Settle`, which may have stored a no vote. If another key
+    // holds one, recovery removes it.
+    registers.forget_later(txn, open);
+    Ok(Err(aborted))
 }

@@ -7,7 +7,9 @@
 //! effect, and in which order. A node submits up to three transactions as a batch, and some are
 //! scripts that guess their keys. Each rule has a negative control.
 
-use crate::scripted_keys::{compute, request};
+mod multi_key;
+
+use crate::scripted_keys::{compute, request, request_before_upgrade};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
@@ -23,7 +25,7 @@ use simpledynamo_protocol::{
     time::{Now, Time},
     transaction::{
         BatchResult, KeyAnswer, MARKER_RETENTION, Registers, TxnOutput, TxnResult, TxnWork,
-        execute, finish, recover,
+        execute, finish, finish_deferred, recover,
     },
 };
 use std::{
@@ -63,6 +65,18 @@ enum Broken {
     PauseUnnoticed,
     /// There is no sweep, so an attempt is recovered only when a request conflicts with it.
     NoSweep,
+    /// The primary key does not report its commit marker to a recovery that asks it to abort.
+    MarkerIgnored,
+    /// Keys apply their intents without a marker before the primary key has one.
+    PrimaryNotFirst,
+    /// The primary key's marker is removed while another key has not applied its intent.
+    PrimaryForgetsEarly,
+    /// The primary key confirms a commit although the attempt was aborted there.
+    AbortIgnored,
+    /// A snapshot does not check its fingerprints.
+    SinglePeek,
+    /// A deletion does not confirm that its absent keys are still absent.
+    AbsenceNotConfirmed,
 }
 
 struct Rng(Cell<u64>);
@@ -89,6 +103,10 @@ struct World {
     faults: Cell<bool>,
     /// Whether routers pause between votes, and a sweep recovers attempts.
     has_pauses: Cell<bool>,
+    /// Whether some of the steps after the votes are slow.
+    has_slow_steps: bool,
+    /// One request in this many fails.
+    loss_interval: Cell<u64>,
     broken: Broken,
     last_id: Cell<u64>,
     /// Attempts whose routers may still send requests.
@@ -108,6 +126,10 @@ impl Future for Delay {
         self.0 = self.0.saturating_sub(1);
         if self.0 == 0 { Poll::Ready(()) } else { Poll::Pending }
     }
+}
+
+fn yes(finished: bool) -> Reply {
+    TxnReply::Yes { keys: Vec::new(), finished }.into()
 }
 
 impl World {
@@ -146,6 +168,19 @@ impl World {
         let reply = self.apply(key, &command);
         let Command::Step(step) = command else { return reply };
         match *step {
+            TxnStep::Finish { committed: false, .. }
+                if self.broken == Broken::MarkerIgnored && reply == yes(true) =>
+            {
+                return yes(false);
+            }
+            TxnStep::Finish { committed: true, .. } if self.broken == Broken::AbortIgnored => {
+                return yes(true);
+            }
+            TxnStep::Apply(txn) if self.broken == Broken::PrimaryForgetsEarly => {
+                for number in 0..KEYS {
+                    self.apply(&Key::from(&self::key(number)[..]), &TxnStep::Forget(txn).into());
+                }
+            }
             TxnStep::Vote { .. } if self.broken == Broken::ConflictNotNamed => {
                 let busy = matches!(&reply, Reply::Txn(txn_reply) if matches!(**txn_reply, TxnReply::Busy { .. }));
                 return if busy { TxnReply::No.into() } else { reply };
@@ -170,12 +205,16 @@ impl World {
         let (txn, keys) = self.to_forget.borrow_mut().swap_remove(usize::try_from(at).unwrap());
         let is_about = |command: &Command| match command {
             Command::Step(step) => match &**step {
-                TxnStep::Vote { intent, .. } | TxnStep::VoteOnDraft { intent, .. } => {
-                    intent.txn == txn
+                TxnStep::Vote { intent, .. }
+                | TxnStep::VoteOnDraft { intent, .. }
+                | TxnStep::BlindVote(intent) => intent.txn == txn,
+                TxnStep::Settle(other) | TxnStep::Apply(other) | TxnStep::Forget(other) => {
+                    *other == txn
                 }
-                TxnStep::Settle(other) | TxnStep::Forget(other) => *other == txn,
                 TxnStep::Finish { txn: other, .. } => *other == txn,
-                TxnStep::Read | TxnStep::Inspect | TxnStep::Piece { .. } => false,
+                TxnStep::Read | TxnStep::Peek { .. } | TxnStep::Inspect | TxnStep::Piece { .. } => {
+                    false
+                }
             },
             _ => false,
         };
@@ -253,10 +292,13 @@ impl Registers for Node {
         }
         let mut answers: Vec<Option<KeyAnswer>> = vec![None; commands.len()];
         for at in order {
-            Delay(1 + world.rng.next() % 4).await;
+            // Some requests are slow enough for a whole recovery to overtake them.
+            let is_late_step = matches!(commands[at].1.name(), "SETTLE" | "FINISH" | "APPLY");
+            let may_be_slow = world.has_slow_steps && world.faults.get() && is_late_step;
+            let is_slow = may_be_slow && world.rng.one_in(4);
+            Delay(1 + world.rng.next() % if is_slow { 200 } else { 4 }).await;
             let (key, command) = commands[at].clone();
-            let is_vote =
-                matches!(&command, Command::Step(step) if matches!(**step, TxnStep::Vote { .. }));
+            let is_vote = matches!(&command, Command::Step(step) if step.name() == "VOTE");
             if world.has_pauses.get() && world.faults.get() && is_vote && world.rng.one_in(10) {
                 self.stall().await;
             }
@@ -271,18 +313,23 @@ impl Registers for Node {
                 answers[at] = Some(to_answer(reply));
                 continue;
             }
-            answers[at] = Some(if !world.faults.get() || !world.rng.one_in(12) {
-                to_answer(world.perform(&key, command))
-            } else if command.is_read() || world.rng.one_in(3) {
-                KeyAnswer::NotApplied("NOQUORUM".into())
-            } else {
-                if world.rng.one_in(2) {
-                    world.perform(&key, command);
+            if let Some(reply) = self.unchecked_peek(&key, &command) {
+                answers[at] = Some(to_answer(reply));
+                continue;
+            }
+            answers[at] =
+                Some(if !world.faults.get() || !world.rng.one_in(world.loss_interval.get()) {
+                    to_answer(world.perform(&key, command))
+                } else if command.is_read() || world.rng.one_in(3) {
+                    KeyAnswer::NotApplied("NOQUORUM".into())
                 } else {
-                    world.late.borrow_mut().push((key, command));
-                }
-                KeyAnswer::Unknown("no answer".into())
-            });
+                    if world.rng.one_in(2) {
+                        world.perform(&key, command);
+                    } else {
+                        world.late.borrow_mut().push((key, command));
+                    }
+                    KeyAnswer::Unknown("no answer".into())
+                });
         }
         answers.into_iter().map(Option::unwrap).collect()
     }
@@ -426,15 +473,21 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>
         let ids = number * 1_000 + operation * 10..;
         let length = if rng.one_in(3) { 2 + usize::from(rng.one_in(2)) } else { 1 };
         let batch: Vec<_> = ids.take(length).map(|id| Workload::random(rng, id)).collect();
+        // A node learns at any time that all nodes are upgraded.
+        let request = if rng.one_in(4) { request_before_upgrade } else { request };
         let requests = batch.iter().map(|it| request(it.arguments(rng.one_in(8)), it.id));
         let BatchResult { results, committed } =
             execute(&node, &requests.collect::<Vec<_>>()).await;
         for (workload, result) in batch.into_iter().zip(results) {
             workload.observe(result, &mut seen.borrow_mut());
         }
-        if let Some(committed) = committed
+        if let Some(mut committed) = committed
             && !rng.one_in(4)
         {
+            committed.expedite(|_| rng.one_in(4));
+            if world.broken == Broken::PrimaryNotFirst {
+                finish_deferred(&node, &committed).await;
+            }
             finish(&node, &committed).await;
         }
     }
@@ -489,13 +542,12 @@ fn run_with_pauses(seed: u64, broken: Broken) -> Result<(), String> {
     run_world(world)
 }
 
-fn run_world(world: Rc<World>) -> Result<(), String> {
-    let seen = Rc::new(RefCell::new(Vec::new()));
-    let mut tasks: Vec<Option<Pin<Box<dyn Future<Output = ()>>>>> = (0..CLIENTS)
-        .map(|n| Some(Box::pin(client(Rc::clone(&world), n as u64, Rc::clone(&seen))) as _))
-        .collect();
+type Task = Option<Pin<Box<dyn Future<Output = ()>>>>;
+
+/// Runs the tasks in a random order, with crashes and late messages, and then ends the faults.
+fn run_tasks(world: &Rc<World>, mut tasks: Vec<Task>) -> Result<(), String> {
     if world.has_pauses.get() {
-        tasks.push(Some(Box::pin(sweep(Rc::clone(&world), 8))));
+        tasks.push(Some(Box::pin(sweep(Rc::clone(world), 8))));
     }
     let mut poller = Poller::from_waker(Waker::noop());
     let mut polls = 0_u64;
@@ -531,8 +583,17 @@ fn run_world(world: Rc<World>) -> Result<(), String> {
     // The faults end. Later transactions recover the unfinished attempts.
     world.faults.set(false);
     if world.has_pauses.get() {
-        sweep_all(&world, &mut poller)?;
+        sweep_all(world, &mut poller)?;
     }
+    Ok(())
+}
+
+fn run_world(world: Rc<World>) -> Result<(), String> {
+    let seen = Rc::new(RefCell::new(Vec::new()));
+    let clients = (0..CLIENTS)
+        .map(|n| Some(Box::pin(client(Rc::clone(&world), n as u64, Rc::clone(&seen))) as _));
+    run_tasks(&world, clients.collect())?;
+    let mut poller = Poller::from_waker(Waker::noop());
     write_all(&world, &mut poller, &seen)?;
     let mut end = BTreeMap::new();
     for number in 0..KEYS {
@@ -656,6 +717,8 @@ impl World {
             late: RefCell::default(),
             faults: Cell::new(true),
             has_pauses: Cell::new(false),
+            loss_interval: Cell::new(12),
+            has_slow_steps: seed % 8 == 1 || broken == Broken::MarkerIgnored,
             broken,
             last_id: Cell::new(0),
             open: RefCell::default(),
@@ -842,4 +905,19 @@ fn control_a_refused_vote_does_not_name_the_conflict() {
 #[test]
 fn control_cleanup_while_the_router_may_still_ask() {
     assert_caught(Broken::EarlyCleanup);
+}
+
+#[test]
+fn control_recovery_ignores_the_marker_at_the_primary_key() {
+    assert_caught(Broken::MarkerIgnored);
+}
+
+#[test]
+fn control_a_key_applies_without_a_marker_before_the_primary_key_has_one() {
+    assert_caught(Broken::PrimaryNotFirst);
+}
+
+#[test]
+fn control_the_primary_key_forgets_before_all_keys_have_applied() {
+    assert_caught(Broken::PrimaryForgetsEarly);
 }
