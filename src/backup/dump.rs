@@ -5,32 +5,37 @@
 //! listings. Slices rotate among the replicas, and fail over to the next one.
 
 use super::{
-    ATTEMPTS_MAX, CopyCounts, KeyReceiver, QueuedKey, REPLY_TIMEOUT, RETRY_DELAY, Servers,
-    fetch_all, is_transient, key_queue,
+    CopyCounts, KeyReceiver, QueuedKey, REPLY_TIMEOUT, Servers, Throttle, fetch_all, key_queue,
+    large_key::{LargeKeyReader, SpooledKey},
+    replicas::{ReplicaClients, unexpected},
 };
 use crate::{
     common::plural::plural,
-    config::{Cluster, Node},
+    config::Cluster,
     local::{
         client::{Client, Reply},
         failure::Failure,
     },
 };
 use futures::future::{join_all, try_join_all};
-use simpledynamo_data::rdb::FragmentWriter;
+use simpledynamo_data::{rdb::FragmentWriter, value::Key};
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
-use tokio::{sync::mpsc, time::sleep};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// The number of ring slices that are read concurrently.
 const READERS: usize = 16;
 /// The ring is split into `2^SLICE_BITS` slices.
 const SLICE_BITS: u32 = 7;
 const QUEUED_PAGES: usize = 2 * READERS;
+/// The most large keys that are being read or wait for the writer, each in a temporary file.
+const LARGE_KEYS: usize = 4;
 
 /// A batch of keys in RDB encoding.
 pub(crate) struct KeysPage {
@@ -38,13 +43,23 @@ pub(crate) struct KeysPage {
     pub(crate) keys: u64,
 }
 
-pub(crate) fn page_queue() -> (mpsc::Sender<KeysPage>, mpsc::Receiver<KeysPage>) {
+pub(crate) enum BackupItem {
+    Keys(KeysPage),
+    /// A key with its share of [`LARGE_KEYS`].
+    LargeKey(SpooledKey, OwnedSemaphorePermit),
+}
+
+pub(crate) fn page_queue() -> (mpsc::Sender<BackupItem>, mpsc::Receiver<BackupItem>) {
     mpsc::channel(QUEUED_PAGES)
 }
 
+/// Sends all keys to `pages`. Temporary files are created at the path `spool`.
 pub(crate) async fn read_cluster(
     cluster: &Cluster,
-    pages: mpsc::Sender<KeysPage>,
+    pages: mpsc::Sender<BackupItem>,
+    spool: &Path,
+    throttle: &Throttle,
+    counts: &CopyCounts,
 ) -> Result<(), Failure> {
     if !all_support_dump(cluster).await {
         let (keys, found) = key_queue(cluster.limits.value_bytes);
@@ -61,11 +76,10 @@ pub(crate) async fn read_cluster(
         };
         return tokio::try_join!(fetch, pack(found, &pages)).map(|_| ());
     }
-    let (ring, slices) = (cluster.ring(), AtomicU64::new(0));
-    let readers = (0..READERS).map(|_| {
-        let (clients, silent) = Default::default();
-        SliceReader { cluster, ring: &ring, clients, silent }.run(&slices, &pages)
-    });
+    let (ring, next_slice) = (cluster.ring(), AtomicU64::new(0));
+    let large_keys = Arc::new(Semaphore::new(LARGE_KEYS));
+    let job = BackupJob { ring, next_slice, items: &pages, large_keys, spool, throttle, counts };
+    let readers = (0..READERS).map(|_| job.read_slices(ReplicaClients::new(cluster)));
     try_join_all(readers).await.map(|_| ())
 }
 
@@ -81,7 +95,7 @@ async fn all_support_dump(cluster: &Cluster) -> bool {
 }
 
 /// Packs individually dumped keys into pages.
-async fn pack(found: KeyReceiver, pages: &mpsc::Sender<KeysPage>) -> Result<(), Failure> {
+async fn pack(found: KeyReceiver, pages: &mpsc::Sender<BackupItem>) -> Result<(), Failure> {
     let mut taken: Vec<QueuedKey> = Vec::new();
     while found.take(&mut taken).await {
         let mut keys = FragmentWriter::default();
@@ -91,29 +105,36 @@ async fn pack(found: KeyReceiver, pages: &mpsc::Sender<KeysPage>) -> Result<(), 
             }
         }
         let (bytes, keys) = keys.end();
-        if pages.send(KeysPage { bytes, keys }).await.is_err() {
+        if pages.send(BackupItem::Keys(KeysPage { bytes, keys })).await.is_err() {
             break;
         }
     }
     Ok(())
 }
 
-struct SliceReader<'a> {
-    cluster: &'a Cluster,
-    ring: &'a Ring,
-    clients: BTreeMap<NodeId, Client>,
-    /// Nodes that did not answer. They are retried only when no other replica is left.
-    silent: BTreeSet<NodeId>,
+/// The state that the readers of all slices share.
+struct BackupJob<'a> {
+    ring: Ring,
+    next_slice: AtomicU64,
+    items: &'a mpsc::Sender<BackupItem>,
+    large_keys: Arc<Semaphore>,
+    spool: &'a Path,
+    throttle: &'a Throttle,
+    counts: &'a CopyCounts,
 }
 
-impl SliceReader<'_> {
-    async fn run(
-        mut self,
-        slices: &AtomicU64,
-        pages: &mpsc::Sender<KeysPage>,
-    ) -> Result<(), Failure> {
+/// A reply to `DYNAMO DUMP`.
+struct SlicePart {
+    page: KeysPage,
+    /// The keys that must be read by pages.
+    large: Vec<Key>,
+    next: Option<u64>,
+}
+
+impl BackupJob<'_> {
+    async fn read_slices(&self, mut clients: ReplicaClients<'_>) -> Result<(), Failure> {
         loop {
-            let slice = slices.fetch_add(1, Relaxed);
+            let slice = self.next_slice.fetch_add(1, Relaxed);
             if slice >> SLICE_BITS > 0 {
                 return Ok(());
             }
@@ -121,75 +142,84 @@ impl SliceReader<'_> {
             let last = first | u64::MAX >> SLICE_BITS;
             let mut from = Some(first);
             while let Some(at) = from {
-                let (page, next) = self.with_retries(slice, at, last).await?;
-                if page.keys > 0 && pages.send(page).await.is_err() {
+                let replicas = self.replicas(slice, at);
+                let SlicePart { page, large, next } =
+                    read_part(&mut clients, &replicas, at, last).await?;
+                if page.keys > 0 && self.items.send(BackupItem::Keys(page)).await.is_err() {
                     return Ok(());
+                }
+                for key in &large {
+                    self.read_large(&mut clients, &replicas, key).await?;
                 }
                 from = next;
             }
         }
     }
 
-    /// Fetches the next page from any replica. Also returns the position to continue from.
-    async fn with_retries(
-        &mut self,
-        slice: u64,
-        from: u64,
-        to: u64,
-    ) -> Result<(KeysPage, Option<u64>), Failure> {
-        let segment = self.ring.segments().into_iter().find(|(_, end, _)| *end >= from);
+    /// The replicas of a position, in the order in which this slice asks them.
+    fn replicas(&self, slice: u64, position: u64) -> Vec<NodeId> {
+        let segment = self.ring.segments().into_iter().find(|(_, end, _)| *end >= position);
         let mut replicas = segment.map_or_else(Vec::new, |it| self.ring.preference_list(it.2));
         let turn = usize::try_from(slice).unwrap_or(0) % replicas.len().max(1);
         replicas.rotate_left(turn);
-        let mut why = String::new();
-        for _ in 0..ATTEMPTS_MAX {
-            if replicas.iter().all(|id| self.silent.contains(id)) {
-                self.silent.clear();
-                sleep(RETRY_DELAY).await;
-            }
-            let Some(id) = replicas.iter().find(|id| !self.silent.contains(id)) else { break };
-            let node = self.cluster.node(*id)?;
-            match self.query(node, from, to).await {
-                Ok(Reply::Error(text)) if is_transient(&text) => why = text,
-                Ok(reply) => return read(reply),
-                Err(error) => why = format!("{}: {error}", node.client),
-            }
-            self.clients.remove(id);
-            self.silent.insert(*id);
-        }
-        Err(Failure::new(format!("a part of the ring cannot be read; {why}")))
+        replicas
     }
 
-    async fn query(&mut self, node: &Node, from: u64, to: u64) -> io::Result<Reply> {
-        let client = match self.clients.entry(node.id) {
-            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
-            std::collections::btree_map::Entry::Vacant(entry) => {
-                let password = self.cluster.password.as_ref().map(|it| it.0.as_str());
-                entry.insert(Client::connect(node, password).await?)
-            }
-        };
-        let [from, to] = [from, to].map(|position| position.to_string());
-        client.call(&[b"DYNAMO", b"DUMP", from.as_bytes(), to.as_bytes()], REPLY_TIMEOUT).await
+    async fn read_large(
+        &self,
+        clients: &mut ReplicaClients<'_>,
+        replicas: &[NodeId],
+        key: &Key,
+    ) -> Result<(), Failure> {
+        let permit = Arc::clone(&self.large_keys).acquire_owned().await;
+        let permit = permit.map_err(|error| Failure::new(error.to_string()))?;
+        let BackupJob { spool, throttle, counts, .. } = *self;
+        let reader = LargeKeyReader { clients, replicas, key, spool, throttle, counts };
+        if let Some(spooled) = reader.read().await? {
+            // If the writer has ended, its result says why.
+            let _ = self.items.send(BackupItem::LargeKey(spooled, permit)).await;
+        }
+        Ok(())
     }
 }
 
-fn read(reply: Reply) -> Result<(KeysPage, Option<u64>), Failure> {
-    let parts = match reply {
-        Reply::Array(parts) => <[Reply; 3]>::try_from(parts).map_err(Reply::Array),
-        other => Err(other),
-    };
-    match parts {
-        Ok([Reply::Bulk(next), Reply::Integer(keys), Reply::Bulk(Some(bytes))]) => {
-            let next = next.and_then(|next| String::from_utf8(next).ok()?.parse().ok());
-            Ok((KeysPage { bytes, keys: keys.unsigned_abs() }, next))
-        }
-        Ok(parts) => Err(Failure::new(format!(
-            "unexpected reply from a node: {:.200}",
-            format!("{parts:?}")
-        ))),
-        Err(other) => Err(Failure::new(format!(
-            "unexpected reply from a node: {:.200}",
-            format!("{other:?}")
-        ))),
+async fn read_part(
+    clients: &mut ReplicaClients<'_>,
+    replicas: &[NodeId],
+    from: u64,
+    to: u64,
+) -> Result<SlicePart, Failure> {
+    let [from, to] = [from, to].map(|position| position.to_string());
+    let command: [&[u8]; 5] = [b"DYNAMO", b"DUMP", from.as_bytes(), to.as_bytes(), b"PAGED"];
+    let [without_option @ .., _] = command;
+    let mut reply = clients.call(replicas, &command).await?;
+    // An older node lacks the option. Its cluster has no paged keys.
+    if matches!(&reply, Reply::Error(text) if text.starts_with("ERR wrong number of arguments")) {
+        reply = clients.call(replicas, &without_option).await?;
     }
+    parse_part(&mut reply).ok_or_else(|| unexpected(&reply))
+}
+
+fn parse_part(reply: &mut Reply) -> Option<SlicePart> {
+    let Reply::Array(parts) = reply else { return None };
+    let [Reply::Bulk(next), Reply::Integer(keys), Reply::Bulk(Some(bytes)), rest @ ..] =
+        &mut parts[..]
+    else {
+        return None;
+    };
+    let key = |name: &Reply| match name {
+        Reply::Bulk(Some(name)) => Some(Key::from(&name[..])),
+        _ => None,
+    };
+    let large = match rest {
+        [] => Vec::new(),
+        [Reply::Array(names)] => names.iter().map(key).collect::<Option<_>>()?,
+        _ => return None,
+    };
+    let next = match next {
+        Some(next) => Some(std::str::from_utf8(next).ok()?.parse().ok()?),
+        None => None,
+    };
+    let page = KeysPage { bytes: std::mem::take(bytes), keys: keys.unsigned_abs() };
+    Some(SlicePart { page, large, next })
 }

@@ -2,12 +2,17 @@
 //!
 //! Each part follows an auxiliary field ([`PART`]), which Redis ignores, with the part's length,
 //! checksum and key count. This locates damage, and lets a reader keep only one part in memory.
-//! Each part starts by selecting its database. The file ends with the usual RDB checksum.
+//! Each part starts by selecting its database. A large key has a part of its own, of any length.
+//! The file ends with the usual RDB checksum.
 
-use super::KeysPage;
+use super::{KeysPage, large_key::SpooledKey};
 use bytes::Bytes;
 use simpledynamo_data::rdb::{FileChecksum, put_auxiliary};
-use std::io::{self, Read, Write};
+use std::{
+    fs::File,
+    io::{self, BufReader, Read, Write},
+    path::Path,
+};
 
 /// The RDB header and an auxiliary field that marks the file as a backup. Only streams use an
 /// encoding newer than this RDB version.
@@ -19,7 +24,7 @@ const PART_FIELD: usize = 1 + 1 + PART.len() + 1 + 3 * 8;
 const END: u8 = 0xff;
 /// A part is closed when it reaches this size.
 const PART_BYTES: usize = 1024 * 1024;
-/// Enough for the largest key with the largest value.
+/// The limit for a part with several keys.
 const PART_BYTES_MAX: u64 = 1 << 31;
 
 pub(crate) struct BackupWriter<W> {
@@ -51,12 +56,31 @@ impl<W: Write> BackupWriter<W> {
         if self.part.len() >= PART_BYTES { self.close_part() } else { Ok(()) }
     }
 
-    fn close_part(&mut self) -> io::Result<()> {
-        let part = std::mem::take(&mut self.part);
-        let numbers = [part.len() as u64, sum(&part), self.keys];
+    /// Appends a large key as a part. It yields often, so that readers can renew their pins.
+    pub(crate) async fn add_large(&mut self, key: SpooledKey) -> io::Result<()> {
+        let SpooledKey { mut file, bytes: mut left, checksum } = key;
+        self.begin_part([left, checksum, 1])?;
+        let mut chunk = Vec::new();
+        while left > 0 {
+            chunk.resize(usize::try_from(left).map_or(PART_BYTES, |it| it.min(PART_BYTES)), 0);
+            file.read_exact(&mut chunk)?;
+            self.write(&chunk)?;
+            left -= chunk.len() as u64;
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Writes a part's length, checksum and key count.
+    fn begin_part(&mut self, numbers: [u64; 3]) -> io::Result<()> {
         let mut field = Vec::with_capacity(PART_FIELD);
         put_auxiliary(&mut field, PART, numbers.map(u64::to_le_bytes).as_flattened());
-        self.write(&field)?;
+        self.write(&field)
+    }
+
+    fn close_part(&mut self) -> io::Result<()> {
+        let part = std::mem::take(&mut self.part);
+        self.begin_part([part.len() as u64, sum(&part), self.keys])?;
         self.write(&part)?;
         self.keys = 0;
         self.part = part;
@@ -94,13 +118,25 @@ pub(crate) struct BackupReader<R> {
     sum: FileChecksum,
     /// Offset in the file.
     at: u64,
+    file_bytes: u64,
     parts: u64,
+}
+
+impl BackupReader<BufReader<File>> {
+    pub(crate) fn open(path: &Path) -> Result<Self, String> {
+        let file = File::open(path).map_err(|error| error.to_string())?;
+        let metadata = file.metadata().map_err(|error| error.to_string())?;
+        // A pipe has no length.
+        let file_bytes = if metadata.is_file() { metadata.len() } else { u64::MAX };
+        BackupReader::new(BufReader::new(file), file_bytes)
+    }
 }
 
 impl<R: Read> BackupReader<R> {
     /// Reads the header. Fails if the file is not a backup.
-    pub(crate) fn new(from: R) -> Result<BackupReader<R>, String> {
-        let mut reader = BackupReader { from, sum: FileChecksum::default(), at: 0, parts: 0 };
+    fn new(from: R, file_bytes: u64) -> Result<BackupReader<R>, String> {
+        let sum = FileChecksum::default();
+        let mut reader = BackupReader { from, sum, at: 0, file_bytes, parts: 0 };
         match reader.read(HEADER.len() as u64) {
             Ok(header) if header == HEADER => Ok(reader),
             Ok(_) => Err("this is not a dynamo backup; use `dynamo import` for Redis files".into()),
@@ -145,8 +181,11 @@ impl<R: Read> BackupReader<R> {
             );
         };
         let [length, expected, keys] = [length, expected, keys].map(|it| u64::from_le_bytes(*it));
-        if length > PART_BYTES_MAX {
+        if length > PART_BYTES_MAX && keys > 1 {
             return damaged(self.at, "invalid part length");
+        }
+        if length > self.file_bytes.saturating_sub(self.at) {
+            return damaged(self.file_bytes, "the file ends here");
         }
         let bytes = self.read(length).map_err(unreadable)?;
         if bytes.len() as u64 != length {
@@ -202,7 +241,7 @@ mod tests {
     /// Reads a backup. Returns the keys of all intact parts, and the part count or the error.
     fn read(bytes: &[u8]) -> (Vec<Entry>, Result<u64, String>) {
         let mut all = Vec::new();
-        let mut reader = match BackupReader::new(bytes) {
+        let mut reader = match BackupReader::new(bytes, bytes.len() as u64) {
             Ok(reader) => reader,
             Err(error) => return (all, Err(error)),
         };
@@ -239,7 +278,7 @@ mod tests {
     fn damage_is_found_and_its_part_named() {
         let good = backup();
         let mut ends = Vec::new();
-        let mut reader = BackupReader::new(&good[..]).unwrap();
+        let mut reader = BackupReader::new(&good[..], u64::MAX).unwrap();
         while reader.next_part().unwrap().is_some() {
             ends.push(usize::try_from(reader.at).unwrap());
         }

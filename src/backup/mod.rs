@@ -3,17 +3,23 @@
 //!
 //! Each key is copied atomically with its expiry, in `DUMP` format. Requests are pipelined, so a
 //! key does not cost a round trip. A bounded queue between readers and writers applies
-//! backpressure.
+//! backpressure. A large collection is instead read by pages (`large_key`), and written by elements
+//! (`load`).
 
 mod dump;
 pub(crate) mod file;
+mod large_key;
+mod load;
 pub(crate) mod redis;
+mod replicas;
 mod restore;
 mod scan;
+mod throttle;
 
-pub(crate) use dump::{KeysPage, page_queue, read_cluster};
+pub(crate) use dump::{BackupItem, KeysPage, page_queue, read_cluster};
 pub(crate) use restore::store_all;
 pub(crate) use scan::{Servers, fetch_all};
+pub(crate) use throttle::Throttle;
 
 use crate::{
     common::{
@@ -27,8 +33,8 @@ use crate::{
 use bytes::Bytes;
 use simpledynamo_data::{
     rdb,
-    types::KeyData,
-    value::database::{DATABASES, Database},
+    types::{KeyData, page_if_large, tree::Paging},
+    value::{Datum, database::{DATABASES, Database}},
 };
 use std::{
     sync::{
@@ -57,7 +63,10 @@ pub(crate) struct DumpedKey {
     pub(crate) key: Bytes,
     /// Unix milliseconds.
     pub(crate) expires_at: Option<u64>,
+    /// Empty if `paged` is set.
     pub(crate) dump: Bytes,
+    /// A collection that is too large for `RESTORE`, with its trees in memory.
+    pub(crate) paged: Option<Datum>,
 }
 
 /// A queued key, with its share of [`QUEUE_BYTES`].
@@ -90,9 +99,16 @@ impl KeySender {
         counts: &CopyCounts,
     ) -> bool {
         const TOO_LARGE: &str = "the value exceeds the maximum of limits.value_bytes";
-        if shared_bytes(&content) > VALUE_BYTES_MAX {
-            counts.fail(&key, TOO_LARGE);
+        if repeated_name_bytes(&content) > VALUE_BYTES_MAX {
+            counts.fail(&key, "the stream repeats long names that total more than 512 MiB");
             return true;
+        }
+        // An expiry of 0 would mean "never", so use 1 ms for a key that expired at time 0.
+        let expires_at = expires_at.map(|at| at.max(1));
+        let stored = content.kind().map(|_| content.store(None));
+        if let Some(stored) = stored.filter(|it| it.stored_bytes() > self.value_bytes) {
+            drop(content);
+            return self.put_large((database, key), expires_at, stored, counts).await;
         }
         let dump = match rdb::dump_within(&mut content, self.value_bytes) {
             Ok(dump) => Bytes::from(dump),
@@ -106,14 +122,35 @@ impl KeySender {
             counts.fail(&key, TOO_LARGE);
             return true;
         }
-        // `RESTORE` reads an expiry of 0 as "never", so use 1 ms for a key that expired at time 0.
-        let expires_at = expires_at.map(|at| at.max(1));
-        self.put(DumpedKey { database, key, expires_at, dump }).await
+        self.put(DumpedKey { database, key, expires_at, dump, paged: None }).await
+    }
+
+    /// Queues a collection that is above the value size limit.
+    async fn put_large(
+        &self,
+        (database, key): (Database, Bytes),
+        expires_at: Option<u64>,
+        stored: Datum,
+        counts: &CopyCounts,
+    ) -> bool {
+        let paged = page_if_large(stored, &Paging::DEFAULT, self.value_bytes);
+        let (bytes, max) = (paged.stored_bytes(), self.value_bytes);
+        let largest = paged.root().map_or(bytes, |root| root.largest_element());
+        if largest > max {
+            let why = format!("a value has {largest} bytes: the limit is {max} (limits.value_bytes)");
+            counts.fail(&key, &why);
+            return true;
+        }
+        let (dump, paged) = (Bytes::new(), Some(paged));
+        let is_open = self.put(DumpedKey { database, key, expires_at, dump, paged }).await;
+        // Decoding the next key before this one is stored could double the memory.
+        is_open && (bytes < QUEUE_BYTES as usize || self.capacity.acquire().await.is_ok())
     }
 
     /// Queues a key once there is capacity. Returns false if the queue is closed.
     pub(crate) async fn put(&self, dumped: DumpedKey) -> bool {
-        let bytes = u32::try_from(dumped.key.len() + dumped.dump.len()).unwrap_or(u32::MAX);
+        let value_bytes = dumped.paged.as_ref().map_or(dumped.dump.len(), Datum::stored_bytes);
+        let bytes = u32::try_from(dumped.key.len() + value_bytes).unwrap_or(u32::MAX);
         let capacity = Arc::clone(&self.capacity).acquire_many_owned(bytes.min(QUEUE_BYTES)).await;
         match capacity {
             Ok(capacity) => self.keys.send((dumped, capacity)).await.is_ok(),
@@ -122,16 +159,19 @@ impl KeySender {
     }
 }
 
-/// Returns a lower bound on a stream's stored size: the bytes of its fields and of the consumer
-/// names of its pending entries. In memory it can be far smaller, because equal strings are shared.
-fn shared_bytes(content: &KeyData) -> usize {
+/// Returns the bytes by which a stream's field names, and the consumer names of its pending
+/// entries, exceed an ordinary length. The source stores a repeated name once, so a small file could
+/// otherwise expand to any size.
+fn repeated_name_bytes(content: &KeyData) -> usize {
+    const ORDINARY_BYTES: usize = 256;
     let KeyData::Stream(stream) = content else { return 0 };
+    let excess = |name: &Bytes| name.len().saturating_sub(ORDINARY_BYTES);
     // A decoded stream is packed, so these reads cannot fail.
     let mut sizes =
-        stream.map_all(|_, fields| fields.iter().map(Bytes::len).sum()).unwrap_or_default();
+        stream.map_all(|_, fields| fields.iter().step_by(2).map(excess).sum()).unwrap_or_default();
     for (_, group) in stream.groups().unwrap_or_default() {
         let consumers = stream.consumers(group).unwrap_or_default();
-        sizes.extend(consumers.iter().map(|(name, consumer)| name.len() * consumer.pending()));
+        sizes.extend(consumers.iter().map(|(name, consumer)| excess(name) * consumer.pending()));
     }
     sizes.into_iter().sum()
 }
@@ -152,6 +192,8 @@ pub(crate) struct CopyCounts {
     pub(crate) failed: AtomicU64,
     /// Estimated total of keys; 0 if unknown.
     pub(crate) expected: AtomicU64,
+    /// The bytes transferred for large collections, which shows progress within one key.
+    pub(crate) large_bytes: AtomicU64,
 }
 
 impl CopyCounts {
@@ -170,7 +212,7 @@ impl CopyCounts {
     fn progress(&self) -> String {
         let copied = self.copied.load(Relaxed);
         let done = copied + self.existing.load(Relaxed) + self.failed.load(Relaxed);
-        match self.expected.load(Relaxed) {
+        let keys = match self.expected.load(Relaxed) {
             0 => format!("{copied} keys copied"),
             total => {
                 let total = total.max(done);
@@ -180,6 +222,10 @@ impl CopyCounts {
                     100 * done / total
                 )
             }
+        };
+        match self.large_bytes.load(Relaxed) >> 20 {
+            0 => keys,
+            mebibytes => format!("{keys}, {mebibytes} MiB of large keys"),
         }
     }
 
@@ -244,5 +290,7 @@ mod tests {
         assert_eq!(counts.progress(), "30 keys copied of about 200 (25 %)");
         counts.expected.store(40, Relaxed);
         assert_eq!(counts.progress(), "30 keys copied of about 50 (100 %)");
+        counts.large_bytes.store(3 << 20, Relaxed);
+        assert!(counts.progress().ends_with("(100 %), 3 MiB of large keys"));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     ATTEMPTS_MAX, CopyCounts, DumpedKey, KeyReceiver, REPLY_TIMEOUT, RETRY_DELAY, Servers,
-    is_transient,
+    is_transient, load::store_large,
 };
 use crate::{
     config::Cluster,
@@ -26,21 +26,26 @@ pub(crate) async fn store_all(
     counts: &CopyCounts,
     replace: bool,
 ) -> Result<(), Failure> {
-    let servers = Servers::Cluster(cluster);
-    let stored = (0..WORKERS).map(|index| store(&servers, index, &receiver, counts, replace));
+    let stored = (0..WORKERS).map(|index| store(cluster, index, &receiver, counts, replace));
     join_all(stored).await.into_iter().collect()
 }
 
 async fn store(
-    servers: &Servers<'_>,
+    cluster: &Cluster,
     mut index: usize,
     receiver: &KeyReceiver,
     counts: &CopyCounts,
     replace: bool,
 ) -> Result<(), Failure> {
+    let servers = Servers::Cluster(cluster);
     let (mut client, mut selected) = (servers.connect(index).await?, Database::ZERO);
     let mut taken = Vec::new();
     while receiver.take(&mut taken).await {
+        for (dumped, _permit) in taken.extract_if(.., |(dumped, _)| dumped.paged.is_some()) {
+            if let Some(paged) = &dumped.paged {
+                store_large((cluster, index), (&dumped, paged), counts, replace).await?;
+            }
+        }
         for batch in taken.chunk_by(|(one, _), (next, _)| one.database == next.database) {
             let Some((DumpedKey { database, .. }, _)) = batch.first() else { continue };
             let mut left: Vec<&DumpedKey> = batch.iter().map(|(dumped, _)| dumped).collect();

@@ -331,10 +331,8 @@ impl Fetcher<'_> {
                 }
                 (DumpedExpiry::Gone, _) | (_, None) => {}
                 (DumpedExpiry::Stable(at) | DumpedExpiry::Changed(at), Some(dump)) => {
-                    if !self
-                        .put(DumpedKey { database, key, expires_at: at, dump: dump.into() })
-                        .await
-                    {
+                    let (dump, paged) = (dump.into(), None);
+                    if !self.put(DumpedKey { database, key, expires_at: at, dump, paged }).await {
                         return Err(FetchEnd::QueueClosed);
                     }
                 }
@@ -349,7 +347,7 @@ impl Fetcher<'_> {
             return self.keys.put(dumped).await;
         }
         // Decoded here, so that the nodes need not know the source's format.
-        let DumpedKey { database, key, expires_at, dump } = dumped;
+        let DumpedKey { database, key, expires_at, dump, .. } = dumped;
         match rdb::restore(&dump) {
             Ok(content) => {
                 self.keys.put_content((database, key), expires_at, content, self.counts).await

@@ -7,7 +7,7 @@
 use super::{ClusterPaths, Failure, import::put_entry, out, restore_offline, up::StopSignals};
 use crate::{
     backup::{
-        CopyCounts, KeysPage, Servers,
+        BackupItem, CopyCounts, Servers, Throttle,
         file::{BackupPart, BackupReader, BackupWriter},
         key_queue, page_queue, read_cluster, store_all,
     },
@@ -23,7 +23,7 @@ use simpledynamo_protocol::ring::NodeId;
 use std::{
     fmt::Display,
     fs::{self, File},
-    io::{self, BufReader, BufWriter},
+    io::{self, BufWriter},
     path::{Path, PathBuf},
     sync::atomic::Ordering::Relaxed,
     time::Duration,
@@ -87,10 +87,12 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
     let partial = file.with_file_name(partial);
     let (counts, begun) = (CopyCounts::default(), Instant::now());
     let (found, receiver) = page_queue();
-    let write = write(receiver, &partial, *rate, &counts);
+    let (spool, throttle) = (partial.with_extension("partial-key"), Throttle::new(*rate));
+    let read = read_cluster(cluster, found, &spool, &throttle, &counts);
+    let write = write(receiver, &partial, &throttle, &counts);
     let write = async { write.await.map_err(|error| cannot_write(&error)) };
     let copied = async {
-        let ((), bytes) = tokio::try_join!(read_cluster(cluster, found), write)?;
+        let ((), bytes) = tokio::try_join!(read, write)?;
         fs::rename(&partial, file).map_err(io_failure(file))?;
         Ok(bytes)
     };
@@ -144,19 +146,27 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
 
 /// Writes the received pages to a backup file. Returns the file's length.
 async fn write(
-    mut receiver: mpsc::Receiver<KeysPage>,
+    mut receiver: mpsc::Receiver<BackupItem>,
     to: &Path,
-    rate: Option<usize>,
+    throttle: &Throttle,
     counts: &CopyCounts,
 ) -> io::Result<u64> {
     let mut writer = BackupWriter::new(BufWriter::new(File::create(to)?))?;
-    let begun = Instant::now();
-    while let Some(page) = receiver.recv().await {
-        writer.add(&page)?;
-        counts.copied.fetch_add(page.keys, Relaxed);
-        if let Some(rate) = rate {
-            let seconds = writer.bytes as f64 / rate.max(1) as f64;
-            sleep_until(begun + Duration::from_secs_f64(seconds)).await;
+    throttle.add(writer.bytes);
+    while let Some(item) = receiver.recv().await {
+        match item {
+            BackupItem::Keys(page) => {
+                writer.add(&page)?;
+                counts.copied.fetch_add(page.keys, Relaxed);
+                if let Some(until) = throttle.add(page.bytes.len() as u64) {
+                    sleep_until(until).await;
+                }
+            }
+            // Its reader has applied the rate limit.
+            BackupItem::LargeKey(key, _permit) => {
+                writer.add_large(key).await?;
+                counts.copied.fetch_add(1, Relaxed);
+            }
         }
     }
     let file = writer.end()?.into_inner()?;
@@ -168,8 +178,7 @@ async fn write(
 /// damaged part. With `decode`, also decodes every value, as a restore does.
 fn check_file(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", path.display()));
-    let mut reader = BackupReader::new(BufReader::new(File::open(path).map_err(io_failure(path))?))
-        .map_err(in_file)?;
+    let mut reader = BackupReader::open(path).map_err(in_file)?;
     let (mut parts, mut keys) = (0, 0);
     while let Some(part) = reader.next_part().map_err(in_file)? {
         (parts, keys) = (parts + 1, keys + part.keys);
@@ -215,8 +224,7 @@ pub(super) async fn restore(
         // Moved here, so that the queue closes when this block ends.
         let keys = keys;
         let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
-        let opened = BufReader::new(File::open(file).map_err(io_failure(file))?);
-        let mut reader = BackupReader::new(opened).map_err(in_file)?;
+        let mut reader = BackupReader::open(file).map_err(in_file)?;
         while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
             let mut part = rdb::File::part(bytes);
             while let Some(entry) = part.next_entry().map_err(in_file)? {

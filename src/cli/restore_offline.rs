@@ -12,14 +12,16 @@ use crate::{
     config::Cluster,
 };
 use simpledynamo_actors::{node::preload::Preload, settings::Settings};
-use simpledynamo_data::rdb::{self, FileEntry};
+use simpledynamo_data::{
+    rdb::{self, FileEntry},
+    types::{page_if_large, tree::Paging},
+};
 use simpledynamo_protocol::{
     record::{Datum, Key},
     ring::NodeId,
 };
 use std::{
-    fs::{self, File},
-    io::BufReader,
+    fs,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -65,7 +67,8 @@ pub(super) async fn restore(
     let counts = Arc::new(CopyCounts { expected: expected.into(), ..CopyCounts::default() });
     let begun = Instant::now();
     let (counted, file) = (Arc::clone(&counts), file.to_owned());
-    let fill = spawn_blocking(move || fill(&nodes, &file, &counted));
+    let value_bytes = cluster.limits.value_bytes;
+    let fill = spawn_blocking(move || fill(&nodes, &file, value_bytes, &counted));
     tokio::select! {
         filled = fill => filled.map_err(|error| Failure::new(error.to_string()))??,
         () = counts.report_progress() => {}
@@ -74,7 +77,7 @@ pub(super) async fn restore(
     Ok(out::line(format!("start all nodes with: {}", paths.command("up")))?)
 }
 
-fn fill(nodes: &[(Settings, PathBuf)], file: &Path, counts: &CopyCounts) -> Result<(), Failure> {
+fn fill(nodes: &[(Settings, PathBuf)], file: &Path, value_bytes: usize, counts: &CopyCounts) -> Result<(), Failure> {
     let filled = thread::scope(|scope| {
         let (mut senders, mut threads) = (Vec::new(), Vec::new());
         for (settings, _) in nodes {
@@ -82,7 +85,7 @@ fn fill(nodes: &[(Settings, PathBuf)], file: &Path, counts: &CopyCounts) -> Resu
             senders.push(sender);
             threads.push(scope.spawn(move || fill_one(settings, &parts)));
         }
-        let read = read(file, senders, counts);
+        let read = read(file, senders, value_bytes, counts);
         let filled = threads.into_iter().map(|thread| match thread.join() {
             Ok(filled) => filled,
             Err(_) => Err(Failure::new("a restore thread panicked")),
@@ -120,18 +123,20 @@ fn fill_one(settings: &Settings, parts: &Receiver<PartKeys>) -> Result<(), Failu
 fn read(
     file: &Path,
     senders: Vec<SyncSender<PartKeys>>,
+    value_bytes: usize,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
-    let opened = File::open(file).map_err(|error| in_file(error.to_string()))?;
-    let mut reader = BackupReader::new(BufReader::new(opened)).map_err(in_file)?;
+    let mut reader = BackupReader::open(file).map_err(in_file)?;
     while let Some(BackupPart { bytes, keys }) = reader.next_part().map_err(in_file)? {
         let mut part = rdb::File::part(bytes);
         let mut all = Vec::new();
         while let Some(entry) = part.next_entry().map_err(in_file)? {
             let FileEntry { database: number, key, expires_at, content } = entry;
             let database = database(number).map_err(in_file)?;
-            all.push((database.key(&key), content.store(expires_at)));
+            let stored = content.store(expires_at);
+            drop(content);
+            all.push((database.key(&key), page_if_large(stored, &Paging::DEFAULT, value_bytes)));
         }
         let all = Arc::new(all);
         for sender in &senders {

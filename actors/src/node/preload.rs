@@ -13,19 +13,21 @@ use crate::{
     storage::{NodeStore, Store, boot_id},
 };
 use simpledynamo_protocol::{
-    effect::Write,
+    effect::{PageWrite, Write},
     record::{
-        Datum, Key, Record,
+        Datum, Key, Record, RecordPages,
         ballot::{Ballot, Stamp},
         dedup::DedupTable,
     },
     ring::{NodeId, RangeId, Ring},
 };
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 const ROUND: u64 = 1;
-/// Records per commit.
+/// The writes and the bytes at which a commit is full.
 const BATCH: usize = 4_096;
+const BATCH_BYTES: usize = 4 << 20;
+const PAGES_PER_WRITE: usize = 64;
 
 pub struct Preload {
     ring: Ring,
@@ -33,6 +35,7 @@ pub struct Preload {
     coordinators: BTreeMap<RangeId, NodeId>,
     parts: NodeStore,
     batch: Vec<Write>,
+    batch_bytes: usize,
 }
 
 impl Preload {
@@ -55,23 +58,41 @@ impl Preload {
         let of = |range| Some((range, *ring.preference_list(range).first()?));
         let coordinators = ring.ranges_of(settings.me).into_iter().filter_map(of).collect();
         let parts = NodeStore::open_with(dir, &expected, settings.sync_method)?;
-        Ok(Preload { ring, coordinators, parts, batch: Vec::new() })
+        Ok(Preload { ring, coordinators, parts, batch: Vec::new(), batch_bytes: 0 })
     }
 
     /// Adds a key if this node is one of its replicas. A key must not be added twice with different
-    /// values.
+    /// values. A paged collection must be unsealed, so that all replicas name its pages alike.
     pub fn put(&mut self, key: &Key, datum: &Datum) -> Result<(), StartError> {
         let Some(node) = self.coordinators.get(&self.ring.range_of(key)) else { return Ok(()) };
         let stamp = Stamp { ballot: Ballot { round: ROUND, node: *node }, version: 1 };
-        let record =
-            Record { stamp, datum: datum.clone(), dedup: DedupTable::default(), pages: None };
-        self.batch.push(Write::Put(key.clone(), record));
-        if self.batch.len() < BATCH { Ok(()) } else { self.commit() }
+        let mut record = Record::new(stamp, datum.clone(), DedupTable::default());
+        if datum.root().is_some() {
+            self.parts.identity.allow_pages()?;
+            // The pages may be too many for one commit, so the record does not carry them.
+            record.pages = Some(Arc::new(RecordPages { previous: stamp, new: Vec::new() }));
+            let mut pages = record.datum.seal(stamp.into()).into_iter().peekable();
+            while pages.peek().is_some() {
+                let some: Vec<_> = pages.by_ref().take(PAGES_PER_WRITE).collect();
+                let bytes = some.iter().map(|(_, page)| page.len()).sum();
+                self.add(Write::Pages(key.clone(), PageWrite::Add(some)), bytes)?;
+            }
+        }
+        let bytes = record.datum.size();
+        self.add(Write::Put(key.clone(), record), bytes)
+    }
+
+    fn add(&mut self, write: Write, bytes: usize) -> Result<(), StartError> {
+        self.batch.push(write);
+        self.batch_bytes += bytes;
+        let is_full = self.batch.len() >= BATCH || self.batch_bytes >= BATCH_BYTES;
+        if is_full { self.commit() } else { Ok(()) }
     }
 
     fn commit(&mut self) -> Result<(), StartError> {
         self.parts.store.commit(&self.batch, Durability::Os)?;
         self.batch.clear();
+        self.batch_bytes = 0;
         Ok(())
     }
 

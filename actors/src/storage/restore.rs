@@ -12,7 +12,7 @@
 
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, identity::record_loss,
-    identity_file::IdentityFile, journal_rewrite, open::STORE, salvage,
+    identity_file::{FORMAT_PAGES, IdentityFile}, journal_rewrite, open::STORE, salvage,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{
@@ -107,13 +107,20 @@ impl Restore {
         if let MarkState::At(number) = mark {
             store.skip_commit_numbers(number);
         }
-        let restored = merge_into(store, &path.join(name), votes)?;
+        let (location, file) = (IdentityLocation::Disk(self.dir.clone()), &mut self.file);
+        // Older versions must refuse the directory before it has its first page.
+        let allow_pages = || {
+            let before = file.format;
+            file.format = before.max(FORMAT_PAGES);
+            if file.format == before { Ok(()) } else { location.save(file) }
+        };
+        let restored = merge_into(store, &path.join(name), votes, allow_pages)?;
         store.settle()?;
         Ok(restored)
     }
 }
 
-fn merge_into(store: &EngineStore, from: &Path, votes: bool) -> Result<Restored, StoreError> {
+fn merge_into(store: &EngineStore, from: &Path, votes: bool, mut allow_pages: impl FnMut() -> Result<(), StoreError>) -> Result<Restored, StoreError> {
     let (meta, chains) = (store.meta()?, store.chains()?);
     let wins = |old: &Record, current: Option<&Record>| {
         current.is_none_or(|current| !votes && old.stamp > current.stamp)
@@ -147,6 +154,10 @@ fn merge_into(store: &EngineStore, from: &Path, votes: bool) -> Result<Restored,
             }
             Write::Remove(_) | Write::MemberState(..) | Write::Pages(..) => false,
         };
+        let has_pages = matches!(&write, Write::Pages(..) | Write::Put(_, Record { pages: Some(_), .. }));
+        if wanted && has_pages {
+            allow_pages()?;
+        }
         batch.extend(wanted.then_some(write));
         if bytes >= BATCH_BYTES {
             bytes = 0;

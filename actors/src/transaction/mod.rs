@@ -3,6 +3,7 @@
 //! The transactions of one node queue by their keys, and are executed in batches (`queue`). Batches
 //! of different nodes can conflict. They then queue for a lease on the keys ([`LeaseManager`]).
 
+mod bulk_load;
 mod cleanup;
 mod compute;
 mod contention;
@@ -11,9 +12,11 @@ mod lease_manager;
 mod pages;
 mod queue;
 mod single_key;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
+pub use bulk_load::BulkLoad;
 pub use lease_manager::LeaseManager;
 
 use crate::{common::clock::Clock, messages::TransactionDeps};

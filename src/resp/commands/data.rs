@@ -3,7 +3,7 @@
 //! A single-key command goes to the key's coordinator. A multi-key command is a transaction, and a
 //! keyless command is executed locally.
 
-use super::{Action, Call, Executor, Failure, blocking, owned, sort};
+use super::{Action, Call, Executor, Failure, blocking, dynamo::task, owned, sort};
 use crate::resp::execute::notifications::written_keys;
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -11,7 +11,7 @@ use simpledynamo_data::{
     dispatch::table,
     operation::{self, Command},
 };
-use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
+use simpledynamo_protocol::message::status::{FORMAT_COLLECTIONS, FORMAT_PAGES};
 
 /// Handles every data command. `spec` is the command's entry in the data package's table.
 pub(crate) fn call(
@@ -20,6 +20,12 @@ pub(crate) fn call(
 ) -> Result<Action, Failure> {
     if let Some(action) = sort::sort(call) {
         return Ok(action);
+    }
+    if let ("restore", [_, key, _, payload, ..]) = (spec.name, call.args)
+        && payload.len() > call.shared.settings.limits.value_bytes
+        && call.shared.node.peers.all_support(FORMAT_PAGES)
+    {
+        return restore_here(call, key);
     }
     if call.shared.tracks_key_events() && !spec.has("blocking") {
         let keys = written_keys(call.args);
@@ -38,6 +44,17 @@ pub(crate) fn call(
     on_one_key(call, call.args).unwrap_or_else(|| {
         Ok(call.on_several_keys(&owned(call.args)).unwrap_or_else(|| as_task(call)))
     })
+}
+
+/// Executes `RESTORE` as a transaction, because its payload may not fit into a message to the key's
+/// coordinator.
+fn restore_here(call: &Call<'_>, key: &[u8]) -> Result<Action, Failure> {
+    let (executor, args, key) = (Executor::of(call), owned(call.args), call.new_key(key)?);
+    Ok(task(async move {
+        let reply = executor.execute_atomically(&args, vec![key]).await?;
+        executor.notify_written(&args, &reply);
+        Ok(reply)
+    }))
 }
 
 fn as_task(call: &Call<'_>) -> Action {

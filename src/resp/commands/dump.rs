@@ -1,70 +1,171 @@
-//! `DYNAMO DUMP`: returns the keys and values between two ring positions, for `dynamo backup`.
+//! The subcommands of `DYNAMO` that `dynamo backup` reads with.
+//!
+//! `DUMP` returns the keys between two ring positions in RDB format. It only names the large
+//! collections, which the client then reads with `ROOT` and `PAGES`. A root is a snapshot, so the
+//! node keeps no state between those calls, and any node can answer each of them.
 
-use super::{Action, Call, Executor, Failure, Frame};
-use crate::resp::execute::KEYS_IN_FLIGHT;
+use super::{Action, Call, Failure, Frame, args, dynamo::task};
+use crate::resp::{
+    execute::KEYS_IN_FLIGHT,
+    state::{Shared, wall_millis},
+};
 use bytes::Bytes;
-use futures::{StreamExt, stream};
 use simpledynamo_actors::messages::{ExportKeys, ExportPage, errors};
 use simpledynamo_data::{
     rdb::FragmentWriter,
-    types::LiveKey,
-    value::{Key, database::Database},
+    types::{LiveKey, tree::TreeError},
+    value::{Datum, Key, database::Database},
 };
+use simpledynamo_protocol::{
+    pages::{PageError, PageName, schedule::PIN_EVERY},
+    transaction::{KeyReads, page_failure},
+};
+use std::{rc::Rc, time::Duration};
 
-/// A script that reads a key's value and expiry atomically.
-const READ: &str = "return {redis.call('DUMP', KEYS[1]), redis.call('PEXPIRETIME', KEYS[1])}";
+/// The size of the largest paged collection that `DUMP` encodes. That blocks the node's thread.
+const INLINE_BYTES: usize = 256 * 1024;
+/// The same for an older client, which cannot read a collection in any other way.
+const OLD_CLIENT_INLINE_BYTES: usize = 2 * 1024 * 1024;
+/// How often `DUMP` fetches missing pages of one key. Each fetch yields one level of its trees.
+const FETCHES_MAX: usize = 8;
+/// A reply to `DUMP` ends once its paged collections have this size.
+const PAGED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The most pages that a call of `PAGES` names, and the size at which its reply ends.
+const PAGES_MAX: (usize, usize) = (512, 512 * 1024);
 
-/// Replies with the next position (nil at the end), the number of keys, and the keys in RDB format.
-pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let [_, _, from, to] = call.args else { return Err(call.wrong_arguments()) };
-    let position = |raw: &Bytes| {
-        let number = std::str::from_utf8(raw).ok().and_then(|text| text.parse::<u64>().ok());
-        number.ok_or("ERR a position must be a number from 0 to 18446744073709551615")
-    };
-    let request = ExportKeys { from: position(from)?, to: position(to)? };
-    let executor = Executor::of(call);
-    Ok(Action::Task(Box::pin(async move {
-        page(&executor, request).await.unwrap_or_else(Frame::Error)
-    })))
+fn number(raw: &Bytes) -> Option<u64> {
+    std::str::from_utf8(raw).ok()?.parse().ok()
 }
 
-async fn page(executor: &Executor, request: ExportKeys) -> Result<Frame, Failure> {
-    let page = executor.shared.node.chosen.send(request).await.map_err(|_| errors::STOPPING)?;
+/// Replies with the next position (nil at the end), the number of keys, and the keys in RDB format.
+/// With `PAGED`, a fourth part lists the stored names of the keys that the client must read itself.
+pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let (from, to, lists_large) = match call.args {
+        [_, _, from, to] => (from, to, false),
+        [_, _, from, to, option] if args::is(option, "PAGED") => (from, to, true),
+        _ => return Err(call.wrong_arguments()),
+    };
+    let position =
+        |raw| number(raw).ok_or("ERR a position must be a number from 0 to 18446744073709551615");
+    let request = ExportKeys { from: position(from)?, to: position(to)? };
+    let shared = Rc::clone(call.shared);
+    Ok(task(async move { export(&shared, request, lists_large).await }))
+}
+
+async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Result<Frame, Failure> {
+    let page = shared.node.chosen.send(request).await.map_err(|_| errors::STOPPING)?;
     let page = page.map_err(|reason| errors::not_applied(None, reason))?;
-    let ExportPage { chosen, needs_quorum_read, next } = page;
-    let mut found = FragmentWriter::default();
-    for (key, datum) in chosen {
-        if let Some(mut live) = LiveKey::of(&datum) {
-            let (database, name) = Database::of(&key);
-            found.add(database, name, &mut live).map_err(|error| format!("ERR {error}"))?;
+    let ExportPage { chosen, needs_quorum_read, mut next } = page;
+    let mut keys: Vec<_> = chosen.into_iter().map(|(key, datum)| (key, Some(datum))).collect();
+    keys.extend(needs_quorum_read.into_iter().map(|key| (key, None)));
+    keys.sort_by_cached_key(|(key, _)| key.prefix());
+    let (mut found, mut large) = (FragmentWriter::default(), Vec::new());
+    let (mut reads, mut paged_bytes) = (KeyReads::new(), 0);
+    let inline_bytes = if lists_large { INLINE_BYTES } else { OLD_CLIENT_INLINE_BYTES };
+    let mut rest = keys.as_slice();
+    while let [(key, chosen), following @ ..] = rest {
+        if chosen.is_none() && !reads.contains_key(key) {
+            let unread = rest.iter().filter(|(_, chosen)| chosen.is_none());
+            let unread = unread.take(KEYS_IN_FLIGHT).map(|(key, _)| key.clone()).collect();
+            reads = shared.transactions.read(unread, false).await?;
         }
-    }
-    let reads = stream::iter(needs_quorum_read).map(|key| read(executor, key));
-    let mut reads = std::pin::pin!(reads.buffered(KEYS_IN_FLIGHT));
-    while let Some((key, reply)) = reads.next().await {
-        let (database, name) = Database::of(&key);
-        if let Frame::Error(text) = reply {
-            return Err(text);
-        }
-        match reply.into_parts().as_deref() {
-            Some([Frame::Bulk(dumped), Frame::Int(until)]) => {
-                found.add_dumped(database, name, u64::try_from(*until).ok(), dumped);
+        let read = || reads.get(key)?.0.as_ref().filter(|datum| !datum.expired(wall_millis()));
+        if let Some(datum) = chosen.as_ref().or_else(read) {
+            let bytes = datum.root().map_or(0, |root| root.bytes());
+            if bytes <= inline_bytes && encode(shared, key, datum, &mut found).await? {
+                paged_bytes += bytes;
+            } else if lists_large {
+                large.push(Frame::bulk(&key[..]));
+            } else {
+                return Err(needs_newer_client(key));
             }
-            // The key has been deleted meanwhile.
-            Some([Frame::Nil, _]) => {}
-            _ => return Err("ERR unexpected reply while reading a key".into()),
+        }
+        rest = following;
+        // Keys with one position must be in one reply.
+        if paged_bytes >= PAGED_BYTES_MAX
+            && let Some((first, _)) = rest.first().filter(|(it, _)| it.prefix() > key.prefix())
+        {
+            next = Some(first.prefix());
+            break;
         }
     }
     let (bytes, keys) = found.end();
     let next = next.map_or(Frame::Nil, |next| Frame::text(next.to_string()));
-    Ok(Frame::Array(vec![next, Frame::count(keys), Frame::Bulk(bytes.into())]))
+    let mut parts = vec![next, Frame::count(keys), Frame::Bulk(bytes.into())];
+    parts.extend(lists_large.then_some(Frame::Array(large)));
+    Ok(Frame::Array(parts))
 }
 
-async fn read(executor: &Executor, key: Key) -> (Key, Frame) {
-    let (database, name) = Database::of(&key);
-    let name = Bytes::copy_from_slice(name);
-    let executor = Executor { database, ..executor.clone() };
-    let args = [Bytes::from("EVAL_RO"), Bytes::from(READ), Bytes::from("1"), name];
-    let reply = executor.execute_without_events(&args).await;
-    (key, reply)
+fn needs_newer_client(key: &Key) -> Failure {
+    let name = Key::from(Database::of(key).1);
+    format!("ERR this version of `dynamo backup` cannot read the large key '{name}': upgrade it")
+        .into()
+}
+
+/// Appends a key to `found`. Returns false if its pages could not be read under this root.
+async fn encode(
+    shared: &Shared,
+    key: &Key,
+    datum: &Datum,
+    found: &mut FragmentWriter,
+) -> Result<bool, Failure> {
+    let (database, name) = Database::of(key);
+    if datum.root().is_some() {
+        tokio::task::yield_now().await;
+    }
+    for _ in 0..FETCHES_MAX {
+        let live = LiveKey::with_pager(datum, || shared.transactions.local_pager(key));
+        let missing = match live.map_or(Ok(()), |mut live| found.add(database, name, &mut live)) {
+            Ok(()) => return Ok(true),
+            Err(TreeError::Missing(pages)) => Vec::from_iter(pages.into_iter().map(|it| it.1)),
+            Err(error) => return Err(format!("ERR key '{}': {error}", Key::from(name)).into()),
+        };
+        match shared.transactions.read_pages(key, &missing, usize::MAX).await {
+            Ok(_) => {}
+            Err(PageError::Absent(_)) => break,
+            Err(error) => return Err(page_failure(key, error)),
+        }
+    }
+    Ok(false)
+}
+
+/// The stored key of `<key> <database>`.
+fn stored_key(name: &Bytes, database: &Bytes) -> Result<Key, Failure> {
+    let key = Database::parse(database)?.key(name);
+    errors::check_key(&key).map(|()| key)
+}
+
+/// Replies with a key's committed contents in their stored encoding, or nil.
+pub(super) fn root(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name, database] = call.args else { return Err(call.wrong_arguments()) };
+    let (key, shared) = (stored_key(name, database)?, Rc::clone(call.shared));
+    Ok(task(async move {
+        let read = shared.transactions.read(vec![key.clone()], false).await?.remove(&key);
+        let is_live = |datum: &Datum| datum.value().is_some() && !datum.expired(wall_millis());
+        let Some(datum) = read.and_then(|(datum, _)| datum).filter(is_live) else {
+            return Ok(Frame::Nil);
+        };
+        let bytes = postcard::to_allocvec(&datum).map_err(|error| format!("ERR {error}"))?;
+        Ok(Frame::Bulk(bytes.into()))
+    }))
+}
+
+/// Replies with the first of the named pages, or with nil if no replica has one of them. It also
+/// pins the pages of the client's root, which was read the given milliseconds ago.
+pub(super) fn pages(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name, database, age, names] = call.args else { return Err(call.wrong_arguments()) };
+    let (key, shared) = (stored_key(name, database)?, Rc::clone(call.shared));
+    let age = Duration::from_millis(number(age).ok_or(args::SYNTAX)?);
+    let names = postcard::from_bytes::<Vec<PageName>>(names).ok();
+    let names = names.filter(|names| names.len() <= PAGES_MAX.0).ok_or(args::SYNTAX)?;
+    Ok(task(async move {
+        if age >= PIN_EVERY {
+            shared.transactions.pin_pages(key.clone(), age);
+        }
+        match shared.transactions.read_pages(&key, &names, PAGES_MAX.1).await {
+            Ok(pages) => Ok(Frame::Array(pages.into_iter().map(Frame::Bulk).collect())),
+            Err(PageError::Absent(_)) => Ok(Frame::Nil),
+            Err(error) => Err(page_failure(&key, error)),
+        }
+    }))
 }

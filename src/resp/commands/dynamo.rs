@@ -1,7 +1,7 @@
 //! `DYNAMO`: inspects the cluster and this node's store, and sends messages to entities.
 
 use super::{
-    Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, help_reply, keyspace, spec,
+    Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, help_reply, keyspace, load, spec,
 };
 use crate::resp::{
     execute,
@@ -17,7 +17,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     command::Command,
     message::status::FORMAT_ENTITIES,
-    record::{Key, Record},
+    record::{Datum, Key, Record, Value},
 };
 use std::rc::Rc;
 
@@ -46,10 +46,25 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Returns every key and value of the database.",
     ),
-    spec::query("dynamo|dump", 4, dump::dump).flags(&["readonly"]).about(
+    spec::query("dynamo|dump", -4, dump::dump).flags(&["readonly"]).about(
         GROUP,
         "1.0.0",
         "Dumps the keys between two ring positions.",
+    ),
+    spec::query("dynamo|root", 4, dump::root).flags(&["readonly", "admin"]).about(
+        GROUP,
+        "1.0.0",
+        "Returns the root of a large collection.",
+    ),
+    spec::query("dynamo|pages", 6, dump::pages).flags(&["readonly", "admin"]).about(
+        GROUP,
+        "1.0.0",
+        "Returns pages of a large collection.",
+    ),
+    spec::query("dynamo|load", -5, load::load).flags(&["write", "admin"]).about(
+        GROUP,
+        "1.0.0",
+        "Stores a large collection in steps.",
     ),
     spec::query("dynamo|where", 3, replicas).about(GROUP, "1.0.0", "Returns a key's replicas."),
     spec::query("dynamo|ring", 2, ring).about(GROUP, "1.0.0", "Describes all nodes."),
@@ -86,7 +101,9 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "LOCAL: every live key and value of the database that this node stores",
             "LOCAL <key>: value, version and ballot stored on this node, without a quorum read",
             "ALL: every key and value of the database, each by a quorum read, not a snapshot",
-            "DUMP <from> <to>: the keys of all databases between two ring positions, in RDB format, for backups",
+            "DUMP <from> <to> [PAGED]: the keys of all databases between two ring positions, in RDB format, for backups",
+            "ROOT <key> <db>, PAGES <key> <db> <age> <names>: read a large collection, for backups",
+            "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
             "WHERE <key>: the ids of the key's coordinator and of its successors",
             "RING: every node in ring order: id, peer address, position, share, standing (liveness)",
             "STATUS: this node's state and counters",
@@ -168,7 +185,7 @@ fn last(call: &mut Call<'_>) -> Result<Action, Failure> {
     ))
 }
 
-fn task(work: impl Future<Output = Result<Frame, Failure>> + 'static) -> Action {
+pub(super) fn task(work: impl Future<Output = Result<Frame, Failure>> + 'static) -> Action {
     Action::Task(Box::pin(async move { work.await.unwrap_or_else(Frame::Error) }))
 }
 
@@ -197,6 +214,12 @@ impl MapReply {
     }
 }
 
+/// The stored value, or a description of a paged collection. `None` for a tombstone.
+fn shown_value(datum: &Datum) -> Option<Value> {
+    let Some(root) = datum.root() else { return datum.value().cloned() };
+    Some(format!("(a paged {} of {} bytes)", datum.kind_name(), root.bytes()).as_str().into())
+}
+
 async fn all_local(shared: &Shared, database: Database) -> Result<Frame, Failure> {
     let mut pairs = MapReply::new(shared);
     let mut from = Some(0);
@@ -206,7 +229,7 @@ async fn all_local(shared: &Shared, database: Database) -> Result<Frame, Failure
         let wall = wall_millis();
         for (key, Record { datum, .. }) in page.rows {
             let Some(name) = keyspace::name_in(database, &key) else { continue };
-            if let Some(value) = datum.value().filter(|_| !datum.expired(wall)) {
+            if let Some(value) = shown_value(&datum).filter(|_| !datum.expired(wall)) {
                 pairs.push(name, Frame::Bulk(value.clone()), value.len())?;
             }
         }
@@ -221,7 +244,7 @@ async fn one_local(shared: &Shared, key: Key) -> Result<Frame, Failure> {
     let Some(Record { stamp, datum, .. }) = record.map_err(|_| errors::STOPPING)? else {
         return Ok(Frame::NilArray);
     };
-    let value = datum.value().map_or(Frame::Nil, |value| Frame::Bulk(value.clone()));
+    let value = shown_value(&datum).map_or(Frame::Nil, Frame::Bulk);
     let ballot = Frame::text(stamp.ballot.to_string());
     Ok(Frame::Array(vec![value, Frame::count(stamp.version), ballot]))
 }

@@ -17,6 +17,7 @@ mod dynamo;
 pub(super) mod info;
 mod keyspace;
 mod latency;
+mod load;
 pub(super) mod monitor;
 mod multi_key;
 pub(super) mod pubsub;

@@ -55,7 +55,7 @@ impl Executor {
             return Ok(Frame::Array(frames.collect()));
         };
         let reply = self.store_list(store, found).await?;
-        self.notify_sorted(args, &reply);
+        self.notify_written(args, &reply);
         Ok(reply)
     }
 
@@ -131,22 +131,14 @@ impl Executor {
 
     /// Replaces a key with this list, or deletes the key if the list is empty.
     async fn store_list(&self, key: &Bytes, list: Vec<Option<Value>>) -> Result<Frame, Failure> {
-        let (length, max) = (list.len(), self.context().value_bytes_max);
-        // A lower bound: each element has at least one byte of overhead. The key's coordinator
-        // checks the exact size.
-        let bytes: usize =
-            list.iter().map(|item| 1 + item.as_ref().map_or(0, |item| item.len())).sum();
-        if bytes > max {
-            let text = format!(
-                "ERR the list would have {bytes} bytes: the limit is {max} (limits.value_bytes)"
-            );
-            return Err(text.into());
-        }
+        let length = list.len();
         let mut push = vec![Bytes::from("RPUSH"), key.clone()];
         push.extend(list.into_iter().map(|item| item.map_or_else(Bytes::new, Bytes::from_owner)));
         let mut commands = vec![vec![Bytes::from("DEL"), key.clone()]];
         commands.extend((length > 0).then_some(push));
-        match self.execute_without_events(&exec_arguments(&[], &commands)).await {
+        // A transaction, because the list may not fit into a message to the key's coordinator.
+        let (args, keys) = (exec_arguments(&[], &commands), vec![self.database.key(key)]);
+        match self.execute_atomically(&args, keys).await? {
             Frame::Error(text) => Err(text),
             _ => Ok(Frame::length(length)),
         }

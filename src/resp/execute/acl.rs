@@ -61,10 +61,10 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         "spublish" => touched.channels = channels(args.get(1..2).unwrap_or_default(), false),
         "dynamo|all" | "dynamo|dump" => touched.reads_any = Some(WildcardRead::Command),
         "dynamo|local" if key.is_empty() => touched.reads_any = Some(WildcardRead::Command),
-        "dynamo|local" | "dynamo|look" | "dynamo|watch" => {
+        "dynamo|local" | "dynamo|look" | "dynamo|watch" | "dynamo|root" | "dynamo|pages" => {
             touched.keys = keys(key, KeyAccess::READ)
         }
-        "dynamo|call" | "dynamo|ask" => touched.keys = keys(key, KeyAccess::READ_WRITE),
+        "dynamo|call" | "dynamo|ask" | "dynamo|load" => touched.keys = keys(key, KeyAccess::READ_WRITE),
         "dynamo|where" => touched.keys = keys(key, KeyAccess::METADATA),
         _ => {}
     }

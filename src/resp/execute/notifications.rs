@@ -69,7 +69,7 @@ impl Shared {
         }
     }
 
-    fn publish_key_event(&self, class: u8, name: &'static str, stored_key: &Key) {
+    pub(crate) fn publish_key_event(&self, class: u8, name: &'static str, stored_key: &Key) {
         let (database, key) = Database::of(stored_key);
         let (name, key) = (name.into(), Bytes::copy_from_slice(key));
         self.publish_event(database, &KeyspaceEvent { class, name, key, database: None });
@@ -166,8 +166,8 @@ impl Executor {
         Frame::Array(replies)
     }
 
-    /// Publishes the events of a `SORT` that was executed key by key.
-    pub(crate) fn notify_sorted(&self, args: &[Bytes], reply: &Frame) {
+    /// Publishes the events of a command that has replaced its keys without `EXISTS` tests.
+    pub(crate) fn notify_written(&self, args: &[Bytes], reply: &Frame) {
         if self.shared.tracks_key_events() {
             let existing = |key| KeyPresence { key, before: true, after: true };
             let presence: Vec<_> = written_keys(args).into_iter().map(existing).collect();

@@ -3,8 +3,9 @@
 use super::{Spec, inbox::Inbox, transaction::Transaction, unblock::Unblocker};
 use crate::users::User;
 use bytes::Bytes;
+use simpledynamo_actors::transaction::BulkLoad;
 use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
-use simpledynamo_protocol::record::dedup::OpId;
+use simpledynamo_protocol::record::{Key, dedup::OpId};
 use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -107,6 +108,8 @@ pub(crate) struct Session {
     pub(crate) unblocker: Rc<Unblocker>,
     pub(crate) activity: Rc<Activity>,
     pub(crate) tracker: Rc<RequestTracker>,
+    /// The `DYNAMO LOAD` in progress, with its key.
+    pub(crate) load: Rc<Cell<Option<(Key, BulkLoad)>>>,
 }
 
 impl Session {
@@ -129,6 +132,7 @@ impl Session {
             unblocker: Rc::default(),
             activity: Rc::default(),
             tracker: Rc::default(),
+            load: Rc::default(),
         }
     }
 
@@ -138,6 +142,7 @@ impl Session {
         self.activity.queued.set(None);
         self.activity.database.set(Database::ZERO);
         self.transaction.clear();
+        self.load = Rc::default();
         self.authenticated = user.rules().is_open();
         self.user = user;
         self.protocol = Protocol::Resp2;

@@ -4,7 +4,7 @@ use super::{SLOW_READ, SLOW_WRITE, arity_error, help, no_subcommand, sort, strin
 use crate::{
     acl::KeyAccess,
     commands::{
-        execution::{CommandResult, Execution},
+        execution::{CommandResult, Execution, Stop},
         notifications::{EventBuilder, Notify},
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
@@ -277,6 +277,10 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         } else {
             return Err(SYNTAX.into());
         }
+    }
+    // A collection above the limit of a value takes too long for a thread that serves others.
+    if bytes.len() > 2 * exec.value_bytes_max().max(256 * 1024) && !exec.is_offloaded() {
+        return Err(Stop::Standalone);
     }
     if exec.exists(key)? && !replace {
         return Err("BUSYKEY Target key name already exists.".into());

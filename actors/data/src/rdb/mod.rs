@@ -16,7 +16,7 @@ mod writer;
 
 pub use file::{File, FileEntry, FileItem};
 pub use unsupported::UnsupportedValue;
-pub use writer::{FileChecksum, FragmentWriter, put_auxiliary};
+pub use writer::{FileChecksum, FragmentWriter, put_auxiliary, write_key_in_chunks};
 
 use crate::{
     common::number,
@@ -99,7 +99,10 @@ impl std::fmt::Display for PayloadError {
         match self {
             PayloadError::Checksum => f.write_str("DUMP payload version or checksum are wrong"),
             PayloadError::Malformed => f.write_str("Bad data format"),
-            PayloadError::TooLarge => f.write_str("the value is larger than limits.value_bytes"),
+            PayloadError::TooLarge => f.write_str(
+                "the decoded value is too large for RESTORE (32 times limits.value_bytes): use \
+                 `dynamo import`",
+            ),
             PayloadError::Unsupported(value) => value.fmt(f),
         }
     }
@@ -319,6 +322,15 @@ fn put_text(out: &mut Vec<u8>, text: &[u8]) {
 
 /// Appends the type and the value.
 fn write(content: &mut KeyData, out: &mut Vec<u8>) -> TreeResult<()> {
+    write_with(content, out, put_text)
+}
+
+/// Like [`write()`]. `put_text` appends the strings of most types, and may drain `out` meanwhile.
+fn write_with(
+    content: &mut KeyData,
+    out: &mut Vec<u8>,
+    mut put_text: impl FnMut(&mut Vec<u8>, &[u8]),
+) -> TreeResult<()> {
     if let KeyData::Text(value) = content {
         out.push(TEXT);
         put_text(out, value);

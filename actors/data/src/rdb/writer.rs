@@ -3,7 +3,7 @@
 use super::{
     CHECKSUM, ENTITY,
     file::{AUXILIARY, DATABASE, ENTITY_FIELD, MILLISECONDS},
-    put_length, put_text, write,
+    put_length, put_text, write, write_with,
 };
 use crate::{
     types::{LiveKey, tree::TreeResult},
@@ -82,6 +82,34 @@ impl FragmentWriter {
     pub fn end(self) -> (Vec<u8>, u64) {
         (self.bytes, self.keys)
     }
+}
+
+/// Writes a fragment with one key, and passes it to `emit` in consecutive chunks. A stream, or a
+/// hash with field expiries, is one chunk.
+pub fn write_key_in_chunks(
+    database: Database,
+    name: &[u8],
+    live: &mut LiveKey,
+    mut emit: impl FnMut(Vec<u8>),
+) -> TreeResult<()> {
+    const CHUNK_BYTES: usize = 256 * 1024;
+    let (mut head, expires_at) = (Some(FragmentWriter::default()), live.expires_at);
+    let mut flush = |chunk: Vec<u8>| match head.take() {
+        Some(mut head) => {
+            head.put(database, name, expires_at, &chunk);
+            emit(head.bytes);
+        }
+        None => emit(chunk),
+    };
+    let mut out = Vec::new();
+    write_with(&mut live.content, &mut out, |out, text| {
+        if out.len() >= CHUNK_BYTES {
+            flush(std::mem::take(out));
+        }
+        put_text(out, text);
+    })?;
+    flush(out);
+    Ok(())
 }
 
 /// The incremental CRC-64 that ends an RDB file.

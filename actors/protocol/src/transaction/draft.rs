@@ -80,6 +80,22 @@ impl<'a, R: Registers> DraftWriter<'a, R> {
         Ok(PagedRoot { header: root.header.clone(), trees, copied_from: None })
     }
 
+    /// Sends the unsealed nodes of a tree that grows at its end, except for its rightmost path.
+    pub(super) async fn write_all_but_rightmost(
+        &mut self,
+        node: &Arc<TreeNode>,
+    ) -> Result<Arc<TreeNode>, DraftError> {
+        let Some((last, others)) = node.links().split_last() else { return Ok(Arc::clone(node)) };
+        let others = Arc::new(TreeNode::inner(node.height(), others.to_vec()));
+        let mut links = self.write_children(others, None).await?.links().to_vec();
+        let mut last = last.clone();
+        if let ChildNode::Unsealed(child) = &mut last.child {
+            *child = Box::pin(self.write_all_but_rightmost(child)).await?;
+        }
+        links.push(last);
+        Ok(Arc::new(TreeNode::inner(node.height(), links)))
+    }
+
     async fn write_children(
         &mut self,
         node: Arc<TreeNode>,

@@ -18,6 +18,7 @@
 
 mod attempt;
 mod batch;
+mod bulk_load;
 mod draft;
 pub mod key_queues;
 pub mod leases;
@@ -27,6 +28,7 @@ mod tests;
 mod work;
 
 pub use batch::BATCH_MAX;
+pub use bulk_load::{LoadStep, LoadTarget, bulk_load};
 pub use draft::{DraftError, DraftWriter};
 pub use recovery::{Conflict, ConflictTracker, recover};
 pub use simpledynamo_data::commands::key_source::KeyReads;

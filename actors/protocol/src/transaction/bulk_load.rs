@@ -1,0 +1,195 @@
+//! Bulk loads: replace a key by a collection of any size, atomically and with bounded memory.
+//!
+//! The caller supplies only elements, tree by tree and in order. The load builds the trees itself,
+//! so they link to no page outside its [draft](super::draft). It keeps the rightmost path of the
+//! current tree in memory, and sends all other nodes ahead. One vote then commits the roots.
+
+use super::{
+    CommittedTxn, DraftError, DraftWriter, Registers, TIMED_OUT, read_keys, release, reserve, vote,
+};
+use crate::pages::Paging;
+use bytes::Bytes;
+use simpledynamo_data::{
+    common::args::Failure,
+    types::{
+        Hash, KeyData, List, Set, SortedSet, Stream,
+        tree::{Element, Pager, Tree},
+    },
+    value::{CollectionType, Datum, Key, Value, WallMillis, intent::TxnId, root::PagedRoot},
+};
+use std::{collections::BTreeMap, rc::Rc, slice, sync::Arc};
+
+/// Limits that keep the root small. Every data type is within them.
+const TREES_MAX: usize = 4;
+const HEADER_BYTES_MAX: usize = 256;
+
+const EXISTS: Failure = Failure::Borrowed("BUSYKEY Target key name already exists.");
+const INTERRUPTED: Failure =
+    Failure::Borrowed("BUSY - not applied: the load of the key was interrupted, try again");
+const INVALID: Failure =
+    Failure::Borrowed("ERR the header and the trees do not form a collection of this type");
+
+#[derive(Clone, Debug)]
+pub struct LoadTarget {
+    pub key: Key,
+    pub kind: CollectionType,
+    /// Whether an existing key is overwritten.
+    pub replace: bool,
+    /// The size limit of one element.
+    pub value_bytes_max: usize,
+    pub paging: &'static Paging,
+}
+
+#[derive(Clone, Debug)]
+pub enum LoadStep {
+    /// Starts the next tree, whose separators are cut at this length.
+    Tree { separator_bytes: usize },
+    /// Appends elements to the current tree.
+    Append(Vec<Element>),
+    /// `elements` is the total of all trees, so that a step that was lost is noticed.
+    Commit { header: Value, elements: usize, expires_at: Option<WallMillis> },
+}
+
+/// Loads a key. `next_step` is first called once the key is reserved, and again whenever a step has
+/// succeeded. It returns `None` to abandon the load. Pass the result to [`finish`](super::finish).
+///
+/// # Errors
+/// The error for the client. Unless it starts with `UNKNOWN`, nothing was applied.
+pub async fn bulk_load(
+    registers: &impl Registers,
+    target: &LoadTarget,
+    next_step: impl AsyncFnMut() -> Option<LoadStep>,
+) -> Result<CommittedTxn, Failure> {
+    let keys = slice::from_ref(&target.key);
+    // An import skips many existing keys, whose writers need not wait for that.
+    check_key(registers, target).await?;
+    // Other writers wait for the lease, instead of ending the reservation.
+    registers.acquire_lease(keys).await;
+    let txn = reserve(registers, keys).await.ok_or(TIMED_OUT)?;
+    let committed = load_reserved(registers, target, txn, next_step).await;
+    if committed.is_err() {
+        release(registers, txn.reservation(), keys).await;
+    }
+    committed
+}
+
+/// Returns the key's version, unless the key exists and must not be replaced.
+async fn check_key(registers: &impl Registers, target: &LoadTarget) -> Result<u64, Failure> {
+    let mut reads = read_keys(registers, vec![target.key.clone()]).await?;
+    let (datum, version) = reads.remove(&target.key).ok_or(INTERRUPTED)?;
+    let wall = registers.now().wall;
+    let exists = datum.is_some_and(|datum| datum.value().is_some() && !datum.expired(wall));
+    if exists && !target.replace { Err(EXISTS) } else { Ok(version) }
+}
+
+async fn load_reserved(
+    registers: &impl Registers,
+    target: &LoadTarget,
+    txn: TxnId,
+    mut next_step: impl AsyncFnMut() -> Option<LoadStep>,
+) -> Result<CommittedTxn, Failure> {
+    let LoadTarget { key, kind, paging, .. } = target;
+    // The version cannot change during the reservation, and the vote requires the reservation. So
+    // this read may be of any age.
+    let version = check_key(registers, target).await?;
+    let draft = DraftWriter::open(registers, key.clone(), txn.reservation(), paging.piece_bytes);
+    let mut draft = draft.await.map_err(draft_failure)?;
+    let mut builder = TreeBuilder::new(target);
+    let (root, expires_at) = loop {
+        match next_step().await.ok_or(INTERRUPTED)? {
+            LoadStep::Tree { separator_bytes } => builder.start_tree(separator_bytes)?,
+            LoadStep::Append(elements) => builder.append(elements, &mut draft).await?,
+            LoadStep::Commit { header, elements, expires_at } => {
+                break (builder.finish(header, elements)?, expires_at);
+            }
+        }
+    };
+    let root = Arc::new(draft.write(&root).await.map_err(draft_failure)?);
+    let writes = BTreeMap::from([(key.clone(), Datum::Paged { kind: *kind, root, expires_at })]);
+    let (seen, drafts) = ([(key.clone(), version)].into(), [key.clone()].into());
+    match vote(registers, txn, &seen, (writes, &drafts)).await? {
+        Ok(keys) => Ok(CommittedTxn { txn, reserved: keys.clone(), keys }),
+        Err(mut aborted) => Err(aborted.refusals.pop().map_or(INTERRUPTED, |(_, text)| text)),
+    }
+}
+
+fn draft_failure(error: DraftError) -> Failure {
+    match error {
+        DraftError::Refused(text) => text,
+        DraftError::Interrupted | DraftError::Page(..) => INTERRUPTED,
+    }
+}
+
+/// Validates elements, and appends them to the last of a collection's trees.
+struct TreeBuilder<'a> {
+    target: &'a LoadTarget,
+    pager: Rc<Pager>,
+    trees: Vec<Tree>,
+    separator_bytes: usize,
+    last_key: Option<Bytes>,
+}
+
+impl<'a> TreeBuilder<'a> {
+    fn new(target: &'a LoadTarget) -> TreeBuilder<'a> {
+        let pager = Pager::detached(*target.paging);
+        TreeBuilder { target, pager, trees: Vec::new(), separator_bytes: 0, last_key: None }
+    }
+
+    fn start_tree(&mut self, separator_bytes: usize) -> Result<(), Failure> {
+        if self.trees.len() == TREES_MAX {
+            return Err(INVALID);
+        }
+        self.trees.push(Tree::empty(&self.pager).with_short_separators(separator_bytes));
+        (self.separator_bytes, self.last_key) = (separator_bytes, None);
+        Ok(())
+    }
+
+    fn check(&mut self, element: &Element) -> Result<(), Failure> {
+        let (bytes, max) = (element.size(), self.target.value_bytes_max);
+        if bytes > max {
+            let text =
+                format!("ERR an element has {bytes} bytes: the limit is {max} (limits.value_bytes)");
+            return Err(text.into());
+        }
+        let is_in_order = match self.target.kind {
+            CollectionType::List => element.key.is_empty(),
+            _ => self.last_key.replace(element.key.clone()).is_none_or(|last| last < element.key),
+        };
+        if is_in_order { Ok(()) } else { Err("ERR the elements are not in order".into()) }
+    }
+
+    async fn append(
+        &mut self,
+        elements: Vec<Element>,
+        draft: &mut DraftWriter<'_, impl Registers>,
+    ) -> Result<(), Failure> {
+        elements.iter().try_for_each(|element| self.check(element))?;
+        let tree = self.trees.last_mut().ok_or("ERR no tree has been started")?;
+        // Appending reads only the rightmost path, which stays unsealed.
+        tree.splice(tree.len()..tree.len(), elements).map_err(|error| format!("ERR {error}"))?;
+        let root = draft.write_all_but_rightmost(tree.root()).await.map_err(draft_failure)?;
+        *tree = Tree::open(&root, &self.pager).with_short_separators(self.separator_bytes);
+        Ok(())
+    }
+
+    fn finish(self, header: Value, elements: usize) -> Result<PagedRoot, Failure> {
+        let loaded: usize = self.trees.iter().map(Tree::len).sum();
+        if loaded != elements {
+            return Err(format!("ERR the trees have {loaded} elements, not {elements}").into());
+        }
+        let trees = self.trees.iter().map(|tree| Arc::clone(tree.root())).collect();
+        let root = PagedRoot { header, trees, copied_from: None };
+        let mut content = KeyData::Paged(self.target.kind, Arc::new(root.clone()), self.pager);
+        let opens = match self.target.kind {
+            CollectionType::List => content.collection::<List>().is_some(),
+            CollectionType::Set => content.collection::<Set>().is_some(),
+            CollectionType::SortedSet => content.collection::<SortedSet>().is_some(),
+            CollectionType::Hash => content.collection::<Hash>().is_some(),
+            CollectionType::Stream => content.collection::<Stream>().is_some(),
+            CollectionType::Entity => false,
+        };
+        let is_valid =
+            opens && !content.is_empty_collection() && root.header.len() <= HEADER_BYTES_MAX;
+        is_valid.then_some(root).ok_or(INVALID)
+    }
+}

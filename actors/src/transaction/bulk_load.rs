@@ -1,0 +1,85 @@
+//! Bulk loads at a node: a task holds the key's lease and reservation between a client's steps.
+
+use super::{ABANDONED, Transactions};
+use simpledynamo_data::{
+    common::args::Failure,
+    value::{CollectionType, Key},
+};
+use simpledynamo_protocol::transaction::{self, LoadStep, LoadTarget, MARKER_RETENTION};
+use std::{rc::Rc, time::Duration};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::spawn_local,
+    time::timeout,
+};
+
+/// A load is abandoned after this long without a step, because the key's writers wait for it.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+const DISABLED: Failure = Failure::Borrowed(
+    "ERR collections above limits.value_bytes are disabled until every node has reported a version that supports them: upgrade all nodes",
+);
+const ENDED: Failure =
+    Failure::Borrowed("BUSY - not applied: the load of the key has ended, begin it again");
+
+type StepReply = oneshot::Sender<Result<(), Failure>>;
+
+/// A load in progress. Dropping it abandons the load, and so does any error.
+#[derive(Debug)]
+pub struct BulkLoad(mpsc::Sender<(LoadStep, StepReply)>);
+
+impl BulkLoad {
+    /// # Errors
+    /// The error text for the client. Unless it starts with `UNKNOWN`, the step has not committed.
+    pub async fn step(&self, step: LoadStep) -> Result<(), Failure> {
+        let (reply, result) = oneshot::channel();
+        self.0.send((step, reply)).await.map_err(|_| ENDED)?;
+        result.await.unwrap_or(Err(ABANDONED))
+    }
+}
+
+impl Transactions {
+    /// Reserves a key for a [bulk load](transaction::bulk_load). `on_applied` is called once the
+    /// key has applied the commit.
+    ///
+    /// # Errors
+    /// The error text for the client.
+    pub async fn begin_load(
+        &self,
+        (key, kind): (Key, CollectionType),
+        replace: bool,
+        value_bytes_max: usize,
+        on_applied: impl FnOnce(&Key) + 'static,
+    ) -> Result<BulkLoad, Failure> {
+        let paging = self.0.deps.pages.as_ref().and_then(|pages| pages.store.paging());
+        let target =
+            LoadTarget { key, kind, replace, value_bytes_max, paging: paging.ok_or(DISABLED)? };
+        let ((sender, mut steps), (reply, reserved)) = (mpsc::channel(1), oneshot::channel());
+        let shared = Rc::clone(&self.0);
+        spawn_local(async move {
+            let driver = shared.task_driver(false, shared.deps.deadline);
+            let mut waiting: Option<StepReply> = Some(reply);
+            let next_step = async || {
+                waiting.take()?.send(Ok(())).ok()?;
+                let Ok(next) = timeout(IDLE_MAX, steps.recv()).await else {
+                    steps.close();
+                    return None;
+                };
+                let (step, reply) = next?;
+                waiting = Some(reply);
+                Some(step)
+            };
+            let result = transaction::bulk_load(&driver, &target, next_step).await;
+            steps.close();
+            if let Some(reply) = waiting {
+                // The client may have gone.
+                let _ = reply.send(result.as_ref().map(drop).map_err(Clone::clone));
+            }
+            if let Ok(committed) = result {
+                transaction::finish(&shared.task_driver(false, MARKER_RETENTION), &committed).await;
+                on_applied(&target.key);
+            }
+        });
+        reserved.await.unwrap_or(Err(ABANDONED)).map(|()| BulkLoad(sender))
+    }
+}
