@@ -6,6 +6,7 @@ pub(crate) mod group;
 use crate::{
     commands::{
         execution::{CommandResult, Execution, Stop},
+        hashes,
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
@@ -137,11 +138,14 @@ fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return group::execute(exec, &commands);
     }
     for WatchedKey { database, key, version } in watched {
-        let now = match database {
-            Some(database) => exec.within(database, |exec| exec.version(&key))?,
-            None => exec.version(&key)?,
+        let has_changed = |exec: &mut Execution| {
+            Ok(exec.version(&key)? != version || hashes::expire_fields(exec, &key)?)
         };
-        if now != version {
+        let has_changed = match database {
+            Some(database) => exec.within(database, has_changed)?,
+            None => has_changed(exec)?,
+        };
+        if has_changed {
             return Ok(Frame::NilArray);
         }
     }
