@@ -156,13 +156,15 @@ impl LargeKeyReader<'_, '_> {
     ) -> Result<Option<PageMap>, Failure> {
         let mut found = PageMap::new();
         while !names.is_empty() {
-            let pages = match self.request(names.get(..NAMES_MAX).unwrap_or(names), read_at).await? {
+            let pages = match self.request(names.get(..NAMES_MAX).unwrap_or(names), read_at).await?
+            {
                 Reply::Bulk(None) => return Ok(None),
                 Reply::Array(pages) if !pages.is_empty() => pages,
                 other => return Err(unexpected(&other)),
             };
             for page in pages {
-                let (Reply::Bulk(Some(bytes)), Some(name)) = (&page, names.split_off_first()) else {
+                let (Reply::Bulk(Some(bytes)), Some(name)) = (&page, names.split_off_first())
+                else {
                     return Err(unexpected(&page));
                 };
                 self.counts.large_bytes.fetch_add(bytes.len() as u64, Relaxed);

@@ -117,7 +117,7 @@ impl KeyLoader<'_> {
     }
 
     async fn step(&mut self, name: &[u8], args: &[&[u8]]) -> Result<(), LoadError> {
-        let command = [&[b"DYNAMO", b"LOAD", &self.dumped.key[..], name], args].concat();
+        let command = [&[&b"DYNAMO"[..], b"LOAD", &self.dumped.key, name], args].concat();
         match self.client.call(&command, REPLY_TIMEOUT).await.map_err(LoadError::Broken)? {
             Reply::Simple(_) => Ok(()),
             Reply::Error(text) => Err(LoadError::Refused(text)),

@@ -34,7 +34,10 @@ use bytes::Bytes;
 use simpledynamo_data::{
     rdb,
     types::{KeyData, page_if_large, tree::Paging},
-    value::{Datum, database::{DATABASES, Database}},
+    value::{
+        Datum,
+        database::{DATABASES, Database},
+    },
 };
 use std::{
     sync::{
@@ -137,7 +140,8 @@ impl KeySender {
         let (bytes, max) = (paged.stored_bytes(), self.value_bytes);
         let largest = paged.root().map_or(bytes, |root| root.largest_element());
         if largest > max {
-            let why = format!("a value has {largest} bytes: the limit is {max} (limits.value_bytes)");
+            let why =
+                format!("a value has {largest} bytes: the limit is {max} (limits.value_bytes)");
             counts.fail(&key, &why);
             return true;
         }

@@ -77,7 +77,12 @@ pub(super) async fn restore(
     Ok(out::line(format!("start all nodes with: {}", paths.command("up")))?)
 }
 
-fn fill(nodes: &[(Settings, PathBuf)], file: &Path, value_bytes: usize, counts: &CopyCounts) -> Result<(), Failure> {
+fn fill(
+    nodes: &[(Settings, PathBuf)],
+    file: &Path,
+    value_bytes: usize,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
     let filled = thread::scope(|scope| {
         let (mut senders, mut threads) = (Vec::new(), Vec::new());
         for (settings, _) in nodes {

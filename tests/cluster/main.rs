@@ -14,6 +14,7 @@ mod cli;
 mod flow;
 mod full_disk;
 mod import;
+mod large_keys;
 mod one_node;
 mod open_files;
 mod phases;
@@ -22,6 +23,7 @@ mod scripts;
 mod setup;
 mod simulate;
 mod stalls;
+mod three_nodes;
 mod torture;
 mod workers;
 

@@ -11,8 +11,12 @@
 //! Once the node has voted again, tombstones may have been collected. Their keys then reappear.
 
 use super::{
-    DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, identity::record_loss,
-    identity_file::{FORMAT_PAGES, IdentityFile}, journal_rewrite, open::STORE, salvage,
+    DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError,
+    identity::record_loss,
+    identity_file::{FORMAT_PAGES, IdentityFile},
+    journal_rewrite,
+    open::STORE,
+    salvage,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{
@@ -120,7 +124,12 @@ impl Restore {
     }
 }
 
-fn merge_into(store: &EngineStore, from: &Path, votes: bool, mut allow_pages: impl FnMut() -> Result<(), StoreError>) -> Result<Restored, StoreError> {
+fn merge_into(
+    store: &EngineStore,
+    from: &Path,
+    votes: bool,
+    mut allow_pages: impl FnMut() -> Result<(), StoreError>,
+) -> Result<Restored, StoreError> {
     let (meta, chains) = (store.meta()?, store.chains()?);
     let wins = |old: &Record, current: Option<&Record>| {
         current.is_none_or(|current| !votes && old.stamp > current.stamp)
@@ -154,7 +163,8 @@ fn merge_into(store: &EngineStore, from: &Path, votes: bool, mut allow_pages: im
             }
             Write::Remove(_) | Write::MemberState(..) | Write::Pages(..) => false,
         };
-        let has_pages = matches!(&write, Write::Pages(..) | Write::Put(_, Record { pages: Some(_), .. }));
+        let has_pages =
+            matches!(&write, Write::Pages(..) | Write::Put(_, Record { pages: Some(_), .. }));
         if wanted && has_pages {
             allow_pages()?;
         }

@@ -8,7 +8,8 @@ use simpledynamo_actors::{
     storage::{NodeStore, Restore, Restored, Store, accept_loss, damaged_stores},
 };
 use simpledynamo_protocol::{
-    effect::Write,
+    effect::{PageWrite, Write},
+    pages::PageName,
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
@@ -252,4 +253,27 @@ fn rounds_after_an_accepted_loss_exceed_those_after_an_earlier_one_in_a_lost_sto
         ceilings.push(open(dir.path()).store.meta().unwrap().ceiling);
     }
     assert!(ceilings[1] > ceilings[0] + 1_000_000, "{ceilings:?}");
+}
+
+#[test]
+fn restored_pages_raise_the_format_of_the_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let has_format_4 =
+        || fs::read_to_string(dir.path().join("identity.toml")).unwrap().contains("format = 4");
+    let (node, key) = (member(dir.path()), Key::from("paged"));
+    let pages = [0, 1].map(|number| (PageName { number, ..PageName::default() }, Value::from("p")));
+    let add =
+        |page: &(PageName, Value)| Write::Pages(key.clone(), PageWrite::Add(vec![page.clone()]));
+    // One page is in the engine, and one in the log.
+    node.store.commit(&[add(&pages[0])], Durability::Sync).unwrap();
+    node.store.settle().unwrap();
+    node.store.commit(&[add(&pages[1])], Durability::Sync).unwrap();
+    drop(set_aside(dir.path(), node));
+    assert!(!has_format_4());
+    restore(dir.path());
+    assert!(has_format_4());
+    let node = open(dir.path());
+    for (name, page) in pages {
+        assert_eq!(node.store.page(&key, name).unwrap(), Some(page));
+    }
 }

@@ -1,7 +1,8 @@
 //! `DYNAMO`: inspects the cluster and this node's store, and sends messages to entities.
 
 use super::{
-    Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, help_reply, keyspace, load, spec,
+    Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, help_reply, keyspace, load,
+    spec,
 };
 use crate::resp::{
     execute,

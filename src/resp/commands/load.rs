@@ -39,7 +39,7 @@ pub(super) fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
         let (key, load) = current.ok_or("ERR this connection is not loading the key")?;
         let is_last = matches!(step, LoadStep::Commit { .. });
         load.step(step).await?;
-        slot.set((!is_last).then_some((key, load)));
+        slot.replace((!is_last).then_some((key, load)));
         Ok(Frame::Ok)
     }))
 }
@@ -53,14 +53,14 @@ fn begin(call: &Call<'_>, key: Key, rest: &[Bytes]) -> Result<Action, Failure> {
     let kind = TYPES.into_iter().find(|it| args::is(kind, it.name())).ok_or(args::SYNTAX)?;
     let (shared, slot) = (Rc::clone(call.shared), Rc::clone(&call.session.load));
     Ok(task(async move {
-        slot.set(None);
+        slot.take();
         let (max, observer) = (shared.settings.limits.value_bytes, Rc::clone(&shared));
         let on_applied = move |key: &Key| {
             observer.wake_waiters(key);
             observer.publish_key_event(b'g', "restore", key);
         };
         let load = shared.transactions.begin_load((key.clone(), kind), replace, max, on_applied);
-        slot.set(Some((key, load.await?)));
+        slot.replace(Some((key, load.await?)));
         Ok(Frame::Ok)
     }))
 }

@@ -232,9 +232,16 @@ impl Parser {
         self.partial_bytes += length + ARGUMENT_OVERHEAD;
         let RequestLimits { argument_bytes, command_bytes } = self.limits;
         if length > argument_bytes && !self.fits_as_payload(length) {
-            self.too_large = Some(format!(
-                "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
-            ));
+            self.too_large = Some(if self.is_payload() {
+                format!(
+                    "ERR payload of {length} bytes: the limit is {command_bytes} (16 times \
+                     limits.value_bytes and key_bytes): use `dynamo import`"
+                )
+            } else {
+                format!(
+                    "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
+                )
+            });
         } else if self.partial_bytes > command_bytes {
             self.too_large = Some(format!(
                 "ERR command of more than {command_bytes} bytes: send fewer keys at a time"
@@ -249,10 +256,13 @@ impl Parser {
     }
 
     /// Whether the next argument is the payload of `RESTORE` and may have this length. The payload
-    /// has a higher limit because the dump of a value is longer than the value.
+    /// has a higher limit because it holds a whole collection.
     fn fits_as_payload(&self, length: usize) -> bool {
-        length <= self.limits.command_bytes
-            && matches!(&self.arguments[..], [name, _key, _ttl] if args::is(name, "RESTORE"))
+        length <= self.limits.command_bytes && self.is_payload()
+    }
+
+    fn is_payload(&self) -> bool {
+        matches!(&self.arguments[..], [name, _key, _ttl] if args::is(name, "RESTORE"))
     }
 
     fn finish(&mut self) -> Request {

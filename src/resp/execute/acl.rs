@@ -64,7 +64,9 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         "dynamo|local" | "dynamo|look" | "dynamo|watch" | "dynamo|root" | "dynamo|pages" => {
             touched.keys = keys(key, KeyAccess::READ)
         }
-        "dynamo|call" | "dynamo|ask" | "dynamo|load" => touched.keys = keys(key, KeyAccess::READ_WRITE),
+        "dynamo|call" | "dynamo|ask" | "dynamo|load" => {
+            touched.keys = keys(key, KeyAccess::READ_WRITE)
+        }
         "dynamo|where" => touched.keys = keys(key, KeyAccess::METADATA),
         _ => {}
     }

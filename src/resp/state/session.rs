@@ -6,7 +6,13 @@ use bytes::Bytes;
 use simpledynamo_actors::transaction::BulkLoad;
 use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
 use simpledynamo_protocol::record::{Key, dedup::OpId};
-use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    net::SocketAddr,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// The mode set by `CLIENT REPLY`.
@@ -109,7 +115,7 @@ pub(crate) struct Session {
     pub(crate) activity: Rc<Activity>,
     pub(crate) tracker: Rc<RequestTracker>,
     /// The `DYNAMO LOAD` in progress, with its key.
-    pub(crate) load: Rc<Cell<Option<(Key, BulkLoad)>>>,
+    pub(crate) load: Rc<RefCell<Option<(Key, BulkLoad)>>>,
 }
 
 impl Session {
@@ -142,7 +148,7 @@ impl Session {
         self.activity.queued.set(None);
         self.activity.database.set(Database::ZERO);
         self.transaction.clear();
-        self.load = Rc::default();
+        self.load.take();
         self.authenticated = user.rules().is_open();
         self.user = user;
         self.protocol = Protocol::Resp2;

@@ -147,8 +147,9 @@ impl<'a> TreeBuilder<'a> {
     fn check(&mut self, element: &Element) -> Result<(), Failure> {
         let (bytes, max) = (element.size(), self.target.value_bytes_max);
         if bytes > max {
-            let text =
-                format!("ERR an element has {bytes} bytes: the limit is {max} (limits.value_bytes)");
+            let text = format!(
+                "ERR an element has {bytes} bytes: the limit is {max} (limits.value_bytes)"
+            );
             return Err(text.into());
         }
         let is_in_order = match self.target.kind {

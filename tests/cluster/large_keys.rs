@@ -1,0 +1,344 @@
+//! Backup, restore and import of collections above the value size limit.
+
+use crate::{
+    one_node::{OneNode, command_in, until},
+    three_nodes::{IDS, ThreeNodes},
+};
+use simpledynamo_data::value::Datum;
+use std::{
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpStream,
+    process::Stdio,
+};
+
+/// With [`element`], a collection has about 2.4 MB.
+const ELEMENTS: usize = 6_000;
+/// With so small a cache, a page that the store has removed is gone.
+const SMALL_CACHE: &str = "[limits]\ncache_bytes = \"64KiB\"";
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn to(port: u16) -> Connection {
+        Connection(BufReader::new(TcpStream::connect(("127.0.0.1", port)).unwrap()))
+    }
+
+    /// Returns the bulk strings and the other lines of the reply, without its arrays' headers.
+    fn call(&mut self, args: &[&[u8]]) -> Vec<Vec<u8>> {
+        let mut request = format!("*{}\r\n", args.len()).into_bytes();
+        for arg in args {
+            request.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
+        }
+        self.0.get_mut().write_all(&request).unwrap();
+        let (mut parts, mut left) = (Vec::new(), 1);
+        while left > 0 {
+            left -= 1;
+            let mut line = String::new();
+            self.0.read_line(&mut line).unwrap();
+            match (&line[..1], line[1..].trim_end().parse::<usize>()) {
+                ("*", Ok(count)) => left += count,
+                ("$", Ok(length)) => {
+                    let mut bulk = vec![0; length + 2];
+                    self.0.read_exact(&mut bulk).unwrap();
+                    parts.push(bulk[..length].to_vec());
+                }
+                _ => parts.push(line.trim_end().into()),
+            }
+        }
+        parts
+    }
+
+    fn lines(&mut self, command: &str) -> Vec<String> {
+        let parts = self.call(&Vec::from_iter(command.split(' ').map(str::as_bytes)));
+        parts.iter().map(|part| String::from_utf8_lossy(part).into_owned()).collect()
+    }
+
+    fn ask(&mut self, command: &str) -> String {
+        self.lines(command).join(" ")
+    }
+
+    #[track_caller]
+    fn ok(&mut self, command: &str) {
+        let reply = self.ask(command);
+        assert!(!reply.starts_with('-'), "{command:.60}: {reply}");
+    }
+
+    /// Runs `command` with the arguments of `count` elements, a few hundred at a time.
+    fn fill(&mut self, command: &str, count: usize, arguments: impl Fn(usize) -> String) {
+        for some in Vec::from_iter((0..count).map(arguments)).chunks(500) {
+            self.ok(&format!("{command} {}", some.join(" ")));
+        }
+    }
+}
+
+fn element(number: usize) -> String {
+    format!("{number:0400}")
+}
+
+/// Creates a large and a small paged collection of each type, in different databases.
+fn fill_all_types(client: &mut Connection) {
+    for (database, count) in [(0, ELEMENTS), (3, 100)] {
+        client.ok(&format!("SELECT {database}"));
+        client.fill("RPUSH list", count, element);
+        client.fill("SADD set", count, element);
+        client.fill("HSET hash", count, |n| format!("f{n} {}", element(n)));
+        client.fill("ZADD zset", count, |n| format!("{} {}", n % 97, element(n)));
+        client.ok("HPEXPIREAT hash 99999999999000 FIELDS 2 f1 f7");
+        client.ok("PEXPIREAT set 99999999999999");
+        for id in 1..=count / 20 {
+            client.ok(&format!("XADD stream {id}-1 field {}", element(id).repeat(20)));
+        }
+        client.ok("XGROUP CREATE stream group 0");
+        client.ok("XREADGROUP GROUP group reader COUNT 3 STREAMS stream >");
+    }
+    client.ok("SET string value");
+}
+
+fn contents(port: u16) -> Vec<Vec<String>> {
+    let (mut client, mut all) = (Connection::to(port), Vec::new());
+    for database in [0, 3] {
+        client.ok(&format!("SELECT {database}"));
+        for command in [
+            "DBSIZE",
+            "GET string",
+            "LRANGE list 0 -1",
+            "SMEMBERS set",
+            "PEXPIRETIME set",
+            "HGETALL hash",
+            "HPEXPIRETIME hash FIELDS 2 f1 f2",
+            "ZRANGE zset 0 -1 WITHSCORES",
+            "XRANGE stream - +",
+            "XPENDING stream group",
+            "XINFO GROUPS stream",
+            // Lookups by key depend on the separators.
+            "HGET hash f77",
+            &format!("SISMEMBER set {}", element(77)),
+            &format!("ZRANK zset {} WITHSCORE", element(77)),
+            "XRANGE stream 4 4",
+        ] {
+            let reply = client.lines(command);
+            assert!(!reply.concat().starts_with('-'), "{command}: {reply:?}");
+            all.push(reply);
+        }
+    }
+    all
+}
+
+fn start_all(nodes: &mut ThreeNodes) {
+    IDS.into_iter().for_each(|id| nodes.start(id));
+    nodes.run("status --wait 120s").unwrap();
+}
+
+fn has_format_4(nodes: &ThreeNodes, id: &str) -> bool {
+    let identity = fs::read_to_string(nodes.dir.path().join(format!("data/{id}/identity.toml")));
+    identity.unwrap().contains("format = 4")
+}
+
+#[test]
+fn all_types_survive_restore_import_and_offline_restore() {
+    let mut nodes = ThreeNodes::new("");
+    start_all(&mut nodes);
+    let mut client = Connection::to(nodes.ports[0]);
+    fill_all_types(&mut client);
+    let before = contents(nodes.ports[0]);
+    assert_eq!(before[2].len(), ELEMENTS);
+    assert!(nodes.run("backup all.rdb").unwrap().starts_with("11 keys"));
+    assert!(nodes.run("verify all.rdb").unwrap().contains("11 keys"));
+
+    client.ok("FLUSHALL");
+    assert!(nodes.run("restore all.rdb").unwrap().contains("11 keys copied"));
+    assert!(contents(nodes.ports[1]) == before);
+
+    client.ok("SELECT 0");
+    client.ok("SET list other");
+    client.ok("DEL zset");
+    assert!(nodes.run("import all.rdb").unwrap().contains("10 skipped"));
+    assert_eq!(client.ask("GET list"), "other");
+    assert!(nodes.run("import all.rdb --replace").unwrap().contains("11 keys copied"));
+    assert!(contents(nodes.ports[2]) == before);
+
+    IDS.iter().for_each(|id| nodes.kill(id));
+    fs::remove_dir_all(nodes.dir.path().join("data")).unwrap();
+    for id in IDS {
+        nodes.run(&format!("restore all.rdb --offline --node {id}")).unwrap();
+        assert!(has_format_4(&nodes, id));
+    }
+    start_all(&mut nodes);
+    assert!(nodes.ports.iter().all(|port| contents(*port) == before));
+    let mut client = Connection::to(nodes.ports[0]);
+    assert_eq!(client.ask("RPUSH list last"), format!(":{}", ELEMENTS + 1));
+    assert!(client.ask("DYNAMO LOCAL set").starts_with("(a paged set of "));
+}
+
+#[test]
+fn a_slow_backup_under_writes_is_of_one_moment() {
+    let node = OneNode::configure(SMALL_CACHE).start();
+    let mut client = Connection::to(node.port);
+    client.fill("RPUSH list", ELEMENTS, element);
+    // At this rate the backup outlasts the delay of garbage collection.
+    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "120KiB"]);
+    let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    until("the first pages", || {
+        client.ok("LMOVE list list LEFT RIGHT");
+        client.ask("INFO commandstats").contains("dynamo|pages")
+    });
+    (0..50).for_each(|_| client.ok("LMOVE list list LEFT RIGHT"));
+    client.ok("DEL list");
+    assert!(backup.wait().unwrap().success());
+    assert_eq!(node.run(&["restore", "slow.rdb"]).0, 0);
+    let list = client.lines("LRANGE list 0 -1");
+    let first: usize = list.first().expect("the root was not pinned").parse().unwrap();
+    assert!(list == Vec::from_iter((0..ELEMENTS).map(|n| element((first + n) % ELEMENTS))));
+}
+
+/// Returns a test of whether the node has a page of the key's present root.
+fn page_request(client: &mut Connection, key: &str) -> impl FnMut(&mut Connection) -> bool + use<> {
+    let key = key.as_bytes().to_vec();
+    let root = client.call(&[b"DYNAMO", b"ROOT", &key, b"0"]).remove(0);
+    let root: Datum = postcard::from_bytes(&root).unwrap();
+    let names = postcard::to_allocvec(&[root.root().unwrap().trees[0].pages()[0].0][..]).unwrap();
+    move |client| client.call(&[b"DYNAMO", b"PAGES", &key, b"0", b"0", &names]) != [b"$-1"]
+}
+
+#[test]
+fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
+    let node = OneNode::configure(SMALL_CACHE).start();
+    let mut client = Connection::to(node.port);
+    client.fill("RPUSH list", ELEMENTS, element);
+    let mut has_old_page = page_request(&mut client, "list");
+    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "400KiB"]);
+    let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    let pid = backup.id().to_string();
+    let signal = |name| std::process::Command::new("kill").args([name, &pid]).status().unwrap();
+    until("the first pages", || client.ask("INFO commandstats").contains("dynamo|pages"));
+    signal("-STOP");
+    client.ok("DEL list");
+    client.fill("RPUSH list", 1_000, |n| element(n + 5));
+    until("garbage collection", || {
+        // This read evicts the old page from the cache.
+        client.ok("LRANGE list 0 -1");
+        !has_old_page(&mut client)
+    });
+    signal("-CONT");
+    assert!(backup.wait().unwrap().success());
+    client.ok("DEL list");
+    assert_eq!(node.run(&["restore", "slow.rdb"]).0, 0);
+    assert!(client.lines("LRANGE list 0 -1") == Vec::from_iter((5..1_005).map(element)));
+}
+
+#[test]
+fn many_small_paged_keys_need_no_request_each() {
+    let node = OneNode::configure("").start();
+    let mut client = Connection::to(node.port);
+    (0..60).for_each(|key| client.fill(&format!("RPUSH small{key}"), 300, element));
+    // The replies end early, and together have each key once.
+    let (mut from, mut counts) = ("0".to_owned(), Vec::new());
+    while from != "$-1" {
+        let reply = client.lines(&format!("DYNAMO DUMP {from} {} PAGED", u64::MAX));
+        assert_eq!(reply.len(), 3, "no key is listed as large");
+        counts.push(reply[1][1..].parse::<usize>().unwrap());
+        from.clone_from(&reply[0]);
+    }
+    assert!(counts.iter().sum::<usize>() == 60 && counts.iter().all(|count| *count < 40));
+
+    // An older client would leave a listed key out, so it gets an error.
+    client.fill("RPUSH large", ELEMENTS, element);
+    (0..60).for_each(|key| client.ok(&format!("DEL small{key}")));
+    let mut from = "0".to_owned();
+    while from.parse::<u64>().is_ok() {
+        from = client.lines(&format!("DYNAMO DUMP {from} {}", u64::MAX)).remove(0);
+    }
+    assert!(from.contains("cannot read the large key 'large': upgrade"), "{from}");
+}
+
+#[test]
+fn a_load_applies_all_of_a_valid_collection_or_nothing() {
+    let node = OneNode::configure("").start();
+    let mut client = Connection::to(node.port);
+    client.ok("SET k old");
+    let too_large = format!("ADD {0} {0}", "x".repeat(600_000));
+    for (kind, steps, error) in [
+        ("list", &["ADD  a"][..], "no tree"),
+        ("list", &["TREE 0", "ADD key a"], "not in order"),
+        ("set", &["TREE 8", "ADD bbbbbbbb ", "ADD aaaaaaaa "], "not in order"),
+        ("set", &["TREE 8", &too_large], "limits.value_bytes"),
+        ("list", &["TREE 0", "ADD  a", "COMMIT  2 0"], "1 elements, not 2"),
+        ("list", &["TREE 0", "COMMIT  0 0"], "do not form"),
+        ("list", &["TREE 0", "ADD  a", "COMMIT header 1 0"], "do not form"),
+        ("zset", &["TREE 8", "ADD aaaaaaaa b", "COMMIT  1 0"], "do not form"),
+        ("list", &["TREE 0"; 5], "do not form"),
+    ] {
+        client.ok(&format!("DYNAMO LOAD k BEGIN {kind} REPLACE"));
+        let replies = steps.iter().map(|step| client.ask(&format!("DYNAMO LOAD k {step}")));
+        let last = Vec::from_iter(replies).pop().unwrap();
+        assert!(last.contains(error), "{error}: {last}");
+        assert!(client.ask("DYNAMO LOAD k COMMIT  1 0").contains("not loading"));
+        assert_eq!(client.ask("GET k"), "old");
+    }
+    assert!(client.ask("DYNAMO LOAD k BEGIN list").starts_with("-BUSYKEY"));
+    client.ok("DYNAMO LOAD k BEGIN list REPLACE");
+    assert!(client.ask("DYNAMO LOAD other TREE 0").contains("not loading"));
+
+    // A reader sees the old value during a load, and a closed connection releases the key.
+    let mut loader = Connection::to(node.port);
+    loader.ok("DYNAMO LOAD k BEGIN list REPLACE");
+    loader.ok("DYNAMO LOAD k TREE 0");
+    loader.fill("DYNAMO LOAD k ADD", ELEMENTS, |n| format!(" {}", element(n)));
+    assert_eq!(client.ask("GET k"), "old");
+    drop(loader);
+    assert_eq!(client.ask("APPEND k er"), ":5");
+}
+
+#[test]
+fn dump_and_restore_work_up_to_their_limits() {
+    let node = OneNode::configure("").start();
+    let mut client = Connection::to(node.port);
+    client.fill("SADD set", ELEMENTS, element);
+    let dump = client.call(&[b"DUMP", b"set"]).remove(0);
+    assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &dump]), [b"+OK"]);
+    let members = client.lines("SMEMBERS copy");
+    assert!(members.len() == ELEMENTS && members == client.lines("SMEMBERS set"));
+
+    // A list of three million empty elements.
+    let many = [&b"\x01\x80\x00\x30\0\0"[..], &vec![0; 3 << 20], b"\x0b\0", &[0; 8]].concat();
+    for payload in [many, vec![0; 17 << 20]] {
+        let reply = client.call(&[b"RESTORE", b"k", b"0", &payload]).remove(0);
+        let reply = String::from_utf8(reply).unwrap();
+        assert!(reply.contains("limits.value_bytes"), "{reply}");
+    }
+}
+
+#[test]
+fn sort_stores_a_large_list_after_many_lookups() {
+    let node = OneNode::configure("").start();
+    let mut client = Connection::to(node.port);
+    client.fill("RPUSH list", ELEMENTS, element);
+    assert_eq!(client.ask("SORT list BY weight:* GET # STORE sorted"), format!(":{ELEMENTS}"));
+    assert!(client.lines("LRANGE sorted 0 -1") == client.lines("LRANGE list 0 -1"));
+}
+
+#[test]
+fn restore_store_brings_back_pages() {
+    let mut nodes = ThreeNodes::new("");
+    start_all(&mut nodes);
+    Connection::to(nodes.ports[0]).fill("RPUSH list", ELEMENTS, element);
+    IDS.iter().for_each(|id| nodes.kill(id));
+    IDS.iter().for_each(|id| nodes.damage(id));
+    IDS.into_iter().for_each(|id| nodes.start(id));
+    nodes.until("status", |it| it.matches("set aside").count() == IDS.len());
+    IDS.iter().for_each(|id| nodes.kill(id));
+    IDS.iter().for_each(|id| drop(nodes.run(&format!("restore-store {id}")).unwrap()));
+    IDS.into_iter().for_each(|id| nodes.start(id));
+    for id in ["1", "2"] {
+        nodes.until("status --json", |it| {
+            it.matches("\"phase\"").count() == IDS.len() && !it.contains("starting")
+        });
+        nodes.kill(id);
+        nodes.until(&format!("accept-loss {id}"), |it| it.contains("will vote"));
+        nodes.start(id);
+    }
+    nodes.run("status --wait 120s").unwrap();
+    let list = Connection::to(nodes.ports[2]).lines("LRANGE list 0 -1");
+    assert!(list == Vec::from_iter((0..ELEMENTS).map(element)));
+}
