@@ -84,7 +84,7 @@ fn fill_all_types(client: &mut Connection) {
         client.fill("SADD set", count, element);
         client.fill("HSET hash", count, |n| format!("f{n} {}", element(n)));
         client.fill("ZADD zset", count, |n| format!("{} {}", n % 97, element(n)));
-        client.ok("HPEXPIREAT hash 99999999999000 FIELDS 2 f1 f7");
+        client.ok("HPEXPIREAT hash 9999999999000 FIELDS 2 f1 f7");
         client.ok("PEXPIREAT set 99999999999999");
         for id in 1..=count / 20 {
             client.ok(&format!("XADD stream {id}-1 field {}", element(id).repeat(20)));
@@ -210,7 +210,7 @@ fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
     let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "400KiB"]);
     let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     let pid = backup.id().to_string();
-    let signal = |name| std::process::Command::new("kill").args([name, &pid]).status().unwrap();
+    let signal = |name: &str| std::process::Command::new("kill").args([name, &pid]).status().unwrap();
     until("the first pages", || client.ask("INFO commandstats").contains("dynamo|pages"));
     signal("-STOP");
     client.ok("DEL list");

@@ -74,13 +74,14 @@ impl ThreeNodes {
         }
     }
 
-    /// Flips a bit in the header of the node's commit log.
+    /// Flips a bit in the header of each segment of the node's commit log.
     pub(crate) fn damage(&self, id: &str) {
-        let mut log = fs::read_dir(self.dir.path().join(format!("data/{id}/store.log"))).unwrap();
-        let segment = log.next().unwrap().unwrap().path();
-        let mut bytes = fs::read(&segment).unwrap();
-        bytes[3] ^= 1;
-        fs::write(segment, bytes).unwrap();
+        for segment in fs::read_dir(self.dir.path().join(format!("data/{id}/store.log"))).unwrap() {
+            let segment = segment.unwrap().path();
+            let mut bytes = fs::read(&segment).unwrap();
+            bytes.iter_mut().skip(3).take(1).for_each(|byte| *byte ^= 1);
+            fs::write(segment, bytes).unwrap();
+        }
     }
 }
 

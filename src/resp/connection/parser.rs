@@ -231,17 +231,15 @@ impl Parser {
         }
         self.partial_bytes += length + ARGUMENT_OVERHEAD;
         let RequestLimits { argument_bytes, command_bytes } = self.limits;
-        if length > argument_bytes && !self.fits_as_payload(length) {
-            self.too_large = Some(if self.is_payload() {
-                format!(
-                    "ERR payload of {length} bytes: the limit is {command_bytes} (16 times \
-                     limits.value_bytes and key_bytes): use `dynamo import`"
-                )
-            } else {
-                format!(
-                    "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
-                )
-            });
+        if self.partial_bytes > command_bytes && self.is_payload() {
+            self.too_large = Some(format!(
+                "ERR RESTORE of more than {command_bytes} bytes (16 times limits.value_bytes and \
+                 key_bytes): use `dynamo import`"
+            ));
+        } else if length > argument_bytes && !self.fits_as_payload(length) {
+            self.too_large = Some(format!(
+                "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
+            ));
         } else if self.partial_bytes > command_bytes {
             self.too_large = Some(format!(
                 "ERR command of more than {command_bytes} bytes: send fewer keys at a time"
