@@ -88,7 +88,7 @@ fn an_import_reports_unsupported_parts_of_a_file() {
     let base = b"\xfa\x08aof-base\xc0\x01";
     for (records, expected, word) in [
         (&b"\xf5\x0f#!lua name=shop"[..], 1, "name=shop"),
-        (b"\x18\x04cart\0\0\0\0\0\0\0\0\x01\x01\x01f\x01v", 1, "\"cart\" is not copied"),
+        (b"\x1c\x04cart\x01\0\0\0\x01v", 1, "\"cart\" is not copied"),
         (b"\xf4\x01\x01\x00", 0, "Redis Cluster"),
         (base, 1, "append-only"),
     ] {

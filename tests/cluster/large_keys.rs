@@ -210,7 +210,8 @@ fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
     let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "400KiB"]);
     let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     let pid = backup.id().to_string();
-    let signal = |name: &str| std::process::Command::new("kill").args([name, &pid]).status().unwrap();
+    let signal =
+        |name: &str| std::process::Command::new("kill").args([name, &pid]).status().unwrap();
     until("the first pages", || client.ask("INFO commandstats").contains("dynamo|pages"));
     signal("-STOP");
     client.ok("DEL list");
@@ -288,6 +289,19 @@ fn a_load_applies_all_of_a_valid_collection_or_nothing() {
     assert_eq!(client.ask("GET k"), "old");
     drop(loader);
     assert_eq!(client.ask("APPEND k er"), ":5");
+}
+
+#[test]
+fn a_load_recovers_the_reservation_of_a_dead_node() {
+    let mut nodes = ThreeNodes::new("");
+    start_all(&mut nodes);
+    let [mut dead, mut client] = [0, 1].map(|index| Connection::to(nodes.ports[index]));
+    dead.ok("DYNAMO LOAD k BEGIN list");
+    nodes.kill("1");
+    for step in ["BEGIN list", "TREE 0", "ADD  a", "COMMIT  1 0"] {
+        client.ok(&format!("DYNAMO LOAD k {step}"));
+    }
+    assert_eq!(client.ask("LRANGE k 0 -1"), "a");
 }
 
 #[test]

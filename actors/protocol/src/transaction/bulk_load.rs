@@ -5,12 +5,14 @@
 //! current tree in memory, and sends all other nodes ahead. One vote then commits the roots.
 
 use super::{
-    CommittedTxn, DraftError, DraftWriter, Registers, TIMED_OUT, read_keys, release, reserve, vote,
+    CommittedTxn, Conflict, ConflictTracker, DraftError, DraftWriter, KeyAnswer, Registers,
+    TIMED_OUT, read_keys, release, reserve, step_all, vote,
 };
 use crate::pages::Paging;
 use bytes::Bytes;
 use simpledynamo_data::{
     common::args::Failure,
+    operation::{TxnReply, TxnStep},
     types::{
         Hash, KeyData, List, Set, SortedSet, Stream,
         tree::{Element, Pager, Tree},
@@ -65,12 +67,40 @@ pub async fn bulk_load(
     check_key(registers, target).await?;
     // Other writers wait for the lease, instead of ending the reservation.
     registers.acquire_lease(keys).await;
-    let txn = reserve(registers, keys).await.ok_or(TIMED_OUT)?;
+    let txn = reserve_key(registers, &target.key).await.ok_or(TIMED_OUT)?;
     let committed = load_reserved(registers, target, txn, next_step).await;
     if committed.is_err() {
         release(registers, txn.reservation(), keys).await;
     }
     committed
+}
+
+/// Reserves the key. [`reserve`] yields to an older reservation, whose node may have died. This
+/// function recovers such a reservation.
+async fn reserve_key(registers: &impl Registers, key: &Key) -> Option<TxnId> {
+    let (keys, mut tracker, mut tries) = (slice::from_ref(key), ConflictTracker::default(), 0);
+    loop {
+        if let Some(txn) = reserve(registers, keys).await {
+            return Some(txn);
+        }
+        let mut conflicts = Vec::new();
+        if let Some(KeyAnswer::Txn(TxnReply::Inspected {
+            datum: Some(Datum::Locked(locked)),
+            ..
+        })) = step_all(registers, keys, |_| TxnStep::Inspect).await.pop()
+        {
+            let reservations = locked.intents.iter().filter(|it| it.txn.is_reservation());
+            conflicts.extend(reservations.map(|intent| Conflict {
+                key: key.clone(),
+                txn: intent.txn,
+                primary: intent.primary.clone(),
+            }));
+        }
+        tries += 1;
+        if !tracker.wait(registers, tries, conflicts).await {
+            return None;
+        }
+    }
 }
 
 /// Returns the key's version, unless the key exists and must not be replaced.
