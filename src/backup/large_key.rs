@@ -44,7 +44,7 @@ const ROOTS_MAX: usize = 4;
 /// The most pages in one request.
 const NAMES_MAX: usize = 256;
 
-type PageMap = BTreeMap<PageName, Arc<TreeNode>>;
+type PagesByName = BTreeMap<PageName, Arc<TreeNode>>;
 
 /// One key in RDB encoding, in a file that has no name.
 pub(crate) struct SpooledKey {
@@ -54,7 +54,7 @@ pub(crate) struct SpooledKey {
 }
 
 enum EncoderRequest {
-    Pages(Vec<PageName>, oneshot::Sender<PageMap>),
+    Pages(Vec<PageName>, oneshot::Sender<PagesByName>),
     Output(Vec<u8>),
 }
 
@@ -153,8 +153,8 @@ impl LargeKeyReader<'_, '_> {
         &mut self,
         mut names: &[PageName],
         read_at: Instant,
-    ) -> Result<Option<PageMap>, Failure> {
-        let mut found = PageMap::new();
+    ) -> Result<Option<PagesByName>, Failure> {
+        let mut found = PagesByName::new();
         while !names.is_empty() {
             let pages = match self.request(names.get(..NAMES_MAX).unwrap_or(names), read_at).await?
             {
@@ -199,7 +199,7 @@ fn encode(key: &Key, datum: &Datum, requests: &mpsc::Sender<EncoderRequest>) -> 
 struct RemoteSource {
     requests: mpsc::Sender<EncoderRequest>,
     roots: Vec<Arc<TreeNode>>,
-    levels: RefCell<BTreeMap<u8, PageMap>>,
+    levels: RefCell<BTreeMap<u8, PagesByName>>,
 }
 
 impl PageSource for RemoteSource {
@@ -208,7 +208,7 @@ impl PageSource for RemoteSource {
         if let Some(page) = levels.values().find_map(|level| level.get(&name)) {
             return Some(Arc::clone(page));
         }
-        let known = levels.values().flat_map(PageMap::values).chain(&self.roots);
+        let known = levels.values().flat_map(PagesByName::values).chain(&self.roots);
         let mut groups = known.filter(|node| !node.is_leaf()).map(|parent| parent.pages());
         let siblings = groups.find(|children| children.iter().any(|(child, _)| *child == name));
         let names = siblings.map_or(vec![name], |all| all.into_iter().map(|it| it.0).collect());
