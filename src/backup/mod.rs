@@ -164,8 +164,8 @@ impl KeySender {
 }
 
 /// Returns the bytes by which a stream's field names, and the consumer names of its pending
-/// entries, exceed an ordinary length. The source stores a repeated name once, so a small file could
-/// otherwise expand to any size.
+/// entries, exceed an ordinary length. The source stores a repeated name once, so a small file
+/// could otherwise expand to any size.
 fn repeated_name_bytes(content: &KeyData) -> usize {
     const ORDINARY_BYTES: usize = 256;
     let KeyData::Stream(stream) = content else { return 0 };

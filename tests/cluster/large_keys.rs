@@ -17,11 +17,11 @@ const ELEMENTS: usize = 6_000;
 /// With so small a cache, a page that the store has removed is gone.
 const SMALL_CACHE: &str = "[limits]\ncache_bytes = \"64KiB\"";
 
-struct Connection(BufReader<TcpStream>);
+struct RespConnection(BufReader<TcpStream>);
 
-impl Connection {
-    fn to(port: u16) -> Connection {
-        Connection(BufReader::new(TcpStream::connect(("127.0.0.1", port)).unwrap()))
+impl RespConnection {
+    fn to(port: u16) -> RespConnection {
+        RespConnection(BufReader::new(TcpStream::connect(("127.0.0.1", port)).unwrap()))
     }
 
     /// Returns the bulk strings and the other lines of the reply, without its arrays' headers.
@@ -77,7 +77,7 @@ fn element(number: usize) -> String {
 }
 
 /// Creates a large and a small paged collection of each type, in different databases.
-fn fill_all_types(client: &mut Connection) {
+fn fill_all_types(client: &mut RespConnection) {
     for (database, count) in [(0, ELEMENTS), (3, 100)] {
         client.ok(&format!("SELECT {database}"));
         client.fill("RPUSH list", count, element);
@@ -96,7 +96,7 @@ fn fill_all_types(client: &mut Connection) {
 }
 
 fn contents(port: u16) -> Vec<Vec<String>> {
-    let (mut client, mut all) = (Connection::to(port), Vec::new());
+    let (mut client, mut all) = (RespConnection::to(port), Vec::new());
     for database in [0, 3] {
         client.ok(&format!("SELECT {database}"));
         for command in [
@@ -139,7 +139,7 @@ fn has_format_4(nodes: &ThreeNodes, id: &str) -> bool {
 fn all_types_survive_restore_import_and_offline_restore() {
     let mut nodes = ThreeNodes::new("");
     start_all(&mut nodes);
-    let mut client = Connection::to(nodes.ports[0]);
+    let mut client = RespConnection::to(nodes.ports[0]);
     fill_all_types(&mut client);
     let before = contents(nodes.ports[0]);
     assert_eq!(before[2].len(), ELEMENTS);
@@ -166,7 +166,7 @@ fn all_types_survive_restore_import_and_offline_restore() {
     }
     start_all(&mut nodes);
     assert!(nodes.ports.iter().all(|port| contents(*port) == before));
-    let mut client = Connection::to(nodes.ports[0]);
+    let mut client = RespConnection::to(nodes.ports[0]);
     assert_eq!(client.ask("RPUSH list last"), format!(":{}", ELEMENTS + 1));
     assert!(client.ask("DYNAMO LOCAL set").starts_with("(a paged set of "));
 }
@@ -174,7 +174,7 @@ fn all_types_survive_restore_import_and_offline_restore() {
 #[test]
 fn a_slow_backup_under_writes_is_of_one_moment() {
     let node = OneNode::configure(SMALL_CACHE).start();
-    let mut client = Connection::to(node.port);
+    let mut client = RespConnection::to(node.port);
     client.fill("RPUSH list", ELEMENTS, element);
     // At this rate the backup outlasts the delay of garbage collection.
     let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "120KiB"]);
@@ -193,7 +193,10 @@ fn a_slow_backup_under_writes_is_of_one_moment() {
 }
 
 /// Returns a test of whether the node has a page of the key's present root.
-fn page_request(client: &mut Connection, key: &str) -> impl FnMut(&mut Connection) -> bool + use<> {
+fn page_request(
+    client: &mut RespConnection,
+    key: &str,
+) -> impl FnMut(&mut RespConnection) -> bool + use<> {
     let key = key.as_bytes().to_vec();
     let root = client.call(&[b"DYNAMO", b"ROOT", &key, b"0"]).remove(0);
     let root: Datum = postcard::from_bytes(&root).unwrap();
@@ -204,7 +207,7 @@ fn page_request(client: &mut Connection, key: &str) -> impl FnMut(&mut Connectio
 #[test]
 fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
     let node = OneNode::configure(SMALL_CACHE).start();
-    let mut client = Connection::to(node.port);
+    let mut client = RespConnection::to(node.port);
     client.fill("RPUSH list", ELEMENTS, element);
     let mut has_old_page = page_request(&mut client, "list");
     let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "400KiB"]);
@@ -231,7 +234,7 @@ fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
 #[test]
 fn many_small_paged_keys_need_no_request_each() {
     let node = OneNode::configure("").start();
-    let mut client = Connection::to(node.port);
+    let mut client = RespConnection::to(node.port);
     (0..60).for_each(|key| client.fill(&format!("RPUSH small{key}"), 300, element));
     // The replies end early, and together have each key once.
     let (mut from, mut counts) = ("0".to_owned(), Vec::new());
@@ -256,7 +259,7 @@ fn many_small_paged_keys_need_no_request_each() {
 #[test]
 fn a_load_applies_all_of_a_valid_collection_or_nothing() {
     let node = OneNode::configure("").start();
-    let mut client = Connection::to(node.port);
+    let mut client = RespConnection::to(node.port);
     client.ok("SET k old");
     let too_large = format!("ADD {0} {0}", "x".repeat(600_000));
     for (kind, steps, error) in [
@@ -282,7 +285,7 @@ fn a_load_applies_all_of_a_valid_collection_or_nothing() {
     assert!(client.ask("DYNAMO LOAD other TREE 0").contains("not loading"));
 
     // A reader sees the old value during a load, and a closed connection releases the key.
-    let mut loader = Connection::to(node.port);
+    let mut loader = RespConnection::to(node.port);
     loader.ok("DYNAMO LOAD k BEGIN list REPLACE");
     loader.ok("DYNAMO LOAD k TREE 0");
     loader.fill("DYNAMO LOAD k ADD", ELEMENTS, |n| format!(" {}", element(n)));
@@ -295,7 +298,7 @@ fn a_load_applies_all_of_a_valid_collection_or_nothing() {
 fn a_load_recovers_the_reservation_of_a_dead_node() {
     let mut nodes = ThreeNodes::new("");
     start_all(&mut nodes);
-    let [mut dead, mut client] = [0, 1].map(|index| Connection::to(nodes.ports[index]));
+    let [mut dead, mut client] = [0, 1].map(|index| RespConnection::to(nodes.ports[index]));
     dead.ok("DYNAMO LOAD k BEGIN list");
     nodes.kill("1");
     for step in ["BEGIN list", "TREE 0", "ADD  a", "COMMIT  1 0"] {
@@ -307,7 +310,7 @@ fn a_load_recovers_the_reservation_of_a_dead_node() {
 #[test]
 fn dump_and_restore_work_up_to_their_limits() {
     let node = OneNode::configure("").start();
-    let mut client = Connection::to(node.port);
+    let mut client = RespConnection::to(node.port);
     client.fill("SADD set", ELEMENTS, element);
     let dump = client.call(&[b"DUMP", b"set"]).remove(0);
     assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &dump]), [b"+OK"]);
@@ -326,7 +329,7 @@ fn dump_and_restore_work_up_to_their_limits() {
 #[test]
 fn sort_stores_a_large_list_after_many_lookups() {
     let node = OneNode::configure("").start();
-    let mut client = Connection::to(node.port);
+    let mut client = RespConnection::to(node.port);
     client.fill("RPUSH list", ELEMENTS, element);
     assert_eq!(client.ask("SORT list BY weight:* GET # STORE sorted"), format!(":{ELEMENTS}"));
     assert!(client.lines("LRANGE sorted 0 -1") == client.lines("LRANGE list 0 -1"));
@@ -336,7 +339,7 @@ fn sort_stores_a_large_list_after_many_lookups() {
 fn restore_store_brings_back_pages() {
     let mut nodes = ThreeNodes::new("");
     start_all(&mut nodes);
-    Connection::to(nodes.ports[0]).fill("RPUSH list", ELEMENTS, element);
+    RespConnection::to(nodes.ports[0]).fill("RPUSH list", ELEMENTS, element);
     IDS.iter().for_each(|id| nodes.kill(id));
     IDS.iter().for_each(|id| nodes.damage(id));
     IDS.into_iter().for_each(|id| nodes.start(id));
@@ -353,6 +356,6 @@ fn restore_store_brings_back_pages() {
         nodes.start(id);
     }
     nodes.run("status --wait 120s").unwrap();
-    let list = Connection::to(nodes.ports[2]).lines("LRANGE list 0 -1");
+    let list = RespConnection::to(nodes.ports[2]).lines("LRANGE list 0 -1");
     assert!(list == Vec::from_iter((0..ELEMENTS).map(element)));
 }
