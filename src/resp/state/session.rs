@@ -3,9 +3,16 @@
 use super::{Spec, inbox::Inbox, transaction::Transaction, unblock::Unblocker};
 use crate::users::User;
 use bytes::Bytes;
+use simpledynamo_actors::transaction::BulkLoad;
 use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
-use simpledynamo_protocol::record::dedup::OpId;
-use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
+use simpledynamo_protocol::record::{Key, dedup::OpId};
+use std::{
+    cell::{Cell, RefCell},
+    net::SocketAddr,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// The mode set by `CLIENT REPLY`.
@@ -107,6 +114,8 @@ pub(crate) struct Session {
     pub(crate) unblocker: Rc<Unblocker>,
     pub(crate) activity: Rc<Activity>,
     pub(crate) tracker: Rc<RequestTracker>,
+    /// The `DYNAMO LOAD` in progress, with its key.
+    pub(crate) load: Rc<RefCell<Option<(Key, BulkLoad)>>>,
 }
 
 impl Session {
@@ -129,6 +138,7 @@ impl Session {
             unblocker: Rc::default(),
             activity: Rc::default(),
             tracker: Rc::default(),
+            load: Rc::default(),
         }
     }
 
@@ -138,6 +148,7 @@ impl Session {
         self.activity.queued.set(None);
         self.activity.database.set(Database::ZERO);
         self.transaction.clear();
+        self.load.take();
         self.authenticated = user.rules().is_open();
         self.user = user;
         self.protocol = Protocol::Resp2;

@@ -6,7 +6,7 @@ use super::{
 use crate::{
     acl::KeyAccess,
     commands::{
-        execution::{CommandResult, Execution},
+        execution::{CommandResult, Execution, Stop},
         notifications::{EventBuilder, Notify},
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
@@ -282,6 +282,10 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         } else {
             return Err(SYNTAX.into());
         }
+    }
+    // A collection above the limit of a value takes too long for a thread that serves others.
+    if bytes.len() > 2 * exec.value_bytes_max().max(256 * 1024) && !exec.is_offloaded() {
+        return Err(Stop::Standalone);
     }
     if exec.exists(key)? && !replace {
         return Err("BUSYKEY Target key name already exists.".into());

@@ -21,6 +21,7 @@
 mod attempt;
 mod batch;
 mod blind;
+mod bulk_load;
 mod completion;
 mod draft;
 pub mod key_queues;
@@ -33,6 +34,7 @@ mod tests;
 mod work;
 
 pub use batch::BATCH_MAX;
+pub use bulk_load::{LoadStep, LoadTarget, bulk_load};
 pub use completion::{CommittedTxn, finish, finish_deferred, finish_marked, forget};
 pub use draft::{DraftError, DraftWriter};
 pub use recovery::{Conflict, ConflictTracker, recover, resolve};
