@@ -3,6 +3,7 @@
 //! The transactions of one node queue by their keys, and are executed in batches (`queue`). Batches
 //! of different nodes can conflict. They then queue for a lease on the keys ([`LeaseManager`]).
 
+mod backup;
 mod bulk_load;
 mod cleanup;
 mod compute;
@@ -14,7 +15,6 @@ mod queue;
 mod recovery;
 mod reservations;
 mod single_key;
-mod snapshot;
 #[cfg(test)]
 mod tests;
 

@@ -7,7 +7,8 @@ use super::{
     blind,
     draft::{DraftError, DraftWriter},
     limits::BATCH_KEYS_MAX,
-    page_failure, read_each, release, reserve, since, vote,
+    page_failure, read_each, release, reserve, since,
+    voting::vote,
 };
 use crate::{pages::PageError, time::WallMillis};
 use simpledynamo_data::{
@@ -45,7 +46,8 @@ pub(super) async fn until_committed(
         let mut attempt =
             TxnAttempt { registers, reserved: None, read_at, drafts: BTreeSet::new() };
         if (tries > OPTIMISTIC_ATTEMPTS && !blocked_itself) || has_drafts {
-            attempt.reserve(batch.keys()).await;
+            // The attempt may also commit without a reservation.
+            let _ = attempt.reserve(batch.keys()).await;
         }
         let end = if let Some(requests) = blind_requests {
             if requests.iter().any(|request| request.keys.len() > BATCH_KEYS_MAX) {
@@ -102,8 +104,11 @@ fn state((datum, version): &(Option<Datum>, u64)) -> u64 {
 }
 
 impl<R: Registers> TxnAttempt<'_, R> {
-    async fn reserve(&mut self, keys: Vec<Key>) {
-        self.reserved = reserve(self.registers, &keys).await.map(|txn| (txn, keys));
+    async fn reserve(&mut self, keys: Vec<Key>) -> Result<(), Aborted> {
+        let txn = reserve(self.registers, &keys).await;
+        self.reserved =
+            Some((txn.map_err(|conflicts| Aborted { conflicts, ..Aborted::default() })?, keys));
+        Ok(())
     }
 
     /// Validates the reads of a computed batch, and commits its changes.
@@ -204,7 +209,7 @@ impl<R: Registers> TxnAttempt<'_, R> {
         // Other writers wait for the lease, instead of ending the reservation.
         if self.reserved.is_none() {
             self.registers.acquire_lease(&batch.keys()).await;
-            self.reserve(batch.keys()).await;
+            self.reserve(batch.keys()).await?;
             self.refresh(reads).await?;
         }
         let is_reserved =

@@ -6,7 +6,10 @@
 
 use super::{
     Aborted, BatchResult, CommittedTxn, KeyAnswer, MARKER_RETENTION, PAUSED, PEEK_INTERVAL_MAX,
-    Registers, TxnBody, TxnRequest, TxnResult, completion::decide, release, since, step_all, tally,
+    Registers, TxnBody, TxnRequest, TxnResult,
+    completion::decide,
+    release, since, step_all,
+    voting::{request_votes, tally},
 };
 use simpledynamo_data::{
     common::args::Failure,
@@ -46,8 +49,12 @@ pub(super) async fn attempt(
         Intent { txn, primary: primary.clone(), keys, write, finished: false }
     };
     let sent = registers.now().steady;
-    let vote = |key: &Key| TxnStep::BlindVote(intent(key, writes.get(key).cloned()));
-    let answers = step_all(registers, &keys, vote).await;
+    let vote = |(key, write): (Key, Datum)| {
+        let step = TxnStep::BlindVote(intent(&key, Some(write)));
+        (key, step.into())
+    };
+    let votes = writes.into_iter().map(vote).collect();
+    let answers = request_votes(registers, votes, MARKER_RETENTION / 2).await;
     let (mut voters, mut votes, mut absent) = (Vec::new(), Vec::new(), BTreeMap::new());
     for (key, answer) in keys.iter().cloned().zip(answers) {
         if let KeyAnswer::Txn(TxnReply::Peeked(summary)) = answer {

@@ -5,14 +5,13 @@
 //! current tree in memory, and sends all other nodes ahead. One vote then commits the roots.
 
 use super::{
-    CommittedTxn, Conflict, ConflictTracker, DraftError, DraftWriter, KeyAnswer, Registers,
-    TIMED_OUT, read_keys, release, reserve, step_all, vote,
+    CommittedTxn, ConflictTracker, DraftError, DraftWriter, Registers, TIMED_OUT, read_keys,
+    release, reserve, voting::vote,
 };
 use crate::pages::Paging;
 use bytes::Bytes;
 use simpledynamo_data::{
     common::args::Failure,
-    operation::{TxnReply, TxnStep},
     types::{
         Hash, KeyData, List, Set, SortedSet, Stream,
         tree::{Element, Pager, Tree},
@@ -80,22 +79,10 @@ pub async fn bulk_load(
 async fn reserve_key(registers: &impl Registers, key: &Key) -> Option<TxnId> {
     let (keys, mut tracker, mut tries) = (slice::from_ref(key), ConflictTracker::default(), 0);
     loop {
-        if let Some(txn) = reserve(registers, keys).await {
-            return Some(txn);
-        }
-        let mut conflicts = Vec::new();
-        if let Some(KeyAnswer::Txn(TxnReply::Inspected {
-            datum: Some(Datum::Locked(locked)),
-            ..
-        })) = step_all(registers, keys, |_| TxnStep::Inspect).await.pop()
-        {
-            let reservations = locked.intents.iter().filter(|it| it.txn.is_reservation());
-            conflicts.extend(reservations.map(|intent| Conflict {
-                key: key.clone(),
-                txn: intent.txn,
-                primary: intent.primary.clone(),
-            }));
-        }
+        let conflicts = match reserve(registers, keys).await {
+            Ok(txn) => return Some(txn),
+            Err(conflicts) => conflicts,
+        };
         tries += 1;
         if !tracker.wait(registers, tries, conflicts).await {
             return None;

@@ -31,6 +31,7 @@ mod recovery;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod voting;
 mod work;
 
 pub use batch::BATCH_MAX;
@@ -54,17 +55,12 @@ use simpledynamo_data::{
     frame::Frame,
     operation::{Command, Reply, TxnReply, TxnStep},
     value::{
-        Datum, Key,
+        Key,
         database::Database,
         intent::{ANY_VERSION, Intent, TxnId},
     },
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    future::Future,
-    sync::Arc,
-    time::Duration,
-};
+use std::{future::Future, sync::Arc, time::Duration};
 
 /// How long a key must keep an attempt's outcome (a commit marker or a stored no vote) after the
 /// votes were requested, unless the attempt's own router removes it. That router may need it during
@@ -175,9 +171,6 @@ impl Aborted {
     }
 }
 
-const NO_VOTE: Failure =
-    Failure::Borrowed("NOQUORUM - not applied: a key did not report its vote in time");
-
 const NO_SUPPORT: Failure =
     Failure::Borrowed("ERR a key's coordinator does not support transactions");
 
@@ -219,10 +212,12 @@ fn since(registers: &impl Registers, then: WallMillis) -> Duration {
     Duration::from_millis(registers.now().steady.saturating_sub(then))
 }
 
-/// Reserves each key as soon as it is free. Returns the id for the attempt, or `None` on failure.
-async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
+/// Reserves each key as soon as it is free. Returns the id for the attempt. On failure, returns the
+/// conflicts that it has yielded to, whose routers may be dead.
+async fn reserve(registers: &impl Registers, keys: &[Key]) -> Result<TxnId, Vec<Conflict>> {
     let txn = registers.new_txn_id();
-    let (reservation, primary) = (txn.reservation(), keys.first()?);
+    let (reservation, primary) = (txn.reservation(), keys.first().ok_or_else(Vec::new)?);
+    let mut yielded_to = Vec::new();
     let (mut left, mut tracker) = (keys.to_vec(), ConflictTracker::default());
     for tries in 1.. {
         let answers = step_all(registers, &left, |key| {
@@ -246,14 +241,18 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
             }
         }
         if left.is_empty() && !gives_up {
-            return Some(txn);
+            return Ok(txn);
         }
-        if gives_up || !tracker.wait(registers, tries, conflicts).await {
+        if gives_up {
+            yielded_to = conflicts;
+            break;
+        }
+        if !tracker.wait(registers, tries, conflicts).await {
             break;
         }
     }
     release(registers, reservation, keys).await;
-    None
+    Err(yielded_to)
 }
 
 /// Ends a reservation or an aborted attempt. A delayed request may lock a key again, until recovery
@@ -310,119 +309,4 @@ async fn step_all(
 ) -> Vec<KeyAnswer> {
     let commands = keys.iter().map(|key| (key.clone(), step(key).into())).collect();
     registers.execute_all(commands).await
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Vote {
-    Yes,
-    No,
-    Unknown,
-}
-
-impl From<&KeyAnswer> for Vote {
-    fn from(answer: &KeyAnswer) -> Vote {
-        match answer {
-            KeyAnswer::Txn(TxnReply::Yes { .. }) => Vote::Yes,
-            KeyAnswer::Txn(_) | KeyAnswer::Reply(_) | KeyAnswer::NotApplied(_) => Vote::No,
-            KeyAnswer::Unknown(_) => Vote::Unknown,
-        }
-    }
-}
-
-/// Collects the votes, and returns the keys if all voted yes. Otherwise aborts the attempt.
-async fn vote(
-    registers: &impl Registers,
-    txn: TxnId,
-    seen: &BTreeMap<Key, u64>,
-    (mut writes, drafts): (BTreeMap<Key, Datum>, &BTreeSet<Key>),
-) -> Result<Result<Vec<Key>, Aborted>, Failure> {
-    let keys: Vec<Key> = seen.keys().cloned().collect();
-    let Some(primary) = keys.first().cloned() else { return Ok(Err(Aborted::default())) };
-    let to_command = |(key, version): (&Key, &u64)| {
-        let keys = if *key == primary { keys.clone() } else { Vec::new() };
-        let write = writes.remove(key);
-        let intent = Intent { txn, primary: primary.clone(), keys, write, finished: false };
-        let step = if drafts.contains(key) {
-            TxnStep::VoteOnDraft { intent, seen: *version }
-        } else {
-            TxnStep::Vote { intent, seen: *version }
-        };
-        (key.clone(), step.into())
-    };
-    let commands = seen.iter().map(to_command).collect();
-    let sent = registers.now().steady;
-    let answers = registers.execute_all(commands).await;
-    tally(registers, txn, (keys, answers), sent, false).await
-}
-
-/// Completes [`vote`] from the answers to requests that were sent at `sent`. With `may_decide`, a
-/// missing vote aborts the attempt, which is safe only once all nodes have data format 3.
-async fn tally(
-    registers: &impl Registers,
-    txn: TxnId,
-    (keys, answers): (Vec<Key>, Vec<KeyAnswer>),
-    sent: WallMillis,
-    may_decide: bool,
-) -> Result<Result<Vec<Key>, Aborted>, Failure> {
-    let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
-    let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
-    let open: Vec<Key> =
-        keys.iter().zip(&votes).filter(is_open).map(|(key, _)| key.clone()).collect();
-    // An unanswered vote request may still arrive. So `Settle` makes each such key report its vote,
-    // or store a no vote if it has not voted.
-    let settled = step_all(registers, &open, |_| TxnStep::Settle(txn)).await;
-    let why = settled.iter().find_map(|answer| match answer {
-        KeyAnswer::Unknown(text) | KeyAnswer::NotApplied(text) => Some(text.clone()),
-        KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => None,
-    });
-    let is_recent = since(registers, sent) < MARKER_RETENTION;
-    let unknown = votes.iter_mut().filter(|vote| **vote == Vote::Unknown);
-    for (vote, settled) in unknown.zip(&settled) {
-        *vote = match settled {
-            KeyAnswer::Txn(TxnReply::Yes { .. }) => Vote::Yes,
-            // A no that arrives late proves nothing: recovery may have committed the attempt and
-            // removed its commit marker.
-            KeyAnswer::Txn(TxnReply::No) if is_recent => Vote::No,
-            _ => Vote::Unknown,
-        };
-    }
-    if votes.iter().all(|vote| *vote == Vote::Yes) {
-        // After a long pause the yes votes prove nothing: recovery may have aborted the attempt,
-        // and removed its stored no vote, before the last vote request arrived.
-        return if is_recent { Ok(Ok(keys)) } else { Err(PAUSED) };
-    }
-    let mut aborted = Aborted::default();
-    if !votes.contains(&Vote::No) {
-        // The intents would block their keys until the silent keys are back.
-        let has_intent = may_decide && votes.first() == Some(&Vote::Yes);
-        let decision = match keys.first().filter(|_| has_intent) {
-            Some(primary) => completion::decide(registers, txn, primary, false).await,
-            None => None,
-        };
-        match decision.filter(|_| since(registers, sent) < MARKER_RETENTION) {
-            Some(true) => return Ok(Ok(keys)),
-            Some(false) => {
-                let silent = keys.iter().zip(&votes).filter(is_open);
-                aborted.refusals.extend(silent.map(|(key, _)| (key.clone(), NO_VOTE)));
-            }
-            None => {
-                let why = why.unwrap_or_default();
-                let text = "UNKNOWN - the outcome is not known: a key did not report its vote";
-                return Err(format!("{text}: {why}").into());
-            }
-        }
-    }
-    let mut locked = Vec::new();
-    for ((key, answer), vote) in keys.into_iter().zip(answers).zip(votes) {
-        if vote == Vote::No {
-            aborted.add(key, answer);
-        } else {
-            locked.push(key);
-        }
-    }
-    release(registers, txn, &locked).await;
-    // Only the `open` keys were sent `Settle`, which may have stored a no vote. If another key
-    // holds one, recovery removes it.
-    registers.forget_later(txn, open);
-    Ok(Err(aborted))
 }

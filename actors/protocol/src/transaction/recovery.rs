@@ -4,7 +4,7 @@
 //! does so after it has met the same intent several times. The sweep does so for keys that no
 //! request uses.
 
-use super::{KeyAnswer, Registers, Vote, completion::decide, release, step_all};
+use super::{KeyAnswer, Registers, completion::decide, release, step_all, voting::Vote};
 use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{

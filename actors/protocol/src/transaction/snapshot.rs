@@ -6,7 +6,7 @@
 
 use super::{
     Conflict, ConflictTracker, KeyAnswer, NO_SUPPORT, PEEK_INTERVAL_MAX, Registers, TIMED_OUT,
-    since,
+    limits::BATCH_KEYS_MAX, since,
 };
 use simpledynamo_data::{
     common::args::Failure,
@@ -43,7 +43,7 @@ pub async fn snapshot(
     for _ in 0..CHECKS_MAX {
         let mut stale: Vec<_> = reads.iter_mut().filter(|(.., is_stale)| *is_stale).collect();
         let is_alone = stale.len() == 1;
-        for round in stale.chunks_mut(bytes_max.map_or(usize::MAX, |_| VALUES_PER_ROUND)) {
+        for round in stale.chunks_mut(bytes_max.map_or(BATCH_KEYS_MAX, |_| VALUES_PER_ROUND)) {
             let keys = round.iter().map(|(key, ..)| *key).collect();
             let found = peek_all(registers, keys, bytes_max.is_some()).await?;
             for ((_, old, _), new) in round.iter_mut().map(|read| &mut **read).zip(found) {

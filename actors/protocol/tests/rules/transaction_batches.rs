@@ -254,6 +254,17 @@ fn a_blind_write_that_meets_a_silent_or_full_key_fails_alone_and_leaves_no_lock(
 }
 
 #[test]
+fn a_large_write_locks_no_further_keys_after_a_refusal() {
+    let down: Intercept =
+        |_, key, _| (**key == *b"1000").then_some(KeyAnswer::NotApplied("NOQUORUM ".into()));
+    let scenario = Scenario::intercepting(down);
+    let keys = Vec::from_iter((1_000..4_000).map(|key| key.to_string())).join(" ");
+    assert_eq!(scenario.run_batch(&[set_all(&keys)]), [Frame::error("NOQUORUM ")]);
+    assert_eq!(scenario.apply("1001".into(), &Command::Exists), Reply::Int(0));
+    assert!(!scenario.rows.borrow().contains_key(&Key::from("3999")), "the last key was asked");
+}
+
+#[test]
 fn a_script_discovers_the_most_keys_in_a_few_executions() {
     let scenario = Scenario::default();
     let text = format!("for i = 1, {KEYS_MAX} do redis.call('SET', i, i) end return 1");

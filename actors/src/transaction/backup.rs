@@ -1,4 +1,4 @@
-//! Snapshot reads: the pages below a root that the caller has read, as a backup needs them.
+//! Reads for a backup: the pages below a root that the caller has read.
 
 use super::{Transactions, pages};
 use crate::messages::{FetchPages, KeepPages};
