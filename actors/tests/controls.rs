@@ -30,6 +30,14 @@ fn is_relevant(rule: Rule, case: &Case) -> bool {
         Rule::LivesCompared => has("from an older copy"),
         Rule::JournalsAnew => has("stays in the page cache"),
         Rule::SparedCounts => has("on an empty disk") && has("is nearly full"),
+        Rule::WalkBeforeVote => case.is_paged() && has("on an empty disk"),
+        Rule::PagesWithRecord
+        | Rule::PagesWrittenBack
+        | Rule::WalkByChosen
+        | Rule::YoungerPagesKept
+        | Rule::IntentsMarked
+        | Rule::DraftKept
+        | Rule::NoRecordNoRemoval => case.is_paged(),
         _ => true,
     }
 }
@@ -126,4 +134,17 @@ controls! {
     a_copy_without_values_that_counts_in_a_chain: SparedCounts Chain 9,
     an_older_copy_that_votes: LivesCompared Quorum 29,
     an_older_copy_that_votes_in_a_chain: LivesCompared Chain 9,
+    pages_after_their_record: PagesWithRecord Quorum 16,
+    pages_after_their_record_in_a_chain: PagesWithRecord Chain 16,
+    pages_that_are_not_written_back: PagesWrittenBack Quorum 16,
+    pages_collected_by_an_unchosen_record: WalkByChosen Quorum 16,
+    pages_collected_too_young: YoungerPagesKept Quorum 16,
+    pages_collected_too_young_in_a_chain: YoungerPagesKept Chain 16,
+    pages_collected_from_an_intent: IntentsMarked Quorum 16,
+    pages_collected_from_an_intent_in_a_chain: IntentsMarked Chain 16,
+    pages_collected_from_a_draft: DraftKept Quorum 16,
+    pages_collected_from_a_draft_in_a_chain: DraftKept Chain 16,
+    pages_collected_without_a_record: NoRecordNoRemoval Quorum 16,
+    pages_missing_at_a_new_voter: WalkBeforeVote Quorum 16,
+    pages_missing_at_a_new_member_of_a_chain: WalkBeforeVote Chain 16,
 }

@@ -8,6 +8,7 @@
 //! A control covers one way to break its rule, not every way.
 
 mod chain;
+pub(crate) mod pages;
 
 pub(crate) use chain::ChainTamper;
 
@@ -81,11 +82,31 @@ pub enum Rule {
     /// A node stops voting if its peers know a later incarnation than its data directory does,
     /// which shows that the directory is an old copy. Disabled: it votes.
     LivesCompared,
+    /// A record and its new pages are one commit. Disabled: the pages follow in the next commit.
+    PagesWithRecord,
+    /// A record with new pages is written back with them, unless it is known to be chosen.
+    /// Disabled: a new owner builds on it immediately.
+    PagesWrittenBack,
+    /// Garbage collection goes by a chosen record. Disabled: it goes by the replica's own record.
+    WalkByChosen,
+    /// Garbage collection keeps the pages that are younger than its record. Disabled: it removes
+    /// those of the same ballot.
+    YoungerPagesKept,
+    /// Garbage collection keeps the trees of intents. Disabled: only the committed tree.
+    IntentsMarked,
+    /// Garbage collection keeps draft pages while the key has a reservation. Disabled: it does not.
+    DraftKept,
+    /// Garbage collection removes nothing if the key has no chosen record. Disabled: it removes the
+    /// pages of the replica's own record.
+    NoRecordNoRemoval,
+    /// A learner copies its missing pages before it votes, and a joining chain member before it is
+    /// in sync. Disabled: neither waits for pages.
+    WalkBeforeVote,
 }
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 20] = [
+    pub const ALL: [Rule; 28] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -106,6 +127,14 @@ impl Rule {
         Rule::JournalsAnew,
         Rule::SparedCounts,
         Rule::LivesCompared,
+        Rule::PagesWithRecord,
+        Rule::PagesWrittenBack,
+        Rule::WalkByChosen,
+        Rule::YoungerPagesKept,
+        Rule::IntentsMarked,
+        Rule::DraftKept,
+        Rule::NoRecordNoRemoval,
+        Rule::WalkBeforeVote,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -118,12 +147,20 @@ impl Rule {
             | Rule::FreshBallot
             | Rule::InstallChosen
             | Rule::RecordFailure
+            | Rule::PagesWrittenBack
+            | Rule::WalkByChosen
+            | Rule::NoRecordNoRemoval
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync
             | Rule::HonestUnknown
             | Rule::EndMark
             | Rule::JournalsAnew
+            | Rule::PagesWithRecord
+            | Rule::YoungerPagesKept
+            | Rule::IntentsMarked
+            | Rule::DraftKept
+            | Rule::WalkBeforeVote
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides
@@ -205,6 +242,10 @@ impl Tamper {
                 vec![(from, request.into())]
             }
             Message::State(state) if is_broken(Rule::WriteBack) => self.agree(from, state),
+            Message::Promise(mut promise) if is_broken(Rule::PagesWrittenBack) => {
+                promise.record = promise.record.map(|record| record.without_new_pages());
+                vec![(from, promise.into())]
+            }
             message => vec![(from, message)],
         }
     }

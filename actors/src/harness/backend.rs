@@ -1,8 +1,7 @@
 //! Implements [`Cluster`] for [`Sim`]: clients, single operations, and inspection of nodes.
 
 use super::{
-    Client, Clients, Cluster, Failure, Held, Id, Mix, Pairs, Sim, World, ms,
-    node::{ProcessState, SimNode},
+    Client, Clients, Cluster, Failure, Held, Id, Mix, Pairs, Sim, World, ms, node::ProcessState,
 };
 use crate::messages::{
     AskStatus, Completed, Execute, LocalPage, NodeHandle, ScanPage, Status, Verdict,
@@ -66,7 +65,7 @@ impl Sim {
     pub fn ended(&self, node: impl Id) -> Option<String> {
         match self.nodes.get(&self.checked_id(node))?.state() {
             ProcessState::Failed(why, _) => Some(why),
-            ProcessState::Down | ProcessState::Starting | ProcessState::Running(_) => None,
+            ProcessState::Down | ProcessState::Starting | ProcessState::Running(..) => None,
         }
     }
 
@@ -84,12 +83,11 @@ impl Sim {
         key: Key,
         command: Command,
     ) -> Result<Outcome, Failure> {
-        let Some(handle) = self.world.nodes.get(&node).and_then(SimNode::handle) else {
+        let Some(node) = self.world.nodes.get(&node).filter(|node| node.serves()) else {
             return Ok(Outcome::Unknown);
         };
         let (reply, mut end) = oneshot::channel();
-        handle.execute.do_send(Execute { key, command, keep: false, reply });
-        drop(handle);
+        node.execute(Execute { key, command, keep: false, reply });
         let mut outcome = None;
         self.run(CLIENT_TIMEOUT, |_| {
             outcome = match end.try_recv() {

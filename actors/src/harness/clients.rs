@@ -457,18 +457,11 @@ impl Clients {
     }
 
     fn send(&mut self, number: usize, node: &SimNode, now: u64, rng: &mut Rng) {
-        let (Some(client), Some(handle)) = (self.clients.get_mut(number), node.handle()) else {
-            return;
-        };
-        let (id, node) = (client.asker.id, node.id());
+        let Some(client) = self.clients.get_mut(number).filter(|_| node.serves()) else { return };
         let (key, command) = client.asker.next(&self.mix, WALL_START + now / 1_000, rng);
         let (reply, end) = oneshot::channel();
-        handle.execute.do_send(Execute {
-            key: key.clone(),
-            command: command.clone(),
-            keep: false,
-            reply,
-        });
+        node.execute(Execute { key: key.clone(), command: command.clone(), keep: false, reply });
+        let (id, node) = (client.asker.id, node.id());
         let in_flight = InFlight { node, index: self.operations.len(), end };
         client.in_flight = Some(in_flight);
         self.targets.push(node);

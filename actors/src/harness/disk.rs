@@ -27,6 +27,7 @@ use simpledynamo_protocol::{
     ring::{NodeId, RangeId},
 };
 use std::{
+    collections::BTreeSet,
     ops::ControlFlow,
     path::PathBuf,
     sync::{
@@ -64,6 +65,9 @@ struct DiskState {
     forgotten: Vec<Write>,
     /// Whether commits are acknowledged before they are durable.
     acks_early: bool,
+    /// The pages that the control `PagesWithRecord` has left to the next commit.
+    #[cfg(feature = "broken-rules")]
+    postponed: Vec<Write>,
 }
 
 /// One incarnation's handle on a disk.
@@ -240,6 +244,34 @@ impl SimDisk {
         rows
     }
 
+    pub(super) fn has_page(&self, key: &Key, name: PageName) -> bool {
+        self.rows.page(key, name).is_ok_and(|page| page.is_some())
+    }
+
+    pub(super) fn pages(&self, key: &Key) -> BTreeSet<PageName> {
+        let mut names = BTreeSet::new();
+        let _ = self.rows.page_names(key, PageName::default(), &mut |name, _| {
+            names.insert(name);
+            ControlFlow::Continue(())
+        });
+        names
+    }
+
+    /// Whether the key is in the index of keys with pages.
+    pub(super) fn is_indexed(&self, key: &Key) -> bool {
+        let mut is_indexed = false;
+        let _ = self.rows.paged_keys(0, &mut |indexed| {
+            is_indexed |= indexed == *key;
+            ControlFlow::Continue(())
+        });
+        is_indexed
+    }
+
+    /// Changes the disk without its node's knowledge.
+    pub(super) fn alter(&self, writes: &[Write]) {
+        let _ = self.rows.commit(writes, Durability::Sync);
+    }
+
     /// Whether this disk shows its node, `me`, as in sync in all its chains.
     pub(super) fn is_in_sync(&self, me: NodeId) -> bool {
         let chains = self.rows.chains().unwrap_or_default();
@@ -288,6 +320,11 @@ impl Store for SimDisk {
             }
             state.acks_early
         };
+        #[cfg(feature = "broken-rules")]
+        let tampered = crate::broken::is_broken(crate::broken::Rule::PagesWithRecord)
+            .then(|| crate::broken::pages::postpone_pages(batch, &mut self.state().postponed));
+        #[cfg(feature = "broken-rules")]
+        let batch = tampered.as_deref().unwrap_or(batch);
         self.rows.commit(batch, if acks_early { Durability::Os } else { durability })?;
         if !acks_early {
             self.set_mark();

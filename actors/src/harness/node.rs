@@ -3,10 +3,13 @@
 //! The `LocalSet` stands in for the process. A paused node is not polled. A crash drops the set,
 //! which ends all its tasks between two polls.
 
-use super::{beside::Beside, disk::SimDisk, message_faults, rng::Rng, sockets::SimNet, wire::Wire};
+use super::{
+    Config, beside::Beside, disk::SimDisk, front_end::SimFrontEnd, message_faults, rng::Rng,
+    sockets::SimNet, wire::Wire,
+};
 use crate::{
     common::clock::Clock,
-    messages::NodeHandle,
+    messages::{Execute, NodeHandle},
     node::{OpenedNode, ShardMode, StartError, expected, wire},
     settings::Settings,
     storage::{
@@ -14,7 +17,7 @@ use crate::{
         StoreError,
     },
 };
-use simpledynamo_protocol::{ring::NodeId, time::WallMillis};
+use simpledynamo_protocol::{pages::schedule::GARBAGE_DELAY, ring::NodeId, time::WallMillis};
 use std::{
     cell::RefCell,
     future::{Future, poll_fn},
@@ -26,6 +29,7 @@ use std::{
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
+    time::Duration,
 };
 use tokio::{task::LocalSet, time::Instant};
 
@@ -60,7 +64,8 @@ impl Wake for WakeFlag {
 pub(super) enum ProcessState {
     Down,
     Starting,
-    Running(NodeHandle),
+    /// The node has a front end if its pages are tiny.
+    Running(NodeHandle, Option<SimFrontEnd>),
     /// The node has stopped itself. The fields are the reason and whether a restart helps.
     Failed(String, bool),
 }
@@ -74,20 +79,22 @@ pub(super) struct SimNode {
     pub(super) sync: Rc<RefCell<Range<u64>>>,
     pub(super) paused: bool,
     beside: Option<Beside>,
+    tiny_pages: Option<Duration>,
     pub(super) woken: Arc<WakeFlag>,
     state: Rc<RefCell<ProcessState>>,
     local: Option<LocalSet>,
 }
 
 impl SimNode {
-    pub(super) fn new(settings: Settings, sync: Range<u64>, beside: Option<Beside>) -> SimNode {
+    pub(super) fn new(settings: Settings, config: &Config) -> SimNode {
         SimNode {
             settings,
             disk: SimDisk::default(),
             skew: Arc::default(),
-            sync: Rc::new(RefCell::new(sync)),
+            sync: Rc::new(RefCell::new(message_faults::micros_of(&config.sync))),
             paused: false,
-            beside,
+            beside: config.beside.clone(),
+            tiny_pages: config.tiny_pages,
             woken: Arc::default(),
             state: Rc::new(RefCell::new(ProcessState::Down)),
             local: None,
@@ -112,13 +119,24 @@ impl SimNode {
     }
 
     pub(super) fn serves(&self) -> bool {
-        matches!(&*self.state.borrow(), ProcessState::Running(_))
+        matches!(&*self.state.borrow(), ProcessState::Running(..))
     }
 
     pub(super) fn handle(&self) -> Option<NodeHandle> {
         match &*self.state.borrow() {
-            ProcessState::Running(handle) => Some(handle.clone()),
+            ProcessState::Running(handle, _) => Some(handle.clone()),
             ProcessState::Down | ProcessState::Starting | ProcessState::Failed(..) => None,
+        }
+    }
+
+    /// Hands a client's request to the front end, or else to the router, of a running node.
+    pub(super) fn execute(&self, request: Execute) {
+        match &*self.state.borrow() {
+            ProcessState::Running(_, Some(front_end)) => {
+                self.spawn(front_end.clone().execute(request));
+            }
+            ProcessState::Running(handle, None) => handle.execute.do_send(request),
+            ProcessState::Down | ProcessState::Starting | ProcessState::Failed(..) => {}
         }
     }
 
@@ -151,16 +169,14 @@ impl SimNode {
             sync,
             rng: Rng::new(rng.any(), u64::from(node.0)),
             beside: self.beside.clone(),
+            tiny_pages: self.tiny_pages,
         };
         self.state = Rc::new(RefCell::new(ProcessState::Starting));
         self.paused = false;
         let (state, local) = (self.state.clone(), LocalSet::new());
         local.spawn_local(async move {
             let running = state.clone();
-            let end = match incarnation
-                .run(move |handle| *running.borrow_mut() = ProcessState::Running(handle))
-                .await
-            {
+            let end = match incarnation.run(move |state| *running.borrow_mut() = state).await {
                 Ok(end) => end,
                 Err(error) => (error.to_string(), false),
             };
@@ -224,11 +240,12 @@ struct Incarnation {
     sync: Rc<RefCell<Range<u64>>>,
     rng: Rng,
     beside: Option<Beside>,
+    tiny_pages: Option<Duration>,
 }
 
 impl Incarnation {
     /// Runs until the node stops itself. Returns the reason, and whether a restart helps.
-    async fn run(self, running: impl FnOnce(NodeHandle)) -> Result<(String, bool), StartError> {
+    async fn run(self, running: impl FnOnce(ProcessState)) -> Result<(String, bool), StartError> {
         let Incarnation {
             net,
             settings,
@@ -239,6 +256,7 @@ impl Incarnation {
             sync,
             mut rng,
             beside,
+            tiny_pages,
         } = self;
         // The clock must be created inside a poll: outside the runtime, tokio shows real time.
         let clock = Clock::with_wall(move || {
@@ -253,7 +271,8 @@ impl Incarnation {
         let store = Arc::new(CachedStore::new(store, cache));
         let network = net.wire.clone();
         let (own_settings, own_clock) = (settings.clone(), clock.clone());
-        let parts = OpenedNode { settings, identity, store, clock };
+        let garbage_delay = tiny_pages.unwrap_or(GARBAGE_DELAY);
+        let parts = OpenedNode { settings, identity, store, clock, garbage_delay };
         let (handle, mut stopper) = wire(net, parts, ShardMode::Inline, |writer, replica| {
             let syncing = async move |writes: &[simpledynamo_protocol::effect::Write]| {
                 let span = rng.within(&sync.borrow());
@@ -273,10 +292,12 @@ impl Incarnation {
             Ok(None)
         })
         .await?;
+        let front_end =
+            tiny_pages.map(|_| SimFrontEnd::new(&handle, own_clock.clone(), &own_settings));
         if let Some(beside) = beside {
             beside.start(handle.clone(), own_clock, &own_settings);
         }
-        running(handle);
+        running(ProcessState::Running(handle, front_end));
         let why = stopper.failed().await;
         Ok((why, stopper.may_start_again()))
     }

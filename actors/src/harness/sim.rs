@@ -3,7 +3,8 @@
 use super::{
     Failure,
     beside::Beside,
-    message_faults::{micros, micros_of},
+    invariants::PageInvariants,
+    message_faults::micros,
     message_log::MessageLog,
     ms,
     node::{SimNode, default_sync},
@@ -19,7 +20,10 @@ use crate::{
     messages::{NodeHandle, Phase, Status},
     settings::{Durability, Flow, Limits, Peer, Replication, Settings, SyncMethod},
 };
-use simpledynamo_protocol::ring::{NodeId, Ring};
+use simpledynamo_protocol::{
+    pages::Paging,
+    ring::{NodeId, Ring},
+};
 use std::{
     cell::RefCell,
     collections::BTreeMap,
@@ -67,6 +71,10 @@ pub struct Config {
     pub entities: EntityTypes,
     /// User-defined actors in each node. See [`Config::beside`].
     pub beside: Option<Beside>,
+    /// Gives every collection tiny pages, whose garbage is collected after this delay. Clients then
+    /// use a simulated front end, and the invariants of pages are checked.
+    #[doc(hidden)]
+    pub tiny_pages: Option<Duration>,
     /// The protocol rule to disable, for a negative control.
     #[cfg(feature = "broken-rules")]
     pub broken: Option<crate::broken::Rule>,
@@ -92,6 +100,7 @@ impl Config {
             keep_log: false,
             entities: EntityTypes::NONE,
             beside: None,
+            tiny_pages: None,
             #[cfg(feature = "broken-rules")]
             broken: None,
         }
@@ -174,7 +183,7 @@ impl Config {
             secrets: Vec::new(),
             data_dir: PathBuf::new(),
             entities: self.entities,
-            paging: &simpledynamo_protocol::pages::Paging::DEFAULT,
+            paging: if self.tiny_pages.is_some() { &Paging::TINY } else { &Paging::DEFAULT },
         }
     }
 
@@ -234,7 +243,7 @@ impl Sim {
         let settings = config.nodes.iter().map(|id| config.settings(NodeId(*id)));
         let nodes: BTreeMap<_, _> = settings
             .map(|settings| {
-                let node = SimNode::new(settings, micros_of(&config.sync), config.beside.clone());
+                let node = SimNode::new(settings, &config);
                 (node.id(), node)
             })
             .collect();
@@ -242,6 +251,9 @@ impl Sim {
         let log = MessageLog::new(config.keep_log);
         let mut wire = Wire::new(origin, Rng::new(config.seed, 1), addresses, log);
         wire.invariants.chains = config.replication == Replication::Chain;
+        wire.invariants.pages = config.tiny_pages.map(|_| {
+            PageInvariants::new(Ring::new(nodes.keys().copied(), 3), wire.invariants.chains)
+        });
         let wire = Rc::new(RefCell::new(wire));
         let ids: Vec<_> = nodes.keys().copied().collect();
         let mut world = World::new(origin, Rng::new(config.seed, 2), wire, nodes);

@@ -195,6 +195,10 @@ impl World {
             progressed |= node.poll();
         }
         self.reap();
+        if progressed {
+            let Wire { invariants, disks, identities, .. } = &mut *self.wire.borrow_mut();
+            invariants.check_pages(disks, identities);
+        }
         progressed |= self.clients.step(now, &self.nodes, &mut self.rng);
         if let Some(panic) = panics::take() {
             self.died = Some(format!("an actor panicked: {panic}"));

@@ -89,6 +89,8 @@ pub struct PageDeps {
     pub keep: Recipient<KeepPages>,
     /// The memory that one command may use for large collections.
     pub memory_bytes: usize,
+    /// The number of fetches after which an execution moves to a dedicated thread.
+    pub inline_fetches: usize,
 }
 
 /// Transactions, walker → page service: fetches pages from the key's other replicas. The result is

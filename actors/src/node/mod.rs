@@ -53,7 +53,10 @@ use actix::{Addr, AsyncContext, Context, Recipient};
 use simpledynamo_protocol::{
     chain::{self, Chain},
     message::{News, RpcId, callers},
-    pages::{PageAccess, schedule::WalkSchedule},
+    pages::{
+        PageAccess,
+        schedule::{GARBAGE_DELAY, WalkSchedule},
+    },
     record::Key,
     register::{
         acceptor::{Acceptor, AcceptorState, VoterState},
@@ -68,6 +71,7 @@ use std::{
     ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},
     thread::JoinHandle,
+    time::Duration,
 };
 use tokio::{
     sync::{broadcast, watch},
@@ -76,6 +80,9 @@ use tokio::{
 
 /// The capacity of the notification channels. A lagging subscriber loses the oldest.
 const NOTIFICATIONS_MAX: usize = 16 * 1024;
+
+/// See [`PageDeps::inline_fetches`].
+const INLINE_FETCHES_MAX: usize = 48;
 
 /// Why a node cannot start. `Display` includes advice.
 #[derive(Debug)]
@@ -198,8 +205,8 @@ pub async fn start<N: Net>(
         NodeStore::open_with(&settings.data_dir, &expected, settings.sync_method)?;
     let store: Arc<dyn Store> = Arc::new(store);
     let cache = RecordCache::new(settings.limits.cache_bytes);
-    let parts =
-        OpenedNode { settings, identity, store: Arc::new(CachedStore::new(store, cache)), clock };
+    let store = Arc::new(CachedStore::new(store, cache));
+    let parts = OpenedNode { settings, identity, store, clock, garbage_delay: GARBAGE_DELAY };
     wire(net, parts, ShardMode::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
 }
 
@@ -226,13 +233,15 @@ pub(crate) struct OpenedNode {
     pub(crate) identity: Identity,
     pub(crate) store: Arc<CachedStore<Arc<dyn Store>>>,
     pub(crate) clock: Clock,
+    /// [`GARBAGE_DELAY`], unless a simulation shortens it.
+    pub(crate) garbage_delay: Duration,
 }
 
 /// Starts the actors on an open store. `drive` starts the writer. In a simulation, where shards
 /// have no threads, flow records stay in memory.
 pub(crate) async fn wire<N: Net>(
     net: N,
-    OpenedNode { settings, identity, store, clock }: OpenedNode,
+    OpenedNode { settings, identity, store, clock, garbage_delay }: OpenedNode,
     mode: ShardMode,
     drive: impl FnOnce(Writer, Addr<Replica>) -> io::Result<Option<JoinHandle<()>>>,
 ) -> Result<(NodeHandle, Stopper), StartError> {
@@ -348,7 +357,7 @@ pub(crate) async fn wire<N: Net>(
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
     tasks.spawn_local(notifier.run());
-    tasks.spawn_local(node.walker(store.clone(), mode).run());
+    tasks.spawn_local(node.walker(store.clone(), mode, garbage_delay).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
     let writer = drive(writer, replica.clone())?;
     let recorder = node.recorder.clone();
@@ -441,6 +450,7 @@ impl Node {
                 fetch: self.addresses.pages.clone().recipient(),
                 keep: self.addresses.pages.clone().recipient(),
                 memory_bytes: self.settings.limits.command_bytes(),
+                inline_fetches: INLINE_FETCHES_MAX,
             }),
         }
     }
@@ -466,7 +476,7 @@ impl Node {
         PageService::new(deps, self.first_rpc(callers::PAGES))
     }
 
-    fn walker(&self, store: Arc<dyn Store>, mode: ShardMode) -> Walker {
+    fn walker(&self, store: Arc<dyn Store>, mode: ShardMode, garbage_delay: Duration) -> Walker {
         let deps = WalkDeps {
             store,
             replica: self.addresses.replica.clone(),
@@ -474,6 +484,7 @@ impl Node {
             space: self.full_disks.own().clone(),
             fatal: self.fatal.clone(),
             has_threads: mode == ShardMode::Threads,
+            garbage_delay,
         };
         let chain_ring = self.has_chains().then(|| self.settings.ring.clone());
         let requests = (self.addresses.executors(), self.transactions(Initiator::Recovery));

@@ -15,7 +15,7 @@ use simpledynamo_protocol::{
     },
     record::Key,
 };
-use std::{ops::ControlFlow, sync::Arc};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 /// The page names that one step lists.
 const LISTED_MAX: usize = 4_096;
@@ -28,6 +28,8 @@ pub(crate) struct WalkDeps {
     pub(crate) fatal: Fatal,
     /// Whether reads of the store run on a blocking thread. A simulation has no threads.
     pub(crate) has_threads: bool,
+    /// The time between the read of a chosen record and the removal of its garbage.
+    pub(crate) garbage_delay: Duration,
 }
 
 impl WalkDeps {

@@ -17,7 +17,6 @@ use simpledynamo_protocol::{
     command::{Command, Reply, TxnReply, TxnStep},
     pages::{
         PageName, PageStamp,
-        schedule::GARBAGE_DELAY,
         walk::{self, WalkIo, WalkRoots},
     },
     record::{Datum, Key, Record, stamp_of},
@@ -247,7 +246,7 @@ impl Walker {
 
     async fn collect(&self, key: Key) -> Key {
         if self.try_collect(&key).await.is_none() {
-            sleep(GARBAGE_DELAY / 10).await;
+            sleep(self.deps.garbage_delay / 10).await;
             self.walks.schedule().add_garbage(&key);
         }
         key
@@ -257,7 +256,10 @@ impl Walker {
     async fn try_collect(&self, key: &Key) -> Option<()> {
         let io = KeyWalk { deps: &self.deps, key };
         let permit = self.reads.acquire().await.ok()?;
-        let Some((stamp, datum)) = self.chosen(key).await? else {
+        let chosen = self.chosen(key).await?;
+        #[cfg(feature = "broken-rules")]
+        let chosen = crate::broken::pages::collection_base(chosen, self.own(key)).await?;
+        let Some((stamp, datum)) = chosen else {
             let own = self.own(key).await?;
             if io.list(PageName::default()).await?.is_empty() && own.is_none() {
                 return self.deps.commit(WritePages::Unlist(key.clone(), None)).await;
@@ -270,9 +272,9 @@ impl Walker {
         let is_plain = |datum: &Datum| datum.roots().is_empty() && datum.reservation().is_none();
         let is_chosen_plain = is_plain(&datum);
         drop((permit, datum));
-        sleep(GARBAGE_DELAY).await;
+        sleep(self.deps.garbage_delay).await;
         while self.walks.schedule().is_pinned(self.clock.mono(), key, read_at) {
-            sleep(GARBAGE_DELAY / 10).await;
+            sleep(self.deps.garbage_delay / 10).await;
         }
         let _permit = self.sweeps.acquire().await.ok()?;
         let own = self.own(key).await?;

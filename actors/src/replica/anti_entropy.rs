@@ -214,8 +214,7 @@ impl AntiEntropy {
                 }
             }
         }
-        let has_pages =
-            |pass: &mut FinishedPass| self.deps.walks.schedule().has_passed(pass.pages, |_| true);
+        let has_pages = |pass: &mut FinishedPass| self.deps.walks.has_passed(pass.pages, |_| true);
         if let Some(FinishedPass { copied, repaired, .. }) = self.finished.take_if(has_pages) {
             self.pass_finished(copied, repaired);
         }

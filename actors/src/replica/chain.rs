@@ -77,12 +77,9 @@ impl Chains {
         self.walks.set_joining(joining.collect());
         self.barriers.retain(|id, _| waits.iter().any(|(_, wait, _)| wait == id));
         for (range, id, _) in waits {
-            let schedule = self.walks.schedule();
-            let barrier = *self.barriers.entry(id).or_insert_with(|| schedule.barrier());
-            let has_passed =
-                schedule.has_passed(barrier, |key| self.ring.range_of_key(key) == range);
-            drop(schedule);
-            if has_passed {
+            let barrier =
+                *self.barriers.entry(id).or_insert_with(|| self.walks.schedule().barrier());
+            if self.walks.has_passed(barrier, |key| self.ring.range_of_key(key) == range) {
                 self.act(now, &mut *rows, out, |chain, now, rows, out| {
                     chain.pages_copied(now, range, rows, out);
                 });

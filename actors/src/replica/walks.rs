@@ -5,7 +5,7 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use simpledynamo_protocol::{
-    pages::schedule::WalkSchedule,
+    pages::schedule::{Barrier, WalkSchedule},
     record::{Key, Record},
     ring::RangeId,
 };
@@ -44,6 +44,15 @@ impl PendingWalks {
     pub(super) fn add_incomplete(&self, key: &Key) {
         self.schedule().add_incomplete(key);
         self.0.changed.notify_one();
+    }
+
+    /// Whether the selected keys have all pages that they lacked when the barrier was taken.
+    pub(super) fn has_passed(&self, barrier: Barrier, select: impl Fn(&Key) -> bool) -> bool {
+        #[cfg(feature = "broken-rules")]
+        if crate::broken::is_broken(crate::broken::Rule::WalkBeforeVote) {
+            return true;
+        }
+        self.schedule().has_passed(barrier, select)
     }
 
     pub(super) fn set_joining(&self, ranges: Vec<RangeId>) {

@@ -13,8 +13,8 @@ use simpledynamo_protocol::{
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc};
 use tokio::time::{Instant, sleep};
 
-/// An execution moves to a dedicated thread after this many fetches, or this many fetched bytes.
-const INLINE_FETCHES_MAX: (usize, usize) = (48, 2 * 1024 * 1024);
+/// An execution moves to a dedicated thread after this many fetched bytes.
+const INLINE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Fetched pages. An execution keeps its own, because the cache may evict them.
 type PageMap = BTreeMap<(Key, PageName), Arc<TreeNode>>;
@@ -101,7 +101,7 @@ pub(super) async fn compute_inline(
         }
         drop(source);
         let Some([(key, wanted), others @ ..]) = output.missing_pages() else { return output };
-        if fetches >= INLINE_FETCHES_MAX.0 || bytes >= INLINE_FETCHES_MAX.1 {
+        if fetches >= deps.inline_fetches || bytes >= INLINE_BYTES_MAX {
             return output.too_long();
         }
         let others = others.iter().filter(|(of, _)| of == key).map(|(_, name)| *name);

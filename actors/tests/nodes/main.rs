@@ -12,6 +12,7 @@ mod backup;
 mod chain;
 mod entities;
 mod harness;
+mod pages;
 mod transaction_queues;
 mod transactions;
 

@@ -25,6 +25,7 @@ mod checker;
 mod late_prepare;
 mod leases;
 mod model;
+mod pages;
 mod proposer;
 mod router;
 mod router_reads;

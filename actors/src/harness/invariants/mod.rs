@@ -9,13 +9,17 @@ mod ceiling;
 mod chosen;
 mod durable;
 mod epochs;
+mod pages;
 mod promises;
 mod provenance;
 mod stamps;
 
+pub(super) use pages::PageInvariants;
+
 use super::disk::SimDisk;
+use crate::storage::MemoryIdentity;
 use simpledynamo_protocol::{effect::Write, message::Message, ring::NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of invariants that are checked per message.
 const RULES: u64 = 7;
@@ -28,6 +32,8 @@ pub(super) struct Invariants {
     promises: promises::Promises,
     chosen: chosen::Chosen,
     provenance: provenance::Provenance,
+    /// Set if the cluster has tiny pages.
+    pub(super) pages: Option<PageInvariants>,
     /// Whether the cluster uses chains. The register's invariants are then skipped.
     pub(super) chains: bool,
     /// Nodes that lost their disk and are not yet known to vote again.
@@ -51,6 +57,7 @@ impl Invariants {
             self.stored(from, &write);
         }
         self.checks += RULES;
+        self.pages.iter_mut().for_each(|pages| pages.sent(message));
         let mut checked = self
             .stamps
             .check(message)
@@ -69,8 +76,29 @@ impl Invariants {
         }
     }
 
+    /// Checks the invariants of pages, if the cluster has tiny pages.
+    pub(super) fn check_pages(
+        &mut self,
+        disks: &BTreeMap<NodeId, SimDisk>,
+        identities: &BTreeMap<NodeId, MemoryIdentity>,
+    ) {
+        if self.pages.is_none() {
+            return;
+        }
+        for (node, disk) in disks {
+            disk.take_durable_writes().iter().for_each(|write| self.stored(*node, write));
+        }
+        match self.pages.as_mut().map_or(Ok(0), |pages| pages.check(disks, identities)) {
+            Ok(checks) => self.checks += checks,
+            Err(what) => self.violate(|| format!("invariant violated: {what}")),
+        }
+    }
+
     /// Checks a write that became durable.
     fn stored(&mut self, at: NodeId, write: &Write) {
+        if let Some(Err(what)) = self.pages.as_mut().map(|pages| pages.stored(write)) {
+            self.violate(|| format!("invariant violated: {what}"));
+        }
         match write {
             // Chains do not use ballots and promises for their rows.
             Write::Put(..) if self.chains => {}
@@ -112,6 +140,7 @@ impl Invariants {
         self.learners.insert(node);
         self.chosen.wiped(node);
         self.ballots.wiped(node);
+        self.pages.iter_mut().for_each(|pages| pages.wiped(node));
     }
 
     /// Tells the invariants that `node` is a voter again after a loss of data.

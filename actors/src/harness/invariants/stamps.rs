@@ -17,6 +17,11 @@ impl Stamps {
                 promise.record.as_ref().map_or(Ok(()), |record| self.seen(&promise.key, record))
             }
             Message::State(state) => match &state.stored {
+                // A reader gets the record without its new pages.
+                StoredRecord::Record(record) if record.pages.is_some() => {
+                    let first = self.0.get(&(state.key.clone(), record.stamp));
+                    same(first.is_none_or(|first| first.without_new_pages() == *record))
+                }
                 StoredRecord::Record(record) => self.seen(&state.key, record),
                 StoredRecord::Nothing | StoredRecord::Same(_) => Ok(()),
             },
@@ -32,6 +37,10 @@ impl Stamps {
 
     fn seen(&mut self, key: &Key, record: &Record) -> Result<(), &'static str> {
         let first = self.0.entry((key.clone(), record.stamp)).or_insert_with(|| record.clone());
-        if first == record { Ok(()) } else { Err("a stamp belongs to only one record") }
+        same(first == record)
     }
+}
+
+fn same(is_same: bool) -> Result<(), &'static str> {
+    if is_same { Ok(()) } else { Err("a stamp belongs to only one record") }
 }

@@ -8,6 +8,7 @@
 //!
 //! Exempt are operations whose client vanished, writes to a chain with a nearly full disk, and
 //! writes in runs with very large values, whose results are too large to record for a retry.
+//! Runs with transactions require replies only while no node is disturbed.
 
 use super::{
     case::Case,
@@ -69,7 +70,10 @@ pub(super) fn check(
         let full = |node: &NodeId| state.nearly_full.within(*node, from, to);
         let blocked = case.chains() && operation.command.needs_space();
         let unrecorded = case.config.uneven_limits && !operation.command.is_read();
+        // A transaction of any node may lock the key, and stall because of any other node's fault.
+        let may_be_locked = case.is_paged() && world.ids().iter().any(disturbed);
         if disturbed(node)
+            || may_be_locked
             || world.clients.dropped.contains(&index)
             || broken > 1
             || unrecorded

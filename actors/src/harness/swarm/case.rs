@@ -12,6 +12,7 @@
 
 use super::{
     fault::{Fault, ScheduledFault},
+    paged,
     scripts::HOSTILE,
 };
 use crate::{
@@ -29,6 +30,7 @@ use simpledynamo_protocol::{
         Accept, Accepted, Answer, MessageKind, Prepare, Promise, Query, Records, Request, State,
         chain::{Acked, Announce, ConfigRound, Confirm, Confirmed, Forward},
     },
+    pages::schedule::GARBAGE_DELAY,
     ring::NodeId,
 };
 use std::{collections::BTreeSet, ops::Range, time::Duration};
@@ -49,6 +51,12 @@ const ABOVE_A_PLAIN_FRAME: usize = PLAIN_BYTES_MAX + 1_000;
 /// The RNG stream from which client faults are drawn. With this number, the seeds in
 /// `tests/seeds/failed.txt` and those of the negative controls get no additional fault.
 const CLIENT_FAULTS_STREAM: u64 = 773;
+
+/// The RNG stream that decides whether a case has tiny pages. With this number, the seeds that were
+/// listed anywhere before pages existed have none.
+const PAGES_STREAM: u64 = 987;
+/// The share of cases with tiny pages, per mille.
+const PAGED_SHARE: u64 = 125;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intensity {
@@ -103,7 +111,18 @@ impl Case {
         if draw.rng.chance(250) {
             draw.client_faults(&case.config, &mut case.schedule);
         }
+        let mut draw = CaseGenerator { rng: Rng::new(seed, PAGES_STREAM), seed };
+        if draw.rng.chance(PAGED_SHARE) {
+            draw.tiny_pages(&mut case);
+        }
         case
+    }
+
+    /// Whether the case has tiny pages and their workload.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_paged(&self) -> bool {
+        self.config.tiny_pages.is_some()
     }
 
     /// Applies overrides.
@@ -450,6 +469,22 @@ impl CaseGenerator {
         }
     }
 
+    /// Gives a case tiny pages and their workload.
+    fn tiny_pages(&mut self, case: &mut Case) {
+        case.mix = case.mix.clone().asking(paged::next);
+        // Transactions lock the keys, so a hostile script would often not run.
+        case.schedule.retain(|scheduled| !matches!(scheduled.fault, Fault::Script { .. }));
+        // Safety must not depend on the delay. The short ones make collections race with writes.
+        case.config.tiny_pages = Some(ms(self.one_of(&[50, 300, 2_000])));
+        if self.rng.chance(125) {
+            // A run that is long enough for the real delay, and for collecting a tombstone.
+            (case.clients, case.config.tombstone_grace) = (5, SHORT_GRACE);
+            case.config.tiny_pages = Some(GARBAGE_DELAY);
+            case.mix = case.mix.clone().think(ms(0)..ms(800));
+            case.schedule.iter_mut().for_each(|scheduled| scheduled.at *= 3);
+        }
+    }
+
     /// Schedules clock offsets of several hours.
     fn wrong_clocks(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         const HOUR: i64 = 3_600_000;
@@ -551,9 +586,12 @@ impl std::fmt::Display for Case {
             0 => String::new(),
             workers => format!(" of {workers} shards"),
         };
+        let pages = self.config.tiny_pages.map_or_else(String::new, |delay| {
+            format!(", tiny pages with a garbage delay of {} ms", delay.as_millis())
+        });
         write!(
             f,
-            "seed {seed}: {}, {} nodes{shards}, {clients} clients, {operations} operations, timeout {} ms, \
+            "seed {seed}: {}, {} nodes{shards}{pages}, {clients} clients, {operations} operations, timeout {} ms, \
              deadline {} ms; {intensity}; {} of {} faults",
             replication.name(),
             nodes.len(),

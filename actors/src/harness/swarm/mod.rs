@@ -18,6 +18,8 @@ mod availability;
 mod case;
 mod fault;
 mod inject;
+mod paged;
+mod pairs;
 mod scripts;
 mod shrink;
 mod stats;
@@ -92,6 +94,9 @@ pub struct Outcome {
     pub collected: u64,
     /// The number of records that catch-up copied.
     pub copied: u64,
+    /// How often each code path for pages was taken before the faults ended.
+    #[doc(hidden)]
+    pub pages: BTreeMap<&'static str, u64>,
     /// The number of states that were chosen.
     pub chosen: u64,
     /// The number of invariant checks.
@@ -179,6 +184,7 @@ impl Case {
             relearned: 0,
             collected: 0,
             copied: 0,
+            pages: BTreeMap::new(),
             chosen: 0,
             checks: 0,
             undecided: 0,
@@ -213,6 +219,9 @@ impl Case {
         let done = t.clients(clients).run(self.mix.clone()).operations(operations);
         injector.end(t);
         outcome.faults.clone_from(&injector.state.borrow().faults);
+        if let Some(pages) = &t.world.wire.borrow().invariants.pages {
+            outcome.pages.clone_from(&pages.paths);
+        }
         done.map_err(|failure| (Broke::Convergence, failure))?;
         t.heal_and_settle().map_err(|failure| (Broke::Convergence, failure))?;
         // Poll the fault injector once more, to count the nodes that finished recovering their lost
@@ -234,6 +243,7 @@ impl Case {
         let history = self.read_all_keys(t, history)?;
         self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
         self.until_collected(t).map_err(|failure| (Broke::Convergence, failure))?;
+        t.until_pages_settle().map_err(|failure| (Broke::Convergence, failure))?;
         outcome.owed = availability::check(self, t, &injector.state.borrow(), &targets)
             .map_err(|text| (Broke::Availability, Failure { text }))?;
         Ok(())
@@ -245,8 +255,11 @@ impl Case {
         t: &mut Sim,
         mut history: History,
     ) -> Result<History, (Broke, Failure)> {
-        let keys: BTreeSet<Key> =
+        let mut keys: BTreeSet<Key> =
             history.operations.iter().map(|operation| operation.key.clone()).collect();
+        if self.is_paged() {
+            keys = keys.iter().flat_map(pairs::pair_of).collect();
+        }
         for key in keys.into_iter().filter(|key| !expires(key)) {
             for node in t.ids() {
                 let call = t.now();
@@ -256,7 +269,7 @@ impl Case {
                     let text = format!("after healing node {node} cannot read {key}: {outcome}");
                     return Err((Broke::Availability, Failure { text }));
                 }
-                let (key, command, returned) = (key.clone(), Command::Get, Some(t.now()));
+                let (key, command, returned) = (key.clone(), self.final_read(&key), Some(t.now()));
                 let operation = Operation { client: 0, key, command, call, returned, outcome };
                 history.operations.push(operation);
             }
@@ -264,21 +277,25 @@ impl Case {
         Ok(history)
     }
 
+    fn final_read(&self, key: &Key) -> Command {
+        if self.is_paged() { paged::whole(key) } else { Command::Get }
+    }
+
     /// Reads a key. A node detects a connection to a peer's earlier incarnation only by losing a
     /// message on it, so the read is retried if the deadline leaves no time for that.
     fn read(&self, t: &mut Sim, node: NodeId, key: &Key) -> Result<OpOutcome, Failure> {
-        let mut outcome = t.ask_key(node, key.clone(), Command::Get)?;
+        let mut outcome = t.ask_key(node, key.clone(), self.final_read(key))?;
         if t.nodes.get(&node).is_some_and(|node| node.needs_restart()) {
             // The node was restored from an older copy just before healing. A peer has only now
             // reported that, so the node exited in order to restart as a learner.
             t.heal_and_settle()?;
-            outcome = t.ask_key(node, key.clone(), Command::Get)?;
+            outcome = t.ask_key(node, key.clone(), self.final_read(key))?;
         }
         for _ in 0..READ_RETRIES {
             if matches!(outcome, OpOutcome::Reply(_)) || availability::has_time(self) {
                 break;
             }
-            outcome = t.ask_key(node, key.clone(), Command::Get)?;
+            outcome = t.ask_key(node, key.clone(), self.final_read(key))?;
         }
         Ok(outcome)
     }
@@ -290,6 +307,11 @@ impl Case {
         clocks: (i64, i64),
         outcome: &mut Outcome,
     ) -> Result<(), (Broke, Failure)> {
+        if self.is_paged() {
+            let undecided = pairs::check(&history.operations);
+            outcome.undecided += undecided.map_err(|text| (Broke::History, Failure { text }))?;
+            return Ok(());
+        }
         let (timed, plain): (Vec<_>, Vec<_>) =
             history.operations.into_iter().partition(|operation| expires(&operation.key));
         let plain: History = plain.into_iter().collect();
@@ -369,7 +391,8 @@ impl Sim {
         let rows = self.nodes.values().flat_map(|node| {
             node.disk.rows().into_iter().map(|(key, record)| (node.id(), key, record))
         });
-        rows.filter(|(_, _, record)| record.datum.value().is_none())
+        // A deleted key keeps the outcomes of failed transactions for minutes, and is no tombstone yet.
+        rows.filter(|(_, _, record)| record.datum.deleted_at().is_some())
             .map(|(node, key, _)| (node, key))
             .collect()
     }

@@ -33,6 +33,12 @@ pub struct Figures {
     pub collected: u64,
     /// The number of records that catch-up copied.
     pub copied: u64,
+    /// Runs with tiny pages.
+    #[doc(hidden)]
+    pub paged: u64,
+    /// How often each code path for pages was taken before the faults ended.
+    #[doc(hidden)]
+    pub pages: BTreeMap<&'static str, u64>,
     /// States that were chosen.
     pub chosen: u64,
     /// The number of invariant checks.
@@ -64,6 +70,10 @@ impl Figures {
         for (kind, count) in &outcome.faults {
             *self.faults.entry(kind).or_default() += count;
         }
+        self.paged += u64::from(!outcome.pages.is_empty());
+        for (path, count) in &outcome.pages {
+            *self.pages.entry(path).or_default() += count;
+        }
         self.relearned += outcome.relearned;
         self.collected += outcome.collected;
         self.copied += outcome.copied;
@@ -86,6 +96,19 @@ impl fmt::Display for Percentage {
         let parts = self.count.saturating_mul(1_000) / self.of.max(1);
         write!(f, "{} ({}.{} %)", self.count, parts / 10, parts % 10)
     }
+}
+
+fn write_counts(
+    f: &mut fmt::Formatter<'_>,
+    counts: &BTreeMap<&'static str, u64>,
+    per_line: usize,
+) -> fmt::Result {
+    for (at, (kind, count)) in counts.iter().enumerate() {
+        let comma = if at == 0 { "" } else { "," };
+        let line = if at > 0 && at.is_multiple_of(per_line) { "\n           " } else { "" };
+        write!(f, "{comma}{line} {kind} {count}")?;
+    }
+    writeln!(f, "{}", if counts.is_empty() { " none" } else { "" })
 }
 
 impl fmt::Display for Figures {
@@ -116,15 +139,11 @@ impl fmt::Display for Figures {
             self.messages
         )?;
         write!(f, "faults     ")?;
-        for (at, (kind, count)) in self.faults.iter().enumerate() {
-            let comma = if at == 0 { "" } else { "," };
-            let line = if at > 0 && at.is_multiple_of(6) { "\n           " } else { "" };
-            write!(f, "{comma}{line} {kind} {count}")?;
+        write_counts(f, &self.faults, 6)?;
+        if self.paged > 0 {
+            write!(f, "pages       in {} runs:", self.paged)?;
+            write_counts(f, &self.pages, 4)?;
         }
-        if self.faults.is_empty() {
-            write!(f, " none")?;
-        }
-        writeln!(f)?;
         writeln!(
             f,
             "recovery    {} nodes recovered lost data; {} records copied; {} tombstone rows collected",

@@ -1,0 +1,102 @@
+//! Pages: the swarm's cases with tiny pages, and a page that is lost at all replicas.
+
+use simpledynamo_actors::{
+    harness::{
+        Cluster, Config, Failure, Sim, ms,
+        swarm::{Case, Figures},
+    },
+    settings::Replication,
+};
+use simpledynamo_protocol::{
+    checker::history::Outcome,
+    command::{Command, Reply, TypedCommand},
+};
+
+fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
+    std::env::var(name).ok().and_then(|text| text.parse().ok())
+}
+
+/// `FROM` and `COUNT` select other seeds.
+#[test]
+fn paged_cases_take_every_path_and_find_nothing() {
+    let cases = (env_number("FROM").unwrap_or(0)..).map(Case::draw).filter(Case::is_paged);
+    let (mut stats, mut failures) = (Figures::default(), 0);
+    for case in cases.take(env_number("COUNT").unwrap_or(12)) {
+        let began = std::time::Instant::now();
+        let outcome = case.run();
+        if outcome.verdict.is_err() {
+            println!("{case}\n{outcome}");
+            failures += 1;
+        }
+        if env_number::<u8>("TIMES").is_some() {
+            println!(
+                "T {:?} {:?} und {} {case}",
+                began.elapsed(),
+                outcome.simulated,
+                outcome.undecided
+            );
+        }
+        stats.add(&outcome);
+    }
+    println!("{stats}");
+    assert_eq!(failures, 0);
+    assert_eq!(stats.pages.len(), 12, "a path was never taken");
+}
+
+#[test]
+fn scratch() {
+    let Some(seed) = env_number::<u64>("ONE") else { return };
+    if let Some(count) = env_number::<usize>("PLAIN") {
+        for case in (seed..).map(Case::draw).filter(|case| !case.is_paged()).take(count) {
+            let outcome = case.run();
+            assert!(outcome.verdict.is_ok(), "{outcome}");
+        }
+        return;
+    }
+    let case = Case::draw(seed).keep_log();
+    println!("{case}\n{:#?}", case.schedule());
+    let outcome = case.run();
+    println!("{}\n{outcome}", outcome.messages.join("\n"));
+}
+
+fn call(t: &mut Sim, node: u32, words: &[&str]) -> Result<Reply, Failure> {
+    match t.client(node).ask(words[1], Command::Call(TypedCommand::new(words, 0)))? {
+        Outcome::Reply(reply) => Ok(reply),
+        other => panic!("{words:?}: {other}"),
+    }
+}
+
+#[test]
+fn a_lost_page_fails_only_the_commands_that_need_it() -> Result<(), Failure> {
+    for replication in [Replication::Quorum, Replication::Chain] {
+        let mut t = Config { replication, tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
+        // The nodes must learn that all of them can read pages.
+        t.advance(ms(2_000))?;
+        let push = [&["RPUSH", "jobs"][..], &["an element"; 30]].concat();
+        assert_eq!(call(&mut t, 5554, &push)?, Reply::Int(30));
+        t.until_pages_settle()?;
+        t.destroy_page("jobs");
+        for node in t.ids() {
+            // The restart empties the page cache.
+            t.restart(node).keep_disk();
+            t.until_serving()?;
+        }
+        let learner = t.holders("jobs")?[0];
+        t.restart(learner).wipe_disk();
+        t.heal_and_settle()?;
+        t.until_pages_settle()?;
+        for node in t.ids().into_iter().map(|node| node.0) {
+            for words in [&["LPOP", "jobs"][..], &["LINDEX", "jobs", "0"], &["RENAME", "jobs", "b"]]
+            {
+                let reply = call(&mut t, node, words)?;
+                let names_key = |text: &str| text.starts_with("ERR a part of key 'jobs' is lost");
+                assert!(matches!(&reply, Reply::Error(text) if names_key(text)), "{reply:?}");
+            }
+            let last = call(&mut t, node, &["LINDEX", "jobs", "29"])?;
+            assert_eq!(last, Reply::Bulk("an element".into()));
+        }
+        assert_eq!(t.client(5554).del("jobs")?, Outcome::Reply(Reply::Int(1)));
+        t.until_pages_settle()?;
+    }
+    Ok(())
+}
