@@ -343,6 +343,7 @@ pub(crate) async fn wire<N: Net>(
         recorder,
         pages,
         walks,
+        has_threads: mode == ShardMode::Threads,
     };
     let threads = workers.map(|workers| workers.run(&node.shard_parts(&store, &queue)));
     let has_shards = threads.is_some();
@@ -357,7 +358,7 @@ pub(crate) async fn wire<N: Net>(
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
     tasks.spawn_local(notifier.run());
-    tasks.spawn_local(node.walker(store.clone(), mode, garbage_delay).run());
+    tasks.spawn_local(node.walker(store.clone(), garbage_delay).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
     let writer = drive(writer, replica.clone())?;
     let recorder = node.recorder.clone();
@@ -416,6 +417,8 @@ struct Node {
     recorder: Recorder,
     pages: Arc<PageCache>,
     walks: PendingWalks,
+    /// False in a simulation.
+    has_threads: bool,
 }
 
 impl Node {
@@ -471,19 +474,28 @@ impl Node {
         let Settings { me, ring, request_timeout, deadline, .. } = self.settings.clone();
         let (clock, bridge) = (self.clock.clone(), self.bridge.sender());
         let (cache, walks) = (self.pages.clone(), self.walks.clone());
-        let deps =
-            PageServiceDeps { me, ring, request_timeout, deadline, clock, bridge, cache, walks };
+        let deps = PageServiceDeps {
+            me,
+            ring,
+            request_timeout,
+            deadline,
+            clock,
+            bridge,
+            cache,
+            walks,
+            has_threads: self.has_threads,
+        };
         PageService::new(deps, self.first_rpc(callers::PAGES))
     }
 
-    fn walker(&self, store: Arc<dyn Store>, mode: ShardMode, garbage_delay: Duration) -> Walker {
+    fn walker(&self, store: Arc<dyn Store>, garbage_delay: Duration) -> Walker {
         let deps = WalkDeps {
             store,
             replica: self.addresses.replica.clone(),
             fetch: self.addresses.pages.clone().recipient(),
             space: self.full_disks.own().clone(),
             fatal: self.fatal.clone(),
-            has_threads: mode == ShardMode::Threads,
+            has_threads: self.has_threads,
             garbage_delay,
         };
         let chain_ring = self.has_chains().then(|| self.settings.ring.clone());
