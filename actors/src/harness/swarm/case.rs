@@ -35,7 +35,7 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-/// The minimum number of client operations in a run.
+/// The minimum number of client operations in a run. A run with tiny pages has half as many.
 pub const OPERATIONS_MIN: u64 = 500;
 /// No fault starts later than this. Some schedules would otherwise delay the clients for minutes.
 const FAULTS_END: Duration = Duration::from_secs(15);
@@ -472,6 +472,8 @@ impl CaseGenerator {
     /// Gives a case tiny pages and their workload.
     fn tiny_pages(&mut self, case: &mut Case) {
         case.mix = case.mix.clone().asking(paged::next);
+        // An operation on pages costs several times as much as one on a string.
+        case.operations /= 2;
         // Transactions lock the keys, so a hostile script would often not run.
         case.schedule.retain(|scheduled| !matches!(scheduled.fault, Fault::Script { .. }));
         // Safety must not depend on the delay. The short ones make collections race with writes.
@@ -480,7 +482,7 @@ impl CaseGenerator {
             // A run that is long enough for the real delay, and for collecting a tombstone.
             (case.clients, case.config.tombstone_grace) = (5, SHORT_GRACE);
             case.config.tiny_pages = Some(GARBAGE_DELAY);
-            case.mix = case.mix.clone().think(ms(0)..ms(800));
+            case.mix = case.mix.clone().think(ms(0)..ms(1_600));
             case.schedule.iter_mut().for_each(|scheduled| scheduled.at *= 3);
         }
     }

@@ -116,9 +116,9 @@ fn write(key: &str, fresh: &str, rng: &mut Rng) -> Words {
 /// Draws a client's operation. See [`Asking`](crate::harness::Asking).
 pub(super) fn next(client: u32, number: u64, rng: &mut Rng) -> (Key, Command) {
     let fresh = format!("{client}.{number}");
-    if !(11..=80).contains(&number) && rng.chance(200) {
+    if !(9..=44).contains(&number) && rng.chance(200) {
         let command = match number {
-            6..=10 => Command::Del,
+            5..=8 => Command::Del,
             _ => call(&write(RESTING, &fresh, rng)),
         };
         return (RESTING.into(), command);

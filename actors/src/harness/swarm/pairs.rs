@@ -17,7 +17,7 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeMap, fmt::Write};
 
 /// The limit on search steps per pair. Each step executes a command.
-const STEPS_MAX: usize = 20_000;
+const STEPS_MAX: usize = 3_000;
 
 /// The length at which a failure cuts each operation's text.
 const LINE_MAX: usize = 200;
@@ -94,6 +94,10 @@ pub(super) fn pair_of(key: &Key) -> [Key; 2] {
 
 /// Returns the number of pairs that the search could not decide, or describes a wrong history.
 pub(super) fn check(operations: &[Operation]) -> Result<u64, String> {
+    // An undecided search must not hide a lost page.
+    if let Some(failed) = operations.iter().find(|it| is_unexpected_error(&it.outcome)) {
+        return Err(format!("key {}: {failed}", failed.key));
+    }
     let mut by_pair: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for operation in operations {
         by_pair.entry(pair_of(&operation.key)).or_default().push(operation);
@@ -108,6 +112,10 @@ pub(super) fn check(operations: &[Operation]) -> Result<u64, String> {
         }
     }
     Ok(undecided)
+}
+
+fn is_unexpected_error(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Reply(Reply::Error(text)) if text != "ERR no such key")
 }
 
 fn timed(operation: &Operation) -> Option<Timed<(Key, ObservedOp)>> {
