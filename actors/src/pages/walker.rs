@@ -293,6 +293,17 @@ impl Walker {
         }
     }
 
+    /// Whether the key has pages that are younger than both `chosen` and the own record. A former
+    /// chain member has such pages if the chain has dropped its last write.
+    async fn has_dropped_write(&self, io: &KeyWalk<'_>, chosen: PageStamp) -> Option<bool> {
+        if self.chain_ring.is_none() {
+            return Some(false);
+        }
+        let younger = io.list(PageName { stamp: chosen, number: u64::MAX }).await?;
+        let Some((youngest, _)) = younger.last() else { return Some(false) };
+        Some(self.own(io.key).await?.is_none_or(|own| youngest.stamp > own.stamp.into()))
+    }
+
     /// Returns `None` if the key must be walked again.
     async fn try_collect(&self, key: &Key) -> Option<()> {
         let (headroom_min, added) = (Headroom::Exhausted, Cell::default());
@@ -321,6 +332,11 @@ impl Walker {
         let is_complete = !self.walks.schedule().is_incomplete(key);
         let report = walk::collect_garbage(&io, &roots).await?;
         self.deps.space.note_deleted(report.removed_bytes);
+        if is_complete && self.has_dropped_write(&io, stamp).await? {
+            // The next record is younger than those pages, so the next walk removes them.
+            self.execute(key, Command::Rewrite).await;
+            return None;
+        }
         let is_settled = |own: &Record| {
             own.pages.is_none()
                 || (PageStamp::from(own.stamp) <= stamp && !own.datum.may_have_pages())

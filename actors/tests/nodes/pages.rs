@@ -1,8 +1,8 @@
-//! Pages: the swarm's cases with tiny pages, and a page that is lost at all replicas.
+//! Pages: the swarm's cases with tiny pages, the pages of a dropped write, and a lost page.
 
 use simpledynamo_actors::{
     harness::{
-        Cluster, Config, Failure, Sim, ms,
+        Cluster, Config, Failure, Faults, Sim, ms,
         swarm::{Case, Figures},
     },
     settings::Replication,
@@ -22,41 +22,16 @@ fn paged_cases_take_every_path_and_find_nothing() {
     let cases = (env_number("FROM").unwrap_or(0)..).map(Case::draw).filter(Case::is_paged);
     let (mut stats, mut failures) = (Figures::default(), 0);
     for case in cases.take(env_number("COUNT").unwrap_or(12)) {
-        let began = std::time::Instant::now();
         let outcome = case.run();
         if outcome.verdict.is_err() {
             println!("{case}\n{outcome}");
             failures += 1;
-        }
-        if env_number::<u8>("TIMES").is_some() {
-            println!(
-                "T {:?} {:?} und {} {case}",
-                began.elapsed(),
-                outcome.simulated,
-                outcome.undecided
-            );
         }
         stats.add(&outcome);
     }
     println!("{stats}");
     assert_eq!(failures, 0);
     assert_eq!(stats.pages.len(), 12, "a path was never taken");
-}
-
-#[test]
-fn scratch() {
-    let Some(seed) = env_number::<u64>("ONE") else { return };
-    if let Some(count) = env_number::<usize>("PLAIN") {
-        for case in (seed..).map(Case::draw).filter(|case| !case.is_paged()).take(count) {
-            let outcome = case.run();
-            assert!(outcome.verdict.is_ok(), "{outcome}");
-        }
-        return;
-    }
-    let case = Case::draw(seed).keep_log();
-    println!("{case}\n{:#?}", case.schedule());
-    let outcome = case.run();
-    println!("{}\n{outcome}", outcome.messages.join("\n"));
 }
 
 fn call(t: &mut Sim, node: u32, words: &[&str]) -> Result<Reply, Failure> {
@@ -66,21 +41,44 @@ fn call(t: &mut Sim, node: u32, words: &[&str]) -> Result<Reply, Failure> {
     }
 }
 
+/// Starts a cluster in which `jobs` is a paged list of 30 elements.
+fn with_a_list(replication: Replication) -> Result<Sim, Failure> {
+    let mut t = Config { replication, tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
+    // The nodes must learn that all of them can read pages.
+    t.advance(ms(2_000))?;
+    let push = [&["RPUSH", "jobs"][..], &["an element"; 30]].concat();
+    assert_eq!(call(&mut t, 5554, &push)?, Reply::Int(30));
+    t.until_pages_settle()?;
+    Ok(t)
+}
+
+/// The pages of the dropped write are younger than the key's record, and no client writes again.
+#[test]
+fn a_former_head_removes_the_pages_of_a_dropped_write() -> Result<(), Failure> {
+    let mut t = with_a_list(Replication::Chain)?;
+    let chain = t.holders("jobs")?;
+    let before = t.stored(chain[0], "jobs");
+    t.partition(&chain[..1]);
+    let push = Command::Call(TypedCommand::new(&["RPUSH", "jobs", "dropped"], 0));
+    t.client(chain[0]).ask("jobs", push)?;
+    assert_ne!(t.stored(chain[0], "jobs"), before);
+    // Writes to other keys make the chain replace its head.
+    for number in 0..40 {
+        t.client(chain[1]).incr(&format!("n{number}"))?;
+    }
+    t.heal_and_settle()?;
+    assert_eq!(call(&mut t, 5554, &["LLEN", "jobs"])?, Reply::Int(30));
+    t.until_pages_settle()
+}
+
 #[test]
 fn a_lost_page_fails_only_the_commands_that_need_it() -> Result<(), Failure> {
     for replication in [Replication::Quorum, Replication::Chain] {
-        let mut t = Config { replication, tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
-        // The nodes must learn that all of them can read pages.
-        t.advance(ms(2_000))?;
-        let push = [&["RPUSH", "jobs"][..], &["an element"; 30]].concat();
-        assert_eq!(call(&mut t, 5554, &push)?, Reply::Int(30));
-        t.until_pages_settle()?;
+        let mut t = with_a_list(replication)?;
+        // A page cache would restore the page.
+        t.ids().into_iter().for_each(|node| t.crash(node));
         t.destroy_page("jobs");
-        for node in t.ids() {
-            // The restart empties the page cache.
-            t.restart(node).keep_disk();
-            t.until_serving()?;
-        }
+        t.heal_and_settle()?;
         let learner = t.holders("jobs")?[0];
         t.restart(learner).wipe_disk();
         t.heal_and_settle()?;
