@@ -21,7 +21,7 @@ use simpledynamo_protocol::{
         schedule::WalkKind,
         walk::{self, WalkIo, WalkRoots},
     },
-    record::{Datum, Key, Record, stamp_of},
+    record::{Datum, Key, Record, ballot::Stamp, stamp_of},
     ring::Ring,
 };
 use std::{
@@ -293,6 +293,12 @@ impl Walker {
         }
     }
 
+    /// Removes the key from the store's index. Returns `None` if its record no longer has `stamp`.
+    async fn unlist(&self, key: &Key, stamp: Option<Stamp>) -> Option<()> {
+        self.deps.commit(WritePages::Unlist(key.clone(), stamp)).await?;
+        (stamp_of(self.own(key).await?.as_ref()) == stamp).then_some(())
+    }
+
     /// Whether the key has pages that are younger than both `chosen` and the own record. A former
     /// chain member has such pages if the chain has dropped its last write.
     async fn has_dropped_write(&self, io: &KeyWalk<'_>, chosen: PageStamp) -> Option<bool> {
@@ -313,7 +319,7 @@ impl Walker {
         let chosen = crate::broken::pages::collection_base(chosen, self.own(key)).await?;
         let Some((stamp, datum)) = chosen else {
             if is_current && io.list(PageName::default()).await?.is_empty() {
-                return self.deps.commit(WritePages::Unlist(key.clone(), None)).await;
+                return self.unlist(key, None).await;
             }
             // The key's first write may be on its way. A tombstone supersedes it, or it is chosen.
             self.execute(key, Command::Rewrite).await;
@@ -321,6 +327,8 @@ impl Walker {
         };
         let (roots, read_at) = (WalkRoots::new(stamp, &datum), self.clock.mono());
         let is_paged = datum.may_have_pages();
+        // The end of a reservation does not make a key without roots due again.
+        let is_only_reserved = is_paged && datum.roots().is_empty();
         drop(datum);
         sleep(self.deps.garbage_delay).await;
         while self.walks.schedule().is_pinned(self.clock.mono(), key, read_at) {
@@ -343,9 +351,9 @@ impl Walker {
         };
         if is_complete && !is_paged && !report.has_pages && own.as_ref().is_none_or(is_settled) {
             self.verified.borrow_mut().remove(key);
-            self.deps.commit(WritePages::Unlist(key.clone(), stamp_of(own.as_ref()))).await?;
+            self.unlist(key, stamp_of(own.as_ref())).await?;
         }
         let is_final = is_complete || (is_paged && !report.is_partial);
-        (is_current && is_final && !report.has_draft).then_some(())
+        (is_current && is_final && !report.has_draft && !is_only_reserved).then_some(())
     }
 }
