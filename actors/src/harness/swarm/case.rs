@@ -55,8 +55,8 @@ const CLIENT_FAULTS_STREAM: u64 = 773;
 /// The RNG stream that decides whether a case has tiny pages. With this number, the seeds that were
 /// listed anywhere before pages existed have none.
 const PAGES_STREAM: u64 = 987;
-/// The share of cases with tiny pages, per mille.
-const PAGED_SHARE: u64 = 125;
+/// The share of cases with tiny pages, per mille. Each takes about six times as long as another.
+const PAGED_SHARE: u64 = 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intensity {
