@@ -54,7 +54,10 @@ use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
     chain::{self, Chain},
     message::{News, RpcId, callers},
-    pages::{PageAccess, schedule::WalkSchedule},
+    pages::{
+        PageAccess,
+        schedule::{GARBAGE_DELAY, WalkSchedule},
+    },
     record::Key,
     register::{
         acceptor::{Acceptor, AcceptorState, VoterState},
@@ -69,6 +72,7 @@ use std::{
     ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},
     thread::JoinHandle,
+    time::Duration,
 };
 use tokio::{
     sync::{broadcast, watch},
@@ -77,6 +81,9 @@ use tokio::{
 
 /// The capacity of the notification channels. A lagging subscriber loses the oldest.
 const NOTIFICATIONS_MAX: usize = 16 * 1024;
+
+/// See [`PageDeps::inline_fetches`].
+const INLINE_FETCHES_MAX: usize = 48;
 
 /// Why a node cannot start. `Display` includes advice.
 #[derive(Debug)]
@@ -199,8 +206,8 @@ pub async fn start<N: Net>(
         NodeStore::open_with(&settings.data_dir, &expected, settings.sync_method)?;
     let store: Arc<dyn Store> = Arc::new(store);
     let cache = RecordCache::new(settings.limits.cache_bytes);
-    let parts =
-        OpenedNode { settings, identity, store: Arc::new(CachedStore::new(store, cache)), clock };
+    let store = Arc::new(CachedStore::new(store, cache));
+    let parts = OpenedNode { settings, identity, store, clock, garbage_delay: GARBAGE_DELAY };
     wire(net, parts, ShardMode::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
 }
 
@@ -227,13 +234,15 @@ pub(crate) struct OpenedNode {
     pub(crate) identity: Identity,
     pub(crate) store: Arc<CachedStore<Arc<dyn Store>>>,
     pub(crate) clock: Clock,
+    /// [`GARBAGE_DELAY`], unless a simulation shortens it.
+    pub(crate) garbage_delay: Duration,
 }
 
 /// Starts the actors on an open store. `drive` starts the writer. In a simulation, where shards
 /// have no threads, flow records stay in memory.
 pub(crate) async fn wire<N: Net>(
     net: N,
-    OpenedNode { settings, identity, store, clock }: OpenedNode,
+    OpenedNode { settings, identity, store, clock, garbage_delay }: OpenedNode,
     mode: ShardMode,
     drive: impl FnOnce(Writer, Addr<Replica>) -> io::Result<Option<JoinHandle<()>>>,
 ) -> Result<(NodeHandle, Stopper), StartError> {
@@ -351,7 +360,7 @@ pub(crate) async fn wire<N: Net>(
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
     tasks.spawn_local(notifier.run());
-    tasks.spawn_local(node.walker(store.clone()).run());
+    tasks.spawn_local(node.walker(store.clone(), garbage_delay).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
     let writer = drive(writer, replica.clone())?;
     let recorder = node.recorder.clone();
@@ -446,6 +455,7 @@ impl Node {
                 fetch: self.addresses.pages.clone().recipient(),
                 keep: self.addresses.pages.clone().recipient(),
                 memory_bytes: self.settings.limits.command_bytes(),
+                inline_fetches: INLINE_FETCHES_MAX,
             }),
         }
     }
@@ -480,7 +490,7 @@ impl Node {
         PageService::new(deps, self.first_rpc(callers::PAGES))
     }
 
-    fn walker(&self, store: Arc<dyn Store>) -> Walker {
+    fn walker(&self, store: Arc<dyn Store>, garbage_delay: Duration) -> Walker {
         let deps = WalkDeps {
             store,
             replica: self.addresses.replica.clone(),
@@ -488,6 +498,7 @@ impl Node {
             space: self.full_disks.own().clone(),
             fatal: self.fatal.clone(),
             has_threads: self.has_threads,
+            garbage_delay,
         };
         let chain_ring = self.has_chains().then(|| self.settings.ring.clone());
         let requests = (self.addresses.executors(), self.transactions(Initiator::Recovery));

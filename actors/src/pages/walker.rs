@@ -18,10 +18,10 @@ use simpledynamo_protocol::{
     node::headroom::Headroom,
     pages::{
         PageName, PageStamp,
-        schedule::{GARBAGE_DELAY, WalkKind},
+        schedule::WalkKind,
         walk::{self, WalkIo, WalkRoots},
     },
-    record::{Datum, Key, Record, stamp_of},
+    record::{Datum, Key, Record, ballot::Stamp, stamp_of},
     ring::Ring,
 };
 use std::{
@@ -270,7 +270,7 @@ impl Walker {
 
     async fn collect(&self, key: Key) -> Key {
         if self.try_collect(&key).await.is_none() {
-            sleep(GARBAGE_DELAY / 10).await;
+            sleep(self.deps.garbage_delay / 10).await;
             self.walks.schedule().add_garbage(&key);
         }
         key
@@ -293,14 +293,33 @@ impl Walker {
         }
     }
 
+    /// Removes the key from the store's index. Returns `None` if its record no longer has `stamp`.
+    async fn unlist(&self, key: &Key, stamp: Option<Stamp>) -> Option<()> {
+        self.deps.commit(WritePages::Unlist(key.clone(), stamp)).await?;
+        (stamp_of(self.own(key).await?.as_ref()) == stamp).then_some(())
+    }
+
+    /// Whether the key has pages that are younger than both `chosen` and the own record. A former
+    /// chain member has such pages if the chain has dropped its last write.
+    async fn has_dropped_write(&self, io: &KeyWalk<'_>, chosen: PageStamp) -> Option<bool> {
+        if self.chain_ring.is_none() {
+            return Some(false);
+        }
+        let younger = io.list(PageName { stamp: chosen, number: u64::MAX }).await?;
+        let Some((youngest, _)) = younger.last() else { return Some(false) };
+        Some(self.own(io.key).await?.is_none_or(|own| youngest.stamp > own.stamp.into()))
+    }
+
     /// Returns `None` if the key must be walked again.
     async fn try_collect(&self, key: &Key) -> Option<()> {
         let (headroom_min, added) = (Headroom::Exhausted, Cell::default());
         let io = KeyWalk { deps: &self.deps, key, headroom_min, added };
         let (chosen, is_current) = self.chosen_since_due(key).await?;
+        #[cfg(feature = "broken-rules")]
+        let chosen = crate::broken::pages::collection_base(chosen, self.own(key)).await?;
         let Some((stamp, datum)) = chosen else {
             if is_current && io.list(PageName::default()).await?.is_empty() {
-                return self.deps.commit(WritePages::Unlist(key.clone(), None)).await;
+                return self.unlist(key, None).await;
             }
             // The key's first write may be on its way. A tombstone supersedes it, or it is chosen.
             self.execute(key, Command::Rewrite).await;
@@ -308,10 +327,12 @@ impl Walker {
         };
         let (roots, read_at) = (WalkRoots::new(stamp, &datum), self.clock.mono());
         let is_paged = datum.may_have_pages();
+        // The end of a reservation does not make a key without roots due again.
+        let is_only_reserved = is_paged && datum.roots().is_empty();
         drop(datum);
-        sleep(GARBAGE_DELAY).await;
+        sleep(self.deps.garbage_delay).await;
         while self.walks.schedule().is_pinned(self.clock.mono(), key, read_at) {
-            sleep(GARBAGE_DELAY / 10).await;
+            sleep(self.deps.garbage_delay / 10).await;
         }
         let _permit = self.sweeps.acquire().await.ok()?;
         let own = self.own(key).await?;
@@ -319,15 +340,20 @@ impl Walker {
         let is_complete = !self.walks.schedule().is_incomplete(key);
         let report = walk::collect_garbage(&io, &roots).await?;
         self.deps.space.note_deleted(report.removed_bytes);
+        if is_complete && self.has_dropped_write(&io, stamp).await? {
+            // The next record is younger than those pages, so the next walk removes them.
+            self.execute(key, Command::Rewrite).await;
+            return None;
+        }
         let is_settled = |own: &Record| {
             own.pages.is_none()
                 || (PageStamp::from(own.stamp) <= stamp && !own.datum.may_have_pages())
         };
         if is_complete && !is_paged && !report.has_pages && own.as_ref().is_none_or(is_settled) {
             self.verified.borrow_mut().remove(key);
-            self.deps.commit(WritePages::Unlist(key.clone(), stamp_of(own.as_ref()))).await?;
+            self.unlist(key, stamp_of(own.as_ref())).await?;
         }
         let is_final = is_complete || (is_paged && !report.is_partial);
-        (is_current && is_final && !report.has_draft).then_some(())
+        (is_current && is_final && !report.has_draft && !is_only_reserved).then_some(())
     }
 }
