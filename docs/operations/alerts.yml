@@ -138,6 +138,15 @@ groups:
           summary: "{{ $labels.instance }} has set a damaged store aside"
           description: "Check the disk. Delete store.damaged-N once the cluster is in sync, or see dynamo restore-store."
 
+      - alert: DynamoPagesLost
+        expr: dynamo_pages_lost_total > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has found a large collection whose pages no replica has"
+          description: "The node's log names the key. Delete the key or restore it from a backup. The alert ends when the node restarts."
+
       - alert: DynamoQueueLong
         expr: dynamo_writer_queue_operations > 8192
         for: 30s

@@ -280,7 +280,7 @@ fn print_table(polled: &[PolledNode]) -> io::Result<()> {
     polled.iter().try_for_each(|node| out::line(row(node)))?;
     for node in polled {
         let Some(page) = &node.status else { continue };
-        for what in page.warnings() {
+        for what in page.warnings().chain(&page.page_progress()) {
             out::line(format!("{}: {}", node.id, printable(what)))?;
         }
     }

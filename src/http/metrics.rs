@@ -46,6 +46,7 @@ pub(super) fn render(inputs: &MetricInputs<'_>) -> String {
     entities(&mut out, inputs);
     clients(&mut out, inputs);
     store(&mut out, inputs);
+    pages(&mut out, inputs);
     peers(&mut out, inputs);
     bridge(&mut out, inputs);
     flow(&mut out, inputs);
@@ -184,6 +185,30 @@ fn store(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.counter("dynamo_catchup_repairs_total", help, metrics.repairs.get());
     let help = "Anti-entropy passes started.";
     out.counter("dynamo_catchup_passes_total", help, metrics.passes.get());
+}
+
+fn pages(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let MetricInputs { status, traffic, metrics, .. } = inputs;
+    let pages = &metrics.pages;
+    let help = "Pages read from the store after a miss in the page cache.";
+    out.counter("dynamo_pages_read_total", help, pages.read.get());
+    let help = "Pages received from other nodes, for commands, catch-up and garbage collection.";
+    out.counter("dynamo_pages_fetched_total", help, pages.fetched.get());
+    let help = "Pages that catch-up copied from other replicas.";
+    out.counter("dynamo_pages_copied_total", help, pages.copied.get());
+    let help = "Bytes of the pages that catch-up copied.";
+    out.counter("dynamo_pages_copied_bytes_total", help, pages.copied_bytes.get());
+    let help = "Pages that garbage collection removed.";
+    out.counter("dynamo_pages_removed_total", help, pages.removed.get());
+    let help = "Bytes of the pages that garbage collection removed.";
+    out.counter("dynamo_pages_removed_bytes_total", help, pages.removed_bytes.get());
+    let help = "Pages that catch-up found at no replica.";
+    out.counter("dynamo_pages_lost_total", help, pages.lost.get());
+    let help = "Keys that wait for a walk of their pages, by its kind: copy or collect.";
+    let mut waiting = out.gauges("dynamo_pages_pending_keys", help);
+    waiting.sample(&[("walk", &"copy")], status.incomplete_keys);
+    waiting.sample(&[("walk", &"collect")], traffic.garbage_keys);
+    out.gauge("dynamo_pages_cache_bytes", "Memory of the page cache.", traffic.page_cache_bytes);
 }
 
 fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {

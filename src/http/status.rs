@@ -79,6 +79,12 @@ pub struct StatusPage {
     /// A warning while the node's directory holds a store that was renamed because it was damaged.
     #[serde(default)]
     pub store_damaged: Option<String>,
+    /// Pages of large collections copied from other replicas since the start.
+    #[serde(default)]
+    pub copied_pages: u64,
+    /// Keys of which the node may still lack pages.
+    #[serde(default)]
+    pub incomplete_keys: u64,
     #[serde(default)]
     pub load: Load,
     #[serde(default)]
@@ -120,6 +126,17 @@ impl StatusPage {
         }
     }
 
+    /// Describes the copying of pages, while the node is not in sync and may lack some.
+    #[must_use]
+    pub fn page_progress(&self) -> Option<String> {
+        let StatusPage { copied_pages, incomplete_keys, .. } = self;
+        (!self.level && *incomplete_keys > 0).then(|| {
+            format!(
+                "catching up; pages copied so far: {copied_pages}, keys left: {incomplete_keys}"
+            )
+        })
+    }
+
     pub fn warnings(&self) -> impl Iterator<Item = &String> {
         let one = [
             &self.not_ready,
@@ -154,6 +171,8 @@ impl StatusPage {
             rows: status.rows,
             live: status.live,
             copied: status.copied,
+            copied_pages: status.copied_pages,
+            incomplete_keys: status.incomplete_keys,
             in_flight: status.requests.in_flight,
             coordinators: status.requests.coordinators,
             operations: status.requests.operations,

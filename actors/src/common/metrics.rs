@@ -13,6 +13,7 @@ use simpledynamo_protocol::{
     command::{Command, Reply},
     effect::Effect,
     message::{Message, StoredRecord},
+    pages::walk::GarbageReport,
     ring::NodeId,
     routing::Verdict,
 };
@@ -80,6 +81,20 @@ impl Counter {
 
     pub fn add(&self, more: usize) {
         self.0.fetch_add(more as u64, Ordering::Relaxed);
+    }
+
+    #[must_use]
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Gauge(AtomicU64);
+
+impl Gauge {
+    pub fn set(&self, value: usize) {
+        self.0.store(value as u64, Ordering::Relaxed);
     }
 
     #[must_use]
@@ -193,6 +208,32 @@ impl HistogramSnapshot {
     }
 }
 
+/// The work on the pages of large collections.
+#[derive(Debug, Default)]
+pub struct PageMetrics {
+    /// Pages that were read from the store after a cache miss.
+    pub read: Counter,
+    /// Pages received from other nodes, for commands and for walks.
+    pub fetched: Counter,
+    /// Pages that catch-up has stored.
+    pub copied: Counter,
+    pub copied_bytes: Counter,
+    /// Pages that garbage collection has removed.
+    pub removed: Counter,
+    pub removed_bytes: Counter,
+    /// Pages that catch-up has found at no replica.
+    pub lost: Counter,
+    /// Keys whose garbage collection has begun. Most of them wait for its delay.
+    pub collecting: Gauge,
+}
+
+impl PageMetrics {
+    pub fn count_garbage(&self, report: &GarbageReport) {
+        self.removed.0.fetch_add(report.removed, Ordering::Relaxed);
+        self.removed_bytes.0.fetch_add(report.removed_bytes, Ordering::Relaxed);
+    }
+}
+
 /// One node's metrics. Statistics that actors keep themselves are not duplicated here.
 #[derive(Debug, Default)]
 pub struct Metrics {
@@ -203,6 +244,7 @@ pub struct Metrics {
     /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
     pub passes: Counter,
+    pub pages: PageMetrics,
     pub commit_operations: Histogram,
     /// Microseconds per commit.
     pub commit_time: Histogram,

@@ -22,14 +22,15 @@ use availability::PollTimes;
 
 use crate::{
     bridge::{BridgeHandle, PeerIdentity},
-    common::{peer_status::STATUS_INTERVAL, shards::Shards},
+    common::{metrics::Metrics, peer_status::STATUS_INTERVAL, shards::Shards},
     flow::Cause,
     messages::{
         AskRequestStats, AskStatus, AskTable, AskTraffic, Broadcast, EnterPhase, Forget, FromNode,
         Liveness, LivenessChanged, Member, PeerConnected, Phase, Progress, Reconnected,
         RequestStats, Resend, Restarted, RoleChange, StartPass, Status, Table, Traffic,
     },
-    replica::{Replica, Shared, anti_entropy::AntiEntropy},
+    pages::PageCache,
+    replica::{PendingWalks, Replica, Shared, anti_entropy::AntiEntropy},
     router::Router,
     settings::Settings,
     storage::{Identity, fatal::Fatal, space::DiskSpace},
@@ -62,6 +63,9 @@ pub struct MembershipDeps {
     /// The writer's published state.
     pub shared: Arc<Shared>,
     pub space: Arc<DiskSpace>,
+    pub pages: Arc<PageCache>,
+    pub walks: PendingWalks,
+    pub metrics: Arc<Metrics>,
 }
 
 pub struct Membership {
@@ -397,6 +401,8 @@ impl Handler<AskStatus> for Membership {
             in_sync: self.is_in_sync(&unserved),
             caught_up: self.progress.caught_up,
             copied: self.progress.copied,
+            copied_pages: self.deps.metrics.pages.copied.get(),
+            incomplete_keys: self.deps.walks.schedule().backlog().0 as u64,
             dropped: self.deps.bridge.counters().dropped(),
             commits: shared.commits.load(Ordering::Relaxed),
             committed: shared.committed.load(Ordering::Relaxed),
@@ -428,7 +434,7 @@ impl Handler<AskTraffic> for Membership {
     type Result = MessageResult<AskTraffic>;
 
     fn handle(&mut self, _: AskTraffic, _: &mut Context<Self>) -> Self::Result {
-        let MembershipDeps { bridge, shared, space, .. } = &self.deps;
+        let MembershipDeps { bridge, shared, space, pages, walks, metrics, .. } = &self.deps;
         MessageResult(Traffic {
             counters: bridge.counters(),
             links: bridge.links(),
@@ -437,6 +443,8 @@ impl Handler<AskTraffic> for Membership {
             queued_bytes: shared.waiting.load(Ordering::Relaxed) as u64,
             disk_bytes: shared.disk_bytes.load(Ordering::Relaxed),
             disk: space.measure(),
+            page_cache_bytes: pages.bytes(),
+            garbage_keys: walks.schedule().backlog().1 as u64 + metrics.pages.collecting.get(),
         })
     }
 }

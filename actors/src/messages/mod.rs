@@ -269,6 +269,10 @@ pub struct Status {
     pub caught_up: bool,
     /// Records copied since the start.
     pub copied: u64,
+    /// Pages of large collections copied since the start.
+    pub copied_pages: u64,
+    /// Keys of which the node may still lack pages.
+    pub incomplete_keys: u64,
     /// Statistics of client operations.
     pub requests: RequestStats,
     /// Messages to peers that were dropped before they were written.
@@ -341,6 +345,10 @@ pub struct Traffic {
     pub queued_bytes: u64,
     /// The store's size on disk.
     pub disk_bytes: u64,
+    /// The memory of the page cache.
+    pub page_cache_bytes: u64,
+    /// Keys that wait for the garbage collection of their pages.
+    pub garbage_keys: u64,
     /// How full the disk is.
     pub disk: DiskStatus,
 }

@@ -270,14 +270,14 @@ pub(crate) async fn wire<N: Net>(
     indexed.inspect_err(mark_damage)?;
     let walks = PendingWalks::new(WalkSchedule::new(settings.paging, has_pages));
     let (peers, cache) = (PeerStatuses::default(), (settings.limits.cache_bytes / 2, incarnation));
-    let pages =
-        PageCache::new(store.inner().clone(), cache, settings.paging, peers.clone(), fatal.clone());
+    let metrics = Arc::new(Metrics::of(settings.entities));
+    let (rows, paging) = (store.inner().clone(), settings.paging);
+    let pages = PageCache::new(rows, cache, paging, peers.clone(), fatal.clone(), metrics.clone());
     let pages = Arc::new(pages);
     let (stored, access) =
         ((persisted, &chain_state), (PageAccess::new(pages.clone()), walks.clone()));
     let protocol = protocol(&settings, incarnation, stored, voter_state, access, &clock);
     let ring = settings.ring.clone();
-    let metrics = Arc::new(Metrics::of(settings.entities));
     let due = TimerIndex::default();
     let watched = WatchedKeys::default();
     let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
@@ -474,6 +474,7 @@ impl Node {
             bridge,
             cache,
             walks,
+            metrics: self.metrics.clone(),
             has_threads: self.has_threads,
         };
         PageService::new(deps, self.first_rpc(callers::PAGES))
@@ -486,6 +487,7 @@ impl Node {
             fetch: self.addresses.pages.clone().recipient(),
             space: self.full_disks.own().clone(),
             fatal: self.fatal.clone(),
+            metrics: self.metrics.clone(),
             has_threads: self.has_threads,
         };
         let chain_ring = self.has_chains().then(|| self.settings.ring.clone());
@@ -553,7 +555,19 @@ impl Node {
         let Addresses { shards, replica, anti_entropy, .. } = self.addresses.clone();
         let routers = shards.map(|shard| shard.router.clone());
         let (bridge, space) = (self.bridge.clone(), self.full_disks.own().clone());
-        let deps = MembershipDeps { routers, replica, anti_entropy, bridge, shared, space };
+        let (pages, walks, metrics) =
+            (self.pages.clone(), self.walks.clone(), self.metrics.clone());
+        let deps = MembershipDeps {
+            routers,
+            replica,
+            anti_entropy,
+            bridge,
+            shared,
+            space,
+            pages,
+            walks,
+            metrics,
+        };
         let (clock, rpc) = (self.clock.clone(), self.first_rpc(callers::PEER_STATUS));
         let exchange = StatusExchange::new(&self.settings, clock, rpc, self.peers.clone());
         Membership::new(self.settings.clone(), identity, deps, self.fatal.clone(), exchange)

@@ -3,7 +3,7 @@
 //! A name identifies one immutable page, so an entry is never out of date.
 
 use crate::{
-    common::peer_status::PeerStatuses,
+    common::{metrics::Metrics, peer_status::PeerStatuses},
     storage::{Store, fatal::Fatal},
 };
 use foldhash::quality::FixedState;
@@ -51,6 +51,7 @@ pub struct PageCache {
     paging: &'static Paging,
     peers: PeerStatuses,
     fatal: Fatal,
+    metrics: Arc<Metrics>,
 }
 
 impl PageCache {
@@ -62,6 +63,7 @@ impl PageCache {
         paging: &'static Paging,
         peers: PeerStatuses,
         fatal: Fatal,
+        metrics: Arc<Metrics>,
     ) -> PageCache {
         let (items, bytes) = (bytes / DECODED_BYTES_MAX, bytes as u64);
         let mut options = OptionsBuilder::new();
@@ -72,7 +74,12 @@ impl PageCache {
             // Unreachable: only contradictory options fail.
             Err(_) => Cache::with(items, bytes, PageWeight, hasher, lifecycle),
         };
-        PageCache { cache, store, paging, peers, fatal }
+        PageCache { cache, store, paging, peers, fatal, metrics }
+    }
+
+    /// The approximate memory of the cached pages.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.cache.weight()
     }
 
     /// Empties the cache. After all replicas of a chain have lost their data, names may repeat.
@@ -88,7 +95,8 @@ impl PageCache {
 
     /// A failure of the store stops the node.
     fn stored(&self, key: &Key, name: PageName) -> Option<Value> {
-        self.store.page(key, name).map_err(|error| self.fatal.store(&error)).ok()?
+        let page = self.store.page(key, name).map_err(|error| self.fatal.store(&error)).ok()?;
+        page.inspect(|_| self.metrics.pages.read.increment())
     }
 
     fn insert(&self, key: &Key, name: PageName, bytes: Value) -> Arc<CachedPage> {

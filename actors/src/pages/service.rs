@@ -5,7 +5,7 @@
 use super::PageCache;
 use crate::{
     bridge::BridgeSender,
-    common::clock::Clock,
+    common::{clock::Clock, metrics::Metrics},
     flow::Cause,
     messages::{FetchPages, FromNode, KeepPages},
     replica::PendingWalks,
@@ -49,6 +49,7 @@ pub struct PageServiceDeps {
     pub bridge: BridgeSender,
     pub cache: Arc<PageCache>,
     pub walks: PendingWalks,
+    pub metrics: Arc<Metrics>,
     /// Whether large requests are answered on a blocking thread. A simulation has no threads.
     pub has_threads: bool,
 }
@@ -88,6 +89,7 @@ impl PageFetcher {
             let wait = *request_timeout * (1 << (timeouts / 2).min(4));
             match self.ask(peer, &key, (&names, prefetch), wait).await {
                 Some(Pages { pages, .. }) if !pages.is_empty() => {
+                    self.deps.metrics.pages.fetched.add(pages.len());
                     return Some(FetchedPages { pages, absent: Vec::new() });
                 }
                 Some(Pages { absent, .. }) => names = absent,

@@ -1,6 +1,7 @@
 //! One walk's access to the local store, the writer and the other replicas.
 
 use crate::{
+    common::metrics::Metrics,
     messages::{FetchPages, WritePages},
     replica::Replica,
     storage::{Store, StoreError, fatal::Fatal, space::DiskSpace},
@@ -26,6 +27,7 @@ pub(crate) struct WalkDeps {
     pub(crate) fetch: Recipient<FetchPages>,
     pub(crate) space: Arc<DiskSpace>,
     pub(crate) fatal: Fatal,
+    pub(crate) metrics: Arc<Metrics>,
     /// Whether reads of the store run on a blocking thread. A simulation has no threads.
     pub(crate) has_threads: bool,
 }
@@ -104,7 +106,10 @@ impl WalkIo for KeyWalk<'_> {
             return None;
         }
         if let PageWrite::Add(pages) = &write {
-            self.added.update(|sum| sum + pages.iter().map(|(_, page)| page.len()).sum::<usize>());
+            let bytes: usize = pages.iter().map(|(_, page)| page.len()).sum();
+            self.added.update(|sum| sum + bytes);
+            self.deps.metrics.pages.copied.add(pages.len());
+            self.deps.metrics.pages.copied_bytes.add(bytes);
         }
         self.deps.commit(WritePages::Write(self.key.clone(), write)).await
     }

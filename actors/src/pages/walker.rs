@@ -124,6 +124,7 @@ impl Walker {
                     collections.push(self.collect(key));
                 }
             }
+            self.deps.metrics.pages.collecting.set(collecting.len());
             tokio::select! {
                 biased;
                 Some(key) = copies.next() => drop(copying.remove(&key)),
@@ -242,6 +243,7 @@ impl Walker {
             }
             if !absent.is_empty() {
                 let lost = absent.len();
+                self.deps.metrics.pages.lost.add(lost);
                 self.losses.warn(|| format!("pages of key {key} lost at all its replicas: {lost}"));
             } else if roots.reservation.is_none() && !roots.links.is_empty() {
                 let mut verified = self.verified.borrow_mut();
@@ -319,6 +321,7 @@ impl Walker {
         let is_complete = !self.walks.schedule().is_incomplete(key);
         let report = walk::collect_garbage(&io, &roots).await?;
         self.deps.space.note_deleted(report.removed_bytes);
+        self.deps.metrics.pages.count_garbage(&report);
         let is_settled = |own: &Record| {
             own.pages.is_none()
                 || (PageStamp::from(own.stamp) <= stamp && !own.datum.may_have_pages())

@@ -75,6 +75,7 @@ pub struct AntiEntropyDeps {
 #[derive(Default)]
 struct AntiEntropyLogs {
     progress: LogLimiter,
+    pages: LogLimiter,
     in_sync: LogLimiter,
     stalled: LogLimiter,
     learning: LogLimiter,
@@ -106,6 +107,8 @@ pub struct AntiEntropy {
     last_tick: Time,
     last_pass: Time,
     last_report: Time,
+    /// When the copied pages were last counted, and their number.
+    pages_counted: (Time, u64),
     steps: Vec<catchup::Step>,
     /// A pass that has copied all records, and waits for their pages.
     finished: Option<FinishedPass>,
@@ -139,6 +142,7 @@ impl AntiEntropy {
             last_tick: now,
             last_pass: now,
             last_report: now,
+            pages_counted: (now, 0),
             steps: Vec::new(),
             finished: None,
             logs: AntiEntropyLogs::default(),
@@ -229,6 +233,26 @@ impl AntiEntropy {
         }
     }
 
+    /// Logs the progress of the walker, which may need minutes for one key. It also runs with
+    /// chains.
+    fn log_page_progress(&mut self, now: Time) {
+        let (counted_at, before) = self.pages_counted;
+        if now.since(counted_at) < REPORT_EVERY {
+            return;
+        }
+        let metrics = &self.deps.metrics.pages;
+        let (pages, mebibytes) = (metrics.copied.get(), metrics.copied_bytes.get() >> 20);
+        let (keys, _) = self.deps.walks.schedule().backlog();
+        self.pages_counted = (now, pages);
+        if pages > before && keys > 0 {
+            self.logs.pages.info(|| {
+                format!(
+                    "catching up; pages copied so far: {pages} ({mebibytes} MiB), keys left: {keys}"
+                )
+            });
+        }
+    }
+
     fn pass_finished(&mut self, copied: u64, repaired: u64) {
         if !self.caught_up || copied > 0 || repaired > 0 {
             self.logs.in_sync.info(|| {
@@ -275,6 +299,7 @@ impl AntiEntropy {
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
         self.check_disk();
+        self.log_page_progress(now.mono);
         if !self.entered {
             return;
         }

@@ -24,7 +24,8 @@ function lag(node) {
   if (!node.status) return "–";
   const answer = `answers in ${micros(node.took)}`;
   if (node.status.learner_blocked) return `waiting, ${answer}`;
-  return node.status.level ? `in sync, ${answer}` : `copying, ${number(node.status.copied)} so far, ${answer}`;
+  const pages = node.status.copied_pages ? ` and ${number(node.status.copied_pages)} pages` : "";
+  return node.status.level ? `in sync, ${answer}` : `copying, ${number(node.status.copied)} records${pages} so far, ${answer}`;
 }
 
 /** What the store takes, and what is free beside it. */

@@ -295,6 +295,8 @@ async fn own_status(shared: &Shared) -> Result<Frame, Failure> {
         ("dropped", status.dropped),
         ("commits", status.commits),
         ("committed", status.committed),
+        ("copied_pages", status.copied_pages),
+        ("incomplete_keys", status.incomplete_keys),
     ];
     let texts = [
         ("node", Frame::Int(shared.settings.me.0.into())),

@@ -60,6 +60,7 @@ tests:
       - { series: 'dynamo_disk_full{instance="b"}', values: '1x200' }
       - { series: 'dynamo_disk_full{instance="c"}', values: '1x200' }
       - { series: 'dynamo_damaged_stores{instance="c"}', values: '1x200' }
+      - { series: 'dynamo_pages_lost_total{instance="c"}', values: '1x200' }
       - { series: 'dynamo_writer_queue_operations{instance="a"}', values: '9000x200' }
       - { series: 'dynamo_bridge_dropped_messages_total{reason="full", instance="a"}', values: '0+1x200' }
       - { series: 'dynamo_client_rejections_total{instance="a"}', values: '0+1x200' }
@@ -81,6 +82,7 @@ tests:
           - { labels: '{alertname="DynamoDiskFull"}', value: 1 }
           - { labels: '{alertname="DynamoTwoDisksFull"}', value: 1 }
           - { labels: '{alertname="DynamoStoreDamaged"}', value: 1 }
+          - { labels: '{alertname="DynamoPagesLost"}', value: 1 }
           - { labels: '{alertname="DynamoQueueLong"}', value: 1 }
           - { labels: '{alertname="DynamoMessagesDropped"}', value: 1 }
           - { labels: '{alertname="DynamoClocksDiffer"}', value: 1 }
@@ -93,6 +95,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="DynamoTwoNodesDown"}', value: 1 }
           - { labels: '{alertname="DynamoTwoDisksFull"}', value: 1 }
+          - { labels: '{alertname="DynamoPagesLost"}', value: 1 }
           - { labels: '{alertname="DynamoRequestsFail"}', value: 1 }
 
   - name: requests that failed in one moment wake nobody
