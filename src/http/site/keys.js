@@ -16,18 +16,22 @@ function facts(pairs) {
 function stored(record) {
   if (!record) return [el("p", {}, "no record")];
   const bytes = bytesOf(record.value);
-  const cut = bytes.length < record.bytes ? `, the first ${number(bytes.length)} shown` : "";
+  const cut = record.paged ? ", in pages" : bytes.length < record.bytes ? `, the first ${number(bytes.length)} shown` : "";
   const pairs = [
     ["Version", number(record.version)],
     ["Ballot", record.ballot],
     ["Expires", record.expires_at === null ? "never" : new Date(record.expires_at).toISOString()],
     ["Size", record.deleted ? "–" : `${size(record.bytes)}${cut}`],
   ];
+  // Older nodes report neither the type nor the elements.
+  if (record.type && !record.deleted) pairs.push(["Type", record.type]);
+  if (Number.isInteger(record.elements)) pairs.push(["Elements", number(record.elements)]);
   if (record.entity) {
     const { letters, timers } = record.entity;
     pairs.push(["Outbox", letters ? `${number(letters)} pending` : "none"], ["Timers", timers ? `${number(timers)} pending` : "none"]);
   }
   if (record.deleted) return [facts(pairs), el("p", {}, "deleted (tombstone)")];
+  if (record.paged) return [facts(pairs)];
   // A node that knows the actor's type says what its state is.
   const value = record.entity?.state ?? shown(bytes);
   return [facts(pairs), el("pre", { tabindex: "0", "aria-label": "Value" }, value)];

@@ -19,10 +19,17 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_actors::messages::LocalGet;
 use simpledynamo_data::{
     entity::{EntitySummary, EntityTypes},
-    value::database::{Database, PREFIX_BYTES},
+    types::{
+        Hash, KeyData, List, Set, SortedSet, Stream,
+        tree::{Pager, Paging},
+    },
+    value::{
+        CollectionType,
+        database::{Database, PREFIX_BYTES},
+    },
 };
 use simpledynamo_protocol::{
-    record::{Key, Record},
+    record::{Datum, Key, Record},
     ring::{NodeId, Position},
 };
 use std::{fmt::Write, time::Duration};
@@ -64,10 +71,18 @@ struct RecordView {
     deleted: bool,
     /// Unix milliseconds.
     expires_at: Option<u64>,
-    /// The value's length.
+    /// The value's size, with all its pages.
     bytes: usize,
-    /// The start of the value, in hex.
+    /// The start of the value, in hex. Empty for a paged collection.
     value: String,
+    /// The name that `TYPE` returns. Older nodes omit it, and the next two fields.
+    #[serde(default, rename = "type")]
+    kind: Option<String>,
+    /// Set if the value is a collection.
+    #[serde(default)]
+    elements: Option<usize>,
+    #[serde(default)]
+    paged: bool,
     /// Set if the value is an entity. Older nodes omit it.
     #[serde(default)]
     entity: Option<EntityView>,
@@ -84,18 +99,42 @@ struct EntityView {
 
 impl RecordView {
     fn new(key: &[u8], record: &Record, entities: EntityTypes) -> RecordView {
-        let value = record.datum.value().map(|value| &**value).unwrap_or_default();
+        let paged = record.datum.root().is_some();
+        let value = record.datum.value().filter(|_| !paged);
+        let value = value.map(|value| &**value).unwrap_or_default();
         let expires_at = record.datum.expires_at();
         RecordView {
             version: record.stamp.version,
             ballot: record.stamp.ballot.to_string(),
             deleted: record.datum.value().is_none(),
             expires_at,
-            bytes: value.len(),
+            bytes: record.datum.stored_bytes(),
             value: to_hex(value.get(..SHOWN_BYTES_MAX).unwrap_or(value)),
+            kind: Some(record.datum.kind_name().to_owned()),
+            elements: elements(&record.datum),
+            paged,
             entity: entities.show(key, &record.datum).map(EntityView::from),
         }
     }
+}
+
+/// Counts the stored elements of a collection, without reading a page.
+fn elements(datum: &Datum) -> Option<usize> {
+    let mut data = match datum.committed().clone() {
+        Datum::Packed { kind, value, .. } => KeyData::Packed(kind, value),
+        Datum::Paged { kind, root, .. } => {
+            KeyData::Paged(kind, root, Pager::detached(Paging::DEFAULT))
+        }
+        Datum::Live { .. } | Datum::Tombstone { .. } | Datum::Locked(_) => return None,
+    };
+    Some(match data.kind()? {
+        CollectionType::List => data.collection::<List>()?.len(),
+        CollectionType::Set => data.collection::<Set>()?.len(),
+        CollectionType::SortedSet => data.collection::<SortedSet>()?.len(),
+        CollectionType::Hash => data.collection::<Hash>()?.len(),
+        CollectionType::Stream => data.collection::<Stream>()?.len(),
+        CollectionType::Entity => return None,
+    })
 }
 
 impl From<EntitySummary> for EntityView {
@@ -224,7 +263,7 @@ fn from_hex(hex: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
     use simpledynamo_actors::entity::{Cx, Entity, Handle};
-    use simpledynamo_data::types::{KeyData, StoredEntity};
+    use simpledynamo_data::types::StoredEntity;
     use simpledynamo_protocol::record::{ballot::Stamp, dedup::DedupTable};
     use std::rc::Rc;
 

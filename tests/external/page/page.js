@@ -138,6 +138,13 @@ async function keys(page) {
     assert((await page.$eval("#found", (found) => found.textContent)).includes("All of its nodes hold the same version"), "no agreement");
     await page.waitForSelector("#ring .key-mark");
   });
+  await check("a paged collection shows its type, elements and size", async () => {
+    redis("eval", "for i = 1, 2048 do redis.call('rpush', KEYS[1], ('x'):rep(1000)) end", "1", "queue");
+    await find(page, "queue");
+    const cards = await page.$$eval("#found .card", (cards) => cards.map((card) => card.textContent));
+    assert(cards.some((text) => text.includes("2.0 MiB, in pagesTypelistElements2,048")), JSON.stringify(cards));
+    assert((await page.$("#found pre")) === null, "the root is shown as the value");
+  });
   await check("a hostile key and value are text", async () => {
     redis("set", HOSTILE, `${HOSTILE}</pre><script>document.title='owned'</script>`);
     await find(page, HOSTILE);
