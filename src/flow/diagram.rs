@@ -10,7 +10,7 @@ use super::{
     trace_index::RequestTrace,
 };
 use serde::Serialize;
-use simpledynamo_actors::flow::{Event, RecordId};
+use simpledynamo_actors::flow::{Event, RecordId, STANDALONE};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -133,7 +133,13 @@ impl<'a> Drawing<'a> {
             Event::Reply => {
                 self.diagram.took = Some(line.handling);
                 self.diagram.outcome.clone_from(&line.reason);
-                self.client(line, false, line.reason.clone());
+                let answer = line.cause.and_then(|cause| self.sent.get(&cause));
+                if answer.is_some_and(|answer| answer.reason == STANDALONE) {
+                    // The client gets its reply only after the transaction's own requests.
+                    self.note(line, "continues as a transaction".to_owned(), false);
+                } else {
+                    self.client(line, false, line.reason.clone());
+                }
             }
             Event::Send if line.is_local() => self.local(line),
             Event::Send => self.sending(line),

@@ -1,7 +1,25 @@
 //! Message summaries: copies a message's type, key, ballot and request id into a flow record.
 
 use super::packed::Draft;
-use simpledynamo_protocol::{message::Message, ring::NodeId};
+use simpledynamo_protocol::{
+    command::{Reply, TxnReply},
+    message::{Message, Outcome},
+    ring::NodeId,
+};
+
+/// The reason in the record of an `Answer` that leaves the command to a transaction.
+pub const STANDALONE: &str = "standalone";
+
+fn outcome_name(outcome: &Outcome) -> &'static str {
+    match outcome {
+        Outcome::Done { reply: Reply::Txn(reply), .. }
+            if matches!(**reply, TxnReply::Standalone) =>
+        {
+            STANDALONE
+        }
+        other => other.name(),
+    }
+}
 
 impl Draft<'_> {
     pub(super) fn describe(&mut self, from: NodeId, to: NodeId, message: &Message) {
@@ -18,7 +36,7 @@ impl Draft<'_> {
             Message::Answer(m) => {
                 self.named(message);
                 self.request(m.op, m.attempt);
-                self.reason(m.outcome.name());
+                self.reason(outcome_name(&m.outcome));
             }
             Message::Prepare(m) => {
                 self.named(message);
@@ -96,6 +114,8 @@ impl Draft<'_> {
                 self.key(&m.key);
                 self.request(m.op, 0);
             }
+            Message::AskPages(m) => self.key(&m.key),
+            Message::PinPages(m) => self.key(&m.key),
             _ => {}
         }
     }

@@ -36,6 +36,7 @@ mod ring_buffer;
 mod trace;
 mod write_queue;
 
+pub use describe::STANDALONE;
 pub use intern::RecordRef;
 pub use json::VERSION;
 pub use message_log::LOG_TARGET;
