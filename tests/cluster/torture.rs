@@ -180,6 +180,7 @@ fn torture(replication: &str, workers: &str) {
         "pipelined commands refused with LOADING",
         "clients that vanished in BLPOP",
         "hostile scripts rejected",
+        "large lists renamed",
     ] {
         assert!(out.contains(event), "no {event}:\n{out}");
     }

@@ -1,4 +1,5 @@
-//! Counts and violations of the misbehaving clients: `startup`, `waiters` and `scripts`.
+//! Counts and violations of the clients outside the history: `startup`, `waiters`, `scripts` and
+//! `drafts`.
 
 use super::super::out;
 use std::{cell::RefCell, collections::BTreeMap, io};

@@ -10,6 +10,7 @@ use super::{
     bank::classify_last,
     expected_errors::{FaultMark, LATE_REPLY},
     faults::FAULT_DURATION,
+    large,
     slices::key,
 };
 use crate::processes::codec::{classify, to_args};
@@ -51,6 +52,7 @@ impl LoadClient {
             let index = usize::try_from(self.rng.below(self.shared.keys as u64)).unwrap_or(0);
             let (key, counts) = key(slice, index);
             let command = self.asker.command(&key, counts, &mix, &mut self.rng);
+            let command = large::adapt(index, command);
             let operation = match self.lost(&key, &command) {
                 Some(lost) => lost,
                 None => self.execute(key, command).await,

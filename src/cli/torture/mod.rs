@@ -11,10 +11,12 @@
 //! Clocks are not disturbed.
 
 mod bank;
+mod drafts;
 mod events;
 mod expected_errors;
 mod faults;
 mod full_disk;
+mod large;
 mod load;
 mod scripts;
 mod slices;
@@ -351,6 +353,7 @@ async fn session(
     let mut others = bank::begin(shared);
     let client =
         |number| LoadClient::new(shared.clients + 1 + bank::CLIENTS + number, shared.clone());
+    others.push(spawn_local(drafts::run(client(3))));
     if shared.kinds.contains(&FaultKind::Vanish) {
         others.push(spawn_local(waiters::run(client(0), client(1))));
     }

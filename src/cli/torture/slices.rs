@@ -99,6 +99,9 @@ impl Slices {
     }
 }
 
+/// This many consecutive keys include one collection of each type.
+pub(super) const GROUP_KEYS: usize = 5 * LETTERS.len();
+
 /// Returns key `index` of a slice, and whether it is a counter. Every fifth key is a collection.
 pub(super) fn key(slice: u32, index: usize) -> (Key, bool) {
     let collection = LETTERS.get(index / 5 % LETTERS.len()).filter(|_| index % 5 == 4);

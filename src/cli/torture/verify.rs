@@ -5,7 +5,7 @@
 //! another thread while the clients continue.
 
 use super::{
-    TortureState,
+    TortureState, large,
     load::LoadClient,
     slices::{Slice, key},
 };
@@ -99,7 +99,7 @@ async fn final_reads(
                 break;
             }
             let (key, _) = key(slice.number, index);
-            let read = collections::whole(&key).unwrap_or(Command::Get);
+            let read = large::adapt(index, collections::whole(&key).unwrap_or(Command::Get));
             let operation = reader.execute(key, read).await;
             shared.slices.borrow_mut().write_record(&operation)?;
             answered = matches!(operation.outcome, Outcome::Reply(_));
