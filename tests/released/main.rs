@@ -2,7 +2,8 @@
 //! released commit.
 //!
 //! Data format 1 is that of 2b1d859. Format 2 (dcd9321) adds collections and transaction intents.
-//! Format 3 (ce54385) adds the commit log.
+//! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
+//! of hash fields.
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and five data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -106,6 +107,18 @@ const NIL: Reply = Reply::Value(None);
 enum Reply {
     Line(String),
     Value(Option<Vec<u8>>),
+    Array(Vec<Reply>),
+}
+
+impl Reply {
+    /// The lines and values of the reply, in order.
+    fn flatten(self) -> Vec<String> {
+        match self {
+            Reply::Line(line) => vec![line],
+            Reply::Value(value) => vec![String::from_utf8(value.unwrap_or_default()).unwrap()],
+            Reply::Array(parts) => parts.into_iter().flat_map(Reply::flatten).collect(),
+        }
+    }
 }
 
 struct Client(BufReader<TcpStream>);
@@ -123,9 +136,21 @@ impl Client {
             request.extend(b"\r\n");
         }
         self.0.get_mut().write_all(&request).unwrap();
+        self.receive()
+    }
+
+    /// Sends space-separated arguments, and flattens the reply.
+    fn ask(&mut self, command: &str) -> Vec<String> {
+        self.call(&Vec::from_iter(command.split(' ').map(str::as_bytes))).flatten()
+    }
+
+    fn receive(&mut self) -> Reply {
         let mut line = String::new();
         self.0.read_line(&mut line).unwrap();
         let line = line.trim_end();
+        if let Some(Ok(count)) = line.strip_prefix('*').map(str::parse::<usize>) {
+            return Reply::Array((0..count).map(|_| self.receive()).collect());
+        }
         match line.strip_prefix('$') {
             None => Reply::Line(line.to_owned()),
             Some("-1") => NIL,
@@ -193,13 +218,6 @@ fn check_data_of_dcd9321(archive: &str) {
     let mut nodes: Vec<_> =
         cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     for n in 0..100 {
-        let mut call = |arguments: &str| {
-            let arguments: Vec<&[u8]> = arguments.split(' ').map(str::as_bytes).collect();
-            match nodes[n % 5].call(&arguments) {
-                Reply::Line(line) => line,
-                Reply::Value(value) => String::from_utf8(value.unwrap_or_default()).unwrap(),
-            }
-        };
         let count = |holds: bool| format!(":{}", u8::from(holds));
         let (gone, renamed) = (n % 7 == 0, n % 5 == 0);
         let square = if gone { String::new() } else { (n * n).to_string() };
@@ -219,7 +237,7 @@ fn check_data_of_dcd9321(archive: &str) {
             (format!("XLEN stream:{n}"), ":2".to_owned()),
             (format!("XACK stream:{n} g 1-1 2-1"), ":1".to_owned()),
         ] {
-            assert_eq!(call(&arguments), expected, "{arguments}");
+            assert_eq!(nodes[n % 5].ask(&arguments), [expected], "{arguments}");
         }
     }
     assert_eq!(nodes[0].call(&[b"DBSIZE"]), Reply::Line(":665".to_owned()));
@@ -265,4 +283,64 @@ fn quorums_of_ce54385_keep_their_data() {
 #[test]
 fn chains_of_ce54385_keep_their_data() {
     check_data_of_ce54385("ce54385/chain.tar.gz");
+}
+
+/// Checks every element of the paged collections of a cluster whose nodes were all killed.
+///
+/// Elements 0 to 599 and the renamed list had reached the storage engines. Elements 600 to 619, the
+/// removal of the first 10, and the copy of the renamed list were only in the commit logs. The
+/// pages of the renamed list and of its copy were written as drafts.
+fn check_data_of_295c796(archive: &str) {
+    const FAR: usize = 4_102_444_800_000;
+    let cluster = Cluster::start(archive);
+    let mut nodes: Vec<_> =
+        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+    let element = |n: usize| format!("element-{n:03}-{}", "x".repeat(n % 40));
+    let each = |parts: &dyn Fn(usize) -> Vec<String>| Vec::from_iter((10..620).flat_map(parts));
+    let sorted = |reply: Vec<String>, width: usize| {
+        let mut elements = Vec::from_iter(reply.chunks(width));
+        elements.sort();
+        elements.concat()
+    };
+    let elements = each(&|n| vec![element(n)]);
+    let pairs = each(&|n| vec![element(n), n.to_string()]);
+    let entries = each(&|n| vec![format!("1-{n}"), "f".to_owned(), element(n)]);
+    let expiries =
+        each(&|n| vec![if n.is_multiple_of(3) { format!(":{}", FAR + n) } else { ":-1".into() }]);
+    let large = Vec::from_iter((0..150).map(|n| format!("{n}{}", "x".repeat(4_000))));
+    for node in &mut nodes {
+        assert_eq!(node.ask("LRANGE list 0 -1"), elements);
+        assert_eq!(sorted(node.ask("SMEMBERS set"), 1), elements);
+        assert_eq!(node.ask("ZRANGE zset 0 -1 WITHSCORES"), pairs);
+        assert_eq!(node.ask(&format!("ZSCORE zset {}", element(77))), ["77"]);
+        assert_eq!(sorted(node.ask("HGETALL hash"), 2), pairs);
+        assert_eq!(sorted(node.ask("HGETALL expiring"), 2), pairs);
+        let fields = format!("FIELDS {} {}", elements.len(), elements.join(" "));
+        assert_eq!(node.ask(&format!("HPEXPIRETIME expiring {fields}")), expiries);
+        assert_eq!(node.ask("XRANGE stream - +"), entries);
+        assert_eq!(node.ask("XPENDING stream g"), [":300", "1-100", "1-399", "reader", "300"]);
+        assert_eq!(node.ask("PEXPIRETIME list"), [format!(":{FAR}")]);
+        assert!(node.ask("LRANGE renamed 0 -1") == large && node.ask("LRANGE copy 0 -1") == large);
+    }
+    for (change, expected) in [
+        ("RPUSH list new", ":611"),
+        ("SADD set new", ":1"),
+        ("ZADD zset 0 new", ":1"),
+        ("HSET hash new 1", ":1"),
+        ("XADD stream 1-* f new", "1-620"),
+        ("RPUSH renamed new", ":151"),
+        ("DBSIZE", ":8"),
+    ] {
+        assert_eq!(nodes[0].ask(change), [expected], "{change}");
+    }
+}
+
+#[test]
+fn quorums_of_295c796_keep_their_data() {
+    check_data_of_295c796("295c796/quorum.tar.gz");
+}
+
+#[test]
+fn chains_of_295c796_keep_their_data() {
+    check_data_of_295c796("295c796/chain.tar.gz");
 }
