@@ -14,6 +14,8 @@ mod cli;
 mod flow;
 mod full_disk;
 mod import;
+mod large_collections;
+mod nodes;
 mod one_node;
 mod open_files;
 mod phases;

@@ -1,90 +1,19 @@
 //! The documented recovery of a cluster in which every node has found its store damaged, renamed
 //! it, and started empty.
 
-use crate::support::{LONG_DEADLINE, free_ports};
+use crate::nodes::LocalNodes;
 use simpledynamo_actors::storage::damaged_stores;
-use std::{
-    collections::BTreeMap,
-    fs,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
-};
-
-/// Three nodes. Their processes end with the test.
-struct ThreeNodes {
-    dir: tempfile::TempDir,
-    running: BTreeMap<&'static str, Child>,
-}
+use std::fs;
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 
-impl ThreeNodes {
-    fn new(replication: &str) -> ThreeNodes {
-        let mut config = format!("{LONG_DEADLINE}replication = \"{replication}\"\n");
-        for (id, ports) in IDS.iter().zip(free_ports(9).chunks(3)) {
-            config.push_str(&format!("[[node]]\nid = {id}\n"));
-            for (name, port) in ["client", "peer", "http"].iter().zip(ports) {
-                config.push_str(&format!("{name} = \"127.0.0.1:{port}\"\n"));
-            }
-        }
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("cluster.toml"), config).unwrap();
-        ThreeNodes { dir, running: BTreeMap::new() }
-    }
-
-    fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
-        command.current_dir(self.dir.path()).args(line.split(' '));
-        command.env_remove("DYNAMO_SECRET").env_remove("DYNAMO_PASSWORD");
-        command
-    }
-
-    /// Runs a subcommand. Returns its standard output, or its standard error if it fails.
-    fn run(&self, line: &str) -> Result<String, String> {
-        let output = self.command(line).output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
-    }
-
-    /// Repeats a command until it succeeds with output that satisfies `wanted`.
-    fn until(&self, line: &str, wanted: impl Fn(&str) -> bool) {
-        let began = Instant::now();
-        loop {
-            let output = self.run(line);
-            if output.as_deref().is_ok_and(&wanted) {
-                return;
-            }
-            assert!(began.elapsed() < Duration::from_secs(120), "{line}: {output:?}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
-    }
-
-    fn start(&mut self, id: &'static str) {
-        let node = self.command(&format!("node {id}")).stderr(Stdio::null()).spawn().unwrap();
-        self.running.insert(id, node);
-    }
-
-    fn kill(&mut self, id: &str) {
-        if let Some(mut node) = self.running.remove(id) {
-            let _ = node.kill();
-            let _ = node.wait();
-        }
-    }
-
-    /// Flips a bit in the header of the node's commit log.
-    fn damage(&self, id: &str) {
-        let mut log = fs::read_dir(self.dir.path().join(format!("data/{id}/store.log"))).unwrap();
-        let segment = log.next().unwrap().unwrap().path();
-        let mut bytes = fs::read(&segment).unwrap();
-        bytes[3] ^= 1;
-        fs::write(segment, bytes).unwrap();
-    }
-}
-
-impl Drop for ThreeNodes {
-    fn drop(&mut self) {
-        IDS.iter().for_each(|id| self.kill(id));
-    }
+/// Flips a bit in the header of the node's commit log.
+fn damage(nodes: &LocalNodes, id: &str) {
+    let mut log = fs::read_dir(nodes.dir.path().join(format!("data/{id}/store.log"))).unwrap();
+    let segment = log.next().unwrap().unwrap().path();
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[3] ^= 1;
+    fs::write(segment, bytes).unwrap();
 }
 
 fn at_all(status: &str, text: &str) -> bool {
@@ -92,15 +21,15 @@ fn at_all(status: &str, text: &str) -> bool {
 }
 
 /// Returns three stopped nodes, each of which has set its store aside.
-fn with_set_aside_stores(replication: &str) -> ThreeNodes {
-    let mut nodes = ThreeNodes::new(replication);
+fn with_set_aside_stores(replication: &str) -> LocalNodes {
+    let mut nodes = LocalNodes::new(&IDS, replication);
     IDS.into_iter().for_each(|id| nodes.start(id));
     nodes.run("status --wait 120s").unwrap();
     nodes.run("set greeting hello").unwrap();
     assert!(nodes.run("restore-store 1").unwrap_err().contains("no set-aside store"));
     IDS.iter().for_each(|id| nodes.kill(id));
 
-    IDS.iter().for_each(|id| nodes.damage(id));
+    IDS.iter().for_each(|id| damage(&nodes, id));
     IDS.into_iter().for_each(|id| nodes.start(id));
 
     nodes.until("status", |it| at_all(it, "accept-loss") && at_all(it, "set aside"));

@@ -1,0 +1,107 @@
+//! A few nodes in a temporary directory, which a test starts and kills one by one.
+
+use crate::{
+    one_node::command_in,
+    support::{LONG_DEADLINE, free_ports},
+};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{Read, Write},
+    net::TcpStream,
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
+};
+
+/// The nodes' processes end with the test.
+pub(crate) struct LocalNodes {
+    pub(crate) dir: tempfile::TempDir,
+    /// The client port and the HTTP port of each node.
+    ports: BTreeMap<&'static str, (u16, u16)>,
+    running: BTreeMap<&'static str, Child>,
+}
+
+impl LocalNodes {
+    pub(crate) fn new(ids: &[&'static str], replication: &str) -> LocalNodes {
+        let mut config = format!("{LONG_DEADLINE}replication = \"{replication}\"\n");
+        let mut ports = BTreeMap::new();
+        for id in ids {
+            let free = free_ports(3);
+            config.push_str(&format!("[[node]]\nid = {id}\n"));
+            for (name, port) in ["client", "peer", "http"].iter().zip(&free) {
+                config.push_str(&format!("{name} = \"127.0.0.1:{port}\"\n"));
+            }
+            ports.insert(*id, (free[0], free[2]));
+        }
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("cluster.toml"), config).unwrap();
+        LocalNodes { dir, ports, running: BTreeMap::new() }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        command_in(self.dir.path(), &line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Runs a subcommand. Returns its standard output, or its standard error if it fails.
+    pub(crate) fn run(&self, line: &str) -> Result<String, String> {
+        let output = self.command(line).output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    /// Repeats a command until it succeeds with output that satisfies `wanted`.
+    pub(crate) fn until(&self, line: &str, wanted: impl Fn(&str) -> bool) {
+        let began = Instant::now();
+        loop {
+            let output = self.run(line);
+            if output.as_deref().is_ok_and(&wanted) {
+                return;
+            }
+            assert!(began.elapsed() < Duration::from_secs(120), "{line}: {output:?}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    pub(crate) fn start(&mut self, id: &'static str) {
+        let node = self.command(&format!("node {id}")).stderr(Stdio::null()).spawn().unwrap();
+        self.running.insert(id, node);
+    }
+
+    pub(crate) fn kill(&mut self, id: &str) {
+        if let Some(mut node) = self.running.remove(id) {
+            let _ = node.kill();
+            let _ = node.wait();
+        }
+    }
+
+    pub(crate) fn client_port(&self, id: &str) -> u16 {
+        self.ports[id].0
+    }
+
+    /// Returns the body of an HTTP response of the node.
+    pub(crate) fn get(&self, id: &str, path: &str) -> String {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.ports[id].1)).unwrap();
+        let request = format!("GET {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response.split_once("\r\n\r\n").unwrap().1.to_owned()
+    }
+
+    /// Returns the value of an integer metric. A stalled node answers 503, and is asked again.
+    pub(crate) fn metric(&self, id: &str, name: &str) -> usize {
+        let mut value = None;
+        crate::one_node::until(name, || {
+            let text = self.get(id, "/metrics");
+            value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+            value.is_some()
+        });
+        value.unwrap()
+    }
+}
+
+impl Drop for LocalNodes {
+    fn drop(&mut self) {
+        self.ports.clone().keys().for_each(|id| self.kill(id));
+    }
+}
