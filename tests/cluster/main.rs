@@ -14,7 +14,9 @@ mod cli;
 mod flow;
 mod full_disk;
 mod import;
-mod large_keys;
+mod large_backups;
+mod large_collections;
+mod nodes;
 mod one_node;
 mod open_files;
 mod phases;
@@ -23,7 +25,6 @@ mod scripts;
 mod setup;
 mod simulate;
 mod stalls;
-mod three_nodes;
 mod torture;
 mod workers;
 

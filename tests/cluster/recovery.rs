@@ -1,17 +1,19 @@
 //! The documented recovery of a cluster in which every node has found its store damaged, renamed
 //! it, and started empty.
 
-use crate::three_nodes::{IDS, ThreeNodes};
+use crate::nodes::LocalNodes;
 use simpledynamo_actors::storage::damaged_stores;
 use std::fs;
+
+const IDS: [&str; 3] = ["1", "2", "3"];
 
 fn at_all(status: &str, text: &str) -> bool {
     status.matches(text).count() == IDS.len()
 }
 
 /// Returns three stopped nodes, each of which has set its store aside.
-fn with_set_aside_stores(replication: &str) -> ThreeNodes {
-    let mut nodes = ThreeNodes::new(&format!("replication = \"{replication}\""));
+fn with_set_aside_stores(replication: &str) -> LocalNodes {
+    let mut nodes = LocalNodes::new(&IDS, replication);
     IDS.into_iter().for_each(|id| nodes.start(id));
     nodes.run("status --wait 120s").unwrap();
     nodes.run("set greeting hello").unwrap();

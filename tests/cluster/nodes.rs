@@ -1,45 +1,45 @@
-//! A cluster of three nodes in a temporary directory, for tests of subcommands.
+//! A few nodes in a temporary directory, which a test starts and kills one by one.
 
-use crate::support::{LONG_DEADLINE, free_ports};
+use crate::{
+    one_node::command_in,
+    support::{LONG_DEADLINE, free_ports},
+};
 use std::{
     collections::BTreeMap,
     fs,
+    io::{Read, Write},
+    net::TcpStream,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
-/// Three nodes. Their processes end with the test.
-pub(crate) struct ThreeNodes {
+/// The nodes' processes end with the test.
+pub(crate) struct LocalNodes {
     pub(crate) dir: tempfile::TempDir,
-    /// The client port of each node.
-    pub(crate) ports: Vec<u16>,
+    /// The client port and the HTTP port of each node.
+    ports: BTreeMap<&'static str, (u16, u16)>,
     running: BTreeMap<&'static str, Child>,
 }
 
-pub(crate) const IDS: [&str; 3] = ["1", "2", "3"];
-
-impl ThreeNodes {
-    /// Writes `cluster.toml`, with these lines before the tables of the nodes.
-    pub(crate) fn new(lines: &str) -> ThreeNodes {
-        let mut config = format!("{LONG_DEADLINE}{lines}\n");
-        let all_ports = free_ports(9);
-        for (id, ports) in IDS.iter().zip(all_ports.chunks(3)) {
+impl LocalNodes {
+    pub(crate) fn new(ids: &[&'static str], replication: &str) -> LocalNodes {
+        let mut config = format!("{LONG_DEADLINE}replication = \"{replication}\"\n");
+        let mut ports = BTreeMap::new();
+        for id in ids {
+            let free = free_ports(3);
             config.push_str(&format!("[[node]]\nid = {id}\n"));
-            for (name, port) in ["client", "peer", "http"].iter().zip(ports) {
+            for (name, port) in ["client", "peer", "http"].iter().zip(&free) {
                 config.push_str(&format!("{name} = \"127.0.0.1:{port}\"\n"));
             }
+            ports.insert(*id, (free[0], free[2]));
         }
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cluster.toml"), config).unwrap();
-        let ports = all_ports.into_iter().step_by(3).collect();
-        ThreeNodes { dir, ports, running: BTreeMap::new() }
+        LocalNodes { dir, ports, running: BTreeMap::new() }
     }
 
-    pub(crate) fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
-        command.current_dir(self.dir.path()).args(line.split(' '));
-        command.env_remove("DYNAMO_SECRET").env_remove("DYNAMO_PASSWORD");
-        command
+    fn command(&self, line: &str) -> Command {
+        command_in(self.dir.path(), &line.split(' ').collect::<Vec<_>>())
     }
 
     /// Runs a subcommand. Returns its standard output, or its standard error if it fails.
@@ -83,10 +83,35 @@ impl ThreeNodes {
             fs::write(segment, bytes).unwrap();
         }
     }
+
+    pub(crate) fn client_port(&self, id: &str) -> u16 {
+        self.ports[id].0
+    }
+
+    /// Returns the body of an HTTP response of the node.
+    pub(crate) fn get(&self, id: &str, path: &str) -> String {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.ports[id].1)).unwrap();
+        let request = format!("GET {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response.split_once("\r\n\r\n").unwrap().1.to_owned()
+    }
+
+    /// Returns the value of an integer metric. A stalled node answers 503, and is asked again.
+    pub(crate) fn metric(&self, id: &str, name: &str) -> usize {
+        let mut value = None;
+        crate::one_node::until(name, || {
+            let text = self.get(id, "/metrics");
+            value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+            value.is_some()
+        });
+        value.unwrap()
+    }
 }
 
-impl Drop for ThreeNodes {
+impl Drop for LocalNodes {
     fn drop(&mut self) {
-        IDS.iter().for_each(|id| self.kill(id));
+        self.ports.clone().keys().for_each(|id| self.kill(id));
     }
 }

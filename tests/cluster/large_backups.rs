@@ -1,8 +1,8 @@
 //! Backup, restore and import of collections above the value size limit.
 
 use crate::{
+    nodes::LocalNodes,
     one_node::{OneNode, command_in, until},
-    three_nodes::{IDS, ThreeNodes},
 };
 use simpledynamo_data::value::Datum;
 use std::{
@@ -13,6 +13,7 @@ use std::{
 };
 
 /// With [`element`], a collection has about 2.4 MB.
+const IDS: [&str; 3] = ["1", "2", "3"];
 const ELEMENTS: usize = 6_000;
 /// With so small a cache, a page that the store has removed is gone.
 const SMALL_CACHE: &str = "[limits]\ncache_bytes = \"64KiB\"";
@@ -125,30 +126,30 @@ fn contents(port: u16) -> Vec<Vec<String>> {
     all
 }
 
-fn start_all(nodes: &mut ThreeNodes) {
+fn start_all(nodes: &mut LocalNodes) {
     IDS.into_iter().for_each(|id| nodes.start(id));
     nodes.run("status --wait 120s").unwrap();
 }
 
-fn has_format_4(nodes: &ThreeNodes, id: &str) -> bool {
+fn has_format_4(nodes: &LocalNodes, id: &str) -> bool {
     let identity = fs::read_to_string(nodes.dir.path().join(format!("data/{id}/identity.toml")));
     identity.unwrap().contains("format = 4")
 }
 
 #[test]
 fn all_types_survive_restore_import_and_offline_restore() {
-    let mut nodes = ThreeNodes::new("");
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
     start_all(&mut nodes);
-    let mut client = RespConnection::to(nodes.ports[0]);
+    let mut client = RespConnection::to(nodes.client_port("1"));
     fill_all_types(&mut client);
-    let before = contents(nodes.ports[0]);
+    let before = contents(nodes.client_port("1"));
     assert_eq!(before[2].len(), ELEMENTS);
     assert!(nodes.run("backup all.rdb").unwrap().starts_with("11 keys"));
     assert!(nodes.run("verify all.rdb").unwrap().contains("11 keys"));
 
     client.ok("FLUSHALL");
     assert!(nodes.run("restore all.rdb").unwrap().contains("11 keys copied"));
-    assert!(contents(nodes.ports[1]) == before);
+    assert!(contents(nodes.client_port("2")) == before);
 
     client.ok("SELECT 0");
     client.ok("SET list other");
@@ -156,7 +157,7 @@ fn all_types_survive_restore_import_and_offline_restore() {
     assert!(nodes.run("import all.rdb").unwrap().contains("10 skipped"));
     assert_eq!(client.ask("GET list"), "other");
     assert!(nodes.run("import all.rdb --replace").unwrap().contains("11 keys copied"));
-    assert!(contents(nodes.ports[2]) == before);
+    assert!(contents(nodes.client_port("3")) == before);
 
     IDS.iter().for_each(|id| nodes.kill(id));
     fs::remove_dir_all(nodes.dir.path().join("data")).unwrap();
@@ -165,8 +166,8 @@ fn all_types_survive_restore_import_and_offline_restore() {
         assert!(has_format_4(&nodes, id));
     }
     start_all(&mut nodes);
-    assert!(nodes.ports.iter().all(|port| contents(*port) == before));
-    let mut client = RespConnection::to(nodes.ports[0]);
+    assert!(IDS.iter().all(|id| contents(nodes.client_port(id)) == before));
+    let mut client = RespConnection::to(nodes.client_port("1"));
     assert_eq!(client.ask("RPUSH list last"), format!(":{}", ELEMENTS + 1));
     assert!(client.ask("DYNAMO LOCAL set").starts_with("(a paged set of "));
 }
@@ -296,9 +297,9 @@ fn a_load_applies_all_of_a_valid_collection_or_nothing() {
 
 #[test]
 fn a_load_recovers_the_reservation_of_a_dead_node() {
-    let mut nodes = ThreeNodes::new("");
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
     start_all(&mut nodes);
-    let [mut dead, mut client] = [0, 1].map(|index| RespConnection::to(nodes.ports[index]));
+    let [mut dead, mut client] = ["1", "2"].map(|id| RespConnection::to(nodes.client_port(id)));
     dead.ok("DYNAMO LOAD k BEGIN list");
     nodes.kill("1");
     for step in ["BEGIN list", "TREE 0", "ADD  a", "COMMIT  1 0"] {
@@ -337,9 +338,9 @@ fn sort_stores_a_large_list_after_many_lookups() {
 
 #[test]
 fn restore_store_brings_back_pages() {
-    let mut nodes = ThreeNodes::new("");
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
     start_all(&mut nodes);
-    RespConnection::to(nodes.ports[0]).fill("RPUSH list", ELEMENTS, element);
+    RespConnection::to(nodes.client_port("1")).fill("RPUSH list", ELEMENTS, element);
     IDS.iter().for_each(|id| nodes.kill(id));
     IDS.iter().for_each(|id| nodes.damage(id));
     IDS.into_iter().for_each(|id| nodes.start(id));
@@ -356,6 +357,6 @@ fn restore_store_brings_back_pages() {
         nodes.start(id);
     }
     nodes.run("status --wait 120s").unwrap();
-    let list = RespConnection::to(nodes.ports[2]).lines("LRANGE list 0 -1");
+    let list = RespConnection::to(nodes.client_port("3")).lines("LRANGE list 0 -1");
     assert!(list == Vec::from_iter((0..ELEMENTS).map(element)));
 }
