@@ -12,8 +12,8 @@ use std::{
     process::Stdio,
 };
 
-/// With [`element`], a collection has about 2.4 MB.
 const IDS: [&str; 3] = ["1", "2", "3"];
+/// With [`element`], a collection has about 2.4 MB.
 const ELEMENTS: usize = 6_000;
 /// With so small a cache, a page that the store has removed is gone.
 const SMALL_CACHE: &str = "[limits]\ncache_bytes = \"64KiB\"";

@@ -8,7 +8,7 @@ use simpledynamo_data::{
     commands::execution::STEPS_OFFLOADED,
     exec_arguments,
     operation::Context,
-    value::{database::Database, intent::fingerprint},
+    value::{Datum, database::Database, intent::fingerprint},
 };
 use std::{cell::Cell, task};
 
