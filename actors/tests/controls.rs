@@ -136,7 +136,7 @@ controls! {
     an_older_copy_that_votes_in_a_chain: LivesCompared Chain 9,
     pages_after_their_record: PagesWithRecord Quorum 16,
     pages_after_their_record_in_a_chain: PagesWithRecord Chain 16,
-    pages_that_are_not_written_back: PagesWrittenBack Quorum 16,
+    pages_that_are_not_written_back: PagesWrittenBack Quorum 51,
     pages_collected_by_an_unchosen_record: WalkByChosen Quorum 16,
     pages_collected_too_young: YoungerPagesKept Quorum 16,
     pages_collected_too_young_in_a_chain: YoungerPagesKept Chain 16,

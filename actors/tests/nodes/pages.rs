@@ -46,8 +46,12 @@ fn with_a_list(replication: Replication) -> Result<Sim, Failure> {
     let mut t = Config { replication, tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
     // The nodes must learn that all of them can read pages.
     t.advance(ms(2_000))?;
-    let push = [&["RPUSH", "jobs"][..], &["an element"; 30]].concat();
+    let push = [&["RPUSH", "jobs"][..], &["an element"; 15]].concat();
+    // The second record does not carry the first page.
+    assert_eq!(call(&mut t, 5554, &push)?, Reply::Int(15));
     assert_eq!(call(&mut t, 5554, &push)?, Reply::Int(30));
+    // A chain's head gets the acknowledgment after the client gets the reply.
+    t.advance(ms(100))?;
     t.until_pages_settle()?;
     Ok(t)
 }
