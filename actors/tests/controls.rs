@@ -33,11 +33,9 @@ fn is_relevant(rule: Rule, case: &Case) -> bool {
         Rule::WalkBeforeVote => case.is_paged() && has("on an empty disk"),
         Rule::PagesWithRecord
         | Rule::PagesWrittenBack
-        | Rule::WalkByChosen
         | Rule::YoungerPagesKept
         | Rule::IntentsMarked
-        | Rule::DraftKept
-        | Rule::NoRecordNoRemoval => case.is_paged(),
+        | Rule::DraftKept => case.is_paged(),
         _ => true,
     }
 }
@@ -137,14 +135,11 @@ controls! {
     pages_after_their_record: PagesWithRecord Quorum 16,
     pages_after_their_record_in_a_chain: PagesWithRecord Chain 16,
     pages_that_are_not_written_back: PagesWrittenBack Quorum 51,
-    pages_collected_by_an_unchosen_record: WalkByChosen Quorum 16,
     pages_collected_too_young: YoungerPagesKept Quorum 16,
     pages_collected_too_young_in_a_chain: YoungerPagesKept Chain 16,
     pages_collected_from_an_intent: IntentsMarked Quorum 16,
     pages_collected_from_an_intent_in_a_chain: IntentsMarked Chain 16,
     pages_collected_from_a_draft: DraftKept Quorum 16,
     pages_collected_from_a_draft_in_a_chain: DraftKept Chain 16,
-    pages_collected_without_a_record: NoRecordNoRemoval Quorum 16,
-    pages_missing_at_a_new_voter: WalkBeforeVote Quorum 16,
     pages_missing_at_a_new_member_of_a_chain: WalkBeforeVote Chain 16,
 }

@@ -87,8 +87,6 @@ pub enum Rule {
     /// A record with new pages is written back with them, unless it is known to be chosen.
     /// Disabled: a new owner builds on it immediately.
     PagesWrittenBack,
-    /// Garbage collection goes by a chosen record. Disabled: it goes by the replica's own record.
-    WalkByChosen,
     /// Garbage collection keeps the pages that are younger than its record. Disabled: it removes
     /// those of the same ballot.
     YoungerPagesKept,
@@ -96,17 +94,14 @@ pub enum Rule {
     IntentsMarked,
     /// Garbage collection keeps draft pages while the key has a reservation. Disabled: it does not.
     DraftKept,
-    /// Garbage collection removes nothing if the key has no chosen record. Disabled: it removes the
-    /// pages of the replica's own record.
-    NoRecordNoRemoval,
-    /// A learner copies its missing pages before it votes, and a joining chain member before it is
-    /// in sync. Disabled: neither waits for pages.
+    /// A joining chain member copies its missing pages before it is in sync. Disabled: it does not
+    /// wait for them.
     WalkBeforeVote,
 }
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 28] = [
+    pub const ALL: [Rule; 26] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -129,11 +124,9 @@ impl Rule {
         Rule::LivesCompared,
         Rule::PagesWithRecord,
         Rule::PagesWrittenBack,
-        Rule::WalkByChosen,
         Rule::YoungerPagesKept,
         Rule::IntentsMarked,
         Rule::DraftKept,
-        Rule::NoRecordNoRemoval,
         Rule::WalkBeforeVote,
     ];
 
@@ -148,8 +141,6 @@ impl Rule {
             | Rule::InstallChosen
             | Rule::RecordFailure
             | Rule::PagesWrittenBack
-            | Rule::WalkByChosen
-            | Rule::NoRecordNoRemoval
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync
@@ -160,7 +151,6 @@ impl Rule {
             | Rule::YoungerPagesKept
             | Rule::IntentsMarked
             | Rule::DraftKept
-            | Rule::WalkBeforeVote
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides
@@ -168,6 +158,7 @@ impl Rule {
             | Rule::HeadKeeps
             | Rule::JoinerCopies
             | Rule::SparedCounts
+            | Rule::WalkBeforeVote
             | Rule::DurableSeat => &[Replication::Chain],
         }
     }

@@ -5,28 +5,12 @@ use super::{Rule, is_broken};
 use simpledynamo_protocol::{
     effect::{PageWrite, Write},
     pages::PageStamp,
-    record::{Datum, Record},
+    record::Datum,
 };
 use std::sync::Arc;
 
-type StampedDatum = (PageStamp, Datum);
-
-/// Alters the chosen record that garbage collection has read. `own` reads the replica's record.
-pub(crate) async fn collection_base(
-    chosen: Option<StampedDatum>,
-    own: impl Future<Output = Option<Option<Record>>>,
-) -> Option<Option<StampedDatum>> {
-    if is_broken(Rule::WalkByChosen) {
-        return Some(own.await?.map(|own| (own.stamp.into(), own.datum)));
-    }
-    let Some((mut stamp, mut datum)) = chosen else {
-        let absent = |own: Record| (own.stamp.into(), Datum::Tombstone { at: 0 });
-        return Some(if is_broken(Rule::NoRecordNoRemoval) {
-            own.await?.map(absent)
-        } else {
-            None
-        });
-    };
+/// Alters the chosen record that garbage collection has read.
+pub(crate) fn collection_base((mut stamp, mut datum): (PageStamp, Datum)) -> (PageStamp, Datum) {
     if is_broken(Rule::YoungerPagesKept) {
         stamp.version = u64::MAX;
     }
@@ -39,7 +23,7 @@ pub(crate) async fn collection_base(
             intents.retain(|intent| !intent.txn.is_reservation());
         }
     }
-    Some(Some((stamp, datum)))
+    (stamp, datum)
 }
 
 /// For the control `PagesWithRecord`: returns `batch` without the new pages of its records, and

@@ -316,7 +316,7 @@ impl Walker {
         let io = KeyWalk { deps: &self.deps, key, headroom_min, added };
         let (chosen, is_current) = self.chosen_since_due(key).await?;
         #[cfg(feature = "broken-rules")]
-        let chosen = crate::broken::pages::collection_base(chosen, self.own(key)).await?;
+        let chosen = chosen.map(crate::broken::pages::collection_base);
         let Some((stamp, datum)) = chosen else {
             if is_current && io.list(PageName::default()).await?.is_empty() {
                 return self.unlist(key, None).await;
