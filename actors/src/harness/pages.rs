@@ -5,6 +5,7 @@ use crate::storage::Store;
 use simpledynamo_protocol::{
     effect::{PageWrite, Write},
     record::Key,
+    ring::NodeId,
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -51,6 +52,12 @@ impl Sim {
             let record = record.map_or_else(|| "no record".to_owned(), |it| it.to_string());
             Some(format!("{id} {what} of {key} ({record})"))
         })
+    }
+
+    /// The number of pages of a key on a node's disk.
+    #[must_use]
+    pub fn page_count(&self, node: NodeId, key: &str) -> usize {
+        self.nodes.get(&node).map_or(0, |node| node.disk.pages(&Key::from(key)).len())
     }
 
     /// Removes the oldest page of a key from all disks. The page invariants then ignore it.

@@ -1,4 +1,4 @@
-//! Pages: the swarm's cases with tiny pages, the pages of a dropped write, and a lost page.
+//! Pages: the swarm's cases with tiny pages, the rules of walks, and a lost page.
 
 use simpledynamo_actors::{
     harness::{
@@ -10,6 +10,7 @@ use simpledynamo_actors::{
 use simpledynamo_protocol::{
     checker::history::Outcome,
     command::{Command, Reply, TypedCommand},
+    message::Pages,
 };
 
 fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
@@ -54,6 +55,36 @@ fn with_a_list(replication: Replication) -> Result<Sim, Failure> {
     t.advance(ms(100))?;
     t.until_pages_settle()?;
     Ok(t)
+}
+
+#[test]
+fn a_learner_votes_only_once_it_has_its_pages() -> Result<(), Failure> {
+    let mut t = with_a_list(Replication::Quorum)?;
+    let learner = t.holders("jobs")?[0];
+    t.every_link(|link| {
+        link.only::<Pages>().drop(1.0);
+    });
+    t.restart(learner).wipe_disk();
+    t.advance(ms(30_000))?;
+    assert!(t.stored(learner, "jobs").is_some(), "the learner has copied the record");
+    assert!(!t.all_vote());
+    t.heal_and_settle()?;
+    assert!(t.all_vote());
+    t.until_pages_settle()
+}
+
+#[test]
+fn garbage_collection_ignores_a_record_that_is_not_chosen() -> Result<(), Failure> {
+    let mut t = with_a_list(Replication::Quorum)?;
+    let owner = t.holders("jobs")?[0];
+    let (record, pages) = (t.stored(owner, "jobs"), t.page_count(owner, "jobs"));
+    t.partition(&[owner]);
+    t.client(owner).del("jobs")?;
+    t.advance(ms(5_000))?;
+    assert_ne!(t.stored(owner, "jobs"), record, "the owner has stored its own deletion");
+    assert_eq!(t.page_count(owner, "jobs"), pages);
+    t.heal_and_settle()?;
+    t.until_pages_settle()
 }
 
 /// The pages of the dropped write are younger than the key's record, and no client writes again.
