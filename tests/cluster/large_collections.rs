@@ -280,6 +280,14 @@ fn a_reply_result_or_element_above_its_limit_is_refused_without_an_effect() {
 }
 
 #[test]
+fn one_command_may_add_more_than_a_message_holds() {
+    let nodes = started(&THREE, "quorum");
+    let mut client = FlatClient::of(&nodes, "1");
+    assert_eq!(client.call("RPUSH list", &elements(0..400)).unwrap(), ["400"]);
+    assert!(FlatClient::of(&nodes, "2").ask("LINDEX list 399") == element(399));
+}
+
+#[test]
 fn fields_of_a_paged_hash_expire_across_a_restart() {
     let mut nodes = started(&THREE, "quorum");
     let mut client = FlatClient::of(&nodes, "1");

@@ -7,6 +7,7 @@ use crate::{
     storage::{ListedRow, Store, StoreError},
 };
 use parking_lot::Mutex;
+use simpledynamo_data::value::intent::{LOCKED_ABSENT, LOCKED_PRESENT};
 use simpledynamo_protocol::{message::Row, register::digest::Digests, ring::Ring};
 use std::{
     num::NonZero,
@@ -66,20 +67,28 @@ fn read_part(
     digests: &Mutex<Digests>,
     due: &TimerIndex,
 ) -> Result<(), StoreError> {
-    let mut rows = Vec::with_capacity(GATHERED_ROWS);
+    let (mut rows, mut locked) = (Vec::with_capacity(GATHERED_ROWS), Vec::new());
     let add = |rows: &mut Vec<Row>| {
         let mut digests = digests.lock();
         rows.drain(..).for_each(|row| digests.add_row(&row));
     };
     store.list(from, to, &mut |ListedRow { row, due_at }| {
         due.change(&row.key, None, due_at);
-        rows.push(row);
+        if matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) {
+            locked.push(row.key);
+        } else {
+            rows.push(row);
+        }
         if rows.len() == GATHERED_ROWS {
             add(&mut rows);
         }
         ControlFlow::Continue(())
     })?;
     add(&mut rows);
+    for key in locked {
+        let record = store.get(&key)?;
+        digests.lock().change(&key, None, record.as_ref());
+    }
     Ok(())
 }
 

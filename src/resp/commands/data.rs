@@ -25,7 +25,7 @@ pub(crate) fn call(
         && payload.len() > call.shared.settings.limits.value_bytes
         && call.shared.node.peers.all_support(FORMAT_PAGES)
     {
-        return restore_here(call, key);
+        return execute_here(call, key);
     }
     if call.shared.tracks_key_events() && !spec.has("blocking") {
         let keys = written_keys(call.args);
@@ -41,14 +41,20 @@ pub(crate) fn call(
     if spec.has("blocking") {
         return blocking::wait(call);
     }
+    if !call.shared.fits_frame(call.args)
+        && call.shared.node.peers.all_support(FORMAT_PAGES)
+        && let [key] = &distinct(spec, call.args)[..]
+    {
+        return execute_here(call, key);
+    }
     on_one_key(call, call.args).unwrap_or_else(|| {
         Ok(call.on_several_keys(&owned(call.args)).unwrap_or_else(|| as_task(call)))
     })
 }
 
-/// Executes `RESTORE` as a transaction, because its payload may not fit into a message to the key's
-/// coordinator.
-fn restore_here(call: &Call<'_>, key: &[u8]) -> Result<Action, Failure> {
+/// Executes a command as a transaction, because its arguments may not fit into a message to the
+/// key's coordinator.
+fn execute_here(call: &Call<'_>, key: &[u8]) -> Result<Action, Failure> {
     let (executor, args, key) = (Executor::of(call), owned(call.args), call.new_key(key)?);
     Ok(task(async move {
         let reply = executor.execute_atomically(&args, vec![key]).await?;

@@ -238,7 +238,7 @@ impl Parser {
             ));
         } else if length > argument_bytes && !self.fits_as_payload(length) {
             self.too_large = Some(format!(
-                "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
+                "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes (limits.value_bytes)"
             ));
         } else if self.partial_bytes > command_bytes {
             self.too_large = Some(format!(
@@ -469,7 +469,7 @@ mod tests {
                 command(&["ECHO", ""]),
                 Request::TooLarge {
                     name: "GET".into(),
-                    error: "ERR argument of 101 bytes: the largest value is 100 bytes".into()
+                    error: "ERR argument of 101 bytes: the largest value is 100 bytes (limits.value_bytes)".into()
                 },
                 command(&["PING"]),
             ]

@@ -78,8 +78,7 @@ impl Executor {
             return Err(UPGRADE_NEEDED);
         }
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
-        let bytes = args.iter().map(Bytes::len).sum::<usize>();
-        let fits_frame = bytes <= self.shared.settings.limits.frame_bytes;
+        let fits_frame = self.shared.fits_frame(args);
         match &keys[..] {
             [] => self.execute_keyless(args).await,
             // The key's coordinator looks up all key names in that key's database, so it can

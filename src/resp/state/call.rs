@@ -17,6 +17,9 @@ use simpledynamo_data::{
 use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 use std::rc::Rc;
 
+/// The part of a request to a coordinator that is neither key nor command.
+pub(super) const ENVELOPE_BYTES: usize = 1_024;
+
 /// One invocation of a command.
 pub(crate) struct Call<'a> {
     pub(crate) shared: &'a Rc<Shared>,
@@ -65,7 +68,6 @@ impl Call<'_> {
     ) -> Result<Action, Failure> {
         // The command must fit into one message between nodes. `SET … IFEQ` has two values, and
         // their sum can be too large although each is within its limit.
-        const ENVELOPE_BYTES: usize = 1_024;
         let frame = self.shared.settings.limits.frame_bytes;
         let total = bytes.len() + command.size() + ENVELOPE_BYTES;
         if total > frame {

@@ -25,6 +25,7 @@ pub(super) use spec::Spec;
 
 use crate::{tls::TlsPort, users::Users};
 use acl_log::DenialLog;
+use bytes::Bytes;
 use command_stats::CommandStats;
 use inbox::Backlog;
 use latency::LatencyMonitor;
@@ -285,6 +286,14 @@ impl Shared {
         let number = splitmix::next(&mut state);
         self.rng_state.set(state);
         number
+    }
+
+    /// Whether a command certainly fits into one message to its key's coordinator.
+    pub(crate) fn fits_frame(&self, args: &[Bytes]) -> bool {
+        const LENGTH_BYTES_MAX: usize = 5;
+        let bytes: usize = args.iter().map(|arg| arg.len() + LENGTH_BYTES_MAX).sum();
+        let limits = &self.settings.limits;
+        bytes + limits.key_bytes + call::ENVELOPE_BYTES <= limits.frame_bytes
     }
 }
 

@@ -348,6 +348,15 @@ impl Datum {
         }
     }
 
+    /// The contents once the write intent, if there is one, has been applied.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn intended(&self) -> &Datum {
+        let Datum::Locked(locked) = self else { return self };
+        let mut open = locked.intents.iter().filter(|intent| !intent.finished);
+        open.find_map(|intent| intent.write.as_ref()).unwrap_or(&locked.datum)
+    }
+
     /// Whether both have the same committed value, whatever their expiries.
     #[must_use]
     pub fn has_same_value(&self, other: &Datum) -> bool {

@@ -10,7 +10,7 @@
 use super::counts::{KeyCounts, LiveRows};
 use crate::{
     message::Row,
-    record::{Key, Record, ballot::Stamp},
+    record::{Datum, Key, Record, ballot::Stamp},
     ring::{RangeId, Ring},
     time::WallMillis,
 };
@@ -82,11 +82,12 @@ impl Digests {
         summary.rows = (summary.rows + rows).saturating_sub(old_rows);
         summary.live = (summary.live + live).saturating_sub(old_live);
         if let Some(rows) = summary.database_rows(key) {
-            rows.change((old_live, expiry(old)), (live, expiry(new)));
+            rows.change(counted(old), counted(new));
         }
     }
 
-    /// Adds a row that was found at startup to the digests and counts.
+    /// Adds a row that was found at startup to the digests and counts. A row does not show its
+    /// intent, so use [`Digests::change`] to count a key with transaction state.
     pub fn add_row(&mut self, row: &Row) {
         let (range, prefix) = (self.ring.range_of_key(&row.key), row.key.prefix());
         let bucket = bucket_of(&self.ring, range, prefix);
@@ -122,8 +123,11 @@ fn live(record: Option<&Record>) -> u64 {
     u64::from(record.is_some_and(|record| record.datum.value().is_some()))
 }
 
-fn expiry(record: Option<&Record>) -> Option<WallMillis> {
-    record?.datum.expires_at()
+/// A row's share of its database's counts: 1 if it has a value, and its expiry. An intent counts as
+/// applied, because its transaction's client may have the reply already.
+fn counted(record: Option<&Record>) -> (u64, Option<WallMillis>) {
+    let datum = record.map(|record| record.datum.intended());
+    (u64::from(datum.is_some_and(|it| it.value().is_some())), datum.and_then(Datum::expires_at))
 }
 
 /// A row's contribution to its bucket's digest.
@@ -187,6 +191,7 @@ mod tests {
         register::counts::KeyCount,
         ring::NodeId,
     };
+    use simpledynamo_data::value::intent::{Intent, LockedKey, TxnId};
 
     fn ring() -> Ring {
         Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3)
@@ -302,6 +307,23 @@ mod tests {
         assert_eq!((count(&digests, 69), count(&digests, 70)), ((1, 1), (0, 0)));
         digests.change(&key, Some(&until(Some(70))), None);
         assert_eq!(digests.of(range), Digests::new(ring()).of(range), "nothing is left behind");
+    }
+
+    #[test]
+    fn a_write_intent_counts_as_applied() {
+        let (mut digests, key) = (Digests::new(ring()), Key::from("k"));
+        let live = Datum::Live { value: Value::from("v"), expires_at: None };
+        let gone = Datum::Tombstone { at: 1 };
+        for (committed, write, count) in [(&gone, &live, 1), (&live, &gone, 0)] {
+            let (txn, primary, write) = (TxnId(1, 4), key.clone(), Some(write.clone()));
+            let intents = vec![Intent { txn, primary, keys: Vec::new(), write, finished: false }];
+            let locked =
+                LockedKey { datum: committed.clone(), written: 1, intents, refused: Vec::new() };
+            let locked = Record { datum: Datum::Locked(locked.into()), ..record(1) };
+            digests.change(&key, None, Some(&locked));
+            assert_eq!(digests.of(ring().range_of(&key)).unwrap().count(0)[0].live, count);
+            digests.change(&key, Some(&locked), None);
+        }
     }
 
     #[test]
