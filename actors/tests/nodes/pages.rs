@@ -97,10 +97,11 @@ fn a_former_head_removes_the_pages_of_a_dropped_write() -> Result<(), Failure> {
     let push = Command::Call(TypedCommand::new(&["RPUSH", "jobs", "dropped"], 0));
     t.client(chain[0]).ask("jobs", push)?;
     assert_ne!(t.stored(chain[0], "jobs"), before);
-    // Writes to other keys make the chain replace its head.
-    for number in 0..40 {
-        t.client(chain[1]).incr(&format!("n{number}"))?;
-    }
+    // A write to another key of the chain makes it replace its head.
+    let mut names = (0..).map(|number| format!("n{number}"));
+    let other = names.find(|name| t.holders(name).is_ok_and(|it| it == chain)).unwrap();
+    t.client(chain[1]).incr(&other)?;
+    t.advance(ms(2_000))?;
     t.heal_and_settle()?;
     assert_eq!(call(&mut t, 5554, &["LLEN", "jobs"])?, Reply::Int(30));
     t.until_pages_settle()

@@ -285,7 +285,8 @@ mod tests {
             (100, 7, Headroom::Scarce, false),
             (100, 25, Headroom::Ample, true),
             (10, 10, Headroom::Ample, false),
-            (2_000, 2_000, Headroom::Ample, false),
+            (2_000, 999, Headroom::Ample, false),
+            (2_000, 1_000, Headroom::Ample, true),
             (2_000, 125, Headroom::Exhausted, true),
         ] {
             let worth_it = disk(4_096, 50, files).is_compaction_worthwhile(headroom, deleted * MIB);

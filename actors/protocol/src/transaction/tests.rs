@@ -103,11 +103,13 @@ fn a_read_only_transaction_rejects_expired_reads() {
 }
 
 #[test]
-fn the_age_of_reads_includes_the_reservation() {
-    for (reserve_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIMED_OUT))] {
+fn reads_are_repeated_if_they_are_old_with_the_reservation_included() {
+    let [quick, slow] = [1, PAUSE_MILLIS].map(|reserve_millis| {
         let keys = FakeKeys { reserve_millis, ..FakeKeys::default() };
-        assert_eq!(keys.transact(&command(&["DEL", "a", "b"])), result);
-    }
+        assert_eq!(keys.transact(&command(&["DEL", "a", "b"])), Ok(Frame::Int(2)));
+        keys.rounds.get()
+    });
+    assert_eq!(slow, quick + 1);
 }
 
 #[test]

@@ -44,6 +44,21 @@ impl PageStore {
         Arc::new(TreeNode::decode_page(&self.stored.borrow()[&(key.clone(), name)]).unwrap())
     }
 
+    /// Returns a tree of `key` with unsealed nodes in place of its pages.
+    pub(crate) fn unseal(&self, key: &Key, node: &Arc<TreeNode>) -> Arc<TreeNode> {
+        if node.is_leaf() {
+            return Arc::clone(node);
+        }
+        let links = node.links().iter().map(|link| {
+            let child = match &link.child {
+                ChildNode::Page(name) => self.read(key, *name),
+                ChildNode::Unsealed(child) => Arc::clone(child),
+            };
+            ChildLink { child: ChildNode::Unsealed(self.unseal(key, &child)), ..link.clone() }
+        });
+        Arc::new(TreeNode::inner(node.height(), links.collect()))
+    }
+
     /// Caches pages, which must exist and must not be cached yet.
     pub(crate) fn fetch(&self, pages: impl IntoIterator<Item = (Key, PageName)>) {
         let before = self.cached();

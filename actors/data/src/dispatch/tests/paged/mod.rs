@@ -58,7 +58,8 @@ impl Keyspace {
             let mut exec = exec.with_steps(u64::MAX / 8).with_pages(self.store.clone());
             wanted.iter().for_each(|key| exec.load(key.clone(), self.keys.get(key).cloned(), 1));
             match exec.execute(args).and_then(|reply| Ok((reply, exec.changes()?))) {
-                Ok((reply, changes)) => {
+                Ok((reply, mut changes)) => {
+                    changes.iter_mut().for_each(|(_, datum)| self.copy_foreign_pages(datum));
                     self.changed = changes.iter().map(|(key, _)| key.clone()).collect();
                     self.keys.extend(changes);
                     return reply;
@@ -71,6 +72,15 @@ impl Keyspace {
                 }
                 Err(stop) => panic!("{stop:?}"),
             }
+        }
+    }
+
+    /// Copies the pages that a root has in another key, as a transaction's draft does.
+    fn copy_foreign_pages(&self, datum: &mut Datum) {
+        let Datum::Paged { root, .. } = datum else { return };
+        let root = Arc::make_mut(root);
+        if let Some(source) = root.copied_from.take() {
+            root.trees.iter_mut().for_each(|tree| *tree = self.store.unseal(&source, tree));
         }
     }
 
