@@ -10,7 +10,7 @@ use simpledynamo_actors::{
 use simpledynamo_protocol::{
     checker::history::Outcome,
     command::{Command, Reply, TypedCommand},
-    message::Pages,
+    message::{Accept, Pages, Promise, Request},
 };
 
 fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
@@ -83,6 +83,40 @@ fn garbage_collection_ignores_a_record_that_is_not_chosen() -> Result<(), Failur
     t.advance(ms(5_000))?;
     assert_ne!(t.stored(owner, "jobs"), record, "the owner has stored its own deletion");
     assert_eq!(t.page_count(owner, "jobs"), pages);
+    t.heal_and_settle()?;
+    t.until_pages_settle()
+}
+
+/// Only one replica stores the key's first write, and the reads of its walks reach the other two.
+#[test]
+fn garbage_collection_removes_nothing_without_a_chosen_record() -> Result<(), Failure> {
+    let mut t = Config { tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
+    let [owner, second, third] = t.holders("jobs")?[..] else { panic!("not three replicas") };
+    let isolate = |t: &mut Sim| {
+        t.disk(owner).low(ms(60_000));
+        t.link(second, third).drop(1.0);
+        t.link(third, second).drop(1.0);
+        t.link(owner, second).only::<Accept>().drop(1.0);
+        t.link(owner, second).only::<Request>().drop(1.0);
+        t.link(owner, third).only::<Request>().drop(1.0);
+        t.link(owner, third).only::<Promise>().drop(1.0);
+        t.link(third, owner).only::<Promise>().drop(1.0);
+    };
+    t.advance(ms(2_000))?;
+    isolate(&mut t);
+    t.link(third, owner).only::<Request>().drop(1.0);
+    t.advance(ms(200))?;
+    let push = [&["RPUSH", "jobs"][..], &["an element"; 15]].concat();
+    t.client(owner).ask("jobs", Command::Call(TypedCommand::new(&push, 0)))?;
+    // The walks may now read, but their tombstone does not reach the replica.
+    t.heal();
+    isolate(&mut t);
+    t.link(owner, third).only::<Accept>().drop(1.0);
+    let pages = t.page_count(third, "jobs");
+    t.advance(ms(5_000))?;
+    let has_root = |node| t.stored(node, "jobs").is_some_and(|it| it.datum.root().is_some());
+    assert_eq!([owner, second, third].map(has_root), [false, false, true]);
+    assert_eq!(t.page_count(third, "jobs"), pages);
     t.heal_and_settle()?;
     t.until_pages_settle()
 }
