@@ -1,8 +1,8 @@
 //! Key groups: pipelined writes and reads of one key go to its coordinator as one request.
 //!
-//! The request is one operation, so it is applied exactly once, and as a whole or not at all. If it
-//! was certainly not applied, its commands are sent separately, and each gets its own result. That
-//! covers a write that fails, a full disk, large replies, and a coordinator of an older version.
+//! The request is one operation, so it is applied atomically and exactly once. If it was certainly
+//! not applied, its commands are sent separately, and each gets its own result. That covers a write
+//! that fails, a full disk, large replies, and a coordinator of an older version.
 
 use crate::resp::execute::Executor;
 use bytes::Bytes;
