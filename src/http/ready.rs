@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn disk_warning_names_free_space_and_reserve() {
-        let usage = DiskUsage { size: 1 << 30, free: 90 << 20, files: 100 << 20, memory: 0 };
+        let usage =
+            DiskUsage { size: 1 << 30, free: 90 << 20, files: 100 << 20, ..DiskUsage::default() };
         let mut disk = DiskStatus { usage, headroom: Headroom::Ample };
         assert_eq!(disk_short(&disk), None);
         disk.headroom = Headroom::Low;

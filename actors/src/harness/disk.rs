@@ -136,7 +136,7 @@ impl SimDisk {
             Headroom::Exhausted => 1,
         };
         let (size, files) = (1_000 << 20, 100 << 20);
-        *self.usage() = DiskUsage { size, free: free << 20, files, memory: 0 };
+        *self.usage() = DiskUsage { size, free: free << 20, files, ..DiskUsage::default() };
     }
 
     pub(super) fn is_nearly_full(&self) -> bool {

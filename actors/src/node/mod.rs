@@ -255,7 +255,8 @@ pub(crate) async fn wire<N: Net>(
     let on_failure = fatal.clone();
     store.inner().on_failure(Box::new(move |error| on_failure.store(error)));
 
-    let space = Arc::new(DiskSpace::new(store.inner().clone()));
+    let peers = settings.peers.iter().map(|peer| peer.id);
+    let space = Arc::new(DiskSpace::new(store.inner().clone()).beside(&settings.data_dir, peers));
     let flow = settings.data_dir.join(flow::files::DIRECTORY);
     let flow = (mode == ShardMode::Threads).then_some(flow);
     let (recorder, flow_writer) =

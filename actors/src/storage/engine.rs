@@ -366,7 +366,7 @@ impl Engine {
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
         let (size, free) = (bytes(disk.blocks()), bytes(disk.blocks_available()));
         let (files, memory) = (self.rows.disk_space(), self.database.write_buffer_size());
-        DiskUsage { size, free, files, memory }
+        DiskUsage { size, free, files, memory, neighbors: 0 }
     }
 }
 

@@ -23,6 +23,8 @@ use simpledynamo_protocol::{
     ring::{NodeId, chain_config::Config, quorum::Quorum},
 };
 use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -58,6 +60,10 @@ type LastMeasurement = (Option<Instant>, DiskStatus);
 
 pub struct DiskSpace {
     store: Arc<dyn Store>,
+    /// The device of this node's directory.
+    device: Option<u64>,
+    /// The directories that the peers have if they share this node's data directory.
+    peer_dirs: Vec<PathBuf>,
     last: Mutex<LastMeasurement>,
     short: AtomicBool,
     /// Bytes of values deleted since the last compaction.
@@ -69,8 +75,21 @@ pub struct DiskSpace {
 impl DiskSpace {
     #[must_use]
     pub fn new(store: Arc<dyn Store>) -> DiskSpace {
-        let (last, short, deleted, compacted_at) = Default::default();
-        DiskSpace { store, last, short, deleted, compacted_at, changes: LogLimiter::of(LOG_BURST) }
+        let (device, peer_dirs, last, short, deleted, compacted_at) = Default::default();
+        let changes = LogLimiter::of(LOG_BURST);
+        DiskSpace { store, device, peer_dirs, last, short, deleted, compacted_at, changes }
+    }
+
+    /// Also reserves space for the `peers` whose directories are beside `dir` and on its disk.
+    #[must_use]
+    pub fn beside(self, dir: &Path, peers: impl Iterator<Item = NodeId>) -> DiskSpace {
+        let peer_dirs = peers.map(|peer| dir.with_file_name(peer.to_string())).collect();
+        DiskSpace { device: device_of(dir), peer_dirs, ..self }
+    }
+
+    fn neighbors(&self) -> u64 {
+        let Some(device) = self.device else { return 0 };
+        self.peer_dirs.iter().filter(|dir| device_of(dir) == Some(device)).count() as u64
     }
 
     /// Measures the disk, or returns the last result if it is recent.
@@ -80,7 +99,7 @@ impl DiskSpace {
         if at.is_some_and(|at| at.elapsed() < MEASURE_EVERY) {
             return before;
         }
-        self.update(last, self.store.disk_stats())
+        self.update(last, DiskUsage { neighbors: self.neighbors(), ..self.store.disk_stats() })
     }
 
     /// Stores a measurement, logs a change of state, and compacts if necessary.
@@ -155,6 +174,10 @@ impl DiskSpace {
             }),
         }
     }
+}
+
+fn device_of(dir: &Path) -> Option<u64> {
+    dir.metadata().ok().map(|metadata| metadata.dev())
 }
 
 /// Tracks which nodes are known to have nearly full disks.
@@ -294,12 +317,24 @@ mod tests {
         let step = |&(free, deleted): &(u64, u64)| {
             space.note_deleted(deleted * MIB);
             let (size, free, files) = (1_024 * MIB, free * MIB, 200 * MIB);
-            let usage = DiskUsage { size, free, files, memory: 10 * MIB };
+            let usage = DiskUsage { size, free, files, memory: 10 * MIB, neighbors: 0 };
             let status = space.update(space.last.lock(), usage);
             assert_eq!(status.headroom.is_short(), space.is_short());
             store.0.load(Ordering::Relaxed)
         };
         steps.iter().map(step).collect()
+    }
+
+    #[test]
+    fn only_peers_with_a_directory_on_the_same_disk_are_neighbors() {
+        let data = tempfile::tempdir().unwrap();
+        for id in ["1", "2", "9"] {
+            std::fs::create_dir(data.path().join(id)).unwrap();
+        }
+        std::os::unix::fs::symlink("/proc", data.path().join("3")).unwrap();
+        let space = DiskSpace::new(Arc::new(CompactionCounter::default()))
+            .beside(&data.path().join("1"), [2, 3, 4].map(NodeId).into_iter());
+        assert_eq!(space.measure().usage.neighbors, 1);
     }
 
     #[test]

@@ -53,14 +53,18 @@ pub struct DiskUsage {
     pub files: u64,
     /// The size of the rows in the memtable, which are logged but not yet flushed.
     pub memory: u64,
+    /// The number of other nodes of the cluster that have their stores on this disk.
+    pub neighbors: u64,
 }
 
 impl DiskUsage {
     /// The bytes to keep free for the store itself: enough to flush the memtable, and then to
-    /// compact the flushed rows together with all files.
+    /// compact the flushed rows together with all files. Neighbors replicate the same keys, so they
+    /// need about as much at the same time.
     #[must_use]
     pub fn reserve(&self) -> u64 {
-        (self.files + 2 * self.memory + self.min_reserve()).min(RESERVE_MAX)
+        let per_store = self.files + 2 * self.memory;
+        (per_store * (1 + self.neighbors) + self.min_reserve()).min(RESERVE_MAX)
     }
 
     /// Whether a nearly full replica stores `record` even if it is larger than the stored one,
@@ -71,7 +75,7 @@ impl DiskUsage {
     pub fn allows_draining(&self, record: &Record) -> bool {
         matches!(record.datum, Datum::Packed { .. } | Datum::Paged { .. })
             && !has_draft_pages(record)
-            && self.free >= self.reserve() / 2
+            && self.free >= DiskUsage { neighbors: 0, ..*self }.reserve() / 2
     }
 
     fn min_reserve(&self) -> u64 {
@@ -199,7 +203,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn disk(size: u64, free: u64, files: u64) -> DiskUsage {
-        DiskUsage { size: size * MIB, free: free * MIB, files: files * MIB, memory: 0 }
+        DiskUsage { size: size * MIB, free: free * MIB, files: files * MIB, ..DiskUsage::default() }
     }
 
     fn record(value: Option<&str>) -> Record {
@@ -221,6 +225,7 @@ mod tests {
         }
         let with_memory = DiskUsage { memory: 16 * MIB, ..disk(256, 0, 100) };
         assert_eq!(with_memory.reserve(), 164 * MIB);
+        assert_eq!(DiskUsage { neighbors: 2, ..with_memory }.reserve(), 428 * MIB);
     }
 
     #[test]

@@ -201,7 +201,7 @@ fn a_background_failure_after_a_long_uptime_allows_a_restart() {
 #[test]
 fn a_background_failure_right_after_a_start_with_free_space_is_permanent() {
     let restarts = |seconds, free| {
-        let disk = DiskUsage { size: 1 << 40, free, files: 0, memory: 0 };
+        let disk = DiskUsage { size: 1 << 40, free, ..DiskUsage::default() };
         crate::storage::engine::should_restart(std::time::Duration::from_secs(seconds), &disk)
     };
     assert_eq!(
