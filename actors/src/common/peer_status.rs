@@ -46,8 +46,8 @@ pub struct PeerStatuses {
     any_full: Arc<AtomicBool>,
     /// The newest value format that every node can read.
     data_format: Arc<AtomicU32>,
-    /// Whether any peer's last report named an older format than this version's.
-    any_older: Arc<AtomicBool>,
+    /// By how many formats the oldest peer's last report was behind this version.
+    formats_behind: Arc<AtomicU32>,
 }
 
 impl PeerStatuses {
@@ -83,10 +83,11 @@ impl PeerStatuses {
         self.data_format.load(Ordering::Relaxed) >= data_format
     }
 
-    /// Whether every node reads this version's format, and none has been downgraded since.
+    /// The newest format that every node reads, also after a node has been downgraded.
     #[must_use]
-    pub fn all_current(&self) -> bool {
-        self.all_support(DATA_FORMAT) && !self.any_older.load(Ordering::Relaxed)
+    pub fn common_format(&self) -> u32 {
+        let reported = DATA_FORMAT - self.formats_behind.load(Ordering::Relaxed);
+        self.data_format.load(Ordering::Relaxed).min(reported)
     }
 
     pub fn allow(&self, data_format: u32) {
@@ -128,8 +129,9 @@ impl PeerStatuses {
         table.insert(peer, status);
         let full = table.values().any(|status| status.status.disk == Disk::Full);
         self.any_full.store(full, Ordering::Relaxed);
-        let older = table.values().any(|status| status.status.data_format < DATA_FORMAT);
-        self.any_older.store(older, Ordering::Relaxed);
+        let oldest = table.values().map(|status| status.status.data_format).min();
+        let behind = oldest.map_or(0, |oldest| DATA_FORMAT.saturating_sub(oldest));
+        self.formats_behind.store(behind, Ordering::Relaxed);
         changed
     }
 }

@@ -33,6 +33,7 @@ mod packed;
 mod record;
 mod recorder;
 mod ring_buffer;
+mod span;
 mod trace;
 mod write_queue;
 
@@ -46,4 +47,5 @@ pub use record::{
 };
 pub use recorder::{Origin, Reader, Recorder, RecorderHandle};
 pub use ring_buffer::{Counts, Filter};
+pub use span::{Span, SpanLog, SpanOutcome};
 pub use trace::{Trace, WireCause};

@@ -20,7 +20,7 @@ use crate::{
         peer_status::PeerStatuses,
         shards::Shards,
     },
-    flow::Reader,
+    flow::{Reader, SpanLog},
     settings::address::Address,
     storage::space::DiskStatus,
 };
@@ -77,6 +77,8 @@ pub struct TransactionDeps {
     pub requests: usize,
     /// Access to the pages of large collections. Without it, collections stay packed.
     pub pages: Option<PageDeps>,
+    /// The spans of messages to entities.
+    pub spans: SpanLog,
 }
 
 /// A node's access to the pages of large collections.

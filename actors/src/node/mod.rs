@@ -346,6 +346,7 @@ pub(crate) async fn wire<N: Net>(
         recorder,
         pages,
         walks,
+        spans: flow::SpanLog::new(u64::from(me.0) << 44 ^ incarnation.rotate_left(13)),
         has_threads: mode == ShardMode::Threads,
     };
     let threads = workers.map(|workers| workers.run(&node.shard_parts(&store, &queue)));
@@ -420,6 +421,7 @@ struct Node {
     recorder: Recorder,
     pages: Arc<PageCache>,
     walks: PendingWalks,
+    spans: flow::SpanLog,
     /// False in a simulation.
     has_threads: bool,
 }
@@ -451,6 +453,7 @@ impl Node {
             leases: self.addresses.leases.clone().recipient(),
             deadline: self.settings.deadline,
             requests: self.settings.limits.requests,
+            spans: self.spans.clone(),
             pages: Some(PageDeps {
                 store: self.pages.clone(),
                 fetch: self.addresses.pages.clone().recipient(),

@@ -12,6 +12,7 @@ use quick_cache::{
     sync::{Cache, DefaultLifecycle},
 };
 use simpledynamo_protocol::{
+    message::status::FORMAT_PAGES,
     pages::{PageName, PageStore, Paging, TreeNode},
     record::{Key, Value},
 };
@@ -108,7 +109,11 @@ impl PageCache {
 
 impl PageStore for PageCache {
     fn paging(&self) -> Option<&'static Paging> {
-        self.peers.all_current().then_some(self.paging)
+        (self.data_format() >= FORMAT_PAGES).then_some(self.paging)
+    }
+
+    fn data_format(&self) -> u32 {
+        self.peers.common_format()
     }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {

@@ -22,8 +22,9 @@ use crate::{
     replica::{timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
     storage::{
-        CachedStore, Identity, Store, StoreError,
+        CachedStore, FORMAT_PAGES, Identity, Store, StoreError,
         fatal::Fatal,
+        format_for,
         space::{DiskStatus, FullDisks},
     },
 };
@@ -92,8 +93,9 @@ pub struct Writer {
     expired: broadcast::Sender<(Key, Expiration)>,
     watched: WatchedKeys,
     walks: PendingWalks,
-    /// The identity, until it has recorded that the store has pages.
-    identity: Option<Arc<Mutex<Identity>>>,
+    identity: Arc<Mutex<Identity>>,
+    /// The newest directory format that this writer has required.
+    format: u32,
 }
 
 #[derive(Default)]
@@ -149,7 +151,8 @@ impl Writer {
             expired: deps.expired,
             watched: deps.watched,
             walks: deps.walks,
-            identity: Some(deps.identity),
+            identity: deps.identity,
+            format: 0,
         };
         writer.publish();
         writer.publish_votes();
@@ -323,15 +326,20 @@ impl Writer {
         if let Write::MemberState(range, member) = &write {
             self.changes.info(|| format!("range {range}: the chain is {}", member.config));
         }
-        let mut has_pages = matches!(write, Write::Pages(..));
+        let mut format = match &write {
+            Write::Put(_, record) => format_for(record),
+            Write::Pages(..) => FORMAT_PAGES,
+            _ => 0,
+        };
         self.batch.overlay.add(write, &self.store, |key, old, new| {
-            has_pages = true;
+            format = format.max(FORMAT_PAGES);
             self.walks.replace(key, old, new);
         })?;
-        match self.identity.take_if(|_| has_pages) {
-            Some(identity) => identity.lock().unwrap_or_else(PoisonError::into_inner).allow_pages(),
-            None => Ok(()),
+        if format > self.format {
+            self.identity.lock().unwrap_or_else(PoisonError::into_inner).require_format(format)?;
+            self.format = format;
         }
+        Ok(())
     }
 
     /// Makes the batch durable, and updates digests and counters.

@@ -255,12 +255,12 @@ impl Identity {
         })
     }
 
-    /// Locks out the releases that cannot read pages. Call this before the first page is stored.
-    pub fn allow_pages(&mut self) -> Result<(), StoreError> {
-        if self.file.format >= FORMAT_PAGES {
+    /// Locks out the releases that cannot read `format`. Call this before such data is stored.
+    pub fn require_format(&mut self, format: u32) -> Result<(), StoreError> {
+        if self.file.format >= format {
             return Ok(());
         }
-        self.change(|file| file.format = FORMAT_PAGES)
+        self.change(|file| file.format = format)
     }
 
     /// Persists that the commits of all earlier incarnations are synced.

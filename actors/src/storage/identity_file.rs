@@ -5,6 +5,7 @@
 
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
+use simpledynamo_protocol::record::Record;
 use simpledynamo_protocol::{
     node::incarnation::{Incarnations, PeerIncarnations},
     ring::NodeId,
@@ -28,7 +29,21 @@ pub(super) const FORMAT: u32 = 3;
 pub(super) const FORMAT_CLEAN: u32 = 1;
 
 /// The format version of a store that has had pages, whether or not its node runs.
-pub(super) const FORMAT_PAGES: u32 = 4;
+pub(crate) const FORMAT_PAGES: u32 = 4;
+/// The format version of a store that has had an entity in the extended encoding.
+pub(crate) const FORMAT_SUPERVISION: u32 = 5;
+
+/// The format version that a directory must have before it stores `record`, or 0 for any.
+pub(crate) fn format_for(record: &Record) -> u32 {
+    if record.datum.has_extended_entity() {
+        FORMAT_SUPERVISION
+    } else if record.pages.is_some() || record.datum.root().is_some() {
+        FORMAT_PAGES
+    } else {
+        0
+    }
+}
+
 /// The limit on the bytes read from the file, far above what the largest cluster needs.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -271,7 +286,7 @@ fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
-    if format > FORMAT_PAGES {
+    if format > FORMAT_SUPERVISION {
         return Err(StoreError::TooNew { path: path.into(), format });
     }
     toml::from_str(body).map_err(unreadable)

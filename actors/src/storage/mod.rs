@@ -53,6 +53,7 @@ pub use durable::EngineStore;
 pub use end_mark::MarkState;
 pub use error::{START_BYTES, StoreError};
 pub use identity::{ExpectedIdentity, Identity, boot_id};
+pub(crate) use identity_file::{FORMAT_PAGES, format_for};
 pub use identity_file::{IdentityLocation, MemoryIdentity};
 pub use open::NodeStore;
 pub use restore::{Restore, Restored};

@@ -13,7 +13,7 @@
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError,
     identity::record_loss,
-    identity_file::{FORMAT_PAGES, IdentityFile},
+    identity_file::{FORMAT_PAGES, IdentityFile, format_for},
     journal_rewrite,
     open::STORE,
     salvage,
@@ -112,13 +112,13 @@ impl Restore {
             store.skip_commit_numbers(number);
         }
         let (location, file) = (IdentityLocation::Disk(self.dir.clone()), &mut self.file);
-        // Older versions must refuse the directory before it has its first page.
-        let allow_pages = || {
+        // Older versions must refuse the directory before it has data that they cannot read.
+        let require_format = |format| {
             let before = file.format;
-            file.format = before.max(FORMAT_PAGES);
+            file.format = before.max(format);
             if file.format == before { Ok(()) } else { location.save(file) }
         };
-        let restored = merge_into(store, &path.join(name), votes, allow_pages)?;
+        let restored = merge_into(store, &path.join(name), votes, require_format)?;
         store.settle()?;
         Ok(restored)
     }
@@ -128,7 +128,7 @@ fn merge_into(
     store: &EngineStore,
     from: &Path,
     votes: bool,
-    mut allow_pages: impl FnMut() -> Result<(), StoreError>,
+    mut require_format: impl FnMut(u32) -> Result<(), StoreError>,
 ) -> Result<Restored, StoreError> {
     let (meta, chains) = (store.meta()?, store.chains()?);
     let wins = |old: &Record, current: Option<&Record>| {
@@ -163,10 +163,10 @@ fn merge_into(
             }
             Write::Remove(_) | Write::MemberState(..) | Write::Pages(..) => false,
         };
-        let has_pages =
-            matches!(&write, Write::Pages(..) | Write::Put(_, Record { pages: Some(_), .. }));
-        if wanted && has_pages {
-            allow_pages()?;
+        match &write {
+            Write::Put(_, record) if wanted => require_format(format_for(record))?,
+            Write::Pages(..) if wanted => require_format(FORMAT_PAGES)?,
+            _ => {}
         }
         batch.extend(wanted.then_some(write));
         if bytes >= BATCH_BYTES {

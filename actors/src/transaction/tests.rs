@@ -48,7 +48,14 @@ fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
     let runtime = runtime.enable_time().max_blocking_threads(1).build().unwrap();
     let unused = actix::Context::<UnusedRouter>::new().address();
     let (execute, leases) = (unused.clone().recipient().into(), unused.recipient());
-    let deps = TransactionDeps { execute, leases, deadline: TIMEOUT, requests: 1, pages: None };
+    let deps = TransactionDeps {
+        execute,
+        leases,
+        deadline: TIMEOUT,
+        requests: 1,
+        pages: None,
+        spans: Default::default(),
+    };
     let transactions = Transactions::new(NodeId(1), deps, Clock::system(), Initiator::Clients);
     runtime.block_on(test(transactions));
 }

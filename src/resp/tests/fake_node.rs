@@ -114,6 +114,7 @@ impl FakeNode {
             execute: address.clone().recipient().into(),
             transactions: TransactionDeps {
                 pages: None,
+                spans: Default::default(),
                 execute: address.clone().recipient().into(),
                 leases: address.clone().recipient(),
                 deadline: std::time::Duration::from_secs(60),

@@ -11,8 +11,10 @@ use crate::{
 };
 use bytes::Bytes;
 
+mod dead_letter;
 pub mod jobs;
 mod snapshot;
+mod span_id;
 
 pub use crate::types::{
     MessageStats,
@@ -22,7 +24,9 @@ pub use crate::types::{
         HandlingError, MessageType, Waiter, names,
     },
 };
+pub use dead_letter::{DEAD_LETTERS, DeadLetter, MessageKind};
 pub use snapshot::EntitySnapshot;
+pub use span_id::SpanId;
 
 /// Sends an entity a message that may change its state. Arguments: `KEY MESSAGE BODY [ID]`.
 pub(crate) const ASK: &str = "entity|ask";

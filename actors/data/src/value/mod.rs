@@ -153,6 +153,10 @@ pub fn entity_due(stored: &[u8]) -> Option<WallMillis> {
     stored.first_chunk().copied().map(WallMillis::from_le_bytes).filter(|at| *at != NEVER)
 }
 
+/// Follows the due time of an entity in the extended encoding. It is an invalid varint, so versions
+/// before data format 5 cannot misread the entity.
+pub(crate) const EXTENDED_ENTITY: [u8; 2] = [0x80, 0];
+
 /// The inverse of `escape_ascii`. `None` if `text` is malformed.
 fn unescape(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
@@ -299,6 +303,25 @@ impl Datum {
             Datum::Packed { kind, .. } => *kind == CollectionType::Entity,
             Datum::Locked(locked) => locked.datum.is_entity(),
             Datum::Live { .. } | Datum::Paged { .. } | Datum::Tombstone { .. } => false,
+        }
+    }
+
+    /// Whether the contents or an intent hold an entity in the extended encoding.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_extended_entity(&self) -> bool {
+        match self {
+            Datum::Packed { kind: CollectionType::Entity, value, .. } => {
+                value.get(8..10) == Some(&EXTENDED_ENTITY)
+            }
+            Datum::Locked(locked) => {
+                let writes = locked.intents.iter().filter_map(|intent| intent.write.as_ref());
+                writes.chain([&locked.datum]).any(Datum::has_extended_entity)
+            }
+            Datum::Live { .. }
+            | Datum::Packed { .. }
+            | Datum::Paged { .. }
+            | Datum::Tombstone { .. } => false,
         }
     }
 

@@ -6,6 +6,7 @@
 use super::{PageName, Paging, TreeNode};
 use crate::{
     command::{Applied, Command, Context, Reply, TxnReply},
+    message::status::FORMAT_PAGES,
     record::{Datum, Key, Value, ballot::Stamp},
 };
 use simpledynamo_data::{
@@ -33,6 +34,11 @@ const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
 pub trait PageStore: Send + Sync {
     /// The sizes of pages, once every node of the cluster can read pages.
     fn paging(&self) -> Option<&'static Paging>;
+
+    /// The newest data format that every node of the cluster can read.
+    fn data_format(&self) -> u32 {
+        FORMAT_PAGES
+    }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
 

@@ -1,0 +1,123 @@
+//! Dead letters: messages, timers and jobs that have failed too often.
+//!
+//! They are the fields of one hash, so they are replicated, counted and backed up like any data.
+//! The transaction that adds a dead letter also removes the message from its entity.
+
+use super::SpanId;
+use crate::{
+    types::packed::{Packer, Unpacker},
+    value::{Value, WallMillis},
+};
+use bytes::Bytes;
+
+/// The hash in database 0 that maps each dead letter's id to its [encoding](DeadLetter::pack).
+/// `HDEL` drops a dead letter.
+pub const DEAD_LETTERS: &str = "@entities/dead-letters";
+
+/// How a message reaches an entity or a job function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum MessageKind {
+    /// The sender, a program or an entity, gets the reply.
+    Ask,
+    Look,
+    Send,
+    /// The reply to an entity's ask.
+    Answer,
+    Timer,
+    Job,
+}
+
+impl MessageKind {
+    /// The index is stored, so add new kinds at the end.
+    pub const ALL: [MessageKind; 6] = {
+        use MessageKind::{Answer, Ask, Job, Look, Send, Timer};
+        [Ask, Look, Send, Answer, Timer, Job]
+    };
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            MessageKind::Ask => "ask",
+            MessageKind::Look => "look",
+            MessageKind::Send => "send",
+            MessageKind::Answer => "answer",
+            MessageKind::Timer => "timer",
+            MessageKind::Job => "job",
+        }
+    }
+
+    pub(crate) fn read_from(from: &mut Unpacker) -> Option<MessageKind> {
+        MessageKind::ALL.get(usize::try_from(from.number()?).ok()?).copied()
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadLetter {
+    pub kind: MessageKind,
+    /// The stored key of the sending entity.
+    pub from: Bytes,
+    /// The stored key of the receiving entity or of the job.
+    pub to: Bytes,
+    /// The name of the message or job.
+    pub message: Bytes,
+    /// `None` if the message cannot be retried: its sender was told that it failed, or it is too
+    /// large.
+    pub body: Option<Bytes>,
+    /// The error of the last try.
+    pub reason: String,
+    pub tries: u64,
+    /// The time of the last try.
+    pub at: WallMillis,
+    pub span: SpanId,
+    pub parent: SpanId,
+    /// The name of a timer, or empty.
+    pub timer: Bytes,
+    /// The period of a repeating timer in milliseconds, or 0.
+    pub period: u64,
+}
+
+impl DeadLetter {
+    /// The field in [`DEAD_LETTERS`].
+    #[must_use]
+    pub fn id(&self) -> String {
+        self.span.to_string()
+    }
+
+    #[must_use]
+    pub fn pack(&self) -> Value {
+        let mut to = Packer::default();
+        to.number(self.kind as u64);
+        [&self.from, &self.to, &self.message, &self.timer].into_iter().for_each(|it| to.bytes(it));
+        to.bytes(self.reason.as_bytes());
+        [self.tries, self.at, self.span.0, self.parent.0, self.period]
+            .into_iter()
+            .for_each(|number| to.number(number));
+        to.number(self.body.is_some().into());
+        self.body.iter().for_each(|body| to.bytes(body));
+        to.into_value()
+    }
+
+    #[must_use]
+    pub fn read(packed: Bytes) -> Option<DeadLetter> {
+        let mut input = Unpacker::from(packed);
+        let letter = DeadLetter {
+            kind: MessageKind::read_from(&mut input)?,
+            from: input.bytes()?,
+            to: input.bytes()?,
+            message: input.bytes()?,
+            timer: input.bytes()?,
+            reason: String::from_utf8(input.bytes()?.to_vec()).ok()?,
+            tries: input.number()?,
+            at: input.number()?,
+            span: SpanId(input.number()?),
+            parent: SpanId(input.number()?),
+            period: input.number()?,
+            body: match input.number()? {
+                0 => None,
+                1 => Some(input.bytes()?),
+                _ => return None,
+            },
+        };
+        input.end(letter)
+    }
+}
