@@ -83,9 +83,12 @@ pub mod users;
 #[doc = include_str!("../docs/actors.md")]
 struct ActorsGuide;
 
-pub use api::{EntityRef, EntityWatch, Failed, JoinError, Joining, Ring};
+pub use api::{
+    EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, JobCx, JoinError,
+    Joining, RetryPolicy, Ring,
+};
 pub use simpledynamo_actors::{
     entity,
-    entity::{Cx, Entity, Handle, Look},
+    entity::{Answer, Cx, Entity, Handle, Look},
     harness,
 };

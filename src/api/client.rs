@@ -4,14 +4,16 @@
 //! Connections are pooled. The node that answered last is tried first, and unresponsive nodes are
 //! skipped.
 
-use super::{ApiRequest, CommandRequest, watch::WatchSender};
+use super::{
+    requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
+    watch::WatchSender,
+};
 use crate::{
     config::{Cluster, Node},
     local::client::{Client, Reply as RespReply},
     resp::WATCH_TIMEOUT,
 };
 use bytes::Bytes;
-use simpledynamo_actors::messages::errors;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -52,6 +54,13 @@ pub(super) async fn serve_requests(
                 tokio::task::spawn_local(remote.clone().watch(key, sender));
                 continue;
             }
+            ApiRequest::Scan(ScanRequest { prefix, cursor, reply }) => {
+                let remote = remote.clone();
+                tokio::task::spawn_local(
+                    async move { reply.send(remote.scan(&prefix, cursor).await) },
+                );
+                continue;
+            }
         };
         // The semaphore is never closed.
         let Ok(permit) = slots.clone().acquire_owned().await else { return };
@@ -78,22 +87,47 @@ impl RemoteCluster {
     async fn ask(&self, command: &Command) -> Result<Reply, Failure> {
         let args = to_args(command).ok_or("ERR this is not an entity message")?;
         let args: Vec<&[u8]> = args.iter().map(|arg| &arg[..]).collect();
+        to_result(self.call(&args, command.is_read()).await?)
+    }
+
+    async fn scan(&self, prefix: &str, cursor: u64) -> Result<KeysAndCursor, Failure> {
+        let literal = prefix.bytes().flat_map(|byte| [b'\\', byte]);
+        let pattern: Vec<u8> = literal.chain([b'*']).collect();
+        let (cursor, rows) = (cursor.to_string(), SCAN_ROWS.to_string());
+        let args = [b"SCAN", cursor.as_bytes(), b"MATCH", &pattern, b"COUNT", rows.as_bytes()];
+        let reply = self.call(&args, true).await?;
+        if let RespReply::Array(parts) = &reply
+            && let [RespReply::Bulk(Some(cursor)), RespReply::Array(keys)] = &parts[..]
+            && let Ok(cursor) = String::from_utf8_lossy(cursor).parse::<u64>()
+        {
+            let keys = keys.iter().filter_map(|key| match key {
+                RespReply::Bulk(Some(key)) => Some(Key::from(&key[..])),
+                _ => None,
+            });
+            return Ok((keys.collect(), (cursor != 0).then_some(cursor)));
+        }
+        Err(to_result(reply).err().unwrap_or("ERR unexpected reply to SCAN".into()))
+    }
+
+    async fn call(&self, args: &[&[u8]], is_read: bool) -> Result<RespReply, Failure> {
         let nodes = self.cluster.nodes.len();
         let first = *self.last.borrow();
         for index in (first..first + nodes).map(|index| index % nodes.max(1)) {
             let Some(node) = self.cluster.nodes.get(index) else { continue };
             let Ok(mut client) = self.connection(index, node).await else { continue };
-            match client.call(&args, self.cluster.deadline + REPLY_GRACE).await {
+            match client.call(args, self.cluster.deadline + REPLY_GRACE).await {
                 Ok(RespReply::Error(text)) if text.starts_with("LOADING") => {}
                 Ok(answer) => {
                     *self.last.borrow_mut() = index;
                     self.idle.borrow_mut().entry(index).or_default().push(client);
-                    return to_result(answer);
+                    return Ok(answer);
                 }
                 Err(_) => {
                     self.idle.borrow_mut().remove(&index);
-                    if !command.is_read() {
-                        return errors::into_reply(None, false);
+                    if !is_read {
+                        return Err(
+                            "UNKNOWN - the outcome is not known: the node did not answer".into()
+                        );
                     }
                 }
             }
@@ -142,6 +176,7 @@ impl RemoteCluster {
 fn to_result(answer: RespReply) -> Result<Reply, Failure> {
     match answer {
         RespReply::Bulk(Some(bytes)) => Ok(Reply::Bulk(bytes.into())),
+        RespReply::Integer(number) => Ok(Reply::Int(number)),
         RespReply::Error(text) => Err(text.into()),
         other => Err(format!("UNKNOWN - unexpected reply {other:?}").into()),
     }

@@ -5,11 +5,13 @@ use simpledynamo_data::{common::args::Failure, operation::Context};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
+    ring::NodeId,
 };
 
 /// Cheap to clone. Must stay on the node's thread.
 #[derive(Clone)]
 pub(super) struct KeyExecutor {
+    pub(super) me: NodeId,
     pub(super) transactions: Transactions,
     pub(super) clock: Clock,
     pub(super) entities: EntityTypes,

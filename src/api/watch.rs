@@ -55,8 +55,7 @@ impl<E: Entity> EntityWatch<E> {
     /// # Errors
     /// The node has stopped, or a newer version of the entity type wrote the state.
     pub async fn changed(&mut self) -> Result<E, Failed> {
-        let ended = |_| Failed::NotHandled("the node has ended".to_owned());
-        self.states.changed().await.map_err(ended)?;
+        self.states.changed().await.map_err(|_| Failed::node_ended())?;
         let seen = self.states.borrow_and_update().clone();
         seen.map_or_else(
             || Ok(E::default()),
@@ -66,7 +65,7 @@ impl<E: Entity> EntityWatch<E> {
 }
 
 /// The sending half of an [`EntityWatch`].
-pub(super) struct WatchSender {
+pub(crate) struct WatchSender {
     states_tx: watch::Sender<Option<EntitySnapshot>>,
     pub(super) version: Option<u64>,
 }

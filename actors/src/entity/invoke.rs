@@ -5,15 +5,19 @@
 //! the type and the stored state.
 
 use super::{
-    Cx, Entity, Handle, Look, Takes, catch_panic::catch_panic, time_limit::with_time_limit,
+    Cx, Entity, Handle, Look, Takes,
+    catch_panic::catch_panic,
+    encoding::{decode, encode_checked},
+    supervision::supervise,
 };
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_data::entity::{BodyForm, Handled, Handling, HandlingError, MessageType};
-use std::marker::PhantomData;
+use simpledynamo_data::entity::{
+    BodyForm, Handled, Handler, Handling, HandlingError, MessageType, Refusal, RefusalCause, Waiter,
+};
+use std::{cell::RefCell, marker::PhantomData, rc::Rc};
 
-/// An entity type paired with a message type. The `entity!` macro calls `message_type` on it, which
-/// resolves to [`ViaHandle`] if the entity implements `Handle`, and to [`ViaLook`] otherwise
-/// (autoref specialization).
+/// An entity type paired with a message type. The `entity!` macro calls its methods through
+/// references, so that the first trait whose bounds hold is selected (autoref specialization).
 #[derive(Debug)]
 pub struct Tied<E, M>(PhantomData<fn(E, M)>);
 
@@ -26,25 +30,98 @@ pub trait ViaHandle {
     fn message_type(&self) -> MessageType;
 }
 
-/// Selected for read-only messages, because method resolution tries [`ViaHandle`] first.
+/// Selected for read-only messages.
 pub trait ViaLook {
     fn message_type(&self) -> MessageType;
 }
 
-impl<E: Handle<M> + Takes<M>, M: DeserializeOwned> ViaHandle for Tied<E, M> {
+/// Selected if there is no handler, and then causes a readable compile error.
+pub trait ViaNothing<E, M> {
+    fn message_type(&self) -> MessageType
+    where
+        E: Handle<M> + Takes<M>,
+        M: DeserializeOwned,
+    {
+        ViaHandle::message_type(&&&Tied::<E, M>::NEW)
+    }
+}
+
+impl<E: Handle<M> + Takes<M>, M: DeserializeOwned> ViaHandle for &&Tied<E, M> {
     fn message_type(&self) -> MessageType {
-        MessageType::new(E::MESSAGE, |handling| with_time_limit(E::NAME, handling, handle::<E, M>))
+        let known = MessageType::new(E::MESSAGE, |it| invoke(E::NAME, it, handle::<E, M>));
+        MessageType { show_reply: show::<E::Reply>, ..known }
     }
 }
 
 impl<E: Look<M> + Takes<M>, M: DeserializeOwned> ViaLook for &Tied<E, M> {
     fn message_type(&self) -> MessageType {
-        MessageType::new(E::MESSAGE, |handling| with_time_limit(E::NAME, handling, look::<E, M>))
+        let known = MessageType::new(E::MESSAGE, |it| invoke(E::NAME, it, look::<E, M>));
+        MessageType { show_reply: show::<E::Reply>, ..known }
     }
 }
 
+impl<E, M> ViaNothing<E, M> for Tied<E, M> {}
+
+type Show = fn(&[u8], BodyForm) -> Option<String>;
+
+pub trait ShowViaSerialize {
+    fn show_body(&self) -> Show;
+}
+
+/// Selected for a message that only other programs send.
+pub trait ShowViaNothing {
+    fn show_body(&self) -> Show {
+        |_, _| None
+    }
+}
+
+impl<E, M: Serialize + DeserializeOwned> ShowViaSerialize for &Tied<E, M> {
+    fn show_body(&self) -> Show {
+        show::<M>
+    }
+}
+
+impl<E, M> ShowViaNothing for Tied<E, M> {}
+
+fn show<T: Serialize + DeserializeOwned>(bytes: &[u8], form: BodyForm) -> Option<String> {
+    match form {
+        BodyForm::Json => String::from_utf8(bytes.to_vec()).ok(),
+        BodyForm::Binary => {
+            catch_panic(|| serde_json::to_string(&decode::<T>(bytes).ok()?).ok()).ok()?
+        }
+    }
+}
+
+/// Is called with the type name, the input and the result of each execution without a time limit.
+pub type ExecutionObserver =
+    Rc<dyn Fn(&'static str, &Handling<'_>, &Result<Handled, HandlingError>)>;
+
+thread_local! {
+    static OBSERVER: RefCell<Option<ExecutionObserver>> = const { RefCell::new(None) };
+}
+
+/// Sets this thread's observer, and returns the previous one. The simulator uses it.
+pub fn observe_executions(observer: Option<ExecutionObserver>) -> Option<ExecutionObserver> {
+    OBSERVER.replace(observer)
+}
+
+fn invoke(
+    type_name: &'static str,
+    handling: &Handling<'_>,
+    handler: Handler,
+) -> Result<Handled, HandlingError> {
+    if handling.waiter != Waiter::Unlimited {
+        return supervise(type_name, handling, handler);
+    }
+    let result = handler(handling);
+    if let Some(observer) = OBSERVER.with_borrow(Clone::clone) {
+        observer(type_name, handling, &result);
+    }
+    result
+}
+
 fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> HandlingError {
-    HandlingError::Refused(format!("REFUSED {}/{}: {why}", E::NAME, handling.name).into())
+    HandlingError::Refused(Refusal::new(E::NAME, handling.name, why, RefusalCause::Failure))
 }
 
 /// Decodes a stored state. `None` if this version of the type cannot read it.
@@ -52,7 +129,7 @@ pub(super) fn read<E: Entity>(stored: Option<(u64, &[u8])>) -> Option<E> {
     match stored {
         None => Some(E::default()),
         Some((version, _)) if version > E::VERSION => None,
-        Some((version, bytes)) if version == E::VERSION => postcard::from_bytes(bytes).ok(),
+        Some((version, bytes)) if version == E::VERSION => decode(bytes).ok(),
         Some((version, bytes)) => E::from_older(version, bytes),
     }
 }
@@ -84,9 +161,7 @@ fn message<E: Entity, M: DeserializeOwned>(
         refused::<E>(handling, format!("the message {name} cannot be decoded: {why}"))
     };
     match handling.form {
-        BodyForm::Binary => {
-            postcard::from_bytes(handling.body).map_err(|error| wrong(error.to_string()))
-        }
+        BodyForm::Binary => decode(handling.body).map_err(wrong),
         BodyForm::Json => {
             // A message without fields needs no body.
             let body = if handling.body.is_empty() { b"null" } else { handling.body };
@@ -95,49 +170,53 @@ fn message<E: Entity, M: DeserializeOwned>(
     }
 }
 
-fn written<E: Entity>(
+fn encoded<E: Entity, T: Serialize + DeserializeOwned>(
     handling: &Handling<'_>,
-    what: &impl Serialize,
+    (what, value): (&str, &T),
     form: BodyForm,
 ) -> Result<Vec<u8>, HandlingError> {
-    let wrong = |why: String| {
-        refused::<E>(handling, format!("the handler's result cannot be encoded: {why}"))
+    let bytes = match form {
+        BodyForm::Binary => encode_checked(value),
+        BodyForm::Json => serde_json::to_vec(value).map_err(|error| error.to_string()),
     };
-    match form {
-        BodyForm::Binary => postcard::to_stdvec(what).map_err(|error| wrong(error.to_string())),
-        BodyForm::Json => serde_json::to_vec(what).map_err(|error| wrong(error.to_string())),
-    }
+    bytes.map_err(|why| refused::<E>(handling, format!("its {what} cannot be encoded: {why}")))
+}
+
+/// Runs all of the user's code for one message: `Default`, the migration and serde's traits, too.
+fn without_panic<E: Takes<M>, M>(
+    handling: &Handling<'_>,
+    work: impl FnOnce() -> Result<Handled, HandlingError>,
+) -> Result<Handled, HandlingError> {
+    catch_panic(work)
+        .map_err(|panic| refused::<E>(handling, format!("{} panicked: {panic}", E::MESSAGE)))?
 }
 
 fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
     handling: &Handling<'_>,
 ) -> Result<Handled, HandlingError> {
-    let mut state: E = state(handling)?;
-    let message = message::<E, M>(handling, E::MESSAGE)?;
-    let mut cx = Cx::new(handling.name, handling.now);
-    let reply = catch_panic(|| state.handle(message, &mut cx))
-        .map_err(|panic| refused::<E>(handling, format!("{} panicked: {panic}", E::MESSAGE)))?;
-    if let Some(why) = cx.encode_error {
-        return Err(refused::<E>(
-            handling,
-            format!("an outgoing message cannot be encoded: {why}"),
-        ));
-    }
-    Ok(Handled {
-        state: Some(written::<E>(handling, &state, BodyForm::Binary)?),
-        reply: written::<E>(handling, &reply, handling.form)?,
-        outbox: cx.outgoing,
-        timers: cx.timers,
+    without_panic::<E, M>(handling, || {
+        let mut state: E = state(handling)?;
+        let mut cx = Cx::new(handling.name, handling.now);
+        let reply = state.handle(message::<E, M>(handling, E::MESSAGE)?, &mut cx);
+        let effects = cx.into_effects().map_err(|(why, cause)| {
+            HandlingError::Refused(Refusal::new(E::NAME, handling.name, why, cause))
+        })?;
+        Ok(Handled {
+            state: Some(encoded::<E, _>(handling, ("state", &state), BodyForm::Binary)?),
+            reply: encoded::<E, _>(handling, ("reply", &reply), handling.form)?,
+            ..effects
+        })
     })
 }
 
 fn look<E: Look<M> + Takes<M>, M: DeserializeOwned>(
     handling: &Handling<'_>,
 ) -> Result<Handled, HandlingError> {
-    let state: E = state(handling)?;
-    let message = message::<E, M>(handling, E::MESSAGE)?;
-    let cx = Cx::new(handling.name, handling.now);
-    let reply = catch_panic(|| state.look(message, &cx))
-        .map_err(|panic| refused::<E>(handling, format!("{} panicked: {panic}", E::MESSAGE)))?;
-    Ok(Handled { reply: written::<E>(handling, &reply, handling.form)?, ..Handled::default() })
+    without_panic::<E, M>(handling, || {
+        let state: E = state(handling)?;
+        let cx = Cx::new(handling.name, handling.now);
+        let reply = state.look(message::<E, M>(handling, E::MESSAGE)?, &cx);
+        let reply = encoded::<E, _>(handling, ("reply", &reply), handling.form)?;
+        Ok(Handled { reply, ..Handled::default() })
+    })
 }

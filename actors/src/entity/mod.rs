@@ -36,34 +36,43 @@
 //! same message at the same time, and only one result is committed. Read the time from [`Cx::now`],
 //! use no random numbers, and do I/O through [`Cx::job`]. The compiler cannot check this.
 //!
-//! States and messages are encoded with postcard, which identifies fields by position. If a state's
+//! States and messages are usually encoded with postcard, which identifies fields by position. If a state's
 //! fields change, give it a new version (see [`entity!`](crate::entity!)). If a message's fields
 //! change, give it a new name.
 
+mod answer;
 mod catch_panic;
+mod context;
+mod encoding;
 #[doc(hidden)]
 mod invoke;
 pub(crate) mod outbox;
-mod time_limit;
-
-pub use catch_panic::is_handling;
 #[doc(hidden)]
-pub use invoke::{Tied, ViaHandle, ViaLook, shown};
+pub mod supervision;
+
+pub use answer::Answer;
+pub use catch_panic::is_handling;
+pub use context::Cx;
+pub use encoding::{check_decoding, decode};
+#[doc(hidden)]
+pub use invoke::{
+    ExecutionObserver, ShowViaNothing, ShowViaSerialize, Tied, ViaHandle, ViaLook, ViaNothing,
+    observe_executions, shown,
+};
 pub use simpledynamo_data::entity::{EntityType, EntityTypes, MessageType};
 
-use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_data::entity::{
-    self, EntitySnapshot, InvocationKind, OutgoingMessage, Timer, jobs,
-};
+use simpledynamo_data::entity::{self, EntitySnapshot, InvocationKind};
 use simpledynamo_protocol::{
     command::Command,
     record::{Key, Value},
-    time::WallMillis,
 };
-use std::{marker::PhantomData, time::Duration};
 
 /// An entity type. Implement it with [`entity!`](crate::entity!).
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an entity type",
+    note = "declare it with `entity!({Self} as \"name\": Message, …);`"
+)]
 pub trait Entity: Default + Serialize + DeserializeOwned + 'static {
     /// The type's name, which prefixes the keys of its entities.
     const NAME: &'static str;
@@ -78,12 +87,22 @@ pub trait Entity: Default + Serialize + DeserializeOwned + 'static {
 }
 
 /// Declares that an entity accepts the message `M`. Implement it with [`entity!`](crate::entity!).
+#[diagnostic::on_unimplemented(
+    message = "the entity `{Self}` does not take the message `{M}`",
+    note = "add the message to the list in `entity!({Self} as …)`; a generic type needs an alias there"
+)]
 pub trait Takes<M>: Entity {
     /// The message's name, on the wire and in stored outboxes and timers.
     const MESSAGE: &'static str;
+    #[doc(hidden)]
+    const CHECK_DECODING: fn(&[u8]) -> Result<bool, String> = |_| Ok(true);
 }
 
 /// The handler of a message that may change the entity's state.
+#[diagnostic::on_unimplemented(
+    message = "the entity `{Self}` has no handler for the message `{M}`",
+    note = "write `impl Handle<{M}> for {Self}`; a read-only message (`Look`) is sent with `look`"
+)]
 pub trait Handle<M>: Entity {
     /// The reply to the caller.
     type Reply: Serialize + DeserializeOwned;
@@ -94,6 +113,10 @@ pub trait Handle<M>: Entity {
 
 /// The handler of a read-only message. It costs a read instead of a replicated write, and waits for
 /// no disk.
+#[diagnostic::on_unimplemented(
+    message = "the entity `{Self}` has no read-only handler for the message `{M}`",
+    note = "write `impl Look<{M}> for {Self}`; a message with `Handle` is sent with `ask` or `tell`"
+)]
 pub trait Look<M>: Entity {
     /// The reply to the caller.
     type Reply: Serialize + DeserializeOwned;
@@ -102,80 +125,26 @@ pub trait Look<M>: Entity {
     fn look(&self, message: M, cx: &Cx<Self>) -> Self::Reply;
 }
 
-/// A handler's context: the entity's name, the time, and methods for messages, jobs and timers.
-#[derive(Debug)]
-pub struct Cx<E: ?Sized> {
-    /// The entity's name, without the type prefix.
-    pub key: String,
-    /// The handling node's time, in Unix milliseconds. It may go backward between messages, because
-    /// the nodes' clocks differ.
-    pub now: WallMillis,
-    outgoing: Vec<OutgoingMessage>,
-    timers: Vec<Timer>,
-    /// Why an outgoing message, job or timer is invalid.
-    encode_error: Option<String>,
-    of: PhantomData<fn(&E)>,
-}
-
-impl<E: Entity> Cx<E> {
-    fn new(key: &str, now: WallMillis) -> Cx<E> {
-        let (outgoing, timers) = (Vec::new(), Vec::new());
-        Cx { key: key.to_owned(), now, outgoing, timers, encode_error: None, of: PhantomData }
-    }
-
-    /// Sends a message to an entity, which may be this one, after the new state is committed. The
-    /// message is handled exactly once, and messages from one entity to another stay in order.
-    pub fn send<T: Handle<M> + Takes<M>, M: Serialize>(&mut self, key: &str, message: M) {
-        let Some(body) = self.write(&message) else { return };
-        let to = entity::key(T::NAME, key).to_vec().into();
-        self.outgoing.push(OutgoingMessage { to, message: T::MESSAGE.into(), body: body.into() });
-    }
-
-    /// Schedules an external side effect, such as an email, after the new state is committed. A
-    /// node with a worker for jobs of this name runs it. A job runs at least once, and has the same
-    /// id on every try, so that the worker can deduplicate. The name must not contain a slash.
-    pub fn job(&mut self, name: &str, job: impl Serialize) {
-        let Some(body) = self.write(&job) else { return };
-        if name.contains('/') {
-            self.encode_error =
-                Some(format!("\"{name}\" is not a valid job name: it must not contain a slash"));
-        }
-        let to = jobs::address(name).into();
-        self.outgoing.push(OutgoingMessage { to, message: Bytes::new(), body: body.into() });
-    }
-
-    /// Sets a timer: this entity handles `message` exactly once, after `span`. The timer is stored
-    /// with the state, so it survives node failures.
-    pub fn after<M: Serialize>(&mut self, span: Duration, message: M)
-    where
-        E: Handle<M> + Takes<M>,
-    {
-        let Some(body) = self.write(&message) else { return };
-        let span = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        // `WallMillis::MAX` means "no timer".
-        let at = self.now.saturating_add(span).min(WallMillis::MAX - 1);
-        self.timers.push(Timer { at, message: E::MESSAGE.into(), body: body.into() });
-    }
-
-    fn write(&mut self, message: &impl Serialize) -> Option<Vec<u8>> {
-        let encoded = postcard::to_stdvec(message);
-        encoded.map_err(|error| self.encode_error = Some(error.to_string())).ok()
-    }
-}
-
-/// The error for a message that postcard cannot encode.
+/// The error for a message that cannot be encoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unwritable(pub String);
 
-fn to_command<E: Entity, M: Serialize>(
+/// Encodes a message for an entity of type `E`.
+///
+/// # Errors
+/// If the message cannot be encoded, or cannot be decoded again.
+pub fn body<E: Takes<M>, M: Serialize>(message: &M) -> Result<Vec<u8>, Unwritable> {
+    encoding::encode(message, E::CHECK_DECODING).map_err(Unwritable)
+}
+
+fn to_command<E: Takes<M>, M: Serialize>(
     kind: InvocationKind,
-    name: &str,
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
-    let body = postcard::to_stdvec(message).map_err(|error| Unwritable(error.to_string()))?;
+    let body = body::<E, M>(message)?;
     let key = entity::key(E::NAME, key);
-    let command = entity::command(kind, &key, name, &body);
+    let command = entity::command(kind, &key, E::MESSAGE, &body);
     Ok((key, command))
 }
 
@@ -193,7 +162,7 @@ pub fn ask<E: Handle<M> + Takes<M>, M: Serialize>(
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
-    to_command::<E, M>(InvocationKind::Ask, E::MESSAGE, key, message)
+    to_command::<E, M>(InvocationKind::Ask, key, message)
 }
 
 /// Like [`ask`], with an idempotency id: the entity handles the message once, however often it is
@@ -206,7 +175,7 @@ pub fn ask_once<E: Handle<M> + Takes<M>, M: Serialize>(
     message: &M,
     id: &str,
 ) -> Result<(Key, Command), Unwritable> {
-    let body = postcard::to_stdvec(message).map_err(|error| Unwritable(error.to_string()))?;
+    let body = body::<E, M>(message)?;
     let key = entity::key(E::NAME, key);
     let command = entity::command_once(&key, E::MESSAGE, &body, id.as_bytes());
     Ok((key, command))
@@ -220,7 +189,7 @@ pub fn look<E: Look<M> + Takes<M>, M: Serialize>(
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
-    to_command::<E, M>(InvocationKind::Look, E::MESSAGE, key, message)
+    to_command::<E, M>(InvocationKind::Look, key, message)
 }
 
 /// Decodes a stored state. An entity that does not exist has the default state.
@@ -244,7 +213,7 @@ pub fn state<E: Entity>(snapshot: &EntitySnapshot) -> Result<E, String> {
 /// # Errors
 /// If the bytes are not a `J`.
 pub fn job<J: DeserializeOwned>(job: &[u8]) -> Result<J, String> {
-    postcard::from_bytes(job).map_err(|error| error.to_string())
+    decode(job)
 }
 
 /// Decodes the reply to a message.
@@ -252,7 +221,7 @@ pub fn job<J: DeserializeOwned>(job: &[u8]) -> Result<J, String> {
 /// # Errors
 /// If the bytes are not an `R`.
 pub fn reply<R: DeserializeOwned>(bytes: &Value) -> Result<R, String> {
-    postcard::from_bytes(bytes).map_err(|error| error.to_string())
+    decode(bytes)
 }
 
 /// Declares an entity type and the messages that it accepts.
@@ -274,11 +243,14 @@ macro_rules! entity {
 
             fn entity_type() -> $crate::entity::EntityType {
                 #[allow(unused_imports, reason = "a type may implement only `Handle` or only `Look`")]
-                use $crate::entity::{ViaHandle, ViaLook};
+                use $crate::entity::{ShowViaNothing, ShowViaSerialize, ViaHandle, ViaLook, ViaNothing};
                 $crate::entity::EntityType {
                     name: $name,
                     version: <$entity as $crate::entity::Entity>::VERSION,
-                    messages: vec![$((&$crate::entity::Tied::<$entity, $message>::NEW).message_type()),+],
+                    messages: vec![$($crate::entity::MessageType {
+                        show_body: (&&$crate::entity::Tied::<$entity, $message>::NEW).show_body(),
+                        ..(&&&$crate::entity::Tied::<$entity, $message>::NEW).message_type()
+                    }),+],
                     show: $crate::entity::shown::<$entity>,
                 }
             }
@@ -293,6 +265,8 @@ macro_rules! entity {
 
         $(impl $crate::entity::Takes<$message> for $entity {
             const MESSAGE: &'static str = $crate::entity!(@first $($wire,)? stringify!($message));
+            const CHECK_DECODING: fn(&[u8]) -> ::std::result::Result<bool, ::std::string::String> =
+                $crate::entity::check_decoding::<$message>;
         })+
     };
     (@first $first:expr $(, $other:expr)*) => { $first };

@@ -8,14 +8,16 @@
 
 use crate::{
     common::{clock::Clock, log_limit::LogLimiter},
+    flow::{Span, SpanLog, SpanOutcome},
     replica::{timer_index::TimerIndex, watchers::WatchNotifier},
     transaction::{AtomicCommand, Transactions},
 };
+use bytes::Bytes;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{self, EntityTypes, jobs},
+    entity::{self, DeadLetter, DeliveryOutcome, DeliveryReport, EntityTypes, FORCE, jobs},
     frame::Frame,
-    operation::Context,
+    operation::{Command, Context},
     value::database::Database,
 };
 use simpledynamo_protocol::{
@@ -42,6 +44,10 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 const JOB_WARN_AFTER: WallMillis = 5_000;
 /// The most entities that are processed at the same time.
 const CONCURRENCY_MAX: usize = 64;
+/// After this many messages, an entity's timers and the other entities get their turn.
+const MESSAGES_PER_TURN: usize = 32;
+/// How long a message waits for a node that knows its type, before it becomes a dead letter.
+const UNKNOWN_MESSAGE_WAIT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Outbox {
     pub(crate) me: NodeId,
@@ -52,14 +58,32 @@ pub(crate) struct Outbox {
     pub(crate) entities: EntityTypes,
     pub(crate) value_bytes_max: usize,
     pub(crate) notifier: WatchNotifier,
+    pub(crate) spans: SpanLog,
 }
 
 /// The entities that are being processed or are backing off.
 #[derive(Default)]
 struct RetryState {
     busy: BTreeSet<Key>,
-    /// Consecutive failures, and the time of the next try.
-    failed: BTreeMap<Key, (u32, Instant)>,
+    failed: BTreeMap<Key, OutboxBackoff>,
+}
+
+/// An entity's consecutive turns without progress.
+struct OutboxBackoff {
+    turns: u32,
+    next_try: Instant,
+    /// Since when the reason has been a message that this node does not know.
+    unknown_since: Option<Instant>,
+}
+
+/// The result of a command on an entity, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum DeliveryProgress {
+    /// A message or timer was tried, and the outcome is stored.
+    Made,
+    NothingDue,
+    Delayed,
+    UnknownMessage,
 }
 
 impl Outbox {
@@ -87,18 +111,18 @@ impl Outbox {
                         continue;
                     }
                     let turn = changed + STAGGER * rank;
-                    retries.failed.get(&key).map_or(turn, |(_, next)| turn.max(*next))
+                    retries.failed.get(&key).map_or(turn, |failed| turn.max(failed.next_try))
                 };
                 if begins > now {
                     next = next.min(begins);
                     continue;
                 }
-                retries.borrow_mut().busy.insert(key.clone());
+                let is_forced = retries.borrow_mut().begin(&key);
                 let (outbox, retries, log_limiter) =
                     (outbox.clone(), retries.clone(), log_limiter.clone());
                 tokio::task::spawn_local(async move {
-                    let done = outbox.process(&key, at, &log_limiter).await;
-                    retries.borrow_mut().ended(key, done);
+                    let progress = outbox.process(&key, at, is_forced, &log_limiter).await;
+                    retries.borrow_mut().ended(key, progress);
                     outbox.due.wake();
                 });
             }
@@ -115,34 +139,105 @@ impl Outbox {
         u32::try_from(rank).ok()
     }
 
-    /// Delivers all of an entity's outgoing messages, or fires its timers. Returns true on success.
-    async fn process(&self, key: &Key, at: WallMillis, log_limiter: &LogLimiter) -> bool {
+    /// Delivers some of an entity's outgoing messages, and fires its timers. `at` is its due time.
+    async fn process(
+        &self,
+        key: &Key,
+        at: WallMillis,
+        is_forced: bool,
+        log_limiter: &LogLimiter,
+    ) -> DeliveryProgress {
+        use DeliveryProgress::{Made, NothingDue};
         if let Some((name, id)) = jobs::names(key) {
             self.offer(key, (name, id), at, log_limiter);
-            return false;
+            return DeliveryProgress::Delayed;
         }
-        loop {
-            let has_messages = at == 0;
-            let result = if has_messages { self.deliver(key).await } else { self.wake(key).await };
-            match result {
-                Ok(Frame::Int(1..)) if has_messages => {}
-                Ok(Frame::Int(_)) => return true,
-                // The receiver refused the message permanently, so it has left the outbox.
-                Ok(refused) => {
-                    log_limiter.warn(|| {
-                        format!(
-                            "entity {key}: an outgoing message was refused and dropped: {refused:?}"
-                        )
-                    });
-                }
-                Err(why) => {
-                    log_limiter.info(|| {
-                        format!("entity {key}: outgoing messages and timers are delayed: {why}")
-                    });
-                    return false;
-                }
+        let wake = || self.run_step(key, self.wake(key, is_forced), log_limiter);
+        // A due time of 0 is that of a message. Any other may be the end of a message's backoff.
+        let mut timers = if at == 0 { None } else { Some(wake().await) };
+        if timers == Some(Made) {
+            return Made;
+        }
+        let (mut delivered, mut last) = (0, Made);
+        while last == Made && delivered < MESSAGES_PER_TURN {
+            last = self.run_step(key, self.deliver(key, is_forced), log_limiter).await;
+            delivered += usize::from(last == Made);
+        }
+        if timers.is_none() && last != NothingDue {
+            timers = Some(wake().await);
+        }
+        if delivered > 0 || timers == Some(Made) { Made } else { last.max(timers.unwrap_or(last)) }
+    }
+
+    /// Awaits a command on an entity, and records the outcomes that it reports.
+    async fn run_step(
+        &self,
+        key: &Key,
+        command: impl Future<Output = Result<Frame, Failure>>,
+        log_limiter: &LogLimiter,
+    ) -> DeliveryProgress {
+        let began = self.clock.wall_micros();
+        let reports = match command.await {
+            Ok(Frame::Int(0)) => return DeliveryProgress::NothingDue,
+            Ok(Frame::Error(why)) | Err(why) => {
+                log_limiter.info(|| {
+                    let why = why.escape_debug();
+                    format!("entity {key}: outgoing messages and timers are delayed: {why}")
+                });
+                let is_unknown = why.starts_with("REFUSED");
+                return if is_unknown {
+                    DeliveryProgress::UnknownMessage
+                } else {
+                    DeliveryProgress::Delayed
+                };
             }
+            Ok(reply) => reply.into_parts(),
+        };
+        if reports.as_ref().is_some_and(Vec::is_empty) {
+            return DeliveryProgress::NothingDue;
         }
+        for report in reports.into_iter().flatten().filter_map(DeliveryReport::read) {
+            self.record(report, began, log_limiter);
+        }
+        DeliveryProgress::Made
+    }
+
+    fn record(&self, report: DeliveryReport, began: u64, log_limiter: &LogLimiter) {
+        let id = report.letter.id();
+        let DeadLetter { kind, from, to, message, reason, span, parent, .. } = report.letter;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (from, to, message) = (text(&from), text(&to), text(&message));
+        let outcome = match report.outcome {
+            DeliveryOutcome::Handled => SpanOutcome::Handled,
+            DeliveryOutcome::Refused => SpanOutcome::Refused,
+            DeliveryOutcome::Failed => SpanOutcome::Failed,
+            DeliveryOutcome::Dead => {
+                log_limiter.warn(|| {
+                    let (from, kind, reason) =
+                        (from.escape_debug(), kind.name(), reason.escape_debug());
+                    format!(
+                        "entity {from}: its {kind} {message} is now the dead letter {id}: {reason}"
+                    )
+                });
+                SpanOutcome::DeadLetter
+            }
+        };
+        let took = self.clock.wall_micros().saturating_sub(began);
+        let (id, node, request) = (span, self.me, None);
+        self.spans.record(Span {
+            id,
+            parent,
+            kind,
+            from,
+            to,
+            message,
+            outcome,
+            reason,
+            node,
+            began,
+            took,
+            request,
+        });
     }
 
     /// Announces a job to all nodes. It stays due until a worker claims it.
@@ -160,37 +255,50 @@ impl Outbox {
         Context { entities: self.entities, ..Context::new(wall, self.value_bytes_max) }
     }
 
-    async fn deliver(&self, key: &Key) -> Result<Frame, Failure> {
-        let command = AtomicCommand {
-            args: entity::deliver(key).to_vec(),
-            database: Database::ZERO,
-            keys: vec![key.clone()],
-            context: self.context(),
-            keep: false,
-        };
-        self.transactions.execute(command, |_| {}).await.map(|result| result.reply)
+    async fn deliver(&self, key: &Key, is_forced: bool) -> Result<Frame, Failure> {
+        let args = entity::deliver(Database::of(key).1).into_iter();
+        self.transact(key, args.chain(is_forced.then_some(FORCE)).collect()).await
     }
 
-    async fn wake(&self, key: &Key) -> Result<Frame, Failure> {
-        let result = self.transactions.execute_on_key(
-            key,
-            entity::wake(key),
-            (self.context(), false),
-            |_| {},
-        );
+    async fn wake(&self, key: &Key, is_forced: bool) -> Result<Frame, Failure> {
+        let command = entity::wake(&Key::from(Database::of(key).1));
+        if let (Command::Call(call), true) = (&command, is_forced) {
+            let args = call.args().into_iter().flatten();
+            return self.transact(key, args.chain([FORCE]).collect()).await;
+        }
+        let result =
+            self.transactions.execute_on_key(key, command, (self.context(), false), |_| {});
         result.await.map(|result| result.reply)
+    }
+
+    async fn transact(&self, key: &Key, args: Vec<Bytes>) -> Result<Frame, Failure> {
+        let (database, keys, context) = (Database::of(key).0, vec![key.clone()], self.context());
+        let command = AtomicCommand { args, database, keys, context, keep: false };
+        self.transactions.execute(command, |_| {}).await.map(|result| result.reply)
     }
 }
 
 impl RetryState {
-    fn ended(&mut self, key: Key, done: bool) {
+    /// Marks an entity as busy. Returns whether its unknown messages have waited long enough.
+    fn begin(&mut self, key: &Key) -> bool {
+        self.busy.insert(key.clone());
+        let since = self.failed.get(key).and_then(|failed| failed.unknown_since);
+        since.is_some_and(|since| since.elapsed() >= UNKNOWN_MESSAGE_WAIT)
+    }
+
+    fn ended(&mut self, key: Key, progress: DeliveryProgress) {
         self.busy.remove(&key);
-        if done {
+        if progress == DeliveryProgress::Made {
             self.failed.remove(&key);
             return;
         }
-        let (count, next) = self.failed.entry(key).or_insert((0, Instant::now()));
-        *next = Instant::now() + PAUSE_FIRST.saturating_mul(1 << (*count).min(10)).min(PAUSE_MAX);
-        *count += 1;
+        let now = Instant::now();
+        let first = OutboxBackoff { turns: 0, next_try: now, unknown_since: None };
+        let failed = self.failed.entry(key).or_insert(first);
+        failed.next_try =
+            now + PAUSE_FIRST.saturating_mul(1 << failed.turns.min(10)).min(PAUSE_MAX);
+        failed.turns += 1;
+        let is_unknown = progress == DeliveryProgress::UnknownMessage;
+        failed.unknown_since = is_unknown.then(|| failed.unknown_since.unwrap_or(now));
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     },
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
-    entity::outbox::Outbox,
+    entity::{outbox::Outbox, supervision::quarantine::QuarantineSync},
     flow::{self, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
     messages::{Execute, MessageBatcher, NodeHandle, PageDeps, TransactionDeps},
@@ -359,8 +359,10 @@ pub(crate) async fn wire<N: Net>(
     let others = node.addresses.membership.clone().recipient();
     let notifier = WatchNotifier { watched, notifications: notifications.clone(), others };
     let outbox = node.outbox(due, notifier.clone());
+    let quarantine = node.quarantine(&outbox);
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
+    tasks.spawn_local(quarantine.run());
     tasks.spawn_local(notifier.run());
     tasks.spawn_local(node.walker(store.clone(), garbage_delay).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
@@ -515,7 +517,15 @@ impl Node {
         let Settings { me, ring, entities, limits, .. } = self.settings.clone();
         let (clock, transactions) = (self.clock.clone(), self.transactions(Initiator::Outbox));
         let value_bytes_max = limits.value_bytes;
-        Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, notifier }
+        let spans = self.spans.clone();
+        Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, notifier, spans }
+    }
+
+    fn quarantine(&self, outbox: &Outbox) -> QuarantineSync {
+        let Outbox { me, entities, value_bytes_max, .. } = *outbox;
+        let (clock, notifier) = (self.clock.clone(), outbox.notifier.clone());
+        let transactions = outbox.transactions.clone();
+        QuarantineSync { me, clock, transactions, entities, value_bytes_max, notifier }
     }
 
     fn heartbeat(&self) -> Arc<Heartbeat> {

@@ -4,6 +4,7 @@
 //! The writer thread updates the index with each commit, so the outbox never scans the store.
 
 use parking_lot::Mutex;
+use simpledynamo_data::{entity, value::database::Database};
 use simpledynamo_protocol::{record::Key, time::WallMillis};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
@@ -43,7 +44,20 @@ impl TimerIndex {
     /// The first due time after `now`.
     pub(crate) fn next(&self, now: WallMillis) -> Option<WallMillis> {
         let entities = self.0.entities.lock();
-        entities.keys().map(|(at, _)| *at).find(|at| *at > now)
+        let later = entities.range((now.checked_add(1)?, Key::from(""))..);
+        later.map(|((at, _), _)| *at).next()
+    }
+
+    /// For each entity type, the number of entities with a message or timer that is due at `now`.
+    #[must_use]
+    pub fn waiting(&self, now: WallMillis) -> BTreeMap<String, u64> {
+        let mut counts = BTreeMap::new();
+        for ((_, key), _) in self.0.entities.lock().iter().take_while(|((at, _), _)| *at <= now) {
+            if let Some((type_name, _)) = entity::names(Database::of(key).1) {
+                *counts.entry(type_name.to_owned()).or_default() += 1;
+            }
+        }
+        counts
     }
 
     /// Wakes [`TimerIndex::changed`], so that the task that delivers timers, messages and jobs

@@ -38,6 +38,7 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::{
+    message::status::FORMAT_SUPERVISION,
     ring::NodeId,
     time::WallMillis,
     transaction::{
@@ -125,10 +126,12 @@ impl TransactionsInner {
         TxnId(u64::from(self.me.0) << 44 ^ self.began, number | self.initiator as u64)
     }
 
-    /// Enables paged collections in a command's context, once every node can read them.
+    /// Enables the data formats that every node can read in a command's context.
     fn with_paging(&self, context: Context) -> Context {
+        let store = self.deps.pages.as_ref().map(|pages| &pages.store);
         Context {
-            paging: self.deps.pages.as_ref().and_then(|pages| pages.store.paging()),
+            paging: store.and_then(|store| store.paging()),
+            extends_entities: store.is_some_and(|it| it.data_format() >= FORMAT_SUPERVISION),
             ..context
         }
     }

@@ -4,6 +4,7 @@ use super::{ABANDONED, Transactions};
 use crate::messages::errors;
 use simpledynamo_data::{
     common::args::Failure,
+    entity,
     operation::{Command, Context, Reply, TxnReply},
     value::{Key, database::Database},
 };
@@ -54,9 +55,10 @@ impl Transactions {
                 TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
+                TxnReply::Unsupported => return Err(unknown_message(key, command)),
                 _ => return Err("ERR a node sent an unexpected reply".into()),
             };
-            if tries >= TRIES_BEFORE_QUEUING && may_queue(command) {
+            if tries >= TRIES_BEFORE_QUEUING && may_queue(key, command, context) {
                 break None;
             }
             if !tracker.wait(&driver, tries, vec![conflict]).await {
@@ -82,20 +84,37 @@ impl Transactions {
         let database = Database::of(key).0;
         let keys = std::iter::once(key.clone()).chain(other.map(|it| database.key(&it))).collect();
         let context = self.0.with_paging(context);
-        let request = TxnRequest { body, database, keys, context, seed: self.0.random() };
+        let seed = match command {
+            // The seed is the message's span id.
+            Command::Call(call) if is_for_entity(command) => call.seed(),
+            _ => self.0.random(),
+        };
+        let request = TxnRequest { body, database, keys, context, seed };
         self.submit(vec![Arc::new(request)], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 }
 
 /// Whether a command that finds its key locked should queue as a transaction. A read needs only a
 /// gap between two commits, and this node may not know an entity's type.
-fn may_queue(command: &Command) -> bool {
-    let is_data = match command {
-        Command::Call(call) => call.spec().is_some_and(|spec| spec.group != "entity"),
+fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
+    let is_known = match command {
+        Command::Call(_) if is_for_entity(command) => entity::names(Database::of(key).1)
+            .is_some_and(|(name, _)| context.entities.find(name).is_some()),
+        Command::Call(call) => call.spec().is_some(),
         Command::Step(_) | Command::Rewrite => false,
         _ => true,
     };
-    is_data && !command.is_read()
+    is_known && !command.is_read()
+}
+
+fn is_for_entity(command: &Command) -> bool {
+    matches!(command, Command::Call(call) if call.spec().is_some_and(|it| it.group == "entity"))
+}
+
+fn unknown_message(key: &Key, command: &Command) -> Failure {
+    let messages = entity::invocations(command);
+    let message = messages.first().map_or(&b"for its timer"[..], |first| &first.message);
+    entity::unknown_message(Database::of(key).1, message).into()
 }
 
 fn without_transaction(reply: Reply) -> TxnResult {

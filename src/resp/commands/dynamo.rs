@@ -1,8 +1,8 @@
 //! `DYNAMO`: inspects the cluster and this node's store, and sends messages to entities.
 
 use super::{
-    Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, help_reply, keyspace, load,
-    spec,
+    Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, entities, help_reply,
+    keyspace, load, spec,
 };
 use crate::resp::{
     execute,
@@ -12,12 +12,9 @@ use futures::StreamExt;
 use simpledynamo_actors::messages::{
     AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status, errors,
 };
-use simpledynamo_data::{
-    commands::spec::ReplyShape, entity, entity::InvocationKind, value::database::Database,
-};
+use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{
     command::Command,
-    message::status::FORMAT_ENTITIES,
     record::{Datum, Key, Record, Value},
 };
 use std::rc::Rc;
@@ -72,20 +69,40 @@ const SUBCOMMANDS: &[Spec] = &[
     spec::query("dynamo|status", 2, status).about(GROUP, "1.0.0", "Describes this node."),
     spec::query("dynamo|flow", 3, flow).about(GROUP, "1.0.0", "Traces the connection's requests."),
     spec::query("dynamo|last", 2, last).about(GROUP, "1.0.0", "Returns the last request's id."),
-    spec::query("dynamo|call", -4, ask).flags(&["write"]).about(
+    spec::query("dynamo|call", -4, entities::ask).flags(&["write"]).about(
         GROUP,
         "1.0.0",
         "Sends a JSON message to an entity.",
     ),
-    spec::query("dynamo|ask", -5, ask).flags(&["write"]).about(
+    spec::query("dynamo|ask", -5, entities::ask).flags(&["write"]).about(
         GROUP,
         "1.0.0",
         "Sends a binary message to an entity.",
     ),
-    spec::query("dynamo|look", 5, ask).flags(READS).about(
+    spec::query("dynamo|look", 5, entities::ask).flags(READS).about(
         GROUP,
         "1.0.0",
         "Sends a read-only binary message to an entity.",
+    ),
+    spec::query("dynamo|atomic", -5, entities::atomic).flags(&["write"]).about(
+        GROUP,
+        "1.0.0",
+        "Sends binary messages to several entities atomically.",
+    ),
+    spec::query("dynamo|delete", 3, entities::delete).flags(&["write"]).about(
+        GROUP,
+        "1.0.0",
+        "Deletes an entity's state and timers.",
+    ),
+    spec::query("dynamo|exists", 3, entities::exists).flags(&["readonly"]).about(
+        GROUP,
+        "1.0.0",
+        "Tells whether an entity exists.",
+    ),
+    spec::query("dynamo|retry", 3, entities::retry).flags(&["write", "admin"]).about(
+        GROUP,
+        "1.0.0",
+        "Retries a dead letter.",
     ),
     spec::query("dynamo|watch", -3, blocking::watch).flags(READS).about(
         GROUP,
@@ -110,6 +127,9 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "STATUS: this node's state and counters",
             "CALL <key> <message> [<json>]: sends a message to an entity, and returns the reply as JSON",
             "ASK <key> <message> <body> [<id>], LOOK <key> <message> <body>: the same for programs, with postcard encoding",
+            "ATOMIC <key> <message> <body> [<key> ...] [<id>]: sends all messages or none, for programs",
+            "EXISTS <key>, DELETE <key>: tests for an entity; deletes its state and timers",
+            "RETRY <id>: returns a dead letter to its sender for further tries",
             "WATCH <key> [<version>]: blocks until an entity's version changes, for programs",
             "FLOW <ON|OFF>: records every message of this connection's requests",
             "LAST: the id of this connection's last request, for dynamo flow",
@@ -142,24 +162,6 @@ fn replicas(call: &mut Call<'_>) -> Result<Action, Failure> {
     let nodes = call.shared.settings.ring.replicas_of(&call.key(key)?);
     let ids = nodes.into_iter().map(|id| Frame::Int(id.0.into()));
     Ok(Action::Reply(Frame::Array(ids.collect())))
-}
-
-fn ask(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let [_, _, key, message, rest @ ..] = call.args else { return Err(call.wrong_arguments()) };
-    if !call.shared.node.peers.all_support(FORMAT_ENTITIES) {
-        return Err(entity::DISABLED.into());
-    }
-    let key = call.key(key)?;
-    let message = args::text(message);
-    let command = match (call.spec.name, rest) {
-        ("dynamo|call", []) => entity::command(InvocationKind::Call, &key, &message, b""),
-        ("dynamo|call", [fields]) => entity::command(InvocationKind::Call, &key, &message, fields),
-        ("dynamo|look", [body]) => entity::command(InvocationKind::Look, &key, &message, body),
-        ("dynamo|ask", [body]) => entity::command(InvocationKind::Ask, &key, &message, body),
-        ("dynamo|ask", [body, id]) => entity::command_once(&key, &message, body, id),
-        _ => return Err(call.wrong_arguments()),
-    };
-    call.single(&key, command, ReplyShape::Plain)
 }
 
 fn flow(call: &mut Call<'_>) -> Result<Action, Failure> {

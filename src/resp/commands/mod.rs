@@ -14,6 +14,7 @@ mod connection;
 pub(super) mod data;
 mod dump;
 mod dynamo;
+mod entities;
 pub(super) mod info;
 mod keyspace;
 mod latency;

@@ -20,6 +20,7 @@ use simpledynamo_data::{
     acl::{Categories, CommandAccess, Denial, KeyAccess, WildcardRead},
     common::args::Failure,
     dispatch::{script, table},
+    entity::DEAD_LETTERS,
     refused_in_exec,
 };
 use std::sync::Arc;
@@ -64,10 +65,15 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         "dynamo|local" | "dynamo|look" | "dynamo|watch" | "dynamo|root" | "dynamo|pages" => {
             touched.keys = keys(key, KeyAccess::READ)
         }
-        "dynamo|call" | "dynamo|ask" | "dynamo|load" => {
+        "dynamo|atomic" => {
+            let messages = args.get(2..).unwrap_or_default().as_chunks::<3>().0.iter();
+            touched.keys = messages.map(|[key, ..]| (key.clone(), KeyAccess::READ_WRITE)).collect();
+        }
+        "dynamo|retry" => touched.keys = keys(&[DEAD_LETTERS.into()], KeyAccess::READ_WRITE),
+        "dynamo|call" | "dynamo|ask" | "dynamo|delete" | "dynamo|load" => {
             touched.keys = keys(key, KeyAccess::READ_WRITE)
         }
-        "dynamo|where" => touched.keys = keys(key, KeyAccess::METADATA),
+        "dynamo|where" | "dynamo|exists" => touched.keys = keys(key, KeyAccess::METADATA),
         _ => {}
     }
     touched.first = rest.first().cloned();

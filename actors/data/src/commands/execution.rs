@@ -18,7 +18,7 @@ use crate::{
         self, Collection, KeyData, LiveKey,
         tree::{PageSource, Pager, Paging, TreeError, TreeResult},
     },
-    value::{Datum, Key, Value, WallMillis, database::Database, page::PageName},
+    value::{CollectionType, Datum, Key, Value, WallMillis, database::Database, page::PageName},
 };
 use bytes::Bytes;
 use std::{
@@ -366,6 +366,11 @@ impl Execution {
         self.context.value_bytes_max
     }
 
+    /// The seed, as long as no random number was drawn.
+    pub(crate) fn seed(&self) -> u64 {
+        self.rng
+    }
+
     pub fn random(&mut self) -> u64 {
         splitmix::next(&mut self.rng)
     }
@@ -439,6 +444,13 @@ impl Execution {
 
     /// Replaces or deletes a key. Returns the old value.
     pub fn put(&mut self, key: &[u8], mut next: Option<LiveKey>) -> Result<Option<LiveKey>, Stop> {
+        let is_entity = |live: &LiveKey| live.content.kind() == Some(CollectionType::Entity);
+        if next.as_ref().is_some_and(|next| !is_entity(next))
+            && self.get(key)?.is_some_and(|live| is_entity(live))
+        {
+            // The command may have changed other keys already.
+            return Err(self.abort(operation::HOLDS_ENTITY.into()));
+        }
         if let Some(live) = next.as_mut().filter(|live| live.content.is_paged()) {
             live.content.move_to(&self.stored(key))?;
         }

@@ -142,6 +142,11 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
             if is_absent && matches!(intent.write, Some(Datum::Tombstone { .. })) {
                 return peek(current, context, false);
             }
+            let stores_value = intent.write.as_ref().and_then(Datum::value).is_some();
+            if stores_value && !is_absent && locked.datum.is_entity() {
+                let reply = Reply::Error(crate::operation::HOLDS_ENTITY.to_owned());
+                return Applied { next: None, reply };
+            }
             vote(&mut locked, intent, before.written)
         }
         TxnStep::VoteOnDraft { intent, seen } => {

@@ -3,7 +3,7 @@
 //! They are the fields of one hash, so they are replicated, counted and backed up like any data.
 //! The transaction that adds a dead letter also removes the message from its entity.
 
-use super::SpanId;
+use super::{MessageKind, SpanId};
 use crate::{
     types::packed::{Packer, Unpacker},
     value::{Value, WallMillis},
@@ -13,43 +13,6 @@ use bytes::Bytes;
 /// The hash in database 0 that maps each dead letter's id to its [encoding](DeadLetter::pack).
 /// `HDEL` drops a dead letter.
 pub const DEAD_LETTERS: &str = "@entities/dead-letters";
-
-/// How a message reaches an entity or a job function.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum MessageKind {
-    /// The sender, a program or an entity, gets the reply.
-    Ask,
-    Look,
-    Send,
-    /// The reply to an entity's ask.
-    Answer,
-    Timer,
-    Job,
-}
-
-impl MessageKind {
-    /// The index is stored, so add new kinds at the end.
-    pub const ALL: [MessageKind; 6] = {
-        use MessageKind::{Answer, Ask, Job, Look, Send, Timer};
-        [Ask, Look, Send, Answer, Timer, Job]
-    };
-
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            MessageKind::Ask => "ask",
-            MessageKind::Look => "look",
-            MessageKind::Send => "send",
-            MessageKind::Answer => "answer",
-            MessageKind::Timer => "timer",
-            MessageKind::Job => "job",
-        }
-    }
-
-    pub(crate) fn read_from(from: &mut Unpacker) -> Option<MessageKind> {
-        MessageKind::ALL.get(usize::try_from(from.number()?).ok()?).copied()
-    }
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {

@@ -37,3 +37,18 @@ pub fn postpone(key: &Key, lease: WallMillis, next: WallMillis) -> Command {
     let args = [super::POSTPONE.as_bytes(), key, lease.as_bytes(), next.as_bytes()];
     Command::Call(TypedCommand::new(&args, 0))
 }
+
+/// Builds the command that turns a job into a dead letter, if its timer still equals `lease`. A
+/// `lease` of 0 matches any.
+#[must_use]
+pub fn bury(key: &Key, lease: WallMillis, reason: &str) -> Command {
+    let lease = lease.to_string();
+    let args = [super::BURY.as_bytes(), key, lease.as_bytes(), reason.as_bytes()];
+    Command::Call(TypedCommand::new(&args, 0))
+}
+
+/// The key of the entity that created the job with this id.
+#[must_use]
+pub fn sender(id: &str) -> &str {
+    id.rsplitn(4, '-').nth(3).unwrap_or(id)
+}

@@ -7,26 +7,38 @@
 
 use crate::{
     operation::{Command, TypedCommand},
-    value::Key,
+    types::packed,
+    value::{Key, Value},
 };
 use bytes::Bytes;
 
 mod dead_letter;
+pub(crate) mod invocation;
 pub mod jobs;
+mod report;
 mod snapshot;
-mod span_id;
 
 pub use crate::types::{
     MessageStats,
     entity::{OutgoingMessage, Timer},
+    message_kind::MessageKind,
     registry::{
         BodyForm, EntitySummary, EntityType, EntityTypes, Handled, Handler, Handling,
-        HandlingError, MessageType, Waiter, names,
+        HandlingError, MessageType, Refusal, RefusalCause, Waiter, names,
     },
+    span_id::SpanId,
 };
-pub use dead_letter::{DEAD_LETTERS, DeadLetter, MessageKind};
+pub use dead_letter::{DEAD_LETTERS, DeadLetter};
+pub use invocation::{Invocation, invocations};
+pub use report::{DeliveryOutcome, DeliveryReport};
 pub use snapshot::EntitySnapshot;
-pub use span_id::SpanId;
+
+/// The hash in database 0 of the message types whose handlers have crashed or hung. It maps
+/// `TYPE/MESSAGE` to a description in JSON. `HDEL` releases a type.
+pub const QUARANTINE: &str = "@entities/quarantine";
+
+/// The name of the timer that ends its entity.
+pub const END_TIMER: &str = "@end";
 
 /// Sends an entity a message that may change its state. Arguments: `KEY MESSAGE BODY [ID]`.
 pub(crate) const ASK: &str = "entity|ask";
@@ -34,9 +46,19 @@ pub(crate) const ASK: &str = "entity|ask";
 pub(crate) const LOOK: &str = "entity|look";
 /// Sends an entity a message whose body and reply are JSON. Arguments: `KEY MESSAGE BODY`.
 pub(crate) const CALL: &str = "entity|call";
+/// Sends messages that all take effect, or none. Arguments: `KEY MESSAGE BODY [KEY …] [ID]`.
+pub(crate) const ATOMIC: &str = "entity|atomic";
+/// `KEY`: ends the entity; see [`delete`].
+pub(crate) const DELETE: &str = "entity|delete";
+/// `KEY`: whether the key holds an entity that has not ended.
+pub(crate) const EXISTS: &str = "entity|exists";
+/// `DEAD_LETTERS ID`: returns a dead letter to its sender's outbox; see [`retry`].
+pub(crate) const RETRY: &str = "entity|retry";
+/// `KEY LEASE REASON`: see [`jobs::bury`].
+pub(crate) const BURY: &str = "entity|bury";
 /// `KEY`: fires the due timers; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY`: delivers the first outgoing message; see [`deliver`].
+/// `KEY [FORCE]`: delivers one outgoing message; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
@@ -80,7 +102,7 @@ pub fn command_once(key: &Key, message: &str, body: &[u8], id: &[u8]) -> Command
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// Builds the command that fires the due timers. It replies with their number or the last error.
+/// Builds the command that fires the due timers. It replies like [`deliver`].
 #[must_use]
 pub fn wake(key: &Key) -> Command {
     Command::Call(TypedCommand::new(&[WAKE.as_bytes(), key], 0))
@@ -95,9 +117,65 @@ pub fn state(key: &Key, seen: Option<u64>) -> Command {
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// Builds the transaction that removes the first message from the entity's outbox and runs the
-/// receiver's handler. The reply is 1, 0 if the outbox is empty, or the receiver's error.
+/// Builds the command that sends messages atomically, each given as key, name and body. Its reply is
+/// one string; see [`atomic_replies`].
 #[must_use]
-pub fn deliver(key: &Key) -> [Bytes; 2] {
+pub fn atomic<'a>(messages: impl Iterator<Item = [&'a [u8]; 3]>, id: Option<&'a [u8]>) -> Command {
+    let args = std::iter::once(ATOMIC.as_bytes()).chain(messages.flatten()).chain(id);
+    Command::Call(TypedCommand::new(&Vec::from_iter(args), 0))
+}
+
+/// Splits the reply to [`atomic`] into the replies of its messages.
+#[must_use]
+pub fn atomic_replies(reply: &Value) -> Option<Vec<Bytes>> {
+    packed::unpack(reply)
+}
+
+/// Builds the command that deletes an entity's state and timers, and replies 1 if it existed. The
+/// messages in its outbox are still delivered.
+#[must_use]
+pub fn delete(key: &Key) -> Command {
+    Command::Call(TypedCommand::new(&[DELETE.as_bytes(), key], 0))
+}
+
+#[must_use]
+pub fn exists(key: &Key) -> Command {
+    Command::Call(TypedCommand::new(&[EXISTS.as_bytes(), key], 0))
+}
+
+/// Builds the command on [`DEAD_LETTERS`] that retries one. It replies 0 if there is no such letter.
+#[must_use]
+pub fn retry(id: &[u8]) -> Command {
+    Command::Call(TypedCommand::new(&[RETRY.as_bytes(), DEAD_LETTERS.as_bytes(), id], 0))
+}
+
+/// Gives a client's command its span id.
+#[must_use]
+pub fn traced(command: Command, span: SpanId) -> Command {
+    match command {
+        Command::Call(call) => Command::Call(TypedCommand { seed: span.0, ..call }),
+        other => other,
+    }
+}
+
+/// The error for a message that no replica of the entity knows.
+#[must_use]
+pub fn unknown_message(key: &[u8], message: &[u8]) -> String {
+    let (key, message) = (Key::from(key), Key::from(message));
+    format!(
+        "REFUSED {key}: not applied: no node that was asked knows this entity type with a message \
+         {message}; check the spelling, and that the nodes run the program that has the type"
+    )
+}
+
+/// The argument for [`wake`] and [`deliver`] that makes a dead letter of a message that the
+/// executing node does not know.
+pub const FORCE: Bytes = Bytes::from_static(b"force");
+
+/// Builds the transaction that takes one message from the entity's outbox and runs the receiver's
+/// handler. The reply is an array of [`DeliveryReport`]s, which is empty if no message is due. Until
+/// all nodes are upgraded, it is their number.
+#[must_use]
+pub fn deliver(key: &[u8]) -> [Bytes; 2] {
     [Bytes::from_static(DELIVER.as_bytes()), Bytes::copy_from_slice(key)]
 }

@@ -1,5 +1,6 @@
 //! Entity snapshots: the stored state of an entity, as sent to watchers and job workers.
 
+use super::SpanId;
 use crate::{
     types::{
         entity::StoredEntity,
@@ -18,11 +19,14 @@ pub struct EntitySnapshot {
     pub type_version: u64,
     /// The encoded state. Empty if the entity does not exist.
     pub state: Bytes,
+    /// For a job, its span and that span's parent.
+    pub spans: (SpanId, SpanId),
 }
 
 impl EntitySnapshot {
     pub(crate) fn of(version: u64, stored: &StoredEntity) -> EntitySnapshot {
-        EntitySnapshot { version, type_version: stored.version, state: stored.state.clone() }
+        let (type_version, state) = (stored.version, stored.state.clone());
+        EntitySnapshot { version, type_version, state, spans: Default::default() }
     }
 
     pub(crate) fn pack(&self) -> Value {
@@ -30,6 +34,11 @@ impl EntitySnapshot {
         to.number(self.version);
         to.number(self.type_version);
         to.bytes(&self.state);
+        // Older versions read no spans, and no job has one until they are upgraded.
+        if self.spans.0 != SpanId::NONE {
+            to.number(self.spans.0.0);
+            to.number(self.spans.1.0);
+        }
         to.into_value()
     }
 
@@ -37,11 +46,15 @@ impl EntitySnapshot {
     #[must_use]
     pub fn read(reply: &Value) -> Option<EntitySnapshot> {
         let mut from = Unpacker::new(reply);
-        let snapshot = EntitySnapshot {
+        let mut snapshot = EntitySnapshot {
             version: from.number()?,
             type_version: from.number()?,
             state: from.bytes()?,
+            spans: Default::default(),
         };
+        if let Some(span) = from.number() {
+            snapshot.spans = (SpanId(span), SpanId(from.number()?));
+        }
         from.end(snapshot)
     }
 }

@@ -21,6 +21,12 @@ impl TypedCommand {
         TypedCommand { seed, args: packed::pack(args) }
     }
 
+    /// The RNG seed. For a message to an entity, it is the span id.
+    #[must_use]
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
     /// The size of the arguments in bytes.
     #[must_use]
     pub fn size(&self) -> usize {

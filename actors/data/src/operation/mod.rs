@@ -10,7 +10,7 @@ pub(crate) mod strings;
 mod transaction;
 
 pub use call::TypedCommand;
-pub(crate) use strings::{NOT_FINITE, OVERFLOW, TOO_LONG, WRONG_TYPE};
+pub(crate) use strings::{HOLDS_ENTITY, NOT_FINITE, OVERFLOW, TOO_LONG, WRONG_TYPE};
 pub use transaction::{KeySummary, TxnReply, TxnStep};
 
 use crate::{
@@ -263,13 +263,17 @@ pub struct Context {
     /// If set, a large collection becomes [`Datum::Paged`] when a command changes it.
     #[doc(hidden)]
     pub paging: Option<&'static Paging>,
+    /// Whether every node reads the extended encoding of entities.
+    #[doc(hidden)]
+    pub extends_entities: bool,
 }
 
 impl Context {
     /// Creates a context for a key that was never written, on a node without entity types.
     #[must_use]
     pub const fn new(wall: WallMillis, value_bytes_max: usize) -> Context {
-        Context { wall, value_bytes_max, version: 0, entities: EntityTypes::NONE, paging: None }
+        let (entities, paging) = (EntityTypes::NONE, None);
+        Context { wall, value_bytes_max, version: 0, entities, paging, extends_entities: false }
     }
 
     /// Converts an argument to a value.

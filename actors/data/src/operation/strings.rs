@@ -18,6 +18,9 @@ use std::sync::Arc;
 /// The error for a command on a key of another data type.
 pub(crate) const WRONG_TYPE: &str =
     "WRONGTYPE Operation against a key holding the wrong kind of value";
+/// The error for a command that would replace an entity with another data type.
+pub(crate) const HOLDS_ENTITY: &str =
+    "WRONGTYPE the key holds an entity, which this command would destroy: delete it first";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const OVERFLOW: &str = "ERR increment or decrement would overflow";
 const NOT_A_FLOAT: &str = "ERR value is not a valid float";
@@ -43,7 +46,15 @@ pub(crate) fn apply(command: &Command, current: Option<&Datum>, context: Context
     };
     let is_text = live.is_none_or(|live| live.kind.is_none());
     let mut applied = if is_text || takes_any_type(command) {
-        dispatch(command, live, context)
+        let is_entity = live.is_some_and(|live| live.kind == Some(CollectionType::Entity));
+        match dispatch(command, live, context) {
+            Applied { next: Some(_), .. }
+                if is_entity && matches!(command, Command::Set { .. }) =>
+            {
+                failed(HOLDS_ENTITY)
+            }
+            applied => applied,
+        }
     } else {
         failed(WRONG_TYPE)
     };

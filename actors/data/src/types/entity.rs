@@ -1,35 +1,66 @@
 //! Stored entities: the state, the outbox, the timers and the idempotency keys.
+//!
+//! An entity that uses a field of data format 5 has the *extended* encoding: a marker after the due
+//! time, and those fields at the end. Any other entity keeps the encoding that all versions read.
 
-use super::packed::{Packer, Unpacker};
-use crate::value::{NEVER, WallMillis};
+use super::{
+    message_kind::MessageKind,
+    packed::{Packer, Unpacker},
+    span_id::SpanId,
+};
+use crate::value::{EXTENDED_ENTITY, NEVER, WallMillis};
 use bytes::Bytes;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+
+/// More than the encoding adds to the byte strings of an entity, a message, a timer or a record.
+const OVERHEAD_BYTES: usize = 96;
+
+/// The trace context and the failed tries of a stored message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delivery {
+    pub span: SpanId,
+    pub parent: SpanId,
+    pub failures: u64,
+}
 
 /// An undelivered message to another entity.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutgoingMessage {
     /// The receiver's key.
     pub to: Bytes,
     pub message: Bytes,
     pub body: Bytes,
+    pub kind: MessageKind,
+    /// For an ask, the name of the sender's message that takes the reply.
+    pub answer: Bytes,
+    /// The end of the backoff after a failure, or 0.
+    pub not_before: WallMillis,
+    pub delivery: Delivery,
 }
 
 /// A delayed message to the entity itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Timer {
     /// The earliest time of delivery.
     pub at: WallMillis,
     pub message: Bytes,
     pub body: Bytes,
+    /// Empty unless the timer can be cancelled.
+    pub name: Bytes,
+    /// The period of a repeating timer in milliseconds, or 0.
+    pub period: u64,
+    pub delivery: Delivery,
 }
 
 /// The result of a message with an idempotency key, kept to answer repetitions.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdempotencyRecord {
     pub id: Bytes,
     /// When the message was handled.
     pub at: WallMillis,
     pub reply: Bytes,
+    /// A hash of the message, or 0 if it is not known.
+    pub digest: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,19 +74,54 @@ pub struct StoredEntity {
     pub timers: Vec<Timer>,
     /// Oldest first.
     pub idempotency: VecDeque<IdempotencyRecord>,
+    /// Until this time, further idempotency records may exist under keys of their own.
+    pub spilled_until: WallMillis,
+    /// Whether the entity has no state. It is stored only for its outbox or its records.
+    pub has_ended: bool,
+}
+
+impl Delivery {
+    fn write_to(self, to: &mut Packer) {
+        [self.span.0, self.parent.0, self.failures].into_iter().for_each(|it| to.number(it));
+    }
+
+    fn read_from(from: &mut Unpacker) -> Option<Delivery> {
+        let (span, parent) = (SpanId(from.number()?), SpanId(from.number()?));
+        Some(Delivery { span, parent, failures: from.number()? })
+    }
 }
 
 impl StoredEntity {
     /// Creates a job (a handler's deferred side effect): an entity with one timer, due now.
-    pub(crate) fn job(now: WallMillis, body: Bytes) -> StoredEntity {
-        let next_attempt = Timer { at: now, message: Bytes::new(), body: Bytes::new() };
+    pub(crate) fn job(now: WallMillis, body: Bytes, delivery: Delivery) -> StoredEntity {
+        let next_attempt = Timer { at: now, delivery, ..Timer::default() };
         StoredEntity { state: body, timers: vec![next_attempt], ..StoredEntity::default() }
     }
 
-    /// Returns the time of the earliest timer, or 0 (due at once) if the outbox has a message.
+    /// An entity that does not exist.
+    pub(crate) fn absent() -> StoredEntity {
+        StoredEntity { has_ended: true, ..StoredEntity::default() }
+    }
+
+    /// Removes the state and the timers. Outgoing messages and idempotency records stay.
+    pub(crate) fn end(&mut self) {
+        (self.version, self.state, self.has_ended) = (0, Bytes::new(), true);
+        self.timers.clear();
+    }
+
+    /// The first message to each receiver, with its position. Later ones must wait for it.
+    pub(crate) fn outbox_heads(&self) -> impl Iterator<Item = (usize, &OutgoingMessage)> {
+        let mut receivers = BTreeSet::new();
+        self.outbox.iter().enumerate().filter(move |(_, it)| receivers.insert(&it.to))
+    }
+
+    /// Returns when the next timer or message is due. A message without a backoff is due at 0.
     fn due(&self) -> WallMillis {
-        let first = self.timers.iter().map(|timer| timer.at).min().unwrap_or(NEVER);
-        if self.outbox.is_empty() { first } else { 0 }
+        if self.outbox.front().is_some_and(|first| first.not_before == 0) {
+            return 0;
+        }
+        let messages = self.outbox_heads().map(|(_, outgoing)| outgoing.not_before);
+        self.timers.iter().map(|timer| timer.at).chain(messages).min().unwrap_or(NEVER)
     }
 
     /// Always returns 1, because an entity exists even if its state is empty.
@@ -63,43 +129,118 @@ impl StoredEntity {
         1
     }
 
+    /// The size of the encoding, if it exceeds `max` bytes.
+    pub(crate) fn size_above(&self, max: usize) -> Option<usize> {
+        let messages = self.outbox.iter();
+        let bound = messages
+            .map(|it| it.to.len() + it.message.len() + it.body.len() + it.answer.len())
+            .chain(self.timers.iter().map(|it| it.message.len() + it.body.len() + it.name.len()))
+            .chain(self.idempotency.iter().map(|it| it.id.len() + it.reply.len()))
+            .chain([self.state.len()]);
+        if bound.map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>() <= max {
+            return None;
+        }
+        let mut to = Packer::default();
+        self.write_to(&mut to);
+        Some(to.into_value().len()).filter(|bytes| *bytes > max)
+    }
+
+    pub(crate) fn is_extended(&self) -> bool {
+        let untraced = Delivery::default();
+        let is_plain_message = |it: &OutgoingMessage| {
+            (it.kind, it.not_before, it.delivery) == (MessageKind::Send, 0, untraced)
+        };
+        let is_plain_timer =
+            |it: &Timer| it.name.is_empty() && it.period == 0 && it.delivery == untraced;
+        self.has_ended
+            || self.spilled_until != 0
+            || !self.outbox.iter().all(is_plain_message)
+            || !self.timers.iter().all(is_plain_timer)
+            || self.idempotency.iter().any(|record| record.digest != 0)
+    }
+
     pub(super) fn write_to(&self, to: &mut Packer) {
+        let is_extended = self.is_extended();
         to.fixed64(self.due());
+        if is_extended {
+            to.raw(&EXTENDED_ENTITY);
+        }
         to.number(self.version);
         to.bytes(&self.state);
         to.number(self.outbox.len() as u64);
-        for OutgoingMessage { to: key, message, body } in &self.outbox {
+        for OutgoingMessage { to: key, message, body, .. } in &self.outbox {
             [key, message, body].into_iter().for_each(|part| to.bytes(part));
         }
         to.number(self.timers.len() as u64);
-        for Timer { at, message, body } in &self.timers {
+        for Timer { at, message, body, .. } in &self.timers {
             to.fixed64(*at);
             [message, body].into_iter().for_each(|part| to.bytes(part));
         }
         to.number(self.idempotency.len() as u64);
-        for IdempotencyRecord { id, at, reply } in &self.idempotency {
+        for IdempotencyRecord { id, at, reply, .. } in &self.idempotency {
             to.fixed64(*at);
             [id, reply].into_iter().for_each(|part| to.bytes(part));
         }
+        if is_extended {
+            self.write_extension(to);
+        }
+    }
+
+    fn write_extension(&self, to: &mut Packer) {
+        to.number(self.has_ended.into());
+        to.number(self.spilled_until);
+        for OutgoingMessage { kind, answer, not_before, delivery, .. } in &self.outbox {
+            to.number(*kind as u64);
+            to.bytes(answer);
+            to.number(*not_before);
+            delivery.write_to(to);
+        }
+        for Timer { name, period, delivery, .. } in &self.timers {
+            to.bytes(name);
+            to.number(*period);
+            delivery.write_to(to);
+        }
+        self.idempotency.iter().for_each(|record| to.number(record.digest));
     }
 
     pub(super) fn read_from(mut from: Unpacker) -> Option<StoredEntity> {
         let due = from.fixed64()?;
+        let is_extended = from.skip(&EXTENDED_ENTITY);
         let (version, state) = (from.number()?, from.bytes()?);
         let mut entity = StoredEntity { version, state, ..StoredEntity::default() };
         for _ in 0..from.number()? {
             let (to, message, body) = (from.bytes()?, from.bytes()?, from.bytes()?);
-            entity.outbox.push_back(OutgoingMessage { to, message, body });
+            entity.outbox.push_back(OutgoingMessage { to, message, body, ..Default::default() });
         }
         for _ in 0..from.number()? {
             let (at, message, body) = (from.fixed64()?, from.bytes()?, from.bytes()?);
-            entity.timers.push(Timer { at, message, body });
+            entity.timers.push(Timer { at, message, body, ..Timer::default() });
         }
         for _ in 0..from.number()? {
             let (at, id, reply) = (from.fixed64()?, from.bytes()?, from.bytes()?);
-            entity.idempotency.push_back(IdempotencyRecord { id, at, reply });
+            entity.idempotency.push_back(IdempotencyRecord { id, at, reply, digest: 0 });
         }
-        from.end(entity).filter(|entity| entity.due() == due)
+        if is_extended {
+            entity.read_extension(&mut from)?;
+        }
+        from.end(entity).filter(|it| it.due() == due && it.is_extended() == is_extended)
+    }
+
+    fn read_extension(&mut self, from: &mut Unpacker) -> Option<()> {
+        self.has_ended = from.number().filter(|flag| *flag <= 1)? == 1;
+        self.spilled_until = from.number()?;
+        for it in &mut self.outbox {
+            (it.kind, it.answer) = (MessageKind::read_from(from)?, from.bytes()?);
+            (it.not_before, it.delivery) = (from.number()?, Delivery::read_from(from)?);
+        }
+        for it in &mut self.timers {
+            (it.name, it.period) = (from.bytes()?, from.number()?);
+            it.delivery = Delivery::read_from(from)?;
+        }
+        for record in &mut self.idempotency {
+            record.digest = from.number()?;
+        }
+        Some(())
     }
 }
 
@@ -119,7 +260,12 @@ mod tests {
     fn stored_form_never_changes() {
         let mut entity = StoredEntity { version: 2, state: "s".into(), ..StoredEntity::default() };
         assert_eq!(entity_due(&bytes(&entity)), None);
-        entity.timers.push(Timer { at: 258, message: "T".into(), body: "b".into() });
+        entity.timers.push(Timer {
+            at: 258,
+            message: "T".into(),
+            body: "b".into(),
+            ..Timer::default()
+        });
         let stored = bytes(&entity);
         assert_eq!(
             &stored[..],
@@ -128,15 +274,43 @@ mod tests {
         assert_eq!(entity_due(&stored), Some(258));
         assert_eq!(StoredEntity::read_from(Unpacker::new(&stored)), Some(entity.clone()));
         let (id, reply) = ("i".into(), "r".into());
-        entity.idempotency.push_back(IdempotencyRecord { id, at: 1, reply });
+        entity.idempotency.push_back(IdempotencyRecord { id, at: 1, reply, digest: 0 });
         assert!(bytes(&entity).ends_with(b"\x01\x01\0\0\0\0\0\0\0\x01i\x01r"));
         let (to, message, body) = ("k/n".into(), "M".into(), "".into());
-        entity.outbox.push_back(OutgoingMessage { to, message, body });
+        entity.outbox.push_back(OutgoingMessage { to, message, body, ..Default::default() });
         let stored = bytes(&entity);
         assert_eq!(&stored[8..16], b"\x02\x01s\x01\x03k/n");
         assert_eq!(
             (entity_due(&stored), StoredEntity::read_from(Unpacker::new(&stored))),
             (Some(0), Some(entity))
         );
+    }
+
+    #[test]
+    fn extended_form_never_changes() {
+        let delivery = Delivery { span: SpanId(4), parent: SpanId(2), failures: 1 };
+        let ask = OutgoingMessage {
+            to: "k/n".into(),
+            message: "M".into(),
+            body: "b".into(),
+            kind: MessageKind::Ask,
+            answer: "A".into(),
+            not_before: 9,
+            delivery,
+        };
+        let timer = Timer { at: 10, name: "t".into(), period: 7, delivery, ..Timer::default() };
+        let entity = StoredEntity {
+            outbox: [ask].into(),
+            timers: vec![timer],
+            idempotency: [IdempotencyRecord { digest: 5, ..Default::default() }].into(),
+            spilled_until: 6,
+            ..StoredEntity::absent()
+        };
+        let stored = bytes(&entity);
+        assert!(stored.starts_with(b"\x09\0\0\0\0\0\0\0\x80\0\0\0\x01\x03k/n"));
+        assert!(stored.ends_with(b"\x01\x06\0\x01A\x09\x04\x02\x01\x01t\x07\x04\x02\x01\x05"));
+        assert_eq!(entity.size_above(stored.len()), None);
+        assert_eq!(entity.size_above(stored.len() - 1), Some(stored.len()));
+        assert_eq!(StoredEntity::read_from(Unpacker::new(&stored)), Some(entity));
     }
 }

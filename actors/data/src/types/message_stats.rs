@@ -2,7 +2,10 @@
 //! startup, so the number of counters is bounded.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -12,10 +15,31 @@ pub struct MessageStats {
     refused: AtomicU64,
     slow: AtomicU64,
     micros: AtomicU64,
-    /// The state of the time limiter, which chooses the thread for the next message of this type.
-    pub pace: AtomicU64,
+    pub variants: VariantRecords,
+    /// Whether this node knows that the message type is not in quarantine.
+    pub is_trusted: AtomicBool,
+    /// The entity's key and the reason of a crash or hang that the cluster does not know yet.
+    pub unreported_fault: Mutex<Option<(String, String)>>,
     /// Handlers that were abandoned after a timeout and are still running.
     pub abandoned: AtomicU64,
+}
+
+/// The supervisor's record of each variant of a message type, indexed by a hash of the variant.
+#[derive(Debug)]
+pub struct VariantRecords([AtomicU64; 256]);
+
+impl Default for VariantRecords {
+    fn default() -> VariantRecords {
+        VariantRecords(std::array::from_fn(|_| AtomicU64::new(0)))
+    }
+}
+
+impl VariantRecords {
+    #[must_use]
+    #[expect(clippy::indexing_slicing, reason = "there is a record for each byte")]
+    pub fn of(&self, variant: u8) -> &AtomicU64 {
+        &self.0[usize::from(variant)]
+    }
 }
 
 impl MessageStats {

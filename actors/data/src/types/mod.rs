@@ -13,6 +13,7 @@
 pub mod entity;
 mod hash;
 mod list;
+pub(crate) mod message_kind;
 mod message_stats;
 mod name_tree;
 mod ordered_map;
@@ -20,6 +21,7 @@ pub(crate) mod registry;
 mod scan;
 mod set;
 pub(crate) mod sorted_set;
+pub(crate) mod span_id;
 pub mod stream;
 pub mod tree;
 

@@ -3,6 +3,7 @@
 use super::{
     KeyData, MessageStats, StoredEntity,
     entity::{OutgoingMessage, Timer},
+    span_id::SpanId,
 };
 use crate::{
     common::args::Failure,
@@ -27,13 +28,18 @@ pub struct MessageType {
     pub handle: Handler,
     /// This node's statistics for the message type.
     pub figures: Arc<MessageStats>,
+    /// Renders a body as JSON. `None` if the type cannot be serialized, or the body is invalid.
+    pub show_body: fn(&[u8], BodyForm) -> Option<String>,
+    /// Renders a reply as JSON.
+    pub show_reply: fn(&[u8], BodyForm) -> Option<String>,
 }
 
 impl MessageType {
     /// Creates a message type with empty statistics.
     #[must_use]
     pub fn new(name: &'static str, handle: Handler) -> MessageType {
-        MessageType { name, handle, figures: Arc::default() }
+        let none = |_: &[u8], _| None;
+        MessageType { name, handle, figures: Arc::default(), show_body: none, show_reply: none }
     }
 }
 
@@ -45,7 +51,8 @@ pub enum Waiter {
     Unlimited,
     /// The handler runs on a shared thread, so all other requests on that thread wait.
     Thread,
-    /// Like `Thread`, but the handler may hang: another node got this message and never answered.
+    /// Like `Thread`, but the handler must have a dry run first: another node got this message and
+    /// never answered, or the message is stored and would return after a crash.
     ThreadInDoubt,
     /// Only the caller waits.
     Caller,
@@ -69,6 +76,7 @@ pub struct Handling<'a> {
     pub form: BodyForm,
     pub message: &'a MessageType,
     pub waiter: Waiter,
+    pub span: SpanId,
 }
 
 /// The encoding of a message body and its reply.
@@ -90,6 +98,10 @@ pub struct Handled {
     pub outbox: Vec<OutgoingMessage>,
     /// Delayed messages to this entity.
     pub timers: Vec<Timer>,
+    /// The names of the stored timers to remove.
+    pub cancelled: Vec<Bytes>,
+    /// Whether the entity's state and timers are to be deleted.
+    pub ends: bool,
 }
 
 /// Why a message was not handled. The state is unchanged.
@@ -99,8 +111,37 @@ pub enum HandlingError {
     Newer,
     /// The handler is too slow for a shared thread.
     Slow,
+    Refused(Refusal),
+}
+
+/// The refusal of a message.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Refusal {
     /// The error for the caller.
-    Refused(Failure),
+    pub text: Failure,
+    pub cause: RefusalCause,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalCause {
+    /// The handler has decided to refuse the message.
+    Deliberate,
+    /// A later try may succeed, for example with another state.
+    Failure,
+    /// Further tries are futile or dangerous.
+    Permanent,
+}
+
+impl Refusal {
+    #[must_use]
+    pub fn new(
+        type_name: &str,
+        name: &str,
+        why: impl fmt::Display,
+        cause: RefusalCause,
+    ) -> Refusal {
+        Refusal { text: format!("REFUSED {type_name}/{name}: {why}").into(), cause }
+    }
 }
 
 /// An entity type, as registered with a node.
@@ -181,7 +222,7 @@ impl EntityTypes {
         EntityTypes { waiter: Waiter::Thread, ..self }
     }
 
-    /// Returns a copy for a handler that may hang: another node got the message and never answered.
+    /// Returns a copy whose handlers always have a dry run. See [`Waiter::ThreadInDoubt`].
     #[must_use]
     pub fn in_doubt(self) -> EntityTypes {
         let waiter =
@@ -212,6 +253,7 @@ impl EntityTypes {
         let mut content = KeyData::Packed(kind, value);
         let entity = content.collection::<StoredEntity>()?;
         let known = names(key).and_then(|(name, _)| self.find(name));
+        let known = known.filter(|_| !entity.has_ended);
         let state = known.and_then(|known| (known.show)(entity.version, &entity.state));
         Some(EntitySummary { state, outbox: entity.outbox.len(), timers: entity.timers.len() })
     }

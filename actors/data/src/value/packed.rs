@@ -66,6 +66,15 @@ impl Unpacker {
         Some((count, usize::try_from(count.min(PREALLOCATE_MAX)).ok()?))
     }
 
+    /// Consumes `marker` if the input continues with it.
+    pub fn skip(&mut self, marker: &[u8]) -> bool {
+        let is_next = self.0.starts_with(marker);
+        if is_next {
+            self.0.advance(marker.len());
+        }
+        is_next
+    }
+
     /// Returns the unread input.
     #[must_use]
     pub fn rest(self) -> Bytes {
@@ -98,6 +107,11 @@ impl Packer {
 
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
+        self.0.extend_from_slice(bytes);
+    }
+
+    /// Appends bytes without their length.
+    pub fn raw(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 

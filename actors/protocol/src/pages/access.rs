@@ -6,7 +6,7 @@
 use super::{PageName, Paging, TreeNode};
 use crate::{
     command::{Applied, Command, Context, Reply, TxnReply},
-    message::status::FORMAT_PAGES,
+    message::status::{FORMAT_PAGES, FORMAT_SUPERVISION},
     record::{Datum, Key, Value, ballot::Stamp},
 };
 use simpledynamo_data::{
@@ -167,7 +167,8 @@ impl PageAccess {
         current: Option<&Datum>,
         context: Context,
     ) -> Result<Applied, PageShortage> {
-        let context = Context { paging: store.paging(), ..context };
+        let extends_entities = store.data_format() >= FORMAT_SUPERVISION;
+        let context = Context { paging: store.paging(), extends_entities, ..context };
         let applied = if current.and_then(Datum::root).is_some() {
             let reader = Rc::new(PageReader::inline(Arc::clone(store)));
             let source: Rc<dyn PageSource> = reader.clone();

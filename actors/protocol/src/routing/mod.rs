@@ -287,6 +287,9 @@ impl Routing {
         if let Some(reply) = pending.final_unrecorded_reply() {
             return self.finish(seq, Verdict::Reply(reply), None, out);
         }
+        if pending.is_unsupported() {
+            return self.finish(seq, Verdict::NotApplied(Reason::Unsupported), None, out);
+        }
         // Retry only once the latest attempt and all its resends are answered: a node may refuse
         // one copy while it still works on another.
         let is_latest = at + pending.latest_attempts().len() >= pending.attempts.len();

@@ -82,6 +82,14 @@ impl Pending {
         })
     }
 
+    /// Whether every replica has answered that it does not know the message, and so no attempt can
+    /// apply it.
+    pub(super) fn is_unsupported(&self) -> bool {
+        let unsupported = AttemptStatus::NotProposed(Reason::Unsupported);
+        self.attempts.iter().all(|attempt| attempt.status == unsupported)
+            && self.replicas.iter().all(|node| self.attempts.iter().any(|it| it.to == *node))
+    }
+
     /// The outcome of an operation that has reached its deadline without a result.
     pub(super) fn verdict(&self) -> Verdict {
         let mut reason = Reason::NoQuorum;

@@ -78,7 +78,9 @@ pub(super) async fn until_committed(
         // An overloaded or starting node may accept the next attempt. A full disk will not. A blind
         // write has no reads that would find a key without a quorum before the others are locked.
         let is_final = |text: &Failure| {
-            is_disk_full(text) || (blind_requests.is_some() && text.starts_with("NOQUORUM "))
+            is_disk_full(text)
+                || super::is_wrong_type(text)
+                || (blind_requests.is_some() && text.starts_with("NOQUORUM "))
         };
         refusals.retain(|(_, text)| is_final(text) || tries > OPTIMISTIC_ATTEMPTS);
         batch.add_refusals(refusals);

@@ -166,9 +166,17 @@ impl Aborted {
                 self.conflicts.push(Conflict { key, txn, primary });
             }
             KeyAnswer::NotApplied(text) => self.refusals.push((key, text)),
+            KeyAnswer::Reply(Reply::Error(text)) if is_wrong_type(&text) => {
+                self.refusals.push((key, text.into()));
+            }
             _ => {}
         }
     }
+}
+
+/// Whether a key has refused a blind write, because it holds an entity.
+fn is_wrong_type(error: &str) -> bool {
+    error.starts_with("WRONGTYPE ")
 }
 
 const NO_SUPPORT: Failure =

@@ -1,0 +1,98 @@
+//! The commands that add a dead letter, and that return one to its sender.
+
+use super::{
+    arity_error,
+    delivery::shortened,
+    handling::{exceeded_limit, load, span_of_write, store},
+};
+use crate::{
+    commands::{
+        execution::{CommandResult, Execution, Stop},
+        hashes::{read_hash, write_hash},
+    },
+    common::{args::SYNTAX, number::integer},
+    entity::{DEAD_LETTERS, DeadLetter, MessageKind, SpanId, jobs},
+    frame::Frame,
+    types::entity::{Delivery, OutgoingMessage, StoredEntity, Timer},
+    value::database::Database,
+};
+use bytes::Bytes;
+use std::rc::Rc;
+
+/// More than a hash adds to the size of a dead letter: its field and their encoding.
+const ELEMENT_OVERHEAD_BYTES: usize = 64;
+
+pub(super) fn bury(exec: &mut Execution, letter: &DeadLetter) -> Result<(), Stop> {
+    let mut packed = letter.pack();
+    if packed.len() + ELEMENT_OVERHEAD_BYTES > exec.value_bytes_max() {
+        let reason = format!("{}; the message is too large to keep", letter.reason);
+        packed = DeadLetter { body: None, reason, ..letter.clone() }.pack();
+    }
+    let (id, packed) = (Bytes::from(letter.id()), Bytes::from_owner(packed));
+    exec.within(Database::ZERO, |exec| {
+        write_hash(exec, DEAD_LETTERS.as_bytes(), 1, |hash| hash.insert(&id, &packed)).map(drop)
+    })
+}
+
+pub(super) fn bury_job(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, lease, reason] = args else { return Err(arity_error(args).into()) };
+    let lease = integer(lease).and_then(|at| u64::try_from(at).ok()).ok_or(SYNTAX)?;
+    let (name, id) = jobs::names(key).ok_or(SYNTAX)?;
+    let job = load(exec, key)?;
+    let Some(timer) = job.timers.first().filter(|timer| lease == 0 || timer.at == lease) else {
+        return Ok(Frame::Int(0));
+    };
+    let Delivery { span, parent, .. } = timer.delivery;
+    let letter = DeadLetter {
+        kind: MessageKind::Job,
+        from: key.slice_ref(jobs::sender(id).as_bytes()),
+        to: key.clone(),
+        message: key.slice_ref(name.as_bytes()),
+        body: Some(job.state.clone()),
+        reason: shortened(&String::from_utf8_lossy(reason)),
+        tries: job.version,
+        at: exec.wall(),
+        span: if span == SpanId::NONE { span_of_write(exec, key)? } else { span },
+        parent,
+        timer: Bytes::new(),
+        period: 0,
+    };
+    bury(exec, &letter)?;
+    exec.put(key, None)?;
+    Ok(Frame::Int(1))
+}
+
+pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, letters, id] = args else { return Err(arity_error(args).into()) };
+    let Some(packed) = read_hash(exec, letters)?.get(id)? else { return Ok(Frame::Int(0)) };
+    let letter = DeadLetter::read(packed).ok_or("ERR the dead letter cannot be decoded")?;
+    let DeadLetter { kind, from, to, message, body, span, parent, timer, period, .. } = letter;
+    let body = body.ok_or(
+        "ERR this dead letter cannot be retried: its sender was told that it failed, or it was too \
+         large to keep",
+    )?;
+    let (at, delivery) = (exec.wall(), Delivery { span, parent, failures: 0 });
+    write_hash(exec, letters, 1, |hash| hash.remove(id))?;
+    if kind == MessageKind::Job {
+        store(exec, &to, StoredEntity::job(at, body, delivery))?;
+        return Ok(Frame::Int(1));
+    }
+    let (database, from) = Database::of(&from);
+    exec.within(database, |exec| {
+        let mut sender = Rc::unwrap_or_clone(load(exec, from)?);
+        if kind == MessageKind::Timer {
+            // A timer that has since taken the name stays, and this one fires once.
+            let is_replaced = sender.timers.iter().any(|other| other.name == timer);
+            let (name, period) = if is_replaced { (Bytes::new(), 0) } else { (timer, period) };
+            sender.timers.push(Timer { at, message, body, name, period, delivery });
+        } else {
+            let to = to.slice_ref(Database::of(&to).1);
+            let outgoing = OutgoingMessage { to, message, body, kind, ..Default::default() };
+            sender.outbox.push_back(OutgoingMessage { delivery, ..outgoing });
+        }
+        match exceeded_limit(&sender, exec.value_bytes_max()) {
+            Some(why) => Err(format!("ERR the sender cannot take the message back: {why}").into()),
+            None => store(exec, from, sender).map(|()| Frame::Int(1)),
+        }
+    })
+}

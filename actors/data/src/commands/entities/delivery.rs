@@ -1,0 +1,270 @@
+//! Delivery of stored messages: timers and the outbox.
+//!
+//! A failure is counted in the write that postpones the message, so the tries are bounded whichever
+//! nodes make them. A postponed message delays only later ones to the same receiver.
+
+use super::{
+    arity_error,
+    dead_letters::bury,
+    handling::{
+        HandlingResult, Incoming, answer_to, exceeded_limit, handle, is_known, load, span_of_write,
+        store,
+    },
+};
+use crate::{
+    commands::execution::{CommandResult, Execution, Stop},
+    entity::{
+        self, BodyForm, DeadLetter, DeliveryOutcome, DeliveryReport, END_TIMER, MessageKind,
+        Refusal, RefusalCause, SpanId, jobs,
+    },
+    frame::Frame,
+    types::entity::{Delivery, OutgoingMessage, StoredEntity, Timer},
+    value::{NEVER, database::Database},
+};
+use bytes::Bytes;
+use std::rc::Rc;
+
+/// The pauses between the tries of a message, in milliseconds. The next failure is the last.
+const BACKOFF: [u64; 3] = [200, 800, 3_200];
+/// The most timers that one command fires, so that it holds its thread only briefly.
+const TIMERS_PER_WAKE: usize = 64;
+/// Errors are cut to this many characters, because a panic message can have any length.
+const REASON_CHARS_MAX: usize = 1_000;
+
+/// Runs a stored message. Any error counts as its refusal. With `is_forced`, so does the lack of
+/// a handler.
+fn try_message(
+    exec: &mut Execution,
+    receiver: Result<Rc<StoredEntity>, Stop>,
+    incoming: &Incoming<'_>,
+    is_forced: bool,
+) -> Result<HandlingResult, Stop> {
+    match receiver.and_then(|entity| handle(exec, &entity, incoming)) {
+        Err(Stop::Error(text)) => Ok(Err(Refusal { text, cause: RefusalCause::Failure })),
+        Err(Stop::Unsupported) if is_forced => {
+            let text = entity::unknown_message(incoming.key, incoming.message).into();
+            Ok(Err(Refusal { text, cause: RefusalCause::Permanent }))
+        }
+        result => result,
+    }
+}
+
+/// The pause before the next try of a refused message. `None` if it has none.
+fn backoff(delivery: Delivery, refusal: &Refusal) -> Option<u64> {
+    let pause = BACKOFF.get(usize::try_from(delivery.failures).ok()?)?;
+    (refusal.cause != RefusalCause::Permanent).then_some(*pause)
+}
+
+pub(super) fn shortened(reason: &str) -> String {
+    reason.chars().take(REASON_CHARS_MAX).collect()
+}
+
+/// Describes a try of a message that `key` has stored.
+fn describe(exec: &Execution, key: &[u8], outgoing: &OutgoingMessage) -> DeadLetter {
+    let database = exec.database().unwrap_or(Database::ZERO);
+    let stored = |name: &[u8]| Bytes::from(database.stored(name).into_owned());
+    DeadLetter {
+        kind: outgoing.kind,
+        from: stored(key),
+        to: stored(&outgoing.to),
+        message: outgoing.message.clone(),
+        body: Some(outgoing.body.clone()),
+        reason: String::new(),
+        tries: outgoing.delivery.failures + 1,
+        at: exec.wall(),
+        span: outgoing.delivery.span,
+        parent: outgoing.delivery.parent,
+        timer: Bytes::new(),
+        period: 0,
+    }
+}
+
+fn reply(exec: &Execution, reports: Vec<DeliveryReport>) -> Frame {
+    if exec.context().extends_entities {
+        Frame::Array(reports.into_iter().map(DeliveryReport::into_frame).collect())
+    } else {
+        Frame::length(reports.len())
+    }
+}
+
+pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, force @ ..] = args else { return Err(arity_error(args).into()) };
+    let mut reports = Vec::new();
+    // A failure ends the command, because it may have taken a second.
+    while reports.len() < TIMERS_PER_WAKE
+        && reports.last().is_none_or(|it: &DeliveryReport| it.outcome == DeliveryOutcome::Handled)
+    {
+        let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
+        let can_fire = |timer: &Timer| {
+            !force.is_empty() || timer.name == END_TIMER || is_known(exec, key, &timer.message)
+        };
+        let due = entity.timers.iter().enumerate().filter(|(_, timer)| timer.at <= exec.wall());
+        let Some((index, timer)) = due.min_by_key(|(_, timer)| (!can_fire(timer), timer.at)) else {
+            break;
+        };
+        if !can_fire(timer) && !reports.is_empty() {
+            break;
+        }
+        let timer = entity.timers.remove(index);
+        reports.push(fire(exec, key, entity, timer, !force.is_empty())?);
+    }
+    Ok(reply(exec, reports))
+}
+
+/// Fires a timer that has been removed from `entity`, and stores the result.
+fn fire(
+    exec: &mut Execution,
+    key: &Bytes,
+    mut entity: StoredEntity,
+    mut timer: Timer,
+    is_forced: bool,
+) -> Result<DeliveryReport, Stop> {
+    let (now, delivery) = (exec.wall(), timer.delivery);
+    let (to, message, body) = (key.clone(), timer.message.clone(), timer.body.clone());
+    let kind = MessageKind::Timer;
+    let outgoing = OutgoingMessage { to, message, body, kind, delivery, ..Default::default() };
+    let (name, period) = (timer.name.clone(), timer.period);
+    let mut letter = DeadLetter { timer: name, period, ..describe(exec, key, &outgoing) };
+    if timer.name == END_TIMER {
+        entity.end();
+        store(exec, key, entity)?;
+        letter.message = timer.name;
+        return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
+    }
+    // The next repetition is stored first, so that the handler can cancel or replace it.
+    let mut receiver = entity.clone();
+    if let Some(missed) = (now - timer.at).checked_div(period) {
+        let at = timer.at.saturating_add(period.saturating_mul(missed + 1)).min(NEVER - 1);
+        let delivery = Delivery { span: delivery.span.child(0), failures: 0, ..delivery };
+        receiver.timers.push(Timer { at, delivery, ..timer.clone() });
+    }
+    let incoming = stored_message(&outgoing, None);
+    let refusal = match try_message(exec, Ok(Rc::new(receiver)), &incoming, is_forced)? {
+        Ok((next, _)) => {
+            store(exec, key, next.unwrap_or(entity))?;
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
+        }
+        Err(refusal) => refusal,
+    };
+    letter.reason = shortened(&refusal.text);
+    if let Some(pause) = backoff(delivery, &refusal) {
+        // Until all nodes are upgraded, failures cannot be counted.
+        timer.delivery.failures += u64::from(exec.context().extends_entities);
+        entity.timers.push(Timer { at: now + pause, ..timer });
+        if entity.size_above(exec.value_bytes_max()).is_none() {
+            store(exec, key, entity)?;
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+        }
+        entity.timers.pop();
+    }
+    store(exec, key, entity)?;
+    give_up(exec, key, letter)
+}
+
+fn stored_message<'a>(outgoing: &'a OutgoingMessage, from: Option<&'a Bytes>) -> Incoming<'a> {
+    Incoming {
+        key: &outgoing.to,
+        message: &outgoing.message,
+        body: &outgoing.body,
+        form: BodyForm::Binary,
+        span: outgoing.delivery.span,
+        is_stored: true,
+        asker: from.filter(|_| outgoing.kind == MessageKind::Ask).map(|it| (it, &outgoing.answer)),
+    }
+}
+
+fn give_up(
+    exec: &mut Execution,
+    key: &[u8],
+    mut letter: DeadLetter,
+) -> Result<DeliveryReport, Stop> {
+    if letter.span == SpanId::NONE {
+        letter.span = span_of_write(exec, key)?;
+    }
+    bury(exec, &letter)?;
+    Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter })
+}
+
+pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, force @ ..] = args else { return Err(arity_error(args).into()) };
+    let mut sender = Rc::unwrap_or_clone(load(exec, key)?);
+    let index = {
+        let mut due =
+            sender.outbox_heads().filter(|(_, it)| it.not_before <= exec.wall()).peekable();
+        let first = due.peek().copied();
+        let known = due.find(|(_, it)| jobs::is_job(&it.to) || is_known(exec, &it.to, &it.message));
+        known.or(first).map(|(index, _)| index)
+    };
+    let Some((index, outgoing)) = index.and_then(|at| Some((at, sender.outbox.remove(at)?))) else {
+        return Ok(reply(exec, Vec::new()));
+    };
+    if jobs::is_job(&outgoing.to) {
+        // Workers look for jobs only in database 0.
+        let job = StoredEntity::job(exec.wall(), outgoing.body, outgoing.delivery);
+        exec.within(Database::ZERO, |exec| store(exec, &outgoing.to, job))?;
+        store(exec, key, sender)?;
+        return Ok(Frame::Int(1));
+    }
+    let mut letter = describe(exec, key, &outgoing);
+    let is_own = outgoing.to == *key;
+    let receiver = if is_own { Ok(Rc::new(sender.clone())) } else { load(exec, &outgoing.to) };
+    let incoming = stored_message(&outgoing, Some(key));
+    let report = match try_message(exec, receiver, &incoming, !force.is_empty())? {
+        Ok((next, _)) => {
+            store(exec, key, sender)?;
+            next.map_or(Ok(()), |next| store(exec, &outgoing.to, next))?;
+            DeliveryReport { outcome: DeliveryOutcome::Handled, letter }
+        }
+        Err(refusal) => {
+            letter.reason = shortened(&refusal.text);
+            after_refusal(exec, (key, sender), (index, outgoing), &refusal, letter)?
+        }
+    };
+    Ok(reply(exec, vec![report]))
+}
+
+/// Stores the sender of a refused message, which has been removed from its outbox at `index`.
+fn after_refusal(
+    exec: &mut Execution,
+    (key, mut sender): (&Bytes, StoredEntity),
+    (index, outgoing): (usize, OutgoingMessage),
+    refusal: &Refusal,
+    mut letter: DeadLetter,
+) -> Result<DeliveryReport, Stop> {
+    if !exec.context().extends_entities {
+        return Err(refusal.text.clone().into());
+    }
+    let (delivery, max) = (outgoing.delivery, exec.value_bytes_max());
+    let is_ask = outgoing.kind == MessageKind::Ask;
+    let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
+    if let Some(pause) = backoff(delivery, refusal).filter(|_| !is_final_answer) {
+        let delivery = Delivery { failures: delivery.failures + 1, ..delivery };
+        let not_before = exec.wall() + pause;
+        sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
+        if sender.size_above(max).is_none() {
+            store(exec, key, sender)?;
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+        }
+        sender.outbox.remove(index);
+    }
+    let mut is_answered = false;
+    if is_ask {
+        // A retry would contradict the answer.
+        letter.body = None;
+        let from = entity::names(&outgoing.to).map_or("", |(_, name)| name);
+        let answer = answer_to((key, &outgoing.answer), from, &outgoing.body, Err(&letter.reason));
+        let delivery =
+            Delivery { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
+        sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
+        is_answered = exceeded_limit(&sender, max).is_none();
+        if !is_answered {
+            sender.outbox.pop_back();
+            letter.reason.push_str("; the sender is too large to take this answer");
+        }
+    }
+    store(exec, key, sender)?;
+    if is_final_answer && is_answered {
+        return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
+    }
+    give_up(exec, key, letter)
+}

@@ -1,0 +1,204 @@
+//! Message handling: runs a handler, and computes the entity that results.
+
+use super::idempotency;
+use crate::{
+    commands::execution::{Execution, Stop},
+    common::splitmix,
+    entity::{
+        self, BodyForm, Handled, Handling, HandlingError, MessageKind, Refusal, RefusalCause,
+        SpanId, Waiter, jobs,
+    },
+    types::{
+        entity::{Delivery, OutgoingMessage, StoredEntity},
+        packed::Packer,
+    },
+    value::Key,
+};
+use bytes::Bytes;
+use std::rc::Rc;
+
+/// The most outgoing messages and timers that one entity may hold in total. Stops message loops.
+const PENDING_MAX: usize = 10_000;
+/// The longest key of a receiver. It leaves room for a database prefix.
+const RECEIVER_BYTES_MAX: usize = 65_000;
+
+const UPGRADE_NEEDED: &str = "REFUSED - not applied: answers, named timers, retries and the end of an entity are disabled until every node has reported a version that supports them";
+
+pub(super) struct Incoming<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) message: &'a [u8],
+    pub(super) body: &'a [u8],
+    pub(super) form: BodyForm,
+    pub(super) span: SpanId,
+    /// Whether the message is a timer or comes from an outbox.
+    pub(super) is_stored: bool,
+    /// For an entity's ask: that entity's key, and the name of its message for the reply.
+    pub(super) asker: Option<(&'a Bytes, &'a Bytes)>,
+}
+
+/// The entity after a message, unless the message is read-only, and the reply.
+pub(super) type HandlingResult = Result<(Option<StoredEntity>, Vec<u8>), Refusal>;
+
+pub(super) fn load(exec: &mut Execution, key: &[u8]) -> Result<Rc<StoredEntity>, Stop> {
+    Ok(exec.read(key)?.unwrap_or_else(|| Rc::new(StoredEntity::absent())))
+}
+
+/// Writes an entity. One that has ended stays only while it has messages or idempotency records.
+pub(super) fn store(exec: &mut Execution, key: &[u8], entity: StoredEntity) -> Result<(), Stop> {
+    let is_finished = entity.has_ended && entity.outbox.is_empty() && entity.timers.is_empty();
+    let expires_at = is_finished.then(|| idempotency::needed_until(&entity));
+    if expires_at.is_some_and(|at| at <= exec.wall()) {
+        return exec.put(key, None).map(drop);
+    }
+    if !exec.context().extends_entities && entity.is_extended() && !is_stored_extended(exec, key)? {
+        // The caller's node may know more about the cluster than the key's coordinator.
+        exec.database()?;
+        return Err(UPGRADE_NEEDED.into());
+    }
+    let before = exec.write(key, |stored: &mut StoredEntity| std::mem::replace(stored, entity))?;
+    if (is_finished || before.has_ended)
+        && let Some(live) = exec.get(key)?
+    {
+        live.expires_at = expires_at;
+    }
+    Ok(())
+}
+
+fn is_stored_extended(exec: &mut Execution, key: &[u8]) -> Result<bool, Stop> {
+    Ok(exec.read::<StoredEntity>(key)?.is_some_and(|stored| stored.is_extended()))
+}
+
+/// Whether this node has a handler for the message.
+pub(super) fn is_known(exec: &Execution, key: &[u8], message: &[u8]) -> bool {
+    let kind = entity::names(key).and_then(|(name, _)| exec.context().entities.find(name));
+    kind.is_some_and(|kind| kind.message(message).is_some())
+}
+
+/// Runs the handler on `entity`. Writes nothing.
+pub(super) fn handle(
+    exec: &mut Execution,
+    entity: &StoredEntity,
+    incoming: &Incoming<'_>,
+) -> Result<HandlingResult, Stop> {
+    let Incoming { key, message, body, form, span, is_stored, .. } = *incoming;
+    let Some((type_name, name)) = entity::names(key) else {
+        return Err("ERR an entity's key is TYPE/NAME".into());
+    };
+    let entities = exec.context().entities;
+    let kind = entities.find(type_name).ok_or(Stop::Unsupported)?;
+    let message = kind.message(message).ok_or(Stop::Unsupported)?;
+    let waiter = match entities.waiter() {
+        Waiter::Unlimited => Waiter::Unlimited,
+        _ if exec.is_offloaded() => Waiter::Caller,
+        // A handler must not block a shared thread, so have the transaction restarted on a
+        // dedicated one.
+        _ if exec.database().is_ok() => return Err(Stop::Standalone),
+        _ if is_stored => Waiter::ThreadInDoubt,
+        waiter => waiter,
+    };
+    let state = (!entity.has_ended).then_some((entity.version, &entity.state));
+    let handling = Handling { name, now: exec.wall(), state, body, form, message, waiter, span };
+    let mut handled = match (message.handle)(&handling) {
+        Ok(handled) => handled,
+        Err(HandlingError::Newer) => return Err(Stop::Unsupported),
+        Err(HandlingError::Slow) => return Err(Stop::Standalone),
+        Err(HandlingError::Refused(refusal)) => return Ok(Err(refusal)),
+    };
+    let reply = std::mem::take(&mut handled.reply);
+    let Some(state) = handled.state.take() else { return Ok(Ok((None, reply))) };
+    if let Some((asker, answer)) = incoming.asker {
+        handled.outbox.push(answer_to((asker, answer), name, body, Ok(&reply)));
+    }
+    let (version, state) = (kind.version, state.into());
+    let mut next = StoredEntity { version, state, has_ended: false, ..entity.clone() };
+    add_effects(exec, &mut next, incoming, handled)?;
+    Ok(match exceeded_limit(&next, exec.value_bytes_max()) {
+        Some(why) => Err(Refusal::new(type_name, name, why, RefusalCause::Failure)),
+        None => Ok((Some(next), reply)),
+    })
+}
+
+/// Builds the message that brings an ask's result back. The body is that of `Answer`, in postcard.
+pub(super) fn answer_to(
+    (asker, answer): (&Bytes, &Bytes),
+    from: &str,
+    question: &[u8],
+    result: Result<&[u8], &str>,
+) -> OutgoingMessage {
+    let mut body = Packer::default();
+    body.bytes(from.as_bytes());
+    body.bytes(question);
+    body.number(result.is_err().into());
+    body.bytes(result.unwrap_or_else(str::as_bytes));
+    OutgoingMessage {
+        to: asker.clone(),
+        message: answer.clone(),
+        body: Bytes::from_owner(body.into_value()),
+        kind: MessageKind::Answer,
+        ..OutgoingMessage::default()
+    }
+}
+
+/// Derives a span id for a message that has none, from the write that needs it.
+pub(super) fn span_of_write(exec: &mut Execution, key: &[u8]) -> Result<SpanId, Stop> {
+    let mut state = Key::from(key).prefix() ^ exec.wall();
+    Ok(SpanId::new(splitmix::next(&mut state), false).child(exec.version(key)?))
+}
+
+fn add_effects(
+    exec: &mut Execution,
+    entity: &mut StoredEntity,
+    incoming: &Incoming<'_>,
+    Handled { outbox, timers, cancelled, ends, .. }: Handled,
+) -> Result<(), Stop> {
+    if !cancelled.is_empty() {
+        entity.timers.retain(|timer| !cancelled.contains(&timer.name));
+    }
+    if !(outbox.is_empty() && timers.is_empty()) {
+        let (now, version, parent) = (exec.wall(), exec.version(incoming.key)?, incoming.span);
+        let is_traced = exec.context().extends_entities;
+        // An untraced command may handle several messages, so the counter starts at what is stored.
+        let (base, mut index) = match parent {
+            SpanId::NONE => {
+                (span_of_write(exec, incoming.key)?, entity.outbox.len() + entity.timers.len())
+            }
+            span => (span, 0),
+        };
+        let mut next_delivery = || {
+            index += 1;
+            let traced = Delivery { span: base.child(index as u64), parent, failures: 0 };
+            if is_traced { traced } else { Delivery::default() }
+        };
+        for mut outgoing in outbox {
+            if jobs::is_job(&outgoing.to) {
+                // The time, key version and outbox position make the job id unique.
+                let suffix = format!("-{now}-{version}-{}", entity.outbox.len());
+                outgoing.to = [&outgoing.to[..], incoming.key, suffix.as_bytes()].concat().into();
+            }
+            entity.outbox.push_back(OutgoingMessage { delivery: next_delivery(), ..outgoing });
+        }
+        for mut timer in timers {
+            timer.delivery = next_delivery();
+            entity.timers.push(timer);
+        }
+    }
+    if ends {
+        entity.end();
+    }
+    Ok(())
+}
+
+pub(super) fn exceeded_limit(entity: &StoredEntity, bytes_max: usize) -> Option<String> {
+    if entity.outbox.len() + entity.timers.len() > PENDING_MAX {
+        return Some(format!("it would have more than {PENDING_MAX} pending messages and timers"));
+    }
+    if entity.outbox.iter().any(|outgoing| outgoing.to.len() > RECEIVER_BYTES_MAX) {
+        return Some(format!("a receiver's key would have more than {RECEIVER_BYTES_MAX} bytes"));
+    }
+    entity.size_above(bytes_max).map(|bytes| {
+        format!(
+            "the entity would have {bytes} bytes: the largest value has {bytes_max} \
+             (limits.value_bytes)"
+        )
+    })
+}

@@ -1,0 +1,112 @@
+//! Idempotency keys: an entity handles a message with a given id once, and then repeats its reply.
+//!
+//! The entity holds the first records itself. Further ones are *spilled* to keys of their own,
+//! which expire. A message with an id then needs a transaction, but their number has no limit.
+
+use super::handling::{load, store};
+use crate::{
+    commands::execution::{Execution, Stop},
+    common::splitmix,
+    entity::Invocation,
+    types::{
+        KeyData, LiveKey,
+        entity::{IdempotencyRecord, StoredEntity},
+        packed,
+    },
+    value::{Key, WallMillis},
+};
+use bytes::Bytes;
+use sha1::{Digest, Sha1};
+use std::rc::Rc;
+
+/// How long an id is remembered, in milliseconds.
+const RETENTION: WallMillis = 3_600_000;
+/// The most records inside an entity, all of which travel with each of its writes.
+const INLINE_MAX: usize = 512;
+/// Records may fill an entity up to the value size limit divided by this.
+const INLINE_BYTES_DIVISOR: usize = 8;
+/// The most records until all nodes know spilled ones.
+const UNSPILLED_MAX: usize = 4_096;
+
+/// Returns the reply that the entity has given for `id`. Fails if that was to another message.
+pub(super) fn earlier_reply(
+    exec: &mut Execution,
+    key: &[u8],
+    id: &Bytes,
+    messages: &[Invocation],
+) -> Result<Option<Bytes>, Stop> {
+    let entity = load(exec, key)?;
+    let inline = entity.idempotency.iter().find(|record| record.id == *id);
+    let mut found = inline.map(|record| (record.digest, record.reply.clone()));
+    if found.is_none() && entity.spilled_until > exec.wall() {
+        found = exec.text(&spill_key(key, id))?.and_then(|spilled| {
+            let (digest, reply) = spilled.split_first_chunk()?;
+            Some((u64::from_le_bytes(*digest), Bytes::copy_from_slice(reply)))
+        });
+    }
+    match found {
+        Some((earlier, _)) if earlier != 0 && earlier != digest(messages) => Err(format!(
+            "REFUSED {}: another message was already handled with the id \"{}\": give each \
+             message its own id",
+            Key::from(key),
+            Key::from(&id[..])
+        )
+        .into()),
+        found => Ok(found.map(|(_, reply)| reply)),
+    }
+}
+
+pub(super) fn remember(
+    exec: &mut Execution,
+    key: &[u8],
+    id: &Bytes,
+    messages: &[Invocation],
+    reply: &[u8],
+) -> Result<(), Stop> {
+    let (now, is_upgraded) = (exec.wall(), exec.context().extends_entities);
+    let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
+    entity.idempotency.retain(|record| record.at + RETENTION > now);
+    let inline = entity.idempotency.iter().map(|record| record.id.len() + record.reply.len());
+    let bytes = inline.sum::<usize>() + id.len() + reply.len();
+    let is_full = entity.idempotency.len() >= INLINE_MAX
+        || bytes > exec.value_bytes_max() / INLINE_BYTES_DIVISOR;
+    if is_upgraded && is_full {
+        let until = now + RETENTION;
+        let content = KeyData::Text([&digest(messages).to_le_bytes(), reply].concat().into());
+        exec.put(&spill_key(key, id), Some(LiveKey { content, expires_at: Some(until) }))?;
+        entity.spilled_until = entity.spilled_until.max(until);
+    } else if entity.idempotency.len() >= UNSPILLED_MAX {
+        return Err(format!(
+            "REFUSED {}: it remembers {UNSPILLED_MAX} ids, and no more until all nodes are upgraded",
+            Key::from(key)
+        )
+        .into());
+    } else {
+        let digest = if is_upgraded { digest(messages) } else { 0 };
+        let (id, reply) = (id.clone(), Bytes::copy_from_slice(reply));
+        entity.idempotency.push_back(IdempotencyRecord { id, at: now, reply, digest });
+    }
+    store(exec, key, entity)
+}
+
+/// The time at which the entity's last record expires.
+pub(super) fn needed_until(entity: &StoredEntity) -> WallMillis {
+    entity.idempotency.iter().map(|it| it.at + RETENTION).fold(entity.spilled_until, u64::max)
+}
+
+fn spill_key(key: &[u8], id: &[u8]) -> Vec<u8> {
+    let hash = Sha1::digest(&*packed::pack(&[key, id]));
+    let hex: Vec<String> = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("@entities/once/{}", hex.concat()).into_bytes()
+}
+
+/// A nonzero hash of messages. It ignores the order of a body's bytes, because a repetition may
+/// encode a hash map in another order, and refusing it would be a false "not handled".
+fn digest(messages: &[Invocation]) -> u64 {
+    let mix = |mut state: u64| splitmix::next(&mut state);
+    let digest = messages.iter().fold(0, |before, Invocation { key, message, body, .. }| {
+        let names = key.iter().chain(message).fold(before, |sum, byte| mix(sum ^ u64::from(*byte)));
+        body.iter().fold(names, |sum, byte| sum.wrapping_add(mix(u64::from(*byte))))
+    });
+    digest.max(1)
+}

@@ -1,0 +1,138 @@
+//! Entity commands: message handling, timers, outbox delivery and job leases. Clients cannot send
+//! these commands directly.
+
+mod dead_letters;
+mod delivery;
+mod handling;
+mod idempotency;
+
+use super::arity_error;
+use crate::{
+    commands::{
+        execution::{CommandResult, Execution},
+        spec::{CommandHandler, CommandSpec, reader, writer},
+    },
+    common::{args::SYNTAX, number::integer},
+    entity::{
+        ASK, ATOMIC, BURY, CALL, DELETE, DELIVER, EXISTS, EntitySnapshot, Invocation, LOOK,
+        POSTPONE, RETRY, STATE, SpanId, WAKE, invocation,
+    },
+    frame::Frame,
+    types::{
+        entity::{StoredEntity, Timer},
+        packed,
+    },
+    value::{CollectionType, WallMillis},
+};
+use bytes::Bytes;
+use handling::{Incoming, handle, load, store};
+use std::rc::Rc;
+
+pub(crate) const GROUP: &str = "entity";
+/// The index of the message name among the arguments.
+pub(crate) const MESSAGE: usize = 2;
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer(ASK, -4, ask).deterministic().about(GROUP, "-", "Sends a message to an entity."),
+    reader(LOOK, 4, ask).deterministic()
+        .about(GROUP, "-", "Sends a read-only message to an entity."),
+    writer(CALL, 4, ask).deterministic().about(GROUP, "-", "Sends a JSON message to an entity."),
+    writer(ATOMIC, -4, ask).about(GROUP, "-", "Sends several messages atomically."),
+    writer(DELETE, 2, delete).allowed_on_full_disk().about(GROUP, "-", "Ends an entity."),
+    reader(EXISTS, 2, exists).about(GROUP, "-", "Tells whether an entity exists."),
+    writer(WAKE, -2, delivery::wake).about(GROUP, "-", "Fires an entity's due timers."),
+    reader(STATE, -2, state).deterministic().about(GROUP, "-", "Returns an entity's stored state."),
+    writer(POSTPONE, 4, postpone).about(GROUP, "-", "Takes or renews a job's lease."),
+    writer(DELIVER, -2, delivery::deliver).flags(&["write", "movablekeys"])
+        .about(GROUP, "-", "Delivers an outgoing message."),
+    writer(BURY, 4, dead_letters::bury_job).about(GROUP, "-", "Makes a dead letter of a job."),
+    writer(RETRY, 3, dead_letters::retry).about(GROUP, "-", "Retries a dead letter."),
+];
+
+/// Handles a client's messages. If one is refused, the error discards the effects of all.
+fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let (messages, id) = invocation::parse(args, SpanId(exec.seed()));
+    let Some(first) = messages.first() else { return Err(arity_error(args).into()) };
+    if messages.len() > 1 {
+        exec.need(messages.iter().map(|message| message.key.to_vec()))?;
+    }
+    if let Some(id) = id
+        && let Some(reply) = idempotency::earlier_reply(exec, &first.key, id, &messages)?
+    {
+        return Ok(Frame::bulk(&reply));
+    }
+    let mut replies = Vec::with_capacity(messages.len());
+    for Invocation { span, key, message, body, form, .. } in &messages {
+        let incoming = Incoming {
+            key,
+            message,
+            body,
+            form: *form,
+            span: *span,
+            is_stored: false,
+            asker: None,
+        };
+        let entity = load(exec, key)?;
+        let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|refusal| refusal.text)?;
+        drop(entity);
+        if let Some(next) = next {
+            store(exec, key, next)?;
+        }
+        replies.push(reply);
+    }
+    let is_atomic = args.first().is_some_and(|name| name == ATOMIC);
+    let reply = if is_atomic { packed::pack(&replies) } else { replies.swap_remove(0).into() };
+    if let Some(id) = id {
+        idempotency::remember(exec, &first.key, id, &messages, &reply)?;
+    }
+    Ok(Frame::Bulk(reply))
+}
+
+fn delete(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
+    if entity.has_ended {
+        return Ok(Frame::Int(0));
+    }
+    entity.end();
+    store(exec, key, entity)?;
+    Ok(Frame::Int(1))
+}
+
+fn exists(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let kind = exec.get(key)?.and_then(|live| live.content.kind());
+    Ok(Frame::Int((kind == Some(CollectionType::Entity) && !load(exec, key)?.has_ended).into()))
+}
+
+fn state(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, seen @ ..] = args else { return Err(arity_error(args).into()) };
+    let version = exec.version(key)?;
+    if seen.first().is_some_and(|seen| *seen == version.to_string()) {
+        return Ok(Frame::Nil);
+    }
+    let stored: Rc<StoredEntity> = exec.read_or_empty(key)?;
+    Ok(Frame::Bulk(EntitySnapshot::of(version, &stored).pack()))
+}
+
+fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, lease, next] = args else { return Err(arity_error(args).into()) };
+    let time = |arg: &Bytes| integer(arg).and_then(|at| WallMillis::try_from(at).ok());
+    let (Some(lease), Some(next)) = (time(lease), time(next)) else { return Err(SYNTAX.into()) };
+    let now = exec.wall();
+    let Some(stored) = exec.read::<StoredEntity>(key)? else { return Ok(Frame::Nil) };
+    let is_available = |timer: &Timer| timer.at == lease || timer.at <= now;
+    if !stored.timers.first().is_some_and(is_available) {
+        return Ok(Frame::Nil);
+    }
+    exec.write::<StoredEntity, _>(key, |job| {
+        // A job's `version` counts how often a worker has started it. Renewing a lease does not
+        // count.
+        job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != lease));
+        job.timers.iter_mut().for_each(|timer| timer.at = next);
+        let delivery = job.timers.first().map(|timer| timer.delivery).unwrap_or_default();
+        let spans = (delivery.span, delivery.parent);
+        Frame::Bulk(EntitySnapshot { spans, ..EntitySnapshot::of(0, job) }.pack())
+    })
+}

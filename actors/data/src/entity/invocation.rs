@@ -1,0 +1,45 @@
+//! Invocations: the messages that a client's command carries.
+
+use super::{ASK, ATOMIC, BodyForm, CALL, LOOK, MessageKind, SpanId};
+use crate::operation::Command;
+use bytes::Bytes;
+
+/// One message from a client to an entity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Invocation {
+    pub span: SpanId,
+    /// For the later messages of an atomic call, the span of the first.
+    pub parent: SpanId,
+    pub kind: MessageKind,
+    pub key: Bytes,
+    pub message: Bytes,
+    pub body: Bytes,
+    pub form: BodyForm,
+}
+
+/// Decodes the messages of an ask, a look or an atomic call. Empty for any other command.
+#[must_use]
+pub fn invocations(command: &Command) -> Vec<Invocation> {
+    let Command::Call(call) = command else { return Vec::new() };
+    parse(&call.args().unwrap_or_default(), SpanId(call.seed)).0
+}
+
+/// Returns the messages in `args`, and their idempotency key.
+pub(crate) fn parse(args: &[Bytes], span: SpanId) -> (Vec<Invocation>, Option<&Bytes>) {
+    let Some((name, rest)) = args.split_first() else { return (Vec::new(), None) };
+    if ![ASK, LOOK, CALL, ATOMIC].iter().any(|known| name == known) {
+        return (Vec::new(), None);
+    }
+    let kind = if name == LOOK { MessageKind::Look } else { MessageKind::Ask };
+    let form = if name == CALL { BodyForm::Json } else { BodyForm::Binary };
+    let (messages, id) = rest.as_chunks::<3>();
+    let invocation = |([key, message, body], index): (&[Bytes; 3], u64)| {
+        let is_root = index == 0 || span == SpanId::NONE;
+        // Handlers number their messages from 0, so these count from the other end.
+        let (span, parent) =
+            if is_root { (span, SpanId::NONE) } else { (span.child(!index), span) };
+        let (key, message, body) = (key.clone(), message.clone(), body.clone());
+        Invocation { span, parent, kind, key, message, body, form }
+    };
+    (messages.iter().zip(0..).map(invocation).collect(), id.first())
+}

@@ -1,0 +1,44 @@
+//! Answers: the reply to an entity's ask, delivered to that entity as a message.
+
+use super::{Handle, encoding};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeStruct};
+
+/// The message that answers [`Cx::ask`](super::Cx::ask) of the message `M` to an entity of type `E`.
+///
+/// [`entity!`](crate::entity!) lists it under an alias: `type Reserved = Answer<Stock, Reserve>;`.
+pub struct Answer<E: Handle<M>, M> {
+    /// The name of the entity that was asked.
+    pub from: String,
+    /// The message that it was sent.
+    pub message: M,
+    /// Its reply, or the reason why the message was not handled and never will be.
+    pub reply: Result<E::Reply, String>,
+}
+
+/// The runtime assembles an answer from the encoded message and the encoded reply.
+impl<'de, E: Handle<M>, M: de::DeserializeOwned> Deserialize<'de> for Answer<E, M> {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Answer<E, M>, D::Error> {
+        let (from, message, reply) =
+            <(String, Vec<u8>, Result<Vec<u8>, String>)>::deserialize(input)?;
+        let message = encoding::decode(&message).map_err(de::Error::custom)?;
+        let reply = match reply {
+            Ok(reply) => Ok(encoding::decode(&reply).map_err(de::Error::custom)?),
+            Err(why) => Err(why),
+        };
+        Ok(Answer { from, message, reply })
+    }
+}
+
+/// For display only. An answer cannot be sent, because this form does not decode.
+impl<E: Handle<M>, M: Serialize> Serialize for Answer<E, M> {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        if !output.is_human_readable() {
+            return Err(serde::ser::Error::custom("only the runtime sends an answer"));
+        }
+        let mut fields = output.serialize_struct("Answer", 3)?;
+        fields.serialize_field("from", &self.from)?;
+        fields.serialize_field("message", &self.message)?;
+        fields.serialize_field("reply", &self.reply)?;
+        fields.end()
+    }
+}

@@ -1,0 +1,182 @@
+//! A handler's context: it collects the messages, jobs and timers that commit with the new state.
+
+use super::{Answer, Entity, Handle, Takes, Unwritable, encoding};
+use bytes::Bytes;
+use serde::Serialize;
+use simpledynamo_data::entity::{
+    self, END_TIMER, Handled, MessageKind, OutgoingMessage, RefusalCause, Timer, jobs,
+};
+use simpledynamo_protocol::time::WallMillis;
+use std::{fmt::Display, marker::PhantomData, time::Duration};
+
+/// A handler's context: the entity's name, the time, and methods for messages, jobs and timers.
+#[derive(Debug)]
+pub struct Cx<E: ?Sized> {
+    /// The entity's name, without the type prefix.
+    pub key: String,
+    /// The handling node's time, in Unix milliseconds. It may go backward between messages, because
+    /// the nodes' clocks differ.
+    pub now: WallMillis,
+    effects: Handled,
+    /// The first reason to refuse the message.
+    refusal: Option<(String, RefusalCause)>,
+    of: PhantomData<fn(&E)>,
+}
+
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl<E: Entity> Cx<E> {
+    pub(super) fn new(key: &str, now: WallMillis) -> Cx<E> {
+        Cx { key: key.to_owned(), now, effects: Handled::default(), refusal: None, of: PhantomData }
+    }
+
+    pub(super) fn into_effects(self) -> Result<Handled, (String, RefusalCause)> {
+        self.refusal.map_or(Ok(self.effects), Err)
+    }
+
+    /// Sends a message to an entity, which may be this one, after the new state is committed. The
+    /// message is handled exactly once, and messages from one entity to another stay in order.
+    pub fn send<T: Handle<M> + Takes<M>, M: Serialize>(&mut self, key: &str, message: M) {
+        self.post::<T, M>(key, &message, MessageKind::Send, "");
+    }
+
+    /// Like [`send`](Cx::send), and this entity then gets exactly one [`Answer`]: the reply, or the
+    /// reason why the message was not handled.
+    pub fn ask<T: Handle<M> + Takes<M>, M: Serialize>(&mut self, key: &str, message: M)
+    where
+        E: Handle<Answer<T, M>> + Takes<Answer<T, M>>,
+    {
+        self.post::<T, M>(key, &message, MessageKind::Ask, <E as Takes<Answer<T, M>>>::MESSAGE);
+    }
+
+    fn post<T: Takes<M>, M: Serialize>(
+        &mut self,
+        key: &str,
+        message: &M,
+        kind: MessageKind,
+        answer: &'static str,
+    ) {
+        let Some(body) = self.encoded(super::body::<T, M>(message)) else { return };
+        let (to, message) = (entity::key(T::NAME, key).to_vec().into(), T::MESSAGE.into());
+        let outgoing = OutgoingMessage { to, message, body, kind, ..OutgoingMessage::default() };
+        self.effects.outbox.push(OutgoingMessage { answer: answer.into(), ..outgoing });
+    }
+
+    /// Schedules an external side effect, such as an email, after the new state is committed. A
+    /// node with a worker for jobs of this name runs it. A job runs at least once, and has the same
+    /// id on every try, so that the worker can deduplicate. The name must not contain a slash.
+    pub fn job(&mut self, name: &str, job: impl Serialize) {
+        let body = encoding::encode(&job, |_| Ok(true)).map_err(Unwritable);
+        let Some(body) = self.encoded(body) else { return };
+        if name.contains('/') {
+            self.fail(format!("\"{name}\" is not a valid job name: it must not contain a slash"));
+        }
+        let to = jobs::address(name).into();
+        self.effects.outbox.push(OutgoingMessage { to, body, ..OutgoingMessage::default() });
+    }
+
+    /// Sets a timer: this entity handles `message` exactly once, after `span`. The timer is stored
+    /// with the state, so it survives node failures.
+    pub fn after<M: Serialize>(&mut self, span: Duration, message: M)
+    where
+        E: Handle<M> + Takes<M>,
+    {
+        let timer = self.timer(span, &message);
+        self.effects.timers.extend(timer);
+    }
+
+    /// Like [`after`](Cx::after), with a name. The timer replaces any other of that name.
+    pub fn set_timer<M: Serialize>(&mut self, name: &str, span: Duration, message: M)
+    where
+        E: Handle<M> + Takes<M>,
+    {
+        self.cancel_timer(name);
+        let timer = self.timer(span, &message);
+        self.effects.timers.extend(timer.map(|it| Timer { name: name.to_owned().into(), ..it }));
+    }
+
+    /// Like [`set_timer`](Cx::set_timer), and the timer repeats until it is cancelled. Repetitions
+    /// that were missed, for example while the cluster was down, fire as one.
+    pub fn repeat_timer<M: Serialize>(&mut self, name: &str, period: Duration, message: M)
+    where
+        E: Handle<M> + Takes<M>,
+    {
+        if millis(period) == 0 {
+            return self.fail(format!("the timer \"{name}\" needs a period of at least 1 ms"));
+        }
+        self.set_timer(name, period, message);
+        if let Some(timer) = self.effects.timers.last_mut() {
+            timer.period = millis(period);
+        }
+    }
+
+    /// Cancels the timer of this name, if there is one. It does not fire after this message.
+    pub fn cancel_timer(&mut self, name: &str) {
+        if name.is_empty() || name.starts_with('@') {
+            self.fail(format!(
+                "\"{name}\" is not a valid timer name: it is empty or starts with @"
+            ));
+        }
+        self.cancel(name.to_owned().into());
+    }
+
+    /// Deletes this entity's state and timers when the handler returns. Its outgoing messages and
+    /// jobs are still delivered. A later message finds the default state.
+    pub fn end(&mut self) {
+        self.effects.ends = true;
+    }
+
+    /// Lets this entity [`end`](Cx::end) after `span`. Each call replaces the earlier one, so an
+    /// entity that calls it for every message expires once it is idle.
+    pub fn end_after(&mut self, span: Duration) {
+        self.cancel_end();
+        let (at, name) = (self.time_after(span), END_TIMER.into());
+        self.effects.timers.push(Timer { at, name, ..Timer::default() });
+    }
+
+    /// Undoes [`end_after`](Cx::end_after).
+    pub fn cancel_end(&mut self) {
+        self.cancel(END_TIMER.into());
+    }
+
+    /// Refuses the message: the handler's changes and reply are discarded, and the sender is told
+    /// `why`. In an atomic call, no message takes effect.
+    pub fn refuse(&mut self, why: impl Display) {
+        self.refusal.get_or_insert_with(|| (why.to_string(), RefusalCause::Deliberate));
+    }
+
+    fn cancel(&mut self, name: Bytes) {
+        self.effects.timers.retain(|timer| timer.name != name);
+        self.effects.cancelled.push(name);
+    }
+
+    fn timer<M: Serialize>(&mut self, span: Duration, message: &M) -> Option<Timer>
+    where
+        E: Takes<M>,
+    {
+        let body = self.encoded(super::body::<E, M>(message))?;
+        Some(Timer {
+            at: self.time_after(span),
+            message: E::MESSAGE.into(),
+            body,
+            ..Timer::default()
+        })
+    }
+
+    fn time_after(&self, span: Duration) -> WallMillis {
+        // `WallMillis::MAX` means "no timer".
+        self.now.saturating_add(millis(span)).min(WallMillis::MAX - 1)
+    }
+
+    fn encoded(&mut self, body: Result<Vec<u8>, Unwritable>) -> Option<Bytes> {
+        let fail =
+            |Unwritable(why)| self.fail(format!("an outgoing message cannot be encoded: {why}"));
+        body.map(Bytes::from).map_err(fail).ok()
+    }
+
+    fn fail(&mut self, why: String) {
+        self.refusal.get_or_insert((why, RefusalCause::Failure));
+    }
+}

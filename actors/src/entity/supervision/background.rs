@@ -1,0 +1,76 @@
+//! Background handlers: a handler runs on a thread of its own, and is abandoned after a timeout.
+//!
+//! Rust cannot interrupt a function, so an abandoned thread runs until its handler returns.
+
+use super::{STACK_BYTES, input::HandlerInput};
+use simpledynamo_data::entity::{Handled, Handler, Handling, HandlingError};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+        mpsc::{self, RecvTimeoutError},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+pub(super) enum ThreadOutcome {
+    Ended(Result<Handled, HandlingError>),
+    /// The thread could not be spawned, or did not start in time.
+    NotBegun,
+    /// The handler is still running, and its result will be discarded.
+    GivenUp,
+}
+
+enum HandlerProgress {
+    Begun,
+    Ended(Result<Handled, HandlingError>),
+}
+
+pub(super) fn run_on_thread(
+    handling: &Handling<'_>,
+    handler: Handler,
+    most: Duration,
+) -> ThreadOutcome {
+    let (sender, receiver) = mpsc::channel();
+    // Set by the handler's thread when it finishes, and by the caller on timeout. The first wins.
+    let over = Arc::new(AtomicBool::new(false));
+    let work = HandlerInput::of(handling);
+    let (stats, is_over) = (handling.message.figures.clone(), over.clone());
+    let thread_main = move || {
+        // Sending fails only if the caller has stopped waiting. The flag `over` reports that below.
+        let _ = sender.send(HandlerProgress::Begun);
+        let began = Instant::now();
+        let end = work.execute(handler);
+        stats.ended(end.is_ok(), began.elapsed());
+        if is_over.swap(true, Relaxed) {
+            stats.abandoned.fetch_sub(1, Relaxed);
+        } else {
+            let _ = sender.send(HandlerProgress::Ended(end));
+        }
+    };
+    let begun = thread::Builder::new()
+        .name("handler".to_owned())
+        .stack_size(STACK_BYTES)
+        .spawn(thread_main)
+        .is_ok();
+    let wait = || receiver.recv_timeout(most);
+    let given_up = &handling.message.figures.abandoned;
+    let mut progress = if begun { wait() } else { Err(RecvTimeoutError::Disconnected) };
+    let has_begun = matches!(progress, Ok(HandlerProgress::Begun));
+    if has_begun {
+        progress = wait();
+    }
+    if let Err(RecvTimeoutError::Timeout) = progress {
+        given_up.fetch_add(1, Relaxed);
+        if !over.swap(true, Relaxed) {
+            return if has_begun { ThreadOutcome::GivenUp } else { ThreadOutcome::NotBegun };
+        }
+        given_up.fetch_sub(1, Relaxed);
+        progress = receiver.recv().map_err(|_| RecvTimeoutError::Disconnected);
+    }
+    match progress {
+        Ok(HandlerProgress::Ended(end)) => ThreadOutcome::Ended(end),
+        Ok(HandlerProgress::Begun) | Err(_) => ThreadOutcome::NotBegun,
+    }
+}

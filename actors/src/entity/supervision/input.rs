@@ -1,0 +1,44 @@
+//! An owned copy of a handler's input, for another thread or process.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use simpledynamo_data::entity::{
+    BodyForm, Handled, Handler, Handling, HandlingError, MessageType, SpanId, Waiter,
+};
+use simpledynamo_protocol::record::Value;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct HandlerInput {
+    name: String,
+    now: u64,
+    state: Option<(u64, Value)>,
+    body: Value,
+    is_json: bool,
+}
+
+impl HandlerInput {
+    pub(super) fn of(handling: &Handling<'_>) -> HandlerInput {
+        HandlerInput {
+            name: handling.name.to_owned(),
+            now: handling.now,
+            state: handling.state.map(|(version, state)| (version, state[..].into())),
+            body: handling.body.into(),
+            is_json: handling.form == BodyForm::Json,
+        }
+    }
+
+    pub(super) fn execute(self, handler: Handler) -> Result<Handled, HandlingError> {
+        let HandlerInput { name, now, state, body, is_json } = self;
+        let state = state.map(|(version, state)| (version, Bytes::from_owner(state)));
+        handler(&Handling {
+            name: &name,
+            now,
+            state: state.as_ref().map(|(version, state)| (*version, state)),
+            body: &body,
+            form: if is_json { BodyForm::Json } else { BodyForm::Binary },
+            message: &MessageType::new("", handler),
+            waiter: Waiter::Unlimited,
+            span: SpanId::NONE,
+        })
+    }
+}

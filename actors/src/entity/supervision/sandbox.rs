@@ -1,0 +1,280 @@
+//! Sandboxes: forked copies of this process, in which handlers have their dry runs.
+//!
+//! A sandbox has the program's code and a snapshot of its memory, but none of its open files. It
+//! serves one dry run after another over a socket, which is also its standard error. A request is
+//! the handler's address and its input. The response is the byte [`DONE`], or the end of the stream
+//! after the last words of a crash.
+//!
+//! A fork copies the locks that other threads hold at that instant. A sandbox that waits for such a
+//! lock times out and is replaced, so the worst result is the refusal of one message.
+
+#![expect(unsafe_code, reason = "fork has no safe interface")]
+
+use super::{LOG, input::HandlerInput, watchdog};
+use nix::{
+    sys::{
+        prctl,
+        resource::{Resource, setrlimit},
+        signal::{Signal, kill},
+        wait::{WaitPidFlag, WaitStatus, waitpid},
+    },
+    unistd::{ForkResult, Pid, alarm, fork},
+};
+use parking_lot::{Condvar, Mutex};
+use simpledynamo_data::entity::{Handler, Handling};
+use std::{
+    fs,
+    io::{self, ErrorKind, Read, Write},
+    os::{fd::AsRawFd, unix::net::UnixStream},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Ends a response. It never occurs in UTF-8.
+const DONE: u8 = 0xff;
+/// The stack of a dry run: Rust's default for a thread.
+const DRY_STACK_BYTES: usize = 2 << 20;
+/// The memory that a sandbox may add to its snapshot.
+const MEMORY_BYTES: u64 = 1 << 30;
+/// A sandbox is replaced at this age, because its snapshot pins the pages that the node has since
+/// changed.
+const AGE_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_millis(500);
+/// A sandbox whose node has died ends a handler after this many seconds.
+const ORPHAN_SECONDS: u32 = 10;
+/// The most sandboxes that background handlers use at the same time.
+const BACKGROUND_MAX: usize = 16;
+/// How much of a crashed sandbox's output is kept.
+const LAST_WORDS_BYTES: usize = 1_024;
+
+pub(super) enum DryRun {
+    /// The handler has returned or panicked.
+    Returned,
+    /// The text continues a sentence whose subject is the message.
+    Crashed(String),
+    TimedOut,
+    /// The system gave this process no sandbox.
+    Unavailable,
+}
+
+struct Sandbox {
+    pid: Pid,
+    socket: UnixStream,
+    forked: Instant,
+}
+
+struct SandboxPool {
+    idle: Vec<Sandbox>,
+    /// The processes that have been told to end.
+    unreaped: Vec<Pid>,
+    in_background: usize,
+    /// No fork is tried until then, after one has failed.
+    paused_until: Option<Instant>,
+}
+
+static POOL: Mutex<SandboxPool> = Mutex::new(SandboxPool {
+    idle: Vec::new(),
+    unreaped: Vec::new(),
+    in_background: 0,
+    paused_until: None,
+});
+static BACKGROUND_ENDED: Condvar = Condvar::new();
+
+/// Runs the handler in a sandbox for at most `limit`, and discards its result.
+pub(super) fn dry_run(
+    handling: &Handling<'_>,
+    handler: Handler,
+    limit: Duration,
+    is_background: bool,
+) -> DryRun {
+    let idle = {
+        let mut pool = POOL.lock();
+        if is_background {
+            BACKGROUND_ENDED.wait_while(&mut pool, |pool| pool.in_background >= BACKGROUND_MAX);
+            pool.in_background += 1;
+        }
+        pool.idle.pop()
+    };
+    let request = postcard::to_stdvec(&(handler as usize, HandlerInput::of(handling)));
+    let run = |mut sandbox: Sandbox| {
+        let outcome = sandbox.run(request.as_deref().unwrap_or_default(), limit);
+        let mut pool = POOL.lock();
+        if matches!(outcome, DryRun::Returned) {
+            pool.idle.push(sandbox);
+        } else {
+            pool.unreaped.push(sandbox.pid);
+            // The next try must see the program's current memory, which may have changed.
+            pool.retire(|_| true);
+        }
+        outcome
+    };
+    let outcome = match idle.map(run) {
+        // An idle sandbox may have been killed.
+        None | Some(DryRun::Unavailable) => start().map_or(DryRun::Unavailable, run),
+        Some(outcome) => outcome,
+    };
+    if is_background {
+        POOL.lock().in_background -= 1;
+        BACKGROUND_ENDED.notify_one();
+    }
+    outcome
+}
+
+/// Ends old sandboxes, and reaps those that have ended. Call it periodically.
+pub(super) fn tidy() {
+    let mut pool = POOL.lock();
+    pool.retire(|sandbox| sandbox.forked.elapsed() > AGE_MAX);
+    let is_alive = |pid| waitpid(pid, Some(WaitPidFlag::WNOHANG)) == Ok(WaitStatus::StillAlive);
+    pool.unreaped.retain(|pid| is_alive(*pid));
+}
+
+impl SandboxPool {
+    /// An idle sandbox ends when its socket is closed.
+    fn retire(&mut self, is_old: impl Fn(&Sandbox) -> bool) {
+        self.unreaped.extend(self.idle.extract_if(.., |it| is_old(it)).map(|sandbox| sandbox.pid));
+    }
+}
+
+fn start() -> Option<Sandbox> {
+    watchdog::start();
+    if POOL.lock().paused_until.is_some_and(|until| until > Instant::now()) {
+        return None;
+    }
+    let failed = |error: &io::Error| {
+        POOL.lock().paused_until = Some(Instant::now() + Duration::from_secs(1));
+        LOG.warn(|| format!("handlers have no dry run, because no process can be forked: {error}"));
+    };
+    // A second try helps if the first has copied a lock that starting a thread needs.
+    Sandbox::fork().or_else(|_| Sandbox::fork()).inspect_err(failed).ok()
+}
+
+impl Sandbox {
+    fn fork() -> io::Result<Sandbox> {
+        let (socket, theirs) = UnixStream::pair()?;
+        socket.set_write_timeout(Some(START_TIMEOUT))?;
+        // SAFETY: the child uses only its own copy of memory, and never returns from `serve`. The C
+        // library makes its allocator usable after a fork. Any other lock can only block the child.
+        let pid = match unsafe { fork() }? {
+            ForkResult::Child => serve(theirs),
+            ForkResult::Parent { child } => child,
+        };
+        drop(theirs);
+        let mut sandbox = Sandbox { pid, socket, forked: Instant::now() };
+        if matches!(sandbox.response(START_TIMEOUT), DryRun::Returned) {
+            return Ok(sandbox);
+        }
+        POOL.lock().unreaped.push(pid);
+        Err(io::Error::other("the process did not start"))
+    }
+
+    fn run(&mut self, request: &[u8], limit: Duration) -> DryRun {
+        let frame = [&request.len().to_ne_bytes()[..], request].concat();
+        match self.socket.write_all(&frame) {
+            Ok(()) => self.response(limit),
+            // The sandbox ends once its socket is closed.
+            Err(_) => DryRun::Unavailable,
+        }
+    }
+
+    fn response(&mut self, limit: Duration) -> DryRun {
+        let (deadline, mut output, mut buffer) = (Instant::now() + limit, Vec::new(), [0; 512]);
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let timeout = self.socket.set_read_timeout(Some(left.max(Duration::from_millis(1))));
+            match timeout.and_then(|()| self.socket.read(&mut buffer)) {
+                Ok(0) => return DryRun::Crashed(describe_crash(&output)),
+                Ok(read) => output.extend(buffer.iter().take(read)),
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => {}
+                Err(_) => return DryRun::Unavailable,
+            }
+            if output.last() == Some(&DONE) {
+                return DryRun::Returned;
+            }
+            output.drain(..output.len().saturating_sub(LAST_WORDS_BYTES));
+            if left.is_zero() {
+                // The stream has not ended, so the pid is still this sandbox's.
+                let _ = kill(self.pid, Signal::SIGKILL);
+                return DryRun::TimedOut;
+            }
+        }
+    }
+}
+
+fn describe_crash(output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(output);
+    if output.contains("stack overflow") {
+        format!("overflows its stack of {} MiB: is a recursion endless?", DRY_STACK_BYTES >> 20)
+    } else if output.contains("memory allocation of") {
+        format!("needs more than {} MiB of memory", MEMORY_BYTES >> 20)
+    } else {
+        let last_words = output.split_whitespace().collect::<Vec<_>>().join(" ");
+        let colon = if last_words.is_empty() { "" } else { ": " };
+        format!("ends its process{colon}{last_words}")
+    }
+}
+
+/// The main function of a sandbox.
+fn serve(socket: UnixStream) -> ! {
+    isolate(&socket);
+    let worker = thread::Builder::new().stack_size(DRY_STACK_BYTES);
+    let _ = worker.spawn(move || serve_requests(socket)).map(thread::JoinHandle::join);
+    // SAFETY: `_exit` runs none of the parent's exit handlers.
+    unsafe { libc::_exit(0) }
+}
+
+fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
+    loop {
+        socket.write_all(&[DONE])?;
+        let mut length = 0_usize.to_ne_bytes();
+        socket.read_exact(&mut length)?;
+        let mut request = vec![0; usize::from_ne_bytes(length)];
+        socket.read_exact(&mut request)?;
+        let (address, input): (usize, HandlerInput) =
+            postcard::from_bytes(&request).map_err(io::Error::other)?;
+        // SAFETY: only the parent has the socket. It sent the address of a `Handler`, and this
+        // process has the same code at the same addresses.
+        let handler = unsafe { std::mem::transmute::<usize, Handler>(address) };
+        alarm::set(ORPHAN_SECONDS);
+        drop(input.execute(handler));
+        alarm::cancel();
+    }
+}
+
+/// Detaches a new sandbox from its parent's files and signal handlers, and limits its memory. The
+/// parent's locks on files and its listening sockets must end with the parent.
+fn isolate(socket: &UnixStream) {
+    let own = socket.as_raw_fd();
+    let null = fs::File::options().read(true).write(true).open("/dev/null");
+    let null = null.map_or(own, std::os::fd::IntoRawFd::into_raw_fd);
+    let open = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let open: Vec<i32> = open.filter_map(|file| file.file_name().to_str()?.parse().ok()).collect();
+    // SAFETY: the owners of these descriptors are on the parent's threads, or on this thread's stack
+    // below `serve`, which never returns. The calls change no memory.
+    unsafe {
+        for (from, to) in [(null, 0), (null, 1), (own, 2)] {
+            libc::dup2(from, to);
+        }
+        for descriptor in open.into_iter().filter(|it| *it > 2 && *it != own) {
+            libc::close(descriptor);
+        }
+        for signal in [libc::SIGABRT, libc::SIGALRM, libc::SIGCHLD] {
+            libc::signal(signal, libc::SIG_DFL);
+        }
+        // These are meant for the node, and would make a dry run look like a crash.
+        for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
+            libc::signal(signal, libc::SIG_IGN);
+        }
+    }
+    // These settings are not essential, so their errors are ignored.
+    let _ = prctl::set_name(c"sandbox");
+    let _ = fs::write("/proc/self/oom_score_adj", "1000");
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let data = status.lines().find_map(|line| line.strip_prefix("VmData:")?.strip_suffix("kB"));
+    if let Some(kib) = data.and_then(|kib| kib.trim().parse::<u64>().ok()) {
+        let limit = (kib << 10) + MEMORY_BYTES;
+        let _ = setrlimit(Resource::RLIMIT_DATA, limit, limit);
+    }
+    // A core dump would hold the node's keys and take seconds.
+    let _ = prctl::set_dumpable(false);
+}

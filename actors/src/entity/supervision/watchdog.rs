@@ -1,0 +1,204 @@
+//! Watchdog: restarts the process when a user's code crashes, or blocks a node's thread.
+//!
+//! A stack overflow ends in `abort`. The handler of that signal parks the thread, and the watchdog
+//! executes the program again with the same arguments. To the store and the peers that is a crash.
+//! An environment variable tells the new process the [`Culprit`].
+
+#![expect(unsafe_code, reason = "a signal handler has no safe interface")]
+
+use super::sandbox;
+use nix::{
+    sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction},
+    unistd::{self, alarm},
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::{
+    cell::{Cell, OnceCell},
+    env, io,
+    os::unix::process::CommandExt,
+    process::{self, Command},
+    sync::{
+        Arc, LazyLock, Once, Weak,
+        atomic::{AtomicI32, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, SystemTime},
+};
+
+const TICK: Duration = Duration::from_millis(100);
+/// A handler counts as hanging after this many ticks. Ticks do not pass while the process is paused.
+const HANG_TICKS: u32 = 30;
+/// The process ends after this many seconds if the crashed thread's locks prevent a restart.
+const RESTART_SECONDS: u32 = 10;
+/// The stack for signal handlers. That of the standard library has no room for a nested signal.
+const SIGNAL_STACK_BYTES: usize = 64 * 1024;
+const CULPRIT_VARIABLE: &str = "DYNAMO_CULPRIT";
+/// A later restart keeps the environment, and must not report the culprit again.
+const CULPRIT_TTL: Duration = Duration::from_secs(120);
+/// Longer keys are cut, to fit into the environment.
+const KEY_CHARS_MAX: usize = 4_096;
+
+/// The message or job for which this process was restarted.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Culprit {
+    pub key: String,
+    /// Empty for a job.
+    pub message: String,
+    /// Continues a sentence whose subject is the message.
+    pub reason: String,
+    pid: u32,
+    at: SystemTime,
+}
+
+#[must_use]
+pub fn last_culprit() -> Option<&'static Culprit> {
+    static CULPRIT: LazyLock<Option<Culprit>> =
+        LazyLock::new(|| serde_json::from_str(&env::var(CULPRIT_VARIABLE).ok()?).ok());
+    let is_recent = |it: &Culprit| it.at.elapsed().is_ok_and(|age| age < CULPRIT_TTL);
+    CULPRIT.as_ref().filter(|culprit| culprit.pid == process::id() && is_recent(culprit))
+}
+
+/// The user's code that one thread runs.
+#[derive(Default)]
+struct ThreadActivity {
+    thread: i32,
+    is_running: bool,
+    key: String,
+    /// Empty for a job, which may block its thread.
+    message: &'static str,
+    ticks: u32,
+}
+
+static THREADS: Mutex<Vec<Weak<Mutex<ThreadActivity>>>> = Mutex::new(Vec::new());
+/// The id of the thread that has crashed, or 0.
+static CRASHED: AtomicI32 = AtomicI32::new(0);
+
+thread_local! {
+    static ACTIVITY: OnceCell<Arc<Mutex<ThreadActivity>>> = const { OnceCell::new() };
+    /// A copy of `is_running` that the signal handler can read.
+    static IS_WATCHED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Marks the current thread as running a user's code, until it is dropped.
+pub struct Watched(());
+
+impl Watched {
+    pub(super) fn handler(type_name: &str, name: &str, message: &'static str) -> Watched {
+        Watched::begin([type_name, "/", name], message)
+    }
+
+    /// Watches for a crash of the job with this key.
+    #[must_use]
+    pub fn job(key: &str) -> Watched {
+        Watched::begin([key, "", ""], "")
+    }
+
+    fn begin(key: [&str; 3], message: &'static str) -> Watched {
+        ACTIVITY.with(|activity| {
+            let mut activity = activity.get_or_init(register).lock();
+            (activity.is_running, activity.message, activity.ticks) = (true, message, 0);
+            activity.key.clear();
+            activity.key.extend(key);
+        });
+        IS_WATCHED.set(true);
+        Watched(())
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        IS_WATCHED.set(false);
+        ACTIVITY.with(|activity| activity.get().map(|it| it.lock().is_running = false));
+    }
+}
+
+fn register() -> Arc<Mutex<ThreadActivity>> {
+    start();
+    let stack = Box::leak(vec![0_u8; SIGNAL_STACK_BYTES].into_boxed_slice());
+    let stack =
+        libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
+    // SAFETY: the stack is never freed, and nothing else uses it.
+    unsafe { libc::sigaltstack(&raw const stack, std::ptr::null_mut()) };
+    let thread = unistd::gettid().as_raw();
+    let activity = Arc::new(Mutex::new(ThreadActivity { thread, ..ThreadActivity::default() }));
+    let mut threads = THREADS.lock();
+    threads.retain(|other| other.strong_count() > 0);
+    threads.push(Arc::downgrade(&activity));
+    activity
+}
+
+/// Starts the watchdog, unless it runs already.
+pub(super) fn start() {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
+        if let Err(error) = thread::Builder::new().name("watchdog".to_owned()).spawn(watch) {
+            return log::warn!("handlers have no watchdog: {error}");
+        }
+        let action =
+            SigAction::new(SigHandler::Handler(on_abort), SaFlags::SA_ONSTACK, SigSet::empty());
+        // SAFETY: `on_abort` calls only async-signal-safe functions, and the previous action is
+        // restored as it was.
+        unsafe {
+            // A program that handles the signal itself keeps doing so.
+            if let Ok(previous) = sigaction(Signal::SIGABRT, &action)
+                && !matches!(previous.handler(), SigHandler::SigDfl)
+            {
+                let _ = sigaction(Signal::SIGABRT, &previous);
+            }
+        }
+    });
+}
+
+extern "C" fn on_abort(signal: i32) {
+    if IS_WATCHED.get() {
+        alarm::set(RESTART_SECONDS);
+        CRASHED.store(unistd::gettid().as_raw(), SeqCst);
+        loop {
+            unistd::pause();
+        }
+    }
+    // SAFETY: both functions are async-signal-safe.
+    unsafe {
+        libc::signal(signal, libc::SIG_DFL);
+        libc::raise(signal);
+    }
+}
+
+fn watch() {
+    loop {
+        thread::sleep(TICK);
+        for activity in THREADS.lock().iter().filter_map(Weak::upgrade) {
+            let mut activity = activity.lock();
+            activity.ticks += u32::from(activity.is_running && !activity.message.is_empty());
+            if activity.thread == CRASHED.load(SeqCst) {
+                restart(&activity, "crashed a node, probably by an endless recursion");
+            } else if activity.is_running && activity.ticks >= HANG_TICKS {
+                restart(&activity, "blocked a node for 3 s");
+            }
+        }
+        sandbox::tidy();
+    }
+}
+
+fn restart(activity: &ThreadActivity, reason: &str) -> ! {
+    let culprit = Culprit {
+        key: activity.key.chars().take(KEY_CHARS_MAX).collect(),
+        message: activity.message.to_owned(),
+        reason: reason.to_owned(),
+        pid: process::id(),
+        at: SystemTime::now(),
+    };
+    // The stopped thread may hold the logger's lock. The new process logs the culprit.
+    let print = |line: String| unistd::write(io::stderr(), line.as_bytes());
+    let _ = print(format!("{:?} {} {reason}: restarting\n", culprit.key, culprit.message));
+    // Use the executable's own path, unless the file has been replaced.
+    let program = env::current_exe().ok().filter(|path| path.exists());
+    let mut again = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    let mut arguments = env::args_os();
+    again.arg0(arguments.next().unwrap_or_default()).args(arguments);
+    again.env(CULPRIT_VARIABLE, serde_json::to_string(&culprit).unwrap_or_default());
+    alarm::cancel();
+    let _ = print(format!("the process cannot restart itself: {}\n", again.exec()));
+    process::abort()
+}

@@ -1,0 +1,148 @@
+//! Typed references to entities.
+
+use super::{
+    EntityCall, EntityWatch, Failed, Ring, atomic::EncodedCall, requests::ApiRequest, tells::Tell,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_actors::entity::{self, Entity, Handle, Look, Takes};
+use simpledynamo_protocol::{
+    command::{Command, Reply},
+    record::Key,
+};
+use std::{marker::PhantomData, time::Duration};
+
+/// A reference to one entity, returned by [`Ring::get`]. It works from any node or client.
+pub struct EntityRef<E> {
+    ring: Ring,
+    name: String,
+    within: Option<Duration>,
+    once: Option<String>,
+    of: PhantomData<fn(E)>,
+}
+
+impl<E> Clone for EntityRef<E> {
+    fn clone(&self) -> EntityRef<E> {
+        let (ring, name, once) = (self.ring.clone(), self.name.clone(), self.once.clone());
+        EntityRef { ring, name, once, ..*self }
+    }
+}
+
+impl<E: Entity> EntityRef<E> {
+    pub(super) fn new(ring: Ring, name: String) -> EntityRef<E> {
+        EntityRef { ring, name, within: None, once: None, of: PhantomData }
+    }
+
+    /// Sets the idempotency id of the message that is sent through this reference.
+    ///
+    /// Within an hour, the entity handles that message only once and repeats its reply. A program
+    /// can therefore retry safely after [`Failed::Unknown`] or after a crash. Another message with
+    /// the same id is refused.
+    #[must_use]
+    pub fn once(mut self, id: impl Into<String>) -> EntityRef<E> {
+        self.once = Some(id.into());
+        self
+    }
+
+    /// Limits how long a call waits, even if the cluster's `deadline` is longer.
+    #[must_use]
+    pub fn within(mut self, span: Duration) -> EntityRef<E> {
+        self.within = Some(span);
+        self
+    }
+
+    /// Sends a message and returns the handler's reply. On success the message was handled exactly
+    /// once.
+    ///
+    /// # Errors
+    /// The message was not handled, or its outcome is unknown.
+    pub async fn ask<M: Serialize>(&self, message: M) -> Result<<E as Handle<M>>::Reply, Failed>
+    where
+        E: Handle<M> + Takes<M>,
+    {
+        let request = match &self.once {
+            None => entity::ask::<E, M>(&self.name, &message),
+            Some(id) => entity::ask_once::<E, M>(&self.name, &message, id),
+        };
+        self.execute(request?).await
+    }
+
+    /// Sends a read-only message. This is a quorum read and writes nothing to disk.
+    ///
+    /// # Errors
+    /// No quorum answered in time.
+    pub async fn look<M: Serialize>(&self, message: M) -> Result<<E as Look<M>>::Reply, Failed>
+    where
+        E: Look<M> + Takes<M>,
+    {
+        self.execute(entity::look::<E, M>(&self.name, &message)?).await
+    }
+
+    async fn execute<R: DeserializeOwned>(
+        &self,
+        (key, command): (Key, Command),
+    ) -> Result<R, Failed> {
+        match self.ring.execute((key, &[]), command, self.within).await? {
+            // An undecodable reply comes from a node that handled the message with another reply
+            // type.
+            Reply::Bulk(bytes) => entity::reply(&bytes).map_err(|_| Failed::Unknown),
+            _ => Err(Failed::Unknown),
+        }
+    }
+
+    /// Prepares a message for [`Ring::atomically`].
+    pub fn call<M: Serialize>(&self, message: M) -> EntityCall<<E as Handle<M>>::Reply>
+    where
+        E: Handle<M> + Takes<M>,
+    {
+        let call = self.to_tell(&message).map(|tell| EncodedCall {
+            key: entity::key::<E>(&self.name),
+            tell,
+            within: self.within,
+        });
+        EntityCall::new(call)
+    }
+
+    /// Watches the entity, which need not exist yet. See [`EntityWatch::changed`].
+    #[must_use]
+    pub fn watch(&self) -> EntityWatch<E> {
+        let (watch, sender) = EntityWatch::new(self.ring.clone());
+        let key = entity::key::<E>(&self.name);
+        // If the node has stopped, the sender is dropped and `changed` reports it.
+        let _ = self.ring.link.requests.send(ApiRequest::Watch(key, sender));
+        watch
+    }
+
+    /// Sends a message without waiting for the reply. It is handled at most once, and before this
+    /// [`Ring`]'s later messages to the entity. [`Ring::flush`] waits for it, and reports a failure.
+    ///
+    /// # Errors
+    /// The message cannot be serialized, too many are waiting, or the node has stopped.
+    pub fn tell<M: Serialize>(&self, message: M) -> Result<(), Failed>
+    where
+        E: Handle<M> + Takes<M>,
+    {
+        self.ring.link.tells.push(&self.ring, entity::key::<E>(&self.name), self.to_tell(&message)?)
+    }
+
+    fn to_tell<M: Serialize>(&self, message: &M) -> Result<Tell, Failed>
+    where
+        E: Takes<M>,
+    {
+        Ok(Tell {
+            message: E::MESSAGE,
+            body: entity::body::<E, M>(message)?,
+            once: self.once.clone(),
+        })
+    }
+
+    /// Deletes the entity's state and timers, and returns whether it existed. Messages that it has
+    /// sent are still delivered. A later message finds the default state.
+    ///
+    /// # Errors
+    /// The entity was not deleted, or the outcome is unknown.
+    pub async fn delete(&self) -> Result<bool, Failed> {
+        let key = entity::key::<E>(&self.name);
+        let command = simpledynamo_data::entity::delete(&key);
+        Ok(self.ring.execute((key, &[]), command, self.within).await? == Reply::Int(1))
+    }
+}

@@ -1,0 +1,151 @@
+//! Job functions: a program's registry of them, and the thread on which they run.
+
+use super::RetryPolicy;
+use crate::api::{JoinError, Ring};
+use bytes::Bytes;
+use futures::future::{FutureExt, LocalBoxFuture};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use simpledynamo_actors::entity::{self, supervision::Watched};
+use simpledynamo_data::entity::jobs;
+use std::{
+    collections::BTreeMap, fmt, future::poll_fn, panic::AssertUnwindSafe, pin::pin, sync::Arc,
+    thread,
+};
+use tokio::{
+    runtime,
+    sync::{mpsc, oneshot},
+    task::{LocalSet, spawn_local},
+};
+
+/// A job function's context.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct JobCx {
+    /// The job's id. It stays the same across retries, so an external service can detect duplicates.
+    pub id: String,
+    /// The number of this try, from 1.
+    pub attempt: u64,
+    /// A handle to the cluster, for example to report a result to an entity.
+    pub ring: Ring,
+}
+
+type JobFuture = LocalBoxFuture<'static, Result<(), String>>;
+
+/// Runs a job, given its payload. The lock lets the nodes of a simulation share the function.
+type JobFunction = Arc<Mutex<dyn Fn(Bytes, JobCx) -> JobFuture + Send>>;
+
+#[derive(Clone, Default)]
+pub(crate) struct JobFunctions {
+    functions: BTreeMap<String, JobFunction>,
+    policies: BTreeMap<String, RetryPolicy>,
+}
+
+impl fmt::Debug for JobFunctions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.functions.keys()).finish()
+    }
+}
+
+pub(super) struct JobTask {
+    pub(super) name: String,
+    pub(super) job: Bytes,
+    pub(super) cx: JobCx,
+    /// Dropping the receiver cancels the job.
+    pub(super) end: oneshot::Sender<Result<(), String>>,
+}
+
+impl JobFunctions {
+    pub(crate) fn add<J, F, D, E>(&mut self, name: &str, function: F)
+    where
+        J: DeserializeOwned,
+        F: Fn(J, JobCx) -> D + Send + 'static,
+        D: Future<Output = Result<(), E>> + 'static,
+        E: fmt::Display,
+    {
+        let function = move |job: Bytes, cx| match entity::job(&job) {
+            Ok(job) => {
+                let done = function(job, cx);
+                async move { done.await.map_err(|error| error.to_string()) }.boxed_local()
+            }
+            Err(error) => {
+                let why = format!("cannot deserialize the job: {error}");
+                async move { Err(why) }.boxed_local()
+            }
+        };
+        self.functions.insert(name.to_owned(), Arc::new(Mutex::new(function)));
+    }
+
+    pub(crate) fn set_policy(&mut self, name: &str, policy: RetryPolicy) {
+        self.policies.insert(name.to_owned(), policy);
+    }
+
+    /// Fails for a policy whose job name has no function, which is probably a typo.
+    pub(crate) fn check(&self) -> Result<(), JoinError> {
+        match self.policies.keys().find(|name| !self.functions.contains_key(*name)) {
+            Some(name) => Err(JoinError(format!(
+                "jobs named \"{name}\" have a retry policy, but no function"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.functions.is_empty()
+    }
+
+    /// The policy for jobs of this name. `None` if they have no function.
+    pub(super) fn policy(&self, name: &str) -> Option<RetryPolicy> {
+        let policy = self.policies.get(name).copied().unwrap_or_default();
+        self.functions.contains_key(name).then_some(policy)
+    }
+
+    /// Starts the task that runs jobs. On its own thread, a function that blocks delays other jobs,
+    /// but not the node.
+    pub(super) fn run(self, has_thread: bool) -> Result<mpsc::UnboundedSender<JobTask>, JoinError> {
+        let (tasks, mut receiver) = mpsc::unbounded_channel::<JobTask>();
+        let main = async move {
+            while let Some(task) = receiver.recv().await {
+                if let Some(function) = self.functions.get(&task.name) {
+                    spawn_local(task.run(function.clone(), has_thread));
+                }
+            }
+        };
+        if !has_thread {
+            spawn_local(main);
+            return Ok(tasks);
+        }
+        let no_thread = |error| JoinError(format!("cannot start the job thread: {error}"));
+        let runtime =
+            runtime::Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
+        let main = move || LocalSet::new().block_on(&runtime, main);
+        thread::Builder::new().name("jobs".to_owned()).spawn(main).map_err(no_thread)?;
+        Ok(tasks)
+    }
+}
+
+impl JobTask {
+    async fn run(self, function: JobFunction, is_watched: bool) {
+        let JobTask { name, job, cx, mut end } = self;
+        let key = jobs::address(&name) + &cx.id;
+        let mut work = pin!(async move {
+            let work = function.lock()(job, cx);
+            work.await
+        });
+        let watched = poll_fn(|context| {
+            let _watched = is_watched.then(|| Watched::job(&key));
+            work.as_mut().poll(context)
+        });
+        let result = tokio::select! {
+            biased;
+            () = end.closed() => return,
+            result = AssertUnwindSafe(watched).catch_unwind() => result,
+        };
+        // The node may have stopped.
+        let _ = end.send(result.unwrap_or_else(|panic| {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default();
+            Err(format!("the function panicked: {text}"))
+        }));
+    }
+}

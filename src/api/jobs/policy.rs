@@ -1,0 +1,68 @@
+//! Retry policies: when a failed job runs again, and when it becomes a dead letter.
+
+use std::time::Duration;
+
+/// How a job is retried. Set it with [`Joining::retry`](crate::Joining::retry).
+///
+/// The default is 12 tries without a time limit, and a backoff that doubles from 200 ms up to a
+/// minute. The last try is then about four minutes after the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct RetryPolicy {
+    pub(super) tries: u64,
+    backoff: (Duration, Duration),
+    pub(super) timeout: Option<Duration>,
+}
+
+impl Default for RetryPolicy {
+    fn default() -> RetryPolicy {
+        RetryPolicy::tries(12)
+    }
+}
+
+impl RetryPolicy {
+    /// A job becomes a dead letter after this many tries, at least one. A try counts even if its
+    /// node dies.
+    pub fn tries(tries: u64) -> RetryPolicy {
+        let backoff = (Duration::from_millis(200), Duration::from_secs(60));
+        RetryPolicy { tries: tries.max(1), backoff, timeout: None }
+    }
+
+    /// A job is retried until it succeeds.
+    pub fn forever() -> RetryPolicy {
+        RetryPolicy::tries(u64::MAX)
+    }
+
+    /// Sets the pause after the first failure, which doubles with each further one up to `longest`.
+    pub fn backoff(self, first: Duration, longest: Duration) -> RetryPolicy {
+        RetryPolicy { backoff: (first, longest), ..self }
+    }
+
+    /// A try that takes longer is cancelled, and counts as failed.
+    pub fn timeout(self, limit: Duration) -> RetryPolicy {
+        RetryPolicy { timeout: Some(limit), ..self }
+    }
+
+    /// The pause after the failure of try number `attempt`. `None` if that was the last.
+    pub(super) fn pause_after(self, attempt: u64) -> Option<Duration> {
+        let (first, longest) = self.backoff;
+        let doublings = attempt.saturating_sub(1).min(31);
+        (attempt < self.tries).then(|| first.saturating_mul(1 << doublings).min(longest))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_up_to_its_limit_and_ends_with_the_last_try() {
+        let pauses = (1..).map_while(|attempt| RetryPolicy::default().pause_after(attempt));
+        let millis: Vec<_> = pauses.map(|pause| pause.as_millis()).collect();
+        assert_eq!(
+            millis,
+            [200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 60_000, 60_000]
+        );
+        assert_eq!(RetryPolicy::forever().pause_after(1 << 40), Some(Duration::from_secs(60)));
+    }
+}

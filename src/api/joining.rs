@@ -1,0 +1,202 @@
+//! The builder that starts a program's node or client.
+
+use super::{
+    JobCx, JoinError, RetryPolicy, Ring, client,
+    jobs::JobFunctions,
+    node::{self, ApiSettings},
+};
+use crate::{
+    local::{ClusterPaths, DATA_DIR},
+    server::{self, NodeFault, RunningNode},
+};
+use log::error;
+use serde::de::DeserializeOwned;
+use simpledynamo_actors::{
+    common::clock::Clock,
+    entity::{Entity, EntityType, EntityTypes, supervision::STACK_BYTES},
+};
+use simpledynamo_protocol::ring::NodeId;
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    thread,
+};
+use tokio::{
+    runtime,
+    sync::{mpsc, watch as signal},
+    task::LocalSet,
+};
+
+/// A builder for a [`Ring`], returned by [`Ring::open`].
+///
+/// Register entity types with [`with`](Self::with), then call [`join`](Self::join) to run a node,
+/// or [`visit`](Self::visit) to connect as a client.
+#[derive(Debug)]
+pub struct Joining {
+    paths: ClusterPaths,
+    types: Vec<EntityType>,
+    jobs: JobFunctions,
+}
+
+impl Ring {
+    /// Reads the cluster's configuration file. If `file` is `cluster.toml` and does not exist, the
+    /// built-in five-node configuration is used.
+    ///
+    /// # Errors
+    /// The file cannot be read or is invalid. The error gives the line and column.
+    pub fn open(file: impl AsRef<Path>) -> Result<Joining, JoinError> {
+        let paths = ClusterPaths { config: file.as_ref().to_owned(), data_dir: DATA_DIR.into() };
+        paths.cluster()?;
+        Ok(Joining { paths, types: Vec::new(), jobs: JobFunctions::default() })
+    }
+}
+
+impl Joining {
+    /// Registers an entity type.
+    #[must_use]
+    pub fn with<E: Entity>(mut self) -> Joining {
+        self.types.push(E::entity_type());
+        self
+    }
+
+    /// Registers the function that runs jobs named `name`, which handlers create with
+    /// [`Cx::job`](crate::Cx::job).
+    ///
+    /// A job is retried, at any node that has registered its name, until the function returns `Ok`
+    /// or its [`RetryPolicy`] makes it a dead letter.
+    ///
+    /// All job functions share one dedicated thread. Registering a name again replaces its
+    /// function.
+    #[must_use]
+    pub fn job<J, F, D, E>(mut self, name: &str, function: F) -> Joining
+    where
+        J: DeserializeOwned,
+        F: Fn(J, JobCx) -> D + Send + 'static,
+        D: Future<Output = Result<(), E>> + 'static,
+        E: fmt::Display,
+    {
+        self.jobs.add(name, function);
+        self
+    }
+
+    /// Like [`job`](Self::job), for a function that needs only the job's [id](JobCx::id).
+    #[must_use]
+    pub fn jobs<J, F, D, E>(self, name: &str, function: F) -> Joining
+    where
+        J: DeserializeOwned,
+        F: Fn(J, String) -> D + Send + 'static,
+        D: Future<Output = Result<(), E>> + 'static,
+        E: fmt::Display,
+    {
+        self.job(name, move |job, cx: JobCx| function(job, cx.id))
+    }
+
+    /// Sets how this node retries the jobs named `name`.
+    #[must_use]
+    pub fn retry(mut self, name: &str, policy: RetryPolicy) -> Joining {
+        self.jobs.set_policy(name, policy);
+        self
+    }
+
+    /// Stores the node's data in `dir/ID` instead of `data/ID`.
+    #[must_use]
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Joining {
+        self.paths.data_dir = dir.into();
+        self
+    }
+
+    /// Starts node `id` on background threads, and returns once it is listening.
+    ///
+    /// The node is the same as that of `dynamo node`: it also serves Redis clients and the web
+    /// page. It shuts down cleanly when the last [`Ring`] is dropped. The first messages wait up to
+    /// ten seconds until the node serves and, in a new cluster, has heard from every other node.
+    ///
+    /// # Errors
+    /// The configuration is invalid, two entity types have the same name, or the node cannot start.
+    pub fn join(self, id: u32) -> Result<Ring, JoinError> {
+        let Joining { paths, types, jobs } = self;
+        let entities = EntityTypes::new(types).map_err(JoinError)?.bounded();
+        jobs.check()?;
+        let me = NodeId(id);
+        let cluster = paths.cluster()?.for_node(me)?;
+        let (started_tx, started_rx) = std::sync::mpsc::channel();
+        let (stop, mut stopped) = signal::channel(false);
+        let main = move || {
+            let main = server::block_on(async move {
+                let running = match server::start(&cluster, me, &paths.data_dir, entities).await {
+                    Ok(running) => running,
+                    // The caller may have stopped waiting.
+                    Err(error) => return drop(started_tx.send(Err(error.into()))),
+                };
+                let (clock, value_bytes_max) = (Clock::system(), cluster.limits.value_bytes);
+                let settings =
+                    ApiSettings { me, clock, entities, value_bytes_max, has_job_thread: true };
+                let ring = node::serve(running.node.clone(), settings, jobs);
+                let has_started = ring.is_ok();
+                if started_tx.send(ring).is_ok() && has_started {
+                    serve(running, &mut stopped).await;
+                }
+            });
+            if let Err(broken) = main {
+                error!("{broken}");
+            }
+        };
+        let thread = thread::Builder::new().name(format!("node {id}")).stack_size(STACK_BYTES);
+        let thread = thread
+            .spawn(main)
+            .map_err(|error| JoinError(format!("cannot start the node's thread: {error}")))?;
+        let ring = started_rx
+            .recv()
+            .map_err(|_| JoinError("the node ended during startup".to_owned()))??;
+        Ok(ring.owning(thread, stop))
+    }
+
+    /// Connects as a client that stores no data. Messages go to the client ports of the nodes,
+    /// which must have registered the entity types.
+    ///
+    /// # Errors
+    /// The configuration is invalid, a thread cannot be started, or job functions were registered.
+    /// Only nodes can run jobs.
+    pub fn visit(self) -> Result<Ring, JoinError> {
+        if !self.jobs.is_empty() {
+            return Err(JoinError(
+                "a client cannot run jobs: use `join` instead of `visit`".to_owned(),
+            ));
+        }
+        let cluster = self.paths.cluster()?;
+        let (requests, incoming) = mpsc::unbounded_channel();
+        let (stop, mut stopped) = signal::channel(false);
+        let no_thread = |error| JoinError(format!("cannot start the client thread: {error}"));
+        let runtime = runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(no_thread)?;
+        let handle = runtime.handle().clone();
+        let main = move || {
+            LocalSet::new().block_on(&runtime, async move {
+                tokio::select! {
+                    _ = stopped.wait_for(|stop| *stop) => {}
+                    () = client::serve_requests(cluster, incoming) => {}
+                }
+            });
+        };
+        let thread = thread::Builder::new().name("client".to_owned()).spawn(main);
+        Ok(Ring::new(requests, handle, None).owning(thread.map_err(no_thread)?, stop))
+    }
+}
+
+/// Serves until the node is stopped or fails.
+async fn serve(mut running: RunningNode, stopped: &mut signal::Receiver<bool>) {
+    let broken = tokio::select! {
+        _ = stopped.wait_for(|stop| *stop) => None,
+        broken = running.broken() => Some(broken),
+    };
+    match broken {
+        None => running.stop().await,
+        Some(NodeFault::FrontEnd(why)) => {
+            error!("{why}");
+            running.stop().await;
+        }
+        Some(NodeFault::Node(why)) => {
+            error!("{why}; this program's messages are no longer handled")
+        }
+    }
+}

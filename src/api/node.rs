@@ -1,0 +1,135 @@
+//! Node mode: serves a program's requests and jobs on a node, real or simulated.
+
+use super::{
+    JoinError, Ring,
+    executor::KeyExecutor,
+    jobs::{self, JobFunctions},
+    requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
+    ring::EmbeddedNode,
+    watch,
+};
+use simpledynamo_actors::{
+    common::clock::Clock,
+    entity::EntityTypes,
+    messages::{NodeHandle, ScanPage, errors},
+    transaction::{Initiator, Transactions},
+};
+use simpledynamo_data::{common::args::Failure, entity::DISABLED};
+use simpledynamo_protocol::{
+    command::{Command, Reply},
+    message::status::FORMAT_ENTITIES,
+    record::Key,
+    ring::NodeId,
+};
+use std::{
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    runtime,
+    sync::mpsc,
+    task::spawn_local,
+    time::{Instant, sleep},
+};
+
+/// How long the first messages wait until this node serves and has heard from every other node.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between attempts to send a message during startup.
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+pub(crate) struct ApiSettings {
+    pub(crate) me: NodeId,
+    pub(crate) clock: Clock,
+    pub(crate) entities: EntityTypes,
+    pub(crate) value_bytes_max: usize,
+    /// Whether job functions run on a thread of their own. False in a simulation.
+    pub(crate) has_job_thread: bool,
+}
+
+/// Starts the job worker and the task that serves the returned handle. Must be called on the node's
+/// thread. The handle does not keep the node running.
+pub(crate) fn serve(
+    node: NodeHandle,
+    settings: ApiSettings,
+    functions: JobFunctions,
+) -> Result<Ring, JoinError> {
+    let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread } = settings;
+    let deps = node.transactions.clone();
+    let (spans, has_served) = (deps.spans.clone(), Arc::new(AtomicBool::new(false)));
+    let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Program);
+    let executor = KeyExecutor { me, transactions, clock, entities, value_bytes_max };
+    let (requests, incoming) = mpsc::unbounded_channel();
+    let embedded =
+        EmbeddedNode { execute: node.execute.clone(), spans, has_served: has_served.clone() };
+    let ring = Ring::new(requests, runtime::Handle::current(), Some(embedded));
+    jobs::start(functions, executor.clone(), &node, &ring, has_job_thread)?;
+    spawn_local(Rc::new(RequestServer { node, executor, has_served }).run(incoming));
+    Ok(ring)
+}
+
+struct RequestServer {
+    node: NodeHandle,
+    executor: KeyExecutor,
+    has_served: Arc<AtomicBool>,
+}
+
+impl RequestServer {
+    /// Serves requests until all senders are dropped.
+    async fn run(self: Rc<Self>, mut requests: mpsc::UnboundedReceiver<ApiRequest>) {
+        while let Some(request) = requests.recv().await {
+            spawn_local(self.clone().answer(request));
+        }
+    }
+
+    /// Sending a reply fails if the caller has stopped waiting.
+    async fn answer(self: Rc<Self>, request: ApiRequest) {
+        match request {
+            ApiRequest::Command(CommandRequest { key, command, reply }) => {
+                let _ = reply.send(self.once_started(|| self.execute(&key, command.clone())).await);
+            }
+            ApiRequest::Scan(ScanRequest { prefix, cursor, reply }) => {
+                let _ = reply.send(self.once_started(|| self.scan(&prefix, cursor)).await);
+            }
+            ApiRequest::Watch(key, sender) => {
+                watch::watch(self.node.clone(), self.executor.clone(), key, sender).await;
+            }
+        }
+    }
+
+    /// Repeats a request while the node is starting.
+    async fn once_started<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let began = Instant::now();
+        loop {
+            let end = request().await;
+            let has_served = self.has_served.fetch_or(end.is_ok(), Ordering::Relaxed);
+            // Only a command that was certainly not applied may be retried.
+            let may_retry = end.as_ref().is_err_and(|text| !text.starts_with("UNKNOWN"));
+            if !may_retry || has_served || began.elapsed() > STARTUP_TIMEOUT {
+                return end;
+            }
+            sleep(STARTUP_RETRY_DELAY).await;
+        }
+    }
+
+    async fn execute(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
+        if !self.node.peers.all_support(FORMAT_ENTITIES) {
+            return Err(DISABLED.into());
+        }
+        self.executor.execute(key, command).await
+    }
+
+    async fn scan(&self, prefix: &str, from: u64) -> Result<KeysAndCursor, Failure> {
+        let page = self.node.scan.send(ScanPage { from, rows: SCAN_ROWS }).await;
+        let page = page.map_err(|_| errors::STOPPING)?;
+        let mut page = page.map_err(|reason| errors::not_applied(None, reason))?;
+        page.keys.retain(|key| key.starts_with(prefix.as_bytes()));
+        Ok((page.keys, page.next))
+    }
+}

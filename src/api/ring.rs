@@ -1,0 +1,193 @@
+//! The handle to a cluster, and the thread that it keeps running.
+
+use super::{
+    EntityCalls, EntityNames, EntityRef, Failed,
+    requests::{ApiRequest, CommandRequest},
+    tells::TellQueues,
+};
+use log::warn;
+use simpledynamo_actors::{
+    common::shards::Shards,
+    entity::Entity,
+    flow::SpanLog,
+    messages::{Execute, errors},
+};
+use simpledynamo_data::{
+    common::args::Failure,
+    entity::{SpanId, traced},
+};
+use simpledynamo_protocol::{
+    command::{Command, Reply},
+    record::Key,
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+use tokio::{
+    runtime,
+    sync::{mpsc, oneshot, watch},
+    time::timeout,
+};
+
+/// A handle to the cluster, for a program that is one of its nodes or a client.
+///
+/// It is cheap to clone and can be used from any thread. See the [crate documentation](crate) for
+/// an example.
+#[derive(Clone)]
+pub struct Ring {
+    pub(super) link: Arc<RingLink>,
+    /// `None` for a handle that does not keep its node running, such as a job's.
+    pub(super) _thread: Option<Arc<RingThread>>,
+    /// The span and the key of the job that has this handle.
+    pub(super) job: Option<Arc<(SpanId, String)>>,
+}
+
+pub(super) struct RingLink {
+    /// `None` in client mode.
+    embedded: Option<EmbeddedNode>,
+    pub(super) requests: mpsc::UnboundedSender<ApiRequest>,
+    /// The background thread's runtime. It provides the timers, so callers need no Tokio runtime.
+    pub(super) runtime: runtime::Handle,
+    pub(super) tells: Arc<TellQueues>,
+}
+
+/// The node that runs inside this program.
+pub(crate) struct EmbeddedNode {
+    pub(super) execute: Shards<actix::Recipient<Execute>>,
+    pub(super) spans: SpanLog,
+    /// Whether any message has succeeded yet. Until then, the node retries failed ones.
+    pub(super) has_served: Arc<AtomicBool>,
+}
+
+/// The thread of a node or client. Dropping this stops it.
+pub(super) struct RingThread {
+    stop: watch::Sender<bool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Ring {
+    /// Creates a handle whose requests go to `requests`, and whose tasks run on `runtime`.
+    pub(crate) fn new(
+        requests: mpsc::UnboundedSender<ApiRequest>,
+        runtime: runtime::Handle,
+        embedded: Option<EmbeddedNode>,
+    ) -> Ring {
+        let link = RingLink { embedded, requests, runtime, tells: Arc::default() };
+        Ring { link: Arc::new(link), _thread: None, job: None }
+    }
+
+    /// Makes the last clone of this handle wait for its tells, set `stop` and join `thread`.
+    pub(super) fn owning(self, thread: JoinHandle<()>, stop: watch::Sender<bool>) -> Ring {
+        self.link.tells.await_at_exit();
+        Ring { _thread: Some(Arc::new(RingThread { stop, thread: Some(thread) })), ..self }
+    }
+
+    /// Returns a reference to the entity with this name. The entity need not exist yet.
+    #[must_use]
+    pub fn get<E: Entity>(&self, name: impl Into<String>) -> EntityRef<E> {
+        EntityRef::new(self.clone(), name.into())
+    }
+
+    /// Sends messages to several entities. Either all take effect, at one instant, or none does.
+    ///
+    /// `calls` is a tuple or a vector of [`EntityRef::call`]s, and the replies have the same shape.
+    /// The first call's reference gives the time limit and the idempotency id.
+    ///
+    /// # Errors
+    /// One message was refused, for example by [`Cx::refuse`](crate::Cx::refuse), or the outcome is
+    /// unknown.
+    pub async fn atomically<C: EntityCalls>(&self, calls: C) -> Result<C::Replies, Failed> {
+        super::atomic::execute(self, calls).await
+    }
+
+    /// Lists the names of the entities of a type, in no particular order. This reads the names of
+    /// all keys in the cluster, and is not a snapshot.
+    #[must_use]
+    pub fn list<E: Entity>(&self) -> EntityNames {
+        EntityNames::new(self.clone(), E::NAME)
+    }
+
+    /// Waits for all messages that were sent with [`EntityRef::tell`] before this call.
+    ///
+    /// # Errors
+    /// The first failure of such a message since the last call.
+    pub async fn flush(&self) -> Result<(), Failed> {
+        self.link.tells.flush().await
+    }
+
+    /// Executes a command after the earlier tells to `keys`, the first of which is its own.
+    pub(super) async fn execute(
+        &self,
+        (key, others): (Key, &[Key]),
+        command: Command,
+        within: Option<Duration>,
+    ) -> Result<Reply, Failed> {
+        let read = command.is_read();
+        let answer = async {
+            for key in std::iter::once(&key).chain(others) {
+                self.link.tells.wait_for(key).await;
+            }
+            self.send(key, command).await
+        };
+        let Some(span) = within else { return answer.await };
+        let answer = {
+            let _timers = self.link.runtime.enter();
+            timeout(span, answer)
+        };
+        let late =
+            || if read { Failed::NotHandled("no answer in time".into()) } else { Failed::Unknown };
+        answer.await.unwrap_or_else(|_| Err(late()))
+    }
+
+    pub(super) async fn send(&self, key: Key, command: Command) -> Result<Reply, Failed> {
+        match self.answer(key, command).await.map_err(Failed::of)? {
+            Reply::Error(text) => Err(Failed::NotHandled(text)),
+            reply => Ok(reply),
+        }
+    }
+
+    async fn answer(&self, key: Key, mut command: Command) -> Result<Reply, Failure> {
+        let read = command.is_read();
+        if let Some(EmbeddedNode { execute, spans, has_served }) = &self.link.embedded {
+            let span = match self.job.as_deref() {
+                Some((parent, from)) => spans.new_child_id(*parent, from),
+                None => spans.new_id(false),
+            };
+            command = traced(command, span);
+            if has_served.load(Ordering::Relaxed) {
+                let (reply, end) = oneshot::channel();
+                let (key, command) = (key.clone(), command.clone());
+                execute.do_send(Execute { key, command, keep: span.is_sampled(), reply });
+                match errors::into_reply(end.await.ok(), read)? {
+                    // Nothing was applied, for example because a transaction has locked the entity.
+                    // The command is resent below, through the queue that waits for such locks.
+                    Reply::Txn(_) => {}
+                    reply => return Ok(reply),
+                }
+            }
+        }
+        let (reply, end) = oneshot::channel();
+        // If the node has stopped, `reply` is dropped, which is handled below.
+        let _ =
+            self.link.requests.send(ApiRequest::Command(CommandRequest { key, command, reply }));
+        end.await.unwrap_or_else(|_| errors::into_reply(None, read))
+    }
+}
+
+impl Drop for RingThread {
+    fn drop(&mut self) {
+        let thread = self.thread.take().filter(|it| it.thread().id() != thread::current().id());
+        if thread.is_some() {
+            TellQueues::wait_at_exit();
+        }
+        self.stop.send_replace(true);
+        if thread.is_some_and(|thread| thread.join().is_err()) {
+            warn!("the node panicked");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The subcommands of `DYNAMO` that address entities and dead letters.
+
+use super::{Action, Call, Failure, args};
+use simpledynamo_data::{
+    commands::spec::ReplyShape,
+    entity::{self, DEAD_LETTERS, InvocationKind},
+    operation::Command,
+    value::Key,
+};
+use simpledynamo_protocol::message::status::FORMAT_ENTITIES;
+
+/// Returns the action that sends `command` to the entity `name`, with a new span id.
+fn send(call: &Call<'_>, name: &[u8], command: Command) -> Result<Action, Failure> {
+    let node = &call.shared.node;
+    if !node.peers.all_support(FORMAT_ENTITIES) {
+        return Err(entity::DISABLED.into());
+    }
+    let span = node.transactions.spans.new_id(call.session.tracker.keep.get());
+    call.single(name, entity::traced(command, span), ReplyShape::Plain)
+}
+
+pub(super) fn ask(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name, message, rest @ ..] = call.args else { return Err(call.wrong_arguments()) };
+    let (key, message) = (Key::from(&name[..]), args::text(message));
+    let command = match (call.spec.name, rest) {
+        ("dynamo|call", []) => entity::command(InvocationKind::Call, &key, &message, b""),
+        ("dynamo|call", [fields]) => entity::command(InvocationKind::Call, &key, &message, fields),
+        ("dynamo|look", [body]) => entity::command(InvocationKind::Look, &key, &message, body),
+        ("dynamo|ask", [body]) => entity::command(InvocationKind::Ask, &key, &message, body),
+        ("dynamo|ask", [body, id]) => entity::command_once(&key, &message, body, id),
+        _ => return Err(call.wrong_arguments()),
+    };
+    send(call, name, command)
+}
+
+pub(super) fn atomic(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let (messages, id) = call.args.get(2..).unwrap_or_default().as_chunks::<3>();
+    let (Some([first, ..]), [] | [_]) = (messages.first(), id) else {
+        return Err(call.wrong_arguments());
+    };
+    messages.iter().try_for_each(|[name, ..]| call.new_key(name).map(drop))?;
+    let messages = messages.iter().map(|parts| parts.each_ref().map(|part| &part[..]));
+    send(call, first, entity::atomic(messages, id.first().map(|id| &id[..])))
+}
+
+pub(super) fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
+    send(call, name, entity::delete(&Key::from(&name[..])))
+}
+
+pub(super) fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
+    send(call, name, entity::exists(&Key::from(&name[..])))
+}
+
+pub(super) fn retry(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, id] = call.args else { return Err(call.wrong_arguments()) };
+    if call.database().number() != 0 {
+        return Err("ERR dead letters are in database 0: select it first".into());
+    }
+    send(call, DEAD_LETTERS.as_bytes(), entity::retry(id))
+}
