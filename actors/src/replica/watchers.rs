@@ -111,20 +111,6 @@ impl WatchNotifier {
         }
     }
 
-    /// Subscribes at once, and resolves at the next notification for `key`.
-    pub(crate) fn next_notification(&self, key: Key) -> impl Future<Output = ()> + use<> {
-        let mut heard = self.notifications.subscribe();
-        async move {
-            loop {
-                match heard.recv().await {
-                    Ok(News { topic: Topic::Written, name, .. }) if name[..] == key[..] => return,
-                    Ok(_) | Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => std::future::pending().await,
-                }
-            }
-        }
-    }
-
     /// Notifies the watchers on all nodes that a key may have changed.
     pub(crate) fn notify(&self, key: &Key) {
         let body = Value::from(&b""[..]);

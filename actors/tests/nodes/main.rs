@@ -11,6 +11,7 @@ mod seeds;
 mod backup;
 mod chain;
 mod entities;
+mod entity_commands;
 mod harness;
 mod pages;
 mod transaction_queues;

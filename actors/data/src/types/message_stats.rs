@@ -18,6 +18,8 @@ pub struct MessageStats {
     pub variants: VariantRecords,
     /// Whether this node knows that the message type is not in quarantine.
     pub is_trusted: AtomicBool,
+    /// Whether the other nodes must be told to distrust the message type.
+    pub has_unsent_alarm: AtomicBool,
     /// The entity's key and the reason of a crash or hang that the cluster does not know yet.
     pub unreported_fault: Mutex<Option<(String, String)>>,
     /// Handlers that were abandoned after a timeout and are still running.

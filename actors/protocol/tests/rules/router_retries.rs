@@ -476,3 +476,23 @@ fn a_request_is_not_hedged_to_a_suspected_node() {
     assert!(fx.take_requests().is_empty());
     assert_eq!(fx.routing.next_wake(), Some(ms(200)));
 }
+
+#[test]
+fn an_unknown_message_ends_once_no_attempt_can_apply_it() {
+    let unsupported = || Outcome::NotProposed(Reason::Unsupported);
+    let mut fx = Fixture::new(DEADLINE, |_| false);
+    for at in 1..=3 {
+        let request = fx.take_requests().pop().expect("each replica is asked");
+        fx.answer(ms(at), &request, unsupported());
+    }
+    assert_eq!(fx.take_verdict(), Some(Verdict::NotApplied(Reason::Unsupported)));
+
+    // An earlier attempt is unanswered, and its replica may know the message after a restart.
+    let (mut fx, _unanswered, mut request) = sent_twice();
+    for at in [121, 122, 123] {
+        fx.answer(ms(at), &request, unsupported());
+        fx.routing.wake(ms(at), |_| false, &mut fx.steps);
+        assert!(!fx.steps.iter().any(|step| matches!(step, Step::Finish { .. })));
+        request = fx.take_requests().pop().unwrap_or(request);
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! Rust cannot interrupt a function, so an abandoned thread runs until its handler returns.
 
-use super::{STACK_BYTES, input::HandlerInput};
+use super::{STACK_BYTES, Watched, input::HandlerInput};
 use simpledynamo_data::entity::{Handled, Handler, Handling, HandlingError};
 use std::{
     sync::{
@@ -28,6 +28,7 @@ enum HandlerProgress {
 }
 
 pub(super) fn run_on_thread(
+    type_name: &'static str,
     handling: &Handling<'_>,
     handler: Handler,
     most: Duration,
@@ -37,11 +38,14 @@ pub(super) fn run_on_thread(
     let over = Arc::new(AtomicBool::new(false));
     let work = HandlerInput::of(handling);
     let (stats, is_over) = (handling.message.figures.clone(), over.clone());
+    let (name, message) = (handling.name.to_owned(), handling.message.name);
     let thread_main = move || {
         // Sending fails only if the caller has stopped waiting. The flag `over` reports that below.
         let _ = sender.send(HandlerProgress::Begun);
         let began = Instant::now();
+        let watched = Watched::background(type_name, &name, message);
         let end = work.execute(handler);
+        drop(watched);
         stats.ended(end.is_ok(), began.elapsed());
         if is_over.swap(true, Relaxed) {
             stats.abandoned.fetch_sub(1, Relaxed);

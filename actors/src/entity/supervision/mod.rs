@@ -114,6 +114,10 @@ impl Supervised<'_> {
             let from = affordable_from.max(now.checked_sub(BUDGET_WINDOW)).unwrap_or(now);
             AFFORDABLE_FROM.set(Some(from + now.elapsed() * BUDGET_DIVISOR));
         }
+        if matches!(dry_run, DryRun::TimedOut) && self.handling.waiter == Waiter::ThreadInDoubt {
+            // The message may be blocking the node that had it first.
+            quarantine::raise_alarm(self.handling.message);
+        }
         let clean_runs = if record > CLEAN { 0 } else { record };
         match dry_run {
             DryRun::Returned => {
@@ -135,9 +139,9 @@ impl Supervised<'_> {
         }
     }
 
-    /// A thread protects the node from a hang, but not from a crash.
+    /// A thread protects the node from a hang. A crash restarts the process.
     fn without_sandbox(&self) -> Result<Handled, HandlingError> {
-        match run_on_thread(self.handling, self.handler, INLINE_MAX) {
+        match run_on_thread(self.type_name, self.handling, self.handler, INLINE_MAX) {
             ThreadOutcome::Ended(end) => {
                 self.record.store(CLEAN, Relaxed);
                 end
@@ -171,7 +175,7 @@ impl Supervised<'_> {
         }
         let outcome = match sandbox::dry_run(self.handling, self.handler, HANDLER_MAX, true) {
             DryRun::Returned | DryRun::Unavailable => {
-                run_on_thread(self.handling, self.handler, HANDLER_MAX)
+                run_on_thread(self.type_name, self.handling, self.handler, HANDLER_MAX)
             }
             DryRun::Crashed(why) => return Err(self.fault(&why, RefusalCause::Permanent)),
             DryRun::TimedOut => ThreadOutcome::GivenUp,

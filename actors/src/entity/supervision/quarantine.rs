@@ -2,6 +2,9 @@
 //!
 //! The list is the hash [`QUARANTINE`], so it reaches all nodes and survives restarts. Until a node
 //! has read it, the node trusts no message type.
+//!
+//! A write of the list needs a quorum, and may be slow just when a handler has stopped a node. So a
+//! node first broadcasts an *alarm*, after which all nodes distrust the type for a few seconds.
 
 use super::{LOG, last_culprit};
 use crate::{common::clock::Clock, replica::watchers::WatchNotifier, transaction::Transactions};
@@ -10,18 +13,28 @@ use simpledynamo_data::{
     frame::Frame,
     operation::{Command, Context, TypedCommand},
 };
-use simpledynamo_protocol::{record::Key, ring::NodeId};
+use simpledynamo_protocol::{
+    message::{News, Topic},
+    record::Key,
+    ring::NodeId,
+};
 use std::{
-    pin::pin,
+    cell::RefCell,
+    collections::BTreeMap,
     sync::{MutexGuard, PoisonError, atomic::Ordering::Relaxed},
     time::Duration,
 };
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::{Notify, broadcast::error::RecvError},
+    time::{Instant, sleep, timeout},
+};
 
-/// The list is read this often, in case a notification was lost or an operator has changed it.
+/// The list is read this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest pause between two writes of the list.
+/// The shortest pause between two broadcasts of alarms, and between two writes of the list.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a message type is distrusted after an alarm.
+const ALARM_TTL: Duration = Duration::from_secs(10);
 /// A reported key is cut to this many characters.
 const KEY_CHARS_MAX: usize = 200;
 
@@ -36,9 +49,23 @@ pub(super) fn report(message: &MessageType, key: String, reason: String) {
     LOG.warn(|| format!("{}: {} {reason}", key.escape_debug(), message.name));
     let mut fault = unreported(message);
     *fault = Some((key.chars().take(KEY_CHARS_MAX).collect(), reason));
+    raise_alarm(message);
+}
+
+/// Makes all nodes distrust a message type for [`ALARM_TTL`].
+pub(super) fn raise_alarm(message: &MessageType) {
     message.figures.is_trusted.store(false, Relaxed);
+    message.figures.has_unsent_alarm.store(true, Relaxed);
     REPORTED.notify_waiters();
 }
+
+/// The name in the notification that carries an alarm.
+fn alarm_name(field: &str) -> Key {
+    Key::from(format!("{QUARANTINE}/{field}").as_str())
+}
+
+/// The time of the last alarm for each field of the list.
+type AlarmTimes = RefCell<BTreeMap<String, Instant>>;
 
 /// Keeps a node's view of the list current, and adds the node's own findings.
 pub(crate) struct QuarantineSync {
@@ -62,18 +89,49 @@ impl QuarantineSync {
         {
             report(message, culprit.key.clone(), culprit.reason.clone());
         }
+        let alarms = AlarmTimes::default();
+        tokio::join!(self.send_alarms(), self.receive_alarms(&alarms), self.sync_list(&alarms));
+    }
+
+    async fn send_alarms(&self) {
+        loop {
+            let reported = REPORTED.notified();
+            for (field, message) in self.messages() {
+                if message.figures.has_unsent_alarm.swap(false, Relaxed) {
+                    self.notifier.notify(&alarm_name(&field));
+                }
+            }
+            tokio::join!(reported, sleep(REPORT_INTERVAL));
+        }
+    }
+
+    async fn receive_alarms(&self, alarms: &AlarmTimes) {
+        let mut notifications = self.notifier.notifications.subscribe();
+        loop {
+            let name = match notifications.recv().await {
+                Ok(News { topic: Topic::Written, name, .. })
+                    if name.starts_with(QUARANTINE.as_bytes()) =>
+                {
+                    name
+                }
+                Ok(_) | Err(RecvError::Lagged(_)) => continue,
+                Err(RecvError::Closed) => return,
+            };
+            if let Some((field, message)) = self.messages().find(|(it, _)| *alarm_name(it) == *name)
+            {
+                message.figures.is_trusted.store(false, Relaxed);
+                alarms.borrow_mut().insert(field, Instant::now());
+            }
+        }
+    }
+
+    async fn sync_list(&self, alarms: &AlarmTimes) {
         let key = Key::from(QUARANTINE);
         loop {
-            let reported = pin!(REPORTED.notified());
-            let written = self.notifier.next_notification(key.clone());
+            let reported = timeout(POLL_INTERVAL, REPORTED.notified());
             self.publish(&key).await;
-            self.read(&key).await;
-            sleep(REPORT_INTERVAL).await;
-            tokio::select! {
-                () = reported => {}
-                () = written => {}
-                () = sleep(POLL_INTERVAL) => {}
-            }
+            self.read(&key, alarms).await;
+            let _ = tokio::join!(reported, sleep(REPORT_INTERVAL));
         }
     }
 
@@ -98,23 +156,23 @@ impl QuarantineSync {
             let entry =
                 serde_json::json!({ "entity": entity, "reason": reason, "node": node, "at": at });
             let args = ["hset", QUARANTINE, &field, &entry.to_string()];
-            if let Some(Frame::Int(added)) = self.execute(key, &args).await {
+            if let Some(Frame::Int(_)) = self.execute(key, &args).await {
                 unreported(message).take_if(|fault| fault.0 == entity && fault.1 == reason);
-                if added > 0 {
-                    self.notifier.notify(key);
-                }
+            } else {
+                self.notifier.notify(&alarm_name(&field));
             }
         }
     }
 
-    async fn read(&self, key: &Key) {
+    async fn read(&self, key: &Key, alarms: &AlarmTimes) {
         let reply = self.execute(key, &["hkeys", QUARANTINE]).await;
         let Some(fields) = reply.and_then(Frame::into_parts) else { return };
         for (field, message) in self.messages() {
             let is_listed = fields.contains(&Frame::bulk(field.as_bytes()));
+            let is_alarmed = alarms.borrow().get(&field).is_some_and(|at| at.elapsed() < ALARM_TTL);
             // The lock keeps a concurrent report from being overwritten.
             let fault = unreported(message);
-            message.figures.is_trusted.store(!is_listed && fault.is_none(), Relaxed);
+            message.figures.is_trusted.store(!is_listed && !is_alarmed && fault.is_none(), Relaxed);
         }
     }
 }

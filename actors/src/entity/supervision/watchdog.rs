@@ -18,6 +18,7 @@ use std::{
     env, io,
     os::unix::process::CommandExt,
     process::{self, Command},
+    ptr,
     sync::{
         Arc, LazyLock, Once, Weak,
         atomic::{AtomicI32, Ordering::SeqCst},
@@ -31,7 +32,6 @@ const TICK: Duration = Duration::from_millis(100);
 const HANG_TICKS: u32 = 30;
 /// The process ends after this many seconds if the crashed thread's locks prevent a restart.
 const RESTART_SECONDS: u32 = 10;
-/// The stack for signal handlers. That of the standard library has no room for a nested signal.
 const SIGNAL_STACK_BYTES: usize = 64 * 1024;
 const CULPRIT_VARIABLE: &str = "DYNAMO_CULPRIT";
 /// A later restart keeps the environment, and must not report the culprit again.
@@ -65,9 +65,10 @@ struct ThreadActivity {
     thread: i32,
     is_running: bool,
     key: String,
-    /// Empty for a job, which may block its thread.
+    /// Empty for a job.
     message: &'static str,
-    ticks: u32,
+    /// How long the code has blocked a node's thread. `None` on other threads.
+    ticks: Option<u32>,
 }
 
 static THREADS: Mutex<Vec<Weak<Mutex<ThreadActivity>>>> = Mutex::new(Vec::new());
@@ -75,7 +76,7 @@ static THREADS: Mutex<Vec<Weak<Mutex<ThreadActivity>>>> = Mutex::new(Vec::new())
 static CRASHED: AtomicI32 = AtomicI32::new(0);
 
 thread_local! {
-    static ACTIVITY: OnceCell<Arc<Mutex<ThreadActivity>>> = const { OnceCell::new() };
+    static ACTIVITY: OnceCell<(Arc<Mutex<ThreadActivity>>, SignalStack)> = const { OnceCell::new() };
     /// A copy of `is_running` that the signal handler can read.
     static IS_WATCHED: Cell<bool> = const { Cell::new(false) };
 }
@@ -85,19 +86,25 @@ pub struct Watched(());
 
 impl Watched {
     pub(super) fn handler(type_name: &str, name: &str, message: &'static str) -> Watched {
-        Watched::begin([type_name, "/", name], message)
+        Watched::begin([type_name, "/", name], message, Some(0))
+    }
+
+    /// Watches for a crash of a handler that has its own thread.
+    pub(super) fn background(type_name: &str, name: &str, message: &'static str) -> Watched {
+        Watched::begin([type_name, "/", name], message, None)
     }
 
     /// Watches for a crash of the job with this key.
     #[must_use]
     pub fn job(key: &str) -> Watched {
-        Watched::begin([key, "", ""], "")
+        Watched::begin([key, "", ""], "", None)
     }
 
-    fn begin(key: [&str; 3], message: &'static str) -> Watched {
+    fn begin(key: [&str; 3], message: &'static str, ticks: Option<u32>) -> Watched {
         ACTIVITY.with(|activity| {
-            let mut activity = activity.get_or_init(register).lock();
-            (activity.is_running, activity.message, activity.ticks) = (true, message, 0);
+            let mut activity =
+                activity.get_or_init(|| (register(), SignalStack::install())).0.lock();
+            (activity.is_running, activity.message, activity.ticks) = (true, message, ticks);
             activity.key.clear();
             activity.key.extend(key);
         });
@@ -109,17 +116,41 @@ impl Watched {
 impl Drop for Watched {
     fn drop(&mut self) {
         IS_WATCHED.set(false);
-        ACTIVITY.with(|activity| activity.get().map(|it| it.lock().is_running = false));
+        ACTIVITY.with(|activity| activity.get().map(|it| it.0.lock().is_running = false));
+    }
+}
+
+/// A thread's stack for signal handlers. That of the standard library has no room for the nested
+/// signal of a stack overflow.
+struct SignalStack {
+    _memory: Vec<u8>,
+}
+
+impl SignalStack {
+    fn install() -> SignalStack {
+        let mut memory = Vec::<u8>::with_capacity(SIGNAL_STACK_BYTES);
+        let stack = libc::stack_t {
+            ss_sp: memory.as_mut_ptr().cast(),
+            ss_flags: 0,
+            ss_size: SIGNAL_STACK_BYTES,
+        };
+        // SAFETY: nothing else uses the memory, and `drop` disables the stack before it is freed.
+        unsafe { libc::sigaltstack(&raw const stack, ptr::null_mut()) };
+        SignalStack { _memory: memory }
+    }
+}
+
+impl Drop for SignalStack {
+    fn drop(&mut self) {
+        let stack =
+            libc::stack_t { ss_sp: ptr::null_mut(), ss_flags: libc::SS_DISABLE, ss_size: 0 };
+        // SAFETY: a disabled stack is not accessed.
+        unsafe { libc::sigaltstack(&raw const stack, ptr::null_mut()) };
     }
 }
 
 fn register() -> Arc<Mutex<ThreadActivity>> {
     start();
-    let stack = Box::leak(vec![0_u8; SIGNAL_STACK_BYTES].into_boxed_slice());
-    let stack =
-        libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
-    // SAFETY: the stack is never freed, and nothing else uses it.
-    unsafe { libc::sigaltstack(&raw const stack, std::ptr::null_mut()) };
     let thread = unistd::gettid().as_raw();
     let activity = Arc::new(Mutex::new(ThreadActivity { thread, ..ThreadActivity::default() }));
     let mut threads = THREADS.lock();
@@ -170,10 +201,10 @@ fn watch() {
         thread::sleep(TICK);
         for activity in THREADS.lock().iter().filter_map(Weak::upgrade) {
             let mut activity = activity.lock();
-            activity.ticks += u32::from(activity.is_running && !activity.message.is_empty());
+            activity.ticks = activity.ticks.filter(|_| activity.is_running).map(|ticks| ticks + 1);
             if activity.thread == CRASHED.load(SeqCst) {
                 restart(&activity, "crashed a node, probably by an endless recursion");
-            } else if activity.is_running && activity.ticks >= HANG_TICKS {
+            } else if activity.ticks >= Some(HANG_TICKS) {
                 restart(&activity, "blocked a node for 3 s");
             }
         }

@@ -22,7 +22,7 @@ use std::rc::Rc;
 /// How long an id is remembered, in milliseconds.
 const RETENTION: WallMillis = 3_600_000;
 /// The most records inside an entity, all of which travel with each of its writes.
-const INLINE_MAX: usize = 512;
+const INLINE_MAX: usize = 256;
 /// Records may fill an entity up to the value size limit divided by this.
 const INLINE_BYTES_DIVISOR: usize = 8;
 /// The most records until all nodes know spilled ones.

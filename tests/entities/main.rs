@@ -27,8 +27,11 @@ use std::{
 };
 use support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 
-#[path = "../actors/tests/fixtures/entities.rs"]
+#[path = "../../actors/tests/fixtures/entities.rs"]
 mod fixtures;
+mod references;
+mod supervision;
+#[path = "../support/mod.rs"]
 mod support;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];

@@ -1,0 +1,390 @@
+//! The commands of entities on a map of keys, with the time as an argument: retries, dead letters,
+//! answers, timers, the end of an entity, and idempotency keys.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use simpledynamo_actors::entity::{self, Answer, Cx, Entity, EntityTypes, Handle};
+use simpledynamo_data::{
+    commands::execution::{Execution, Stop},
+    entity::{self as commands, DEAD_LETTERS, DeadLetter, EntitySnapshot, FORCE, MessageKind},
+    frame::Frame,
+    operation::{Command, Context},
+    value::{Datum, Key, database::Database},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    time::Duration,
+};
+
+const VALUE_BYTES: usize = 64 * 1024;
+const HOUR: u64 = 3_600_000;
+
+/// An entity that does what its messages say.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Probe {
+    notes: Vec<String>,
+    is_fixed: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Do {
+    Note(String),
+    /// Panics until the entity is fixed.
+    Fragile(String),
+    Fix,
+    Refuse,
+    Send(String, Box<Do>),
+    Ask(String, Box<Do>),
+    After(u64, Box<Do>),
+    Timer(u64, Box<Do>),
+    Repeat(u64, Box<Do>),
+    Cancel,
+    End,
+    EndAfter(u64),
+    Map(HashMap<u32, u32>),
+    All(Vec<Do>),
+}
+
+type Answered = Answer<Probe, Do>;
+
+impl Handle<Do> for Probe {
+    type Reply = usize;
+    fn handle(&mut self, message: Do, cx: &mut Cx<Self>) -> usize {
+        let ms = Duration::from_millis;
+        match message {
+            Do::Note(note) => self.notes.push(note),
+            Do::Fragile(note) => {
+                assert!(self.is_fixed, "not fixed");
+                self.notes.push(note);
+            }
+            Do::Fix => self.is_fixed = true,
+            Do::Refuse => cx.refuse("no"),
+            Do::Send(to, message) => cx.send::<Probe, _>(&to, *message),
+            Do::Ask(to, message) => cx.ask::<Probe, _>(&to, *message),
+            Do::After(span, message) => cx.after(ms(span), *message),
+            Do::Timer(span, message) => cx.set_timer("t", ms(span), *message),
+            Do::Repeat(period, message) => cx.repeat_timer("t", ms(period), *message),
+            Do::Cancel => cx.cancel_timer("t"),
+            Do::End => cx.end(),
+            Do::EndAfter(span) => cx.end_after(ms(span)),
+            Do::Map(map) => self.notes.push(map.len().to_string()),
+            Do::All(messages) => {
+                for message in messages {
+                    self.handle(message, cx);
+                }
+            }
+        }
+        self.notes.len()
+    }
+}
+
+impl Handle<Answered> for Probe {
+    type Reply = ();
+    fn handle(&mut self, Answer { from, message, reply }: Answered, _: &mut Cx<Self>) {
+        self.notes.push(format!("{from} {message:?} {reply:?}"));
+    }
+}
+
+simpledynamo_actors::entity!(Probe as "probe": Do, Answered);
+
+fn note(text: &str) -> Do {
+    Do::Note(text.to_owned())
+}
+
+fn fragile(text: &str) -> Do {
+    Do::Fragile(text.to_owned())
+}
+
+fn send(to: &str, message: Do) -> Do {
+    Do::Send(to.to_owned(), message.into())
+}
+
+fn args_of(command: Command) -> Vec<Bytes> {
+    let Command::Call(call) = command else { panic!("{command:?}") };
+    call.args().unwrap()
+}
+
+struct Keys {
+    stored: BTreeMap<Key, (Datum, u64)>,
+    context: Context,
+    database: Database,
+    seed: u64,
+}
+
+impl Keys {
+    fn new() -> Keys {
+        let entities = EntityTypes::new([Probe::entity_type()]).unwrap();
+        let context = Context { entities, extends_entities: true, ..Context::new(1, VALUE_BYTES) };
+        Keys { stored: BTreeMap::new(), context, database: Database::ZERO, seed: 0 }
+    }
+
+    /// Executes a command as a transaction does.
+    fn execute(&mut self, args: &[Bytes]) -> Result<Frame, String> {
+        self.seed += 2;
+        let mut wanted = BTreeSet::<Key>::new();
+        loop {
+            let mut exec = Execution::new(self.context, self.seed).in_database(self.database);
+            for key in &wanted {
+                let (datum, version) = self.stored.get(key).cloned().unzip();
+                exec.load(key.clone(), datum, version.unwrap_or(0));
+            }
+            match exec.execute(args).and_then(|reply| Ok((reply, exec.changes()?))) {
+                Ok((reply, changes)) => {
+                    self.stored.extend(changes.into_iter().map(|(key, it)| (key, (it, self.seed))));
+                    return Ok(reply);
+                }
+                Err(Stop::Fetch(keys)) => wanted.extend(keys),
+                Err(Stop::Error(text)) => return Err(text.into_owned()),
+                Err(stop) => return Err(format!("{stop:?}")),
+            }
+        }
+    }
+
+    fn redis(&mut self, command: &'static str) -> Result<Frame, String> {
+        self.execute(&Vec::from_iter(command.split(' ').map(Bytes::from)))
+    }
+
+    fn ask(&mut self, name: &str, message: Do) -> Result<Frame, String> {
+        self.execute(&args_of(entity::ask::<Probe, _>(name, &message).unwrap().1))
+    }
+
+    fn once(&mut self, id: &str, message: Do) -> Result<usize, String> {
+        let (_, command) = entity::ask_once::<Probe, _>("a", &message, id).unwrap();
+        let Frame::Bulk(reply) = self.execute(&args_of(command))? else { panic!("no reply") };
+        entity::reply(&reply)
+    }
+
+    /// Does the outbox's work up to the time `end`.
+    fn run_until(&mut self, end: u64) {
+        for _ in 0..10_000 {
+            let due = self.stored.iter().filter_map(|(key, (it, _))| Some((it.due_at()?, key)));
+            let Some((at, key)) = due.min().filter(|(at, _)| *at <= end) else {
+                self.context.wall = end;
+                return;
+            };
+            let name = Key::from(Database::of(key).1);
+            self.context.wall = self.context.wall.max(at);
+            self.execute(&commands::deliver(&name)).unwrap();
+            self.execute(&args_of(commands::wake(&name))).unwrap();
+        }
+        panic!("an entity stays due");
+    }
+
+    fn notes(&mut self, name: &str) -> Vec<String> {
+        let state = self.execute(&args_of(commands::state(&entity::key::<Probe>(name), None)));
+        let Ok(Frame::Bulk(state)) = state else { panic!("{state:?}") };
+        entity::state::<Probe>(&EntitySnapshot::read(&state).unwrap()).unwrap().notes
+    }
+
+    fn dead_letters(&mut self) -> Vec<DeadLetter> {
+        let database = std::mem::take(&mut self.database);
+        let values = self.execute(&["hvals".into(), DEAD_LETTERS.into()]).unwrap();
+        self.database = database;
+        let read = |value| match value {
+            Frame::Bulk(value) => DeadLetter::read(Bytes::from_owner(value)).unwrap(),
+            other => panic!("{other:?}"),
+        };
+        values.into_parts().unwrap().into_iter().map(read).collect()
+    }
+
+    fn retry(&mut self, letter: &DeadLetter) -> Result<Frame, String> {
+        let database = std::mem::take(&mut self.database);
+        let reply = self.execute(&args_of(commands::retry(letter.id().as_bytes())));
+        self.database = database;
+        reply
+    }
+
+    fn live_keys(&self) -> usize {
+        let is_live = |datum: &Datum| datum.value().is_some() && !datum.expired(self.context.wall);
+        self.stored.values().filter(|(datum, _)| is_live(datum)).count()
+    }
+}
+
+#[test]
+fn a_failing_message_delays_only_later_ones_to_its_receiver() {
+    let mut keys = Keys::new();
+    let sends = vec![send("b", fragile("1")), send("b", note("2")), send("c", note("3"))];
+    keys.ask("a", Do::All(sends)).unwrap();
+    keys.run_until(100);
+    assert_eq!((keys.notes("b"), keys.notes("c")), (vec![], vec!["3".to_owned()]));
+    keys.ask("b", Do::Fix).unwrap();
+    keys.run_until(300);
+    assert_eq!(keys.notes("b"), ["1", "2"]);
+    assert_eq!(keys.dead_letters(), []);
+}
+
+#[test]
+fn a_dead_letter_follows_four_tries_and_is_retried_once() {
+    for (database, is_timer) in [(0, false), (0, true), (3, false), (3, true)] {
+        let mut keys = Keys { database: Database::new(database).unwrap(), ..Keys::new() };
+        let message =
+            if is_timer { Do::After(0, fragile("1").into()) } else { send("b", fragile("1")) };
+        keys.ask(if is_timer { "b" } else { "a" }, message).unwrap();
+        keys.run_until(4_000);
+        assert_eq!(keys.dead_letters(), []);
+        keys.run_until(HOUR);
+        let [letter] = &keys.dead_letters()[..] else { panic!("not one dead letter") };
+        assert_eq!((letter.tries, letter.kind == MessageKind::Timer), (4, is_timer));
+        assert!(letter.reason.contains("not fixed"), "{}", letter.reason);
+        keys.ask("b", Do::Fix).unwrap();
+        assert_eq!(
+            (keys.retry(letter), keys.retry(letter)),
+            (Ok(Frame::Int(1)), Ok(Frame::Int(0)))
+        );
+        keys.run_until(2 * HOUR);
+        assert_eq!((keys.notes("b"), keys.dead_letters()), (vec!["1".to_owned()], vec![]));
+    }
+}
+
+#[test]
+fn a_state_above_its_limit_makes_a_dead_letter() {
+    let mut keys = Keys::new();
+    let half = || note(&"x".repeat(VALUE_BYTES / 2));
+    keys.ask("b", half()).unwrap();
+    keys.ask("a", Do::All(vec![send("b", half()), send("b", note("later"))])).unwrap();
+    keys.run_until(HOUR);
+    assert!(keys.dead_letters()[0].reason.contains("limits.value_bytes"));
+    assert_eq!(keys.notes("b")[1], "later");
+}
+
+#[test]
+fn an_unknown_message_waits_until_it_is_forced() {
+    let mut keys = Keys::new();
+    keys.ask("a", send("b", note("1"))).unwrap();
+    keys.context.entities = EntityTypes::NONE;
+    let deliver = commands::deliver(b"probe/a");
+    assert_eq!(keys.execute(&deliver), Err("Unsupported".to_owned()));
+    keys.execute(&[&deliver[..], &[FORCE]].concat()).unwrap();
+    assert!(keys.dead_letters()[0].reason.contains("check the spelling"));
+}
+
+#[test]
+fn an_ask_gets_exactly_one_answer() {
+    let mut keys = Keys::new();
+    let ask = |to: &str, message: Do| Do::Ask(to.to_owned(), message.into());
+    keys.ask("a", Do::All(vec![ask("b", note("1")), ask("c", Do::Refuse), ask("d", fragile("2"))]))
+        .unwrap();
+    keys.run_until(HOUR);
+    let mut answers = keys.notes("a");
+    answers.sort();
+    assert_eq!(answers[..2], [r#"b Note("1") Ok(1)"#, r#"c Refuse Err("REFUSED probe/c: no")"#]);
+    assert!(matches!(&answers[2..], [failed] if failed.contains("panicked")), "{answers:?}");
+    // A deliberate refusal is no dead letter, and a retry would contradict the answer.
+    let [letter] = &keys.dead_letters()[..] else { panic!("not one dead letter") };
+    assert!(keys.retry(letter).unwrap_err().contains("cannot be retried"));
+}
+
+#[test]
+fn named_timers_are_replaced_repeated_and_cancelled() {
+    let mut keys = Keys::new();
+    keys.ask("a", Do::Timer(100, note("replaced").into())).unwrap();
+    keys.ask("a", Do::Repeat(200, note("tick").into())).unwrap();
+    keys.run_until(650);
+    assert_eq!(keys.notes("a"), ["tick"; 3]);
+    keys.context.wall = HOUR + 1;
+    keys.run_until(HOUR + 100);
+    assert_eq!(keys.notes("a").len(), 4, "missed repetitions fire as one");
+    keys.ask("a", Do::Cancel).unwrap();
+    keys.ask("b", Do::Repeat(200, Do::All(vec![note("last"), Do::Cancel]).into())).unwrap();
+    keys.run_until(2 * HOUR);
+    assert_eq!((keys.notes("a").len(), keys.notes("b").len()), (4, 1));
+    assert!(keys.ask("a", Do::Repeat(0, Do::Fix.into())).unwrap_err().contains("at least 1 ms"));
+}
+
+#[test]
+fn an_entity_that_ends_keeps_its_promises_and_then_leaves_no_key() {
+    let mut keys = Keys::new();
+    let last = || {
+        Do::All(vec![
+            note("1"),
+            Do::After(5, note("never").into()),
+            send("b", note("bye")),
+            Do::End,
+        ])
+    };
+    assert_eq!(keys.once("id", last()), Ok(1));
+    assert_eq!(keys.execute(&args_of(commands::exists(&Key::from("probe/a")))), Ok(Frame::Int(0)));
+    keys.run_until(1_000);
+    assert_eq!(keys.once("id", last()), Ok(1));
+    keys.run_until(2_000);
+    assert_eq!((keys.notes("a"), keys.notes("b")), (vec![], vec!["bye".to_owned()]));
+    keys.ask("b", Do::EndAfter(100)).unwrap();
+    keys.ask("b", Do::EndAfter(500)).unwrap();
+    keys.run_until(2_400);
+    assert_eq!(keys.notes("b").len(), 1, "the second call replaces the first");
+    keys.run_until(2 * HOUR);
+    assert_eq!(keys.live_keys(), 0);
+}
+
+#[test]
+fn an_entity_that_starts_again_does_not_expire_with_its_old_records() {
+    let mut keys = Keys::new();
+    keys.once("id", Do::End).unwrap();
+    keys.ask("a", note("new")).unwrap();
+    keys.run_until(2 * HOUR);
+    assert_eq!(keys.notes("a"), ["new"]);
+}
+
+#[test]
+fn an_id_belongs_to_one_message_however_many_ids_there_are() {
+    let mut keys = Keys::new();
+    let ids = || (0..5_000).map(|id: usize| id.to_string());
+    for id in ids() {
+        keys.once(&id, note("")).unwrap();
+    }
+    for (earlier, id) in ids().enumerate().step_by(97) {
+        assert_eq!(keys.once(&id, note("")), Ok(earlier + 1));
+        assert!(keys.once(&id, note("other")).unwrap_err().contains("its own id"));
+    }
+    // Each map has its own order of iteration.
+    let map = || Do::Map((0..50).map(|n| (n, n)).collect());
+    assert_eq!((keys.once("map", map()), keys.once("map", map())), (Ok(5_001), Ok(5_001)));
+    keys.run_until(2 * HOUR);
+    assert_eq!(keys.live_keys(), 1);
+}
+
+#[test]
+fn an_atomic_call_with_a_refusal_has_no_effect() {
+    let mut keys = Keys::new();
+    let mut call = |second: Do| {
+        let [first, second] = [note("1"), second].map(|it| entity::body::<Probe, _>(&it).unwrap());
+        let messages: [[&[u8]; 3]; 2] = [[b"probe/a", b"Do", &first], [b"probe/b", b"Do", &second]];
+        keys.execute(&args_of(commands::atomic(messages.into_iter(), None)))
+    };
+    assert_eq!(call(Do::Refuse), Err("REFUSED probe/b: no".to_owned()));
+    call(note("2")).unwrap();
+    assert_eq!([keys.notes("a"), keys.notes("b")], [["1"], ["2"]]);
+}
+
+#[test]
+fn no_command_replaces_an_entity_with_another_type() {
+    let mut keys = Keys::new();
+    keys.ask("a", note("1")).unwrap();
+    keys.redis("sadd s m").unwrap();
+    for command in [
+        "set probe/a x",
+        "mset k v probe/a x",
+        "rename s probe/a",
+        "copy s probe/a replace",
+        "sunionstore probe/a s",
+    ] {
+        assert!(keys.redis(command).unwrap_err().contains("holds an entity"), "{command}");
+    }
+    assert_eq!((keys.notes("a").len(), keys.live_keys()), (1, 2));
+    assert_eq!(keys.redis("del probe/a"), Ok(Frame::Int(1)));
+}
+
+#[test]
+fn nothing_unreadable_is_stored_or_dropped_before_all_nodes_are_upgraded() {
+    let mut keys = Keys::new();
+    keys.context.extends_entities = false;
+    keys.once("id", Do::All(vec![Do::After(0, fragile("1").into()), send("b", fragile("2"))]))
+        .unwrap();
+    assert!(keys.ask("a", Do::Timer(1, Do::Fix.into())).unwrap_err().contains("disabled until"));
+    assert!(keys.execute(&commands::deliver(b"probe/a")).is_err());
+    keys.execute(&args_of(commands::wake(&Key::from("probe/a")))).unwrap();
+    assert!(!keys.stored.values().any(|(datum, _)| datum.has_extended_entity()));
+    keys.context.extends_entities = true;
+    keys.run_until(HOUR);
+    assert_eq!(keys.dead_letters().len(), 2);
+}

@@ -1,0 +1,232 @@
+//! Handlers and jobs that crash, hang or fail, on real processes.
+
+use crate::{IDS, configure, runtime, support::WAIT_TIMEOUT};
+use serde::{Deserialize, Serialize};
+use simpledynamo::{Cx, Failed, Handle, JobCx, RetryPolicy, Ring, entity};
+use simpledynamo_data::entity::{DEAD_LETTERS, QUARANTINE};
+use std::{
+    env, fs,
+    hint::black_box,
+    io::{Read, Write},
+    net::TcpStream,
+    path::Path,
+    process::{self, Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+use tempfile::TempDir;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Lab(u64);
+
+#[derive(Serialize, Deserialize)]
+enum Do {
+    Add,
+    Recurse,
+    Spin,
+    Allocate,
+    Send(Box<Do>),
+    After(Box<Do>),
+    /// Happens only in the process with this id, and so escapes the dry run.
+    In(u32, Box<Do>),
+    Job(Work),
+}
+
+#[derive(Serialize, Deserialize)]
+enum Work {
+    Recurse,
+    /// Fails unless the file `fixed` exists.
+    Fragile,
+    Hang,
+}
+
+fn recurse(depth: u64) -> u64 {
+    if black_box(true) { black_box(recurse(depth + 1)) + 1 } else { depth }
+}
+
+impl Handle<Do> for Lab {
+    type Reply = u64;
+    fn handle(&mut self, message: Do, cx: &mut Cx<Self>) -> u64 {
+        match message {
+            Do::Add => self.0 += 1,
+            Do::Recurse => self.0 = recurse(0),
+            Do::Spin => loop {
+                thread::park();
+            },
+            Do::Allocate => loop {
+                std::mem::forget(black_box(Vec::<u8>::with_capacity(1 << 30)));
+            },
+            Do::Send(message) => cx.send::<Lab, _>("receiver", *message),
+            Do::After(message) => cx.after(Duration::ZERO, *message),
+            Do::In(pid, message) if pid == process::id() => return self.handle(*message, cx),
+            Do::In(..) => {}
+            Do::Job(work) => cx.job("work", work),
+        }
+        self.0
+    }
+}
+
+entity!(Lab as "lab": Do);
+
+async fn work(work: Work, cx: JobCx) -> Result<(), String> {
+    match work {
+        Work::Recurse => drop(recurse(0).to_string()),
+        Work::Fragile => {
+            fs::metadata("fixed").map(drop).map_err(|_| format!("try {}", cx.attempt))?
+        }
+        Work::Hang => std::future::pending().await,
+    }
+    cx.ring.get::<Lab>("jobs").once(cx.id).ask(Do::Add).await.map(drop).map_err(|it| it.to_string())
+}
+
+#[test]
+#[ignore = "runs as a child process of another test"]
+fn node() {
+    let id: u32 = env::var(crate::NODE).unwrap().parse().unwrap();
+    let pause = Duration::from_millis(10);
+    let policy = RetryPolicy::tries(2).backoff(pause, pause).timeout(Duration::from_secs(2));
+    let joining = Ring::open("cluster.toml").unwrap().with::<Lab>();
+    let _ring = joining.job("work", work).retry("work", policy).join(id).unwrap();
+    println!("started");
+    // The test holds the other end of standard input until it ends.
+    std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
+}
+
+struct Processes {
+    dir: TempDir,
+    nodes: Vec<Child>,
+    client: Ring,
+}
+
+impl Processes {
+    fn start() -> Processes {
+        let dir = configure();
+        let out =
+            fs::File::options().create(true).append(true).open(dir.path().join("out")).unwrap();
+        let start = |id: &u32| {
+            let mut command = Command::new(env::current_exe().unwrap());
+            command.args(["supervision::node", "--exact", "--ignored", "--nocapture"]);
+            command.env(crate::NODE, id.to_string()).current_dir(dir.path()).stdin(Stdio::piped());
+            command.stdout(out.try_clone().unwrap()).stderr(Stdio::null()).spawn().unwrap()
+        };
+        let nodes = IDS.iter().map(start).collect();
+        let client = Ring::open(dir.path().join("cluster.toml")).unwrap().visit().unwrap();
+        let processes = Processes { dir, nodes, client };
+        processes
+            .until("all nodes serve", |it| it.starts() == IDS.len() && it.count("ready").is_some());
+        processes
+    }
+
+    /// How often a node has started.
+    fn starts(&self) -> usize {
+        fs::read_to_string(self.dir.path().join("out")).unwrap().matches("started").count()
+    }
+
+    fn ask(&self, name: &str, message: Do) -> Result<u64, Failed> {
+        runtime().block_on(self.client.get::<Lab>(name).ask(message))
+    }
+
+    fn count(&self, name: &str) -> Option<u64> {
+        self.ask(name, Do::In(0, Do::Add.into())).ok()
+    }
+
+    /// Returns the raw reply of the first node, or nothing if it is restarting.
+    fn redis(&self, command: &str) -> String {
+        first_node_reply(self.dir.path(), command).unwrap_or_default()
+    }
+
+    fn dead_letters_with(&self, reason: &str) -> usize {
+        self.redis(&format!("HVALS {DEAD_LETTERS}")).matches(reason).count()
+    }
+
+    fn until(&self, what: &str, holds: impl Fn(&Processes) -> bool) {
+        let began = Instant::now();
+        while !holds(self) {
+            assert!(began.elapsed() < WAIT_TIMEOUT, "timed out: {what}");
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+}
+
+impl Drop for Processes {
+    fn drop(&mut self) {
+        for node in &mut self.nodes {
+            let _ = node.kill();
+            let _ = node.wait();
+        }
+    }
+}
+
+fn first_node_reply(dir: &Path, command: &str) -> Option<String> {
+    let config = fs::read_to_string(dir.join("cluster.toml")).unwrap();
+    let address = config.split("client = \"").nth(1)?.split('"').next()?;
+    let (mut stream, mut reply) = (TcpStream::connect(address).ok()?, Vec::new());
+    stream.write_all(format!("{command}\r\nQUIT\r\n").as_bytes()).ok()?;
+    stream.read_to_end(&mut reply).ok()?;
+    Some(String::from_utf8_lossy(&reply).into_owned())
+}
+
+#[test]
+fn poison_messages_are_refused_and_cost_no_node() {
+    let t = Processes::start();
+    for (poison, reason) in [
+        (Do::Recurse, "overflows its stack"),
+        (Do::Allocate, "MiB of memory"),
+        (Do::Spin, "longer than 1 s"),
+    ] {
+        let refused = t.ask("a", poison);
+        assert!(
+            matches!(&refused, Err(Failed::NotHandled(why)) if why.contains(reason)),
+            "{refused:?}"
+        );
+    }
+    t.ask("a", Do::Send(Do::Recurse.into())).unwrap();
+    t.ask("a", Do::After(Do::Recurse.into())).unwrap();
+    t.ask("a", Do::Send(Do::Add.into())).unwrap();
+    t.until("both are dead letters", |t| t.dead_letters_with("overflows its stack") == 2);
+    t.until("the later message arrives", |t| t.count("receiver") == Some(1));
+    t.until("the type is in quarantine", |t| {
+        t.redis(&format!("HKEYS {QUARANTINE}")).contains("lab/Do")
+    });
+    assert_eq!(t.starts(), IDS.len());
+}
+
+#[test]
+fn a_node_that_a_handler_stops_returns_and_names_the_culprit() {
+    let t = Processes::start();
+    let replicas = t.redis("DYNAMO WHERE lab/a");
+    let coordinator = IDS.iter().position(|id| replicas.contains(&format!("*3\r\n:{id}"))).unwrap();
+    let pid = t.nodes[coordinator].id();
+    for (poison, reason) in [(|| Do::Recurse) as fn() -> Do, || Do::Spin]
+        .into_iter()
+        .zip(["crashed a node", "blocked a node"])
+    {
+        let starts = t.starts();
+        // On a busy host, the message may go to another node or off the node's thread.
+        t.until("the node restarts", |t| {
+            let is_reported = t.redis(&format!("HVALS {QUARANTINE}")).contains(reason);
+            if t.starts() == starts {
+                let _ = t.ask("a", Do::In(pid, poison().into()));
+            }
+            is_reported
+        });
+    }
+    t.until("the entity works", |t| t.ask("a", Do::Add).is_ok());
+}
+
+#[test]
+fn failing_jobs_become_dead_letters_and_can_be_retried() {
+    let t = Processes::start();
+    t.ask("a", Do::Job(Work::Fragile)).unwrap();
+    t.until("the second try is the last", |t| t.dead_letters_with("try 2") == 1);
+    let fields = t.redis(&format!("HKEYS {DEAD_LETTERS}"));
+    fs::write(t.dir.path().join("fixed"), "").unwrap();
+    assert!(t.redis(&format!("DYNAMO RETRY {}", fields.lines().nth(2).unwrap())).starts_with(":1"));
+    t.until("the job reports to an entity", |t| t.count("jobs") == Some(1));
+
+    t.ask("a", Do::Job(Work::Hang)).unwrap();
+    t.until("the job times out", |t| t.dead_letters_with("took longer than 2s") == 1);
+    // The job may crash the client's node before the reply.
+    let _ = t.ask("a", Do::Job(Work::Recurse));
+    t.until("the job is a dead letter", |t| t.dead_letters_with("crashed a node") == 1);
+}
