@@ -69,6 +69,7 @@ pub fn stored_records(bytes: &[u8]) {
 
 /// Fuzzes the decoders of collections, pages, `DUMP` payloads, and replies from other nodes.
 pub fn contents(bytes: &[u8]) {
+    simpledynamo_data::entity::fuzz_dead_letter(bytes);
     data::types::fuzz(bytes);
     data::fuzz::pages(bytes);
     data::rdb::fuzz(bytes);

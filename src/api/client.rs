@@ -112,11 +112,18 @@ impl RemoteCluster {
     async fn call(&self, args: &[&[u8]], is_read: bool) -> Result<RespReply, Failure> {
         let nodes = self.cluster.nodes.len();
         let first = *self.last.borrow();
+        let mut refusal = Failure::from("NOQUORUM - not applied: no node of the cluster answers");
         for index in (first..first + nodes).map(|index| index % nodes.max(1)) {
             let Some(node) = self.cluster.nodes.get(index) else { continue };
             let Ok(mut client) = self.connection(index, node).await else { continue };
             match client.call(args, self.cluster.deadline + REPLY_GRACE).await {
                 Ok(RespReply::Error(text)) if text.starts_with("LOADING") => {}
+                // A transaction runs at the client's node, which may not know the entity's type.
+                Ok(RespReply::Error(text))
+                    if text.starts_with("REFUSED - not applied: this node") =>
+                {
+                    refusal = text.into();
+                }
                 Ok(answer) => {
                     *self.last.borrow_mut() = index;
                     self.idle.borrow_mut().entry(index).or_default().push(client);
@@ -132,7 +139,7 @@ impl RemoteCluster {
                 }
             }
         }
-        Err("NOQUORUM - not applied: no node of the cluster answers".into())
+        Err(refusal)
     }
 
     /// Watches an entity over a dedicated connection, and fails over from node to node.

@@ -135,9 +135,9 @@ impl TellQueues {
                     progress = (handled, Instant::now());
                 } else if progress.1.elapsed() > EXIT_PATIENCE {
                     log::warn!(
-                        "messages sent with `tell` are dropped: the cluster does not take them"
+                        "messages sent with `tell` may be lost: the cluster does not take them"
                     );
-                    tells.in_flight.close();
+                    AWAITED_AT_EXIT.lock().retain(|it| it.as_ptr() != Arc::as_ptr(&tells));
                     break;
                 } else {
                     thread::sleep(Duration::from_millis(2));

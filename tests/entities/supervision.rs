@@ -11,6 +11,7 @@ use std::{
     net::TcpStream,
     path::Path,
     process::{self, Child, Command, Stdio},
+    sync::{LazyLock, mpsc},
     thread,
     time::{Duration, Instant},
 };
@@ -30,6 +31,8 @@ enum Do {
     /// Happens only in the process with this id, and so escapes the dry run.
     In(u32, Box<Do>),
     Job(Work),
+    /// Waits for a thread of the node's process, as a handler with a thread pool does.
+    Delegate,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -39,6 +42,12 @@ enum Work {
     Fragile,
     Hang,
 }
+
+static POOL: LazyLock<mpsc::Sender<mpsc::Sender<()>>> = LazyLock::new(|| {
+    let (tasks, queue) = mpsc::channel::<mpsc::Sender<()>>();
+    thread::spawn(move || queue.iter().try_for_each(|done| done.send(())));
+    tasks
+});
 
 fn recurse(depth: u64) -> u64 {
     if black_box(true) { black_box(recurse(depth + 1)) + 1 } else { depth }
@@ -61,6 +70,11 @@ impl Handle<Do> for Lab {
             Do::In(pid, message) if pid == process::id() => return self.handle(*message, cx),
             Do::In(..) => {}
             Do::Job(work) => cx.job("work", work),
+            Do::Delegate => {
+                let (done, wait) = mpsc::channel();
+                POOL.send(done).unwrap();
+                wait.recv().unwrap();
+            }
         }
         self.0
     }
@@ -83,6 +97,7 @@ async fn work(work: Work, cx: JobCx) -> Result<(), String> {
 #[ignore = "runs as a child process of another test"]
 fn node() {
     let id: u32 = env::var(crate::NODE).unwrap().parse().unwrap();
+    LazyLock::force(&POOL);
     let pause = Duration::from_millis(10);
     let policy = RetryPolicy::tries(2).backoff(pause, pause).timeout(Duration::from_secs(2));
     let joining = Ring::open("cluster.toml").unwrap().with::<Lab>();
@@ -180,6 +195,7 @@ fn poison_messages_are_refused_and_cost_no_node() {
             "{refused:?}"
         );
     }
+    t.until("a thread pool works", |t| t.ask("a", Do::Delegate).is_ok());
     t.ask("a", Do::Send(Do::Recurse.into())).unwrap();
     t.ask("a", Do::After(Do::Recurse.into())).unwrap();
     t.ask("a", Do::Send(Do::Add.into())).unwrap();

@@ -62,6 +62,7 @@ impl Detector {
         let (node, liveness) = match change {
             LivenessChange::Suspected(node) => {
                 self.deps.metrics.suspicions.increment();
+                crate::entity::supervision::peer_suspected();
                 let now = self.deps.clock.mono();
                 if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
                     warn(node, because.map(|(op, _)| op), left_out);

@@ -68,7 +68,7 @@ impl<E: Entity> Cx<E> {
     /// node with a worker for jobs of this name runs it. A job runs at least once, and has the same
     /// id on every try, so that the worker can deduplicate. The name must not contain a slash.
     pub fn job(&mut self, name: &str, job: impl Serialize) {
-        let body = encoding::encode(&job, |_| Ok(true)).map_err(Unwritable);
+        let body = encoding::encode_job(name, &job).map_err(Unwritable);
         let Some(body) = self.encoded(body) else { return };
         if name.contains('/') {
             self.fail(format!("\"{name}\" is not a valid job name: it must not contain a slash"));

@@ -53,7 +53,7 @@ pub mod supervision;
 pub use answer::Answer;
 pub use catch_panic::is_handling;
 pub use context::Cx;
-pub use encoding::{check_decoding, decode};
+pub use encoding::{check_decoding, decode, register_job};
 #[doc(hidden)]
 pub use invoke::{
     ExecutionObserver, ShowViaNothing, ShowViaSerialize, Tied, ViaHandle, ViaLook, ViaNothing,

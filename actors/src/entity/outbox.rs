@@ -46,6 +46,8 @@ const JOB_WARN_AFTER: WallMillis = 5_000;
 const CONCURRENCY_MAX: usize = 64;
 /// After this many messages, an entity's timers and the other entities get their turn.
 const MESSAGES_PER_TURN: usize = 32;
+/// Milliseconds after which timers that keep firing must let a due message pass.
+const STARVED_AFTER: WallMillis = 1_000;
 /// How long a message waits for a node that knows its type, before it becomes a dead letter.
 const UNKNOWN_MESSAGE_WAIT: Duration = Duration::from_secs(60);
 
@@ -72,8 +74,8 @@ struct RetryState {
 struct OutboxBackoff {
     turns: u32,
     next_try: Instant,
-    /// Since when the reason has been a message that this node does not know.
-    unknown_since: Option<Instant>,
+    /// Whether the last turn has met a message that this node does not know.
+    has_unknown: bool,
 }
 
 /// The result of a command on an entity, from best to worst.
@@ -105,19 +107,22 @@ impl Outbox {
             }
             for (key, at, changed) in due {
                 let Some(rank) = outbox.rank(&key) else { continue };
+                let overdue = now.checked_sub(Duration::from_millis(wall - at)).filter(|_| at > 0);
+                let waits_since = overdue.map_or(changed, |due| due.max(changed));
                 let begins = {
                     let retries = retries.borrow();
                     if retries.busy.contains(&key) || retries.busy.len() >= CONCURRENCY_MAX {
                         continue;
                     }
-                    let turn = changed + STAGGER * rank;
+                    let turn = waits_since + STAGGER * rank;
                     retries.failed.get(&key).map_or(turn, |failed| turn.max(failed.next_try))
                 };
                 if begins > now {
                     next = next.min(begins);
                     continue;
                 }
-                let is_forced = retries.borrow_mut().begin(&key);
+                let has_unknown = retries.borrow_mut().begin(&key);
+                let is_forced = has_unknown && now >= waits_since + UNKNOWN_MESSAGE_WAIT;
                 let (outbox, retries, log_limiter) =
                     (outbox.clone(), retries.clone(), log_limiter.clone());
                 tokio::task::spawn_local(async move {
@@ -155,7 +160,8 @@ impl Outbox {
         let wake = || self.run_step(key, self.wake(key, is_forced), log_limiter);
         // A due time of 0 is that of a message. Any other may be the end of a message's backoff.
         let mut timers = if at == 0 { None } else { Some(wake().await) };
-        if timers == Some(Made) {
+        // If the due time was a message's, it is still due, and grows old.
+        if timers == Some(Made) && self.clock.now().wall.saturating_sub(at) < STARVED_AFTER {
             return Made;
         }
         let (mut delivered, mut last) = (0, Made);
@@ -279,11 +285,10 @@ impl Outbox {
 }
 
 impl RetryState {
-    /// Marks an entity as busy. Returns whether its unknown messages have waited long enough.
+    /// Marks an entity as busy. Returns whether its last turn has met an unknown message.
     fn begin(&mut self, key: &Key) -> bool {
         self.busy.insert(key.clone());
-        let since = self.failed.get(key).and_then(|failed| failed.unknown_since);
-        since.is_some_and(|since| since.elapsed() >= UNKNOWN_MESSAGE_WAIT)
+        self.failed.get(key).is_some_and(|failed| failed.has_unknown)
     }
 
     fn ended(&mut self, key: Key, progress: DeliveryProgress) {
@@ -293,12 +298,11 @@ impl RetryState {
             return;
         }
         let now = Instant::now();
-        let first = OutboxBackoff { turns: 0, next_try: now, unknown_since: None };
+        let first = OutboxBackoff { turns: 0, next_try: now, has_unknown: false };
         let failed = self.failed.entry(key).or_insert(first);
         failed.next_try =
             now + PAUSE_FIRST.saturating_mul(1 << failed.turns.min(10)).min(PAUSE_MAX);
         failed.turns += 1;
-        let is_unknown = progress == DeliveryProgress::UnknownMessage;
-        failed.unknown_since = is_unknown.then(|| failed.unknown_since.unwrap_or(now));
+        failed.has_unknown = progress == DeliveryProgress::UnknownMessage;
     }
 }

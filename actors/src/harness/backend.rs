@@ -91,6 +91,9 @@ impl Sim {
         let mut outcome = None;
         self.run(CLIENT_TIMEOUT, |_| {
             outcome = match end.try_recv() {
+                Ok(Completed { verdict: Verdict::Reply(reply), .. }) if reply.is_unsupported() => {
+                    Some(Outcome::NotApplied)
+                }
                 Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Some(Outcome::Reply(reply)),
                 Ok(Completed {
                     verdict: Verdict::NotApplied(_) | Verdict::DiskFull(_), ..

@@ -73,7 +73,7 @@ fn read_part(
         rows.drain(..).for_each(|row| digests.add_row(&row));
     };
     store.list(from, to, &mut |ListedRow { row, due_at }| {
-        due.change(&row.key, None, due_at);
+        due.change(&row.key, None, due_at, None);
         if matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) {
             locked.push(row.key);
         } else {

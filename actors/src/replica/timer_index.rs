@@ -4,7 +4,10 @@
 //! The writer thread updates the index with each commit, so the outbox never scans the store.
 
 use parking_lot::Mutex;
-use simpledynamo_data::{entity, value::database::Database};
+use simpledynamo_data::{
+    entity::{self, SpanId},
+    value::{Datum, database::Database},
+};
 use simpledynamo_protocol::{record::Key, time::WallMillis};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
@@ -14,31 +17,41 @@ pub struct TimerIndex(Arc<TimerTable>);
 
 #[derive(Debug, Default)]
 struct TimerTable {
-    /// Maps (due time, key) to the time of the entity's last write.
-    entities: Mutex<BTreeMap<(WallMillis, Key), Instant>>,
+    /// Maps (due time, key) to the next outgoing message, and the time of the last progress: a
+    /// change of the due time or of that message.
+    entities: Mutex<BTreeMap<(WallMillis, Key), (Option<SpanId>, Instant)>>,
     changed: Notify,
 }
 
 impl TimerIndex {
-    pub(crate) fn change(&self, key: &Key, old: Option<WallMillis>, new: Option<WallMillis>) {
+    /// Replaces an entity's due time. `stored` is its new contents, if they are at hand.
+    pub(crate) fn change(
+        &self,
+        key: &Key,
+        old: Option<WallMillis>,
+        new: Option<WallMillis>,
+        stored: Option<&Datum>,
+    ) {
         if old.is_none() && new.is_none() {
             return;
         }
+        let next = stored.filter(|_| new == Some(0)).and_then(entity::next_delivery);
         let mut entities = self.0.entities.lock();
-        if let Some(old) = old {
-            entities.remove(&(old, key.clone()));
-        }
-        if let Some(new) = new {
-            entities.insert((new, key.clone()), Instant::now());
+        let before = old.and_then(|old| entities.remove(&(old, key.clone())));
+        if let Some(at) = new {
+            // Other writes must not count, or no replica would take over a busy entity's outbox.
+            let unchanged =
+                before.filter(|it| old == Some(at) && it.0 == next && next != Some(SpanId::NONE));
+            entities.insert((at, key.clone()), unchanged.unwrap_or((next, Instant::now())));
             self.0.changed.notify_one();
         }
     }
 
-    /// The entities that are due, each with its due time and the time of its last write.
+    /// The entities that are due, each with its due time and the time of its last progress.
     pub(crate) fn due(&self, now: WallMillis) -> Vec<(Key, WallMillis, Instant)> {
         let entities = self.0.entities.lock();
         let due = entities.iter().take_while(|((at, _), _)| *at <= now);
-        due.map(|((at, key), changed)| (key.clone(), *at, *changed)).collect()
+        due.map(|((at, key), (_, changed))| (key.clone(), *at, *changed)).collect()
     }
 
     /// The first due time after `now`.

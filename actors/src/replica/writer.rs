@@ -357,7 +357,7 @@ impl Writer {
                 let _ = self.expired.send((key.clone(), expiration));
             }
             self.digests.change(key, old, new);
-            self.due.change(key, due_at(old), due_at(new));
+            self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
             self.watched.written(key, old, new);
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }

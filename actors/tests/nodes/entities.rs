@@ -388,3 +388,20 @@ fn two_types_of_one_name_are_refused() {
     let twice = EntityTypes::new([Counter::entity_type(), Counter::entity_type()]);
     assert!(twice.unwrap_err().contains("\"counter\""));
 }
+
+#[test]
+fn a_busy_entity_delivers_its_messages_without_its_first_replica() -> Result<(), Failure> {
+    let mut t = Config::new(9).with::<Order>().with::<Stock>().start();
+    let holders = t.holders("stock/shelf")?;
+    t.crash(holders[0]);
+    let node = holders[1].to_string();
+    ask(&mut t, &node, entity::ask::<Order, _>("1", &Place(4)).unwrap())?;
+    // The shelf has no pause between writes that is as long as the replicas' stagger.
+    for _ in 0..60 {
+        ask(&mut t, &node, entity::ask::<Stock, _>("shelf", &Fill(1)).unwrap())?;
+        t.advance(ms(50))?;
+    }
+    let order = ask(&mut t, &node, entity::look::<Order, _>("1", &Get).unwrap())?;
+    assert!(decode::<Option<u32>>(order).is_some(), "the order still waits for its answer");
+    Ok(())
+}

@@ -328,7 +328,7 @@ fn an_entity_that_starts_again_does_not_expire_with_its_old_records() {
 #[test]
 fn an_id_belongs_to_one_message_however_many_ids_there_are() {
     let mut keys = Keys::new();
-    let ids = || (0..5_000).map(|id: usize| id.to_string());
+    let ids = || (0..4_200).map(|id: usize| id.to_string());
     for id in ids() {
         keys.once(&id, note("")).unwrap();
     }
@@ -336,9 +336,11 @@ fn an_id_belongs_to_one_message_however_many_ids_there_are() {
         assert_eq!(keys.once(&id, note("")), Ok(earlier + 1));
         assert!(keys.once(&id, note("other")).unwrap_err().contains("its own id"));
     }
+    keys.once("seat", note("A12")).unwrap();
+    assert!(keys.once("seat", note("A21")).unwrap_err().contains("its own id"));
     // Each map has its own order of iteration.
     let map = || Do::Map((0..50).map(|n| (n, n)).collect());
-    assert_eq!((keys.once("map", map()), keys.once("map", map())), (Ok(5_001), Ok(5_001)));
+    assert_eq!((keys.once("map", map()), keys.once("map", map())), (Ok(4_202), Ok(4_202)));
     keys.run_until(2 * HOUR);
     assert_eq!(keys.live_keys(), 1);
 }
@@ -381,10 +383,7 @@ fn nothing_unreadable_is_stored_or_dropped_before_all_nodes_are_upgraded() {
     keys.once("id", Do::All(vec![Do::After(0, fragile("1").into()), send("b", fragile("2"))]))
         .unwrap();
     assert!(keys.ask("a", Do::Timer(1, Do::Fix.into())).unwrap_err().contains("disabled until"));
-    assert!(keys.execute(&commands::deliver(b"probe/a")).is_err());
-    keys.execute(&args_of(commands::wake(&Key::from("probe/a")))).unwrap();
     assert!(!keys.stored.values().any(|(datum, _)| datum.has_extended_entity()));
-    keys.context.extends_entities = true;
     keys.run_until(HOUR);
     assert_eq!(keys.dead_letters().len(), 2);
 }

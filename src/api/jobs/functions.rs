@@ -63,6 +63,7 @@ impl JobFunctions {
         D: Future<Output = Result<(), E>> + 'static,
         E: fmt::Display,
     {
+        entity::register_job::<J>(name);
         let function = move |job: Bytes, cx| match entity::job(&job) {
             Ok(job) => {
                 let done = function(job, cx);

@@ -135,7 +135,7 @@ impl JobWorker {
         let Some(job) = EntitySnapshot::read(&job) else { return };
         let (attempt, began) = (job.type_version, self.executor.clock.wall_micros());
         let result = if attempt > policy.tries {
-            Err("its last try did not end, for example because its node died".to_owned())
+            Err("it has had all its tries; the node of the last may have died".to_owned())
         } else {
             let work = self.run((key, name, id), &job, &mut lease);
             match policy.timeout {

@@ -33,7 +33,7 @@ pub struct DeadLetter {
     pub at: WallMillis,
     pub span: SpanId,
     pub parent: SpanId,
-    /// The name of a timer, or empty.
+    /// The name of a timer, or of the message that answers an ask. Otherwise empty.
     pub timer: Bytes,
     /// The period of a repeating timer in milliseconds, or 0.
     pub period: u64,
@@ -82,5 +82,40 @@ impl DeadLetter {
             },
         };
         input.end(letter)
+    }
+}
+
+/// Checks that any bytes are refused, or are the only encoding of a dead letter.
+pub fn fuzz(bytes: &[u8]) {
+    let letter = DeadLetter::read(Bytes::copy_from_slice(bytes));
+    assert!(letter.is_none_or(|it| *it.pack() == *bytes), "a dead letter has two encodings");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_form_never_changes_and_damage_causes_no_panic() {
+        let stored = b"\x04\x01f\x01t\x01M\x01n\x01r\x04\x05\x06\x07\x08\x01\x01b";
+        let letter = DeadLetter {
+            kind: MessageKind::Timer,
+            from: "f".into(),
+            to: "t".into(),
+            message: "M".into(),
+            body: Some("b".into()),
+            reason: "r".to_owned(),
+            tries: 4,
+            at: 5,
+            span: SpanId(6),
+            parent: SpanId(7),
+            timer: "n".into(),
+            period: 8,
+        };
+        assert_eq!(DeadLetter::read(Bytes::from_static(stored)), Some(letter));
+        for at in 0..stored.len() {
+            fuzz(&stored[..at]);
+            (0..=255).for_each(|byte| fuzz(&[&stored[..at], &[byte], &stored[at + 1..]].concat()));
+        }
     }
 }

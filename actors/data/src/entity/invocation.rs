@@ -34,10 +34,9 @@ pub(crate) fn parse(args: &[Bytes], span: SpanId) -> (Vec<Invocation>, Option<&B
     let form = if name == CALL { BodyForm::Json } else { BodyForm::Binary };
     let (messages, id) = rest.as_chunks::<3>();
     let invocation = |([key, message, body], index): (&[Bytes; 3], u64)| {
-        let is_root = index == 0 || span == SpanId::NONE;
         // Handlers number their messages from 0, so these count from the other end.
         let (span, parent) =
-            if is_root { (span, SpanId::NONE) } else { (span.child(!index), span) };
+            if index == 0 { (span, SpanId::NONE) } else { (span.child(!index), span) };
         let (key, message, body) = (key.clone(), message.clone(), body.clone());
         Invocation { span, parent, kind, key, message, body, form }
     };

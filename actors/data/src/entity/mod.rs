@@ -7,8 +7,8 @@
 
 use crate::{
     operation::{Command, TypedCommand},
-    types::packed,
-    value::{Key, Value},
+    types::{KeyData, StoredEntity, packed},
+    value::{Datum, Key, Value},
 };
 use bytes::Bytes;
 
@@ -28,7 +28,7 @@ pub use crate::types::{
     },
     span_id::SpanId,
 };
-pub use dead_letter::{DEAD_LETTERS, DeadLetter};
+pub use dead_letter::{DEAD_LETTERS, DeadLetter, fuzz as fuzz_dead_letter};
 pub use invocation::{Invocation, invocations};
 pub use report::{DeliveryOutcome, DeliveryReport};
 pub use snapshot::EntitySnapshot;
@@ -178,4 +178,13 @@ pub const FORCE: Bytes = Bytes::from_static(b"force");
 #[must_use]
 pub fn deliver(key: &[u8]) -> [Bytes; 2] {
     [Bytes::from_static(DELIVER.as_bytes()), Bytes::copy_from_slice(key)]
+}
+
+/// The span of the next message in a stored entity's outbox. It changes when a delivery succeeds.
+#[must_use]
+pub fn next_delivery(stored: &Datum) -> Option<SpanId> {
+    let Datum::Packed { kind, value, .. } = stored.committed() else { return None };
+    let mut content = KeyData::Packed(*kind, value.clone());
+    let mut heads = content.collection::<StoredEntity>()?.outbox_heads();
+    heads.find(|(_, it)| it.not_before == 0).map(|(_, it)| it.delivery.span)
 }

@@ -309,6 +309,12 @@ mod tests {
         let stored = bytes(&entity);
         assert!(stored.starts_with(b"\x09\0\0\0\0\0\0\0\x80\0\0\0\x01\x03k/n"));
         assert!(stored.ends_with(b"\x01\x06\0\x01A\x09\x04\x02\x01\x01t\x07\x04\x02\x01\x05"));
+        for (at, byte) in (0..stored.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut damaged = stored.to_vec();
+            damaged[at] = byte;
+            let read = StoredEntity::read_from(Unpacker::new(&damaged[..].into()));
+            assert!(read.is_none_or(|read| *bytes(&read) == *damaged), "two encodings");
+        }
         assert_eq!(entity.size_above(stored.len()), None);
         assert_eq!(entity.size_above(stored.len() - 1), Some(stored.len()));
         assert_eq!(StoredEntity::read_from(Unpacker::new(&stored)), Some(entity));

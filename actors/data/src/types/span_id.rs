@@ -22,9 +22,13 @@ impl SpanId {
         self.0 & 1 == 1
     }
 
-    /// Derives the id of the `index`th message that this one causes.
+    /// Derives the id of the `index`th message that this one causes. An untraced message causes
+    /// untraced ones.
     #[must_use]
     pub fn child(self, index: u64) -> SpanId {
+        if self == SpanId::NONE {
+            return self;
+        }
         let mut state = self.0;
         state = splitmix::next(&mut state) ^ index;
         SpanId::new(splitmix::next(&mut state), self.is_sampled())

@@ -6,7 +6,9 @@
 
 mod skipped_fields;
 
+use parking_lot::RwLock;
 use serde::{Serialize, de::DeserializeOwned};
+use std::collections::BTreeMap;
 
 /// Starts a MessagePack value. It is an invalid varint, so that older versions fail to decode it.
 const MARKER: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffMP1";
@@ -63,6 +65,22 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     }
 }
 
+/// For each job name, the check of the type that this program's function takes.
+static JOB_CHECKS: RwLock<BTreeMap<String, DecodeCheck>> = RwLock::new(BTreeMap::new());
+
+/// Notes that jobs named `name` are decoded as `J`, which a handler's own type need not allow.
+#[doc(hidden)]
+pub fn register_job<J: DeserializeOwned>(name: &str) {
+    JOB_CHECKS.write().insert(name.to_owned(), check_decoding::<J>);
+}
+
+/// Encodes a job for this program's function, if it has one that takes the job. Another program
+/// may have a newer one.
+pub(super) fn encode_job(name: &str, job: &impl Serialize) -> Result<Vec<u8>, String> {
+    let check = JOB_CHECKS.read().get(name).copied();
+    check.and_then(|check| encode(job, check).ok()).map_or_else(|| encode(job, |_| Ok(true)), Ok)
+}
+
 /// Encodes a value that is decoded as the same type.
 pub(super) fn encode_checked<T: Serialize + DeserializeOwned>(
     value: &T,
@@ -74,7 +92,7 @@ pub(super) fn encode_checked<T: Serialize + DeserializeOwned>(
 mod tests {
     use super::*;
     use serde::Deserialize;
-    use std::{collections::BTreeMap, fmt::Debug, net::Ipv4Addr};
+    use std::{fmt::Debug, net::Ipv4Addr};
 
     /// Returns whether the value needed field names.
     fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T) -> bool {
@@ -125,6 +143,12 @@ mod tests {
     #[test]
     fn a_skipped_field_never_shifts_the_others() {
         assert!(round_trip(Some([Sparse { first: Vec::new(), second: 1, third: vec![7, 0] }])));
+    }
+
+    #[test]
+    fn a_job_is_encoded_for_its_function() {
+        register_job::<Tagged>("tagged");
+        assert_eq!(decode(&encode_job("tagged", &Tagged::New).unwrap()), Ok(Tagged::New));
     }
 
     #[test]

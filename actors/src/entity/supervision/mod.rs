@@ -7,7 +7,8 @@
 //! Dry runs for all messages would cost too much. A client's message skips it if its variant has a
 //! clean record, its type is not in [`quarantine`], and the thread has used up its time for dry
 //! runs. If such a message crashes or hangs, the [`watchdog`] restarts the process. A retry at
-//! another node always has a dry run, so it cannot harm that node too.
+//! another node always has a dry run, and so has every message shortly after a peer has fallen
+//! silent, so the same message cannot harm a second node.
 //!
 //! A node's thread serves many keys, and gives a handler only [`INLINE_MAX`]. After that the
 //! caller's node takes over: it runs the handler in the [`background`], for up to [`HANDLER_MAX`].
@@ -16,6 +17,7 @@ mod background;
 mod input;
 pub(crate) mod quarantine;
 mod sandbox;
+mod variants;
 mod watchdog;
 
 pub use watchdog::{Culprit, Watched, last_culprit};
@@ -24,7 +26,7 @@ use crate::common::log_limit::LogLimiter;
 use background::{ThreadOutcome, run_on_thread};
 use sandbox::DryRun;
 use simpledynamo_data::entity::{
-    BodyForm, Handled, Handler, Handling, HandlingError, Refusal, RefusalCause, Waiter,
+    Handled, Handler, Handling, HandlingError, Refusal, RefusalCause, Waiter,
 };
 use std::{
     cell::Cell,
@@ -34,6 +36,7 @@ use std::{
     },
     time::{Duration, Instant},
 };
+use variants::{VariantRecord, millis, variant_of};
 
 /// The stack of a thread that runs handlers. It exceeds that of a dry run.
 pub const STACK_BYTES: usize = 8 << 20;
@@ -43,38 +46,34 @@ const INLINE_MAX: Duration = Duration::from_millis(50);
 const HANDLER_MAX: Duration = Duration::from_secs(1);
 /// How long a variant stays marked as slow. Its handlers then run only in the background.
 const SLOW_FOR: Duration = Duration::from_secs(10);
-/// The most abandoned threads of one message type that may still be running. Further background
-/// messages of that type are refused.
+/// How long a variant that works only outside a sandbox has no dry runs.
+const BYPASS_FOR: Duration = Duration::from_secs(60);
+/// How long all messages have a dry run after a peer is suspected.
+const WARY_FOR: Duration = Duration::from_secs(10);
+/// The most abandoned threads of one message type that may still be running. A message of that type
+/// then needs a successful dry run.
 const ABANDONED_MAX: u64 = 4;
-/// The number of consecutive fast dry runs that make a clean record. A variant's record holds this
-/// count. A larger value means that it is slow until that many milliseconds after `BEGIN`.
+/// The number of consecutive fast dry runs that make a clean record.
 const CLEAN: u64 = 8;
 /// Optional dry runs take at most a thread's time divided by this, averaged over [`BUDGET_WINDOW`].
 const BUDGET_DIVISOR: u32 = 100;
 const BUDGET_WINDOW: Duration = Duration::from_secs(2);
 
-static BEGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 static LOG: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
+/// The end of [`WARY_FOR`], in the unit of [`millis`].
+static WARY_UNTIL: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
+    /// The time of this thread's last command, and how long its handlers have taken. One command can
+    /// have many messages.
+    static COMMAND_TIME: Cell<(u64, Duration)> = const { Cell::new((0, Duration::ZERO)) };
     /// The time from which this thread can afford another optional dry run.
     static AFFORDABLE_FROM: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-fn millis(at: Instant) -> u64 {
-    u64::try_from(at.saturating_duration_since(*BEGIN).as_millis()).unwrap_or(u64::MAX)
-}
-
-/// A hash that tells the variants of an enum apart, without decoding it: postcard starts with the
-/// variant's index, and JSON with its name.
-fn variant_of(body: &[u8], form: BodyForm) -> u8 {
-    match form {
-        BodyForm::Binary => body.first().copied().unwrap_or(0),
-        BodyForm::Json => {
-            let name = body.split(|byte| *byte == b'"').nth(1).unwrap_or_default();
-            name.iter().fold(u8::MAX, |hash, byte| hash.wrapping_mul(31).wrapping_add(*byte))
-        }
-    }
+/// Notes that a peer has fallen silent. A message may be the cause, and its client may resend it.
+pub(crate) fn peer_suspected() {
+    WARY_UNTIL.store(millis(Instant::now() + WARY_FOR), Relaxed);
 }
 
 /// One message under supervision.
@@ -93,18 +92,31 @@ pub(super) fn supervise(
 ) -> Result<Handled, HandlingError> {
     let record = handling.message.figures.variants.of(variant_of(handling.body, handling.form));
     let message = Supervised { type_name, handling, handler, record };
-    if handling.waiter == Waiter::Caller { message.in_background() } else { message.inline() }
+    if handling.waiter == Waiter::Caller {
+        return message.in_background();
+    }
+    let (command, spent) = COMMAND_TIME.get();
+    let spent = if command == handling.now { spent } else { Duration::ZERO };
+    if spent > INLINE_MAX {
+        return Err(HandlingError::Slow);
+    }
+    let began = Instant::now();
+    let end = message.inline(began);
+    COMMAND_TIME.set((handling.now, spent + began.elapsed()));
+    end
 }
 
 impl Supervised<'_> {
-    fn inline(&self) -> Result<Handled, HandlingError> {
-        let (record, now) = (self.record.load(Relaxed), Instant::now());
-        if record > CLEAN && record > millis(now) {
-            return Err(HandlingError::Slow);
-        }
-        let is_optional = record == CLEAN
+    fn inline(&self, now: Instant) -> Result<Handled, HandlingError> {
+        let clean_runs = match VariantRecord::load(self.record, now) {
+            VariantRecord::Fast(runs) => runs,
+            VariantRecord::SlowUntil(_) => return Err(HandlingError::Slow),
+            VariantRecord::BypassUntil(_) => return self.without_sandbox(),
+        };
+        let is_optional = clean_runs == CLEAN
             && self.handling.waiter == Waiter::Thread
-            && self.handling.message.figures.is_trusted.load(Relaxed);
+            && self.handling.message.figures.is_trusted.load(Relaxed)
+            && WARY_UNTIL.load(Relaxed) <= millis(now);
         let affordable_from = AFFORDABLE_FROM.get();
         if is_optional && affordable_from.is_some_and(|from| from > now) {
             return self.run_here(now);
@@ -114,44 +126,57 @@ impl Supervised<'_> {
             let from = affordable_from.max(now.checked_sub(BUDGET_WINDOW)).unwrap_or(now);
             AFFORDABLE_FROM.set(Some(from + now.elapsed() * BUDGET_DIVISOR));
         }
-        if matches!(dry_run, DryRun::TimedOut) && self.handling.waiter == Waiter::ThreadInDoubt {
-            // The message may be blocking the node that had it first.
-            quarantine::raise_alarm(self.handling.message);
-        }
-        let clean_runs = if record > CLEAN { 0 } else { record };
         match dry_run {
             DryRun::Returned => {
-                self.record.store(CLEAN.min(clean_runs + 1), Relaxed);
+                VariantRecord::Fast(CLEAN.min(clean_runs + 1)).store(self.record);
                 self.run_here(Instant::now())
             }
             DryRun::Unavailable if is_optional => self.run_here(Instant::now()),
             DryRun::Unavailable => self.without_sandbox(),
             DryRun::Crashed(why) => Err(self.fault(&why, RefusalCause::Permanent)),
-            // One timeout of a variant that has been fast may come from a busy host.
-            DryRun::TimedOut if clean_runs > 0 => {
-                self.record.store(0, Relaxed);
-                Err(HandlingError::Slow)
-            }
-            DryRun::TimedOut => {
-                self.slow("takes longer than 50 ms");
+            DryRun::TimedOut { .. } => {
+                if self.handling.waiter == Waiter::ThreadInDoubt {
+                    // The message may be blocking the node that had it first.
+                    quarantine::raise_alarm(self.handling.message);
+                }
+                // One timeout of a variant that has been fast may come from a busy host.
+                if clean_runs > 0 {
+                    VariantRecord::Fast(0).store(self.record);
+                } else {
+                    self.slow("takes longer than 50 ms");
+                }
                 Err(HandlingError::Slow)
             }
         }
     }
 
-    /// A thread protects the node from a hang. A crash restarts the process.
     fn without_sandbox(&self) -> Result<Handled, HandlingError> {
-        match run_on_thread(self.type_name, self.handling, self.handler, INLINE_MAX) {
-            ThreadOutcome::Ended(end) => {
-                self.record.store(CLEAN, Relaxed);
-                end
-            }
+        match self.on_thread(INLINE_MAX) {
+            ThreadOutcome::Ended(end) => end,
             ThreadOutcome::NotBegun => Err(HandlingError::Slow),
             ThreadOutcome::GivenUp => {
                 self.slow("takes longer than 50 ms");
                 Err(HandlingError::Slow)
             }
         }
+    }
+
+    /// Runs a handler that has had no successful dry run. A thread protects the node from a hang, but
+    /// a crash restarts the process.
+    fn on_thread(&self, limit: Duration) -> ThreadOutcome {
+        let Handling { name, message, .. } = self.handling;
+        let is_this = |it: &&Culprit| {
+            it.message == message.name && it.key.split_once('/') == Some((self.type_name, name))
+        };
+        if let Some(culprit) = last_culprit().filter(is_this) {
+            return ThreadOutcome::Ended(Err(
+                self.refusal(&culprit.reason, RefusalCause::Permanent)
+            ));
+        }
+        if message.figures.abandoned.load(Relaxed) >= ABANDONED_MAX {
+            return ThreadOutcome::GivenUp;
+        }
+        run_on_thread(self.type_name, self.handling, self.handler, limit)
     }
 
     fn run_here(&self, began: Instant) -> Result<Handled, HandlingError> {
@@ -169,16 +194,28 @@ impl Supervised<'_> {
 
     fn in_background(&self) -> Result<Handled, HandlingError> {
         const TOO_SLOW: &str = "takes longer than 1 s, so it was abandoned";
-        if self.handling.message.figures.abandoned.load(Relaxed) >= ABANDONED_MAX {
-            let why = "timed out earlier, and some of those handlers are still running";
-            return Err(self.refusal(why, RefusalCause::Failure));
-        }
-        let outcome = match sandbox::dry_run(self.handling, self.handler, HANDLER_MAX, true) {
-            DryRun::Returned | DryRun::Unavailable => {
+        let dry_run = match VariantRecord::load(self.record, Instant::now()) {
+            VariantRecord::BypassUntil(_) => DryRun::Unavailable,
+            VariantRecord::Fast(_) | VariantRecord::SlowUntil(_) => {
+                sandbox::dry_run(self.handling, self.handler, HANDLER_MAX, true)
+            }
+        };
+        let outcome = match dry_run {
+            DryRun::Returned => {
                 run_on_thread(self.type_name, self.handling, self.handler, HANDLER_MAX)
             }
+            DryRun::Unavailable => self.on_thread(HANDLER_MAX),
             DryRun::Crashed(why) => return Err(self.fault(&why, RefusalCause::Permanent)),
-            DryRun::TimedOut => ThreadOutcome::GivenUp,
+            DryRun::TimedOut { was_blocked: false } => ThreadOutcome::GivenUp,
+            // The handler may need threads that a sandbox lacks, such as those of a thread pool.
+            DryRun::TimedOut { was_blocked: true } => {
+                let outcome = self.on_thread(HANDLER_MAX);
+                if matches!(outcome, ThreadOutcome::Ended(Ok(_))) {
+                    VariantRecord::BypassUntil(millis(Instant::now() + BYPASS_FOR))
+                        .store(self.record);
+                }
+                outcome
+            }
         };
         match outcome {
             ThreadOutcome::Ended(end) => end,
@@ -210,7 +247,7 @@ impl Supervised<'_> {
     fn slow(&self, how: &str) {
         let Handling { name, message, .. } = self.handling;
         message.figures.was_slow();
-        self.record.store(millis(Instant::now() + SLOW_FOR), Relaxed);
+        VariantRecord::SlowUntil(millis(Instant::now() + SLOW_FOR)).store(self.record);
         LOG.warn(|| {
             format!(
                 "{}/{}: the handler of {} {how}; a handler should only change its state and return",

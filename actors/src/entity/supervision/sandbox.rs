@@ -5,8 +5,8 @@
 //! the handler's address and its input. The response is the byte [`DONE`], or the end of the stream
 //! after the last words of a crash.
 //!
-//! A fork copies the locks that other threads hold at that instant. A sandbox that waits for such a
-//! lock times out and is replaced, so the worst result is the refusal of one message.
+//! A fork has none of the parent's other threads, but copies the locks that they hold. A handler that
+//! waits in a sandbox may therefore work in the node.
 
 #![expect(unsafe_code, reason = "fork has no safe interface")]
 
@@ -32,8 +32,8 @@ use std::{
 
 /// Ends a response. It never occurs in UTF-8.
 const DONE: u8 = 0xff;
-/// The stack of a dry run: Rust's default for a thread.
-const DRY_STACK_BYTES: usize = 2 << 20;
+/// The stack of a dry run. A shard's thread has Rust's default of 2 MiB, and uses some of it.
+const DRY_STACK_BYTES: usize = 1_792 << 10;
 /// The memory that a sandbox may add to its snapshot.
 const MEMORY_BYTES: u64 = 1 << 30;
 /// A sandbox is replaced at this age, because its snapshot pins the pages that the node has since
@@ -46,13 +46,18 @@ const ORPHAN_SECONDS: u32 = 10;
 const BACKGROUND_MAX: usize = 16;
 /// How much of a crashed sandbox's output is kept.
 const LAST_WORDS_BYTES: usize = 1_024;
+/// The standard library prints this before it aborts for lack of memory.
+const OUT_OF_MEMORY: &str = "memory allocation of";
 
 pub(super) enum DryRun {
     /// The handler has returned or panicked.
     Returned,
     /// The text continues a sentence whose subject is the message.
     Crashed(String),
-    TimedOut,
+    TimedOut {
+        /// Whether the handler was waiting, perhaps for a thread or a lock of the parent.
+        was_blocked: bool,
+    },
     /// The system gave this process no sandbox.
     Unavailable,
 }
@@ -191,21 +196,35 @@ impl Sandbox {
             if output.last() == Some(&DONE) {
                 return DryRun::Returned;
             }
+            // A backtrace may follow this message.
+            if String::from_utf8_lossy(&output).contains(OUT_OF_MEMORY) {
+                output = OUT_OF_MEMORY.into();
+            }
             output.drain(..output.len().saturating_sub(LAST_WORDS_BYTES));
             if left.is_zero() {
+                let was_blocked = is_blocked(self.pid);
                 // The stream has not ended, so the pid is still this sandbox's.
                 let _ = kill(self.pid, Signal::SIGKILL);
-                return DryRun::TimedOut;
+                return DryRun::TimedOut { was_blocked };
             }
         }
     }
 }
 
+/// Whether all threads of a process sleep.
+fn is_blocked(pid: Pid) -> bool {
+    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
+    threads.flatten().all(|thread| {
+        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('S'))
+    })
+}
+
 fn describe_crash(output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output);
     if output.contains("stack overflow") {
-        format!("overflows its stack of {} MiB: is a recursion endless?", DRY_STACK_BYTES >> 20)
-    } else if output.contains("memory allocation of") {
+        format!("overflows its stack of {} KiB: is a recursion endless?", DRY_STACK_BYTES >> 10)
+    } else if output.contains(OUT_OF_MEMORY) {
         format!("needs more than {} MiB of memory", MEMORY_BYTES >> 20)
     } else {
         let last_words = output.split_whitespace().collect::<Vec<_>>().join(" ");

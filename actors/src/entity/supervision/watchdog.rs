@@ -30,6 +30,9 @@ use std::{
 const TICK: Duration = Duration::from_millis(100);
 /// A handler counts as hanging after this many ticks. Ticks do not pass while the process is paused.
 const HANG_TICKS: u32 = 30;
+/// A crashed node stays silent for this long, so that its peers suspect it before its clients lose
+/// their connections and resend the message there.
+const SUSPICION_DELAY: Duration = Duration::from_millis(500);
 /// The process ends after this many seconds if the crashed thread's locks prevent a restart.
 const RESTART_SECONDS: u32 = 10;
 const SIGNAL_STACK_BYTES: usize = 64 * 1024;
@@ -203,6 +206,7 @@ fn watch() {
             let mut activity = activity.lock();
             activity.ticks = activity.ticks.filter(|_| activity.is_running).map(|ticks| ticks + 1);
             if activity.thread == CRASHED.load(SeqCst) {
+                thread::sleep(SUSPICION_DELAY);
                 restart(&activity, "crashed a node, probably by an endless recursion");
             } else if activity.ticks >= Some(HANG_TICKS) {
                 restart(&activity, "blocked a node for 3 s");

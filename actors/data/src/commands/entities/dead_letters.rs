@@ -88,7 +88,7 @@ pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         } else {
             let to = to.slice_ref(Database::of(&to).1);
             let outgoing = OutgoingMessage { to, message, body, kind, ..Default::default() };
-            sender.outbox.push_back(OutgoingMessage { delivery, ..outgoing });
+            sender.outbox.push_back(OutgoingMessage { delivery, answer: timer, ..outgoing });
         }
         match exceeded_limit(&sender, exec.value_bytes_max()) {
             Some(why) => Err(format!("ERR the sender cannot take the message back: {why}").into()),

@@ -49,10 +49,11 @@ fn try_message(
     }
 }
 
-/// The pause before the next try of a refused message. `None` if it has none.
-fn backoff(delivery: Delivery, refusal: &Refusal) -> Option<u64> {
+/// The pause before the next try of a refused message. `None` if it has none. Until all nodes are
+/// upgraded, failures cannot be counted, so the first is the last.
+fn backoff(exec: &Execution, delivery: Delivery, refusal: &Refusal) -> Option<u64> {
     let pause = BACKOFF.get(usize::try_from(delivery.failures).ok()?)?;
-    (refusal.cause != RefusalCause::Permanent).then_some(*pause)
+    (exec.context().extends_entities && refusal.cause != RefusalCause::Permanent).then_some(*pause)
 }
 
 pub(super) fn shortened(reason: &str) -> String {
@@ -74,7 +75,7 @@ fn describe(exec: &Execution, key: &[u8], outgoing: &OutgoingMessage) -> DeadLet
         at: exec.wall(),
         span: outgoing.delivery.span,
         parent: outgoing.delivery.parent,
-        timer: Bytes::new(),
+        timer: outgoing.answer.clone(),
         period: 0,
     }
 }
@@ -147,9 +148,8 @@ fn fire(
         Err(refusal) => refusal,
     };
     letter.reason = shortened(&refusal.text);
-    if let Some(pause) = backoff(delivery, &refusal) {
-        // Until all nodes are upgraded, failures cannot be counted.
-        timer.delivery.failures += u64::from(exec.context().extends_entities);
+    if let Some(pause) = backoff(exec, delivery, &refusal) {
+        timer.delivery.failures += 1;
         entity.timers.push(Timer { at: now + pause, ..timer });
         if entity.size_above(exec.value_bytes_max()).is_none() {
             store(exec, key, entity)?;
@@ -231,13 +231,10 @@ fn after_refusal(
     refusal: &Refusal,
     mut letter: DeadLetter,
 ) -> Result<DeliveryReport, Stop> {
-    if !exec.context().extends_entities {
-        return Err(refusal.text.clone().into());
-    }
     let (delivery, max) = (outgoing.delivery, exec.value_bytes_max());
     let is_ask = outgoing.kind == MessageKind::Ask;
     let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
-    if let Some(pause) = backoff(delivery, refusal).filter(|_| !is_final_answer) {
+    if let Some(pause) = backoff(exec, delivery, refusal).filter(|_| !is_final_answer) {
         let delivery = Delivery { failures: delivery.failures + 1, ..delivery };
         let not_before = exec.wall() + pause;
         sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
@@ -249,15 +246,16 @@ fn after_refusal(
     }
     let mut is_answered = false;
     if is_ask {
-        // A retry would contradict the answer.
-        letter.body = None;
         let from = entity::names(&outgoing.to).map_or("", |(_, name)| name);
         let answer = answer_to((key, &outgoing.answer), from, &outgoing.body, Err(&letter.reason));
         let delivery =
             Delivery { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
         sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
         is_answered = exceeded_limit(&sender, max).is_none();
-        if !is_answered {
+        if is_answered {
+            // A retry would contradict the answer.
+            letter.body = None;
+        } else {
             sender.outbox.pop_back();
             letter.reason.push_str("; the sender is too large to take this answer");
         }

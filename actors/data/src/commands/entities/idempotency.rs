@@ -7,7 +7,7 @@ use super::handling::{load, store};
 use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
-    entity::Invocation,
+    entity::{self, Invocation},
     types::{
         KeyData, LiveKey,
         entity::{IdempotencyRecord, StoredEntity},
@@ -27,6 +27,10 @@ const INLINE_MAX: usize = 256;
 const INLINE_BYTES_DIVISOR: usize = 8;
 /// The most records until all nodes know spilled ones.
 const UNSPILLED_MAX: usize = 4_096;
+/// A body is decoded this often to find a hash map in it, which gets a random order each time.
+const ORDER_SAMPLES: usize = 32;
+/// A longer body is not decoded outside its handler's supervision, and counts as unordered.
+const DECODED_BYTES_MAX: usize = 1_024;
 
 /// Returns the reply that the entity has given for `id`. Fails if that was to another message.
 pub(super) fn earlier_reply(
@@ -45,7 +49,7 @@ pub(super) fn earlier_reply(
         });
     }
     match found {
-        Some((earlier, _)) if earlier != 0 && earlier != digest(messages) => Err(format!(
+        Some((earlier, _)) if !is_repetition(exec, earlier, messages) => Err(format!(
             "REFUSED {}: another message was already handled with the id \"{}\": give each \
              message its own id",
             Key::from(key),
@@ -100,13 +104,31 @@ fn spill_key(key: &[u8], id: &[u8]) -> Vec<u8> {
     format!("@entities/once/{}", hex.concat()).into_bytes()
 }
 
-/// A nonzero hash of messages. It ignores the order of a body's bytes, because a repetition may
-/// encode a hash map in another order, and refusing it would be a false "not handled".
+/// A nonzero hash of messages. Its high half ignores the order of a body's bytes.
 fn digest(messages: &[Invocation]) -> u64 {
     let mix = |mut state: u64| splitmix::next(&mut state);
-    let digest = messages.iter().fold(0, |before, Invocation { key, message, body, .. }| {
-        let names = key.iter().chain(message).fold(before, |sum, byte| mix(sum ^ u64::from(*byte)));
-        body.iter().fold(names, |sum, byte| sum.wrapping_add(mix(u64::from(*byte))))
-    });
-    digest.max(1)
+    let (mut unordered, mut ordered) = (0_u64, 0);
+    for Invocation { key, message, body, .. } in messages {
+        unordered = key.iter().chain(message).fold(unordered, |sum, it| mix(sum ^ u64::from(*it)));
+        for byte in body.iter().copied().map(u64::from) {
+            (unordered, ordered) = (unordered.wrapping_add(mix(byte)), mix(ordered ^ byte));
+        }
+    }
+    unordered << 32 | ordered >> 32 | 1
+}
+
+/// Whether `messages` may be those with the digest `earlier`. A repetition can encode a hash map in
+/// another order, and refusing it would be a false "not handled".
+fn is_repetition(exec: &Execution, earlier: u64, messages: &[Invocation]) -> bool {
+    let digest = digest(messages);
+    let has_stable_order = |Invocation { key, message, body, form, .. }: &Invocation| {
+        let kind = entity::names(key).and_then(|(name, _)| exec.context().entities.find(name));
+        let known =
+            kind.and_then(|it| it.message(message)).filter(|_| body.len() <= DECODED_BYTES_MAX);
+        let shown = || (known?.show_body)(body, *form);
+        shown().is_some_and(|first| (0..ORDER_SAMPLES).all(|_| shown().as_ref() == Some(&first)))
+    };
+    earlier == 0
+        || earlier == digest
+        || (earlier >> 32 == digest >> 32 && !messages.iter().all(has_stable_order))
 }
