@@ -17,11 +17,12 @@ pub struct TimerIndex(Arc<TimerTable>);
 
 #[derive(Debug, Default)]
 struct TimerTable {
-    /// Maps (due time, key) to the next outgoing message, and the time of the last progress: a
-    /// change of the due time or of that message.
-    entities: Mutex<BTreeMap<(WallMillis, Key), (Option<SpanId>, Instant)>>,
+    entities: Mutex<BTreeMap<(WallMillis, Key), LastProgress>>,
     changed: Notify,
 }
+
+/// An entity's next outgoing message, and when that message or the due time last changed.
+type LastProgress = (Option<SpanId>, Instant);
 
 impl TimerIndex {
     /// Replaces an entity's due time. `stored` is its new contents, if they are at hand.

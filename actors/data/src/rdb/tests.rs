@@ -44,8 +44,13 @@ fn every_type_survives_a_round_trip() {
     let set = ["a", "b"].into_iter().map(Bytes::from).collect::<Set>();
     let sorted = [("a".into(), 1.5), ("b".into(), f64::INFINITY)].into_iter().collect();
     let hash = Hash::from_iter([("f".into(), "v".into())]);
-    let outbox =
-        [OutgoingMessage { to: "b".into(), message: "Add".into(), body: "1".into() }].into();
+    let outbox = [OutgoingMessage {
+        to: "b".into(),
+        message: "Add".into(),
+        body: "1".into(),
+        ..Default::default()
+    }]
+    .into();
     let entity = StoredEntity { version: 2, state: "s".into(), outbox, ..StoredEntity::default() };
     for mut content in [
         KeyData::Entity(Rc::new(entity)),
