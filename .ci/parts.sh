@@ -11,7 +11,7 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(bench fuzz damage torture hostile)
+trials=(features bench fuzz damage torture hostile)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -86,11 +86,12 @@ part_deny() {
     cargo-deny --log-level error check licenses bans sources
 }
 
-# clippy, without and with the rules that the negative controls remove
+# clippy, without and with the rules that the negative controls remove, and without the optional features
 part_clippy() {
     need_component clippy clippy
     cargo clippy --workspace --lib --bins --examples -- -D warnings
     cargo clippy --workspace --all-targets --features simpledynamo-actors/broken-rules -- -D warnings
+    cargo clippy --workspace --lib --no-default-features -- -D warnings
 }
 
 # rustdoc, without warnings
@@ -162,6 +163,16 @@ part_alerts() {
 # the web page, in Chromium
 part_page() {
     with_binary tests/external/page/run
+}
+
+# with --all: clippy with each Cargo feature alone, and the tests of a build without any
+part_features() {
+    local feature
+    need_component clippy clippy
+    for feature in cli tui lua tls; do
+        cargo clippy --no-default-features --features "$feature" -- -D warnings
+    done
+    cargo test --no-default-features --test features
 }
 
 # with --all: clippy and the tests of bench/

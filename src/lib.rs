@@ -53,8 +53,15 @@
 //! The package also builds the `dynamo` command, which runs nodes and serves Redis clients.
 //! `docs/actors.md` in the repository is the guide to entities.
 
+#![cfg_attr(
+    not(all(feature = "tui", feature = "tls")),
+    allow(dead_code, unused_imports, reason = "the full build finds unused code")
+)]
+
 mod api;
+#[cfg(feature = "cli")]
 mod backup;
+#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
 #[doc(hidden)]
@@ -74,6 +81,7 @@ pub mod resp;
 #[doc(hidden)]
 pub mod server;
 #[doc(hidden)]
+#[cfg_attr(not(feature = "tls"), path = "tls/without_tls.rs")]
 pub mod tls;
 #[doc(hidden)]
 pub mod users;

@@ -1,7 +1,5 @@
 //! The `dynamo` binary. Logging starts in `dynamo node`, after the configured level is known.
 
-use clap::Parser;
-use simpledynamo::cli::{self, Arguments};
 use std::process::ExitCode;
 
 /// Messages are allocated on one thread and freed on another. With glibc's allocator that costs a
@@ -10,12 +8,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // On a usage error, clap prints it and exits with 2.
-    match cli::run(Arguments::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            failure.print();
-            failure.code()
-        }
-    }
+    simpledynamo::cli::main()
 }

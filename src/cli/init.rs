@@ -4,7 +4,10 @@ use super::{CONFIG, ClusterPaths, Failure, out, quoted};
 use crate::{
     common::plural::plural,
     config::{BUILT_IN, Cluster, Environment},
-    tls::authority::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, create},
+    tls::{
+        authority::create,
+        files::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY},
+    },
 };
 use clap::Args;
 use simpledynamo_actors::settings::address::{Address, Host};

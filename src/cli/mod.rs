@@ -21,6 +21,7 @@ mod signal;
 mod simulate;
 mod start;
 mod status;
+#[cfg(feature = "tui")]
 mod top;
 mod torture;
 mod up;
@@ -33,7 +34,7 @@ use crate::{
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use simpledynamo_actors::settings::Replication;
 use simpledynamo_protocol::ring::NodeId;
-use std::path::PathBuf;
+use std::{path::PathBuf, process::ExitCode};
 
 /// The values of `--replication`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -74,7 +75,7 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error.";
 #[derive(Debug, Parser)]
 #[command(name = "dynamo", version, after_help = EXAMPLES)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
-pub struct Arguments {
+struct Arguments {
     #[command(flatten)]
     paths: PathArguments,
     #[command(subcommand)]
@@ -182,13 +183,29 @@ struct OneNode {
     id: NodeId,
 }
 
-pub fn run(arguments: Arguments) -> Result<(), Failure> {
+#[must_use]
+pub fn main() -> ExitCode {
+    // On a usage error, clap prints it and exits with 2.
+    match run(Arguments::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            failure.print();
+            failure.code()
+        }
+    }
+}
+
+fn run(arguments: Arguments) -> Result<(), Failure> {
     let Arguments { paths: PathArguments { config, data_dir }, command } = arguments;
     let paths = ClusterPaths { config, data_dir };
     match command {
         Command::Init(arguments) => init::run(&paths, &arguments),
         Command::Check(arguments) => check::run(&arguments),
         Command::Verify(arguments) => backup::verify(&arguments),
+        // Their workloads include scripts.
+        Command::Torture(_) | Command::Simulate(_) if !cfg!(feature = "lua") => {
+            Err(needs_feature("lua"))
+        }
         Command::Torture(arguments) => in_runtime(torture::run(&arguments)),
         Command::Simulate(arguments) => simulate::run(&arguments),
         Command::Manual(arguments) => manual::run(&arguments),
@@ -215,7 +232,10 @@ fn with_cluster(cluster: &Cluster, paths: &ClusterPaths, command: Command) -> Re
         Command::Start(node) => in_runtime(start::run(cluster, paths, node.id)),
         Command::AcceptLoss(arguments) => in_runtime(accept_loss::run(cluster, paths, &arguments)),
         Command::RestoreStore(arguments) => restore_store::run(cluster, paths, &arguments),
+        #[cfg(feature = "tui")]
         Command::Top => in_runtime(top::run(cluster, paths)),
+        #[cfg(not(feature = "tui"))]
+        Command::Top => Err(needs_feature("tui")),
         Command::Status(arguments) => in_runtime(status::run(cluster, paths, &arguments)),
         Command::CheckConfig => check_config::run(cluster),
         Command::Get(arguments) => in_runtime(keys::get(cluster, &arguments)),
@@ -227,6 +247,13 @@ fn with_cluster(cluster: &Cluster, paths: &ClusterPaths, command: Command) -> Re
         Command::Call(arguments) => in_runtime(keys::call(cluster, &arguments)),
         Command::Del(arguments) => in_runtime(keys::del(cluster, &arguments)),
     }
+}
+
+fn needs_feature(name: &str) -> Failure {
+    Failure::usage(format!(
+        "this subcommand needs the Cargo feature `{name}` of simpledynamo, and this program was \
+         built without it"
+    ))
 }
 
 fn in_runtime(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {

@@ -9,7 +9,7 @@ use std::{fmt, io, process::ExitCode};
 
 /// An error message for the user, with its exit code.
 #[derive(Debug)]
-pub struct Failure {
+pub(crate) struct Failure {
     usage: bool,
     /// Standard output was closed by its reader, so the error is not printed.
     pub(crate) output_closed: bool,
@@ -27,7 +27,7 @@ impl Failure {
         Failure { usage: true, output_closed: false, message: message.into() }
     }
 
-    pub fn print(&self) {
+    pub(crate) fn print(&self) {
         if !self.output_closed {
             // The message may quote a file or a node's reply.
             out::error(printable_lines(&self.message));
@@ -35,7 +35,7 @@ impl Failure {
     }
 
     #[must_use]
-    pub fn code(&self) -> ExitCode {
+    pub(crate) fn code(&self) -> ExitCode {
         ExitCode::from(if self.usage { 2 } else { 1 })
     }
 }

@@ -25,7 +25,7 @@ use crate::{
     config::{Cluster, ConfigError, Node, node_dir},
     http,
     resp::{self, ClientSettings},
-    tls::{EncryptedNet, TlsPorts},
+    tls::{self, TlsPorts},
     users::Users,
 };
 use nix::sys::{
@@ -133,7 +133,7 @@ pub async fn start(
     let acceptors = acceptors.map_err(ServeError::Other)?;
     let started = match (&acceptors, me.tls) {
         (Some(TlsPorts { peers, .. }), Some(dialer)) => {
-            node::start(EncryptedNet { acceptor: peers.clone(), dialer }, settings.clone()).await
+            node::start(tls::peer_network(peers, dialer), settings.clone()).await
         }
         _ => node::start(Tcp, settings.clone()).await,
     };

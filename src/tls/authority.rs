@@ -3,6 +3,7 @@
 //!
 //! Its key stays in the directory, for signing more certificates later. Nodes do not need it.
 
+use super::files::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY};
 use crate::common::permissions;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -15,11 +16,6 @@ use std::{
     os::unix::fs::DirBuilderExt,
     path::Path,
 };
-
-pub const AUTHORITY: &str = "authority.pem";
-pub const CERTIFICATE: &str = "node.pem";
-pub const KEY: &str = "node.key";
-pub const AUTHORITY_KEY: &str = "authority.key";
 
 /// Creates the authority and the node certificate in a new private directory. Fails if the
 /// directory exists.

@@ -4,23 +4,29 @@
 //! |---|---|
 //! | `authority` | the certificates that `dynamo init --tls` creates |
 //! | `certificate` | the node's certificate and key, reloaded when their files change |
+//! | `files` | the settings and file names |
+//! | `session` | nonblocking TLS for the client port |
 //! | `stream` | a stream that is plain or encrypted |
 //! | `peers` | the encrypted network between nodes |
 //! | `verify` | checks of the node's own certificate; logging of failed handshakes |
+//! | `without_tls` | the replacement for this module in a build without the Cargo feature `tls` |
 //!
 //! Nodes use mutual TLS, with certificates signed by the authority. Clients, including HTTP
 //! clients, must present a certificate only if `client_certificates` is set.
 
 pub mod authority;
 mod certificate;
+pub mod files;
 mod peers;
+mod session;
 mod stream;
 mod verify;
 
 pub(crate) use certificate::check_files;
-pub use peers::EncryptedNet;
+pub use files::TlsFiles;
+pub(crate) use peers::peer_network;
+pub(crate) use session::TlsSession;
 pub use stream::MaybeTlsStream;
-pub(crate) use verify::log_failed_handshake;
 
 use certificate::{Certificate, provider, read_pair, trusted};
 use rustls::{
@@ -28,15 +34,10 @@ use rustls::{
     sign::SingleCertAndKey,
 };
 use simpledynamo_actors::settings::address::{Address, Host};
-use std::{
-    fmt, io,
-    path::{Path, PathBuf},
-    ptr,
-    sync::Arc,
-    time::SystemTime,
-};
+use std::{fmt, io, path::Path, ptr, sync::Arc, time::SystemTime};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use verify::log_failed_handshake;
 
 /// The first byte of a TLS handshake. No other protocol on these ports starts with it.
 pub const FIRST_BYTE: u8 = 0x16;
@@ -44,20 +45,6 @@ pub const FIRST_BYTE: u8 = 0x16;
 /// Where Linux distributions keep the certificate authorities of the system.
 const SYSTEM_AUTHORITIES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsFiles {
-    pub certificate: PathBuf,
-    pub key: PathBuf,
-    /// The trusted certificate authority.
-    pub authority: PathBuf,
-    /// Whether clients must present a certificate.
-    pub client_certificates: bool,
-    /// Whether plain connections are also accepted and made, while a cluster migrates to TLS.
-    pub plain: bool,
-    /// The hosts of this process's node. A renewed certificate must still cover them.
-    pub hosts: Vec<Host>,
-}
 
 /// The client side of TLS connections.
 pub struct Dialer {

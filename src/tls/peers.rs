@@ -9,9 +9,13 @@ use std::{io, net::SocketAddr};
 use tokio::net::TcpListener;
 
 #[derive(Clone)]
-pub struct EncryptedNet {
-    pub acceptor: TlsPort,
-    pub dialer: &'static Dialer,
+pub(crate) struct EncryptedNet {
+    acceptor: TlsPort,
+    dialer: &'static Dialer,
+}
+
+pub(crate) fn peer_network(acceptor: &TlsPort, dialer: &'static Dialer) -> EncryptedNet {
+    EncryptedNet { acceptor: acceptor.clone(), dialer }
 }
 
 impl Net for EncryptedNet {

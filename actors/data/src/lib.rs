@@ -19,6 +19,11 @@
 //! | [`value`] | keys, stored values, pages, transaction intents, numbered databases |
 //! | `common` | argument parsing, numbers, glob patterns, an RNG |
 
+#![cfg_attr(
+    not(feature = "lua"),
+    allow(dead_code, unused_imports, reason = "the full build finds unused code")
+)]
+
 #[doc(hidden)]
 pub mod acl;
 #[doc(hidden)]

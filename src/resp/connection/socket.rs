@@ -2,46 +2,17 @@
 //!
 //! Reads and writes never block. The connection waits for readiness separately.
 
-use crate::tls::{FIRST_BYTE, TlsPort, log_failed_handshake};
-use rustls::ServerConnection;
+use crate::tls::{TlsPort, TlsSession};
 use socket2::SockRef;
 use std::{
     future::poll_fn,
-    io::{self, Read, Write},
+    io::{self, Read},
 };
 use tokio::{io::Interest, net::TcpStream};
-
-/// The limit on rustls's buffers of outgoing plaintext and ciphertext.
-const BUFFERED_BYTES: usize = 64 * 1024;
 
 pub(super) struct Socket {
     stream: TcpStream,
     session: Option<Box<TlsSession>>,
-}
-
-struct TlsSession {
-    tls: ServerConnection,
-    /// Whether the last read filled its buffer, so that more plaintext may be pending.
-    has_more: bool,
-}
-
-/// Adapts the nonblocking TCP stream to the `Read` and `Write` traits that rustls needs.
-struct CiphertextIo<'a>(&'a TcpStream);
-
-impl Read for CiphertextIo<'_> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        read_plain(self.0, to)
-    }
-}
-
-impl Write for CiphertextIo<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.try_write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 impl Socket {
@@ -52,22 +23,13 @@ impl Socket {
     /// Switches to TLS, unless the port also allows plaintext and the first byte is not a TLS
     /// handshake.
     pub(super) async fn start_tls(&mut self, acceptor: &TlsPort) -> io::Result<()> {
-        if acceptor.plain {
-            let mut first = [0];
-            self.stream.peek(&mut first).await?;
-            if first != [FIRST_BYTE] {
-                return Ok(());
-            }
-        }
-        let mut tls = ServerConnection::new(acceptor.config.clone()).map_err(io::Error::other)?;
-        tls.set_buffer_limit(Some(BUFFERED_BYTES));
-        self.session = Some(Box::new(TlsSession { tls, has_more: false }));
+        self.session = acceptor.start_session(&self.stream).await?;
         Ok(())
     }
 
     pub(super) async fn readable(&self) -> io::Result<()> {
         match &self.session {
-            Some(session) if session.has_more => Ok(()),
+            Some(session) if session.has_more() => Ok(()),
             _ => poll_fn(|cx| self.stream.poll_read_ready(cx)).await,
         }
     }
@@ -78,67 +40,33 @@ impl Socket {
 
     /// Whether ciphertext is waiting to be sent.
     pub(super) fn has_unsent(&self) -> bool {
-        self.session.as_ref().is_some_and(|session| session.tls.wants_write())
+        self.session.as_ref().is_some_and(|session| session.has_unsent())
     }
 
     /// Reads the available bytes. Returns 0 if the client has closed the connection.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Some(session) = &mut self.session else { return read_plain(&self.stream, buffer) };
-        loop {
-            session.has_more = false;
-            match session.tls.reader().read(buffer) {
-                Ok(count) => {
-                    session.has_more = count == buffer.len();
-                    return Ok(count);
-                }
-                // Many clients close without a TLS `close_notify`.
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error),
-            }
-            session.tls.read_tls(&mut CiphertextIo(&self.stream))?;
-            if let Err(error) = session.tls.process_new_packets() {
-                // Best effort: send the TLS alert.
-                let _ = session.tls.write_tls(&mut CiphertextIo(&self.stream));
-                let error = io::Error::new(io::ErrorKind::InvalidData, error);
-                if session.tls.is_handshaking() {
-                    log_failed_handshake(self.stream.peer_addr().ok(), &error);
-                }
-                return Err(error);
-            }
+        match &mut self.session {
+            Some(session) => session.read(&self.stream, buffer, read_plain),
+            None => read_plain(&self.stream, buffer),
         }
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Some(session) = &mut self.session else { return self.stream.try_write(bytes) };
-        let taken = session.tls.writer().write(bytes)?;
-        self.flush()?;
-        if taken == 0 && !bytes.is_empty() {
-            return Err(io::ErrorKind::WouldBlock.into());
+        match &mut self.session {
+            Some(session) => session.write(&self.stream, bytes),
+            None => self.stream.try_write(bytes),
         }
-        Ok(taken)
     }
 
     /// Sends as much pending ciphertext as the kernel accepts.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let Some(session) = &mut self.session else { return Ok(()) };
-        while session.tls.wants_write() {
-            match session.tls.write_tls(&mut CiphertextIo(&self.stream)) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+        self.session.as_mut().map_or(Ok(()), |session| session.flush(&self.stream))
     }
 
     /// Sends the TLS `close_notify`, and returns the underlying stream.
     pub(super) fn end(mut self) -> TcpStream {
         if let Some(session) = &mut self.session {
-            session.tls.send_close_notify();
-            // Best effort: the connection closes in any case.
-            let _ = self.flush();
+            session.close(&self.stream);
         }
         self.stream
     }

@@ -12,6 +12,7 @@ mod notifications;
 mod observability;
 mod replies;
 mod sort;
+#[cfg(feature = "tls")]
 mod tls;
 mod transactions;
 

@@ -10,9 +10,9 @@ fn files(folder: &Path) -> TlsFiles {
     let tls = folder.join("tls");
     authority::create(&tls, &[Host::read("127.0.0.1").unwrap()]).unwrap();
     TlsFiles {
-        certificate: tls.join(authority::CERTIFICATE),
-        key: tls.join(authority::KEY),
-        authority: tls.join(authority::AUTHORITY),
+        certificate: tls.join(tls::files::CERTIFICATE),
+        key: tls.join(tls::files::KEY),
+        authority: tls.join(tls::files::AUTHORITY),
         client_certificates: false,
         plain: false,
         hosts: Vec::new(),

@@ -4,7 +4,7 @@
 //! come from the execution, so it has the same result on every node. As in Redis, writes before an
 //! error remain.
 //!
-//! Work and memory are limited (`budget`). A script first runs inline with a small budget. If it
+//! Work and memory are limited (`lua/budget.rs`). A script first runs inline with a small budget. If it
 //! exceeds that budget, it ends with [`Stop::Standalone`], and the caller runs it again on a
 //! dedicated thread with the full budget. A script that exceeds the full budget has no effect.
 //! `pcall` catches neither case.
@@ -12,22 +12,10 @@
 //! Each thread keeps one interpreter with a cache of compiled scripts. A script cannot leave state
 //! in it, because the globals and libraries are read-only.
 
-mod bits;
-mod budget;
-mod calls;
-mod compile;
-mod errors;
-mod interpreter;
-mod json;
 mod listing;
-mod msgpack;
-mod pattern;
-mod random;
+#[cfg_attr(not(feature = "lua"), path = "without_lua.rs")]
+mod lua;
 mod shebang;
-mod strings;
-mod structs;
-mod throttle;
-mod values;
 
 pub use listing::{ListingRequest, may_list};
 
@@ -89,7 +77,7 @@ pub fn name_of(script: &[u8]) -> String {
 /// Compiles a script within the execution's budget. Fails with Redis's text for a syntax error, or
 /// with [`Stop::Standalone`] if the budget is too small.
 pub fn check(exec: &mut Execution, script: &Bytes) -> Result<(), Stop> {
-    interpreter::with(exec.is_offloaded(), |interpreter| interpreter.check(exec, script))
+    lua::check(exec, script)
 }
 
 fn eval(exec: &mut Execution, args: &[Bytes], read_only: bool) -> CommandResult {
@@ -108,9 +96,7 @@ fn eval(exec: &mut Execution, args: &[Bytes], read_only: bool) -> CommandResult 
     }
     let read_only = read_only || head.may_write == Some(false);
     let before = exec.database().ok();
-    let done = interpreter::with(exec.is_offloaded(), |interpreter| {
-        interpreter.run(exec, script, (keys, values), read_only)
-    });
+    let done = lua::run(exec, script, (keys, values), read_only);
     // A script's `SELECT` does not outlast the script.
     if let Some(before) = before {
         exec.select(before)?;
@@ -129,5 +115,5 @@ fn eval_as(exec: &mut Execution, args: &[Bytes], read_only: bool) -> CommandResu
     done
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "lua"))]
 mod tests;
