@@ -46,6 +46,7 @@
 //! |---|---|
 //! | define an entity | [`entity!`], [`Handle`], [`Look`], [`Cx`] |
 //! | join a cluster or connect to one | [`Ring`], [`Joining`] |
+//! | give your program `up`, `node` and the other subcommands | `program`, with the feature `cli` |
 //! | send messages and watch state | [`EntityRef`], [`EntityWatch`] |
 //! | test with faults in simulated time | [`harness`] |
 //! | run the same tests on real processes | [`processes`] |
@@ -62,8 +63,7 @@ mod api;
 #[cfg(feature = "cli")]
 mod backup;
 #[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod cli;
+mod cli;
 #[doc(hidden)]
 pub mod common;
 #[doc(hidden)]
@@ -95,6 +95,8 @@ pub use api::{
     EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, JobCx, JoinError,
     Joining, RetryPolicy, Ring,
 };
+#[cfg(feature = "cli")]
+pub use cli::program;
 pub use simpledynamo_actors::{
     entity,
     entity::{Answer, Cx, Entity, Handle, Look},

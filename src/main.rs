@@ -1,4 +1,4 @@
-//! The `dynamo` binary. Logging starts in `dynamo node`, after the configured level is known.
+//! The `dynamo` binary: the subcommands, without entity types.
 
 use std::process::ExitCode;
 
@@ -8,5 +8,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    simpledynamo::cli::main()
+    simpledynamo::program().main()
 }

@@ -6,6 +6,7 @@ use super::{
     node::{self, ApiSettings},
 };
 use crate::{
+    config::Cluster,
     local::{ClusterPaths, DATA_DIR},
     server::{self, NodeFault, RunningNode},
 };
@@ -14,6 +15,7 @@ use serde::de::DeserializeOwned;
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::{Entity, EntityType, EntityTypes, supervision::STACK_BYTES},
+    messages::NodeHandle,
 };
 use simpledynamo_protocol::ring::NodeId;
 use std::{
@@ -27,10 +29,11 @@ use tokio::{
     task::LocalSet,
 };
 
-/// A builder for a [`Ring`], returned by [`Ring::open`].
+/// A builder for a [`Ring`], returned by [`Ring::open`] and by `program`.
 ///
 /// Register entity types with [`with`](Self::with), then call [`join`](Self::join) to run a node,
-/// or [`visit`](Self::visit) to connect as a client.
+/// or [`visit`](Self::visit) to connect as a client. With the feature `cli`, `main` runs the
+/// subcommand on the command line instead.
 #[derive(Debug)]
 pub struct Joining {
     paths: ClusterPaths,
@@ -47,11 +50,47 @@ impl Ring {
     pub fn open(file: impl AsRef<Path>) -> Result<Joining, JoinError> {
         let paths = ClusterPaths { config: file.as_ref().to_owned(), data_dir: DATA_DIR.into() };
         paths.cluster()?;
-        Ok(Joining { paths, types: Vec::new(), jobs: JobFunctions::default() })
+        Ok(Joining::new(paths))
+    }
+}
+
+/// The validated entity types and job functions that a program adds to its node.
+pub(crate) struct Registrations {
+    pub(crate) entities: EntityTypes,
+    jobs: JobFunctions,
+}
+
+impl Registrations {
+    /// Starts the jobs of a running node. Must be called on the node's thread.
+    pub(crate) fn serve(
+        self,
+        node: &NodeHandle,
+        cluster: &Cluster,
+        me: NodeId,
+    ) -> Result<Ring, JoinError> {
+        let Registrations { entities, jobs } = self;
+        let (clock, value_bytes_max) = (Clock::system(), cluster.limits.value_bytes);
+        let settings = ApiSettings { me, clock, entities, value_bytes_max, has_job_thread: true };
+        node::serve(node.clone(), settings, jobs)
     }
 }
 
 impl Joining {
+    pub(crate) fn new(paths: ClusterPaths) -> Joining {
+        Joining { paths, types: Vec::new(), jobs: JobFunctions::default() }
+    }
+
+    pub(crate) fn validate(self) -> Result<(ClusterPaths, Registrations), JoinError> {
+        let Joining { paths, types, jobs } = self;
+        let entities = if types.is_empty() {
+            EntityTypes::NONE
+        } else {
+            EntityTypes::new(types).map_err(JoinError)?.bounded()
+        };
+        jobs.check()?;
+        Ok((paths, Registrations { entities, jobs }))
+    }
+
     /// Registers an entity type.
     #[must_use]
     pub fn with<E: Entity>(mut self) -> Joining {
@@ -111,13 +150,14 @@ impl Joining {
     /// page. It shuts down cleanly when the last [`Ring`] is dropped. The first messages wait up to
     /// ten seconds until the node serves and, in a new cluster, has heard from every other node.
     ///
+    /// The node logs to `log` in its directory, and to the program's logger if there is one. SIGHUP
+    /// then reloads the configuration instead of ending the program.
+    ///
     /// # Errors
     /// The configuration is invalid, two entity types have the same name, or the node cannot start.
     pub fn join(self, id: u32) -> Result<Ring, JoinError> {
-        let Joining { paths, types, jobs } = self;
-        let entities = EntityTypes::new(types).map_err(JoinError)?.bounded();
-        jobs.check()?;
-        let me = NodeId(id);
+        let (paths, registrations) = self.validate()?;
+        let (me, entities) = (NodeId(id), registrations.entities);
         let cluster = paths.cluster()?.for_node(me)?;
         let (started_tx, started_rx) = std::sync::mpsc::channel();
         let (stop, mut stopped) = signal::channel(false);
@@ -128,10 +168,7 @@ impl Joining {
                     // The caller may have stopped waiting.
                     Err(error) => return drop(started_tx.send(Err(error.into()))),
                 };
-                let (clock, value_bytes_max) = (Clock::system(), cluster.limits.value_bytes);
-                let settings =
-                    ApiSettings { me, clock, entities, value_bytes_max, has_job_thread: true };
-                let ring = node::serve(running.node.clone(), settings, jobs);
+                let ring = registrations.serve(&running.node, &cluster, me);
                 let has_started = ring.is_ok();
                 if started_tx.send(ring).is_ok() && has_started {
                     serve(running, &mut stopped).await;

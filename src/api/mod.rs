@@ -19,6 +19,7 @@ pub use entity_ref::EntityRef;
 pub use errors::{Failed, JoinError};
 pub use jobs::{JobCx, RetryPolicy};
 pub use joining::Joining;
+pub(crate) use joining::Registrations;
 pub use list::EntityNames;
 pub use ring::Ring;
 pub use watch::EntityWatch;

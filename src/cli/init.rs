@@ -2,7 +2,7 @@
 
 use super::{CONFIG, ClusterPaths, Failure, out, quoted};
 use crate::{
-    common::plural::plural,
+    common::{plural::plural, program_name},
     config::{BUILT_IN, Cluster, Environment},
     tls::{
         authority::create,
@@ -94,6 +94,7 @@ pub(super) fn run(
             dir.join(AUTHORITY_KEY).display()
         ))?;
     }
+    let program = program_name::get();
     let option = if path.as_os_str() == CONFIG {
         String::new()
     } else {
@@ -104,7 +105,7 @@ pub(super) fn run(
             "wrote {}: five nodes on this host, with a comment on every field",
             path.display()
         ))?;
-        return Ok(out::line(format!("edit it, then: dynamo up{option}"))?);
+        return Ok(out::line(format!("edit it, then: {program} up{option}"))?);
     }
     out::line(format!(
         "wrote {}: {}, with a secret and a password; copy it to every host{}, then run on each:",
@@ -118,7 +119,7 @@ pub(super) fn run(
     ))?;
     for node in &cluster.nodes {
         out::line(format!(
-            "  {:<15} dynamo node {}{option}",
+            "  {:<15} {program} node {}{option}",
             node.client.host.to_string(),
             node.id
         ))?;

@@ -1,7 +1,8 @@
 //! `manual DIR`: generates man pages and shell completions for packaging.
 
-use super::{Arguments, Failure};
-use clap::{Args, Command, CommandFactory};
+use super::{Failure, help};
+use crate::common::program_name;
+use clap::{Args, Command};
 use clap_complete::{Shell, generate_to};
 use clap_mangen::Man;
 use std::{
@@ -17,9 +18,9 @@ pub(super) struct ManualArguments {
 
 pub(super) fn run(ManualArguments { dir }: &ManualArguments) -> Result<(), Failure> {
     let write = || {
-        let mut command = Arguments::command().disable_help_subcommand(true);
+        let mut command = help::command().disable_help_subcommand(true);
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-            generate_to(shell, &mut command, "dynamo", dir)?;
+            generate_to(shell, &mut command, program_name::get(), dir)?;
         }
         command.build();
         pages(&command, dir)
@@ -53,7 +54,7 @@ mod tests {
         run(&ManualArguments { dir: dir.path().to_owned() }).unwrap();
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
         assert!(read("dynamo.1").contains(".SH NOTES\n.nf\nExamples:\n  dynamo up "));
-        for command in Arguments::command().get_subcommands() {
+        for command in help::command().get_subcommands() {
             let name = command.get_name();
             assert!(read(&format!("dynamo-{name}.1")).contains(".SH OPTIONS"), "{name}");
             for file in ["dynamo.bash", "_dynamo", "dynamo.fish"] {

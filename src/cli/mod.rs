@@ -10,10 +10,12 @@ mod backup;
 mod check;
 mod check_config;
 mod flow;
+mod help;
 mod import;
 mod init;
 mod keys;
 mod manual;
+mod missing_types;
 mod node;
 mod restore_offline;
 mod restore_store;
@@ -27,14 +29,15 @@ mod torture;
 mod up;
 
 use crate::{
-    common::{out, permissions},
+    api::{Joining, Registrations},
+    common::{out, permissions, program_name},
     config::Cluster,
     local::{CONFIG, ClusterPaths, DATA_DIR, client, failure::Failure, launch, quoted},
 };
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 use simpledynamo_actors::settings::Replication;
 use simpledynamo_protocol::ring::NodeId;
-use std::{path::PathBuf, process::ExitCode};
+use std::{ffi::OsStr, path::PathBuf, process::ExitCode};
 
 /// The values of `--replication`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -101,7 +104,7 @@ enum Command {
     /// Waits until all nodes answer, prints their addresses, and stops them on Ctrl-C or SIGTERM. A
     /// killed node is not restarted: use `dynamo start ID`. Each node appends its log to
     /// DIR/ID/log, which is rotated to DIR/ID/log.old at 4 MiB.
-    Up,
+    Up(missing_types::TypeGuard),
     /// Run one node in the foreground until Ctrl-C or SIGTERM, logging to standard error.
     Node(node::NodeArguments),
     /// Kill a node with SIGKILL, to simulate a crash.
@@ -111,7 +114,7 @@ enum Command {
     /// Resume a paused node with SIGCONT.
     Resume(OneNode),
     /// Start a node in the background and wait until it answers.
-    Start(OneNode),
+    Start(start::StartArguments),
     /// Let a stopped node vote although it has lost data; acknowledged writes may be gone.
     ///
     /// For ranges in which two or all three replicas lost data, as after a power cut with
@@ -183,19 +186,55 @@ struct OneNode {
     id: NodeId,
 }
 
+/// Begins a program that has the subcommands of `dynamo`, with its own entity types and jobs.
+///
+/// ```no_run
+/// fn main() -> std::process::ExitCode {
+///     // Register entity types and job functions before `main`, with `with` and `jobs`.
+///     simpledynamo::program().main()
+/// }
+/// ```
 #[must_use]
-pub fn main() -> ExitCode {
-    // On a usage error, clap prints it and exits with 2.
-    match run(Arguments::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            failure.print();
-            failure.code()
+pub fn program() -> Joining {
+    Joining::new(ClusterPaths { config: CONFIG.into(), data_dir: DATA_DIR.into() })
+}
+
+impl Joining {
+    /// Runs the subcommand on this process's command line, such as `up`, `node` or `status`, and
+    /// returns its exit code. The nodes have the registered entity types and job functions.
+    ///
+    /// The builder's configuration file and data directory are the defaults of `--config` and
+    /// `--data-dir`. A usage error or `--help` ends the process.
+    ///
+    /// # Panics
+    /// If it is called inside an async runtime.
+    #[must_use]
+    pub fn main(self) -> ExitCode {
+        program_name::adopt();
+        match run(self) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(failure) => {
+                failure.print();
+                failure.code()
+            }
         }
     }
 }
 
-fn run(arguments: Arguments) -> Result<(), Failure> {
+/// clap takes only static default values.
+fn leaked(path: PathBuf) -> &'static OsStr {
+    Box::leak(path.into_boxed_path()).as_os_str()
+}
+
+fn run(program: Joining) -> Result<(), Failure> {
+    let (defaults, registrations) =
+        program.validate().map_err(|error| Failure::usage(error.to_string()))?;
+    let definition = help::command()
+        .mut_arg("config", |option| option.default_value(leaked(defaults.config)))
+        .mut_arg("data_dir", |option| option.default_value(leaked(defaults.data_dir)));
+    // On a usage error, clap prints it and exits with 2.
+    let arguments = Arguments::from_arg_matches(&definition.get_matches());
+    let arguments = arguments.unwrap_or_else(|error| error.exit());
     let Arguments { paths: PathArguments { config, data_dir }, command } = arguments;
     let paths = ClusterPaths { config, data_dir };
     match command {
@@ -209,12 +248,18 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Torture(arguments) => in_runtime(torture::run(&arguments)),
         Command::Simulate(arguments) => simulate::run(&arguments),
         Command::Manual(arguments) => manual::run(&arguments),
-        command => with_cluster(&paths.cluster()?, &paths, command),
+        command => with_cluster(&paths.cluster()?, &paths, command, registrations),
     }
 }
 
 /// Runs a subcommand that needs the configuration.
-fn with_cluster(cluster: &Cluster, paths: &ClusterPaths, command: Command) -> Result<(), Failure> {
+fn with_cluster(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    command: Command,
+    registrations: Registrations,
+) -> Result<(), Failure> {
+    let entities = registrations.entities;
     // The files that these commands write hold keys and values, so they are private.
     permissions::set_private_umask();
     match command {
@@ -224,12 +269,12 @@ fn with_cluster(cluster: &Cluster, paths: &ClusterPaths, command: Command) -> Re
         | Command::Torture(_)
         | Command::Simulate(_)
         | Command::Manual(_) => Ok(()),
-        Command::Up => in_runtime(up::run(cluster, paths)),
-        Command::Node(arguments) => node::run(cluster, paths, &arguments),
+        Command::Up(guard) => in_runtime(up::run(cluster, paths, entities, &guard)),
+        Command::Node(arguments) => node::run(cluster, paths, &arguments, registrations),
         Command::Kill(node) => signal::kill(cluster, paths, node.id),
         Command::Pause(node) => signal::pause(cluster, paths, node.id),
         Command::Resume(node) => signal::resume(cluster, paths, node.id),
-        Command::Start(node) => in_runtime(start::run(cluster, paths, node.id)),
+        Command::Start(arguments) => in_runtime(start::run(cluster, paths, entities, &arguments)),
         Command::AcceptLoss(arguments) => in_runtime(accept_loss::run(cluster, paths, &arguments)),
         Command::RestoreStore(arguments) => restore_store::run(cluster, paths, &arguments),
         #[cfg(feature = "tui")]

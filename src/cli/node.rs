@@ -6,6 +6,7 @@
 
 use super::{ClusterPaths, Failure};
 use crate::{
+    api::Registrations,
     common::logger,
     config::Cluster,
     server::{self, ServeError},
@@ -47,6 +48,7 @@ pub(super) fn run(
     cluster: &Cluster,
     paths: &ClusterPaths,
     arguments: &NodeArguments,
+    registrations: Registrations,
 ) -> Result<(), Failure> {
     let cluster = cluster.clone().for_node(arguments.id)?;
     let notice = paths.check_data_dir(&[arguments.id])?;
@@ -65,7 +67,14 @@ pub(super) fn run(
         wait_for_space(&paths.node_dir(arguments.id), bytes);
     }
     let (id, data_dir) = (arguments.id, paths.data_dir.clone());
-    let main = async move { server::run(&cluster, id, &data_dir).await };
+    let main = async move {
+        let entities = registrations.entities;
+        let start_jobs = |node: &_| {
+            let started = registrations.serve(node, &cluster, id);
+            started.map_err(|error| ServeError::Other(error.to_string()))
+        };
+        server::run(&cluster, id, &data_dir, entities, start_jobs).await
+    };
     match server::block_on(main).unwrap_or_else(|broken| Err(ServeError::Other(broken))) {
         Err(ServeError::DiskFull { what, bytes }) => {
             log::error!("{what}");

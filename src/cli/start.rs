@@ -3,6 +3,7 @@
 use super::{
     ClusterPaths, Failure,
     launch::{ProcessLifetime, check_startable, describe, launch, wait_until_serving},
+    missing_types::TypeGuard,
     out,
 };
 use crate::{
@@ -10,6 +11,8 @@ use crate::{
     config::{Cluster, Node},
     http::{StatusPage, client},
 };
+use clap::Args;
+use simpledynamo_actors::entity::EntityTypes;
 use simpledynamo_protocol::ring::NodeId;
 use std::time::Duration;
 use tokio::{
@@ -25,16 +28,27 @@ const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
+#[derive(Args, Debug)]
+pub(super) struct StartArguments {
+    /// The node's id, such as 5554.
+    id: NodeId,
+    #[command(flatten)]
+    guard: TypeGuard,
+}
+
 /// Starts the node and returns once it answers.
 pub(super) async fn run(
     cluster: &Cluster,
     paths: &ClusterPaths,
-    id: NodeId,
+    entities: EntityTypes,
+    arguments: &StartArguments,
 ) -> Result<(), Failure> {
+    let id = arguments.id;
     let node = *cluster.node(id)?;
     cluster.users()?;
     paths.check_data_dir(&[id])?.into_iter().for_each(out::note);
     check_startable(paths, &node)?;
+    arguments.guard.check(paths, id, entities, &format!("start {id}"))?;
     let mut ended = signal(SignalKind::child())?;
     let mut launched = launch(paths, &node, ProcessLifetime::Detached)?;
     let wait = timeout(START_TIMEOUT, wait_until_serving(cluster, &node));

@@ -13,6 +13,7 @@ use super::{
         NodeProcess, ProcessLifetime, check_startable, describe, describe_exit, launch,
         wait_until_serving,
     },
+    missing_types::TypeGuard,
     out::{self, BOLD, PLAIN, YELLOW},
     quoted,
 };
@@ -30,7 +31,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use simpledynamo_actors::{settings::address::Host, storage::damaged_stores};
+use simpledynamo_actors::{entity::EntityTypes, settings::address::Host, storage::damaged_stores};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +53,12 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often restarted nodes are polled. They are not children, so they cause no SIGCHLD.
 const RESTARTED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(cluster: &Cluster, paths: &ClusterPaths) -> Result<(), Failure> {
+pub(super) async fn run(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    entities: EntityTypes,
+    guard: &TypeGuard,
+) -> Result<(), Failure> {
     // Detect anything that would stop a node from starting before the first one starts.
     cluster.users()?;
     let ids: Vec<_> = cluster.nodes.iter().map(|node| node.id).collect();
@@ -60,10 +66,11 @@ pub(super) async fn run(cluster: &Cluster, paths: &ClusterPaths) -> Result<(), F
     let _lock = claim(paths)?;
     for node in &cluster.nodes {
         check_startable(paths, node)?;
+        guard.check(paths, node.id, entities, "up")?;
         cluster.settings(node.id, &paths.data_dir)?;
     }
     if paths.is_built_in() {
-        out::note(
+        out::hint(
             "no cluster.toml in this directory: starting the built-in five-node cluster. To change \
              its settings, run `dynamo init` and edit the file",
         );

@@ -5,6 +5,8 @@
 //! `log.old` and redirects both streams to a new file. The logs thus take about twice that size at
 //! most, and they include panic messages.
 //!
+//! A node inside a user's program leaves both streams alone, and writes to the file directly.
+//!
 //! The size is checked after each logged line. If rotation fails, for example on a full disk, the
 //! node keeps the current file and retries after the next line.
 
@@ -17,7 +19,7 @@ use std::{
         unix::fs::{MetadataExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{Arc, Mutex, PoisonError},
 };
 
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -78,10 +80,70 @@ impl Write for &'static LogFile {
     }
 }
 
+/// The log file of a node inside a user's program. The first line opens it.
+#[derive(Clone, Debug)]
+pub(crate) struct EmbeddedLogFile {
+    path: PathBuf,
+    file: Arc<Mutex<Option<File>>>,
+}
+
+impl EmbeddedLogFile {
+    pub(crate) fn new(path: &Path) -> EmbeddedLogFile {
+        EmbeddedLogFile { path: path.to_owned(), file: Arc::default() }
+    }
+
+    /// Reopens the file. On error the old file stays in use.
+    pub(crate) fn reopen(&self) -> io::Result<()> {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        *file = Some(open(&self.path)?);
+        Ok(())
+    }
+}
+
+impl Write for EmbeddedLogFile {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = match &mut *file {
+            Some(file) => file,
+            None => {
+                self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
+                file.insert(open(&self.path)?)
+            }
+        };
+        file.write_all(line)?;
+        if file.metadata()?.len() > BYTES_MAX {
+            *file = open(&self.path)?;
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 fn metadata_of(stream: impl AsFd) -> io::Result<Metadata> {
     File::from(stream.as_fd().try_clone_to_owned()?).metadata()
 }
 
 fn same(one: &Metadata, other: &Metadata) -> bool {
     one.ino() == other.ino() && one.dev() == other.dev()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_of_an_embedded_node_is_rotated() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("5554/log");
+        let mut log = EmbeddedLogFile::new(&path);
+        log.write_all(&vec![b'a'; usize::try_from(BYTES_MAX).unwrap()]).unwrap();
+        assert!(!path.with_extension("old").exists());
+        log.write_all(b"last\n").unwrap();
+        log.write_all(b"first\n").unwrap();
+        assert_eq!(fs::metadata(path.with_extension("old")).unwrap().len(), BYTES_MAX + 5);
+        assert_eq!(fs::read_to_string(&path).unwrap(), "first\n");
+    }
 }

@@ -8,3 +8,4 @@ pub mod permissions;
 pub mod pidfile;
 pub(crate) mod plural;
 pub mod printable;
+pub(crate) mod program_name;

@@ -1,5 +1,6 @@
 //! Terminal output. anstream strips colors unless the output is a terminal and `NO_COLOR` is unset.
 
+use crate::common::program_name;
 use std::{
     error::Error,
     fmt::{self, Display},
@@ -41,6 +42,11 @@ pub(crate) fn line(text: impl Display) -> io::Result<()> {
 /// Prints a line on standard error, and ignores write errors.
 pub(crate) fn note(text: impl Display) {
     let _ = writeln!(anstream::stderr(), "{text}");
+}
+
+/// Prints a [`note`] that quotes a subcommand.
+pub(crate) fn hint(text: &str) {
+    note(program_name::in_hints(text));
 }
 
 pub(crate) fn error(text: impl Display) {

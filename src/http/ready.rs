@@ -4,6 +4,7 @@
 //! A node is ready while each of its key ranges has a quorum of reachable voters. This is judged
 //! from the last few seconds of peer traffic, with or without clients.
 
+use crate::common::program_name;
 use simpledynamo_actors::{
     messages::{Member, Phase, Status, Table},
     storage::space::DiskStatus,
@@ -44,11 +45,11 @@ pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Optio
         return None;
     }
     let blocking: Vec<_> = blocking.into_iter().map(ToString::to_string).collect();
-    Some(format!(
+    Some(program_name::in_hints(&format!(
         "waiting for replicas that do not vote either: {}. Replicas that have lost data cannot copy \
          from each other; if this persists, see `dynamo accept-loss --help`",
         blocking.join(", ")
-    ))
+    )))
 }
 
 /// Returns a warning that names the damaged `stores` in the node's directory, if there are any.
@@ -59,7 +60,7 @@ pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String
     } else {
         "see `dynamo restore-store --help` if this node cannot copy from its peers"
     };
-    let stores = stores.join(", ");
+    let (stores, advice) = (stores.join(", "), program_name::in_hints(advice));
     (!stores.is_empty())
         .then(|| format!("a damaged store was set aside as {stores}: check the disk, and {advice}"))
 }

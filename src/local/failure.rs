@@ -1,7 +1,7 @@
 //! The error type of subcommands.
 
 use crate::{
-    common::{out, printable::printable_lines},
+    common::{out, printable::printable_lines, program_name},
     config::ConfigError,
     server::ServeError,
 };
@@ -30,7 +30,7 @@ impl Failure {
     pub(crate) fn print(&self) {
         if !self.output_closed {
             // The message may quote a file or a node's reply.
-            out::error(printable_lines(&self.message));
+            out::error(printable_lines(&program_name::in_hints(&self.message)));
         }
     }
 

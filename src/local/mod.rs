@@ -45,7 +45,7 @@ impl ClusterPaths {
         node_dir(&self.data_dir, id)
     }
 
-    /// The log of a node started by `up` or `start`.
+    /// The log of a node started by `up`, `start` or `join`.
     pub(crate) fn log(&self, id: NodeId) -> PathBuf {
         self.node_dir(id).join("log")
     }
@@ -58,6 +58,11 @@ impl ClusterPaths {
     /// any non-default `--config` and `--data-dir`.
     pub(crate) fn command(&self, command: &str) -> String {
         let program = std::env::args().next().unwrap_or_else(|| "dynamo".to_owned());
+        self.command_of(&program, command)
+    }
+
+    /// Like [`command`](Self::command), for another program.
+    pub(crate) fn command_of(&self, program: &str, command: &str) -> String {
         let mut line = format!("{program} {command}");
         let mut option = |name: &str, value: &Path, default: &str| {
             if value != Path::new(default) {

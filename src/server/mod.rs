@@ -3,7 +3,8 @@
 //! Startup order: the pid file (so that two processes never share a store), the client and HTTP
 //! listeners (so that a port conflict is found before the store opens), the node, its front ends.
 //! SIGTERM and SIGINT stop them in reverse order, and a second signal exits immediately. SIGHUP
-//! reloads the configuration (`reload.rs`).
+//! reloads the configuration (`reload.rs`). A node inside a user's program ([`start`]) handles only
+//! SIGHUP.
 //!
 //! For a full disk and other errors that a restart fixes ([`ServeError`]), `dynamo node` restarts
 //! itself.
@@ -11,14 +12,16 @@
 //! A client that connects during startup waits in the listen backlog for a few milliseconds, and
 //! may then get `-LOADING`.
 
+pub(crate) mod last_run;
 pub(crate) mod reload;
 pub(crate) mod systemd;
 
+use last_run::RunBy;
 use reload::Reload;
 
 use crate::{
     common::{
-        permissions,
+        logger, permissions,
         pidfile::{ClaimError, PidFile},
         plural::plural,
     },
@@ -26,7 +29,6 @@ use crate::{
     http,
     resp::{self, ClientSettings},
     tls::{self, TlsPorts},
-    users::Users,
 };
 use nix::sys::{
     resource::{Resource, getrlimit, setrlimit},
@@ -97,8 +99,8 @@ pub struct RunningNode {
     stopper: Stopper,
     front_ends: JoinSet<io::Result<()>>,
     stop: watch::Sender<bool>,
-    nodes: watch::Sender<Vec<Node>>,
-    users: Users,
+    /// The task that handles SIGHUP.
+    _reload: JoinSet<()>,
     _pid_file: PidFile,
 }
 
@@ -110,13 +112,27 @@ pub enum NodeFault {
     FrontEnd(ServeError),
 }
 
-/// Starts node `id` in `data_dir/ID`. Must be called inside an actix `System`.
+/// Starts node `id` inside a user's program, with its data and its log in `data_dir/ID`. Must be
+/// called inside an actix `System`, on a thread that serves only this node.
 pub async fn start(
     cluster: &Cluster,
     id: NodeId,
     data_dir: &Path,
     entities: EntityTypes,
 ) -> Result<RunningNode, ServeError> {
+    logger::init_embedded(cluster.level, id, &node_dir(data_dir, id).join("log"));
+    start_node(cluster, id, data_dir, entities, RunBy::Join).await
+}
+
+async fn start_node(
+    cluster: &Cluster,
+    id: NodeId,
+    data_dir: &Path,
+    entities: EntityTypes,
+    by: RunBy,
+) -> Result<RunningNode, ServeError> {
+    // Registered early, so that a SIGHUP during startup is handled afterwards.
+    let hangup = signal(SignalKind::hangup()).map_err(cannot_handle_signals)?;
     let me = *cluster.node(id)?;
     let users = cluster.users()?;
     let mut settings = Settings { entities, ..cluster.settings(id, data_dir)? };
@@ -139,6 +155,7 @@ pub async fn start(
     };
     let (client_tls, http_tls) = acceptors.map(|it| (it.clients, it.http)).unzip();
     let (handle, stopper) = started.map_err(|error| cannot_start(id, &error))?;
+    last_run::record(&dir, entities, by);
     let (stop, stopped) = watch::channel(false);
     let (nodes, nodes_rx) = watch::channel(cluster.nodes.clone());
     let http_settings = http::HttpSettings {
@@ -167,6 +184,9 @@ pub async fn start(
     let http_deps = http::HttpDeps::from(&handle);
     front_ends.spawn_local(resp::serve(clients, handle.clone(), client_settings, stopped.clone()));
     front_ends.spawn_local(http::serve(http_listener, http_deps, http_settings, stopped));
+    let mut reload = JoinSet::new();
+    let (cluster, bridge) = (cluster.clone(), stopper.bridge());
+    reload.spawn_local(Reload { cluster, me: id, bridge, nodes, users }.on_each_signal(hangup));
     let Node { client, peer, http, .. } = me;
     log::info!("node {id} is up: clients on {client}, peers on {peer}, http on {http}");
     Ok(RunningNode {
@@ -176,8 +196,7 @@ pub async fn start(
         stopper,
         front_ends,
         stop,
-        nodes,
-        users,
+        _reload: reload,
         _pid_file: pid_file,
     })
 }
@@ -204,12 +223,6 @@ impl RunningNode {
         })
     }
 
-    /// Creates the SIGHUP handler. `cluster` is the configuration in effect.
-    fn reload(&self, cluster: Cluster) -> Reload {
-        let (bridge, nodes) = (self.stopper.bridge(), self.nodes.clone());
-        Reload { cluster, me: self.id, bridge, nodes, users: self.users.clone() }
-    }
-
     /// Shuts down cleanly: first the front ends, then the node.
     pub async fn stop(mut self) {
         self.stop.send_replace(true);
@@ -228,18 +241,27 @@ pub fn block_on<T: 'static>(main: impl Future<Output = T> + 'static) -> Result<T
 }
 
 /// Runs node `id` in `data_dir/ID` until SIGTERM or SIGINT. Must be called inside an actix
-/// `System`.
-pub async fn run(cluster: &Cluster, id: NodeId, data_dir: &Path) -> Result<(), ServeError> {
-    let cannot_listen = |error| other("cannot install signal handlers", &error);
-    let mut signals = Signals::new().map_err(cannot_listen)?;
-    // Registered early, so that a SIGHUP during startup is handled afterwards.
-    let hangup = signal(SignalKind::hangup()).map_err(cannot_listen)?;
+/// `System`. `start_jobs` is called once the node is up, and its result is kept until the end.
+pub async fn run<T>(
+    cluster: &Cluster,
+    id: NodeId,
+    data_dir: &Path,
+    entities: EntityTypes,
+    start_jobs: impl FnOnce(&NodeHandle) -> Result<T, ServeError>,
+) -> Result<(), ServeError> {
+    let mut signals = Signals::new().map_err(cannot_handle_signals)?;
     let mut tasks = JoinSet::new();
     let mut running = tokio::select! {
-        started = start(cluster, id, data_dir, EntityTypes::NONE) => started?,
+        started = start_node(cluster, id, data_dir, entities, RunBy::Subcommand) => started?,
         () = signals.next() => return Ok(()),
     };
-    tasks.spawn_local(running.reload(cluster.clone()).on_each_signal(hangup));
+    let _jobs = match start_jobs(&running.node) {
+        Ok(jobs) => jobs,
+        Err(error) => {
+            running.stop().await;
+            return Err(error);
+        }
+    };
     tasks.spawn_local(systemd::ready(running.node.status.clone()));
     let end = tokio::select! {
         () = signals.next() => Ok(()),
@@ -255,6 +277,10 @@ pub async fn run(cluster: &Cluster, id: NodeId, data_dir: &Path) -> Result<(), S
         () = signals.next() => log::warn!("second signal received: stopping immediately"),
     }
     end
+}
+
+fn cannot_handle_signals(error: io::Error) -> ServeError {
+    other("cannot install signal handlers", &error)
 }
 
 fn cannot_start(id: NodeId, error: &StartError) -> ServeError {
@@ -309,6 +335,10 @@ fn abort_on_panic(flow: Reader) {
     std::panic::set_hook(Box::new(move |panic| {
         usual(panic);
         if threads::is_node_thread() && !is_handling() {
+            // The panic message has gone to standard error, which an embedded node does not log.
+            if log::sink().is_some() {
+                log::error!("{panic}");
+            }
             flow.crash("a panic");
             std::process::abort();
         }

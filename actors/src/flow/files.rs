@@ -45,7 +45,9 @@ pub(super) fn spawn(
     shared.directory.iter().try_for_each(fs::create_dir_all)?;
     let open = |directory| Files { directory, bytes, part: None, number: 0 };
     let mut files = shared.directory.clone().map(open);
+    let inherit_log = log::inheritance();
     std::thread::Builder::new().name("flow".to_owned()).spawn(move || {
+        inherit_log();
         let (mut batch, mut text) = (Vec::new(), Vec::new());
         let refusals = LogLimiter::default();
         let write_queue = &shared.write_queue;

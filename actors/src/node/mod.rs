@@ -175,7 +175,7 @@ impl Stopper {
             let _ = tokio::task::spawn_blocking(move || writer.join()).await;
         }
         let store = self.store.clone();
-        match tokio::task::spawn_blocking(move || store.settle()).await {
+        match tokio::task::spawn_blocking(log::inherit(move || store.settle())).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 return log::warn!("the last writes could not be synced: {error}");

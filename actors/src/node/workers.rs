@@ -123,7 +123,7 @@ impl WaitingShards {
                 ShardMode::Inline => drop(actix::spawn(shard_main())),
                 ShardMode::Threads => {
                     let arbiter = Arbiter::try_new()?;
-                    arbiter.spawn_fn(|| drop(actix::spawn(shard_main())));
+                    arbiter.spawn_fn(log::inherit(|| drop(actix::spawn(shard_main()))));
                     threads.0.push(arbiter);
                 }
             }

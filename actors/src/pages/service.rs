@@ -186,7 +186,9 @@ impl Handler<FromNode> for PageService {
                 let (cache, bridge) = (Arc::clone(cache), bridge.clone());
                 actix::spawn(async move {
                     // `Err`: the node is stopping.
-                    if let Ok(pages) = spawn_blocking(move || answer(&cache, request)).await {
+                    if let Ok(pages) =
+                        spawn_blocking(log::inherit(move || answer(&cache, request))).await
+                    {
                         bridge.send(from, &pages.into(), Cause::NONE);
                     }
                 });

@@ -42,7 +42,7 @@ impl WalkDeps {
     ) -> Option<T> {
         let store = Arc::clone(&self.store);
         let result = if self.has_threads {
-            tokio::task::spawn_blocking(move || read(&*store)).await.ok()?
+            tokio::task::spawn_blocking(log::inherit(move || read(&*store))).await.ok()?
         } else {
             read(&*store)
         };

@@ -54,7 +54,7 @@ fn read_with(
     thread::scope(|scope| {
         for _ in 1..threads {
             // If a thread cannot be spawned, the others read its parts.
-            let _ = thread::Builder::new().spawn_scoped(scope, work);
+            let _ = thread::Builder::new().spawn_scoped(scope, log::inherit(work));
         }
         work();
     });

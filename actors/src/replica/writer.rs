@@ -161,8 +161,10 @@ impl Writer {
 
     /// Spawns the thread, which runs until every [`Queue`] is dropped or a commit fails.
     pub fn spawn(mut self, replica: Addr<Replica>) -> std::io::Result<JoinHandle<()>> {
+        let inherit_log = log::inheritance();
         std::thread::Builder::new().name("writer".to_owned()).spawn(move || {
             claim_thread();
+            inherit_log();
             while futures::executor::block_on(self.receiver.wait()) {
                 // Yield, so that runnable threads can add to the batch. This saves a quarter of the
                 // syncs on busy cores, and costs nothing on idle ones.

@@ -76,7 +76,7 @@ impl EndMark {
         let for_thread = shared.clone();
         let syncer = thread::Builder::new()
             .name("end-mark".to_owned())
-            .spawn(move || for_thread.keep_synced())
+            .spawn(log::inherit(move || for_thread.keep_synced()))
             .map_err(|e| StoreError::io(&path, "start a thread for", e))?;
         Ok(EndMark { path, shared, syncer: syncer.thread().clone() })
     }

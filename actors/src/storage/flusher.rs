@@ -87,7 +87,7 @@ impl Flusher {
         let state = shared.clone();
         let thread = thread::Builder::new()
             .name("flusher".to_owned())
-            .spawn(move || state.run())
+            .spawn(log::inherit(move || state.run()))
             .map_err(|e| StoreError::io(path, "start a thread for", e))?;
         Ok(Flusher { shared, thread: Some(thread) })
     }

@@ -119,7 +119,7 @@ impl JobFunctions {
         let no_thread = |error| JoinError(format!("cannot start the job thread: {error}"));
         let runtime =
             runtime::Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
-        let main = move || LocalSet::new().block_on(&runtime, main);
+        let main = log::inherit(move || LocalSet::new().block_on(&runtime, main));
         thread::Builder::new().name("jobs".to_owned()).spawn(main).map_err(no_thread)?;
         Ok(tasks)
     }

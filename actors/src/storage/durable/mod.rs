@@ -445,7 +445,9 @@ impl Store for EngineStore {
             }
             store.compacting.store(false, Ordering::SeqCst);
         };
-        if let Err(error) = thread::Builder::new().name("merge".to_owned()).spawn(merge) {
+        if let Err(error) =
+            thread::Builder::new().name("merge".to_owned()).spawn(log::inherit(merge))
+        {
             log::warn!("cannot start the compaction thread: {error}");
             self.compacting.store(false, Ordering::SeqCst);
         }
