@@ -33,9 +33,9 @@ pub struct Diagram {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Column {
-    /// The node id; 0 for the client.
+    /// The node id; 0 for a client, an entity or a job.
     pub node: u32,
-    /// `client`, or the node's id.
+    /// `client`, the node's id, or the name of the entity or job.
     pub label: String,
 }
 

@@ -13,6 +13,7 @@ use super::{
     diagram::{Arrow, Diagram, Note, Row, micros},
     line::{FlowLine, display_key},
     trace_index::RequestTrace,
+    wrap::wrap,
 };
 use serde_json::{Value, json};
 use simpledynamo_actors::flow::{Actor, Event, RecordId};
@@ -20,12 +21,16 @@ use std::collections::BTreeMap;
 
 /// The pattern with which ShiViz parses the output of [`shiviz`].
 pub const SHIVIZ_PATTERN: &str = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)";
+/// The width at which a note in Mermaid wraps.
+const NOTE_COLUMNS: usize = 60;
 
 #[must_use]
 pub fn mermaid(diagram: &Diagram) -> String {
     let mut text = String::from("sequenceDiagram\n");
     for (at, column) in diagram.columns.iter().enumerate() {
-        text.push_str(&format!("    participant p{at} as {}\n", column.label));
+        // A label that starts with `wrap:` would be a directive.
+        let label = plain(&column.label).replace(':', "#58;");
+        text.push_str(&format!("    participant p{at} as {label}\n"));
     }
     for row in &diagram.rows {
         match row {
@@ -36,7 +41,8 @@ pub fn mermaid(diagram: &Diagram) -> String {
                 text.push_str(&format!("    p{from}{arrow}p{to}: {label} ({})\n", micros(*at)));
             }
             Row::Note(Note { at, column, label, bad: _ }) => {
-                let label = plain(label);
+                let lines: Vec<_> = wrap(label, NOTE_COLUMNS).into_iter().map(plain).collect();
+                let label = lines.join("<br/>");
                 text.push_str(&format!("    Note over p{column}: {label} ({})\n", micros(*at)));
             }
         }
@@ -49,7 +55,7 @@ fn plain(text: &str) -> String {
     let mut plain = String::new();
     for c in text.chars() {
         match c {
-            '#' | ';' | '<' | '>' | '"' | '&' | '\\' | '%' | '{' | '}' => {
+            '#' | ';' | '<' | '>' | '"' | '&' | '\\' | '%' | '$' | '`' | '{' | '}' => {
                 plain.push_str(&format!("#{};", u32::from(c)));
             }
             c => plain.push(c),

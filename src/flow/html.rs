@@ -3,12 +3,19 @@
 use super::{
     diagram::{Arrow, Diagram, Note, Row, micros},
     text::heading,
+    wrap::{cut, width, wrap},
 };
 
 /// Column width, time column width and row height, in pixels.
 const CELL: usize = 170;
 const TIME: usize = 90;
 const ROW: usize = 26;
+/// The height of a further line of a note, and the approximate width of a character, in pixels.
+const LINE: usize = 15;
+const CHARACTER: usize = 7;
+/// The widths of a note and of a participant's name, in characters.
+const NOTE_COLUMNS: usize = 60;
+const NAME_COLUMNS: usize = CELL / CHARACTER;
 
 const STYLE: &str = "\
 :root{color-scheme:light dark;--ink:#1a1a1a;--paper:#fff;--faint:#999;--bad:#b00020;--mark:#0b57d0}\
@@ -17,7 +24,7 @@ const STYLE: &str = "\
 margin:1rem}h2{font-size:1rem}svg{max-width:100%;height:auto}text{fill:var(--ink);font:12px \
 system-ui,sans-serif}line{stroke:var(--faint)}.arrow{stroke:var(--mark);stroke-width:1.5}\
 .bad{fill:var(--bad)}.lost{stroke:var(--bad);stroke-dasharray:5 4}.time{fill:var(--faint)}\
-.tip{fill:var(--mark)}";
+.tip{fill:var(--mark)}path{fill:none}";
 
 #[must_use]
 pub fn page(diagrams: &[Diagram]) -> String {
@@ -38,32 +45,51 @@ fn figure(diagram: &Diagram) -> String {
 
 #[must_use]
 pub fn svg(diagram: &Diagram) -> String {
-    let width = TIME + CELL * diagram.columns.len() + CELL / 2;
-    let height = ROW * (diagram.rows.len() + 3);
     let x = |column: usize| TIME + CELL * column + CELL / 2;
+    let (mut rows, mut right, mut y) = (String::new(), x(diagram.columns.len()), 2 * ROW);
+    for row in &diagram.rows {
+        let (time, drawn, lines) = match row {
+            Row::Arrow(arrow) if arrow.from == arrow.to => {
+                right = right.max(x(arrow.to) + 32 + CHARACTER * width(&arrow.label));
+                (arrow.at, draw_self_arrow(arrow, x(arrow.to), y), 1)
+            }
+            Row::Arrow(arrow) => (arrow.at, draw_arrow(arrow, x(arrow.from), x(arrow.to), y), 1),
+            Row::Note(note) => {
+                let lines = wrap(&note.label, NOTE_COLUMNS);
+                let widest = width(&note.label).min(NOTE_COLUMNS);
+                right = right.max(x(note.column) + 8 + CHARACTER * widest);
+                (note.at, draw_note(note, &lines, x(note.column), y), lines.len())
+            }
+        };
+        let time = micros(time);
+        rows.push_str(&format!("<text class=\"time\" x=\"4\" y=\"{y}\">{time}</text>{drawn}"));
+        y += ROW + LINE * (lines - 1);
+    }
+    let height = y + ROW;
     let mut out = format!(
-        "<svg viewBox=\"0 0 {width} {height}\" width=\"{width}\" height=\"{height}\" role=\"img\" \
+        "<svg viewBox=\"0 0 {right} {height}\" width=\"{right}\" height=\"{height}\" role=\"img\" \
          aria-label=\"{}\">",
         escaped(&diagram.title)
     );
     for (at, column) in diagram.columns.iter().enumerate() {
-        let (x, label) = (x(at), escaped(&column.label));
+        let (x, label) = (x(at), escaped(&cut(&column.label, NAME_COLUMNS)));
         out.push_str(&format!(
             "<text x=\"{x}\" y=\"18\" text-anchor=\"middle\">{label}</text>\
              <line x1=\"{x}\" y1=\"{ROW}\" x2=\"{x}\" y2=\"{height}\"/>"
         ));
     }
-    for (row, at) in diagram.rows.iter().zip(2..) {
-        let y = ROW * at;
-        let (time, drawn) = match row {
-            Row::Arrow(arrow) => (arrow.at, draw_arrow(arrow, x(arrow.from), x(arrow.to), y)),
-            Row::Note(note) => (note.at, draw_note(note, x(note.column), y)),
-        };
-        let time = micros(time);
-        out.push_str(&format!("<text class=\"time\" x=\"4\" y=\"{y}\">{time}</text>{drawn}"));
-    }
-    out.push_str("</svg>");
-    out
+    out + &rows + "</svg>"
+}
+
+fn draw_self_arrow(arrow: &Arrow, x: usize, y: usize) -> String {
+    format!(
+        "<path class=\"arrow\" d=\"M{x} {}h24v12h-24\"/>{}<text x=\"{}\" y=\"{}\">{}</text>",
+        y - 12,
+        triangle(x, x + 8, y),
+        x + 30,
+        y - 2,
+        escaped(&arrow.label)
+    )
 }
 
 fn draw_arrow(arrow: &Arrow, from: usize, to: usize, y: usize) -> String {
@@ -90,14 +116,14 @@ fn triangle(tip: usize, back: usize, y: usize) -> String {
     format!("<polygon class=\"tip\" points=\"{tip},{y} {back},{above} {back},{below}\"/>")
 }
 
-fn draw_note(note: &Note, x: usize, y: usize) -> String {
+fn draw_note(note: &Note, lines: &[&str], x: usize, y: usize) -> String {
     let class = if note.bad { " class=\"bad\"" } else { "" };
-    let label = escaped(&note.label);
-    format!(
-        "<circle cx=\"{x}\" cy=\"{y}\" r=\"3\"/><text{class} x=\"{}\" y=\"{}\">{label}</text>",
-        x + 8,
-        y + 4
-    )
+    let mut out = format!("<circle cx=\"{x}\" cy=\"{y}\" r=\"3\"/>");
+    for (at, line) in lines.iter().enumerate() {
+        let (x, y) = (x + 8, y + 4 + LINE * at);
+        out.push_str(&format!("<text{class} x=\"{x}\" y=\"{y}\">{}</text>", escaped(line)));
+    }
+    out
 }
 
 fn escaped(text: &str) -> String {

@@ -7,18 +7,24 @@
 //! | [`trace_index`] | indexes records, and builds summaries and traces |
 //! | `infer` | restores records that other records imply |
 //! | [`mod@diagram`] | lays a trace out as columns and rows |
+//! | [`entities`], [`lanes`] | lay the spans of messages to entities out in the same way |
 //! | [`text`], [`html`], [`export`] | render it for terminals, browsers and other tools |
 //!
 //! `simpledynamo_actors::flow` describes how records are produced and which are kept.
 
 pub mod diagram;
+pub mod entities;
 pub mod export;
 pub mod gather;
 pub mod html;
 mod infer;
+pub mod lanes;
 pub mod line;
+#[cfg(test)]
+mod tests;
 pub mod text;
 pub mod trace_index;
+pub mod wrap;
 
 pub use diagram::{Diagram, diagram};
 pub use line::{FlowLine, display_key};

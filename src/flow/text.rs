@@ -8,13 +8,20 @@
 //! A label is drawn inside its arrow if it fits, otherwise above it. A note starts on its node's
 //! lifeline with `◆`, or with `✗` for a problem. An arrow that ends in `╳` did not arrive.
 
-use super::diagram::{Arrow, Diagram, Note, Row, micros};
+use super::{
+    diagram::{Arrow, Diagram, Note, Row, micros},
+    wrap::{char_width, cut, width, wrap},
+};
 use crate::common::date::utc;
 
 pub const WIDTH: usize = 100;
 const TIME: usize = 10;
 /// Maximum width of a participant's column.
 const CELL_MAX: usize = 18;
+/// The most lines of a participant's name.
+const NAME_LINES_MAX: usize = 4;
+/// Fills the second column of a wide character.
+const FILLER: char = '\0';
 
 #[must_use]
 pub fn draw(diagram: &Diagram) -> String {
@@ -23,9 +30,10 @@ pub fn draw(diagram: &Diagram) -> String {
         (0..diagram.columns.len()).map(|at| TIME + cell * at + cell / 2).collect();
     let mut canvas = Canvas { centers, text: String::new() };
     canvas.text.push_str(&heading(diagram));
-    canvas.names(diagram);
+    canvas.names(diagram, cell);
     for row in &diagram.rows {
         match row {
+            Row::Arrow(arrow) if arrow.from == arrow.to => canvas.self_arrow(arrow),
             Row::Arrow(arrow) => canvas.arrow(arrow),
             Row::Note(note) => canvas.note(note),
         }
@@ -58,13 +66,23 @@ impl Canvas {
         self.centers.get(column).copied().unwrap_or(TIME)
     }
 
-    fn names(&mut self, diagram: &Diagram) {
-        let mut line = vec![' '; WIDTH];
+    fn names(&mut self, diagram: &Diagram, cell: usize) {
+        // Node ids stay whole, even if they touch.
+        let columns = (cell - 1).max(6);
+        let mut lines = Vec::new();
         for (column, center) in diagram.columns.iter().zip(&self.centers) {
-            let start = center.saturating_sub(column.label.chars().count() / 2);
-            put(&mut line, start, &column.label);
+            let mut parts: Vec<_> =
+                wrap(&column.label, columns).into_iter().map(String::from).collect();
+            if parts.len() > NAME_LINES_MAX {
+                let rest = parts.split_off(NAME_LINES_MAX - 1).concat();
+                parts.push(cut(&rest, columns));
+            }
+            lines.resize(lines.len().max(parts.len()), vec![' '; WIDTH]);
+            for (line, part) in lines.iter_mut().zip(parts) {
+                put(line, center.saturating_sub(width(&part) / 2), &part);
+            }
         }
-        self.push(&line);
+        lines.iter().for_each(|line| self.push(line));
     }
 
     /// Creates a line that holds only the time, if given, and the lifelines.
@@ -80,7 +98,7 @@ impl Canvas {
     }
 
     fn push(&mut self, line: &[char]) {
-        let line: String = line.iter().collect();
+        let line: String = line.iter().filter(|c| **c != FILLER).collect();
         self.text.push_str(line.trim_end());
         self.text.push('\n');
     }
@@ -95,14 +113,10 @@ impl Canvas {
             Some(_) => {}
         }
         let space = right.saturating_sub(left + 3);
-        let length = label.chars().count();
+        let length = width(&label);
         let inside = length <= space && arrow.travel.is_some();
         if !inside {
-            let mut line = self.blank(None);
-            // Start at the arrow's left end, or further left if the label would not fit.
-            let start = (left + 2).min(WIDTH.saturating_sub(length));
-            put(&mut line, start, &label);
-            self.push(&line);
+            self.label_above(&label, left + 2);
         }
         let mut line = self.blank(Some(arrow.at));
         for at in left + 1..right {
@@ -133,32 +147,53 @@ impl Canvas {
         self.push(&line);
     }
 
-    fn note(&mut self, note: &Note) {
-        let mut line = self.blank(Some(note.at));
-        let center = self.center(note.column);
-        put(&mut line, center, if note.bad { "✗" } else { "◆" });
-        let length = note.label.chars().count();
-        let start = if center + 2 + length <= WIDTH {
-            center + 2
+    /// Writes a label from `start` on, or from further left if it would not fit.
+    fn label_above(&mut self, label: &str, start: usize) {
+        for part in wrap(label, WIDTH - TIME) {
+            let mut line = self.blank(None);
+            put(&mut line, start.min(WIDTH.saturating_sub(width(part))), part);
+            self.push(&line);
+        }
+    }
+
+    /// Draws a message from a lane to itself as a loop.
+    fn self_arrow(&mut self, arrow: &Arrow) {
+        let center = self.center(arrow.from);
+        let mut line = self.blank(None);
+        put(&mut line, center, "├─╮");
+        if center + 4 + width(&arrow.label) <= WIDTH {
+            put(&mut line, center + 4, &arrow.label);
         } else {
-            center.saturating_sub(length + 1).max(TIME)
-        };
-        let before = start < center;
-        let width = if before { center.saturating_sub(start + 1) } else { WIDTH - start };
-        put(&mut line, start, &cut(&note.label, width));
+            self.label_above(&arrow.label, center);
+        }
         self.push(&line);
+        let mut line = self.blank(Some(arrow.at));
+        put(&mut line, center + 1, "◀╯");
+        self.push(&line);
+    }
+
+    /// Draws a note to the right of its lifeline if it fits there, or else on the wider side.
+    fn note(&mut self, note: &Note) {
+        let center = self.center(note.column);
+        let (left, right) = (center.saturating_sub(TIME + 1), WIDTH.saturating_sub(center + 2));
+        let is_right = width(&note.label) <= right || right >= left;
+        let parts = wrap(&note.label, if is_right { right } else { left });
+        let widest = parts.iter().map(|part| width(part)).max().unwrap_or(0);
+        let start = if is_right { center + 2 } else { center.saturating_sub(widest + 1) };
+        for (at, part) in parts.into_iter().enumerate() {
+            let mut line = self.blank((at == 0).then_some(note.at));
+            if at == 0 {
+                put(&mut line, center, if note.bad { "✗" } else { "◆" });
+            }
+            put(&mut line, start, part);
+            self.push(&line);
+        }
     }
 }
 
 fn put(line: &mut [char], at: usize, text: &str) {
-    for (slot, shown) in line.iter_mut().skip(at).zip(text.chars()) {
+    let cells = text.chars().flat_map(|c| [c, FILLER].into_iter().take(char_width(c)));
+    for (slot, shown) in line.iter_mut().skip(at).zip(cells) {
         *slot = shown;
     }
-}
-
-fn cut(text: &str, width: usize) -> String {
-    if text.chars().count() <= width {
-        return text.to_owned();
-    }
-    text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }
