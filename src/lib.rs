@@ -64,6 +64,7 @@ mod api;
 mod backup;
 #[cfg(feature = "cli")]
 mod cli;
+mod client;
 #[doc(hidden)]
 pub mod common;
 #[doc(hidden)]

@@ -174,6 +174,33 @@ groups:
           summary: "{{ $labels.instance }} rejects client connections"
           description: "limits.clients is reached."
 
+      - alert: DynamoDeadLetters
+        expr: max by (job) (dynamo_dead_letters) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} messages, timers or jobs have failed too often"
+          description: "`dynamo status` names the causes. After a fix, run `dynamo dead-letters retry --all`, or drop them."
+
+      - alert: DynamoMessageTypeInQuarantine
+        expr: max by (job) (dynamo_quarantined_message_types) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "an entity's handler has crashed or hung"
+          description: "`dynamo status` names the message type. After a fix, run `dynamo entities release TYPE/MESSAGE`."
+
+      - alert: DynamoEntityMessagesWaiting
+        expr: max by (job, entity) (min_over_time(dynamo_entity_waiting_keys[5m])) > 100
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "messages, timers or jobs of {{ $labels.entity }} are piling up"
+          description: "Delivery is too slow, or no node has the receiver's type or the job's worker. See `dynamo entities`."
+
       - alert: DynamoFlowRecordsLost
         expr: rate(dynamo_flow_dropped_records_total[5m]) > 0
         for: 5m

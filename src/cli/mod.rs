@@ -9,6 +9,9 @@ mod accept_loss;
 mod backup;
 mod check;
 mod check_config;
+mod dead_letters;
+mod entities;
+mod entity_faults;
 mod flow;
 mod help;
 mod import;
@@ -148,6 +151,10 @@ enum Command {
     Del(keys::DelArguments),
     /// Send a message to an entity and print the reply as JSON.
     Call(keys::CallArguments),
+    /// List entity types with their nodes, rates, waiting messages and quarantine.
+    Entities(entities::EntitiesArguments),
+    /// List, retry or drop the messages, timers and jobs that have failed too often.
+    DeadLetters(dead_letters::DeadLettersArguments),
     /// Write all keys of the running cluster to an RDB file for `dynamo restore` or Redis.
     Backup(backup::BackupArguments),
     /// Load the keys of a backup into the cluster.
@@ -290,6 +297,8 @@ fn with_cluster(
         Command::Restore(arguments) => in_runtime(backup::restore(cluster, paths, &arguments)),
         Command::Flow(arguments) => in_runtime(flow::run(cluster, paths, &arguments)),
         Command::Call(arguments) => in_runtime(keys::call(cluster, &arguments)),
+        Command::Entities(arguments) => in_runtime(entities::run(cluster, paths, &arguments)),
+        Command::DeadLetters(arguments) => in_runtime(dead_letters::run(cluster, &arguments)),
         Command::Del(arguments) => in_runtime(keys::del(cluster, &arguments)),
     }
 }

@@ -7,16 +7,17 @@
 //! serving and in sync.
 
 use super::{
-    ClusterPaths, Failure,
+    ClusterPaths, Failure, entity_faults,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
 };
 use crate::{
+    client::supervision::EntityFaults,
     common::{
         pidfile::{holder, paused},
         printable::printable,
     },
     config::{Cluster, Node, parse_time, time},
-    http::{StatusPage, client},
+    http::{EntityOverview, StatusPage, client},
 };
 use clap::Args;
 use futures::future::join_all;
@@ -70,6 +71,12 @@ pub(super) struct PolledNode {
     /// Why the node did not answer.
     pub(super) error: Option<String>,
     pub(super) status: Option<StatusPage>,
+    /// The entity types that other nodes have and this one lacks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) missing_entity_types: Vec<String>,
+    /// The cluster's dead letters and quarantine, if there are any. Only one node has this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) entity_faults: Option<EntityFaults>,
 }
 
 /// The reported state of a node's replica.
@@ -131,7 +138,8 @@ pub(super) async fn run(
 }
 
 async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(), Failure> {
-    let polled = all(cluster, paths).await?;
+    let mut polled = all(cluster, paths).await?;
+    add_entity_faults(cluster, &mut polled).await;
     show(&polled, json)?;
     if polled.iter().all(|node| node.status.is_none()) {
         if polled.iter().any(PolledNode::rejects_password) {
@@ -161,7 +169,7 @@ async fn wait(
 ) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
-        let polled = all(cluster, paths).await?;
+        let mut polled = all(cluster, paths).await?;
         let pending: Vec<_> = polled
             .iter()
             .filter_map(|node| Some(format!("\n  node {}: {}", node.id, node.pending()?)))
@@ -173,6 +181,7 @@ async fn wait(
             sleep(POLL_INTERVAL.min(left)).await;
             continue;
         }
+        add_entity_faults(cluster, &mut polled).await;
         let shown = show(&polled, json);
         // A closed output pipe must not change the exit code.
         if shown.as_ref().is_err_and(|failure| !failure.output_closed) {
@@ -201,7 +210,8 @@ async fn watch(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let polled = all(cluster, paths).await?;
+        let mut polled = all(cluster, paths).await?;
+        add_entity_faults(cluster, &mut polled).await;
         if json {
             let json = serde_json::to_string(&polled)
                 .map_err(|error| Failure::new(format!("cannot write JSON: {error}")))?;
@@ -224,6 +234,15 @@ pub(super) async fn all(
     let ring = cluster.ring();
     let nodes = ring.nodes().map(|id| cluster.node(id)).collect::<Result<Vec<_>, _>>()?;
     Ok(join_all(nodes.into_iter().map(|node| poll_node(cluster, paths, node))).await)
+}
+
+async fn add_entity_faults(cluster: &Cluster, polled: &mut [PolledNode]) {
+    let overview = EntityOverview::of(polled.iter().filter_map(|node| node.status.as_ref()), 1);
+    let mut faults = overview.faults(&cluster.nodes, &cluster.passwords()).await;
+    for node in polled.iter_mut().filter(|node| node.status.is_some()) {
+        node.missing_entity_types = overview.missing.get(&node.id).cloned().unwrap_or_default();
+        node.entity_faults = faults.take();
+    }
 }
 
 async fn poll_node(cluster: &Cluster, paths: &ClusterPaths, node: &Node) -> PolledNode {
@@ -250,6 +269,8 @@ async fn poll_node(cluster: &Cluster, paths: &ClusterPaths, node: &Node) -> Poll
         share: cluster.ring().share(node.id),
         error,
         status: answer.ok(),
+        missing_entity_types: Vec::new(),
+        entity_faults: None,
     }
 }
 
@@ -283,8 +304,9 @@ fn print_table(polled: &[PolledNode]) -> io::Result<()> {
         for what in page.warnings().chain(&page.page_progress()) {
             out::line(format!("{}: {}", node.id, printable(what)))?;
         }
+        entity_faults::print_missing_types(node.id, &node.missing_entity_types)?;
     }
-    Ok(())
+    polled.iter().filter_map(|node| node.entity_faults.as_ref()).try_for_each(entity_faults::print)
 }
 
 fn row(node: &PolledNode) -> String {

@@ -10,7 +10,7 @@ use super::{
     trace_index::RequestTrace,
 };
 use serde::Serialize;
-use simpledynamo_actors::flow::{Event, RecordId, STANDALONE};
+use simpledynamo_actors::flow::{CONTINUED, Event, RecordId, STANDALONE};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -134,7 +134,7 @@ impl<'a> Drawing<'a> {
                 self.diagram.took = Some(line.handling);
                 self.diagram.outcome.clone_from(&line.reason);
                 let answer = line.cause.and_then(|cause| self.sent.get(&cause));
-                if answer.is_some_and(|answer| answer.reason == STANDALONE) {
+                if line.reason == CONTINUED || answer.is_some_and(|it| it.reason == STANDALONE) {
                     // The client gets its reply only after the transaction's own requests.
                     self.note(line, "continues as a transaction".to_owned(), false);
                 } else {

@@ -84,6 +84,14 @@ pub fn message_label(span: &Span) -> String {
     format!("{} {}", span.kind.name(), cut(&printable(&span.message), NAME_CHARS_MAX))
 }
 
+/// Returns the reason for a failure at the entity `to` as one printable line, without the prefix
+/// that repeats the entity's key.
+#[must_use]
+pub fn short_reason(reason: &str, to: &str) -> String {
+    let reason = reason.strip_prefix(&format!("REFUSED {to}: ")).unwrap_or(reason);
+    cut(&printable(&reason.replace('\n', " ")), REASON_CHARS_MAX)
+}
+
 /// One try of a message.
 struct Try<'a> {
     span: &'a Span,
@@ -179,7 +187,7 @@ fn rows(drawn: &[(usize, &Try<'_>)], lanes: &Lanes, began: u64) -> Vec<Row> {
         }
         rows.push(arrow(start, from, to, label));
         if span.outcome != SpanOutcome::Handled {
-            rows.push(note(end, to, failure_label(span), true));
+            rows.push(note(end, to, failure_label(span, number), true));
         }
         // The reply to an entity's ask is a message with its own span.
         let has_reply = matches!(span.kind, MessageKind::Ask | MessageKind::Look)
@@ -194,13 +202,14 @@ fn rows(drawn: &[(usize, &Try<'_>)], lanes: &Lanes, began: u64) -> Vec<Row> {
     rows.into_iter().map(|(_, row)| row).collect()
 }
 
-fn failure_label(span: &Span) -> String {
+fn failure_label(span: &Span, number: usize) -> String {
     let message = cut(&printable(&span.message), NAME_CHARS_MAX);
-    let reason = cut(&printable(&span.reason), REASON_CHARS_MAX);
+    let reason = short_reason(&span.reason, &span.to);
     match span.outcome {
         SpanOutcome::DeadLetter => format!("{message} is dead letter {}: {reason}", span.id),
         SpanOutcome::Unknown => format!("{message} has an unknown outcome: {reason}"),
-        SpanOutcome::Handled | SpanOutcome::Refused | SpanOutcome::Failed => {
+        SpanOutcome::Failed => format!("try {number} of {message} failed: {reason}"),
+        SpanOutcome::Handled | SpanOutcome::Refused => {
             format!("{message} {}: {reason}", span.outcome.name())
         }
     }
@@ -220,6 +229,7 @@ fn cause_tags(drawn: &[(usize, &Try<'_>)], lanes: &Lanes) -> CauseTags {
         let last = last_received.get(&lanes.of(&span.from));
         if let Some(cause) = cause.filter(|id| *number == 1 && seen.contains(id))
             && last != Some(&cause)
+            && !span.from.is_empty()
         {
             let next = tags.of_causes.len() + 1;
             tags.of_effects.insert(span.id, *tags.of_causes.entry(cause).or_insert(next));

@@ -11,7 +11,10 @@
 
 use super::{
     diagram::{Arrow, Diagram, Note, Row, micros},
+    entities::message_label,
+    lanes::participant,
     line::{FlowLine, display_key},
+    stories::Story,
     trace_index::RequestTrace,
     wrap::wrap,
 };
@@ -65,8 +68,9 @@ fn plain(text: &str) -> String {
 }
 
 #[must_use]
-pub fn perfetto(traces: &[RequestTrace]) -> Value {
+pub fn perfetto(stories: &[Story], traces: &[RequestTrace]) -> Value {
     let mut events = Vec::new();
+    story_slices(stories, &mut events);
     let mut arrows: BTreeMap<RecordId, usize> = BTreeMap::new();
     let mut threads = BTreeMap::new();
     for (at, trace) in traces.iter().enumerate() {
@@ -104,6 +108,28 @@ pub fn perfetto(traces: &[RequestTrace]) -> Value {
         events.push(metadata("thread_name", actor.name().to_owned()));
     }
     Value::Array(events)
+}
+
+/// Adds a Perfetto slice for each try of a message. Each entity is a thread of process 0.
+fn story_slices(stories: &[Story], events: &mut Vec<Value>) {
+    let mut threads = BTreeMap::new();
+    for span in stories.iter().flat_map(|story| &story.spans) {
+        let next = threads.len() + 1;
+        let thread = *threads.entry(participant(&span.to)).or_insert(next);
+        events.push(json!({
+            "name": message_label(span), "cat": "entity", "ph": "X",
+            "pid": 0, "tid": thread, "ts": span.began, "dur": span.took.max(1),
+            "args": {"from": span.from, "outcome": span.outcome.name(), "reason": span.reason},
+        }));
+    }
+    for (name, thread) in threads {
+        for (what, name) in [("process_name", "entities"), ("thread_name", &name)] {
+            events.push(json!({
+                "name": what, "cat": "__metadata", "ph": "M", "pid": 0, "tid": thread, "ts": 0,
+                "args": {"name": name},
+            }));
+        }
+    }
 }
 
 /// Adds a Perfetto slice that spans a request from command to reply, on a separate track.

@@ -10,7 +10,7 @@ use crate::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::future::join_all;
-use simpledynamo_actors::flow::files;
+use simpledynamo_actors::flow::{Span, files};
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{
     fs::File,
@@ -25,6 +25,8 @@ use tokio::{
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// A node records a span up to this many microseconds after its end.
+const SPAN_OVERLAP_MICROS: u64 = 100_000;
 /// The limit on trace records read from files. This many take a few hundred MiB of memory.
 pub const RECORDS_MAX: usize = 1_000_000;
 
@@ -71,10 +73,12 @@ fn percent(text: &str) -> String {
 
 /// Reads the files of all nodes under `data_dir` into `index`. Directories that this user may not
 /// read are skipped ([`TraceIndex::permission_denied`]). Fails above [`RECORDS_MAX`] records.
+/// `with_spans` also reads all spans since `wanted.since`, because a story can involve any key.
 pub fn read_files(
     cluster: &Cluster,
     data_dir: &Path,
     wanted: &RecordFilter,
+    with_spans: bool,
     index: &mut TraceIndex,
 ) -> io::Result<()> {
     let request = wanted.request.map(|request| format!("\"request\":\"{request}\""));
@@ -98,7 +102,11 @@ pub fn read_files(
             };
             for line in BufReader::new(file).lines() {
                 let line = line?;
-                if wanted.may_match(&line, request.as_deref(), key.as_deref()) {
+                if Span::is_line(&line) {
+                    if with_spans {
+                        index.read_span(&line, wanted.since);
+                    }
+                } else if wanted.may_match(&line, request.as_deref(), key.as_deref()) {
                     let until = if wanted.until == 0 { u64::MAX } else { wanted.until };
                     index.read_within(&line, wanted.since..=until);
                 }
@@ -155,6 +163,34 @@ pub async fn fetch_new(cluster: &Cluster, wanted: &RecordFilter, index: &mut Tra
         match answer {
             Ok(text) => index.read(&text),
             Err(_) => silent += 1,
+        }
+    }
+    silent
+}
+
+/// Fetches the spans in the nodes' memory that ended at `since` or later, and are newer than those
+/// of the last call. Returns the nodes that failed, except those of versions without spans.
+pub async fn fetch_spans(
+    cluster: &Cluster,
+    since: u64,
+    index: &mut TraceIndex,
+) -> Vec<(u32, io::Error)> {
+    let password = cluster.password.as_ref().map(|password| password.0.as_str());
+    let pending = cluster.nodes.iter().map(|node| {
+        let fetched = index.spans_fetched.get(&node.id.0).copied().unwrap_or(0);
+        let since = since.max(fetched.saturating_sub(SPAN_OVERLAP_MICROS));
+        async move { fetch(node, &format!("/flow/spans?since={since}"), password).await }
+    });
+    let mut silent = Vec::new();
+    for (node, answer) in cluster.nodes.iter().zip(join_all(pending).await) {
+        let text = answer.unwrap_or_else(|error| {
+            if !error.to_string().starts_with("status 404") {
+                silent.push((node.id.0, error));
+            }
+            String::new()
+        });
+        if let Some(ended) = text.lines().filter_map(|line| index.read_span(line, since)).max() {
+            index.spans_fetched.insert(node.id.0, ended);
         }
     }
     silent

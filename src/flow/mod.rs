@@ -7,8 +7,9 @@
 //! | [`trace_index`] | indexes records, and builds summaries and traces |
 //! | `infer` | restores records that other records imply |
 //! | [`mod@diagram`] | lays a trace out as columns and rows |
+//! | [`stories`] | indexes spans, and groups them by cause |
 //! | [`entities`], [`lanes`] | lay the spans of messages to entities out in the same way |
-//! | [`text`], [`html`], [`export`] | render it for terminals, browsers and other tools |
+//! | [`text`], [`html`], [`export`], [`otlp`] | render it for terminals, browsers and other tools |
 //!
 //! `simpledynamo_actors::flow` describes how records are produced and which are kept.
 
@@ -20,6 +21,8 @@ pub mod html;
 mod infer;
 pub mod lanes;
 pub mod line;
+pub mod otlp;
+pub mod stories;
 #[cfg(test)]
 mod tests;
 pub mod text;

@@ -1,6 +1,6 @@
 //! Tests of entity diagrams and stories.
 
-use super::{entities::diagram, export, html, text, wrap::width};
+use super::{entities::diagram, export, html, otlp, stories::SpanIndex, text, wrap::width};
 use simpledynamo_actors::flow::{Span, SpanOutcome};
 use simpledynamo_data::entity::{
     MessageKind::{self, Answer, Ask, Job, Send, Timer},
@@ -60,7 +60,7 @@ ask Place order/7  0000000000000001  dead letter in 8.5 ms  1970-01-01 00:00:00.
   4.5 ms           │                 │───────────────reply──────────────▶│
                    │                 ├─╮ timer Expire, caused by [1]     │
   6.0 ms           │                 │◀╯               │                 │
-  6.5 ms           │                 ✗ Expire failed: panicked           │
+  6.5 ms           │                 ✗ try 1 of Expire failed: panicked  │
                    │                 ├─╮ timer Expire, try 2             │
   8.0 ms           │                 │◀╯               │                 │
   8.5 ms           │                 ✗ Expire is dead letter 0000000000000007: panicked
@@ -112,4 +112,33 @@ fn users_text_stays_text_and_fits() {
     assert_eq!(mermaid.lines().count(), 1 + drawn.columns.len() + drawn.rows.len());
     assert!(["<script", "%%", "$$"].iter().all(|part| !mermaid.contains(part)));
     assert!(!html::page(&[drawn]).contains("<script"));
+}
+
+#[test]
+fn stories_follow_causes_whatever_the_order_of_spans() {
+    let hop = |id, parent| span(id, parent, Send, ("a/1", "a/1"), "Hop");
+    let late_root = Span { began: 90_000, ..hop(20, 0) };
+    // A chain, two siblings without their cause, a cycle, and two untraced messages.
+    let others = [late_root, hop(21, 22), hop(22, 20), hop(31, 30), hop(32, 30), hop(40, 41)];
+    let untraced = [hop(0, 0), Span { began: 1, ..hop(0, 0) }];
+    let mut index = SpanIndex::default();
+    for span in
+        order().into_iter().chain(order()).chain(others).chain([hop(41, 40)]).chain(untraced)
+    {
+        index.add(span);
+    }
+    let found: Vec<_> = index.stories().iter().map(|it| (it.root.0, it.spans.len())).collect();
+    assert_eq!(found, [(0, 1), (0, 1), (1, 7), (20, 3), (30, 2), (40, 2)]);
+}
+
+#[test]
+fn otlp_gives_each_try_an_id_and_links_effects_to_causes() {
+    let mut index = SpanIndex::default();
+    order().into_iter().for_each(|span| index.add(span));
+    let exported = otlp::export(&index.stories(), &[]);
+    let spans = exported["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().unwrap();
+    let ids: std::collections::BTreeSet<_> = spans.iter().map(|it| it["spanId"].as_str()).collect();
+    assert_eq!(ids.len(), 7);
+    assert_eq!(spans[4]["parentSpanId"], spans[3]["spanId"]);
+    assert_eq!(spans[6]["status"], serde_json::json!({"code": 2, "message": "panicked"}));
 }

@@ -6,8 +6,8 @@
 //! to save its flow records. A round that did not serve the request is left out, even if the
 //! request waited for it.
 
-use super::{infer, line::FlowLine};
-use simpledynamo_actors::flow::{Event, RecordId};
+use super::{infer, line::FlowLine, stories::SpanIndex};
+use simpledynamo_actors::flow::{CONTINUED, Event, RecordId, Span};
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{
     cmp::Reverse,
@@ -18,6 +18,9 @@ use std::{
 /// The deduplicated records of many nodes.
 #[derive(Clone, Debug, Default)]
 pub struct TraceIndex {
+    pub spans: SpanIndex,
+    /// For each node, the end of the newest span that was fetched from its memory.
+    pub(super) spans_fetched: BTreeMap<u32, u64>,
     lines: BTreeMap<RecordId, FlowLine>,
     by_cause: BTreeMap<RecordId, Vec<RecordId>>,
     by_message: BTreeMap<RecordId, Vec<RecordId>>,
@@ -58,8 +61,12 @@ pub struct RequestSummary {
 impl RequestSummary {
     #[must_use]
     pub fn failed(&self) -> bool {
-        self.took.is_some() && self.outcome != "done"
+        self.took.is_some() && is_failure(&self.outcome)
     }
+}
+
+pub(super) fn is_failure(outcome: &str) -> bool {
+    outcome != "done" && outcome != CONTINUED
 }
 
 impl TraceIndex {
@@ -68,6 +75,7 @@ impl TraceIndex {
         for line in text.lines().filter(|line| !line.trim().is_empty()) {
             match FlowLine::parse(line) {
                 Ok(line) => self.add(line),
+                Err(_) if Span::is_line(line) => _ = self.read_span(line, 0),
                 Err(_) => self.skipped += 1,
             }
         }
@@ -82,9 +90,25 @@ impl TraceIndex {
         }
     }
 
+    /// Adds a span if it ended at `since` or later, and returns its end.
+    pub(super) fn read_span(&mut self, line: &str, since: u64) -> Option<u64> {
+        let span = Span::from_line(line);
+        self.skipped += usize::from(span.is_none());
+        let span = span.filter(|span| span.ended() >= since)?;
+        let ended = span.ended();
+        self.spans.add(span);
+        Some(ended)
+    }
+
+    /// Drops older records, but no spans.
     pub fn forget_before(&mut self, wall: u64) {
-        let mut kept =
-            TraceIndex { skipped: self.skipped, last: self.last.clone(), ..TraceIndex::default() };
+        let mut kept = TraceIndex {
+            spans: std::mem::take(&mut self.spans),
+            spans_fetched: std::mem::take(&mut self.spans_fetched),
+            skipped: self.skipped,
+            last: self.last.clone(),
+            ..TraceIndex::default()
+        };
         for line in std::mem::take(&mut self.lines).into_values() {
             if line.wall >= wall {
                 kept.add(line);

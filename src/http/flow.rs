@@ -4,6 +4,8 @@
 //! and `key` filter them; records about the whole node are always included. `since` and `until` are
 //! microseconds since the Unix epoch. `after` skips records up to that sequence number, but only if
 //! the parameter `life` equals the node's current incarnation.
+//!
+//! `/flow/spans`: the spans in memory that ended at `since` or later, in the same form.
 
 use super::HttpState;
 use axum::{
@@ -12,7 +14,8 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::Deserialize;
-use simpledynamo_actors::flow::{Filter, request_id};
+use simpledynamo_actors::flow::{Filter, Span, request_id};
+use tokio::task::spawn_blocking;
 
 /// The limit on trace records per response. This many are about 5 MB, and take the node's thread
 /// tens of milliseconds to format.
@@ -55,4 +58,20 @@ pub(super) async fn records(
             (kind, state.node.flow.lines(&filter)).into_response()
         }
     }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct SpanQuery {
+    since: u64,
+}
+
+pub(super) async fn spans(
+    State(state): State<HttpState>,
+    Query(SpanQuery { since }): Query<SpanQuery>,
+) -> Response {
+    let lines = move || state.node.spans.ended_since(since).iter().map(Span::to_line).collect();
+    let lines: Result<String, _> = spawn_blocking(lines).await;
+    let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
+    lines.map_or_else(|_| super::unavailable(), |lines| (kind, lines).into_response())
 }

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::common::metrics::{HistogramSnapshot, Metrics};
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -34,6 +34,17 @@ pub struct Load {
     /// Median commit time; `None` without commits.
     pub sync_p50_micros: Option<u64>,
     pub sync_p99_micros: Option<u64>,
+    /// By entity type.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub entities: BTreeMap<String, EntityLoad>,
+}
+
+/// The calls of one entity type's handlers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EntityLoad {
+    pub handled_per_second: f64,
+    pub refused_per_second: f64,
 }
 
 #[derive(Clone, Default)]
@@ -52,6 +63,8 @@ struct Sample {
     latency: HistogramSnapshot,
     commits: HistogramSnapshot,
     syncs: HistogramSnapshot,
+    /// Each entity type's name, and its handled and refused messages.
+    entities: Vec<(&'static str, u64, u64)>,
 }
 
 impl Sample {
@@ -63,7 +76,13 @@ impl Sample {
         }
         let mut latency = HistogramSnapshot::default();
         metrics.latencies().for_each(|(_, reading)| latency.add(&reading));
+        let entities = metrics.entities.iter().map(|entity| {
+            let figures = || entity.messages.iter().map(|message| &message.figures);
+            let handled = figures().map(|it| it.handled()).sum();
+            (entity.name, handled, figures().map(|it| it.refused()).sum())
+        });
         Sample {
+            entities: entities.collect(),
             at: Instant::now(),
             operations,
             failures,
@@ -80,7 +99,15 @@ impl Sample {
         let commits = self.commits.since(&then.commits);
         let syncs = self.syncs.since(&then.syncs);
         let count = commits.count();
+        let entities = self.entities.iter().zip(&then.entities).map(|(now, then)| {
+            let load = EntityLoad {
+                handled_per_second: (now.1 - then.1) as f64 / seconds,
+                refused_per_second: (now.2 - then.2) as f64 / seconds,
+            };
+            (now.0.to_owned(), load)
+        });
         Load {
+            entities: entities.collect(),
             operations_per_second: (self.operations - then.operations) as f64 / seconds,
             failures_per_second: (self.failures - then.failures) as f64 / seconds,
             p50_micros: latency.quantile(0.5),

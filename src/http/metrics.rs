@@ -4,6 +4,7 @@
 //! command's histogram is omitted until the command is first used. Its counters are always present.
 
 use super::{
+    EntityStatus,
     exposition::{Exposition, Unit},
     ready,
 };
@@ -17,7 +18,10 @@ use simpledynamo_protocol::{
     message::{MessageClass, status::ClockOffset},
     ring::NodeId,
 };
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    collections::BTreeSet,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 pub(super) struct MetricInputs<'a> {
     pub(super) status: &'a Status,
@@ -30,6 +34,7 @@ pub(super) struct MetricInputs<'a> {
     /// The number of stores in the node's directory that were renamed because they were damaged.
     pub(super) damaged_stores: usize,
     pub(super) metrics: &'a Metrics,
+    pub(super) entities: &'a EntityStatus,
     pub(super) flow: Counts,
     /// The start time in Unix seconds.
     pub(super) started: u64,
@@ -44,6 +49,7 @@ pub(super) fn render(inputs: &MetricInputs<'_>) -> String {
     node(&mut out, inputs);
     requests(&mut out, inputs);
     entities(&mut out, inputs);
+    supervision(&mut out, inputs.entities);
     clients(&mut out, inputs);
     store(&mut out, inputs);
     pages(&mut out, inputs);
@@ -132,6 +138,22 @@ fn entities(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let mut slow = out.counters("dynamo_entity_slow_handlers_total", help);
     for (entity, MessageType { name, figures, .. }) in message_types() {
         slow.sample(&[("entity", &entity), ("message", name)], figures.slow());
+    }
+}
+
+fn supervision(out: &mut Exposition, entities: &EntityStatus) {
+    if *entities == EntityStatus::default() {
+        return;
+    }
+    let help = "Dead letters, as this node's replica has them; 0 at other nodes.";
+    out.gauge("dynamo_dead_letters", help, entities.dead_letters);
+    let help = "Message types in quarantine, as this node's replica has them; 0 at other nodes.";
+    out.gauge("dynamo_quarantined_message_types", help, entities.quarantined);
+    let help = "Entities and jobs stored here whose outgoing message, timer or job is due.";
+    let mut waiting = out.gauges("dynamo_entity_waiting_keys", help);
+    let types = entities.types.keys().chain(entities.waiting.keys());
+    for name in types.collect::<BTreeSet<_>>() {
+        waiting.sample(&[("entity", name)], entities.waiting.get(name).unwrap_or(&0));
     }
 }
 
@@ -345,6 +367,10 @@ mod tests {
             clocks: vec![(peer, ClockOffset { millis: -2_700_500, within: 1 })],
             certificate_end: Some(UNIX_EPOCH + Duration::from_secs(1_900_000_000)),
             metrics: &metrics,
+            entities: &EntityStatus {
+                waiting: [("counter".to_owned(), 2)].into(),
+                ..EntityStatus::default()
+            },
             flow: Counts::default(),
             started: 1,
             resident: 2,

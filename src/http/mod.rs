@@ -5,6 +5,7 @@
 //! - `/status`: [`StatusPage`] as JSON.
 //! - `/metrics`: Prometheus metrics.
 //! - `/flow`: the flow records in memory as JSON Lines; `?request=`, `?key=`, `?since=`, …
+//! - `/flow/spans`: the spans of messages to entities, likewise.
 //! - `/`: the web page (`site`), which gets its data from `/view/` (`view`).
 //!
 //! If a password is set, all routes except `/health` require it: basic authentication with any user
@@ -15,6 +16,7 @@
 
 mod auth;
 pub(crate) mod client;
+mod entities;
 mod exposition;
 mod flow;
 mod listener;
@@ -25,7 +27,8 @@ mod site;
 mod status;
 mod view;
 
-pub use load::Load;
+pub use entities::{EntityOverview, EntityStatus};
+pub use load::{EntityLoad, Load};
 pub use status::{LinkRow, MemberRow, StatusPage};
 
 use crate::{config::Node, tls::TlsPort, users::Users};
@@ -43,8 +46,10 @@ use simpledynamo_actors::{
         metrics::Metrics,
         peer_status::{PeerStatuses, STATUS_INTERVAL},
     },
-    flow::Reader,
-    messages::{AskStatus, AskTable, AskTraffic, LocalGet, NodeHandle, Status, Table, Traffic},
+    flow::{Reader, SpanLog},
+    messages::{
+        AskStatus, AskTable, AskTraffic, CountWaiting, LocalGet, NodeHandle, Status, Table, Traffic,
+    },
     storage::damaged_stores,
 };
 use simpledynamo_data::entity::EntityTypes;
@@ -72,6 +77,8 @@ pub struct HttpDeps {
     pub peers: PeerStatuses,
     pub metrics: Arc<Metrics>,
     pub flow: Reader,
+    pub spans: SpanLog,
+    pub waiting: CountWaiting,
 }
 
 impl From<&NodeHandle> for HttpDeps {
@@ -84,6 +91,8 @@ impl From<&NodeHandle> for HttpDeps {
             peers: node.peers.clone(),
             metrics: node.metrics.clone(),
             flow: node.flow.clone(),
+            spans: node.transactions.spans.clone(),
+            waiting: node.waiting.clone(),
         }
     }
 }
@@ -146,6 +155,7 @@ fn routes(state: HttpState) -> Router {
     // Routes that show keys or values also get the DNS rebinding check.
     let shown = Router::new()
         .route("/flow", get(flow::records))
+        .route("/flow/spans", get(flow::spans))
         .merge(site::routes())
         .merge(view::routes())
         .layer(axum::middleware::from_fn_with_state(state.clone(), auth::check_host));
@@ -206,7 +216,8 @@ impl HttpState {
         let learner_blocked = ready::learner_blocked(&report.status, &without_vote);
         let store_damaged =
             ready::store_damaged(&damaged_stores(&self.settings.dir), &report.status);
-        Some(StatusPage { certificate, learner_blocked, store_damaged, ..page })
+        let entities = Some(EntityStatus::read(self).await);
+        Some(StatusPage { entities, certificate, learner_blocked, store_damaged, ..page })
     }
 
     /// The peers that have recently reported that they do not vote.
@@ -228,6 +239,7 @@ async fn metrics_text(State(state): State<HttpState>) -> Response {
     let Some(NodeReport { status, table, traffic }) = state.report().await else {
         return unavailable();
     };
+    let entities = EntityStatus::read(&state).await;
     let text = metrics::render(&metrics::MetricInputs {
         status: &status,
         table: &table,
@@ -236,6 +248,7 @@ async fn metrics_text(State(state): State<HttpState>) -> Response {
         certificate_end: state.settings.tls.as_ref().map(|tls| tls.expiry().0),
         damaged_stores: damaged_stores(&state.settings.dir).len(),
         metrics: &state.node.metrics,
+        entities: &entities,
         flow: state.node.flow.counts(),
         started: state.started,
         resident: crate::resp::resident_bytes(),

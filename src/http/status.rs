@@ -1,7 +1,7 @@
 //! The JSON of `/status`. It is a stable interface: fields may only be added. Fields with
 //! `#[serde(default)]` are missing in responses of older versions.
 
-use super::{NodeReport, load::Load, ready};
+use super::{EntityStatus, NodeReport, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
 use simpledynamo_protocol::message::MessageClass;
@@ -89,6 +89,9 @@ pub struct StatusPage {
     pub load: Load,
     #[serde(default)]
     pub links: Vec<LinkRow>,
+    /// `None` for an older node, whose entity types are unknown.
+    #[serde(default)]
+    pub entities: Option<EntityStatus>,
 }
 
 /// The outgoing link to one peer.
@@ -196,6 +199,7 @@ impl StatusPage {
             learner_blocked: None,
             store_damaged: None,
             load,
+            entities: None,
             links: traffic.links.iter().map(link).collect(),
         }
     }

@@ -77,6 +77,8 @@ fn deps(node: &Addr<Node>) -> HttpDeps {
         metrics: Arc::default(),
         peers: PeerStatuses::default(),
         flow: Reader::default(),
+        spans: SpanLog::default(),
+        waiting: Arc::new(Default::default),
     }
 }
 
@@ -366,7 +368,9 @@ async fn permissions_decide_what_a_user_sees() {
         assert_eq!(code("/ready", pair).await, ready, "{pair}");
         assert_eq!(code("/metrics", pair).await, metrics, "{pair}");
         assert_eq!(code("/view/stored/61", pair).await, stored, "{pair}");
-        assert_eq!(code("/flow", pair).await, stored, "{pair}");
+        for path in ["/flow", "/flow/spans", "/view/entities"] {
+            assert_eq!(code(path, pair).await, stored, "{path} {pair}");
+        }
     }
     // Requests without credentials act as the default user, if that user has no password.
     users.set(b"default", &["nopass".into(), "resetkeys".into()]).unwrap();

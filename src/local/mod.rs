@@ -2,11 +2,12 @@
 //!
 //! Shared by the command line and the process harness ([`processes`](crate::processes)).
 
-pub(crate) mod client;
 mod data_dir;
 pub(crate) mod failure;
 pub(crate) mod launch;
 pub(crate) mod merged_log;
+
+pub(crate) use crate::client;
 
 use crate::config::{BUILT_IN, Cluster, ConfigError, Environment, node_dir};
 use simpledynamo_protocol::ring::NodeId;

@@ -112,7 +112,7 @@ impl FiveNodes {
         let (path, cluster) = (self.dir.path(), self.cluster());
         let mut index = TraceIndex::default();
         let wanted = gather::RecordFilter::default();
-        gather::read_files(&cluster, &path.join("data"), &wanted, &mut index).unwrap();
+        gather::read_files(&cluster, &path.join("data"), &wanted, false, &mut index).unwrap();
         index
     }
 }

@@ -29,6 +29,7 @@ use support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 
 #[path = "../../actors/tests/fixtures/entities.rs"]
 mod fixtures;
+mod inspection;
 mod references;
 mod supervision;
 #[path = "../support/mod.rs"]

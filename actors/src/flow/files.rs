@@ -13,6 +13,7 @@ use super::{
     message_log::MessageLog,
     record::{Event, Record},
     recorder::Shared,
+    write_queue::WriteBatch,
 };
 use crate::{common::log_limit::LogLimiter, storage::space::DiskSpace};
 use std::{
@@ -51,15 +52,17 @@ pub(super) fn spawn(
         let (mut batch, mut text) = (Vec::new(), Vec::new());
         let refusals = LogLimiter::default();
         let write_queue = &shared.write_queue;
-        while let Some((records, missed)) = write_queue.take(gather, std::mem::take(&mut batch)) {
+        while let Some(taken) = write_queue.take(gather, std::mem::take(&mut batch)) {
+            let WriteBatch { records, spans, missed } = taken;
             if let Some(message_log) = &mut message_log {
-                message_log.write(&records, missed);
+                message_log.write(&records, &spans, missed);
             }
             let Some(files) = &mut files else { continue };
             text.clear();
             for record in &records {
                 json::write(record, shared.node.0, shared.incarnation, &mut text);
             }
+            spans.iter().for_each(|span| text.extend_from_slice(span.to_line().as_bytes()));
             if missed > 0 {
                 let lost = lost(records.last(), missed);
                 json::write(&lost, shared.node.0, shared.incarnation, &mut text);
@@ -70,7 +73,7 @@ pub(super) fn spawn(
                 files.write(shared.incarnation, &text)
             };
             if let Err(error) = &written {
-                write_queue.refused(records.len() as u64);
+                write_queue.refused((records.len() + spans.len()) as u64);
                 let at = files.directory.display();
                 refusals
                     .warn(|| format!("flow records cannot be written to {at}: {error}; dropped"));

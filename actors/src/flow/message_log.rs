@@ -8,7 +8,7 @@
 //!
 //! Caveat: a replica's answer that the network loses has no line.
 
-use super::{Actor, Endpoint, Event, Record, RecordId};
+use super::{Actor, Endpoint, Event, Record, RecordId, Span};
 use crate::common::maps::FastMap;
 use log::Level;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
@@ -40,11 +40,12 @@ impl MessageLog {
         MessageLog { node, incarnation, requests: FastMap::default(), order: VecDeque::new() }
     }
 
-    /// Logs the messages among `records`, and warns if `missed` records were dropped after them.
-    pub(super) fn write(&mut self, records: &[Record], missed: u64) {
+    /// Logs the messages among `records` and the spans, and warns if `missed` more were dropped.
+    pub(super) fn write(&mut self, records: &[Record], spans: &[Span], missed: u64) {
         for line in records.iter().filter_map(|record| self.line(record)) {
             log::log!(target: LOG_TARGET, line.level(), "{line}");
         }
+        spans.iter().for_each(|span| log::debug!(target: LOG_TARGET, "{span}"));
         if missed > 0 {
             log::warn!("the message log cannot keep up: {missed} flow records were dropped");
         }

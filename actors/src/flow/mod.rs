@@ -17,6 +17,9 @@
 //! By default a receipt is omitted if the next records name the message as their cause
 //! ([`Recorder::receipt`]). Readers reconstruct it.
 //!
+//! Messages to entities also have [`Span`]s, which the [`SpanLog`] keeps in memory and passes to
+//! the same writer.
+//!
 //! No decision of the node depends on flow records.
 //!
 //! Caveats. A killed node loses its unwritten batch. Under heavy load, records may be overwritten
@@ -24,6 +27,7 @@
 //! dropped, but one that is lost with a connection appears as sent and never received.
 
 mod biased_lock;
+mod client_spans;
 mod describe;
 pub mod files;
 mod intern;
@@ -34,9 +38,12 @@ mod record;
 mod recorder;
 mod ring_buffer;
 mod span;
+mod span_log;
 mod trace;
 mod write_queue;
 
+pub use client_spans::CONTINUED;
+pub(crate) use client_spans::ClientSpans;
 pub use describe::STANDALONE;
 pub use intern::RecordRef;
 pub use json::VERSION;
@@ -47,5 +54,6 @@ pub use record::{
 };
 pub use recorder::{Origin, Reader, Recorder, RecorderHandle};
 pub use ring_buffer::{Counts, Filter};
-pub use span::{Span, SpanLog, SpanOutcome};
+pub use span::{Span, SpanOutcome, span_id};
+pub use span_log::{SpanLog, stored_key};
 pub use trace::{Trace, WireCause};

@@ -26,6 +26,7 @@ use super::{
     packed::{Draft, Packed},
     record::{Cause, Event, Record, RecordId, ShortKey},
     ring_buffer::{ANCHOR_EVERY, Counts, Filter, RecordBuffer},
+    span_log::{SpanLog, SpanSampling},
     trace::{Trace, WireCause},
     write_queue::WriteQueue,
 };
@@ -105,6 +106,7 @@ struct Common {
     all: bool,
     slow: u64,
     one_in: u64,
+    spans: SpanLog,
 }
 
 impl Common {
@@ -128,7 +130,13 @@ impl RecorderHandle {
 impl Recorder {
     #[must_use]
     pub fn off(clock: Clock) -> Recorder {
-        Common { shared: None, clock, all: false, slow: u64::MAX, one_in: 0 }.open(false)
+        Recorder::without_records(clock, 0)
+    }
+
+    /// Span ids are still needed, because they also identify dead letters.
+    fn without_records(clock: Clock, seed: u64) -> Recorder {
+        let spans = SpanLog::with(seed, None, None);
+        Common { shared: None, clock, all: false, slow: u64::MAX, one_in: 0, spans }.open(false)
     }
 
     /// Starts the recorder and its writer thread. Without a directory, records stay in memory and
@@ -145,8 +153,9 @@ impl Recorder {
         space: &Arc<DiskSpace>,
     ) -> io::Result<(Recorder, Option<JoinHandle<()>>)> {
         let is_logged = directory.is_some() && message_log::is_enabled();
+        let seed = u64::from(node.0) << 44 ^ incarnation.rotate_left(13);
         if settings.mode == FlowMode::Off && !is_logged {
-            return Ok((Recorder::off(clock), None));
+            return Ok((Recorder::without_records(clock, seed), None));
         }
         let write_queue = Arc::new(WriteQueue::default());
         let shared = Arc::new(Shared {
@@ -168,8 +177,10 @@ impl Recorder {
         let writer = directory
             .map(|_| files::spawn(shared.clone(), message_log, bytes, gather, space.clone()));
         let slow = u64::try_from(settings.slow.as_micros()).unwrap_or(u64::MAX);
-        let (shared, one_in) = (Some(shared), settings.one_in);
-        let recorder = Common { shared, clock, all, slow, one_in }.open(false);
+        let one_in = settings.one_in;
+        let write_queue = directory.map(|_| shared.write_queue.clone());
+        let spans = SpanLog::with(seed, Some(SpanSampling { all, one_in, slow }), write_queue);
+        let recorder = Common { shared: Some(shared), clock, all, slow, one_in, spans }.open(false);
         recorder.turn();
         recorder.record(|record| {
             record.event(Event::Start);
@@ -196,6 +207,11 @@ impl Recorder {
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.0.common.shared.is_some()
+    }
+
+    #[must_use]
+    pub fn spans(&self) -> &SpanLog {
+        &self.0.common.spans
     }
 
     pub(crate) fn clock(&self) -> &Clock {

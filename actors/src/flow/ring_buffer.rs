@@ -379,7 +379,10 @@ mod tests {
         filled(&mut buffer, records);
         buffer.keep(op(5), ShortKey::of(key(11).as_bytes()), since);
         write_queue.close();
-        let (kept, _) = write_queue.take(std::time::Duration::ZERO, Vec::new()).unwrap_or_default();
+        let kept = write_queue
+            .take(std::time::Duration::ZERO, Vec::new())
+            .map(|it| it.records)
+            .unwrap_or_default();
         let found: Vec<_> = kept.iter().map(|record| record.mono).collect();
         let concerns = |n: &u64| n % 97 == 5 || (!n.is_multiple_of(3) && n % 89 == 11);
         let oldest = records.saturating_sub(capacity as u64);

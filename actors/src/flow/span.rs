@@ -3,16 +3,10 @@
 //! A handler may run several times for one message. The node that initiated the message therefore
 //! records the span, once it knows the outcome.
 
-use parking_lot::Mutex;
-use simpledynamo_data::{
-    common::splitmix,
-    entity::{MessageKind, SpanId},
-};
+use serde::{Deserialize, Serialize};
+use simpledynamo_data::entity::{MessageKind, SpanId};
 use simpledynamo_protocol::{names, record::dedup::OpId, ring::NodeId};
-use std::{collections::VecDeque, sync::Arc};
-
-/// The number of spans that a node keeps in memory.
-const SPANS_MAX: usize = 8_192;
+use std::fmt;
 
 names! {
     SpanOutcome {
@@ -49,46 +43,112 @@ pub struct Span {
     pub request: Option<OpId>,
 }
 
-/// A node's recent spans. Cheap to clone, and usable from any thread.
-#[derive(Clone, Debug, Default)]
-pub struct SpanLog(Arc<Mutex<RecentSpans>>);
-
-#[derive(Debug, Default)]
-struct RecentSpans {
-    spans: VecDeque<Span>,
-    rng: u64,
+/// A span in the flow files. Fields may be added, but are never renamed or redefined.
+#[derive(Serialize, Deserialize)]
+struct SpanJson {
+    v: u32,
+    event: String,
+    wall: u64,
+    node: u32,
+    span: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    parent: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    request: Option<String>,
+    kind: String,
+    from: String,
+    to: String,
+    name: String,
+    took: u64,
+    outcome: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    reason: String,
 }
 
-impl SpanLog {
-    /// `seed` must differ between nodes and between their incarnations.
+/// Parses a span id, which has 16 hex digits.
+#[must_use]
+pub fn span_id(text: &str) -> Option<SpanId> {
+    let is_id = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    u64::from_str_radix(text, 16).ok().filter(|_| is_id).map(SpanId)
+}
+
+impl Span {
+    /// Microseconds since the Unix epoch.
     #[must_use]
-    pub fn new(seed: u64) -> SpanLog {
-        SpanLog(Arc::new(Mutex::new(RecentSpans { spans: VecDeque::new(), rng: seed })))
+    pub fn ended(&self) -> u64 {
+        self.began.saturating_add(self.took)
     }
 
-    /// Returns the id for a client's message. With `keep`, all spans that it causes go to disk.
+    /// Encodes the span as one line of JSON, with its newline.
     #[must_use]
-    pub fn new_id(&self, keep: bool) -> SpanId {
-        SpanId::new(splitmix::next(&mut self.0.lock().rng), keep)
+    pub fn to_line(&self) -> String {
+        let json = SpanJson {
+            v: super::VERSION,
+            event: "span".to_owned(),
+            wall: self.began,
+            node: self.node.0,
+            span: self.id.to_string(),
+            parent: (self.parent != SpanId::NONE).then(|| self.parent.to_string()),
+            request: self.request.map(|request| request.to_string()),
+            kind: self.kind.name().to_owned(),
+            from: self.from.clone(),
+            to: self.to.clone(),
+            name: self.message.clone(),
+            took: self.took,
+            outcome: self.outcome.name().to_owned(),
+            reason: self.reason.clone(),
+        };
+        serde_json::to_string(&json).unwrap_or_default() + "\n"
     }
 
-    /// Returns the id for a message that the job `from` sends within its span `parent`.
+    /// Whether a line of a flow file is a span instead of a flow record.
     #[must_use]
-    pub fn new_child_id(&self, parent: SpanId, _from: &str) -> SpanId {
-        self.new_id(parent.is_sampled())
+    pub fn is_line(line: &str) -> bool {
+        line.starts_with(r#"{"v":1,"event":"span","#)
     }
 
-    pub fn record(&self, span: Span) {
-        let spans = &mut self.0.lock().spans;
-        if spans.len() == SPANS_MAX {
-            spans.pop_front();
+    #[must_use]
+    pub fn from_line(line: &str) -> Option<Span> {
+        let json: SpanJson = serde_json::from_str(line).ok()?;
+        Some(Span {
+            id: span_id(&json.span)?,
+            parent: json.parent.map_or(Some(SpanId::NONE), |parent| span_id(&parent))?,
+            kind: MessageKind::ALL.into_iter().find(|kind| kind.name() == json.kind)?,
+            from: json.from,
+            to: json.to,
+            message: json.name,
+            outcome: json.outcome.parse().ok()?,
+            reason: json.reason,
+            node: NodeId(json.node),
+            began: json.wall,
+            took: json.took,
+            request: json.request.as_deref().map(super::request_id).transpose().ok()?,
+        })
+    }
+}
+
+/// The line in the message log: `1797913846514000 - "order/7" → "stock/cup" send Reserve, span
+/// 5c0e…, caused by 91d2… (handled)`.
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Span { id, parent, kind, from, to, message, outcome, reason, began, .. } = self;
+        match self.request {
+            Some(request) => write!(f, "{began} {request} ")?,
+            None => write!(f, "{began} - ")?,
         }
-        spans.push_back(span);
-    }
-
-    /// The spans in memory, oldest first.
-    #[must_use]
-    pub fn recent(&self) -> Vec<Span> {
-        self.0.lock().spans.iter().cloned().collect()
+        if from.is_empty() {
+            f.write_str("client")?
+        } else {
+            write!(f, "{from:?}")?
+        }
+        write!(f, " → {to:?} {} {}, span {id}", kind.name(), message.escape_debug())?;
+        if *parent != SpanId::NONE {
+            write!(f, ", caused by {parent}")?;
+        }
+        if reason.is_empty() {
+            write!(f, " ({})", outcome.name())
+        } else {
+            write!(f, " ({}: {reason:?})", outcome.name())
+        }
     }
 }

@@ -410,7 +410,12 @@ pub struct NodeHandle {
     pub metrics: Arc<Metrics>,
     /// Recent flow records.
     pub flow: Reader,
+    /// Counts the entities whose work is due.
+    pub waiting: CountWaiting,
 }
+
+/// Returns, by entity type, the keys in this replica with a due message, timer or job.
+pub type CountWaiting = Arc<dyn Fn() -> std::collections::BTreeMap<String, u64> + Send + Sync>;
 
 impl Shards<MessageBatcher> {
     /// Passes a message to its shard's router, or to all routers if it has no key.

@@ -331,7 +331,7 @@ pub(crate) async fn wire<N: Net>(
         pages: pages.clone(),
     };
     let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
-    let flow = recorder.reader();
+    let (flow, spans) = (recorder.reader(), recorder.spans().clone());
     let node = Node {
         addresses,
         replica_handle,
@@ -346,7 +346,7 @@ pub(crate) async fn wire<N: Net>(
         recorder,
         pages,
         walks,
-        spans: flow::SpanLog::new(u64::from(me.0) << 44 ^ incarnation.rotate_left(13)),
+        spans,
         has_threads: mode == ShardMode::Threads,
     };
     let threads = workers.map(|workers| workers.run(&node.shard_parts(&store, &queue)));
@@ -358,7 +358,7 @@ pub(crate) async fn wire<N: Net>(
 
     let others = node.addresses.membership.clone().recipient();
     let notifier = WatchNotifier { watched, notifications: notifications.clone(), others };
-    let outbox = node.outbox(due, notifier.clone());
+    let outbox = node.outbox(due.clone(), notifier.clone());
     let quarantine = node.quarantine(&outbox);
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
@@ -381,7 +381,7 @@ pub(crate) async fn wire<N: Net>(
         flow_writer,
         tasks,
     };
-    Ok((node.handle(notifications, expired, flow), stopper))
+    Ok((node.handle(notifications, expired, flow, due), stopper))
 }
 
 /// Creates the writer's state machine for the configured replication strategy.
@@ -645,6 +645,7 @@ impl Node {
         notifications: broadcast::Sender<News>,
         expired: broadcast::Sender<(Key, Expiration)>,
         flow: flow::Reader,
+        due: TimerIndex,
     ) -> NodeHandle {
         let Addresses { replica, membership, scan, .. } = self.addresses.clone();
         NodeHandle {
@@ -665,6 +666,7 @@ impl Node {
             peers: self.peers,
             metrics: self.metrics,
             flow,
+            waiting: Arc::new(move || due.waiting(self.clock.now().wall)),
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     },
     coordinator::{CoordinatorDeps, CoordinatorShared},
     detector::Detector,
-    flow::Cause,
+    flow::{Cause, ClientSpans},
     messages::{
         Completed, EnterPhase, Execute, Forget, FromNode, Heard, Liveness, LivenessChanged,
         MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, TimedOut, Verdict,
@@ -69,6 +69,8 @@ struct Client {
     /// The trace event of the client's command.
     cause: Cause,
     retried: bool,
+    /// Set if the command has a client's messages for entities.
+    spans: Option<ClientSpans>,
 }
 
 pub struct Router {
@@ -261,6 +263,7 @@ impl Router {
         if let (Some(client), Some(took)) = (&client, took) {
             self.deps.metrics.ended(client.command, &verdict, took);
             self.note_end(op, &verdict, client, cause, agreed);
+            self.note_spans(client.spans.as_ref(), op, &verdict, took);
         }
         match verdict {
             Verdict::Reply(_) => {}
@@ -372,10 +375,12 @@ impl Handler<Execute> for Router {
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
         let Execute { key, command, keep, reply } = execute;
         self.yields.count(ctx);
+        let spans = ClientSpans::of(self.deps.recorder.spans(), &command);
         if let Some(verdict) = self.rejected(&key, &command) {
             let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
             self.stats.refused += 1;
             self.deps.metrics.rejected(CommandKind::from(&command));
+            self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
             let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
             return;
         }
@@ -385,9 +390,10 @@ impl Handler<Execute> for Router {
             routing.submit(now, of, command, is_suspected, out)
         });
         self.deps.recorder.turn_at(self.now.mono);
+        let keep = keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
         let cause = self.note_command(op, name, &key, keep);
         let since = self.now.mono;
-        let client = Client { reply, key, command: kind, since, cause, retried: false };
+        let client = Client { reply, key, command: kind, since, cause, retried: false, spans };
         self.clients.insert(op.seq, client);
         self.apply_effects(cause);
     }

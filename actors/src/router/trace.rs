@@ -2,15 +2,20 @@
 //! and decides whether they are written to disk.
 
 use super::{Client, Router};
-use crate::flow::{Actor, Cause, Draft, Event};
+use crate::{
+    flow::{Actor, CONTINUED, Cause, ClientSpans, Draft, Event},
+    messages::{Completed, errors},
+};
 use simpledynamo_protocol::{
+    command::Reply,
     effect::RoundKind,
-    message::{Keep, Request},
+    message::{Keep, Reason, Request},
     record::{Key, ballot::Stamp, dedup::OpId},
     ring::NodeId,
     routing::{PeerRole, Verdict},
     time::Time,
 };
+use std::time::Duration;
 
 /// The quorum that completed a read.
 #[derive(Clone, Copy)]
@@ -140,6 +145,8 @@ impl Router {
             return;
         }
         let (failed, reason) = match verdict {
+            Verdict::Reply(Reply::Error(_)) if client.spans.is_some() => (true, "refused"),
+            Verdict::Reply(Reply::Txn(_)) if client.spans.is_some() => (false, CONTINUED),
             Verdict::Reply(_) => (false, "done"),
             Verdict::NotApplied(reason) => (true, reason.name()),
             Verdict::DiskFull(_) => (true, "no room"),
@@ -169,6 +176,35 @@ impl Router {
                 if to != self.me {
                     self.deps.bridge.send(to, &keep, Cause::NONE);
                 }
+            }
+        }
+    }
+
+    /// Records the spans of a client's messages to entities, unless a transaction continues them.
+    pub(super) fn note_spans(
+        &self,
+        spans: Option<&ClientSpans>,
+        op: OpId,
+        verdict: &Verdict,
+        took: Duration,
+    ) {
+        let Some(spans) = spans else { return };
+        let (log, now) = (self.deps.recorder.spans(), self.deps.clock.wall_micros());
+        let began = now.saturating_sub(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        // A rejected operation has no id.
+        let request = Some(op).filter(|op| op.seq != 0);
+        let record = |error| spans.record(log, self.me, request, began..now, error);
+        match verdict {
+            // `Transactions::resume` continues both, and names an unknown message.
+            Verdict::Reply(Reply::Txn(_)) | Verdict::NotApplied(Reason::Unsupported) => {
+                spans.defer(log, op, began);
+            }
+            Verdict::Reply(Reply::Error(text)) => record(Some(text)),
+            Verdict::Reply(_) => record(None),
+            Verdict::NotApplied(_) | Verdict::DiskFull(_) | Verdict::Unknown => {
+                let completed = Completed { op, verdict: verdict.clone(), took };
+                let error = errors::into_reply(Some(completed), false).err();
+                spans.record(log, self.me, request, began..now, error.as_deref());
             }
         }
     }

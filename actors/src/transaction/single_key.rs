@@ -1,10 +1,11 @@
 //! Single-key commands that meet a locked key, or turn out to need a transaction.
 
 use super::{ABANDONED, Transactions};
-use crate::messages::errors;
+use crate::{flow::ClientSpans, messages::errors};
 use simpledynamo_data::{
     common::args::Failure,
     entity,
+    frame::Frame,
     operation::{Command, Context, Reply, TxnReply},
     value::{Key, database::Database},
 };
@@ -55,17 +56,18 @@ impl Transactions {
                 TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
-                TxnReply::Unsupported => return Err(unknown_message(key, command)),
+                TxnReply::Unsupported => {
+                    return self.record_spans(command, Err(unknown_message(key, command)));
+                }
                 _ => return Err("ERR a node sent an unexpected reply".into()),
             };
             if tries >= TRIES_BEFORE_QUEUING && may_queue(key, command, context) {
                 break None;
             }
             if !tracker.wait(&driver, tries, vec![conflict]).await {
-                return Err(
-                    "BUSY - not applied: transactions at this key did not end in time, try again"
-                        .into(),
-                );
+                let busy =
+                    "BUSY - not applied: transactions at this key did not end in time, try again";
+                return self.record_spans(command, Err(busy.into()));
             }
             match driver.execute_all(vec![(key.clone(), command.clone())]).await.pop() {
                 Some(KeyAnswer::Txn(next)) => txn_reply = next,
@@ -90,7 +92,26 @@ impl Transactions {
             _ => self.0.random(),
         };
         let request = TxnRequest { body, database, keys, context, seed };
-        self.submit(vec![Arc::new(request)], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
+        let result = self.submit(vec![Arc::new(request)], keep, on_applied).await.pop();
+        self.record_spans(command, result.unwrap_or(Err(ABANDONED)))
+    }
+
+    /// Records the spans of a client's messages to entities, whose outcome no router has seen.
+    fn record_spans(
+        &self,
+        command: &Command,
+        result: Result<TxnResult, Failure>,
+    ) -> Result<TxnResult, Failure> {
+        let log = &self.0.deps.spans;
+        if let Some(spans) = ClientSpans::of(log, command) {
+            let error = match &result {
+                Ok(TxnResult { reply: Frame::Error(text), .. }) | Err(text) => Some(&**text),
+                Ok(_) => None,
+            };
+            let now = self.0.clock.wall_micros();
+            spans.record(log, self.0.me, None, now..now, error);
+        }
+        result
     }
 }
 

@@ -1,6 +1,7 @@
 // The page: hears the ring from its node and tells every part.
 
 import { Chart } from "./charts.js";
+import { entities } from "./entities.js";
 import { keyFinder } from "./keys.js";
 import { Nodes } from "./nodes.js";
 import { requests } from "./requests.js";
@@ -17,6 +18,7 @@ const ring = new Ring($("ring"));
 const nodes = new Nodes($("nodes"));
 const throughput = new Chart($("throughput"), $("throughput-now"), number, 10);
 const latency = new Chart($("latency"), $("latency-now"), micros, 1000);
+const updateEntities = entities($("entities"));
 keyFinder($("find"), $("found"), ring);
 
 let view = null;
@@ -31,6 +33,7 @@ function load(field) {
 function show() {
   ring.update(view.nodes);
   nodes.update(view.nodes, view.me);
+  updateEntities(view.nodes);
   const now = performance.now();
   throughput.add(now, view.nodes, view.nodes.map(load("operations_per_second")));
   latency.add(now, view.nodes, view.nodes.map(load("p99_micros")));

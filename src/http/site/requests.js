@@ -7,7 +7,7 @@ const ROWS_MAX = 30;
 const COLUMN = 150, ROW = 26, TOP = 44, LEFT = 86;
 const WORDS_MAX = 40;
 
-const tried = (request) => request.attempts > 1 || (request.took !== null && request.outcome !== "done");
+const tried = (request) => request.attempts > 1 || (request.took !== null && !["done", "continued"].includes(request.outcome));
 const ORDERS = {
   newest: (list) => list,
   slowest: (list) => list.filter((request) => request.took !== null).sort((a, b) => b.took - a.took),

@@ -119,7 +119,7 @@ impl RecordView {
 }
 
 /// Counts the stored elements of a collection, without reading a page.
-fn elements(datum: &Datum) -> Option<usize> {
+pub(crate) fn elements(datum: &Datum) -> Option<usize> {
     let mut data = match datum.committed().clone() {
         Datum::Packed { kind, value, .. } => KeyData::Packed(kind, value),
         Datum::Paged { kind, root, .. } => {

@@ -7,13 +7,16 @@
 //! | module | contents |
 //! |---|---|
 //! | [`ring`] | the status of all nodes, as server-sent events |
+//! | [`entities`] | entity types, quarantine and dead letters |
 //! | [`keys`] | a key's replicas and their records |
 //! | [`requests`] | the recent requests of all nodes, and the trace of one |
 
+mod entities;
 mod keys;
 mod requests;
 mod ring;
 
+pub(super) use keys::elements;
 #[cfg(test)]
 pub(super) use ring::STREAMS_MAX;
 pub(super) use ring::{StatusFeed, run};
@@ -24,6 +27,7 @@ use axum::{Router, routing::get};
 pub(super) fn routes() -> Router<HttpState> {
     Router::new()
         .route("/view/ring", get(ring::events))
+        .route("/view/entities", get(entities::all))
         .route("/view/key/{hex}", get(keys::key))
         .route("/view/stored/{hex}", get(keys::stored))
         .route("/view/requests", get(requests::recent))

@@ -111,6 +111,7 @@ impl FakeNode {
         let peers = PeerStatuses::default();
         peers.allow(simpledynamo_protocol::message::status::DATA_FORMAT);
         let handle = NodeHandle {
+            waiting: std::sync::Arc::new(Default::default),
             execute: address.clone().recipient().into(),
             transactions: TransactionDeps {
                 pages: None,

@@ -304,6 +304,50 @@ async function own(browser) {
   expected = false;
 }
 
+/** A dead letter in its stored encoding, with numbers below 128 and short texts. */
+function deadLetter(to, reason) {
+  const text = (value) => [Buffer.byteLength(value), ...Buffer.from(value)];
+  return Buffer.from([2, ...text("order/7"), ...text(to), ...text("Reserve"), ...text(""), ...text(reason), 4, 1, 2, 0, 0, 1, ...text("")]);
+}
+
+async function entities(browser) {
+  const page = await open(browser, 0);
+  const texts = (selector) => page.$$eval(selector, (nodes) => nodes.map((node) => node.textContent));
+  await check("a cluster without entities has no section on them", async () => {
+    assert(await page.$eval("#entities", (section) => section.hidden), "it is shown");
+  });
+  execFileSync("redis-cli", ["-p", ports[0], "-x", "hset", "@entities/dead-letters", "0000000000000002"], { input: deadLetter(`stock/${HOSTILE}`, `${HOSTILE}\x1b[2J`) });
+  redis("hset", "@entities/quarantine", "stock/Count", JSON.stringify({ entity: "stock/cup", reason: HOSTILE, node: 5558, at: Date.now() }));
+  await check("dead letters and the quarantine are listed, as text", async () => {
+    await page.waitForFunction(() => document.querySelectorAll("#dead-letters tbody tr, #quarantine tbody tr").length === 2, { timeout: 10_000 });
+    const [letter, quarantine] = [await texts("#dead-letters td"), await texts("#quarantine td")];
+    assert(letter.includes("send Reserve") && letter.includes(`stock/${HOSTILE}`) && letter.includes(`${HOSTILE}\\x1b[2J`), letter.join());
+    assert(quarantine.includes("stock/cup") && quarantine.includes(HOSTILE), quarantine.join());
+    assert((await texts("#entities img")).length === 0, "markup was interpreted");
+  });
+  // These nodes have no entity types, so the response gets some on its way to the page.
+  await page.evaluate(() => {
+    const real = window.fetch;
+    const types = { stock: { messages: ["Count", "Reserve"], nodes: [5554, 5556], handled_per_second: 1234, refused_per_second: 0.5, waiting: 7 } };
+    window.fetch = async (path) => (path === "/view/entities" ? Response.json({ ...(await (await real(path)).json()), types, missing: { 5558: ["stock"] } }) : real(path));
+  });
+  await check("types, rates, waiting messages and missing types are listed", async () => {
+    await page.waitForSelector("#entity-types tbody tr", { timeout: 10_000 });
+    const cells = (await texts("#entity-types td")).join("|");
+    assert(cells === "Count, Reserve|5554 5556|1,234|0.5|7", cells);
+    assert((await texts("#entity-warnings li"))[0].includes("5558 lacks"), "no warning");
+  });
+  await shot(page, "entities");
+  await page.setViewport({ width: 400, height: 900 });
+  await check("the entities fit a narrow screen", async () => {
+    assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), "the page scrolls sideways");
+  });
+  redis("del", "@entities/dead-letters", "@entities/quarantine");
+  await check("the section disappears with the last dead letter", () =>
+    page.waitForFunction(() => document.querySelector("#entities").hidden, { timeout: 10_000 }).then(() => ""));
+  await page.close();
+}
+
 (async () => {
   const browser = await puppeteer.launch({
     executablePath: process.env.CHROMIUM,
@@ -323,6 +367,7 @@ async function own(browser) {
     await motion(browser);
     await sizes(browser);
     await keyboard(browser);
+    await entities(browser);
     await faults(page);
     await close(page);
     await own(browser);

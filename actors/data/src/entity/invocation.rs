@@ -1,7 +1,7 @@
 //! Invocations: the messages that a client's command carries.
 
 use super::{ASK, ATOMIC, BodyForm, CALL, LOOK, MessageKind, SpanId};
-use crate::operation::Command;
+use crate::{operation::Command, types::packed};
 use bytes::Bytes;
 
 /// One message from a client to an entity.
@@ -21,13 +21,21 @@ pub struct Invocation {
 #[must_use]
 pub fn invocations(command: &Command) -> Vec<Invocation> {
     let Command::Call(call) = command else { return Vec::new() };
+    // The router asks this of every command, so others must not be unpacked.
+    if !packed::first(&call.args).is_some_and(has_invocations) {
+        return Vec::new();
+    }
     parse(&call.args().unwrap_or_default(), SpanId(call.seed)).0
+}
+
+fn has_invocations(command: &[u8]) -> bool {
+    [ASK, LOOK, CALL, ATOMIC].iter().any(|known| command == known.as_bytes())
 }
 
 /// Returns the messages in `args`, and their idempotency key.
 pub(crate) fn parse(args: &[Bytes], span: SpanId) -> (Vec<Invocation>, Option<&Bytes>) {
     let Some((name, rest)) = args.split_first() else { return (Vec::new(), None) };
-    if ![ASK, LOOK, CALL, ATOMIC].iter().any(|known| name == known) {
+    if !has_invocations(name) {
         return (Vec::new(), None);
     }
     let kind = if name == LOOK { MessageKind::Look } else { MessageKind::Ask };

@@ -1,37 +1,37 @@
-//! `flow`: draws the trace of a request as a sequence diagram.
+//! `flow`: draws requests, and the stories of messages to entities, as sequence diagrams.
 //!
-//! Flow records come from the files of all nodes and, over HTTP, from the memory of running nodes.
-//! `--request` draws one request; otherwise the newest requests that match the filters are shown.
+//! Flow records and spans come from the files of all nodes and, over HTTP, from the memory of
+//! running nodes. `--request` draws one request or story; otherwise the newest that match the
+//! filters are shown.
 
-use super::{
-    ClusterPaths, Failure,
-    keys::InDatabase,
-    out::{self, BOLD, PLAIN, RED},
-};
+mod follow;
+mod output;
+mod steps;
+
+use super::{ClusterPaths, Failure, keys::InDatabase, out};
 use crate::{
     common::plural::plural,
     config::{Cluster, parse_time},
     flow::{
-        RequestSummary, RequestTrace, TraceIndex, diagram, display_key, export, gather, html, text,
+        RequestSummary, RequestTrace, TraceIndex, gather,
+        stories::{SPANS_MAX, Story},
     },
 };
 use clap::{Args, ValueEnum};
-use simpledynamo_actors::flow::{ShortKey, request_id};
+use output::{FlowEntry, list, write};
+use simpledynamo_actors::flow::{ShortKey, Span, request_id, span_id, stored_key};
+use simpledynamo_data::entity::{MessageKind, SpanId};
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{
     collections::BTreeSet,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
+use steps::StepFilter;
 
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
-/// How long after a reply, in microseconds, more trace events of its request may appear. The reply
-/// does not wait for the third replica's vote.
-const SETTLE_MICROS: u64 = 300_000;
-/// `(count, seconds)`: with more than `count` trace events in memory, `--follow` keeps only those
-/// of the last `seconds`.
-const FOLLOW_LIMIT: (usize, u64) = (200_000, 30);
 /// Allowance for clock skew between hosts when fetching trace events by time, in microseconds.
 const CLOCK_SKEW_MICROS: u64 = 20_000;
+/// How long after a message's end its steps may still cause trace events, in microseconds.
+const STEPS_AFTER_MICROS: u64 = 300_000;
 /// The number of requests that are listed when no filter is given.
 const LIST_LENGTH: usize = 20;
 
@@ -43,15 +43,18 @@ Examples:
   dynamo flow --request 5554-17-203     one request as a diagram
   dynamo flow --slow 20ms --follow      slow requests as they happen
   dynamo flow --key cart --format mermaid
+  dynamo flow --key order/7             an entity's messages, with their causes and effects
+  dynamo flow --key order/7 --steps     also the requests that carried them
 
 `flow` under [logging] selects which requests are recorded; see docs/inspection.md.";
 
 #[derive(Args, Debug)]
 pub(super) struct FlowArguments {
-    /// Show this request. IDs come from DYNAMO LAST, error replies and the list.
-    #[arg(long, value_name = "ID", value_parser = request_id)]
-    request: Option<OpId>,
-    /// Only requests on this key.
+    /// Show this request or message. IDs come from DYNAMO LAST, error replies, dead letters and the
+    /// list.
+    #[arg(long, value_name = "ID", value_parser = FlowId::parse)]
+    request: Option<FlowId>,
+    /// Only requests on this key, or messages from or to this entity.
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     #[command(flatten)]
@@ -59,7 +62,7 @@ pub(super) struct FlowArguments {
     /// Only requests that took, or have been waiting, at least this long, such as 20ms.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     slow: Option<Duration>,
-    /// Only requests that ended with an error.
+    /// Only requests that ended with an error, and messages that failed or caused a failure.
     #[arg(long)]
     failed: bool,
     /// Only requests that began within this time.
@@ -80,6 +83,24 @@ pub(super) struct FlowArguments {
     /// Print one line per request instead of diagrams.
     #[arg(long)]
     list: bool,
+    /// Also show the protocol steps that carried messages to entities.
+    #[arg(long)]
+    steps: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FlowId {
+    Request(OpId),
+    Message(SpanId),
+}
+
+impl FlowId {
+    fn parse(text: &str) -> Result<FlowId, String> {
+        match span_id(text) {
+            Some(id) => Ok(FlowId::Message(id)),
+            None => request_id(text).map(FlowId::Request),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -94,7 +115,9 @@ enum Format {
     Perfetto,
     /// A log for ShiViz.
     Shiviz,
-    /// The raw flow records.
+    /// OpenTelemetry spans as OTLP JSON.
+    Otlp,
+    /// The raw flow records and spans.
     Json,
 }
 
@@ -107,21 +130,34 @@ pub(super) async fn run(
         cluster.node(node)?;
     }
     if arguments.follow {
-        return follow(cluster, arguments).await;
+        return follow::run(cluster, arguments).await;
     }
     // Read the clock first, so that collection time does not make unanswered requests look slow.
     let collected_at = now();
     let mut index = collect(cluster, paths, arguments).await?;
-    if let Some(request) = arguments.request {
-        fill_gaps(cluster, paths, &mut index, request).await?;
-        let trace = index.trace(request).ok_or_else(|| unknown(request))?;
-        return write(&[trace], arguments.format);
+    let stories = index.spans.stories().into_iter().filter(|story| arguments.selects(story));
+    if let Some(id) = arguments.request {
+        let stories: Vec<_> = stories.collect();
+        let requests = match id {
+            FlowId::Request(request) if index.summary(request).is_some() => vec![request],
+            _ if stories.is_empty() => return Err(unknown(id)),
+            _ => Vec::new(),
+        };
+        let is_alone = stories.is_empty() || arguments.format == Format::Shiviz;
+        return if is_alone && !requests.is_empty() {
+            draw(cluster, paths, arguments, &mut index, Vec::new(), requests).await
+        } else {
+            draw(cluster, paths, arguments, &mut index, stories, Vec::new()).await
+        };
     }
-    let mut chosen: Vec<_> = index
-        .summaries()
-        .into_iter()
-        .filter(|summary| arguments.matches(summary, collected_at))
-        .collect();
+    let steps = StepFilter::new(&index.spans);
+    let lists_steps = arguments.steps && (arguments.list || !arguments.filters());
+    let requests = index.summaries().into_iter().filter(|summary| {
+        arguments.matches(summary, collected_at) && (lists_steps || !steps.is_step(summary))
+    });
+    let stories = stories.filter(|story| arguments.matches_story(story)).map(FlowEntry::Story);
+    let mut chosen: Vec<_> = requests.map(FlowEntry::Request).chain(stories).collect();
+    chosen.sort_by_key(FlowEntry::time);
     if chosen.is_empty() && arguments.failed {
         let among = plural(index.len(), "record");
         out::note(format!("no matching request among {among} has failed"));
@@ -139,12 +175,14 @@ pub(super) async fn run(
         return list(chosen.split_off(chosen.len().saturating_sub(limit)).as_slice());
     }
     let older = chosen.len().saturating_sub(arguments.limit);
-    let newest = chosen.split_off(older);
-    for summary in &newest {
-        fill_gaps(cluster, paths, &mut index, summary.request).await?;
+    let (mut stories, mut requests) = (Vec::new(), Vec::new());
+    for entry in chosen.split_off(older) {
+        match entry {
+            FlowEntry::Request(summary) => requests.push(summary.request),
+            FlowEntry::Story(story) => stories.push(story),
+        }
     }
-    let traces: Vec<_> = newest.iter().filter_map(|summary| index.trace(summary.request)).collect();
-    write(&traces, arguments.format)?;
+    draw(cluster, paths, arguments, &mut index, stories, requests).await?;
     if older > 0 {
         out::note(format!(
             "{} not shown: --list lists all matches, --limit draws more",
@@ -154,10 +192,48 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn unknown(request: OpId) -> Failure {
+/// Writes stories and requests, and the stories' steps if they are wanted.
+async fn draw(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    arguments: &FlowArguments,
+    index: &mut TraceIndex,
+    stories: Vec<Story>,
+    mut requests: Vec<OpId>,
+) -> Result<(), Failure> {
+    for story in stories.iter().filter(|_| arguments.shows_steps()) {
+        let tries = story.spans.iter().take(steps::TRIES_MAX);
+        let since = story.began().saturating_sub(CLOCK_SKEW_MICROS);
+        let until = tries.clone().map(Span::ended).max().unwrap_or(0) + STEPS_AFTER_MICROS;
+        for key in tries.flat_map(steps::keys_of).collect::<BTreeSet<_>>() {
+            let wanted = gather::RecordFilter { request: None, key: Some(key), since, until };
+            read(cluster, paths, &wanted, index).await?;
+        }
+        let found = steps::requests_of(story, &index.summaries());
+        if found.is_empty() {
+            out::note(format!("the steps of {} are no longer in memory", story.root));
+        } else if story.spans.len() > steps::TRIES_MAX {
+            out::note(format!("steps are shown for the first {} messages", steps::TRIES_MAX));
+        }
+        requests.extend(found);
+    }
+    let mut seen = BTreeSet::new();
+    let mut traces: Vec<RequestTrace> = Vec::new();
+    for request in requests.into_iter().filter(|request| seen.insert(*request)) {
+        fill_gaps(cluster, paths, index, request).await?;
+        traces.extend(index.trace(request));
+    }
+    write(&stories, &traces, arguments.format)
+}
+
+fn unknown(id: FlowId) -> Failure {
+    let what = match id {
+        FlowId::Request(request) => format!("request {request}"),
+        FlowId::Message(span) => format!("message {span}"),
+    };
     Failure::new(format!(
-        "no records of request {request} in the files or in a running node's memory; record a \
-         connection's requests with DYNAMO FLOW ON"
+        "no records of {what} in the files or in a running node's memory; record a connection's \
+         requests with DYNAMO FLOW ON"
     ))
 }
 
@@ -174,12 +250,39 @@ impl FlowArguments {
         let age = collected_at.saturating_sub(summary.began);
         let took = summary.took.or((!summary.command.is_empty()).then_some(age));
         let long = |span: Duration| took.is_some_and(|took| u128::from(took) >= span.as_micros());
-        self.request.is_none_or(|request| summary.request == request)
+        self.request.is_none_or(|id| id == FlowId::Request(summary.request))
             && self.shown_key().is_none_or(|key| summary.key == key)
             && self.slow.is_none_or(long)
             && (!self.failed || summary.failed())
             && self.node.is_none_or(|node| summary.nodes.contains(&node.0))
             && u128::from(age) <= self.since.as_micros()
+    }
+
+    /// Whether a story has the message of `--request` and the entity of `--key`.
+    fn selects(&self, story: &Story) -> bool {
+        let spans = || story.spans.iter();
+        let has_id = |id| match id {
+            FlowId::Request(request) => spans().any(|span| span.request == Some(request)),
+            FlowId::Message(id) => story.root == id || spans().any(|span| span.id == id),
+        };
+        let has_key = |key| spans().any(|span| span.from == key || span.to == key);
+        self.request.is_none_or(has_id) && self.key.as_deref().map(stored_key).is_none_or(has_key)
+    }
+
+    /// Whether a story passes the other filters. A job is never slow.
+    fn matches_story(&self, story: &Story) -> bool {
+        let spans = || story.spans.iter();
+        let is_slow = |slow: Duration| {
+            spans().any(|it| it.kind != MessageKind::Job && u128::from(it.took) >= slow.as_micros())
+        };
+        self.slow.is_none_or(is_slow)
+            && (!self.failed || story.failed_tries() > 0)
+            && self.node.is_none_or(|node| spans().any(|span| span.node == node))
+    }
+
+    /// The formats for protocol analysis always have the steps.
+    fn shows_steps(&self) -> bool {
+        self.steps || matches!(self.format, Format::Perfetto | Format::Shiviz | Format::Json)
     }
 
     fn shown_key(&self) -> Option<String> {
@@ -204,16 +307,27 @@ async fn collect(
     let span = u64::try_from(arguments.since.as_micros()).unwrap_or(u64::MAX);
     let since = if arguments.request.is_some() { 0 } else { now().saturating_sub(span) };
     let key = arguments.shown_key();
-    let mut wanted = gather::RecordFilter { request: arguments.request, key, since, until: 0 };
+    let request = arguments.request.map(|id| match id {
+        FlowId::Request(request) => request,
+        // No record has this id, so only spans are read.
+        FlowId::Message(_) => OpId { seq: u64::MAX, ..OpId::default() },
+    });
+    let mut wanted = gather::RecordFilter { request, key, since, until: 0 };
     let mut index = TraceIndex::default();
-    let mut silent = read(cluster, paths, &wanted, &mut index).await?;
-    if let Some(request) = arguments.request {
-        // Read again by key, because the replicas' trace events lack the request id.
-        let summary = index.summary(request).ok_or_else(|| unknown(request))?;
-        if !summary.key.is_empty() {
-            wanted.key = Some(summary.key);
-            silent = read(cluster, paths, &wanted, &mut index).await?;
-        }
+    gather::read_files(cluster, &paths.data_dir, &wanted, true, &mut index).map_err(unreadable)?;
+    let mut silent = gather::fetch_from_nodes(cluster, &wanted, &mut index).await;
+    let without_spans = gather::fetch_spans(cluster, since, &mut index).await;
+    // Read again by key, because the replicas' trace events lack the request id.
+    let summary = request.and_then(|request| index.summary(request));
+    if let Some(summary) = summary.filter(|summary| !summary.key.is_empty()) {
+        wanted.key = Some(summary.key);
+        silent = read(cluster, paths, &wanted, &mut index).await?;
+    }
+    silent.extend(without_spans);
+    silent.sort_by_key(|(node, _)| *node);
+    silent.dedup_by_key(|(node, _)| *node);
+    if index.spans.is_truncated() {
+        out::note(format!("only the newest {SPANS_MAX} messages to entities were searched"));
     }
     if index.skipped() > 0 {
         out::note(format!(
@@ -259,93 +373,12 @@ async fn read(
     wanted: &gather::RecordFilter,
     index: &mut TraceIndex,
 ) -> Result<Vec<(u32, std::io::Error)>, Failure> {
-    gather::read_files(cluster, &paths.data_dir, wanted, index)
-        .map_err(|error| Failure::new(format!("flow records cannot be read: {error}")))?;
+    gather::read_files(cluster, &paths.data_dir, wanted, false, index).map_err(unreadable)?;
     Ok(gather::fetch_from_nodes(cluster, wanted, index).await)
 }
 
-fn list(chosen: &[RequestSummary]) -> Result<(), Failure> {
-    out::line(format!(
-        "{BOLD}{:<28} {:<26} {:<12} {:<20} {:>9}  {}{PLAIN}",
-        "began", "request", "command", "key", "took", "end"
-    ))?;
-    for summary in chosen {
-        out::line(summary_line(summary))?;
-    }
-    Ok(())
-}
-
-fn summary_line(summary: &RequestSummary) -> String {
-    let RequestSummary { request, began, command, key, took, outcome, attempts, .. } = summary;
-    let took = took.map_or_else(|| "-".to_owned(), diagram::micros);
-    let (begin, end) = if summary.failed() { (RED, PLAIN) } else { ("", "") };
-    let outcome = match (outcome.is_empty(), command.is_empty()) {
-        (false, _) => outcome,
-        (true, false) => "not answered",
-        (true, true) => "records lost",
-    };
-    let tries = if *attempts > 1 { format!(", {attempts} attempts") } else { String::new() };
-    let (began, request, key) =
-        (crate::common::date::utc(*began), request.to_string(), display_key(key));
-    let began = began.trim_end_matches(" UTC");
-    format!(
-        "{began:<28} {request:<26} {command:<12} {key:<20} {took:>9}  {begin}{outcome}{end}{tries}"
-    )
-}
-
-fn write(traces: &[RequestTrace], format: Format) -> Result<(), Failure> {
-    let diagrams = || traces.iter().map(diagram::diagram);
-    let joined = |each: Vec<String>| each.join("\n");
-    let written = match format {
-        Format::Text => joined(diagrams().map(|diagram| text::draw(&diagram)).collect()),
-        Format::Mermaid => joined(diagrams().map(|diagram| export::mermaid(&diagram)).collect()),
-        Format::Html => html::page(&diagrams().collect::<Vec<_>>()),
-        Format::Perfetto => export::perfetto(traces).to_string(),
-        Format::Shiviz => match traces {
-            [trace] => export::shiviz(trace),
-            _ => {
-                return Err(Failure::usage(format!(
-                    "--format shiviz writes one request but {} match: select it with --request ID",
-                    traces.len()
-                )));
-            }
-        },
-        Format::Json => traces.iter().map(export::lines).collect(),
-    };
-    Ok(out::line(written.trim_end_matches('\n'))?)
-}
-
-/// Prints requests as they complete.
-async fn follow(cluster: &Cluster, arguments: &FlowArguments) -> Result<(), Failure> {
-    let key = arguments.shown_key();
-    let begin = now();
-    let wanted = gather::RecordFilter { request: None, key, since: begin, until: 0 };
-    let (mut index, mut shown) = (TraceIndex::default(), BTreeSet::new());
-    loop {
-        let silent = gather::fetch_new(cluster, &wanted, &mut index).await;
-        if silent == cluster.nodes.len() {
-            return Err(Failure::new("no node answers over HTTP: start the cluster"));
-        }
-        for summary in index.summaries() {
-            let ended = summary.took.map(|took| summary.began + took);
-            let over = ended.is_some_and(|ended| ended + SETTLE_MICROS < now());
-            if !over || !arguments.matches(&summary, now()) || !shown.insert(summary.request) {
-                continue;
-            }
-            match index.trace(summary.request) {
-                Some(trace) if !arguments.list => write(&[trace], arguments.format)?,
-                _ => out::line(summary_line(&summary))?,
-            }
-            if arguments.request.is_some() {
-                return Ok(());
-            }
-        }
-        let (limit, seconds) = FOLLOW_LIMIT;
-        if index.len() > limit {
-            index.forget_before(now().saturating_sub(seconds * 1_000_000));
-        }
-        tokio::time::sleep(FOLLOW_INTERVAL).await;
-    }
+fn unreadable(error: std::io::Error) -> Failure {
+    Failure::new(format!("flow records cannot be read: {error}"))
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 //!
 //! Redis libraries add pools and automatic retries. A hidden retry could apply a write twice.
 
+pub(crate) mod supervision;
+
 use crate::{
     common::printable::printable,
     config::Node,

@@ -1,0 +1,58 @@
+// Entity types, the quarantine and the dead letters. Without entities, the section stays hidden and fetches nothing.
+
+import { el, number, say, shown } from "./text.js";
+
+const REFRESH_MILLIS = 2000;
+
+const text = (value) => shown(new TextEncoder().encode(value));
+const code = (value) => el("code", { class: "bytes" }, text(value));
+const time = (millis) => (millis < 8e15 ? new Date(millis).toISOString().slice(0, 19).replace("T", " ") : "–");
+
+function hasEntities(node) {
+  const { types = {}, waiting = {}, dead_letters, quarantined } = node.status?.entities ?? {};
+  return Object.keys({ ...types, ...waiting }).length > 0 || dead_letters > 0 || quarantined > 0;
+}
+
+/** Fills a table, unless its rows are unchanged, so that a selection stays. */
+function fill(box, rows) {
+  const titles = [...box.querySelectorAll("thead th")].map((title) => title.textContent);
+  const body = el("tbody", {}, ...rows.map(([name, ...cells]) => el("tr", {},
+    el("th", { scope: "row" }, name),
+    ...cells.map((cell, at) => el("td", { "data-title": titles[at + 1], class: titles[at + 1] === "Reason" ? "bad" : undefined }, cell)))));
+  if (!body.isEqualNode(box.querySelector("tbody"))) box.querySelector("tbody").replaceWith(body);
+  box.hidden = rows.length === 0;
+}
+
+function show(root, { types, missing, faults }) {
+  const part = (id) => root.querySelector(`#${id}`);
+  const warnings = Object.entries(missing).map(([node, names]) => `Node ${node} lacks entity types that other nodes have: ${text(names.join(", "))}`);
+  if (faults?.error) warnings.push(`${number(faults.dead_letter_count)} dead letters and ${number(faults.quarantine_count)} message types in quarantine cannot be read: ${faults.error}`);
+  part("entity-warnings").replaceChildren(...warnings.map((warning) => el("li", {}, warning)));
+  fill(part("entity-types"), Object.entries(types).map(([name, type]) => [
+    name === "@job" ? "jobs" : code(name), text(type.messages.join(", ")) || "–", type.nodes.join(" ") || (name === "@job" ? "–" : "none"),
+    number(type.handled_per_second), number(type.refused_per_second), number(type.waiting)]));
+  fill(part("quarantine"), (faults?.quarantine ?? []).map((entry) => [
+    code(entry.message), code(entry.entity), String(entry.node), time(entry.at), text(entry.reason)]));
+  const letters = faults?.dead_letters ?? [];
+  const count = faults?.dead_letter_count ?? 0;
+  say(part("dead-letter-count"), `Dead letters: ${number(count)}${letters.length < count ? `, of which ${letters.length} are shown` : ""}.`);
+  fill(part("dead-letters"), letters.map((letter) => [
+    code(letter.id), time(letter.at), text(`${letter.kind} ${letter.message}`), code(letter.from), code(letter.to), String(letter.tries), text(letter.reason)]));
+}
+
+/** Returns a function to call with each new status of the nodes. */
+export function entities(root) {
+  let next = 0;
+  return async (nodes) => {
+    root.hidden = !nodes.some(hasEntities);
+    if (root.hidden || document.hidden || performance.now() < next) return;
+    next = Infinity;
+    try {
+      const answer = await fetch("/view/entities");
+      if (answer.ok) show(root, await answer.json());
+    } catch {
+      // The banner reports that the node does not answer.
+    }
+    next = performance.now() + REFRESH_MILLIS;
+  };
+}
