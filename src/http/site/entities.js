@@ -5,6 +5,7 @@ import { el, number, say, shown } from "./text.js";
 const REFRESH_MILLIS = 2000;
 
 const text = (value) => shown(new TextEncoder().encode(value));
+const reason = (value) => text(value.replaceAll("\n", " "));
 const code = (value) => el("code", { class: "bytes" }, text(value));
 const time = (millis) => (millis < 8e15 ? new Date(millis).toISOString().slice(0, 19).replace("T", " ") : "–");
 
@@ -32,12 +33,12 @@ function show(root, { types, missing, faults }) {
     name === "@job" ? "jobs" : code(name), text(type.messages.join(", ")) || "–", type.nodes.join(" ") || (name === "@job" ? "–" : "none"),
     number(type.handled_per_second), number(type.refused_per_second), number(type.waiting)]));
   fill(part("quarantine"), (faults?.quarantine ?? []).map((entry) => [
-    code(entry.message), code(entry.entity), String(entry.node), time(entry.at), text(entry.reason)]));
+    code(entry.message), code(entry.entity), String(entry.node), time(entry.at), reason(entry.reason)]));
   const letters = faults?.dead_letters ?? [];
   const count = faults?.dead_letter_count ?? 0;
   say(part("dead-letter-count"), `Dead letters: ${number(count)}${letters.length < count ? `, of which ${letters.length} are shown` : ""}.`);
   fill(part("dead-letters"), letters.map((letter) => [
-    code(letter.id), time(letter.at), text(`${letter.kind} ${letter.message}`), code(letter.from), code(letter.to), String(letter.tries), text(letter.reason)]));
+    code(letter.id), time(letter.at), text(`${letter.kind} ${letter.message}`), code(letter.from), code(letter.to), String(letter.tries), reason(letter.reason)]));
 }
 
 /** Returns a function to call with each new status of the nodes. */

@@ -92,6 +92,8 @@ pub(super) async fn recent(State(state): State<HttpState>) -> Response {
         let index = read(&texts);
         // Skip requests whose command is unknown because newer trace records have overwritten it.
         let complete = index.summaries().into_iter().filter(|summary| !summary.command.is_empty());
+        // The nodes and this page poll these keys, which would crowd out the clients' requests.
+        let complete = complete.filter(|summary| !summary.key.starts_with("@entities/"));
         let mut requests: Vec<_> = complete.map(RequestRow::from).collect();
         requests.reverse();
         requests
