@@ -73,6 +73,7 @@ pub mod config;
 pub mod flow;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod harness;
 #[doc(hidden)]
 pub mod http;
 mod local;
@@ -101,5 +102,4 @@ pub use cli::program;
 pub use simpledynamo_actors::{
     entity,
     entity::{Answer, Cx, Entity, Handle, Look},
-    harness,
 };

@@ -10,8 +10,15 @@
 
 #![allow(clippy::print_stdout, reason = "the controls print their seeds")]
 
+#[path = "fixtures/entities.rs"]
+mod fixtures;
+
+use fixtures::{Add, Counter};
+use simpledynamo_actors::entity;
 use simpledynamo_actors::harness::{
+    Cluster, Config, Mix, Rng,
     broken::Rule,
+    ms,
     swarm::{Broke, Case, Outcome, Selection},
 };
 use simpledynamo_actors::settings::Replication;
@@ -142,4 +149,24 @@ controls! {
     pages_collected_from_a_draft: DraftKept Quorum 16,
     pages_collected_from_a_draft_in_a_chain: DraftKept Chain 16,
     pages_missing_at_a_new_member_of_a_chain: WalkBeforeVote Chain 16,
+}
+
+/// With entities, the checker's model is the handlers' recorded runs. It must still find a message
+/// that the runtime applies although it has reported "not applied", or applies twice.
+#[test]
+fn entities_with_lost_or_doubled_messages() {
+    let add = |_, n, _: &mut Rng| entity::ask::<Counter, _>("a", &Add(n)).unwrap();
+    for rule in [Rule::ExactlyOnce, Rule::HonestUnknown, Rule::HeadKeeps] {
+        let is_detected = |seed: u64| {
+            let (replication, deadline) = (Replication::Chain, ms(150));
+            let config = Config { broken: Some(rule), replication, deadline, ..Config::new(seed) };
+            let mut t = config.with::<Counter>().start();
+            let head = t.holders("counter/a").unwrap()[0];
+            t.after(ms(50), move |t| t.crash(head));
+            // An invariant of the protocol may end the run early.
+            let _ = t.clients(5).run(Mix::default().asking(add)).operations(120);
+            t.history().assert_linearizable().is_err_and(|report| !report.wrong.is_empty())
+        };
+        assert!((0..100).any(is_detected), "{rule:?} is disabled, and no seed detects it");
+    }
 }

@@ -60,7 +60,7 @@ impl From<Unwritable> for Failed {
 
 impl Failed {
     /// Classifies an error text of the cluster.
-    pub(super) fn of(text: Failure) -> Failed {
+    pub(crate) fn of(text: Failure) -> Failed {
         if text.starts_with("UNKNOWN") { Failed::Unknown } else { Failed::NotHandled(text.into()) }
     }
 

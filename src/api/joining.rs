@@ -70,7 +70,14 @@ impl Registrations {
     ) -> Result<Ring, JoinError> {
         let Registrations { entities, jobs } = self;
         let (clock, value_bytes_max) = (Clock::system(), cluster.limits.value_bytes);
-        let settings = ApiSettings { me, clock, entities, value_bytes_max, has_job_thread: true };
+        let settings = ApiSettings {
+            me,
+            clock,
+            entities,
+            value_bytes_max,
+            has_job_thread: true,
+            recorder: None,
+        };
         node::serve(node.clone(), settings, jobs)
     }
 }

@@ -1,7 +1,7 @@
 //! Node mode: serves a program's requests and jobs on a node, real or simulated.
 
 use super::{
-    JoinError, Ring,
+    CommandRecorder, JoinError, Ring,
     executor::KeyExecutor,
     jobs::{self, JobFunctions},
     requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
@@ -48,6 +48,8 @@ pub(crate) struct ApiSettings {
     pub(crate) value_bytes_max: usize,
     /// Whether job functions run on a thread of their own. False in a simulation.
     pub(crate) has_job_thread: bool,
+    /// Records the commands of the returned handle and of jobs, in a simulation.
+    pub(crate) recorder: Option<Arc<dyn CommandRecorder>>,
 }
 
 /// Starts the job worker and the task that serves the returned handle. Must be called on the node's
@@ -57,7 +59,7 @@ pub(crate) fn serve(
     settings: ApiSettings,
     functions: JobFunctions,
 ) -> Result<Ring, JoinError> {
-    let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread } = settings;
+    let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread, recorder } = settings;
     let deps = node.transactions.clone();
     let (spans, has_served) = (deps.spans.clone(), Arc::new(AtomicBool::new(false)));
     let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Program);
@@ -65,7 +67,7 @@ pub(crate) fn serve(
     let (requests, incoming) = mpsc::unbounded_channel();
     let embedded =
         EmbeddedNode { execute: node.execute.clone(), spans, has_served: has_served.clone() };
-    let ring = Ring::new(requests, runtime::Handle::current(), Some(embedded));
+    let ring = Ring { recorder, ..Ring::new(requests, runtime::Handle::current(), Some(embedded)) };
     jobs::start(functions, executor.clone(), &node, &ring, has_job_thread)?;
     spawn_local(Rc::new(RequestServer { node, executor, has_served }).run(incoming));
     Ok(ring)

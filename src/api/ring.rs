@@ -1,7 +1,7 @@
 //! The handle to a cluster, and the thread that it keeps running.
 
 use super::{
-    EntityCalls, EntityNames, EntityRef, Failed,
+    CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed,
     requests::{ApiRequest, CommandRequest},
     tells::TellQueues,
 };
@@ -45,6 +45,7 @@ pub struct Ring {
     pub(super) _thread: Option<Arc<RingThread>>,
     /// The span and the key of the job that has this handle.
     pub(super) job: Option<Arc<(SpanId, String)>>,
+    pub(super) recorder: Option<Arc<dyn CommandRecorder>>,
 }
 
 pub(super) struct RingLink {
@@ -78,7 +79,16 @@ impl Ring {
         embedded: Option<EmbeddedNode>,
     ) -> Ring {
         let link = RingLink { embedded, requests, runtime, tells: Arc::default() };
-        Ring { link: Arc::new(link), _thread: None, job: None }
+        Ring { link: Arc::new(link), _thread: None, job: None, recorder: None }
+    }
+
+    pub(crate) fn recorded_by(self, recorder: Arc<dyn CommandRecorder>) -> Ring {
+        Ring { recorder: Some(recorder), ..self }
+    }
+
+    /// The channel to the node or client, which closes when that stops.
+    pub(crate) fn requests(&self) -> &mpsc::UnboundedSender<ApiRequest> {
+        &self.link.requests
     }
 
     /// Makes the last clone of this handle wait for its tells, set `stop` and join `thread`.
@@ -151,24 +161,40 @@ impl Ring {
         }
     }
 
-    async fn answer(&self, key: Key, mut command: Command) -> Result<Reply, Failure> {
-        let read = command.is_read();
-        if let Some(EmbeddedNode { execute, spans, has_served }) = &self.link.embedded {
+    pub(crate) async fn answer(&self, key: Key, mut command: Command) -> Result<Reply, Failure> {
+        let mut keep = false;
+        if let Some(EmbeddedNode { spans, .. }) = &self.link.embedded {
             let span = match self.job.as_deref() {
                 Some((parent, from)) => spans.new_child_id(*parent, from),
                 None => spans.new_id(false),
             };
-            command = traced(command, span);
-            if has_served.load(Ordering::Relaxed) {
-                let (reply, end) = oneshot::channel();
-                let (key, command) = (key.clone(), command.clone());
-                execute.do_send(Execute { key, command, keep: span.is_sampled(), reply });
-                match errors::into_reply(end.await.ok(), read)? {
-                    // Nothing was applied, for example because a transaction has locked the entity.
-                    // The command is resent below, through the queue that waits for such locks.
-                    Reply::Txn(_) => {}
-                    reply => return Ok(reply),
-                }
+            (command, keep) = (traced(command, span), span.is_sampled());
+        }
+        let Some(recorder) = &self.recorder else { return self.submit(key, command, keep).await };
+        let (number, read) = (recorder.called(&key, &command), command.is_read());
+        // The mailboxes of a crashed simulated node keep their requests while a handle exists.
+        let result = tokio::select! {
+            biased;
+            result = self.submit(key, command, keep) => result,
+            () = self.link.requests.closed() => errors::into_reply(None, read),
+        };
+        recorder.returned(number, &result);
+        result
+    }
+
+    async fn submit(&self, key: Key, command: Command, keep: bool) -> Result<Reply, Failure> {
+        let read = command.is_read();
+        if let Some(EmbeddedNode { execute, has_served, .. }) = &self.link.embedded
+            && has_served.load(Ordering::Relaxed)
+        {
+            let (reply, end) = oneshot::channel();
+            let (key, command) = (key.clone(), command.clone());
+            execute.do_send(Execute { key, command, keep, reply });
+            match errors::into_reply(end.await.ok(), read)? {
+                // Nothing was applied, for example because a transaction has locked the entity.
+                // The command is resent below, through the queue that waits for such locks.
+                Reply::Txn(_) => {}
+                reply => return Ok(reply),
             }
         }
         let (reply, end) = oneshot::channel();

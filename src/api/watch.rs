@@ -116,6 +116,8 @@ pub(super) async fn watch(
             pause = POLL_INTERVALS.0;
         }
         tokio::select! {
+            // A random choice would make a simulation irreproducible.
+            biased;
             () = sender.closed() => return,
             notified = timeout(pause, written(&mut notifications, &key)) => {
                 pause = if notified.is_ok() { POLL_INTERVALS.0 } else { (pause * 2).min(POLL_INTERVALS.1) };

@@ -11,6 +11,8 @@ mod support;
 
 mod backends;
 mod cli;
+mod entity_checks;
+mod entity_faults;
 mod flow;
 mod full_disk;
 mod import;

@@ -12,7 +12,9 @@ use simpledynamo_protocol::{
     record::{Key, Record},
     ring::NodeId,
 };
-use std::{cell::RefCell, collections::BTreeMap, future::Future, rc::Rc, time::Duration};
+use std::{
+    cell::RefCell, collections::BTreeMap, future::Future, rc::Rc, sync::Arc, time::Duration,
+};
 use tokio::sync::oneshot;
 
 /// How often an operation is tried while a transaction locks its key.
@@ -23,8 +25,6 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_200);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The page size of listings.
 const ROWS: u32 = 1_000;
-/// The client id that the history shows for operations of `Sim::client`.
-const SINGLE_CLIENT: u32 = u32::MAX;
 
 impl Sim {
     /// Prepares `count` clients, which send each operation to a random node.
@@ -224,6 +224,8 @@ impl Cluster for Sim {
         History {
             operations: self.world.clients.operations.clone(),
             entities: self.config.entities,
+            trace: self.entity_trace(self.config.entities).map(Arc::new),
+            replay: self.replay(),
         }
     }
 
@@ -234,6 +236,7 @@ impl Cluster for Sim {
     fn ask(&mut self, node: NodeId, key: &str, command: Command) -> Result<Outcome, Failure> {
         let node = self.checked_id(node);
         let (key, call) = (Key::from(key), self.world.now());
+        let command = self.world.clients.traced(command);
         let mut outcome = self.ask_key(node, key.clone(), command.clone())?;
         // Retries while a transaction locks the key, as a front end does.
         for _ in 0..TRIES_MAX {
@@ -246,8 +249,14 @@ impl Cluster for Sim {
         let returned = Some(self.world.now()).filter(|_| outcome != Outcome::Unknown);
         let recorded = outcome.clone();
         self.world.clients.targets.push(node);
-        let done =
-            Operation { client: SINGLE_CLIENT, key, command, call, returned, outcome: recorded };
+        let done = Operation {
+            client: Operation::SINGLE_CLIENT,
+            key,
+            command,
+            call,
+            returned,
+            outcome: recorded,
+        };
         self.world.clients.operations.push(done);
         Ok(outcome)
     }

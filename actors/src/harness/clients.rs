@@ -6,6 +6,10 @@
 
 use super::{WALL_START, collections, message_faults::micros_of, ms, node::SimNode, rng::Rng};
 use crate::messages::{Completed, Execute, Verdict};
+use simpledynamo_data::{
+    common::splitmix,
+    entity::{self, SpanId},
+};
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
     command::{Command, Condition, Expiry, Reply},
@@ -316,6 +320,16 @@ pub(super) struct Clients {
     pub(super) targets: Vec<NodeId>,
     /// The indexes of the operations whose client dropped its request.
     pub(super) dropped: BTreeSet<usize>,
+    /// The state of the generator of span ids.
+    messages: u64,
+}
+
+/// Gives a message to an entity its span id, as a front end does. Other commands stay as they are.
+fn traced(generator: &mut u64, command: Command) -> Command {
+    if entity::invocations(&command).is_empty() {
+        return command;
+    }
+    entity::traced(command, SpanId::new(splitmix::next(generator), false))
 }
 
 impl Clients {
@@ -329,6 +343,10 @@ impl Clients {
             self.clients.push(Client { asker, in_flight: None, next, one_shot: false });
         }
         (self.left, self.mix) = (operations, mix);
+    }
+
+    pub(super) fn traced(&mut self, command: Command) -> Command {
+        traced(&mut self.messages, command)
     }
 
     pub(super) fn stop(&mut self) {
@@ -459,6 +477,7 @@ impl Clients {
     fn send(&mut self, number: usize, node: &SimNode, now: u64, rng: &mut Rng) {
         let Some(client) = self.clients.get_mut(number).filter(|_| node.serves()) else { return };
         let (key, command) = client.asker.next(&self.mix, WALL_START + now / 1_000, rng);
+        let command = traced(&mut self.messages, command);
         let (reply, end) = oneshot::channel();
         node.execute(Execute { key: key.clone(), command: command.clone(), keep: false, reply });
         let (id, node) = (client.asker.id, node.id());

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     common::clock::Clock,
+    flow::SpanLog,
     messages::{Execute, NodeHandle},
     node::{OpenedNode, ShardMode, StartError, expected, wire},
     settings::Settings,
@@ -44,6 +45,19 @@ pub(super) struct WakeFlag {
 }
 
 impl WakeFlag {
+    pub(super) fn set(&self) {
+        self.flag.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.flag.load(Ordering::Relaxed)
+    }
+
+    /// Clears the flag. Returns whether it was set.
+    pub(super) fn take(&self) -> bool {
+        self.flag.swap(false, Ordering::Relaxed)
+    }
+
     pub(super) fn set_outer(&self, waker: &Waker) {
         *self.outer.lock().unwrap_or_else(PoisonError::into_inner) = Some(waker.clone());
     }
@@ -81,6 +95,8 @@ pub(super) struct SimNode {
     beside: Option<Beside>,
     tiny_pages: Option<Duration>,
     pub(super) woken: Arc<WakeFlag>,
+    /// The span log of each incarnation.
+    pub(super) span_logs: Rc<RefCell<Vec<SpanLog>>>,
     state: Rc<RefCell<ProcessState>>,
     local: Option<LocalSet>,
 }
@@ -96,6 +112,7 @@ impl SimNode {
             beside: config.beside.clone(),
             tiny_pages: config.tiny_pages,
             woken: Arc::default(),
+            span_logs: Rc::default(),
             state: Rc::new(RefCell::new(ProcessState::Down)),
             local: None,
         }
@@ -174,16 +191,20 @@ impl SimNode {
         self.state = Rc::new(RefCell::new(ProcessState::Starting));
         self.paused = false;
         let (state, local) = (self.state.clone(), LocalSet::new());
+        let span_logs = self.span_logs.clone();
         local.spawn_local(async move {
-            let running = state.clone();
-            let end = match incarnation.run(move |state| *running.borrow_mut() = state).await {
+            let running = |handle: NodeHandle, front_end| {
+                span_logs.borrow_mut().push(handle.transactions.spans.clone());
+                *state.borrow_mut() = ProcessState::Running(handle, front_end);
+            };
+            let end = match incarnation.run(running).await {
                 Ok(end) => end,
                 Err(error) => (error.to_string(), false),
             };
             *state.borrow_mut() = ProcessState::Failed(end.0, end.1);
         });
         self.local = Some(local);
-        self.woken.flag.store(true, Ordering::Relaxed);
+        self.woken.set();
     }
 
     #[cfg(feature = "broken-rules")]
@@ -213,13 +234,13 @@ impl SimNode {
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         if let Some(local) = &self.local {
             local.spawn_local(task);
-            self.woken.flag.store(true, Ordering::Relaxed);
+            self.woken.set();
         }
     }
 
     /// Runs the node's ready tasks. Returns whether there were any.
     pub(super) fn poll(&mut self) -> bool {
-        if self.paused || self.local.is_none() || !self.woken.flag.swap(false, Ordering::Relaxed) {
+        if self.paused || self.local.is_none() || !self.woken.take() {
             return false;
         }
         let waker = Waker::from(self.woken.clone());
@@ -245,7 +266,10 @@ struct Incarnation {
 
 impl Incarnation {
     /// Runs until the node stops itself. Returns the reason, and whether a restart helps.
-    async fn run(self, running: impl FnOnce(ProcessState)) -> Result<(String, bool), StartError> {
+    async fn run(
+        self,
+        running: impl FnOnce(NodeHandle, Option<SimFrontEnd>),
+    ) -> Result<(String, bool), StartError> {
         let Incarnation {
             net,
             settings,
@@ -297,7 +321,7 @@ impl Incarnation {
         if let Some(beside) = beside {
             beside.start(handle.clone(), own_clock, &own_settings);
         }
-        running(ProcessState::Running(handle, front_end));
+        running(handle, front_end);
         let why = stopper.failed().await;
         Ok((why, stopper.may_start_again()))
     }

@@ -4,11 +4,13 @@
 use crate::entity::is_handling;
 use std::{
     cell::{Cell, RefCell},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::Once,
 };
 
 thread_local! {
     static WATCHED: Cell<bool> = const { Cell::new(false) };
+    static QUIET: Cell<bool> = const { Cell::new(false) };
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -23,13 +25,24 @@ pub(super) fn watch<T>(f: impl FnOnce() -> T) -> T {
             if WATCHED.get() && !is_handling() {
                 PANICS.with_borrow_mut(|panics| panics.push(info.to_string()));
             }
-            before(info);
+            if !QUIET.get() || is_handling() {
+                before(info);
+            }
         }));
     });
     let before = WATCHED.replace(true);
     let result = f();
     WATCHED.set(before);
     result
+}
+
+/// Runs `f` without printing the panics of this thread, which repeat while a run is shrunk.
+#[doc(hidden)]
+pub fn quietly<T>(f: impl FnOnce() -> T) -> T {
+    let before = QUIET.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(f));
+    QUIET.set(before);
+    result.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// Returns the first panic since the last call.

@@ -10,13 +10,14 @@ use super::{
     node::{SimNode, default_sync},
     panics,
     rng::Rng,
+    tasks::ClientTasks,
     wire::{Traffic, Wire},
     world::World,
 };
 use crate::{
     bridge::codec::PLAIN_BYTES_MAX,
     common::clock::Clock,
-    entity::{Entity, EntityTypes},
+    entity::{Entity, EntityTypes, observe_executions},
     messages::{NodeHandle, Phase, Status},
     settings::{Durability, Flow, Limits, Peer, Replication, Settings, SyncMethod},
 };
@@ -319,7 +320,14 @@ impl Sim {
     }
 
     pub(super) fn replay(&self) -> String {
-        format!("replay: SEED={} with the same test", self.config.seed)
+        let seed = self.config.seed;
+        // The test runner names each thread after its test.
+        match std::thread::current().name().filter(|name| *name != "main") {
+            Some(test) => {
+                format!("replay: SEED={seed} cargo test -- --include-ignored --exact {test}")
+            }
+            None => format!("replay: SEED={seed} with the same test"),
+        }
     }
 
     /// Runs the cluster until `done` returns true, for at most `span`. Returns whether it did.
@@ -330,8 +338,10 @@ impl Sim {
     ) -> Result<bool, Failure> {
         let Sim { world, runtime, .. } = self;
         let until = world.now().saturating_add(micros(span));
+        let outer = observe_executions(Some(world.handler_observer()));
         let result =
             panics::watch(|| runtime.block_on(poll_fn(|cx| world.poll(cx, until, &mut done))));
+        observe_executions(outer);
         if let Some(died) = self.world.died.clone() {
             self.reported = true;
             return Err(self.failure(&died));
@@ -365,6 +375,7 @@ impl Drop for Sim {
     fn drop(&mut self) {
         // Dropping a timer needs its runtime.
         let _entered = self.runtime.enter();
+        self.world.tasks = ClientTasks::default();
         for id in self.world.ids() {
             self.world.crash(id);
         }

@@ -6,10 +6,10 @@
 
 use super::{
     Id, clients::Clients, disk::SimDisk, message_faults::micros, node::SimNode, panics, rng::Rng,
-    wire::Wire,
+    tasks::ClientTasks, wire::Wire,
 };
 use crate::storage::MemoryIdentity;
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::{checker::entity_trace::HandlerRun, ring::NodeId};
 use std::{
     cell::RefCell,
     collections::BTreeMap,
@@ -43,6 +43,8 @@ pub struct World {
     pub(super) wire: Rc<RefCell<Wire>>,
     pub(super) nodes: BTreeMap<NodeId, SimNode>,
     pub(super) clients: Clients,
+    pub(super) tasks: ClientTasks,
+    pub(super) handler_runs: Rc<RefCell<Vec<HandlerRun>>>,
     pub(super) died: Option<String>,
     scheduled: BTreeMap<(u64, u64), Action>,
     count: u64,
@@ -64,6 +66,8 @@ impl World {
             wire,
             nodes,
             clients: Clients::default(),
+            tasks: ClientTasks::default(),
+            handler_runs: Rc::default(),
             died: None,
             scheduled: BTreeMap::new(),
             count: 0,
@@ -111,6 +115,7 @@ impl World {
         for node in self.nodes.values() {
             node.woken.set_outer(cx.waker());
         }
+        self.tasks.woken.set_outer(cx.waker());
         self.wire.borrow_mut().tick();
         loop {
             let progressed = self.step();
@@ -121,7 +126,7 @@ impl World {
             if done(self) {
                 return Poll::Ready(true);
             }
-            if progressed {
+            if progressed || self.tasks.woken.is_set() {
                 continue;
             }
             let now = self.now();
@@ -202,6 +207,10 @@ impl World {
         progressed |= self.clients.step(now, &self.nodes, &mut self.rng);
         if let Some(panic) = panics::take() {
             self.died = Some(format!("an actor panicked: {panic}"));
+        }
+        progressed |= self.tasks.poll();
+        if let Some(panic) = panics::take() {
+            self.died.get_or_insert(format!("a client {panic}"));
         }
         let broken = self.wire.borrow().invariants.violation().map(str::to_owned);
         if self.died.is_none() {

@@ -1,6 +1,6 @@
 //! Invocations: the messages that a client's command carries.
 
-use super::{ASK, ATOMIC, BodyForm, CALL, LOOK, MessageKind, SpanId};
+use super::{ASK, ATOMIC, BodyForm, CALL, DELETE, LOOK, MessageKind, SpanId};
 use crate::{operation::Command, types::packed};
 use bytes::Bytes;
 
@@ -49,4 +49,26 @@ pub(crate) fn parse(args: &[Bytes], span: SpanId) -> (Vec<Invocation>, Option<&B
         Invocation { span, parent, kind, key, message, body, form }
     };
     (messages.iter().zip(0..).map(invocation).collect(), id.first())
+}
+
+/// Returns the idempotency key of an ask or an atomic call.
+#[must_use]
+pub fn idempotency_id(command: &Command) -> Option<Bytes> {
+    let Command::Call(call) = command else { return None };
+    parse(&call.args()?, SpanId::NONE).1.cloned()
+}
+
+#[must_use]
+pub fn is_atomic(command: &Command) -> bool {
+    has_name(command, ATOMIC)
+}
+
+#[must_use]
+pub fn is_delete(command: &Command) -> bool {
+    has_name(command, DELETE)
+}
+
+fn has_name(command: &Command, name: &str) -> bool {
+    let Command::Call(call) = command else { return false };
+    call.args().is_some_and(|args| args.first().is_some_and(|first| first == name))
 }

@@ -29,7 +29,7 @@ pub use crate::types::{
     span_id::SpanId,
 };
 pub use dead_letter::{DEAD_LETTERS, DeadLetter, fuzz as fuzz_dead_letter};
-pub use invocation::{Invocation, invocations};
+pub use invocation::{Invocation, idempotency_id, invocations, is_atomic, is_delete};
 pub use report::{DeliveryOutcome, DeliveryReport};
 pub use snapshot::EntitySnapshot;
 

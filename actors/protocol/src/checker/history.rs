@@ -13,12 +13,13 @@
 //! a violation, but cannot cause a false one.
 
 use crate::{
+    checker::entity_trace::EntityTrace,
     command::{Command, Reply},
     record::Key,
 };
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::entity::EntityTypes;
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
@@ -43,6 +44,22 @@ pub enum Outcome {
     NotApplied,
     /// The operation may have taken effect, may take effect later, or may never.
     Unknown,
+}
+
+impl Operation {
+    /// The `client` of operations that a test sends one by one.
+    pub const SINGLE_CLIENT: u32 = u32::MAX;
+    /// The `client` of the operations of job functions.
+    pub const JOB_CLIENT: u32 = u32::MAX - 1;
+
+    #[must_use]
+    pub fn client_name(&self) -> String {
+        match self.client {
+            Operation::SINGLE_CLIENT => "the test".to_owned(),
+            Operation::JOB_CLIENT => "a job".to_owned(),
+            client => format!("client {client}"),
+        }
+    }
 }
 
 impl fmt::Display for Operation {
@@ -73,6 +90,12 @@ pub struct History {
     pub operations: Vec<Operation>,
     #[serde(skip)]
     pub entities: EntityTypes,
+    /// The runs of the entities' handlers, if a simulator has recorded them.
+    #[serde(skip)]
+    pub trace: Option<Arc<EntityTrace>>,
+    /// The seed and the command that repeat the run, for reports. May be empty.
+    #[serde(skip)]
+    pub replay: String,
 }
 
 impl History {
@@ -92,7 +115,7 @@ impl History {
 
 impl FromIterator<Operation> for History {
     fn from_iter<I: IntoIterator<Item = Operation>>(operations: I) -> Self {
-        History { operations: operations.into_iter().collect(), entities: EntityTypes::NONE }
+        History { operations: operations.into_iter().collect(), ..History::default() }
     }
 }
 

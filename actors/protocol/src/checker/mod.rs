@@ -16,8 +16,12 @@
 //! A key with operations that depend on a clock is reported as unchecked; [`expiring`] can check it
 //! if the clock skew is known. The problem is NP-complete, so a key whose search exceeds
 //! [`STEPS_MAX`] is reported as undecided. Neither counts as linearizable.
+//!
+//! The [`entities`] of a simulated run have their own checker.
 
 pub mod draw;
+pub mod entities;
+pub mod entity_trace;
 pub mod expiring;
 pub mod history;
 mod needs;
@@ -30,6 +34,7 @@ use crate::{
     checker::history::{History, Operation, Outcome},
     record::Key,
 };
+use entities::EntityFinding;
 use register::{ObservedOp, Register, depends_on_clock};
 use search::{End, SearchResult, Timed};
 pub use shrink::Violation;
@@ -54,13 +59,20 @@ pub struct Report {
     pub unchecked: Vec<Key>,
     /// Keys whose search reached its limit.
     pub undecided: Vec<Key>,
+    /// The explanation for an entity among the keys above.
+    pub entity: Option<EntityFinding>,
+    /// Why the history proves nothing: none of its messages to entities was handled.
+    pub empty: Option<String>,
+    /// The seed and the command that repeat the run. May be empty.
+    pub replay: String,
 }
 
 impl Report {
     /// Whether every key was checked and is linearizable.
     #[must_use]
     pub fn is_linearizable(&self) -> bool {
-        self.wrong.is_empty() && self.unchecked.is_empty() && self.undecided.is_empty()
+        let keys = [&self.wrong, &self.unchecked, &self.undecided];
+        keys.iter().all(|keys| keys.is_empty()) && self.empty.is_none()
     }
 }
 
@@ -72,7 +84,8 @@ pub fn check(history: &History) -> Report {
 
 impl History {
     /// # Errors
-    /// Returns the report if a key is not linearizable, unchecked or undecided.
+    /// Returns the report if a key is not linearizable, unchecked or undecided, or if messages
+    /// were sent to entities and none was handled.
     pub fn assert_linearizable(&self) -> Result<(), Box<Report>> {
         let report = check(self);
         if report.is_linearizable() { Ok(()) } else { Err(Box::new(report)) }
@@ -89,6 +102,9 @@ pub fn check_with(register: Register, history: &History, limit: usize) -> Report
     let mut report =
         Report { operations: history.operations.len(), keys: by_key.len(), ..Report::default() };
     for (key, operations) in by_key {
+        if operations.iter().all(|operation| entities::is_for_entities(history, operation)) {
+            continue;
+        }
         if operations.iter().any(|operation| depends_on_clock(&operation.command)) {
             report.unchecked.push(key.clone());
             continue;
@@ -105,7 +121,15 @@ pub fn check_with(register: Register, history: &History, limit: usize) -> Report
             }
         }
     }
-    report
+    report.entity = history.trace.as_ref().and_then(|it| entities::serialize(history, it).err());
+    match report.entity.clone() {
+        Some(EntityFinding::Wrong(key, _) | EntityFinding::Nondeterministic(key, _)) => {
+            report.wrong.push(key);
+        }
+        Some(EntityFinding::Undecided(key)) => report.undecided.push(key),
+        None => {}
+    }
+    Report { empty: entities::emptiness(history), replay: history.replay.clone(), ..report }
 }
 
 /// Converts an operation for the search. Returns `None` if it cannot affect the result.
@@ -137,7 +161,21 @@ impl fmt::Display for Report {
         list(f, "wrong", &self.wrong)?;
         list(f, "undecided (the search reached its limit)", &self.undecided)?;
         list(f, "unchecked (operations depend on a clock)", &self.unchecked)?;
-        self.violation.as_ref().map_or(Ok(()), |violation| write!(f, "\n{violation}"))
+        if let Some(violation) = &self.violation {
+            write!(f, "\n{violation}")?;
+        }
+        if let Some(EntityFinding::Wrong(_, text) | EntityFinding::Nondeterministic(_, text)) =
+            &self.entity
+        {
+            write!(f, "\n{text}")?;
+        }
+        if let Some(empty) = &self.empty {
+            writeln!(f, "{empty}")?;
+        }
+        if self.is_linearizable() || self.replay.is_empty() {
+            return Ok(());
+        }
+        writeln!(f, "{}", self.replay)
     }
 }
 

@@ -5,7 +5,7 @@ use simpledynamo::{Cx, Handle, Look, entity};
 use std::time::Duration;
 
 #[derive(Default, Serialize, Deserialize)]
-pub struct Counter(u64);
+pub struct Counter(pub u64);
 #[derive(Serialize, Deserialize)]
 pub struct Add(pub u64);
 #[derive(Serialize, Deserialize)]

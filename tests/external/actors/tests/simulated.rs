@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use shop::{Add, Counter, Get};
 use simpledynamo::{
     Cx, Handle, entity,
-    harness::{Cluster, Command, Config, Failure, Key, Mix, Rng, message::Accepted, ms},
+    harness::{Cluster, Command, Config, Failure, Key, Mix, Rng, Simulation, message::Accepted, ms},
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -28,6 +28,19 @@ fn a_counter_stays_linearizable_while_nodes_die() -> Result<(), Failure> {
         history.assert_linearizable()?;
     }
     Ok(())
+}
+
+#[test]
+fn a_retried_message_counts_once() -> Result<(), Failure> {
+    Simulation::new()
+        .with::<Counter>()
+        .sessions(3, |ring, _rng| async move {
+            while ring.get::<Counter>("a").once("visit").ask(Add(1)).await.is_err() {}
+            Ok(())
+        })
+        .at_end("the visit counts once", |entities| entities.get::<Counter>("a").0 == 1)
+        .seeds(1..=3)
+        .run()
 }
 
 /// A buggy counter: it counts outside its state, so a handler that runs twice counts twice.

@@ -1,0 +1,146 @@
+//! Entity traces: what the simulator has seen of the entities' handlers during a run.
+//!
+//! A handler may run several times for one message, and at most one run commits. A trace does not
+//! tell which one: the [checker](super::entities) infers that from the replies and stored states.
+
+use crate::record::Key;
+use bytes::Bytes;
+use simpledynamo_data::{
+    entity::{
+        self, BodyForm, END_TIMER, EntityType, EntityTypes, Handled, Handling, HandlingError,
+        MessageKind, MessageType, SpanId, Waiter, jobs,
+    },
+    value::WallMillis,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An encoded state. `None` if the entity does not exist.
+pub type EntityState = Option<Bytes>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EntityTrace {
+    /// In the order in which they ran.
+    pub runs: Vec<HandlerRun>,
+    /// The messages that a node has reported as handled.
+    pub handled: BTreeSet<SpanId>,
+    /// The messages that a node has reported as refused or failed at least once.
+    pub failed: BTreeSet<SpanId>,
+    /// The entities whose replicas are equal and unlocked at the end.
+    pub settled: BTreeMap<Key, SettledEntity>,
+    /// The end of the trace, in microseconds.
+    pub end: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettledEntity {
+    pub state: EntityState,
+    pub has_empty_outbox: bool,
+}
+
+/// One call of a handler, with its inputs and results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HandlerRun {
+    pub span: SpanId,
+    pub key: Key,
+    pub message: &'static str,
+    pub body: Bytes,
+    pub form: BodyForm,
+    /// Microseconds since the start of the history.
+    pub at: u64,
+    /// The handler's `cx.now`.
+    pub now: WallMillis,
+    pub before: EntityState,
+    /// Equals `before` after a look or a refusal.
+    pub after: EntityState,
+    /// The time at which the handler has told the entity to end.
+    pub ends_at: Option<WallMillis>,
+    /// The reply, or the reason for the refusal.
+    pub reply: Result<Bytes, String>,
+    pub caused: Vec<CausedMessage>,
+}
+
+/// A message or job that a handler has put into its outbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CausedMessage {
+    /// [`SpanId::NONE`] if the handler's own message has no span.
+    pub span: SpanId,
+    pub kind: MessageKind,
+    pub to: Key,
+    pub message: Bytes,
+    pub body: Bytes,
+}
+
+pub(super) fn message_type(
+    types: EntityTypes,
+    key: &[u8],
+    name: &[u8],
+) -> Option<(&'static EntityType, &'static MessageType)> {
+    let entity = types.find(entity::names(key)?.0)?;
+    Some((entity, entity.message(name)?))
+}
+
+impl HandlerRun {
+    /// `None` if the handler has left the message to another node or thread.
+    #[must_use]
+    pub fn new(
+        type_name: &str,
+        handling: &Handling<'_>,
+        result: &Result<Handled, HandlingError>,
+        at: u64,
+    ) -> Option<HandlerRun> {
+        let before = handling.state.map(|(_, state)| Bytes::copy_from_slice(state));
+        let nothing = Handled::default();
+        let (handled, reply) = match result {
+            Ok(handled) => (handled, Ok(Bytes::copy_from_slice(&handled.reply))),
+            Err(HandlingError::Refused(refusal)) => (&nothing, Err(refusal.text.to_string())),
+            Err(HandlingError::Newer | HandlingError::Slow) => return None,
+        };
+        let after = handled.state.as_deref().map(Bytes::copy_from_slice).or(before.clone());
+        let caused = handled.outbox.iter().zip(1..).map(|(message, index)| CausedMessage {
+            span: if handling.span == SpanId::NONE {
+                SpanId::NONE
+            } else {
+                handling.span.child(index)
+            },
+            kind: if jobs::is_job(&message.to) { MessageKind::Job } else { message.kind },
+            to: Key::from(&message.to[..]),
+            message: message.message.clone(),
+            body: message.body.clone(),
+        });
+        Some(HandlerRun {
+            span: handling.span,
+            key: entity::key(type_name, handling.name),
+            message: handling.message.name,
+            body: Bytes::copy_from_slice(handling.body),
+            form: handling.form,
+            at,
+            now: handling.now,
+            before,
+            after: after.filter(|_| !handled.ends),
+            ends_at: handled.timers.iter().find(|timer| timer.name == END_TIMER).map(|it| it.at),
+            reply,
+            caused: caused.collect(),
+        })
+    }
+
+    /// Runs the handler again, with the same message and time, in `state`.
+    pub(super) fn again(&self, types: EntityTypes, state: &EntityState) -> Option<HandlerRun> {
+        let (entity, message) = message_type(types, &self.key, self.message.as_bytes())?;
+        let handling = Handling {
+            name: entity::names(&self.key)?.1,
+            now: self.now,
+            state: state.as_ref().map(|state| (entity.version, state)),
+            body: &self.body,
+            form: self.form,
+            message,
+            waiter: Waiter::Unlimited,
+            span: self.span,
+        };
+        HandlerRun::new(entity.name, &handling, &(message.handle)(&handling), self.at)
+    }
+
+    #[must_use]
+    pub fn changes_state(&self) -> bool {
+        self.before != self.after || self.ends_at.is_some()
+    }
+}

@@ -1,0 +1,148 @@
+//! Entities in the simulator: records the runs of their handlers, and reads their stored states.
+
+use super::{Failure, Sim, WALL_START, World, message_faults::micros, ms};
+use crate::{
+    entity::ExecutionObserver,
+    flow::{Span, SpanLog, SpanOutcome},
+    storage::Store,
+};
+use bytes::Bytes;
+use simpledynamo_data::{
+    commands::execution::Execution,
+    entity::{self, DEAD_LETTERS, DeadLetter, EntitySnapshot, EntityTypes, jobs},
+    frame::Frame,
+    value::database::Database,
+};
+use simpledynamo_protocol::{
+    checker::entity_trace::{EntityTrace, HandlerRun, SettledEntity},
+    command::{Context, Reply, apply},
+    record::{Datum, Key},
+    time::WallMillis,
+};
+use std::{collections::BTreeSet, rc::Rc, sync::atomic::Ordering, time::Duration};
+
+const POLL_INTERVAL: Duration = ms(100);
+/// Idle time is skipped if the next timer is at least this far away, in milliseconds.
+const SKIP_MIN: WallMillis = 500;
+/// A job that is due within this many milliseconds may be running, and must keep its lease.
+const JOB_LEASE: WallMillis = 10_000;
+
+impl World {
+    /// Returns the observer that records the runs of handlers on this thread.
+    pub(super) fn handler_observer(&self) -> ExecutionObserver {
+        let (runs, origin) = (self.handler_runs.clone(), self.origin);
+        Rc::new(move |type_name, handling, result| {
+            let at = micros(origin.elapsed());
+            runs.borrow_mut().extend(HandlerRun::new(type_name, handling, result, at));
+        })
+    }
+
+    /// Returns the recent spans of all nodes and their earlier incarnations.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn spans(&self) -> Vec<Span> {
+        let logs = self.nodes.values().flat_map(|node| node.span_logs.borrow().clone());
+        logs.flat_map(|log| SpanLog::recent(&log)).collect()
+    }
+
+    /// Returns the dead letters in the newest stored record of their hash.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dead_letters(&self) -> Vec<DeadLetter> {
+        let key = Key::from(DEAD_LETTERS);
+        let records = self.nodes.values().filter_map(|node| node.disk.get(&key).ok()?);
+        let datum = records.max_by_key(|record| record.stamp).map(|record| match record.datum {
+            Datum::Locked(locked) => locked.datum.clone(),
+            datum => datum,
+        });
+        let mut exec = Execution::new(context(), 0).in_database(Database::ZERO);
+        exec.load(key, datum, 0);
+        let values = exec.execute(&["HVALS", DEAD_LETTERS].map(Bytes::from)).ok();
+        let letters = values.and_then(Frame::into_parts).into_iter().flatten();
+        let letters = letters.filter_map(|letter| match letter {
+            Frame::Bulk(letter) => DeadLetter::read(Bytes::copy_from_slice(&letter)),
+            _ => None,
+        });
+        letters.collect()
+    }
+
+    /// `None` if the nodes know no entity type.
+    pub(super) fn entity_trace(&self, types: EntityTypes) -> Option<EntityTrace> {
+        types.iter().next()?;
+        let runs = self.handler_runs.borrow().clone();
+        let keys: BTreeSet<&Key> = runs.iter().map(|run| &run.key).collect();
+        let settled =
+            keys.into_iter().filter_map(|key| Some((key.clone(), self.settled(types, key)?)));
+        let mut trace =
+            EntityTrace { settled: settled.collect(), end: self.now(), ..EntityTrace::default() };
+        for span in self.spans() {
+            match span.outcome {
+                SpanOutcome::Handled => trace.handled.insert(span.id),
+                SpanOutcome::Refused | SpanOutcome::Failed | SpanOutcome::DeadLetter => {
+                    trace.failed.insert(span.id)
+                }
+                SpanOutcome::Unknown => continue,
+            };
+        }
+        Some(EntityTrace { runs, ..trace })
+    }
+
+    /// `None` unless all replicas hold the same record, and no transaction is changing it.
+    fn settled(&self, types: EntityTypes, key: &Key) -> Option<SettledEntity> {
+        let replicas = self.nodes.values().next()?.settings.ring.replicas_of(key);
+        let records = replicas.iter().map(|id| self.nodes.get(id)?.disk.get(key).ok());
+        let records: Vec<_> = records.collect::<Option<_>>()?;
+        let record = records.first().filter(|first| records.iter().all(|it| it == *first))?;
+        let datum = record.as_ref().map(|record| &record.datum);
+        let Reply::Bulk(stored) = apply(&entity::state(key, None), datum, context()).reply else {
+            return None;
+        };
+        let EntitySnapshot { type_version, state, .. } = EntitySnapshot::read(&stored)?;
+        let summary = datum.and_then(|datum| types.show(key, datum));
+        Some(SettledEntity {
+            state: (type_version > 0).then_some(state),
+            has_empty_outbox: summary.is_none_or(|summary| summary.outbox == 0),
+        })
+    }
+
+    /// For how many milliseconds no message, timer or job is due. `None` if none is left.
+    fn idle_time(&self) -> Option<WallMillis> {
+        let skews = self.nodes.values().map(|node| node.skew.load(Ordering::Relaxed));
+        let wall = (WALL_START + self.now() / 1_000).saturating_add_signed(skews.max()?);
+        let rows = self.nodes.values().flat_map(|node| node.disk.rows());
+        let idle = rows.filter_map(|(key, record)| {
+            if let Datum::Locked(locked) = &record.datum
+                && locked.intents.iter().any(|intent| !intent.finished && intent.write.is_some())
+            {
+                return Some(0);
+            }
+            let lease = if jobs::is_job(&key) { JOB_LEASE } else { 0 };
+            Some(record.datum.due_at()?.saturating_sub(wall + lease))
+        });
+        idle.min()
+    }
+}
+
+fn context() -> Context {
+    Context::new(0, usize::MAX)
+}
+
+impl Sim {
+    /// Lets the cluster run until no message, timer or job is left, for at most `limit`. The wall
+    /// clocks skip the idle time before a timer.
+    ///
+    /// # Errors
+    /// An actor has panicked, or an invariant was violated.
+    #[doc(hidden)]
+    pub fn settle_entities(&mut self, limit: Duration) -> Result<(), Failure> {
+        let until = self.elapsed().saturating_add(limit);
+        loop {
+            self.advance(POLL_INTERVAL)?;
+            match self.idle_time().filter(|_| self.elapsed() < until) {
+                None => return Ok(()),
+                Some(idle @ SKIP_MIN..) => self.clock().advance(ms(idle)),
+                Some(_) => {}
+            }
+        }
+    }
+}

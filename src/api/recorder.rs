@@ -1,0 +1,15 @@
+//! Command recording: shows a simulation the commands of a [`Ring`](super::Ring) and their results.
+
+use simpledynamo_data::common::args::Failure;
+use simpledynamo_protocol::{
+    command::{Command, Reply},
+    record::Key,
+};
+
+pub(crate) trait CommandRecorder: Send + Sync {
+    /// Returns the number under which the command's result is recorded.
+    fn called(&self, key: &Key, command: &Command) -> usize;
+
+    /// Is not called if the caller stops waiting.
+    fn returned(&self, number: usize, result: &Result<Reply, Failure>);
+}

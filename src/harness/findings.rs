@@ -1,0 +1,180 @@
+//! The checks of one run: linearizability, invariants, panics, dead letters and registrations.
+
+use super::{Entities, Failure};
+use simpledynamo_actors::flow::{Span, SpanOutcome};
+use simpledynamo_data::entity::{DeadLetter, MessageKind, jobs, names};
+use simpledynamo_protocol::{
+    checker::{
+        entities::{EntityFinding, SerialStep, serialize},
+        entity_trace::EntityTrace,
+        history::{History, Outcome},
+    },
+    command::Reply,
+    record::Key,
+};
+use std::{
+    fmt::Display,
+    panic::{AssertUnwindSafe, catch_unwind},
+    rc::Rc,
+};
+
+type NamedCondition = (String, Rc<dyn Fn(&Entities) -> bool>);
+
+/// The part of a refusal that tells a panic from other reasons.
+const PANICKED: &str = " panicked";
+
+#[derive(Clone, Default)]
+pub(super) struct Checks {
+    pub(super) invariants: Vec<NamedCondition>,
+    pub(super) at_end: Vec<NamedCondition>,
+    /// The end of the setup in microseconds, from which the invariants must hold.
+    pub(super) since: u64,
+    pub(super) job_names: Vec<String>,
+    pub(super) allows_panics: bool,
+    pub(super) allows_dead_letters: bool,
+}
+
+/// Why a run has failed.
+pub(super) struct RunFinding {
+    /// Shrinking keeps a smaller run only if it fails with the same title.
+    pub(super) title: String,
+    pub(super) detail: String,
+    /// The number of serial steps that lead to the failure, if not all do.
+    pub(super) steps: Option<usize>,
+}
+
+impl RunFinding {
+    pub(super) fn new(title: impl Display, detail: impl Display) -> RunFinding {
+        RunFinding { title: title.to_string(), detail: detail.to_string(), steps: None }
+    }
+}
+
+/// The simulator's failure: a panic in a session, a job or a node, or a violation of the protocol.
+impl From<Failure> for RunFinding {
+    fn from(Failure { text }: Failure) -> RunFinding {
+        let text = text.rsplit_once("\nreplay: ").map_or(&text[..], |(text, _)| text);
+        let (title, detail) = text.split_once('\n').unwrap_or((text, ""));
+        RunFinding::new(title, detail)
+    }
+}
+
+impl From<EntityFinding> for RunFinding {
+    fn from(finding: EntityFinding) -> RunFinding {
+        match finding {
+            EntityFinding::Wrong(_, text) => RunFinding::new("an entity is not linearizable", text),
+            EntityFinding::Nondeterministic(_, text) => {
+                RunFinding::new("a handler is not deterministic", text)
+            }
+            EntityFinding::Undecided(key) => {
+                RunFinding::new("the linearizability checker has reached its limit", key)
+            }
+        }
+    }
+}
+
+impl Checks {
+    pub(super) fn check(
+        &self,
+        history: &History,
+        spans: &[Span],
+        dead_letters: &[DeadLetter],
+        has_ended: bool,
+    ) -> Result<(), RunFinding> {
+        let trace = history.trace.clone().unwrap_or_default();
+        self.check_registrations(history, &trace)?;
+        let steps = serialize(history, &trace)?;
+        let entities = self.check_invariants(history, &steps)?;
+        if !self.allows_panics {
+            // A run on a stale state may panic and be discarded, so only reported panics count.
+            let replies = history.operations.iter().filter_map(|it| match &it.outcome {
+                Outcome::Reply(Reply::Error(why)) => Some(why),
+                Outcome::Reply(_) | Outcome::NotApplied | Outcome::Unknown => None,
+            });
+            let mut reasons = replies.chain(spans.iter().map(|span| &span.reason));
+            if let Some(why) = reasons.find(|why| why.contains(PANICKED)) {
+                return Err(RunFinding::new("a handler has panicked", why));
+            }
+        }
+        if let Some(letter) = dead_letters.first().filter(|_| !self.allows_dead_letters) {
+            let names = [&letter.message, &letter.from, &letter.to].map(|it| Key::from(&it[..]));
+            return Err(dead_letter(letter.kind, names, &letter.reason));
+        }
+        // A large hash of dead letters is paged, and then only the spans show them.
+        let mut dead = spans.iter().filter(|span| span.outcome == SpanOutcome::DeadLetter);
+        if let Some(span) = dead.next().filter(|_| !self.allows_dead_letters) {
+            return Err(dead_letter(
+                span.kind,
+                [&span.message, &span.from, &span.to],
+                &span.reason,
+            ));
+        }
+        let mut at_end = self.at_end.iter().filter(|_| has_ended);
+        at_end.try_for_each(|condition| evaluate("at the end, the condition", condition, &entities))
+    }
+
+    /// A message for an unregistered type or job would wait unnoticed.
+    fn check_registrations(
+        &self,
+        history: &History,
+        trace: &EntityTrace,
+    ) -> Result<(), RunFinding> {
+        let caused = trace.runs.iter().flat_map(|run| &run.caused).map(|message| &message.to);
+        for key in caused.chain(history.operations.iter().map(|operation| &operation.key)) {
+            let (title, method) = match (jobs::names(key), names(key)) {
+                (Some((name, _)), _) if self.job_names.iter().any(|known| known == name) => {
+                    continue;
+                }
+                (Some((name, _)), _) => (format!("the job \"{name}\""), "job"),
+                (None, Some((name, _))) if history.entities.find(name).is_none() => {
+                    (format!("the entity type \"{name}\""), "with")
+                }
+                (None, _) => continue,
+            };
+            let detail = format!("Register it with `Simulation::{method}`.");
+            return Err(RunFinding::new(format!("{title} is not registered"), detail));
+        }
+        Ok(())
+    }
+
+    /// Returns the last snapshot.
+    fn check_invariants(
+        &self,
+        history: &History,
+        steps: &[SerialStep],
+    ) -> Result<Entities, RunFinding> {
+        let mut entities = Entities::after(history.entities, &[]);
+        let mut has_changed = false;
+        for (index, step) in steps.iter().enumerate() {
+            has_changed |= entities.apply(step);
+            if step.at >= self.since && step.is_complete && std::mem::take(&mut has_changed) {
+                let mut invariants = self.invariants.iter();
+                invariants
+                    .try_for_each(|invariant| evaluate("the invariant", invariant, &entities))
+                    .map_err(|finding| RunFinding { steps: Some(index + 1), ..finding })?;
+            }
+        }
+        Ok(entities)
+    }
+}
+
+fn dead_letter(kind: MessageKind, [message, from, to]: [impl Display; 3], why: &str) -> RunFinding {
+    let detail = format!("{} {message} from {from} to {to}: {why}", kind.name());
+    RunFinding::new("a message has become a dead letter", detail)
+}
+
+/// A condition that panics, for example in `assert!`, is violated.
+fn evaluate(
+    what: &str,
+    (name, holds): &NamedCondition,
+    entities: &Entities,
+) -> Result<(), RunFinding> {
+    let detail = match catch_unwind(AssertUnwindSafe(|| holds(entities))) {
+        Ok(true) => return Ok(()),
+        Ok(false) => String::new(),
+        Err(panic) => {
+            let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+            text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
+        }
+    };
+    Err(RunFinding::new(format!("{what} \"{name}\" is violated"), detail))
+}

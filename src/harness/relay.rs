@@ -1,0 +1,172 @@
+//! The relay: passes the requests of simulated clients to a running node, and records the history.
+
+use super::{Config, Sim, sleep};
+use crate::{
+    Failed, Ring,
+    api::{
+        CommandRecorder, JobFunctions,
+        node::{self, ApiSettings},
+        requests::{ApiRequest, CommandRequest},
+    },
+};
+use parking_lot::Mutex;
+use simpledynamo_data::common::args::Failure;
+use simpledynamo_protocol::{
+    checker::history::{Operation, Outcome},
+    command::{Command, Reply},
+    record::Key,
+    ring::NodeId,
+};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::spawn_local,
+    time::Instant,
+};
+
+/// The pause between tries to connect while no node runs.
+const RECONNECT_DELAY: Duration = Duration::from_millis(10);
+
+/// The lock is never contended. It exists because a [`Ring`] may be sent to other threads.
+#[derive(Clone, Default)]
+pub(super) struct Relay(Arc<Mutex<RelayState>>);
+
+#[derive(Default)]
+struct RelayState {
+    /// The handle of each node's latest incarnation.
+    nodes: BTreeMap<NodeId, Ring>,
+    /// The start of the history. `None` while the cluster starts.
+    origin: Option<Instant>,
+    operations: Vec<Operation>,
+    /// The number of requests of each client.
+    requests: BTreeMap<u32, usize>,
+}
+
+struct ClientRecorder {
+    relay: Relay,
+    client: u32,
+}
+
+impl Relay {
+    /// Starts a cluster whose nodes serve requests and run jobs.
+    pub(super) fn start(config: Config, jobs: JobFunctions) -> (Sim, Relay) {
+        let relay = Relay::default();
+        let shared = relay.clone();
+        let config = config.beside(move |node, clock, settings| {
+            let api = ApiSettings {
+                me: settings.me,
+                clock,
+                entities: settings.entities,
+                value_bytes_max: settings.limits.value_bytes,
+                has_job_thread: false,
+                recorder: Some(shared.recorder(Operation::JOB_CLIENT)),
+            };
+            let ring = node::serve(node, api, jobs.clone()).unwrap_or_else(|why| panic!("{why}"));
+            shared.0.lock().nodes.insert(settings.me, ring);
+        });
+        let sim = config.start();
+        relay.0.lock().origin = Some(sim.origin());
+        (sim, relay)
+    }
+
+    /// Drops the nodes' handles, whose recorders refer to this relay.
+    pub(super) fn stop(&self) {
+        let nodes = std::mem::take(&mut self.0.lock().nodes);
+        drop(nodes);
+    }
+
+    fn recorder(&self, client: u32) -> Arc<dyn CommandRecorder> {
+        Arc::new(ClientRecorder { relay: self.clone(), client })
+    }
+
+    pub(super) fn operations(&self) -> Vec<Operation> {
+        self.0.lock().operations.clone()
+    }
+
+    pub(super) fn requests_of(&self, client: u32) -> usize {
+        self.0.lock().requests.get(&client).copied().unwrap_or(0)
+    }
+
+    /// Returns a client of `node`, and a receiver that resolves if the client makes more than
+    /// `requests_max` requests.
+    pub(super) fn connect(
+        &self,
+        sim: &mut Sim,
+        client: u32,
+        mut node: NodeId,
+        requests_max: usize,
+    ) -> (Ring, oneshot::Receiver<()>) {
+        let (requests, mut incoming) = mpsc::unbounded_channel();
+        let (stop, stopped) = oneshot::channel();
+        let relay = self.clone();
+        sim.spawn(async move {
+            while let Some(request) = incoming.recv().await {
+                if relay.requests_of(client) >= requests_max {
+                    // The session may have ended.
+                    let _ = stop.send(());
+                    return;
+                }
+                *relay.0.lock().requests.entry(client).or_default() += 1;
+                let ring = relay.running(&mut node).await.recorded_by(relay.recorder(client));
+                spawn_local(forward(ring, request));
+            }
+        });
+        (Ring::new(requests, sim.runtime_handle(), None), stopped)
+    }
+
+    /// Waits for a running node: `node`, or else the next one, to which `node` is then set.
+    async fn running(&self, node: &mut NodeId) -> Ring {
+        loop {
+            {
+                let nodes = &self.0.lock().nodes;
+                let mut in_turn = nodes.range(*node..).chain(nodes);
+                if let Some((id, ring)) = in_turn.find(|(_, ring)| !ring.requests().is_closed()) {
+                    *node = *id;
+                    return ring.clone();
+                }
+            }
+            sleep(RECONNECT_DELAY).await;
+        }
+    }
+}
+
+/// If the node crashes, the request is dropped, and its caller sees that.
+async fn forward(ring: Ring, request: ApiRequest) {
+    let ApiRequest::Command(CommandRequest { key, command, reply }) = request else {
+        return drop(ring.requests().send(request));
+    };
+    // The caller may have stopped waiting.
+    let _ = reply.send(ring.answer(key, command).await);
+}
+
+impl RelayState {
+    fn now(&self) -> u64 {
+        let elapsed = self.origin.map(|origin| origin.elapsed()).unwrap_or_default();
+        u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
+    }
+}
+
+impl CommandRecorder for ClientRecorder {
+    fn called(&self, key: &Key, command: &Command) -> usize {
+        let mut state = self.relay.0.lock();
+        let (client, call, outcome) = (self.client, state.now(), Outcome::Unknown);
+        let (key, command) = (key.clone(), command.clone());
+        state.operations.push(Operation { client, key, command, call, returned: None, outcome });
+        state.operations.len() - 1
+    }
+
+    fn returned(&self, number: usize, result: &Result<Reply, Failure>) {
+        let mut state = self.relay.0.lock();
+        let now = state.now();
+        let Some(operation) = state.operations.get_mut(number) else { return };
+        operation.returned = Some(now);
+        operation.outcome = match result.clone().map_err(Failed::of) {
+            Ok(reply) => Outcome::Reply(reply),
+            Err(Failed::NotHandled(why)) if why.starts_with("REFUSED") => {
+                Outcome::Reply(Reply::Error(why))
+            }
+            Err(Failed::NotHandled(_)) => Outcome::NotApplied,
+            Err(Failed::Unknown) => Outcome::Unknown,
+        };
+    }
+}

@@ -1,0 +1,289 @@
+//! Simulations: a program's entities, jobs, sessions and invariants, run for many seeds.
+
+use super::{
+    Config, Entities, Failure, Rng, Scenario,
+    findings::{Checks, RunFinding},
+    report,
+    schedule::RunSchedule,
+    sleep,
+};
+use crate::{Failed, JobCx, RetryPolicy, Ring, api::JobFunctions};
+use futures::future::{FutureExt, LocalBoxFuture, TryFutureExt, select};
+use serde::de::DeserializeOwned;
+use simpledynamo_actors::{entity::Entity, harness::quietly};
+use simpledynamo_protocol::checker::{entities::emptiness, history::History};
+use std::{cell::Cell, fmt, ops::RangeInclusive, pin::pin, rc::Rc, time::Duration};
+
+const DEFAULT_SEEDS: RangeInclusive<u64> = 1..=20;
+const DEFAULT_WINDOW: Duration = Duration::from_secs(3);
+const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(60);
+
+type Workload = Rc<dyn Fn(Ring, Rng) -> LocalBoxFuture<'static, Result<(), Failed>>>;
+
+/// A test of entities under generated faults. See the [module](super) for an example.
+///
+/// Besides your invariants, each run checks that the entities are linearizable, that their handlers
+/// are deterministic, and that there is no panic and no dead letter.
+#[must_use = "call run() or start()"]
+pub struct Simulation {
+    config: Config,
+    jobs: JobFunctions,
+    checks: Checks,
+    setup: Option<Workload>,
+    /// The workload of each session.
+    sessions: Vec<Workload>,
+    seeds: RangeInclusive<u64>,
+    window: Duration,
+    time_limit: Duration,
+}
+
+impl Default for Simulation {
+    fn default() -> Simulation {
+        Simulation::new()
+    }
+}
+
+impl Simulation {
+    /// Creates a simulation of five nodes, without entity types.
+    pub fn new() -> Simulation {
+        Simulation {
+            config: Config::new(0),
+            jobs: JobFunctions::default(),
+            checks: Checks::default(),
+            setup: None,
+            sessions: Vec::new(),
+            seeds: DEFAULT_SEEDS,
+            window: DEFAULT_WINDOW,
+            time_limit: DEFAULT_TIME_LIMIT,
+        }
+    }
+
+    /// Registers an entity type on all nodes.
+    ///
+    /// # Panics
+    /// If another type has the same name.
+    pub fn with<E: Entity>(mut self) -> Simulation {
+        self.config = self.config.with::<E>();
+        self
+    }
+
+    /// Registers a job function on all nodes, like [`Joining::job`](crate::Joining::job). It runs
+    /// in simulated time, and dies with its node. All runs share the function, so it should keep no
+    /// state outside entities.
+    pub fn job<J, F, D, E>(mut self, name: &str, function: F) -> Simulation
+    where
+        J: DeserializeOwned,
+        F: Fn(J, JobCx) -> D + Send + 'static,
+        D: Future<Output = Result<(), E>> + 'static,
+        E: fmt::Display,
+    {
+        self.jobs.add(name, function);
+        self.checks.job_names.push(name.to_owned());
+        self
+    }
+
+    /// Sets a job's retry policy, like [`Joining::retry`](crate::Joining::retry).
+    pub fn retry(mut self, name: &str, policy: RetryPolicy) -> Simulation {
+        self.jobs.set_policy(name, policy);
+        self
+    }
+
+    /// Runs `setup` at the start of each run, before any session or fault, and before the
+    /// invariants apply. An error fails the test.
+    pub fn setup<F>(mut self, setup: impl Fn(Ring) -> F + 'static) -> Simulation
+    where
+        F: Future<Output = Result<(), Failed>> + 'static,
+    {
+        self.setup = Some(Rc::new(move |ring, _| setup(ring).boxed_local()));
+        self
+    }
+
+    /// Adds `count` client sessions to each run. A session must take its random numbers from the
+    /// given [`Rng`], and wait only with [`sleep`] and [`timeout`](super::timeout).
+    ///
+    /// If a session's node crashes, its requests and watches there fail, and it continues at
+    /// another node. An error only ends the session, but a panic fails the test.
+    pub fn sessions<F>(
+        mut self,
+        count: u32,
+        session: impl Fn(Ring, Rng) -> F + 'static,
+    ) -> Simulation
+    where
+        F: Future<Output = Result<(), Failed>> + 'static,
+    {
+        let session: Workload = Rc::new(move |ring, rng| session(ring, rng).boxed_local());
+        self.sessions.extend((0..count).map(|_| session.clone()));
+        self
+    }
+
+    /// Adds a condition that must hold after every change of any entity.
+    pub fn invariant(
+        mut self,
+        name: &str,
+        holds: impl Fn(&Entities) -> bool + 'static,
+    ) -> Simulation {
+        self.checks.invariants.push((name.to_owned(), Rc::new(holds)));
+        self
+    }
+
+    /// Adds a condition that must hold at the end of a run: after the sessions and faults have
+    /// ended, and no message, timer or job is left. See [`Simulation::time_limit`].
+    pub fn at_end(mut self, name: &str, holds: impl Fn(&Entities) -> bool + 'static) -> Simulation {
+        self.checks.at_end.push((name.to_owned(), Rc::new(holds)));
+        self
+    }
+
+    /// Lets handlers panic without failing the test.
+    pub fn allow_panics(mut self) -> Simulation {
+        self.checks.allows_panics = true;
+        self
+    }
+
+    /// Lets messages, timers and jobs become dead letters without failing the test.
+    pub fn allow_dead_letters(mut self) -> Simulation {
+        self.checks.allows_dead_letters = true;
+        self
+    }
+
+    /// Sets the seeds, by default 1 to 20. Every third seed uses chain replication. The environment
+    /// variable `SEED` selects one seed instead, and `SEEDS` the seeds from 1 to its value.
+    pub fn seeds(mut self, seeds: RangeInclusive<u64>) -> Simulation {
+        self.seeds = seeds;
+        self
+    }
+
+    /// Sets the time within which the sessions and faults start, by default three seconds.
+    pub fn window(mut self, window: Duration) -> Simulation {
+        self.window = window;
+        self
+    }
+
+    /// Sets how long sessions may continue after the last fault, by default a simulated minute. The
+    /// remaining messages, timers and jobs then get that long again, not counting idle time before
+    /// a timer, which is skipped.
+    pub fn time_limit(mut self, limit: Duration) -> Simulation {
+        self.time_limit = limit;
+        self
+    }
+
+    /// Starts one cluster for a scenario that the test scripts itself. No session or fault is
+    /// generated. The environment variable `SEED` overrides `seed`.
+    ///
+    /// # Errors
+    /// The setup has failed.
+    pub fn start(&self, seed: u64) -> Result<Scenario, Failure> {
+        self.check_jobs()?;
+        let mut scenario =
+            self.scenario(Config { seed: super::seed_or(seed), ..self.config.clone() });
+        self.set_up(&mut scenario).map_err(|finding| report::scripted(&scenario, &finding))?;
+        Ok(scenario)
+    }
+
+    /// Runs all seeds.
+    ///
+    /// # Errors
+    /// The report of the first failing seed, after shrinking. It is also an error if no run has
+    /// handled any message.
+    pub fn run(&self) -> Result<(), Failure> {
+        self.check_jobs()?;
+        let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+        let seeds = number("SEED").map(|seed| seed..=seed);
+        let seeds = seeds.or(number("SEEDS").map(|last| 1..=last)).unwrap_or(self.seeds.clone());
+        let sessions = self.sessions.len();
+        let mut empty = Some("no session has sent a message to an entity".to_owned());
+        for seed in seeds {
+            let schedule = RunSchedule::draw(seed, &self.config.nodes, sessions, self.window);
+            let (scenario, result) = self.play(&schedule);
+            if let Err(finding) = result {
+                return Err(quietly(|| self.shrink(&schedule, scenario, finding)));
+            }
+            let mut history = scenario.history();
+            history
+                .operations
+                .retain(|it| schedule.sessions.iter().any(|session| session.number == it.client));
+            if empty.is_some() && has_messages(&history) {
+                empty = emptiness(&history).map(|why| format!("{why}\n{}", history.replay));
+            }
+        }
+        empty.map_or(Ok(()), |why| Err(Failure { text: format!("the test proves nothing: {why}") }))
+    }
+
+    fn check_jobs(&self) -> Result<(), Failure> {
+        self.jobs.check().map_err(|error| Failure { text: error.to_string() })
+    }
+
+    fn shrink(&self, schedule: &RunSchedule, scenario: Scenario, finding: RunFinding) -> Failure {
+        let requests = |scenario: &Scenario, schedule: &RunSchedule| {
+            schedule.sessions.iter().map(|session| scenario.requests_of(session.number)).collect()
+        };
+        let first = requests(&scenario, schedule);
+        let mut text = report::generated(&scenario, &finding, schedule, schedule);
+        drop(scenario);
+        schedule.clone().shrink(first, |smaller| {
+            let (scenario, result) = self.play(smaller);
+            let again = result.err().filter(|again| again.title == finding.title)?;
+            text = report::generated(&scenario, &again, smaller, schedule);
+            Some(requests(&scenario, smaller))
+        });
+        text
+    }
+
+    fn scenario(&self, config: Config) -> Scenario {
+        Scenario::start(config, self.jobs.clone(), self.checks.clone(), self.time_limit)
+    }
+
+    fn set_up(&self, scenario: &mut Scenario) -> Result<(), RunFinding> {
+        if let (Some(setup), Some(node)) = (&self.setup, self.config.nodes.first()) {
+            let ring = scenario.ring(*node);
+            let setup = setup(ring.clone(), Rng::new(0, 0)).and_then(|()| ring.flush());
+            let result = scenario.block_on(setup)?;
+            result.map_err(|failed| RunFinding::new("the setup has failed", failed))?;
+        }
+        scenario.end_setup();
+        Ok(())
+    }
+
+    fn play(&self, schedule: &RunSchedule) -> (Scenario, Result<(), RunFinding>) {
+        let RunSchedule { seed, replication, .. } = *schedule;
+        let mut scenario = self.scenario(Config { seed, replication, ..self.config.clone() });
+        let result =
+            self.set_up(&mut scenario).and_then(|()| self.play_in(&mut scenario, schedule));
+        (scenario, result)
+    }
+
+    fn play_in(&self, scenario: &mut Scenario, schedule: &RunSchedule) -> Result<(), RunFinding> {
+        let running = Rc::new(Cell::new(0));
+        for session in schedule.sessions.iter().copied() {
+            let Some(workload) = self.sessions.get(session.workload).cloned() else { continue };
+            let (ring, stopped) =
+                scenario.connect(session.number, session.node, session.requests_max);
+            let (rng, running) = (schedule.rng_of(&session), running.clone());
+            running.set(running.get() + 1);
+            scenario.spawn(async move {
+                sleep(session.start).await;
+                // Faults make requests fail, so errors are expected.
+                let work = workload(ring.clone(), rng).then(|_| ring.flush());
+                select(stopped, pin!(work)).await;
+                running.set(running.get() - 1);
+            });
+        }
+        schedule.faults.iter().for_each(|fault| fault.inject(scenario));
+        let ends = schedule.faults.iter().map(|fault| fault.start + fault.length);
+        let starts = schedule.sessions.iter().map(|session| session.start);
+        scenario.advance(ends.chain(starts).max().unwrap_or_default())?;
+        let have_ended = scenario.run_until(self.time_limit, || running.get() == 0)?;
+        if !have_ended {
+            scenario.findings(false)?;
+            let limit = self.time_limit;
+            let detail = format!("It still runs {limit:?} after the last fault. See `time_limit`.");
+            return Err(RunFinding::new("a session does not end", detail));
+        }
+        scenario.settle()?;
+        scenario.findings(true)
+    }
+}
+
+fn has_messages(history: &History) -> bool {
+    let mut commands = history.operations.iter().map(|operation| &operation.command);
+    commands.any(|command| !simpledynamo_data::entity::invocations(command).is_empty())
+}
