@@ -15,6 +15,8 @@ pub(super) type Setting<T> = Option<Spanned<T>>;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ClusterFile {
+    #[serde(default, deserialize_with = "text")]
+    pub(super) name: Setting<String>,
     #[serde(default, deserialize_with = "choice")]
     pub(super) replication: Setting<String>,
     #[serde(default, deserialize_with = "count")]

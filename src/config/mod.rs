@@ -84,6 +84,8 @@ impl Node {
 pub struct Cluster {
     /// The path of the configuration file, for error messages.
     pub file: PathBuf,
+    /// The master name for Sentinel clients.
+    pub name: String,
     /// In file order. Ids and addresses are distinct.
     pub nodes: Vec<Node>,
     pub replication: Replication,

@@ -57,6 +57,7 @@ fn shipped_file_is_the_defaults() {
         .collect();
     let expected = Cluster {
         file: "cluster.toml".into(),
+        name: "mymaster".to_owned(),
         nodes,
         replication: Replication::Quorum,
         replicas: 3,
@@ -82,6 +83,15 @@ fn shipped_file_is_the_defaults() {
     // A file with only the nodes gives the same result.
     let nodes_only = &SHIPPED[SHIPPED.find("\n[[node]]").unwrap()..];
     assert_eq!(parse(nodes_only).unwrap(), expected);
+}
+
+#[test]
+fn name_is_a_sentinel_master_name() {
+    let named = |name: &str| parse(&format!("name = \"{name}\"\n{SHIPPED}"));
+    assert_eq!(named("shop-1.eu_west").unwrap().name, "shop-1.eu_west");
+    for wrong in ["", "two words", &"a".repeat(254)] {
+        assert!(named(wrong).unwrap_err().to_string().contains("write 1 to 253 letters"));
+    }
 }
 
 #[test]

@@ -44,6 +44,8 @@ const FLOW_FILES: (usize, usize) = (1 << 20, 1 << 40);
 const SECRET_CHARS_MAX: usize = 1024;
 /// The maximum number of secrets, and of passwords. Each is tried on every new connection.
 const SECRETS_MAX: usize = 8;
+/// Length limit of `name`, which some clients write as the host of a URL.
+const NAME_CHARS_MAX: usize = 253;
 
 type Checked<T> = Result<T, Finding>;
 
@@ -98,6 +100,7 @@ pub(super) fn cluster(
     }
     Ok(Cluster {
         file: file.to_owned(),
+        name: name(&raw.name)?,
         nodes,
         replication,
         replicas,
@@ -119,6 +122,19 @@ pub(super) fn cluster(
         users_file: users(file, &raw.users)?,
         tls: tls(file, raw.tls.as_ref())?,
     })
+}
+
+fn name(raw: &Setting<String>) -> Checked<String> {
+    let name = or(raw, "mymaster".to_owned());
+    let is_allowed = |it: char| it.is_ascii_alphanumeric() || ".-_".contains(it);
+    if (1..=NAME_CHARS_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
+        return Ok(name);
+    }
+    let what = format!(
+        "name is not a Sentinel master name: write 1 to {NAME_CHARS_MAX} letters, digits, dots, \
+         hyphens or underscores"
+    );
+    fail(span_of(raw), what)
 }
 
 /// The path of the users file, resolved against the directory of `file`.

@@ -32,7 +32,7 @@ mod tests;
 
 pub(crate) use commands::{blocking::WATCH_TIMEOUT, info::resident_bytes};
 pub(crate) use connection::parser::{count as requests, fuzz};
-pub use state::ClientSettings;
+pub use state::{ClientSettings, FailoverSettings};
 
 use commands::{TABLE, blocking::drive};
 use simpledynamo_actors::messages::NodeHandle;
@@ -64,6 +64,10 @@ pub async fn serve(
         let shared = Rc::clone(&shared);
         async move { shared.receive_notifications().await }
     });
+    let peers_watcher = tokio::task::spawn_local({
+        let shared = Rc::clone(&shared);
+        async move { shared.watch_peers().await }
+    });
     let driver = tokio::task::spawn_local(drive(Rc::clone(&shared)));
     loop {
         tokio::select! {
@@ -80,6 +84,7 @@ pub async fn serve(
         }
     }
     drop(listener);
+    peers_watcher.abort();
     subscriber.abort();
     users_watcher.abort();
     shared.clients.borrow().values().for_each(|session| session.inbox.close_gracefully());

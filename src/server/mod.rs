@@ -27,7 +27,7 @@ use crate::{
     },
     config::{Cluster, ConfigError, Node, node_dir},
     http,
-    resp::{self, ClientSettings},
+    resp::{self, ClientSettings, FailoverSettings},
     tls::{self, TlsPorts},
 };
 use nix::sys::{
@@ -177,6 +177,11 @@ async fn start_node(
         ring: settings.ring,
         me: id,
         write_quorum: settings.write_quorum,
+        failover: FailoverSettings {
+            name: cluster.name.clone(),
+            own: me,
+            nodes: nodes.subscribe(),
+        },
         entities,
         tls: client_tls,
     };

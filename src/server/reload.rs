@@ -21,7 +21,7 @@ pub(crate) struct Reload {
     pub(crate) cluster: Cluster,
     pub(crate) me: NodeId,
     pub(crate) bridge: BridgeHandle,
-    /// Publishes node addresses to the HTTP server.
+    /// Publishes node addresses to the front ends.
     pub(crate) nodes: watch::Sender<Vec<Node>>,
     pub(crate) users: Users,
 }
@@ -101,6 +101,7 @@ impl Reload {
         let own = |cluster: &Cluster| cluster.node(self.me).ok().copied();
         let fields = [
             ("this node's own addresses", own(now) != own(next)),
+            ("name", now.name != next.name),
             ("request_timeout", now.request_timeout != next.request_timeout),
             ("hedge_after", now.hedge_after != next.hedge_after),
             ("deadline", now.deadline != next.deadline),

@@ -13,6 +13,7 @@ mod backends;
 mod cli;
 mod entity_checks;
 mod entity_faults;
+mod failover;
 mod flow;
 mod full_disk;
 mod import;

@@ -23,6 +23,7 @@ pub(super) mod monitor;
 mod multi_key;
 pub(super) mod pubsub;
 pub(super) mod scripting;
+mod sentinel;
 mod server;
 mod slowlog;
 mod sort;
@@ -61,6 +62,7 @@ pub(super) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
         config::COMMANDS,
         info::COMMANDS,
         server::COMMANDS,
+        sentinel::COMMANDS,
         slowlog::COMMANDS,
         latency::COMMANDS,
         monitor::COMMANDS,

@@ -18,7 +18,8 @@ pub(super) const COMMANDS: &[Spec] = &[
 ];
 
 /// Every node accepts writes, so it reports itself as a master without replicas.
-fn role(_: &mut Call<'_>) -> Result<Action, Failure> {
+fn role(call: &mut Call<'_>) -> Result<Action, Failure> {
+    call.session.activity.asked_role.set(true);
     let parts = vec![Frame::text("master"), Frame::Int(0), Frame::Array(Vec::new())];
     Ok(Action::Reply(Frame::Array(parts)))
 }

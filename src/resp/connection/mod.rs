@@ -135,7 +135,8 @@ impl Client {
             if tokio::time::timeout(STOP_GRACE, self.turns()).await.is_err() {
                 let peer = self.session.endpoints.peer;
                 self.shared.log_limits.closed.warn(|| {
-                    format!("client {peer} closed with commands in flight: the node is stopping")
+                    let why = "the node is stopping or cut off";
+                    format!("client {peer} closed with commands in flight: {why}")
                 });
             }
         }

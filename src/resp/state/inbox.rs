@@ -114,7 +114,7 @@ pub(crate) struct Inbox {
     has_overflowed: Cell<bool>,
     message_arrived: LocalNotify,
     close_requested: LocalNotify,
-    /// Whether the close was requested because the node is stopping.
+    /// Whether the requested close waits for the commands in flight.
     is_graceful: Cell<bool>,
     pub(crate) subscriptions: RefCell<BTreeSet<(Subscription, Bytes)>>,
     pub(crate) counts: SubscriptionCounts,
@@ -185,7 +185,11 @@ impl Inbox {
         self.close_requested.notify();
     }
 
-    /// Waits for a close request. Returns whether the cause is that the node is stopping.
+    pub(crate) fn is_closing_gracefully(&self) -> bool {
+        self.is_graceful.get()
+    }
+
+    /// Waits for a close request. Returns whether the close is graceful.
     pub(crate) async fn closed(&self) -> bool {
         self.close_requested.notified().await;
         self.is_graceful.get()

@@ -4,6 +4,7 @@
 pub(super) mod acl_log;
 mod call;
 pub(super) mod command_stats;
+mod failover;
 pub(super) mod inbox;
 pub(super) mod latency;
 mod monitor;
@@ -11,6 +12,7 @@ pub(super) mod notifications;
 pub(super) mod output_budget;
 pub(super) mod pause;
 pub(super) mod pubsub;
+mod reachability;
 mod script_cache;
 pub(super) mod session;
 pub(super) mod slowlog;
@@ -20,6 +22,7 @@ pub(super) mod unblock;
 pub(super) mod waiters;
 
 pub(super) use call::{Action, Call};
+pub use failover::FailoverSettings;
 pub(super) use session::Session;
 pub(super) use spec::Spec;
 
@@ -27,6 +30,7 @@ use crate::{tls::TlsPort, users::Users};
 use acl_log::DenialLog;
 use bytes::Bytes;
 use command_stats::CommandStats;
+use failover::FailoverState;
 use inbox::Backlog;
 use latency::LatencyMonitor;
 use monitor::Monitors;
@@ -71,6 +75,7 @@ pub struct ClientSettings {
     pub me: NodeId,
     /// The size of a write quorum, for `WAIT`.
     pub write_quorum: usize,
+    pub failover: FailoverSettings,
     pub entities: EntityTypes,
     pub tls: Option<TlsPort>,
 }
@@ -120,6 +125,7 @@ pub(crate) struct Shared {
     pub(crate) inert_settings: RefCell<BTreeMap<&'static str, String>>,
     pub(crate) pubsub: PubSub,
     pub(crate) pause: Pause,
+    pub(crate) failover: FailoverState,
     pub(crate) stats: CommandStats,
     pub(crate) slow_log: SlowLog,
     pub(crate) latency: LatencyMonitor,
@@ -193,6 +199,7 @@ impl Shared {
             inert_settings: RefCell::default(),
             pubsub: PubSub::new(backlog),
             pause: Pause::default(),
+            failover: FailoverState::default(),
             stats: CommandStats::default(),
             slow_log: SlowLog::default(),
             latency: LatencyMonitor::default(),

@@ -65,6 +65,8 @@ pub(crate) struct Activity {
     pub(crate) database: Cell<Database>,
     /// Whether an `EXEC` that contains `SELECT` is running. Later commands must wait for it.
     pub(crate) selecting: Cell<bool>,
+    /// Whether the client has sent `ROLE`, as Sentinel clients do.
+    pub(crate) asked_role: Cell<bool>,
     /// The number of commands queued since `MULTI`. `None` outside a transaction.
     pub(crate) queued: Cell<Option<u64>>,
     /// Bytes received and not yet executed.
@@ -81,6 +83,7 @@ impl Default for Activity {
             cached_spec: Cell::new(None),
             database: Cell::default(),
             selecting: Cell::default(),
+            asked_role: Cell::default(),
             queued: Cell::new(None),
             unread: Cell::new(0),
             unsent: Cell::new((0, 0)),

@@ -11,13 +11,17 @@ mod limits;
 mod notifications;
 mod observability;
 mod replies;
+mod sentinel;
 mod sort;
 #[cfg(feature = "tls")]
 mod tls;
 mod transactions;
 
-use super::{ClientSettings, serve};
-use crate::users::Users;
+use super::{ClientSettings, FailoverSettings, serve};
+use crate::{
+    config::{BUILT_IN, Cluster, Environment},
+    users::Users,
+};
 use fake_node::{FakeNode, FakeState};
 use simpledynamo_actors::{messages::NodeHandle, settings::Limits};
 use simpledynamo_protocol::ring::{NodeId, Ring};
@@ -32,6 +36,8 @@ use tokio::{
 
 /// The settings of the default five-node cluster, without a password.
 fn settings() -> ClientSettings {
+    let Cluster { name, nodes, .. } =
+        Cluster::parse("cluster.toml".as_ref(), BUILT_IN, &Environment::default()).unwrap();
     ClientSettings {
         tls: None,
         entities: simpledynamo_data::entity::EntityTypes::NONE,
@@ -40,6 +46,7 @@ fn settings() -> ClientSettings {
         ring: Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3),
         me: NodeId(5554),
         write_quorum: 2,
+        failover: FailoverSettings { name, own: nodes[0], nodes: watch::channel(nodes).1 },
     }
 }
 

@@ -61,6 +61,7 @@ const CONTAINERS: &[(&str, &str)] = &[
     ("object", "encoding freq help idletime refcount"),
     ("pubsub", "channels help numpat numsub shardchannels shardnumsub"),
     ("script", "debug exists flush help kill load show"),
+    ("sentinel", "get-master-addr-by-name help master masters replicas sentinels slaves"),
     ("slowlog", "get help len reset"),
     ("xgroup", "create createconsumer delconsumer destroy help setid"),
     ("xinfo", "consumers groups help stream"),

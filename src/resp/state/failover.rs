@@ -1,0 +1,163 @@
+//! Client failover: the addresses that this node advertises, and the disconnection of clients that
+//! can fail over when the node is cut off.
+//!
+//! An error reply moves no client to another node; only a closed connection does. Most Sentinel
+//! clients send `SENTINEL` on one connection and their commands on others, which look like those of
+//! any client. The node therefore remembers the hosts that have sent `SENTINEL`, and closes the
+//! connections of those hosts. Other clients keep their connections and get errors.
+
+use super::{
+    Session, Shared,
+    reachability::{Reachability, TICK},
+};
+use crate::config::{Address, Node};
+use simpledynamo_actors::{common::peer_status::PeerStatus, settings::address::Host};
+use simpledynamo_protocol::ring::NodeId;
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
+use tokio::sync::watch;
+
+/// The most hosts that are remembered. Beyond that, every host counts as a Sentinel client's.
+const HOSTS_MAX: usize = 65_536;
+
+/// For how many ticks a cut-off node closes the connections of Sentinel clients' hosts. This covers
+/// a client that got the address just before. Later connections are those of other programs.
+const CLOSING_TICKS: u32 = 10;
+
+#[derive(Clone, Debug)]
+pub struct FailoverSettings {
+    /// The master name that `SENTINEL MASTERS` lists.
+    pub name: String,
+    /// This node, with the addresses on which it listens. A reload does not change them.
+    pub own: Node,
+    /// All nodes, as of the last reload.
+    pub nodes: watch::Receiver<Vec<Node>>,
+}
+
+impl FailoverSettings {
+    pub(crate) fn peers(&self) -> Vec<Node> {
+        self.nodes.borrow().iter().filter(|node| node.id != self.own.id).copied().collect()
+    }
+
+    /// Returns one of `node`'s addresses in a form that a client can connect to. A wildcard becomes
+    /// the host of a peer's `peer` address, or for this node the `local` end of the connection.
+    pub(crate) fn advertised(&self, node: &Node, address: Address, local: SocketAddr) -> Address {
+        let host = match address.is_unspecified() {
+            false => address.host,
+            true if node.id == self.own.id => Host::Ip(local.ip().to_canonical()),
+            true => node.peer.host,
+        };
+        Address { host, ..address }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct FailoverState {
+    reachability: RefCell<Reachability>,
+    sentinel_hosts: RefCell<BTreeSet<IpAddr>>,
+}
+
+impl FailoverState {
+    pub(crate) fn note_sentinel_client(&self, session: &Session) {
+        let mut hosts = self.sentinel_hosts.borrow_mut();
+        if hosts.len() < HOSTS_MAX {
+            hosts.insert(session.endpoints.peer.ip().to_canonical());
+        }
+    }
+
+    fn is_from_sentinel_host(&self, session: &Session) -> bool {
+        let hosts = self.sentinel_hosts.borrow();
+        hosts.len() >= HOSTS_MAX || hosts.contains(&session.endpoints.peer.ip().to_canonical())
+    }
+}
+
+impl Shared {
+    fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
+        self.settings.ring.nodes().filter(|id| *id != self.settings.me)
+    }
+
+    /// Returns a peer's last report if the peer is reachable.
+    pub(crate) fn reachable(&self, peer: NodeId) -> Option<PeerStatus> {
+        let reachability = self.failover.reachability.borrow();
+        self.node.peers.of(peer).filter(|status| reachability.is_reachable(peer, status.heard))
+    }
+
+    /// Whether a majority of the nodes is unreachable. With exactly half, no other node can be
+    /// better off, so clients stay.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let silent = self.peer_ids().filter(|peer| self.reachable(*peer).is_none()).count();
+        2 * silent > self.settings.ring.nodes().len()
+    }
+
+    /// Tracks the peers' reachability, and disconnects clients while this node is cut off.
+    pub(crate) async fn watch_peers(&self) {
+        // `None` until the node has reached its peers for the first time.
+        let mut ticks_cut_off: Option<u32> = None;
+        loop {
+            tokio::time::sleep(TICK).await;
+            for peer in self.peer_ids() {
+                if let Some(status) = self.node.peers.of(peer) {
+                    self.failover.reachability.borrow_mut().tick(peer, status.heard);
+                }
+            }
+            if !self.is_cut_off() {
+                ticks_cut_off = Some(0);
+            } else if let Some(ticks) = ticks_cut_off {
+                self.disconnect_failover_clients(ticks < CLOSING_TICKS);
+                ticks_cut_off = Some(ticks.saturating_add(1));
+            }
+        }
+    }
+
+    /// Commands in flight get their replies first. A library would otherwise send them again, and a
+    /// write with an unknown outcome could be applied twice.
+    fn disconnect_failover_clients(&self, includes_hosts: bool) {
+        let mut count = 0;
+        for session in self.clients.borrow().values() {
+            let can_fail_over = session.activity.asked_role.get()
+                || (includes_hosts && self.failover.is_from_sentinel_host(session));
+            if can_fail_over && !session.inbox.is_closing_gracefully() {
+                session.inbox.close_gracefully();
+                count += 1;
+            }
+        }
+        if count > 0 {
+            self.log_limits.closed.warn(|| {
+                format!(
+                    "this node is cut off from a majority of the nodes: closing client connections \
+                     ({count}), so that their clients fail over"
+                )
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcard_addresses_are_replaced() {
+        let at = |text| Address::read(text).unwrap();
+        let node = |id, client, peer| Node {
+            id: NodeId(id),
+            client: at(client),
+            peer: at(peer),
+            http: at("0.0.0.0:3"),
+            tls: None,
+        };
+        let nodes =
+            [node(1, "[::]:1", "[::]:2"), node(2, "0.0.0.0:1", "b:2"), node(3, "c:1", "d:2")];
+        let settings = FailoverSettings {
+            name: String::new(),
+            own: nodes[0],
+            nodes: watch::channel(nodes.into()).1,
+        };
+        let local = "[::ffff:10.0.0.1]:1".parse().unwrap();
+        let advertised = nodes.map(|node| settings.advertised(&node, node.client, local));
+        assert_eq!(advertised, ["10.0.0.1:1", "b:1", "c:1"].map(at));
+    }
+}

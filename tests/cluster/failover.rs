@@ -1,0 +1,81 @@
+//! Client failover on real nodes. `tests/external/failover/run` tests it with real clients.
+
+use crate::{nodes::LocalNodes, one_node::until, support::WAIT_TIMEOUT};
+use socket2::{Domain, Socket, Type};
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::{SocketAddr, TcpStream},
+};
+
+const IDS: [&str; 3] = ["1", "2", "3"];
+const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
+
+struct RespClient(BufReader<TcpStream>);
+
+impl RespClient {
+    /// Connects from the address 127.0.0.`host`.
+    fn connect(host: u8, port: u16) -> Option<RespClient> {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).unwrap();
+        socket.connect(&SocketAddr::from(([127, 0, 0, 1], port)).into()).ok()?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        Some(RespClient(BufReader::new(socket.into())))
+    }
+
+    fn ask(&mut self, command: &str) -> Vec<String> {
+        let _ = self.0.get_mut().write_all(format!("{command}\r\n").as_bytes());
+        self.reply()
+    }
+
+    /// Returns the leaves of the next reply. They are empty if the connection is closed.
+    fn reply(&mut self) -> Vec<String> {
+        let mut line = String::new();
+        let _ = self.0.read_line(&mut line);
+        let Some((kind, rest)) = line.trim_end().split_at_checked(1) else { return Vec::new() };
+        match (kind, rest.parse::<usize>()) {
+            ("*" | ">", Ok(count)) => (0..count).flat_map(|_| self.reply()).collect(),
+            ("%", Ok(count)) => (0..2 * count).flat_map(|_| self.reply()).collect(),
+            ("$", Ok(length)) => {
+                let mut text = String::new();
+                while text.len() < length + 2 && self.0.read_line(&mut text).unwrap() > 0 {}
+                vec![text[..length].to_owned()]
+            }
+            _ => vec![rest.to_owned()],
+        }
+    }
+}
+
+fn ask(port: u16, command: &str) -> Vec<String> {
+    RespClient::connect(1, port).map(|mut client| client.ask(command)).unwrap_or_default()
+}
+
+fn await_master(port: u16) {
+    until("the node to name itself", || ask(port, ASK) == ["127.0.0.1", &port.to_string()]);
+}
+
+#[test]
+fn cut_off_node_disconnects_only_the_clients_that_can_fail_over() {
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    IDS.into_iter().for_each(|id| nodes.start(id));
+    let ports = IDS.map(|id| nodes.client_port(id));
+    ports.into_iter().for_each(await_master);
+    let sentinels = || ask(ports[0], "SENTINEL SENTINELS mymaster");
+    let listed = ports.map(|port| sentinels().contains(&port.to_string()));
+    assert_eq!(listed, [false, true, true]);
+
+    nodes.kill("2");
+    until("the peer to be down", || sentinels().contains(&"s_down,sentinel".to_owned()));
+    await_master(ports[0]);
+
+    let [mut same_host, mut asked_role, mut other] =
+        [1, 2, 2].map(|host| RespClient::connect(host, ports[0]).unwrap());
+    assert_eq!(asked_role.ask("ROLE"), ["master", "0"]);
+    nodes.kill("3");
+    until("a Sentinel client's host to be disconnected", || same_host.ask("PING").is_empty());
+    until("a client that sent ROLE to be disconnected", || asked_role.ask("PING").is_empty());
+    assert_eq!(other.ask("PING"), ["PONG"]);
+    assert!(other.ask(ASK)[0].starts_with("NOQUORUM"));
+
+    nodes.start("2");
+    await_master(ports[0]);
+}
