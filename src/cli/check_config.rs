@@ -53,8 +53,9 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
     let ring = cluster.ring();
     for id in ring.nodes() {
         let node = cluster.node(id)?;
+        let more = node.cluster.map(|it| format!("  cluster {it}")).unwrap_or_default();
         out::line(format!(
-            "  {id:<10} client {:<21} peer {:<21} http {:<21} {:5.1} % of the ring",
+            "  {id:<10} client {:<21} peer {:<21} http {:<21} {:5.1} % of the ring{more}",
             node.client.to_string(),
             node.peer.to_string(),
             node.http.to_string(),

@@ -107,4 +107,6 @@ pub(super) struct NodeFile {
     pub(super) peer: Setting<String>,
     #[serde(default, deserialize_with = "text")]
     pub(super) http: Setting<String>,
+    #[serde(default, deserialize_with = "text")]
+    pub(super) cluster: Setting<String>,
 }

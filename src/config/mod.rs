@@ -68,13 +68,21 @@ pub struct Node {
     pub client: Address,
     pub peer: Address,
     pub http: Address,
+    /// The address for Redis Cluster clients.
+    pub cluster: Option<Address>,
     pub tls: Option<&'static Dialer>,
 }
 
 impl Node {
+    /// Returns the addresses on which the node listens, each with its field name.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = (&'static str, Address)> + use<> {
+        let required = [("client", self.client), ("peer", self.peer), ("http", self.http)];
+        required.into_iter().chain(self.cluster.map(|address| ("cluster", address)))
+    }
+
     /// Returns the hosts in the node's addresses, except wildcards.
     pub(crate) fn hosts(&self) -> Vec<Host> {
-        let addresses = [self.client, self.peer, self.http].into_iter();
+        let addresses = self.addresses().map(|(_, address)| address);
         addresses.filter(|address| !address.is_unspecified()).map(|address| address.host).collect()
     }
 }

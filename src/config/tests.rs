@@ -52,6 +52,7 @@ fn shipped_file_is_the_defaults() {
             client: address(11108 + step),
             peer: address(12108 + step),
             http: address(13108 + step),
+            cluster: None,
             tls: None,
         })
         .collect();
@@ -91,6 +92,20 @@ fn name_is_a_sentinel_master_name() {
     assert_eq!(named("shop-1.eu_west").unwrap().name, "shop-1.eu_west");
     for wrong in ["", "two words", &"a".repeat(254)] {
         assert!(named(wrong).unwrap_err().to_string().contains("write 1 to 253 letters"));
+    }
+}
+
+#[test]
+fn cluster_address_is_checked_like_the_others() {
+    let with = |address: &str| parse(&format!("{SHIPPED}cluster = \"{address}\"\n"));
+    assert_eq!(with("127.0.0.1:14124").unwrap().nodes[4].cluster, Some(address(14124)));
+    for (wrong, error) in [
+        ("127.0.0.1:13124", "for both http and cluster"),
+        ("127.0.0.1:11108", "already the client address of node 5554"),
+        ("10.0.0.1:14124", "neither secret nor password"),
+        ("14124", "is not an address"),
+    ] {
+        assert!(with(wrong).unwrap_err().to_string().contains(error), "{wrong}");
     }
 }
 

@@ -491,18 +491,14 @@ fn nodes(raw: &[Spanned<NodeFile>]) -> Checked<Vec<Node>> {
 fn addresses<'a>(
     raw: &'a NodeFile,
     node: &Node,
-) -> [(&'static str, Address, &'a Setting<String>); 3] {
-    [
-        ("client", node.client, &raw.client),
-        ("peer", node.peer, &raw.peer),
-        ("http", node.http, &raw.http),
-    ]
+) -> Vec<(&'static str, Address, &'a Setting<String>)> {
+    let sources = [&raw.client, &raw.peer, &raw.http, &raw.cluster];
+    node.addresses().zip(sources).map(|((purpose, address), raw)| (purpose, address, raw)).collect()
 }
 
 /// Describes the address of `node` that equals `address`, if any.
 fn clash(node: &Node, address: Address) -> Option<String> {
-    let all = [("client", node.client), ("peer", node.peer), ("http", node.http)];
-    let (purpose, _) = all.into_iter().find(|(_, own)| *own == address)?;
+    let (purpose, _) = node.addresses().find(|(_, own)| *own == address)?;
     Some(format!("{purpose} address of node {}", node.id))
 }
 
@@ -526,11 +522,15 @@ fn node(table: &Spanned<NodeFile>) -> Checked<Node> {
         client: read(&raw.client, "client", 11108)?,
         peer: read(&raw.peer, "peer", 12108)?,
         http: read(&raw.http, "http", 13108)?,
+        cluster: raw.cluster.as_ref().map(|_| read(&raw.cluster, "cluster", 14108)).transpose()?,
         tls: None,
     };
     // On one node, a wildcard address conflicts with any other address on the same port.
-    let [client, peer, http] = addresses(raw, &node);
-    for (one, other) in [(client, peer), (client, http), (peer, http)] {
+    let all = addresses(raw, &node);
+    let later = |at: usize| all.iter().skip(at + 1);
+    for (one, other) in
+        all.iter().enumerate().flat_map(|(at, one)| later(at).map(move |it| (one, it)))
+    {
         let (at, beside) = (one.1.listen_address(), other.1.listen_address());
         let all = at.ip().is_unspecified() || beside.ip().is_unspecified();
         if at.port() == beside.port() && (all || at.ip() == beside.ip()) {

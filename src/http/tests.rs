@@ -91,6 +91,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
         client: at(me),
         peer: at(me),
         http: at(http),
+        cluster: None,
         tls: None,
     };
     let nodes = vec![node(5, me), node(6, gone), node(7, me)];

@@ -169,7 +169,7 @@ pub(crate) fn check_startable(paths: &ClusterPaths, node: &Node) -> Result<(), F
             }
         }));
     }
-    for (purpose, address) in [("client", node.client), ("peer", node.peer), ("http", node.http)] {
+    for (purpose, address) in node.addresses() {
         let at = address.listen_address();
         TcpListener::bind(at)
             .map_err(|error| Failure::new(cannot_bind(at, purpose, id, &error)))?;

@@ -1,4 +1,5 @@
-//! The Redis protocol server: RESP2 and RESP3 on one port. Any node accepts any key.
+//! The Redis protocol server: RESP2 and RESP3 on the client port and on the optional cluster port.
+//! Any node accepts any key.
 //!
 //! Each module imports only the modules below it in this table.
 //!
@@ -37,8 +38,12 @@ pub use state::{ClientSettings, FailoverSettings};
 use commands::{TABLE, blocking::drive};
 use simpledynamo_actors::messages::NodeHandle;
 use state::Shared;
-use std::{io, rc::Rc, time::Duration};
-use tokio::{net::TcpListener, sync::watch, task::JoinSet};
+use std::{io, net::SocketAddr, rc::Rc, time::Duration};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    task::JoinSet,
+};
 
 /// The pause after a failed accept, which nearly always means "too many open files".
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -50,6 +55,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// If the listener has no local address. A failed accept is logged and retried.
 pub async fn serve(
     listener: TcpListener,
+    cluster_listener: Option<TcpListener>,
     node: NodeHandle,
     settings: ClientSettings,
     mut stop: watch::Receiver<bool>,
@@ -74,8 +80,8 @@ pub async fn serve(
             biased;
             _ = stop.wait_for(|stop| *stop) => break,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => connection::accept(&shared, stream, peer, &mut connections),
+            (accepted, is_cluster) = accept(&listener, cluster_listener.as_ref()) => match accepted {
+                Ok(client) => connection::accept(&shared, client, is_cluster, &mut connections),
                 Err(error) => {
                     shared.log_limits.accept.warn(|| format!("cannot accept a client: {error}"));
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -83,7 +89,7 @@ pub async fn serve(
             },
         }
     }
-    drop(listener);
+    drop((listener, cluster_listener));
     peers_watcher.abort();
     subscriber.abort();
     users_watcher.abort();
@@ -91,4 +97,16 @@ pub async fn serve(
     while connections.join_next().await.is_some() {}
     driver.abort();
     Ok(())
+}
+
+/// Waits for a connection at either port. Also returns whether it came to the cluster port.
+async fn accept(
+    client: &TcpListener,
+    cluster: Option<&TcpListener>,
+) -> (io::Result<(TcpStream, SocketAddr)>, bool) {
+    let Some(cluster) = cluster else { return (client.accept().await, false) };
+    tokio::select! {
+        accepted = client.accept() => (accepted, false),
+        accepted = cluster.accept() => (accepted, true),
+    }
 }

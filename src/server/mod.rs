@@ -143,6 +143,8 @@ async fn start_node(
         log::warn!("other users of this host may be able to read {}: {error}", dir.display());
     }
     let clients = bind(me.client.listen_address(), "client", id)?;
+    let cluster_clients =
+        me.cluster.map(|it| bind(it.listen_address(), "cluster", id)).transpose()?;
     let http_listener = bind(me.http.listen_address(), "http", id)?;
 
     let acceptors = cluster.tls.as_ref().map(TlsPorts::load).transpose();
@@ -187,13 +189,20 @@ async fn start_node(
     };
     let mut front_ends = JoinSet::new();
     let http_deps = http::HttpDeps::from(&handle);
-    front_ends.spawn_local(resp::serve(clients, handle.clone(), client_settings, stopped.clone()));
+    front_ends.spawn_local(resp::serve(
+        clients,
+        cluster_clients,
+        handle.clone(),
+        client_settings,
+        stopped.clone(),
+    ));
     front_ends.spawn_local(http::serve(http_listener, http_deps, http_settings, stopped));
     let mut reload = JoinSet::new();
     let (cluster, bridge) = (cluster.clone(), stopper.bridge());
     reload.spawn_local(Reload { cluster, me: id, bridge, nodes, users }.on_each_signal(hangup));
     let Node { client, peer, http, .. } = me;
-    log::info!("node {id} is up: clients on {client}, peers on {peer}, http on {http}");
+    let more = me.cluster.map(|it| format!(", cluster clients on {it}")).unwrap_or_default();
+    log::info!("node {id} is up: clients on {client}, peers on {peer}, http on {http}{more}");
     Ok(RunningNode {
         node: handle,
         id,

@@ -5,6 +5,7 @@ use socket2::{Domain, Socket, Type};
 use std::{
     io::{BufRead, BufReader, Write},
     net::{SocketAddr, TcpStream},
+    time::{Duration, Instant},
 };
 
 const IDS: [&str; 3] = ["1", "2", "3"];
@@ -78,4 +79,67 @@ fn cut_off_node_disconnects_only_the_clients_that_can_fail_over() {
 
     nodes.start("2");
     await_master(ports[0]);
+}
+
+/// Returns the sorted keys that `KEYS` lists at these ports, if `SCAN` and `DBSIZE` agree.
+fn listed_keys(ports: &[u16]) -> Option<Vec<String>> {
+    let (mut keys, mut scanned, mut count) = (Vec::new(), Vec::new(), 0);
+    for port in ports {
+        keys.extend(ask(*port, "KEYS *"));
+        count += ask(*port, "DBSIZE").first()?.parse::<usize>().ok()?;
+        let mut cursor = "0".to_owned();
+        loop {
+            let reply = ask(*port, &format!("SCAN {cursor}"));
+            let (next, page) = reply.split_first()?;
+            scanned.extend_from_slice(page);
+            cursor = next.parse::<u64>().ok()?.to_string();
+            if cursor == "0" {
+                break;
+            }
+        }
+    }
+    keys.sort();
+    scanned.sort();
+    (keys == scanned && keys.len() == count).then_some(keys)
+}
+
+#[test]
+fn cluster_port_divides_slots_and_listings_among_the_live_nodes() {
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    let ports = IDS.map(|id| nodes.add_cluster_port(id));
+    IDS.into_iter().for_each(|id| nodes.start(id));
+    let named = || {
+        let slots = ask(ports[0], "CLUSTER SLOTS");
+        ports.map(|port| slots.chunks(5).any(|run| run.get(3) == Some(&port.to_string())))
+    };
+    until("three primaries", || named() == [true; 3]);
+    let client_port = nodes.client_port("1");
+    assert!(ask(client_port, "CLUSTER SLOTS")[0].contains("cluster support disabled"));
+    assert!(ask(client_port, "INFO")[0].contains("cluster_enabled:0"));
+    assert!(ask(ports[0], "INFO")[0].contains("cluster_enabled:1"));
+
+    let keys: Vec<_> = (100..200).map(|number| number.to_string()).collect();
+    let mset = format!("MSET {} x", keys.join(" x "));
+    until("a write to all slots at one node", || ask(ports[1], &mset) == ["OK"]);
+    until("each key to be listed once", || listed_keys(&ports).as_ref() == Some(&keys));
+    assert_eq!(ask(client_port, "KEYS *").len(), keys.len());
+
+    let mut client = RespClient::connect(2, ports[0]).unwrap();
+    assert!(client.ask("HELLO 3").contains(&"cluster".to_owned()));
+    assert_eq!(client.ask("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type none"), ["OK"]);
+    nodes.kill("3");
+    let killed = Instant::now();
+    until("the last report to be stale", || killed.elapsed() > Duration::from_millis(300));
+    assert!(!named()[2], "the probe must notice the death before the periodic polls do");
+    until("two primaries", || named() == [true, true, false]);
+    let dead = format!("127.0.0.1:{}", ports[2]);
+    until("a notification", || {
+        let push = client.reply();
+        push[0] == "SMIGRATED" && push[2..].chunks(3).any(|moved| moved[0] == dead)
+    });
+    until("the survivors to list each key", || listed_keys(&ports[..2]).as_ref() == Some(&keys));
+
+    nodes.kill("2");
+    until("the cut-off node to disconnect", || client.ask("PING").is_empty());
+    assert!(ask(ports[0], "CLUSTER SLOTS").iter().all(|reply| reply.starts_with("CLUSTERDOWN")));
 }

@@ -84,6 +84,15 @@ impl LocalNodes {
         }
     }
 
+    /// Gives a node that has not started a cluster port, and returns the port.
+    pub(crate) fn add_cluster_port(&self, id: &str) -> u16 {
+        let (file, port) = (self.dir.path().join("cluster.toml"), free_ports(1)[0]);
+        let line = format!("id = {id}\n");
+        let lines = format!("{line}cluster = \"127.0.0.1:{port}\"\n");
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace(&line, &lines)).unwrap();
+        port
+    }
+
     pub(crate) fn client_port(&self, id: &str) -> u16 {
         self.ports[id].0
     }

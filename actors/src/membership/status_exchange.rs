@@ -4,9 +4,10 @@ use super::Membership;
 use crate::{
     common::{clock::Clock, log_limit::LogLimiter, peer_status::PeerStatuses},
     flow::Cause,
-    messages::Phase,
+    messages::{Phase, ProbePeers},
     settings::Settings,
 };
+use actix::{Context, Handler};
 use simpledynamo_protocol::{
     message::{
         RpcId,
@@ -68,6 +69,14 @@ impl StatusExchange {
         let clock = ClockOffset::measure(trip, self.clock.now().wall, condition.wall);
         let mismatches = self.peers.note(from, condition, clock, self.own);
         mismatches.iter().for_each(|what| self.differences.warn(|| what.to_owned()));
+    }
+}
+
+impl Handler<ProbePeers> for Membership {
+    type Result = ();
+
+    fn handle(&mut self, _: ProbePeers, _: &mut Context<Self>) {
+        self.request_all_statuses();
     }
 }
 

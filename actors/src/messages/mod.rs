@@ -33,7 +33,7 @@ use simpledynamo_protocol::{
     pages::{FetchedPages, PageName, PageStore},
     record::{Datum, Key, Record, dedup::OpId},
     register::counts::KeyCounts,
-    ring::{NodeId, availability::Unserved},
+    ring::{NodeId, RangeId, availability::Unserved},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{broadcast, oneshot};
@@ -177,7 +177,10 @@ pub struct ExportPage {
 /// Front end → scan: counts each database's live keys, and those with an expiry.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<KeyCounts, Reason>")]
-pub struct CountKeys;
+pub struct CountKeys {
+    /// The ranges to count, or `None` for all.
+    pub ranges: Option<Vec<RangeId>>,
+}
 
 /// Front end → replica: reads this node's record of a key, without a quorum.
 #[derive(Message, Clone, Debug)]
@@ -246,6 +249,11 @@ names! {
         Suspected = "suspected",
     }
 }
+
+/// Client front end → membership: polls every peer now. The answers go to [`NodeHandle::peers`].
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "()")]
+pub struct ProbePeers;
 
 /// Front end → membership: requests this node's status.
 #[derive(Message, Clone, Debug)]
@@ -393,6 +401,8 @@ pub struct NodeHandle {
     pub table: Recipient<AskTable>,
     /// Returns the node's status.
     pub status: Recipient<AskStatus>,
+    /// Polls the peers for their status.
+    pub probe: Recipient<ProbePeers>,
     /// Returns network and disk statistics.
     pub traffic: Recipient<AskTraffic>,
     /// Sends a notification to all peers.

@@ -659,6 +659,7 @@ impl Node {
             local_page: replica.recipient(),
             table: membership.clone().recipient(),
             status: membership.clone().recipient(),
+            probe: membership.clone().recipient(),
             traffic: membership.clone().recipient(),
             broadcast: membership.recipient(),
             notifications,

@@ -1,7 +1,9 @@
 //! `CLIENT`: names, describes and lists connections. The subcommands that act on other connections
 //! are in `client_control`.
 
-use super::{Action, Call, Failure, Frame, Spec, args, client_control, help_reply, reply, spec};
+use super::{
+    Action, Call, Failure, Frame, Spec, args, client_control, cluster, help_reply, reply, spec,
+};
 use crate::resp::state::{Session, session::Replies};
 use bytes::Bytes;
 
@@ -60,6 +62,11 @@ const SUBCOMMANDS: &[Spec] = &[
         GROUP,
         "6.0.0",
         "Not supported.",
+    ),
+    spec::noscript("client|maint_notifications", -3, cluster::maintenance_notifications).about(
+        GROUP,
+        "7.2.0",
+        "Subscribes to slot moves, on the cluster port.",
     ),
     spec::query("client|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];

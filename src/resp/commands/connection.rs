@@ -127,7 +127,7 @@ fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
         ("version", Frame::text(REDIS_VERSION)),
         ("proto", Frame::Int(protocol.number())),
         ("id", Frame::count(call.session.id)),
-        ("mode", Frame::text("standalone")),
+        ("mode", Frame::text(call.session.endpoints.mode())),
         ("role", Frame::text("master")),
         ("modules", Frame::Array(Vec::new())),
     ]))

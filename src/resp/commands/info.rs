@@ -5,12 +5,13 @@
 //! zero. Values that are not measured are omitted.
 
 use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, spec};
-use crate::resp::state::{Shared, command_stats::CommandCounters, wall_millis};
+use crate::resp::state::{Shared, command_stats::CommandCounters, session::Endpoints, wall_millis};
 use nix::sys::{
     resource::{UsageWho, getrusage},
     time::TimeVal,
 };
 use simpledynamo_actors::messages::{AskStatus, CountKeys, Phase, Status, errors};
+use simpledynamo_protocol::register::counts::KeyCounts;
 use std::{fmt::Write, rc::Rc, time::Duration};
 use tokio::time::timeout;
 
@@ -40,13 +41,13 @@ const SECTIONS: [(&str, Section); 13] = [
     ("Commandstats", command_stats),
     ("Errorstats", error_stats),
     ("Latencystats", latency_stats),
-    ("Cluster", |_, _| "cluster_enabled:0".to_owned()),
-    ("Keyspace", keyspace),
+    ("Cluster", |_, _| String::new()),
+    ("Keyspace", |_, _| String::new()),
 ];
 
 fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
     let wanted: Vec<_> = call.args.iter().skip(1).map(|name| args::text(name)).collect();
-    let shared = Rc::clone(call.shared);
+    let (shared, endpoints) = (Rc::clone(call.shared), call.session.endpoints);
     Ok(Action::Task(Box::pin(async move {
         let Ok(status) = shared.node.status.send(AskStatus).await else {
             return Frame::Error(errors::STOPPING);
@@ -54,10 +55,12 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
         let has = |name: &str| wanted.iter().any(|wanted| wanted.eq_ignore_ascii_case(name));
         let everything = ["all", "everything"].into_iter().any(has);
         let all = everything || wanted.is_empty() || has("default");
+        let keys = if endpoints.is_cluster_port { &shared.led_keys } else { &shared.keys };
         if (all || has("keyspace")) && status.phase != Phase::Starting {
-            let count = shared.node.count.send(CountKeys);
+            let ranges = endpoints.is_cluster_port.then(|| shared.led_ranges());
+            let count = shared.node.count.send(CountKeys { ranges });
             if let Ok(Ok(Ok(count))) = timeout(COUNT_TIMEOUT, count).await {
-                shared.keys.set(count);
+                keys.set(count);
             }
         }
         let mut text = String::new();
@@ -65,7 +68,8 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
             if has(name) || everything || (all && !OPTIONAL_SECTIONS.contains(&name)) {
                 let gap = if text.is_empty() { "" } else { "\r\n" };
                 let _ = write!(text, "{gap}# {name}\r\n");
-                for line in section(&shared, &status).lines() {
+                let of_port = port_lines(name, &endpoints, keys.get());
+                for line in section(&shared, &status).lines().chain(of_port.lines()) {
                     text.push_str(line);
                     text.push_str("\r\n");
                 }
@@ -73,6 +77,16 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
         }
         Frame::Verbatim(text)
     })))
+}
+
+/// Formats the lines of a section that differ between the client port and the cluster port.
+fn port_lines(section: &str, endpoints: &Endpoints, keys: KeyCounts) -> String {
+    match section {
+        "Server" => format!("redis_mode:{}\ntcp_port:{}", endpoints.mode(), endpoints.local.port()),
+        "Cluster" => format!("cluster_enabled:{}", u8::from(endpoints.is_cluster_port)),
+        "Keyspace" => keyspace(keys),
+        _ => String::new(),
+    }
 }
 
 /// Returns an id of this incarnation of the node, in 40 hexadecimal digits as in Redis.
@@ -84,9 +98,9 @@ fn server(shared: &Shared, status: &Status) -> String {
     let uptime = shared.started.elapsed().as_secs();
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     format!(
-        "redis_version:{REDIS_VERSION}\nredis_mode:standalone\nsimpledynamo_version:{}\n\
+        "redis_version:{REDIS_VERSION}\nsimpledynamo_version:{}\n\
          os:Linux {} {}\narch_bits:{}\nmultiplexing_api:epoll\nprocess_id:{}\nrun_id:{}\n\
-         tcp_port:{}\nserver_time_usec:{}\nuptime_in_seconds:{uptime}\nuptime_in_days:{}\n\
+         server_time_usec:{}\nuptime_in_seconds:{uptime}\nuptime_in_days:{}\n\
          node_id:{}\nincarnation:{}\nphase:{}",
         env!("CARGO_PKG_VERSION"),
         release.trim(),
@@ -94,7 +108,6 @@ fn server(shared: &Shared, status: &Status) -> String {
         usize::BITS,
         std::process::id(),
         run_id(status),
-        shared.address.port(),
         wall_millis().saturating_mul(1_000),
         uptime / 86_400,
         shared.settings.me,
@@ -243,9 +256,8 @@ fn cpu(_: &Shared, _: &Status) -> String {
     )
 }
 
-/// Formats the most recent count of the cluster's keys.
-fn keyspace(shared: &Shared, _: &Status) -> String {
-    let counts = shared.keys.get().into_iter().enumerate();
+fn keyspace(keys: KeyCounts) -> String {
+    let counts = keys.into_iter().enumerate();
     counts.filter(|(_, count)| count.live > 0).fold(String::new(), |mut text, (number, count)| {
         let (live, expiring) = (count.live, count.expiring);
         let _ = writeln!(text, "db{number}:keys={live},expires={expiring},avg_ttl=0");

@@ -1,10 +1,10 @@
 //! Commands on a whole keyspace: `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`, `FLUSHDB` and `FLUSHALL`.
 
-use super::{Action, Call, Executor, Failure, Frame, Spec, args, spec};
+use super::{Action, Call, Executor, Failure, Frame, Spec, args, key_scope::KeyScope, spec};
 use crate::resp::execute;
 use bytes::Bytes;
 use futures::StreamExt;
-use simpledynamo_actors::messages::{CountKeys, NodeHandle, Page, ScanPage, errors};
+use simpledynamo_actors::messages::{NodeHandle, Page, ScanPage, errors};
 use simpledynamo_data::{
     common::glob,
     operation::Command,
@@ -66,10 +66,10 @@ pub(super) async fn page(node: &NodeHandle, from: u64, rows: u32) -> Result<Page
 fn keys(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, wanted] = call.args else { return Err(call.wrong_arguments()) };
     let wanted = pattern(wanted)?;
-    let (node, database) = (call.shared.node.clone(), call.database());
+    let (scope, database) = (KeyScope::of(call), call.database());
     let max = call.shared.settings.limits.client_output_bytes;
     Ok(Action::Task(Box::pin(async move {
-        all_keys(&node, database, &wanted, max).await.unwrap_or_else(Frame::Error)
+        all_keys(&scope.await, database, &wanted, max).await.unwrap_or_else(Frame::Error)
     })))
 }
 
@@ -80,7 +80,7 @@ pub(super) fn name_in(database: Database, stored: &Key) -> Option<&[u8]> {
 }
 
 async fn all_keys(
-    node: &NodeHandle,
+    scope: &KeyScope,
     database: Database,
     wanted: &[u8],
     max: usize,
@@ -89,7 +89,7 @@ async fn all_keys(
     let (mut from, mut bytes) = (Some(0), 0);
     let mut matcher = glob::Matcher::new(wanted, false);
     while let Some(at) = from {
-        let page = page(node, at, PAGE_ROWS).await?;
+        let page = scope.page(at, PAGE_ROWS).await?;
         let names = page.keys.iter().filter_map(|key| name_in(database, key));
         for name in names.filter(|name| matcher.matches(name)) {
             bytes += name.len();
@@ -137,7 +137,7 @@ impl Cursor {
 /// Reads pages until the cursor has advanced, so that a run of positions with the same leading bits
 /// cannot stall the scan. Skips up to [`SCAN_ROWS_MAX`] keys of other databases per step.
 async fn scan_page(
-    node: &NodeHandle,
+    scope: &KeyScope,
     database: Database,
     from: u64,
     rows: u32,
@@ -145,7 +145,7 @@ async fn scan_page(
     let mut keys = Vec::new();
     let (mut at, mut rows, mut skipped) = (from, rows, 0);
     loop {
-        let Page { keys: mut more, next } = page(node, at, rows).await?;
+        let Page { keys: mut more, next } = scope.page(at, rows).await?;
         let all = more.len();
         more.retain(|key| name_in(database, key).is_some());
         skipped += all - more.len();
@@ -187,10 +187,10 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !odd.is_empty() {
         return Err(args::SYNTAX);
     }
-    let executor = Executor::of(call);
+    let (executor, scope) = (Executor::of(call), KeyScope::of(call));
     let step = async move {
         let database = executor.database;
-        let (next, mut keys) = scan_page(&executor.shared.node, database, from, rows).await?;
+        let (next, mut keys) = scan_page(&scope.await, database, from, rows).await?;
         if let Some(wanted) = wanted {
             let mut matcher = glob::Matcher::new(&wanted, false);
             keys.retain(|key| matcher.matches(Database::of(key).1));
@@ -220,14 +220,11 @@ async fn of_type(executor: &Executor, keys: Vec<Key>, kind: &Bytes) -> Result<Ve
 }
 
 fn dbsize(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (node, database) = (call.shared.node.clone(), call.database());
+    let (scope, database) = (KeyScope::of(call), call.database());
     Ok(Action::Task(Box::pin(async move {
-        match node.count.send(CountKeys).await {
-            Ok(Ok(counts)) => {
-                Frame::count(counts.get(database.number()).map_or(0, |count| count.live))
-            }
-            Ok(Err(reason)) => Frame::Error(errors::not_applied(None, reason)),
-            Err(_) => Frame::Error(errors::STOPPING),
+        match scope.await.count().await {
+            Ok(counts) => Frame::count(counts.get(database.number()).map_or(0, |count| count.live)),
+            Err(text) => Frame::Error(text),
         }
     })))
 }

@@ -8,6 +8,7 @@ mod acl;
 pub(super) mod blocking;
 mod client;
 mod client_control;
+mod cluster;
 mod command;
 mod config;
 mod connection;
@@ -16,6 +17,7 @@ mod dump;
 mod dynamo;
 mod entities;
 pub(super) mod info;
+mod key_scope;
 mod keyspace;
 mod latency;
 mod load;
@@ -63,6 +65,7 @@ pub(super) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
         info::COMMANDS,
         server::COMMANDS,
         sentinel::COMMANDS,
+        cluster::COMMANDS,
         slowlog::COMMANDS,
         latency::COMMANDS,
         monitor::COMMANDS,

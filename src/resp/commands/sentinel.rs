@@ -4,7 +4,7 @@
 //! other Sentinels, and lists no replicas. Nothing is elected: a client that loses its node asks the
 //! next Sentinel, and thereby gets a live node. A node that is starting or cut off refuses.
 
-use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
+use super::{Action, Call, Failure, Frame, Spec, args, cluster, help_reply, reply, spec};
 use crate::config::{Address, Node};
 
 /// The group also selects the ACL category, `@connection`: applications need these commands.
@@ -68,7 +68,7 @@ fn instance(
         field("name", name),
         field("ip", host),
         field("port", port),
-        field("runid", format!("{:040}", node.id.0)),
+        field("runid", cluster::long_id(node.id)),
         field("flags", flags),
     ]
 }

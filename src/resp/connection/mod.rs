@@ -476,8 +476,8 @@ impl Client {
 /// Starts serving a new connection, or rejects it if `maxclients` is reached.
 pub(super) fn accept(
     shared: &Rc<Shared>,
-    stream: TcpStream,
-    peer: SocketAddr,
+    (stream, peer): (TcpStream, SocketAddr),
+    is_cluster_port: bool,
     connections: &mut JoinSet<()>,
 ) {
     if connections.len() >= shared.clients_max.get() {
@@ -494,7 +494,7 @@ pub(super) fn accept(
     // The output buffer already batches replies, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
     let local = stream.local_addr().unwrap_or(peer);
-    let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd() };
+    let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd(), is_cluster_port };
     let user = shared.settings.users.default_user();
     let inbox = Inbox::new(shared.accepted.get(), Rc::clone(&shared.pubsub.backlog));
     let session = Session::new(shared.accepted.get(), endpoints, user, inbox);

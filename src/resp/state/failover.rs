@@ -4,7 +4,8 @@
 //! An error reply moves no client to another node; only a closed connection does. Most Sentinel
 //! clients send `SENTINEL` on one connection and their commands on others, which look like those of
 //! any client. The node therefore remembers the hosts that have sent `SENTINEL`, and closes the
-//! connections of those hosts. Other clients keep their connections and get errors.
+//! connections of those hosts, besides those of the cluster port. Other clients keep their
+//! connections and get errors.
 
 use super::{
     Session, Shared,
@@ -75,7 +76,7 @@ impl FailoverState {
 }
 
 impl Shared {
-    fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
         self.settings.ring.nodes().filter(|id| *id != self.settings.me)
     }
 
@@ -85,10 +86,14 @@ impl Shared {
         self.node.peers.of(peer).filter(|status| reachability.is_reachable(peer, status.heard))
     }
 
-    /// Whether a majority of the nodes is unreachable. With exactly half, no other node can be
-    /// better off, so clients stay.
     pub(crate) fn is_cut_off(&self) -> bool {
-        let silent = self.peer_ids().filter(|peer| self.reachable(*peer).is_none()).count();
+        self.is_majority(|peer| self.reachable(peer).is_none())
+    }
+
+    /// Whether the silent peers are a majority of the nodes. With exactly half, no other node can
+    /// be better off, so clients stay.
+    pub(super) fn is_majority(&self, is_silent: impl Fn(NodeId) -> bool) -> bool {
+        let silent = self.peer_ids().filter(|peer| is_silent(*peer)).count();
         2 * silent > self.settings.ring.nodes().len()
     }
 
@@ -105,6 +110,9 @@ impl Shared {
             }
             if !self.is_cut_off() {
                 ticks_cut_off = Some(0);
+                if self.settings.failover.own.cluster.is_some() {
+                    self.announce_moved_slots().await;
+                }
             } else if let Some(ticks) = ticks_cut_off {
                 self.disconnect_failover_clients(ticks < CLOSING_TICKS);
                 ticks_cut_off = Some(ticks.saturating_add(1));
@@ -117,7 +125,8 @@ impl Shared {
     fn disconnect_failover_clients(&self, includes_hosts: bool) {
         let mut count = 0;
         for session in self.clients.borrow().values() {
-            let can_fail_over = session.activity.asked_role.get()
+            let can_fail_over = session.endpoints.is_cluster_port
+                || session.activity.asked_role.get()
                 || (includes_hosts && self.failover.is_from_sentinel_host(session));
             if can_fail_over && !session.inbox.is_closing_gracefully() {
                 session.inbox.close_gracefully();
@@ -147,6 +156,7 @@ mod tests {
             client: at(client),
             peer: at(peer),
             http: at("0.0.0.0:3"),
+            cluster: None,
             tls: None,
         };
         let nodes =

@@ -15,8 +15,10 @@ pub(super) mod pubsub;
 mod reachability;
 mod script_cache;
 pub(super) mod session;
+pub(super) mod slots;
 pub(super) mod slowlog;
 pub(super) mod spec;
+mod topology;
 pub(super) mod transaction;
 pub(super) mod unblock;
 pub(super) mod waiters;
@@ -61,6 +63,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 use tokio::time::Instant;
+use topology::TopologyState;
 use waiters::Waiters;
 
 /// The size of the read buffer. All connections share it, so an idle connection holds no buffer.
@@ -112,6 +115,8 @@ pub(crate) struct Shared {
     rate_sample: Cell<(Instant, u64, u64)>,
     /// The cluster's key counts, as last fetched by `INFO`.
     pub(crate) keys: Cell<KeyCounts>,
+    /// The same for the cluster port, which counts only the ranges that this node leads.
+    pub(crate) led_keys: Cell<KeyCounts>,
     /// Whether data commands are refused with `-LOADING`.
     pub(crate) loading: Cell<bool>,
     rng_state: Cell<u64>,
@@ -126,6 +131,7 @@ pub(crate) struct Shared {
     pub(crate) pubsub: PubSub,
     pub(crate) pause: Pause,
     pub(crate) failover: FailoverState,
+    topology: TopologyState,
     pub(crate) stats: CommandStats,
     pub(crate) slow_log: SlowLog,
     pub(crate) latency: LatencyMonitor,
@@ -180,6 +186,7 @@ impl Shared {
             )),
             rate_sample: Cell::new((Instant::now(), 0, 0)),
             keys: Cell::default(),
+            led_keys: Cell::default(),
             settings,
             address,
             started: Instant::now(),
@@ -200,6 +207,7 @@ impl Shared {
             pubsub: PubSub::new(backlog),
             pause: Pause::default(),
             failover: FailoverState::default(),
+            topology: TopologyState::default(),
             stats: CommandStats::default(),
             slow_log: SlowLog::default(),
             latency: LatencyMonitor::default(),

@@ -50,6 +50,14 @@ pub(crate) struct Endpoints {
     pub(crate) peer: SocketAddr,
     pub(crate) local: SocketAddr,
     pub(crate) descriptor: i32,
+    pub(crate) is_cluster_port: bool,
+}
+
+impl Endpoints {
+    /// The server's mode in `HELLO` and `INFO`.
+    pub(crate) fn mode(&self) -> &'static str {
+        if self.is_cluster_port { "cluster" } else { "standalone" }
+    }
 }
 
 /// The part of a session that changes with every command. All clones of the session share it, so
@@ -111,6 +119,8 @@ pub(crate) struct Session {
     pub(crate) no_evict: bool,
     /// `CLIENT NO-TOUCH`. It is reported, but has no effect, because keys have no access time.
     pub(crate) no_touch: bool,
+    /// `CLIENT MAINT_NOTIFICATIONS`.
+    pub(crate) wants_slot_moves: bool,
     pub(crate) replies: Replies,
     pub(crate) transaction: Rc<Transaction>,
     pub(crate) inbox: Rc<Inbox>,
@@ -135,6 +145,7 @@ impl Session {
             lib_version: Bytes::new(),
             no_evict: false,
             no_touch: false,
+            wants_slot_moves: false,
             replies: Replies::On,
             transaction: Rc::default(),
             inbox: Rc::new(inbox),
@@ -158,6 +169,7 @@ impl Session {
         self.name = Bytes::new();
         self.no_evict = false;
         self.no_touch = false;
+        self.wants_slot_moves = false;
         if self.replies == Replies::Off {
             self.replies = Replies::On;
         }

@@ -9,7 +9,8 @@ use simpledynamo_actors::{
     messages::{
         AcquireLease, AskStatus, AskTable, AskTraffic, Broadcast, Completed, CountKeys, Execute,
         ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page,
-        Phase, RequestStats, ScanPage, Status, Table, Traffic, TransactionDeps, Verdict,
+        Phase, ProbePeers, RequestStats, ScanPage, Status, Table, Traffic, TransactionDeps,
+        Verdict,
     },
 };
 use simpledynamo_data::value::{database::Database, field_expiry::Expiration, intent::TxnId};
@@ -128,6 +129,7 @@ impl FakeNode {
             local_page: address.clone().recipient(),
             table: address.clone().recipient(),
             status: address.clone().recipient(),
+            probe: address.clone().recipient(),
             traffic: address.clone().recipient(),
             broadcast: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
@@ -168,6 +170,11 @@ impl Handler<AcquireLease> for FakeNode {
 impl Handler<Broadcast> for FakeNode {
     type Result = ();
     fn handle(&mut self, _: Broadcast, _: &mut Self::Context) {}
+}
+
+impl Handler<ProbePeers> for FakeNode {
+    type Result = ();
+    fn handle(&mut self, _: ProbePeers, _: &mut Self::Context) {}
 }
 
 impl Handler<ScanPage> for FakeNode {

@@ -71,7 +71,7 @@ impl TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
-        let task = tokio::task::spawn_local(serve(listener, node, settings, stopped));
+        let task = tokio::task::spawn_local(serve(listener, None, node, settings, stopped));
         TestServer { address, state, stop, task }
     }
 

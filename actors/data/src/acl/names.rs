@@ -38,8 +38,8 @@ const CONTAINERS: &[(&str, &str)] = &[
     ("acl", "cat deluser dryrun genpass getuser help list load log save setuser users whoami"),
     (
         "client",
-        "caching capa getname getredir help id import-source info kill list no-evict no-touch \
-         pause reply setinfo setname tracking trackinginfo unblock unpause",
+        "caching capa getname getredir help id import-source info kill list maint_notifications \
+         no-evict no-touch pause reply setinfo setname tracking trackinginfo unblock unpause",
     ),
     (
         "cluster",

@@ -223,12 +223,13 @@ impl Handler<ScanPage> for Scan {
 impl Handler<CountKeys> for Scan {
     type Result = ResponseFuture<Result<KeyCounts, Reason>>;
 
-    fn handle(&mut self, _: CountKeys, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, CountKeys { ranges }: CountKeys, _: &mut Context<Self>) -> Self::Result {
         let needed = self.config.read_quorum;
         let queries: Vec<_> = self
             .config
             .ring
             .ranges()
+            .filter(|range| ranges.as_ref().is_none_or(|ranges| ranges.contains(range)))
             .map(|range| self.query(range, needed, |rpc| AskDigests { rpc, range }.into()))
             .collect();
         Box::pin(async move {

@@ -1,0 +1,51 @@
+//! The part of the keyspace that `KEYS`, `SCAN` and `DBSIZE` cover.
+//!
+//! On the client port that is every key. Cluster clients combine the answers of all primaries, so
+//! on the cluster port a node covers only the ranges that it leads.
+
+use super::{Call, Failure, keyspace};
+use crate::resp::state::Shared;
+use simpledynamo_actors::messages::{CountKeys, Page, errors};
+use simpledynamo_protocol::{register::counts::KeyCounts, ring::RangeId};
+use std::rc::Rc;
+
+pub(super) struct KeyScope {
+    shared: Rc<Shared>,
+    /// `None` stands for all ranges.
+    ranges: Option<Vec<RangeId>>,
+}
+
+impl KeyScope {
+    pub(super) fn of(call: &Call<'_>) -> impl Future<Output = KeyScope> + use<> {
+        let (shared, is_partial) = (Rc::clone(call.shared), call.session.endpoints.is_cluster_port);
+        async move {
+            if is_partial {
+                shared.probe_peers().await;
+            }
+            KeyScope { ranges: is_partial.then(|| shared.led_ranges()), shared }
+        }
+    }
+
+    /// Lists up to `rows` keys of the scope, starting at the ring position `from`.
+    pub(super) async fn page(&self, from: u64, rows: u32) -> Result<Page, Failure> {
+        let Some(from) = self.first_position(from) else { return Ok(Page::default()) };
+        // A page ends with its range, so all its keys are in the scope.
+        let Page { keys, next } = keyspace::page(&self.shared.node, from, rows).await?;
+        Ok(Page { keys, next: next.and_then(|next| self.first_position(next)) })
+    }
+
+    /// Returns the scope's first position at or after `from`.
+    fn first_position(&self, from: u64) -> Option<u64> {
+        let Some(ranges) = &self.ranges else { return Some(from) };
+        let mut segments = self.shared.settings.ring.segments().into_iter();
+        let (begins, ..) = segments.find(|(_, to, range)| *to >= from && ranges.contains(range))?;
+        Some(from.max(begins))
+    }
+
+    pub(super) async fn count(self) -> Result<KeyCounts, Failure> {
+        match self.shared.node.count.send(CountKeys { ranges: self.ranges }).await {
+            Ok(counts) => counts.map_err(|reason| errors::not_applied(None, reason)),
+            Err(_) => Err(errors::STOPPING),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The topology that the cluster port presents: its primaries, their slots, and the part of the
+//! keyspace that each of them lists.
+//!
+//! Each node judges by itself which peers are live, so the nodes' answers may differ for a moment.
+//! That is harmless for commands on keys, because every node serves every key.
+
+use super::{Session, Shared, slots::SlotMap, wall_millis};
+use crate::config::Address;
+use simpledynamo_actors::{
+    common::peer_status::PeerStatus,
+    messages::{AskStatus, Phase, ProbePeers},
+};
+use simpledynamo_data::frame::{Frame, Protocol};
+use simpledynamo_protocol::ring::{NodeId, RangeId};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// A peer whose last report is younger than this is not probed.
+const FRESH: Duration = Duration::from_millis(100);
+/// A probe waits for at most 0.4 s, in steps that grow by this much. ioredis gives `CLUSTER SLOTS`
+/// one second.
+const PROBE_STEP: Duration = Duration::from_millis(1);
+const PROBE_STEPS: u32 = 27;
+
+#[derive(Default)]
+pub(crate) struct TopologyState {
+    /// Whether this node votes. Peers present it as a primary only then.
+    votes: Cell<bool>,
+    /// The peers that have missed a probe, each with the arrival time of its last report then.
+    missed: RefCell<BTreeMap<NodeId, Instant>>,
+    /// The slot map at the last tick.
+    announced: RefCell<SlotMap>,
+}
+
+impl Shared {
+    /// Polls the peers, and notes those that do not answer. A client asks for the topology right
+    /// after it has lost a node, which is before the periodic polls would notice.
+    pub(crate) async fn probe_peers(&self) {
+        self.refresh_votes().await;
+        let began = Instant::now();
+        let awaited = || {
+            let reports = self.peer_ids().filter_map(|id| Some((id, self.responsive(id)?.heard)));
+            reports.filter(|(_, heard)| *heard + FRESH < began).collect::<Vec<_>>()
+        };
+        if awaited().is_empty() {
+            return;
+        }
+        self.node.probe.do_send(ProbePeers);
+        // The wait is counted in steps, so that a stall of this node does not use it up.
+        for step in 1..=PROBE_STEPS {
+            tokio::time::sleep(PROBE_STEP * step).await;
+            if awaited().is_empty() {
+                return;
+            }
+        }
+        let missed = awaited();
+        self.topology.missed.borrow_mut().extend(missed);
+    }
+
+    /// Returns a reachable peer's last report, unless the peer has missed a probe since.
+    fn responsive(&self, peer: NodeId) -> Option<PeerStatus> {
+        let missed = self.topology.missed.borrow();
+        self.reachable(peer).filter(|status| missed.get(&peer) != Some(&status.heard))
+    }
+
+    /// Whether this node must not describe the cluster. A client would replace its list of nodes
+    /// with the minority, and could not leave it again.
+    pub(crate) fn is_in_minority(&self) -> bool {
+        self.is_majority(|peer| self.responsive(peer).is_none())
+    }
+
+    async fn refresh_votes(&self) {
+        if !self.topology.votes.get()
+            && let Ok(status) = self.node.status.send(AskStatus).await
+        {
+            self.topology.votes.set(status.phase == Phase::Serving);
+        }
+    }
+
+    /// Returns the nodes that have a cluster port, sorted by id.
+    fn cluster_nodes(&self) -> Vec<NodeId> {
+        let nodes = self.settings.failover.peers().into_iter().chain([self.settings.failover.own]);
+        let mut ids: Vec<_> = nodes.filter(|it| it.cluster.is_some()).map(|it| it.id).collect();
+        ids.sort();
+        ids
+    }
+
+    /// Returns the responsive, voting nodes with a cluster port, or this node if there is none.
+    pub(crate) fn primaries(&self) -> Vec<NodeId> {
+        let me = self.settings.me;
+        let mut live = self.cluster_nodes();
+        live.retain(|id| match *id == me {
+            true => self.topology.votes.get(),
+            false => self.responsive(*id).is_some_and(|peer| peer.status.ready),
+        });
+        if live.is_empty() { vec![me] } else { live }
+    }
+
+    pub(crate) fn slot_map(&self) -> SlotMap {
+        SlotMap::new(&self.cluster_nodes(), &self.primaries())
+    }
+
+    /// Returns a node's cluster address for the client of `session`.
+    pub(crate) fn cluster_address(&self, id: NodeId, session: &Session) -> Option<Address> {
+        let settings = &self.settings.failover;
+        let node = settings.peers().into_iter().chain([settings.own]).find(|node| node.id == id)?;
+        Some(settings.advertised(&node, node.cluster?, session.endpoints.local))
+    }
+
+    /// Returns the ranges of the ring whose keys this node lists on its cluster port. A range
+    /// belongs to the first primary at or after its owner, so the primaries list each key once.
+    pub(crate) fn led_ranges(&self) -> Vec<RangeId> {
+        let (ring, primaries) = (&self.settings.ring, self.primaries());
+        let leader = |range: RangeId| {
+            let mut successors = ring.nodes().chain(ring.nodes()).skip(usize::from(range.0));
+            successors.find(|node| primaries.contains(node))
+        };
+        ring.ranges().filter(|range| leader(*range) == Some(self.settings.me)).collect()
+    }
+
+    /// Pushes `SMIGRATED` to the clients that asked for it, if slots have moved since the last call.
+    pub(super) async fn announce_moved_slots(&self) {
+        self.refresh_votes().await;
+        let next = self.slot_map();
+        let moves = self.topology.announced.borrow().moves(&next);
+        self.topology.announced.replace(next);
+        if moves.is_empty() {
+            return;
+        }
+        // Clients ignore a notification whose id they have seen, also from an earlier process.
+        let id = Frame::count(wall_millis());
+        for session in self.clients.borrow().values() {
+            if !session.wants_slot_moves || session.protocol != Protocol::Resp3 {
+                continue;
+            }
+            let address = |id| Some(Frame::text(self.cluster_address(id, session)?.to_string()));
+            let entries = moves.iter().filter_map(|(slots, from, to)| {
+                let slots = Frame::text(format!("{}-{}", slots.start, slots.end - 1));
+                Some(Frame::Array(vec![address(*from)?, address(*to)?, slots]))
+            });
+            let entries = Frame::Array(entries.collect());
+            session.inbox.put(Frame::Push(vec![Frame::text("SMIGRATED"), id.clone(), entries]));
+        }
+    }
+}
