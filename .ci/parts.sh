@@ -11,7 +11,7 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(features bench fuzz damage torture hostile)
+trials=(features bench fuzz damage torture hostile libraries)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -163,6 +163,16 @@ part_alerts() {
 # the web page, in Chromium
 part_page() {
     with_binary tests/external/page/run
+}
+
+# redis-py and ioredis fail over, in Sentinel and in cluster mode
+part_failover() {
+    with_binary tests/external/failover/run --quick
+}
+
+# with --all: every snippet of docs/clients.md fails over, at each node
+part_libraries() {
+    with_binary tests/external/failover/run
 }
 
 # with --all: clippy with each Cargo feature alone, and the tests of a build without any

@@ -1,0 +1,56 @@
+"""Drives the Python snippets: driver.py LIBRARY PREFIX."""
+
+import contextlib
+import itertools
+import os
+import sys
+import time
+
+import snippet
+
+library, prefix = sys.argv[1:]
+# These tags have slots in all five nodes' shares.
+TAGS = "fbcda"
+
+if library == "Celery":
+    from celery.exceptions import TimeoutError as ResultTimeout
+
+    @snippet.app.task(name="echo")
+    def echo(text: str) -> str:
+        return text
+
+    if os.fork() == 0:
+        snippet.app.worker_main(["--quiet", "worker", "--concurrency=1", "--without-mingle", f"--queues={prefix}"])
+        sys.exit("the worker has ended")
+
+    def step(key: str) -> bool:
+        result = echo.apply_async([key], queue=prefix)
+        for _ in range(4):
+            with contextlib.suppress(ResultTimeout):
+                return result.get(timeout=0.25) == key
+        raise TimeoutError("the task has not run within a second")
+
+elif library == "django-redis":
+    from django.conf import settings
+    from django.core.cache import cache
+
+    settings.configure(CACHES=snippet.CACHES)
+
+    def step(key: str) -> bool:
+        cache.set(key, key)
+        return cache.get(key) == key
+
+else:
+
+    def step(key: str) -> bool:
+        keys = [f"{key}{{{tag}}}" for tag in TAGS] if library.endswith("cluster") else [key]
+        return all(snippet.client.set(it, key) and snippet.client.get(it) == key.encode() for it in keys)
+
+
+for number in itertools.count():
+    try:
+        result = "ok" if step(f"{prefix}-{number}") else "wrong"
+    except Exception as error:
+        result = repr(error)
+    os.write(1, f"{result}\n".encode())
+    time.sleep(0.1)
