@@ -31,6 +31,6 @@ func main() {
 		default:
 			fmt.Println(err)
 		}
-		time.Sleep(100 * time.Millisecond)
+		time.Sleep(200 * time.Millisecond)
 	}
 }

@@ -30,7 +30,7 @@ async function main() {
   if (library === "node-redis" && !client.isReady) await new Promise((resolve) => client.once("ready", resolve));
   for (let number = 0; ; number++) {
     await (queue ? runJob : writeAndRead)(`${prefix}-${number}`).then((same) => console.log(same ? "ok" : "wrong"), report);
-    await sleep(100);
+    await sleep(200);
   }
 }
 

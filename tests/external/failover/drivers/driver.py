@@ -53,4 +53,4 @@ for number in itertools.count():
     except Exception as error:
         result = repr(error)
     os.write(1, f"{result}\n".encode())
-    time.sleep(0.1)
+    time.sleep(0.2)

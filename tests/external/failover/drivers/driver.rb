@@ -10,5 +10,5 @@ $stdout.sync = true
   rescue RedisClient::Error => e
     puts e.inspect
   end
-  sleep 0.1
+  sleep 0.2
 end
