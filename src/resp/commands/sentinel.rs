@@ -1,8 +1,8 @@
 //! `SENTINEL`: the discovery commands of Redis Sentinel.
 //!
 //! Every node accepts every key, so each node names itself as the master, lists its peers as the
-//! other Sentinels, and lists no replicas. Nothing is elected: a client that loses its node asks the
-//! next Sentinel, and thereby gets a live node. A node that is starting or cut off refuses.
+//! other Sentinels, and lists no replicas. Nothing is elected: a client that loses its node asks
+//! the next Sentinel, and thereby gets a live node. A node that is starting or cut off refuses.
 
 use super::{Action, Call, Failure, Frame, Spec, args, cluster, help_reply, reply, spec};
 use crate::config::{Address, Node};

@@ -122,7 +122,7 @@ impl Shared {
         ring.ranges().filter(|range| leader(*range) == Some(self.settings.me)).collect()
     }
 
-    /// Pushes `SMIGRATED` to the clients that asked for it, if slots have moved since the last call.
+    /// Pushes `SMIGRATED` to the clients that asked for it, if slots moved since the last call.
     pub(super) async fn announce_moved_slots(&self) {
         self.refresh_votes().await;
         let next = self.slot_map();

@@ -1,6 +1,6 @@
 """The applications of the trial: each is a snippet of docs/clients.md and a driver from drivers/.
 
-A driver repeats one step, a write that is read back or a job that is run, and prints `ok`, `wrong` or an error for each.
+A driver repeats one step, a write that is read back or a job that is run, and prints `ok`, `wrong` or an error.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ LIBRARIES = {
     "go-redis": (
         "go",
         ["go-redis"],
-        ["golang-github-redis-go-redis-dev", "golang-github-cespare-xxhash-v2-dev", "golang-github-dgryski-go-rendezvous-dev"],
+        [f"golang-github-{it}-dev" for it in ("redis-go-redis", "cespare-xxhash-v2", "dgryski-go-rendezvous")],
     ),
     "redis-py cluster": ("python", ["Python", "redis-py cluster"], ["redis==8.2.1"]),
     "ioredis cluster": ("js", ["Node.js", "ioredis cluster"], ["ioredis@6.2.0"]),
@@ -64,17 +64,18 @@ def install(names: list[str]) -> None:
     if packages("go") and not shutil.which("go") and not (TOOLS / "go").exists():
         if not shutil.which("micromamba"):
             sys.exit("go-redis needs Go: install go or micromamba")
-        run("micromamba", "create", "--quiet", "--yes", "--prefix", TOOLS / "go", "--channel", "conda-forge", "go-nocgo")
+        run("micromamba", "create", "-q", "-y", "--prefix", TOOLS / "go", "--channel", "conda-forge", "go-nocgo")
 
 
 def unpack_from_debian_testing(packages: list[str]) -> None:
-    """Debian 12 has neither redis-client nor go-redis 9. Both are plain source, so they are unpacked and not installed."""
+    """Debian 12 has neither redis-client nor go-redis 9. Both are plain source, so they are only unpacked."""
     apt = TOOLS / "apt"
     (apt / "lists/partial").mkdir(parents=True, exist_ok=True)
     mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").split()[0]
     keyring = "/usr/share/keyrings/debian-archive-keyring.gpg"
     (apt / "sources.list").write_text(f"deb [signed-by={keyring}] {mirror} forky main\n")
-    settings = {"Etc::SourceList": apt / "sources.list", "Etc::SourceParts": "-", "State::Lists": apt / "lists", "Cache": apt}
+    settings = {"Etc::SourceList": apt / "sources.list", "Etc::SourceParts": "-", "State::Lists": apt / "lists"}
+    settings["Cache"] = apt
     options = [f"--option=Dir::{name}={value}" for name, value in settings.items()]
     run("apt-get", "-qq", *options, "update")
     run("apt-get", "-qq", *options, "download", *(f"{name}/forky" for name in packages), cwd=apt)
@@ -133,7 +134,8 @@ class Application:
         paths = f"{folder}:{TOOLS}/debian/usr/share/gocode"
         environment = {**os.environ, "GO111MODULE": "off", "GOPATH": paths, "GOCACHE": str(TOOLS / "go-cache")}
         go = shutil.which("go") or TOOLS / "go/bin/go"
-        await asyncio.to_thread(run, go, "build", "-o", folder / "driver", cwd=source, env={**environment, "CGO_ENABLED": "0"})
+        environment["CGO_ENABLED"] = "0"
+        await asyncio.to_thread(run, go, "build", "-o", folder / "driver", cwd=source, env=environment)
         return [folder / "driver"]
 
     async def start(self, node: int) -> None:

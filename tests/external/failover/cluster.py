@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
+from typing import Self
 
 NODES = 5
 HOST = "127.0.0.1"
@@ -46,11 +47,11 @@ class Cluster:
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.cut_off: int | None = None
         self.interrupted: set[asyncio.StreamWriter] = set()
+        if "TLS" in features:
+            subprocess.run([dynamo, "init", "--tls"], cwd=folder, check=True, capture_output=True)
+        (folder / "users.acl").write_text(USERS)
 
-    async def __aenter__(self) -> "Cluster":
-        if "TLS" in self.features:
-            subprocess.run([self.dynamo, "init", "--tls"], cwd=self.folder, check=True, capture_output=True)
-        (self.folder / "users.acl").write_text(USERS)
+    async def __aenter__(self) -> Self:
         for pair, port in self.proxies.items():
             self.servers.append(await asyncio.start_server(partial(self.forward, pair), HOST, port))
         return self

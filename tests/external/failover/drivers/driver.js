@@ -29,7 +29,8 @@ async function main() {
   if (queue) startWorker(async (job) => waiting.get(job.name)?.(true)).on("error", report);
   if (library === "node-redis" && !client.isReady) await new Promise((resolve) => client.once("ready", resolve));
   for (let number = 0; ; number++) {
-    await (queue ? runJob : writeAndRead)(`${prefix}-${number}`).then((same) => console.log(same ? "ok" : "wrong"), report);
+    const step = (queue ? runJob : writeAndRead)(`${prefix}-${number}`);
+    await step.then((same) => console.log(same ? "ok" : "wrong"), report);
     await sleep(200);
   }
 }

@@ -50,7 +50,7 @@ else:
 for number in itertools.count():
     try:
         result = "ok" if step(f"{prefix}-{number}") else "wrong"
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 - each library has its own errors, and the step is repeated after any
         result = repr(error)
     os.write(1, f"{result}\n".encode())
     time.sleep(0.2)
