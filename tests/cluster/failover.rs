@@ -141,5 +141,5 @@ fn cluster_port_divides_slots_and_listings_among_the_live_nodes() {
 
     nodes.kill("2");
     until("the cut-off node to disconnect", || client.ask("PING").is_empty());
-    assert!(ask(ports[0], "CLUSTER SLOTS").iter().all(|reply| reply.starts_with("CLUSTERDOWN")));
+    assert!(ask(ports[0], "PING").is_empty(), "a new connection must fail too");
 }

@@ -473,13 +473,19 @@ impl Client {
     }
 }
 
-/// Starts serving a new connection, or rejects it if `maxclients` is reached.
+/// Starts serving a new connection, or rejects it if `maxclients` is reached. A node that is cut
+/// off drops the connections to its cluster port.
 pub(super) fn accept(
     shared: &Rc<Shared>,
     (stream, peer): (TcpStream, SocketAddr),
     is_cluster_port: bool,
     connections: &mut JoinSet<()>,
 ) {
+    // A connection pool silently replaces a closed connection. A cluster client reloads its slot
+    // map only if the new connection fails too.
+    if is_cluster_port && shared.is_cut_off() {
+        return;
+    }
     if connections.len() >= shared.clients_max.get() {
         increment(&shared.rejected);
         shared.node.metrics.clients_rejected.increment();
