@@ -95,7 +95,8 @@ fn defined_type(line: &str) -> Option<&str> {
 fn shared_type_names_do_not_increase() {
     let mut definitions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (file, text) in rust_files().into_iter().filter(|(name, _)| is_source(name)) {
-        if is_test(&file) {
+        // Without the feature `tls`, this file is compiled in place of the types that it repeats.
+        if is_test(&file) || file == "src/tls/without_tls.rs" {
             continue;
         }
         for name in production_code(&text).lines().filter_map(defined_type) {

@@ -17,7 +17,7 @@ use crate::common::{
     program_name,
 };
 use env_logger::{Builder, Logger, Target, WriteStyle};
-use log::{LevelFilter, Log, Metadata, Record, Sink};
+use log::{LevelFilter, Log, LogSink, Metadata, Record};
 use simpledynamo_actors::flow::LOG_TARGET;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
@@ -84,7 +84,7 @@ impl Log for EmbeddedLog {
     fn flush(&self) {}
 }
 
-impl Sink for EmbeddedLog {
+impl LogSink for EmbeddedLog {
     fn set_level(&self, level: LevelFilter) {
         self.level.store(level as usize, Relaxed);
         log::raise_sink_level(level);

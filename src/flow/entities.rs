@@ -11,7 +11,7 @@ use super::{
 };
 use crate::common::{plural::plural, printable::printable};
 use simpledynamo_actors::flow::{Span, SpanOutcome};
-use simpledynamo_data::entity::{MessageKind, SpanId};
+use simpledynamo_data::entity::{DeliveryKind, SpanId};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
@@ -190,7 +190,7 @@ fn rows(drawn: &[(usize, &Try<'_>)], lanes: &Lanes, began: u64) -> Vec<Row> {
             rows.push(note(end, to, failure_label(span, number), true));
         }
         // The reply to an entity's ask is a message with its own span.
-        let has_reply = matches!(span.kind, MessageKind::Ask | MessageKind::Look)
+        let has_reply = matches!(span.kind, DeliveryKind::Ask | DeliveryKind::Look)
             && (span.from.is_empty() || span.from.starts_with('@'));
         match span.outcome {
             SpanOutcome::Handled if has_reply => rows.push(arrow(end, to, from, "reply".into())),

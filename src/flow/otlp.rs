@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use simpledynamo_actors::flow::{Span, SpanOutcome};
 use simpledynamo_data::{
     common::splitmix,
-    entity::{MessageKind, SpanId},
+    entity::{DeliveryKind, SpanId},
 };
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ fn add_story(story: &Story, by_node: &mut SpansByNode) {
         });
         let id =
             if later == 0 { or_derived(span.id) } else { span.id.child(FIRST_TRY_INDEX + later) };
-        let is_call = matches!(span.kind, MessageKind::Ask | MessageKind::Look);
+        let is_call = matches!(span.kind, DeliveryKind::Ask | DeliveryKind::Look);
         let request = span.request.map(|request| request.to_string()).unwrap_or_default();
         let exported = json!({
             "traceId": trace,

@@ -3,13 +3,13 @@
 use super::{entities::diagram, export, html, otlp, stories::SpanIndex, text, wrap::width};
 use simpledynamo_actors::flow::{Span, SpanOutcome};
 use simpledynamo_data::entity::{
-    MessageKind::{self, Answer, Ask, Job, Send, Timer},
+    DeliveryKind::{self, Answer, Ask, Job, Send, Timer},
     SpanId,
 };
 use simpledynamo_protocol::ring::NodeId;
 
 /// A handled message that begins at `id` ms.
-fn span(id: u64, parent: u64, kind: MessageKind, route: (&str, &str), message: &str) -> Span {
+fn span(id: u64, parent: u64, kind: DeliveryKind, route: (&str, &str), message: &str) -> Span {
     Span {
         id: SpanId(id),
         parent: SpanId(parent),

@@ -2,7 +2,7 @@
 
 use super::{Entities, Failure};
 use simpledynamo_actors::flow::{Span, SpanOutcome};
-use simpledynamo_data::entity::{DeadLetter, MessageKind, jobs, names};
+use simpledynamo_data::entity::{DeadLetter, DeliveryKind, jobs, names};
 use simpledynamo_protocol::{
     checker::{
         entities::{EntityFinding, SerialStep, serialize},
@@ -157,7 +157,11 @@ impl Checks {
     }
 }
 
-fn dead_letter(kind: MessageKind, [message, from, to]: [impl Display; 3], why: &str) -> RunFinding {
+fn dead_letter(
+    kind: DeliveryKind,
+    [message, from, to]: [impl Display; 3],
+    why: &str,
+) -> RunFinding {
     let detail = format!("{} {message} from {from} to {to}: {why}", kind.name());
     RunFinding::new("a message has become a dead letter", detail)
 }

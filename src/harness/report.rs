@@ -3,7 +3,7 @@
 use super::{Entities, Failure, Scenario, WALL_START, findings::RunFinding, schedule::RunSchedule};
 use crate::flow;
 use simpledynamo_actors::flow::{Span, SpanOutcome};
-use simpledynamo_data::entity::{MessageKind, SpanId, invocations};
+use simpledynamo_data::entity::{DeliveryKind, SpanId, invocations};
 use simpledynamo_protocol::{
     checker::{
         entities::{SerialStep, describe_operation, serialize},
@@ -128,7 +128,7 @@ fn diagram(
     }
     let drawn: BTreeSet<SpanId> = spans.iter().map(|span| span.id).collect();
     spans.extend(recorded.into_iter().filter(|span| {
-        let is_shown = span.kind == MessageKind::Job || span.outcome != SpanOutcome::Handled;
+        let is_shown = span.kind == DeliveryKind::Job || span.outcome != SpanOutcome::Handled;
         is_shown && !drawn.contains(&span.id) && span.began <= wall(end)
     }));
     spans.sort_by_key(|span| span.began);
@@ -143,7 +143,7 @@ fn origin(
     history: &History,
     trace: &EntityTrace,
     run: &HandlerRun,
-) -> (SpanId, MessageKind, String) {
+) -> (SpanId, DeliveryKind, String) {
     let mut sent = history.operations.iter().flat_map(|operation| invocations(&operation.command));
     if let Some(sent) = sent.find(|sent| sent.span == run.span) {
         return (sent.parent, sent.kind, String::new());
@@ -154,10 +154,10 @@ fn origin(
             None if (0..CHILDREN_MAX).all(|index| parent.span.child(index) != run.span) => {
                 return None;
             }
-            None if parent.key == run.key => MessageKind::Timer,
-            None => MessageKind::Answer,
+            None if parent.key == run.key => DeliveryKind::Timer,
+            None => DeliveryKind::Answer,
         };
         Some((parent.span, kind, parent.key.to_string()))
     });
-    inferred.unwrap_or((SpanId::NONE, MessageKind::Send, String::new()))
+    inferred.unwrap_or((SpanId::NONE, DeliveryKind::Send, String::new()))
 }

@@ -3,7 +3,7 @@
 //! A process has one `log` logger, and a library that installs it makes the program's own
 //! `env_logger::init()` panic. A node inside a user's program therefore installs nothing. The other
 //! packages import this one under the name `log`, and its macros send each record both to the
-//! program's logger and to a [`Sink`].
+//! program's logger and to a [`LogSink`].
 //!
 //! A thread-local variable selects the sink, so that several nodes in one process have separate
 //! logs. A record from a thread without a sink goes to all sinks.
@@ -21,7 +21,7 @@ use std::{
 };
 
 /// The log of one node.
-pub trait Sink: Log {
+pub trait LogSink: Log {
     /// Changes the most verbose level that is written.
     fn set_level(&self, level: LevelFilter);
 
@@ -29,17 +29,17 @@ pub trait Sink: Log {
     fn reopen(&self) -> io::Result<()>;
 }
 
-static SINKS: RwLock<Vec<Weak<dyn Sink>>> = RwLock::new(Vec::new());
+static SINKS: RwLock<Vec<Weak<dyn LogSink>>> = RwLock::new(Vec::new());
 /// The most verbose level that any sink has had. A disabled record costs only a load of it.
 static SINK_LEVEL_MAX: AtomicUsize = AtomicUsize::new(LevelFilter::Off as usize);
 
 thread_local! {
-    static CURRENT: RefCell<Option<Arc<dyn Sink>>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<Arc<dyn LogSink>>> = const { RefCell::new(None) };
 }
 
 /// Makes `sink` the sink of this thread, and of the threads that [`inherit`] it. The sink is
 /// dropped when the last of these threads ends.
-pub fn install(sink: Arc<dyn Sink>) {
+pub fn install(sink: Arc<dyn LogSink>) {
     let mut sinks = SINKS.write().unwrap_or_else(PoisonError::into_inner);
     sinks.retain(|sink| sink.strong_count() > 0);
     sinks.push(Arc::downgrade(&sink));
@@ -53,7 +53,7 @@ pub fn raise_sink_level(level: LevelFilter) {
 
 /// The sink of this thread.
 #[must_use]
-pub fn sink() -> Option<Arc<dyn Sink>> {
+pub fn sink() -> Option<Arc<dyn LogSink>> {
     // The variable is gone while the thread ends.
     CURRENT.try_with(|sink| sink.borrow().clone()).ok().flatten()
 }
@@ -73,7 +73,7 @@ pub fn inherit<T>(main: impl FnOnce() -> T) -> impl FnOnce() -> T {
     }
 }
 
-fn sinks_of_thread() -> Vec<Arc<dyn Sink>> {
+fn sinks_of_thread() -> Vec<Arc<dyn LogSink>> {
     if let Some(sink) = sink() {
         return vec![sink];
     }

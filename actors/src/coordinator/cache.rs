@@ -19,7 +19,7 @@ const CACHE_BYTES: u64 = 32 * 1024 * 1024;
 const ENTRY_BYTES: usize = 256;
 
 #[derive(Clone)]
-struct Weight;
+struct ProposerWeight;
 
 /// A cache entry. Its size is precomputed, because the cache asks for the weight often.
 #[derive(Clone)]
@@ -37,14 +37,14 @@ impl Entry {
     }
 }
 
-impl Weighter<Key, Entry> for Weight {
+impl Weighter<Key, Entry> for ProposerWeight {
     fn weight(&self, _: &Key, entry: &Entry) -> u64 {
         entry.bytes
     }
 }
 
 /// An approximate LRU cache of [`CachedState`].
-pub(crate) struct ProposerCache(Cache<Key, Entry, Weight>);
+pub(crate) struct ProposerCache(Cache<Key, Entry, ProposerWeight>);
 
 impl ProposerCache {
     /// Creates the cache of one of `count` shards, which divide the total capacity.
@@ -52,7 +52,7 @@ impl ProposerCache {
     pub(crate) fn one_of(count: usize) -> ProposerCache {
         let bytes = CACHE_BYTES / count.max(1) as u64;
         let items = usize::try_from(bytes).unwrap_or(usize::MAX) / (2 * ENTRY_BYTES);
-        ProposerCache(Cache::with_weighter(items, bytes, Weight))
+        ProposerCache(Cache::with_weighter(items, bytes, ProposerWeight))
     }
 
     pub(crate) fn put(&mut self, key: Key, cached: CachedState) {

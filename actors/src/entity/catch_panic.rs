@@ -23,7 +23,7 @@ pub fn is_handling() -> bool {
     HANDLING.get()
 }
 
-/// Runs a handler. If it panics, returns the panic message.
+/// Runs a handler. If it panics, returns the panic message, which starts with "panicked".
 pub(super) fn catch_panic<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
@@ -39,5 +39,5 @@ pub(super) fn catch_panic<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
     // Unwind safety: the half-updated state is discarded.
     let end = catch_unwind(AssertUnwindSafe(handler));
     HANDLING.set(false);
-    end.map_err(|_| PANIC.take().unwrap_or_else(|| "it panicked".to_owned()))
+    end.map_err(|_| PANIC.take().unwrap_or_else(|| "panicked".to_owned()))
 }

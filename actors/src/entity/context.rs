@@ -4,7 +4,7 @@ use super::{Answer, Entity, Handle, Takes, Unwritable, encoding};
 use bytes::Bytes;
 use serde::Serialize;
 use simpledynamo_data::entity::{
-    self, END_TIMER, Handled, MessageKind, OutgoingMessage, RefusalCause, Timer, jobs,
+    self, DeliveryKind, END_TIMER, Handled, OutgoingMessage, RefusalCause, Timer, jobs,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{fmt::Display, marker::PhantomData, time::Duration};
@@ -39,7 +39,7 @@ impl<E: Entity> Cx<E> {
     /// Sends a message to an entity, which may be this one, after the new state is committed. The
     /// message is handled exactly once, and messages from one entity to another stay in order.
     pub fn send<T: Handle<M> + Takes<M>, M: Serialize>(&mut self, key: &str, message: M) {
-        self.post::<T, M>(key, &message, MessageKind::Send, "");
+        self.post::<T, M>(key, &message, DeliveryKind::Send, "");
     }
 
     /// Like [`send`](Cx::send), and this entity then gets exactly one [`Answer`]: the reply, or the
@@ -48,14 +48,14 @@ impl<E: Entity> Cx<E> {
     where
         E: Handle<Answer<T, M>> + Takes<Answer<T, M>>,
     {
-        self.post::<T, M>(key, &message, MessageKind::Ask, <E as Takes<Answer<T, M>>>::MESSAGE);
+        self.post::<T, M>(key, &message, DeliveryKind::Ask, <E as Takes<Answer<T, M>>>::MESSAGE);
     }
 
     fn post<T: Takes<M>, M: Serialize>(
         &mut self,
         key: &str,
         message: &M,
-        kind: MessageKind,
+        kind: DeliveryKind,
         answer: &'static str,
     ) {
         let Some(body) = self.encoded(super::body::<T, M>(message)) else { return };

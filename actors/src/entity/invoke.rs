@@ -12,7 +12,8 @@ use super::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{
-    BodyForm, Handled, Handler, Handling, HandlingError, MessageType, Refusal, RefusalCause, Waiter,
+    BodyForm, Handled, Handler, HandlerRefusal, Handling, HandlingError, MessageType, RefusalCause,
+    Waiter,
 };
 use std::{cell::RefCell, marker::PhantomData, rc::Rc};
 
@@ -121,7 +122,7 @@ fn invoke(
 }
 
 fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> HandlingError {
-    HandlingError::Refused(Refusal::new(E::NAME, handling.name, why, RefusalCause::Failure))
+    HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, RefusalCause::Failure))
 }
 
 /// Decodes a stored state. `None` if this version of the type cannot read it.
@@ -187,8 +188,7 @@ fn without_panic<E: Takes<M>, M>(
     handling: &Handling<'_>,
     work: impl FnOnce() -> Result<Handled, HandlingError>,
 ) -> Result<Handled, HandlingError> {
-    catch_panic(work)
-        .map_err(|panic| refused::<E>(handling, format!("{} panicked: {panic}", E::MESSAGE)))?
+    catch_panic(work).map_err(|panic| refused::<E>(handling, format!("{} {panic}", E::MESSAGE)))?
 }
 
 fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
@@ -199,7 +199,7 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
         let mut cx = Cx::new(handling.name, handling.now);
         let reply = state.handle(message::<E, M>(handling, E::MESSAGE)?, &mut cx);
         let effects = cx.into_effects().map_err(|(why, cause)| {
-            HandlingError::Refused(Refusal::new(E::NAME, handling.name, why, cause))
+            HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, cause))
         })?;
         Ok(Handled {
             state: Some(encoded::<E, _>(handling, ("state", &state), BodyForm::Binary)?),

@@ -45,7 +45,7 @@ impl MessageLog {
         for line in records.iter().filter_map(|record| self.line(record)) {
             log::log!(target: LOG_TARGET, line.level(), "{line}");
         }
-        spans.iter().for_each(|span| log::debug!(target: LOG_TARGET, "{span}"));
+        spans.iter().for_each(|span| log::log!(target: LOG_TARGET, log::Level::Debug, "{span}"));
         if missed > 0 {
             log::warn!("the message log cannot keep up: {missed} flow records were dropped");
         }

@@ -4,7 +4,7 @@
 //! records the span, once it knows the outcome.
 
 use serde::{Deserialize, Serialize};
-use simpledynamo_data::entity::{MessageKind, SpanId};
+use simpledynamo_data::entity::{DeliveryKind, SpanId};
 use simpledynamo_protocol::{names, record::dedup::OpId, ring::NodeId};
 use std::fmt;
 
@@ -24,7 +24,7 @@ names! {
 pub struct Span {
     pub id: SpanId,
     pub parent: SpanId,
-    pub kind: MessageKind,
+    pub kind: DeliveryKind,
     /// The key of the sending entity or job. Empty for a client.
     pub from: String,
     /// The key of the receiving entity or job.
@@ -113,7 +113,7 @@ impl Span {
         Some(Span {
             id: span_id(&json.span)?,
             parent: json.parent.map_or(Some(SpanId::NONE), |parent| span_id(&parent))?,
-            kind: MessageKind::ALL.into_iter().find(|kind| kind.name() == json.kind)?,
+            kind: DeliveryKind::ALL.into_iter().find(|kind| kind.name() == json.kind)?,
             from: json.from,
             to: json.to,
             message: json.name,

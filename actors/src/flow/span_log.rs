@@ -9,7 +9,7 @@ use crate::common::maps::FastMap;
 use parking_lot::Mutex;
 use simpledynamo_data::{
     common::splitmix,
-    entity::{MessageKind, SpanId},
+    entity::{DeliveryKind, SpanId},
 };
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{
@@ -169,7 +169,7 @@ impl SpanLog {
             let took = span.ended().saturating_sub(began);
             (span.request, span.began, span.took) = (Some(request), began, took);
         }
-        let is_slow = span.took >= slow && span.kind != MessageKind::Job;
+        let is_slow = span.took >= slow && span.kind != DeliveryKind::Job;
         let is_kept =
             all || span.id.is_sampled() || is_slow || span.outcome != SpanOutcome::Handled;
         memory.recorded += 1;
@@ -258,7 +258,7 @@ mod tests {
         Span {
             id,
             parent: SpanId::NONE,
-            kind: MessageKind::Ask,
+            kind: DeliveryKind::Ask,
             from: String::new(),
             to: "a/1".to_owned(),
             message: "M".to_owned(),

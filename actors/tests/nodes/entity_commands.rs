@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Answer, Cx, Entity, EntityTypes, Handle};
 use simpledynamo_data::{
     commands::execution::{Execution, Stop},
-    entity::{self as commands, DEAD_LETTERS, DeadLetter, EntitySnapshot, FORCE, MessageKind},
+    entity::{self as commands, DEAD_LETTERS, DeadLetter, DeliveryKind, EntitySnapshot, FORCE},
     frame::Frame,
     operation::{Command, Context},
     value::{Datum, Key, database::Database},
@@ -224,7 +224,7 @@ fn a_dead_letter_follows_four_tries_and_is_retried_once() {
         assert_eq!(keys.dead_letters(), []);
         keys.run_until(HOUR);
         let [letter] = &keys.dead_letters()[..] else { panic!("not one dead letter") };
-        assert_eq!((letter.tries, letter.kind == MessageKind::Timer), (4, is_timer));
+        assert_eq!((letter.tries, letter.kind == DeliveryKind::Timer), (4, is_timer));
         assert!(letter.reason.contains("not fixed"), "{}", letter.reason);
         keys.ask("b", Do::Fix).unwrap();
         assert_eq!(

@@ -20,7 +20,7 @@ use simpledynamo_actors::{
     flow::{Span, SpanLog, SpanOutcome},
     messages::NodeHandle,
 };
-use simpledynamo_data::entity::{EntitySnapshot, MessageKind, jobs};
+use simpledynamo_data::entity::{DeliveryKind, EntitySnapshot, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{News, Topic},
@@ -170,7 +170,7 @@ impl JobWorker {
         self.spans.record(Span {
             id: job.spans.0,
             parent: job.spans.1,
-            kind: MessageKind::Job,
+            kind: DeliveryKind::Job,
             from: jobs::sender(id).to_owned(),
             to: jobs::address(name) + id,
             message: name.to_owned(),

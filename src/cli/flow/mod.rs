@@ -20,7 +20,7 @@ use crate::{
 use clap::{Args, ValueEnum};
 use output::{FlowEntry, list, write};
 use simpledynamo_actors::flow::{ShortKey, Span, request_id, span_id, stored_key};
-use simpledynamo_data::entity::{MessageKind, SpanId};
+use simpledynamo_data::entity::{DeliveryKind, SpanId};
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{
     collections::BTreeSet,
@@ -273,7 +273,8 @@ impl FlowArguments {
     fn matches_story(&self, story: &Story) -> bool {
         let spans = || story.spans.iter();
         let is_slow = |slow: Duration| {
-            spans().any(|it| it.kind != MessageKind::Job && u128::from(it.took) >= slow.as_micros())
+            spans()
+                .any(|it| it.kind != DeliveryKind::Job && u128::from(it.took) >= slow.as_micros())
         };
         self.slow.is_none_or(is_slow)
             && (!self.failed || story.failed_tries() > 0)

@@ -3,7 +3,7 @@
 //! They are the fields of one hash, so they are replicated, counted and backed up like any data.
 //! The transaction that adds a dead letter also removes the message from its entity.
 
-use super::{MessageKind, SpanId};
+use super::{DeliveryKind, SpanId};
 use crate::{
     types::packed::{Packer, Unpacker},
     value::{Value, WallMillis},
@@ -16,7 +16,7 @@ pub const DEAD_LETTERS: &str = "@entities/dead-letters";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
-    pub kind: MessageKind,
+    pub kind: DeliveryKind,
     /// The stored key of the sending entity.
     pub from: Bytes,
     /// The stored key of the receiving entity or of the job.
@@ -64,7 +64,7 @@ impl DeadLetter {
     pub fn read(packed: Bytes) -> Option<DeadLetter> {
         let mut input = Unpacker::from(packed);
         let letter = DeadLetter {
-            kind: MessageKind::read_from(&mut input)?,
+            kind: DeliveryKind::read_from(&mut input)?,
             from: input.bytes()?,
             to: input.bytes()?,
             message: input.bytes()?,
@@ -99,7 +99,7 @@ mod tests {
     fn stored_form_never_changes_and_damage_causes_no_panic() {
         let stored = b"\x04\x01f\x01t\x01M\x01n\x01r\x04\x05\x06\x07\x08\x01\x01b";
         let letter = DeadLetter {
-            kind: MessageKind::Timer,
+            kind: DeliveryKind::Timer,
             from: "f".into(),
             to: "t".into(),
             message: "M".into(),

@@ -1,6 +1,6 @@
 //! Invocations: the messages that a client's command carries.
 
-use super::{ASK, ATOMIC, BodyForm, CALL, DELETE, LOOK, MessageKind, SpanId};
+use super::{ASK, ATOMIC, BodyForm, CALL, DELETE, DeliveryKind, LOOK, SpanId};
 use crate::{operation::Command, types::packed};
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ pub struct Invocation {
     pub span: SpanId,
     /// For the later messages of an atomic call, the span of the first.
     pub parent: SpanId,
-    pub kind: MessageKind,
+    pub kind: DeliveryKind,
     pub key: Bytes,
     pub message: Bytes,
     pub body: Bytes,
@@ -38,7 +38,7 @@ pub(crate) fn parse(args: &[Bytes], span: SpanId) -> (Vec<Invocation>, Option<&B
     if !has_invocations(name) {
         return (Vec::new(), None);
     }
-    let kind = if name == LOOK { MessageKind::Look } else { MessageKind::Ask };
+    let kind = if name == LOOK { DeliveryKind::Look } else { DeliveryKind::Ask };
     let form = if name == CALL { BodyForm::Json } else { BodyForm::Binary };
     let (messages, id) = rest.as_chunks::<3>();
     let invocation = |([key, message, body], index): (&[Bytes; 3], u64)| {

@@ -20,11 +20,11 @@ mod snapshot;
 
 pub use crate::types::{
     MessageStats,
+    delivery_kind::DeliveryKind,
     entity::{OutgoingMessage, Timer},
-    message_kind::MessageKind,
     registry::{
-        BodyForm, EntitySummary, EntityType, EntityTypes, Handled, Handler, Handling,
-        HandlingError, MessageType, Refusal, RefusalCause, Waiter, names,
+        BodyForm, EntitySummary, EntityType, EntityTypes, Handled, Handler, HandlerRefusal,
+        Handling, HandlingError, MessageType, RefusalCause, Waiter, names,
     },
     span_id::SpanId,
 };

@@ -4,7 +4,7 @@
 //! time, and those fields at the end. Any other entity keeps the encoding that all versions read.
 
 use super::{
-    message_kind::MessageKind,
+    delivery_kind::DeliveryKind,
     packed::{Packer, Unpacker},
     span_id::SpanId,
 };
@@ -17,7 +17,7 @@ const OVERHEAD_BYTES: usize = 96;
 
 /// The trace context and the failed tries of a stored message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Delivery {
+pub struct DeliveryState {
     pub span: SpanId,
     pub parent: SpanId,
     pub failures: u64,
@@ -30,12 +30,12 @@ pub struct OutgoingMessage {
     pub to: Bytes,
     pub message: Bytes,
     pub body: Bytes,
-    pub kind: MessageKind,
+    pub kind: DeliveryKind,
     /// For an ask, the name of the sender's message that takes the reply.
     pub answer: Bytes,
     /// The end of the backoff after a failure, or 0.
     pub not_before: WallMillis,
-    pub delivery: Delivery,
+    pub delivery: DeliveryState,
 }
 
 /// A delayed message to the entity itself.
@@ -49,7 +49,7 @@ pub struct Timer {
     pub name: Bytes,
     /// The period of a repeating timer in milliseconds, or 0.
     pub period: u64,
-    pub delivery: Delivery,
+    pub delivery: DeliveryState,
 }
 
 /// The result of a message with an idempotency key, kept to answer repetitions.
@@ -80,20 +80,20 @@ pub struct StoredEntity {
     pub has_ended: bool,
 }
 
-impl Delivery {
+impl DeliveryState {
     fn write_to(self, to: &mut Packer) {
         [self.span.0, self.parent.0, self.failures].into_iter().for_each(|it| to.number(it));
     }
 
-    fn read_from(from: &mut Unpacker) -> Option<Delivery> {
+    fn read_from(from: &mut Unpacker) -> Option<DeliveryState> {
         let (span, parent) = (SpanId(from.number()?), SpanId(from.number()?));
-        Some(Delivery { span, parent, failures: from.number()? })
+        Some(DeliveryState { span, parent, failures: from.number()? })
     }
 }
 
 impl StoredEntity {
     /// Creates a job (a handler's deferred side effect): an entity with one timer, due now.
-    pub(crate) fn job(now: WallMillis, body: Bytes, delivery: Delivery) -> StoredEntity {
+    pub(crate) fn job(now: WallMillis, body: Bytes, delivery: DeliveryState) -> StoredEntity {
         let next_attempt = Timer { at: now, delivery, ..Timer::default() };
         StoredEntity { state: body, timers: vec![next_attempt], ..StoredEntity::default() }
     }
@@ -146,9 +146,9 @@ impl StoredEntity {
     }
 
     pub(crate) fn is_extended(&self) -> bool {
-        let untraced = Delivery::default();
+        let untraced = DeliveryState::default();
         let is_plain_message = |it: &OutgoingMessage| {
-            (it.kind, it.not_before, it.delivery) == (MessageKind::Send, 0, untraced)
+            (it.kind, it.not_before, it.delivery) == (DeliveryKind::Send, 0, untraced)
         };
         let is_plain_timer =
             |it: &Timer| it.name.is_empty() && it.period == 0 && it.delivery == untraced;
@@ -230,12 +230,12 @@ impl StoredEntity {
         self.has_ended = from.number().filter(|flag| *flag <= 1)? == 1;
         self.spilled_until = from.number()?;
         for it in &mut self.outbox {
-            (it.kind, it.answer) = (MessageKind::read_from(from)?, from.bytes()?);
-            (it.not_before, it.delivery) = (from.number()?, Delivery::read_from(from)?);
+            (it.kind, it.answer) = (DeliveryKind::read_from(from)?, from.bytes()?);
+            (it.not_before, it.delivery) = (from.number()?, DeliveryState::read_from(from)?);
         }
         for it in &mut self.timers {
             (it.name, it.period) = (from.bytes()?, from.number()?);
-            it.delivery = Delivery::read_from(from)?;
+            it.delivery = DeliveryState::read_from(from)?;
         }
         for record in &mut self.idempotency {
             record.digest = from.number()?;
@@ -288,12 +288,12 @@ mod tests {
 
     #[test]
     fn extended_form_never_changes() {
-        let delivery = Delivery { span: SpanId(4), parent: SpanId(2), failures: 1 };
+        let delivery = DeliveryState { span: SpanId(4), parent: SpanId(2), failures: 1 };
         let ask = OutgoingMessage {
             to: "k/n".into(),
             message: "M".into(),
             body: "b".into(),
-            kind: MessageKind::Ask,
+            kind: DeliveryKind::Ask,
             answer: "A".into(),
             not_before: 9,
             delivery,

@@ -10,10 +10,10 @@
 //!
 //! The encodings are a stored format. The tests of each type pin its bytes.
 
+pub(crate) mod delivery_kind;
 pub mod entity;
 mod hash;
 mod list;
-pub(crate) mod message_kind;
 mod message_stats;
 mod name_tree;
 mod ordered_map;

@@ -111,12 +111,12 @@ pub enum HandlingError {
     Newer,
     /// The handler is too slow for a shared thread.
     Slow,
-    Refused(Refusal),
+    Refused(HandlerRefusal),
 }
 
 /// The refusal of a message.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Refusal {
+pub struct HandlerRefusal {
     /// The error for the caller.
     pub text: Failure,
     pub cause: RefusalCause,
@@ -132,15 +132,15 @@ pub enum RefusalCause {
     Permanent,
 }
 
-impl Refusal {
+impl HandlerRefusal {
     #[must_use]
     pub fn new(
         type_name: &str,
         name: &str,
         why: impl fmt::Display,
         cause: RefusalCause,
-    ) -> Refusal {
-        Refusal { text: format!("REFUSED {type_name}/{name}: {why}").into(), cause }
+    ) -> HandlerRefusal {
+        HandlerRefusal { text: format!("REFUSED {type_name}/{name}: {why}").into(), cause }
     }
 }
 

@@ -7,8 +7,8 @@ use crate::record::Key;
 use bytes::Bytes;
 use simpledynamo_data::{
     entity::{
-        self, BodyForm, END_TIMER, EntityType, EntityTypes, Handled, Handling, HandlingError,
-        MessageKind, MessageType, SpanId, Waiter, jobs,
+        self, BodyForm, DeliveryKind, END_TIMER, EntityType, EntityTypes, Handled, Handling,
+        HandlingError, MessageType, SpanId, Waiter, jobs,
     },
     value::WallMillis,
 };
@@ -64,7 +64,7 @@ pub struct HandlerRun {
 pub struct CausedMessage {
     /// [`SpanId::NONE`] if the handler's own message has no span.
     pub span: SpanId,
-    pub kind: MessageKind,
+    pub kind: DeliveryKind,
     pub to: Key,
     pub message: Bytes,
     pub body: Bytes,
@@ -102,7 +102,7 @@ impl HandlerRun {
             } else {
                 handling.span.child(index)
             },
-            kind: if jobs::is_job(&message.to) { MessageKind::Job } else { message.kind },
+            kind: if jobs::is_job(&message.to) { DeliveryKind::Job } else { message.kind },
             to: Key::from(&message.to[..]),
             message: message.message.clone(),
             body: message.body.clone(),

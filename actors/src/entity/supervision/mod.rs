@@ -26,7 +26,7 @@ use crate::common::log_limit::LogLimiter;
 use background::{ThreadOutcome, run_on_thread};
 use sandbox::DryRun;
 use simpledynamo_data::entity::{
-    Handled, Handler, Handling, HandlingError, Refusal, RefusalCause, Waiter,
+    Handled, Handler, HandlerRefusal, Handling, HandlingError, RefusalCause, Waiter,
 };
 use std::{
     cell::Cell,
@@ -232,7 +232,7 @@ impl Supervised<'_> {
     fn refusal(&self, why: &str, cause: RefusalCause) -> HandlingError {
         let Handling { name, message, .. } = self.handling;
         let why = format!("{} {why}", message.name);
-        HandlingError::Refused(Refusal::new(self.type_name, name, why, cause))
+        HandlingError::Refused(HandlerRefusal::new(self.type_name, name, why, cause))
     }
 
     /// Refuses a message that would have harmed the node, and puts its type in quarantine.

@@ -11,9 +11,9 @@ use crate::{
         hashes::{read_hash, write_hash},
     },
     common::{args::SYNTAX, number::integer},
-    entity::{DEAD_LETTERS, DeadLetter, MessageKind, SpanId, jobs},
+    entity::{DEAD_LETTERS, DeadLetter, DeliveryKind, SpanId, jobs},
     frame::Frame,
-    types::entity::{Delivery, OutgoingMessage, StoredEntity, Timer},
+    types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
     value::database::Database,
 };
 use bytes::Bytes;
@@ -42,9 +42,9 @@ pub(super) fn bury_job(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let Some(timer) = job.timers.first().filter(|timer| lease == 0 || timer.at == lease) else {
         return Ok(Frame::Int(0));
     };
-    let Delivery { span, parent, .. } = timer.delivery;
+    let DeliveryState { span, parent, .. } = timer.delivery;
     let letter = DeadLetter {
-        kind: MessageKind::Job,
+        kind: DeliveryKind::Job,
         from: key.slice_ref(jobs::sender(id).as_bytes()),
         to: key.clone(),
         message: key.slice_ref(name.as_bytes()),
@@ -71,16 +71,16 @@ pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         "ERR this dead letter cannot be retried: its sender was told that it failed, or it was too \
          large to keep",
     )?;
-    let (at, delivery) = (exec.wall(), Delivery { span, parent, failures: 0 });
+    let (at, delivery) = (exec.wall(), DeliveryState { span, parent, failures: 0 });
     write_hash(exec, letters, 1, |hash| hash.remove(id))?;
-    if kind == MessageKind::Job {
+    if kind == DeliveryKind::Job {
         store(exec, &to, StoredEntity::job(at, body, delivery))?;
         return Ok(Frame::Int(1));
     }
     let (database, from) = Database::of(&from);
     exec.within(database, |exec| {
         let mut sender = Rc::unwrap_or_clone(load(exec, from)?);
-        if kind == MessageKind::Timer {
+        if kind == DeliveryKind::Timer {
             // A timer that has since taken the name stays, and this one fires once.
             let is_replaced = sender.timers.iter().any(|other| other.name == timer);
             let (name, period) = if is_replaced { (Bytes::new(), 0) } else { (timer, period) };

@@ -14,11 +14,11 @@ use super::{
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     entity::{
-        self, BodyForm, DeadLetter, DeliveryOutcome, DeliveryReport, END_TIMER, MessageKind,
-        Refusal, RefusalCause, SpanId, jobs,
+        self, BodyForm, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, END_TIMER,
+        HandlerRefusal, RefusalCause, SpanId, jobs,
     },
     frame::Frame,
-    types::entity::{Delivery, OutgoingMessage, StoredEntity, Timer},
+    types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
     value::{NEVER, database::Database},
 };
 use bytes::Bytes;
@@ -40,10 +40,10 @@ fn try_message(
     is_forced: bool,
 ) -> Result<HandlingResult, Stop> {
     match receiver.and_then(|entity| handle(exec, &entity, incoming)) {
-        Err(Stop::Error(text)) => Ok(Err(Refusal { text, cause: RefusalCause::Failure })),
+        Err(Stop::Error(text)) => Ok(Err(HandlerRefusal { text, cause: RefusalCause::Failure })),
         Err(Stop::Unsupported) if is_forced => {
             let text = entity::unknown_message(incoming.key, incoming.message).into();
-            Ok(Err(Refusal { text, cause: RefusalCause::Permanent }))
+            Ok(Err(HandlerRefusal { text, cause: RefusalCause::Permanent }))
         }
         result => result,
     }
@@ -51,7 +51,7 @@ fn try_message(
 
 /// The pause before the next try of a refused message. `None` if it has none. Until all nodes are
 /// upgraded, failures cannot be counted, so the first is the last.
-fn backoff(exec: &Execution, delivery: Delivery, refusal: &Refusal) -> Option<u64> {
+fn backoff(exec: &Execution, delivery: DeliveryState, refusal: &HandlerRefusal) -> Option<u64> {
     let pause = BACKOFF.get(usize::try_from(delivery.failures).ok()?)?;
     (exec.context().extends_entities && refusal.cause != RefusalCause::Permanent).then_some(*pause)
 }
@@ -122,7 +122,7 @@ fn fire(
 ) -> Result<DeliveryReport, Stop> {
     let (now, delivery) = (exec.wall(), timer.delivery);
     let (to, message, body) = (key.clone(), timer.message.clone(), timer.body.clone());
-    let kind = MessageKind::Timer;
+    let kind = DeliveryKind::Timer;
     let outgoing = OutgoingMessage { to, message, body, kind, delivery, ..Default::default() };
     let (name, period) = (timer.name.clone(), timer.period);
     let mut letter = DeadLetter { timer: name, period, ..describe(exec, key, &outgoing) };
@@ -136,7 +136,7 @@ fn fire(
     let mut receiver = entity.clone();
     if let Some(missed) = (now - timer.at).checked_div(period) {
         let at = timer.at.saturating_add(period.saturating_mul(missed + 1)).min(NEVER - 1);
-        let delivery = Delivery { span: delivery.span.child(0), failures: 0, ..delivery };
+        let delivery = DeliveryState { span: delivery.span.child(0), failures: 0, ..delivery };
         receiver.timers.push(Timer { at, delivery, ..timer.clone() });
     }
     let incoming = stored_message(&outgoing, None);
@@ -169,7 +169,7 @@ fn stored_message<'a>(outgoing: &'a OutgoingMessage, from: Option<&'a Bytes>) ->
         form: BodyForm::Binary,
         span: outgoing.delivery.span,
         is_stored: true,
-        asker: from.filter(|_| outgoing.kind == MessageKind::Ask).map(|it| (it, &outgoing.answer)),
+        asker: from.filter(|_| outgoing.kind == DeliveryKind::Ask).map(|it| (it, &outgoing.answer)),
     }
 }
 
@@ -228,14 +228,14 @@ fn after_refusal(
     exec: &mut Execution,
     (key, mut sender): (&Bytes, StoredEntity),
     (index, outgoing): (usize, OutgoingMessage),
-    refusal: &Refusal,
+    refusal: &HandlerRefusal,
     mut letter: DeadLetter,
 ) -> Result<DeliveryReport, Stop> {
     let (delivery, max) = (outgoing.delivery, exec.value_bytes_max());
-    let is_ask = outgoing.kind == MessageKind::Ask;
+    let is_ask = outgoing.kind == DeliveryKind::Ask;
     let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
     if let Some(pause) = backoff(exec, delivery, refusal).filter(|_| !is_final_answer) {
-        let delivery = Delivery { failures: delivery.failures + 1, ..delivery };
+        let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
         let not_before = exec.wall() + pause;
         sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
         if sender.size_above(max).is_none() {
@@ -249,7 +249,7 @@ fn after_refusal(
         let from = entity::names(&outgoing.to).map_or("", |(_, name)| name);
         let answer = answer_to((key, &outgoing.answer), from, &outgoing.body, Err(&letter.reason));
         let delivery =
-            Delivery { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
+            DeliveryState { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
         sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
         is_answered = exceeded_limit(&sender, max).is_none();
         if is_answered {

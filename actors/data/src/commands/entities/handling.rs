@@ -5,11 +5,11 @@ use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
     entity::{
-        self, BodyForm, Handled, Handling, HandlingError, MessageKind, Refusal, RefusalCause,
-        SpanId, Waiter, jobs,
+        self, BodyForm, DeliveryKind, Handled, HandlerRefusal, Handling, HandlingError,
+        RefusalCause, SpanId, Waiter, jobs,
     },
     types::{
-        entity::{Delivery, OutgoingMessage, StoredEntity},
+        entity::{DeliveryState, OutgoingMessage, StoredEntity},
         packed::Packer,
     },
     value::Key,
@@ -37,7 +37,7 @@ pub(super) struct Incoming<'a> {
 }
 
 /// The entity after a message, unless the message is read-only, and the reply.
-pub(super) type HandlingResult = Result<(Option<StoredEntity>, Vec<u8>), Refusal>;
+pub(super) type HandlingResult = Result<(Option<StoredEntity>, Vec<u8>), HandlerRefusal>;
 
 pub(super) fn load(exec: &mut Execution, key: &[u8]) -> Result<Rc<StoredEntity>, Stop> {
     Ok(exec.read(key)?.unwrap_or_else(|| Rc::new(StoredEntity::absent())))
@@ -113,7 +113,7 @@ pub(super) fn handle(
     let mut next = StoredEntity { version, state, has_ended: false, ..entity.clone() };
     add_effects(exec, &mut next, incoming, handled)?;
     Ok(match exceeded_limit(&next, exec.value_bytes_max()) {
-        Some(why) => Err(Refusal::new(type_name, name, why, RefusalCause::Failure)),
+        Some(why) => Err(HandlerRefusal::new(type_name, name, why, RefusalCause::Failure)),
         None => Ok((Some(next), reply)),
     })
 }
@@ -134,7 +134,7 @@ pub(super) fn answer_to(
         to: asker.clone(),
         message: answer.clone(),
         body: Bytes::from_owner(body.into_value()),
-        kind: MessageKind::Answer,
+        kind: DeliveryKind::Answer,
         ..OutgoingMessage::default()
     }
 }
@@ -166,8 +166,8 @@ fn add_effects(
         };
         let mut next_delivery = || {
             index += 1;
-            let traced = Delivery { span: base.child(index as u64), parent, failures: 0 };
-            if is_traced { traced } else { Delivery::default() }
+            let traced = DeliveryState { span: base.child(index as u64), parent, failures: 0 };
+            if is_traced { traced } else { DeliveryState::default() }
         };
         for mut outgoing in outbox {
             if jobs::is_job(&outgoing.to) {

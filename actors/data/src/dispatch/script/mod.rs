@@ -115,5 +115,6 @@ fn eval_as(exec: &mut Execution, args: &[Bytes], read_only: bool) -> CommandResu
     done
 }
 
-#[cfg(all(test, feature = "lua"))]
+#[cfg(test)]
+#[cfg(feature = "lua")]
 mod tests;

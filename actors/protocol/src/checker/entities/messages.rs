@@ -18,7 +18,7 @@ use crate::{
     record::Key,
 };
 use bytes::Bytes;
-use simpledynamo_data::entity::{self, Invocation, MessageKind, SpanId};
+use simpledynamo_data::entity::{self, DeliveryKind, Invocation, SpanId};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
@@ -182,7 +182,7 @@ impl EntityMessages {
             let is_empty = trace.settled.get(&first.key).is_some_and(|it| it.has_empty_outbox);
             for message in first.caused.iter().filter(|_| is_empty && !deleted.contains(&first.key))
             {
-                if matches!(message.kind, MessageKind::Send | MessageKind::Ask)
+                if matches!(message.kind, DeliveryKind::Send | DeliveryKind::Ask)
                     && runs.iter().all(|run| run.caused.contains(message))
                     && !trace.failed.contains(&message.span)
                     && !untraced.contains(&message.to)

@@ -25,7 +25,7 @@ use super::{
     history::{History, Outcome},
 };
 use crate::{command::Reply, record::Key};
-use simpledynamo_data::entity::{self, MessageKind};
+use simpledynamo_data::entity::{self, DeliveryKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Limit on the configurations that all searches of one history visit: a few seconds.
@@ -185,13 +185,13 @@ fn merge(messages: &EntityMessages, orders: &Orders, trace: &EntityTrace) -> Vec
 /// looks, and none was handled.
 #[must_use]
 pub fn emptiness(history: &History) -> Option<String> {
-    let of_kind = |kind: MessageKind| {
+    let of_kind = |kind: DeliveryKind| {
         let sent = history.operations.iter().filter(move |operation| {
             entity::invocations(&operation.command).iter().any(|message| message.kind == kind)
         });
         Some(sent.collect::<Vec<_>>()).filter(|sent| !sent.is_empty())
     };
-    let sent = of_kind(MessageKind::Ask).or_else(|| of_kind(MessageKind::Look))?;
+    let sent = of_kind(DeliveryKind::Ask).or_else(|| of_kind(DeliveryKind::Look))?;
     let mut outcomes = sent.iter().map(|operation| &operation.outcome);
     if outcomes.any(|it| matches!(it, Outcome::Reply(reply) if !matches!(reply, Reply::Error(_)))) {
         return None;
