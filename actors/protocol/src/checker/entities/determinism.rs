@@ -33,7 +33,7 @@ pub(super) fn check(types: EntityTypes, runs: &[HandlerRun]) -> Result<(), Entit
 
 /// Returns the sorted bytes of a run's results, which are equal for all orders of a collection.
 fn unordered(run: &HandlerRun) -> [Vec<u8>; 3] {
-    let reply = run.reply.as_ref().map_or_else(|why| why.as_bytes(), |reply| reply);
+    let reply = run.reply.as_deref().unwrap_or_else(|why| why.as_bytes());
     let caused = run.caused.iter().flat_map(|it| it.to.iter().chain(&it.body).copied());
     let mut results =
         [reply.to_vec(), run.after.as_deref().unwrap_or_default().to_vec(), caused.collect()];
