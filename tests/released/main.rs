@@ -3,7 +3,7 @@
 //!
 //! Data format 1 is that of 2b1d859. Format 2 (dcd9321) adds collections and transaction intents.
 //! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
-//! of hash fields.
+//! of hash fields. Format 5 (a85240e) adds the retries, answers and named timers of entities.
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and five data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -11,6 +11,9 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
+#[path = "a85240e/diary.rs"]
+mod diary;
+mod entities;
 #[path = "2b1d859/programs.rs"]
 mod programs_of_2b1d859;
 #[path = "b195911/programs.rs"]
@@ -39,14 +42,7 @@ struct Cluster {
 
 impl Cluster {
     fn start(archive: &str) -> Cluster {
-        let home = tempfile::tempdir().unwrap();
-        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
-        let unpacked =
-            Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(home.path()).status();
-        assert!(unpacked.unwrap().success());
-        let config = home.path().join("cluster.toml");
-        let (text, clients) = at_free_ports(&fs::read_to_string(&config).unwrap());
-        fs::write(config, text).unwrap();
+        let (home, clients) = unpack(archive);
         let log = fs::File::create(home.path().join("up.log")).unwrap();
         let up = Command::new(env!("CARGO_BIN_EXE_dynamo"))
             .arg("up")
@@ -82,6 +78,18 @@ impl Drop for Cluster {
         let _ = self.up.kill();
         let _ = self.up.wait();
     }
+}
+
+/// Unpacks an archive, and moves its nodes to free ports. Returns their client addresses.
+fn unpack(archive: &str) -> (TempDir, Vec<SocketAddr>) {
+    let home = tempfile::tempdir().unwrap();
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
+    let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(home.path()).status();
+    assert!(unpacked.unwrap().success());
+    let config = home.path().join("cluster.toml");
+    let (text, clients) = at_free_ports(&fs::read_to_string(&config).unwrap());
+    fs::write(config, text).unwrap();
+    (home, clients)
 }
 
 /// Returns the configuration with free ports and a long deadline, and its client addresses.

@@ -1,0 +1,56 @@
+//! The stored entities of data format 5. Their cluster was killed with a repeating timer, an ask in
+//! its backoff, a job without a worker, and a dead letter.
+
+use crate::{
+    Client,
+    diary::{Diary, Do},
+    support::WAIT_TIMEOUT,
+    unpack,
+};
+use simpledynamo::{Failed, JobCx, Ring};
+
+async fn write_note(note: String, cx: JobCx) -> Result<(), Failed> {
+    cx.ring.get::<Diary>("jobs").once(cx.id).ask(Do::Note(note)).await.map(drop)
+}
+
+/// Waits until a diary has `count` notes, and returns them.
+async fn notes(ring: &Ring, name: &str, count: usize) -> Vec<String> {
+    let mut watch = ring.get::<Diary>(name).watch();
+    loop {
+        let diary = tokio::time::timeout(WAIT_TIMEOUT, watch.changed()).await.unwrap().unwrap();
+        if diary.notes().len() >= count {
+            return diary.notes().to_vec();
+        }
+    }
+}
+
+async fn check_data_of_a85240e(archive: &str) {
+    let (home, clients) = unpack(archive);
+    let nodes = [5554, 5556, 5558, 5560, 5562].map(|id| {
+        let joining = Ring::open(home.path().join("cluster.toml")).unwrap().with::<Diary>();
+        joining.data_dir(home.path().join("data")).job("note", write_note).join(id).unwrap()
+    });
+    let ring = &nodes[0];
+    assert_eq!(notes(ring, "a", 2).await, ["first", r#"b Note("asked") true"#]);
+    assert_eq!(notes(ring, "jobs", 1).await, ["job"]);
+    assert_eq!(notes(ring, "clock", 4).await[..4], ["tick"; 4]);
+
+    let mut client = Client::connect(clients[0]).unwrap();
+    assert_eq!(notes(ring, "waiting", 1).await, [r#"empty Continue("never") false"#]);
+    ring.get::<Diary>("dead").ask(Do::Note("fixed".to_owned())).await.unwrap();
+    let ids = client.ask("HKEYS @entities/dead-letters");
+    let retries = ids.iter().flat_map(|id| client.ask(&format!("DYNAMO RETRY {id}")));
+    // The other dead letter is the ask that has just been answered.
+    assert_eq!((retries.filter(|reply| reply == ":1").count(), ids.len()), (1, 2));
+    assert_eq!(notes(ring, "dead", 2).await, ["fixed", "retried"]);
+}
+
+#[tokio::test]
+async fn quorums_of_a85240e_keep_their_entities() {
+    check_data_of_a85240e("a85240e/quorum.tar.gz").await;
+}
+
+#[tokio::test]
+async fn chains_of_a85240e_keep_their_entities() {
+    check_data_of_a85240e("a85240e/chain.tar.gz").await;
+}
