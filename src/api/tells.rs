@@ -22,6 +22,9 @@ const QUEUED_BYTES_MAX: usize = 256 << 20;
 const TELL_OVERHEAD_BYTES: usize = 256;
 /// The limits of one command with consecutive tells to an entity: their number, and their bytes.
 const BATCH_MAX: (usize, usize) = (64, 64 * 1024);
+/// Tells share a command only behind a backlog of this many, because a trace shows the refusal of
+/// a shared command at each of its messages.
+const BACKLOG_MIN: usize = 16;
 /// The most commands in flight. More would only overload the node, which then refuses them.
 const CONCURRENCY: usize = 256;
 /// A program that ends gives up its tells once none has been handled for this long.
@@ -195,7 +198,8 @@ impl TellSender {
                 }
             }
         };
-        let (mut bytes, may_share) = (bytes_of(&self.key, &first), first.once.is_none());
+        let may_share = first.once.is_none() && queue.len() >= BACKLOG_MIN;
+        let mut bytes = bytes_of(&self.key, &first);
         let mut batch = vec![first];
         while let Some(QueuedTell::Message(next, sender)) = queue.front() {
             bytes += bytes_of(&self.key, next);

@@ -12,7 +12,7 @@ use crate::{
     flow::entities::short_reason,
 };
 use clap::{Args, Subcommand};
-use simpledynamo_data::entity::DEAD_LETTERS;
+use simpledynamo_data::entity::{DEAD_LETTERS, NOT_RETRYABLE, jobs};
 use std::time::Duration;
 
 /// Time allowed beyond the deadline for a reply to arrive.
@@ -78,6 +78,12 @@ pub(super) async fn run(
     let mut tally = LetterTally::default();
     let ended = apply(client, command, chosen, &mut tally).await;
     out::line(format!("{verb} {}", plural(tally.applied, "dead letter")))?;
+    if tally.skipped > 0 {
+        out::note(format!(
+            "{} cannot be retried, but can be dropped",
+            plural(tally.skipped, "dead letter")
+        ));
+    }
     ended?;
     match tally.failed {
         0 => Ok(()),
@@ -88,6 +94,7 @@ pub(super) async fn run(
 #[derive(Default)]
 struct LetterTally {
     applied: u64,
+    skipped: u64,
     failed: u64,
 }
 
@@ -108,6 +115,10 @@ async fn apply(
                 Ok(0) => "there is no such dead letter".to_owned(),
                 Ok(_) => {
                     tally.applied += 1;
+                    continue;
+                }
+                Err(why) if chosen.all && why.starts_with(NOT_RETRYABLE) => {
+                    tally.skipped += 1;
                     continue;
                 }
                 Err(why) => why,
@@ -149,6 +160,8 @@ async fn list(client: &mut SupervisionClient, json: bool) -> Result<(), Failure>
                 letter;
             let reason =
                 short_reason(&reason, &to) + if retryable { "" } else { " (cannot be retried)" };
+            // A job's key only repeats its name and its sender.
+            let to = if jobs::is_job(to.as_bytes()) { "-".to_owned() } else { to };
             let [id, message, from, to] =
                 [id, format!("{kind} {message}"), from, to].map(|it| shown(&it));
             lines.push(line([&id, &date(at), &message, &from, &to, &tries.to_string(), &reason]));

@@ -77,7 +77,7 @@ fn print_types(overview: &EntityOverview) -> Result<(), Failure> {
     out::line(format!("{BOLD}{titles}{PLAIN}"))?;
     for (name, row) in &overview.types {
         let nodes: Vec<_> = row.nodes.iter().map(ToString::to_string).collect();
-        let no_nodes = if name == "@job" { "-" } else { "none" };
+        let no_nodes = if name.starts_with("@job") { "-" } else { "none" };
         let row = line([
             &shown(name),
             &format!("{:.1}", row.handled_per_second),

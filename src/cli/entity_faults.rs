@@ -36,8 +36,9 @@ pub(super) fn print(faults: &EntityFaults) -> io::Result<()> {
     let EntityFaults { dead_letter_count, summarized, groups, quarantine_count, .. } = faults;
     if *quarantine_count > 0 {
         out::line(format!(
-            "{RED}{} in quarantine{PLAIN}; after a fix, run `dynamo entities release TYPE/MESSAGE`",
-            plural(quarantine_count, "message type")
+            "{RED}{} in quarantine{PLAIN}; after a fix, run `{} entities release TYPE/MESSAGE`",
+            plural(quarantine_count, "message type"),
+            crate::common::program_name::get()
         ))?;
     }
     for QuarantineRow { message, entity, reason, node, at } in &faults.quarantine {
@@ -47,8 +48,9 @@ pub(super) fn print(faults: &EntityFaults) -> io::Result<()> {
     if *dead_letter_count > 0 {
         let sample = (1..*dead_letter_count).contains(summarized);
         out::line(format!(
-            "{RED}{}{PLAIN}; `dynamo dead-letters` lists, retries and drops them{}",
+            "{RED}{}{PLAIN}; `{} dead-letters` lists, retries and drops them{}",
             plural(dead_letter_count, "dead letter"),
+            crate::common::program_name::get(),
             if sample { format!(". Among {summarized} of them:") } else { String::new() }
         ))?;
     }

@@ -104,9 +104,9 @@ enum Command {
     Init(init::InitArguments),
     /// Start all nodes on this host and stay in the foreground.
     ///
-    /// Waits until all nodes answer, prints their addresses, and stops them on Ctrl-C or SIGTERM. A
-    /// killed node is not restarted: use `dynamo start ID`. Each node appends its log to
-    /// DIR/ID/log, which is rotated to DIR/ID/log.old at 4 MiB.
+    /// Waits until all nodes answer, prints their addresses, and stops them on Ctrl-C, SIGTERM or
+    /// SIGHUP. A killed node is not restarted: use `dynamo start ID`. Each node appends its log
+    /// to DIR/ID/log, which is rotated to DIR/ID/log.old at 4 MiB.
     Up(missing_types::TypeGuard),
     /// Run one node in the foreground until Ctrl-C or SIGTERM, logging to standard error.
     Node(node::NodeArguments),

@@ -101,7 +101,7 @@ pub trait Takes<M>: Entity {
 /// The handler of a message that may change the entity's state.
 #[diagnostic::on_unimplemented(
     message = "the entity `{Self}` has no handler for the message `{M}`",
-    note = "write `impl Handle<{M}> for {Self}`; a read-only message (`Look`) is sent with `look`"
+    note = "implement `Handle` for this message; if it has `Look` instead, send it with `look`"
 )]
 pub trait Handle<M>: Entity {
     /// The reply to the caller.

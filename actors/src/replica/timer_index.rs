@@ -5,12 +5,15 @@
 
 use parking_lot::Mutex;
 use simpledynamo_data::{
-    entity::{self, SpanId},
+    entity::{self, SpanId, jobs},
     value::{Datum, database::Database},
 };
 use simpledynamo_protocol::{record::Key, time::WallMillis};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
+
+/// The most names under which waiting jobs are counted.
+const NAMES_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub struct TimerIndex(Arc<TimerTable>);
@@ -63,12 +66,16 @@ impl TimerIndex {
     }
 
     /// For each entity type, the number of entities with a message or timer that is due at `now`.
+    /// Jobs count under `@job/NAME`.
     #[must_use]
     pub fn waiting(&self, now: WallMillis) -> BTreeMap<String, u64> {
         let mut counts = BTreeMap::new();
         for ((_, key), _) in self.0.entities.lock().iter().take_while(|((at, _), _)| *at <= now) {
             if let Some((type_name, _)) = entity::names(Database::of(key).1) {
-                *counts.entry(type_name.to_owned()).or_default() += 1;
+                // A handler may compute job names, so only the first ones get their own count.
+                let job = jobs::names(key).map(|(name, _)| format!("{type_name}/{name}"));
+                let job = job.filter(|it| counts.len() < NAMES_MAX || counts.contains_key(it));
+                *counts.entry(job.unwrap_or_else(|| type_name.to_owned())).or_default() += 1;
             }
         }
         counts

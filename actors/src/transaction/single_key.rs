@@ -57,7 +57,7 @@ impl Transactions {
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
                 TxnReply::Unsupported => {
-                    return self.record_spans(command, Err(unknown_message(key, command)));
+                    return self.record_spans(command, Err(unknown_message(key, command, context)));
                 }
                 _ => return Err("ERR a node sent an unexpected reply".into()),
             };
@@ -132,10 +132,10 @@ fn is_for_entity(command: &Command) -> bool {
     matches!(command, Command::Call(call) if call.spec().is_some_and(|it| it.group == "entity"))
 }
 
-fn unknown_message(key: &Key, command: &Command) -> Failure {
+fn unknown_message(key: &Key, command: &Command, context: Context) -> Failure {
     let messages = entity::invocations(command);
     let message = messages.first().map_or(&b"for its timer"[..], |first| &first.message);
-    entity::unknown_message(Database::of(key).1, message).into()
+    entity::unknown_message(Database::of(key).1, message, context.entities).into()
 }
 
 fn without_transaction(reply: Reply) -> TxnResult {

@@ -237,6 +237,19 @@ fn a_dead_letter_follows_four_tries_and_is_retried_once() {
 }
 
 #[test]
+fn a_retried_timer_revives_no_entity_and_no_replaced_timer() {
+    for (later, why) in [(Do::End, "has ended"), (Do::Timer(HOUR, Do::Fix.into()), "its name")] {
+        let mut keys = Keys::new();
+        keys.ask("a", Do::Timer(0, fragile("1").into())).unwrap();
+        keys.run_until(10_000);
+        keys.ask("a", later).unwrap();
+        let letter = keys.dead_letters().remove(0);
+        assert!(keys.retry(&letter).unwrap_err().contains(why));
+        assert_eq!(keys.dead_letters(), [letter]);
+    }
+}
+
+#[test]
 fn a_state_above_its_limit_makes_a_dead_letter() {
     let mut keys = Keys::new();
     let half = || note(&"x".repeat(VALUE_BYTES / 2));

@@ -20,7 +20,7 @@ use simpledynamo_actors::{
     flow::{Span, SpanLog, SpanOutcome},
     messages::NodeHandle,
 };
-use simpledynamo_data::entity::{DeliveryKind, EntitySnapshot, jobs};
+use simpledynamo_data::entity::{DeliveryKind, DeliveryReport, EntitySnapshot, SpanId, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{News, Topic},
@@ -116,9 +116,41 @@ impl JobWorker {
         let (key, reason) =
             (Key::from(culprit.key.as_str()), format!("the job {}", culprit.reason));
         log::error!("{}: {reason}", culprit.key.escape_debug());
-        while self.executor.execute(&key, jobs::bury(&key, 0, &reason)).await.is_err() {
-            sleep(BURY_RETRY_DELAY).await;
+        let reply = loop {
+            match self.executor.execute(&key, jobs::bury(&key, 0, &reason)).await {
+                Ok(reply) => break reply,
+                Err(_) => sleep(BURY_RETRY_DELAY).await,
+            }
+        };
+        if let Some(DeliveryReport { letter, .. }) = DeliveryReport::read(reply.into()) {
+            let (spans, began) = ((letter.span, letter.parent), self.executor.clock.wall_micros());
+            self.record(&key, spans, began, (SpanOutcome::DeadLetter, reason));
         }
+    }
+
+    /// Records the span of one try, which has ended now.
+    fn record(
+        &self,
+        key: &Key,
+        (span, parent): (SpanId, SpanId),
+        began: u64,
+        (outcome, reason): (SpanOutcome, String),
+    ) {
+        let Some((name, id)) = jobs::names(key) else { return };
+        self.spans.record(Span {
+            id: span,
+            parent,
+            kind: DeliveryKind::Job,
+            from: jobs::sender(id).to_owned(),
+            to: jobs::address(name) + id,
+            message: name.to_owned(),
+            outcome,
+            reason,
+            node: self.executor.me,
+            began,
+            took: self.executor.clock.wall_micros().saturating_sub(began),
+            request: None,
+        });
     }
 
     /// Runs a job, unless another node holds its lease.
@@ -167,20 +199,7 @@ impl JobWorker {
                 (outcome, reason, command)
             }
         };
-        self.spans.record(Span {
-            id: job.spans.0,
-            parent: job.spans.1,
-            kind: DeliveryKind::Job,
-            from: jobs::sender(id).to_owned(),
-            to: jobs::address(name) + id,
-            message: name.to_owned(),
-            outcome,
-            reason,
-            node: self.executor.me,
-            began,
-            took: self.executor.clock.wall_micros().saturating_sub(began),
-            request: None,
-        });
+        self.record(key, job.spans, began, (outcome, reason));
         let why = match self.executor.execute(key, command).await {
             Ok(Reply::Error(why)) => why.into(),
             Err(why) => why,

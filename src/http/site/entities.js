@@ -30,7 +30,7 @@ function show(root, { types, missing, faults }) {
   if (faults?.error) warnings.push(`${number(faults.dead_letter_count)} dead letters and ${number(faults.quarantine_count)} message types in quarantine cannot be read: ${faults.error}`);
   part("entity-warnings").replaceChildren(...warnings.map((warning) => el("li", {}, warning)));
   fill(part("entity-types"), Object.entries(types).map(([name, type]) => [
-    name === "@job" ? "jobs" : code(name), text(type.messages.join(", ")) || "–", type.nodes.join(" ") || (name === "@job" ? "–" : "none"),
+    code(name), text(type.messages.join(", ")) || "–", type.nodes.join(" ") || (name.startsWith("@job") ? "–" : "none"),
     number(type.handled_per_second), number(type.refused_per_second), number(type.waiting)]));
   fill(part("quarantine"), (faults?.quarantine ?? []).map((entry) => [
     code(entry.message), code(entry.entity), String(entry.node), time(entry.at), reason(entry.reason)]));

@@ -14,6 +14,9 @@ use bytes::Bytes;
 /// `HDEL` drops a dead letter.
 pub const DEAD_LETTERS: &str = "@entities/dead-letters";
 
+/// The start of the error for a dead letter that can only be dropped.
+pub const NOT_RETRYABLE: &str = "ERR this dead letter cannot be retried";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     pub kind: DeliveryKind,

@@ -39,7 +39,7 @@ pub fn postpone(key: &Key, lease: WallMillis, next: WallMillis) -> Command {
 }
 
 /// Builds the command that turns a job into a dead letter, if its timer still equals `lease`. A
-/// `lease` of 0 matches any.
+/// `lease` of 0 matches any. The reply is a [report](super::DeliveryReport), or 0.
 #[must_use]
 pub fn bury(key: &Key, lease: WallMillis, reason: &str) -> Command {
     let lease = lease.to_string();

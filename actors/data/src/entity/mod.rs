@@ -28,7 +28,7 @@ pub use crate::types::{
     },
     span_id::SpanId,
 };
-pub use dead_letter::{DEAD_LETTERS, DeadLetter, fuzz as fuzz_dead_letter};
+pub use dead_letter::{DEAD_LETTERS, DeadLetter, NOT_RETRYABLE, fuzz as fuzz_dead_letter};
 pub use invocation::{Invocation, idempotency_id, invocations, is_atomic, is_delete};
 pub use report::{DeliveryOutcome, DeliveryReport};
 pub use snapshot::EntitySnapshot;
@@ -160,11 +160,18 @@ pub fn traced(command: Command, span: SpanId) -> Command {
 
 /// The error for a message that no replica of the entity knows.
 #[must_use]
-pub fn unknown_message(key: &[u8], message: &[u8]) -> String {
+pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String {
+    let advice = match names(key).and_then(|(type_name, _)| known.find(type_name)) {
+        Some(kind) if kind.message(message).is_none() => {
+            let messages = Vec::from_iter(kind.messages.iter().map(|message| message.name));
+            format!("this type has {}", messages.join(", "))
+        }
+        _ => "check the spelling, and that the nodes run the program that has the type".to_owned(),
+    };
     let (key, message) = (Key::from(key), Key::from(message));
     format!(
         "REFUSED {key}: not applied: no node that was asked knows this entity type with a message \
-         {message}; check the spelling, and that the nodes run the program that has the type"
+         {message}; {advice}"
     )
 }
 

@@ -11,7 +11,10 @@ use crate::{
         hashes::{read_hash, write_hash},
     },
     common::{args::SYNTAX, number::integer},
-    entity::{DEAD_LETTERS, DeadLetter, DeliveryKind, SpanId, jobs},
+    entity::{
+        DEAD_LETTERS, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, NOT_RETRYABLE,
+        SpanId, jobs,
+    },
     frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
     value::database::Database,
@@ -59,7 +62,7 @@ pub(super) fn bury_job(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     };
     bury(exec, &letter)?;
     exec.put(key, None)?;
-    Ok(Frame::Int(1))
+    Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter }.into_frame())
 }
 
 pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -67,10 +70,15 @@ pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let Some(packed) = read_hash(exec, letters)?.get(id)? else { return Ok(Frame::Int(0)) };
     let letter = DeadLetter::read(packed).ok_or("ERR the dead letter cannot be decoded")?;
     let DeadLetter { kind, from, to, message, body, span, parent, timer, period, .. } = letter;
-    let body = body.ok_or(
-        "ERR this dead letter cannot be retried: its sender was told that it failed, or it was too \
-         large to keep",
-    )?;
+    let final_error = |why: &str| Stop::from(format!("{NOT_RETRYABLE}: {why}"));
+    let body = body.ok_or_else(|| {
+        let is_answered = kind == DeliveryKind::Ask;
+        final_error(if is_answered {
+            "its sender was told that it failed"
+        } else {
+            "it was too large to keep"
+        })
+    })?;
     let (at, delivery) = (exec.wall(), DeliveryState { span, parent, failures: 0 });
     write_hash(exec, letters, 1, |hash| hash.remove(id))?;
     if kind == DeliveryKind::Job {
@@ -81,10 +89,13 @@ pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     exec.within(database, |exec| {
         let mut sender = Rc::unwrap_or_clone(load(exec, from)?);
         if kind == DeliveryKind::Timer {
-            // A timer that has since taken the name stays, and this one fires once.
-            let is_replaced = sender.timers.iter().any(|other| other.name == timer);
-            let (name, period) = if is_replaced { (Bytes::new(), 0) } else { (timer, period) };
-            sender.timers.push(Timer { at, message, body, name, period, delivery });
+            if sender.has_ended {
+                return Err(final_error("its entity has ended"));
+            }
+            if !timer.is_empty() && sender.timers.iter().any(|other| other.name == timer) {
+                return Err(final_error("another timer has taken its name"));
+            }
+            sender.timers.push(Timer { at, message, body, name: timer, period, delivery });
         } else {
             let to = to.slice_ref(Database::of(&to).1);
             let outgoing = OutgoingMessage { to, message, body, kind, ..Default::default() };

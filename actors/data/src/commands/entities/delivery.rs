@@ -42,7 +42,9 @@ fn try_message(
     match receiver.and_then(|entity| handle(exec, &entity, incoming)) {
         Err(Stop::Error(text)) => Ok(Err(HandlerRefusal { text, cause: RefusalCause::Failure })),
         Err(Stop::Unsupported) if is_forced => {
-            let text = entity::unknown_message(incoming.key, incoming.message).into();
+            let text =
+                entity::unknown_message(incoming.key, incoming.message, exec.context().entities)
+                    .into();
             Ok(Err(HandlerRefusal { text, cause: RefusalCause::Permanent }))
         }
         result => result,
