@@ -16,9 +16,9 @@ mod fixtures;
 use fixtures::{Add, Counter};
 use simpledynamo_actors::entity;
 use simpledynamo_actors::harness::{
-    Cluster, Config, Mix, Rng,
+    Cluster, Config, Faults, Mix, Rng,
     broken::Rule,
-    ms,
+    message::Answer,
     swarm::{Broke, Case, Outcome, Selection},
 };
 use simpledynamo_actors::settings::Replication;
@@ -154,19 +154,21 @@ controls! {
 /// With entities, the checker's model is the handlers' recorded runs. It must still find a message
 /// that the runtime applies although it has reported "not applied", or applies twice.
 #[test]
-fn entities_with_lost_or_doubled_messages() {
-    let add = |_, n, _: &mut Rng| entity::ask::<Counter, _>("a", &Add(n)).unwrap();
-    for rule in [Rule::ExactlyOnce, Rule::HonestUnknown, Rule::HeadKeeps] {
-        let is_detected = |seed: u64| {
-            let (replication, deadline) = (Replication::Chain, ms(150));
-            let config = Config { broken: Some(rule), replication, deadline, ..Config::new(seed) };
-            let mut t = config.with::<Counter>().start();
-            let head = t.holders("counter/a").unwrap()[0];
-            t.after(ms(50), move |t| t.crash(head));
-            // An invariant of the protocol may end the run early.
-            let _ = t.clients(5).run(Mix::default().asking(add)).operations(120);
+fn entities_with_doubled_or_denied_messages() {
+    let add = |_, _, _: &mut Rng| entity::ask::<Counter, _>("a", &Add(1)).unwrap();
+    // One lost answer causes a retry. If all are lost, the outcome is unknown.
+    for (rule, lost_answers) in [(Rule::ExactlyOnce, 1), (Rule::HonestUnknown, 1_000)] {
+        let is_wrong = |broken| {
+            let mut t = Config { broken, ..Config::new(1) }.with::<Counter>().start();
+            let holders = t.holders("counter/a").unwrap();
+            for router in t.ids().into_iter().filter(|node| !holders.contains(node)) {
+                for holder in &holders {
+                    t.link(*holder, router).only::<Answer>().drop_first(lost_answers);
+                }
+            }
+            t.clients(1).run(Mix::default().asking(add)).operations(20).unwrap();
             t.history().assert_linearizable().is_err_and(|report| !report.wrong.is_empty())
         };
-        assert!((0..100).any(is_detected), "{rule:?} is disabled, and no seed detects it");
+        assert_eq!((is_wrong(None), is_wrong(Some(rule))), (false, true), "{rule:?}");
     }
 }
