@@ -34,8 +34,8 @@ impl From<ServeError> for JoinError {
 pub enum Failed {
     /// The message had no effect and never will. The text gives the reason.
     NotHandled(String),
-    /// The message may have been handled, or may still be. See [`EntityRef::once`] for safe
-    /// retries.
+    /// The message may have been handled, or may still be. See
+    /// [`EntityRef::once`](crate::EntityRef::once) for safe retries.
     Unknown,
 }
 

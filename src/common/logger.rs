@@ -4,7 +4,7 @@
 //! crate::server: clients on 127.0.0.1:11108`. A line costs 6 to 7 µs, so nothing is logged per
 //! request at level info. Libraries log at warn and above, unless `RUST_LOG` asks for more.
 //!
-//! A node inside a user's program writes the same lines to its own file ([`init_embedded`]).
+//! A node inside a user's program writes the same lines to its own file (`init_embedded`).
 //!
 //! `RUST_LOG=flow=debug` adds a line per message, with the message's own time in microseconds.
 //!

@@ -1,17 +1,17 @@
 //! Supervision: a handler that is slow, hangs or crashes harms only its own message.
 //!
 //! Rust can neither interrupt a function nor survive a stack overflow. A handler therefore has a
-//! *dry run* in a [`sandbox`] process before it runs in the node. Handlers are deterministic, so the
+//! *dry run* in a `sandbox` process before it runs in the node. Handlers are deterministic, so the
 //! dry run predicts the real one.
 //!
 //! Dry runs for all messages would cost too much. A client's message skips it if its variant has a
-//! clean record, its type is not in [`quarantine`], and the thread has used up its time for dry
-//! runs. If such a message crashes or hangs, the [`watchdog`] restarts the process. A retry at
+//! clean record, its type is not in `quarantine`, and the thread has used up its time for dry
+//! runs. If such a message crashes or hangs, the `watchdog` restarts the process. A retry at
 //! another node always has a dry run, and so has every message shortly after a peer has fallen
 //! silent, so the same message cannot harm a second node.
 //!
-//! A node's thread serves many keys, and gives a handler only [`INLINE_MAX`]. After that the
-//! caller's node takes over: it runs the handler in the [`background`], for up to [`HANDLER_MAX`].
+//! A node's thread serves many keys, and gives a handler only `INLINE_MAX`. After that the
+//! caller's node takes over: it runs the handler in the `background`, for up to `HANDLER_MAX`.
 
 mod background;
 mod input;

@@ -1,12 +1,12 @@
 //! Linearizability checker for entities, whose model is the recorded runs of their handlers.
 //!
 //! An entity's replies depend on more than its clients' messages: on other entities, timers, jobs
-//! and the clock. The checker therefore does not run the handlers as a model. It [searches](order)
-//! for an order of all [messages](messages) in which each takes effect at most once, through one of
+//! and the clock. The checker therefore does not run the handlers as a model. It searches
+//! for an order of all messages in which each takes effect at most once, through one of
 //! its recorded runs, and each run starts from the state that the previous one has left.
 //!
 //! A lost message leaves a required run without a place in that order. A doubled message leaves a
-//! state that no order reaches. [Determinism](determinism) is checked separately.
+//! state that no order reaches. Determinism is checked separately.
 
 mod determinism;
 mod explain;
