@@ -117,3 +117,27 @@ tests:
         expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
         exp_samples:
           - { labels: '{alertname="DynamoDiskSoonFull"}', value: 1 }
+
+  - name: entities that are well raise nothing
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_dead_letters{job="dynamo", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_quarantined_message_types{job="dynamo", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_entity_waiting_keys{job="dynamo", entity="order", instance="a"}', values: '20x200' }
+    promql_expr_test:
+      - { eval_time: 45m, expr: 'count_over_time(ALERTS{alertstate="firing"}[45m])', exp_samples: [] }
+
+  - name: one replica's report of entity faults is enough
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_dead_letters{job="dynamo", instance="a"}', values: '3x200' }
+      - { series: 'dynamo_dead_letters{job="dynamo", instance="b"}', values: '0x200' }
+      - { series: 'dynamo_quarantined_message_types{job="dynamo", instance="a"}', values: '1x200' }
+      - { series: 'dynamo_entity_waiting_keys{job="dynamo", entity="order", instance="a"}', values: '500x200' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
+        exp_samples:
+          - { labels: '{alertname="DynamoDeadLetters"}', value: 1 }
+          - { labels: '{alertname="DynamoMessageTypeInQuarantine"}', value: 1 }
+          - { labels: '{alertname="DynamoEntityMessagesWaiting"}', value: 1 }
