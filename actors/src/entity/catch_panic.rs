@@ -1,10 +1,11 @@
 //! Panic isolation: a panic in a handler becomes an error for the caller.
 //!
-//! Caveat: a program built with `panic = "abort"` still exits. The program's profile decides that,
-//! not this library.
+//! In a program built with `panic = "abort"`, the panic ends the sandbox of its dry run instead. The
+//! message is then printed, and so becomes the reason of the refusal.
 
 use std::{
     cell::{Cell, RefCell},
+    io::{self, Write},
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Once,
 };
@@ -28,7 +29,9 @@ pub(super) fn catch_panic<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if is_handling() {
+            if is_handling() && cfg!(panic = "abort") {
+                let _ = writeln!(io::stderr(), "{info}");
+            } else if is_handling() {
                 PANIC.set(Some(info.to_string()));
             } else {
                 before(info);
