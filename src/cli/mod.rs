@@ -2,6 +2,7 @@
 //!
 //! Results go to standard output, everything else to standard error. The exit code is 0 on success,
 //! 1 on failure, and 2 for a usage or configuration error, in which case nothing was started.
+//! `status --check` has exit codes of its own.
 //!
 //! Code shared with the process harness is in `local`.
 
@@ -26,6 +27,7 @@ mod signal;
 mod simulate;
 mod start;
 mod status;
+mod stop;
 #[cfg(feature = "tui")]
 mod top;
 mod torture;
@@ -65,10 +67,11 @@ Examples:
   dynamo up                          start the five nodes of cluster.toml, Ctrl-C stops them
   redis-cli -p 11108 set greeting hello
   dynamo get greeting
-  dynamo status
+  dynamo status                      healthy, degraded or unavailable, and the next step
   dynamo flow                        the newest requests; --key, --slow, --failed draw diagrams
   dynamo kill 5558                   simulate a crash; every key stays readable and writable
   dynamo start 5558                  restart it; it copies what it missed
+  dynamo stop                        shut all nodes down
 
 Environment:
   DYNAMO_SECRET, DYNAMO_PASSWORD     override `secret` and `password` in the configuration
@@ -118,6 +121,11 @@ enum Command {
     Resume(OneNode),
     /// Start a node in the background and wait until it answers.
     Start(start::StartArguments),
+    /// Shut down the nodes on this host, and the `dynamo up` that runs them.
+    ///
+    /// Sends SIGTERM to the nodes that run in the data directory, and waits until they have exited.
+    /// They finish their commands and sync their stores first.
+    Stop(stop::StopArguments),
     /// Let a stopped node vote although it has lost data; acknowledged writes may be gone.
     ///
     /// For ranges in which two or all three replicas lost data, as after a power cut with
@@ -135,7 +143,7 @@ enum Command {
     /// copied, unless the node has a newer one. The set-aside store stays unchanged. A learner
     /// stays a learner: `dynamo accept-loss ID` then lets it vote.
     RestoreStore(restore_store::RestoreStoreArguments),
-    /// Show the state of every node.
+    /// Show whether the cluster is healthy, degraded or unavailable, and the state of every node.
     Status(status::StatusArguments),
     /// Show live load, latency, queues and suspicions of every node.
     ///
@@ -255,6 +263,7 @@ fn run(program: Joining) -> Result<(), Failure> {
         Command::Torture(arguments) => in_runtime(torture::run(&arguments)),
         Command::Simulate(arguments) => simulate::run(&arguments),
         Command::Manual(arguments) => manual::run(&arguments),
+        Command::Status(arguments) if arguments.check => status::check(&paths, &arguments),
         command => with_cluster(&paths.cluster()?, &paths, command, registrations),
     }
 }
@@ -282,6 +291,7 @@ fn with_cluster(
         Command::Pause(node) => signal::pause(cluster, paths, node.id),
         Command::Resume(node) => signal::resume(cluster, paths, node.id),
         Command::Start(arguments) => in_runtime(start::run(cluster, paths, entities, &arguments)),
+        Command::Stop(arguments) => in_runtime(stop::run(cluster, paths, &arguments)),
         Command::AcceptLoss(arguments) => in_runtime(accept_loss::run(cluster, paths, &arguments)),
         Command::RestoreStore(arguments) => restore_store::run(cluster, paths, &arguments),
         #[cfg(feature = "tui")]

@@ -7,7 +7,7 @@
 use super::{ClusterPaths, Failure};
 use crate::{
     api::Registrations,
-    common::logger,
+    common::{logger, pidfile::PidFile},
     config::Cluster,
     server::{self, ServeError},
 };
@@ -64,6 +64,8 @@ pub(super) fn run(
         exit_with_parent(owner)?;
     }
     if let Some(bytes) = arguments.await_room {
+        // The pid file lets `stop` and `status` find the waiting node, if the disk has room for it.
+        let _pid_file = PidFile::claim(&paths.pid_file(arguments.id));
         wait_for_space(&paths.node_dir(arguments.id), bytes);
     }
     let (id, data_dir) = (arguments.id, paths.data_dir.clone());

@@ -1,13 +1,13 @@
-//! `status`: shows the `/status` of every node.
+//! `status`: shows the cluster's verdict and the `/status` of every node.
 //!
 //! All nodes are queried concurrently. For a node that does not answer within [`RESPONSE_TIMEOUT`],
 //! the local pid file tells whether it is running, paused or down.
 //!
 //! The exit code is 0 if at least one node answers. With `--wait`, it is 0 only if every node is
-//! serving and in sync.
+//! serving and in sync. With `--check`, it follows the verdict.
 
 use super::{
-    ClusterPaths, Failure, entity_faults,
+    ClusterPaths, Failure, entity_faults, in_runtime,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
 };
 use crate::{
@@ -17,13 +17,14 @@ use crate::{
         printable::printable,
     },
     config::{Cluster, Node, parse_time, time},
-    http::{EntityOverview, StatusPage, client},
+    http::{ClusterVerdict, EntityOverview, Health, StatusAnswer, StatusPage, client},
 };
 use clap::Args;
 use futures::future::join_all;
 use nix::unistd::Pid;
 use serde::Serialize;
 use simpledynamo_actors::messages::Phase;
+use simpledynamo_protocol::ring::NodeId;
 use std::{
     io::{self, IsTerminal},
     time::Duration,
@@ -34,10 +35,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The exit code of `--check` if there is no verdict.
+const CHECK_UNKNOWN: u8 = 3;
+
 #[derive(Args, Debug)]
 pub(super) struct StatusArguments {
     /// Print a JSON array with one object per node, in ring order; with --watch, one array per
-    /// line.
+    /// line; with --check, the verdict as an object.
     #[arg(long)]
     json: bool,
     /// Refresh every SECONDS (default 1) until Ctrl-C.
@@ -53,6 +57,10 @@ pub(super) struct StatusArguments {
     /// nodes that are not and exit with 1.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "watch")]
     wait: Option<Duration>,
+    /// Print only the verdict, and exit as a monitoring plugin does: 0 healthy, 1 degraded,
+    /// 2 unavailable, 3 unknown (a wrong password or configuration).
+    #[arg(long, conflicts_with_all = ["watch", "wait"])]
+    pub(super) check: bool,
 }
 
 /// One node in the output. The JSON is a stable interface: fields may only be added.
@@ -103,7 +111,11 @@ impl PolledNode {
     }
 
     pub(super) fn rejects_password(&self) -> bool {
-        self.error.as_ref().is_some_and(|error| error.contains(" 401 "))
+        matches!(self.answer(), StatusAnswer::WrongPassword)
+    }
+
+    fn answer(&self) -> StatusAnswer<'_> {
+        StatusAnswer::of(self.state, self.error.as_deref(), self.status.as_ref())
     }
 
     /// Why the node is not yet serving and in sync; `None` if it is.
@@ -137,10 +149,54 @@ pub(super) async fn run(
     end.or_else(|failure| if failure.output_closed { Ok(()) } else { Err(failure) })
 }
 
+/// Runs `status --check`.
+pub(super) fn check(paths: &ClusterPaths, arguments: &StatusArguments) -> Result<(), Failure> {
+    let mut health = Health::Unknown;
+    let checked = in_runtime(async {
+        let cluster = paths.cluster()?;
+        let verdict = verdict(&cluster, paths, &all(&cluster, paths).await?);
+        health = verdict.health;
+        // A closed output pipe must not change the exit code.
+        let _ = match arguments.json {
+            true => out::line(serde_json::json!(verdict)),
+            false => print_verdict(&verdict),
+        };
+        Ok(())
+    });
+    checked.map_err(|failure| failure.with_code(CHECK_UNKNOWN))?;
+    match health {
+        Health::Healthy => Ok(()),
+        Health::Degraded => Err(Failure::silent(1)),
+        Health::Unavailable => Err(Failure::silent(2)),
+        Health::Unknown => Err(Failure::silent(CHECK_UNKNOWN)),
+    }
+}
+
+pub(super) fn verdict(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    polled: &[PolledNode],
+) -> ClusterVerdict {
+    let answers =
+        polled.iter().filter_map(|it| Some((*cluster.node(NodeId(it.id)).ok()?, it.answer())));
+    let answers: Vec<_> = answers.collect();
+    ClusterVerdict::new(&cluster.into(), &answers, &|command| paths.command(command))
+}
+
+fn print_verdict(ClusterVerdict { health, line, .. }: &ClusterVerdict) -> io::Result<()> {
+    let color = match health {
+        Health::Healthy => GREEN,
+        Health::Degraded | Health::Unknown => YELLOW,
+        Health::Unavailable => RED,
+    };
+    let name = health.name();
+    out::line(format!("{BOLD}{color}{name}{PLAIN}{}", line.strip_prefix(name).unwrap_or(line)))
+}
+
 async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(), Failure> {
     let mut polled = all(cluster, paths).await?;
     add_entity_faults(cluster, &mut polled).await;
-    show(&polled, json)?;
+    show(&verdict(cluster, paths, &polled), &polled, json)?;
     if polled.iter().all(|node| node.status.is_none()) {
         if polled.iter().any(PolledNode::rejects_password) {
             return Err(Failure::new(WRONG_PASSWORD));
@@ -151,9 +207,9 @@ async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(),
     Ok(())
 }
 
-fn show(polled: &[PolledNode], json: bool) -> Result<(), Failure> {
+fn show(verdict: &ClusterVerdict, polled: &[PolledNode], json: bool) -> Result<(), Failure> {
     if !json {
-        return Ok(print_table(polled)?);
+        return Ok(print_table(verdict, polled)?);
     }
     let json = serde_json::to_string_pretty(polled)
         .map_err(|error| Failure::new(format!("cannot write JSON: {error}")))?;
@@ -182,7 +238,7 @@ async fn wait(
             continue;
         }
         add_entity_faults(cluster, &mut polled).await;
-        let shown = show(&polled, json);
+        let shown = show(&verdict(cluster, paths, &polled), &polled, json);
         // A closed output pipe must not change the exit code.
         if shown.as_ref().is_err_and(|failure| !failure.output_closed) {
             return shown;
@@ -221,7 +277,7 @@ async fn watch(
         if io::stdout().is_terminal() {
             out::line(out::CLEAR)?;
         }
-        print_table(&polled)?;
+        print_table(&verdict(cluster, paths, &polled), &polled)?;
         print_loads(&polled)?;
     }
 }
@@ -282,7 +338,8 @@ fn known_state(name: &str) -> &'static str {
     }
 }
 
-fn print_table(polled: &[PolledNode]) -> io::Result<()> {
+fn print_table(verdict: &ClusterVerdict, polled: &[PolledNode]) -> io::Result<()> {
+    print_verdict(verdict)?;
     out::line(format!(
         "{BOLD}{:<10} {:<9} {:>7} {:<21} {:>6} {:>9} {:>9} {:<5} {:>10} {:>7} {:>7}  {}{PLAIN}",
         "NODE",

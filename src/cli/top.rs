@@ -8,7 +8,7 @@
 
 use super::{
     ClusterPaths, Failure,
-    status::{LOAD_COLUMNS, PolledNode, all},
+    status::{LOAD_COLUMNS, PolledNode, all, verdict},
 };
 use crate::{
     common::printable::printable,
@@ -61,6 +61,7 @@ struct RecentRequest {
 
 #[derive(Default)]
 struct Screen {
+    verdict: String,
     polled: Vec<PolledNode>,
     /// The slowest recent request, and when it was seen.
     slowest: Option<(Instant, RecentRequest)>,
@@ -97,6 +98,7 @@ async fn watch(
         tokio::select! {
             _ = ticks.tick() => {
                 screen.update(all(cluster, paths).await?);
+                screen.verdict = verdict(cluster, paths, &screen.polled).line;
                 let answers = |node: &&Node| screen.polled.iter().any(|it| it.id == node.id.0 && it.status.is_some());
                 if let Some(node) = cluster.nodes.iter().find(answers) {
                     screen.track_slowest(latest(node, cluster).await);
@@ -199,7 +201,8 @@ impl Screen {
                 it.command, it.key, it.node
             )))
         });
-        let lines = Paragraph::new(slowest.chain(warnings).collect::<Vec<_>>());
+        let verdict = std::iter::once(Line::from(self.verdict.as_str()).bold());
+        let lines = Paragraph::new(verdict.chain(slowest).chain(warnings).collect::<Vec<_>>());
         frame.render_widget(lines.wrap(Wrap { trim: true }), below);
         frame.render_widget(
             Line::from("q quits; refreshes every second; values cover the last five seconds").dim(),

@@ -98,7 +98,7 @@ pub(super) async fn run(
 /// Locks `up.pid`, so that only one `up` uses a data directory.
 fn claim(paths: &ClusterPaths) -> Result<PidFile, Failure> {
     let dir = &paths.data_dir;
-    let path = dir.join("up.pid");
+    let path = paths.up_pid_file();
     let cannot = |error| {
         let what = "choose a writable directory with --data-dir DIR";
         Failure::new(format!("cannot write {}: {error}: {what}", path.display()))
@@ -229,6 +229,15 @@ impl Supervisor<'_> {
             out::line(describe(self.cluster, &launched.node, launched.child.id()))?;
         }
         let Some(first) = self.cluster.nodes.first() else { return Ok(()) };
+        // These go to standard error, because programs read the lines of standard output.
+        let scheme = if self.cluster.tls.is_some() { "https" } else { "http" };
+        let mut page = first.http;
+        if page.is_unspecified() {
+            page.host = Host::Ip(std::net::Ipv4Addr::LOCALHOST.into());
+        }
+        let dir = std::path::absolute(&self.paths.data_dir)?;
+        out::note(format!("data directory: {}", dir.display()));
+        out::note(format!("web page: {scheme}://{page}/"));
         let seconds = began.elapsed().as_secs_f64();
         let host = match first.client.host {
             Host::Ip(ip) if ip == std::net::Ipv4Addr::LOCALHOST || ip.is_unspecified() => {
@@ -245,7 +254,7 @@ impl Supervisor<'_> {
             "{BOLD}redis-cli {tls}{host}-p {} {password}set greeting hello{PLAIN}",
             first.client.port
         ))?;
-        out::note("Ctrl-C stops all nodes");
+        out::note(format!("Ctrl-C stops all nodes, and so does: {}", self.paths.command("stop")));
         Ok(())
     }
 

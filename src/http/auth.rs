@@ -1,8 +1,9 @@
 //! HTTP authentication, authorization and browser security headers.
 //!
 //! Every route except `/health` requires a user. Routes that show keys or values require permission
-//! to read all keys. They are also protected against DNS rebinding: without a password, the `Host`
-//! header must be an IP address or `localhost`.
+//! to read all keys, except the key browser, which checks each command. The page's routes are also
+//! protected against DNS rebinding: without a password, the `Host` header must be an IP address or
+//! `localhost`.
 
 use super::HttpState;
 use crate::users::{User, UserRules, Users};
@@ -70,7 +71,7 @@ pub(super) enum Access {
 }
 
 impl Access {
-    fn is_allowed(self, rules: &UserRules) -> bool {
+    pub(super) fn is_allowed(self, rules: &UserRules) -> bool {
         let info = CommandAccess {
             name: "info".into(),
             categories: Categories::of("info", &[], "server"),
@@ -98,7 +99,7 @@ impl Access {
 /// Middleware that authenticates the user and checks the route's permissions.
 pub(super) async fn user(
     State((state, access)): State<(HttpState, Access)>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let given = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
@@ -112,6 +113,7 @@ pub(super) async fn user(
         );
     };
     if access.is_allowed(&user.rules()) {
+        request.extensions_mut().insert(user);
         return next.run(request).await;
     }
     let name = String::from_utf8_lossy(user.name());
@@ -120,7 +122,7 @@ pub(super) async fn user(
     if given.is_none() { unauthorized(what) } else { (StatusCode::FORBIDDEN, what).into_response() }
 }
 
-fn unauthorized(what: impl IntoResponse) -> Response {
+pub(super) fn unauthorized(what: impl IntoResponse) -> Response {
     let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"SimpleDynamo\"")];
     (StatusCode::UNAUTHORIZED, challenge, what).into_response()
 }

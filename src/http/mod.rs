@@ -25,13 +25,16 @@ mod metrics;
 mod ready;
 mod site;
 mod status;
+mod verdict;
 mod view;
 
 pub use entities::{EntityOverview, EntityStatus};
 pub use load::{EntityLoad, Load};
 pub use status::{LinkRow, MemberRow, StatusPage};
+pub use verdict::QuorumRules;
+pub(crate) use verdict::{ClusterVerdict, Health, StatusAnswer};
 
-use crate::{config::Node, tls::TlsPort, users::Users};
+use crate::{config::Node, resp::InternalClient, tls::TlsPort, users::Users};
 use actix::{MailboxError, Recipient};
 use auth::Access;
 use axum::{
@@ -53,7 +56,7 @@ use simpledynamo_actors::{
     storage::damaged_stores,
 };
 use simpledynamo_data::entity::EntityTypes;
-use simpledynamo_protocol::ring::{NodeId, Ring};
+use simpledynamo_protocol::ring::NodeId;
 use std::{
     path::PathBuf,
     sync::Arc,
@@ -66,6 +69,9 @@ const CONNECTIONS_MAX: usize = 64;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer's status is stale after five poll intervals.
 const PEER_STATUS_AGE_MAX: Duration = STATUS_INTERVAL.saturating_mul(5);
+/// A peer's status proves for two poll intervals that the peer votes. The verdict trusts that proof
+/// over a silent HTTP port, so this is how long it can count a stalled node.
+const PEER_VOTE_AGE_MAX: Duration = STATUS_INTERVAL.saturating_mul(2);
 
 /// The parts of [`NodeHandle`] that the HTTP server queries.
 #[derive(Clone)]
@@ -101,7 +107,9 @@ impl From<&NodeHandle> for HttpDeps {
 pub struct HttpSettings {
     pub me: NodeId,
     pub dir: PathBuf,
-    pub ring: Ring,
+    pub quorums: QuorumRules,
+    /// Runs the key browser's commands.
+    pub commands: InternalClient,
     /// The current addresses of all nodes. A configuration reload updates them.
     pub nodes: watch::Receiver<Vec<Node>>,
     /// The ACL users. Requests to other nodes use the cluster's password.
@@ -116,6 +124,7 @@ struct HttpState {
     settings: Arc<HttpSettings>,
     load: load::LoadHandle,
     feed: view::StatusFeed,
+    browser: view::BrowserSlots,
     stop: watch::Receiver<bool>,
     /// The start time in Unix seconds.
     started: u64,
@@ -133,12 +142,13 @@ pub async fn serve(
         settings: Arc::new(settings),
         load: load::LoadHandle::default(),
         feed: view::StatusFeed::default(),
+        browser: view::BrowserSlots::default(),
         stop: stop.clone(),
         started: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
     };
     let bounded =
         listener::BoundedListener::new(listener, state.settings.tls.clone(), CONNECTIONS_MAX);
-    let sampling = load::run(state.node.metrics.clone(), state.load.clone());
+    let sampling = load::run(state.node.clone(), state.load.clone());
     let watching = view::run(state.clone());
     let server = axum::serve(bounded, routes(state)).into_future();
     // axum's graceful shutdown would wait for idle connections, and no request needs to finish.
@@ -152,21 +162,23 @@ pub async fn serve(
 }
 
 fn routes(state: HttpState) -> Router {
-    // Routes that show keys or values also get the DNS rebinding check.
+    // The page and the routes that show keys or values also get the DNS rebinding check.
+    let checked = |routes: Router<HttpState>| {
+        routes.layer(axum::middleware::from_fn_with_state(state.clone(), auth::check_host))
+    };
+    let page = site::routes().merge(view::user_routes());
     let shown = Router::new()
         .route("/flow", get(flow::records))
         .route("/flow/spans", get(flow::spans))
-        .merge(site::routes())
-        .merge(view::routes())
-        .layer(axum::middleware::from_fn_with_state(state.clone(), auth::check_host));
+        .merge(view::key_routes());
     let stats = Router::new().route("/status", get(status)).route("/metrics", get(metrics_text));
     let for_users = |routes: Router<HttpState>, access| {
         let state = (state.clone(), access);
         routes.layer(axum::middleware::from_fn_with_state(state, auth::user))
     };
-    for_users(Router::new().route("/ready", get(ready)), Access::Readiness)
-        .merge(for_users(stats, Access::Statistics))
-        .merge(for_users(shown, Access::Keys))
+    for_users(checked(page).route("/ready", get(ready)), Access::Readiness)
+        .merge(for_users(stats.merge(checked(view::load_routes())), Access::Statistics))
+        .merge(for_users(checked(shown), Access::Keys))
         .route("/health", get(|| async { "ok\n" }))
         .fallback(|| async {
             let what = "not found: try /, /health, /ready, /status, /metrics or /flow\n";
@@ -217,7 +229,26 @@ impl HttpState {
         let store_damaged =
             ready::store_damaged(&damaged_stores(&self.settings.dir), &report.status);
         let entities = Some(EntityStatus::read(self).await);
+        let heard = self.heard_peers(&report.traffic);
+        let votes = |peer: &u32| {
+            let last = self.node.peers.of(NodeId(*peer));
+            last.is_some_and(|it| it.status.ready && it.heard.elapsed() < PEER_VOTE_AGE_MAX)
+        };
+        let page = StatusPage {
+            voting_peers: heard.iter().copied().filter(votes).collect(),
+            heard: Some(heard),
+            ..page
+        };
         Some(StatusPage { entities, certificate, learner_blocked, store_damaged, ..page })
+    }
+
+    /// The connected peers whose status is not stale. A peer of version 0.1.0 sends no status.
+    fn heard_peers(&self, traffic: &Traffic) -> Vec<u32> {
+        let is_fresh = |peer: &NodeId| {
+            self.node.peers.of(*peer).is_none_or(|it| it.heard.elapsed() < PEER_STATUS_AGE_MAX)
+        };
+        let connected = traffic.links.iter().filter(|link| link.connected).map(|link| link.peer);
+        connected.filter(is_fresh).map(|peer| peer.0).collect()
     }
 
     /// The peers that have recently reported that they do not vote.
@@ -227,7 +258,7 @@ impl HttpState {
             peer_status
                 .is_some_and(|it| !it.status.ready && it.heard.elapsed() < PEER_STATUS_AGE_MAX)
         };
-        self.settings.ring.nodes().filter(is_learner).collect()
+        self.settings.quorums.ring.nodes().filter(is_learner).collect()
     }
 }
 

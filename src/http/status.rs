@@ -67,6 +67,16 @@ pub struct StatusPage {
     /// A warning if disk space is low.
     #[serde(default)]
     pub disk_short: Option<String>,
+    /// Whether the node refuses new values for lack of disk space.
+    #[serde(default)]
+    pub disk_full: bool,
+    /// The peers that are connected and have recently reported their status. `None` for an older
+    /// node.
+    #[serde(default)]
+    pub heard: Option<Vec<u32>>,
+    /// The peers in `heard` that have answered one of the last two polls, and vote.
+    #[serde(default)]
+    pub voting_peers: Vec<u32>,
     /// Warnings about mismatches with peers, such as clocks and limits.
     #[serde(default)]
     pub differences: Vec<String>,
@@ -194,6 +204,9 @@ impl StatusPage {
             disk_bytes: traffic.disk_bytes,
             disk_free: traffic.disk.usage.free,
             disk_short: ready::disk_short(&traffic.disk),
+            disk_full: traffic.disk.headroom.is_short(),
+            heard: None,
+            voting_peers: Vec::new(),
             differences,
             certificate: None,
             learner_blocked: None,

@@ -6,13 +6,14 @@ use actix::{Actor, Addr, Context, Handler, MessageResult};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use simpledynamo_actors::{
     messages::{Liveness, Member, Phase},
-    settings::address::Address,
+    settings::{Replication, address::Address},
 };
 use simpledynamo_protocol::record::{
     Datum, Record,
     ballot::{Ballot, Stamp},
     dedup::DedupTable,
 };
+use simpledynamo_protocol::ring::Ring;
 use std::net::SocketAddr;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -98,7 +99,13 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
     HttpSettings {
         me: NodeId(5),
         dir: std::path::PathBuf::new(),
-        ring: Ring::new([5, 6, 7].map(NodeId), 3),
+        quorums: QuorumRules {
+            ring: Ring::new([5, 6, 7].map(NodeId), 3),
+            replication: Replication::Quorum,
+            read_quorum: 2,
+            write_quorum: 2,
+        },
+        commands: InternalClient::default(),
         nodes: watch::channel(nodes).1,
         users: Users::new(password.map(Secret::from).into_iter().collect()),
         entities: EntityTypes::NONE,
@@ -215,7 +222,16 @@ async fn page_and_its_assets_are_served_with_security_headers() {
 #[actix::test]
 async fn foreign_host_headers_see_no_keys() {
     let (address, _stop) = site(Phase::Serving, None).await;
-    for path in ["/", "/flow", "/view/key/61", "/view/stored/61", "/view/ring"] {
+    for path in [
+        "/",
+        "/flow",
+        "/view/key/61",
+        "/view/stored/61",
+        "/view/ring",
+        "/view/keys",
+        "/view/value?key=61",
+        "/view/history",
+    ] {
         assert_eq!(fetch(address, path, "Host: evil.example\r\n").await.0, 421, "{path}");
     }
     assert_eq!(fetch(address, "/view/stored/61", "Host: localhost:1\r\n").await.0, 200);
@@ -367,15 +383,20 @@ async fn permissions_decide_what_a_user_sees() {
         ("", 401, 401, 401),
     ] {
         assert_eq!(code("/ready", pair).await, ready, "{pair}");
+        assert_eq!(code("/", pair).await, ready, "{pair}");
         assert_eq!(code("/metrics", pair).await, metrics, "{pair}");
+        assert_eq!(code("/view/history/own", pair).await, metrics, "{pair}");
         assert_eq!(code("/view/stored/61", pair).await, stored, "{pair}");
-        for path in ["/flow", "/flow/spans", "/view/entities"] {
+        for path in ["/flow", "/flow/spans", "/view/entities", "/view/key/61", "/view/requests"] {
             assert_eq!(code(path, pair).await, stored, "{path} {pair}");
         }
     }
     // Requests without credentials act as the default user, if that user has no password.
     users.set(b"default", &["nopass".into(), "resetkeys".into()]).unwrap();
     assert_eq!((code("/metrics", "").await, code("/flow", "").await), (200, 401));
+    for (pair, login) in [("", 401), ("reader:wrong", 401), ("reader:pw", 303)] {
+        assert_eq!(code("/login", pair).await, login, "{pair}");
+    }
 }
 
 #[actix::test]

@@ -10,7 +10,7 @@ use std::{fmt, io, process::ExitCode};
 /// An error message for the user, with its exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    usage: bool,
+    code: u8,
     /// Standard output was closed by its reader, so the error is not printed.
     pub(crate) output_closed: bool,
     message: String,
@@ -19,16 +19,25 @@ pub(crate) struct Failure {
 impl Failure {
     /// A runtime failure: exit code 1.
     pub(crate) fn new(message: impl Into<String>) -> Failure {
-        Failure { usage: false, output_closed: false, message: message.into() }
+        Failure { code: 1, output_closed: false, message: message.into() }
     }
 
     /// A usage or configuration error: exit code 2.
     pub(crate) fn usage(message: impl Into<String>) -> Failure {
-        Failure { usage: true, output_closed: false, message: message.into() }
+        Failure { code: 2, output_closed: false, message: message.into() }
+    }
+
+    /// An exit code without a message, for a result that has already been printed.
+    pub(crate) fn silent(code: u8) -> Failure {
+        Failure::new("").with_code(code)
+    }
+
+    pub(crate) fn with_code(self, code: u8) -> Failure {
+        Failure { code, ..self }
     }
 
     pub(crate) fn print(&self) {
-        if !self.output_closed {
+        if !self.output_closed && !self.message.is_empty() {
             // The message may quote a file or a node's reply.
             out::error(printable_lines(&program_name::in_hints(&self.message)));
         }
@@ -36,7 +45,7 @@ impl Failure {
 
     #[must_use]
     pub(crate) fn code(&self) -> ExitCode {
-        ExitCode::from(if self.usage { 2 } else { 1 })
+        ExitCode::from(self.code)
     }
 }
 

@@ -165,7 +165,8 @@ pub(crate) fn check_startable(paths: &ClusterPaths, node: &Node) -> Result<(), F
                 format!("node {id} is paused (pid {pid}); resume it with: {resume}")
             }
             false => {
-                format!("node {id} is already running (pid {pid}); stop it with: kill {pid}")
+                let stop = paths.command(&format!("stop {id}"));
+                format!("node {id} is already running (pid {pid}); stop it with: {stop}")
             }
         }));
     }

@@ -55,6 +55,10 @@ impl ClusterPaths {
         self.node_dir(id).join("pid")
     }
 
+    pub(crate) fn up_pid_file(&self) -> PathBuf {
+        self.data_dir.join("up.pid")
+    }
+
     /// Builds a command line that the user can paste: the program as it was invoked, `command`, and
     /// any non-default `--config` and `--data-dir`.
     pub(crate) fn command(&self, command: &str) -> String {

@@ -6,6 +6,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `connection` | socket, parser, pipeline and output buffer of each client |
+//! | `internal` | runs the commands of the web page, without a socket |
 //! | `dispatch` | looks up, authorizes and routes a command |
 //! | `commands` | the command table, and one file of handlers per command group |
 //! | `execute` | sends commands to the router; keyspace notifications; ACL checks |
@@ -27,13 +28,14 @@ mod commands;
 mod connection;
 mod dispatch;
 mod execute;
+mod internal;
 mod state;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use commands::{blocking::WATCH_TIMEOUT, info::resident_bytes};
+pub(crate) use commands::{blocking::WATCH_TIMEOUT, info::resident_bytes, keyspace::scan_cursor};
 pub(crate) use connection::parser::{count as requests, fuzz};
-pub use state::{ClientSettings, FailoverSettings};
+pub use state::{ClientSettings, FailoverSettings, internal::InternalClient};
 
 use commands::{TABLE, blocking::drive};
 use simpledynamo_actors::messages::NodeHandle;
@@ -75,6 +77,7 @@ pub async fn serve(
         async move { shared.watch_peers().await }
     });
     let driver = tokio::task::spawn_local(drive(Rc::clone(&shared)));
+    let internal = tokio::task::spawn_local(internal::run(Rc::clone(&shared)));
     loop {
         tokio::select! {
             biased;
@@ -90,6 +93,7 @@ pub async fn serve(
         }
     }
     drop((listener, cluster_listener));
+    internal.abort();
     peers_watcher.abort();
     subscriber.abort();
     users_watcher.abort();

@@ -163,7 +163,8 @@ async fn start_node(
     let http_settings = http::HttpSettings {
         me: id,
         dir: dir.clone(),
-        ring: settings.ring.clone(),
+        quorums: cluster.into(),
+        commands: resp::InternalClient::default(),
         nodes: nodes_rx,
         users: users.clone(),
         entities,
@@ -186,6 +187,7 @@ async fn start_node(
         },
         entities,
         tls: client_tls,
+        internal: http_settings.commands.clone(),
     };
     let mut front_ends = JoinSet::new();
     let http_deps = http::HttpDeps::from(&handle);

@@ -178,8 +178,7 @@ fn help_names_every_subcommand_and_shows_examples() {
     let listed = out.lines().skip_while(|line| *line != "Commands:").skip(1);
     let listed = listed.take_while(|line| !line.is_empty());
     let listed: Vec<_> = listed.filter_map(|line| line.split_whitespace().next()).collect();
-    let relied_on =
-        "up node kill pause resume start status top check-config get set del import check torture";
+    let relied_on = "up node kill pause resume start stop status top check-config get set del import check torture";
     for command in relied_on.split(' ') {
         assert!(listed.contains(&command), "dynamo {command} is missing: {out}");
         assert_eq!(run(&[command, "--help"]).0, 0, "{command}");
@@ -425,6 +424,109 @@ fn status_waits_until_every_node_serves_and_is_in_sync() {
     let nodes: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!(code, 0, "{out}");
     assert!(nodes.as_array().unwrap().iter().all(|node| node["status"]["level"] == true), "{out}");
+    assert_eq!(up.stop(), 0);
+}
+
+#[test]
+fn status_opens_with_the_verdict_and_check_exits_with_it() {
+    for replication in ["quorum", "chain"] {
+        let sandbox = Sandbox::new();
+        let file = sandbox.path().join("cluster.toml");
+        let nodes = fs::read_to_string(&file).unwrap();
+        let config = format!("password = \"pw\"\nreplication = \"{replication}\"\n{nodes}");
+        fs::write(&file, config).unwrap();
+        let becomes = |code: i32, start: &str| {
+            until(start, || {
+                let (exit, out, err) = sandbox.run(&["status", "--check"]);
+                assert!(out.lines().count() == 1 && err.is_empty(), "{out}{err}");
+                exit == code && out.starts_with(start)
+            });
+        };
+        becomes(2, "unavailable: all 5 nodes are down; reads and writes of all keys fail. ");
+        let up = sandbox.up();
+        sandbox.succeed(&["set", "greeting", "hello"]);
+        becomes(0, "healthy: one failure would stop nothing. 5 of 5 nodes voting, 1 key, ");
+        let wrong = sandbox.command(&["status", "--check"]).env("DYNAMO_PASSWORD", "no").output();
+        let (code, out, _) = decode(wrong.unwrap());
+        assert!(code == 3 && out.starts_with("unknown: "), "{code} {out}");
+
+        sandbox.succeed(&["kill", "5558"]);
+        becomes(
+            1,
+            "degraded: node 5558 is down; one more failure could stop reads and writes of 54.4 %",
+        );
+        sandbox.succeed(&["set", "greeting", "again"]);
+        until("the verdict above the table", || {
+            let out = sandbox.succeed(&["status"]);
+            out.starts_with("degraded: ") && out.contains(" start 5558`\nNODE ")
+        });
+        sandbox.succeed(&["kill", "5560"]);
+        becomes(2, "unavailable: nodes 5558 and 5560 are down; reads and writes of 54.4 % of the");
+        let (code, out, _) = sandbox.run(&["status", "--check", "--json"]);
+        let verdict: serde_json::Value = serde_json::from_str(&out).unwrap();
+        assert!(code == 2 && verdict["health"] == "unavailable", "{out}");
+        let start = |id| sandbox.command(&["start", id]).stdout(Stdio::null()).spawn().unwrap();
+        assert!(["5558", "5560"].map(start).iter_mut().all(|it| it.wait().unwrap().success()));
+        becomes(0, "healthy: ");
+        assert_eq!(up.stop(), 0);
+    }
+    assert_eq!(run(&["status", "--check", "--config", "missing.toml"]).0, 3);
+}
+
+#[test]
+fn stop_shuts_down_single_nodes_and_up() {
+    let sandbox = Sandbox::new();
+    let mut up = sandbox.up();
+    let (notes, dir) = (sandbox.up_stderr(), sandbox.path().canonicalize().unwrap());
+    assert!(notes.contains(&format!("data directory: {}/data\n", dir.display())), "{notes}");
+    assert!(notes.contains(&format!("web page: http://127.0.0.1:{}/\n", sandbox.https[0])));
+    assert_eq!(up.lines.len(), IDS.len() + 2, "{:?}", up.lines);
+
+    assert!(sandbox.succeed(&["stop", "5558"]).starts_with("node 5558 (pid "));
+    assert_eq!(sandbox.states().iter().filter(|(_, state)| state == "down").count(), 1);
+    assert_eq!(sandbox.run(&["stop", "7"]).0, 2);
+    sandbox.succeed(&["start", "5558"]);
+    sandbox.succeed(&["pause", "5560"]);
+    let out = sandbox.succeed(&["stop"]);
+    assert_eq!(out.matches(") stopped\n").count(), IDS.len() + 1, "{out}");
+    assert_eq!(up.child.try_wait().unwrap().unwrap().code(), Some(0));
+    for id in IDS {
+        let log = fs::read_to_string(sandbox.path().join(format!("data/{id}/log"))).unwrap();
+        assert!(log.ends_with(" stopped\n") && !log.contains("second signal"), "{log}");
+    }
+    assert!(sandbox.succeed(&["stop"]).starts_with("nothing to stop in "));
+}
+
+#[test]
+fn stop_signals_no_other_process() {
+    let (sandbox, other) = (Sandbox::new(), Sandbox::new());
+    let mut up = sandbox.up();
+    // Another cluster's file with this data directory, and this file with another directory.
+    let data = sandbox.path().join("data");
+    let (code, _, err) = other.run(&["stop", "--data-dir", data.to_str().unwrap()]);
+    assert!(code == 1 && err.contains("another configuration file"), "{err}");
+    until("the running nodes", || {
+        let (code, _, err) = sandbox.run(&["stop", "--data-dir", "elsewhere"]);
+        code == 1 && err.contains("5 nodes still running")
+    });
+
+    // Stale pid files name a process, which even has one of them open.
+    let file = |name: &str| other.path().join("data").join(name);
+    for id in ["5554", "5556"] {
+        fs::create_dir_all(file(id)).unwrap();
+    }
+    let mut bystander = Command::new("cat");
+    bystander.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut bystander =
+        bystander.stderr(fs::File::create(file("5556/pid")).unwrap()).spawn().unwrap();
+    for name in ["5554/pid", "5556/pid", "up.pid"] {
+        fs::write(file(name), format!("{}\n", bystander.id())).unwrap();
+    }
+    let (code, _, err) = other.run(&["stop"]);
+    assert!(code == 1 && err.contains("node 5556 (pid ") && err.contains("got no signal"), "{err}");
+    drop(bystander.stdin.take());
+    assert_eq!(bystander.wait().unwrap().code(), Some(0));
+    assert!(up.child.try_wait().unwrap().is_none());
     assert_eq!(up.stop(), 0);
 }
 

@@ -68,6 +68,11 @@ fn start_on_a_full_disk_waits_for_free_space() {
     // The node retries in the same process, and fails again.
     wait_until("the node does not retry", || logged("node 1 cannot start") > 1);
     assert!(node.0.try_wait().unwrap().is_none() && !answers(port));
+    let pid = format!("{}\n", node.0.id());
+    wait_until("the waiting node has no pid file for `stop`", || {
+        let is_waiting = logged("will start automatically") == logged("node 1 cannot start");
+        is_waiting && fs::read_to_string(own.join("pid")).is_ok_and(|text| text == pid)
+    });
     fs::remove_file(&full).unwrap();
     wait_until("the node does not serve", || answers(port));
     assert!(node.0.try_wait().unwrap().is_none(), "the process has exited");

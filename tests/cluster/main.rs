@@ -17,6 +17,7 @@ mod failover;
 mod flow;
 mod full_disk;
 mod import;
+mod key_browser;
 mod large_backups;
 mod large_collections;
 mod nodes;

@@ -99,12 +99,18 @@ impl LocalNodes {
 
     /// Returns the body of an HTTP response of the node.
     pub(crate) fn get(&self, id: &str, path: &str) -> String {
+        self.get_with(id, path, "").1
+    }
+
+    /// Sends a GET with these extra header lines, and returns the status code and the body.
+    pub(crate) fn get_with(&self, id: &str, path: &str, headers: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[id].1)).unwrap();
-        let request = format!("GET {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n");
+        let request = format!("GET {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n{headers}\r\n");
         stream.write_all(request.as_bytes()).unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
-        response.split_once("\r\n\r\n").unwrap().1.to_owned()
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
     }
 
     /// Returns the value of an integer metric. A stalled node answers 503, and is asked again.

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use simpledynamo::{Cx, Handle, JobCx, Joining, Look, Ring, entity};
 use std::{
     fs,
-    io::{BufRead, BufReader},
+    io::{BufRead, BufReader, Write},
+    net::TcpStream,
     path::Path,
     process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -163,6 +164,26 @@ fn flow_draws_a_story_across_nodes_and_its_steps_on_request() {
     follow.wait().unwrap();
     let line = reader.join().unwrap();
     assert!(line.contains("ask Count") && line.contains("handled"), "{line}");
+}
+
+#[test]
+fn the_key_browser_shows_a_state_and_stop_spares_the_program() {
+    let (dir, nodes) = start();
+    let dir = dir.path();
+    runtime().block_on(ask_until_handled::<Shop, _>(&nodes[0], "a", "once", || Count));
+    let status = parsed(dir, "status --json --wait 60s");
+    let mut stream = TcpStream::connect(status[0]["http"].as_str().unwrap()).unwrap();
+    // The key is `shop/a`.
+    let request =
+        "GET /view/value?key=73686f702f61 HTTP/1.0\r\nAuthorization: Bearer sesame\r\n\r\n";
+    stream.write_all(request.as_bytes()).unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
+    assert!(response.starts_with("HTTP/1.0 200"), "{response}");
+    let page: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+    assert_eq!(page["type"], "entity");
+    assert_eq!(page["text"], json!({"offset": 0, "hex": "31", "is_json": true}));
+    // A SIGTERM would end this test's process.
+    assert!(dynamo(dir, "stop").unwrap_err().contains("stop that program"));
 }
 
 #[test]

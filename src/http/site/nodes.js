@@ -39,10 +39,10 @@ function warnings({ not_ready, learner_blocked, store_damaged, disk_short, certi
 }
 
 export class Nodes {
-  constructor(root) {
+  constructor(root, warnings) {
     this.root = root;
     this.rows = new Map();
-    this.warnings = el("ul", { id: "warnings", "aria-label": "Warnings" });
+    this.warnings = warnings;
   }
 
   draw(nodes, me) {
@@ -58,7 +58,7 @@ export class Nodes {
       return row;
     });
     const caption = el("caption", {}, `The nodes in ring order, as node ${me} sees them. Each id links to that node’s page.`);
-    this.root.replaceChildren(this.warnings, el("table", {}, caption, el("thead", {}, head), el("tbody", {}, ...body)));
+    this.root.replaceChildren(el("table", {}, caption, el("thead", {}, head), el("tbody", {}, ...body)));
   }
 
   update(nodes, me) {

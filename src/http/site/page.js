@@ -1,5 +1,6 @@
 // The page: hears the ring from its node and tells every part.
 
+import { keyBrowser } from "./browser.js";
 import { Chart } from "./charts.js";
 import { entities } from "./entities.js";
 import { keyFinder } from "./keys.js";
@@ -7,6 +8,7 @@ import { Nodes } from "./nodes.js";
 import { requests } from "./requests.js";
 import { Ring } from "./ring.js";
 import { el, micros, number, say, standing } from "./text.js";
+import { showVerdict } from "./verdict.js";
 
 // Silence of the stream, normally four words a second, after which the page says that it is old.
 const SILENCE_MILLIS = 1000;
@@ -15,28 +17,44 @@ const REOPEN_MILLIS = 1000;
 
 const $ = (id) => document.getElementById(id);
 const ring = new Ring($("ring"));
-const nodes = new Nodes($("nodes"));
-const throughput = new Chart($("throughput"), $("throughput-now"), number, 10);
-const latency = new Chart($("latency"), $("latency-now"), micros, 1000);
+const nodes = new Nodes($("nodes"), $("warnings"));
+const charts = [
+  ["throughput", "operations_per_second", number, 10],
+  ["latency", "p99_micros", micros, 1000],
+  ["replica-writes", "replica_writes_per_second", number, 10],
+  ["peer-messages", "peer_messages_per_second", number, 10],
+].map(([id, ...rest]) => new Chart($(id), $(`${id}-now`), ...rest));
 const updateEntities = entities($("entities"));
 keyFinder($("find"), $("found"), ring);
 
+let user = null;
 let view = null;
 let heard = performance.now();
 let paused = false;
+// Whether the charts lack a stretch of time: at the start, after a pause and after a lost connection.
+let needsHistory = true;
 const states = new Map();
 
-function load(field) {
-  return (node) => (standing(node.state).kind === "bad" ? null : (node.status?.load?.[field] ?? null));
+const load = (node) => (node.error ? null : node.status?.load);
+
+async function fetchHistory() {
+  needsHistory = false;
+  try {
+    const asked = performance.now();
+    const history = await (await fetch("/view/history")).json();
+    charts.forEach((chart) => chart.fill(asked, history));
+  } catch {
+    // The charts go on without the past, and the banner reports a silent node.
+  }
 }
 
 function show() {
   ring.update(view.nodes);
   nodes.update(view.nodes, view.me);
-  updateEntities(view.nodes);
+  if (view.verdict) showVerdict($("verdict"), view.verdict);
+  if (user.all_keys) updateEntities(view.nodes);
   const now = performance.now();
-  throughput.add(now, view.nodes, view.nodes.map(load("operations_per_second")));
-  latency.add(now, view.nodes, view.nodes.map(load("p99_micros")));
+  charts.forEach((chart) => chart.add(now, view.nodes, view.nodes.map(load)));
   announce();
 }
 
@@ -46,13 +64,17 @@ function announce() {
     .filter((node) => states.has(node.id) && states.get(node.id) !== node.state)
     .map((node) => `node ${node.id}: ${node.state}`);
   view.nodes.forEach((node) => states.set(node.id, node.state));
+  if (view.verdict && states.has("cluster") && states.get("cluster") !== view.verdict.health) changes.push(`cluster: ${view.verdict.health}`);
+  if (view.verdict) states.set("cluster", view.verdict.health);
   if (changes.length) $("said").textContent = changes.join(", ");
 }
 
 function told(event) {
   const fresh = JSON.parse(event.data);
+  if (paused || performance.now() - heard > SILENCE_MILLIS * 3) needsHistory = true;
   heard = performance.now();
   if (paused) return;
+  if (needsHistory) fetchHistory();
   view = fresh;
   $("broken").hidden = true;
   say($("link"), `live, as node ${view.me} sees it`);
@@ -72,10 +94,11 @@ function silent() {
   );
   $("broken").hidden = false;
   if (!view) return;
+  view.verdict = { health: "unknown", line: `unknown: node ${view.me} does not answer this page. Next: open the page of another node` };
   for (const node of view.nodes) {
     node.state = node.id === view.me ? "no answer" : "unknown";
     node.since = 0;
-    if (node.id !== view.me) node.error = "no current data";
+    node.error = "no current data";
   }
   show();
 }
@@ -96,6 +119,32 @@ $("pause").addEventListener("click", () => {
   if (paused) say($("link"), "paused");
 });
 
-requests($("asked"), () => paused);
-listen();
-setInterval(silent, SILENCE_MILLIS / 4);
+function showReplicas(hex, db) {
+  const { elements } = $("find");
+  [elements.key.value, elements.form.value, elements.db.value] = [hex, "hex", db];
+  $("find").requestSubmit();
+  elements.key.focus();
+  $("finder").scrollIntoView();
+}
+
+/** Starts the parts that the user may see. */
+async function start() {
+  try {
+    user = await (await fetch("/view/user")).json();
+  } catch {
+    return setTimeout(start, REOPEN_MILLIS);
+  }
+  say($("user-name"), user.name);
+  $("user").hidden = user.name === "default" && user.all_keys;
+  $("login").hidden = user.name !== "default";
+  $("finder").hidden = $("asked").hidden = !user.all_keys;
+  $("cluster").hidden = $("verdict").hidden = $("pause").hidden = !user.statistics;
+  keyBrowser($("browser"), user.all_keys ? showReplicas : null);
+  if (user.all_keys) requests($("asked"), () => paused);
+  if (!user.statistics) return say($("link"), "the cluster’s status needs the permission +info");
+  heard = performance.now();
+  listen();
+  setInterval(silent, SILENCE_MILLIS / 4);
+}
+
+start();

@@ -12,6 +12,7 @@ const ORDERS = {
   newest: (list) => list,
   slowest: (list) => list.filter((request) => request.took !== null).sort((a, b) => b.took - a.took),
   odd: (list) => list.filter(tried),
+  steps: (list) => list,
 };
 
 const clock = (unixMicros) => new Date(unixMicros / 1000).toISOString().slice(11, 23);
@@ -116,7 +117,7 @@ export function requests(root, paused) {
   }
 
   function show() {
-    const list = ORDERS[order.value]([...latest.requests]).slice(0, ROWS_MAX);
+    const list = ORDERS[order.value](latest.requests.filter((request) => request.is_step === (order.value === "steps"))).slice(0, ROWS_MAX);
     const focused = document.activeElement?.closest?.("[data-request]")?.dataset.request;
     rows.replaceChildren(...list.map((request) => row(request, open)));
     if (focused) rows.querySelector(`[data-request="${CSS.escape(focused)}"] button`)?.focus({ preventScroll: true });

@@ -6,6 +6,7 @@
 
 use super::{
     super::{HttpState, RESPONSE_TIMEOUT, client, unavailable},
+    hex,
     ring::ring_fraction,
 };
 use axum::{
@@ -32,7 +33,7 @@ use simpledynamo_protocol::{
     record::{Datum, Key, Record},
     ring::{NodeId, Position},
 };
-use std::{fmt::Write, time::Duration};
+use std::time::Duration;
 use tokio::time::timeout;
 
 /// Longest key that can be looked up. It is far below URL length limits.
@@ -109,7 +110,7 @@ impl RecordView {
             deleted: record.datum.value().is_none(),
             expires_at,
             bytes: record.datum.stored_bytes(),
-            value: to_hex(value.get(..SHOWN_BYTES_MAX).unwrap_or(value)),
+            value: hex::encode(value.get(..SHOWN_BYTES_MAX).unwrap_or(value)),
             kind: Some(record.datum.kind_name().to_owned()),
             elements: elements(&record.datum),
             paged,
@@ -170,9 +171,9 @@ pub(super) async fn key(
     let name = from_hex(&hex).filter(|name| name.len() <= KEY_BYTES_MAX);
     let Some(name) = name else { return no_key() };
     let key = database.stored(&name).into_owned();
-    let stored_hex = to_hex(&key);
+    let stored_hex = hex::encode(&key);
     let position = Position::of(&key);
-    let replicas = state.settings.ring.replicas_of(&key);
+    let replicas = state.settings.quorums.ring.replicas_of(&key);
     let pending = replicas.into_iter().map(|node| replica(&state, node, &stored_hex, &key));
     let replicas = join_all(pending).await;
     let agree = replicas.iter().all(|replica| replica.error.is_none()).then(|| {
@@ -236,27 +237,10 @@ fn no_key() -> Response {
     (StatusCode::BAD_REQUEST, what).into_response()
 }
 
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut hex, byte| {
-        // Writing to a string does not fail.
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
-}
-
 /// Decodes a key from hex. Returns `None` if the input is empty, too long or not hex.
 fn from_hex(hex: &str) -> Option<Vec<u8>> {
-    let digits = hex.as_bytes();
-    let max = 2 * (KEY_BYTES_MAX + PREFIX_BYTES);
-    if digits.is_empty() || !digits.len().is_multiple_of(2) || digits.len() > max {
-        return None;
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => Some(digit(*high)? * 16 + digit(*low)?),
-        _ => None,
-    };
-    digits.chunks(2).map(byte).collect()
+    let lengths = 1..=2 * (KEY_BYTES_MAX + PREFIX_BYTES);
+    Some(hex).filter(|hex| lengths.contains(&hex.len())).and_then(hex::decode)
 }
 
 #[cfg(test)]
@@ -300,7 +284,7 @@ mod tests {
     #[test]
     fn hex_round_trips_and_rejects_invalid_input() {
         let all: Vec<u8> = (0..=255).collect();
-        assert_eq!(from_hex(&to_hex(&all)), Some(all));
+        assert_eq!(from_hex(&hex::encode(&all)), Some(all));
         assert_eq!(from_hex("3C69"), Some(b"<i".to_vec()));
         let long = "00".repeat(KEY_BYTES_MAX + PREFIX_BYTES + 1);
         for none in ["", "0", "0g", "+1", "é", "%20", long.as_str()] {

@@ -6,16 +6,24 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`ring`] | the status of all nodes, as server-sent events |
+//! | [`ring`] | the verdict and the status of all nodes, as server-sent events |
+//! | [`history`] | the recent load of all nodes |
+//! | [`browser`] | keys and values, as far as the user may read them |
+//! | [`user`] | the user's rights, and the login |
 //! | [`entities`] | entity types, quarantine and dead letters |
 //! | [`keys`] | a key's replicas and their records |
 //! | [`requests`] | the recent requests of all nodes, and the trace of one |
 
+mod browser;
 mod entities;
+mod hex;
+mod history;
 mod keys;
 mod requests;
 mod ring;
+mod user;
 
+pub(super) use browser::BrowserSlots;
 pub(super) use keys::elements;
 #[cfg(test)]
 pub(super) use ring::STREAMS_MAX;
@@ -24,9 +32,26 @@ pub(super) use ring::{StatusFeed, run};
 use super::HttpState;
 use axum::{Router, routing::get};
 
-pub(super) fn routes() -> Router<HttpState> {
+/// The routes for every user.
+pub(super) fn user_routes() -> Router<HttpState> {
+    Router::new()
+        .route("/login", get(user::log_in))
+        .route("/view/user", get(user::rights))
+        .route("/view/keys", get(browser::keys))
+        .route("/view/value", get(browser::value))
+}
+
+/// The routes that show statistics, but no keys.
+pub(super) fn load_routes() -> Router<HttpState> {
     Router::new()
         .route("/view/ring", get(ring::events))
+        .route("/view/history", get(history::all))
+        .route("/view/history/own", get(history::own))
+}
+
+/// The routes that can show any key.
+pub(super) fn key_routes() -> Router<HttpState> {
+    Router::new()
         .route("/view/entities", get(entities::all))
         .route("/view/key/{hex}", get(keys::key))
         .route("/view/stored/{hex}", get(keys::stored))

@@ -37,6 +37,9 @@ const SLACK_MICROS: u64 = 1_000_000;
 /// many records.
 const NEAR_MICROS: u64 = 50_000;
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The names under which flow records show the variants of `TxnStep`.
+const TRANSACTION_STEPS: [&str; 9] =
+    ["LOOK", "VOTE", "PEEK", "INSPECT", "PIECE", "SETTLE", "FINISH", "APPLY", "FORGET"];
 
 #[derive(Serialize)]
 struct RequestRow {
@@ -51,6 +54,8 @@ struct RequestRow {
     took: Option<u64>,
     outcome: String,
     attempts: u64,
+    /// Whether this is an internal step of a transaction, and not a client's command.
+    is_step: bool,
 }
 
 impl From<RequestSummary> for RequestRow {
@@ -59,6 +64,7 @@ impl From<RequestSummary> for RequestRow {
             id: summary.request.to_string(),
             node: summary.request.router.0,
             began: summary.began,
+            is_step: TRANSACTION_STEPS.contains(&summary.command.as_str()),
             command: summary.command,
             key: display_key(&summary.key).into_owned(),
             took: summary.took,

@@ -1,4 +1,4 @@
-//! `/view/ring`: the status of all nodes, as server-sent events.
+//! `/view/ring`: the verdict and the status of all nodes, as server-sent events.
 //!
 //! While at least one browser is connected, a single task polls every node's `/status` four times
 //! per second and publishes one JSON document. A slow browser skips to the latest document, so it
@@ -7,8 +7,11 @@
 //! A refused connection shows immediately, and a silent node after [`RESPONSE_TIMEOUT`]. A node
 //! whose HTTP address in `cluster.toml` is unreachable shows as silent even if the cluster works.
 
-use super::super::{HttpState, client, status::StatusPage};
-use crate::config::{Node, Secret};
+use super::super::{ClusterVerdict, HttpState, StatusAnswer, client, status::StatusPage};
+use crate::{
+    common::program_name,
+    config::{Node, Secret},
+};
 use axum::{
     extract::State,
     http::{StatusCode, header},
@@ -100,6 +103,8 @@ struct RingView<'a> {
     me: u32,
     /// Unix milliseconds, by that node's clock.
     at: u64,
+    /// `None` until every node has been polled.
+    verdict: Option<ClusterVerdict>,
     /// In ring order.
     nodes: Vec<NodeView<'a>>,
 }
@@ -185,7 +190,7 @@ async fn watch_ring(state: &HttpState) {
 }
 
 fn all_nodes(state: &HttpState) -> Vec<TrackedNode> {
-    let ring: &Ring = &state.settings.ring;
+    let ring: &Ring = &state.settings.quorums.ring;
     let node = |id| state.settings.nodes.borrow().iter().find(|node| node.id == id).copied();
     ring.nodes()
         .filter_map(|id| Some((node(id)?, ring.position(id)?)))
@@ -262,6 +267,13 @@ impl TrackedNode {
         changed
     }
 
+    /// The result of the last poll; `None` before the first.
+    fn answer(&self) -> Option<(Node, StatusAnswer<'_>)> {
+        let (error, page) = (self.error.as_deref(), self.status.as_ref());
+        let answer = StatusAnswer::of(&self.state, error, page);
+        (error.is_some() || page.is_some()).then_some((self.node, answer))
+    }
+
     fn view(&self) -> NodeView<'_> {
         NodeView {
             id: self.node.id.0,
@@ -283,7 +295,10 @@ impl TrackedNode {
 fn publish(state: &HttpState, tracked: &[TrackedNode]) {
     let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let nodes = tracked.iter().map(TrackedNode::view).collect();
-    let view = RingView { me: state.settings.me.0, at: millis(at), nodes };
+    let answers: Option<Vec<_>> = tracked.iter().map(TrackedNode::answer).collect();
+    let command = |command: &str| format!("{} {command}", program_name::get());
+    let verdict = answers.map(|all| ClusterVerdict::new(&state.settings.quorums, &all, &command));
+    let view = RingView { me: state.settings.me.0, at: millis(at), verdict, nodes };
     match serde_json::to_string(&view) {
         Ok(text) => {
             state.feed.latest.send_replace(Arc::from(text));

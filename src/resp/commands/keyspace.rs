@@ -10,6 +10,7 @@ use simpledynamo_data::{
     operation::Command,
     value::{Key, database::Database},
 };
+use simpledynamo_protocol::ring::Position;
 
 const PAGE_ROWS: u32 = 1_000;
 /// The cap on the `COUNT` of `SCAN`, which is only a hint.
@@ -130,6 +131,11 @@ impl Cursor {
         let is_cursor = Cursor::of(u64::MAX).0 >= number;
         Some(if is_cursor { Cursor(number).position() } else { number })
     }
+}
+
+/// Returns the `SCAN` cursor that continues at the key `name`.
+pub(crate) fn scan_cursor(database: Database, name: &[u8]) -> u64 {
+    Cursor::of(Position::of(&database.stored(name)).prefix()).0
 }
 
 /// Executes one `SCAN` step. Returns the next cursor (0 at the end) and the keys.

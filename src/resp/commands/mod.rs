@@ -18,7 +18,7 @@ mod dynamo;
 mod entities;
 pub(super) mod info;
 mod key_scope;
-mod keyspace;
+pub(super) mod keyspace;
 mod latency;
 mod load;
 pub(super) mod monitor;

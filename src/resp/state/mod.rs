@@ -6,6 +6,7 @@ mod call;
 pub(super) mod command_stats;
 mod failover;
 pub(super) mod inbox;
+pub(super) mod internal;
 pub(super) mod latency;
 mod monitor;
 pub(super) mod notifications;
@@ -81,6 +82,7 @@ pub struct ClientSettings {
     pub failover: FailoverSettings,
     pub entities: EntityTypes,
     pub tls: Option<TlsPort>,
+    pub internal: internal::InternalClient,
 }
 
 impl ClientSettings {

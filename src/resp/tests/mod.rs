@@ -40,6 +40,7 @@ fn settings() -> ClientSettings {
         Cluster::parse("cluster.toml".as_ref(), BUILT_IN, &Environment::default()).unwrap();
     ClientSettings {
         tls: None,
+        internal: Default::default(),
         entities: simpledynamo_data::entity::EntityTypes::NONE,
         limits: Limits::default(),
         users: Users::new(Vec::new()),

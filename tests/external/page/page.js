@@ -46,6 +46,9 @@ const becomes = (page, id, wanted, timeout) =>
   page.waitForFunction((id, wanted) => wanted.includes(document.querySelector(`#nodes tr[data-node="${id}"]`)?.dataset.state),
     { timeout, polling: 20 }, id, wanted);
 
+const verdict = (page, start) =>
+  page.waitForFunction((start) => document.querySelector("#verdict").textContent.startsWith(start), { timeout: 30_000 }, start);
+
 async function shot(page, name, whole = true) {
   await page.screenshot({ path: path.join(shots, `${name}.png`), fullPage: whole });
 }
@@ -119,6 +122,10 @@ async function looks(browser) {
     const names = await page.$$eval("#ring .name", (names) => names.map((name) => name.textContent));
     assert(IDS.every((id) => names.includes(String(id))), names.join());
   });
+  await check("the page opens with the verdict", async () => {
+    await verdict(page, "healthy: one failure would stop nothing. 5 of 5 nodes voting");
+    assert(await page.$eval("#verdict", (line) => line.getBoundingClientRect().top < document.querySelector("main").getBoundingClientRect().top), "it is not first");
+  });
   await check("messages move", () => page.waitForSelector("#ring .dot", { timeout: 5000 }).then(() => ""));
   await check("charts draw lines", () =>
     page.waitForFunction(() => [...document.querySelectorAll("#throughput .line, #latency .line")].filter((line) => line.getAttribute("d").length > 40).length >= 2, { timeout: 20_000 }).then(() => ""));
@@ -170,6 +177,109 @@ async function keys(page) {
   });
 }
 
+const texts = (page, selector) => page.$$eval(selector, (nodes) => nodes.map((node) => node.textContent));
+
+/** Clicks a control of the key browser, and waits until its pages have loaded. */
+async function press(page, selector) {
+  await page.click(selector);
+  await page.waitForFunction(() => !document.querySelector("#browser [aria-busy]"));
+}
+
+async function browse(page, text, button = "#list-keys", db = 0) {
+  await page.$eval("#browse", (form, text, db) => ([form.elements.pattern.value, form.elements.db.value] = [text, db]), text, db);
+  await press(page, button);
+}
+
+async function keyBrowser(page) {
+  await check("keys are listed in pages", async () => {
+    redis("-n", "2", "mset", ...Array.from({ length: 70 }, (_, n) => [`user:${n}`, "v"]).flat());
+    await browse(page, "user:*", "#list-keys", 2);
+    const first = await texts(page, "#listing [data-key]");
+    await press(page, "#listing .next");
+    const second = await texts(page, "#listing [data-key]");
+    assert(first.length === 50 && new Set([...first, ...second]).size === 70, `${first.length} and ${second.length}`);
+    assert(await page.$eval("#listing .next", (next) => next.disabled), "there is a third page");
+    await press(page, "#listing .previous");
+    assert((await texts(page, "#listing [data-key]")).join() === first.join(), "the first page has changed");
+  });
+  for (const [type, add, cells] of [
+    ["list", ["rpush", HOSTILE], ["0", HOSTILE]],
+    ["set", ["sadd", HOSTILE], [HOSTILE]],
+    ["hash", ["hset", HOSTILE, HOSTILE], [HOSTILE, HOSTILE]],
+    ["sorted set", ["zadd", "1.5", HOSTILE], ["0", HOSTILE, "1.5"]],
+    ["stream", ["xadd", "7-1", HOSTILE, HOSTILE], ["7-1", HOSTILE + HOSTILE]],
+  ]) {
+    await check(`a ${type} is shown, as text`, async () => {
+      redis(add[0], `${type}${HOSTILE}`, ...add.slice(1));
+      await browse(page, `${type}<*`);
+      assert((await texts(page, "#listing td")).join() === `${type}${HOSTILE},${type}`, "it is not listed");
+      await press(page, "#listing [data-key]");
+      const found = await texts(page, "#value td");
+      assert(found.join() === cells.join(), found.join());
+      assert((await page.$("#browser img")) === null, "it became an element");
+    });
+  }
+  await check("a binary string is shown with its expiry and its replicas", async () => {
+    redis("expire", "bytes", "7300");
+    await browse(page, "\\x62ytes", "#open-key");
+    const found = (await texts(page, "#value dd, #value pre")).join("|");
+    assert(/^string\|5 B\|in 2 h \d min\|\\x00\\xff\\x1b\[A$/.test(found), found);
+    await page.$eval("#found", (found) => found.replaceChildren());
+    await page.click("#replicas");
+    await page.waitForSelector("#found .card");
+  });
+  await check("a long list opens at any index", async () => {
+    await browse(page, "queue", "#open-key");
+    await page.type("#position", "2040");
+    await press(page, "#jump button");
+    const indexes = await texts(page, "#value td:first-child");
+    assert(indexes[0] === "2040" && indexes.length === 8, indexes.join());
+  });
+  await browse(page, "*[^0-9]");
+  await browse(page, `stream${HOSTILE}`, "#open-key");
+}
+
+async function rights(browser) {
+  redis("acl", "setuser", "app", "on", ">pw", "~greet*", "+@read");
+  const context = await browser.createBrowserContext();
+  const page = await context.newPage();
+  await page.authenticate({ username: "app", password: "pw" });
+  await page.goto(`${http(0)}login`);
+  await check("a restricted user gets only its own keys", async () => {
+    await page.waitForSelector("#listing [data-key]");
+    const sections = await page.$$eval("section:not([hidden])", (all) => all.map((section) => section.id));
+    assert(sections.join() === "browser", sections.join());
+    assert((await texts(page, "#listing [data-key], #user-name")).join() === "app,greeting", "other keys are listed");
+    await press(page, "#listing [data-key]");
+    assert((await texts(page, "#value pre")).join() === "hello", "no value");
+    await browse(page, "bytes", "#open-key");
+    assert((await texts(page, "#value .page")).join().startsWith("Cannot read: NOPERM"), "no refusal");
+  });
+  await shot(page, "restricted");
+  await context.close();
+}
+
+async function history(browser) {
+  const page = await open(browser, 2);
+  await check("the charts open with their history, and show every replica's work", async () => {
+    const opened = Date.now();
+    const points = () => page.$$eval(".charts svg", (charts) => charts.map((chart) => [...chart.querySelectorAll(".line")].map((line) => line.getAttribute("d").split(/[ML]/).length - 1)));
+    await page.waitForFunction(() => document.querySelector("#throughput .line")?.getAttribute("d").split(/[ML]/).length > 10);
+    const counts = (await points())[0], live = (Date.now() - opened) / 1000 + 4;
+    assert(counts.length === 5 && counts.every((count) => count > live), `${counts} points, ${live} of them live`);
+    await page.waitForFunction(() => [...document.querySelectorAll("#replica-writes-now span, #peer-messages-now span")].every((entry) => /: [\d,.]*[1-9]/.test(entry.textContent)));
+  });
+  for (const scheme of ["light", "dark"]) {
+    await check(`${scheme}: nodes and message types have different colors`, async () => {
+      await page.emulateMediaFeatures([{ name: "prefers-color-scheme", value: scheme }]);
+      const colors = await page.$$eval("#throughput-now .swatch, #ring-caption .key", (all) => all.map((mark) => getComputedStyle(mark, "::before").backgroundColor.match(/\d+/g).map(Number)));
+      const distances = colors.flatMap((one, at) => colors.slice(at + 1).map((other) => Math.hypot(...one.map((part, i) => part - other[i]))));
+      assert(colors.length === 10 && Math.min(...distances) > 50, `${colors.length} colors, ${Math.min(...distances)} apart`);
+    });
+  }
+  await close(page);
+}
+
 async function story(page) {
   // The list holds the newest requests: those of the load would push ours out in no time.
   process.kill(Number(process.env.LOAD_PID), "SIGSTOP");
@@ -187,6 +297,13 @@ async function story(page) {
     assert(/Accept /.test(words) && /Accepted /.test(words) && /chosen/.test(words), words);
     assert((await page.$("#story img")) === null, "it became an element");
   });
+  await check("the steps of a transaction are listed apart", async () => {
+    redis("mset", "step:a", "1", "step:b", "2");
+    await page.select("#order", "steps");
+    await page.waitForFunction(() => document.querySelector("#requests").textContent.includes("step:a"), { timeout: 10_000 });
+    await page.select("#order", "newest");
+    assert(!(await texts(page, "#requests")).join().includes("step:a"), "a step is listed as a request");
+  });
   process.kill(Number(process.env.LOAD_PID), "SIGCONT");
 }
 
@@ -203,6 +320,7 @@ async function sizes(browser) {
   for (const scheme of ["light", "dark"]) {
     const page = await open(browser, 0, { width: 400, scheme });
     await find(page, "greeting");
+    await browse(page, `stream${HOSTILE}`, "#open-key");
     await check(`400 px, ${scheme}: nothing is wider than the page`, async () => {
       const { scrolls, wide } = await tooWide(page);
       assert(!scrolls && wide.length === 0, `${scrolls} ${wide.join(" ")}`);
@@ -222,7 +340,7 @@ async function keyboard(browser) {
   const page = await open(browser, 0);
   await check("everything can be reached by keyboard, with a name", async () => {
     const seen = [];
-    for (let i = 0; i < 60; i++) {
+    for (let i = 0; i < 160; i++) {
       await page.keyboard.press("Tab");
       const at = await page.evaluate(() => {
         const node = document.activeElement;
@@ -233,7 +351,7 @@ async function keyboard(browser) {
       assert(at[2] !== "none", `${at[0]} does not show that it has the focus`);
       seen.push(at[0]);
     }
-    for (const wanted of ["pause", "key", "form", "order"]) assert(seen.includes(wanted), `${wanted} is not in ${seen.join(" ")}`);
+    for (const wanted of ["pause", "pattern", "key", "form", "order"]) assert(seen.includes(wanted), `${wanted} is not in ${seen.join(" ")}`);
   });
   await check("the page can be paused", async () => {
     await page.focus("#pause");
@@ -256,6 +374,12 @@ async function faults(page) {
   });
   await check("those who hear the page are told", () =>
     page.waitForFunction(() => document.querySelector("#said").textContent.includes("node 5558: down")).then(() => ""));
+  await check("the verdict is that of `dynamo status`", async () => {
+    const [finding] = dynamo("status").split(". ");
+    assert(finding.startsWith("degraded: node 5558 is down; one more failure"), finding);
+    await verdict(page, finding);
+    assert((await texts(page, "#verdict code")).join() === "dynamo start 5558", "no next step");
+  });
   redis("set", "greeting", "while 5558 is down");
   await check("the others suspect it", () =>
     page.waitForFunction(() => document.querySelector('#nodes tr[data-node="5558"] td[data-title="Suspected by"]').textContent !== "–", { timeout: 5000 }).then(() => ""));
@@ -293,6 +417,7 @@ async function own(browser) {
     await page.waitForFunction(() => !document.querySelector("#broken").hidden, { timeout: 3000 });
     const links = await page.$$eval("#broken a", (links) => links.map((link) => link.textContent));
     assert(links.length === 4, links.join());
+    await verdict(page, "unknown: ");
   });
   await shot(page, "own-node-gone");
   dynamo("start", "5562");
@@ -358,6 +483,8 @@ async function entities(browser) {
   try {
     const page = await looks(browser);
     await keys(page);
+    await keyBrowser(page);
+    await rights(browser);
     await story(page);
     await sleep(2000);
     await shot(page, "wide-light");
@@ -367,6 +494,7 @@ async function entities(browser) {
     await motion(browser);
     await sizes(browser);
     await keyboard(browser);
+    await history(browser);
     await entities(browser);
     await faults(page);
     await close(page);

@@ -1,0 +1,191 @@
+//! `stop`: shuts down the nodes that run in the data directory, and the `up` that supervises them.
+//!
+//! A process gets a signal only if it holds its pid file, runs the subcommand `node` or `up`, and
+//! uses this configuration file. Each process gets one SIGTERM, because a second one would cut its
+//! shutdown short. `up` passes the signal on to its nodes, so it is stopped before the others.
+
+use super::{CONFIG, ClusterPaths, Failure, out, quoted, status};
+use crate::{
+    common::{
+        pidfile::{gone, holder},
+        plural::plural,
+    },
+    config::Cluster,
+};
+use clap::Args;
+use nix::{
+    errno::Errno,
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use simpledynamo_protocol::ring::NodeId;
+use std::{
+    ffi::OsStr,
+    fmt,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+/// How long a process may take to finish its commands and sync its store.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Args, Debug)]
+pub(super) struct StopArguments {
+    /// Stop only these nodes, and leave `dynamo up` running.
+    #[arg(value_name = "ID")]
+    ids: Vec<NodeId>,
+}
+
+/// A process that holds a pid file.
+struct PidHolder {
+    /// `None` for `up`.
+    node: Option<NodeId>,
+    pid: Pid,
+    pid_file: PathBuf,
+    arguments: Vec<Vec<u8>>,
+}
+
+impl fmt::Display for PidHolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.node {
+            Some(id) => write!(f, "node {id} (pid {})", self.pid),
+            None => write!(f, "`up` (pid {})", self.pid),
+        }
+    }
+}
+
+impl PidHolder {
+    fn find(paths: &ClusterPaths, node: Option<NodeId>) -> Option<PidHolder> {
+        let pid_file = node.map_or_else(|| paths.up_pid_file(), |id| paths.pid_file(id));
+        let pid = holder(&pid_file)?;
+        // The command line is empty once the process has begun to exit.
+        let line =
+            std::fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|it| !it.is_empty())?;
+        let arguments = line.split(|byte| *byte == 0).skip(1).map(<[u8]>::to_vec).collect();
+        Some(PidHolder { node, pid, pid_file, arguments })
+    }
+
+    /// Whether the process runs `node ID` or `up`. A program that has joined the cluster does not,
+    /// and would not shut its node down on SIGTERM.
+    fn is_subcommand(&self) -> bool {
+        let has = |word: &str| self.arguments.iter().any(|argument| argument == word.as_bytes());
+        self.node.map_or_else(|| has("up"), |id| has("node") && has(&id.to_string()))
+    }
+
+    /// The configuration file of the process. `None` if it does not exist.
+    fn config(&self) -> Option<PathBuf> {
+        let mut rest = self.arguments.iter().skip_while(|it| !it.starts_with(b"--config"));
+        let given = rest.next().and_then(|option| {
+            option.strip_prefix(b"--config=").or_else(|| rest.next().map(Vec::as_slice))
+        });
+        let file = given.map_or(Path::new(CONFIG), |given| Path::new(OsStr::from_bytes(given)));
+        Path::new(&format!("/proc/{}/cwd", self.pid)).join(file).canonicalize().ok()
+    }
+
+    fn terminate(&self) -> Result<(), Failure> {
+        // A paused process handles SIGTERM only after SIGCONT.
+        for signal in [Signal::SIGTERM, Signal::SIGCONT] {
+            if holder(&self.pid_file) != Some(self.pid) {
+                break;
+            }
+            match kill(self.pid, signal) {
+                Ok(()) | Err(Errno::ESRCH) => {}
+                Err(error) => {
+                    return Err(Failure::new(format!("cannot send {signal} to {self}: {error}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn exited(&self) -> Result<(), Failure> {
+        let began = Instant::now();
+        while !gone(self.pid) {
+            if began.elapsed() > STOP_TIMEOUT {
+                return Err(Failure::new(format!(
+                    "{self} still runs {} s after SIGTERM: see its log; `dynamo kill ID` ends a \
+                     node at once",
+                    STOP_TIMEOUT.as_secs()
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+pub(super) async fn run(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    arguments: &StopArguments,
+) -> Result<(), Failure> {
+    arguments.ids.iter().try_for_each(|id| cluster.node(*id).map(drop))?;
+    let is_all = arguments.ids.is_empty();
+    let ids = cluster.nodes.iter().map(|node| node.id);
+    let ids: Vec<_> = ids.filter(|id| is_all || arguments.ids.contains(id)).collect();
+    let find_nodes = || ids.iter().filter_map(|id| PidHolder::find(paths, Some(*id)));
+    let (nodes, embedded): (Vec<_>, Vec<_>) = find_nodes().partition(PidHolder::is_subcommand);
+    let up = PidHolder::find(paths, None).filter(|up| is_all && up.is_subcommand());
+    up.iter().chain(&nodes).try_for_each(|process| check_config(paths, process))?;
+
+    if let Some(up) = &up {
+        up.terminate()?;
+        up.exited().await?;
+    }
+    nodes.iter().try_for_each(PidHolder::terminate)?;
+    for node in &nodes {
+        node.exited().await?;
+    }
+    // A closed output pipe must not change the exit code.
+    for process in nodes.iter().chain(&up) {
+        let _ = out::line(format!("{process} stopped"));
+    }
+    if let Some(process) = embedded.first() {
+        return Err(Failure::new(format!(
+            "{process} got no signal, because that process is not `dynamo node`: if it is a program \
+             that has joined the cluster, stop that program"
+        )));
+    }
+    let has_stopped_any = up.is_some() || !nodes.is_empty();
+    let polled = status::all(cluster, paths).await?;
+    let asked = polled.iter().filter(|node| ids.contains(&NodeId(node.id)));
+    let running = asked.filter(|node| node.status.is_some() || node.rejects_password());
+    let running: Vec<_> = running.map(|node| node.id.to_string()).collect();
+    let dir = std::path::absolute(&paths.data_dir)?;
+    if running.is_empty() {
+        if !has_stopped_any {
+            let _ = out::line(format!("nothing to stop in {}", dir.display()));
+        }
+        return Ok(());
+    }
+    let elsewhere = format!(
+        "{} still running ({}), on another host, as another user, or with another data directory \
+         than {}: run `dynamo stop` there, or add --data-dir DIR",
+        plural(running.len(), "node"),
+        running.join(", "),
+        dir.display()
+    );
+    // On one of several hosts, the other hosts' nodes are expected to keep running.
+    if is_all && has_stopped_any {
+        out::hint(&elsewhere);
+        return Ok(());
+    }
+    Err(Failure::new(elsewhere))
+}
+
+/// Fails if the process belongs to another cluster that uses this data directory.
+fn check_config(paths: &ClusterPaths, process: &PidHolder) -> Result<(), Failure> {
+    match process.config() {
+        Some(file) if paths.config.canonicalize().ok().as_ref() != Some(&file) => {
+            Err(Failure::new(format!(
+                "nothing was stopped, because {process} runs with another configuration file: to \
+                 stop that cluster, add --config {}",
+                quoted(&file.to_string_lossy())
+            )))
+        }
+        _ => Ok(()),
+    }
+}

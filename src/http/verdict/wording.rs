@@ -1,0 +1,140 @@
+//! The words of the verdict: faults with their remedies, the risk of a further failure, and totals.
+
+use super::{ClusterTotals, Health, NodeCondition, QuorumRules, Witness, outage::Outage};
+use crate::common::plural::plural;
+use simpledynamo_protocol::ring::NodeId;
+
+/// More nodes than this are counted instead of named, to keep the line short.
+const NAMED_MAX: usize = 5;
+
+pub(super) const SET_PASSWORD: &str =
+    "set the cluster's password in DYNAMO_PASSWORD or in `password`";
+
+/// One kind of fault, with all the nodes that have it.
+pub(super) struct ClusterFault {
+    pub(super) text: String,
+    pub(super) remedy: String,
+}
+
+/// Lists the faults in the order in which an operator should repair them.
+pub(super) fn faults(nodes: &[Witness<'_>], command: &dyn Fn(&str) -> String) -> Vec<ClusterFault> {
+    let mut faults = Vec::new();
+    let mut add = |is_hit: &dyn Fn(&Witness<'_>) -> bool,
+                   [one, several]: [&str; 2],
+                   remedy: &dyn Fn(&Witness<'_>) -> String| {
+        let hit: Vec<_> = nodes.iter().filter(|node| is_hit(node)).collect();
+        let Some(first) = hit.first() else { return };
+        let ids: Vec<_> = hit.iter().map(|node| node.id).collect();
+        let text = match hit.len() {
+            1 => format!("node {} {one}", first.id),
+            all if all == nodes.len() => format!("all {all} nodes {several}"),
+            many if many > NAMED_MAX => format!("{many} nodes {several}"),
+            _ => format!("nodes {} {several}", list(&ids, "and")),
+        };
+        faults.push(ClusterFault { text, remedy: remedy(first) });
+    };
+    let is = |condition| move |node: &Witness<'_>| node.condition == condition;
+    let wait = |_: &Witness<'_>| format!("wait with `{}`", command("status --wait 1h"));
+
+    add(&is(NodeCondition::Down), ["is down", "are down"], &|node| {
+        if !node.http.is_loopback() && !node.http.is_unspecified() {
+            format!("start node {} on {}", node.id, node.http.host)
+        } else if nodes.iter().all(is(NodeCondition::Down)) {
+            format!("run `{}`", command("up"))
+        } else {
+            format!("run `{}`", command(&format!("start {}", node.id)))
+        }
+    });
+    add(&is(NodeCondition::Paused), ["is paused", "are paused"], &|node| {
+        format!("run `{}`", command(&format!("resume {}", node.id)))
+    });
+    add(&is(NodeCondition::Silent), ["does not answer", "do not answer"], &|node| {
+        format!("check the process, host and network of node {} ({})", node.id, node.http)
+    });
+    // A node that hears few peers is named, and not each of the peers that do not hear it.
+    let voters = || nodes.iter().filter(|node| node.votes());
+    let lost_links = |node: &Witness<'_>| {
+        let is_lost = |peer: &&Witness<'_>| !node.hears(peer.id) || !peer.hears(node.id);
+        if node.votes() { voters().filter(is_lost).count() } else { 0 }
+    };
+    let most = voters().map(lost_links).max().filter(|most| *most > 0);
+    add(
+        &|node| Some(lost_links(node)) == most,
+        ["is cut off from peers", "are cut off from peers"],
+        &|node| format!("if this lasts, check the log and the peer address of node {}", node.id),
+    );
+    add(&|node| node.has_full_disk(), ["has a full disk", "have full disks"], &|node| {
+        format!("free disk space at node {}, or delete keys", node.id)
+    });
+    add(&is(NodeCondition::Starting), ["is starting", "are starting"], &|node| {
+        format!("wait; node {} needs an answer from every peer", node.id)
+    });
+    add(
+        &is(NodeCondition::Learning),
+        ["has lost data and does not vote yet", "have lost data and do not vote yet"],
+        &|node| {
+            let is_blocked =
+                |it: &&Witness<'_>| it.page.is_some_and(|it| it.learner_blocked.is_some());
+            match nodes.iter().find(is_blocked) {
+                Some(blocked) => format!("follow the warning of node {} below", blocked.id),
+                None => wait(node),
+            }
+        },
+    );
+    add(
+        &is(NodeCondition::Hidden),
+        ["votes but gives no status", "vote but give no status"],
+        &|node| {
+            format!("check the process of node {} and its http address, {}", node.id, node.http)
+        },
+    );
+    // Nodes cannot finish their comparison while a replica is missing, which says nothing new.
+    if nodes.iter().all(Witness::votes) {
+        add(&is(NodeCondition::CatchingUp), ["is catching up", "are catching up"], &wait);
+    }
+    faults
+}
+
+/// Says what `failure` would stop. `risks` has each critical node, with the outage after its loss.
+pub(super) fn risk(failure: &str, risks: &[(NodeId, Outage)], totals: &ClusterTotals) -> String {
+    let outages = risks.iter().map(|(_, outage)| *outage);
+    let Some(worst) = outages.reduce(|worst, it| if it > worst { it } else { worst }) else {
+        return format!("{failure} would stop nothing");
+    };
+    let ids: Vec<_> = risks.iter().map(|(id, _)| *id).collect();
+    let which = match ids.len() {
+        all if all == totals.voting => String::new(),
+        many if many > NAMED_MAX => format!(" among {many} nodes"),
+        _ => format!(" ({})", list(&ids, "or")),
+    };
+    let verb = if risks.iter().all(|(_, outage)| *outage == worst) { "would" } else { "could" };
+    format!("{failure}{which} {verb} stop {}", worst.describe())
+}
+
+/// The next step for a cluster without faults, if there is one.
+pub(super) fn precaution(rules: &QuorumRules, totals: &ClusterTotals) -> Option<String> {
+    if totals.warnings > 0 {
+        return Some(format!("read the {} below", plural(totals.warnings, "warning")));
+    }
+    (rules.ring.replicas() == 1).then(|| "keep backups, because each key has one copy".to_owned())
+}
+
+pub(super) fn totals(totals: &ClusterTotals, health: Health) -> String {
+    let ClusterTotals { nodes, voting, keys, operations_per_second, disk_bytes, .. } = totals;
+    let voters = format!("{voting} of {} voting", plural(nodes, "node"));
+    if *voting == 0 {
+        return voters;
+    }
+    let about = if health == Health::Healthy { "" } else { "about " };
+    let (keys, size) = (plural(keys, "key"), *disk_bytes as f64 / f64::from(1 << 20));
+    let size =
+        if size < 1024.0 { format!("{size:.0} MiB") } else { format!("{:.1} GiB", size / 1024.0) };
+    format!("{voters}, {about}{keys}, {operations_per_second:.0} op/s, {size} on disk")
+}
+
+/// Formats `1`, `1 and 2` or `1, 2 and 3`.
+fn list(ids: &[NodeId], conjunction: &str) -> String {
+    let mut names: Vec<_> = ids.iter().map(ToString::to_string).collect();
+    let last = names.pop().unwrap_or_default();
+    if names.is_empty() { last } else { format!("{} {conjunction} {last}", names.join(", ")) }
+}

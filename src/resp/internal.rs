@@ -1,0 +1,60 @@
+//! Executes the commands of the [internal client](super::InternalClient), each in a session of its
+//! own.
+
+use super::{
+    dispatch::dispatch,
+    execute::{Executor, RouterClient},
+    state::{Action, Session, Shared, inbox::Inbox, internal::InternalCommand, session::Endpoints},
+};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use simpledynamo_data::frame::Frame;
+use std::rc::Rc;
+
+const RUNNING_MAX: usize = 64;
+/// No connection has this id.
+const SESSION_ID: u64 = 0;
+/// The client's name in `ACL LOG`.
+const SESSION_NAME: &str = "web-page";
+
+/// Runs until it is aborted.
+pub(super) async fn run(shared: Rc<Shared>) {
+    let mut commands = shared.settings.internal.commands().await;
+    let commands = stream::poll_fn(|cx| commands.poll_recv(cx));
+    commands.for_each_concurrent(RUNNING_MAX, |command| answer(&shared, command)).await;
+}
+
+async fn answer(shared: &Rc<Shared>, command: InternalCommand) {
+    let InternalCommand { user, database, args, mut reply } = command;
+    let at = shared.address;
+    let endpoints = Endpoints { peer: at, local: at, descriptor: -1, is_cluster_port: false };
+    let inbox = Inbox::new(SESSION_ID, Rc::clone(&shared.pubsub.backlog));
+    let mut session = Session::new(SESSION_ID, endpoints, user, inbox);
+    session.authenticated = session.user.rules().is_on;
+    session.name = Bytes::from_static(SESSION_NAME.as_bytes());
+    session.activity.database.set(database);
+    let frame = tokio::select! {
+        frame = execute(shared, &mut session, &args) => frame,
+        () = reply.closed() => return,
+    };
+    let _ = reply.send(frame);
+}
+
+async fn execute(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> Frame {
+    if shared.loading.get() {
+        shared.refresh_loading().await;
+    }
+    match dispatch(shared, session, args).0 {
+        Action::Reply(frame) | Action::Close(frame) => frame,
+        Action::Task(work) | Action::Wait(work) => work.await,
+        Action::Single { key, command, shape } => {
+            let router = RouterClient::new(shared, Rc::clone(&session.tracker));
+            let database = session.activity.database.get();
+            let executor = Executor { shared: Rc::clone(shared), router, database };
+            executor.execute_on_key(key, command, shape).await
+        }
+        Action::Disconnect | Action::Transaction(_) => {
+            Frame::error("ERR this command needs a connection")
+        }
+    }
+}
