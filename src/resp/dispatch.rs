@@ -2,7 +2,7 @@
 //! its handler or queues it for `EXEC`.
 
 use super::{
-    commands::{data, monitor, pubsub, transactions},
+    commands::{data, monitor, pubsub, tracking, transactions},
     state::{Action, Call, Session, Shared, Spec, increment, pause::PauseScope, spec::Handler},
 };
 use bytes::Bytes;
@@ -70,10 +70,13 @@ pub(super) fn dispatch(
     if shared.monitors.is_on() {
         shared.monitors.broadcast(shared.table, call.session, spec, args);
     }
-    let action = match spec.run {
-        Handler::Function(run) => run(&mut call),
-        Handler::Data(data) => data::call(&mut call, data),
+    let handler = |call: &mut Call<'_>| match spec.run {
+        Handler::Function(run) => run(call),
+        Handler::Data(data) => data::call(call, data),
     };
+    let is_tracking = call.session.tracking.is_on();
+    let action =
+        if is_tracking { tracking::with_tracking(&mut call, handler) } else { handler(&mut call) };
     (action.unwrap_or_else(|failure| Action::Reply(Frame::Error(failure))), Some(spec))
 }
 

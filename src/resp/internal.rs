@@ -47,6 +47,7 @@ async fn execute(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> 
     match dispatch(shared, session, args).0 {
         Action::Reply(frame) | Action::Close(frame) => frame,
         Action::Task(work) | Action::Wait(work) => work.await,
+        Action::Publish { start, .. } => start().await,
         Action::Single { key, command, shape } => {
             let router = RouterClient::new(shared, Rc::clone(&session.tracker));
             let database = session.activity.database.get();

@@ -70,7 +70,11 @@ pub async fn serve(
     });
     let subscriber = tokio::task::spawn_local({
         let shared = Rc::clone(&shared);
-        async move { shared.receive_notifications().await }
+        async move { shared.receive_peer_messages().await }
+    });
+    let expirer = tokio::task::spawn_local({
+        let shared = Rc::clone(&shared);
+        async move { shared.expire_tracked_keys().await }
     });
     let peers_watcher = tokio::task::spawn_local({
         let shared = Rc::clone(&shared);
@@ -95,11 +99,12 @@ pub async fn serve(
     drop((listener, cluster_listener));
     internal.abort();
     peers_watcher.abort();
-    subscriber.abort();
     users_watcher.abort();
     shared.clients.borrow().values().for_each(|session| session.inbox.close_gracefully());
     while connections.join_next().await.is_some() {}
     driver.abort();
+    expirer.abort();
+    subscriber.abort();
     Ok(())
 }
 

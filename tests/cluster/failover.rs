@@ -11,11 +11,11 @@ use std::{
 const IDS: [&str; 3] = ["1", "2", "3"];
 const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
 
-struct RespClient(BufReader<TcpStream>);
+pub(crate) struct RespClient(BufReader<TcpStream>);
 
 impl RespClient {
     /// Connects from the address 127.0.0.`host`.
-    fn connect(host: u8, port: u16) -> Option<RespClient> {
+    pub(crate) fn connect(host: u8, port: u16) -> Option<RespClient> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).unwrap();
         socket.connect(&SocketAddr::from(([127, 0, 0, 1], port)).into()).ok()?;
@@ -23,13 +23,13 @@ impl RespClient {
         Some(RespClient(BufReader::new(socket.into())))
     }
 
-    fn ask(&mut self, command: &str) -> Vec<String> {
+    pub(crate) fn ask(&mut self, command: &str) -> Vec<String> {
         let _ = self.0.get_mut().write_all(format!("{command}\r\n").as_bytes());
         self.reply()
     }
 
     /// Returns the leaves of the next reply. They are empty if the connection is closed.
-    fn reply(&mut self) -> Vec<String> {
+    pub(crate) fn reply(&mut self) -> Vec<String> {
         let mut line = String::new();
         let _ = self.0.read_line(&mut line);
         let Some((kind, rest)) = line.trim_end().split_at_checked(1) else { return Vec::new() };

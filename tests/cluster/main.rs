@@ -9,6 +9,7 @@ mod seeds;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod all_clients;
 mod backends;
 mod cli;
 mod entity_checks;

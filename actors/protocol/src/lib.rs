@@ -14,6 +14,7 @@
 //! | `chain` | chain replication |
 //! | `register` | the quorum register (CASPaxos), anti-entropy, tombstone collection |
 //! | `pages` | the pages of large collections: access, catch-up and garbage collection |
+//! | `clients` | queries about the clients of other nodes, invalidation of client-side caches |
 //! | `checker` | linearizability checker |
 //! | `node` | incarnations, failure detection, disk headroom, mismatches between peers |
 //! | [`message`] | all messages between nodes, and their encoding |
@@ -25,6 +26,8 @@
 pub mod chain;
 #[doc(hidden)]
 pub mod checker;
+#[doc(hidden)]
+pub mod clients;
 #[doc(hidden)]
 pub mod codec;
 #[doc(hidden)]

@@ -27,7 +27,8 @@ use crate::{
     messages::{
         AskRequestStats, AskStatus, AskTable, AskTraffic, Broadcast, EnterPhase, Forget, FromNode,
         Liveness, LivenessChanged, Member, PeerConnected, Phase, Progress, Reconnected,
-        RequestStats, Resend, Restarted, RoleChange, StartPass, Status, Table, Traffic,
+        RequestStats, Resend, Restarted, RoleChange, SendToPeers, StartPass, Status, Table,
+        Traffic,
     },
     pages::PageCache,
     replica::{PendingWalks, Replica, Shared, anti_entropy::AntiEntropy},
@@ -426,6 +427,16 @@ impl Handler<Broadcast> for Membership {
         let notification = notification.into();
         for peer in self.peers() {
             self.deps.bridge.send(peer, &notification, Cause::NONE);
+        }
+    }
+}
+
+impl Handler<SendToPeers> for Membership {
+    type Result = ();
+
+    fn handle(&mut self, SendToPeers(peers, message): SendToPeers, _: &mut Context<Self>) {
+        for peer in peers {
+            self.deps.bridge.send(peer, &message, Cause::NONE);
         }
     }
 }

@@ -4,11 +4,13 @@
 //! Each message's description starts with its sender and receiver.
 
 mod batch;
+mod clients;
 pub mod errors;
 #[doc(hidden)]
 mod internal;
 
 pub use batch::{MessageBatch, MessageBatcher};
+pub use clients::{ClientLinks, SendToPeers};
 #[doc(hidden)]
 pub use internal::*;
 pub use simpledynamo_protocol::routing::Verdict;
@@ -407,9 +409,11 @@ pub struct NodeHandle {
     pub traffic: Recipient<AskTraffic>,
     /// Sends a notification to all peers.
     pub broadcast: Recipient<Broadcast>,
+    /// The way to the clients of other nodes, and to the change feeds.
+    pub clients: ClientLinks,
     /// How long tombstones are kept.
     pub tombstone_grace: Duration,
-    /// Notifications from other nodes for this node's clients.
+    /// Notifications from other nodes about the keys that clients wait for.
     pub notifications: broadcast::Sender<News>,
     /// Keys whose value or hash fields this node's store has deleted because they expired. They are
     /// reported only while there is a subscriber.

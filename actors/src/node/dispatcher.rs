@@ -5,13 +5,13 @@ use crate::{
     bridge::{Inbound, PeerIdentity},
     common::{peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder},
-    messages::{FromNode, Heard, MessageBatcher, PeerConnected, Probed},
+    messages::{ClientLinks, FromNode, Heard, MessageBatcher, PeerConnected, Probed},
     pages::PageCache,
     replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
 };
 use simpledynamo_protocol::{
-    message::{Actor, Message, News},
+    message::{Actor, Envelope, Message, News, Topic},
     node::incarnation::PeerRecollection,
     ring::NodeId,
 };
@@ -30,6 +30,8 @@ pub(super) struct Dispatcher {
     pub(super) commits: u64,
     pub(super) peers: PeerStatuses,
     pub(super) notifications: broadcast::Sender<News>,
+    pub(super) me: NodeId,
+    pub(super) clients: ClientLinks,
     pub(super) fatal: Fatal,
     pub(super) recorder: Recorder,
     pub(super) pages: Arc<PageCache>,
@@ -49,6 +51,19 @@ impl Dispatcher {
             _ => {}
         }
         self.replica.take(from, message, cause);
+    }
+
+    /// A send fails if the front end is absent or behind. The sender tolerates the loss.
+    fn for_clients(&self, from: NodeId, message: Message) {
+        match message {
+            Message::News(news @ News { topic: Topic::Awaited | Topic::Written, .. }) => {
+                drop(self.notifications.send(news));
+            }
+            Message::SubscribeChanges(_) => drop(self.clients.subscribe.try_send(from)),
+            message => {
+                drop(self.clients.inbound.send(Arc::new(Envelope { from, to: self.me, message })));
+            }
+        }
     }
 
     fn identity(&self) -> MutexGuard<'_, Identity> {
@@ -86,12 +101,7 @@ impl Inbound for Dispatcher {
                     self.recorder.keep(keep.op, &keep.key, since);
                 }
             }
-            Actor::Client => {
-                if let Message::News(notifications) = message {
-                    // Fails only if there is no subscriber.
-                    drop(self.notifications.send(notifications));
-                }
-            }
+            Actor::Client => self.for_clients(from, message),
         }
     }
 

@@ -27,12 +27,13 @@ use crate::{
     entity::{outbox::Outbox, supervision::quarantine::QuarantineSync},
     flow::{self, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
-    messages::{Execute, MessageBatcher, NodeHandle, PageDeps, TransactionDeps},
+    messages::{ClientLinks, Execute, MessageBatcher, NodeHandle, PageDeps, TransactionDeps},
     pages::{PageCache, PageService, PageServiceDeps, WalkDeps, Walker},
     replica::{
         Chains, Close, LocalRecipients, PendingWalks, Queue, Replica, ReplicaHandle,
         ReplicaProtocol, Shared, Writer, WriterDeps,
         anti_entropy::{AntiEntropy, AntiEntropyDeps},
+        change_feed::{ChangeFeed, ChangeQueue},
         timer_index::TimerIndex,
         watchers::{WatchNotifier, WatchedKeys},
     },
@@ -53,6 +54,7 @@ use actix::{Addr, AsyncContext, Context, Recipient};
 use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
     chain::{self, Chain},
+    clients::feed::FeedSubscribers,
     message::{News, RpcId, callers},
     pages::{
         PageAccess,
@@ -75,7 +77,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{broadcast, watch},
+    sync::{broadcast, mpsc, watch},
     task::JoinSet,
 };
 
@@ -289,7 +291,7 @@ pub(crate) async fn wire<N: Net>(
     let protocol = protocol(&settings, incarnation, stored, voter_state, access, &clock);
     let ring = settings.ring.clone();
     let due = TimerIndex::default();
-    let watched = WatchedKeys::default();
+    let (watched, changes) = (WatchedKeys::default(), ChangeQueue::default());
     let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
     let full_disks = FullDisks::new(me, space, peers.clone());
     let deps = WriterDeps {
@@ -300,6 +302,7 @@ pub(crate) async fn wire<N: Net>(
         due: due.clone(),
         expired: expired.clone(),
         watched: watched.clone(),
+        feed: changes.clone(),
         walks: walks.clone(),
         identity: identity.clone(),
     };
@@ -317,7 +320,18 @@ pub(crate) async fn wire<N: Net>(
     let replica_handle =
         ReplicaHandle::new(me, store.clone(), queue.clone(), chains, sender, locals, fatal.clone());
     let (notifications, _) = broadcast::channel(NOTIFICATIONS_MAX);
+    let (subscribe, subscriptions) = mpsc::channel(NOTIFICATIONS_MAX);
+    let clients = ClientLinks {
+        incarnation,
+        // A chain's reads go to its tail, which is the last replica to store a record.
+        quorum: if chains { settings.ring.replicas() } else { settings.write_quorum },
+        send: addresses.membership.clone().recipient(),
+        inbound: broadcast::channel(NOTIFICATIONS_MAX).0,
+        subscribe,
+    };
     let dispatcher = Dispatcher {
+        me,
+        clients: clients.clone(),
         addresses: addresses.clone(),
         routers: addresses.routers(),
         replica: replica_handle.clone(),
@@ -333,6 +347,7 @@ pub(crate) async fn wire<N: Net>(
     let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
     let (flow, spans) = (recorder.reader(), recorder.spans().clone());
     let node = Node {
+        clients,
         addresses,
         replica_handle,
         bridge: bridge.clone(),
@@ -364,6 +379,7 @@ pub(crate) async fn wire<N: Net>(
     tasks.spawn_local(outbox.run());
     tasks.spawn_local(quarantine.run());
     tasks.spawn_local(notifier.run());
+    tasks.spawn_local(node.change_feed(changes, subscriptions).run());
     tasks.spawn_local(node.walker(store.clone(), garbage_delay).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
     let writer = drive(writer, replica.clone())?;
@@ -410,6 +426,7 @@ fn protocol(
 
 /// The dependencies from which a node's actors are built.
 struct Node {
+    clients: ClientLinks,
     addresses: Addresses,
     replica_handle: ReplicaHandle,
     bridge: BridgeHandle,
@@ -519,6 +536,13 @@ impl Node {
         let value_bytes_max = limits.value_bytes;
         let spans = self.spans.clone();
         Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, notifier, spans }
+    }
+
+    fn change_feed(&self, queue: ChangeQueue, requests: mpsc::Receiver<NodeId>) -> ChangeFeed {
+        let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
+        let (subscribers, local) =
+            (FeedSubscribers::new(self.incarnation), self.clients.inbound.clone());
+        ChangeFeed { me, clock, queue, subscribers, requests, bridge, local }
     }
 
     fn quarantine(&self, outbox: &Outbox) -> QuarantineSync {
@@ -662,6 +686,7 @@ impl Node {
             probe: membership.clone().recipient(),
             traffic: membership.clone().recipient(),
             broadcast: membership.recipient(),
+            clients: self.clients,
             notifications,
             expired,
             peers: self.peers,

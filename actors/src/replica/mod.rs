@@ -13,6 +13,7 @@
 
 pub mod anti_entropy;
 mod chain;
+pub(crate) mod change_feed;
 mod handle;
 mod listing;
 mod overlay;

@@ -108,6 +108,18 @@ impl Overlay {
         })
     }
 
+    /// Visits each record that the batch stores, in order, with the record that it replaces.
+    pub(super) fn each_put(&self, mut visit: impl FnMut(&Key, Option<&Record>, &Record)) {
+        let mut latest = FastMap::default();
+        for (key, new) in self.writes.iter().filter_map(left_by) {
+            let stored = || self.rows.get(key).and_then(|row| row.old.as_ref());
+            let old = latest.insert(key, new).unwrap_or_else(stored);
+            if let Some(new) = new {
+                visit(key, old, new);
+            }
+        }
+    }
+
     pub(super) fn clear(&mut self) {
         self.writes.clear();
         self.rows.clear();

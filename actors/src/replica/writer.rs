@@ -19,7 +19,7 @@ use crate::{
     common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, threads::claim_thread},
     flow::{Cause, Origin},
     messages::WritePages,
-    replica::{timer_index::TimerIndex, watchers::WatchedKeys},
+    replica::{change_feed::ChangeQueue, timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
     storage::{
         CachedStore, FORMAT_PAGES, Identity, Store, StoreError,
@@ -66,6 +66,7 @@ pub struct WriterDeps {
     /// Receives the keys whose value or hash fields were deleted because they had expired.
     pub expired: broadcast::Sender<(Key, Expiration)>,
     pub(crate) watched: WatchedKeys,
+    pub(crate) feed: ChangeQueue,
     pub walks: PendingWalks,
     pub identity: Arc<Mutex<Identity>>,
 }
@@ -92,6 +93,7 @@ pub struct Writer {
     due: TimerIndex,
     expired: broadcast::Sender<(Key, Expiration)>,
     watched: WatchedKeys,
+    feed: ChangeQueue,
     walks: PendingWalks,
     identity: Arc<Mutex<Identity>>,
     /// The newest directory format that this writer has required.
@@ -150,6 +152,7 @@ impl Writer {
             due: deps.due,
             expired: deps.expired,
             watched: deps.watched,
+            feed: deps.feed,
             walks: deps.walks,
             identity: deps.identity,
             format: 0,
@@ -367,6 +370,7 @@ impl Writer {
         self.store.commit(self.batch.overlay.writes(), self.durability)?;
         self.metrics.commit_time.record_time(began.elapsed());
         self.metrics.commit_operations.record(self.batch.operations);
+        self.feed.committed(&self.batch.overlay);
         self.full_disks.own().note_deleted(deleted);
         self.shared.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.committed.fetch_add(self.batch.operations, Ordering::Relaxed);

@@ -1,22 +1,19 @@
 //! `CLIENT`: names, describes and lists connections. The subcommands that act on other connections
-//! are in `client_control`.
+//! are in `client_control`, and those of client-side caching in `tracking`.
 
 use super::{
-    Action, Call, Failure, Frame, Spec, args, client_control, cluster, help_reply, reply, spec,
+    Action, Call, Failure, Frame, Spec, args, client_control, cluster, dynamo::task, help_reply,
+    reply, spec, tracking,
 };
-use crate::resp::state::{Session, session::Replies};
+use crate::resp::state::session::Replies;
 use bytes::Bytes;
+use simpledynamo_data::value::Value;
+use simpledynamo_protocol::message::{ClientFilter, ClientQuery};
+use std::rc::Rc;
 
 const NAME_BYTES_MAX: usize = 1024;
 
 const GROUP: &str = "connection";
-
-const NO_TRACKING: Failure = Failure::Borrowed(
-    "ERR client tracking is not supported: this server sends no invalidation messages",
-);
-const NO_CACHING: Failure = Failure::Borrowed(
-    "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
-);
 
 pub(super) const COMMANDS: &[Spec] =
     &[spec::container("client", SUBCOMMANDS).about(GROUP, "2.4.0", "Manages connections.")];
@@ -47,21 +44,25 @@ const SUBCOMMANDS: &[Spec] = &[
         "5.0.0",
         "Unblocks a client.",
     ),
-    spec::noscript("client|tracking", -3, tracking).about(GROUP, "6.0.0", "Accepts only OFF."),
-    spec::noscript("client|trackinginfo", 2, tracking_info).about(
+    spec::noscript("client|tracking", -3, tracking::tracking).about(
+        GROUP,
+        "6.0.0",
+        "Controls invalidations for a client-side cache.",
+    ),
+    spec::noscript("client|trackinginfo", 2, tracking::info).about(
         GROUP,
         "6.2.0",
-        "Reports that tracking is off.",
+        "Returns the tracking options.",
     ),
-    spec::noscript("client|getredir", 2, |_| reply(Frame::Int(-1))).about(
+    spec::noscript("client|getredir", 2, tracking::get_redirect).about(
         GROUP,
         "6.0.0",
-        "Reports that tracking is off.",
+        "Returns the id of the connection that gets the invalidations.",
     ),
-    spec::noscript("client|caching", 3, |_| Err(NO_CACHING)).about(
+    spec::noscript("client|caching", 3, tracking::caching).about(
         GROUP,
         "6.0.0",
-        "Not supported.",
+        "Decides whether the next command is tracked.",
     ),
     spec::noscript("client|maint_notifications", -3, cluster::maintenance_notifications).about(
         GROUP,
@@ -159,67 +160,49 @@ fn no_touch(call: &mut Call<'_>) -> Result<Action, Failure> {
     reply(Frame::Ok)
 }
 
-/// The client types of `CLIENT LIST TYPE` and `CLIENT KILL TYPE`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClientKind {
-    Normal,
-    Subscriber,
-    /// A Redis master or replica. No client has this type here.
-    Server,
-}
-
-impl ClientKind {
-    pub(super) fn parse(raw: &Bytes) -> Result<ClientKind, Failure> {
-        let is = |names: &[&str]| names.iter().any(|name| args::is(raw, name));
-        match () {
-            () if is(&["normal"]) => Ok(ClientKind::Normal),
-            () if is(&["pubsub"]) => Ok(ClientKind::Subscriber),
-            () if is(&["master", "replica", "slave"]) => Ok(ClientKind::Server),
-            () => Err(format!("ERR Unknown client type '{}'", args::text(raw)).into()),
-        }
-    }
-
-    pub(super) fn of(session: &Session) -> ClientKind {
-        if session.inbox.is_subscribed() { ClientKind::Subscriber } else { ClientKind::Normal }
-    }
-}
-
-fn tracking(call: &mut Call<'_>) -> Result<Action, Failure> {
-    match call.args {
-        [_, _, switch, ..] if args::is(switch, "ON") => Err(NO_TRACKING),
-        [_, _, switch] if args::is(switch, "OFF") => reply(Frame::Ok),
-        _ => Err(args::SYNTAX),
-    }
-}
-
-fn tracking_info(_: &mut Call<'_>) -> Result<Action, Failure> {
-    reply(Frame::map([
-        ("flags", Frame::Set(vec![Frame::text("off")])),
-        ("redirect", Frame::Int(-1)),
-        ("prefixes", Frame::Array(Vec::new())),
-    ]))
-}
-
 fn list(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let clients = call.shared.clients.borrow();
-    let lines = |shown: &dyn Fn(&Session) -> bool| {
-        let shown = clients.values().filter(|session| shown(session));
-        reply(Frame::Verbatim(shown.map(|session| session.describe() + "\n").collect()))
-    };
+    let mut filter = ClientFilter::default();
     match call.args {
-        [_, _] => lines(&|_| true),
+        [_, _] => {}
         [_, _, option, kind] if args::is(option, "TYPE") => {
-            let kind = ClientKind::parse(kind)?;
-            lines(&|session| ClientKind::of(session) == kind)
+            client_control::filter_by_type(&mut filter, kind)?;
         }
         [_, _, option, ids @ ..] if args::is(option, "ID") && !ids.is_empty() => {
             let ids = ids.iter().map(|id| args::integer(id).and_then(|id| u64::try_from(id).ok()));
             let ids: Option<Vec<u64>> = ids.collect();
-            let ids = ids.ok_or("ERR Invalid client ID")?;
-            lines(&|session| ids.contains(&session.id))
+            filter.ids.insert(ids.ok_or("ERR Invalid client ID")?).sort_unstable();
         }
-        _ => Err(args::SYNTAX),
+        _ => return Err(args::SYNTAX),
     }
+    let shared = Rc::clone(call.shared);
+    let mut rows = shared.list_clients(&filter, 0, usize::MAX).rows;
+    let lines = |mut rows: Vec<(Value, u64)>| {
+        rows.sort_unstable_by_key(|(_, id)| *id);
+        Frame::Verbatim(rows.iter().map(|(line, _)| String::from_utf8_lossy(line) + "\n").collect())
+    };
+    let peers = client_control::peers_for(&shared, &filter, shared.peers_by_response().0);
+    if peers.is_empty() {
+        return reply(lines(rows));
+    }
+    Ok(task(async move {
+        let query = |last: Option<(Value, u64)>| ClientQuery::List {
+            filter: filter.clone(),
+            after: last.map_or(0, |(_, id)| id),
+        };
+        let (max, mut bytes) = (shared.settings.limits.client_output_bytes, 0);
+        let add = |row: (Value, u64)| {
+            bytes += row.0.len();
+            rows.push(row);
+            if bytes > max {
+                return Err(format!(
+                    "ERR the reply would be larger than {max} bytes: use TYPE or ID"
+                ));
+            }
+            Ok(())
+        };
+        shared.list_at_peers(peers, query, add).await?;
+        Ok(lines(rows))
+    }))
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
@@ -231,8 +214,10 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "REPLY (ON|OFF|SKIP)",
             "SETINFO (LIB-NAME|LIB-VER) <value>",
             "KILL <ip:port> | KILL (ID <id>|ADDR <ip:port>|LADDR <ip:port>|USER <name>|TYPE <type>|MAXAGE <seconds>|SKIPME (YES|NO)) ...",
-            "PAUSE <milliseconds> [WRITE|ALL] | UNPAUSE | UNBLOCK <id> [TIMEOUT|ERROR], at this node",
-            "TRACKING OFF | TRACKINGINFO | GETREDIR",
+            "PAUSE <milliseconds> [WRITE|ALL] | UNPAUSE, at this node",
+            "UNBLOCK <id> [TIMEOUT|ERROR]",
+            "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN|OPTOUT] [NOLOOP]",
+            "CACHING (YES|NO) | TRACKINGINFO | GETREDIR",
             "NO-EVICT (ON|OFF) | NO-TOUCH (ON|OFF), without effect",
         ],
     )

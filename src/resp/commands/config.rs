@@ -75,6 +75,15 @@ const SETTINGS: &[Setting] = &[
         },
         range: |_| (0, slowlog::ENTRIES_MAX),
     },
+    Setting {
+        name: "tracking-table-max-keys",
+        get: |shared| i64::try_from(shared.tracking.keys_max.get()).unwrap_or(i64::MAX),
+        set: |shared, keys| {
+            shared.tracking.keys_max.set(usize::try_from(keys).unwrap_or(0));
+            shared.evict_tracked_keys();
+        },
+        range: |_| (0, i64::MAX),
+    },
 ];
 
 /// The only changeable setting that is not numeric.

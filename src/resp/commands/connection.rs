@@ -153,6 +153,7 @@ fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn reset(call: &mut Call<'_>) -> Result<Action, Failure> {
     call.shared.pubsub.leave(call.session.id, &call.session.inbox);
     call.shared.monitors.leave(call.session.id);
+    call.shared.stop_tracking(call.session);
     call.session.inbox.is_monitor.set(false);
     // Discard the undelivered messages.
     call.session.inbox.take();

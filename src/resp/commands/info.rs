@@ -119,10 +119,11 @@ fn server(shared: &Shared, status: &Status) -> String {
 fn clients(shared: &Shared, _: &Status) -> String {
     format!(
         "connected_clients:{}\ncluster_connections:0\nmaxclients:{}\nblocked_clients:{}\n\
-         tracking_clients:0\nclients_in_timeout_table:0",
+         tracking_clients:{}\nclients_in_timeout_table:0",
         shared.clients.borrow().len(),
         shared.clients_max.get(),
         shared.blocked.get(),
+        shared.tracking.clients.borrow().len(),
     )
 }
 
@@ -164,12 +165,13 @@ fn persistence(_: &Shared, status: &Status) -> String {
 fn stats(shared: &Shared, status: &Status) -> String {
     let counters = shared.totals_since_reset();
     let errors: u64 = shared.stats.errors().values().sum();
-    let denials = &shared.denials.counters;
+    let (denials, tracked) = (&shared.denials.counters, shared.tracking.table.borrow());
     format!(
         "total_connections_received:{}\ntotal_commands_processed:{}\ninstantaneous_ops_per_sec:{}\n\
          total_net_input_bytes:{}\ntotal_net_output_bytes:{}\nrejected_connections:{}\n\
          evicted_keys:0\nevicted_clients:0\nkeyspace_hits:{}\nkeyspace_misses:{}\n\
          total_error_replies:{errors}\npubsub_channels:{}\npubsub_patterns:{}\n\
+         tracking_total_keys:{}\ntracking_total_items:{}\ntracking_total_prefixes:{}\n\
          acl_access_denied_auth:{}\nacl_access_denied_cmd:{}\nacl_access_denied_key:{}\n\
          acl_access_denied_channel:{}\n\
          operations:{}\noperations_in_flight:{}\noperations_not_applied:{}\n\
@@ -185,6 +187,9 @@ fn stats(shared: &Shared, status: &Status) -> String {
         shared.stats.misses.get(),
         shared.pubsub.count(false),
         shared.pubsub.count(true),
+        tracked.keys(),
+        tracked.entries,
+        tracked.prefixes(),
         denials.passwords.get(),
         denials.commands.get(),
         denials.keys.get(),

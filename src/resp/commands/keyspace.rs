@@ -10,7 +10,7 @@ use simpledynamo_data::{
     operation::Command,
     value::{Key, database::Database},
 };
-use simpledynamo_protocol::ring::Position;
+use simpledynamo_protocol::{message::ClientQuery, ring::Position};
 
 const PAGE_ROWS: u32 = 1_000;
 /// The cap on the `COUNT` of `SCAN`, which is only a hint.
@@ -268,6 +268,9 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
     }
     let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
+        // Each deletion invalidates its key, too. One flush spares the clients those messages.
+        executor.shared.flush_caches();
+        executor.shared.tell_peers(executor.shared.peer_ids().collect(), ClientQuery::FlushCaches);
         let mut has_deleted = false;
         match delete_all(&executor, only, &mut has_deleted).await {
             Ok(()) => Frame::Ok,

@@ -29,6 +29,7 @@ mod sentinel;
 mod server;
 mod slowlog;
 mod sort;
+pub(super) mod tracking;
 pub(super) mod transactions;
 
 use super::{

@@ -1,17 +1,22 @@
 //! Pub/sub commands: `SUBSCRIBE`, `PUBLISH`, `PUBSUB` and their variants.
 
-use super::{Action, Call, Failure, Frame, Spec, args, help_reply, owned, spec};
-use crate::resp::{
-    execute,
-    state::{
-        inbox::{Inbox, Subscription},
-        pubsub::MATCH_STEPS_MAX,
-    },
+use super::{Action, Call, Failure, Frame, Spec, args, dynamo::task, help_reply, owned, spec};
+use crate::resp::state::{
+    Shared,
+    inbox::{Inbox, Subscription, push_names},
+    peer_queries::{QUERY_BYTES, ROW_OVERHEAD},
 };
 use bytes::Bytes;
-use simpledynamo_data::common::glob;
-use simpledynamo_protocol::message::Topic;
-use std::collections::BTreeMap;
+use futures::{FutureExt, StreamExt, stream};
+use simpledynamo_data::{common::glob, value::Value};
+use simpledynamo_protocol::message::ClientQuery;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
+
+/// How many channels of a transaction are counted at a time.
+const COUNTS_IN_FLIGHT: usize = 64;
 
 const GROUP: &str = "pubsub";
 const FLAGS: &[&str] = &["pubsub", "noscript", "loading", "stale"];
@@ -35,12 +40,12 @@ pub(super) const COMMANDS: &[Spec] = &[
     spec::keyless("sunsubscribe", -1, |call| unsubscribe(call, Subscription::Shard))
         .flags(FLAGS)
         .about(GROUP, "7.0.0", "Unsubscribes from shard channels."),
-    spec::keyless("publish", 3, |call| publish(call, Topic::Channel)).about(
+    spec::keyless("publish", 3, |call| publish(call, false)).about(
         GROUP,
         "2.0.0",
         "Publishes a message to a channel.",
     ),
-    spec::keyless("spublish", 3, |call| publish(call, Topic::Shard)).about(
+    spec::keyless("spublish", 3, |call| publish(call, true)).about(
         GROUP,
         "7.0.0",
         "Publishes a message to a shard channel.",
@@ -52,23 +57,23 @@ const SUBCOMMANDS: &[Spec] = &[
     spec::query("pubsub|channels", -2, |call| channels(call, Subscription::Channel)).about(
         GROUP,
         "2.8.0",
-        "Returns this node's active channels.",
+        "Returns the active channels.",
     ),
     spec::query("pubsub|numsub", -2, |call| counts(call, Subscription::Channel)).about(
         GROUP,
         "2.8.0",
-        "Counts the subscribers of channels at this node.",
+        "Counts the subscribers of channels.",
     ),
-    spec::query("pubsub|numpat", 2, numpat).about(GROUP, "2.8.0", "Counts this node's patterns."),
+    spec::query("pubsub|numpat", 2, numpat).about(GROUP, "2.8.0", "Counts the distinct patterns."),
     spec::query("pubsub|shardchannels", -2, |call| channels(call, Subscription::Shard)).about(
         GROUP,
         "7.0.0",
-        "Returns this node's active shard channels.",
+        "Returns the active shard channels.",
     ),
     spec::query("pubsub|shardnumsub", -2, |call| counts(call, Subscription::Shard)).about(
         GROUP,
         "7.0.0",
-        "Counts the subscribers of shard channels at this node.",
+        "Counts the subscribers of shard channels.",
     ),
     spec::query("pubsub|help", 2, help).about(GROUP, "6.2.0", "Lists the subcommands."),
 ];
@@ -81,7 +86,7 @@ fn subscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure>
     for name in owned(names) {
         channels.add(id, inbox, kind, &name);
         let parts = vec![
-            Frame::text(kind.push_names().0),
+            Frame::text(push_names(kind).0),
             Frame::bulk(&name),
             subscription_count(inbox, kind),
         ];
@@ -99,7 +104,7 @@ fn unsubscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failur
             subscriptions.range((kind, Bytes::new())..).take_while(|(other, _)| *other == kind);
         names = of_kind.map(|(_, name)| name.clone()).collect();
     }
-    let word = || Frame::text(kind.push_names().1);
+    let word = || Frame::text(push_names(kind).1);
     // Flush pending messages first, because clients expect none after the confirmation.
     let mut replies = inbox.take();
     for name in &names {
@@ -118,53 +123,123 @@ fn subscription_count(inbox: &Inbox, kind: Subscription) -> Frame {
     Frame::length(if kind == Subscription::Shard { shards } else { channels + patterns })
 }
 
-fn publish(call: &mut Call<'_>, topic: Topic) -> Result<Action, Failure> {
+fn publish(call: &mut Call<'_>, is_sharded: bool) -> Result<Action, Failure> {
     let [_, channel, body] = call.args else { return Err(call.wrong_arguments()) };
-    if topic == Topic::Channel && !call.shared.pubsub.can_match(channel) {
+    if !is_sharded && !call.shared.pubsub.can_match(channel) {
         let bytes = channel.len();
         return Err(format!(
             "ERR a channel name of {bytes} bytes is too long to match against the patterns of this node"
         )
         .into());
     }
-    Ok(Action::Reply(Frame::count(call.shared.publish(topic, channel, body))))
+    let (shared, bytes) = (Rc::clone(call.shared), channel.len() + body.len());
+    let (channel, body) = (Value::from(&channel[..]), Value::from(&body[..]));
+    let start = move || {
+        shared.publish_and_count(is_sharded, channel, Some(body)).map(Frame::count).boxed_local()
+    };
+    Ok(Action::Publish { bytes, start: Box::new(start) })
+}
+
+/// If the command publishes, returns whether its channel is a shard channel, and the channel.
+pub(super) fn channel_of(command: &[Bytes]) -> Option<(bool, &Bytes)> {
+    let [name, channel, _] = command else { return None };
+    let is_sharded = args::is(name, "SPUBLISH");
+    (is_sharded || args::is(name, "PUBLISH")).then_some((is_sharded, channel))
+}
+
+/// Fills the numbers of receivers into the reply to `EXEC`. They are unknown until the commit.
+pub(super) async fn with_receivers(
+    shared: &Shared,
+    commands: &[Vec<Bytes>],
+    reply: Frame,
+) -> Frame {
+    let Some(mut replies) = reply.clone().into_parts() else { return reply };
+    let count = |(command, reply): (&Vec<Bytes>, &Frame)| {
+        let (is_sharded, channel) = channel_of(command).filter(|_| *reply == Frame::Int(0))?;
+        Some((is_sharded, Value::from(&channel[..])))
+    };
+    let channels: Vec<_> = commands.iter().zip(&replies).map(count).collect();
+    let counts = stream::iter(BTreeSet::from_iter(channels.iter().flatten())).map(|key| {
+        shared.publish_and_count(key.0, key.1.clone(), None).map(move |count| (key, count))
+    });
+    let counts: BTreeMap<_, _> = counts.buffered(COUNTS_IN_FLIGHT).collect().await;
+    for (reply, channel) in replies.iter_mut().zip(&channels) {
+        if let Some(count) = channel.as_ref().and_then(|channel| counts.get(channel)) {
+            *reply = Frame::count(*count);
+        }
+    }
+    Frame::Array(replies)
+}
+
+/// Returns the names that have subscribers at any node and match the pattern. `reply` gets them.
+fn subscribed(
+    call: &Call<'_>,
+    kind: Subscription,
+    pattern: Option<Value>,
+    max: usize,
+    reply: fn(BTreeSet<Value>) -> Frame,
+) -> Result<Action, Failure> {
+    let shared = Rc::clone(call.shared);
+    let too_long =
+        move || format!("ERR the reply would be larger than {max} bytes: use a narrower pattern");
+    let local = shared.pubsub.list(kind, pattern.as_deref(), None, max);
+    local.error.or_else(|| local.has_more.then(too_long)).map_or(Ok(()), Err)?;
+    let (mut names, mut bytes) = (BTreeSet::new(), 0);
+    let mut add = move |names: &mut BTreeSet<Value>, name: Value| {
+        let size = name.len() + ROW_OVERHEAD;
+        bytes += if names.insert(name) { size } else { 0 };
+        if bytes > max { Err(too_long()) } else { Ok(()) }
+    };
+    local.rows.into_iter().try_for_each(|(name, _)| add(&mut names, name))?;
+    Ok(task(async move {
+        let query = |last: Option<(Value, u64)>| {
+            let (pattern, after) = (pattern.clone(), last.map(|(name, _)| name));
+            ClientQuery::ListSubscribed { kind, pattern, after }
+        };
+        let peers = shared.peer_ids().collect();
+        shared.list_at_peers(peers, query, |(name, _)| add(&mut names, name)).await?;
+        Ok(reply(names))
+    }))
 }
 
 fn channels(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
-    let pattern = call.args.get(2).map_or(&b"*"[..], |pattern| pattern);
-    glob::check_length(pattern.len())?;
-    let mut matcher = glob::Matcher::new(pattern, false);
-    let (max, mut bytes) = (call.shared.settings.limits.client_output_bytes, 0);
-    let subscribers = call.shared.pubsub.subscribers.borrow();
-    let all =
-        subscribers.range((kind, Bytes::new())..).take_while(|((other, _), _)| *other == kind);
-    let mut names = Vec::new();
-    for ((_, name), _) in all {
-        if matcher.matches(name) {
-            bytes += name.len();
-            names.push(Frame::bulk(name));
-        }
-        if bytes > max {
-            return Ok(Action::Reply(execute::too_long(max, "use a narrower pattern")));
-        }
-        if matcher.steps() > MATCH_STEPS_MAX {
-            return Err("ERR matching the pattern takes too many steps: use a simpler one".into());
-        }
-    }
-    Ok(Action::Reply(Frame::Array(names)))
+    let pattern = call.args.get(2).map(|pattern| Value::from(&pattern[..]));
+    glob::check_length(pattern.as_ref().map_or(0, |pattern| pattern.len()))?;
+    let max = call.shared.settings.limits.client_output_bytes;
+    subscribed(call, kind, pattern, max, |names| {
+        Frame::Array(names.into_iter().map(Frame::Bulk).collect())
+    })
+}
+
+/// The limit on each node's patterns bounds the memory.
+fn numpat(call: &mut Call<'_>) -> Result<Action, Failure> {
+    subscribed(call, Subscription::Pattern, None, usize::MAX, |names| Frame::length(names.len()))
 }
 
 fn counts(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
-    let subscribers = call.shared.pubsub.subscribers.borrow();
-    let count = |name: &Bytes| {
-        let count = subscribers.get(&(kind, name.clone())).map_or(0, BTreeMap::len);
-        [Frame::bulk(name), Frame::length(count)]
-    };
-    Ok(Action::Reply(Frame::Array(call.args.iter().skip(2).flat_map(count).collect())))
-}
-
-fn numpat(call: &mut Call<'_>) -> Result<Action, Failure> {
-    Ok(Action::Reply(Frame::length(call.shared.pubsub.count(true))))
+    let shared = Rc::clone(call.shared);
+    let names: Vec<_> = call.args.iter().skip(2).map(|name| Value::from(&name[..])).collect();
+    let local = names.iter().map(|name| (name.clone(), shared.pubsub.subscribers_of(kind, name)));
+    let mut counts: BTreeMap<_, _> = local.collect();
+    Ok(task(async move {
+        let (distinct, mut bytes): (Vec<_>, _) = (counts.keys().cloned().collect(), 0);
+        let chunks = distinct.split_inclusive(|name| {
+            bytes = if bytes >= QUERY_BYTES { 0 } else { bytes } + name.len() + ROW_OVERHEAD;
+            bytes >= QUERY_BYTES
+        });
+        for chunk in chunks {
+            let query = ClientQuery::CountSubscribers { kind, names: chunk.to_vec() };
+            let results = shared.ask_peers(shared.peer_ids().collect(), query).await;
+            for (name, more) in results.into_iter().flat_map(|result| result.rows) {
+                counts.entry(name).and_modify(|count| *count = count.saturating_add(more));
+            }
+        }
+        let pair = |name: Value| {
+            let count = counts.get(&name).copied().unwrap_or(0);
+            [Frame::Bulk(name), Frame::count(count)]
+        };
+        Ok(Frame::Array(names.into_iter().flat_map(pair).collect()))
+    }))
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
@@ -181,6 +256,11 @@ pub(crate) fn is_allowed_while_subscribed(name: &str) -> bool {
     let subscriptions =
         ["subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe"];
     subscriptions.contains(&name) || matches!(name, "ping" | "quit" | "reset")
+}
+
+/// Whether a subscriber can get messages because of this command. They must follow its reply.
+pub(crate) fn may_add_messages(name: &str) -> bool {
+    matches!(name, "subscribe" | "psubscribe" | "ssubscribe" | "publish" | "spublish" | "exec")
 }
 
 pub(crate) fn subscribed_error(name: &str) -> Failure {

@@ -6,7 +6,7 @@
 //! `WATCH` cannot fail in Redis, so programs ignore its reply. After a failed `WATCH`, `EXEC`
 //! therefore executes nothing.
 
-use super::{Action, Call, Executor, Failure, Frame, Spec, args, owned, scripting, spec};
+use super::{Action, Call, Executor, Failure, Frame, Spec, args, owned, pubsub, scripting, spec};
 use crate::resp::{
     execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
     state::{
@@ -124,7 +124,8 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     transaction.clear();
     let executor = Executor::of(call);
     let selected = commands.iter().rev().find_map(|command| selects(command));
-    let is_plain = !failed && watched.is_unused() && selected.is_none();
+    let publishes = commands.iter().any(|command| pubsub::channel_of(command).is_some());
+    let is_plain = !failed && watched.is_unused() && selected.is_none() && !publishes;
     if is_plain
         && !call.shared.tracks_key_events()
         && let Some(action) = call.on_several_keys(&exec_arguments(&[], &commands))
@@ -136,7 +137,10 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     // `EXEC` runs as a task, which waits for earlier commands: a pipelined `WATCH` may still be
     // reading its keys.
     Ok(Action::Task(Box::pin(async move {
-        let reply = execute(&executor, &watched, &commands, failed).await;
+        let mut reply = execute(&executor, &watched, &commands, failed).await;
+        if publishes {
+            reply = pubsub::with_receivers(&executor.shared, &commands, reply).await;
+        }
         if let (Some(selected), Frame::Array(_)) = (selected, &reply) {
             activity.database.set(selected);
         }
@@ -146,7 +150,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 /// Returns the selected database if the command is a valid `SELECT`.
-fn selects(command: &[Bytes]) -> Option<Database> {
+pub(super) fn selects(command: &[Bytes]) -> Option<Database> {
     match command {
         [name, raw] if args::is(name, "SELECT") => Database::parse(raw).ok(),
         _ => None,

@@ -17,7 +17,7 @@ mod read_batch;
 mod socket;
 
 use super::{
-    commands::transactions,
+    commands::{pubsub, tracking, transactions},
     dispatch,
     execute::{Executor, RouterClient},
     state::{
@@ -69,6 +69,8 @@ struct Client {
     /// Whether the next command must wait for an empty pipeline, because the last command blocks or
     /// may have a very large reply.
     draining: bool,
+    /// Whether the inbox waits for the reply to the last command, which may add messages to it.
+    messages_wait: bool,
     /// Whether the end of the input was read while a blocking command was running.
     input_closed: bool,
     needs_input: bool,
@@ -107,6 +109,7 @@ impl Client {
             postponed: None,
             blocking: false,
             draining: false,
+            messages_wait: false,
             input_closed: false,
             needs_input: true,
             closing: false,
@@ -143,6 +146,7 @@ impl Client {
         self.shared.clients.borrow_mut().remove(&self.session.id);
         self.shared.pubsub.leave(self.session.id, &self.session.inbox);
         self.shared.monitors.leave(self.session.id);
+        self.shared.stop_tracking(&self.session);
         self.shared.node.metrics.clients_closed.increment();
         self.count_unfinished(0);
         if self.closed_by_server {
@@ -185,6 +189,7 @@ impl Client {
             self.closing |= self.session.unblocker.abandoned.get();
             self.session.unblocker.reset();
         }
+        self.release_messages();
         self.take_commands();
         self.output.flush(&mut self.socket, &self.shared.node.metrics)?;
         self.socket.flush()?;
@@ -212,7 +217,8 @@ impl Client {
         }
         let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
-        let Client { shared, socket, pipeline, output, .. } = self;
+        let messages_wait = self.messages_wait;
+        let Client { shared, socket, pipeline, output, session, .. } = self;
         let socket = &*socket;
         let takes_messages = output.takes_messages();
         // A blocked command proceeds even if its output is full, because it would otherwise hold up
@@ -234,13 +240,14 @@ impl Client {
             })), if work => {}
             () = shared.output_budget.freed(), if awaits_budget => {}
             () = shared.pause.changed(), if postponed => {}
-            () = inbox.has_message(), if takes_messages => {
+            () = inbox.has_message(), if takes_messages && !messages_wait => {
                 while output.takes_messages() && let Some(message) = inbox.pop() {
                     output.push_message(message, protocol);
                 }
                 // A subscriber that keeps up with a long backlog must not monopolize the thread.
                 self.commands_this_turn += COMMANDS_PER_TURN / 16;
             }
+            () = session.tracking.changed(), if session.tracking.is_on() => {}
             ready = socket.writable(), if unsent => ready?,
             ready = socket.readable(), if self.needs_input && !self.closing => {
                 ready?;
@@ -248,6 +255,26 @@ impl Client {
             }
         }
         Ok(true)
+    }
+
+    /// Passes on the invalidations and messages that were waiting for replies.
+    fn release_messages(&mut self) {
+        let Session { tracking, inbox, protocol, .. } = &self.session;
+        if tracking.has_held() {
+            let is_asleep = tracking.is_asleep() && self.pipeline.is_only_blocked();
+            let unanswered = if is_asleep { 0 } else { self.pipeline.len() as u64 };
+            let answered = tracking.started.get().saturating_sub(unanswered);
+            self.shared.release_invalidations(&self.session, answered);
+        }
+        if self.messages_wait && self.pipeline.is_empty() {
+            self.messages_wait = false;
+            // The next command may make them wait again.
+            while self.output.takes_messages()
+                && let Some(message) = inbox.pop()
+            {
+                self.output.push_message(message, *protocol);
+            }
+        }
     }
 
     /// Whether more input may be read while a command is blocked or paused. If not, a blocking
@@ -357,6 +384,7 @@ impl Client {
             return;
         }
         self.commands_this_turn += 1;
+        self.session.tracking.started.update(|count| count + 1);
         self.session.replies.begin();
         let (action, started) = match &request {
             Request::Command(args) => dispatch::dispatch(&self.shared, &mut self.session, args),
@@ -365,7 +393,9 @@ impl Client {
                 (Action::Reply(Frame::error(error.clone())), None)
             }
         };
-        if matches!(action, Action::Close(_) | Action::Disconnect) {
+        if matches!(action, Action::Close(_) | Action::Disconnect)
+            || self.session.activity.is_killed.get()
+        {
             self.hang_up();
         }
         match (&action, started, &request) {
@@ -379,7 +409,20 @@ impl Client {
             }
             _ => {}
         }
-        let silent = self.session.replies.end();
+        let name = started.map_or("", |spec| spec.name);
+        let is_immediate = matches!(action, Action::Reply(_));
+        if self.session.inbox.is_subscribed()
+            && pubsub::may_add_messages(name)
+            && !(is_immediate && self.pipeline.is_empty())
+        {
+            (self.messages_wait, self.draining) = (true, true);
+        }
+        // Whether the next read is tracked depends on the result.
+        self.draining |= name == "client|tracking" && !is_immediate;
+        tracking::end_caching(&self.session, started);
+        // As in Redis, the confirmation of a subscription counts as a message.
+        let silent =
+            self.session.replies.end() && !matches!(action, Action::Reply(Frame::Several(_)));
         let record = started.and_then(|spec| self.call_record(spec, request, &action));
         self.pipeline.push(action, self.session.protocol, silent, record);
     }
@@ -502,8 +545,9 @@ pub(super) fn accept(
     let local = stream.local_addr().unwrap_or(peer);
     let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd(), is_cluster_port };
     let user = shared.settings.users.default_user();
-    let inbox = Inbox::new(shared.accepted.get(), Rc::clone(&shared.pubsub.backlog));
-    let session = Session::new(shared.accepted.get(), endpoints, user, inbox);
+    let id = shared.client_ids.nth(shared.accepted.get());
+    let inbox = Inbox::new(id, Rc::clone(&shared.pubsub.backlog));
+    let session = Session::new(id, endpoints, user, inbox);
     shared.update_session(&session);
     let client = Client::new(Rc::clone(shared), Socket::plain(stream), session);
     connections.spawn_local(client.run());

@@ -4,6 +4,8 @@
 //! `SCAN`, …) waits for all earlier commands, and all later commands wait for it. The command that
 //! must wait is deferred, and no further command is accepted until it starts.
 //!
+//! `PUBLISH` also waits for all earlier commands, but not for other messages, and holds nothing up.
+//!
 //! Transactions are ordered like tasks, but consecutive ones are accepted while they wait. When the
 //! first of them is the oldest command, they start together as a group, which one batch can commit.
 //!
@@ -93,6 +95,8 @@ enum SlotState {
     },
     /// A transaction that has not been answered. It may be part of the running group.
     Transaction(Box<AtomicCommand>),
+    /// A message that waits for the number of its receivers, with its size.
+    Publish(LocalBoxFuture<'static, Frame>, Instant, usize),
     Task(LocalBoxFuture<'static, Frame>, Instant),
     Wait(LocalBoxFuture<'static, Frame>, Instant),
 }
@@ -210,7 +214,7 @@ impl Pipeline {
                     || self.transactions > 0
                     || (is_traced && self.keys.contains_key(key))
             }
-            Action::Task(_) | Action::Wait(_) => {
+            Action::Publish { .. } | Action::Task(_) | Action::Wait(_) => {
                 self.runs_task || self.transactions > 0 || !self.keys.is_empty()
             }
         }
@@ -226,6 +230,10 @@ impl Pipeline {
                 self.transactions += 1;
                 self.bytes += memory_of(&command);
                 SlotState::Transaction(command)
+            }
+            Action::Publish { bytes, start } => {
+                self.bytes += bytes;
+                SlotState::Publish(start(), Instant::now(), bytes)
             }
             Action::Task(work) => {
                 self.runs_task = true;
@@ -381,6 +389,11 @@ impl Pipeline {
                 return self.poll_slot(at, cx);
             }
             SlotState::Queued { .. } | SlotState::Transaction(_) => return None,
+            SlotState::Publish(work, since, bytes) => {
+                let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
+                self.bytes -= *bytes;
+                (frame, since.elapsed())
+            }
             SlotState::Task(work, since) => {
                 let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
                 self.runs_task = false;

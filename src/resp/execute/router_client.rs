@@ -24,10 +24,11 @@ impl RouterClient {
         completion
     }
 
-    /// Remembers a completed request for `DYNAMO LAST`.
+    /// Remembers a completed request for `DYNAMO LAST` and `NOLOOP`.
     pub(crate) fn record_last(&self, completed: Option<&Completed>) {
         if let Some(Completed { op, .. }) = completed {
             self.tracker.last.set(Some(*op));
+            self.tracker.tracking.note_operation(*op);
         }
     }
 }

@@ -105,6 +105,9 @@ pub(crate) enum Action {
     Single { key: Key, command: Command, shape: ReplyShape },
     /// A transaction on several keys. Consecutive ones of a connection can share a batch.
     Transaction(Box<AtomicCommand>),
+    /// A message of `bytes` bytes. `start` sends it once all earlier commands, except other
+    /// messages, have finished. Later commands do not wait for its reply.
+    Publish { bytes: usize, start: Box<dyn FnOnce() -> LocalBoxFuture<'static, Frame>> },
     /// A task that starts after all earlier commands of the connection have finished.
     Task(LocalBoxFuture<'static, Frame>),
     /// Like `Task`, but it may block until the connection closes.

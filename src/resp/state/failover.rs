@@ -76,7 +76,7 @@ impl FailoverState {
 }
 
 impl Shared {
-    pub(super) fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
         self.settings.ring.nodes().filter(|id| *id != self.settings.me)
     }
 

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use simpledynamo_data::{frame::Frame, value::Value};
+pub(crate) use simpledynamo_protocol::message::Subscription;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -121,21 +122,12 @@ pub(crate) struct Inbox {
     pub(crate) is_monitor: Cell<bool>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Subscription {
-    Channel,
-    Pattern,
-    Shard,
-}
-
-impl Subscription {
-    /// Returns the names that start the push messages for subscribe, unsubscribe and delivery.
-    pub(crate) fn push_names(self) -> (&'static str, &'static str, &'static str) {
-        match self {
-            Subscription::Channel => ("subscribe", "unsubscribe", "message"),
-            Subscription::Pattern => ("psubscribe", "punsubscribe", "pmessage"),
-            Subscription::Shard => ("ssubscribe", "sunsubscribe", "smessage"),
-        }
+/// Returns the names that start the push messages for subscribe, unsubscribe and delivery.
+pub(crate) fn push_names(kind: Subscription) -> (&'static str, &'static str, &'static str) {
+    match kind {
+        Subscription::Channel => ("subscribe", "unsubscribe", "message"),
+        Subscription::Pattern => ("psubscribe", "punsubscribe", "pmessage"),
+        Subscription::Shard => ("ssubscribe", "sunsubscribe", "smessage"),
     }
 }
 

@@ -3,6 +3,7 @@
 
 pub(super) mod acl_log;
 mod call;
+mod client_ids;
 pub(super) mod command_stats;
 mod failover;
 pub(super) mod inbox;
@@ -12,6 +13,8 @@ mod monitor;
 pub(super) mod notifications;
 pub(super) mod output_budget;
 pub(super) mod pause;
+mod peer_messages;
+pub(super) mod peer_queries;
 pub(super) mod pubsub;
 mod reachability;
 mod script_cache;
@@ -20,6 +23,7 @@ pub(super) mod slots;
 pub(super) mod slowlog;
 pub(super) mod spec;
 mod topology;
+pub(super) mod tracking;
 pub(super) mod transaction;
 pub(super) mod unblock;
 pub(super) mod waiters;
@@ -32,6 +36,7 @@ pub(super) use spec::Spec;
 use crate::{tls::TlsPort, users::Users};
 use acl_log::DenialLog;
 use bytes::Bytes;
+use client_ids::ClientIds;
 use command_stats::CommandStats;
 use failover::FailoverState;
 use inbox::Backlog;
@@ -40,6 +45,7 @@ use monitor::Monitors;
 use notifications::Notifications;
 use output_budget::OutputBudget;
 use pause::Pause;
+use peer_queries::OpenQueries;
 use pubsub::PubSub;
 use script_cache::NodeScripts;
 use simpledynamo_actors::{
@@ -50,6 +56,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_data::{common::splitmix, entity::EntityTypes, operation::Context};
 use simpledynamo_protocol::{
+    clients::queries::PeerQueries,
     register::counts::KeyCounts,
     ring::{NodeId, Ring},
     time::WallMillis,
@@ -65,6 +72,7 @@ use std::{
 };
 use tokio::time::Instant;
 use topology::TopologyState;
+use tracking::NodeTracking;
 use waiters::Waiters;
 
 /// The size of the read buffer. All connections share it, so an idle connection holds no buffer.
@@ -90,8 +98,8 @@ impl ClientSettings {
         Context { entities: self.entities, ..Context::new(wall_millis(), self.limits.value_bytes) }
     }
 
-    /// Returns the node's memory limit for each of these: blocked commands, subscriptions, and
-    /// unread pub/sub messages.
+    /// Returns the node's memory limit for each of these: blocked commands, subscriptions, unread
+    /// pub/sub messages, and each table of client-side caching.
     pub(crate) fn registry_bytes(&self) -> usize {
         self.limits.client_output_bytes.saturating_mul(4)
     }
@@ -131,6 +139,9 @@ pub(crate) struct Shared {
     /// The values that clients have given to Redis settings that have no effect here.
     pub(crate) inert_settings: RefCell<BTreeMap<&'static str, String>>,
     pub(crate) pubsub: PubSub,
+    pub(crate) client_ids: ClientIds,
+    queries: OpenQueries,
+    pub(crate) tracking: NodeTracking,
     pub(crate) pause: Pause,
     pub(crate) failover: FailoverState,
     topology: TopologyState,
@@ -179,7 +190,11 @@ impl Shared {
         let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Clients);
         let clients_max = settings.limits.clients;
         let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
+        let peers = settings.ring.nodes().filter(|node| *node != me);
         Shared {
+            client_ids: ClientIds::new(&settings.ring, me),
+            queries: OpenQueries::new(PeerQueries::new(node.clients.incarnation, peers)),
+            tracking: NodeTracking::new(),
             table,
             node,
             output_budget: Rc::new(OutputBudget::new(

@@ -1,43 +1,44 @@
 //! Pub/sub registry: the subscribers of this node, and message delivery.
 //!
 //! The node that receives a `PUBLISH` broadcasts it, and each node delivers it to its own
-//! subscribers. Delivery is at most once. All subscribers see one node's messages in the same
-//! order, but messages from different nodes may interleave differently.
+//! subscribers and answers with their number. Delivery is at most once. All subscribers see one
+//! node's messages in the same order, but messages from different nodes may interleave differently.
 //!
 //! Subscriptions, patterns and unread messages each have a per-node limit. If a channel name is too
 //! long to match against a node's patterns, the message reaches no pattern subscriber there.
 
 use super::{
     Shared,
-    inbox::{Backlog, Inbox, Subscription, SubscriptionCounts},
+    inbox::{Backlog, Inbox, Subscription, SubscriptionCounts, push_names},
+    peer_queries::page_of,
 };
 use bytes::Bytes;
-use simpledynamo_actors::messages::Broadcast;
+use simpledynamo_actors::messages::{Broadcast, SendToPeers};
 use simpledynamo_data::{
     common::{args::Failure, glob},
     frame::Frame,
     value::Value,
 };
-use simpledynamo_protocol::message::{News, Topic};
+use simpledynamo_protocol::message::{ClientQuery, News, QueryResult, Topic};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    ops::Bound,
     rc::Rc,
 };
-use tokio::sync::broadcast;
 
 /// The memory of a subscription in addition to its name, in bytes.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
 /// The limit on the total `pattern_weight` of a node: about 37,000 patterns of 20 bytes.
 const PATTERN_WEIGHT_MAX: usize = 1024 * 1024;
 /// The limit on pattern matching steps per command. A channel name of 256 bytes never exceeds it.
-pub(crate) const MATCH_STEPS_MAX: usize = 256 * PATTERN_WEIGHT_MAX;
+const MATCH_STEPS_MAX: usize = 256 * PATTERN_WEIGHT_MAX;
 
 /// Subscribers by connection id.
 type Inboxes = BTreeMap<u64, Rc<Inbox>>;
 
 pub(crate) struct PubSub {
-    pub(crate) subscribers: RefCell<BTreeMap<(Subscription, Bytes), Inboxes>>,
+    subscribers: RefCell<BTreeMap<(Subscription, Bytes), Inboxes>>,
     /// The number of distinct channels, patterns and shard channels in `subscribers`.
     counts: SubscriptionCounts,
     /// The memory of all subscriptions, in bytes.
@@ -63,17 +64,19 @@ impl PubSub {
         self.pattern_weight.get().saturating_mul(channel.len()) <= MATCH_STEPS_MAX
     }
 
-    /// Delivers a message to this node's subscribers. Returns their number.
-    fn deliver(&self, topic: Topic, channel: &[u8], body: &Value) -> u64 {
+    /// Delivers a message to this node's subscribers, if it has a body. Returns their number.
+    pub(super) fn deliver(&self, is_sharded: bool, channel: &[u8], body: Option<&Value>) -> u64 {
         let subscribers = self.subscribers.borrow();
-        let kind = if topic == Topic::Shard { Subscription::Shard } else { Subscription::Channel };
+        let kind = if is_sharded { Subscription::Shard } else { Subscription::Channel };
         let mut receivers = 0;
         let mut send = |kind: Subscription, pattern: Option<&Bytes>, inboxes: &Inboxes| {
-            let mut parts = vec![Frame::text(kind.push_names().2)];
-            parts.extend(pattern.map(|pattern| Frame::bulk(pattern)));
-            parts.extend([Frame::bulk(channel), Frame::Bulk(body.clone())]);
             // A message is not encoded for subscribers that are being disconnected.
-            if inboxes.values().any(|inbox| !inbox.has_overflowed()) {
+            if let Some(body) = body
+                && inboxes.values().any(|inbox| !inbox.has_overflowed())
+            {
+                let mut parts = vec![Frame::text(push_names(kind).2)];
+                parts.extend(pattern.map(|pattern| Frame::bulk(pattern)));
+                parts.extend([Frame::bulk(channel), Frame::Bulk(body.clone())]);
                 let message = self.backlog.message(&Frame::Push(parts));
                 inboxes.values().for_each(|inbox| inbox.put_shared(&message));
             }
@@ -94,6 +97,39 @@ impl PubSub {
             }
         }
         receivers
+    }
+
+    pub(crate) fn subscribers_of(&self, kind: Subscription, name: &[u8]) -> u64 {
+        let key = (kind, Bytes::copy_from_slice(name));
+        self.subscribers.borrow().get(&key).map_or(0, |inboxes| inboxes.len() as u64)
+    }
+
+    /// Returns the subscribed names that follow `after` and match `pattern`, up to `max` bytes.
+    pub(crate) fn list(
+        &self,
+        kind: Subscription,
+        pattern: Option<&[u8]>,
+        after: Option<&[u8]>,
+        max: usize,
+    ) -> QueryResult {
+        let from = match after {
+            Some(name) => Bound::Excluded((kind, Bytes::copy_from_slice(name))),
+            None => Bound::Included((kind, Bytes::new())),
+        };
+        let subscribers = self.subscribers.borrow();
+        let all = subscribers.range((from, Bound::Unbounded)).take_while(|(key, _)| key.0 == kind);
+        let mut matcher = glob::Matcher::new(pattern.unwrap_or(b"*"), false);
+        let matched = all.map_while(|((_, name), inboxes)| {
+            let is_affordable = matcher.steps() <= MATCH_STEPS_MAX;
+            is_affordable
+                .then(|| matcher.matches(name).then(|| (name[..].into(), inboxes.len() as u64)))
+        });
+        let page = page_of(matched.flatten(), max);
+        if matcher.steps() > MATCH_STEPS_MAX {
+            let error = "ERR matching the pattern takes too many steps: use a simpler one";
+            return QueryResult { error: Some(error.to_owned()), ..QueryResult::default() };
+        }
+        page
     }
 
     /// Returns the number of channels, or of patterns, that have subscribers at this node.
@@ -173,31 +209,31 @@ impl PubSub {
 }
 
 impl Shared {
-    /// Publishes a message at all nodes. Returns the number of subscribers at this node.
-    pub(crate) fn publish(&self, topic: Topic, channel: &[u8], body: &[u8]) -> u64 {
+    /// Publishes a message at all nodes, without counting its receivers.
+    pub(crate) fn publish(&self, topic: Topic, channel: &[u8], body: &[u8]) {
         let body = Value::from(body);
-        let receivers = self.pubsub.deliver(topic, channel, &body);
+        self.pubsub.deliver(topic == Topic::Shard, channel, Some(&body));
         self.node.broadcast.do_send(Broadcast(News { topic, name: channel.into(), body }));
-        receivers
     }
 
-    /// Handles notifications from other nodes: published messages, and wake-ups for blocked
-    /// clients. Runs until the node stops.
-    pub(crate) async fn receive_notifications(&self) {
-        let mut notifications = self.node.notifications.subscribe();
-        loop {
-            match notifications.recv().await {
-                Ok(News { topic: topic @ (Topic::Channel | Topic::Shard), name, body }) => {
-                    self.pubsub.deliver(topic, &name, &body);
-                }
-                Ok(News { topic: Topic::Written, name, .. }) => self.waiters.wake(&name),
-                Ok(News { topic: Topic::Awaited, name, body }) => {
-                    self.waiters.on_announcement(&name, &body)
-                }
-                // The broadcast buffer has overflowed, and the oldest notifications are lost.
-                Err(broadcast::error::RecvError::Lagged(_)) => {}
-                Err(broadcast::error::RecvError::Closed) => return,
-            }
+    /// Publishes a message at all nodes now, if it has a body. The future returns the number of
+    /// receivers at the nodes that answer.
+    pub(crate) fn publish_and_count(
+        &self,
+        is_sharded: bool,
+        channel: Value,
+        body: Option<Value>,
+    ) -> impl Future<Output = u64> + use<> {
+        let local = self.pubsub.deliver(is_sharded, &channel, body.as_ref());
+        let (responsive, others) = self.peers_by_response();
+        if let Some(body) = body.clone().filter(|_| !others.is_empty()) {
+            // Every version reads `News`.
+            let topic = if is_sharded { Topic::Shard } else { Topic::Channel };
+            let news = News { topic, name: channel.clone(), body };
+            self.node.clients.send.do_send(SendToPeers(others, news.into()));
         }
+        let query = ClientQuery::Publish { is_sharded, channel, body };
+        let remote = self.count_at_peers(responsive, query);
+        async move { remote.await.saturating_add(local) }
     }
 }

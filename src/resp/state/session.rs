@@ -1,11 +1,20 @@
 //! Sessions: the state of one connection, and its `CLIENT LIST` line.
 
-use super::{Spec, inbox::Inbox, transaction::Transaction, unblock::Unblocker};
+use super::{
+    Spec,
+    inbox::Inbox,
+    tracking::client::{ClientTracking, TrackingMode},
+    transaction::Transaction,
+    unblock::Unblocker,
+};
 use crate::users::User;
 use bytes::Bytes;
 use simpledynamo_actors::transaction::BulkLoad;
 use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
-use simpledynamo_protocol::record::{Key, dedup::OpId};
+use simpledynamo_protocol::{
+    message::ClientFilter,
+    record::{Key, dedup::OpId},
+};
 use std::{
     cell::{Cell, RefCell},
     net::SocketAddr,
@@ -73,6 +82,8 @@ pub(crate) struct Activity {
     pub(crate) database: Cell<Database>,
     /// Whether an `EXEC` that contains `SELECT` is running. Later commands must wait for it.
     pub(crate) selecting: Cell<bool>,
+    /// Whether the connection closes after the reply to the last command.
+    pub(crate) is_killed: Cell<bool>,
     /// Whether the client has sent `ROLE`, as Sentinel clients do.
     pub(crate) asked_role: Cell<bool>,
     /// The number of commands queued since `MULTI`. `None` outside a transaction.
@@ -91,6 +102,7 @@ impl Default for Activity {
             cached_spec: Cell::new(None),
             database: Cell::default(),
             selecting: Cell::default(),
+            is_killed: Cell::default(),
             asked_role: Cell::default(),
             queued: Cell::new(None),
             unread: Cell::new(0),
@@ -102,7 +114,7 @@ impl Default for Activity {
 /// The state of one connection. `Shared::clients` holds a clone, which shares the `Rc` fields.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
-    /// The connection id. Ids begin at 1 after each start of the node.
+    /// The client id, which is unique in the cluster.
     pub(crate) id: u64,
     pub(crate) endpoints: Endpoints,
     pub(crate) opened: Instant,
@@ -127,12 +139,14 @@ pub(crate) struct Session {
     pub(crate) unblocker: Rc<Unblocker>,
     pub(crate) activity: Rc<Activity>,
     pub(crate) tracker: Rc<RequestTracker>,
+    pub(crate) tracking: Rc<ClientTracking>,
     /// The `DYNAMO LOAD` in progress, with its key.
     pub(crate) load: Rc<RefCell<Option<(Key, BulkLoad)>>>,
 }
 
 impl Session {
     pub(crate) fn new(id: u64, endpoints: Endpoints, user: Arc<User>, inbox: Inbox) -> Session {
+        let tracker = Rc::<RequestTracker>::default();
         Session {
             id,
             endpoints,
@@ -151,7 +165,8 @@ impl Session {
             inbox: Rc::new(inbox),
             unblocker: Rc::default(),
             activity: Rc::default(),
-            tracker: Rc::default(),
+            tracking: Rc::clone(&tracker.tracking),
+            tracker,
             load: Rc::default(),
         }
     }
@@ -186,8 +201,24 @@ impl Session {
         }
     }
 
+    pub(crate) fn matches(&self, filter: &ClientFilter) -> bool {
+        let ClientFilter { ids, peer, local, user, is_subscribed, age } = filter;
+        ids.as_ref().is_none_or(|ids| ids.binary_search(&self.id).is_ok())
+            && peer.as_ref().is_none_or(|peer| *peer == self.endpoints.peer.to_string())
+            && local.as_ref().is_none_or(|local| *local == self.endpoints.local.to_string())
+            && user.as_ref().is_none_or(|user| user[..] == self.user.name()[..])
+            && is_subscribed.is_none_or(|wanted| wanted == self.inbox.is_subscribed())
+            && age.is_none_or(|age| self.opened.elapsed().as_secs() >= age)
+    }
+
+    /// The reply to `CLIENT GETREDIR`: -1 without tracking, and 0 without redirection.
+    pub(crate) fn redirect(&self) -> i64 {
+        let id = self.tracking.options.get().map(|options| options.redirect.unwrap_or(0));
+        id.and_then(|id| i64::try_from(id).ok()).unwrap_or(-1)
+    }
+
     /// Formats the `CLIENT LIST` line, with the fields of Redis 7.2 in their order. Fields for
-    /// absent features, such as tracking, are constant.
+    /// absent features, such as buffer sizes, are constant.
     pub(crate) fn describe(&self) -> String {
         let Activity { last_input, command, database, queued, unread, unsent, .. } =
             &*self.activity;
@@ -197,6 +228,9 @@ impl Session {
             (self.inbox.is_subscribed(), "P"),
             (queued.get().is_some(), "x"),
             (self.unblocker.is_waiting(), "b"),
+            (self.tracking.is_on(), "t"),
+            (self.tracking.is_redirect_broken.get(), "R"),
+            (self.tracking.options.get().is_some_and(|it| it.mode == TrackingMode::Broadcast), "B"),
             (self.no_evict, "e"),
             (self.no_touch, "T"),
         ];
@@ -207,7 +241,7 @@ impl Session {
         format!(
             "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={} db={} sub={channels} psub={patterns} ssub={shards} \
              multi={multi} qbuf={unread} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 \
-             oll={chunks} omem={unsent} tot-mem={} events={} cmd={} user={} redir=-1 resp={} \
+             oll={chunks} omem={unsent} tot-mem={} events={} cmd={} user={} redir={} resp={} \
              lib-name={} lib-ver={}",
             self.id,
             self.endpoints.peer,
@@ -222,6 +256,7 @@ impl Session {
             if unsent == 0 { "r" } else { "rw" },
             if command.get().is_empty() { "NULL" } else { command.get() },
             args::text(self.user.name()),
+            self.redirect(),
             self.protocol.number(),
             args::text(&self.lib_name),
             args::text(&self.lib_version),
@@ -238,4 +273,5 @@ pub(crate) struct RequestTracker {
     pub(crate) last: Cell<Option<OpId>>,
     /// How long the current command has been blocked.
     pub(crate) waited: Cell<Duration>,
+    pub(crate) tracking: Rc<ClientTracking>,
 }

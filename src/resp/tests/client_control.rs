@@ -3,10 +3,6 @@
 use super::{TestClient, TestServer, field, request, settings, until};
 use crate::resp::state::READ_BYTES;
 
-async fn id(client: &mut TestClient) -> String {
-    client.ask("CLIENT ID").await.trim_matches([':', '\r', '\n']).to_owned()
-}
-
 #[actix::test]
 async fn client_kill_closes_other_connections_and_its_own() {
     let server = TestServer::start(settings()).await;
@@ -19,7 +15,7 @@ async fn client_kill_closes_other_connections_and_its_own() {
     }
     let [mut by_id, mut by_address, mut old_form, mut subscriber, mut last] =
         <[TestClient; 5]>::try_from(others).unwrap_or_else(|_| panic!("five"));
-    let id = id(&mut by_id).await;
+    let id = by_id.id().await;
     me.expect(&format!("CLIENT KILL ID {id} TYPE pubsub"), ":0\r\n").await;
     me.expect(&format!("CLIENT KILL ID {id} MAXAGE 1000"), ":0\r\n").await;
     by_id.expect("PING", "+PONG\r\n").await;
@@ -82,7 +78,6 @@ async fn invalid_arguments_are_refused_as_in_redis() {
     ] {
         client.expect(line, &format!("-ERR {error}\r\n")).await;
     }
-    assert!(client.ask("CLIENT TRACKING ON").await.starts_with("-ERR client tracking is not "));
     assert!(client.ask("CLIENT CACHING YES").await.starts_with("-ERR CLIENT CACHING can be "));
     client.expect("CLIENT TRACKING OFF", "+OK\r\n").await;
     client.expect("CLIENT GETREDIR", ":-1\r\n").await;
@@ -137,7 +132,7 @@ async fn a_pause_ends_after_its_timeout() {
 async fn client_unblock_ends_a_blocked_command() {
     let server = TestServer::start(settings()).await;
     let (mut me, mut waiter) = (server.connect().await, server.connect().await);
-    let id = id(&mut waiter).await;
+    let id = waiter.id().await;
     me.expect(&format!("CLIENT UNBLOCK {id}"), ":0\r\n").await;
     for (how, reply) in [
         ("", "*-1\r\n"),
@@ -159,7 +154,7 @@ async fn a_pause_stops_reading_from_a_bulk_writer() {
     const WRITES: usize = 100;
     let server = TestServer::start(settings()).await;
     let (mut admin, mut writer) = (server.connect().await, server.connect().await);
-    let list = format!("CLIENT LIST ID {}", id(&mut writer).await);
+    let list = format!("CLIENT LIST ID {}", writer.id().await);
     admin.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
     let writing = tokio::task::spawn_local(async move {
         writer.send(request(&[b"SET", b"k", &[b'v'; 10_000]]).repeat(WRITES)).await;

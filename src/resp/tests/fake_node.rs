@@ -7,16 +7,16 @@ use simpledynamo_actors::{
     common::peer_status::PeerStatuses,
     flow::Reader,
     messages::{
-        AcquireLease, AskStatus, AskTable, AskTraffic, Broadcast, Completed, CountKeys, Execute,
-        ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page,
-        Phase, ProbePeers, RequestStats, ScanPage, Status, Table, Traffic, TransactionDeps,
-        Verdict,
+        AcquireLease, AskStatus, AskTable, AskTraffic, Broadcast, ClientLinks, Completed,
+        CountKeys, Execute, ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows,
+        Member, NodeHandle, Page, Phase, ProbePeers, RequestStats, ScanPage, SendToPeers, Status,
+        Table, Traffic, TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::{database::Database, field_expiry::Expiration, intent::TxnId};
 use simpledynamo_protocol::{
     command::{Applied, Command, Context as At, TxnReply, apply},
-    message::Reason,
+    message::{Envelope, Message, Reason},
     record::{
         Datum, Key, Record,
         ballot::{Ballot, Stamp},
@@ -26,7 +26,7 @@ use simpledynamo_protocol::{
     ring::{NodeId, Position, Ring},
 };
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc};
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, mpsc};
 
 /// The fake node's data and behavior, which tests inspect and change.
 #[derive(Default)]
@@ -44,6 +44,10 @@ pub(super) struct FakeState {
     /// The duration reported for every command.
     pub(super) takes: std::time::Duration,
     pub(super) expired: Option<broadcast::Sender<(Key, Expiration)>>,
+    /// Delivers messages of other nodes.
+    pub(super) inbound: Option<broadcast::Sender<Arc<Envelope>>>,
+    /// The messages for other nodes.
+    pub(super) sent: Vec<(NodeId, Message)>,
     operations: u64,
 }
 
@@ -102,7 +106,9 @@ pub(super) struct FakeNode {
 impl FakeNode {
     pub(super) fn start(ring: Ring) -> (NodeHandle, Rc<RefCell<FakeState>>) {
         let (expired, _) = broadcast::channel(128);
+        let (inbound, _) = broadcast::channel(1_024);
         let state = FakeState {
+            inbound: Some(inbound.clone()),
             phase: Phase::Serving,
             expired: Some(expired.clone()),
             ..FakeState::default()
@@ -131,6 +137,13 @@ impl FakeNode {
             status: address.clone().recipient(),
             probe: address.clone().recipient(),
             traffic: address.clone().recipient(),
+            clients: ClientLinks {
+                incarnation: 1,
+                quorum: 2,
+                send: address.clone().recipient(),
+                inbound,
+                subscribe: mpsc::channel(1).0,
+            },
             broadcast: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
             notifications: broadcast::channel(16).0,
@@ -170,6 +183,13 @@ impl Handler<AcquireLease> for FakeNode {
 impl Handler<Broadcast> for FakeNode {
     type Result = ();
     fn handle(&mut self, _: Broadcast, _: &mut Self::Context) {}
+}
+
+impl Handler<SendToPeers> for FakeNode {
+    type Result = ();
+    fn handle(&mut self, SendToPeers(peers, message): SendToPeers, _: &mut Self::Context) {
+        self.state.borrow_mut().sent.extend(peers.into_iter().map(|to| (to, message.clone())));
+    }
 }
 
 impl Handler<ProbePeers> for FakeNode {

@@ -10,11 +10,13 @@ mod key_groups;
 mod limits;
 mod notifications;
 mod observability;
+mod peers;
 mod replies;
 mod sentinel;
 mod sort;
 #[cfg(feature = "tls")]
 mod tls;
+mod tracking;
 mod transactions;
 
 use super::{ClientSettings, FailoverSettings, serve};
@@ -24,7 +26,10 @@ use crate::{
 };
 use fake_node::{FakeNode, FakeState};
 use simpledynamo_actors::{messages::NodeHandle, settings::Limits};
-use simpledynamo_protocol::ring::{NodeId, Ring};
+use simpledynamo_protocol::{
+    message::{Envelope, Message},
+    ring::{NodeId, Ring},
+};
 use std::{cell::RefCell, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -79,6 +84,12 @@ impl TestServer {
     async fn connect(&self) -> TestClient {
         TestClient::connect(self.address).await
     }
+
+    /// Delivers a message from a node.
+    fn receive(&self, from: u32, message: impl Into<Message>) {
+        let envelope = Envelope { from: NodeId(from), to: NodeId(5554), message: message.into() };
+        self.state.borrow().inbound.as_ref().unwrap().send(envelope.into()).unwrap();
+    }
 }
 
 struct TestClient {
@@ -116,6 +127,10 @@ impl TestClient {
 
     async fn expect(&mut self, line: &str, reply: &str) {
         assert_eq!(self.ask(line).await, reply, "{line}");
+    }
+
+    async fn id(&mut self) -> String {
+        self.ask("CLIENT ID").await.trim_matches([':', '\r', '\n']).to_owned()
     }
 
     async fn read_to_close(&mut self) -> String {
@@ -156,7 +171,7 @@ fn frame_length(bytes: &[u8]) -> Option<usize> {
             let length = end + usize::try_from(number()).unwrap() + 2;
             (bytes.len() >= length).then_some(length)
         }
-        b'*' | b'~' => many(number()),
+        b'*' | b'~' | b'>' => many(number()),
         b'%' => many(number() * 2),
         _ => Some(end),
     }

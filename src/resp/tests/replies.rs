@@ -399,11 +399,12 @@ async fn introspection_commands_report_what_clients_need() {
     other.expect("CLIENT SETINFO LIB-NAME redis-py", "+OK\r\n").await;
     other.expect("CLIENT SETNAME two", "+OK\r\n").await;
     let list = client.ask("CLIENT LIST").await;
-    let two = list.lines().find(|line| line.contains("id=2 ")).unwrap();
+    let id = other.id().await;
+    let two = list.lines().find(|line| line.contains(&format!("id={id} "))).unwrap();
     for field in ["name=two", "lib-name=redis-py", "flags=N", "cmd=client|setname", "idle=0"] {
         assert!(two.split(' ').any(|found| found == field), "{field} in {two}");
     }
-    assert_eq!(client.ask("CLIENT LIST ID 2").await.matches("id=").count(), 1);
+    assert_eq!(client.ask(&format!("CLIENT LIST ID {id}")).await.matches("id=").count(), 1);
     let count = TABLE.commands().len();
     client.expect("COMMAND COUNT", &format!(":{count}\r\n")).await;
     assert!(client.ask("COMMAND").await.starts_with(&format!("*{count}\r\n*10\r\n")));
@@ -439,11 +440,12 @@ async fn client_info_has_the_fields_of_redis_in_order() {
     let names: Vec<_> = line.split(' ').map(|field| field.split('=').next().unwrap()).collect();
     assert_eq!(names, FIELDS.split_ascii_whitespace().collect::<Vec<_>>());
     let mut other = server.connect().await;
+    let id = client.id().await;
     client.send("MULTI\r\nGET a\r\nGET b\r\n").await;
     for _ in 0..3 {
         client.reply().await;
     }
-    let seen = other.ask("CLIENT LIST ID 1").await;
+    let seen = other.ask(&format!("CLIENT LIST ID {id}")).await;
     assert!(seen.contains(" flags=x ") && seen.contains(" multi=2 "), "{seen}");
 }
 

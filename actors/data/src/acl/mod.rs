@@ -94,6 +94,12 @@ impl Permissions {
         self.each().any(Selector::allows_all)
     }
 
+    /// Whether any permission on the key exists, so that its name is no secret.
+    #[must_use]
+    pub fn allow_key_name(&self, key: &[u8]) -> bool {
+        self.each().any(|selector| selector.allows_key(key, KeyAccess::METADATA))
+    }
+
     #[must_use]
     pub fn allow_channel(&self, channel: &Bytes, is_pattern: bool) -> bool {
         self.each().any(|selector| selector.allows_channel(channel, is_pattern))

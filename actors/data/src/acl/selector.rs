@@ -204,7 +204,7 @@ impl Selector {
         self.all_channels || self.channels.iter().any(fits)
     }
 
-    fn allows_key(&self, key: &[u8], wanted: KeyAccess) -> bool {
+    pub(super) fn allows_key(&self, key: &[u8], wanted: KeyAccess) -> bool {
         let fits = |entry: &KeyPattern| {
             let KeyAccess { reads, writes } = entry.allows;
             (reads || !wanted.reads)

@@ -110,6 +110,13 @@ impl Expiration {
 }
 
 impl Datum {
+    /// When the key or the first of its live fields expires.
+    #[must_use]
+    pub fn next_expiry(&self) -> Option<WallMillis> {
+        let field = FieldExpiries::of(self).map(|fields| fields.earliest).filter(|at| *at != NEVER);
+        self.expires_at().into_iter().chain(field).min()
+    }
+
     /// Whether this is a hash with a field that has expired at `wall`, but is not marked so yet.
     #[must_use]
     pub fn has_due_fields(&self, wall: WallMillis) -> bool {

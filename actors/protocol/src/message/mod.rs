@@ -8,6 +8,7 @@
 mod actor;
 mod anti_entropy;
 pub mod chain;
+mod clients;
 mod display;
 #[doc(hidden)]
 pub mod encoding;
@@ -22,6 +23,7 @@ mod table;
 pub use crate::record::dedup::Finished;
 pub use actor::{Actor, callers};
 pub use anti_entropy::*;
+pub use clients::*;
 pub use leases::*;
 pub use pages::*;
 pub use peers::*;

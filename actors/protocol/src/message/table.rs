@@ -4,6 +4,7 @@ use super::{
     Finished, RpcId,
     actor::{Actor, callers},
     anti_entropy::*,
+    clients::*,
     leases::*,
     pages::*,
     peers::*,
@@ -217,6 +218,11 @@ messages! {
     47 Announce:     Replica     -> Replica,     Other,   ANY_ORDER;
     48 Attach:       Replica     -> Replica,     Other,   ANY_ORDER;
     49 Attached:     Replica     -> Replica,     Other,   ANY_ORDER;
+    // The clients of other nodes, and the invalidation of their caches.
+    50 AskClients:   Client      -> Client,      Other,   IN_ORDER;
+    51 ClientsAnswer: Client     -> Client,      Other,   IN_ORDER;
+    52 SubscribeChanges: Client  -> Client,      Other,   ANY_ORDER;
+    53 Changes:      Client      -> Client,      Other,   ANY_ORDER;
 }
 
 impl Message {

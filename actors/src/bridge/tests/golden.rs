@@ -88,7 +88,30 @@ pub(super) fn examples() -> Vec<Message> {
         PinPages { key: key.clone(), age: 2_000 }.into(),
     ];
     all.extend(chain_examples(range, rpc, (key, record), answer));
+    all.extend(client_examples(op, stamp));
     all
+}
+
+fn client_examples(op: OpId, stamp: Stamp) -> Vec<Message> {
+    let id = QueryId { incarnation: 2, n: 300 };
+    let filter = ClientFilter {
+        ids: Some(vec![1, 300]),
+        peer: Some("p".into()),
+        local: Some("l".into()),
+        user: Some("u".into()),
+        is_subscribed: Some(true),
+        age: Some(4),
+    };
+    let rows = vec![("c".into(), 5)];
+    let result = QueryResult { count: 3, rows, has_more: true, error: Some("e".into()) };
+    let position = FeedPosition { incarnation: 2, subscription: 3, sequence: 300 };
+    let change = KeyChange { key: "k".into(), stamp, op: Some(op), expiry: Some(1_000) };
+    vec![
+        AskClients { id, query: ClientQuery::List { filter, after: 7 } }.into(),
+        ClientsAnswer { id, result }.into(),
+        SubscribeChanges {}.into(),
+        Changes { position, changes: vec![change] }.into(),
+    ]
 }
 
 fn condition(rpc: RpcId) -> Condition {
@@ -199,6 +222,10 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (47, "Announce", "120000002f001ea663d5040203b22b01b42b01b62b02"),
     (48, "Attach", "160000003000eae79933040203b22b01b42b01b62b020207ac02"),
     (49, "Attached", "0c0000003100bc85139504020207ac02"),
+    (50, "AskClients", "1d0000003200466e43a402ac0204010201ac0201017001016c0101750101010407"),
+    (51, "ClientsAnswer", "1200000033003b931f0002ac02030101630501010165"),
+    (52, "SubscribeChanges", "06000000340049b1b1dc"),
+    (53, "Changes", "1a00000035004ba888c00203ac0201016b03b22b0901b22b02ac0201e807"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

@@ -73,6 +73,13 @@ impl DecodedTable {
         Some(input)
     }
 
+    /// The operations that have a result in the table.
+    pub(crate) fn operations(&self) -> impl Iterator<Item = OpId> {
+        self.routers.iter().flat_map(|&RouterEntry { router, incarnation, ref results, .. }| {
+            results.iter().map(move |&(seq, _)| OpId { router, incarnation, seq })
+        })
+    }
+
     pub(crate) fn lookup(&self, op: OpId) -> DedupStatus {
         let Some(entry) = self.routers.iter().find(|entry| entry.router == op.router) else {
             return DedupStatus::New;

@@ -1,0 +1,117 @@
+//! Change feed: sends this replica's durable writes to the nodes that have tracking clients.
+//!
+//! The writer thread queues the changes of each commit, and a task sends them. While no node
+//! subscribes, a commit costs one read of a flag.
+
+use super::overlay::Overlay;
+use crate::{bridge::BridgeSender, common::clock::Clock, flow::Cause};
+use parking_lot::Mutex;
+use simpledynamo_protocol::{
+    clients::feed::{FeedSubscribers, LEASE},
+    message::{Changes, Envelope, KeyChange},
+    ring::NodeId,
+};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::SeqCst},
+};
+use tokio::{
+    sync::{Notify, broadcast, mpsc},
+    time::sleep,
+};
+
+/// The limit on queued changes, in bytes. Beyond it, the subscribers see a gap.
+const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// The changes on their way from the writer thread to the feed. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct ChangeQueue(Arc<SharedChanges>);
+
+#[derive(Default)]
+struct SharedChanges {
+    has_subscribers: AtomicBool,
+    queued: Mutex<QueuedChanges>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct QueuedChanges {
+    changes: Vec<KeyChange>,
+    bytes: usize,
+    has_overflowed: bool,
+}
+
+impl ChangeQueue {
+    /// Queues the changes of a batch. Reads must already see the batch: a read that follows a
+    /// subscription then either sees a write, or the subscriber gets its report.
+    pub(super) fn committed(&self, batch: &Overlay) {
+        if !self.0.has_subscribers.load(SeqCst) {
+            return;
+        }
+        let mut changes = Vec::new();
+        batch.each_put(|key, old, new| changes.extend(KeyChange::between(key, old, new)));
+        if changes.is_empty() {
+            return;
+        }
+        let mut queued = self.0.queued.lock();
+        if queued.bytes < QUEUED_BYTES_MAX {
+            queued.bytes += changes.iter().map(KeyChange::bytes).sum::<usize>();
+            queued.changes.append(&mut changes);
+        } else {
+            queued.has_overflowed = true;
+        }
+        drop(queued);
+        self.0.changed.notify_one();
+    }
+}
+
+pub(crate) struct ChangeFeed {
+    pub(crate) me: NodeId,
+    pub(crate) clock: Clock,
+    pub(crate) queue: ChangeQueue,
+    pub(crate) subscribers: FeedSubscribers,
+    /// The nodes that start or renew a subscription.
+    pub(crate) requests: mpsc::Receiver<NodeId>,
+    pub(crate) bridge: BridgeSender,
+    /// The way to this node's own client front end.
+    pub(crate) local: broadcast::Sender<Arc<Envelope>>,
+}
+
+impl ChangeFeed {
+    pub(crate) async fn run(mut self) {
+        let shared = Arc::clone(&self.queue.0);
+        loop {
+            tokio::select! {
+                biased;
+                request = self.requests.recv() => {
+                    let Some(node) = request else { return };
+                    shared.has_subscribers.store(true, SeqCst);
+                    let response = self.subscribers.subscribe(self.clock.mono(), node);
+                    self.send(node, response);
+                }
+                () = shared.changed.notified() => {
+                    let queued = std::mem::take(&mut *shared.queued.lock());
+                    for (node, changes) in self.subscribers.report(&queued.changes) {
+                        self.send(node, changes);
+                    }
+                    if queued.has_overflowed {
+                        self.subscribers.skip();
+                    }
+                }
+                () = sleep(LEASE), if !self.subscribers.is_empty() => {}
+            }
+            self.subscribers.expire(self.clock.mono());
+            shared.has_subscribers.store(!self.subscribers.is_empty(), SeqCst);
+        }
+    }
+
+    fn send(&self, to: NodeId, changes: Changes) {
+        let message = changes.into();
+        if to == self.me {
+            // `Err`: the front end has stopped.
+            let _ = self.local.send(Arc::new(Envelope { from: to, to, message }));
+        } else {
+            self.bridge.send(to, &message, Cause::NONE);
+        }
+    }
+}
