@@ -15,6 +15,8 @@
 //! the module `harness`, which runs whole nodes with simulated time, network and faults.
 
 #[doc(hidden)]
+pub mod backup;
+#[doc(hidden)]
 pub mod bridge;
 #[cfg(feature = "broken-rules")]
 #[doc(hidden)]

@@ -1,13 +1,17 @@
-//! Bulk read of all keys of a cluster with `DYNAMO DUMP`.
+//! Bulk read of all keys of a cluster.
 //!
-//! The ring is split into slices, and several are read concurrently. Each slice is requested from
-//! one of its replicas, which reads the values locally and compares them with the other replicas'
+//! The ring is split into slices, and several are read concurrently, normally from a
+//! [snapshot](super::snapshot). Without one, each slice is requested with `DYNAMO DUMP` from one of
+//! its replicas, which reads the values locally and compares them with the other replicas'
 //! listings. Slices rotate among the replicas, and fail over to the next one.
 
 use super::{
-    CopyCounts, KeyReceiver, QueuedKey, REPLY_TIMEOUT, Servers, Throttle, fetch_all, key_queue,
-    large_key::{LargeKeyReader, SpooledKey},
+    BackupError, BackupSource, CopyCounts, KeyReceiver, QueuedKey, REPLY_TIMEOUT, Servers,
+    Throttle, fetch_all, key_queue,
+    large_key::LargeKeyReader,
     replicas::{ReplicaClients, unexpected},
+    snapshot,
+    spool::{Spool, SpooledKey},
 };
 use crate::{
     common::plural::plural,
@@ -27,7 +31,10 @@ use std::{
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    time::Instant,
+};
 
 /// The number of ring slices that are read concurrently.
 const READERS: usize = 16;
@@ -56,12 +63,13 @@ pub(crate) fn page_queue() -> (mpsc::Sender<BackupItem>, mpsc::Receiver<BackupIt
 /// Sends all keys to `pages`. Temporary files are created at the path `spool`.
 pub(crate) async fn read_cluster(
     cluster: &Cluster,
+    source: &BackupSource<'_>,
     pages: mpsc::Sender<BackupItem>,
     spool: &Path,
     throttle: &Throttle,
     counts: &CopyCounts,
-) -> Result<(), Failure> {
-    if !all_support_dump(cluster).await {
+) -> Result<(), BackupError> {
+    if matches!(source, BackupSource::Live(_)) && !all_support_dump(cluster).await {
         let (keys, found) = key_queue(cluster.limits.value_bytes);
         let servers = Servers::Cluster(cluster);
         let fetch = async {
@@ -74,13 +82,17 @@ pub(crate) async fn read_cluster(
                 failed => Err(Failure::new(format!("{} cannot be read", plural(failed, "key")))),
             }
         };
-        return tokio::try_join!(fetch, pack(found, &pages)).map(|_| ());
+        return Ok(tokio::try_join!(fetch, pack(found, &pages)).map(drop)?);
     }
     let (ring, next_slice) = (cluster.ring(), AtomicU64::new(0));
     let large_keys = Arc::new(Semaphore::new(LARGE_KEYS));
-    let job = BackupJob { ring, next_slice, items: &pages, large_keys, spool, throttle, counts };
-    let readers = (0..READERS).map(|_| job.read_slices(ReplicaClients::new(cluster)));
-    try_join_all(readers).await.map(|_| ())
+    let spool = Spool { path: spool, throttle, counts };
+    let job = BackupJob { ring, next_slice, items: &pages, large_keys, spool };
+    let read = async |_| match source {
+        BackupSource::Snapshot(cut) => snapshot::read_slices(&job, cut).await,
+        BackupSource::Live(_) => Ok(job.read_slices(ReplicaClients::new(cluster)).await?),
+    };
+    try_join_all((0..READERS).map(read)).await.map(drop)
 }
 
 /// Whether all reachable nodes support `DYNAMO DUMP`. Older versions do not.
@@ -113,14 +125,12 @@ async fn pack(found: KeyReceiver, pages: &mpsc::Sender<BackupItem>) -> Result<()
 }
 
 /// The state that the readers of all slices share.
-struct BackupJob<'a> {
+pub(super) struct BackupJob<'a> {
     ring: Ring,
     next_slice: AtomicU64,
-    items: &'a mpsc::Sender<BackupItem>,
+    pub(super) items: &'a mpsc::Sender<BackupItem>,
     large_keys: Arc<Semaphore>,
-    spool: &'a Path,
-    throttle: &'a Throttle,
-    counts: &'a CopyCounts,
+    pub(super) spool: Spool<'a>,
 }
 
 /// A reply to `DYNAMO DUMP`.
@@ -132,14 +142,20 @@ struct SlicePart {
 }
 
 impl BackupJob<'_> {
+    /// Claims a slice. Returns its number, and its first and last position.
+    pub(super) fn next_slice(&self) -> Option<(u64, u64, u64)> {
+        let slice = self.next_slice.fetch_add(1, Relaxed);
+        let first = slice << (u64::BITS - SLICE_BITS);
+        (slice >> SLICE_BITS == 0).then_some((slice, first, first | u64::MAX >> SLICE_BITS))
+    }
+
+    pub(super) async fn large_key_permit(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        let permit = Arc::clone(&self.large_keys).acquire_owned().await;
+        permit.map_err(|error| Failure::new(error.to_string()))
+    }
+
     async fn read_slices(&self, mut clients: ReplicaClients<'_>) -> Result<(), Failure> {
-        loop {
-            let slice = self.next_slice.fetch_add(1, Relaxed);
-            if slice >> SLICE_BITS > 0 {
-                return Ok(());
-            }
-            let first = slice << (u64::BITS - SLICE_BITS);
-            let last = first | u64::MAX >> SLICE_BITS;
+        while let Some((slice, first, last)) = self.next_slice() {
             let mut from = Some(first);
             while let Some(at) = from {
                 let replicas = self.replicas(slice, at);
@@ -154,6 +170,7 @@ impl BackupJob<'_> {
                 from = next;
             }
         }
+        Ok(())
     }
 
     /// The replicas of a position, in the order in which this slice asks them.
@@ -171,11 +188,9 @@ impl BackupJob<'_> {
         replicas: &[NodeId],
         key: &Key,
     ) -> Result<(), Failure> {
-        let permit = Arc::clone(&self.large_keys).acquire_owned().await;
-        let permit = permit.map_err(|error| Failure::new(error.to_string()))?;
-        let BackupJob { spool, throttle, counts, .. } = *self;
-        let reader = LargeKeyReader { clients, replicas, key, spool, throttle, counts };
-        if let Some(spooled) = reader.read().await? {
+        let permit = self.large_key_permit().await?;
+        let reader = LargeKeyReader { clients, replicas, key, read_at: Instant::now() };
+        if let Some(spooled) = reader.read(self.spool).await? {
             // If the writer has ended, its result says why.
             let _ = self.items.send(BackupItem::LargeKey(spooled, permit)).await;
         }

@@ -5,7 +5,7 @@
 //! Each part starts by selecting its database. A large key has a part of its own, of any length.
 //! The file ends with the usual RDB checksum.
 
-use super::{KeysPage, large_key::SpooledKey};
+use super::{KeysPage, spool::SpooledKey};
 use bytes::Bytes;
 use simpledynamo_data::rdb::{FileChecksum, put_auxiliary};
 use std::{
@@ -56,8 +56,8 @@ impl<W: Write> BackupWriter<W> {
         if self.part.len() >= PART_BYTES { self.close_part() } else { Ok(()) }
     }
 
-    /// Appends a large key as a part. It yields often, so that readers can renew their pins.
-    pub(crate) async fn add_large(&mut self, key: SpooledKey) -> io::Result<()> {
+    /// Appends a large key as a part.
+    pub(crate) fn add_large(&mut self, key: SpooledKey) -> io::Result<()> {
         let SpooledKey { mut file, bytes: mut left, checksum } = key;
         self.begin_part([left, checksum, 1])?;
         let mut chunk = Vec::new();
@@ -66,7 +66,6 @@ impl<W: Write> BackupWriter<W> {
             file.read_exact(&mut chunk)?;
             self.write(&chunk)?;
             left -= chunk.len() as u64;
-            tokio::task::yield_now().await;
         }
         Ok(())
     }
@@ -89,14 +88,15 @@ impl<W: Write> BackupWriter<W> {
         Ok(())
     }
 
-    /// Writes the last part and the file's checksum.
-    pub(crate) fn end(mut self) -> io::Result<W> {
+    /// Writes the last part and the file's checksum. Also returns the file's length.
+    pub(crate) fn end(mut self) -> io::Result<(W, u64)> {
         if self.keys > 0 {
             self.close_part()?;
         }
         self.write(&[END])?;
-        self.to.write_all(&self.sum.end().to_le_bytes())?;
-        Ok(self.to)
+        let sum = self.sum.end().to_le_bytes();
+        self.to.write_all(&sum)?;
+        Ok((self.to, self.bytes + sum.len() as u64))
     }
 }
 
@@ -233,7 +233,7 @@ mod tests {
             let (bytes, keys) = keys.end();
             writer.add(&KeysPage { bytes, keys }).unwrap();
         }
-        writer.end().unwrap()
+        writer.end().unwrap().0
     }
 
     type Entry = (u64, u8, Option<u64>);

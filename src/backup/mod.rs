@@ -3,22 +3,29 @@
 //!
 //! Each key is copied atomically with its expiry, in `DUMP` format. Requests are pipelined, so a
 //! key does not cost a round trip. A bounded queue between readers and writers applies
-//! backpressure. A large collection is instead read by pages (`large_key`), and written by elements
+//! backpressure. A large collection is instead read by pages (`spool`), and written by elements
 //! (`load`).
 
+mod cut;
 mod dump;
 pub(crate) mod file;
 mod large_key;
 mod load;
+mod output;
 pub(crate) mod redis;
 mod replicas;
 mod restore;
 mod scan;
+mod snapshot;
+mod spool;
 mod throttle;
 
+pub(crate) use cut::{BackupSource, ClusterSnapshot};
 pub(crate) use dump::{BackupItem, KeysPage, page_queue, read_cluster};
+pub(crate) use output::write_backup;
 pub(crate) use restore::store_all;
 pub(crate) use scan::{Servers, fetch_all};
+pub(crate) use snapshot::BackupError;
 pub(crate) use throttle::Throttle;
 
 use crate::{
@@ -60,6 +67,7 @@ const ATTEMPTS_MAX: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Keys per pipelined batch on one connection.
 const BATCH_KEYS: usize = 64;
+const PAGE_LOST: &str = "a part of it is lost at all its replicas; delete or restore the key";
 
 pub(crate) struct DumpedKey {
     pub(crate) database: Database,

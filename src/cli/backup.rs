@@ -1,18 +1,17 @@
 //! `backup`, `restore` and `verify`.
 //!
-//! A backup holds each key's latest committed state at the time that key was read. It is not a
-//! point-in-time snapshot of the cluster. The file gets its final name only when it is complete and
-//! synced.
+//! A backup is one moment of the whole cluster, unless it says otherwise. The file gets its final
+//! name only when it is complete and synced.
 
 use super::{ClusterPaths, Failure, import::put_entry, out, restore_offline, up::StopSignals};
 use crate::{
     backup::{
-        BackupItem, CopyCounts, Servers, Throttle,
-        file::{BackupPart, BackupReader, BackupWriter},
-        key_queue, page_queue, read_cluster, store_all,
+        BackupError, BackupSource, ClusterSnapshot, CopyCounts, Servers, Throttle,
+        file::{BackupPart, BackupReader},
+        key_queue, page_queue, read_cluster, store_all, write_backup,
     },
     cli::client::Reply,
-    common::plural::plural,
+    common::{plural::plural, printable::printable},
     config::{Cluster, parse_size},
     http::client,
 };
@@ -21,27 +20,36 @@ use futures::future::join_all;
 use simpledynamo_data::{rdb, value::database::Database};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
+    env,
     fmt::Display,
     fs::{self, File},
-    io::{self, BufWriter},
+    future::pending,
+    io::{self, IsTerminal},
+    os::fd::AsFd,
     path::{Path, PathBuf},
-    sync::atomic::Ordering::Relaxed,
+    process,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep_until, timeout},
+    sync::oneshot,
+    time::{Instant, timeout},
 };
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a backup starts again after it has lost too many snapshots.
+const RESTARTS_MAX: usize = 3;
 
 #[derive(Args, Debug)]
 pub(super) struct BackupArguments {
-    /// Output file. An existing file is replaced once the new one is complete.
+    /// Output file, or `-` for standard output. An existing file is replaced once the new one is complete.
     file: PathBuf,
     /// Limit the write rate to this many bytes per second, such as 20MiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<usize>,
+    /// Read each key at its own moment. Writes never pause, but transactions may be split.
+    #[arg(long)]
+    no_snapshot: bool,
 }
 
 #[derive(Args, Debug)]
@@ -69,54 +77,155 @@ fn io_failure(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::new(format!("{}: {error}", path.display()))
 }
 
+/// Where a backup is written.
+enum Destination<'a> {
+    Stdout,
+    File { path: &'a Path, parent: &'a Path, partial: PathBuf },
+}
+
+impl Destination<'_> {
+    fn of(path: &Path) -> Result<Destination<'_>, Failure> {
+        if path == Path::new("-") {
+            if io::stdout().is_terminal() {
+                return Err(Failure::usage("a backup is binary: redirect it, or name a file"));
+            }
+            return Ok(Destination::Stdout);
+        }
+        let name = path.file_name().ok_or_else(|| Failure::new("the backup path must name a file"));
+        let mut partial = name?.to_owned();
+        partial.push(".partial");
+        if path.is_dir() {
+            return Err(Failure::new(format!("{} is a directory: name a file", path.display())));
+        }
+        let parent =
+            path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let to = Destination::File { path, parent, partial: path.with_file_name(partial) };
+        if parent.try_exists().is_ok_and(|exists| !exists) {
+            return Err(to.failure(format!("the directory {} does not exist", parent.display())));
+        }
+        Ok(to)
+    }
+
+    fn failure(&self, why: impl Display) -> Failure {
+        Failure::new(match self {
+            Destination::Stdout => format!("cannot write to standard output: {why}"),
+            Destination::File { path, .. } => format!("cannot write {}: {why}", path.display()),
+        })
+    }
+
+    fn open(&self) -> io::Result<File> {
+        match self {
+            Destination::Stdout => io::stdout().as_fd().try_clone_to_owned().map(File::from),
+            Destination::File { partial, .. } => {
+                // A new file, because the writer of an abandoned attempt may still have the old one.
+                let _ = fs::remove_file(partial);
+                File::create(partial)
+            }
+        }
+    }
+
+    /// The path for temporary files.
+    fn spool(&self) -> PathBuf {
+        match self {
+            Destination::Stdout => env::temp_dir().join(format!("dynamo-backup-{}", process::id())),
+            Destination::File { partial, .. } => partial.with_extension("partial-key"),
+        }
+    }
+}
+
 pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> Result<(), Failure> {
-    let BackupArguments { file, rate } = arguments;
-    let name = file.file_name().ok_or_else(|| Failure::new("the backup path must name a file"))?;
-    if file.is_dir() {
-        return Err(Failure::new(format!("{} is a directory: name a file", file.display())));
-    }
-    let parent = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let cannot_write =
-        |why: &dyn Display| Failure::new(format!("cannot write {}: {why}", file.display()));
-    if parent.try_exists().is_ok_and(|exists| !exists) {
-        return Err(cannot_write(&format!("the directory {} does not exist", parent.display())));
-    }
-    let mut stop = StopSignals::new()?;
-    let mut partial = name.to_owned();
-    partial.push(".partial");
-    let partial = file.with_file_name(partial);
-    let (counts, begun) = (CopyCounts::default(), Instant::now());
-    let (found, receiver) = page_queue();
-    let (spool, throttle) = (partial.with_extension("partial-key"), Throttle::new(*rate));
-    let read = read_cluster(cluster, found, &spool, &throttle, &counts);
-    let write = write(receiver, &partial, &throttle, &counts);
-    let write = async { write.await.map_err(|error| cannot_write(&error)) };
-    let copied = async {
-        let ((), bytes) = tokio::try_join!(read, write)?;
-        fs::rename(&partial, file).map_err(io_failure(file))?;
-        Ok(bytes)
-    };
-    let progress = async {
-        let estimate = async { counts.expected.store(estimate_keys(cluster).await, Relaxed) };
-        tokio::join!(estimate, counts.report_progress())
-    };
+    let to = Destination::of(&arguments.file)?;
+    let (mut stop, begun) = (StopSignals::new()?, Instant::now());
+    let snapshot = ClusterSnapshot::new(cluster);
     let copied = tokio::select! {
-        copied = copied => copied,
+        copied = copy_with_restarts(cluster, &snapshot, arguments, &to) => copied,
         signal = stop.next() => Err(Failure::new(format!("{signal}: no backup was written"))),
-        _ = progress => return Ok(()),
+        () = snapshot.renew() => Err(Failure::new("the cluster has no nodes")),
     };
     out::progress("");
-    // Best effort: the failure is reported in any case.
-    let bytes = copied.inspect_err(|_| drop(fs::remove_file(&partial)))?;
-    File::open(parent).and_then(|parent| parent.sync_all()).map_err(io_failure(file))?;
-    let keys = plural(counts.copied.load(Relaxed), "key");
-    out::line(format!(
-        "{keys} in {}, {}, after {:.1} s",
-        file.display(),
-        file_size(bytes),
-        begun.elapsed().as_secs_f64()
-    ))?;
+    snapshot.release().await;
+    let summary = |place: &dyn Display, (keys, bytes)| {
+        let (keys, seconds) = (plural(keys, "key"), begun.elapsed().as_secs_f64());
+        format!("{keys} {place}, {}, after {seconds:.1} s", file_size(bytes))
+    };
+    match &to {
+        Destination::Stdout => out::note(summary(&"to standard output", copied?)),
+        Destination::File { path, parent, partial } => {
+            let rename =
+                |copied| fs::rename(partial, path).map(|()| copied).map_err(io_failure(path));
+            // Best effort: the failure is reported in any case.
+            let copied = copied.and_then(rename).inspect_err(|_| drop(fs::remove_file(partial)))?;
+            File::open(parent).and_then(|parent| parent.sync_all()).map_err(io_failure(path))?;
+            out::line(summary(&format!("in {}", path.display()), copied))?;
+        }
+    }
     Ok(())
+}
+
+/// Returns the numbers of keys and bytes. A file is started again if its snapshots are lost.
+async fn copy_with_restarts<'a>(
+    cluster: &Cluster,
+    snapshot: &'a ClusterSnapshot<'a>,
+    arguments: &BackupArguments,
+    to: &Destination<'_>,
+) -> Result<(u64, u64), Failure> {
+    let mut restarts = if matches!(to, Destination::Stdout) { 0 } else { RESTARTS_MAX };
+    loop {
+        let counts = Arc::new(CopyCounts::default());
+        let progress = async {
+            let estimate = async { counts.expected.store(estimate_keys(cluster).await, Relaxed) };
+            tokio::join!(estimate, counts.report_progress());
+            pending().await
+        };
+        let copied = tokio::select! {
+            copied = copy(cluster, snapshot, arguments, to, &counts) => copied,
+            never = progress => never,
+        };
+        out::progress("");
+        match copied {
+            Ok(bytes) => return Ok((counts.copied.load(Relaxed), bytes)),
+            Err(BackupError::Other(failure)) => return Err(failure),
+            Err(BackupError::SnapshotsLost(why)) if restarts == 0 => {
+                return Err(Failure::new(format!("{why}: see their logs, and try again")));
+            }
+            Err(BackupError::SnapshotsLost(why)) => {
+                out::note(printable(&format!("{why}: the backup starts again")));
+                restarts -= 1;
+            }
+        }
+    }
+}
+
+async fn copy<'a>(
+    cluster: &Cluster,
+    snapshot: &'a ClusterSnapshot<'a>,
+    arguments: &BackupArguments,
+    to: &Destination<'_>,
+    counts: &Arc<CopyCounts>,
+) -> Result<u64, BackupError> {
+    let file = to.open().map_err(|error| to.failure(error))?;
+    let source = if arguments.no_snapshot {
+        BackupSource::Live("--no-snapshot is set".to_owned())
+    } else {
+        snapshot.take().await?
+    };
+    if let BackupSource::Live(why) = &source {
+        out::note(format!(
+            "this backup is not of one moment, because {why}: it may have only a part of a \
+             transaction that runs meanwhile"
+        ));
+    }
+    let ((found, items), (complete, is_complete)) = (page_queue(), oneshot::channel());
+    let (spool, throttle) = (to.spool(), Arc::new(Throttle::new(arguments.rate)));
+    let read = async {
+        read_cluster(cluster, &source, found, &spool, &throttle, counts).await?;
+        // If the writer has ended, its result says why.
+        let _ = complete.send(());
+        Ok::<_, BackupError>(())
+    };
+    let write = write_backup(file, (items, is_complete), Arc::clone(&throttle), Arc::clone(counts));
+    let write = async { Ok(write.await.map_err(|error| to.failure(error))?) };
+    Ok(tokio::try_join!(read, write)?.1)
 }
 
 fn file_size(bytes: u64) -> String {
@@ -142,36 +251,6 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
         }
     }
     if share > 0.0 { (keys as f64 / share).round() as u64 } else { 0 }
-}
-
-/// Writes the received pages to a backup file. Returns the file's length.
-async fn write(
-    mut receiver: mpsc::Receiver<BackupItem>,
-    to: &Path,
-    throttle: &Throttle,
-    counts: &CopyCounts,
-) -> io::Result<u64> {
-    let mut writer = BackupWriter::new(BufWriter::new(File::create(to)?))?;
-    throttle.add(writer.bytes);
-    while let Some(item) = receiver.recv().await {
-        match item {
-            BackupItem::Keys(page) => {
-                writer.add(&page)?;
-                counts.copied.fetch_add(page.keys, Relaxed);
-                if let Some(until) = throttle.add(page.bytes.len() as u64) {
-                    sleep_until(until).await;
-                }
-            }
-            // Its reader has applied the rate limit.
-            BackupItem::LargeKey(key, _permit) => {
-                writer.add_large(key).await?;
-                counts.copied.fetch_add(1, Relaxed);
-            }
-        }
-    }
-    let file = writer.end()?.into_inner()?;
-    file.sync_all()?;
-    Ok(file.metadata()?.len())
 }
 
 /// Checks the whole file and returns its numbers of parts and keys. An error names the first

@@ -163,7 +163,7 @@ enum Command {
     Entities(entities::EntitiesArguments),
     /// List, retry or drop the messages, timers and jobs that have failed too often.
     DeadLetters(dead_letters::DeadLettersArguments),
-    /// Write all keys of the running cluster to an RDB file for `dynamo restore` or Redis.
+    /// Write one moment of the running cluster to an RDB file for `dynamo restore` or Redis.
     Backup(backup::BackupArguments),
     /// Load the keys of a backup into the cluster.
     Restore(backup::RestoreArguments),

@@ -3,75 +3,16 @@
 use crate::{
     nodes::LocalNodes,
     one_node::{OneNode, command_in, until},
+    resp_connection::RespConnection,
 };
 use simpledynamo_data::value::Datum;
-use std::{
-    fs,
-    io::{BufRead, BufReader, Read, Write},
-    net::TcpStream,
-    process::Stdio,
-};
+use std::{fs, process::Stdio};
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 /// With [`element`], a collection has about 2.4 MB.
 const ELEMENTS: usize = 6_000;
 /// With so small a cache, a page that the store has removed is gone.
 const SMALL_CACHE: &str = "[limits]\ncache_bytes = \"64KiB\"";
-
-struct RespConnection(BufReader<TcpStream>);
-
-impl RespConnection {
-    fn to(port: u16) -> RespConnection {
-        RespConnection(BufReader::new(TcpStream::connect(("127.0.0.1", port)).unwrap()))
-    }
-
-    /// Returns the bulk strings and the other lines of the reply, without its arrays' headers.
-    fn call(&mut self, args: &[&[u8]]) -> Vec<Vec<u8>> {
-        let mut request = format!("*{}\r\n", args.len()).into_bytes();
-        for arg in args {
-            request.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
-        }
-        self.0.get_mut().write_all(&request).unwrap();
-        let (mut parts, mut left) = (Vec::new(), 1);
-        while left > 0 {
-            left -= 1;
-            let mut line = String::new();
-            self.0.read_line(&mut line).unwrap();
-            match (&line[..1], line[1..].trim_end().parse::<usize>()) {
-                ("*", Ok(count)) => left += count,
-                ("$", Ok(length)) => {
-                    let mut bulk = vec![0; length + 2];
-                    self.0.read_exact(&mut bulk).unwrap();
-                    parts.push(bulk[..length].to_vec());
-                }
-                _ => parts.push(line.trim_end().into()),
-            }
-        }
-        parts
-    }
-
-    fn lines(&mut self, command: &str) -> Vec<String> {
-        let parts = self.call(&Vec::from_iter(command.split(' ').map(str::as_bytes)));
-        parts.iter().map(|part| String::from_utf8_lossy(part).into_owned()).collect()
-    }
-
-    fn ask(&mut self, command: &str) -> String {
-        self.lines(command).join(" ")
-    }
-
-    #[track_caller]
-    fn ok(&mut self, command: &str) {
-        let reply = self.ask(command);
-        assert!(!reply.starts_with('-'), "{command:.60}: {reply}");
-    }
-
-    /// Runs `command` with the arguments of `count` elements, a few hundred at a time.
-    fn fill(&mut self, command: &str, count: usize, arguments: impl Fn(usize) -> String) {
-        for some in Vec::from_iter((0..count).map(arguments)).chunks(500) {
-            self.ok(&format!("{command} {}", some.join(" ")));
-        }
-    }
-}
 
 fn element(number: usize) -> String {
     format!("{number:0400}")
@@ -173,12 +114,13 @@ fn all_types_survive_restore_import_and_offline_restore() {
 }
 
 #[test]
-fn a_slow_backup_under_writes_is_of_one_moment() {
+fn a_slow_backup_without_a_snapshot_has_a_collection_of_one_moment() {
     let node = OneNode::configure(SMALL_CACHE).start();
     let mut client = RespConnection::to(node.port);
     client.fill("RPUSH list", ELEMENTS, element);
     // At this rate the backup outlasts the delay of garbage collection.
-    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "120KiB"]);
+    let arguments = ["backup", "slow.rdb", "--rate", "120KiB", "--no-snapshot"];
+    let mut backup = command_in(node.path(), &arguments);
     let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     until("the first pages", || {
         client.ok("LMOVE list list LEFT RIGHT");
@@ -211,7 +153,8 @@ fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
     let mut client = RespConnection::to(node.port);
     client.fill("RPUSH list", ELEMENTS, element);
     let mut has_old_page = page_request(&mut client, "list");
-    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "400KiB"]);
+    let arguments = ["backup", "slow.rdb", "--rate", "400KiB", "--no-snapshot"];
+    let mut backup = command_in(node.path(), &arguments);
     let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     let pid = backup.id().to_string();
     let signal =

@@ -38,7 +38,7 @@ impl LocalNodes {
         LocalNodes { dir, ports, running: BTreeMap::new() }
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub(crate) fn command(&self, line: &str) -> Command {
         command_in(self.dir.path(), &line.split(' ').collect::<Vec<_>>())
     }
 

@@ -9,6 +9,7 @@
 //!
 //! | module | subject |
 //! |---|---|
+//! | `backup` | consistent snapshots of the cluster |
 //! | `transaction` | two-phase commit across keys, batches, leases |
 //! | `routing` | choice of a coordinator, retries, hedging, quorum reads |
 //! | `chain` | chain replication |
@@ -22,6 +23,8 @@
 //! | `ring` | consistent hashing, quorums, chain configurations |
 //! | [`command`] | operations on one key, from `simpledynamo-data` |
 
+#[doc(hidden)]
+pub mod backup;
 #[doc(hidden)]
 pub mod chain;
 #[doc(hidden)]

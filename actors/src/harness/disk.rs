@@ -16,7 +16,7 @@
 use super::rng::Rng;
 use crate::{
     settings::Durability,
-    storage::{ListedRow, MarkState, Meta, Store, StoreError, VolatileStore},
+    storage::{ListedRow, MarkState, Meta, Store, StoreError, StoreSnapshot, VolatileStore},
 };
 use simpledynamo_protocol::{
     chain,
@@ -386,6 +386,10 @@ impl Store for SimDisk {
 
     fn chains(&self) -> Result<chain::StoredChains, StoreError> {
         self.rows.chains()
+    }
+
+    fn snapshot(self: Arc<Self>) -> Option<Arc<dyn StoreSnapshot>> {
+        Arc::new(self.rows.clone()).snapshot()
     }
 
     fn disk_stats(&self) -> DiskUsage {

@@ -29,6 +29,7 @@ use crate::{
 use actix::{Message, Recipient};
 use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
+    backup::{SnapshotReply, SnapshotRequest},
     command::Command,
     message::{News, Reason},
     names,
@@ -121,6 +122,11 @@ pub struct KeepPages {
     /// How long ago the root was read.
     pub age: Duration,
 }
+
+/// Front end → snapshot service: takes, reads or releases the snapshots of a backup.
+#[derive(Message, Debug)]
+#[rtype(result = "SnapshotReply")]
+pub struct AskSnapshot(pub SnapshotRequest);
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -395,6 +401,8 @@ pub struct NodeHandle {
     pub chosen: Recipient<ExportKeys>,
     /// Counts the cluster's keys.
     pub count: Recipient<CountKeys>,
+    /// Serves backups.
+    pub snapshots: Recipient<AskSnapshot>,
     /// Reads a local record.
     pub local_get: Recipient<LocalGet>,
     /// Lists local rows.

@@ -89,6 +89,7 @@ impl Inbound for Dispatcher {
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause }),
             Actor::Leases => addresses.leases.do_send(FromNode { from, message, cause }),
             Actor::Pages => addresses.pages.do_send(FromNode { from, message, cause }),
+            Actor::Snapshots => addresses.snapshots.do_send(FromNode { from, message, cause }),
             Actor::Membership => {
                 if let Message::Greet(_) = message {
                     self.pages.clear();

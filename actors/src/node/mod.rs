@@ -14,6 +14,7 @@ use dispatcher::Dispatcher;
 use workers::{Threads, WaitingShards};
 
 use crate::{
+    backup::{SnapshotDeps, SnapshotService},
     bridge::{Bridge, BridgeHandle, PeerIdentity, net::Net},
     common::{
         clock::Clock,
@@ -295,6 +296,7 @@ pub(crate) async fn wire<N: Net>(
     let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
     let full_disks = FullDisks::new(me, space, peers.clone());
     let deps = WriterDeps {
+        me,
         metrics: metrics.clone(),
         time_from,
         full_disks: full_disks.clone(),
@@ -514,6 +516,19 @@ impl Node {
         PageService::new(deps, self.first_rpc(callers::PAGES))
     }
 
+    fn snapshot_service(&self) -> SnapshotService {
+        SnapshotService::new(SnapshotDeps {
+            settings: self.settings.clone(),
+            incarnation: self.incarnation,
+            clock: self.clock.clone(),
+            bridge: self.bridge.sender(),
+            replica: self.replica_handle.clone(),
+            space: self.full_disks.own().clone(),
+            fatal: self.fatal.clone(),
+            has_threads: self.has_threads,
+        })
+    }
+
     fn walker(&self, store: Arc<dyn Store>, garbage_delay: Duration) -> Walker {
         let deps = WalkDeps {
             store,
@@ -679,6 +694,7 @@ impl Node {
             scan: scan.clone().recipient(),
             chosen: scan.clone().recipient(),
             count: scan.recipient(),
+            snapshots: self.addresses.snapshots.clone().recipient(),
             local_get: replica.clone().recipient(),
             local_page: replica.recipient(),
             table: membership.clone().recipient(),
@@ -708,6 +724,7 @@ struct Contexts {
     scan: Context<Scan>,
     leases: Context<LeaseManager>,
     pages: Context<PageService>,
+    snapshots: Context<SnapshotService>,
 }
 
 impl Contexts {
@@ -721,6 +738,7 @@ impl Contexts {
         self.scan.run(node.scan());
         self.leases.run(node.lease_manager());
         self.pages.run(node.page_service());
+        self.snapshots.run(node.snapshot_service());
         self.membership.run(membership);
     }
 
@@ -735,6 +753,7 @@ impl Contexts {
             scan: self.scan.address(),
             leases: self.leases.address(),
             pages: self.pages.address(),
+            snapshots: self.snapshots.address(),
         }
     }
 }
@@ -764,6 +783,7 @@ struct Addresses {
     scan: Addr<Scan>,
     leases: Addr<LeaseManager>,
     pages: Addr<PageService>,
+    snapshots: Addr<SnapshotService>,
 }
 
 impl Addresses {

@@ -6,7 +6,7 @@
 //! anti-entropy and scans, which must stay in order.
 
 use super::{
-    LocalRecipients, PendingAnswer, chain,
+    HoldRequest, LocalRecipients, PendingAnswer, chain,
     queue::{Queue, RejectedWork, Work},
     waited,
 };
@@ -69,6 +69,13 @@ impl ReplicaHandle {
     /// Requests a new ballot and this replica's promise for it. For local coordinators only.
     pub fn begin(&self, key: Key, above: u64, cause: Cause) {
         self.enqueue(Work::Begin { key, above, cause });
+    }
+
+    /// Has the writer take a snapshot and hold its commits.
+    pub fn hold(&self, request: HoldRequest) {
+        if let Some(queue) = self.0.queue.borrow().as_ref() {
+            queue.hold(request);
+        }
     }
 
     /// Answers a query of the local router. Also returns the answer's trace context.

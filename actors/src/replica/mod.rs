@@ -15,6 +15,7 @@ pub mod anti_entropy;
 mod chain;
 pub(crate) mod change_feed;
 mod handle;
+mod hold;
 mod listing;
 mod overlay;
 mod protocol;
@@ -27,6 +28,7 @@ mod writer;
 
 pub use chain::Chains;
 pub use handle::ReplicaHandle;
+pub use hold::{HoldRequest, ReplicaSnapshot};
 pub use protocol::ReplicaProtocol;
 pub use queue::{Queue, Shared, Work};
 pub use walks::PendingWalks;

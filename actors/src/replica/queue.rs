@@ -2,6 +2,7 @@
 //!
 //! Rejected work is returned to the caller, which refuses the request or retries later.
 
+use super::HoldRequest;
 use crate::{
     common::clock::Clock,
     flow::Cause,
@@ -46,7 +47,7 @@ pub enum Work {
     RoleChange { change: RoleChange, done: oneshot::Sender<()> },
     /// Change the stored pages. `done` is notified once the change is durable.
     Pages { write: WritePages, done: oneshot::Sender<()> },
-    /// Chains: check for timeouts.
+    /// Chains: check for timeouts. With quorums it only wakes the writer.
     Tick,
     /// Chains: this peer has reconnected.
     Resend(NodeId),
@@ -114,6 +115,8 @@ pub struct Shared {
     pub last_commit: AtomicU64,
     pub queued: AtomicUsize,
     pub waiting: AtomicUsize,
+    /// A hold that the writer begins after its current batch, ahead of the queued work.
+    pub(super) hold: Mutex<Option<HoldRequest>>,
 }
 
 pub(super) struct Queued {
@@ -151,6 +154,12 @@ impl Queue {
     /// Whether this node votes. It becomes true only once the data needed for voting is durable.
     pub(super) fn votes(&self) -> bool {
         self.shared.votes.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn hold(&self, request: HoldRequest) {
+        *self.shared.hold.lock() = Some(request);
+        // Wakes the writer. `Err`: it has enough work already, or has exited.
+        let _ = self.push(Work::Tick);
     }
 
     /// Queues `work`, or returns it if the queue is full or closed.

@@ -6,10 +6,11 @@
 //! batching timer: the next batch accumulates during the sync. A failed commit is never retried,
 //! and stops the node.
 //!
-//! Listings and digests are answered here too, after the preceding writes are committed.
+//! Listings and digests are answered here too, after the preceding writes are committed. Between
+//! two batches the writer may [hold](super::hold) its commits for a backup.
 
 use super::{
-    Committed, PendingAnswer, PendingWalks, Replica, listing,
+    Committed, HoldRequest, PendingAnswer, PendingWalks, Replica, ReplicaSnapshot, listing,
     overlay::{BatchRows, Overlay},
     protocol::ReplicaProtocol,
     queue::{Queue, QueueReceiver, Shared, Work},
@@ -31,6 +32,7 @@ use crate::{
 use actix::Addr;
 use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_protocol::{
+    backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
     message::{Accept, Message},
     node::headroom::Headroom,
@@ -57,6 +59,7 @@ const DISK_USAGE_EVERY: Duration = Duration::from_secs(1);
 const CHANGE_LOG_BURST: u32 = 32;
 
 pub struct WriterDeps {
+    pub me: NodeId,
     pub metrics: Arc<Metrics>,
     /// The zero point of the timestamps in trace records. `None` if tracing is off.
     pub time_from: Option<Instant>,
@@ -72,6 +75,7 @@ pub struct WriterDeps {
 }
 
 pub struct Writer {
+    me: NodeId,
     protocol: Box<dyn ReplicaProtocol>,
     store: Arc<CachedStore<Arc<dyn Store>>>,
     durability: Durability,
@@ -132,6 +136,7 @@ impl Writer {
         let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {
+            me: deps.me,
             protocol,
             store,
             durability,
@@ -173,7 +178,7 @@ impl Writer {
                 // syncs on busy cores, and costs nothing on idle ones.
                 std::thread::yield_now();
                 let result = self.gather().and_then(|()| self.settle(&replica));
-                if let Err(error) = result {
+                if let Err(error) = result.and_then(|()| self.hold_blocking()) {
                     return self.fatal.store(&error);
                 }
             }
@@ -194,7 +199,33 @@ impl Writer {
             if let Err(error) = self.settle(&replica) {
                 return self.fatal.store(&error);
             }
+            if let Some(request) = self.requested_hold()
+                && let Err(error) = request.serve(|| self.snapshot()).await
+            {
+                return self.fatal.store(&error);
+            }
         }
+    }
+
+    fn requested_hold(&self) -> Option<HoldRequest> {
+        self.shared.hold.lock().take()
+    }
+
+    /// Serves a requested hold. Its timer runs on this thread, so no other thread can prolong it.
+    fn hold_blocking(&self) -> Result<(), StoreError> {
+        let Some(request) = self.requested_hold() else { return Ok(()) };
+        match tokio::runtime::Builder::new_current_thread().enable_time().build() {
+            Ok(runtime) => runtime.block_on(request.serve(|| self.snapshot())),
+            Err(error) => {
+                log::warn!("no snapshot is taken, because its timer cannot start: {error}");
+                Ok(())
+            }
+        }
+    }
+
+    fn snapshot(&self) -> Result<Option<ReplicaSnapshot>, StoreError> {
+        let state = ReplicaRole::new(self.me, self.protocol.voter_state(), self.store.chains()?);
+        Ok(Arc::clone(self.store.inner()).snapshot().map(|store| ReplicaSnapshot { store, state }))
     }
 
     /// Takes one batch from the queue, and runs the protocol on it.

@@ -57,6 +57,16 @@ const LAYOUT: &[u8] = b"\x00layout";
 /// Version of the set of tables and row keys.
 const LAYOUT_VERSION: u64 = 1;
 
+/// A half-open interval of row keys.
+type RowRange = (Vec<u8>, Vec<u8>);
+type TreeRows = Box<dyn Iterator<Item = lsm_tree::Result<lsm_tree::InternalValue>>>;
+
+/// The engine's rows at one moment, for a long read. It keeps only the memtables and table files of
+/// that moment, whereas a [`Snapshot`] also keeps all later ones, without a limit.
+///
+/// It is a closure because the type of a tree's version cannot be named.
+pub(super) struct EngineVersion(Box<dyn Fn(RowRange) -> TreeRows + Send + Sync>);
+
 pub(super) struct Engine {
     // Dropped before the database that contains it.
     rows: Keyspace,
@@ -276,6 +286,28 @@ impl Engine {
         rows.map(|row| row.into_inner().map_err(|e| self.error("read", e)))
     }
 
+    pub(super) fn version(&self) -> EngineVersion {
+        // The snapshot keeps compactions from dropping its rows until the version is taken.
+        let snapshot = self.snapshot();
+        let (version, seqno) =
+            (self.rows.tree.get_version_history_lock().latest_version(), snapshot.seqno());
+        EngineVersion(Box::new(move |(first, end)| {
+            let range = first..end;
+            Box::new(lsm_tree::Tree::create_internal_range(version.clone(), &range, seqno, None))
+        }))
+    }
+
+    pub(super) fn range_of(
+        &self,
+        version: &EngineVersion,
+        range: RowRange,
+    ) -> impl Iterator<Item = Result<(UserKey, UserValue), StoreError>> {
+        version.0(range).map(|row| match row {
+            Ok(row) => Ok((row.key.user_key, row.value)),
+            Err(error) => Err(self.error("read", error.into())),
+        })
+    }
+
     /// Checks that the table files hold all commits before the first one in the journals. Otherwise
     /// a journal with unflushed commits is missing.
     fn check_table_files(&self, first: Option<journal::FirstBatch>) -> Result<(), StoreError> {
@@ -376,6 +408,17 @@ impl Engine {
     pub(super) fn background_error_after_probation(&mut self) -> StoreError {
         self.opened -= PROBATION;
         self.error("write", fjall::Error::Poisoned)
+    }
+
+    pub(super) fn compact_fully(&self) {
+        self.delete_obsolete_files().unwrap();
+        self.rows.major_compact().unwrap();
+        self.delete_obsolete_files().unwrap();
+    }
+
+    /// The number of earlier versions of the tree that fjall keeps, each with its memtables.
+    pub(super) fn retained_versions(&self) -> usize {
+        self.rows.tree.version_free_list_len()
     }
 
     pub(super) fn start_flush(&self) {

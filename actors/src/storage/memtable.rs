@@ -110,6 +110,7 @@ impl PartialEq for MemtableRow {
 
 impl Eq for MemtableRow {}
 
+#[derive(Clone)]
 pub(super) struct Memtable {
     ordered: BTreeSet<MemtableRow>,
     partitions: Box<[HashTable<MemtableRow>; PARTITIONS]>,
@@ -180,8 +181,8 @@ impl Memtable {
     }
 }
 
-/// All rows that the engine does not have yet.
-#[derive(Default)]
+/// All rows that the engine does not have yet. A clone is a snapshot.
+#[derive(Clone, Default)]
 pub(super) struct Memtables {
     pub(super) active: Memtable,
     /// The memtable that is being flushed.

@@ -96,6 +96,24 @@ pub struct ListedRow {
 /// Receives a failure of a store's background work. It must not use the store.
 pub type FailureListener = Box<dyn FnOnce(&StoreError) + Send>;
 
+/// A store's records and pages at one moment. Later commits do not change it. Its methods work
+/// like those of [`Store`], but records may lack their new pages.
+pub trait StoreSnapshot: Send + Sync {
+    /// Reads a key's record.
+    fn get(&self, key: &Key) -> Result<Option<Record>, StoreError>;
+
+    /// Visits the records whose position prefix is in `from..=to`, in ring order.
+    fn range(
+        &self,
+        from: u64,
+        to: u64,
+        visit: &mut dyn FnMut(Key, Record) -> ControlFlow<()>,
+    ) -> Result<(), StoreError>;
+
+    /// Reads a page of a large collection.
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError>;
+}
+
 /// A replica's storage. Any thread may read, but only one thread commits.
 pub trait Store: Send + Sync + 'static {
     /// Reads a key's record.
@@ -188,6 +206,11 @@ pub trait Store: Send + Sync + 'static {
     /// disk.
     fn compact(self: Arc<Self>) {}
 
+    /// Takes a snapshot, or returns `None` if the store has no snapshots. No commit may be running.
+    fn snapshot(self: Arc<Self>) -> Option<Arc<dyn StoreSnapshot>> {
+        None
+    }
+
     /// Sets the listener for a failure of background work, after which every commit fails. It is
     /// called on another thread, once the disk has space for a restart. Until then reads continue.
     fn on_failure(&self, _: FailureListener) {}
@@ -271,6 +294,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn compact(self: Arc<Self>) {
         S::compact((*self).clone());
+    }
+
+    fn snapshot(self: Arc<Self>) -> Option<Arc<dyn StoreSnapshot>> {
+        S::snapshot((*self).clone())
     }
 
     fn on_failure(&self, listener: FailureListener) {

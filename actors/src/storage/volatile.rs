@@ -81,7 +81,6 @@ impl VolatileStore {
         VolatileStore::default()
     }
 
-    #[cfg(feature = "harness")]
     pub(crate) fn copy(&self) -> VolatileStore {
         VolatileStore { disk: Arc::new(Mutex::new(self.disk().clone())) }
     }
@@ -347,5 +346,30 @@ impl Store for VolatileStore {
 
     fn chains(&self) -> Result<chain::StoredChains, StoreError> {
         Ok(self.disk().chains.clone())
+    }
+
+    fn snapshot(self: Arc<Self>) -> Option<Arc<dyn super::StoreSnapshot>> {
+        Some(Arc::new(VolatileSnapshot(self.copy())))
+    }
+}
+
+struct VolatileSnapshot(VolatileStore);
+
+impl super::StoreSnapshot for VolatileSnapshot {
+    fn get(&self, key: &Key) -> Result<Option<Record>, StoreError> {
+        self.0.get(key)
+    }
+
+    fn range(
+        &self,
+        from: u64,
+        to: u64,
+        visit: &mut dyn FnMut(Key, Record) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.0.range(from, to, visit)
+    }
+
+    fn page(&self, key: &Key, name: PageName) -> Result<Option<Value>, StoreError> {
+        self.0.page(key, name)
     }
 }

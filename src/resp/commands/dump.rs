@@ -1,5 +1,8 @@
 //! The subcommands of `DYNAMO` that `dynamo backup` reads with.
 //!
+//! `SNAPSHOT` passes a request to the snapshot service. The others read the live data, for a backup
+//! without a snapshot.
+//!
 //! `DUMP` returns the keys between two ring positions in RDB format. It only names the large
 //! collections, which the client then reads with `ROOT` and `PAGES`. A root is a snapshot, so the
 //! node keeps no state between those calls, and any node can answer each of them.
@@ -10,13 +13,14 @@ use crate::resp::{
     state::{Shared, wall_millis},
 };
 use bytes::Bytes;
-use simpledynamo_actors::messages::{ExportKeys, ExportPage, errors};
+use simpledynamo_actors::messages::{AskSnapshot, ExportKeys, ExportPage, errors};
 use simpledynamo_data::{
     rdb::FragmentWriter,
     types::{LiveKey, tree::TreeError},
     value::{Datum, Key, database::Database},
 };
 use simpledynamo_protocol::{
+    backup::SnapshotRequest,
     pages::{PageError, PageName, schedule::PIN_EVERY},
     transaction::{KeyReads, page_failure},
 };
@@ -32,6 +36,18 @@ const FETCHES_MAX: usize = 8;
 const PAGED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The most pages that a call of `PAGES` names, and the size at which its reply ends.
 const PAGES_MAX: (usize, usize) = (512, 512 * 1024);
+
+/// Replies with the encoded answer to an encoded request, which may span several arguments.
+pub(super) fn snapshot(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let request = SnapshotRequest::decode(&call.args.get(2..).unwrap_or_default().concat())
+        .ok_or("ERR invalid snapshot request: this subcommand is only for `dynamo backup`")?;
+    let shared = Rc::clone(call.shared);
+    Ok(task(async move {
+        let reply = shared.node.snapshots.send(AskSnapshot(request)).await;
+        let bytes = postcard::to_allocvec(&reply.map_err(|_| errors::STOPPING)?);
+        Ok(Frame::Bulk(bytes.map_err(|error| format!("ERR {error}"))?.into()))
+    }))
+}
 
 fn number(raw: &Bytes) -> Option<u64> {
     std::str::from_utf8(raw).ok()?.parse().ok()

@@ -59,6 +59,11 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Returns pages of a large collection.",
     ),
+    spec::query("dynamo|snapshot", -3, dump::snapshot).flags(&["readonly", "admin"]).about(
+        GROUP,
+        "1.0.0",
+        "Takes, reads or releases the snapshots of a backup.",
+    ),
     spec::query("dynamo|load", -5, load::load).flags(&["write", "admin"]).about(
         GROUP,
         "1.0.0",
@@ -121,6 +126,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "ALL: every key and value of the database, each by a quorum read, not a snapshot",
             "DUMP <from> <to> [PAGED]: the keys of all databases between two ring positions, in RDB format, for backups",
             "ROOT <key> <db>, PAGES <key> <db> <age> <names>: read a large collection, for backups",
+            "SNAPSHOT <request> ...: takes, reads or releases a snapshot of the cluster, for backups",
             "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
             "WHERE <key>: the ids of the key's coordinator and of its successors",
             "RING: every node in ring order: id, peer address, position, share, standing (liveness)",

@@ -61,6 +61,7 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         "psubscribe" => touched.channels = channels(rest, true),
         "spublish" => touched.channels = channels(args.get(1..2).unwrap_or_default(), false),
         "dynamo|all" | "dynamo|dump" => touched.reads_any = Some(WildcardRead::Command),
+        "dynamo|snapshot" => touched.reads_any = Some(WildcardRead::Command),
         "dynamo|local" if key.is_empty() => touched.reads_any = Some(WildcardRead::Command),
         "dynamo|local" | "dynamo|look" | "dynamo|watch" | "dynamo|root" | "dynamo|pages" => {
             touched.keys = keys(key, KeyAccess::READ)

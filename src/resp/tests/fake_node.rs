@@ -7,14 +7,15 @@ use simpledynamo_actors::{
     common::peer_status::PeerStatuses,
     flow::Reader,
     messages::{
-        AcquireLease, AskStatus, AskTable, AskTraffic, Broadcast, ClientLinks, Completed,
-        CountKeys, Execute, ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows,
-        Member, NodeHandle, Page, Phase, ProbePeers, RequestStats, ScanPage, SendToPeers, Status,
-        Table, Traffic, TransactionDeps, Verdict,
+        AcquireLease, AskSnapshot, AskStatus, AskTable, AskTraffic, Broadcast, ClientLinks,
+        Completed, CountKeys, Execute, ExportKeys, ExportPage, Liveness, LocalGet, LocalPage,
+        LocalRows, Member, NodeHandle, Page, Phase, ProbePeers, RequestStats, ScanPage,
+        SendToPeers, Status, Table, Traffic, TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::{database::Database, field_expiry::Expiration, intent::TxnId};
 use simpledynamo_protocol::{
+    backup::SnapshotReply,
     command::{Applied, Command, Context as At, TxnReply, apply},
     message::{Envelope, Message, Reason},
     record::{
@@ -131,6 +132,7 @@ impl FakeNode {
             scan: address.clone().recipient(),
             chosen: address.clone().recipient(),
             count: address.clone().recipient(),
+            snapshots: address.clone().recipient(),
             local_get: address.clone().recipient(),
             local_page: address.clone().recipient(),
             table: address.clone().recipient(),
@@ -204,6 +206,13 @@ impl Handler<ScanPage> for FakeNode {
         let mut found = state.live(from);
         let keys = found.by_ref().take(rows as usize).map(|(_, key)| key).collect();
         Ok(Page { keys, next: found.next().map(|(at, _)| at) })
+    }
+}
+
+impl Handler<AskSnapshot> for FakeNode {
+    type Result = MessageResult<AskSnapshot>;
+    fn handle(&mut self, _: AskSnapshot, _: &mut Self::Context) -> Self::Result {
+        MessageResult(SnapshotReply::Released)
     }
 }
 

@@ -27,6 +27,8 @@ names! {
         Leases = "leases",
         /// The page service, which exchanges the pages of large collections.
         Pages = "pages",
+        /// The snapshot service, which takes the snapshots that a backup reads.
+        Snapshots = "snapshots",
     }
 }
 

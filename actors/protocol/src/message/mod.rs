@@ -7,6 +7,7 @@
 
 mod actor;
 mod anti_entropy;
+mod backup;
 pub mod chain;
 mod clients;
 mod display;
@@ -23,6 +24,7 @@ mod table;
 pub use crate::record::dedup::Finished;
 pub use actor::{Actor, callers};
 pub use anti_entropy::*;
+pub use backup::*;
 pub use clients::*;
 pub use leases::*;
 pub use pages::*;

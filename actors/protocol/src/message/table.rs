@@ -4,6 +4,7 @@ use super::{
     Finished, RpcId,
     actor::{Actor, callers},
     anti_entropy::*,
+    backup::*,
     clients::*,
     leases::*,
     pages::*,
@@ -223,6 +224,11 @@ messages! {
     51 ClientsAnswer: Client     -> Client,      Other,   IN_ORDER;
     52 SubscribeChanges: Client  -> Client,      Other,   ANY_ORDER;
     53 Changes:      Client      -> Client,      Other,   ANY_ORDER;
+    // Snapshots for backups.
+    60 HoldCommits:    Snapshots -> Snapshots,   Other,   IN_ORDER;
+    61 CommitsHeld:    Snapshots -> Snapshots,   Other,   IN_ORDER;
+    62 ResumeCommits:  Snapshots -> Snapshots,   Other,   IN_ORDER;
+    63 CommitsResumed: Snapshots -> Snapshots,   Other,   IN_ORDER;
 }
 
 impl Message {

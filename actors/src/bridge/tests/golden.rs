@@ -89,6 +89,13 @@ pub(super) fn examples() -> Vec<Message> {
     ];
     all.extend(chain_examples(range, rpc, (key, record), answer));
     all.extend(client_examples(op, stamp));
+    let cut = CutId { node: NodeId(5554), incarnation: 2, number: 300 };
+    all.extend([
+        HoldCommits { cut }.into(),
+        CommitsHeld { cut, has_begun: true }.into(),
+        ResumeCommits { cut, keep: true }.into(),
+        CommitsResumed { cut, is_kept: false }.into(),
+    ]);
     all
 }
 
@@ -226,6 +233,10 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (51, "ClientsAnswer", "1200000033003b931f0002ac02030101630501010165"),
     (52, "SubscribeChanges", "06000000340049b1b1dc"),
     (53, "Changes", "1a00000035004ba888c00203ac0201016b03b22b0901b22b02ac0201e807"),
+    (60, "HoldCommits", "0b0000003c0062cc69d5b22b02ac02"),
+    (61, "CommitsHeld", "0c0000003d00b25f5ebeb22b02ac0201"),
+    (62, "ResumeCommits", "0c0000003e005158d130b22b02ac0201"),
+    (63, "CommitsResumed", "0c0000003f0059687c8bb22b02ac0200"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

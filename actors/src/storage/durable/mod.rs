@@ -7,8 +7,10 @@
 //! A commit blocks while the flusher is far behind, so commits need a dedicated thread. Without
 //! syncs, a power cut may keep any subset of the last commits; the node then restarts as a learner.
 
+mod snapshot;
+
 use super::{
-    DataDir, FailureListener, ListedRow, Meta, Store, StoreError, chain_row,
+    DataDir, FailureListener, ListedRow, Meta, Store, StoreError, StoreSnapshot, chain_row,
     commit_log::{self, CommitLog, Frame},
     end_mark::EndMark,
     engine::Engine,
@@ -432,6 +434,10 @@ impl Store for EngineStore {
 
     fn on_failure(&self, listener: FailureListener) {
         self.flusher.shared.on_failure(listener);
+    }
+
+    fn snapshot(self: Arc<Self>) -> Option<Arc<dyn StoreSnapshot>> {
+        Some(Arc::new(snapshot::EngineSnapshot::of(self)))
     }
 
     fn compact(self: Arc<Self>) {

@@ -209,3 +209,57 @@ fn a_background_failure_right_after_a_start_with_free_space_is_permanent() {
         [false, true, true]
     );
 }
+
+/// The snapshot has rows in table files, in the engine's memtable and in the store's memtable.
+#[test]
+fn a_snapshot_survives_later_commits_flushes_and_compactions() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(EngineStore::open(&dir.path().join("store")).unwrap());
+    let key = |number: u64| Key::from(format!("key {number}").as_str());
+    let name = PageName::default();
+    let write = |numbers: std::ops::Range<u64>, version: u64| {
+        let text = Value::from(version.to_string().as_str());
+        let datum = Datum::Live { value: text.clone(), expires_at: None };
+        let stamp = Stamp { ballot: Ballot::ZERO, version };
+        let record = Record::new(stamp, datum, DedupTable::default());
+        let page = || PageWrite::Add(vec![(name, text.clone())]);
+        let writes =
+            numbers.map(|it| [Write::Put(key(it), record.clone()), Write::Pages(key(it), page())]);
+        store.commit(&Vec::from_iter(writes.flatten()), Durability::Os).unwrap();
+    };
+    let remove = |numbers: std::ops::Range<u64>| {
+        let page = || PageWrite::Remove(vec![name]);
+        let writes = numbers.map(|it| [Write::Remove(key(it)), Write::Pages(key(it), page())]);
+        store.commit(&Vec::from_iter(writes.flatten()), Durability::Os).unwrap();
+    };
+    write(0..7_000, 1);
+    store.settle().unwrap();
+    store.engine().delete_obsolete_files().unwrap();
+    write(1_000..7_000, 2);
+    store.settle().unwrap();
+    write(2_000..7_000, 3);
+    remove(6_990..7_000);
+    let snapshot = Arc::clone(&store).snapshot().unwrap();
+
+    for version in 4..8 {
+        write(0..8_000, version);
+        remove(0..3_000);
+        store.settle().unwrap();
+        store.engine().compact_fully();
+    }
+    assert!(store.engine().retained_versions() < 4, "the snapshot keeps later memtables");
+
+    let mut found = std::collections::BTreeMap::new();
+    let mut visit = |key, record: Record| {
+        assert_eq!(found.insert(key, record.stamp.version), None);
+        ControlFlow::Continue(())
+    };
+    snapshot.range(0, u64::MAX, &mut visit).unwrap();
+    for number in 0..8_000 {
+        let (key, version) = (key(number), (number < 6_990).then(|| (1 + number / 1_000).min(3)));
+        assert_eq!(found.get(&key).copied(), version, "{key}");
+        assert_eq!(snapshot.get(&key).unwrap().map(|record| record.stamp.version), version);
+        let page = snapshot.page(&key, name).unwrap().map(|page| page.to_string());
+        assert_eq!(page, version.map(|version| version.to_string()), "{key}");
+    }
+}

@@ -1,0 +1,69 @@
+//! Sources: the snapshots of a cut from which a range may be read.
+
+use super::ReplicaRole;
+use crate::ring::{NodeId, RangeId, quorum::Quorum};
+
+#[derive(Debug)]
+pub(super) enum RangeSources {
+    /// Any `size` of these voters have every chosen record between them.
+    Quorum { voters: Vec<NodeId>, size: usize },
+    /// Each of these members has every committed record. The tail is first.
+    Chain(Vec<NodeId>),
+}
+
+impl RangeSources {
+    /// `read_quorum` is `None` with chain replication.
+    pub(super) fn of(
+        (range, replicas): (RangeId, &[NodeId]),
+        read_quorum: Option<usize>,
+        states: &[ReplicaRole],
+    ) -> RangeSources {
+        // A learner may have forgotten chosen records, and chain configurations.
+        let voters = states.iter().filter(|state| state.votes && replicas.contains(&state.node));
+        if let Some(size) = read_quorum {
+            return RangeSources::Quorum { voters: voters.map(|it| it.node).collect(), size };
+        }
+        let views: Vec<_> =
+            voters.filter_map(|it| Some((it.node, it.chains.get(&range)?))).collect();
+        let configs = views.iter().map(|(_, view)| &view.member.config);
+        let Some(config) = configs.max_by_key(|config| config.epoch) else {
+            return RangeSources::Chain(Vec::new());
+        };
+        // As for a read at the tail, a majority must show that no later chain was chosen.
+        let confirming = views.iter().filter(|(_, view)| view.accepted_epoch <= config.epoch);
+        let is_current = Quorum::majority(replicas).is_met_by(confirming.map(|(node, _)| *node));
+        let is_in_sync = |member: &NodeId| {
+            let view = views.iter().find(|(node, _)| node == member).map(|(_, view)| &view.member);
+            view.is_some_and(|view| view.config.epoch == config.epoch && view.is_in_sync(*member))
+        };
+        let members = config.members.iter().rev().map(|member| member.node);
+        RangeSources::Chain(members.filter(|member| is_current && is_in_sync(member)).collect())
+    }
+
+    /// The snapshots to compare, and how many of them form a quorum. `None` if too few are left.
+    pub(super) fn consult(
+        &self,
+        is_lost: impl Fn(&NodeId) -> bool,
+    ) -> Option<(Vec<NodeId>, usize)> {
+        match self {
+            RangeSources::Quorum { voters, size } => {
+                let left: Vec<_> = voters.iter().copied().filter(|node| !is_lost(node)).collect();
+                Quorum::new(voters, *size).is_met_by(left.iter().copied()).then_some((left, *size))
+            }
+            RangeSources::Chain(members) => {
+                members.iter().find(|node| !is_lost(node)).map(|node| (vec![*node], 1))
+            }
+        }
+    }
+}
+
+/// Returns the newest record of the quorum with the oldest records. It is at least as new as every
+/// chosen record, and a write that has reached only one of three replicas is left out.
+pub(super) fn newest_of_quorum<T, S: Ord>(
+    mut records: Vec<T>,
+    size: usize,
+    stamp: impl Fn(&T) -> S,
+) -> Option<T> {
+    records.sort_by_key(stamp);
+    records.into_iter().nth(size.checked_sub(1)?)
+}

@@ -1,0 +1,272 @@
+//! Backups under transactions, messages between entities, and random faults.
+
+use super::{Backup, Contents, Control, text};
+use crate::fixtures::{Add, Counter};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use simpledynamo_actors::{
+    common::clock::Clock,
+    entity::{self, Cx, Handle},
+    harness::{Cluster, Config, Failure, Faults, Rng, Sim, ms},
+    messages::NodeHandle,
+    settings::{Replication, Settings},
+    transaction::{AtomicCommand, Initiator, Transactions},
+};
+use simpledynamo_data::{
+    exec_arguments,
+    frame::Frame,
+    operation::Context,
+    types::{LiveKey, entity::StoredEntity},
+    value::database::Database,
+};
+use simpledynamo_protocol::{
+    backup::CutError,
+    command::{Command, TypedCommand},
+    message::{Accept, chain::Forward},
+    record::Key,
+    ring::NodeId,
+};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+const ACCOUNTS: u64 = 12;
+const LISTS: u64 = 4;
+const ELEMENTS: usize = 24;
+const BACKUPS: usize = 4;
+
+/// Counts the messages that it has sent to the counter.
+#[derive(Default, Serialize, Deserialize)]
+struct Sender(u64);
+#[derive(Serialize, Deserialize)]
+struct Pass;
+
+impl Handle<Pass> for Sender {
+    type Reply = ();
+    fn handle(&mut self, _: Pass, cx: &mut Cx<Self>) {
+        self.0 += 1;
+        cx.send::<Counter, _>("total", Add(1));
+    }
+}
+
+simpledynamo_actors::entity!(Sender as "sender": Pass);
+
+/// The last acknowledged value of each node's key `first`. `None` until the load may begin.
+type Acknowledged = Arc<Mutex<Option<BTreeMap<NodeId, i64>>>>;
+
+#[derive(Clone)]
+struct LoadClient {
+    me: NodeId,
+    transactions: Transactions,
+    context: Context,
+    acknowledged: Acknowledged,
+}
+
+impl LoadClient {
+    /// Runs a command whose keys are at `keys`, or several such commands as one transaction.
+    async fn run(&self, commands: &[String], keys: std::ops::Range<usize>) -> Option<Frame> {
+        let words = |line: &String| line.split(' ').map(|it| Bytes::from(it.to_owned())).collect();
+        let mut commands: Vec<Vec<Bytes>> = commands.iter().map(words).collect();
+        let keys = commands.iter().flat_map(|words| &words[keys.clone()]);
+        let keys = keys.map(|key| Key::from(&key[..])).collect();
+        let args =
+            if commands.len() == 1 { commands.remove(0) } else { exec_arguments(&[], &commands) };
+        let (database, context) = (Database::ZERO, self.context);
+        let command = AtomicCommand { args, database, keys, context, keep: false };
+        self.transactions.execute(command, |_| {}).await.ok().map(|result| result.reply)
+    }
+
+    async fn step(&self, kind: u64, rng: &mut Rng) {
+        let (me, one, step) = (self.me, rng.any() >> 1, 1 + rng.below(3));
+        let pair = |count| (one % count, (one + step) % count);
+        match kind {
+            0 => {
+                let (from, to) = pair(ACCOUNTS);
+                let transfer = [format!("DECRBY account{from} 7"), format!("INCRBY account{to} 7")];
+                self.run(&transfer, 1..2).await;
+            }
+            1 => {
+                let (from, to) = pair(LISTS);
+                self.run(&[format!("LMOVE list{from} list{to} LEFT RIGHT")], 1..3).await;
+            }
+            2 => {
+                let (from, to) = pair(4);
+                self.run(&[format!("RENAME name{from} name{to}")], 1..3).await;
+            }
+            3 => {
+                let Some(Frame::Int(first)) = self.run(&[format!("INCR first{me}")], 1..2).await
+                else {
+                    return;
+                };
+                self.acknowledged.lock().unwrap().as_mut().unwrap().insert(me, first);
+                self.run(&[format!("INCR second{me}")], 1..2).await;
+            }
+            _ => {
+                let (key, pass) = entity::ask::<Sender, _>(&me.to_string(), &Pass).unwrap();
+                let _ = self
+                    .transactions
+                    .execute_on_key(&key, pass, (self.context, false), |_| {})
+                    .await;
+                tokio::time::sleep(ms(30)).await;
+            }
+        }
+    }
+}
+
+fn start_load(node: &NodeHandle, clock: Clock, settings: &Settings, acknowledged: &Acknowledged) {
+    let (me, mut deps) = (settings.me, node.transactions.clone());
+    // A dedicated thread cannot wait for pages in simulated time.
+    deps.pages.iter_mut().for_each(|pages| pages.inline_fetches = usize::MAX);
+    let seed = clock.wall_micros() + u64::from(me.0);
+    let transactions = Transactions::new(me, deps, clock, Initiator::Clients);
+    let context = Context { entities: settings.entities, ..Context::new(0, 1 << 20) };
+    let client = LoadClient { me, transactions, context, acknowledged: Arc::clone(acknowledged) };
+    for kind in 0..5 {
+        let (client, mut rng) = (client.clone(), Rng::new(seed, kind));
+        tokio::task::spawn_local(async move {
+            loop {
+                tokio::time::sleep(rng.span(&(ms(1)..ms(40)))).await;
+                if client.acknowledged.lock().unwrap().is_some() {
+                    client.step(kind, &mut rng).await;
+                }
+            }
+        });
+    }
+}
+
+fn all_elements() -> Vec<String> {
+    (0..ELEMENTS).map(|number| format!("element{number:02}")).collect()
+}
+
+fn loaded_cluster(seed: u64, replication: Replication) -> Result<(Sim, Acknowledged), Failure> {
+    let acknowledged = Acknowledged::default();
+    let shared = Arc::clone(&acknowledged);
+    let config = Config { replication, tiny_pages: Some(ms(20)), ..Config::new(seed) };
+    let start = move |node, clock, settings: &Settings| start_load(&node, clock, settings, &shared);
+    let mut t = config.with::<Sender>().with::<Counter>().beside(start).start();
+    // The nodes must learn that all of them can read pages.
+    t.advance(ms(2_000))?;
+    let push = [vec!["RPUSH".to_owned(), "list0".to_owned()], all_elements()].concat();
+    t.client(5554).ask("list0", Command::Call(TypedCommand::new(&push, 0)))?;
+    t.client(5554).set("name0", "v")?;
+    *acknowledged.lock().unwrap() = Some(BTreeMap::new());
+    Ok((t, acknowledged))
+}
+
+/// Returns the number in an entity's state, and the length of its outbox.
+fn entity_counts(contents: &Contents, key: &Key) -> (u64, u64) {
+    let Some((datum, _)) = contents.get(&key.to_string()) else { return (0, 0) };
+    let mut live = LiveKey::of(datum).unwrap();
+    let stored = live.content.collection::<StoredEntity>().unwrap();
+    (entity::reply::<Counter>(&stored.state[..].into()).unwrap().0, stored.outbox.len() as u64)
+}
+
+/// Returns the first invariant that the backup violates.
+fn check(contents: &Contents, before: &BTreeMap<NodeId, i64>, nodes: &[NodeId]) -> Option<String> {
+    let number = |key: String| text(contents, &key).map_or(0, |text| text.parse::<i64>().unwrap());
+    let sum: i64 = (0..ACCOUNTS).map(|account| number(format!("account{account}"))).sum();
+    let mut elements = Vec::from_iter(contents.values().flat_map(|(_, list)| list.clone()));
+    elements.sort();
+    let names = contents.keys().filter(|key| key.starts_with("name")).count();
+    let senders = nodes.iter().map(|node| entity::key::<Sender>(&node.to_string()));
+    let delivered = senders.map(|key| entity_counts(contents, &key)).map(|(all, due)| all - due);
+    let (handled, _) = entity_counts(contents, &entity::key::<Counter>("total"));
+    let first = |node: &NodeId| number(format!("first{node}"));
+    let violations = [
+        (sum != 0, "the accounts have another sum"),
+        (elements != all_elements(), "an element is missing or repeated"),
+        (names != 1, "the renamed key is missing or repeated"),
+        (delivered.sum::<u64>() != handled, "a message is lost or repeated"),
+        (
+            before.iter().any(|(node, value)| first(node) < *value),
+            "an acknowledged write is missing",
+        ),
+        (
+            nodes.iter().any(|it| first(it) < number(format!("second{it}"))),
+            "an effect lacks its cause",
+        ),
+    ];
+    violations.into_iter().find(|(is_violated, _)| *is_violated).map(|(_, what)| what.to_owned())
+}
+
+/// Takes backups, each under a random fault. Returns how many were read, or the first violation.
+fn run(
+    seed: u64,
+    replication: Replication,
+    control: Option<Control>,
+) -> Result<Result<usize, String>, Failure> {
+    let ((mut t, acknowledged), mut rng) = (loaded_cluster(seed, replication)?, Rng::new(seed, 9));
+    let (nodes, mut read) = (t.ids(), 0);
+    for round in 0..BACKUPS {
+        t.every_link(|link| {
+            link.only::<Accept>().drop(0.05);
+        });
+        t.every_link(|link| {
+            link.only::<Forward>().delay(ms(0)..ms(3));
+        });
+        let (node, fault) = (*rng.pick(&nodes).unwrap(), rng.below(6));
+        match fault {
+            0 => t.after(rng.span(&(ms(0)..ms(190))), move |t| t.crash(node)),
+            1 => t.partition(&[node]).one_way(),
+            2 => t.disk(node).slow(ms(20)..ms(120)),
+            3 if t.all_vote() => t.restart(node).wipe_disk(),
+            _ => {}
+        }
+        t.advance(rng.span(&(ms(0)..ms(200))))?;
+        let before = acknowledged.lock().unwrap().clone().unwrap();
+        let mut backup = Backup::take(&mut t, control)?;
+        // The load goes on, and garbage is collected, before the snapshots are read.
+        backup.t.get_mut().advance(ms(100))?;
+        backup.victim.replace((fault == 4).then(|| (node, 1 + rng.below(50))));
+        let contents = backup.contents();
+        backup.release();
+        let violation = match contents {
+            Ok(contents) => {
+                read += 1;
+                check(&contents, &before, &nodes)
+            }
+            Err(CutError::PageLost { is_final: true, key }) => Some(format!("{key} lacks a page")),
+            Err(CutError::NoQuorum { .. } | CutError::PageLost { .. }) => None,
+        };
+        if let Some(what) = violation {
+            return Ok(Err(format!("{replication:?}, seed {seed}, backup {round}: {what}")));
+        }
+        t.heal();
+        t.disk(node).slow(ms(1)..ms(2));
+        if !t.is_running(node) {
+            t.restart(node).keep_disk();
+        }
+        t.advance(ms(200))?;
+    }
+    Ok(Ok(read))
+}
+
+/// `COUNT` sets the number of seeds.
+#[test]
+fn every_backup_is_one_moment() -> Result<(), Failure> {
+    let seeds = std::env::var("COUNT").map_or(8, |count| count.parse().unwrap());
+    for replication in [Replication::Quorum, Replication::Chain] {
+        let mut read = 0;
+        for seed in 0..seeds {
+            read += run(seed as u64, replication, None)?.unwrap();
+        }
+        println!("{replication:?}: {read} of {} cuts were read", seeds * BACKUPS);
+        assert!(2 * read > seeds * BACKUPS, "most cuts must cover the ring");
+    }
+    Ok(())
+}
+
+#[test]
+fn control_each_rule_for_transactions_is_needed() -> Result<(), Failure> {
+    use Control::{AllVotes, CommitMarkers, HoldsOverlap, IntentsResolved};
+    for control in [HoldsOverlap, IntentsResolved, AllVotes, CommitMarkers] {
+        for replication in [Replication::Quorum, Replication::Chain] {
+            let mut runs = (0..100).map(|seed| run(seed, replication, Some(control)));
+            let detected = runs.find(|run| !matches!(run, Ok(Ok(_))));
+            let violation = detected.unwrap_or_else(|| panic!("{control:?} is not detected"))?;
+            println!("{control:?}: {}", violation.unwrap_err());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,161 @@
+//! Spool: encodes a large collection as its pages arrive, into a temporary file.
+//!
+//! The encoder's page source blocks, so it runs on its own thread. The file is needed because a key
+//! must be contiguous in the backup, and its part starts with its length.
+
+use super::{CopyCounts, Throttle};
+use crate::{common::printable::quoted, local::failure::Failure};
+use simpledynamo_data::{
+    rdb::{self, FileChecksum},
+    types::{
+        LiveKey,
+        tree::{PageSource, Pager, Paging, TreeResult},
+    },
+    value::{Datum, Key, database::Database},
+};
+use simpledynamo_protocol::pages::{PageName, TreeNode, schedule::PIN_EVERY};
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, Seek, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
+    rc::Rc,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::spawn_blocking,
+    time::{Instant, sleep_until, timeout},
+};
+
+pub(super) type PagesByName = BTreeMap<PageName, Arc<TreeNode>>;
+
+/// One key in RDB encoding, in a file that has no name.
+pub(crate) struct SpooledKey {
+    pub(crate) file: File,
+    pub(crate) bytes: u64,
+    pub(crate) checksum: u64,
+}
+
+/// The pages of one key, under one root.
+pub(super) trait PageFetch {
+    type Error: From<Failure>;
+
+    async fn fetch(&mut self, names: &[PageName]) -> Result<PagesByName, Self::Error>;
+
+    /// Keeps the pages from garbage collection. It is called every [`PIN_EVERY`] without a fetch.
+    async fn pin(&mut self) -> Result<(), Self::Error> {
+        Ok(())
+    }
+}
+
+enum EncoderRequest {
+    Pages(Vec<PageName>, oneshot::Sender<PagesByName>),
+    Output(Vec<u8>),
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Spool<'a> {
+    /// The path at which temporary files are created.
+    pub(super) path: &'a Path,
+    pub(super) throttle: &'a Throttle,
+    pub(super) counts: &'a CopyCounts,
+}
+
+pub(super) fn unreadable(key: &Key, why: &str) -> Failure {
+    Failure::new(format!("{} cannot be read: {why}", quoted(Database::of(key).1)))
+}
+
+impl Spool<'_> {
+    pub(super) async fn encode<P: PageFetch>(
+        self,
+        key: &Key,
+        datum: Datum,
+        pages: &mut P,
+    ) -> Result<SpooledKey, P::Error> {
+        let Spool { path, throttle, counts } = self;
+        let io_failure =
+            |error: io::Error| Failure::new(format!("cannot write {}: {error}", path.display()));
+        let mut file = unnamed_file(path).map_err(io_failure)?;
+        let (mut bytes, mut checksum) = (0, FileChecksum::default());
+        let ((sender, mut requests), owned_key) = (mpsc::channel(1), key.clone());
+        let encoder = spawn_blocking(move || encode(&owned_key, &datum, &sender));
+        loop {
+            match timeout(PIN_EVERY, requests.recv()).await {
+                Err(_) => pages.pin().await?,
+                Ok(None) => break,
+                Ok(Some(EncoderRequest::Pages(names, reply))) => {
+                    let found = pages.fetch(&names).await?;
+                    let leaves = found.values().filter(|node| node.is_leaf());
+                    let fetched: usize = leaves.map(|leaf| leaf.bytes()).sum();
+                    counts.large_bytes.fetch_add(fetched as u64, Relaxed);
+                    // If the encoder has ended, its result says why.
+                    let _ = reply.send(found);
+                }
+                Ok(Some(EncoderRequest::Output(chunk))) => {
+                    file.write_all(&chunk).map_err(io_failure)?;
+                    checksum.add(&chunk);
+                    bytes += chunk.len() as u64;
+                    let until = throttle.add(chunk.len() as u64);
+                    while let Some(until) = until.filter(|until| *until > Instant::now()) {
+                        sleep_until(until.min(Instant::now() + PIN_EVERY)).await;
+                        pages.pin().await?;
+                    }
+                }
+            }
+        }
+        let encoded = encoder.await.map_err(|error| unreadable(key, &error.to_string()))?;
+        encoded.map_err(|error| unreadable(key, &error.to_string()))?;
+        file.rewind().map_err(io_failure)?;
+        Ok(SpooledKey { file, bytes, checksum: checksum.end() })
+    }
+}
+
+/// Creates a file that disappears when it is closed, however the process ends.
+fn unnamed_file(path: &Path) -> io::Result<File> {
+    // The directory may be shared, so an existing file or link is never opened.
+    let _ = fs::remove_file(path);
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+    fs::remove_file(path).map(|()| file)
+}
+
+fn encode(key: &Key, datum: &Datum, requests: &mpsc::Sender<EncoderRequest>) -> TreeResult<()> {
+    let roots = datum.root().map(|root| root.trees.clone()).unwrap_or_default();
+    let source = RemoteSource { requests: requests.clone(), roots, levels: RefCell::default() };
+    let (source, paging) = (Some(Rc::new(source) as Rc<dyn PageSource>), Paging::DEFAULT);
+    let pager = || Rc::new(Pager { key: key.clone(), source, paging, is_foreign: false });
+    let Some(mut live) = LiveKey::with_pager(datum, pager) else { return Ok(()) };
+    let (database, name) = Database::of(key);
+    // If the reader has gone, the next missing page ends the encoding.
+    let emit = |chunk| drop(requests.blocking_send(EncoderRequest::Output(chunk)));
+    rdb::write_key_in_chunks(database, name, &mut live, emit)
+}
+
+/// Fetches a page together with its siblings, and keeps one such group for each height.
+#[derive(Debug)]
+struct RemoteSource {
+    requests: mpsc::Sender<EncoderRequest>,
+    roots: Vec<Arc<TreeNode>>,
+    levels: RefCell<BTreeMap<u8, PagesByName>>,
+}
+
+impl PageSource for RemoteSource {
+    fn page(&self, _: &Key, name: PageName) -> Option<Arc<TreeNode>> {
+        let mut levels = self.levels.borrow_mut();
+        if let Some(page) = levels.values().find_map(|level| level.get(&name)) {
+            return Some(Arc::clone(page));
+        }
+        let known = levels.values().flat_map(PagesByName::values).chain(&self.roots);
+        let mut groups = known.filter(|node| !node.is_leaf()).map(|parent| parent.pages());
+        let siblings = groups.find(|children| children.iter().any(|(child, _)| *child == name));
+        let names = siblings.map_or(vec![name], |all| all.into_iter().map(|it| it.0).collect());
+        let (reply, pages) = oneshot::channel();
+        self.requests.blocking_send(EncoderRequest::Pages(names, reply)).ok()?;
+        let pages = pages.blocking_recv().ok()?;
+        let page = Arc::clone(pages.get(&name)?);
+        levels.insert(page.height(), pages);
+        Some(page)
+    }
+}

@@ -1,0 +1,253 @@
+//! Backups of one moment, under transactions and node kills, and backups to standard output.
+
+use crate::{
+    nodes::LocalNodes,
+    one_node::{OneNode, until},
+    resp_connection::RespConnection,
+};
+use simpledynamo_data::common::splitmix;
+use std::{
+    fs,
+    io::{self, BufRead, BufReader, Read, Write},
+    net::TcpListener,
+    process::{Child, Output, Stdio},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    thread,
+};
+
+const FIVE: [&str; 5] = ["1", "2", "3", "4", "5"];
+const THREE: [&str; 3] = ["1", "2", "3"];
+const ACCOUNTS: u64 = 20;
+/// The elements of each list at the start: a large one, a small paged one and a packed one.
+const LISTS: [usize; 3] = [800, 100, 4];
+const NAMES: u64 = 4;
+/// Values of 16 KiB. They fill a backup's buffers, so that it blocks on a pipe that is not read.
+const BALLAST: usize = 400;
+
+fn element(number: usize) -> String {
+    format!("{number:0400}")
+}
+
+fn cluster(ids: &[&'static str], replication: &str) -> LocalNodes {
+    let mut nodes = LocalNodes::new(ids, replication);
+    ids.iter().for_each(|id| nodes.start(id));
+    nodes.run("status --wait 120s").unwrap();
+    let mut client = RespConnection::to(nodes.client_port(ids[0]));
+    let mut first = 0;
+    for (list, count) in LISTS.into_iter().enumerate() {
+        client.fill(&format!("RPUSH list{list}"), count, |number| element(first + number));
+        first += count;
+    }
+    (0..ACCOUNTS).for_each(|account| client.ok(&format!("SET account{account} 500")));
+    (0..BALLAST).for_each(|key| client.ok(&format!("SET ballast{key} {}", "x".repeat(16 << 10))));
+    client.ok("SET name0 v");
+    nodes
+}
+
+/// Runs one random transfer, move or rename. Its outcome does not matter.
+fn transact(client: &mut RespConnection, seed: &mut u64) -> io::Result<()> {
+    let [kind, one, step] = [3, 1 << 32, 2].map(|limit| splitmix::next(seed) % limit);
+    let pair = |count| (one % count, (one + 1 + step) % count);
+    let commands = match (kind, pair(ACCOUNTS), pair(LISTS.len() as u64), pair(NAMES)) {
+        (0, (from, to), ..) => format!("MULTI,DECRBY account{from} 7,INCRBY account{to} 7,EXEC"),
+        (1, _, (from, to), _) => format!("LMOVE list{from} list{to} LEFT RIGHT"),
+        (.., (from, to)) => format!("RENAME name{from} name{to}"),
+    };
+    commands.split(',').try_for_each(|command| {
+        client.try_call(&Vec::from_iter(command.split(' ').map(str::as_bytes))).map(drop)
+    })
+}
+
+#[derive(Default)]
+struct Load {
+    is_stopped: AtomicBool,
+    done: AtomicU64,
+}
+
+impl Load {
+    /// Runs transactions at one node after another, each until its connection breaks.
+    fn run(&self, ports: &[u16], first: usize) {
+        let mut seed = first as u64;
+        for port in ports.iter().cycle().skip(first) {
+            let mut client = RespConnection::try_to(*port).ok();
+            for _ in 0..200 {
+                if self.is_stopped.load(Relaxed) {
+                    return;
+                }
+                if client.as_mut().is_none_or(|client| transact(client, &mut seed).is_err()) {
+                    break;
+                }
+                self.done.fetch_add(1, Relaxed);
+            }
+        }
+    }
+
+    fn wait_for_progress(&self) {
+        let before = self.done.load(Relaxed);
+        until("transactions", || self.done.load(Relaxed) > before + 20);
+    }
+}
+
+/// Stops the load, also if the test panics.
+struct LoadGuard<'a>(&'a Load);
+
+impl Drop for LoadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.is_stopped.store(true, Relaxed);
+    }
+}
+
+fn spawn(nodes: &LocalNodes, line: &str) -> Child {
+    nodes.command(line).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+/// Starts a backup to standard output, runs `meanwhile` once it has begun to write, and lets it end.
+fn piped_backup(nodes: &mut LocalNodes, meanwhile: impl FnOnce(&mut LocalNodes)) -> Output {
+    let (mut backup, mut head) = (spawn(nodes, "backup -"), Vec::new());
+    backup.stdout.as_mut().unwrap().take(1).read_to_end(&mut head).unwrap();
+    meanwhile(nodes);
+    let mut output = backup.wait_with_output().unwrap();
+    output.stdout.splice(..0, head);
+    output
+}
+
+fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Restores a backup into an emptied node, and checks the invariants of the load.
+fn check(target: &OneNode, backup: &[u8], what: &str) {
+    fs::write(target.path().join("backup.rdb"), backup).unwrap();
+    let mut client = RespConnection::to(target.port);
+    client.ok("FLUSHALL");
+    let (code, text) = target.run(&["restore", "backup.rdb"]);
+    assert_eq!(code, 0, "{what}: {text}");
+    let balance = |account| client.ask(&format!("GET account{account}")).parse::<i64>().unwrap();
+    assert_eq!((0..ACCOUNTS).map(balance).sum::<i64>(), 10_000, "{what}");
+    let lists = (0..LISTS.len()).flat_map(|list| client.lines(&format!("LRANGE list{list} 0 -1")));
+    let mut elements = Vec::from_iter(lists);
+    elements.sort();
+    assert!(elements == Vec::from_iter((0..LISTS.iter().sum()).map(element)), "{what}: elements");
+    assert_eq!(client.lines("KEYS name*").len(), 1, "{what}");
+    assert_eq!(client.lines("KEYS ballast*").len(), BALLAST, "{what}");
+}
+
+/// `BACKUPS` sets the number of backups.
+fn trial(replication: &str) {
+    let backups = std::env::var("BACKUPS").map_or(4, |count| count.parse().unwrap());
+    let (mut nodes, target) = (cluster(&FIVE, replication), OneNode::configure("").start());
+    let (load, ports) = (&Load::default(), &FIVE.map(|id| nodes.client_port(id)));
+    thread::scope(|scope| {
+        let _guard = LoadGuard(load);
+        (0..4).for_each(|first| drop(scope.spawn(move || load.run(ports, first))));
+        for round in 0..backups {
+            let victim = FIVE[round % FIVE.len()];
+            let moment = ["never", "before", "while reading", "at the start"][round % 4];
+            if moment == "before" {
+                nodes.kill(victim);
+            }
+            load.wait_for_progress();
+            let (output, backup) = if moment == "while reading" {
+                let output = piped_backup(&mut nodes, |nodes| {
+                    nodes.kill(victim);
+                    load.wait_for_progress();
+                });
+                (output.clone(), output.stdout)
+            } else {
+                let backup = spawn(&nodes, "backup all.rdb");
+                if moment == "at the start" {
+                    let partial = nodes.dir.path().join("all.rdb.partial");
+                    until("the backup", || partial.exists() || partial.with_extension("").exists());
+                    nodes.kill(victim);
+                }
+                let (output, file) = (backup.wait_with_output(), nodes.dir.path().join("all.rdb"));
+                let backup =
+                    fs::read(&file).and_then(|bytes| fs::remove_file(file).map(|()| bytes));
+                (output.unwrap(), backup.unwrap_or_default())
+            };
+            let what = format!("{replication}, backup {round}, node {victim} is killed {moment}");
+            assert!(output.status.success(), "{what}: {}", stderr(&output));
+            assert!(!stderr(&output).contains("not of one moment"), "{what}");
+            if moment != "never" {
+                nodes.start(victim);
+            }
+            check(&target, &backup, &what);
+            println!("{what}: correct");
+            nodes.run("status --wait 120s").unwrap();
+        }
+    });
+}
+
+#[test]
+fn backups_with_quorums_are_of_one_moment() {
+    trial("quorum");
+}
+
+#[test]
+fn backups_with_chains_are_of_one_moment() {
+    trial("chain");
+}
+
+#[test]
+fn after_the_loss_of_its_snapshots_a_file_starts_again_and_a_pipe_fails() {
+    let (mut nodes, target) = (cluster(&THREE, "quorum"), OneNode::configure("").start());
+    let restart_two = |nodes: &mut LocalNodes| {
+        for id in ["1", "2"] {
+            nodes.kill(id);
+            nodes.start(id);
+        }
+        nodes.run("status --wait 120s").unwrap();
+    };
+    let output = piped_backup(&mut nodes, restart_two);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(stderr(&output).contains("have lost their snapshots"), "{}", stderr(&output));
+    fs::write(nodes.dir.path().join("part.rdb"), output.stdout).unwrap();
+    assert!(nodes.run("verify part.rdb").is_err());
+
+    let backup = spawn(&nodes, "backup all.rdb --rate 2MiB");
+    let pid = backup.id().to_string();
+    let signal = |name: &str| {
+        assert!(std::process::Command::new("kill").args([name, &pid]).status().unwrap().success());
+    };
+    let partial = nodes.dir.path().join("all.rdb.partial");
+    until("the first part", || partial.metadata().is_ok_and(|file| file.len() > 0));
+    signal("-STOP");
+    restart_two(&mut nodes);
+    signal("-CONT");
+    let output = backup.wait_with_output().unwrap();
+    assert!(output.status.success() && stderr(&output).contains("starts again"), "{output:?}");
+    check(&target, &fs::read(nodes.dir.path().join("all.rdb")).unwrap(), "after a restart");
+}
+
+/// Plays a node of version 0.2.0 on one connection, until it is asked for data.
+fn play_old_node(stream: &std::net::TcpStream) -> io::Result<()> {
+    for line in BufReader::new(stream).split(b'\n') {
+        match &line?[..] {
+            b"PING\r" => { stream }.write_all(b"+PONG\r\n")?,
+            b"SNAPSHOT\r" => { stream }.write_all(b"-ERR unknown subcommand 'SNAPSHOT'\r\n")?,
+            b"DUMP\r" | b"ROOT\r" => break,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_says_when_it_is_not_of_one_moment() {
+    let (mut nodes, target) = (cluster(&THREE, "quorum"), OneNode::configure("").start());
+    nodes.kill("3");
+    let old_node = TcpListener::bind(("127.0.0.1", nodes.client_port("3"))).unwrap();
+    thread::spawn(move || {
+        for stream in old_node.incoming().flatten() {
+            thread::spawn(move || play_old_node(&stream));
+        }
+    });
+    for (line, why) in
+        [("backup -", "node 3 runs a version"), ("backup - --no-snapshot", "--no-snapshot")]
+    {
+        let output = spawn(&nodes, line).wait_with_output().unwrap();
+        let note = format!("not of one moment, because {why}");
+        assert!(output.status.success() && stderr(&output).contains(&note), "{}", stderr(&output));
+        check(&target, &output.stdout, line);
+    }
+}
