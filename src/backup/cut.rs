@@ -2,6 +2,7 @@
 
 use super::RETRY_DELAY;
 use crate::{
+    common::out,
     config::{Cluster, Node},
     local::{
         client::{Client, Reply},
@@ -27,6 +28,7 @@ const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a backup tries to get a cut that covers the ring.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first attempts must include every reachable node, so that the backup can lose one later.
+/// Further ones would keep pausing the writes of a cluster with a slow node.
 const COMPLETE_ATTEMPTS: usize = 4;
 /// Far below the lease of a snapshot.
 const RENEW_EVERY: Duration = Duration::from_secs(3);
@@ -54,8 +56,9 @@ impl<'a> ClusterSnapshot<'a> {
         ClusterSnapshot { cluster, idle: RefCell::default(), cut: RefCell::default() }
     }
 
-    /// Takes a cut that covers the ring, in place of the previous one.
-    pub(crate) async fn take(&'a self) -> Result<BackupSource<'a>, Failure> {
+    /// Takes a cut that covers the ring, in place of the previous one. A backup that cannot start
+    /// again waits longer for a cut of all reachable nodes.
+    pub(crate) async fn take(&'a self, can_restart: bool) -> Result<BackupSource<'a>, Failure> {
         // The previous cut may have ended because nodes restarted.
         self.idle.take();
         let (began, mut attempts) = (Instant::now(), 0);
@@ -67,21 +70,27 @@ impl<'a> ClusterSnapshot<'a> {
             };
             let initiator = nodes.get(attempts % nodes.len().max(1)).copied().unwrap_or_default();
             attempts += 1;
+            let is_last = attempts > COMPLETE_ATTEMPTS && began.elapsed() >= TAKE_TIMEOUT;
             let mut why = format!("node {initiator} did not answer");
             let take = SnapshotRequest::Take(nodes.clone());
             if let Ok(SnapshotReply::Taken(cut)) =
                 self.call(initiator, &take, CONTROL_TIMEOUT).await
             {
                 self.cut.replace(Some(cut.clone()));
-                if cut.members.len() == nodes.len() || attempts > COMPLETE_ATTEMPTS {
+                let late =
+                    Vec::from_iter(nodes.iter().copied().filter(|it| !cut.members.contains(it)));
+                if late.is_empty() || is_last || can_restart && attempts > COMPLETE_ATTEMPTS {
                     match CutReader::open(self, &cut).await {
-                        Ok(reader) => return Ok(BackupSource::Snapshot(Box::new(reader))),
+                        Ok(reader) => {
+                            note_late_nodes(&late);
+                            return Ok(BackupSource::Snapshot(Box::new(reader)));
+                        }
                         Err(error) => why = explain(&error, &nodes),
                     }
                     self.settle_chains(initiator, &cut).await;
                 }
             }
-            if attempts > COMPLETE_ATTEMPTS && began.elapsed() >= TAKE_TIMEOUT {
+            if is_last {
                 return Err(Failure::new(why));
             }
             sleep(HOLD_INTERVAL + HOLD_INTERVAL / 4).await;
@@ -193,6 +202,13 @@ impl<'a> ClusterSnapshot<'a> {
 impl SnapshotNodes for &ClusterSnapshot<'_> {
     async fn read_all(&self, reads: Vec<(NodeId, SnapshotRead)>) -> Vec<Option<SnapshotReply>> {
         join_all(reads.into_iter().map(|(node, read)| self.read(node, read))).await
+    }
+}
+
+fn note_late_nodes(late: &[NodeId]) {
+    for node in late {
+        out::progress("");
+        out::note(format!("node {node} took no snapshot in time: the backup uses the others"));
     }
 }
 

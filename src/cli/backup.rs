@@ -113,6 +113,10 @@ impl Destination<'_> {
         })
     }
 
+    fn can_restart(&self) -> bool {
+        matches!(self, Destination::File { .. })
+    }
+
     fn open(&self) -> io::Result<File> {
         match self {
             Destination::Stdout => io::stdout().as_fd().try_clone_to_owned().map(File::from),
@@ -169,7 +173,7 @@ async fn copy_with_restarts<'a>(
     arguments: &BackupArguments,
     to: &Destination<'_>,
 ) -> Result<(u64, u64), Failure> {
-    let mut restarts = if matches!(to, Destination::Stdout) { 0 } else { RESTARTS_MAX };
+    let mut restarts = if to.can_restart() { RESTARTS_MAX } else { 0 };
     loop {
         let counts = Arc::new(CopyCounts::default());
         let progress = async {
@@ -207,7 +211,7 @@ async fn copy<'a>(
     let source = if arguments.no_snapshot {
         BackupSource::Live("--no-snapshot is set".to_owned())
     } else {
-        snapshot.take().await?
+        snapshot.take(to.can_restart()).await?
     };
     if let BackupSource::Live(why) = &source {
         out::note(format!(
