@@ -62,6 +62,7 @@
 mod api;
 #[cfg(feature = "cli")]
 mod backup;
+mod catalog;
 #[cfg(feature = "cli")]
 mod cli;
 mod client;

@@ -7,7 +7,7 @@
 
 use super::{
     BackupError, BackupSource, CopyCounts, KeyReceiver, QueuedKey, REPLY_TIMEOUT, Servers,
-    Throttle, fetch_all, key_queue,
+    Throttle, catalog, fetch_all, key_queue,
     large_key::LargeKeyReader,
     replicas::{ReplicaClients, unexpected},
     snapshot,
@@ -60,7 +60,8 @@ pub(crate) fn page_queue() -> (mpsc::Sender<BackupItem>, mpsc::Receiver<BackupIt
     mpsc::channel(QUEUED_PAGES)
 }
 
-/// Sends all keys to `pages`. Temporary files are created at the path `spool`.
+/// Sends the catalog and then all keys to `pages`. Temporary files are created at the path
+/// `spool`.
 pub(crate) async fn read_cluster(
     cluster: &Cluster,
     source: &BackupSource<'_>,
@@ -69,6 +70,10 @@ pub(crate) async fn read_cluster(
     throttle: &Throttle,
     counts: &CopyCounts,
 ) -> Result<(), BackupError> {
+    if let Some(catalog) = catalog::read(cluster).await? {
+        // If the writer has ended, its result says why.
+        let _ = pages.send(BackupItem::Keys(catalog)).await;
+    }
     if matches!(source, BackupSource::Live(_)) && !all_support_dump(cluster).await {
         let (keys, found) = key_queue(cluster.limits.value_bytes);
         let servers = Servers::Cluster(cluster);

@@ -90,7 +90,7 @@ impl<W: Write> BackupWriter<W> {
 
     /// Writes the last part and the file's checksum. Also returns the file's length.
     pub(crate) fn end(mut self) -> io::Result<(W, u64)> {
-        if self.keys > 0 {
+        if !self.part.is_empty() {
             self.close_part()?;
         }
         self.write(&[END])?;

@@ -6,6 +6,7 @@
 //! backpressure. A large collection is instead read by pages (`spool`), and written by elements
 //! (`load`).
 
+pub(crate) mod catalog;
 mod cut;
 mod dump;
 pub(crate) mod file;

@@ -2,12 +2,15 @@
 
 use super::{CopyCounts, KeySender, REPLY_TIMEOUT, Servers, fetch_all};
 use crate::{
+    config::VALUE_BYTES_MAX,
     local::{
         client::{Client, Reply},
         failure::Failure,
     },
     tls::{Dialer, MaybeTlsStream},
 };
+use bytes::Bytes;
+use simpledynamo_data::rdb;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
@@ -86,26 +89,41 @@ impl<'a> RedisServer<'a> {
         }
     }
 
+    async fn libraries(&self) -> Result<Vec<Bytes>, Failure> {
+        let Reply::Bulk(Some(payload)) = self.query("FUNCTION DUMP").await? else {
+            return Err(Failure::new(format!("{self} sent an unexpected reply to FUNCTION DUMP")));
+        };
+        rdb::restore_libraries(&payload.into(), VALUE_BYTES_MAX).map_err(Failure::new)
+    }
+
     /// Reads every key of this server, or of all primaries if it belongs to a Redis Cluster.
-    pub(crate) async fn fetch(&self, keys: &KeySender, counts: &CopyCounts) -> Result<(), Failure> {
+    /// Returns its function libraries.
+    pub(crate) async fn fetch(
+        &self,
+        keys: &KeySender,
+        counts: &CopyCounts,
+    ) -> Result<Vec<Bytes>, Failure> {
         let info = self.query_text("INFO").await?;
         let field =
             |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         if field("redis_mode").or(field("server_mode")) == Some("sentinel") {
             return Err(Failure::new(format!("{self} is a Sentinel: name the primary instead")));
         }
-        if let Some(libraries) = field("number_of_libraries").filter(|count| *count != "0") {
-            let what = format!("the output of FUNCTION LIST (libraries: {libraries})");
-            counts.leave_out(&what, "functions are not supported");
+        let mut libraries = Vec::new();
+        if field("number_of_libraries").is_some_and(|count| count != "0") {
+            match self.libraries().await {
+                Ok(all) => libraries = all,
+                Err(why) => counts.leave_out("the code of the functions", &why.to_string()),
+            }
         }
         if field("cluster_enabled") == Some("1") {
-            return self.fetch_cluster(keys, counts).await;
+            return self.fetch_cluster(keys, counts).await.map(|()| libraries);
         }
         if field("master_link_status") == Some("down") {
             let why = format!("{self} is a replica that has no link to its primary");
             counts.leave_out("the primary's newest data", &why);
         }
-        fetch_all(&Servers::Redis(self), keys, counts).await
+        fetch_all(&Servers::Redis(self), keys, counts).await.map(|()| libraries)
     }
 
     async fn fetch_cluster(&self, keys: &KeySender, counts: &CopyCounts) -> Result<(), Failure> {

@@ -27,7 +27,7 @@ impl<'a> ReplicaClients<'a> {
         ReplicaClients { cluster, clients: BTreeMap::new(), silent: BTreeSet::new() }
     }
 
-    /// Sends a read-only command to the first of `replicas` that answers without a transient error.
+    /// Sends an idempotent command to the first of `replicas` that gives no transient error.
     pub(super) async fn call(
         &mut self,
         replicas: &[NodeId],

@@ -6,7 +6,7 @@
 use super::{ClusterPaths, Failure, import::put_entry, out, restore_offline, up::StopSignals};
 use crate::{
     backup::{
-        BackupError, BackupSource, ClusterSnapshot, CopyCounts, Servers, Throttle,
+        BackupError, BackupSource, ClusterSnapshot, CopyCounts, Servers, Throttle, catalog,
         file::{BackupPart, BackupReader},
         key_queue, page_queue, read_cluster, store_all, write_backup,
     },
@@ -59,6 +59,9 @@ pub(super) struct RestoreArguments {
     /// Restore into a cluster that has keys. Keys in the file overwrite them; other keys stay.
     #[arg(long)]
     replace: bool,
+    /// Also replace the users and settings that the cluster already has.
+    #[arg(long, conflicts_with = "offline")]
+    settings: bool,
     /// Write the data directories of nodes that have never run. Much faster.
     #[arg(long, conflicts_with = "replace")]
     offline: bool,
@@ -265,6 +268,7 @@ fn check_file(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
     let (mut parts, mut keys) = (0, 0);
     while let Some(part) = reader.next_part().map_err(in_file)? {
         (parts, keys) = (parts + 1, keys + part.keys);
+        catalog::in_part(&part.bytes).map_err(in_file)?;
         let mut entries = rdb::File::part(part.bytes);
         let in_part = |why| in_file(format!("part {parts} cannot be restored: {why}"));
         while decode && entries.next_entry().map_err(in_part)?.is_some() {}
@@ -284,7 +288,7 @@ pub(super) async fn restore(
     paths: &ClusterPaths,
     arguments: &RestoreArguments,
 ) -> Result<(), Failure> {
-    let RestoreArguments { file, replace, offline, node } = arguments;
+    let RestoreArguments { file, replace, settings, offline, node } = arguments;
     // Check the whole file first, so that nothing is restored from a damaged one.
     let (_, expected) = check_file(file, false)?;
     if *offline {
@@ -303,12 +307,14 @@ pub(super) async fn restore(
     let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
     let begun = Instant::now();
     let (keys, receiver) = key_queue(cluster.limits.value_bytes);
+    let mut saved_catalog = None;
     let read = async {
         // Moved here, so that the queue closes when this block ends.
         let keys = keys;
         let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
         let mut reader = BackupReader::open(file).map_err(in_file)?;
         while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
+            saved_catalog = catalog::in_part(&bytes).map_err(in_file)?.or(saved_catalog.take());
             let mut part = rdb::File::part(bytes);
             while let Some(entry) = part.next_entry().map_err(in_file)? {
                 if !put_entry(entry, &keys, &counts).await {
@@ -325,6 +331,9 @@ pub(super) async fn restore(
     };
     read?;
     stored?;
+    if let Some(saved) = saved_catalog {
+        catalog::restore(cluster, saved, *settings, &counts).await?;
+    }
     counts.conclude(begun)
 }
 

@@ -7,7 +7,9 @@
 use super::{Failure, out};
 use crate::{
     backup::{
-        CopyCounts, KeySender, database, key_queue,
+        CopyCounts, KeySender,
+        catalog::load_libraries,
+        database, key_queue,
         redis::{RedisLogin, RedisServer},
         store_all,
     },
@@ -15,6 +17,7 @@ use crate::{
     config::Cluster,
     tls::Dialer,
 };
+use bytes::Bytes;
 use clap::Args;
 use simpledynamo_data::rdb::{File, FileEntry, FileItem};
 use std::{
@@ -63,11 +66,12 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     let find = async {
         // Moved here, so that the queue closes when this block ends.
         let keys = keys;
-        if path.exists() {
-            from_file(path, &keys, &counts).await
+        let libraries = if path.exists() {
+            from_file(path, &keys, &counts).await?
         } else {
-            from_server(arguments, &keys, &counts).await
-        }
+            from_server(arguments, &keys, &counts).await?
+        };
+        load_libraries(cluster, libraries, arguments.replace, &counts).await
     };
     let store = store_all(cluster, receiver, &counts, arguments.replace);
     let (found, stored) = tokio::select! {
@@ -84,7 +88,12 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     }
 }
 
-async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result<(), Failure> {
+/// Queues the keys of a file, and returns its function libraries.
+async fn from_file(
+    path: &Path,
+    keys: &KeySender,
+    counts: &CopyCounts,
+) -> Result<Vec<Bytes>, Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", path.display()));
     if path.is_dir() {
         return Err(in_file(format!("this is a directory: name an RDB file, or {REPLAY}")));
@@ -95,7 +104,7 @@ async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result
         return Err(in_file(format!("this is not an RDB file: {REPLAY}")));
     }
     let mut file = File::open(bytes.into()).map_err(in_file)?;
-    let mut is_shard = false;
+    let (mut is_shard, mut libraries) = (false, Vec::new());
     while let Some(item) = file.next_item().map_err(in_file)? {
         match item {
             // Redis skips empty collections, too.
@@ -106,10 +115,7 @@ async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result
                 }
             }
             FileItem::Unsupported(key, value) => counts.fail(&key, &value.to_string()),
-            FileItem::Functions(header) => {
-                let what = format!("the library `{header:.100}`");
-                counts.leave_out(&what, "functions are not supported");
-            }
+            FileItem::Functions(code) => libraries.push(code),
             FileItem::ModuleData(name) => {
                 counts.leave_out(&format!("the data of {name}"), "modules are not supported");
             }
@@ -128,7 +134,7 @@ async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result
         out::progress("");
         out::note("this file holds one shard of a Redis Cluster: import each primary's file");
     }
-    Ok(())
+    Ok(libraries)
 }
 
 /// Whether the directory of the AOF base file `base` has incremental AOF files, all of them empty.
@@ -154,7 +160,7 @@ async fn from_server(
     arguments: &ImportArguments,
     keys: &KeySender,
     counts: &CopyCounts,
-) -> Result<(), Failure> {
+) -> Result<Vec<Bytes>, Failure> {
     let ImportArguments { from, user, password, tls, cacert, cert, key, sni, .. } = arguments;
     let identity = cert.as_deref().zip(key.as_deref());
     let dialer = tls.then(|| Dialer::for_other_servers(cacert.as_deref(), identity));

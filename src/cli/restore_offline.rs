@@ -6,7 +6,7 @@
 use super::{ClusterPaths, Failure, out};
 use crate::{
     backup::{
-        CopyCounts, database,
+        CopyCounts, catalog, database,
         file::{BackupPart, BackupReader},
     },
     config::Cluster,
@@ -14,11 +14,11 @@ use crate::{
 use simpledynamo_actors::{node::preload::Preload, settings::Settings};
 use simpledynamo_data::{
     rdb::{self, FileEntry},
-    types::{page_if_large, tree::Paging},
+    types::{KeyData, page_if_large, tree::Paging},
 };
 use simpledynamo_protocol::{
     record::{Datum, Key},
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{
     fs,
@@ -67,8 +67,8 @@ pub(super) async fn restore(
     let counts = Arc::new(CopyCounts { expected: expected.into(), ..CopyCounts::default() });
     let begun = Instant::now();
     let (counted, file) = (Arc::clone(&counts), file.to_owned());
-    let value_bytes = cluster.limits.value_bytes;
-    let fill = spawn_blocking(move || fill(&nodes, &file, value_bytes, &counted));
+    let (ring, value_bytes) = (cluster.ring(), cluster.limits.value_bytes);
+    let fill = spawn_blocking(move || fill(&nodes, &file, &ring, value_bytes, &counted));
     tokio::select! {
         filled = fill => filled.map_err(|error| Failure::new(error.to_string()))??,
         () = counts.report_progress() => {}
@@ -80,6 +80,7 @@ pub(super) async fn restore(
 fn fill(
     nodes: &[(Settings, PathBuf)],
     file: &Path,
+    ring: &Ring,
     value_bytes: usize,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
@@ -90,7 +91,7 @@ fn fill(
             senders.push(sender);
             threads.push(scope.spawn(move || fill_one(settings, &parts)));
         }
-        let read = read(file, senders, value_bytes, counts);
+        let read = read(file, senders, ring, value_bytes, counts);
         let filled = threads.into_iter().map(|thread| match thread.join() {
             Ok(filled) => filled,
             Err(_) => Err(Failure::new("a restore thread panicked")),
@@ -128,14 +129,17 @@ fn fill_one(settings: &Settings, parts: &Receiver<PartKeys>) -> Result<(), Failu
 fn read(
     file: &Path,
     senders: Vec<SyncSender<PartKeys>>,
+    ring: &Ring,
     value_bytes: usize,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
     let mut reader = BackupReader::open(file).map_err(in_file)?;
     while let Some(BackupPart { bytes, keys }) = reader.next_part().map_err(in_file)? {
+        let rows = catalog::in_part(&bytes).map_err(in_file)?.map(|saved| saved.into_rows(ring));
+        let text = |(key, value): (Key, Vec<u8>)| (key, KeyData::Text(value.into()).store(None));
+        let mut all: Vec<_> = rows.into_iter().flatten().map(text).collect();
         let mut part = rdb::File::part(bytes);
-        let mut all = Vec::new();
         while let Some(entry) = part.next_entry().map_err(in_file)? {
             let FileEntry { database: number, key, expires_at, content } = entry;
             let database = database(number).map_err(in_file)?;

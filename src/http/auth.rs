@@ -6,7 +6,7 @@
 //! `localhost`.
 
 use super::HttpState;
-use crate::users::{User, UserRules, Users};
+use crate::users::{CLUSTER_USER, DEFAULT, User, UserRules, Users};
 use axum::{
     extract::{Request, State},
     http::{HeaderValue, StatusCode, header},
@@ -15,12 +15,17 @@ use axum::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use simpledynamo_data::acl::{Categories, CommandAccess, WildcardRead};
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
 
 /// Content security policy: only resources from this node, and no inline script or style, framing
 /// or form submission.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// How long a request waits for the node to confirm its users, as after a start or a pause.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIRMATION_POLL: Duration = Duration::from_millis(20);
 
 pub(super) async fn security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
@@ -64,6 +69,8 @@ fn is_ip_or_localhost(host: &str) -> bool {
 pub(super) enum Access {
     /// Any user.
     Readiness,
+    /// Any user. The route checks the user's permissions for each key.
+    OwnKeys,
     /// Users who may run INFO.
     Statistics,
     /// Users who may run INFO and read every key.
@@ -78,7 +85,7 @@ impl Access {
             ..CommandAccess::default()
         };
         match self {
-            Access::Readiness => true,
+            Access::Readiness | Access::OwnKeys => true,
             Access::Statistics => rules.permissions.check(&info).is_ok(),
             Access::Keys => {
                 let reads_any = Some(WildcardRead::Command);
@@ -89,7 +96,7 @@ impl Access {
 
     fn needs(self) -> &'static str {
         match self {
-            Access::Readiness => "a user",
+            Access::Readiness | Access::OwnKeys => "a user",
             Access::Statistics => "permission to run INFO (+info)",
             Access::Keys => "permission to run INFO and to read every key (+info %R~*)",
         }
@@ -104,9 +111,27 @@ pub(super) async fn user(
 ) -> Response {
     let given = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
     let users = &state.settings.users;
-    let default = users.default_user();
-    let user = given.and_then(|given| authenticate(given, users));
-    let Some(user) = user.or_else(|| default.rules().is_open().then_some(default)) else {
+    let log_in = || {
+        let default = users.default_user();
+        let user = given.and_then(|given| authenticate(given, users));
+        user.or_else(|| default.rules().is_open().then_some(default))
+    };
+    // Operators need the status of a node without a quorum.
+    let is_exempt = |user: &User| {
+        let is_anonymous = *user.name() == DEFAULT && user.rules().is_open();
+        *user.name() == CLUSTER_USER
+            || (is_anonymous && !matches!(access, Access::OwnKeys | Access::Keys))
+    };
+    let began = Instant::now();
+    while users.are_unconfirmed() && log_in().is_some_and(|user| !is_exempt(&user)) {
+        if began.elapsed() >= CONFIRMATION_TIMEOUT {
+            let what = "this node reaches no quorum and cannot confirm its users: use the \
+                        cluster's password, or another node\n";
+            return (StatusCode::SERVICE_UNAVAILABLE, what).into_response();
+        }
+        sleep(CONFIRMATION_POLL).await;
+    }
+    let Some(user) = log_in() else {
         return unauthorized(
             "authentication required: use curl --user any:PASSWORD, or a user's name and \
              password\n",
@@ -128,6 +153,7 @@ pub(super) fn unauthorized(what: impl IntoResponse) -> Response {
 }
 
 /// Returns the user of an `Authorization` header. The cluster's password works with any user name.
+/// A bearer token is that password, or one of `default`.
 fn authenticate(given: &[u8], users: &Users) -> Option<Arc<User>> {
     let space = given.iter().position(|byte| *byte == b' ')?;
     let (scheme, rest) = given.split_at(space);
@@ -135,7 +161,7 @@ fn authenticate(given: &[u8], users: &Users) -> Option<Arc<User>> {
     let cluster_user =
         |password: &[u8]| users.is_cluster_password(password).then(|| users.cluster_user());
     if scheme.eq_ignore_ascii_case(b"bearer") {
-        return cluster_user(rest);
+        return cluster_user(rest).or_else(|| users.log_in(&DEFAULT, rest));
     }
     if !scheme.eq_ignore_ascii_case(b"basic") {
         return None;

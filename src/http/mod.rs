@@ -166,7 +166,6 @@ fn routes(state: HttpState) -> Router {
     let checked = |routes: Router<HttpState>| {
         routes.layer(axum::middleware::from_fn_with_state(state.clone(), auth::check_host))
     };
-    let page = site::routes().merge(view::user_routes());
     let shown = Router::new()
         .route("/flow", get(flow::records))
         .route("/flow/spans", get(flow::spans))
@@ -176,7 +175,8 @@ fn routes(state: HttpState) -> Router {
         let state = (state.clone(), access);
         routes.layer(axum::middleware::from_fn_with_state(state, auth::user))
     };
-    for_users(checked(page).route("/ready", get(ready)), Access::Readiness)
+    for_users(checked(site::routes()).route("/ready", get(ready)), Access::Readiness)
+        .merge(for_users(checked(view::user_routes()), Access::OwnKeys))
         .merge(for_users(stats.merge(checked(view::load_routes())), Access::Statistics))
         .merge(for_users(checked(shown), Access::Keys))
         .route("/health", get(|| async { "ok\n" }))

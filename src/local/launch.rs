@@ -16,6 +16,7 @@ use crate::{
     config::{Cluster, Node},
     local::failure::Failure,
     server::cannot_bind,
+    tls,
 };
 use std::{
     fs::File,
@@ -138,14 +139,24 @@ pub(crate) fn describe_exit(status: ExitStatus) -> String {
     }
 }
 
-/// Waits until the node answers a read without an error.
+/// Waits until the node answers a read, or denies it to `default`.
 pub(crate) async fn wait_until_serving(cluster: &Cluster, node: &Node) {
     let password = cluster.password.as_ref().map(|password| password.0.as_str());
     loop {
-        if let Ok(mut client) = Client::connect(node, password).await {
+        let connect = tls::connect(node.tls, node.client);
+        let client = match password {
+            Some(_) => Client::connect(node, password).await,
+            // `default` may have a password of its own, or lack the permission for `PING`.
+            None => Client::connect_to(connect, None, None, PROBE_TIMEOUT).await,
+        };
+        if let Ok(mut client) = client {
             // -LOADING and -NOQUORUM mean that the other nodes are not up yet.
             while let Ok(reply) = client.call(&[b"GET", PROBE_KEY], PROBE_TIMEOUT).await {
-                if matches!(reply, Reply::Bulk(_)) {
+                let is_denial =
+                    |text: &str| text.starts_with("NOAUTH") || text.starts_with("NOPERM");
+                if matches!(&reply, Reply::Bulk(_))
+                    || matches!(&reply, Reply::Error(text) if is_denial(text))
+                {
                     return;
                 }
                 sleep(POLL_INTERVAL).await;

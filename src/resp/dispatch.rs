@@ -128,6 +128,6 @@ pub(super) fn is_paused(shared: &Shared, session: &Session, args: &[Bytes]) -> b
 
 /// Whether a command may change a key or publish a message.
 fn is_write(spec: &Spec) -> bool {
-    let others = ["eval", "evalsha", "pfcount", "publish", "spublish"];
+    let others = ["eval", "evalsha", "fcall", "pfcount", "publish", "spublish"];
     spec.has("write") || others.contains(&spec.name)
 }

@@ -37,7 +37,7 @@ pub(crate) use commands::{blocking::WATCH_TIMEOUT, info::resident_bytes, keyspac
 pub(crate) use connection::parser::{count as requests, fuzz};
 pub use state::{ClientSettings, FailoverSettings, internal::InternalClient};
 
-use commands::{TABLE, blocking::drive};
+use commands::{TABLE, blocking::drive, catalog::renewal};
 use simpledynamo_actors::messages::NodeHandle;
 use state::Shared;
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
@@ -63,6 +63,8 @@ pub async fn serve(
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let shared = Rc::new(Shared::new(node, settings, listener.local_addr()?, &TABLE));
+    renewal::load_local(&shared).await;
+    let renewer = tokio::task::spawn_local(renewal::run(Rc::clone(&shared)));
     let mut connections = JoinSet::new();
     let users_watcher = tokio::task::spawn_local({
         let shared = Rc::clone(&shared);
@@ -105,6 +107,7 @@ pub async fn serve(
     driver.abort();
     expirer.abort();
     subscriber.abort();
+    renewer.abort();
     Ok(())
 }
 

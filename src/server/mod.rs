@@ -135,6 +135,8 @@ async fn start_node(
     let hangup = signal(SignalKind::hangup()).map_err(cannot_handle_signals)?;
     let me = *cluster.node(id)?;
     let users = cluster.users()?;
+    // The catalog may have other users.
+    users.confirm_until(tokio::time::Instant::now());
     let mut settings = Settings { entities, ..cluster.settings(id, data_dir)? };
     settings.limits.clients = raise_file_limit(settings.limits.clients)?;
     let dir = node_dir(data_dir, id);

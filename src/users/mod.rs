@@ -1,18 +1,21 @@
 //! ACL users: authentication and permissions, as in Redis.
 //!
-//! A node keeps its users in memory. They come from the users file if one is configured, and
-//! `ACL SETUSER` changes them. The file is reloaded atomically when it changes, which discards any
-//! change that `ACL SAVE` has not written.
+//! A node keeps its users in memory. They come from the cluster's catalog (`stored`). Until the
+//! cluster has one, they come from the users file, and `ACL SETUSER` changes only this table.
 //!
 //! Two users always exist. `default` is the user of clients that give no user name: it has the
 //! passwords of `cluster.toml`, and all permissions unless rules restrict it. `(ring)` is the user
 //! of the cluster's own tools, and no rule can restrict it.
 
 mod file;
+mod file_history;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod user;
 
+pub(crate) use file_history::{FileHistory, MergeTime};
+pub(crate) use stored::StoredUsers;
 pub(crate) use user::{User, UserRules};
 
 use bytes::Bytes;
@@ -23,6 +26,8 @@ use std::{
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
+use stored::RuleTexts;
+use tokio::time::Instant;
 use user::PasswordHash;
 
 pub(crate) const DEFAULT: Bytes = Bytes::from_static(b"default");
@@ -42,6 +47,12 @@ struct UserTable {
     file: Option<PathBuf>,
     /// The state of the file when it was last read or written.
     loaded_state: Mutex<Option<file::FileState>>,
+    /// The contents of the file when it was last read.
+    file_rules: Mutex<Option<Arc<RuleTexts>>>,
+    /// The catalog's users, once they are in force.
+    installed: Mutex<Option<StoredUsers>>,
+    /// When the users become unconfirmed. `None` for a table that no node serves.
+    expiry: Mutex<Option<Instant>>,
     default: Arc<User>,
     cluster_user: Arc<User>,
     /// All users except `(ring)`.
@@ -76,6 +87,9 @@ impl Users {
             passwords,
             file,
             loaded_state: Mutex::default(),
+            file_rules: Mutex::default(),
+            installed: Mutex::default(),
+            expiry: Mutex::default(),
             default,
             cluster_user,
             by_name,
@@ -98,6 +112,20 @@ impl Users {
         }
         self.0.default.replace(rules);
         *self.0.passwords.lock().unwrap_or_else(PoisonError::into_inner) = passwords;
+        let installed = self.0.installed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some(installed) = installed {
+            self.install(&installed);
+        }
+    }
+
+    pub(crate) fn confirm_until(&self, expiry: Instant) {
+        *self.0.expiry.lock().unwrap_or_else(PoisonError::into_inner) = Some(expiry);
+    }
+
+    /// Whether another node may have revoked a user without this node's knowledge.
+    pub(crate) fn are_unconfirmed(&self) -> bool {
+        let expiry = *self.0.expiry.lock().unwrap_or_else(PoisonError::into_inner);
+        expiry.is_some_and(|expiry| expiry <= Instant::now())
     }
 
     /// Returns the number of users, including `default`.
@@ -182,17 +210,36 @@ impl Users {
         removed.inspect(|user| user.replace(UserRules::default())).is_some()
     }
 
-    /// Reloads the users file. On an error, nothing changes.
+    /// Reads the users file. Its users replace this table's, unless those are from the catalog. On
+    /// an error, nothing changes.
     pub(crate) fn read_file(&self) -> Result<(), String> {
         let Some(file) = &self.0.file else { return Ok(()) };
         // Take the file's state before reading, so that a concurrent change triggers another
         // reload.
         *self.loaded_state() = file::state(file);
-        let mut read = file::read(file)?;
+        let read = file::read(file)?;
+        let texts = read.iter().map(|(name, rules)| (name.to_vec(), rules.describe(|_| true)));
+        *self.0.file_rules.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Arc::new(texts.collect()));
+        // The lock is held, so that users from the catalog are not replaced by this thread.
+        let installed = self.0.installed.lock().unwrap_or_else(PoisonError::into_inner);
+        if installed.is_none() {
+            self.replace_all(read, &self.passwords());
+        }
+        Ok(())
+    }
+
+    /// Returns the users of the file when it was last read, or `None` without a file.
+    pub(crate) fn file_rules(&self) -> Option<Arc<RuleTexts>> {
+        self.0.file_rules.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces all users. If `read` has rules for `default`, `passwords` are added to them.
+    fn replace_all(&self, mut read: BTreeMap<Bytes, UserRules>, passwords: &[Secret]) {
         read.remove(&CLUSTER_USER);
         let default = match read.remove(&DEFAULT) {
             Some(mut rules) => {
-                rules.add_cluster_passwords(&self.passwords());
+                rules.add_cluster_passwords(passwords);
                 rules
             }
             None => configured_default(&self.passwords()),
@@ -213,7 +260,6 @@ impl Users {
                 None => drop(by_name.insert(name.clone(), User::new(name, rules))),
             }
         }
-        Ok(())
     }
 
     fn loaded_state(&self) -> MutexGuard<'_, Option<file::FileState>> {
@@ -233,12 +279,12 @@ impl Users {
         self.file().is_some() && self.file_state() != *self.loaded_state()
     }
 
-    /// Writes the users to the file. Omits what `cluster.toml` defines: the cluster passwords, and
+    /// Writes the users of `source` to the file. Omits what `cluster.toml` defines: the cluster passwords, and
     /// `default` if no rule has changed it.
-    pub(crate) fn save(&self) -> std::io::Result<()> {
+    pub(crate) fn save(&self, source: &Users) -> std::io::Result<()> {
         let Some(file) = &self.0.file else { return Ok(()) };
         let users: Vec<_> =
-            self.all().iter().map(|user| (user.name().clone(), user.rules())).collect();
+            source.all().iter().map(|user| (user.name().clone(), user.rules())).collect();
         let configured = configured_default(&self.passwords());
         let kept = users.iter().filter(|(name, rules)| *name != DEFAULT || **rules != configured);
         let text = file::lines(kept.map(|(name, rules)| (name, &**rules)), &configured.passwords);

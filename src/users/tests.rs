@@ -118,7 +118,7 @@ fn a_file_is_written_and_read_again() {
     users.set(b"app", &words("+set")).unwrap();
     users.delete(b"gone");
     users.set(b"default", &words("-del")).unwrap();
-    users.save().unwrap();
+    users.save(&users).unwrap();
     let text = fs::read_to_string(&file).unwrap();
     let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
     // The cluster password is not saved, so changing it in cluster.toml is enough.
@@ -148,7 +148,8 @@ fn a_user_with_the_cluster_password_keeps_it_in_the_file() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
     fs::write(&file, "user app on >shared +@all\n").unwrap();
-    Users::load(vec!["shared".into()], &file).unwrap().save().unwrap();
+    let loaded = Users::load(vec!["shared".into()], &file).unwrap();
+    loaded.save(&loaded).unwrap();
     assert!(Users::load(Vec::new(), &file).unwrap().log_in(b"app", b"shared").is_some());
 }
 
@@ -158,7 +159,8 @@ fn a_default_user_without_changes_is_left_to_cluster_toml() {
     let file = home.path().join("users.acl");
     fs::write(&file, "").unwrap();
     // A saved `nopass` would conflict with a password that is set later.
-    Users::load(Vec::new(), &file).unwrap().save().unwrap();
+    let loaded = Users::load(Vec::new(), &file).unwrap();
+    loaded.save(&loaded).unwrap();
     assert_eq!(fs::read_to_string(&file).unwrap(), "");
 }
 

@@ -2,6 +2,7 @@
 
 use super::RULES_BYTES_MAX;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use simpledynamo_data::{
     acl::{self, CommandAccess, Denial, Permissions, RuleError},
@@ -16,7 +17,7 @@ use std::{
 };
 
 /// The SHA-256 digest of a password.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PasswordHash([u8; 32]);
 
 impl PasswordHash {

@@ -88,6 +88,11 @@ fn an_import_reports_unsupported_parts_of_a_file() {
     let base = b"\xfa\x08aof-base\xc0\x01";
     for (records, expected, word) in [
         (&b"\xf5\x0f#!lua name=shop"[..], 1, "name=shop"),
+        (
+            b"\xf5\x40\x43#!lua name=a\nredis.register_function('f',function() return 'x' end)",
+            0,
+            " 0 failed",
+        ),
         (b"\x1c\x04cart\x01\0\0\0\x01v", 1, "\"cart\" is not copied"),
         (b"\xf4\x01\x01\x00", 0, "Redis Cluster"),
         (base, 1, "append-only"),
@@ -95,6 +100,7 @@ fn an_import_reports_unsupported_parts_of_a_file() {
         let (code, text) = import(records);
         assert!(code == expected && text.contains(word), "{code}: {text}");
     }
+    assert_eq!(node.ask_text("FCALL f 0"), "x");
     for (log, expected) in [("", 0), ("*1", 1)] {
         fs::write(node.path().join("a.1.incr.aof"), log).unwrap();
         assert_eq!(import(base).0, expected);
@@ -184,7 +190,7 @@ fn an_import_reports_what_a_running_server_cannot_supply() {
         ("role:master", 0, " 0 failed"),
         ("redis_mode:sentinel", 1, "is a Sentinel"),
         ("master_link_status:down", 1, "no link to its primary"),
-        ("number_of_libraries:1", 1, "functions are not supported"),
+        ("number_of_libraries:1", 1, "the code of the functions is not copied"),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let from = listener.local_addr().unwrap().to_string();

@@ -11,6 +11,7 @@ mod support;
 
 mod all_clients;
 mod backends;
+mod catalog;
 mod cli;
 mod entity_checks;
 mod entity_faults;

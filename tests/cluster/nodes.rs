@@ -4,6 +4,10 @@ use crate::{
     one_node::command_in,
     support::{LONG_DEADLINE, free_ports},
 };
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use std::{
     collections::BTreeMap,
     fs,
@@ -65,6 +69,10 @@ impl LocalNodes {
     pub(crate) fn start(&mut self, id: &'static str) {
         let node = self.command(&format!("node {id}")).stderr(Stdio::null()).spawn().unwrap();
         self.running.insert(id, node);
+    }
+
+    pub(crate) fn signal(&self, id: &str, signal: Signal) {
+        kill(Pid::from_raw(self.running[id].id().try_into().unwrap()), signal).unwrap();
     }
 
     pub(crate) fn kill(&mut self, id: &str) {

@@ -33,10 +33,8 @@ fn init_warns_that_two_hosts_get_one_replica() {
 #[test]
 fn errors_advise_only_what_exists() {
     let node = OneNode::configure("").start();
-    for command in ["ACL SAVE", "ACL LOAD"] {
-        let text = node.ask_text(command);
-        assert!(text.contains("`users`") && !text.contains("REWRITE"), "{text}");
-    }
+    let text = node.ask_text("ACL LOAD");
+    assert!(text.contains("`users`") && !text.contains("REWRITE"), "{text}");
     for command in ["CONFIG SET maxmemory 1", "CONFIG SET databases 2", "CONFIG REWRITE"] {
         let text = node.ask_text(command);
         assert!(text.starts_with("-ERR") && !text.contains("cluster.toml"), "{text}");

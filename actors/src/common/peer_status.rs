@@ -90,6 +90,12 @@ impl PeerStatuses {
         self.data_format.load(Ordering::Relaxed).min(reported)
     }
 
+    /// Whether a peer's last report says that it cannot read this value format.
+    #[must_use]
+    pub fn has_older(&self, data_format: u32) -> bool {
+        DATA_FORMAT - self.formats_behind.load(Ordering::Relaxed) < data_format
+    }
+
     pub fn allow(&self, data_format: u32) {
         self.data_format.fetch_max(data_format, Ordering::Relaxed);
     }

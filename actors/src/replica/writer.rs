@@ -363,7 +363,7 @@ impl Writer {
             self.changes.info(|| format!("range {range}: the chain is {}", member.config));
         }
         let mut format = match &write {
-            Write::Put(_, record) => format_for(record),
+            Write::Put(key, record) => format_for(key, record),
             Write::Pages(..) => FORMAT_PAGES,
             _ => 0,
         };

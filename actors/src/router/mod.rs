@@ -27,6 +27,7 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
 use pool::CoordinatorPool;
+use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     command::Command,
     message::{self, Reason, Request},
@@ -176,7 +177,8 @@ impl Router {
         if self.phase == Phase::Starting {
             return Some(Verdict::NotApplied(Reason::Learning));
         }
-        if !(self.full_disks.is_any_full() && command.needs_space()) {
+        // The catalog is small, and a full disk must not prevent the revocation of a user.
+        if !(self.full_disks.is_any_full() && command.needs_space()) || is_reserved(key) {
             return None;
         }
         let chain = || self.routing.chain(self.settings.ring.range_of(key));

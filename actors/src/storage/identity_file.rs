@@ -5,6 +5,7 @@
 
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
+use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::record::Record;
 use simpledynamo_protocol::{
     node::incarnation::{Incarnations, PeerIncarnations},
@@ -31,11 +32,15 @@ pub(super) const FORMAT_CLEAN: u32 = 1;
 /// The format version of a store that has had pages, whether or not its node runs.
 pub(crate) const FORMAT_PAGES: u32 = 4;
 /// The format version of a store that has had an entity in the extended encoding.
-pub(crate) const FORMAT_SUPERVISION: u32 = 5;
+const FORMAT_SUPERVISION: u32 = 5;
+/// The format version of a store that has had the catalog.
+const FORMAT_CATALOG: u32 = 6;
 
 /// The format version that a directory must have before it stores `record`, or 0 for any.
-pub(crate) fn format_for(record: &Record) -> u32 {
-    if record.datum.has_extended_entity() {
+pub(crate) fn format_for(key: &[u8], record: &Record) -> u32 {
+    if is_reserved(key) {
+        FORMAT_CATALOG
+    } else if record.datum.has_extended_entity() {
         FORMAT_SUPERVISION
     } else if record.pages.is_some() || record.datum.root().is_some() {
         FORMAT_PAGES
@@ -286,7 +291,7 @@ fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
-    if format > FORMAT_SUPERVISION {
+    if format > FORMAT_CATALOG {
         return Err(StoreError::TooNew { path: path.into(), format });
     }
     toml::from_str(body).map_err(unreadable)

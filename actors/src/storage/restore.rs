@@ -164,7 +164,7 @@ fn merge_into(
             Write::Remove(_) | Write::MemberState(..) | Write::Pages(..) => false,
         };
         match &write {
-            Write::Put(_, record) if wanted => require_format(format_for(record))?,
+            Write::Put(key, record) if wanted => require_format(format_for(key, record))?,
             Write::Pages(..) if wanted => require_format(FORMAT_PAGES)?,
             _ => {}
         }

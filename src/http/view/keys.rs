@@ -26,7 +26,7 @@ use simpledynamo_data::{
     },
     value::{
         CollectionType,
-        database::{Database, PREFIX_BYTES},
+        database::{Database, PREFIX_BYTES, is_reserved},
     },
 };
 use simpledynamo_protocol::{
@@ -192,7 +192,8 @@ pub(super) async fn key(
 
 /// `/view/stored/HEX`: this node's record. `HEX` is the stored key, with its database prefix.
 pub(super) async fn stored(State(state): State<HttpState>, Path(hex): Path<String>) -> Response {
-    let Some(key) = from_hex(&hex) else { return no_key() };
+    // Reserved keys hold password hashes.
+    let Some(key) = from_hex(&hex).filter(|key| !is_reserved(key)) else { return no_key() };
     match local_record(&state, &key).await {
         Ok(stored) => Json(stored).into_response(),
         Err(_) => unavailable(),

@@ -1,15 +1,18 @@
 //! `ACL`: inspects and changes users and their permissions.
 //!
-//! Changes apply to this node only. `ACL SAVE` writes them to the users file, and other nodes that
-//! share the file reload it.
+//! Changes go to the catalog. Until every node supports it, they apply to this node only.
 
-use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
+use super::{
+    Action, Call, Failure, Frame, Spec, args,
+    catalog::{self, change::detached},
+    help_reply, owned, reply, spec,
+};
 use crate::{
     resp::{execute::acl, state::Shared},
-    users::{User, UserRules},
+    users::{MergeTime, User, UserRules, Users},
 };
 use simpledynamo_data::acl::{Categories, Selector};
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{io::ErrorKind, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 
 const GROUP: &str = "server";
@@ -47,7 +50,7 @@ const SUBCOMMANDS: &[Spec] = &[
 
 const NO_FILE: Failure = Failure::Borrowed(
     "ERR This Redis instance is not configured to use an ACL file. Set `users` in cluster.toml and restart \
-     the node. Until then, changes made with ACL SETUSER are lost at a restart.",
+     the node.",
 );
 const NOT_SAVED: Failure = Failure::Borrowed(
     "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
@@ -58,24 +61,46 @@ fn unknown_subcommand(call: &Call<'_>) -> Failure {
     format!("ERR unknown subcommand or wrong number of arguments for '{raw}'. Try ACL HELP.").into()
 }
 
+/// Applies `edit` to the cluster's users. Closes the calling connection after the reply if it has
+/// lost its access, unless `spares_disabled` is set and its user is merely disabled.
+fn edit_users(
+    call: &Call<'_>,
+    spares_disabled: bool,
+    edit: impl Fn(&Users) -> Result<Frame, Failure> + 'static,
+) -> Action {
+    let (shared, session) = (Rc::clone(call.shared), call.session.clone());
+    detached(async move {
+        let reply = if shared.uses_catalog() {
+            catalog::users::edit(&shared, session.id, edit).await
+        } else {
+            edit(&shared.settings.users)
+        };
+        if shared.enforce_acl(Some(session.id)) && (!spares_disabled || session.user.rules().is_on)
+        {
+            session.inbox.close_gracefully();
+        }
+        reply
+    })
+}
+
 fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, rules @ ..] = call.args else { return Err(call.wrong_arguments()) };
-    call.shared.settings.users.set(name, rules).map_err(|reason| format!("ERR {reason}"))?;
-    let must_close = call.shared.enforce_acl(Some(call.session.id));
+    let (name, rules) = (name.to_vec(), owned(rules));
     // A user that has disabled itself keeps this connection, so that it can undo the mistake.
-    let is_on = call.session.user.rules().is_on;
-    Ok(if must_close && is_on { Action::Close(Frame::Ok) } else { Action::Reply(Frame::Ok) })
+    Ok(edit_users(call, true, move |users| {
+        users.set(&name, &rules).map_err(|reason| format!("ERR {reason}"))?;
+        Ok(Frame::Ok)
+    }))
 }
 
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let names = call.args.get(2..).unwrap_or_default();
+    let names = owned(call.args.get(2..).unwrap_or_default());
     if names.contains(&crate::users::DEFAULT) {
         return Err("ERR The 'default' user cannot be removed".into());
     }
-    let users = &call.shared.settings.users;
-    let deleted = Frame::length(names.iter().filter(|name| users.delete(name)).count());
-    let must_close = call.shared.enforce_acl(Some(call.session.id));
-    Ok(if must_close { Action::Close(deleted) } else { Action::Reply(deleted) })
+    Ok(edit_users(call, false, move |users| {
+        Ok(Frame::length(names.iter().filter(|name| users.delete(name)).count()))
+    }))
 }
 
 fn show(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -194,45 +219,56 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     if call.shared.settings.users.file().is_none() {
         return Err(NO_FILE);
     }
-    let shared = Rc::clone(call.shared);
-    Ok(Action::Task(Box::pin(async move {
-        match shared.reload_users().await {
-            Ok(()) => Frame::Ok,
-            Err(reason) => Frame::error(format!(
-                "ERR {reason}. WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
-            )),
+    let (shared, session) = (Rc::clone(call.shared), call.session.clone());
+    Ok(detached(async move {
+        shared.read_users_file().await.map_err(|reason| {
+            format!("ERR {reason}. WARNING: ACL errors detected, no change to the previously active ACL rules was performed")
+        })?;
+        let mut stored = Ok(());
+        if shared.uses_catalog() {
+            stored = catalog::users::load_file(&shared, session.id).await;
         }
-    })))
+        if shared.enforce_acl(Some(session.id)) {
+            session.inbox.close_gracefully();
+        }
+        stored.map(|()| Frame::Ok)
+    }))
 }
 
+/// Writes the users file. The catalog's users are durable without it, so with a catalog the command
+/// also succeeds if there is no file, or if the node may not write it.
 fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let users = call.shared.settings.users.clone();
-    if users.file().is_none() {
-        return Err(NO_FILE);
-    }
-    Ok(Action::Task(Box::pin(async move {
-        let saved = tokio::task::spawn_blocking(move || {
-            let saved = users.save();
-            saved.map_err(|error| {
-                let file = users.file().map(|file| file.display().to_string()).unwrap_or_default();
-                log::warn!("cannot write the users file {file}: {error}");
-            })
-        });
-        match saved.await {
-            Ok(Ok(())) => Frame::Ok,
-            _ => Frame::Error(NOT_SAVED),
+    let shared = Rc::clone(call.shared);
+    let (users, uses_catalog) = (shared.settings.users.clone(), shared.uses_catalog());
+    let Some(file) = users.file().map(|file| file.display().to_string()) else {
+        return if uses_catalog { reply(Frame::Ok) } else { Err(NO_FILE) };
+    };
+    Ok(detached(async move {
+        let source = match uses_catalog {
+            true => users.scratch_copy(&catalog::users::announce_save(&shared).await?),
+            false => users.clone(),
+        };
+        let saved = tokio::task::spawn_blocking(move || users.save(&source)).await;
+        if let Err(error) = saved.map_err(|_| NOT_SAVED)? {
+            log::warn!("cannot write the users file {file}: {error}");
+            let is_read_only =
+                matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem);
+            return if uses_catalog && is_read_only { Ok(Frame::Ok) } else { Err(NOT_SAVED) };
         }
-    })))
+        if uses_catalog {
+            shared.read_users_file().await.map_err(|reason| format!("ERR {reason}"))?;
+            // After a failure, the repair task records the file.
+            let _ = catalog::users::store_local(&shared, MergeTime::Late).await;
+        }
+        Ok(Frame::Ok)
+    }))
 }
 
 impl Shared {
-    /// Reloads the users file, and closes the connections that have lost their access.
-    async fn reload_users(&self) -> Result<(), String> {
+    async fn read_users_file(&self) -> Result<(), String> {
         let users = self.settings.users.clone();
         let read = tokio::task::spawn_blocking(move || users.read_file());
-        read.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))?;
-        self.enforce_acl(None);
-        Ok(())
+        read.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
     }
 
     /// Reloads the users file whenever it changes. Runs until the node stops.
@@ -248,8 +284,11 @@ impl Shared {
             // same state.
             let is_stable = std::mem::replace(&mut before, state) == state;
             if is_stable && self.settings.users.file_has_changed() {
-                match self.reload_users().await {
-                    Ok(()) => log::info!("reloaded the users file {}", file.display()),
+                match self.read_users_file().await {
+                    Ok(()) => {
+                        self.enforce_acl(None);
+                        log::info!("reloaded the users file {}", file.display());
+                    }
                     Err(reason) => {
                         log::warn!(
                             "cannot reload the users file, keeping the current users: {reason}"
@@ -266,7 +305,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
         "ACL",
         &[
             "CAT [<category>]: lists the ACL categories, or the commands in one",
-            "SETUSER <username> [<rule> ...] | DELUSER <username> [<username> ...], at this node",
+            "SETUSER <username> [<rule> ...] | DELUSER <username> [<username> ...]",
             "GETUSER <username> | LIST | USERS | WHOAMI",
             "DRYRUN <username> <command> [<arg> ...]: whether the user may execute the command",
             "SAVE | LOAD: writes or reloads the users file",

@@ -129,8 +129,9 @@ fn getkeys(call: &mut Call<'_>) -> Result<Action, Failure> {
     let raw = call.args.get(2..).unwrap_or_default();
     let spec = raw.first().and_then(|name| call.shared.table.find(name));
     let spec = spec.ok_or("ERR Invalid command specified")?;
-    // `EVALSHA` has the same key positions as `EVAL`.
-    let data = table::find(spec.name.replace("evalsha", "eval").as_bytes());
+    // `EVALSHA` and `FCALL` have the same key positions as `EVAL`.
+    let data =
+        table::find(spec.name.replace("evalsha", "eval").replace("fcall", "eval").as_bytes());
     let (first, last, step) = spec.keys;
     if first == 0 && !data.is_some_and(|data| data.has("movablekeys")) {
         return Err("ERR The command has no key arguments".into());

@@ -1,16 +1,24 @@
 //! `CONFIG`: the Redis settings that clients and tools query or change.
 //!
-//! `CONFIG SET` affects only this node, until it restarts. Cluster-wide settings, and those that
-//! size memory or disk, are in `cluster.toml`.
+//! `CONFIG SET` stores its values in the catalog, except for `maxclients`, which lasts at this node
+//! until it restarts. The settings that size memory or disk are in `cluster.toml`.
 
-use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
-use crate::resp::state::{Shared, acl_log, notifications::EventMask, slowlog};
+use super::{
+    Action, Call, Failure, Frame, Spec, args,
+    catalog::change::{self, ChangeKind, detached},
+    help_reply, spec,
+};
+use crate::{
+    catalog::Catalog,
+    resp::state::{Shared, acl_log, notifications::EventMask, slowlog},
+};
 use bytes::Bytes;
 use simpledynamo_actors::bridge::net::KEEPALIVE;
 use simpledynamo_data::{
     common::{glob, number},
     value::database::DATABASES,
 };
+use std::rc::Rc;
 
 const GROUP: &str = "server";
 
@@ -26,7 +34,7 @@ const SUBCOMMANDS: &[Spec] = &[
 ];
 
 const NO_REWRITE: Failure = Failure::Borrowed(
-    "ERR the node does not write its configuration: CONFIG SET lasts until the node restarts",
+    "ERR the node does not write its configuration: CONFIG SET stores its values in the cluster, except for maxclients",
 );
 
 /// A numeric setting that can change at run time.
@@ -176,6 +184,31 @@ enum ConfigChange {
     None,
 }
 
+impl ConfigChange {
+    /// The name and value for the catalog. `None` if the change concerns only this node.
+    fn stored(&self) -> Option<(String, String)> {
+        match self {
+            ConfigChange::Setting(Setting { name: "maxclients", .. }, _) | ConfigChange::None => {
+                None
+            }
+            ConfigChange::Setting(setting, value) => Some((setting.name.into(), value.to_string())),
+            ConfigChange::Notify(mask) => Some((NOTIFY.into(), mask.flags())),
+            ConfigChange::Inert(name, value) => Some(((*name).into(), value.clone())),
+        }
+    }
+
+    fn apply(self, shared: &Rc<Shared>) {
+        match self {
+            ConfigChange::Setting(setting, value) => (setting.set)(shared, value),
+            ConfigChange::Notify(mask) => shared.set_event_mask(mask),
+            ConfigChange::Inert(name, value) => {
+                shared.inert_settings.borrow_mut().insert(name, value);
+            }
+            ConfigChange::None => {}
+        }
+    }
+}
+
 /// Applies all changes or none.
 fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (pairs, odd) = call.args.get(2..).unwrap_or_default().as_chunks::<2>();
@@ -191,17 +224,32 @@ fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
         }
         changes.push(change);
     }
-    for change in changes {
-        match change {
-            ConfigChange::Setting(setting, value) => (setting.set)(call.shared, value),
-            ConfigChange::Notify(mask) => call.shared.set_event_mask(mask),
-            ConfigChange::Inert(name, value) => {
-                call.shared.inert_settings.borrow_mut().insert(name, value);
-            }
-            ConfigChange::None => {}
+    let shared = Rc::clone(call.shared);
+    let stored: Vec<_> = changes.iter().filter_map(ConfigChange::stored).collect();
+    if stored.is_empty() || !shared.uses_catalog() {
+        changes.into_iter().for_each(|change| change.apply(&shared));
+        return Ok(Action::Reply(Frame::Ok));
+    }
+    Ok(detached(async move {
+        let edit = |catalog: &mut Catalog| {
+            catalog.settings.extend(stored.clone());
+            Ok(())
+        };
+        change::change(&shared, ChangeKind::Other, edit).await?;
+        let local = changes.into_iter().filter(|change| change.stored().is_none());
+        local.for_each(|change| change.apply(&shared));
+        Ok(Frame::Ok)
+    }))
+}
+
+impl Shared {
+    /// Applies a setting from the catalog.
+    pub(crate) fn apply_setting(self: &Rc<Shared>, name: &str, value: &str) {
+        match change(self, &name.to_owned().into(), &value.to_owned().into()) {
+            Ok(change) => change.apply(self),
+            Err(error) => log::warn!("this node ignores the cluster's setting {name}: {error}"),
         }
     }
-    Ok(Action::Reply(Frame::Ok))
 }
 
 fn change(shared: &Shared, name: &Bytes, value: &Bytes) -> Result<ConfigChange, Failure> {

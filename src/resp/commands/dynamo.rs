@@ -69,6 +69,11 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Stores a large collection in steps.",
     ),
+    spec::query("dynamo|catalog", -3, super::catalog::backup::catalog).flags(&["admin"]).about(
+        GROUP,
+        "1.0.0",
+        "Dumps or restores users and settings.",
+    ),
     spec::query("dynamo|where", 3, replicas).about(GROUP, "1.0.0", "Returns a key's replicas."),
     spec::query("dynamo|ring", 2, ring).about(GROUP, "1.0.0", "Describes all nodes."),
     spec::query("dynamo|status", 2, status).about(GROUP, "1.0.0", "Describes this node."),

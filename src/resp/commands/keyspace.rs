@@ -8,7 +8,10 @@ use simpledynamo_actors::messages::{NodeHandle, Page, ScanPage, errors};
 use simpledynamo_data::{
     common::glob,
     operation::Command,
-    value::{Key, database::Database},
+    value::{
+        Key,
+        database::{Database, is_reserved},
+    },
 };
 use simpledynamo_protocol::{message::ClientQuery, ring::Position};
 
@@ -77,7 +80,7 @@ fn keys(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// Returns the client-visible name of a stored key, or `None` if it is in another database.
 pub(super) fn name_in(database: Database, stored: &Key) -> Option<&[u8]> {
     let (of, name) = Database::of(stored);
-    (of == database).then_some(name)
+    (of == database && !is_reserved(stored)).then_some(name)
 }
 
 async fn all_keys(

@@ -6,6 +6,7 @@
 
 mod acl;
 pub(super) mod blocking;
+pub(super) mod catalog;
 mod client;
 mod client_control;
 mod cluster;
@@ -16,6 +17,7 @@ pub(super) mod data;
 mod dump;
 mod dynamo;
 mod entities;
+mod functions;
 pub(super) mod info;
 mod key_scope;
 pub(super) mod keyspace;
@@ -59,6 +61,7 @@ pub(super) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
         client::COMMANDS,
         transactions::COMMANDS,
         scripting::COMMANDS,
+        functions::COMMANDS,
         pubsub::COMMANDS,
         command::COMMANDS,
         acl::COMMANDS,

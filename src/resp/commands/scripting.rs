@@ -1,9 +1,14 @@
-//! Scripting commands: `EVAL`, `EVALSHA` and `SCRIPT`.
+//! Scripting commands: `EVAL`, `EVALSHA`, `FCALL` and `SCRIPT`.
 
 use super::{
-    Action, Call, Executor, Failure, Frame, Spec, args, data, help_reply, keyspace, owned, spec,
+    Action, Call, Executor, Failure, Frame, Spec, args,
+    catalog::{
+        change::{ChangeKind, change, detached},
+        scripts,
+    },
+    data, help_reply, keyspace, owned, spec,
 };
-use crate::resp::execute::acl;
+use crate::{catalog::Catalog, resp::execute::acl};
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::transaction::AtomicCommand;
@@ -15,7 +20,7 @@ use simpledynamo_data::{
         table,
     },
 };
-use std::sync::Arc;
+use std::{rc::Rc, sync::Arc};
 use tokio::task::spawn_blocking;
 
 /// How many patterns one script may list keys for, with `KEYS` or `SCAN`. It equals the limit on a
@@ -38,15 +43,25 @@ pub(super) const COMMANDS: &[Spec] = &[
         "7.0.0",
         "Executes a read-only script.",
     ),
-    spec::write("evalsha", -3, evalsha).keys(0, 0, 0).flags(FLAGS).about(
+    spec::write("evalsha", -3, run_stored).keys(0, 0, 0).flags(FLAGS).about(
         GROUP,
         "2.6.0",
         "Executes a script by SHA-1.",
     ),
-    spec::write("evalsha_ro", -3, evalsha).keys(0, 0, 0).flags(FLAGS).about(
+    spec::write("evalsha_ro", -3, run_stored).keys(0, 0, 0).flags(FLAGS).about(
         GROUP,
         "7.0.0",
         "Executes a read-only script by SHA-1.",
+    ),
+    spec::write("fcall", -3, run_stored).keys(0, 0, 0).flags(FLAGS).about(
+        GROUP,
+        "7.0.0",
+        "Calls a function.",
+    ),
+    spec::write("fcall_ro", -3, run_stored).keys(0, 0, 0).flags(FLAGS).about(
+        GROUP,
+        "7.0.0",
+        "Calls a read-only function.",
     ),
     spec::container("script", SUBCOMMANDS).about(GROUP, "2.6.0", "Manages the script cache."),
 ];
@@ -59,24 +74,34 @@ const SUBCOMMANDS: &[Spec] = &[
     spec::query("script|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
-/// Rewrites an `EVALSHA` as an `EVAL` with the script's text. Returns `None` for other commands.
+/// Rewrites an `EVALSHA` or `FCALL` as an `EVAL`. Returns `None` for other commands.
 pub(super) fn with_text(call: &Call<'_>) -> Result<Option<Vec<Bytes>>, Failure> {
-    if !call.spec.name.starts_with("evalsha") {
+    if !["evalsha", "fcall"].iter().any(|name| call.spec.name.starts_with(name)) {
         return Ok(None);
     }
     resolve(call).map(|(args, _)| Some(args))
 }
 
-/// Rewrites an `EVALSHA` as an `EVAL`. Also returns whether the script may call `KEYS` or `SCAN`.
+/// Rewrites an `EVALSHA` or `FCALL` as an `EVAL`. Also returns whether the script may call `KEYS`
+/// or `SCAN`.
 fn resolve(call: &Call<'_>) -> Result<(Vec<Bytes>, bool), Failure> {
-    let eval = if call.spec.name == "evalsha" { "EVAL" } else { "EVAL_RO" };
-    let cached = call.args.get(1).and_then(|name| call.shared.scripts.get(name));
-    let cached = cached.ok_or("NOSCRIPT No matching script. Please use EVAL.")?;
+    let [_, name, count, ..] = call.args else { return Err(call.wrong_arguments()) };
+    let (text, may_list) = if call.spec.name.starts_with("fcall") {
+        let catalog = call.shared.catalog.get();
+        let (library, function) = catalog.libraries.find(name).ok_or("ERR Function not found")?;
+        args::integer(count).ok_or("ERR Bad number of keys provided")?;
+        (library.script_for(function), library.may_list)
+    } else {
+        let cached = call.shared.scripts.get(name);
+        let cached = cached.ok_or("NOSCRIPT No matching script. Please use EVAL.")?;
+        (cached.text, cached.may_list)
+    };
+    let eval = if call.spec.name.ends_with("_ro") { "EVAL_RO" } else { "EVAL" };
     let mut args = owned(call.args);
     if let [name, script, ..] = &mut args[..] {
-        (*name, *script) = (eval.into(), cached.text);
+        (*name, *script) = (eval.into(), text);
     }
-    Ok((args, cached.may_list))
+    Ok((args, may_list))
 }
 
 fn eval(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -84,7 +109,7 @@ fn eval(call: &mut Call<'_>) -> Result<Action, Failure> {
     execute(call, owned(call.args), may_list)
 }
 
-fn evalsha(call: &mut Call<'_>) -> Result<Action, Failure> {
+fn run_stored(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (args, may_list) = resolve(call)?;
     execute(call, args, may_list)
 }
@@ -148,18 +173,34 @@ async fn execute_with_listings(executor: Executor, mut args: Vec<Bytes>) -> Resu
 
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, text] = call.args else { return Err(call.wrong_arguments()) };
-    match script::check(&mut Execution::new(call.context(), 0), text) {
-        Ok(()) => Ok(Action::Reply(Frame::text(call.shared.scripts.load(text)))),
-        Err(Stop::Error(text)) => Err(text),
-        Err(_) => {
-            let loaded = load_large(Executor::of(call), Bytes::copy_from_slice(text));
-            Ok(Action::Task(Box::pin(async { loaded.await.unwrap_or_else(Frame::Error) })))
-        }
+    let name = script::name_of(text);
+    if call.shared.scripts.is_loaded(&name) {
+        return Ok(Action::Reply(Frame::text(name)));
     }
+    let is_large = match script::check(&mut Execution::new(call.context(), 0), text) {
+        Ok(()) => false,
+        Err(Stop::Error(text)) => return Err(text),
+        Err(_) => true,
+    };
+    let (executor, text) = (Executor::of(call), Bytes::copy_from_slice(text));
+    Ok(detached(async move {
+        if is_large {
+            check_large(&executor, &text).await?;
+        }
+        // A client must be able to run scripts on the keys that have a quorum, even if the catalog
+        // has none. Other nodes then reply `NOSCRIPT`, which clients handle.
+        let shared = &executor.shared;
+        if !shared.uses_catalog() || scripts::store(shared, &name, &text).await.is_ok() {
+            shared.scripts.load(&text);
+        } else {
+            shared.scripts.cache_eval(&text);
+        }
+        Ok(Frame::text(name))
+    }))
 }
 
 /// Compiles a large script on another thread, so that it does not stall other requests.
-async fn load_large(executor: Executor, text: Bytes) -> Result<Frame, Failure> {
+async fn check_large(executor: &Executor, text: &Bytes) -> Result<(), Failure> {
     let scripts = &executor.shared.scripts;
     let guard = Arc::clone(&scripts.compiling).lock_owned().await;
     let (context, copy) = (executor.context(), text.clone());
@@ -168,7 +209,7 @@ async fn load_large(executor: Executor, text: Bytes) -> Result<Frame, Failure> {
         script::check(&mut Execution::new(context, 0).with_steps(STEPS_OFFLOADED), &copy)
     });
     match checked.await {
-        Ok(Ok(())) => Ok(Frame::text(scripts.load(&text))),
+        Ok(Ok(())) => Ok(()),
         Ok(Err(Stop::Error(text))) => Err(text),
         _ => Err("ERR the script takes too long to compile".into()),
     }
@@ -186,11 +227,19 @@ fn flush(call: &mut Call<'_>) -> Result<Action, Failure> {
         [_, _, how] if args::is(how, "SYNC") || args::is(how, "ASYNC") => {}
         _ => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
     }
-    call.shared.scripts.clear();
-    Ok(Action::Reply(Frame::Ok))
+    let shared = Rc::clone(call.shared);
+    if !shared.uses_catalog() {
+        shared.scripts.clear();
+        return Ok(Action::Reply(Frame::Ok));
+    }
+    let edit = |catalog: &mut Catalog| {
+        catalog.script_generation += 1;
+        Ok(Frame::Ok)
+    };
+    Ok(detached(async move { change(&shared, ChangeKind::Other, edit).await }))
 }
 
-fn kill(_: &mut Call<'_>) -> Result<Action, Failure> {
+pub(super) fn kill(_: &mut Call<'_>) -> Result<Action, Failure> {
     Err("NOTBUSY No scripts in execution right now.".into())
 }
 

@@ -17,7 +17,13 @@ mod read_batch;
 mod socket;
 
 use super::{
-    commands::{pubsub, tracking, transactions},
+    commands::{
+        catalog::{
+            admission::{self, LeaseAdmission},
+            scripts,
+        },
+        pubsub, tracking, transactions,
+    },
     dispatch,
     execute::{Executor, RouterClient},
     state::{
@@ -25,7 +31,9 @@ use super::{
         increment, session::Endpoints, unblock::UnblockReason, waiters::Blocked,
     },
 };
+use crate::users::DEFAULT;
 use bytes::BytesMut;
+use futures::future::{LocalBoxFuture, OptionFuture};
 use output::Output;
 use parser::{Parser, ProtocolError, Request, RequestLimits};
 use pipeline::Pipeline;
@@ -64,10 +72,22 @@ struct Client {
     output: Output,
     /// A command that `CLIENT PAUSE` holds back. It counts as a blocked client.
     postponed: Option<(Request, Blocked)>,
+    /// A command that waits for the catalog's lease, or for `script_fetch`.
+    held: Option<Request>,
+    /// Reads the scripts that the held command names.
+    script_fetch: Option<LocalBoxFuture<'static, ()>>,
+    /// Whether that read has ended.
+    has_fetched: bool,
+    /// Since when the buffered commands have been waiting for the lease.
+    held_since: Option<Instant>,
+    /// Whether the node had the lease when this turn began.
+    has_lease: bool,
+    /// Whether the connection was accepted as `default` while the node had no lease.
+    is_provisional: bool,
     /// Whether the last command of the pipeline is a blocking command.
     blocking: bool,
-    /// Whether the next command must wait for an empty pipeline, because the last command blocks or
-    /// may have a very large reply.
+    /// Whether the next command must wait for an empty pipeline, because the last command blocks,
+    /// changes the catalog, or may have a very large reply.
     draining: bool,
     /// Whether the inbox waits for the reply to the last command, which may add messages to it.
     messages_wait: bool,
@@ -101,6 +121,12 @@ impl Client {
             parser: Parser::new(request_limits),
             request_limits,
             unfinished: 0,
+            held: None,
+            script_fetch: None,
+            has_fetched: false,
+            held_since: None,
+            has_lease: false,
+            is_provisional: session.authenticated && !shared.has_lease(),
             output: Output::new(Rc::clone(&shared.output_budget)),
             shared,
             socket,
@@ -210,7 +236,8 @@ impl Client {
             self.input = BytesMut::new();
         }
         let is_idle = self.pipeline.is_empty() && self.output.is_empty();
-        if !self.needs_input && !self.closing && is_idle && self.postponed.is_none() {
+        let is_held = self.held.is_some();
+        if !self.needs_input && !self.closing && is_idle && self.postponed.is_none() && !is_held {
             // The buffered commands were waiting for output space, and the output has just been
             // flushed, so there is nothing to wait for.
             return Ok(true);
@@ -218,9 +245,16 @@ impl Client {
         let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
         let messages_wait = self.messages_wait;
-        let Client { shared, socket, pipeline, output, session, .. } = self;
+        let Client {
+            shared, socket, pipeline, output, session, is_provisional, script_fetch, ..
+        } = self;
         let socket = &*socket;
-        let takes_messages = output.takes_messages();
+        // A subscriber or monitor may have been revoked while the node had no lease.
+        let is_listening = inbox.is_subscribed() || inbox.is_monitor.get();
+        let is_unchecked = || *is_provisional && shared.has_lease();
+        let withholds = || is_listening && (shared.has_unconfirmed_users() || is_unchecked());
+        let awaits_lease = is_held || withholds();
+        let takes_messages = output.takes_messages() && !awaits_lease;
         // A blocked command proceeds even if its output is full, because it would otherwise hold up
         // the clients that wait behind it for the same key.
         let work = !pipeline.is_empty() && (output.has_capacity(0) || pipeline.is_only_blocked());
@@ -240,8 +274,13 @@ impl Client {
             })), if work => {}
             () = shared.output_budget.freed(), if awaits_budget => {}
             () = shared.pause.changed(), if postponed => {}
+            () = shared.catalog.progressed(), if awaits_lease => {}
+            Some(()) = OptionFuture::from(script_fetch.as_mut()) => {
+                (self.script_fetch, self.has_fetched) = (None, true);
+            }
             () = inbox.has_message(), if takes_messages && !messages_wait => {
-                while output.takes_messages() && let Some(message) = inbox.pop() {
+                let may_send = !withholds();
+                while may_send && output.takes_messages() && let Some(message) = inbox.pop() {
                     output.push_message(message, protocol);
                 }
                 // A subscriber that keeps up with a long backlog must not monopolize the thread.
@@ -270,6 +309,7 @@ impl Client {
             self.messages_wait = false;
             // The next command may make them wait again.
             while self.output.takes_messages()
+                && !self.shared.has_unconfirmed_users()
                 && let Some(message) = inbox.pop()
             {
                 self.output.push_message(message, *protocol);
@@ -347,7 +387,15 @@ impl Client {
                 self.session.activity.last_input.set(self.now);
             }
         }
-        if let Some((request, _)) = self.postponed.take()
+        let has_commands =
+            !self.input.is_empty() || self.held.is_some() || self.postponed.is_some();
+        if has_commands || self.is_provisional {
+            self.check_lease();
+        }
+        if self.script_fetch.is_some() {
+            return;
+        }
+        if let Some(request) = self.held.take().or_else(|| Some(self.postponed.take()?.0))
             && !self.closing
         {
             self.take(request);
@@ -356,6 +404,7 @@ impl Client {
             && !self.draining
             && self.commands_this_turn < COMMANDS_PER_TURN
             && self.postponed.is_none()
+            && self.held.is_none()
             && !self.session.activity.selecting.get()
             && self.pipeline.has_capacity()
             && self.output.has_capacity(self.pipeline.len())
@@ -363,6 +412,7 @@ impl Client {
             match self.parser.next(&mut self.input, !self.session.authenticated) {
                 Ok(None) => {
                     self.needs_input = true;
+                    self.held_since = None;
                     self.closing = self.input_closed;
                     self.limit_unfinished();
                     return;
@@ -373,7 +423,42 @@ impl Client {
         }
     }
 
+    fn check_lease(&mut self) {
+        self.has_lease = self.shared.has_lease();
+        if self.has_lease && std::mem::take(&mut self.is_provisional) {
+            let user = &self.session.user;
+            self.session.authenticated &= *user.name() != DEFAULT || user.rules().is_open();
+            self.shared.update_session(&self.session);
+            let inbox = &self.session.inbox;
+            if !self.session.authenticated && (inbox.is_subscribed() || inbox.is_monitor.get()) {
+                inbox.close();
+            }
+        }
+    }
+
     fn take(&mut self, request: Request) {
+        let mut refused = None;
+        if !self.has_lease
+            && let Request::Command(args) = &request
+        {
+            let waited = self.held_since.get_or_insert_with(Instant::now).elapsed();
+            match admission::without_lease(&self.shared, &self.session, args, waited) {
+                LeaseAdmission::Run => {}
+                LeaseAdmission::Hold => {
+                    self.held = Some(request);
+                    return;
+                }
+                LeaseAdmission::Refuse(action) => refused = Some(action),
+            }
+        }
+        if let Request::Command(args) = &request
+            && !std::mem::take(&mut self.has_fetched)
+            && refused.is_none()
+            && let Some(fetch) = scripts::fetch_missing(&self.shared, &self.session, args)
+        {
+            (self.held, self.script_fetch) = (Some(request), Some(fetch));
+            return;
+        }
         if self.shared.pause.is_on()
             && let Request::Command(args) = &request
             && dispatch::is_paused(&self.shared, &self.session, args)
@@ -387,7 +472,10 @@ impl Client {
         self.session.tracking.started.update(|count| count + 1);
         self.session.replies.begin();
         let (action, started) = match &request {
-            Request::Command(args) => dispatch::dispatch(&self.shared, &mut self.session, args),
+            Request::Command(args) => match refused {
+                None => dispatch::dispatch(&self.shared, &mut self.session, args),
+                Some(action) => (action, None),
+            },
             Request::TooLarge { name, error } => {
                 transactions::refused_as_too_large(&self.session, name);
                 (Action::Reply(Frame::error(error.clone())), None)
@@ -400,6 +488,7 @@ impl Client {
         }
         match (&action, started, &request) {
             (Action::Wait(_), ..) => (self.blocking, self.draining) = (true, true),
+            (Action::Task(_), Some(spec), _) => self.draining = admission::changes_catalog(spec),
             (
                 Action::Single { command: Command::Call(_), .. },
                 Some(spec),
@@ -492,6 +581,7 @@ impl Client {
         self.closing = true;
         self.closed_by_server = true;
         self.postponed = None;
+        (self.held, self.script_fetch) = (None, None);
     }
 
     /// Shuts down the sending side, and discards what the client still sends.

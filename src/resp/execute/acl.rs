@@ -33,10 +33,10 @@ pub(crate) fn categories(spec: &Spec) -> Categories {
 
 /// Returns the command, keys and channels that a call needs permission for.
 pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
-    // `EVALSHA` has the same key positions as `EVAL`.
+    // `EVALSHA` and `FCALL` have the same key positions as `EVAL`.
     let name = match spec.name {
-        "evalsha" => "eval",
-        "evalsha_ro" => "eval_ro",
+        "evalsha" | "fcall" => "eval",
+        "evalsha_ro" | "fcall_ro" => "eval_ro",
         name => name,
     };
     let data_spec = match spec.run {
@@ -168,7 +168,7 @@ pub(crate) fn recheck_at_exec(call: &Call<'_>, queued: Vec<QueuedCommand>) -> Ve
     let allowed = |QueuedCommand { spec, args }: QueuedCommand| {
         let touched = touched(spec, &args);
         let Err((denial, _)) = check(user, &touched) else {
-            return if spec.name.starts_with("eval") { with_user_rules(user, args) } else { args };
+            return if spec.group == "scripting" { with_user_rules(user, args) } else { args };
         };
         let detail = match &denial {
             Denial::Command => "no permission to execute the command or subcommand",

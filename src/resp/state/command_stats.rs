@@ -73,7 +73,7 @@ pub(crate) fn redacted(spec: &Spec, args: &[Bytes]) -> Vec<Bytes> {
     let is_auth = |arg: &Bytes| arg.eq_ignore_ascii_case(b"auth");
     let secret = match spec.name {
         "auth" => 1..args.len(),
-        "acl|setuser" => 3..args.len(),
+        "acl|setuser" | "dynamo|catalog" => 3..args.len(),
         "hello" => args.iter().position(is_auth).map_or(0..0, |at| at + 1..at + 3),
         _ => 0..0,
     };

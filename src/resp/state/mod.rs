@@ -3,6 +3,7 @@
 
 pub(super) mod acl_log;
 mod call;
+pub(super) mod catalog;
 mod client_ids;
 pub(super) mod command_stats;
 mod failover;
@@ -36,6 +37,7 @@ pub(super) use spec::Spec;
 use crate::{tls::TlsPort, users::Users};
 use acl_log::DenialLog;
 use bytes::Bytes;
+use catalog::CachedCatalog;
 use client_ids::ClientIds;
 use command_stats::CommandStats;
 use failover::FailoverState;
@@ -132,6 +134,7 @@ pub(crate) struct Shared {
     rng_state: Cell<u64>,
     pub(crate) log_limits: ClientLogLimits,
     pub(crate) scripts: NodeScripts,
+    pub(crate) catalog: CachedCatalog,
     pub(crate) waiters: Waiters,
     pub(crate) transactions: Transactions,
     pub(crate) clock: Clock,
@@ -191,7 +194,9 @@ impl Shared {
         let clients_max = settings.limits.clients;
         let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
         let peers = settings.ring.nodes().filter(|node| *node != me);
+        let process = getrandom::u64().unwrap_or_else(|_| clock.wall_micros());
         Shared {
+            catalog: CachedCatalog::new(me, &settings.ring, process),
             client_ids: ClientIds::new(&settings.ring, me),
             queries: OpenQueries::new(PeerQueries::new(node.clients.incarnation, peers)),
             tracking: NodeTracking::new(),

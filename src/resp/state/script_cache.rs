@@ -1,7 +1,8 @@
 //! Script cache: the scripts that this node has received, by SHA-1 digest.
 //!
-//! Scripts from `SCRIPT LOAD` have a separate cache, so that a flood of `EVAL`s does not evict
-//! them. An unknown digest gets `NOSCRIPT`, and client libraries then send the text.
+//! Scripts from `SCRIPT LOAD` have their own cache, so a flood of `EVAL`s does not evict them. They
+//! are also in the catalog's buckets. For any other unknown digest, `NOSCRIPT` makes client
+//! libraries send the text.
 
 use bytes::Bytes;
 use simpledynamo_data::{common::args, dispatch::script};
@@ -76,6 +77,10 @@ impl ScriptCache {
 }
 
 impl NodeScripts {
+    pub(crate) fn is_loaded(&self, name: &str) -> bool {
+        self.loaded.borrow_mut().get(name).is_some()
+    }
+
     /// Caches a script of `SCRIPT LOAD`. Returns its digest.
     pub(crate) fn load(&self, text: &[u8]) -> String {
         let name = script::name_of(text);

@@ -13,7 +13,7 @@ use std::{
 pub(crate) struct QueuedCommand {
     /// The spec of the command that the client sent.
     pub(crate) spec: &'static Spec,
-    /// The name and arguments to execute. `EVALSHA` has been rewritten as `EVAL`.
+    /// The name and arguments to execute. `EVALSHA` and `FCALL` have been rewritten as `EVAL`.
     pub(crate) args: Vec<Bytes>,
 }
 

@@ -276,11 +276,8 @@ async fn acl_answers_as_redis_does() {
     ] {
         assert_eq!(admin.ask(line).await.trim_end(), reply.trim_end(), "{line}");
     }
-    for line in ["ACL LOAD", "ACL SAVE"] {
-        assert!(
-            admin.ask(line).await.starts_with("-ERR This Redis instance is not configured to ")
-        );
-    }
+    assert!(admin.ask("ACL LOAD").await.starts_with("-ERR This Redis instance is not configured "));
+    admin.expect("ACL SAVE", "+OK\r\n").await;
     assert_eq!(admin.ask("ACL GENPASS 5").await.len(), "$2\r\nab\r\n".len());
     assert_ne!(admin.ask("ACL GENPASS").await, admin.ask("ACL GENPASS").await);
     assert!(admin.ask("ACL CAT").await.starts_with("*21\r\n$8\r\nkeyspace\r\n"));

@@ -1,6 +1,7 @@
 //! A fake node that stores all keys in one map. It answers immediately, or when the test releases a
 //! request.
 
+use crate::catalog::{decode, encode};
 use crate::resp::state::wall_millis;
 use actix::{Actor, Context, Handler, MessageResult};
 use simpledynamo_actors::{
@@ -13,11 +14,13 @@ use simpledynamo_actors::{
         SendToPeers, Status, Table, Traffic, TransactionDeps, Verdict,
     },
 };
+use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::value::{database::Database, field_expiry::Expiration, intent::TxnId};
 use simpledynamo_protocol::{
     backup::SnapshotReply,
     command::{Applied, Command, Context as At, TxnReply, apply},
-    message::{Envelope, Message, Reason},
+    message::{Envelope, Message, News, Reason},
+    node::catalog_lease::{CatalogLease, CatalogReport},
     record::{
         Datum, Key, Record,
         ballot::{Ballot, Stamp},
@@ -50,6 +53,10 @@ pub(super) struct FakeState {
     /// The messages for other nodes.
     pub(super) sent: Vec<(NodeId, Message)>,
     operations: u64,
+    /// The reserved keys. They are never held, refused or counted.
+    pub(super) reserved: BTreeMap<Key, Datum>,
+    /// Whether the peers report a catalog with users, of which this node can read no copy.
+    pub(super) peers_have_other_users: bool,
 }
 
 impl FakeState {
@@ -87,6 +94,17 @@ impl FakeState {
         let _ = reply.send(Completed { op, verdict: Verdict::Reply(result), took: self.takes });
     }
 
+    fn execute_reserved(&mut self, Execute { key, command, reply, .. }: Execute) {
+        if self.peers_have_other_users {
+            return;
+        }
+        let applied = apply(&command, self.reserved.get(&key), At::new(0, 1024 * 1024));
+        self.reserved.extend(applied.next.map(|datum| (key, datum)));
+        let op = OpId { router: NodeId(5554), incarnation: 1, seq: 0 };
+        let _ =
+            reply.send(Completed { op, verdict: Verdict::Reply(applied.reply), took: self.takes });
+    }
+
     pub(super) fn operations(&self) -> u64 {
         self.operations
     }
@@ -102,6 +120,7 @@ impl FakeState {
 pub(super) struct FakeNode {
     state: Rc<RefCell<FakeState>>,
     ring: Ring,
+    notifications: broadcast::Sender<News>,
 }
 
 impl FakeNode {
@@ -115,7 +134,10 @@ impl FakeNode {
             ..FakeState::default()
         };
         let state = Rc::new(RefCell::new(state));
-        let address = Actor::start(FakeNode { state: Rc::clone(&state), ring });
+        let notifications = broadcast::channel(16).0;
+        let node =
+            FakeNode { state: Rc::clone(&state), ring, notifications: notifications.clone() };
+        let address = Actor::start(node);
         let peers = PeerStatuses::default();
         peers.allow(simpledynamo_protocol::message::status::DATA_FORMAT);
         let handle = NodeHandle {
@@ -148,7 +170,7 @@ impl FakeNode {
             },
             broadcast: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
-            notifications: broadcast::channel(16).0,
+            notifications,
             expired,
             peers,
             metrics: Arc::default(),
@@ -166,7 +188,9 @@ impl Handler<Execute> for FakeNode {
     type Result = ();
     fn handle(&mut self, message: Execute, _: &mut Self::Context) {
         let mut state = self.state.borrow_mut();
-        if state.hold {
+        if is_reserved(&message.key) {
+            state.execute_reserved(message);
+        } else if state.hold {
             state.waiting.push(message);
             state.max_waiting = state.max_waiting.max(state.waiting.len());
         } else {
@@ -184,7 +208,19 @@ impl Handler<AcquireLease> for FakeNode {
 
 impl Handler<Broadcast> for FakeNode {
     type Result = ();
-    fn handle(&mut self, _: Broadcast, _: &mut Self::Context) {}
+    /// Every peer confirms a catalog report.
+    fn handle(&mut self, Broadcast(news): Broadcast, _: &mut Self::Context) {
+        let report = decode::<CatalogReport>(&news.body).filter(|_| is_reserved(&news.name));
+        let Some(report) = report else { return };
+        for node in self.ring.nodes().filter(|node| *node != report.node) {
+            let mut peer = CatalogLease::new(node, 0, self.ring.nodes());
+            let has_users = self.state.borrow().peers_have_other_users;
+            peer.applied(report.version + u64::from(has_users), has_users);
+            peer.receive(report.clone());
+            let body = encode(&peer.report(0, false)).into();
+            let _ = self.notifications.send(News { body, ..news.clone() });
+        }
+    }
 }
 
 impl Handler<SendToPeers> for FakeNode {
@@ -260,7 +296,12 @@ impl Handler<CountKeys> for FakeNode {
 impl Handler<LocalGet> for FakeNode {
     type Result = Option<Record>;
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Self::Context) -> Self::Result {
-        self.state.borrow().rows.get(&(Position::of(&key).prefix(), key)).cloned()
+        let state = self.state.borrow();
+        if let Some(datum) = state.reserved.get(&key) {
+            let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5554) }, version: 1 };
+            return Some(Record::new(stamp, datum.clone(), DedupTable::default()));
+        }
+        state.rows.get(&(Position::of(&key).prefix(), key)).cloned()
     }
 }
 

@@ -2,10 +2,12 @@
 
 mod acl;
 mod blocking;
+mod catalog;
 mod client_control;
 mod connection;
 mod databases;
 mod fake_node;
+mod functions;
 mod key_groups;
 mod limits;
 mod notifications;

@@ -78,7 +78,7 @@ impl Categories {
         let all = [
             keyspace,
             has("readonly") && is_key_command,
-            has("write") && is_key_command,
+            has("write") && (is_key_command || name.starts_with("function|")),
             sort || group == "set",
             sort || group == "sorted-set",
             sort || group == "list",

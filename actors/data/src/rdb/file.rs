@@ -21,8 +21,8 @@ pub struct FileEntry {
 pub enum FileItem {
     Key(FileEntry),
     Unsupported(Bytes, UnsupportedValue),
-    /// A function library, identified by the first line of its source.
-    Functions(String),
+    /// The source of a function library.
+    Functions(Bytes),
     /// Data of the named module type that belongs to no key, such as a search index.
     ModuleData(String),
     /// The number of keys in the following database.
@@ -44,7 +44,7 @@ pub struct File {
 }
 
 const SLOT_INFO: u8 = 244;
-const FUNCTION: u8 = 245;
+pub(super) const FUNCTION: u8 = 245;
 const MODULE_DATA: u8 = 247;
 pub(super) const AUXILIARY: u8 = 250;
 const SIZES: u8 = 251;
@@ -56,6 +56,8 @@ const IDLE: u8 = 248;
 const FREQUENCY: u8 = 249;
 /// The auxiliary field that holds an entity. Redis skips unknown fields.
 pub(super) const ENTITY_FIELD: &[u8] = b"dynamo-entity";
+/// The auxiliary field of a backup that holds the cluster's users, settings and scripts.
+pub const CATALOG_FIELD: &[u8] = b"dynamo-catalog";
 
 impl File {
     /// Checks the header and the checksum.
@@ -88,6 +90,13 @@ impl File {
     pub fn part(bytes: Bytes) -> File {
         let (total_bytes, dialect) = (bytes.len(), Dialect::Redis);
         File { total_bytes, input: Source::new(bytes), database: 0, dialect, is_fragment: true }
+    }
+
+    /// Returns the value of [`CATALOG_FIELD`] if the part starts with that field.
+    #[must_use]
+    pub fn catalog(mut self) -> Option<Bytes> {
+        let is_catalog = self.input.byte()? == AUXILIARY && self.input.text()? == CATALOG_FIELD;
+        is_catalog.then(|| self.input.text())?
     }
 
     /// Reads the next key, or `None` at the end. Skips other records; fails on unsupported values.
@@ -123,11 +132,7 @@ impl File {
             }
             match input.byte()? {
                 END => return Some(None),
-                FUNCTION => {
-                    let source = input.text()?;
-                    let first_line = source.split(|byte| *byte == b'\n').next()?;
-                    break FileItem::Functions(String::from_utf8_lossy(first_line).into_owned());
-                }
+                FUNCTION => break FileItem::Functions(input.text()?),
                 MODULE_DATA => break FileItem::ModuleData(module_name(skip_module(input)?)),
                 SLOT_INFO => break input.skip_lengths(3).map(|()| FileItem::ClusterNode)?,
                 AUXILIARY => {

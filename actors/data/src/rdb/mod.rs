@@ -10,12 +10,14 @@
 mod encodings;
 mod field_expiry;
 mod file;
+mod functions;
 mod source;
 mod stream;
 mod unsupported;
 mod writer;
 
-pub use file::{File, FileEntry, FileItem};
+pub use file::{CATALOG_FIELD, File, FileEntry, FileItem};
+pub use functions::{dump_libraries, put_library, restore_libraries};
 pub use unsupported::UnsupportedValue;
 pub use writer::{FileChecksum, FragmentWriter, put_auxiliary, write_key_in_chunks};
 

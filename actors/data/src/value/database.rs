@@ -11,6 +11,9 @@
 //!
 //! The third row shows the escape that prevents collisions. No UTF-8 text starts with the marker,
 //! and a random key needs the escape with a probability of 2⁻⁴⁴.
+//!
+//! The prefix of database 0 before a name that needs no escape is therefore no client's key. These
+//! *reserved* keys hold the cluster's own state. Listings and counts leave them out.
 
 use crate::{
     common::args::{self, Failure},
@@ -90,6 +93,19 @@ impl Database {
     }
 }
 
+/// Returns the reserved key with this name.
+#[must_use]
+pub fn reserved_key(name: &str) -> Key {
+    Key::from(&[&MARKER[..], &[0], name.as_bytes()].concat()[..])
+}
+
+/// Whether a storage key is reserved.
+#[must_use]
+#[inline]
+pub fn is_reserved(stored: &[u8]) -> bool {
+    matches!(split_prefix(stored), Some((Database::ZERO, name)) if split_prefix(name).is_none())
+}
+
 fn split_prefix(stored: &[u8]) -> Option<(Database, &[u8])> {
     let (number, name) = stored.strip_prefix(&MARKER)?.split_first()?;
     Some((Database::new(usize::from(*number))?, name))
@@ -136,6 +152,7 @@ mod tests {
         fn a_storage_key_decodes_to_its_database_and_name(database in database(), name in name()) {
             let stored = database.stored(&name);
             prop_assert_eq!(Database::of(&stored), (database, &name[..]));
+            prop_assert!(!is_reserved(&stored) && is_reserved(&reserved_key("k")));
             prop_assert!(stored.len() <= name.len() + PREFIX_BYTES);
         }
 

@@ -15,6 +15,7 @@ use crate::{
     ring::{NodeId, RangeId, Ring},
     time::WallMillis,
 };
+use simpledynamo_data::value::database::is_reserved;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
@@ -49,7 +50,7 @@ pub enum CutError {
 /// The keys of an interval of the ring, in ring order.
 #[derive(Debug)]
 pub struct CutPart {
-    /// Only keys with a value, and without transaction state.
+    /// Only clients' keys with a value, and without transaction state.
     pub keys: Vec<(Key, Datum)>,
     /// The position at which the requested interval continues.
     pub next: Option<u64>,
@@ -242,7 +243,7 @@ impl<N: SnapshotNodes> CutReader<N> {
         let live = |((position, key), datum): (RingKey, Option<Datum>)| {
             let datum = datum.as_ref()?.committed();
             let is_live = datum.value().is_some() && !datum.expired(self.wall);
-            (position <= end && is_live).then(|| (key, datum.clone()))
+            (position <= end && is_live && !is_reserved(&key)).then(|| (key, datum.clone()))
         };
         let keys = found.into_iter().filter_map(live).collect();
         Ok(CutPart { keys, next: end.checked_add(1).filter(|next| *next <= to) })

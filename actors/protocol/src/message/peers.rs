@@ -75,6 +75,7 @@ pub enum Topic {
     Shard,
     /// A client of the sender is blocked on this key.
     Awaited,
-    /// This key, on which a client is blocked, was written.
+    /// This key, on which a client is blocked, was written. For the catalog's key, the body is a
+    /// [`CatalogReport`](crate::node::catalog_lease::CatalogReport).
     Written,
 }

@@ -64,7 +64,7 @@ pub struct Condition {
 
 /// The newest data format that this version can read. Each format includes the earlier ones,
 /// starting with strings. A new format is used only once every node has reported support for it.
-pub const DATA_FORMAT: u32 = FORMAT_SUPERVISION;
+pub const DATA_FORMAT: u32 = FORMAT_CATALOG;
 /// The data format that adds lists, hashes, sets, sorted sets, streams and transaction state.
 pub const FORMAT_COLLECTIONS: u32 = 1;
 /// The data format that adds entities.
@@ -74,6 +74,8 @@ pub const FORMAT_ENTITIES: u32 = 2;
 pub const FORMAT_PAGES: u32 = 3;
 /// The data format that adds the retries, named timers and trace context of entities.
 pub const FORMAT_SUPERVISION: u32 = 4;
+/// The data format that adds the catalog of users, settings, scripts and functions.
+pub const FORMAT_CATALOG: u32 = 5;
 
 /// The state of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -1,5 +1,6 @@
-//! Node state: incarnations, suspicion, disk headroom and mismatches between peers.
+//! Node state: incarnations, suspicion, disk headroom, mismatches and the catalog lease.
 
+pub mod catalog_lease;
 pub mod headroom;
 pub mod incarnation;
 pub mod mismatch;

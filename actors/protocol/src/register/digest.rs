@@ -17,7 +17,7 @@ use crate::{
 use simpledynamo_data::{
     common::splitmix,
     value::{
-        database::{DATABASES, Database},
+        database::{DATABASES, Database, is_reserved},
         intent::{LOCKED_ABSENT, LOCKED_PRESENT},
     },
 };
@@ -29,7 +29,7 @@ pub const BUCKETS: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeDigest {
     pub buckets: Vec<u64>,
-    /// Rows with a value, including expired ones not yet deleted.
+    /// Clients' rows with a value, including expired ones not yet deleted.
     pub live: u64,
     /// All rows, including tombstones.
     pub rows: u64,
@@ -80,6 +80,9 @@ impl Digests {
         let count = |record: Option<&Record>| (u64::from(record.is_some()), live(record));
         let ((old_rows, old_live), (rows, live)) = (count(old), count(new));
         summary.rows = (summary.rows + rows).saturating_sub(old_rows);
+        if is_reserved(key) {
+            return;
+        }
         summary.live = (summary.live + live).saturating_sub(old_live);
         if let Some(rows) = summary.database_rows(key) {
             rows.change(counted(old), counted(new));
@@ -96,6 +99,9 @@ impl Digests {
             *sum = sum.wrapping_add(self::row(prefix, row.stamp));
         }
         summary.rows += 1;
+        if is_reserved(&row.key) {
+            return;
+        }
         let live = row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT);
         let expires = |at: &WallMillis| row.deleted_at.is_none() && *at > LOCKED_PRESENT;
         let new = (u64::from(live), row.expires_at.filter(expires));

@@ -16,6 +16,7 @@ mod scripted_keys;
 mod stores;
 
 mod acceptor;
+mod catalog;
 mod catch_up;
 mod catch_up_learners;
 mod catch_up_lost_store;

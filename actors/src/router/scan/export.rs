@@ -11,6 +11,7 @@
 use super::{MergedListing, Scan};
 use crate::messages::{ExportKeys, ExportPage, LocalPage};
 use actix::{ActorFutureExt, Context, Handler, ResponseActFuture, WrapFuture};
+use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     message::Reason,
     record::{Key, ballot::Stamp},
@@ -50,6 +51,8 @@ impl Handler<ExportKeys> for Scan {
                 }
                 let mut needs_quorum_read = merged.needs_quorum_read;
                 needs_quorum_read.extend(live.into_keys());
+                needs_quorum_read.retain(|key| !is_reserved(key));
+                chosen.retain(|(key, _)| !is_reserved(key));
                 needs_quorum_read.sort_by_cached_key(|key| Position::of(key));
                 let next = merged.next.or_else(|| to.checked_add(1));
                 Ok(ExportPage {

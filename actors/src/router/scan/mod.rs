@@ -22,6 +22,7 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
+use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::{frame::Frame, value::intent::LOCKED_PRESENT};
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
@@ -213,6 +214,7 @@ impl Handler<ScanPage> for Scan {
             while let Some(key) = needs_quorum_read.try_next().await? {
                 keys.extend(key);
             }
+            keys.retain(|key| !is_reserved(key));
             keys.sort_by_cached_key(|key| Position::of(key));
             let next = merged.next.or_else(|| to.checked_add(1));
             Ok(Page { keys, next })

@@ -1,4 +1,7 @@
 //! The shebang line of a script: `#!lua flags=…`.
+//!
+//! The internal option `function=NAME` marks the script as a function library, and names the
+//! function to call. With an empty name, the script returns what the library registers.
 
 use crate::common::args::{self, Failure};
 
@@ -8,15 +11,16 @@ const FLAGS: [&[u8]; 5] =
     [NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Shebang {
+pub(super) struct Shebang<'a> {
     /// The length of the line. It excludes the newline, so that later line numbers stay correct.
     pub(super) length: usize,
     /// `None` if the script has no shebang.
     pub(super) may_write: Option<bool>,
+    pub(super) function: Option<&'a [u8]>,
 }
 
-impl Shebang {
-    pub(super) fn of(script: &[u8]) -> Result<Shebang, Failure> {
+impl Shebang<'_> {
+    pub(super) fn of(script: &[u8]) -> Result<Shebang<'_>, Failure> {
         if !script.starts_with(b"#!") {
             return Ok(Shebang::default());
         }
@@ -29,8 +33,12 @@ impl Shebang {
             let engine = args::text(engine);
             return Err(format!("ERR Unexpected engine in script shebang: {engine}").into());
         }
-        let mut may_write = true;
+        let (mut may_write, mut function) = (true, None);
         for word in words {
+            if let Some(name) = word.strip_prefix(b"function=") {
+                function = Some(name);
+                continue;
+            }
             let Some(flags) = word.strip_prefix(b"flags=") else {
                 let word = args::text(word);
                 return Err(format!("ERR Unknown lua shebang option: {word}").into());
@@ -43,6 +51,6 @@ impl Shebang {
                 may_write &= flag != NO_WRITES;
             }
         }
-        Ok(Shebang { length, may_write: Some(may_write) })
+        Ok(Shebang { length, may_write: Some(may_write), function })
     }
 }

@@ -2,14 +2,20 @@
 
 use super::{
     budget::{Budget, Halt},
+    shebang::Shebang,
     values::ReplyBuilder,
 };
-use crate::{common::args::Failure, frame::Frame};
+use crate::{
+    common::args::{self, Failure},
+    frame::Frame,
+};
 use mlua::{Error, Function, Lua, LuaString, Value};
 use std::{cell::Cell, rc::Rc};
 
 /// The chunk name of scripts.
 pub(super) const SCRIPT_CHUNK: &str = "@user_script";
+/// The chunk name of function libraries.
+pub(super) const LIBRARY_CHUNK: &str = "@user_function";
 /// Lua's error for a refused allocation.
 const OUT_OF_MEMORY: &[u8] = b"not enough memory";
 /// Substrings of Lua's errors for a stack that cannot grow. Lua uses the same texts whether the
@@ -35,19 +41,27 @@ impl std::error::Error for CommandFailed {}
 
 /// Builds a library error, prefixed with the script's line as in Lua's own library.
 pub(super) fn located(lua: &Lua, text: &str) -> Error {
-    match line(lua) {
-        Some(line) => Error::runtime(format!("user_script:{line}: {text}")),
+    match location(lua) {
+        Some((chunk, line)) => {
+            Error::runtime(format!("{}:{line}: {text}", chunk.trim_start_matches('@')))
+        }
         None => Error::runtime(text),
     }
 }
 
 pub(super) fn line(lua: &Lua) -> Option<usize> {
+    location(lua).map(|(_, line)| line)
+}
+
+/// Returns the chunk name and the current line of the script.
+fn location(lua: &Lua) -> Option<(&'static str, usize)> {
     /// The most stack frames that are searched for the script's own frame.
     const LEVELS: usize = 16;
     (0..LEVELS).find_map(|level| {
         lua.inspect_stack(level, |frame| {
             let source = frame.source().source;
-            frame.current_line().filter(|_| source.as_deref() == Some(SCRIPT_CHUNK))
+            let mut chunks = [SCRIPT_CHUNK, LIBRARY_CHUNK].into_iter();
+            chunks.find(|chunk| source.as_deref() == Some(chunk)).zip(frame.current_line())
         })?
     })
 }
@@ -160,10 +174,14 @@ pub(super) fn reply(
         Value::String(text) => (format!("ERR {}", builder.line(text)?), line),
         other => (format!("ERR {}", other.to_string()?), line),
     };
-    Ok(Frame::error(match line {
-        Some(line) => {
+    Ok(Frame::error(match (Shebang::of(script).ok().and_then(|head| head.function), line) {
+        (Some([]), _) => format!("ERR Error registering functions: {text}"),
+        (Some(name), Some(line)) => {
+            format!("{text} script: {}, on {LIBRARY_CHUNK}:{line}.", args::text(name))
+        }
+        (None, Some(line)) => {
             format!("{text} script: {}, on {SCRIPT_CHUNK}:{line}.", super::name_of(script))
         }
-        None => text,
+        (_, None) => text,
     }))
 }

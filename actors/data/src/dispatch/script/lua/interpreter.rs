@@ -111,6 +111,10 @@ impl Interpreter {
         add_guards(&lua, &host, &budget, &compiler)?;
         add_redis(&lua, &host, &budget, &state)?;
         add_random(&lua, &host, &state)?;
+        host.set(
+            "libraries",
+            lua.load(include_str!("libraries.lua")).set_name("=libraries").into_function()?,
+        )?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (execute, globals, redis) = prelude.call(&host)?;
         let own = Rc::clone(&budget);
@@ -162,7 +166,8 @@ impl Interpreter {
             interpreter.state.random.replace(Random::new(exec.random() as u32));
             interpreter.state.user.replace(exec.user().cloned());
             let commands = RefCell::new(Commands::new(exec, &interpreter.budget, read_only));
-            let ended = interpreter.execute(&function, arguments, &commands);
+            let name = Shebang::of(script).ok().and_then(|head| head.function);
+            let ended = interpreter.execute((&function, name), arguments, &commands);
             stop = commands.into_inner().finish();
             if stop.is_some() {
                 return Err(interpreter.budget.halt(Halt::Command));
@@ -225,21 +230,23 @@ impl Interpreter {
         if let Some(function) = self.compiled.get(&(script.len(), script.clone())) {
             return lua.registry_value(function).map(Ok);
         }
-        let text = match Shebang::of(script) {
-            Ok(head) => script.get(head.length..).unwrap_or_default(),
+        let head = match Shebang::of(script) {
+            Ok(head) => head,
             Err(text) => return Ok(Err(text.into())),
         };
+        let text = script.get(head.length..).unwrap_or_default();
+        let (chunk, what) = match head.function {
+            Some(_) => (errors::LIBRARY_CHUNK, "function"),
+            None => (errors::SCRIPT_CHUNK, "script (new function)"),
+        };
         let before = lua.used_memory();
-        let function =
-            match self.compiler.compile(lua, budget, text, errors::SCRIPT_CHUNK.as_bytes())? {
-                Ok(function) => function,
-                Err(reason) => {
-                    let reason = reason.to_string_lossy();
-                    return Ok(Err(
-                        format!("ERR Error compiling script (new function): {reason}").into()
-                    ));
-                }
-            };
+        let function = match self.compiler.compile(lua, budget, text, chunk.as_bytes())? {
+            Ok(function) => function,
+            Err(reason) => {
+                let reason = reason.to_string_lossy();
+                return Ok(Err(format!("ERR Error compiling {what}: {reason}").into()));
+            }
+        };
         let bytes = script.len() + lua.used_memory().saturating_sub(before);
         if self.compiled.len() >= COMPILED.0 || self.compiled_bytes + bytes > COMPILED.1 {
             self.compiled.clear();
@@ -253,10 +260,11 @@ impl Interpreter {
         Ok(Ok(function))
     }
 
-    /// Calls a script. Returns whether it succeeded, its result or error, and the error's line.
+    /// Calls a script, or the named function of a library. Returns whether it succeeded, its result
+    /// or error, and the error's line.
     fn execute(
         &self,
-        script: &Function,
+        (script, name): (&Function, Option<&[u8]>),
         (keys, values): (&[Bytes], &[Bytes]),
         commands: &RefCell<Commands<'_>>,
     ) -> mlua::Result<(bool, Value, Option<usize>)> {
@@ -275,7 +283,7 @@ impl Interpreter {
             self.redis.raw_set("pcall", pcall)?;
             self.globals.raw_set("KEYS", self.strings(keys)?)?;
             self.globals.raw_set("ARGV", self.strings(values)?)?;
-            self.execute.call(script)
+            self.execute.call((script, name.map(|name| self.lua.create_string(name)).transpose()?))
         })
     }
 

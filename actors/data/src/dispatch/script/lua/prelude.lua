@@ -49,13 +49,14 @@ local READONLY = "Attempt to modify a readonly table"
 local backing = {}
 
 local function readonly(contents, proxy, index)
-  proxy = setmetatable(proxy or {}, {
+  local metatable = {
     __index = index or contents,
     __newindex = function() error(READONLY, 2) end,
     __metatable = false,
-  })
+  }
+  proxy = setmetatable(proxy or {}, metatable)
   backing[proxy] = contents
-  return proxy
+  return proxy, metatable
 end
 
 local globals = {
@@ -334,11 +335,18 @@ for name, library in pairs({
   globals[name] = readonly(library)
 end
 
-globals._G = readonly(globals, host.environment, setmetatable(globals, {
+local strict = {
   __index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end,
-}))
+}
+
+local environment, scope = readonly(globals, host.environment, setmetatable(globals, strict))
+globals._G = environment
+
+local call_library = host.libraries(redis, globals, scope, function(contents)
+  return (readonly(setmetatable(contents, strict)))
+end)
 
 local line
 
@@ -348,8 +356,10 @@ local function record_line(message)
   return message
 end
 
-local function execute(script)
+local function execute(chunk, function_name)
   line = nil
+  scope.__index = globals
+  local script = function_name and function() return call_library(chunk, function_name) end or chunk
   local ok, result = xpcall(script, record_line)
   return ok, result, line
 end

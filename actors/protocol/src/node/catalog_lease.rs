@@ -1,0 +1,258 @@
+//! Read leases on the catalog: the cluster's users, settings, scripts and functions.
+//!
+//! A node serves clients from its cached catalog only while it has a lease. A lease is measured from
+//! a request, not from the response, so a pause or a delayed message can only shorten it. A version
+//! is *settled* when every peer has confirmed it, or when all leases from before it have expired.
+
+use crate::{ring::NodeId, time::WallMillis};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The duration of a lease.
+pub const LEASE_MILLIS: u64 = 2_000;
+/// How long a change waits for a silent node. The margin allows its clock to run 5 % slower.
+pub const EXPIRY_MILLIS: u64 = LEASE_MILLIS + LEASE_MILLIS / 16;
+/// The interval of reports. A report's echo is up to two intervals old when it is replaced.
+pub const REPORT_MILLIS: u64 = LEASE_MILLIS / 5;
+/// The time within which a running node has sent a report.
+const SILENCE_MILLIS: u64 = LEASE_MILLIS / 2;
+
+/// A time of a node's steady clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SentAt {
+    /// Distinguishes the processes of one node, whose clocks are unrelated.
+    process: u64,
+    steady: WallMillis,
+}
+
+/// A node's periodic report to all peers. It is both a request and a response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogReport {
+    /// The sender.
+    pub node: NodeId,
+    /// The version that is in force at the sender. 0 if it has no catalog.
+    pub version: u64,
+    /// Whether the sender waits for a response.
+    pub is_urgent: bool,
+    /// Whether the sender's catalog has users.
+    has_users: bool,
+    /// The newest version that the sender knows to be settled.
+    settled: u64,
+    sent: SentAt,
+    /// The `sent` of each peer's latest report.
+    echoes: BTreeMap<NodeId, SentAt>,
+}
+
+/// One node's lease, and the latest report of each peer.
+#[derive(Clone, Debug)]
+pub struct CatalogLease {
+    me: NodeId,
+    process: u64,
+    version: u64,
+    has_users: bool,
+    settled: u64,
+    until: WallMillis,
+    /// The first and the last tick since the node started or resumed.
+    running: Option<(WallMillis, WallMillis)>,
+    peers: BTreeMap<NodeId, Option<CatalogReport>>,
+}
+
+impl CatalogLease {
+    /// Creates an expired lease. `process` must differ at each start of the node.
+    #[must_use]
+    pub fn new(me: NodeId, process: u64, nodes: impl Iterator<Item = NodeId>) -> CatalogLease {
+        CatalogLease {
+            me,
+            process,
+            version: 0,
+            has_users: false,
+            settled: 0,
+            until: 0,
+            running: None,
+            peers: nodes.filter(|node| *node != me).map(|node| (node, None)).collect(),
+        }
+    }
+
+    /// The time that is left of the lease, in milliseconds. 0 if it has expired.
+    #[must_use]
+    pub fn remaining(&self, now: WallMillis) -> u64 {
+        self.until.saturating_sub(now)
+    }
+
+    /// Whether a peer has reported a newer version than this node has in force.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.reports().any(|report| report.version > self.version)
+    }
+
+    /// Notes that this node has put `version` in force.
+    pub fn applied(&mut self, version: u64, has_users: bool) {
+        self.version = self.version.max(version);
+        self.has_users |= has_users;
+    }
+
+    /// Whether this node's catalog or that of a peer has users.
+    #[must_use]
+    pub fn knows_of_users(&self) -> bool {
+        self.has_users || self.reports().any(|report| report.has_users)
+    }
+
+    /// Notes that the node runs. Call this every [`REPORT_MILLIS`].
+    pub fn tick(&mut self, now: WallMillis) {
+        let unpaused = self.running.filter(|(_, last)| now < last.saturating_add(SILENCE_MILLIS));
+        self.running = Some((unpaused.map_or(now, |(first, _)| first), now));
+    }
+
+    /// For how many more milliseconds the node may assume, without a lease, that the cluster has no
+    /// users. After a start or a pause, its peers first get the time to report otherwise.
+    #[must_use]
+    pub fn remaining_without_users(&self, now: WallMillis) -> u64 {
+        match self.running {
+            Some((first, last)) if last >= first + SILENCE_MILLIS && !self.knows_of_users() => {
+                (last + SILENCE_MILLIS).saturating_sub(now)
+            }
+            Some(_) | None => 0,
+        }
+    }
+
+    /// Renews the lease after a quorum read that began at `began` and found `version`.
+    pub fn renew_by_read(&mut self, began: WallMillis, version: u64) {
+        if version <= self.version {
+            self.until = self.until.max(began.saturating_add(LEASE_MILLIS));
+        }
+    }
+
+    /// Renews the lease if *all* peers have responded without a newer version. Any one of them may
+    /// be making a change.
+    pub fn renew_by_reports(&mut self, now: WallMillis) {
+        let oldest = self.peers.values().try_fold(now, |oldest, latest| {
+            let report = latest.as_ref().filter(|it| it.version <= self.version)?;
+            Some(oldest.min(self.echo_in(report)?))
+        });
+        if let Some(oldest) = oldest {
+            self.until = self.until.max(oldest.saturating_add(LEASE_MILLIS));
+        }
+    }
+
+    /// Builds this node's next report.
+    #[must_use]
+    pub fn report(&self, now: WallMillis, is_urgent: bool) -> CatalogReport {
+        CatalogReport {
+            node: self.me,
+            version: self.version,
+            is_urgent,
+            has_users: self.has_users,
+            settled: self.settled,
+            sent: SentAt { process: self.process, steady: now },
+            echoes: self.reports().map(|report| (report.node, report.sent)).collect(),
+        }
+    }
+
+    /// Stores a peer's report.
+    pub fn receive(&mut self, report: CatalogReport) {
+        if let Some(latest) = self.peers.get_mut(&report.node) {
+            self.settled = self.settled.max(report.settled);
+            *latest = Some(report);
+        }
+    }
+
+    /// Whether `version` is known to be in force at every node that has a lease, now and later.
+    #[must_use]
+    pub fn is_settled(&self, version: u64) -> bool {
+        version <= self.settled
+    }
+
+    /// Settles `version`, whose copies were all stored at `stored`, unless a peer may still serve
+    /// an older one. Returns whether it is settled.
+    ///
+    /// A peer's response to an earlier report does not count: the peer may have restarted since,
+    /// and then have read an old copy.
+    pub fn try_settle(&mut self, now: WallMillis, version: u64, stored: WallMillis) -> bool {
+        let confirms = |report: &CatalogReport| {
+            report.version >= version && self.echo_in(report).is_some_and(|sent| sent >= stored)
+        };
+        let is_confirmed = self.peers.values().all(|latest| latest.as_ref().is_some_and(confirms));
+        if is_confirmed || now >= stored.saturating_add(EXPIRY_MILLIS) {
+            self.settled = self.settled.max(version);
+        }
+        self.is_settled(version)
+    }
+
+    fn reports(&self) -> impl Iterator<Item = &CatalogReport> {
+        self.peers.values().flatten()
+    }
+
+    /// When this process sent the report to which `report` responds.
+    fn echo_in(&self, report: &CatalogReport) -> Option<WallMillis> {
+        report.echoes.get(&self.me).filter(|it| it.process == self.process).map(|it| it.steady)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: u32) -> CatalogLease {
+        CatalogLease::new(NodeId(id), 0, (1..=3).map(NodeId))
+    }
+
+    /// `asker` sends a report at `now`, and receives the response of `peer`.
+    fn ask(asker: &mut CatalogLease, now: u64, peer: &mut CatalogLease) {
+        peer.receive(asker.report(now, true));
+        asker.receive(peer.report(0, false));
+    }
+
+    #[test]
+    fn a_lease_needs_all_peers_and_is_measured_from_the_oldest_request() {
+        let mut me = node(1);
+        ask(&mut me, 100, &mut node(2));
+        me.renew_by_reports(100);
+        assert_eq!(me.remaining(100), 0);
+        ask(&mut me, 300, &mut node(3));
+        me.renew_by_reports(1_000);
+        assert_eq!(me.remaining(1_000), LEASE_MILLIS - 900);
+    }
+
+    #[test]
+    fn a_newer_version_renews_nothing_until_it_is_applied() {
+        let (mut me, mut writer) = (node(1), node(2));
+        writer.applied(7, false);
+        ask(&mut me, 100, &mut writer);
+        ask(&mut me, 100, &mut node(3));
+        me.renew_by_reports(100);
+        me.renew_by_read(100, 7);
+        assert!(me.is_behind() && me.remaining(100) == 0);
+        me.applied(7, false);
+        me.renew_by_read(100, 7);
+        assert!(!me.is_behind() && me.remaining(100) == LEASE_MILLIS);
+    }
+
+    #[test]
+    fn a_settled_version_needs_no_second_wait_at_any_node() {
+        let (mut writer, mut peer) = (node(1), node(2));
+        peer.applied(7, false);
+        ask(&mut writer, 600, &mut peer);
+        assert!(!writer.try_settle(600, 7, 500));
+        assert!(writer.try_settle(500 + EXPIRY_MILLIS, 7, 500));
+        ask(&mut peer, 0, &mut writer);
+        assert!(peer.is_settled(7) && !peer.is_settled(8));
+    }
+
+    #[test]
+    fn a_start_a_pause_and_a_peer_with_users_each_end_the_assumption_of_no_users() {
+        let mut me = node(1);
+        let mut run = |from: u64| {
+            [0, 1, 2, 3].map(|number| {
+                let now = from + number * REPORT_MILLIS;
+                me.tick(now);
+                me.remaining_without_users(now) > 0
+            })
+        };
+        assert_eq!([run(0), run(9_000)], [[false, false, false, true]; 2]);
+        assert_eq!(me.remaining_without_users(20_000), 0, "paused before the next tick");
+        let mut peer = node(2);
+        peer.applied(1, true);
+        ask(&mut me, 10_200, &mut peer);
+        assert_eq!(me.remaining_without_users(10_200), 0);
+    }
+}

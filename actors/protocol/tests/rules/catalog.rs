@@ -1,0 +1,290 @@
+//! Simulation of the catalog's leases, under crashes, pauses, lost and late reports, and slow
+//! clocks. The copies are linearizable registers.
+//!
+//! The invariant: a node with a lease has every change whose command has returned.
+
+use simpledynamo_data::common::splitmix;
+use simpledynamo_protocol::{
+    node::catalog_lease::{CatalogLease, CatalogReport},
+    ring::NodeId,
+};
+use std::collections::VecDeque;
+
+const NODES: usize = 3;
+const COPIES: usize = 2;
+const STEPS: usize = 1_500;
+const SEEDS: u64 = 20_000;
+
+/// A rule that is removed, by altering the inputs of the lease.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Control {
+    /// A change returns as soon as its copies are stored.
+    NoWait,
+    /// A change writes only one copy.
+    OneCopy,
+    /// A lease is measured from the response to its read.
+    DatedFromResponse,
+    /// A restarted node accepts responses to its earlier process.
+    SameProcess,
+    /// The reports of a majority renew a lease.
+    MajorityOfReports,
+    /// Any report with the new version is a confirmation.
+    EarlyConfirmation,
+    /// A change without effect returns at once.
+    RetryReturnsAtOnce,
+    /// A starting node does not read its own copies.
+    StartsEmpty,
+    /// One clock runs 30 % slower, instead of 5 %.
+    VerySlowClock,
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    Copying { version: u64, next: usize },
+    Waiting { version: u64, stored: u64 },
+}
+
+struct Node {
+    lease: CatalogLease,
+    version: u64,
+    /// The newest copy in the node's store.
+    on_disk: u64,
+    /// The clock's origin, and its rate in percent.
+    clock: (u64, u64),
+    /// A read of a copy: when it began, and its result once it has one.
+    read: Option<(u64, Option<u64>)>,
+    change: Option<Change>,
+    paused_until: u64,
+}
+
+struct World {
+    rng: u64,
+    control: Option<Control>,
+    now: u64,
+    nodes: Vec<Node>,
+    /// By sender and receiver.
+    links: [[VecDeque<CatalogReport>; NODES]; NODES],
+    /// By sender and receiver: until when the link delivers nothing.
+    stalled: [[u64; NODES]; NODES],
+    primary: u64,
+    copies: [u64; COPIES],
+    /// The newest version whose command has returned.
+    returned: u64,
+    /// How often a node with a lease was checked against a returned change.
+    checks: u64,
+}
+
+fn lease_of(node: usize, process: u64) -> CatalogLease {
+    let id = |node| NodeId(u32::try_from(node).unwrap());
+    CatalogLease::new(id(node), process, (0..NODES).map(id))
+}
+
+impl World {
+    fn new(seed: u64, control: Option<Control>) -> World {
+        let mut world = World {
+            rng: seed,
+            control,
+            now: 0,
+            nodes: Vec::new(),
+            links: Default::default(),
+            stalled: Default::default(),
+            primary: 0,
+            copies: [0; COPIES],
+            returned: 0,
+            checks: 0,
+        };
+        world.nodes = (0..NODES).map(|node| world.start(node, 0)).collect();
+        world
+    }
+
+    fn below(&mut self, limit: u64) -> u64 {
+        splitmix::next(&mut self.rng) % limit
+    }
+
+    fn index(&mut self, limit: usize) -> usize {
+        usize::try_from(self.below(limit as u64)).unwrap()
+    }
+
+    fn lacks(&self, rule: Control) -> bool {
+        self.control == Some(rule)
+    }
+
+    fn start(&mut self, node: usize, on_disk: u64) -> Node {
+        let process = if self.lacks(Control::SameProcess) { 0 } else { self.below(u64::MAX) };
+        let version = if self.lacks(Control::StartsEmpty) { 0 } else { on_disk };
+        let mut lease = lease_of(node, process);
+        lease.applied(version, true);
+        let slow = if self.lacks(Control::VerySlowClock) { 70 } else { 95 };
+        let clock = (self.below(10_000), if node == 0 { slow } else { 100 });
+        Node { lease, version, on_disk, clock, read: None, change: None, paused_until: 0 }
+    }
+
+    fn clock(&self, node: usize) -> u64 {
+        let (origin, rate) = self.nodes[node].clock;
+        origin + self.now * rate / 100
+    }
+
+    fn apply(&mut self, node: usize, version: u64) {
+        let node = &mut self.nodes[node];
+        node.version = node.version.max(version);
+        node.lease.applied(version, true);
+    }
+
+    fn step(&mut self) {
+        self.now += 1 + self.below(30);
+        let (node, peer) = (self.index(NODES), self.index(NODES));
+        if self.now < self.nodes[node].paused_until {
+            return;
+        }
+        match self.below(200) {
+            0 => self.nodes[node].paused_until = self.now + self.below(4_000),
+            1..=2 => self.stalled[peer][node] = self.now + self.below(6_000),
+            3 => self.links[peer][node].clear(),
+            4..=6 => self.nodes[node] = self.start(node, self.nodes[node].on_disk),
+            7..=26 => self.send_report(node),
+            27..=51 => self.read(node),
+            52..=81 => self.change(node),
+            _ => self.deliver(peer, node),
+        }
+    }
+
+    fn send_report(&mut self, node: usize) {
+        let report = self.nodes[node].lease.report(self.clock(node), true);
+        for peer in (0..NODES).filter(|peer| *peer != node) {
+            self.links[node][peer].push_back(report.clone());
+        }
+    }
+
+    fn deliver(&mut self, from: usize, node: usize) {
+        if self.now < self.stalled[from][node] {
+            return;
+        }
+        let now = self.clock(node);
+        for _ in 0..=self.below(3) {
+            let Some(report) = self.links[from][node].pop_front() else { return };
+            let is_majority = self.lacks(Control::MajorityOfReports);
+            let lease = &mut self.nodes[node].lease;
+            lease.receive(report);
+            if is_majority {
+                let mut third = lease_of(NODES - from - node, 0);
+                third.receive(lease.report(now, true));
+                lease.receive(third.report(0, false));
+            }
+            lease.renew_by_reports(now);
+        }
+    }
+
+    fn read(&mut self, node: usize) {
+        let now = self.clock(node);
+        self.nodes[node].read = match self.nodes[node].read {
+            None => Some((now, None)),
+            Some((began, None)) => {
+                let copy = self.index(COPIES);
+                Some((began, Some(self.copies[copy])))
+            }
+            Some((began, Some(version))) => {
+                self.apply(node, version);
+                let date = if self.lacks(Control::DatedFromResponse) { now } else { began };
+                self.nodes[node].lease.renew_by_read(date, version);
+                None
+            }
+        };
+    }
+
+    fn change(&mut self, node: usize) {
+        let now = self.clock(node);
+        let change = self.nodes[node].change;
+        self.nodes[node].change = match change {
+            None if self.below(4) > 0 => None,
+            None => self.commit(node),
+            Some(Change::Copying { version, next }) => {
+                self.copies[next] = self.copies[next].max(version);
+                let missed = self.index(NODES);
+                for (_, holder) in self.nodes.iter_mut().enumerate().filter(|it| it.0 != missed) {
+                    holder.on_disk = holder.on_disk.max(version);
+                }
+                if next + 1 == COPIES || self.lacks(Control::OneCopy) {
+                    Some(Change::Waiting { version, stored: now })
+                } else {
+                    Some(Change::Copying { version, next: next + 1 })
+                }
+            }
+            waiting @ Some(Change::Waiting { version, stored }) => {
+                let lease = &mut self.nodes[node].lease;
+                let is_done = lease.try_settle(now, version, stored)
+                    || self.control == Some(Control::NoWait)
+                    || (self.control == Some(Control::EarlyConfirmation)
+                        && self.have_reported(node, version));
+                if is_done { self.reply(version) } else { waiting }
+            }
+        };
+    }
+
+    /// Whether the last report of every peer has `version`.
+    fn have_reported(&self, node: usize, version: u64) -> bool {
+        // Every report responds to something that was sent after time 0.
+        self.nodes[node].lease.clone().try_settle(0, version, 0)
+    }
+
+    /// Commits a new version, or repeats a command whose change is already in the primary copy.
+    fn commit(&mut self, node: usize) -> Option<Change> {
+        let is_retry = self.below(3) == 0;
+        self.primary += u64::from(!is_retry);
+        let version = self.primary;
+        self.apply(node, version);
+        let is_done = self.nodes[node].lease.is_settled(version)
+            || (is_retry && self.lacks(Control::RetryReturnsAtOnce));
+        if is_done { self.reply(version) } else { Some(Change::Copying { version, next: 0 }) }
+    }
+
+    fn reply(&mut self, version: u64) -> Option<Change> {
+        self.returned = self.returned.max(version);
+        None
+    }
+
+    /// Returns the number of checks, or `None` if a node could serve an old version.
+    fn run(mut self) -> Option<u64> {
+        for _ in 0..STEPS {
+            self.step();
+            for node in 0..NODES {
+                if self.nodes[node].lease.remaining(self.clock(node)) > 0 && self.returned > 0 {
+                    self.checks += 1;
+                    if self.nodes[node].version < self.returned {
+                        return None;
+                    }
+                }
+            }
+        }
+        Some(self.checks)
+    }
+}
+
+#[test]
+fn a_node_with_a_lease_has_every_returned_change() {
+    let run = |seed| World::new(seed, None).run().unwrap_or_else(|| panic!("seed {seed}"));
+    let checks: u64 = (0..SEEDS).map(run).sum();
+    assert!(checks > SEEDS * STEPS as u64, "leases or changes are rare: {checks} checks");
+}
+
+#[test]
+fn each_control_lets_a_node_serve_an_old_version() {
+    use Control::*;
+    let controls = [
+        NoWait,
+        OneCopy,
+        DatedFromResponse,
+        SameProcess,
+        MajorityOfReports,
+        EarlyConfirmation,
+        RetryReturnsAtOnce,
+        StartsEmpty,
+        VerySlowClock,
+    ];
+    let is_caught = |control: &Control| {
+        let seed = (0..SEEDS).find(|seed| World::new(*seed, Some(*control)).run().is_none());
+        println!("{control:?}: seed {seed:?}");
+        seed.is_some()
+    };
+    let missed = Vec::from_iter(controls.into_iter().filter(|control| !is_caught(control)));
+    assert_eq!(missed, []);
+}

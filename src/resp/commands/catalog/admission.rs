@@ -1,0 +1,80 @@
+//! Admission: which commands a node without a catalog lease runs, holds back or refuses.
+
+use crate::{
+    resp::{
+        commands::transactions,
+        state::{Action, Session, Shared, Spec, catalog::NO_LEASE},
+    },
+    users::CLUSTER_USER,
+};
+use bytes::Bytes;
+use simpledynamo_data::frame::Frame;
+use std::time::Duration;
+
+pub(crate) enum LeaseAdmission {
+    Run,
+    Hold,
+    Refuse(Action),
+}
+
+/// Whether a command may change the catalog. Later commands of its connection wait for it.
+pub(crate) fn changes_catalog(spec: &Spec) -> bool {
+    matches!(
+        spec.name,
+        "acl|setuser"
+            | "acl|deluser"
+            | "acl|load"
+            | "acl|save"
+            | "config|set"
+            | "script|load"
+            | "script|flush"
+            | "function|load"
+            | "function|delete"
+            | "function|flush"
+            | "function|restore"
+            | "dynamo|catalog"
+    )
+}
+
+/// Decides on a command that has waited for a lease for the time `waited`.
+pub(crate) fn without_lease(
+    shared: &Shared,
+    session: &Session,
+    args: &[Bytes],
+    waited: Duration,
+) -> LeaseAdmission {
+    let Some(Ok(spec)) = args.first().map(|name| shared.table.look_up(name, args)) else {
+        return LeaseAdmission::Run;
+    };
+    let is_cluster_user = match args {
+        [_, name, _] if spec.name == "auth" => *name == CLUSTER_USER,
+        _ => *session.user.name() == CLUSTER_USER && !matches!(spec.name, "auth" | "hello"),
+    };
+    let is_local = spec.has("loading");
+    let is_discovery = ["sentinel|", "cluster|"].iter().any(|it| spec.name.starts_with(it));
+    let is_refused_anyway =
+        !is_local && (shared.loading.get() || (is_discovery && shared.is_cut_off()));
+    if is_refused_anyway || matches!(spec.name, "ping" | "quit") {
+        return LeaseAdmission::Run;
+    }
+    // `SCRIPT LOAD` and `CONFIG SET` may need only this node, and otherwise fail by themselves.
+    let is_replicated = changes_catalog(spec) && !matches!(spec.name, "script|load" | "config|set");
+    let needs_quorum = !is_local || spec.name == "exec" || (is_replicated && shared.uses_catalog());
+    let is_late = waited >= shared.node.transactions.deadline;
+    let is_trusted = is_cluster_user
+        || !shared.has_unconfirmed_users()
+        || (is_late && !shared.has_replicated_users());
+    if is_trusted && !needs_quorum {
+        return LeaseAdmission::Run;
+    }
+    if needs_quorum {
+        shared.catalog.want_lease();
+    }
+    if !is_late {
+        return LeaseAdmission::Hold;
+    }
+    let error = Frame::Error(transactions::refused(session, spec, args, NO_LEASE));
+    // After a refused `MULTI` or `SELECT`, the rest of a pipeline must not run. After a refused
+    // login, only a closed connection makes a client fail over.
+    LeaseAdmission::Refuse(if needs_quorum { Action::Reply(error) } else { Action::Close(error) })
+}

@@ -1,0 +1,55 @@
+//! Background repair: completes interrupted changes, and stores what only this node knows.
+
+use super::{change::settle, renewal, store, users};
+use crate::{catalog::decode, resp::state::Shared, users::MergeTime};
+use simpledynamo_actors::messages::LocalGet;
+use simpledynamo_data::common::args::Failure;
+use simpledynamo_protocol::node::catalog_lease::EXPIRY_MILLIS;
+use std::{rc::Rc, time::Duration};
+use tokio::time::sleep;
+
+/// Stores this node's own users and users file.
+pub(super) async fn share_local_state(shared: &Rc<Shared>) {
+    let (mut time, mut refused) = (MergeTime::Late, None);
+    loop {
+        // A refusal stands until the file or the catalog changes.
+        let file = shared.settings.users.file_state();
+        let inputs = || Some((file, shared.catalog.get().version));
+        if shared.uses_catalog() && refused != inputs() {
+            time = match users::store_local(shared, time).await {
+                Ok(()) => MergeTime::Prompt,
+                Err(error) if error.starts_with("ERR") => {
+                    if refused.is_none_or(|(refused_file, _)| refused_file != file) {
+                        log::warn!("cannot share this node's users with the cluster: {error}");
+                    }
+                    refused = inputs();
+                    time
+                }
+                Err(_) => MergeTime::Late,
+            };
+        }
+        sleep(renewal::INTERVAL).await;
+    }
+}
+
+/// Settles a version that stays unsettled in this node's replica of the primary copy. Its writer
+/// has crashed, has not learned the outcome, or could not write all copies.
+pub(super) async fn complete_changes(shared: &Rc<Shared>) {
+    loop {
+        let record = shared.node.local_get.send(LocalGet { key: shared.catalog.primary.clone() });
+        let version = record.await.ok().flatten().and_then(|it| decode(it.datum.value()?));
+        sleep(Duration::from_millis(EXPIRY_MILLIS)).await;
+        if version.is_some_and(|version| !shared.catalog.lease.borrow().is_settled(version))
+            && let Err(error) = complete(shared).await
+        {
+            log::debug!("cannot complete a change of the catalog yet: {error}");
+        }
+    }
+}
+
+async fn complete(shared: &Rc<Shared>) -> Result<(), Failure> {
+    // The local record may hold a write that was not chosen.
+    renewal::apply(shared, store::read(shared, &shared.catalog.primary).await?, None);
+    let version = shared.catalog.get().version;
+    settle(shared, version).await
+}

@@ -1,0 +1,125 @@
+//! The node's cached catalog, and its lease.
+
+use crate::catalog::{
+    Catalog,
+    keys::{self, CopyKeys},
+};
+use simpledynamo_data::{common::args::Failure, value::Key};
+use simpledynamo_protocol::{
+    message::status::FORMAT_CATALOG,
+    node::catalog_lease::CatalogLease,
+    ring::{NodeId, Ring},
+};
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
+use tokio::{
+    sync::{Mutex, Notify},
+    time::{Instant, timeout},
+};
+
+/// The error of a node whose lease has expired.
+pub(crate) const NO_LEASE: Failure = Failure::Borrowed(
+    "NOQUORUM - not applied: this node reaches no quorum and cannot confirm its users and settings; use another node",
+);
+/// The longest time for which a waiter does not check its condition.
+const RECHECK: Duration = Duration::from_millis(50);
+
+pub(crate) struct CachedCatalog {
+    pub(crate) primary: Key,
+    pub(crate) copies: Vec<CopyKeys>,
+    pub(crate) current: RefCell<Rc<Catalog>>,
+    pub(crate) lease: RefCell<CatalogLease>,
+    /// Whether a peer waits for a report.
+    pub(crate) owes_report: Cell<bool>,
+    /// Whether a command waits for a lease.
+    pub(crate) is_wanted: Cell<bool>,
+    /// Wakes the task that renews the lease.
+    pub(crate) renewal: Notify,
+    /// Wakes all waiters after a report or a renewal.
+    pub(crate) progress: Notify,
+    /// Serializes this node's changes, which would otherwise conflict.
+    pub(crate) writing: Mutex<()>,
+    /// Admits one change at a time to `writing`, except for changes of users.
+    pub(crate) low_priority: Mutex<()>,
+}
+
+impl CachedCatalog {
+    pub(super) fn new(me: NodeId, ring: &Ring, process: u64) -> CachedCatalog {
+        CachedCatalog {
+            primary: keys::primary(),
+            copies: keys::copies(ring),
+            current: RefCell::default(),
+            lease: RefCell::new(CatalogLease::new(me, process, ring.nodes())),
+            owes_report: Cell::new(false),
+            is_wanted: Cell::new(false),
+            renewal: Notify::new(),
+            progress: Notify::new(),
+            writing: Mutex::new(()),
+            low_priority: Mutex::new(()),
+        }
+    }
+
+    pub(crate) fn get(&self) -> Rc<Catalog> {
+        Rc::clone(&self.current.borrow())
+    }
+
+    /// Waits for a report or a renewal, but only briefly, because time alone can end a wait.
+    pub(crate) async fn progressed(&self) {
+        let _ = timeout(RECHECK, self.progress.notified()).await;
+    }
+
+    /// Requests a renewal, if necessary by a quorum read.
+    pub(crate) fn want_lease(&self) {
+        if !self.is_wanted.replace(true) {
+            self.renewal.notify_one();
+        }
+    }
+}
+
+impl super::Shared {
+    /// Whether changes go to the catalog. Until all nodes support it, they apply to this node only.
+    pub(crate) fn uses_catalog(&self) -> bool {
+        self.node.peers.common_format() >= FORMAT_CATALOG
+            || self.catalog.current.borrow().version > 0
+            || self.catalog.lease.borrow().is_behind()
+    }
+
+    pub(crate) fn has_lease(&self) -> bool {
+        self.catalog.lease.borrow().remaining(self.clock.steady()) > 0
+    }
+
+    /// Whether the cluster is known to have users that another node could revoke.
+    pub(crate) fn has_replicated_users(&self) -> bool {
+        self.catalog.current.borrow().users.is_some()
+            || self.catalog.lease.borrow().knows_of_users()
+            || (self.settings.users.file().is_some() && self.uses_catalog())
+    }
+
+    /// For how many more milliseconds this node's users count as the cluster's.
+    pub(crate) fn users_confirmed_for(&self) -> u64 {
+        let (lease, now) = (self.catalog.lease.borrow(), self.clock.steady());
+        let assumed =
+            if self.has_replicated_users() { 0 } else { lease.remaining_without_users(now) };
+        lease.remaining(now).max(assumed)
+    }
+
+    /// Whether a user may have been revoked without this node's knowledge.
+    pub(crate) fn has_unconfirmed_users(&self) -> bool {
+        self.users_confirmed_for() == 0
+    }
+
+    /// Waits until the users are confirmed, but no longer than a request's deadline.
+    pub(crate) async fn confirm_users(&self) -> Result<(), Failure> {
+        let began = Instant::now();
+        while self.has_unconfirmed_users() {
+            if began.elapsed() >= self.node.transactions.deadline {
+                return if self.has_replicated_users() { Err(NO_LEASE) } else { Ok(()) };
+            }
+            self.catalog.progressed().await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,252 @@
+//! The catalog at real nodes: users, settings, scripts and functions are cluster-wide and durable.
+
+use crate::nodes::LocalNodes;
+use nix::sys::signal::Signal;
+use simpledynamo_data::value::database::reserved_key;
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpStream,
+    time::{Duration, Instant},
+};
+
+const IDS: [&str; 3] = ["1", "2", "3"];
+const LIBRARY: &str = "#!lua name=shop\nredis.register_function('bump', \
+    function(keys, args) return redis.call('incrby', keys[1], args[1]) end)";
+
+struct WordClient(BufReader<TcpStream>);
+
+impl WordClient {
+    fn to(nodes: &LocalNodes, id: &str) -> WordClient {
+        let mut stream = None;
+        until(|| {
+            stream = TcpStream::connect(("127.0.0.1", nodes.client_port(id))).ok();
+            stream.is_some()
+        });
+        let stream = stream.unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+        WordClient(BufReader::new(stream))
+    }
+
+    fn send(&mut self, args: &[&str]) {
+        let bulks: String = args.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())).collect();
+        self.0.get_mut().write_all(format!("*{}\r\n{bulks}", args.len()).as_bytes()).unwrap();
+    }
+
+    /// Returns a reply as words, or nothing if the connection is closed.
+    fn reply(&mut self) -> String {
+        let mut line = String::new();
+        let _ = self.0.read_line(&mut line);
+        match line.trim_end().split_at_checked(1) {
+            Some(("$", length)) if length != "-1" => self.reply(),
+            Some(("*", count)) => {
+                Vec::from_iter((0..count.parse().unwrap()).map(|_: i32| self.reply())).join(" ")
+            }
+            _ => line.trim_end().to_owned(),
+        }
+    }
+
+    fn call(&mut self, args: &[&str]) -> String {
+        self.send(args);
+        self.reply()
+    }
+
+    fn ask(&mut self, line: &str) -> String {
+        self.call(&Vec::from_iter(line.split(' ')))
+    }
+}
+
+fn until(mut done: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !done() {
+        assert!(began.elapsed() < Duration::from_secs(60), "the condition did not become true");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn ask(nodes: &LocalNodes, id: &str, line: &str) -> String {
+    WordClient::to(nodes, id).ask(line)
+}
+
+/// Starts all nodes, and waits until each serves keys and uses the catalog.
+fn start(nodes: &mut LocalNodes) {
+    IDS.into_iter().for_each(|id| nodes.start(id));
+    for id in IDS {
+        until(|| ask(nodes, id, "FUNCTION DELETE none") == "-ERR Library not found");
+        until(|| ask(nodes, id, "EXISTS none") == ":0");
+    }
+}
+
+fn with_users_file(text: &str) -> LocalNodes {
+    let nodes = LocalNodes::new(&IDS, "quorum");
+    let config = nodes.dir.path().join("cluster.toml");
+    let rest = fs::read_to_string(&config).unwrap();
+    fs::write(config, format!("users = \"users.acl\"\n{rest}")).unwrap();
+    fs::write(nodes.dir.path().join("users.acl"), text).unwrap();
+    nodes
+}
+
+#[test]
+fn a_revoked_user_is_locked_out_at_a_paused_node_and_at_a_restarted_one() {
+    let mut nodes = with_users_file("user a on >pw ~* +@all\nuser b on >pw ~* +@all\n");
+    start(&mut nodes);
+    let mut old = WordClient::to(&nodes, "3");
+    assert_eq!(old.ask("AUTH a pw"), "+OK");
+    nodes.signal("3", Signal::SIGSTOP);
+    assert_eq!(ask(&nodes, "1", "ACL DELUSER a"), ":1");
+    assert!(ask(&nodes, "2", "AUTH a pw").starts_with("-WRONGPASS"));
+    old.send(&["ACL", "WHOAMI"]);
+    nodes.signal("3", Signal::SIGCONT);
+    assert_eq!(old.reply(), "");
+
+    nodes.kill("3");
+    assert_eq!(ask(&nodes, "1", "ACL DELUSER b"), ":1");
+    // The node restarts alone. Its store and its users file still have the user.
+    nodes.kill("1");
+    nodes.kill("2");
+    nodes.start("3");
+    let mut early = WordClient::to(&nodes, "3");
+    early.send(&["AUTH", "b", "pw"]);
+    assert_eq!(ask(&nodes, "3", "PING"), "+PONG");
+    nodes.start("2");
+    assert!(early.reply().starts_with("-WRONGPASS"));
+}
+
+#[test]
+fn a_node_that_was_down_asks_for_a_new_password_of_default() {
+    let mut nodes = LocalNodes::new(&IDS, "chain");
+    start(&mut nodes);
+    nodes.kill("3");
+    assert_eq!(ask(&nodes, "1", "ACL SETUSER default resetpass >pw"), "+OK");
+    assert!(ask(&nodes, "2", "GET k").starts_with("-NOAUTH"));
+    nodes.kill("1");
+    nodes.kill("2");
+    nodes.start("3");
+    let mut early = WordClient::to(&nodes, "3");
+    early.send(&["GET", "k"]);
+    nodes.start("1");
+    nodes.start("2");
+    assert!(early.reply().starts_with("-NOAUTH"));
+}
+
+#[test]
+fn the_page_shows_no_password_hash() {
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    start(&mut nodes);
+    assert_eq!(ask(&nodes, "1", "ACL SETUSER app on >pw"), "+OK");
+    let hex: String = reserved_key("catalog").iter().map(|byte| format!("{byte:02x}")).collect();
+    for id in IDS {
+        assert_eq!(nodes.get(id, "/view/stored/6b"), "null");
+        let stored = nodes.get(id, &format!("/view/stored/{hex}"));
+        assert!(stored.contains("hex") && !stored.contains("ballot"), "{stored}");
+        assert!(!nodes.get(id, &format!("/view/key/{hex}")).contains("ballot"));
+    }
+}
+
+#[test]
+fn a_revocation_overtakes_queued_changes_of_functions_and_scripts() {
+    let mut nodes = with_users_file("user a on >pw\n");
+    start(&mut nodes);
+    let load = |number: usize| {
+        let mut client = WordClient::to(&nodes, "1");
+        let register = format!("redis.register_function('f{number}', function() return 1 end)");
+        client.send(&["FUNCTION", "LOAD", &format!("#!lua name=l{number}\n{register}")]);
+        client.send(&["SCRIPT", "LOAD", &format!("return {number}")]);
+        client
+    };
+    let mut admin = WordClient::to(&nodes, "1");
+    let mut loading = Vec::from_iter((0..200).map(load));
+    assert_eq!(loading[0].reply(), "l0");
+    admin.send(&["ACL", "DELUSER", "a"]);
+    let mut watcher = WordClient::to(&nodes, "1");
+    until(|| watcher.ask("ACL USERS") == "default");
+    let stats = watcher.ask("FUNCTION STATS");
+    assert!(!stats.contains(":200"), "the revocation came last: {stats}");
+    assert_eq!(admin.reply(), ":1");
+
+    let mut other = WordClient::to(&nodes, "2");
+    for (number, client) in loading.iter_mut().enumerate().skip(1) {
+        assert_eq!(client.reply(), format!("l{number}"));
+        assert_eq!(other.ask(&format!("FCALL f{number} 0")), ":1");
+        assert_eq!(other.ask(&format!("EVALSHA {} 0", client.reply())), format!(":{number}"));
+    }
+}
+
+#[test]
+fn a_cluster_whose_default_user_has_a_password_starts_a_node() {
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    start(&mut nodes);
+    assert_eq!(ask(&nodes, "1", "ACL SETUSER default >long-password"), "+OK");
+    nodes.kill("3");
+    nodes.run("start 3").unwrap();
+    let denied = ask(&nodes, "3", "GET k");
+    nodes.run("kill 3").unwrap();
+    assert!(denied.starts_with("-NOAUTH"), "{denied}");
+}
+
+#[test]
+fn an_edit_of_the_users_file_does_not_undo_a_revocation_but_acl_load_does() {
+    let mut nodes = with_users_file("user a on >pw\n");
+    start(&mut nodes);
+    assert_eq!(ask(&nodes, "1", "ACL DELUSER a"), ":1");
+    let file = nodes.dir.path().join("users.acl");
+    fs::write(&file, "user a on >pw\nuser b on >pw\n").unwrap();
+    until(|| ask(&nodes, "2", "ACL USERS") == "b default");
+    assert_eq!(ask(&nodes, "2", "ACL LOAD"), "+OK");
+    assert_eq!(ask(&nodes, "3", "ACL USERS"), "a b default");
+    assert_eq!(ask(&nodes, "3", "ACL DELUSER b"), ":1");
+    assert_eq!(ask(&nodes, "1", "ACL SAVE"), "+OK");
+    assert!(!fs::read_to_string(file).unwrap().contains("user b"));
+}
+
+#[test]
+fn the_catalog_is_hidden_and_survives_restarts_and_restores() {
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    start(&mut nodes);
+    let mut first = WordClient::to(&nodes, "1");
+    assert_eq!(first.ask("ACL SETUSER app on >pw ~app:* +@all"), "+OK");
+    assert_eq!(first.ask("CONFIG SET slowlog-max-len 7"), "+OK");
+    assert_eq!(first.call(&["FUNCTION", "LOAD", LIBRARY]), "shop");
+    let digest = first.call(&["SCRIPT", "LOAD", "return 42"]);
+    let check = |nodes: &LocalNodes| {
+        for id in IDS {
+            let mut client = WordClient::to(nodes, id);
+            assert_eq!(client.ask(&format!("EVALSHA {digest} 0")), ":42");
+            assert_eq!(client.ask("CONFIG GET slowlog-max-len"), "slowlog-max-len 7");
+            let listed = ["KEYS *", "DYNAMO LOCAL", "DBSIZE", "FLUSHALL"].map(|it| client.ask(it));
+            assert_eq!(listed, ["", "", ":0", "+OK"]);
+            assert_eq!(client.ask("AUTH app pw"), "+OK");
+            assert!(client.ask("FCALL bump 1 other 2").starts_with("-NOPERM"));
+            assert!(client.ask("DYNAMO CATALOG DUMP").starts_with("-NOPERM"));
+            for line in ["MULTI", "FCALL bump 1 app:n 2", "DEL app:n"] {
+                client.ask(line);
+            }
+            assert_eq!(client.ask("EXEC"), ":2 :1");
+            until(|| IDS.iter().all(|id| ask(nodes, id, "DYNAMO LOCAL").is_empty()));
+        }
+    };
+    check(&nodes);
+    IDS.into_iter().for_each(|id| nodes.kill(id));
+    let identity = fs::read_to_string(nodes.dir.path().join("data/1/identity.toml")).unwrap();
+    assert!(identity.contains("\nformat = 6\n"), "older versions are not locked out: {identity}");
+    start(&mut nodes);
+    check(&nodes);
+
+    assert!(nodes.run("backup all.rdb").unwrap().starts_with("0 keys"));
+    let restore = format!("restore {}", nodes.dir.path().join("all.rdb").display());
+    let [mut online, mut offline] = [(); 2].map(|()| LocalNodes::new(&IDS, "quorum"));
+    start(&mut online);
+    online.run(&restore).unwrap();
+    check(&online);
+    offline.run(&format!("{restore} --offline")).unwrap();
+    start(&mut offline);
+    check(&offline);
+
+    assert_eq!(ask(&nodes, "1", "ACL DELUSER app"), ":1");
+    assert_eq!(ask(&nodes, "1", "SCRIPT FLUSH"), "+OK");
+    assert_eq!(ask(&nodes, "2", &format!("SCRIPT EXISTS {digest}")), ":0");
+    nodes.run(&restore).unwrap();
+    assert_eq!(ask(&nodes, "2", "ACL USERS"), "default");
+    nodes.run(&format!("{restore} --settings")).unwrap();
+    check(&nodes);
+}
