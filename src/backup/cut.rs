@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use futures::future::join_all;
-use simpledynamo_actors::settings::KEY_BYTES_MAX;
+use simpledynamo_actors::{common::clock::Clock, settings::KEY_BYTES_MAX};
 use simpledynamo_protocol::{
     backup::{
         Cut, CutError, CutReader, HOLD_INTERVAL, SNAPSHOTS_MAX, SnapshotNodes, SnapshotRead,
@@ -21,7 +21,7 @@ use simpledynamo_protocol::{
 use std::{cell::RefCell, collections::BTreeMap, io, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// A node that is silent for this long, twice, is given up.
+/// A node that is silent for this long, twice, is treated as failed.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The wait for a connection, and for a request that does not read the disk.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,9 +73,11 @@ impl<'a> ClusterSnapshot<'a> {
             let is_last = attempts > COMPLETE_ATTEMPTS && began.elapsed() >= TAKE_TIMEOUT;
             let mut why = format!("node {initiator} did not answer");
             let take = SnapshotRequest::Take(nodes.clone());
-            if let Ok(SnapshotReply::Taken(cut)) =
+            if let Ok(SnapshotReply::Taken(mut cut)) =
                 self.call(initiator, &take, CONTROL_TIMEOUT).await
             {
+                // One clock that is ahead must not remove live keys from the backup.
+                cut.wall = cut.wall.min(Clock::system().now().wall);
                 self.cut.replace(Some(cut.clone()));
                 let late =
                     Vec::from_iter(nodes.iter().copied().filter(|it| !cut.members.contains(it)));
@@ -226,7 +228,7 @@ fn explain(error: &CutError, reachable: &[NodeId]) -> String {
     format!(
         "too few of the nodes {} took a snapshot at one moment. They may be catching up, too slow \
          or too far apart, or {SNAPSHOTS_MAX} other backups are running: try again, or add \
-         --no-snapshot for a backup that is not of one moment",
+         --no-snapshot for a backup that is not point-in-time",
         list(replicas)
     )
 }

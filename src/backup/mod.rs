@@ -12,6 +12,7 @@ mod dump;
 pub(crate) mod file;
 mod large_key;
 mod load;
+mod lock_file;
 mod output;
 pub(crate) mod redis;
 mod replicas;
@@ -23,6 +24,7 @@ mod throttle;
 
 pub(crate) use cut::{BackupSource, ClusterSnapshot};
 pub(crate) use dump::{BackupItem, KeysPage, page_queue, read_cluster};
+pub(crate) use lock_file::LockFile;
 pub(crate) use output::write_backup;
 pub(crate) use restore::store_all;
 pub(crate) use scan::{Servers, fetch_all};

@@ -6,7 +6,8 @@
 use super::{ClusterPaths, Failure, import::put_entry, out, restore_offline, up::StopSignals};
 use crate::{
     backup::{
-        BackupError, BackupSource, ClusterSnapshot, CopyCounts, Servers, Throttle, catalog,
+        BackupError, BackupSource, ClusterSnapshot, CopyCounts, LockFile, Servers, Throttle,
+        catalog,
         file::{BackupPart, BackupReader},
         key_queue, page_queue, read_cluster, store_all, write_backup,
     },
@@ -116,6 +117,15 @@ impl Destination<'_> {
         })
     }
 
+    /// Excludes other backups to this file, which would share the partial file.
+    fn lock(&self) -> Result<Option<LockFile>, Failure> {
+        let Destination::File { partial, .. } = self else { return Ok(None) };
+        match LockFile::acquire(partial.with_extension("partial-lock")) {
+            Ok(None) => Err(self.failure("another backup is writing this file")),
+            locked => locked.map_err(|error| self.failure(error)),
+        }
+    }
+
     fn can_restart(&self) -> bool {
         matches!(self, Destination::File { .. })
     }
@@ -142,6 +152,7 @@ impl Destination<'_> {
 
 pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> Result<(), Failure> {
     let to = Destination::of(&arguments.file)?;
+    let _lock = to.lock()?;
     let (mut stop, begun) = (StopSignals::new()?, Instant::now());
     let snapshot = ClusterSnapshot::new(cluster);
     let copied = tokio::select! {
@@ -218,7 +229,7 @@ async fn copy<'a>(
     };
     if let BackupSource::Live(why) = &source {
         out::note(format!(
-            "this backup is not of one moment, because {why}: it may have only a part of a \
+            "this backup is not point-in-time, because {why}: it may have only a part of a \
              transaction that runs meanwhile"
         ));
     }

@@ -46,8 +46,11 @@ fn a_backup_that_ends_early_leaves_no_file() {
     let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "1B"]);
     let mut backup = backup.stderr(Stdio::null()).spawn().unwrap();
     until("the partial file", || partial.exists());
+    let (code, text) = node.run(&["backup", "slow.rdb"]);
+    assert!(code == 1 && text.contains("another backup") && partial.exists(), "{text}");
     assert!(Command::new("kill").arg(backup.id().to_string()).status().unwrap().success());
     assert_eq!(backup.wait().unwrap().code(), Some(1));
+    assert!(!partial.with_extension("partial-lock").exists());
     assert!(!partial.exists() && !node.path().join("slow.rdb").exists());
 
     let (code, text) = node.run(&["backup", "data"]);

@@ -167,7 +167,7 @@ fn trial(replication: &str) {
             };
             let what = format!("{replication}, backup {round}, node {victim} is killed {moment}");
             assert!(output.status.success(), "{what}: {}", stderr(&output));
-            assert!(!stderr(&output).contains("not of one moment"), "{what}");
+            assert!(!stderr(&output).contains("not point-in-time"), "{what}");
             if moment != "never" {
                 nodes.start(victim);
             }
@@ -233,7 +233,7 @@ fn play_old_node(stream: &std::net::TcpStream) -> io::Result<()> {
 }
 
 #[test]
-fn a_backup_says_when_it_is_not_of_one_moment() {
+fn a_backup_says_when_it_is_not_point_in_time() {
     let (mut nodes, target) = (cluster(&THREE, "quorum"), OneNode::configure("").start());
     nodes.kill("3");
     let old_node = TcpListener::bind(("127.0.0.1", nodes.client_port("3"))).unwrap();
@@ -246,7 +246,7 @@ fn a_backup_says_when_it_is_not_of_one_moment() {
         [("backup -", "node 3 runs a version"), ("backup - --no-snapshot", "--no-snapshot")]
     {
         let output = spawn(&nodes, line).wait_with_output().unwrap();
-        let note = format!("not of one moment, because {why}");
+        let note = format!("not point-in-time, because {why}");
         assert!(output.status.success() && stderr(&output).contains(&note), "{}", stderr(&output));
         check(&target, &output.stdout, line);
     }

@@ -15,7 +15,7 @@ use crate::{
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, ResponseFuture, WrapFuture};
 use simpledynamo_protocol::{
     backup::{
-        Cut, CutInitiator, ReleaseCause, SnapshotRead, SnapshotReply, SnapshotRequest,
+        Cut, CutInitiator, HOLD_MAX, ReleaseCause, SnapshotRead, SnapshotReply, SnapshotRequest,
         SnapshotTable,
     },
     effect::{Effect, Effects},
@@ -24,7 +24,7 @@ use simpledynamo_protocol::{
     time::{Time, WallMillis},
 };
 use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
-use tokio::{sync::oneshot, task::spawn_blocking};
+use tokio::{sync::oneshot, task::spawn_blocking, time::Instant};
 
 /// How often leases and the disk are checked while there are snapshots.
 const EXPIRE_EVERY: Duration = Duration::from_millis(200);
@@ -133,7 +133,7 @@ impl SnapshotService {
         }
         let ((taken, snapshot), (resume, resumed)) = (oneshot::channel(), oneshot::channel());
         self.resume = Some(resume);
-        self.deps.replica.hold(HoldRequest { taken, resumed });
+        self.deps.replica.hold(HoldRequest { taken, resumed, until: Instant::now() + HOLD_MAX });
         ctx.spawn(snapshot.into_actor(self).map(move |snapshot, service, ctx| {
             let has_begun = snapshot.is_ok_and(|snapshot| service.keep(cut, snapshot, ctx));
             service.send(from, CommitsHeld { cut, has_begun }, ctx);

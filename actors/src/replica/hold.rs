@@ -1,7 +1,7 @@
 //! Hold: the writer takes a snapshot between two commits, and pauses until the cut ends.
 
 use crate::storage::StoreSnapshot;
-use simpledynamo_protocol::backup::{HOLD_MAX, ReplicaRole};
+use simpledynamo_protocol::backup::ReplicaRole;
 use std::{fmt, sync::Arc};
 use tokio::{
     sync::oneshot,
@@ -22,6 +22,9 @@ pub struct HoldRequest {
     /// Ends the hold. The writer drops this receiver before its next commit, so a successful send
     /// proves that the hold has lasted until then.
     pub resumed: oneshot::Receiver<()>,
+    /// When the hold ends by itself. It is measured from the request, so that holds that begin late
+    /// do not prolong the cluster's pause.
+    pub until: Instant,
 }
 
 impl fmt::Debug for HoldRequest {
@@ -37,10 +40,11 @@ impl HoldRequest {
         take: impl FnOnce() -> Result<Option<ReplicaSnapshot>, E>,
     ) -> Result<(), E> {
         let began = Instant::now();
-        if let Some(snapshot) = take()?
+        if began < self.until
+            && let Some(snapshot) = take()?
             && self.taken.send(snapshot).is_ok()
         {
-            let _ = timeout_at(began + HOLD_MAX, self.resumed).await;
+            let _ = timeout_at(self.until, self.resumed).await;
             log::info!("commits were held for {:.1?}, for a backup", began.elapsed());
         }
         Ok(())
