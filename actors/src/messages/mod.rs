@@ -417,7 +417,7 @@ pub struct NodeHandle {
     pub traffic: Recipient<AskTraffic>,
     /// Sends a notification to all peers.
     pub broadcast: Recipient<Broadcast>,
-    /// The way to the clients of other nodes, and to the change feeds.
+    /// The channel to the clients of other nodes, and to the change feeds.
     pub clients: ClientLinks,
     /// How long tombstones are kept.
     pub tombstone_grace: Duration,

@@ -73,7 +73,7 @@ pub(crate) struct ChangeFeed {
     /// The nodes that start or renew a subscription.
     pub(crate) requests: mpsc::Receiver<NodeId>,
     pub(crate) bridge: BridgeSender,
-    /// The way to this node's own client front end.
+    /// The channel to this node's own client front end.
     pub(crate) local: broadcast::Sender<Arc<Envelope>>,
 }
 

@@ -141,6 +141,10 @@ pub(super) fn kill(call: &mut Call<'_>) -> Result<Action, Failure> {
         0 => Frame::error("ERR No such client"),
         _ => Frame::Ok,
     };
+    // One address names one client, but other hosts have loopback addresses too.
+    if !has_options && local > 0 {
+        return Ok(Action::Reply(Frame::Ok));
+    }
     let (responsive, others) = shared.peers_by_response();
     // A paused node closes its connections when it resumes.
     shared.tell_peers(peers_for(shared, &filter, others), ClientQuery::Kill(filter.clone()));

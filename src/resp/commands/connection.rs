@@ -71,6 +71,8 @@ fn log_in(call: &mut Call<'_>, name: &[u8], password: &[u8]) -> Result<(), Failu
         return Err(WRONG_PASSWORD);
     };
     call.session.user = user;
+    // The client may cache keys as this user, whose names a later user must not see.
+    call.session.tracking.rules.take();
     call.session.authenticated = true;
     // `CLIENT KILL USER` and ACL changes must see the new user.
     call.shared.update_session(call.session);

@@ -300,8 +300,8 @@ impl Client {
     fn release_messages(&mut self) {
         let Session { tracking, inbox, protocol, .. } = &self.session;
         if tracking.has_held() {
-            let is_asleep = tracking.is_asleep() && self.pipeline.is_only_blocked();
-            let unanswered = if is_asleep { 0 } else { self.pipeline.len() as u64 };
+            let is_blocked = tracking.is_blocked() && self.pipeline.is_only_blocked();
+            let unanswered = if is_blocked { 0 } else { self.pipeline.len() as u64 };
             let answered = tracking.started.get().saturating_sub(unanswered);
             self.shared.release_invalidations(&self.session, answered);
         }

@@ -1,7 +1,7 @@
 //! Router client: sends single-key commands to the node's router.
 
 use crate::resp::state::{Shared, session::RequestTracker};
-use simpledynamo_actors::messages::{Completed, Execute, NodeHandle};
+use simpledynamo_actors::messages::{Completed, Execute, NodeHandle, Verdict};
 use simpledynamo_protocol::{command::Command, record::Key};
 use std::rc::Rc;
 use tokio::sync::oneshot;
@@ -26,9 +26,12 @@ impl RouterClient {
 
     /// Remembers a completed request for `DYNAMO LAST` and `NOLOOP`.
     pub(crate) fn record_last(&self, completed: Option<&Completed>) {
-        if let Some(Completed { op, .. }) = completed {
+        if let Some(Completed { op, verdict, .. }) = completed {
             self.tracker.last.set(Some(*op));
-            self.tracker.tracking.note_operation(*op);
+            // After an unknown outcome the client reads the key again, perhaps before the write.
+            if matches!(verdict, Verdict::Reply(_)) {
+                self.tracker.tracking.note_operation(*op);
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `CLIENT TRACKING`. The test plays the change feeds of the replicas.
 
 use super::{ClientSettings, Limits, TestClient, TestServer, peers::PEER, settings, until};
+use simpledynamo_actors::messages::Verdict;
 use simpledynamo_protocol::{
     message::{Changes, ClientQuery, FeedPosition, KeyChange},
     record::{ballot::Stamp, dedup::OpId},
@@ -157,6 +158,16 @@ async fn no_loop_suppresses_only_the_own_write_and_keeps_the_key() {
     assert_eq!(client.pushes().await, [""; 0]);
     feeds.write(&["a"]).await;
     assert_eq!(client.pushes().await, [invalidation("a")]);
+}
+
+#[actix::test]
+async fn no_loop_reports_an_own_write_whose_outcome_was_unknown() {
+    let feeds = Feeds::start(Limits::default()).await;
+    let mut client = feeds.client("BCAST NOLOOP").await;
+    feeds.server.state.borrow_mut().verdicts.insert("a".into(), Verdict::Unknown);
+    assert!(client.ask("SET a 1").await.starts_with("-UNKNOWN"));
+    feeds.report(&["a"], Some(OpId { router: NodeId(5554), incarnation: 1, seq: 1 }));
+    assert_eq!(client.reply().await, invalidation("a"));
 }
 
 #[actix::test]

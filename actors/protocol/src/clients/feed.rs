@@ -30,11 +30,18 @@ impl KeyChange {
             (None, None) => after.is_some() && old.map(written) != Some(written(new)),
             (earlier, later) => later.is_some() && later != earlier,
         };
+        // An expiry is not the client's own write, even if its command stores the deletion.
+        let expiry = after.and_then(Datum::next_expiry);
+        let may_be_expiry = before.is_some_and(|before| {
+            let first = before.next_expiry();
+            let is_of_field = first != before.expires_at();
+            first.is_some() && (after.is_none() || (is_of_field && expiry != first))
+        });
         (is_written || before != after).then(|| KeyChange {
             key: key.clone(),
             stamp: new.stamp,
-            op: only_operation(old, new),
-            expiry: after.and_then(Datum::next_expiry),
+            op: only_operation(old, new).filter(|_| !may_be_expiry),
+            expiry,
         })
     }
 

@@ -201,7 +201,7 @@ impl BlockingCommand {
             let may_time_out = deadline.is_some() && (was_empty || !paused);
             let mut timed_out = false;
             let mut interruption = None;
-            executor.router.tracker.tracking.set_asleep(true);
+            executor.router.tracker.tracking.set_blocked(true);
             tokio::select! {
                 biased;
                 how = &mut unblocked => interruption = Some(how.unwrap_or(UnblockReason::Closed)),
@@ -213,7 +213,7 @@ impl BlockingCommand {
                     (poll, is_woken) = (poll * 3 / 2, true);
                 }
             }
-            executor.router.tracker.tracking.set_asleep(false);
+            executor.router.tracker.tracking.set_blocked(false);
             let waited = &executor.router.tracker.waited;
             waited.set(waited.get() + slept.elapsed());
             if let Some(how) = interruption {

@@ -69,7 +69,7 @@ pub(crate) struct ClientTracking {
     /// The number of commands that the connection has started.
     pub(crate) started: Cell<u64>,
     /// The user's rules when tracking began, or when a key name was last withheld.
-    pub(super) rules: RefCell<Option<Arc<UserRules>>>,
+    pub(crate) rules: RefCell<Option<Arc<UserRules>>>,
     /// Each invalidation with the number of commands that must be answered first.
     held: RefCell<VecDeque<(u64, Invalidation)>>,
     pub(super) held_bytes: Cell<usize>,
@@ -77,7 +77,7 @@ pub(crate) struct ClientTracking {
     /// The keys to which a `NOLOOP` connection has just given an expiry, each with the time by which
     /// it must have been invalidated.
     pub(super) expiring: RefCell<BTreeMap<Value, WallMillis>>,
-    is_asleep: Cell<bool>,
+    is_blocked: Cell<bool>,
     changed: Notify,
 }
 
@@ -100,15 +100,15 @@ impl ClientTracking {
     }
 
     /// Notes whether a blocking command is between two attempts. It holds nothing back meanwhile.
-    pub(crate) fn set_asleep(&self, is_asleep: bool) {
-        self.is_asleep.set(is_asleep);
-        if is_asleep && self.has_held() {
+    pub(crate) fn set_blocked(&self, is_blocked: bool) {
+        self.is_blocked.set(is_blocked);
+        if is_blocked && self.has_held() {
             self.changed.notify_one();
         }
     }
 
-    pub(crate) fn is_asleep(&self) -> bool {
-        self.is_asleep.get()
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.is_blocked.get()
     }
 
     pub(crate) fn has_held(&self) -> bool {

@@ -104,7 +104,7 @@ impl Shared {
         }
     }
 
-    /// Waits until the running nodes report their changes, or until they have had their time.
+    /// Waits until the running nodes report their changes, or until the timeout expires.
     pub(crate) async fn feeds_started(&self) {
         let is_starting = |it: &Invalidator| it.is_starting(|node| self.is_running(node));
         while self.tracking.invalidator.borrow().as_ref().is_some_and(is_starting) {
