@@ -4,6 +4,7 @@
 //! Data format 1 is that of 2b1d859. Format 2 (dcd9321) adds collections and transaction intents.
 //! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
 //! of hash fields. Format 5 (a85240e) adds the retries, answers and named timers of entities.
+//! Format 6 (5196b15) adds the catalog; its archives also have a users file and a backup.
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and five data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -11,6 +12,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
+mod catalog;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;
