@@ -116,7 +116,7 @@ pub(crate) async fn restore(
             "the cluster keeps its own users and settings: add --settings to restore the backup's",
         ),
         Reply::Error(text) => counts.leave_out("the catalog of users and settings", &text),
-        _ => {}
+        _ => out::note("the cluster now has the backup's users and settings"),
     }
     Ok(())
 }

@@ -119,6 +119,10 @@ impl<'a> ClusterSnapshot<'a> {
                 Err(CallError::Unreachable(error)) => why = format!("{client}: {error}"),
             }
         }
+        if nodes.is_empty() && ["NOAUTH", "WRONGPASS"].iter().any(|code| why.contains(code)) {
+            let hint = "set the password in DYNAMO_PASSWORD or in `password`";
+            return Err(Failure::new(format!("authentication failed; {hint} ({why})")));
+        }
         if nodes.is_empty() {
             return Err(Failure::new(format!("a part of the ring cannot be read; {why}")));
         }

@@ -60,7 +60,7 @@ pub(super) struct RestoreArguments {
     /// Restore into a cluster that has keys. Keys in the file overwrite them; other keys stay.
     #[arg(long)]
     replace: bool,
-    /// Also replace the users and settings that the cluster already has.
+    /// Replace the cluster's users and settings. Without --replace, a cluster with keys gets no keys.
     #[arg(long, conflicts_with = "offline")]
     settings: bool,
     /// Write the data directories of nodes that have never run. Much faster.
@@ -275,6 +275,9 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
 /// damaged part. With `decode`, also decodes every value, as a restore does.
 fn check_file(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", path.display()));
+    if path == Path::new("-") {
+        return Err(Failure::usage("a backup cannot be read from standard input: name a file"));
+    }
     let mut reader = BackupReader::open(path).map_err(in_file)?;
     let (mut parts, mut keys) = (0, 0);
     while let Some(part) = reader.next_part().map_err(in_file)? {
@@ -307,6 +310,9 @@ pub(super) async fn restore(
         return restore_offline::restore(cluster, paths, file, node, expected).await;
     }
     let existing = count_keys(cluster).await?;
+    if existing > 0 && !replace && *settings {
+        return restore_catalog(cluster, file).await;
+    }
     if existing > 0 && !replace {
         return Err(Failure::new(format!(
             "the cluster already has {}: add --replace to overwrite existing keys, or empty the \
@@ -345,6 +351,18 @@ pub(super) async fn restore(
     if let Some(saved) = saved_catalog {
         catalog::restore(cluster, saved, *settings, &counts).await?;
     }
+    counts.conclude(begun)
+}
+
+/// Restores everything but the keys. The catalog is at the start of the first part.
+async fn restore_catalog(cluster: &Cluster, file: &Path) -> Result<(), Failure> {
+    let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
+    let first = BackupReader::open(file).and_then(|mut it| it.next_part()).map_err(in_file)?;
+    let saved = first.map(|part| catalog::in_part(&part.bytes)).transpose().map_err(in_file)?;
+    let saved = saved.flatten().ok_or_else(|| in_file("it has no users or settings".into()))?;
+    out::note("the cluster has keys, so none is restored: add --replace to restore them too");
+    let (counts, begun) = (CopyCounts::default(), Instant::now());
+    catalog::restore(cluster, saved, true, &counts).await?;
     counts.conclude(begun)
 }
 

@@ -239,7 +239,15 @@ impl HttpState {
             heard: Some(heard),
             ..page
         };
-        Some(StatusPage { entities, certificate, learner_blocked, store_damaged, ..page })
+        let users_file = self.settings.users.file_error();
+        Some(StatusPage {
+            entities,
+            certificate,
+            users_file,
+            learner_blocked,
+            store_damaged,
+            ..page
+        })
     }
 
     /// The connected peers whose status is not stale. A peer of version 0.1.0 sends no status.

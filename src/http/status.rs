@@ -80,6 +80,9 @@ pub struct StatusPage {
     /// Warnings about mismatches with peers, such as clocks and limits.
     #[serde(default)]
     pub differences: Vec<String>,
+    /// A warning if the users file is invalid, or too large for the catalog.
+    #[serde(default)]
+    pub users_file: Option<String>,
     /// A warning if the certificate expires soon or a renewal was rejected.
     #[serde(default)]
     pub certificate: Option<String>,
@@ -157,6 +160,7 @@ impl StatusPage {
             &self.store_damaged,
             &self.disk_short,
             &self.certificate,
+            &self.users_file,
         ];
         one.into_iter().flatten().chain(&self.differences)
     }
@@ -209,6 +213,7 @@ impl StatusPage {
             voting_peers: Vec::new(),
             differences,
             certificate: None,
+            users_file: None,
             learner_blocked: None,
             store_damaged: None,
             load,

@@ -51,9 +51,9 @@ impl FileHistory {
         self.files.clear();
     }
 
-    /// Notes that these users are about to be saved, so that their file does not count as an edit.
-    pub(crate) fn announce_save(&mut self, users: &StoredUsers) {
-        self.saving = Some(file_digest(users.rules()));
+    /// Notes that `file` is about to be saved, so that it does not count as an edit.
+    pub(crate) fn announce_save(&mut self, file: &RuleTexts) {
+        self.saving = Some(file_digest(file));
     }
 
     /// Notes that the cluster's users were taken from `file`, or written to it.
@@ -202,7 +202,7 @@ mod tests {
     fn the_file_of_an_interrupted_save_is_no_edit() {
         let (mut history, mut users) = cluster(&file(&[]));
         let saved = file(&[("revoked-since", "on")]);
-        history.announce_save(&StoredUsers::of_file(saved.clone()));
+        history.announce_save(&saved);
         for node in [1, 2] {
             history.merge((NodeId(node), Late), &saved, &mut users);
         }

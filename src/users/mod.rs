@@ -49,7 +49,9 @@ struct UserTable {
     loaded_state: Mutex<Option<file::FileState>>,
     /// The contents of the file when it was last read.
     file_rules: Mutex<Option<Arc<RuleTexts>>>,
-    /// The catalog's users, once they are in force.
+    /// Why the file in its current state is not in effect.
+    file_error: Mutex<Option<String>>,
+    /// The catalog's users, once they are in effect.
     installed: Mutex<Option<StoredUsers>>,
     /// When the users become unconfirmed. `None` for a table that no node serves.
     expiry: Mutex<Option<Instant>>,
@@ -88,6 +90,7 @@ impl Users {
             file,
             loaded_state: Mutex::default(),
             file_rules: Mutex::default(),
+            file_error: Mutex::default(),
             installed: Mutex::default(),
             expiry: Mutex::default(),
             default,
@@ -217,7 +220,12 @@ impl Users {
         // Take the file's state before reading, so that a concurrent change triggers another
         // reload.
         *self.loaded_state() = file::state(file);
-        let read = file::read(file)?;
+        let read = file::read(file);
+        // The details are in the log, because they may quote the file.
+        let invalid = "the users file is invalid or unreadable, so this node could not start again: \
+                       run `dynamo check-config`";
+        self.set_file_error(read.is_err().then(|| invalid.to_owned()));
+        let read = read?;
         let texts = read.iter().map(|(name, rules)| (name.to_vec(), rules.describe(|_| true)));
         *self.0.file_rules.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(Arc::new(texts.collect()));
@@ -227,6 +235,14 @@ impl Users {
             self.replace_all(read, &self.passwords());
         }
         Ok(())
+    }
+
+    pub(crate) fn set_file_error(&self, error: Option<String>) {
+        *self.0.file_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+    }
+
+    pub(crate) fn file_error(&self) -> Option<String> {
+        self.0.file_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the users of the file when it was last read, or `None` without a file.

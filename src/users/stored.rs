@@ -2,13 +2,16 @@
 
 use super::{
     DEFAULT, Users, configured_default,
-    user::{PasswordHash, UserRules},
+    user::{PasswordHash, User, UserRules},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::settings::secret::Secret;
 use simpledynamo_data::{acl, common::args};
-use std::{collections::BTreeMap, sync::PoisonError};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, PoisonError},
+};
 
 /// Each user's rules in the syntax of `ACL SETUSER`, by name.
 pub(crate) type RuleTexts = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -48,10 +51,6 @@ impl StoredUsers {
         known
     }
 
-    pub(super) fn rules(&self) -> &RuleTexts {
-        &self.rules
-    }
-
     /// Replaces a user's rules, or removes the user.
     pub(super) fn set_rules(&mut self, name: &[u8], rules: Option<&Vec<u8>>) {
         match rules {
@@ -70,24 +69,32 @@ fn parse(text: &[u8]) -> Option<UserRules> {
 }
 
 impl Users {
-    /// Returns the users that are in force at this node.
-    pub(crate) fn to_stored(&self) -> StoredUsers {
+    /// Returns the users as `ACL SAVE` writes them.
+    pub(crate) fn saved_rules(&self) -> RuleTexts {
         let configured = configured_default(&self.passwords());
-        let mut stored = StoredUsers::default();
-        for user in self.all() {
+        let line = |user: Arc<User>| {
             let (is_default, rules) = (*user.name() == DEFAULT, user.rules());
-            if is_default && *rules == configured {
-                continue;
-            }
-            if is_default {
-                let removed =
-                    configured.passwords.iter().filter(|it| !rules.passwords.contains(it));
-                stored.removed_passwords = removed.cloned().collect();
-            }
             let text = rules.describe(|it| !is_default || !configured.passwords.contains(it));
-            stored.rules.insert(user.name().to_vec(), text);
+            (!is_default || *rules != configured).then(|| (user.name().to_vec(), text))
+        };
+        self.all().into_iter().filter_map(line).collect()
+    }
+
+    /// Returns the users that are in effect at this node.
+    pub(crate) fn to_stored(&self) -> StoredUsers {
+        let configured = configured_default(&self.passwords()).passwords;
+        let (mut rules, default) = (self.saved_rules(), self.default_user().rules());
+        let is_removed = |it: &&PasswordHash| !default.passwords.contains(it);
+        let removed_passwords = Vec::from_iter(configured.iter().filter(is_removed).cloned());
+        // A `default` with only the cluster passwords must not be locked in a cluster without
+        // them. Any cluster password overrides `nopass`.
+        if !configured.is_empty()
+            && default.passwords == configured
+            && let Some(text) = rules.get_mut(&DEFAULT[..])
+        {
+            *text = UserRules { any_password: true, ..(*default).clone() }.describe(|_| false);
         }
-        stored
+        StoredUsers { rules, removed_passwords }
     }
 
     /// Replaces all users. A user with a rule that this version does not know is disabled.
@@ -127,6 +134,19 @@ mod tests {
         users.set(b"b", &["on".into()]).unwrap();
         stored.apply_changes(&before, users.to_stored());
         assert_eq!((&stored.rules[&b"a"[..]][..], stored.count()), (&b"on future"[..], 2));
+    }
+
+    #[test]
+    fn a_restricted_default_user_needs_the_cluster_password_only_if_there_is_one() {
+        let users = Users::new(vec![Secret("old".into())]);
+        users.set(b"default", &["-flushall".into()]).unwrap();
+        let stored = users.to_stored();
+        let again = users.scratch_copy(&stored);
+        assert!(!again.default_is_open() && again.log_in(b"default", b"old").is_some());
+        assert_eq!(again.to_stored(), stored);
+        assert!(Users::new(Vec::new()).scratch_copy(&stored).default_is_open());
+        again.set(b"default", &["resetpass".into()]).unwrap();
+        assert!(!Users::new(Vec::new()).scratch_copy(&again.to_stored()).default_is_open());
     }
 
     #[test]

@@ -196,7 +196,9 @@ fn an_edit_of_the_users_file_does_not_undo_a_revocation_but_acl_load_does() {
     assert_eq!(ask(&nodes, "3", "ACL USERS"), "a b default");
     assert_eq!(ask(&nodes, "3", "ACL DELUSER b"), ":1");
     assert_eq!(ask(&nodes, "1", "ACL SAVE"), "+OK");
-    assert!(!fs::read_to_string(file).unwrap().contains("user b"));
+    assert!(!fs::read_to_string(&file).unwrap().contains("user b"));
+    fs::write(file, "usr c on\n").unwrap();
+    nodes.until("status", |text| text.contains("the users file is invalid"));
 }
 
 #[test]
@@ -247,6 +249,8 @@ fn the_catalog_is_hidden_and_survives_restarts_and_restores() {
     assert_eq!(ask(&nodes, "2", &format!("SCRIPT EXISTS {digest}")), ":0");
     nodes.run(&restore).unwrap();
     assert_eq!(ask(&nodes, "2", "ACL USERS"), "default");
+    assert_eq!(ask(&nodes, "1", "SET newer 1"), "+OK");
     nodes.run(&format!("{restore} --settings")).unwrap();
+    assert_eq!(ask(&nodes, "1", "DEL newer"), ":1");
     check(&nodes);
 }

@@ -55,7 +55,9 @@ impl<'a> StatusAnswer<'a> {
             (_, None, Some(page)) => StatusAnswer::Page(page),
             ("down", ..) => StatusAnswer::Down,
             ("paused", ..) => StatusAnswer::Paused,
-            (_, Some(error), _) if error.contains(" 401 ") => StatusAnswer::WrongPassword,
+            (_, Some(error), _) if error.contains(" 401 ") || error.contains(" 403 ") => {
+                StatusAnswer::WrongPassword
+            }
             _ => StatusAnswer::Silent,
         }
     }

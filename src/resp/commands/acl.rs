@@ -245,7 +245,7 @@ fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
     };
     Ok(detached(async move {
         let source = match uses_catalog {
-            true => users.scratch_copy(&catalog::users::announce_save(&shared).await?),
+            true => catalog::users::announce_save(&shared).await?,
             false => users.clone(),
         };
         let saved = tokio::task::spawn_blocking(move || users.save(&source)).await;
@@ -287,7 +287,11 @@ impl Shared {
                 match self.read_users_file().await {
                     Ok(()) => {
                         self.enforce_acl(None);
-                        log::info!("reloaded the users file {}", file.display());
+                        let users = self.settings.users.file_rules().map_or(0, |it| it.len());
+                        log::info!(
+                            "reloaded the users file {}; users in it: {users}",
+                            file.display()
+                        );
                     }
                     Err(reason) => {
                         log::warn!(

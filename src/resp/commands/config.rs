@@ -278,6 +278,10 @@ fn change(shared: &Shared, name: &Bytes, value: &Bytes) -> Result<ConfigChange, 
     match fixed(shared).into_iter().find(|(known, _)| args::is(name, known)) {
         Some((_, current)) if args::is(value, &current) => Ok(ConfigChange::None),
         Some((known, _)) => Err(refused(known, why_fixed(known))),
+        None if args::is(name, "requirepass") => Err(refused(
+            "requirepass",
+            "set `password` in cluster.toml, or use ACL SETUSER default",
+        )),
         None => {
             let name = args::text(name);
             let text = "Unknown option or number of arguments for CONFIG SET";

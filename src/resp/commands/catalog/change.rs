@@ -35,7 +35,7 @@ pub(crate) fn detached(work: impl Future<Output = Result<Frame, Failure>> + 'sta
     }))
 }
 
-/// Commits an edit, and puts it in force at all nodes. `edit` runs again after a conflict.
+/// Commits an edit, and puts it in effect at all nodes. `edit` runs again after a conflict.
 pub(crate) async fn change<T>(
     shared: &Rc<Shared>,
     kind: ChangeKind,
@@ -59,7 +59,7 @@ pub(crate) async fn change<T>(
     Ok(result)
 }
 
-/// Commits an edit to the primary copy, and puts it in force at this node. Returns its version.
+/// Commits an edit to the primary copy, and puts it in effect at this node. Returns its version.
 pub(super) async fn commit<T>(
     shared: &Rc<Shared>,
     kind: ChangeKind,
@@ -101,22 +101,21 @@ pub(super) async fn commit<T>(
     Ok((version, result))
 }
 
-/// Puts a version that this node has applied in force at all nodes.
+/// Puts a version that this node has applied in effect at all nodes.
 pub(super) async fn settle(shared: &Shared, version: u64) -> Result<(), Failure> {
     let lease = &shared.catalog.lease;
-    let incomplete = |why: String| {
-        format!("UNKNOWN - the change is stored, but may not be in force at every node yet: {why}")
+    let incomplete = |why: &str| {
+        format!("UNKNOWN - the change is stored, but may not be in effect at every node yet: {why}")
     };
     if !lease.borrow().is_settled(version) {
-        store::write_copies(shared).await.map_err(|error| {
-            incomplete(format!("a range of the ring did not store it ({error})"))
-        })?;
+        let no_quorum = "a part of the ring has no quorum; the change takes effect when it returns";
+        store::write_copies(shared).await.map_err(|_| incomplete(no_quorum))?;
         let stored = shared.clock.steady();
         let is_settled = || lease.borrow_mut().try_settle(shared.clock.steady(), version, stored);
         ask_peers_until(shared, is_settled).await;
     }
     if shared.node.peers.has_older(FORMAT_CATALOG) {
-        return Err(incomplete("a node runs an older version; upgrade it".to_owned()).into());
+        return Err(incomplete("a node runs an older version; upgrade it").into());
     }
     Ok(())
 }

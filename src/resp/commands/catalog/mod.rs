@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `admission` | holds commands back while the node has no lease |
 //! | `renewal` | renews the lease, and applies newer versions |
-//! | `change` | commits a change, and waits until it is in force at all nodes |
+//! | `change` | commits a change, and waits until it is in effect at all nodes |
 //! | `users` | changes of users, by command or from the users file |
 //! | `scripts` | stores loaded scripts, and fetches them on demand |
 //! | `repair` | completes interrupted changes |

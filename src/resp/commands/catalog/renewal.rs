@@ -171,7 +171,7 @@ pub(super) async fn renew_by_read(shared: &Rc<Shared>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Puts a catalog in force if it is newer. The connection `spared` stays open in any case.
+/// Puts a catalog in effect if it is newer. The connection `spared` stays open in any case.
 pub(super) fn apply(shared: &Rc<Shared>, new: Catalog, spared: Option<u64>) {
     let old = shared.catalog.get();
     if new.version <= old.version {

@@ -20,7 +20,10 @@ pub(super) async fn share_local_state(shared: &Rc<Shared>) {
                 Ok(()) => MergeTime::Prompt,
                 Err(error) if error.starts_with("ERR") => {
                     if refused.is_none_or(|(refused_file, _)| refused_file != file) {
-                        log::warn!("cannot share this node's users with the cluster: {error}");
+                        let why =
+                            format!("cannot share this node's users with the cluster: {error}");
+                        log::warn!("{why}");
+                        shared.settings.users.set_file_error(Some(why));
                     }
                     refused = inputs();
                     time

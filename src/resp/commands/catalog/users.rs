@@ -49,10 +49,10 @@ pub(crate) async fn load_file(shared: &Rc<Shared>, client: u64) -> Result<(), Fa
 }
 
 /// Returns the users for `ACL SAVE`, once the cluster knows that their file will be no edit.
-pub(crate) async fn announce_save(shared: &Rc<Shared>) -> Result<StoredUsers, Failure> {
+pub(crate) async fn announce_save(shared: &Rc<Shared>) -> Result<Users, Failure> {
     let announce = |catalog: &mut Catalog| {
-        let users = users_of(shared, catalog).clone();
-        catalog.users_file.announce_save(&users);
+        let users = shared.settings.users.scratch_copy(users_of(shared, catalog));
+        catalog.users_file.announce_save(&users.saved_rules());
         Ok(users)
     };
     commit(shared, ChangeKind::Users { client: None }, announce).await.map(|(_, users)| users)
