@@ -124,9 +124,15 @@ fn a_node_that_was_down_asks_for_a_new_password_of_default() {
     nodes.start("3");
     let mut early = WordClient::to(&nodes, "3");
     early.send(&["GET", "k"]);
+    // Alone, the node cannot know of the password.
+    let mut subscriber = WordClient::to(&nodes, "3");
+    assert_eq!(subscriber.ask("SUBSCRIBE news"), "subscribe news :1");
     nodes.start("1");
     nodes.start("2");
     assert!(early.reply().starts_with("-NOAUTH"));
+    assert_eq!(early.ask("AUTH pw"), "+OK");
+    assert!(early.ask("PUBLISH news secret").starts_with(':'));
+    assert_eq!(subscriber.reply(), "");
 }
 
 #[test]

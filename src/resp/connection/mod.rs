@@ -9,6 +9,7 @@
 //!
 //! Every wait is cancel-safe, so a stopping node can interrupt any of them.
 
+mod catalog_gate;
 mod key_group;
 mod output;
 pub(super) mod parser;
@@ -17,13 +18,7 @@ mod read_batch;
 mod socket;
 
 use super::{
-    commands::{
-        catalog::{
-            admission::{self, LeaseAdmission},
-            scripts,
-        },
-        pubsub, tracking, transactions,
-    },
+    commands::{catalog::admission, pubsub, tracking, transactions},
     dispatch,
     execute::{Executor, RouterClient},
     state::{
@@ -31,9 +26,8 @@ use super::{
         increment, session::Endpoints, unblock::UnblockReason, waiters::Blocked,
     },
 };
-use crate::users::DEFAULT;
 use bytes::BytesMut;
-use futures::future::{LocalBoxFuture, OptionFuture};
+use catalog_gate::CatalogGate;
 use output::Output;
 use parser::{Parser, ProtocolError, Request, RequestLimits};
 use pipeline::Pipeline;
@@ -72,18 +66,7 @@ struct Client {
     output: Output,
     /// A command that `CLIENT PAUSE` holds back. It counts as a blocked client.
     postponed: Option<(Request, Blocked)>,
-    /// A command that waits for the catalog's lease, or for `script_fetch`.
-    held: Option<Request>,
-    /// Reads the scripts that the held command names.
-    script_fetch: Option<LocalBoxFuture<'static, ()>>,
-    /// Whether that read has ended.
-    has_fetched: bool,
-    /// Since when the buffered commands have been waiting for the lease.
-    held_since: Option<Instant>,
-    /// Whether the node had the lease when this turn began.
-    has_lease: bool,
-    /// Whether the connection was accepted as `default` while the node had no lease.
-    is_provisional: bool,
+    gate: CatalogGate,
     /// Whether the last command of the pipeline is a blocking command.
     blocking: bool,
     /// Whether the next command must wait for an empty pipeline, because the last command blocks,
@@ -121,12 +104,7 @@ impl Client {
             parser: Parser::new(request_limits),
             request_limits,
             unfinished: 0,
-            held: None,
-            script_fetch: None,
-            has_fetched: false,
-            held_since: None,
-            has_lease: false,
-            is_provisional: session.authenticated && !shared.has_lease(),
+            gate: CatalogGate::new(&shared, &session),
             output: Output::new(Rc::clone(&shared.output_budget)),
             shared,
             socket,
@@ -236,8 +214,8 @@ impl Client {
             self.input = BytesMut::new();
         }
         let is_idle = self.pipeline.is_empty() && self.output.is_empty();
-        let is_held = self.held.is_some();
-        if !self.needs_input && !self.closing && is_idle && self.postponed.is_none() && !is_held {
+        let is_deferred = self.postponed.is_some() || self.gate.has_deferred();
+        if !self.needs_input && !self.closing && is_idle && !is_deferred {
             // The buffered commands were waiting for output space, and the output has just been
             // flushed, so there is nothing to wait for.
             return Ok(true);
@@ -245,16 +223,11 @@ impl Client {
         let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
         let messages_wait = self.messages_wait;
-        let Client {
-            shared, socket, pipeline, output, session, is_provisional, script_fetch, ..
-        } = self;
+        let Client { shared, socket, pipeline, output, session, gate, .. } = self;
         let socket = &*socket;
-        // A subscriber or monitor may have been revoked while the node had no lease.
-        let is_listening = inbox.is_subscribed() || inbox.is_monitor.get();
-        let is_unchecked = || *is_provisional && shared.has_lease();
-        let withholds = || is_listening && (shared.has_unconfirmed_users() || is_unchecked());
-        let awaits_lease = is_held || withholds();
-        let takes_messages = output.takes_messages() && !awaits_lease;
+        let withholds = gate.withholds_messages(shared, session);
+        let awaits_catalog = withholds || gate.has_deferred();
+        let takes_messages = output.takes_messages() && !withholds;
         // A blocked command proceeds even if its output is full, because it would otherwise hold up
         // the clients that wait behind it for the same key.
         let work = !pipeline.is_empty() && (output.has_capacity(0) || pipeline.is_only_blocked());
@@ -274,12 +247,9 @@ impl Client {
             })), if work => {}
             () = shared.output_budget.freed(), if awaits_budget => {}
             () = shared.pause.changed(), if postponed => {}
-            () = shared.catalog.progressed(), if awaits_lease => {}
-            Some(()) = OptionFuture::from(script_fetch.as_mut()) => {
-                (self.script_fetch, self.has_fetched) = (None, true);
-            }
+            () = gate.progressed(shared), if awaits_catalog => {}
             () = inbox.has_message(), if takes_messages && !messages_wait => {
-                let may_send = !withholds();
+                let may_send = !gate.withholds_messages(shared, session);
                 while may_send && output.takes_messages() && let Some(message) = inbox.pop() {
                     output.push_message(message, protocol);
                 }
@@ -309,7 +279,7 @@ impl Client {
             self.messages_wait = false;
             // The next command may make them wait again.
             while self.output.takes_messages()
-                && !self.shared.has_unconfirmed_users()
+                && !self.gate.withholds_messages(&self.shared, &self.session)
                 && let Some(message) = inbox.pop()
             {
                 self.output.push_message(message, *protocol);
@@ -387,15 +357,9 @@ impl Client {
                 self.session.activity.last_input.set(self.now);
             }
         }
-        let has_commands =
-            !self.input.is_empty() || self.held.is_some() || self.postponed.is_some();
-        if has_commands || self.is_provisional {
-            self.check_lease();
-        }
-        if self.script_fetch.is_some() {
-            return;
-        }
-        if let Some(request) = self.held.take().or_else(|| Some(self.postponed.take()?.0))
+        let has_commands = !self.input.is_empty() || self.postponed.is_some();
+        let deferred = self.gate.begin_turn(&self.shared, &mut self.session, has_commands);
+        if let Some(request) = deferred.or_else(|| Some(self.postponed.take()?.0))
             && !self.closing
         {
             self.take(request);
@@ -404,7 +368,7 @@ impl Client {
             && !self.draining
             && self.commands_this_turn < COMMANDS_PER_TURN
             && self.postponed.is_none()
-            && self.held.is_none()
+            && !self.gate.has_deferred()
             && !self.session.activity.selecting.get()
             && self.pipeline.has_capacity()
             && self.output.has_capacity(self.pipeline.len())
@@ -412,7 +376,7 @@ impl Client {
             match self.parser.next(&mut self.input, !self.session.authenticated) {
                 Ok(None) => {
                     self.needs_input = true;
-                    self.held_since = None;
+                    self.gate.input_drained();
                     self.closing = self.input_closed;
                     self.limit_unfinished();
                     return;
@@ -423,42 +387,10 @@ impl Client {
         }
     }
 
-    fn check_lease(&mut self) {
-        self.has_lease = self.shared.has_lease();
-        if self.has_lease && std::mem::take(&mut self.is_provisional) {
-            let user = &self.session.user;
-            self.session.authenticated &= *user.name() != DEFAULT || user.rules().is_open();
-            self.shared.update_session(&self.session);
-            let inbox = &self.session.inbox;
-            if !self.session.authenticated && (inbox.is_subscribed() || inbox.is_monitor.get()) {
-                inbox.close();
-            }
-        }
-    }
-
     fn take(&mut self, request: Request) {
-        let mut refused = None;
-        if !self.has_lease
-            && let Request::Command(args) = &request
-        {
-            let waited = self.held_since.get_or_insert_with(Instant::now).elapsed();
-            match admission::without_lease(&self.shared, &self.session, args, waited) {
-                LeaseAdmission::Run => {}
-                LeaseAdmission::Hold => {
-                    self.held = Some(request);
-                    return;
-                }
-                LeaseAdmission::Refuse(action) => refused = Some(action),
-            }
-        }
-        if let Request::Command(args) = &request
-            && !std::mem::take(&mut self.has_fetched)
-            && refused.is_none()
-            && let Some(fetch) = scripts::fetch_missing(&self.shared, &self.session, args)
-        {
-            (self.held, self.script_fetch) = (Some(request), Some(fetch));
+        let Some((request, refused)) = self.gate.admit(&self.shared, &self.session, request) else {
             return;
-        }
+        };
         if self.shared.pause.is_on()
             && let Request::Command(args) = &request
             && dispatch::is_paused(&self.shared, &self.session, args)
@@ -581,7 +513,7 @@ impl Client {
         self.closing = true;
         self.closed_by_server = true;
         self.postponed = None;
-        (self.held, self.script_fetch) = (None, None);
+        self.gate.discard_deferred();
     }
 
     /// Shuts down the sending side, and discards what the client still sends.

@@ -1,4 +1,4 @@
-//! Admission: which commands a node without a catalog lease runs, holds back or refuses.
+//! Admission: which commands a node without a catalog lease runs, defers or refuses.
 
 use crate::{
     resp::{
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub(crate) enum LeaseAdmission {
     Run,
-    Hold,
+    Defer,
     Refuse(Action),
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn without_lease(
         shared.catalog.want_lease();
     }
     if !is_late {
-        return LeaseAdmission::Hold;
+        return LeaseAdmission::Defer;
     }
     let error = Frame::Error(transactions::refused(session, spec, args, NO_LEASE));
     // After a refused `MULTI` or `SELECT`, the rest of a pipeline must not run. After a refused

@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `admission` | holds commands back while the node has no lease |
+//! | `admission` | defers commands while the node has no lease |
 //! | `renewal` | renews the lease, and applies newer versions |
 //! | `change` | commits a change, and waits until it is in effect at all nodes |
 //! | `users` | changes of users, by command or from the users file |
