@@ -32,6 +32,8 @@ pub(crate) struct CachedCatalog {
     pub(crate) copies: Vec<CopyKeys>,
     pub(crate) current: RefCell<Rc<Catalog>>,
     pub(crate) lease: RefCell<CatalogLease>,
+    /// Whether this process has ever had the lease.
+    pub(crate) has_had_lease: Cell<bool>,
     /// Whether a peer waits for a report.
     pub(crate) owes_report: Cell<bool>,
     /// Whether a command waits for a lease.
@@ -53,6 +55,7 @@ impl CachedCatalog {
             copies: keys::copies(ring),
             current: RefCell::default(),
             lease: RefCell::new(CatalogLease::new(me, process, ring.nodes())),
+            has_had_lease: Cell::new(false),
             owes_report: Cell::new(false),
             is_wanted: Cell::new(false),
             renewal: Notify::new(),

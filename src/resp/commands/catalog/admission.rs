@@ -70,7 +70,11 @@ pub(crate) fn without_lease(
     if needs_quorum {
         shared.catalog.want_lease();
     }
-    if !is_late {
+    // A client that looks for a live node must not wait at one that has lost its peers.
+    let is_isolated = || {
+        shared.has_replicated_users() && shared.catalog.has_had_lease.get() && shared.is_cut_off()
+    };
+    if !is_late && (needs_quorum || !is_isolated()) {
         return LeaseAdmission::Defer;
     }
     let error = Frame::Error(transactions::refused(session, spec, args, NO_LEASE));

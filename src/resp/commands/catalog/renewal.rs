@@ -99,6 +99,7 @@ fn publish_lease(shared: &Shared) {
     shared.settings.users.confirm_until(now + Duration::from_millis(shared.users_confirmed_for()));
     if shared.has_lease() {
         shared.catalog.is_wanted.set(false);
+        shared.catalog.has_had_lease.set(true);
     }
     shared.catalog.progress.notify_waiters();
 }
