@@ -30,7 +30,7 @@ use crate::{
     },
 };
 use actix::Addr;
-use simpledynamo_data::value::field_expiry::Expiration;
+use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::{
     backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
@@ -265,7 +265,8 @@ impl Writer {
         let is_refused =
             !self.full_disks.preventing_quorum(&replicas, self.write_quorum).is_empty();
         let may_drain = is_refused && disk.usage.allows_draining(record);
-        if may_drain { Headroom::Scarce } else { disk.headroom }
+        // The catalog is small, and a nearly full disk must not prevent the revocation of a user.
+        if may_drain || is_reserved(key) { Headroom::Scarce } else { disk.headroom }
     }
 
     /// Commits the batch and sends its answers.
