@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::BytesMut;
 use simpledynamo_actors::{
-    bridge::codec::{Decoded, Decoder, encode},
+    bridge::codec::{Decoded, Decoder, encode_stamped},
     storage,
 };
 use simpledynamo_data as data;
@@ -40,23 +40,20 @@ pub fn peer_frames(bytes: &[u8]) {
     let decoder = Decoder::new(FRAME_BYTES);
     let mut input = BytesMut::from(bytes);
     while let Ok(Some(decoded)) = decoder.decode(&mut input) {
-        let (message, trace) = match decoded {
-            Decoded::Message(message) => (message, None),
-            Decoded::Traced(message, trace) => (message, Some(trace)),
+        let (message, trace, epoch) = match &decoded {
+            Decoded::Message(message) => (message, None, 0),
+            Decoded::Traced(message, trace) => (message, Some(trace), 0),
+            Decoded::Stamped(message, trace, epoch) => (message, trace.as_ref(), *epoch),
             Decoded::Unknown(_) => continue,
         };
         let mut frame = BytesMut::new();
-        let size = encode(&message, trace.as_ref(), &mut frame, FRAME_BYTES);
+        let size = encode_stamped(message, trace, epoch, &mut frame, FRAME_BYTES);
         assert_eq!(
             size,
             Ok(frame.len()),
             "{message} was decoded from a frame but does not fit into one"
         );
-        let again = match trace {
-            Some(trace) => Decoded::Traced(message, trace),
-            None => Decoded::Message(message),
-        };
-        assert_eq!(decoder.decode(&mut frame), Ok(Some(again)));
+        assert_eq!(decoder.decode(&mut frame), Ok(Some(decoded)));
     }
 }
 
@@ -114,7 +111,7 @@ mod tests {
         let prepare = Prepare { key: "greeting".into(), ballot: Ballot::default() };
         let mut frames = BytesMut::new();
         for message in [Message::from(Missed {}), prepare.into()] {
-            encode(&message, None, &mut frames, FRAME_BYTES).unwrap();
+            encode_stamped(&message, None, 0, &mut frames, FRAME_BYTES).unwrap();
         }
         let (key, value) = storage::fuzz_seed();
         let mut row = vec![u8::try_from(key.len()).unwrap()];

@@ -7,6 +7,7 @@
 //! | `coordinator` | runs the consensus rounds of one key |
 //! | `replica` | stores this node's copy of the data, with group commit and anti-entropy |
 //! | `detector` | suspects nodes that do not answer |
+//! | `ring` | spreads the ring map, and drives its changes |
 //!
 //! The actors do the I/O, and the state machines of [`simpledynamo_protocol`] make the decisions.
 //! `docs/architecture.md` has the full code map.
@@ -41,6 +42,8 @@ pub mod node;
 pub mod pages;
 #[doc(hidden)]
 pub mod replica;
+#[doc(hidden)]
+pub mod ring;
 #[doc(hidden)]
 pub mod router;
 pub mod settings;

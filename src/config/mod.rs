@@ -30,7 +30,10 @@ use simpledynamo_actors::settings::{
     Durability, Flow, Limits, Peer, Settings, SyncMethod, address::Host,
 };
 use simpledynamo_data::entity::EntityTypes;
-use simpledynamo_protocol::ring::{NodeId, Position, Ring};
+use simpledynamo_protocol::ring::{
+    NodeId, Position, Ring,
+    map::{NodeAddresses, RingNode},
+};
 use std::{
     fs::File,
     io::{self, Read},
@@ -74,6 +77,17 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the node's entry for the ring map.
+    pub(crate) fn described(&self) -> RingNode {
+        let addresses = NodeAddresses {
+            peer: self.peer.to_string(),
+            client: self.client.to_string(),
+            http: self.http.to_string(),
+            cluster: self.cluster.map(|address| address.to_string()).unwrap_or_default(),
+        };
+        RingNode { addresses, ..RingNode::new(self.id) }
+    }
+
     /// Returns the addresses on which the node listens, each with its field name.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = (&'static str, Address)> + use<> {
         let required = [("client", self.client), ("peer", self.peer), ("http", self.http)];
@@ -300,6 +314,8 @@ impl Cluster {
             listen: me.peer.listen_address(),
             peers: self.peers(id),
             ring: self.ring(),
+            nodes: self.nodes.iter().map(Node::described).collect(),
+            seed_ring: None,
             replication: self.replication,
             read_quorum: count(self.read_quorum),
             write_quorum: count(self.write_quorum),

@@ -20,7 +20,7 @@
 //! | `node` | incarnations, failure detection, disk headroom, mismatches between peers |
 //! | [`message`] | all messages between nodes, and their encoding |
 //! | [`record`] | a key's replicated state: stamp, contents, deduplication table |
-//! | `ring` | consistent hashing, quorums, chain configurations |
+//! | `ring` | consistent hashing, the ring map and its changes, quorums, chain configurations |
 //! | [`command`] | operations on one key, from `simpledynamo-data` |
 
 #[doc(hidden)]

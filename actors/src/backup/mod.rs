@@ -68,7 +68,7 @@ impl SnapshotService {
     fn send(&self, to: NodeId, message: impl Into<Message>, ctx: &mut Context<Self>) {
         let message = message.into();
         if to == self.deps.settings.me {
-            ctx.notify(FromNode { from: to, message, cause: Cause::NONE });
+            ctx.notify(FromNode { from: to, message, cause: Cause::NONE, epoch: 0 });
         } else {
             self.deps.bridge.send(to, &message, Cause::NONE);
         }

@@ -1,12 +1,14 @@
 //! Frame codec: the wire format of messages between nodes. Does no I/O.
 //!
 //! ```text
-//! length u32 LE │ tag u16 LE │ checksum u32 LE │ trace, if any │ body
-//!               └──────────────────── length ───────────────────────┘
+//! length u32 LE │ tag u16 LE │ checksum u32 LE │ trace, if any │ stamp, if any │ body
+//!               └──────────────────────────── length ───────────────────────────────┘
 //! ```
 //!
 //! The body is the message's struct in postcard. If the tag's highest bit is set ([`TRACED`]), a
 //! [`Trace`] in postcard precedes the body. Peers of [version](super::hello) 1 are sent no traces.
+//! With the bit [`STAMPED`], the epoch of a ring map follows as a varint. Epoch 0 is not written, so
+//! a ring that has never changed sends only frames that older versions read.
 //! The checksum is the CRC-32 of length, tag, trace and body, so a flipped bit closes the
 //! connection instead of changing a value. The tag selects the struct ([`Message::TAGS`]). A frame
 //! with an unknown tag is skipped and counted, so newer peers can add messages.
@@ -49,6 +51,8 @@ pub const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + LENGTH_BYTES;
 
 /// The tag bit that marks a frame as carrying a trace.
 pub const TRACED: u16 = 0x8000;
+/// The tag bit that marks a frame as carrying a stamp.
+pub const STAMPED: u16 = 0x4000;
 
 /// An encoding or decoding error. A decoding error closes the connection, because the start of the
 /// next frame is unknown.
@@ -98,6 +102,17 @@ pub fn encode(
     out: &mut BytesMut,
     limit: usize,
 ) -> Result<usize, CodecError> {
+    encode_stamped(message, trace, 0, out, limit)
+}
+
+/// Like [`encode`], for a message that is stamped with `epoch`.
+pub fn encode_stamped(
+    message: &Message,
+    trace: Option<&Trace>,
+    epoch: u64,
+    out: &mut BytesMut,
+    limit: usize,
+) -> Result<usize, CodecError> {
     let start = out.len();
     let too_large = CodecError::TooLarge { bytes: 0, limit };
     if limit < HEADER_BYTES {
@@ -108,9 +123,14 @@ pub fn encode(
     if let Some(trace) = trace {
         trace.put(&mut tail);
     }
+    if epoch > 0 {
+        epoch.put(&mut tail);
+    }
     message.put_body(&mut tail);
     let fits = tail.fits;
-    let tag = message.tag() | if trace.is_some() { TRACED } else { 0 };
+    let tag = message.tag()
+        | if trace.is_some() { TRACED } else { 0 }
+        | if epoch > 0 { STAMPED } else { 0 };
     let size = out.len() - start;
     let length = u32::try_from(size - LENGTH_BYTES);
     let (true, Ok(length)) = (fits, length) else {
@@ -143,6 +163,8 @@ fn finish(frame: &mut [u8], length: u32, tag: u16) {
 pub enum Decoded {
     Message(Message),
     Traced(Message, Trace),
+    /// A message with the epoch of its stamp, which is not 0.
+    Stamped(Message, Option<Trace>, u64),
     /// A complete frame with an unknown tag or an unreadable body, such as a command of a newer
     /// version. It is skipped.
     Unknown(u16),
@@ -219,6 +241,10 @@ fn frame(bytes: &[u8], limit: usize) -> Result<Option<Frame<'_>>, CodecError> {
 #[inline]
 fn read(tag: u16, traced: bool, mut rest: &[u8]) -> Option<Decoded> {
     let trace = if traced { Some(Trace::take(&mut rest)?) } else { None };
+    if tag & STAMPED != 0 {
+        let epoch = u64::take(&mut rest).filter(|epoch| *epoch > 0)?;
+        return Some(Decoded::Stamped(Message::from_body(tag & !STAMPED, rest)?, trace, epoch));
+    }
     let message = Message::from_body(tag, rest)?;
     Some(match trace {
         Some(trace) => Decoded::Traced(message, trace),

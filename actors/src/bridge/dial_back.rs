@@ -55,6 +55,11 @@ impl DialBack {
         DialBack { credentials, addresses, answered: RefCell::default() }
     }
 
+    /// Whether `peer` is a node of the cluster.
+    pub(super) fn knows(&self, peer: NodeId) -> bool {
+        self.addresses.address(peer).is_some()
+    }
+
     /// Remembers that the incarnation `peer` has answered at its address.
     pub(super) fn note(&self, peer: PeerIdentity) {
         self.answered.borrow_mut().insert(peer.id, peer);

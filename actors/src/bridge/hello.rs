@@ -138,7 +138,8 @@ impl fmt::Display for Refusal {
                 "node {is} answers at this address; correct the `peer` addresses in cluster.toml"
             ),
             Refusal::UnknownNode => f.write_str(
-                "the connecting node is not in the listener's cluster.toml; add it there or stop it",
+                "the connecting node is not in the listener's cluster.toml or ring map; a new node \
+                 must start with --join, and a removed one must be stopped",
             ),
             Refusal::BadProof => {
                 f.write_str("the secrets differ; set the same `secret` on both nodes")
@@ -149,7 +150,9 @@ impl fmt::Display for Refusal {
                  {connection}); if this repeats, either two processes use the same node id (stop \
                  one), or its data directory is outdated (empty it, and the node copies its data again)"
             ),
-            Refusal::OutOfTurn => f.write_str("unexpected handshake packet; upgrade the older node"),
+            Refusal::OutOfTurn => {
+                f.write_str("unexpected handshake packet; upgrade the older node")
+            }
         }
     }
 }

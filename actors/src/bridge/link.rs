@@ -218,10 +218,16 @@ impl Link {
     }
 
     /// Queues or drops `message`, without blocking. `recorder` belongs to the calling thread.
-    pub(super) fn send(&self, message: &Message, origin: Origin, recorder: &Recorder) -> Sent {
+    pub(super) fn send(
+        &self,
+        message: &Message,
+        epoch: u64,
+        origin: Origin,
+        recorder: &Recorder,
+    ) -> Sent {
         let (mut sent, mut bytes, mut first) = (Sent::Queued, 0, false);
         recorder.send(self.0.config.peer, message, origin, |trace| {
-            (sent, bytes, first) = self.queue(message, trace, recorder);
+            (sent, bytes, first) = self.queue(message, trace, epoch, recorder);
             match sent {
                 Sent::Queued => Ok(bytes),
                 Sent::Full => Err("too much waits for that node"),
@@ -251,6 +257,7 @@ impl Link {
         &self,
         message: &Message,
         trace: Option<Trace>,
+        epoch: u64,
         recorder: &Recorder,
     ) -> (Sent, usize, bool) {
         let mut queue = self.0.queue.lock();
@@ -284,7 +291,13 @@ impl Link {
             _ => None,
         };
         let message = timed.as_ref().unwrap_or(message);
-        let bytes = match codec::encode(message, trace.as_ref(), &mut queue.waiting, limit) {
+        let bytes = match codec::encode_stamped(
+            message,
+            trace.as_ref(),
+            epoch,
+            &mut queue.waiting,
+            limit,
+        ) {
             Ok(bytes) => bytes,
             Err(_) if waiting > 0 => {
                 self.0.counters.lock().dropped_full += 1;

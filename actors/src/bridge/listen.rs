@@ -67,7 +67,6 @@ pub(super) struct PeerListener(Rc<Shared>);
 
 struct Shared {
     credentials: Rc<Credentials>,
-    peers: BTreeSet<NodeId>,
     dial_back: Rc<DialBack>,
     frame_bytes: usize,
     request_lifetime: Duration,
@@ -79,7 +78,7 @@ struct Shared {
     refusals: LogLimiter,
     bad_hellos: LogLimiter,
     failures: LogLimiter,
-    logs: BTreeMap<NodeId, ConnectionLogs>,
+    logs: RefCell<BTreeMap<NodeId, Rc<ConnectionLogs>>>,
 }
 
 struct ConnectionLogs {
@@ -107,17 +106,14 @@ struct OpenConnections {
 impl PeerListener {
     pub(super) fn new(
         credentials: Rc<Credentials>,
-        peers: BTreeSet<NodeId>,
         dial_back: Rc<DialBack>,
         (frame_bytes, request_lifetime): (usize, Duration),
         inbound: Rc<dyn Inbound>,
         counters: Arc<Mutex<Counters>>,
         recorder: Recorder,
     ) -> PeerListener {
-        let logs = peers.iter().map(|peer| (*peer, ConnectionLogs::default())).collect();
         PeerListener(Rc::new(Shared {
             credentials,
-            peers,
             dial_back,
             frame_bytes,
             request_lifetime,
@@ -129,7 +125,7 @@ impl PeerListener {
             refusals: LogLimiter::default(),
             bad_hellos: LogLimiter::default(),
             failures: LogLimiter::default(),
-            logs,
+            logs: RefCell::default(),
         }))
     }
 
@@ -149,6 +145,13 @@ impl PeerListener {
         // Release the borrow first: an aborted task's guard borrows `open` too.
         let tasks = std::mem::take(&mut self.0.open.borrow_mut().tasks);
         tasks.into_values().for_each(|task| task.abort());
+    }
+
+    /// Closes the connection of a node that has left the ring.
+    pub(super) fn disconnect(&self, peer: NodeId) {
+        if let Some(active) = self.0.active.borrow_mut().0.remove(&peer) {
+            active.close.notify_one();
+        }
     }
 
     fn open<N: Net>(&self, net: &N, stream: N::Stream, from: SocketAddr) {
@@ -192,7 +195,7 @@ impl PeerListener {
         let (mut verified, mut by_wall, mut dialer) = (Ok(()), false, None);
         let remembers = async |hello: &Hello| {
             let Hello { from, store, incarnation, connection, .. } = *hello;
-            if !shared.peers.contains(&from) {
+            if !shared.dial_back.knows(from) {
                 return None;
             }
             by_wall = hello.version_max < VERSION_PAST;
@@ -311,9 +314,10 @@ impl PeerListener {
         loop {
             let before = received.len();
             let Some(decoded) = decoder.decode(received)? else { return Ok(()) };
-            let (mut message, trace) = match decoded {
-                Decoded::Message(message) => (message, None),
-                Decoded::Traced(message, trace) => (message, Some(trace)),
+            let (mut message, trace, epoch) = match decoded {
+                Decoded::Message(message) => (message, None, 0),
+                Decoded::Traced(message, trace) => (message, Some(trace), 0),
+                Decoded::Stamped(message, trace, epoch) => (message, trace, epoch),
                 Decoded::Unknown(_) => {
                     self.0.counters.lock().unknown_tags += 1;
                     continue;
@@ -333,7 +337,7 @@ impl PeerListener {
             let PeerIdentity { id, incarnation, .. } = admitted.peer;
             let bytes = before - received.len();
             let cause = self.0.recorder.received(id, incarnation, &message, trace, bytes);
-            self.0.inbound.deliver(id, message, cause);
+            self.0.inbound.deliver(id, message, epoch, cause);
         }
     }
 }
@@ -363,17 +367,12 @@ impl ConnectionGuard {
         };
         let peer = admitted.peer;
         listener.0.counters.lock().accepts += 1;
-        // Always `Some`, because only configured peers are admitted.
-        let lines = listener.0.logs.get(&peer.id);
-        if let Some(lines) = lines {
-            lines.connected.info(|| format!("node {} connected from {from}", peer.id));
-        }
+        let lines = Rc::clone(listener.0.logs.borrow_mut().entry(peer.id).or_default());
+        lines.connected.info(|| format!("node {} connected from {from}", peer.id));
         listener.0.inbound.met(peer);
         let end = listener.read(stream, &admitted).await;
         let end = end.map_or_else(|error| error.to_string(), |()| "the peer closed it".to_owned());
-        if let Some(lines) = lines {
-            lines.ended.info(|| format!("connection from node {} ended: {end}", peer.id));
-        }
+        lines.ended.info(|| format!("connection from node {} ended: {end}", peer.id));
     }
 }
 

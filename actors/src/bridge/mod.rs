@@ -42,12 +42,12 @@ use hello::Credentials;
 use link::{Link, LinkConfig};
 use listen::PeerListener;
 use net::Net;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use peer_addresses::PeerAddresses;
 use simpledynamo_protocol::{
     message::{Message, MessageClass},
     node::incarnation::PeerRecollection,
-    ring::NodeId,
+    ring::{NodeId, Ring},
     time::WallMillis,
 };
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc};
@@ -65,7 +65,8 @@ pub struct PeerIdentity {
 
 /// The receiver of peers' messages. It runs on the bridge's thread and may block only on the store.
 pub trait Inbound: 'static {
-    fn deliver(&self, from: NodeId, message: Message, cause: Cause);
+    /// `epoch` is the message's stamp, or 0.
+    fn deliver(&self, from: NodeId, message: Message, epoch: u64, cause: Cause);
 
     /// Called after each completed handshake, in either direction. It identifies the peer's
     /// incarnation, but does not mean that the peer is healthy.
@@ -141,7 +142,8 @@ pub struct LinkStats {
     pub sent: [u64; MessageClass::ALL.len()],
 }
 
-/// A bridge that has not started. Its links exist, so that actors can be given senders.
+/// A bridge that has not started. Actors can already be given senders.
+#[derive(Default)]
 pub struct Bridge {
     links: Links,
     counters: Arc<Mutex<Counters>>,
@@ -149,31 +151,16 @@ pub struct Bridge {
 
 impl Bridge {
     #[must_use]
-    pub fn new(settings: &Settings) -> Bridge {
-        let counters = Arc::new(Mutex::new(Counters::default()));
-        let peers = settings.peers.iter().filter(|peer| peer.id != settings.me);
-        let link = |peer: &Peer| {
-            let config = LinkConfig {
-                peer: peer.id,
-                peer_bytes: settings.limits.peer_bytes,
-                tombstone_grace: settings.tombstone_grace,
-            };
-            (peer.id, Link::new(config, counters.clone()))
-        };
-        Bridge { links: Links(Arc::new(peers.map(link).collect())), counters }
-    }
-
-    #[must_use]
     pub fn sender(&self, recorder: &Recorder) -> BridgeSender {
         self.links.clone().sender(recorder.clone())
     }
 
-    /// Listens at `settings.listen` and keeps connections to all peers. Must be called inside a
+    /// Listens at `settings.listen` and keeps connections to the nodes of `ring`. Must be called inside a
     /// `LocalSet`. Fails if the address cannot be bound.
     pub async fn start<N: Net>(
         self,
         net: N,
-        settings: &Settings,
+        (settings, ring): (&Settings, &Ring),
         me: PeerIdentity,
         recorder: &Recorder,
         inbound: impl Inbound,
@@ -189,38 +176,42 @@ impl Bridge {
             secrets: RefCell::new(keys(&settings.secrets)),
         });
         let Bridge { links, counters } = self;
-        let mut tasks = Vec::new();
-        let addresses = Rc::new(PeerAddresses::new(&settings.peers));
+        let addresses = Rc::new(PeerAddresses::default());
         let dial_back = Rc::new(DialBack::new(credentials.clone(), addresses.clone()));
         let redialing = |dialed_us| {
             Rc::new(Redialing { inbound: inbound.clone(), links: links.clone(), dialed_us })
         };
-        for link in links.0.values() {
-            let dialing = (credentials.clone(), dial_back.clone(), addresses.clone());
-            let inbound = redialing(false);
-            let run = link.clone().run(net.clone(), dialing, inbound, recorder.clone());
-            tasks.push(spawn_local(run).abort_handle());
-        }
+        let (peer_bytes, tombstone_grace) = (settings.limits.peer_bytes, settings.tombstone_grace);
+        let dialing = (credentials.clone(), dial_back.clone(), addresses.clone());
+        let parts = (net.clone(), redialing(false), recorder.clone(), counters.clone());
+        let start_link = Box::new(move |peer| {
+            let (net, inbound, recorder, counters) = parts.clone();
+            let link = Link::new(LinkConfig { peer, peer_bytes, tombstone_grace }, counters);
+            let run = link.clone().run(net, dialing.clone(), inbound, recorder);
+            (link, spawn_local(run).abort_handle())
+        });
         let listener = PeerListener::new(
             credentials.clone(),
-            settings.peers.iter().map(|peer| peer.id).collect(),
             dial_back,
             (settings.limits.frame_bytes, settings.request_lifetime()),
             redialing(true),
             counters.clone(),
             recorder.clone(),
         );
-        tasks.push(spawn_local(listener.clone().run(net, socket)).abort_handle());
-        let sender = links.sender(recorder.clone());
-        let reloadable = (credentials, addresses);
-        Ok(BridgeHandle(Rc::new(RunningBridge {
+        let bridge = BridgeHandle(Rc::new(RunningBridge {
             local,
-            sender,
-            listener,
-            tasks,
+            sender: links.sender(recorder.clone()),
+            listener: listener.clone(),
+            configured: RefCell::new(settings.peers.clone()),
+            start_link,
+            tasks: RefCell::default(),
             counters,
-            reloadable,
-        })))
+            reloadable: (credentials, addresses),
+        }));
+        bridge.add_peers(ring);
+        let listening = spawn_local(listener.run(net, socket)).abort_handle();
+        bridge.0.tasks.borrow_mut().insert(me.id, listening);
+        Ok(bridge)
     }
 }
 
@@ -237,12 +228,12 @@ struct Redialing {
 }
 
 impl Inbound for Redialing {
-    fn deliver(&self, from: NodeId, message: Message, cause: Cause) {
-        self.inbound.deliver(from, message, cause);
+    fn deliver(&self, from: NodeId, message: Message, epoch: u64, cause: Cause) {
+        self.inbound.deliver(from, message, epoch, cause);
     }
 
     fn met(&self, peer: PeerIdentity) {
-        for (id, link) in &*self.links.0 {
+        for (id, link) in &*self.links.0.read() {
             if *id != peer.id {
                 link.redial_soon();
             } else if self.dialed_us {
@@ -270,8 +261,8 @@ impl Inbound for Redialing {
 }
 
 /// The links to all peers. Cheap to clone, and usable from any thread.
-#[derive(Clone)]
-pub struct Links(Arc<BTreeMap<NodeId, Link>>);
+#[derive(Clone, Default)]
+pub struct Links(Arc<RwLock<BTreeMap<NodeId, Link>>>);
 
 impl Links {
     /// Creates a sender for the thread that owns `recorder`.
@@ -291,9 +282,20 @@ pub struct BridgeSender {
 impl BridgeSender {
     /// Encodes and queues `message`, or drops it. Never blocks. `origin` is for flow records.
     pub fn send(&self, to: NodeId, message: &Message, origin: impl Into<Origin>) -> Sent {
-        let origin = origin.into();
-        let link = self.links.0.get(&to);
-        link.map_or(Sent::NoSuchPeer, |link| link.send(message, origin, &self.recorder))
+        self.send_stamped(to, message, 0, origin)
+    }
+
+    /// Like [`BridgeSender::send`], for a message that was decided under the ring map of `epoch`.
+    pub fn send_stamped(
+        &self,
+        to: NodeId,
+        message: &Message,
+        epoch: u64,
+        origin: impl Into<Origin>,
+    ) -> Sent {
+        let (origin, links) = (origin.into(), self.links.0.read());
+        let send = |link: &Link| link.send(message, epoch, origin, &self.recorder);
+        links.get(&to).map_or(Sent::NoSuchPeer, send)
     }
 
     #[must_use]
@@ -310,18 +312,47 @@ struct RunningBridge {
     local: SocketAddr,
     sender: BridgeSender,
     listener: PeerListener,
-    tasks: Vec<AbortHandle>,
+    /// The peers of the configuration, which may include nodes that join later.
+    configured: RefCell<Vec<Peer>>,
+    start_link: Box<dyn Fn(NodeId) -> (Link, AbortHandle)>,
+    /// The task of each peer's link, and the listener's under this node's id.
+    tasks: RefCell<BTreeMap<NodeId, AbortHandle>>,
     counters: Arc<Mutex<Counters>>,
     /// The settings that a reload can change.
     reloadable: (Rc<Credentials>, Rc<PeerAddresses>),
 }
 
 impl BridgeHandle {
+    /// Connects to the nodes of `ring` that have no link yet, and updates the others' addresses.
+    pub fn add_peers(&self, ring: &Ring) {
+        let RunningBridge { configured, reloadable: (credentials, addresses), .. } = &*self.0;
+        for node in ring.map().nodes.iter().filter(|node| node.id != credentials.me.id) {
+            let own = configured.borrow().iter().find(|it| it.id == node.id).map(|it| it.address);
+            let announced = Address::read(&node.addresses.peer).filter(|it| !it.is_unspecified());
+            // The map of epoch 0 only repeats a configuration.
+            let announced = announced.filter(|_| ring.epoch() > 0 || own.is_none());
+            if addresses.add(node.id, own, announced) {
+                let (link, task) = (self.0.start_link)(node.id);
+                self.0.sender.links.0.write().insert(node.id, link);
+                self.0.tasks.borrow_mut().insert(node.id, task);
+            }
+        }
+    }
+
+    /// Closes both connections with a node that has left the ring, and refuses new ones.
+    pub fn remove_peer(&self, peer: NodeId) {
+        self.0.reloadable.1.remove(peer);
+        self.0.sender.links.0.write().remove(&peer);
+        self.0.tasks.borrow_mut().remove(&peer).iter().for_each(AbortHandle::abort);
+        self.0.listener.disconnect(peer);
+    }
+
     /// Sets the addresses and secrets for new connections. Open connections stay.
     pub fn renew(&self, peers: &[Peer], secrets: &[Secret]) {
         let (credentials, addresses) = &self.0.reloadable;
         credentials.secrets.replace(keys(secrets));
         addresses.renew(peers);
+        self.0.configured.replace(peers.to_vec());
         self.links_by_peer().values().for_each(Link::redial);
     }
 
@@ -340,8 +371,8 @@ impl BridgeHandle {
         self.0.sender.clone()
     }
 
-    fn links_by_peer(&self) -> &BTreeMap<NodeId, Link> {
-        &self.0.sender.links.0
+    fn links_by_peer(&self) -> RwLockReadGuard<'_, BTreeMap<NodeId, Link>> {
+        self.0.sender.links.0.read()
     }
 
     /// Stores `shown`, a reading of the peer's steady clock, for converting request deadlines.
@@ -359,8 +390,9 @@ impl BridgeHandle {
     ) -> bool {
         let own = self.0.sender.recorder.clock().steady();
         let ahead = i64::try_from(i128::from(shown) - i128::from(own)).unwrap_or_default();
-        let link = self.links_by_peer().get(&peer);
-        link.is_some_and(|link| link.update_peer_clock(incarnation, ahead, exact))
+        self.links_by_peer()
+            .get(&peer)
+            .is_some_and(|link| link.update_peer_clock(incarnation, ahead, exact))
     }
 
     #[must_use]
@@ -404,7 +436,7 @@ impl BridgeHandle {
 
 impl RunningBridge {
     fn stop(&self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
+        self.tasks.borrow().values().for_each(AbortHandle::abort);
         self.listener.close();
     }
 }

@@ -7,7 +7,10 @@
 //! ([`super::dial_back`]). Both addresses are then tried, so the operator can correct the
 //! configuration files later.
 //!
-//! Caveat: a move is not persisted. After a restart this node learns it again when the peer dials.
+//! The ring map may have another address than the configuration. The configured one is tried first.
+//!
+//! Caveat: a ring that has never changed does not store a move. After a restart this node learns it
+//! again when the peer dials.
 
 use super::net::Net;
 use crate::settings::{
@@ -32,10 +35,15 @@ use tokio::{
 const LOOK_UP_TIME: Duration = Duration::from_millis(400);
 const LOOK_UP_EVERY: Duration = Duration::from_secs(1);
 
+#[derive(Default)]
 pub(super) struct PeerAddresses(RefCell<BTreeMap<NodeId, PeerLocation>>);
 
 struct PeerLocation {
+    /// The address that is being tried.
     address: Address,
+    /// The peer's addresses in this node's configuration, and in the ring map.
+    configured: Option<Address>,
+    announced: Option<Address>,
     /// The last DNS result.
     found: Vec<SocketAddr>,
     /// The last DNS error.
@@ -55,6 +63,8 @@ impl PeerLocation {
     fn new(address: Address) -> PeerLocation {
         PeerLocation {
             address,
+            configured: None,
+            announced: None,
             found: Vec::new(),
             why: "DNS has not answered yet".to_owned(),
             resolved_at: None,
@@ -62,6 +72,14 @@ impl PeerLocation {
             is_stale: true,
             moved: None,
             failures: 0,
+        }
+    }
+
+    /// Continues with another address.
+    fn switch_to(&mut self, address: Address) {
+        if self.address != address {
+            let PeerLocation { configured, announced, .. } = *self;
+            *self = PeerLocation { configured, announced, ..PeerLocation::new(address) };
         }
     }
 
@@ -85,18 +103,35 @@ impl PeerLocation {
 }
 
 impl PeerAddresses {
-    pub(super) fn new(peers: &[Peer]) -> PeerAddresses {
-        let addresses = peers.iter().map(|peer| (peer.id, PeerLocation::new(peer.address)));
-        PeerAddresses(RefCell::new(addresses.collect()))
+    /// Adds a peer, or updates its address from the ring map. Returns whether the peer is new.
+    pub(super) fn add(
+        &self,
+        peer: NodeId,
+        configured: Option<Address>,
+        announced: Option<Address>,
+    ) -> bool {
+        let mut addresses = self.0.borrow_mut();
+        if let Some(location) = addresses.get_mut(&peer) {
+            location.announced = announced;
+            return false;
+        }
+        let Some(address) = configured.or(announced) else { return false };
+        addresses
+            .insert(peer, PeerLocation { configured, announced, ..PeerLocation::new(address) });
+        true
+    }
+
+    pub(super) fn remove(&self, peer: NodeId) {
+        self.0.borrow_mut().remove(&peer);
     }
 
     pub(super) fn renew(&self, peers: &[Peer]) {
         let mut addresses = self.0.borrow_mut();
         for peer in peers {
             if let Some(location) = addresses.get_mut(&peer.id)
-                && location.address != peer.address
+                && location.configured.replace(peer.address) != Some(peer.address)
             {
-                *location = PeerLocation::new(peer.address);
+                location.switch_to(peer.address);
             }
         }
     }
@@ -168,6 +203,11 @@ impl PeerAddresses {
         if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
             location.is_stale = true;
             location.failures += 1;
+            let mut known = location.configured.into_iter().chain(location.announced);
+            let other = known.find(|address| *address != location.address);
+            if let Some(other) = other.filter(|_| location.failures >= location.sockets().len()) {
+                location.switch_to(other);
+            }
         }
     }
 

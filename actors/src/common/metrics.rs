@@ -243,6 +243,8 @@ pub struct Metrics {
     pub suspicions: Counter,
     /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
+    /// Bytes of the records that were copied for moving ranges.
+    pub moved_bytes: Counter,
     pub passes: Counter,
     pub pages: PageMetrics,
     pub commit_operations: Histogram,

@@ -133,11 +133,22 @@ impl PeerStatuses {
         let heard = Instant::now();
         let status = PeerStatus { status: Arc::new(condition), heard, clock, differences };
         table.insert(peer, status);
+        self.summarize(&table);
+        changed
+    }
+
+    /// Forgets a node that has left the ring.
+    pub(crate) fn remove(&self, peer: NodeId) {
+        let mut table = self.table.write();
+        table.remove(&peer);
+        self.summarize(&table);
+    }
+
+    fn summarize(&self, table: &BTreeMap<NodeId, PeerStatus>) {
         let full = table.values().any(|status| status.status.disk == Disk::Full);
         self.any_full.store(full, Ordering::Relaxed);
         let oldest = table.values().map(|status| status.status.data_format).min();
         let behind = oldest.map_or(0, |oldest| DATA_FORMAT.saturating_sub(oldest));
         self.formats_behind.store(behind, Ordering::Relaxed);
-        changed
     }
 }

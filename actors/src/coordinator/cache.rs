@@ -25,15 +25,22 @@ struct ProposerWeight;
 #[derive(Clone)]
 struct Entry {
     cached: CachedState,
+    /// The epoch of the range's quorums, to which the ballot and the state belong.
+    since: u64,
     bytes: u64,
     /// The key's ring position: [`Key::prefix`].
     prefix: u64,
 }
 
 impl Entry {
-    fn new(key: &Key, cached: CachedState) -> Entry {
+    fn new(key: &Key, cached: CachedState, since: u64) -> Entry {
         let record = cached.record.as_ref().map_or(0, Record::bytes);
-        Entry { cached, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
+        Entry {
+            cached,
+            since,
+            bytes: (ENTRY_BYTES + key.len() + record) as u64,
+            prefix: key.prefix(),
+        }
     }
 }
 
@@ -55,9 +62,9 @@ impl ProposerCache {
         ProposerCache(Cache::with_weighter(items, bytes, ProposerWeight))
     }
 
-    pub(crate) fn put(&mut self, key: Key, cached: CachedState) {
+    pub(crate) fn put(&mut self, key: Key, cached: CachedState, since: u64) {
         if cached.owned.is_some() || cached.record.is_some() {
-            let entry = Entry::new(&key, cached);
+            let entry = Entry::new(&key, cached, since);
             self.0.insert(key, entry);
         }
     }
@@ -70,8 +77,13 @@ impl ProposerCache {
         }
     }
 
-    /// Removes and returns the entry, which the key's new coordinator then owns.
-    pub(crate) fn take(&mut self, key: &Key) -> CachedState {
-        self.0.remove(key).map(|(_, entry)| entry.cached).unwrap_or_default()
+    /// Removes and returns the entry, which the key's new coordinator then owns. An entry
+    /// from other quorums than those of `since` is void.
+    pub(crate) fn take(&mut self, key: &Key, since: u64) -> CachedState {
+        self.0
+            .remove(key)
+            .filter(|(_, entry)| entry.since == since)
+            .map(|(_, entry)| entry.cached)
+            .unwrap_or_default()
     }
 }

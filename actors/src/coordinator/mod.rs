@@ -17,7 +17,7 @@ use crate::{
         metrics::{Metrics, RoundClassifier},
     },
     flow::{Cause, Recorder},
-    messages::{Forget, FromNode, MessageBatcher, Resend, Retire, Wake},
+    messages::{Forget, FromNode, MessageBatcher, Resend, Retire, RingChanged, Wake},
     replica::ReplicaHandle,
 };
 use actix::{Actor, ActorContext, Context, Handler};
@@ -32,6 +32,7 @@ use simpledynamo_protocol::{
 };
 use std::{rc::Rc, sync::Arc};
 
+use shared::KeyQuorums;
 pub(crate) use shared::{CoordinatorShared, CoordinatorStatus};
 use trace::RequestTracker;
 
@@ -54,6 +55,10 @@ pub struct Coordinator {
     shared: Rc<CoordinatorShared>,
     status: Rc<CoordinatorStatus>,
     proposer: Option<Proposer>,
+    /// The stamp of the proposer's messages: the epoch since which its range has its quorums.
+    since: u64,
+    /// The epoch of the map at which `since` was last checked.
+    checked: u64,
     effects: Effects,
     now: Now,
     rounds: RoundClassifier,
@@ -75,6 +80,8 @@ impl Coordinator {
             shared,
             status,
             proposer: None,
+            since: 0,
+            checked: 0,
             effects: Effects::new(),
             now: Now::default(),
             rounds: RoundClassifier::default(),
@@ -87,25 +94,47 @@ impl Coordinator {
     /// Becomes the coordinator of `key`, if it is not already.
     fn switch_to(&mut self, key: &Key) {
         if self.proposer.is_some() && self.key == *key {
-            return;
+            return self.follow_ring();
         }
         self.leave_key();
-        let (config, cached, rpc) = self.shared.proposer_parts(key);
+        let KeyQuorums { config, joint, since } = self.shared.quorums(key);
+        (self.since, self.checked) = (since, self.shared.ring.borrow().epoch());
+        let (cached, rpc) = self.shared.proposer_parts(key, since);
         #[cfg(feature = "broken-rules")]
         self.tamper.begin(key.clone(), config.clone(), rpc);
         let seed = rpc.caller ^ rpc.incarnation << 32 ^ u64::from(config.me.0) << 48;
         self.proposer = Some(
             Proposer::new(key.clone(), config, cached, rpc, seed)
+                .with_joint(joint)
                 .with_pages(self.deps.pages.clone()),
         );
         (self.key, self.rounds, self.requests) =
             (key.clone(), RoundClassifier::default(), RequestTracker::default());
     }
 
+    /// Gives the proposer the quorums of the router's map, if they have changed.
+    fn follow_ring(&mut self) {
+        let epoch = self.shared.ring.borrow().epoch();
+        if std::mem::replace(&mut self.checked, epoch) == epoch {
+            return;
+        }
+        let KeyQuorums { config, joint, since } = self.shared.quorums(&self.key);
+        if std::mem::replace(&mut self.since, since) != since {
+            let now = self.deps.clock.now();
+            self.step(self.round_cause(), |proposer, out| {
+                proposer.reconfigure(now, config, joint, out)
+            });
+        }
+    }
+
     fn leave_key(&mut self) {
         if let Some(proposer) = self.proposer.take() {
             debug_assert!(proposer.is_idle(), "the router takes keys from idle coordinators only");
-            self.shared.cache.borrow_mut().put(self.key.clone(), proposer.into_cached());
+            self.shared.cache.borrow_mut().put(
+                self.key.clone(),
+                proposer.into_cached(),
+                self.since,
+            );
         }
     }
 
@@ -134,7 +163,7 @@ impl Coordinator {
     /// Executes the effects of the state machine. `cause` is the message that led to them.
     fn apply_effects(&mut self, cause: Cause) {
         let CoordinatorDeps { me, router, replica, bridge, metrics, recorder, .. } = &*self.deps;
-        let from = *me;
+        let (from, epoch) = (*me, self.since);
         let mut cause = Cause { keep: self.requests.keeps(cause), ..cause };
         for effect in self.effects.drain(..) {
             self.rounds.sent(*me, &effect, metrics);
@@ -142,18 +171,24 @@ impl Coordinator {
                 Effect::Send { to, message } => {
                     let origin = self.requests.origin(cause, &message);
                     if to != from {
-                        bridge.send(to, &message, origin);
+                        let is_answer = matches!(message, message::Message::Answer(_));
+                        bridge.send_stamped(
+                            to,
+                            &message,
+                            if is_answer { 0 } else { epoch },
+                            origin,
+                        );
                         continue;
                     }
                     if let answer @ message::Message::Answer(_) = message {
                         let cause = recorder.local(&answer, origin);
-                        router.put(FromNode { from, message: answer, cause });
+                        router.put(FromNode { from, message: answer, cause, epoch: 0 });
                     } else {
                         let cause = recorder.local_request(&message, origin);
-                        replica.take(from, message, cause);
+                        replica.take(FromNode { from, message, cause, epoch });
                     }
                 }
-                Effect::Begin { key, above } => replica.begin(key, above, cause),
+                Effect::Begin { key, above } => replica.begin(key, above, epoch, cause),
                 // Only chain replication emits this effect.
                 Effect::List { .. } => {}
                 Effect::Note(note) => {
@@ -196,7 +231,11 @@ impl Handler<FromNode> for Coordinator {
             self.switch_to(&request.key);
         }
         let receipt = self.deps.recorder.receipt(delivery.from, &delivery.message, delivery.cause);
-        let Some(proposer) = &mut self.proposer else {
+        // A `Begin` names no ballot, so only its stamp shows that an answer is for older quorums.
+        let is_outdated = delivery.epoch != self.since
+            && delivery.from == self.deps.me
+            && matches!(delivery.message, message::Message::Promise(_));
+        let Some(proposer) = self.proposer.as_mut().filter(|_| !is_outdated) else {
             return self.deps.recorder.finish_receipt(receipt);
         };
         proposer.set_thrifty(self.shared.all_trusted.get());
@@ -229,6 +268,14 @@ impl Handler<Wake> for Coordinator {
     fn handle(&mut self, _: Wake, _: &mut Context<Self>) {
         let now = self.deps.clock.now();
         self.step(self.round_cause(), |proposer, out| proposer.wake(now, out));
+    }
+}
+
+impl Handler<RingChanged> for Coordinator {
+    type Result = ();
+
+    fn handle(&mut self, _: RingChanged, _: &mut Context<Self>) {
+        self.follow_ring();
     }
 }
 

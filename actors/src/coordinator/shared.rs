@@ -5,7 +5,7 @@ use simpledynamo_protocol::{
     message::{RpcId, callers},
     record::{Key, dedup::Watermarks},
     register::proposer::{CachedState, Config},
-    ring::Ring,
+    ring::{NodeId, Ring, quorum::quorum_size},
     time::Time,
 };
 use std::cell::{Cell, RefCell};
@@ -15,8 +15,19 @@ use std::cell::{Cell, RefCell};
 /// retry would add to the overload.
 const ROUND_TIMEOUT_FACTOR: u32 = 5;
 
+/// The quorums of a key's range.
+pub(super) struct KeyQuorums {
+    pub(super) config: Config,
+    pub(super) joint: Vec<NodeId>,
+    /// The epoch since which the range has these quorums.
+    pub(super) since: u64,
+}
+
 pub(crate) struct CoordinatorShared {
-    ring: Ring,
+    /// The router's map.
+    pub(crate) ring: RefCell<Ring>,
+    /// The number of replicas for which the template has its quorums.
+    configured_for: usize,
     /// A template: `replicas` is filled in per key.
     config: Config,
     /// The next unused query id.
@@ -47,7 +58,8 @@ impl CoordinatorShared {
         };
         let caller = callers::FIRST_COORDINATOR + shard_index.index as u64;
         CoordinatorShared {
-            ring: settings.ring.clone(),
+            ring: RefCell::new(settings.ring.clone()),
+            configured_for: settings.ring.replicas(),
             config,
             next_rpc: Cell::new(RpcId { incarnation, caller, n: 0 }),
             routers: shard_index.of as u64,
@@ -58,13 +70,26 @@ impl CoordinatorShared {
         }
     }
 
-    /// Returns the arguments for a new proposer of `key`. A cached ballot is removed from the
-    /// cache, so that no two proposers own it.
-    pub(super) fn proposer_parts(&self, key: &Key) -> (Config, CachedState, RpcId) {
-        let config = Config { replicas: self.ring.replicas_of_key(key).to_vec(), ..self.config };
+    /// Returns a key's quorums under the router's map.
+    pub(super) fn quorums(&self, key: &Key) -> KeyQuorums {
+        let ring = self.ring.borrow();
+        let range = ring.locate(key);
+        let size = |configured| quorum_size(configured, self.configured_for, range.replicas.len());
+        let config = Config {
+            replicas: range.replicas.clone(),
+            read_quorum: size(self.config.read_quorum),
+            write_quorum: size(self.config.write_quorum),
+            ..self.config
+        };
+        KeyQuorums { config, joint: range.joint().to_vec(), since: range.since }
+    }
+
+    /// Returns the state and the first RPC id for a new proposer of `key`. A cached ballot is
+    /// removed from the cache, so that no two proposers own it.
+    pub(super) fn proposer_parts(&self, key: &Key, since: u64) -> (CachedState, RpcId) {
         let rpc = self.next_rpc.get();
         self.next_rpc.set(RpcId { caller: rpc.caller + self.routers, ..rpc });
-        (config, self.cache.borrow_mut().take(key), rpc)
+        (self.cache.borrow_mut().take(key, since), rpc)
     }
 
     /// Schedules a wake-up no later than `at`.

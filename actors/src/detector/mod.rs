@@ -13,7 +13,7 @@ mod log_filter;
 use self::log_filter::LivenessLog;
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, metrics::Metrics},
+    common::{clock::Clock, current_ring::CurrentRing, metrics::Metrics},
     flow::{Actor as FlowActor, Cause, Event, RecordRef, Recorder},
     messages::{Heard, Liveness, LivenessChanged, Probed, TimedOut},
 };
@@ -22,7 +22,7 @@ use simpledynamo_protocol::{
     message::{Alive, Missed, Probe, RpcId},
     node::suspicion::{LivenessChange, Suspicion},
     record::dedup::OpId,
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -31,6 +31,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 const TICK: Duration = Duration::from_millis(25);
 
 pub struct DetectorDeps {
+    pub me: NodeId,
+    pub ring: CurrentRing,
     pub clock: Clock,
     pub bridge: BridgeSender,
     /// The routers and the membership actor.
@@ -41,20 +43,32 @@ pub struct DetectorDeps {
 
 pub struct Detector {
     deps: DetectorDeps,
+    ring: Ring,
     suspicion: Suspicion,
     rpc: RpcId,
     logs: HashMap<NodeId, LivenessLog>,
 }
 
 impl Detector {
-    /// Initially trusts all `peers`. `rpc` is the id of its probes.
+    /// Initially trusts all peers. `rpc` is the id of its probes.
     #[must_use]
-    pub fn new(
-        peers: impl IntoIterator<Item = NodeId>,
-        deps: DetectorDeps,
-        rpc: RpcId,
-    ) -> Detector {
-        Detector { deps, suspicion: Suspicion::new(peers), rpc, logs: HashMap::new() }
+    pub fn new(deps: DetectorDeps, rpc: RpcId) -> Detector {
+        let ring = deps.ring.get();
+        let suspicion = Suspicion::new(ring.nodes().filter(|node| *node != deps.me));
+        Detector { deps, ring, suspicion, rpc, logs: HashMap::new() }
+    }
+
+    /// Follows the nodes of the ring map. A removed node is no longer suspected.
+    fn refresh_ring(&mut self) {
+        if !self.deps.ring.refresh(&mut self.ring) {
+            return;
+        }
+        self.logs.retain(|node, _| self.ring.node(*node).is_some());
+        for node in self.suspicion.set_peers(self.ring.nodes().filter(|it| *it != self.deps.me)) {
+            for listener in &self.deps.listeners {
+                listener.do_send(LivenessChanged { node, liveness: Liveness::Trusted });
+            }
+        }
     }
 
     /// Logs a change and notifies the listeners. `because` is the operation that timed out.
@@ -109,6 +123,7 @@ impl Actor for Detector {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.run_interval(TICK, |detector, _| {
+            detector.refresh_ring();
             let now = detector.deps.clock.mono();
             for (node, logs) in &mut detector.logs {
                 if let Some(left_out) = logs.due(now) {

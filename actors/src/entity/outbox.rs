@@ -7,7 +7,7 @@
 //! that handles a timer also removes it.
 
 use crate::{
-    common::{clock::Clock, log_limit::LogLimiter},
+    common::{clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter},
     flow::{Span, SpanLog, SpanOutcome},
     replica::{timer_index::TimerIndex, watchers::WatchNotifier},
     transaction::{AtomicCommand, Transactions},
@@ -20,11 +20,7 @@ use simpledynamo_data::{
     operation::{Command, Context},
     value::database::Database,
 };
-use simpledynamo_protocol::{
-    record::Key,
-    ring::{NodeId, Ring},
-    time::WallMillis,
-};
+use simpledynamo_protocol::{record::Key, ring::NodeId, time::WallMillis};
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +49,7 @@ const UNKNOWN_MESSAGE_WAIT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Outbox {
     pub(crate) me: NodeId,
-    pub(crate) ring: Ring,
+    pub(crate) ring: CurrentRing,
     pub(crate) clock: Clock,
     pub(crate) due: TimerIndex,
     pub(crate) transactions: Transactions,
@@ -140,7 +136,7 @@ impl Outbox {
 
     /// This node's position among the entity's replicas, if it is one.
     fn rank(&self, key: &Key) -> Option<u32> {
-        let rank = self.ring.replicas_of(key).iter().position(|node| *node == self.me)?;
+        let rank = self.ring.get().replicas_of_key(key).iter().position(|node| *node == self.me)?;
         u32::try_from(rank).ok()
     }
 

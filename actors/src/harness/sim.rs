@@ -23,7 +23,10 @@ use crate::{
 };
 use simpledynamo_protocol::{
     pages::Paging,
-    ring::{NodeId, Ring},
+    ring::{
+        NodeId, Ring,
+        map::{NodeAddresses, RingNode},
+    },
 };
 use std::{
     cell::RefCell,
@@ -157,6 +160,8 @@ impl Config {
         Settings {
             me,
             listen,
+            nodes: peers.iter().map(ring_node).collect(),
+            seed_ring: None,
             peers: peers.into_iter().filter(|peer| peer.id != me).collect(),
             ring: Ring::new(ids, 3),
             read_quorum: self.quorum(),
@@ -209,6 +214,11 @@ impl Config {
             Err(failure) => panic!("{failure}"),
         }
     }
+}
+
+fn ring_node(peer: &Peer) -> RingNode {
+    let addresses = NodeAddresses { peer: peer.address.to_string(), ..NodeAddresses::default() };
+    RingNode { addresses, ..RingNode::new(peer.id) }
 }
 
 /// Starts a simulated cluster with the default [`Config`]. The environment variable `SEED`

@@ -47,6 +47,7 @@ impl Membership {
         }
         self.polls.last = Instant::now();
         self.request_all_statuses();
+        self.peers().for_each(|peer| self.send_epoch(peer));
     }
 
     pub(super) fn unserved(&self) -> Vec<Unserved> {
@@ -54,8 +55,8 @@ impl Membership {
         let links = self.deps.bridge.links().into_iter();
         let connected: BTreeSet<_> =
             links.filter(|link| link.connected).map(|link| link.peer).collect();
-        let quorum = settings.read_quorum.max(settings.write_quorum);
-        unserved(&settings.ring, settings.me, quorum, |node| {
+        let quorum = (settings.read_quorum.max(settings.write_quorum), settings.ring.replicas());
+        unserved(&self.ring, settings.me, quorum, |node| {
             if node == settings.me {
                 self.phase == Phase::Serving
             } else {

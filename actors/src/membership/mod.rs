@@ -1,7 +1,7 @@
 //! Membership: the table of all nodes and their liveness, and the decision whether this node may
 //! vote.
 //!
-//! The set of nodes is static, from the configuration. This actor also maintains the node's durable
+//! The nodes are those of the ring map. This actor also maintains the node's durable
 //! identity, which decides how it joins:
 //!
 //! - A member that still has its store votes from the start.
@@ -9,11 +9,15 @@
 //!   If none knows another id, the node is new and votes. Otherwise it has lost acknowledged data.
 //!   It becomes a non-voting learner, and votes once anti-entropy has caught up. In place of its
 //!   lost promises, it refuses all rounds up to the largest that a peer may have promised or used.
-//! - A peer durably stores the asking node's store id before it answers.
+//! - A peer durably stores the asking node's store id before it answers. Its answer counts only once
+//!   the asking node has that peer's ring map, and so knows every range and node that it may have
+//!   voted for.
+//! - In a ring that has changed, only a node that has just joined is new.
 //!
 //! The actor also exchanges [status reports](crate::common::peer_status) with every peer.
 
 mod availability;
+mod ring_changes;
 mod status_exchange;
 
 pub use status_exchange::StatusExchange;
@@ -22,7 +26,9 @@ use availability::PollTimes;
 
 use crate::{
     bridge::{BridgeHandle, PeerIdentity},
-    common::{metrics::Metrics, peer_status::STATUS_INTERVAL, shards::Shards},
+    common::{
+        current_ring::CurrentRing, metrics::Metrics, peer_status::STATUS_INTERVAL, shards::Shards,
+    },
     flow::Cause,
     messages::{
         AskRequestStats, AskStatus, AskTable, AskTraffic, Broadcast, EnterPhase, Forget, FromNode,
@@ -31,7 +37,10 @@ use crate::{
         Traffic,
     },
     pages::PageCache,
-    replica::{PendingWalks, Replica, Shared, anti_entropy::AntiEntropy},
+    replica::{
+        Mover, PendingWalks, Replica, Shared, StartMoves, anti_entropy::AntiEntropy,
+        prune::prune_all, timer_index::TimerIndex,
+    },
     router::Router,
     settings::Settings,
     storage::{Identity, fatal::Fatal, space::DiskSpace},
@@ -43,7 +52,7 @@ use actix::{
 use futures::future::{join_all, try_join_all};
 use simpledynamo_protocol::{
     message::{self, Greet, Welcome},
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{
     collections::BTreeMap,
@@ -60,6 +69,9 @@ pub struct MembershipDeps {
     pub routers: Shards<Addr<Router>>,
     pub replica: Addr<Replica>,
     pub anti_entropy: Addr<AntiEntropy>,
+    pub mover: Addr<Mover>,
+    pub ring: CurrentRing,
+    pub due: TimerIndex,
     pub bridge: BridgeHandle,
     /// The writer's published state.
     pub shared: Arc<Shared>,
@@ -71,6 +83,8 @@ pub struct MembershipDeps {
 
 pub struct Membership {
     settings: Settings,
+    ring: Ring,
+    own: PeerIdentity,
     identity: Arc<Mutex<Identity>>,
     deps: MembershipDeps,
     fatal: Fatal,
@@ -95,15 +109,23 @@ impl Membership {
         fatal: Fatal,
         exchange: StatusExchange,
     ) -> Membership {
-        let initial = |id| if id == settings.me { Liveness::Me } else { Liveness::Trusted };
-        let liveness = settings.ring.nodes().map(|id| (id, initial(id))).collect();
+        let own = {
+            let identity = identity.lock().unwrap_or_else(PoisonError::into_inner);
+            PeerIdentity {
+                id: settings.me,
+                store: identity.store(),
+                incarnation: identity.incarnation(),
+            }
+        };
         Membership {
+            ring: deps.ring.get(),
+            own,
             settings,
             identity,
             deps,
             fatal,
             phase: Phase::Starting,
-            liveness,
+            liveness: BTreeMap::from([(own.id, Liveness::Me)]),
             welcomes: BTreeMap::new(),
             met: BTreeMap::new(),
             greetings: 0,
@@ -121,8 +143,16 @@ impl Membership {
     fn enter(&mut self, phase: Phase) {
         self.phase = phase;
         self.set_router_phase(phase);
-        if phase != Phase::Starting {
-            self.deps.anti_entropy.do_send(StartPass { learner: phase == Phase::Learning });
+        let (replica, anti_entropy) = (self.deps.replica.clone(), self.deps.anti_entropy.clone());
+        match phase {
+            Phase::Starting => {}
+            // The pass must not end while a range that is being copied has outdated rows.
+            Phase::Learning if self.ring.epoch() > 0 => drop(actix::spawn(async move {
+                prune_all(&replica)
+                    .await
+                    .map(|()| anti_entropy.do_send(StartPass { learner: true }))
+            })),
+            _ => anti_entropy.do_send(StartPass { learner: phase == Phase::Learning }),
         }
     }
 
@@ -134,11 +164,12 @@ impl Membership {
         if phase == Phase::Serving {
             // The peers poll back, and so learn immediately that this node votes.
             self.request_all_statuses();
+            self.deps.mover.do_send(StartMoves);
         }
     }
 
     fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.settings.peers.iter().map(|peer| peer.id)
+        self.ring.nodes().filter(|node| *node != self.settings.me)
     }
 
     fn greet(&mut self, ctx: &mut Context<Self>) {
@@ -148,7 +179,12 @@ impl Membership {
         let store = self.identity().store();
         let silent: Vec<_> =
             self.peers().filter(|peer| !self.welcomes.contains_key(peer)).collect();
-        if silent.is_empty() {
+        if self.ring.node(self.settings.me).is_none() {
+            // The node has yet to join.
+            ctx.run_later(GREET_EVERY, Membership::greet);
+            return;
+        }
+        if silent.is_empty() || self.has_just_joined() {
             return self.admit(ctx);
         }
         for peer in &silent {
@@ -181,7 +217,9 @@ impl Membership {
             return self.fatal.restart_above(latest);
         }
         let known_otherwise = self.welcomes.values().any(|welcome| welcome.known_store != store);
-        let learning = known_otherwise || self.identity().learner().is_some();
+        // After a change, the nodes that remember an earlier store may all have left.
+        let may_have_voted = known_otherwise || (self.ring.epoch() > 0 && !self.has_just_joined());
+        let learning = may_have_voted || self.identity().learner().is_some();
         if learning {
             let started =
                 self.identity().start_learning("its peers know another store of this node");
@@ -246,7 +284,8 @@ impl Membership {
         let (store, known_store, incarnation) = (greet.store, known.store, known.incarnation);
         let (routers, anti_entropy) = (self.deps.routers.clone(), self.deps.anti_entropy.clone());
         let (shared, bridge) = (self.deps.shared.clone(), self.deps.bridge.clone());
-        let replica = self.deps.replica.clone();
+        let (replica, mover) = (self.deps.replica.clone(), self.deps.mover.clone());
+        let ring = self.deps.ring.clone();
         // Discard all votes of the peer's earlier incarnation before welcoming it. Otherwise a
         // value could be chosen with a vote that the peer has lost, after the peer has finished
         // learning.
@@ -254,26 +293,26 @@ impl Membership {
             let routers = routers.iter().map(|router| router.send(Forget(from)));
             let forgotten = (
                 try_join_all(routers).await.map(drop),
-                anti_entropy.send(Forget(from)).await,
+                anti_entropy.send(Forget(from)).await.and(mover.send(Forget(from)).await),
                 replica.send(Forget(from)).await,
             );
             // `Err`: this node is stopping, and the votes may not be discarded yet.
             if let (Ok(()), Ok(()), Ok(())) = forgotten {
                 let ceiling = shared.ceiling.load(Ordering::SeqCst);
                 let welcome = Welcome { store, known_store, incarnation, ceiling };
-                bridge.send(from, &welcome.into(), Cause::NONE);
+                bridge.sender().send_stamped(from, &welcome.into(), ring.epoch(), Cause::NONE);
             }
         });
     }
 
     fn member(&self, id: NodeId) -> Member {
         let own = || self.settings.listen.into();
-        let position = self.settings.ring.position(id);
+        let position = self.ring.position(id);
         Member {
             id,
             peer: self.deps.bridge.address(id).unwrap_or_else(own),
             position: position.map(|position| format!("{position:?}")).unwrap_or_default(),
-            share: self.settings.ring.share(id),
+            share: self.ring.share(id),
             liveness: self.liveness.get(&id).copied().unwrap_or(Liveness::Trusted),
         }
     }
@@ -285,7 +324,7 @@ impl Actor for Membership {
     fn started(&mut self, ctx: &mut Context<Self>) {
         let is_voter = {
             let identity = self.identity();
-            self.exchange.peers().allow(identity.data_format());
+            self.exchange.peers().allow(identity.data_format().max(self.ring.map().data_format));
             identity.is_member() && identity.learner().is_none()
         };
         // A single-node cluster has no peer status to wait for.
@@ -295,6 +334,7 @@ impl Actor for Membership {
         } else {
             self.greet(ctx)
         }
+        self.await_next_map(ctx);
         ctx.run_interval(STATUS_INTERVAL, |membership, _| membership.poll_peers());
     }
 }
@@ -304,6 +344,7 @@ impl Handler<PeerConnected> for Membership {
 
     fn handle(&mut self, PeerConnected(peer): PeerConnected, _: &mut Context<Self>) {
         self.request_status(peer.id);
+        self.send_epoch(peer.id);
         let before = self.met.insert(peer.id, peer);
         for router in self.deps.routers.iter() {
             match before {
@@ -321,8 +362,11 @@ impl Handler<PeerConnected> for Membership {
 impl Handler<FromNode> for Membership {
     type Result = ();
 
-    fn handle(&mut self, FromNode { from, message, .. }: FromNode, ctx: &mut Context<Self>) {
+    fn handle(&mut self, FromNode { from, message, epoch, .. }: FromNode, ctx: &mut Context<Self>) {
+        self.refresh_ring(ctx);
         match message {
+            // The greeting is repeated, and the peer's map arrives meanwhile.
+            message::Message::Welcome(_) if epoch > self.ring.epoch() => {}
             message::Message::Greet(greet) => self.welcome(from, &greet),
             message::Message::Welcome(welcome) => {
                 if self.phase == Phase::Starting && welcome.store == self.identity().store() {
@@ -336,6 +380,7 @@ impl Handler<FromNode> for Membership {
                 self.send_status(from, poll);
                 self.poll_back(from);
             }
+            message::Message::Condition(_) if self.ring.node(from).is_none() => {}
             message::Message::Condition(condition) => self.receive_status(from, condition),
             other => log::debug!("from {from}: not for membership: {other}"),
         }
@@ -378,7 +423,7 @@ impl Handler<AskTable> for Membership {
     type Result = MessageResult<AskTable>;
 
     fn handle(&mut self, _: AskTable, _: &mut Context<Self>) -> Self::Result {
-        let nodes = self.settings.ring.nodes().map(|id| self.member(id)).collect();
+        let nodes = self.ring.nodes().map(|id| self.member(id)).collect();
         MessageResult(Table { me: self.settings.me, nodes })
     }
 }
@@ -387,10 +432,7 @@ impl Handler<AskStatus> for Membership {
     type Result = ResponseFuture<Status>;
 
     fn handle(&mut self, _: AskStatus, _: &mut Context<Self>) -> Self::Result {
-        let (incarnation, store) = {
-            let identity = self.identity();
-            (identity.incarnation(), identity.store())
-        };
+        let PeerIdentity { store, incarnation, .. } = self.own;
         let shared = &self.deps.shared;
         let unserved = self.unserved();
         let status = Status {

@@ -127,10 +127,7 @@ impl Membership {
     }
 
     pub(super) fn send_status(&self, to: NodeId, poll: AskCondition) {
-        let (store, incarnation) = {
-            let identity = self.identity();
-            (identity.store(), identity.incarnation())
-        };
+        let (store, incarnation) = (self.own.store, self.own.incarnation);
         let StatusExchange { clock, own, .. } = &self.exchange;
         let disk = self.deps.space.measure();
         let condition = Condition {

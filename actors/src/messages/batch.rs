@@ -106,6 +106,7 @@ mod tests {
                     from: NodeId(next),
                     message: Missed {}.into(),
                     cause: Cause::NONE,
+                    epoch: 0,
                 });
                 next += 1;
             }

@@ -18,9 +18,10 @@ use simpledynamo_protocol::{
     effect::PageWrite,
     message::{self, Probe},
     record::{Key, Record, ballot::Stamp, dedup::OpId},
-    ring::NodeId,
+    ring::{NodeId, RangeId, Ring},
     time::Time,
 };
+use std::collections::BTreeMap;
 
 /// Bridge or local actor → the message's [receiver](message::Message::receiver): a protocol
 /// message. The router forwards messages for coordinators by their key.
@@ -30,12 +31,20 @@ pub struct FromNode {
     pub from: NodeId,
     pub message: message::Message,
     pub cause: Cause,
+    /// The message's stamp: an epoch of the ring map under which it was decided, or 0 for none. The
+    /// local replica's answer has the stamp of its request.
+    pub epoch: u64,
 }
 
 /// Router → coordinator: the requested wake-up time has come.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Wake;
+
+/// Router → coordinator: the ring map has changed.
+#[derive(Message, Debug)]
+#[rtype(result = "()")]
+pub struct RingChanged;
 
 /// Router → idle coordinator: stop.
 #[derive(Message, Debug)]
@@ -145,12 +154,35 @@ pub struct StartPass {
 #[rtype(result = "()")]
 pub struct WasDisconnected;
 
-/// Anti-entropy → replica: store this chosen record.
+/// Ring service → replica: requests its state after all queued work. `None` if it is stopping.
+#[derive(Message, Clone, Copy, Debug)]
+#[rtype(result = "Option<Inventory>")]
+pub struct AskInventory;
+
+/// A replica's durable state under one ring map.
+#[derive(Debug)]
+pub struct Inventory {
+    pub ring: Ring,
+    pub votes: bool,
+    pub ceiling: u64,
+    /// The number of rows in each range that has any.
+    pub rows: BTreeMap<RangeId, u64>,
+}
+
+/// Pruning task → replica: removes some rows that the node must not keep. The result is whether
+/// there were any, or `None` if the replica is stopping.
+#[derive(Message, Clone, Copy, Debug)]
+#[rtype(result = "Option<bool>")]
+pub struct Prune;
+
+/// Anti-entropy, mover → replica: store this chosen record.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Install {
     pub key: Key,
     pub record: Record,
+    /// Whether the record's range is moving.
+    pub is_transfer: bool,
 }
 
 /// Walker → replica: changes the stored pages. The result is whether the change and all earlier work
@@ -161,6 +193,8 @@ pub enum WritePages {
     Write(Key, PageWrite),
     /// Removes the key from the index of keys with pages, if its record still has this stamp.
     Unlist(Key, Option<Stamp>),
+    /// Like `Write`, but only if this node does not hold the key's range.
+    Discard(Key, PageWrite),
     /// Changes nothing.
     Flush,
 }

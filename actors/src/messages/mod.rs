@@ -8,11 +8,15 @@ mod clients;
 pub mod errors;
 #[doc(hidden)]
 mod internal;
+#[doc(hidden)]
+mod ring;
 
 pub use batch::{MessageBatch, MessageBatcher};
 pub use clients::{ClientLinks, SendToPeers};
 #[doc(hidden)]
 pub use internal::*;
+#[doc(hidden)]
+pub use ring::*;
 pub use simpledynamo_protocol::routing::Verdict;
 
 use crate::{
@@ -419,6 +423,9 @@ pub struct NodeHandle {
     pub broadcast: Recipient<Broadcast>,
     /// The channel to the clients of other nodes, and to the change feeds.
     pub clients: ClientLinks,
+    /// The ring map and its changes.
+    #[doc(hidden)]
+    pub ring: RingLinks,
     /// How long tombstones are kept.
     pub tombstone_grace: Duration,
     /// Notifications from other nodes about the keys that clients wait for.
@@ -446,10 +453,10 @@ impl Shards<MessageBatcher> {
         if let Some(router) = self.of_message(&delivery.message) {
             return router.put(delivery);
         }
-        let FromNode { from, message, cause } = delivery;
+        let FromNode { from, message, cause, epoch } = delivery;
         for router in self.iter() {
             let message = message.clone();
-            router.put(FromNode { from, message, cause });
+            router.put(FromNode { from, message, cause, epoch });
         }
     }
 }

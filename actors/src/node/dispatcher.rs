@@ -38,19 +38,19 @@ pub(super) struct Dispatcher {
 }
 
 impl Dispatcher {
-    fn for_replica(&self, from: NodeId, message: Message, cause: Cause) {
-        match &message {
+    fn for_replica(&self, delivery: FromNode) {
+        match &delivery.message {
             Message::Query(query) if self.has_workers => {
                 let shard = self.addresses.shards.of(&query.key);
-                return shard.replica.do_send(FromNode { from, message, cause });
+                return shard.replica.do_send(delivery);
             }
             // The routers need the new chain configuration too.
             Message::Announce(_) => {
-                self.routers.deliver(FromNode { from, message: message.clone(), cause });
+                self.routers.deliver(FromNode { message: delivery.message.clone(), ..delivery });
             }
             _ => {}
         }
-        self.replica.take(from, message, cause);
+        self.replica.take(delivery);
     }
 
     /// A send fails if the front end is absent or behind. The sender tolerates the loss.
@@ -72,29 +72,33 @@ impl Dispatcher {
 }
 
 impl Inbound for Dispatcher {
-    fn deliver(&self, from: NodeId, message: Message, cause: Cause) {
+    fn deliver(&self, from: NodeId, message: Message, epoch: u64, cause: Cause) {
         let addresses = &self.addresses;
         match message.receiver() {
             Actor::Router | Actor::Coordinator => {
-                self.routers.deliver(FromNode { from, message, cause });
+                self.routers.deliver(FromNode { from, message, cause, epoch });
             }
-            Actor::Replica => self.for_replica(from, message, cause),
+            Actor::Replica => self.for_replica(FromNode { from, message, cause, epoch }),
             Actor::Detector => match message {
                 Message::Probe(probe) => {
                     addresses.detector.do_send(Probed { node: from, probe, cause });
                 }
                 _ => addresses.detector.do_send(Heard { node: from }),
             },
-            Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause }),
-            Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause }),
-            Actor::Leases => addresses.leases.do_send(FromNode { from, message, cause }),
-            Actor::Pages => addresses.pages.do_send(FromNode { from, message, cause }),
-            Actor::Snapshots => addresses.snapshots.do_send(FromNode { from, message, cause }),
+            Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause, epoch }),
+            Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause, epoch }),
+            Actor::Leases => addresses.leases.do_send(FromNode { from, message, cause, epoch }),
+            Actor::Pages => addresses.pages.do_send(FromNode { from, message, cause, epoch }),
+            Actor::Snapshots => {
+                addresses.snapshots.do_send(FromNode { from, message, cause, epoch })
+            }
+            Actor::Ring => addresses.ring.do_send(FromNode { from, message, cause, epoch }),
+            Actor::Mover => addresses.mover.do_send(FromNode { from, message, cause, epoch }),
             Actor::Membership => {
                 if let Message::Greet(_) = message {
                     self.pages.clear();
                 }
-                addresses.membership.do_send(FromNode { from, message, cause });
+                addresses.membership.do_send(FromNode { from, message, cause, epoch });
             }
             Actor::Flow => {
                 if let Message::Keep(keep) = message {

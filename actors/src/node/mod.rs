@@ -5,6 +5,7 @@
 //! `workers`.
 
 mod dispatcher;
+mod first_ring;
 pub mod preload;
 mod workers;
 
@@ -18,6 +19,7 @@ use crate::{
     bridge::{Bridge, BridgeHandle, PeerIdentity, net::Net},
     common::{
         clock::Clock,
+        current_ring::CurrentRing,
         metrics::Metrics,
         peer_status::PeerStatuses,
         shards::{HEARTBEAT_INTERVAL, Heartbeat, Shards},
@@ -28,16 +30,20 @@ use crate::{
     entity::{outbox::Outbox, supervision::quarantine::QuarantineSync},
     flow::{self, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
-    messages::{ClientLinks, Execute, MessageBatcher, NodeHandle, PageDeps, TransactionDeps},
+    messages::{
+        ClientLinks, Execute, MessageBatcher, NodeHandle, PageDeps, RingLinks, TransactionDeps,
+    },
     pages::{PageCache, PageService, PageServiceDeps, WalkDeps, Walker},
     replica::{
-        Chains, Close, LocalRecipients, PendingWalks, Queue, Replica, ReplicaHandle,
-        ReplicaProtocol, Shared, Writer, WriterDeps,
+        Chains, Close, LocalRecipients, Mover, MoverDeps, PendingWalks, Queue, Replica,
+        ReplicaHandle, ReplicaProtocol, Shared, Writer, WriterDeps,
         anti_entropy::{AntiEntropy, AntiEntropyDeps},
         change_feed::{ChangeFeed, ChangeQueue},
+        prune::prune_after_changes,
         timer_index::TimerIndex,
         watchers::{WatchNotifier, WatchedKeys},
     },
+    ring::{RingDeps, RingService},
     router::{
         Router, RouterPart,
         scan::{self, Scan, ScanDeps},
@@ -223,7 +229,7 @@ pub(crate) fn expected(
 ) -> ExpectedIdentity {
     ExpectedIdentity {
         node: settings.me,
-        cluster: settings.cluster_id,
+        cluster: settings.seed_ring.as_ref().map_or(settings.cluster_id, |ring| ring.map().birth),
         strategy: settings.strategy.clone(),
         durability: settings.durability,
         boot,
@@ -245,10 +251,12 @@ pub(crate) struct OpenedNode {
 /// have no threads, flow records stay in memory.
 pub(crate) async fn wire<N: Net>(
     net: N,
-    OpenedNode { settings, identity, store, clock, garbage_delay }: OpenedNode,
+    OpenedNode { mut settings, mut identity, store, clock, garbage_delay }: OpenedNode,
     mode: ShardMode,
     drive: impl FnOnce(Writer, Addr<Replica>) -> io::Result<Option<JoinHandle<()>>>,
 ) -> Result<(NodeHandle, Stopper), StartError> {
+    let ring = CurrentRing::new(first_ring::load(&settings, &mut identity)?);
+    settings.cluster_id = ring.get().map().birth;
     let (me, incarnation) = (settings.me, identity.incarnation());
     let myself = PeerIdentity { id: me, store: identity.store(), incarnation };
     let voter = identity.is_member() && identity.learner().is_none();
@@ -258,7 +266,7 @@ pub(crate) async fn wire<N: Net>(
     let on_failure = fatal.clone();
     store.inner().on_failure(Box::new(move |error| on_failure.store(error)));
 
-    let peers = settings.peers.iter().map(|peer| peer.id);
+    let peers = ring.get().nodes().filter(|node| *node != me).collect::<Vec<_>>().into_iter();
     let space = Arc::new(DiskSpace::new(store.inner().clone()).beside(&settings.data_dir, peers));
     let flow = settings.data_dir.join(flow::files::DIRECTORY);
     let flow = (mode == ShardMode::Threads).then_some(flow);
@@ -290,7 +298,6 @@ pub(crate) async fn wire<N: Net>(
     let (stored, access) =
         ((persisted, &chain_state), (PageAccess::new(pages.clone()), walks.clone()));
     let protocol = protocol(&settings, incarnation, stored, voter_state, access, &clock);
-    let ring = settings.ring.clone();
     let due = TimerIndex::default();
     let (watched, changes) = (WatchedKeys::default(), ChangeQueue::default());
     let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
@@ -300,7 +307,7 @@ pub(crate) async fn wire<N: Net>(
         metrics: metrics.clone(),
         time_from,
         full_disks: full_disks.clone(),
-        write_quorum: settings.write_quorum,
+        write_quorum: (settings.write_quorum, settings.ring.replicas()),
         due: due.clone(),
         expired: expired.clone(),
         watched: watched.clone(),
@@ -309,18 +316,32 @@ pub(crate) async fn wire<N: Net>(
         identity: identity.clone(),
     };
     let (durability, writer_store) = (settings.durability, store.clone());
-    let (writer, queue, shared) =
-        Writer::new(protocol, writer_store, durability, ring, clock.clone(), fatal.clone(), deps)
-            .inspect_err(mark_damage)?;
+    let (writer, queue, shared) = Writer::new(
+        protocol,
+        writer_store,
+        durability,
+        ring.clone(),
+        clock.clone(),
+        fatal.clone(),
+        deps,
+    )
+    .inspect_err(mark_damage)?;
 
     let actors = Contexts::default();
     let workers = WaitingShards::prepare(settings.workers, mode).await?;
     let addresses = actors.addresses(workers.as_ref());
-    let bridge = Bridge::new(&settings);
+    let bridge = Bridge::default();
     let chains = settings.replication == Replication::Chain;
     let (sender, locals) = (bridge.sender(&recorder), addresses.locals(&recorder));
-    let replica_handle =
-        ReplicaHandle::new(me, store.clone(), queue.clone(), chains, sender, locals, fatal.clone());
+    let replica_handle = ReplicaHandle::new(
+        (me, ring.clone()),
+        store.clone(),
+        queue.clone(),
+        chains,
+        sender,
+        locals,
+        fatal.clone(),
+    );
     let (notifications, _) = broadcast::channel(NOTIFICATIONS_MAX);
     let (subscribe, subscriptions) = mpsc::channel(NOTIFICATIONS_MAX);
     let clients = ClientLinks {
@@ -346,9 +367,10 @@ pub(crate) async fn wire<N: Net>(
         recorder: recorder.clone(),
         pages: pages.clone(),
     };
-    let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
+    let bridge = bridge.start(net, (&settings, &ring.get()), myself, &recorder, dispatcher).await?;
     let (flow, spans) = (recorder.reader(), recorder.spans().clone());
     let node = Node {
+        ring,
         clients,
         addresses,
         replica_handle,
@@ -370,8 +392,8 @@ pub(crate) async fn wire<N: Net>(
     let has_shards = threads.is_some();
     // The writer exits only when every clone of its queue is dropped.
     drop(queue);
-    let membership = node.membership(identity.clone(), shared);
-    actors.run(&node, membership, (voter, has_shards));
+    let membership = node.membership(identity.clone(), shared, due.clone());
+    actors.run(&node, (membership, node.ring_service(identity.clone())), (voter, has_shards));
 
     let others = node.addresses.membership.clone().recipient();
     let notifier = WatchNotifier { watched, notifications: notifications.clone(), others };
@@ -381,6 +403,7 @@ pub(crate) async fn wire<N: Net>(
     tasks.spawn_local(outbox.run());
     tasks.spawn_local(quarantine.run());
     tasks.spawn_local(notifier.run());
+    tasks.spawn_local(prune_after_changes(node.ring.clone(), node.addresses.replica.clone()));
     tasks.spawn_local(node.change_feed(changes, subscriptions).run());
     tasks.spawn_local(node.walker(store.clone(), garbage_delay).run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
@@ -428,6 +451,7 @@ fn protocol(
 
 /// The dependencies from which a node's actors are built.
 struct Node {
+    ring: CurrentRing,
     clients: ClientLinks,
     addresses: Addresses,
     replica_handle: ReplicaHandle,
@@ -464,7 +488,7 @@ impl Node {
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let pages = PageAccess::new(self.pages.clone());
         let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder, pages };
-        let part = RouterPart::all(self.full_disks.clone());
+        let part = RouterPart::all(self.full_disks.clone(), self.ring.clone());
         Router::new(self.settings.clone(), self.incarnation, part, deps, detector)
     }
 
@@ -494,16 +518,16 @@ impl Node {
         // The timeout covers a round trip, and the interval until a request is repeated.
         let (timeout, first_id) = (2 * *request_timeout, self.first_rpc(callers::LEASES));
         let leases = NodeLeases::new(*me, ring.nodes().collect(), timeout, first_id);
-        LeaseManager::new(leases, self.clock.clone(), self.bridge.sender())
+        LeaseManager::new(leases, self.ring.clone(), self.clock.clone(), self.bridge.sender())
     }
 
     fn page_service(&self) -> PageService {
-        let Settings { me, ring, request_timeout, deadline, .. } = self.settings.clone();
+        let Settings { me, request_timeout, deadline, .. } = self.settings;
         let (clock, bridge) = (self.clock.clone(), self.bridge.sender());
         let (cache, walks) = (self.pages.clone(), self.walks.clone());
         let deps = PageServiceDeps {
             me,
-            ring,
+            ring: self.ring.clone(),
             request_timeout,
             deadline,
             clock,
@@ -531,6 +555,8 @@ impl Node {
 
     fn walker(&self, store: Arc<dyn Store>, garbage_delay: Duration) -> Walker {
         let deps = WalkDeps {
+            me: self.settings.me,
+            ring: self.ring.clone(),
             store,
             replica: self.addresses.replica.clone(),
             fetch: self.addresses.pages.clone().recipient(),
@@ -546,7 +572,8 @@ impl Node {
     }
 
     fn outbox(&self, due: TimerIndex, notifier: WatchNotifier) -> Outbox {
-        let Settings { me, ring, entities, limits, .. } = self.settings.clone();
+        let (Settings { me, entities, limits, .. }, ring) =
+            (self.settings.clone(), self.ring.clone());
         let (clock, transactions) = (self.clock.clone(), self.transactions(Initiator::Outbox));
         let value_bytes_max = limits.value_bytes;
         let spans = self.spans.clone();
@@ -568,8 +595,7 @@ impl Node {
     }
 
     fn heartbeat(&self) -> Arc<Heartbeat> {
-        let peers = self.settings.peers.iter().map(|peer| peer.id);
-        let heartbeat = Arc::new(Heartbeat::new(self.clock.clone(), peers));
+        let heartbeat = Arc::new(Heartbeat::new(self.clock.clone()));
         let (beating, recorder) = (Arc::downgrade(&heartbeat), self.recorder.clone());
         actix::spawn(async move {
             while let Some(heartbeat) = beating.upgrade() {
@@ -588,6 +614,7 @@ impl Node {
         queue: &Queue,
     ) -> workers::ShardParts {
         workers::ShardParts {
+            ring: self.ring.clone(),
             settings: self.settings.clone(),
             incarnation: self.incarnation,
             clock: self.clock.clone(),
@@ -608,16 +635,21 @@ impl Node {
         let routers = self.addresses.shards.iter().map(|shard| shard.router.clone().recipient());
         let membership = self.addresses.membership.clone().recipient();
         let listeners = routers.chain([membership]).collect();
-        let peers = self.settings.peers.iter().map(|peer| peer.id);
+        let (me, ring) = (self.settings.me, self.ring.clone());
         let rpc = self.first_rpc(callers::DETECTOR);
         let (clock, bridge) = (self.clock.clone(), self.bridge.sender());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let deps = DetectorDeps { clock, bridge, listeners, metrics, recorder };
-        Detector::new(peers, deps, rpc)
+        let deps = DetectorDeps { me, ring, clock, bridge, listeners, metrics, recorder };
+        Detector::new(deps, rpc)
     }
 
-    fn membership(&self, identity: Arc<Mutex<Identity>>, shared: Arc<Shared>) -> Membership {
-        let Addresses { shards, replica, anti_entropy, .. } = self.addresses.clone();
+    fn membership(
+        &self,
+        identity: Arc<Mutex<Identity>>,
+        shared: Arc<Shared>,
+        due: TimerIndex,
+    ) -> Membership {
+        let Addresses { shards, replica, anti_entropy, mover, .. } = self.addresses.clone();
         let routers = shards.map(|shard| shard.router.clone());
         let (bridge, space) = (self.bridge.clone(), self.full_disks.own().clone());
         let (pages, walks, metrics) =
@@ -626,6 +658,9 @@ impl Node {
             routers,
             replica,
             anti_entropy,
+            mover,
+            ring: self.ring.clone(),
+            due,
             bridge,
             shared,
             space,
@@ -638,18 +673,53 @@ impl Node {
         Membership::new(self.settings.clone(), identity, deps, self.fatal.clone(), exchange)
     }
 
+    fn ring_service(&self, identity: Arc<Mutex<Identity>>) -> RingService {
+        let deps = RingDeps {
+            settings: self.settings.clone(),
+            ring: self.ring.clone(),
+            identity,
+            clock: self.clock.clone(),
+            bridge: self.bridge.clone(),
+            routers: self.addresses.executors(),
+            replica: self.addresses.replica.clone(),
+            mover: self.addresses.mover.clone(),
+            peers: self.peers.clone(),
+            space: self.full_disks.own().clone(),
+            metrics: self.metrics.clone(),
+            fatal: self.fatal.clone(),
+            has_threads: self.has_threads,
+        };
+        RingService::new(deps, self.first_rpc(callers::RING))
+    }
+
+    fn mover(&self) -> Mover {
+        let deps = MoverDeps {
+            me: self.settings.me,
+            ring: self.ring.clone(),
+            clock: self.clock.clone(),
+            routers: self.addresses.executors(),
+            replica: self.addresses.replica.clone(),
+            bridge: self.bridge.sender(),
+            metrics: self.metrics.clone(),
+            space: self.full_disks.own().clone(),
+            walks: self.walks.clone(),
+        };
+        Mover::new(deps, self.first_rpc(callers::MOVER))
+    }
+
     fn anti_entropy(&self, learner: bool) -> AntiEntropy {
         let (routers, replica) = (self.addresses.executors(), self.addresses.replica.clone());
         let membership = self.addresses.membership.clone().recipient();
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
-        let ring = self.settings.ring.clone();
+        let ring = self.ring.get();
         let catch_up = CatchUp::new(me, ring.clone(), learner, self.first_rpc(callers::CATCH_UP));
         let ages = (self.settings.tombstone_grace, self.settings.longest_lifetime());
-        let sweep = Sweep::new(me, ring, ages, self.first_rpc(callers::SWEEP));
+        let sweep = Sweep::new(me, ring.clone(), ages, self.first_rpc(callers::SWEEP));
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let space = self.full_disks.own().clone();
         let deps = AntiEntropyDeps {
             me,
+            ring: self.ring.clone(),
             clock,
             routers,
             replica,
@@ -661,21 +731,23 @@ impl Node {
             transactions: self.transactions(Initiator::Recovery),
             walks: self.walks.clone(),
         };
-        AntiEntropy::new(deps, catch_up, sweep, self.has_chains())
+        AntiEntropy::new(deps, (catch_up, sweep), ring, self.has_chains())
     }
 
     fn scan(&self) -> Scan {
         let (routers, replica) = (self.addresses.executors(), self.addresses.replica.clone());
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
         let transactions = self.transactions(Initiator::Recovery);
-        let deps = ScanDeps { me, clock, routers, replica, bridge, transactions };
+        let deps =
+            ScanDeps { me, ring: self.ring.clone(), clock, routers, replica, bridge, transactions };
         let Settings { ring, mut read_quorum, mut write_quorum, deadline, .. } =
             self.settings.clone();
         if self.has_chains() {
             // With chains, only the tail answers a listing.
             (read_quorum, write_quorum) = (1, 1);
         }
-        let config = scan::Config { ring, read_quorum, write_quorum, deadline };
+        let config =
+            scan::Config { replicas: ring.replicas(), read_quorum, write_quorum, deadline };
         Scan::new(deps, config, self.first_rpc(callers::SCAN))
     }
 
@@ -703,6 +775,11 @@ impl Node {
             traffic: membership.clone().recipient(),
             broadcast: membership.recipient(),
             clients: self.clients,
+            ring: RingLinks {
+                current: self.ring,
+                change: self.addresses.ring.clone().recipient(),
+                progress: self.addresses.ring.clone().recipient(),
+            },
             notifications,
             expired,
             peers: self.peers,
@@ -725,10 +802,17 @@ struct Contexts {
     leases: Context<LeaseManager>,
     pages: Context<PageService>,
     snapshots: Context<SnapshotService>,
+    ring: Context<RingService>,
+    mover: Context<Mover>,
 }
 
 impl Contexts {
-    fn run(self, node: &Node, membership: Membership, (voter, has_shards): (bool, bool)) {
+    fn run(
+        self,
+        node: &Node,
+        (membership, ring): (Membership, RingService),
+        (voter, has_shards): (bool, bool),
+    ) {
         if !has_shards {
             self.router.run(node.router());
         }
@@ -739,6 +823,8 @@ impl Contexts {
         self.leases.run(node.lease_manager());
         self.pages.run(node.page_service());
         self.snapshots.run(node.snapshot_service());
+        self.mover.run(node.mover());
+        self.ring.run(ring);
         self.membership.run(membership);
     }
 
@@ -754,6 +840,8 @@ impl Contexts {
             leases: self.leases.address(),
             pages: self.pages.address(),
             snapshots: self.snapshots.address(),
+            ring: self.ring.address(),
+            mover: self.mover.address(),
         }
     }
 }
@@ -784,6 +872,8 @@ struct Addresses {
     leases: Addr<LeaseManager>,
     pages: Addr<PageService>,
     snapshots: Addr<SnapshotService>,
+    ring: Addr<RingService>,
+    mover: Addr<Mover>,
 }
 
 impl Addresses {
@@ -791,6 +881,7 @@ impl Addresses {
         LocalRecipients {
             routers: self.routers(),
             anti_entropy: self.anti_entropy.clone().recipient(),
+            mover: self.mover.clone().recipient(),
             scan: self.scan.clone().recipient(),
             membership: self.membership.clone().recipient(),
             recorder: recorder.clone(),

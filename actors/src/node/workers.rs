@@ -5,6 +5,7 @@ use crate::{
     bridge::Links,
     common::{
         clock::Clock,
+        current_ring::CurrentRing,
         metrics::Metrics,
         shards::{Heartbeat, ShardIndex, Shards},
         threads::claim_thread,
@@ -34,6 +35,7 @@ pub(crate) enum ShardMode {
 #[derive(Clone)]
 pub(super) struct ShardParts {
     pub(super) settings: Settings,
+    pub(super) ring: CurrentRing,
     pub(super) incarnation: u64,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
@@ -68,7 +70,15 @@ impl ShardContexts {
         let bridge = parts.links.sender(recorder.clone());
         let locals = parts.addresses.locals(&recorder);
         let (me, sender) = (settings.me, bridge.clone());
-        let replica = ReplicaHandle::new(me, store, queue, false, sender, locals, fatal);
+        let replica = ReplicaHandle::new(
+            (me, parts.ring.clone()),
+            store,
+            queue,
+            false,
+            sender,
+            locals,
+            fatal,
+        );
         self.replica.run(Replica::new(replica.clone()).on_worker());
         let deps = CoordinatorDeps {
             me,
@@ -84,6 +94,7 @@ impl ShardContexts {
             shard_index,
             heartbeat: Some(parts.heartbeat),
             full_disks: parts.full_disks,
+            ring: parts.ring,
         };
         let detector = parts.addresses.detector;
         self.router.run(Router::new(settings, incarnation, part, deps, detector));

@@ -5,7 +5,7 @@
 use super::PageCache;
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, metrics::Metrics},
+    common::{clock::Clock, current_ring::CurrentRing, metrics::Metrics},
     flow::Cause,
     messages::{FetchPages, FromNode, KeepPages},
     replica::PendingWalks,
@@ -15,7 +15,7 @@ use simpledynamo_protocol::{
     message::{AskPages, Message, Pages, PinPages, RpcId},
     pages::{FetchedPages, PageName, TreeNode},
     record::Key,
-    ring::{NodeId, Ring},
+    ring::NodeId,
 };
 use std::{
     cell::{Cell, RefCell},
@@ -42,7 +42,7 @@ const PREFETCH_BYTES: usize = 64 * 1024;
 
 pub struct PageServiceDeps {
     pub me: NodeId,
-    pub ring: Ring,
+    pub ring: CurrentRing,
     pub request_timeout: Duration,
     pub deadline: Duration,
     pub clock: Clock,
@@ -80,8 +80,8 @@ impl PageFetcher {
         FetchPages { key, mut names, prefetch }: FetchPages,
     ) -> Option<FetchedPages> {
         let PageServiceDeps { me, ring, request_timeout, deadline, .. } = &self.deps;
-        let mut peers = ring.replicas_of_key(&key).to_vec();
-        peers.retain(|peer| peer != me);
+        let ring = ring.get();
+        let mut peers: Vec<_> = ring.locate(&key).voters().filter(|peer| peer != me).collect();
         peers.sort_by_key(|peer| self.failed.borrow().get(peer).copied());
         names.truncate(NAMES_MAX);
         let (mut peers, mut timeouts, began) = (VecDeque::from(peers), 0, Instant::now());
@@ -100,6 +100,11 @@ impl PageFetcher {
                 }
             }
             self.failed.borrow_mut().insert(peer, Instant::now());
+        }
+        // The former replicas of a range that has moved meanwhile prove no absence.
+        let has_moved = self.deps.ring.get().locate(&key).since != ring.locate(&key).since;
+        if has_moved {
+            return Box::pin(self.fetch(FetchPages { key, names, prefetch })).await;
         }
         Some(FetchedPages { pages: Vec::new(), absent: names })
     }
@@ -163,12 +168,12 @@ impl Handler<KeepPages> for PageService {
 
     fn handle(&mut self, KeepPages { key, age }: KeepPages, _: &mut Context<Self>) {
         let PageServiceDeps { me, ring, clock, bridge, walks, .. } = &self.0.deps;
-        for replica in ring.replicas_of_key(&key) {
-            if replica == me {
+        for replica in ring.get().locate(&key).holders() {
+            if replica == *me {
                 walks.schedule().pin(clock.mono(), key.clone(), age);
             } else {
                 let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                bridge.send(*replica, &PinPages { key: key.clone(), age }.into(), Cause::NONE);
+                bridge.send(replica, &PinPages { key: key.clone(), age }.into(), Cause::NONE);
             }
         }
     }

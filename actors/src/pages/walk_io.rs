@@ -1,7 +1,7 @@
 //! One walk's access to the local store, the writer and the other replicas.
 
 use crate::{
-    common::metrics::Metrics,
+    common::{current_ring::CurrentRing, metrics::Metrics},
     messages::{FetchPages, WritePages},
     replica::Replica,
     storage::{Store, StoreError, fatal::Fatal, space::DiskSpace},
@@ -15,6 +15,7 @@ use simpledynamo_protocol::{
         walk::{LinkedPage, WalkIo},
     },
     record::Key,
+    ring::NodeId,
 };
 use std::{cell::Cell, ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -22,6 +23,8 @@ use std::{cell::Cell, ops::ControlFlow, sync::Arc, time::Duration};
 const LISTED_MAX: usize = 4_096;
 
 pub(crate) struct WalkDeps {
+    pub(crate) me: NodeId,
+    pub(crate) ring: CurrentRing,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) replica: Addr<Replica>,
     pub(crate) fetch: Recipient<FetchPages>,
@@ -35,6 +38,13 @@ pub(crate) struct WalkDeps {
 }
 
 impl WalkDeps {
+    /// The epoch of the last change of the key's range, or `None` if this node does not hold it.
+    pub(super) fn membership(&self, key: &Key) -> Option<u64> {
+        let ring = self.ring.get();
+        let range = ring.locate(key);
+        (ring.epoch() == 0 || range.is_holder(self.me)).then(|| range.copy_epoch())
+    }
+
     /// Reads from the store without delaying requests. A failure of the store stops the node.
     pub(super) async fn read<T: Send + 'static>(
         &self,

@@ -15,6 +15,7 @@ use actix::Recipient;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_protocol::{
     command::{Command, Reply, TxnReply, TxnStep},
+    effect::PageWrite,
     node::headroom::Headroom,
     pages::{
         PageName, PageStamp,
@@ -225,7 +226,9 @@ impl Walker {
         let mut absent = BTreeSet::new();
         loop {
             let began = self.walks.schedule().barrier();
-            let Some((stamp, datum)) = self.chosen_or_own(key).await? else {
+            let membership = self.deps.membership(key);
+            let chosen = if membership.is_some() { self.chosen_or_own(key).await? } else { None };
+            let Some((stamp, datum)) = chosen else {
                 self.walks.schedule().completed(key, began, None);
                 return Some(());
             };
@@ -236,6 +239,11 @@ impl Walker {
             let verified = self.verified.borrow().get(key).copied();
             let report = walk::copy_missing(&io, &roots, verified).await;
             self.walks.schedule().copied(key, stamp, io.added.get(), datum.stored_bytes());
+            if self.deps.membership(key) != membership {
+                // The node may have left the range meanwhile, and discarded pages.
+                self.walks.schedule().add_garbage(key);
+                continue;
+            }
             // The root may be outdated. A page is lost only if a later root still links to it.
             let absent_before = std::mem::replace(&mut absent, report?.absent);
             if !absent.is_subset(&absent_before) {
@@ -312,10 +320,34 @@ impl Walker {
         Some(self.own(io.key).await?.is_none_or(|own| youngest.stamp > own.stamp.into()))
     }
 
+    /// Removes all pages of a key whose range this node has left. Returns `None` if the range has
+    /// come back.
+    async fn discard(&self, io: &KeyWalk<'_>) -> Option<()> {
+        // Readers with an older map may still ask this node.
+        sleep(self.deps.garbage_delay).await;
+        let _permit = self.sweeps.acquire().await.ok()?;
+        loop {
+            let (names, sizes): (Vec<_>, Vec<_>) =
+                io.list(PageName::default()).await?.into_iter().unzip();
+            let is_last = names.is_empty();
+            let write = if is_last { PageWrite::Unlist } else { PageWrite::Remove(names) };
+            self.deps.membership(io.key).is_none().then_some(())?;
+            self.verified.borrow_mut().remove(io.key);
+            self.deps.commit(WritePages::Discard(io.key.clone(), write)).await?;
+            self.deps.space.note_deleted(sizes.into_iter().map(u64::from).sum());
+            if is_last {
+                return Some(());
+            }
+        }
+    }
+
     /// Returns `None` if the key must be walked again.
     async fn try_collect(&self, key: &Key) -> Option<()> {
         let (headroom_min, added) = (Headroom::Exhausted, Cell::default());
         let io = KeyWalk { deps: &self.deps, key, headroom_min, added };
+        if self.deps.membership(key).is_none() {
+            return self.discard(&io).await;
+        }
         let (chosen, is_current) = self.chosen_since_due(key).await?;
         #[cfg(feature = "broken-rules")]
         let chosen = chosen.map(crate::broken::pages::collection_base);

@@ -14,7 +14,10 @@
 
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, shards::Shards},
+    common::{
+        clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter, metrics::Metrics,
+        shards::Shards,
+    },
     flow::{Actor as FlowActor, Cause, Event, Recorder},
     messages::{
         Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
@@ -34,7 +37,7 @@ use simpledynamo_protocol::{
         catchup::{self, CatchUp},
         sweep::{self, Sweep},
     },
-    ring::NodeId,
+    ring::{NodeId, Ring},
     time::Time,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -59,6 +62,7 @@ struct Repaired {
 
 pub struct AntiEntropyDeps {
     pub me: NodeId,
+    pub ring: CurrentRing,
     pub clock: Clock,
     pub routers: Shards<Recipient<Execute>>,
     pub replica: Addr<Replica>,
@@ -91,7 +95,9 @@ struct FinishedPass {
 pub struct AntiEntropy {
     deps: AntiEntropyDeps,
     catch_up: CatchUp,
-    sweep: Option<Sweep>,
+    sweep: Sweep,
+    /// The map that `catch_up` and `sweep` use.
+    ring: Ring,
     /// The cluster uses chains, which do their own catch-up.
     chains: bool,
     /// Whether membership has admitted the node.
@@ -122,8 +128,8 @@ impl AntiEntropy {
     #[must_use]
     pub fn new(
         deps: AntiEntropyDeps,
-        catch_up: CatchUp,
-        sweep: Option<Sweep>,
+        (catch_up, sweep): (CatchUp, Sweep),
+        ring: Ring,
         chains: bool,
     ) -> AntiEntropy {
         let now = deps.clock.mono();
@@ -131,6 +137,7 @@ impl AntiEntropy {
             deps,
             catch_up,
             sweep,
+            ring,
             chains,
             entered: false,
             learner: false,
@@ -152,10 +159,24 @@ impl AntiEntropy {
     }
 
     fn send(&self, to: NodeId, message: message::Message) {
+        let epoch = match &message {
+            message::Message::AskDigests(request) => self.ring.range(request.range).since,
+            message::Message::AskList(request) => self.ring.range(request.range).since,
+            message::Message::Collect(request) => self.ring.locate(&request.key).since,
+            _ => 0,
+        };
         if to == self.deps.me {
-            self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE });
+            self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE, epoch });
         } else {
-            self.deps.bridge.send(to, &message, Cause::NONE);
+            self.deps.bridge.send_stamped(to, &message, epoch, Cause::NONE);
+        }
+    }
+
+    /// Switches to the current ring map. Call it before any step of the state machines.
+    fn refresh_ring(&mut self) {
+        if self.deps.ring.refresh(&mut self.ring) {
+            self.catch_up.adopt(self.deps.clock.mono(), self.ring.clone(), &mut self.steps);
+            self.sweep.adopt(self.ring.clone());
         }
     }
 
@@ -204,7 +225,7 @@ impl AntiEntropy {
                     if record.pages.is_some() {
                         self.deps.walks.add_incomplete(&key);
                     }
-                    self.deps.replica.do_send(Install { key, record });
+                    self.deps.replica.do_send(Install { key, record, is_transfer: false });
                 }
                 catchup::Step::Repair { key } => {
                     self.deps.metrics.repairs.increment();
@@ -297,6 +318,7 @@ impl AntiEntropy {
         let now = self.deps.clock.now();
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
+        self.refresh_ring();
         self.check_disk();
         self.log_page_progress(now.mono);
         if !self.entered {
@@ -328,8 +350,8 @@ impl AntiEntropy {
         }
         self.apply_effects(ctx);
         let mut steps = Vec::new();
-        if let Some(sweep) = self.sweep.as_mut().filter(|_| !self.learner) {
-            sweep.wake(now, &mut steps);
+        if !self.learner {
+            self.sweep.wake(now, &mut steps);
         }
         self.swept(steps);
     }
@@ -383,6 +405,7 @@ impl Handler<StartPass> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, start: StartPass, ctx: &mut Context<Self>) {
+        self.refresh_ring();
         self.entered = true;
         self.learner = start.learner && !self.chains;
         self.catch_up.set_learner(start.learner);
@@ -404,14 +427,13 @@ impl Handler<FromNode> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, ctx: &mut Context<Self>) {
+        self.refresh_ring();
         let now = self.deps.clock.now();
         match message {
             message::Message::Missed(_) => self.mark_out_of_sync(false),
             message::Message::Listed(listed) if listed.rpc.caller == callers::SWEEP => {
                 let mut steps = Vec::new();
-                if let Some(sweep) = &mut self.sweep {
-                    sweep.message(now, from, listed, &mut steps);
-                }
+                self.sweep.message(now, from, listed, &mut steps);
                 self.swept(steps);
             }
             #[cfg(feature = "broken-rules")]
@@ -439,6 +461,7 @@ impl Handler<Repaired> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, Repaired { key, ok }: Repaired, ctx: &mut Context<Self>) {
+        self.refresh_ring();
         self.catch_up.repaired(self.deps.clock.mono(), &key, ok, &mut self.steps);
         self.apply_effects(ctx);
     }

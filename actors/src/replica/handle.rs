@@ -6,21 +6,22 @@
 //! anti-entropy and scans, which must stay in order.
 
 use super::{
-    HoldRequest, LocalRecipients, PendingAnswer, chain,
+    HoldRequest, LocalRecipients, PendingAnswer, chain, fence,
     queue::{Queue, RejectedWork, Work},
     waited,
 };
 use crate::{
     bridge::BridgeSender,
+    common::current_ring::CurrentRing,
     flow::{Cause, Origin},
     messages::FromNode,
     storage::{Cached, CachedStore, Store, fatal::Fatal},
 };
 use simpledynamo_protocol::{
-    message::{Actor, Message, NoVote, Query, Reason, Round},
+    message::{Actor, Message, NoVote, Query, Reason, RingEpoch, Round},
     record::{Key, Record},
     register::acceptor::Acceptor,
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{cell::RefCell, rc::Rc, sync::Arc};
 
@@ -34,6 +35,9 @@ struct Inner {
     /// `None` after [`ReplicaHandle::close`].
     queue: RefCell<Option<Queue>>,
     chains: bool,
+    current: CurrentRing,
+    /// This thread's copy of the current ring.
+    ring: RefCell<Ring>,
     bridge: BridgeSender,
     locals: LocalRecipients,
     fatal: Fatal,
@@ -42,7 +46,7 @@ struct Inner {
 impl ReplicaHandle {
     #[must_use]
     pub fn new(
-        me: NodeId,
+        (me, current): (NodeId, CurrentRing),
         store: Arc<CachedStore<Arc<dyn Store>>>,
         queue: Queue,
         chains: bool,
@@ -50,25 +54,35 @@ impl ReplicaHandle {
         locals: LocalRecipients,
         fatal: Fatal,
     ) -> ReplicaHandle {
-        let queue = RefCell::new(Some(queue));
-        ReplicaHandle(Rc::new(Inner { me, store, queue, chains, bridge, locals, fatal }))
+        let (queue, ring) = (RefCell::new(Some(queue)), RefCell::new(current.get()));
+        ReplicaHandle(Rc::new(Inner {
+            me,
+            store,
+            queue,
+            chains,
+            current,
+            ring,
+            bridge,
+            locals,
+            fatal,
+        }))
     }
 
     /// Handles a protocol message from a coordinator, a chain, anti-entropy or a scan.
-    pub fn take(&self, from: NodeId, message: Message, cause: Cause) {
+    pub fn take(&self, FromNode { from, message, cause, epoch }: FromNode) {
         match message {
             Message::Query(query) => {
-                if let Some(out) = self.query(from, &query, cause) {
+                if let Some(out) = self.query(from, &query, epoch, cause) {
                     self.send_answer(out);
                 }
             }
-            message => self.enqueue(Work::Message { from, message, cause }),
+            message => self.enqueue(Work::Message { from, message, cause, epoch }),
         }
     }
 
     /// Requests a new ballot and this replica's promise for it. For local coordinators only.
-    pub fn begin(&self, key: Key, above: u64, cause: Cause) {
-        self.enqueue(Work::Begin { key, above, cause });
+    pub fn begin(&self, key: Key, above: u64, epoch: u64, cause: Cause) {
+        self.enqueue(Work::Begin { key, above, cause, epoch });
     }
 
     /// Has the writer take a snapshot and hold its commits.
@@ -79,27 +93,51 @@ impl ReplicaHandle {
     }
 
     /// Answers a query of the local router. Also returns the answer's trace context.
-    pub fn query_local(&self, query: &Query, cause: Cause) -> Option<(Message, Cause)> {
-        let PendingAnswer { message, origin, .. } = self.query(self.0.me, query, cause)?;
+    pub fn query_local(&self, query: &Query, epoch: u64, cause: Cause) -> Option<(Message, Cause)> {
+        let PendingAnswer { message, origin, .. } = self.query(self.0.me, query, epoch, cause)?;
         let cause = self.0.locals.recorder.local(&message, origin);
         Some((message, cause))
     }
 
     /// Answers without the writer, which is safe because the store shows only durable records.
     /// `None` if the replica is closed or its store has failed.
-    fn query(&self, from: NodeId, query: &Query, cause: Cause) -> Option<PendingAnswer> {
+    fn query(
+        &self,
+        from: NodeId,
+        query: &Query,
+        epoch: u64,
+        cause: Cause,
+    ) -> Option<PendingAnswer> {
         let votes = self.0.queue.borrow().as_ref().map(Queue::votes)?;
-        if !votes {
-            // This node is still recovering lost data. Refuse explicitly, so that the caller does
-            // not wait for its answer.
+        // The row is read before the epoch is checked. Otherwise it could be read after the range
+        // has moved and the row is deleted.
+        let stored = if votes { self.stored(&query.key)? } else { None };
+        if !votes || !self.admits(from, &query.key, epoch) {
+            // Refuse explicitly, so that the caller does not wait for the answer.
             let (key, round) = (query.key.clone(), Round::Query(query.rpc));
-            let message = NoVote { key, round, reason: Reason::Learning }.into();
-            return Some(PendingAnswer { to: from, message, origin: Origin::from(cause) });
+            let reason = if votes { Reason::NotReplica } else { Reason::Learning };
+            let message = NoVote { key, round, reason }.into();
+            return Some(PendingAnswer { to: from, message, origin: Origin::from(cause), epoch });
         }
         let queue = waited(cause.at, self.0.locals.recorder.now());
         let origin = Origin { cause, queue, handling: 0 };
-        let message = Acceptor::answer_to(query, self.stored(&query.key)?.as_ref()).into();
-        Some(PendingAnswer { to: from, message, origin })
+        let message = Acceptor::answer_to(query, stored.as_ref()).into();
+        Some(PendingAnswer { to: from, message, origin, epoch })
+    }
+
+    /// Applies the fence to a query. A refused peer is told this node's epoch.
+    fn admits(&self, from: NodeId, key: &Key, epoch: u64) -> bool {
+        let Inner { me, current, ring, bridge, .. } = &*self.0;
+        if epoch == 0 && current.epoch() == 0 {
+            return true;
+        }
+        let mut ring = ring.borrow_mut();
+        current.refresh(&mut ring);
+        let is_admitted = fence::admits(&ring, ring.locate(key), *me, epoch);
+        if !is_admitted && from != *me {
+            bridge.send(from, &RingEpoch { epoch: ring.epoch() }.into(), Cause::NONE);
+        }
+        is_admitted
     }
 
     /// The durable record of a key, for inspection.
@@ -112,7 +150,7 @@ impl ReplicaHandle {
         self.0.store.read(key).map_err(|error| self.0.fatal.store(&error)).ok()
     }
 
-    pub(super) fn send_answer(&self, PendingAnswer { to, message, origin }: PendingAnswer) {
+    pub(super) fn send_answer(&self, PendingAnswer { to, message, origin, epoch }: PendingAnswer) {
         let Inner { me, chains, bridge, locals, .. } = &*self.0;
         if to != *me {
             bridge.send(to, &message, origin);
@@ -121,12 +159,13 @@ impl ReplicaHandle {
         let from = *me;
         let cause = locals.recorder.local(&message, origin);
         if *chains && chain::is_for_writer(&message) {
-            return self.enqueue(Work::Message { from, message, cause });
+            return self.enqueue(Work::Message { from, message, cause, epoch });
         }
         let receiver = message.receiver();
-        let delivery = FromNode { from, message, cause };
+        let delivery = FromNode { from, message, cause, epoch };
         match receiver {
             Actor::Sync => locals.anti_entropy.do_send(delivery),
+            Actor::Mover => locals.mover.do_send(delivery),
             Actor::Scan => locals.scan.do_send(delivery),
             _ => locals.routers.deliver(delivery),
         }
@@ -139,7 +178,7 @@ impl ReplicaHandle {
         let RejectedWork { work, reason } = *rejected;
         let origin = Origin::from(work.cause());
         if let Some((to, message)) = no_vote(self.0.me, &work, reason) {
-            self.send_answer(PendingAnswer { to, message, origin });
+            self.send_answer(PendingAnswer { to, message, origin, epoch: work.epoch() });
         }
     }
 
@@ -174,7 +213,7 @@ impl ReplicaHandle {
 }
 
 /// Builds the `NoVote` answer to rejected work, and returns it with its recipient.
-fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)> {
+pub(super) fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)> {
     let (to, key, round) = match work {
         Work::Begin { key, .. } => (me, key, Round::Begin),
         Work::Message { from, message, .. } => match message {
@@ -187,6 +226,8 @@ fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)>
         Work::Install { .. }
         | Work::RoleChange { .. }
         | Work::Pages { .. }
+        | Work::Inventory(_)
+        | Work::Prune(_)
         | Work::Tick
         | Work::Resend(_)
         | Work::Forget { .. } => return None,

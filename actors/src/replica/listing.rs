@@ -27,13 +27,12 @@ pub(super) fn digests(
     votes: bool,
     wall: WallMillis,
 ) -> Option<Message> {
-    let tally = digests.of(request.range)?;
     let AskDigests { rpc, range } = *request;
     let (buckets, live) = if rpc.caller == callers::SCAN {
-        let (live, numbers) = counts::encode_counts(&tally.count(wall));
+        let (live, numbers) = counts::encode_counts(&digests.count(range, wall));
         (numbers, live)
     } else {
-        (tally.buckets.clone(), tally.live)
+        digests.of(range).map(|digest| (digest.buckets, digest.live))?
     };
     Some(message::Digests { rpc, range, buckets, votes, live }.into())
 }

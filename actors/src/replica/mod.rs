@@ -14,11 +14,14 @@
 pub mod anti_entropy;
 mod chain;
 pub(crate) mod change_feed;
+mod fence;
 mod handle;
 mod hold;
 mod listing;
+mod mover;
 mod overlay;
 mod protocol;
+pub(crate) mod prune;
 mod queue;
 mod startup_scan;
 pub mod timer_index;
@@ -29,6 +32,7 @@ mod writer;
 pub use chain::Chains;
 pub use handle::ReplicaHandle;
 pub use hold::{HoldRequest, ReplicaSnapshot};
+pub use mover::{AskReadyRanges, Mover, MoverDeps, StartMoves};
 pub use protocol::ReplicaProtocol;
 pub use queue::{Queue, Shared, Work};
 pub use walks::PendingWalks;
@@ -38,8 +42,8 @@ use crate::{
     common::shards::{Shards, YieldCounter},
     flow::{Origin, Recorder},
     messages::{
-        Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, MessageBatcher, Progress,
-        Resend, RoleChange, WritePages,
+        AskInventory, Forget, FromNode, Install, Inventory, LocalGet, LocalPage, LocalRows,
+        MessageBatcher, Progress, Prune, Resend, RoleChange, WritePages,
     },
 };
 use actix::{
@@ -55,6 +59,8 @@ pub struct PendingAnswer {
     pub to: NodeId,
     pub message: message::Message,
     pub origin: Origin,
+    /// The stamp of the request.
+    pub epoch: u64,
 }
 
 /// Writer thread → replica: a batch is durable, so its answers may be sent.
@@ -76,6 +82,7 @@ pub struct Close;
 pub struct LocalRecipients {
     pub routers: Shards<MessageBatcher>,
     pub anti_entropy: Recipient<FromNode>,
+    pub mover: Recipient<FromNode>,
     pub scan: Recipient<FromNode>,
     pub membership: Recipient<Progress>,
     pub recorder: Recorder,
@@ -163,18 +170,17 @@ impl Handler<FromNode> for Replica {
     type Result = ();
 
     fn handle(&mut self, delivery: FromNode, ctx: &mut Context<Self>) {
-        let FromNode { from, message, cause } = delivery;
         self.yields.count(ctx);
         self.handle.locals().recorder.turn_if_worker();
-        self.handle.take(from, message, cause);
+        self.handle.take(delivery);
     }
 }
 
 impl Handler<Install> for Replica {
     type Result = ();
 
-    fn handle(&mut self, Install { key, record }: Install, _: &mut Context<Self>) {
-        self.enqueue_reliably(Work::Install { key, record });
+    fn handle(&mut self, Install { key, record, is_transfer }: Install, _: &mut Context<Self>) {
+        self.enqueue_reliably(Work::Install { key, record, is_transfer });
     }
 }
 
@@ -196,6 +202,26 @@ impl Handler<WritePages> for Replica {
         let (done, durable) = oneshot::channel();
         self.enqueue_reliably(Work::Pages { write, done });
         Box::pin(async move { durable.await.is_ok() })
+    }
+}
+
+impl Handler<AskInventory> for Replica {
+    type Result = ResponseFuture<Option<Inventory>>;
+
+    fn handle(&mut self, _: AskInventory, _: &mut Context<Self>) -> Self::Result {
+        let (done, inventory) = oneshot::channel();
+        self.enqueue_reliably(Work::Inventory(done));
+        Box::pin(async move { inventory.await.ok() })
+    }
+}
+
+impl Handler<Prune> for Replica {
+    type Result = ResponseFuture<Option<bool>>;
+
+    fn handle(&mut self, _: Prune, _: &mut Context<Self>) -> Self::Result {
+        let (done, has_removed) = oneshot::channel();
+        self.enqueue_reliably(Work::Prune(done));
+        Box::pin(async move { has_removed.await.ok() })
     }
 }
 

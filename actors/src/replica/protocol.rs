@@ -31,11 +31,14 @@ pub trait ReplicaProtocol: Send {
     /// Starts a ballot above the round `above` for a local coordinator.
     fn begin(&mut self, _key: &Key, _above: u64, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
 
-    /// Stores a chosen record that anti-entropy has fetched.
+    /// Sets the floor of the range to which the next step belongs.
+    fn set_range_floor(&mut self, _round: u64) {}
+
+    /// Stores a chosen record that anti-entropy or the mover has fetched.
     fn install(
         &mut self,
-        _key: Key,
-        _record: Record,
+        _chosen: (Key, Record),
+        _is_transfer: bool,
         _rows: &mut BatchRows<'_>,
         _out: &mut Effects,
     ) {
@@ -109,9 +112,23 @@ impl ReplicaProtocol for Acceptor {
         Acceptor::begin(self, key, above, stored, out);
     }
 
-    fn install(&mut self, key: Key, record: Record, rows: &mut BatchRows<'_>, out: &mut Effects) {
+    fn set_range_floor(&mut self, round: u64) {
+        Acceptor::set_range_floor(self, round);
+    }
+
+    fn install(
+        &mut self,
+        (key, record): (Key, Record),
+        is_transfer: bool,
+        rows: &mut BatchRows<'_>,
+        out: &mut Effects,
+    ) {
         let stored = rows.read(&key);
-        Acceptor::install(self, key, record, stored, out);
+        if is_transfer {
+            self.transfer(key, record, stored, out);
+        } else {
+            Acceptor::install(self, key, record, stored, out);
+        }
     }
 
     fn change_role(&mut self, _: Now, change: RoleChange, out: &mut Effects) {

@@ -6,7 +6,7 @@ use super::HoldRequest;
 use crate::{
     common::clock::Clock,
     flow::Cause,
-    messages::{RoleChange, WritePages},
+    messages::{Inventory, RoleChange, WritePages},
 };
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
@@ -38,11 +38,15 @@ pub(super) const QUEUE_BYTES: usize = 64 * 1024 * 1024;
 #[derive(Debug)]
 pub enum Work {
     /// A message from a coordinator, a chain, anti-entropy or a scan.
-    Message { from: NodeId, message: Message, cause: Cause },
+    Message { from: NodeId, message: Message, cause: Cause, epoch: u64 },
     /// Start a ballot above the round `above` for a local coordinator.
-    Begin { key: Key, above: u64, cause: Cause },
+    Begin { key: Key, above: u64, cause: Cause, epoch: u64 },
     /// Store a chosen record.
-    Install { key: Key, record: Record },
+    Install { key: Key, record: Record, is_transfer: bool },
+    /// Describe the replica, after the next commit.
+    Inventory(oneshot::Sender<Inventory>),
+    /// Remove some rows that the node must not keep, and tell whether there were any.
+    Prune(oneshot::Sender<bool>),
     /// Change the replica's role. `done` is notified once the change is durable.
     RoleChange { change: RoleChange, done: oneshot::Sender<()> },
     /// Change the stored pages. `done` is notified once the change is durable.
@@ -62,9 +66,19 @@ impl Work {
             Work::Install { .. }
             | Work::RoleChange { .. }
             | Work::Pages { .. }
+            | Work::Inventory(_)
+            | Work::Prune(_)
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => Cause::NONE,
+        }
+    }
+
+    /// The stamp of a request.
+    pub(super) fn epoch(&self) -> u64 {
+        match self {
+            Work::Message { epoch, .. } | Work::Begin { epoch, .. } => *epoch,
+            _ => 0,
         }
     }
 
@@ -84,6 +98,8 @@ impl Work {
             | Work::Begin { .. }
             | Work::RoleChange { .. }
             | Work::Pages { .. }
+            | Work::Inventory(_)
+            | Work::Prune(_)
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => 64,

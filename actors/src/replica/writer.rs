@@ -10,16 +10,23 @@
 //! two batches the writer may [hold](super::hold) its commits for a backup.
 
 use super::{
-    Committed, HoldRequest, PendingAnswer, PendingWalks, Replica, ReplicaSnapshot, listing,
+    Committed, HoldRequest, PendingAnswer, PendingWalks, Replica, ReplicaSnapshot,
+    fence::{self, Admission},
+    handle::no_vote,
+    listing,
     overlay::{BatchRows, Overlay},
     protocol::ReplicaProtocol,
+    prune,
     queue::{Queue, QueueReceiver, Shared, Work},
     startup_scan, waited,
 };
 use crate::{
-    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, threads::claim_thread},
+    common::{
+        clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter, metrics::Metrics,
+        threads::claim_thread,
+    },
     flow::{Cause, Origin},
-    messages::WritePages,
+    messages::{Inventory, WritePages},
     replica::{change_feed::ChangeQueue, timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
     storage::{
@@ -34,11 +41,11 @@ use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::{
     backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
-    message::{Accept, Message},
+    message::{Accept, Message, Reason, RingEpoch},
     node::headroom::Headroom,
     record::{Key, Record, stamp_of},
     register::{acceptor::VoterState, digest::Digests},
-    ring::{NodeId, Ring},
+    ring::{NodeId, RangeId, Ring, quorum::quorum_size},
     time::{Now, WallMillis},
 };
 use std::{
@@ -64,7 +71,8 @@ pub struct WriterDeps {
     /// The zero point of the timestamps in trace records. `None` if tracing is off.
     pub time_from: Option<Instant>,
     pub full_disks: FullDisks,
-    pub write_quorum: usize,
+    /// The configured write quorum, and the number of replicas for which it is configured.
+    pub write_quorum: (usize, usize),
     pub due: TimerIndex,
     /// Receives the keys whose value or hash fields were deleted because they had expired.
     pub expired: broadcast::Sender<(Key, Expiration)>,
@@ -79,6 +87,8 @@ pub struct Writer {
     protocol: Box<dyn ReplicaProtocol>,
     store: Arc<CachedStore<Arc<dyn Store>>>,
     durability: Durability,
+    current: CurrentRing,
+    /// The map by which the writer decides. It changes only between two operations.
     ring: Ring,
     digests: Digests,
     shared: Arc<Shared>,
@@ -93,7 +103,7 @@ pub struct Writer {
     changes: LogLimiter,
     time_from: Option<Instant>,
     full_disks: FullDisks,
-    write_quorum: usize,
+    write_quorum: (usize, usize),
     due: TimerIndex,
     expired: broadcast::Sender<(Key, Expiration)>,
     watched: WatchedKeys,
@@ -110,7 +120,10 @@ struct Batch {
     effects: Effects,
     out: Vec<PendingAnswer>,
     /// Listings that are answered after the commit.
-    reads: Vec<(NodeId, Message, Origin)>,
+    reads: Vec<PendingAnswer>,
+    inventories: Vec<oneshot::Sender<Inventory>>,
+    /// The callers that wait for pruning, each with its result.
+    pruned: Vec<(oneshot::Sender<bool>, bool)>,
     operations: u64,
     /// The trace context of the batch's last traced work. The messages that a chain sends once per
     /// batch are attributed to it.
@@ -127,11 +140,12 @@ impl Writer {
         protocol: Box<dyn ReplicaProtocol>,
         store: Arc<CachedStore<Arc<dyn Store>>>,
         durability: Durability,
-        ring: Ring,
+        current: CurrentRing,
         clock: Clock,
         fatal: Fatal,
         deps: WriterDeps,
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
+        let ring = current.get();
         let digests = startup_scan::read(&*store, ring.clone(), &deps.due)?;
         let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
@@ -140,6 +154,7 @@ impl Writer {
             protocol,
             store,
             durability,
+            current,
             ring,
             digests,
             shared: shared.clone(),
@@ -254,16 +269,18 @@ impl Writer {
             self.step(queued.work)?;
         }
         self.receiver.release(operations, bytes);
-        self.decide(self.batch.latest, |protocol, now, rows, out| protocol.flush(now, rows, out))?;
+        self.decide((self.batch.latest, 0), |protocol, now, rows, out| {
+            protocol.flush(now, rows, out)
+        })?;
         self.batch.operations = operations as u64;
         Ok(())
     }
 
     /// The headroom by which a nearly full replica decides on a record.
     fn headroom_for(&self, Accept { key, record }: &Accept, disk: DiskStatus) -> Headroom {
-        let replicas = self.ring.replicas_of(key);
-        let is_refused =
-            !self.full_disks.preventing_quorum(&replicas, self.write_quorum).is_empty();
+        let (replicas, (size, of)) = (self.ring.replicas_of_key(key), self.write_quorum);
+        let needed = quorum_size(size, of, replicas.len());
+        let is_refused = !self.full_disks.preventing_quorum(replicas, needed).is_empty();
         let may_drain = is_refused && disk.usage.allows_draining(record);
         // The catalog is small, and a nearly full disk must not prevent the revocation of a user.
         if may_drain || is_reserved(key) { Headroom::Scarce } else { disk.headroom }
@@ -274,9 +291,9 @@ impl Writer {
         self.commit()?;
         self.batch.overlay.clear();
         let reads = std::mem::take(&mut self.batch.reads);
-        for (to, message, origin) in reads {
-            if let Some(message) = self.read(message)? {
-                self.batch.out.push(PendingAnswer { to, message, origin });
+        for PendingAnswer { to, message, origin, epoch } in reads {
+            if let Some(message) = self.read(to, message, epoch)? {
+                self.batch.out.push(PendingAnswer { to, message, origin, epoch });
             }
         }
         // `append` keeps the batch's allocation for the next batch.
@@ -290,6 +307,43 @@ impl Writer {
         replica.do_send(Committed { out, in_sync: self.protocol.is_in_sync() });
         for done in std::mem::take(&mut self.batch.settled) {
             let _ = done.send(());
+        }
+        for (done, has_removed) in self.batch.pruned.drain(..) {
+            let _ = done.send(has_removed);
+        }
+        for done in std::mem::take(&mut self.batch.inventories) {
+            let _ = done.send(self.inventory());
+        }
+        Ok(())
+    }
+
+    fn inventory(&self) -> Inventory {
+        let rows = self.ring.ranges().map(|range| (range, self.digests.rows(range)));
+        Inventory {
+            ring: self.ring.clone(),
+            votes: self.protocol.voter_state() == VoterState::Voter,
+            ceiling: self.protocol.ceiling(),
+            rows: rows.filter(|(_, rows)| *rows > 0).collect(),
+        }
+    }
+
+    /// Tells a peer whose stamp was refused this node's epoch. One of the two then gets a newer map.
+    fn send_epoch(&mut self, to: NodeId) {
+        if to != self.me {
+            let (message, origin) =
+                (RingEpoch { epoch: self.ring.epoch() }.into(), Origin::default());
+            self.batch.out.push(PendingAnswer { to, message, origin, epoch: 0 });
+        }
+    }
+
+    fn prune(&mut self, done: oneshot::Sender<bool>) -> Result<(), StoreError> {
+        let role = (self.me, self.protocol.voter_state());
+        let keys = prune::next_keys(&*self.store, &self.digests, &self.ring, role)?;
+        self.batch.pruned.push((done, !keys.is_empty()));
+        for key in keys {
+            if !self.batch.overlay.is_full() {
+                self.persist(Write::Remove(key))?;
+            }
         }
         Ok(())
     }
@@ -306,11 +360,38 @@ impl Writer {
         if cause != Cause::NONE {
             self.batch.latest = origin;
         }
-        let mut settled = None;
-        self.decide(origin, |protocol, now, rows, out| match work {
+        if self.current.refresh(&mut self.ring) {
+            self.digests.adopt(self.ring.clone());
+        }
+        let epoch = work.epoch();
+        match fence::check(&self.ring, self.me, &work) {
+            Admission::Admitted { floor } => self.protocol.set_range_floor(floor),
+            Admission::Refused => {
+                if let Some((to, message)) = no_vote(self.me, &work, Reason::NotReplica) {
+                    self.batch.out.push(PendingAnswer { to, message, origin, epoch });
+                    self.send_epoch(to);
+                }
+                return Ok(());
+            }
+        }
+        let work = match work {
+            Work::Prune(done) => return self.prune(done),
+            Work::Pages { write: WritePages::Discard(key, _), done }
+                if self.ring.locate(&key).is_holder(self.me) =>
+            {
+                Work::Pages { write: WritePages::Flush, done }
+            }
+            work => work,
+        };
+        let (mut settled, mut inventory) = (None, None);
+        self.decide((origin, epoch), |protocol, now, rows, out| match work {
             Work::Message { from, message, .. } => protocol.message(now, from, message, rows, out),
             Work::Begin { key, above, .. } => protocol.begin(&key, above, rows, out),
-            Work::Install { key, record } => protocol.install(key, record, rows, out),
+            Work::Install { key, record, is_transfer } => {
+                protocol.install((key, record), is_transfer, rows, out);
+            }
+            Work::Inventory(done) => inventory = Some(done),
+            Work::Prune(_) => {}
             Work::RoleChange { change, done } => {
                 settled = Some(done);
                 protocol.change_role(now, change, out);
@@ -327,13 +408,14 @@ impl Writer {
             }
         })?;
         self.batch.settled.extend(settled);
+        self.batch.inventories.extend(inventory);
         Ok(())
     }
 
     /// Runs one step of the protocol, and adds its effects to the batch.
     fn decide(
         &mut self,
-        origin: Origin,
+        (origin, epoch): (Origin, u64),
         step: impl FnOnce(&mut dyn ReplicaProtocol, Now, &mut BatchRows<'_>, &mut Effects),
     ) -> Result<(), StoreError> {
         let mut effects = std::mem::take(&mut self.batch.effects);
@@ -347,9 +429,11 @@ impl Writer {
             match effect {
                 Effect::Persist(write) => self.persist(write)?,
                 Effect::Send { to, message } => {
-                    self.batch.out.push(PendingAnswer { to, message, origin })
+                    self.batch.out.push(PendingAnswer { to, message, origin, epoch })
                 }
-                Effect::List { to, request } => self.batch.reads.push((to, request, origin)),
+                Effect::List { to, request } => {
+                    self.batch.reads.push(PendingAnswer { to, message: request, origin, epoch });
+                }
                 // Only a coordinator's state machine produces these effects, so the replica ignores
                 // them.
                 Effect::Begin { .. } | Effect::Note(_) => {}
@@ -387,7 +471,10 @@ impl Writer {
         let mut deleted = 0;
         let has_subscribers = self.expired.receiver_count() > 0;
         for (key, old, new) in self.batch.overlay.changes() {
+            // The rows of a range that is being copied or pruned are no news for clients.
+            let is_voter = self.ring.epoch() == 0 || self.ring.locate(key).is_voter(self.me);
             if has_subscribers
+                && is_voter
                 && let Some((old, new)) = old.zip(new)
                 && let Some(expiration) = Expiration::between(&old.datum, &new.datum)
             {
@@ -395,7 +482,9 @@ impl Writer {
             }
             self.digests.change(key, old, new);
             self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
-            self.watched.written(key, old, new);
+            if is_voter {
+                self.watched.written(key, old, new);
+            }
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
         let began = Instant::now();
@@ -427,14 +516,31 @@ impl Writer {
         }
     }
 
-    fn read(&self, message: Message) -> Result<Option<Message>, StoreError> {
+    /// Whether this node's listing of a range counts toward a quorum of the map of `epoch`.
+    fn admits_listing(&mut self, from: NodeId, range: RangeId, epoch: u64) -> bool {
+        let is_admitted = (epoch == 0 && self.ring.epoch() == 0)
+            || fence::admits(&self.ring, self.ring.range(range), self.me, epoch);
+        if !is_admitted {
+            self.send_epoch(from);
+        }
+        is_admitted
+    }
+
+    fn read(
+        &mut self,
+        from: NodeId,
+        message: Message,
+        epoch: u64,
+    ) -> Result<Option<Message>, StoreError> {
         match message {
             Message::AskDigests(request) => {
-                let votes = self.protocol.votes(request.range, request.rpc);
+                let votes = self.admits_listing(from, request.range, epoch)
+                    && self.protocol.votes(request.range, request.rpc);
                 Ok(listing::digests(&self.digests, &request, votes, self.clock.now().wall))
             }
             Message::AskList(request) => {
-                let votes = self.protocol.votes(request.range, request.rpc);
+                let votes = self.admits_listing(from, request.range, epoch)
+                    && self.protocol.votes(request.range, request.rpc);
                 let floor = self.protocol.absent_floor();
                 listing::list(&self.store, &self.ring, &request, votes, floor).map(Some)
             }
@@ -449,7 +555,9 @@ impl Writer {
 
 fn page_write(write: WritePages, rows: &mut BatchRows<'_>) -> Option<Write> {
     match write {
-        WritePages::Write(key, write) => Some(Write::Pages(key, write)),
+        WritePages::Write(key, write) | WritePages::Discard(key, write) => {
+            Some(Write::Pages(key, write))
+        }
         WritePages::Unlist(key, stamp) => {
             (stamp_of(rows.read(&key)) == stamp).then_some(Write::Pages(key, PageWrite::Unlist))
         }

@@ -2,10 +2,11 @@
 
 use super::Router;
 use crate::{
+    flow::Cause,
     messages::{FromNode, Phase},
     settings::Replication,
 };
-use simpledynamo_protocol::message::{Answer, Message, Outcome, Reason};
+use simpledynamo_protocol::message::{Answer, Message, Outcome, Reason, RingEpoch};
 
 impl Router {
     /// With chains a learner may coordinate: it can be the tail of one range long before it has
@@ -24,7 +25,7 @@ impl Router {
         if delivery.from != self.me {
             self.pool.set_position(&mut request.key);
         }
-        let is_replica = self.settings.ring.replicas_of_key(&request.key).contains(&self.me);
+        let is_replica = self.routing.ring().replicas_of_key(&request.key).contains(&self.me);
         let reason = match (is_replica, self.may_coordinate(), self.settings.replication) {
             (false, _, _) => Reason::NotReplica,
             (true, false, _) => Reason::Learning,
@@ -32,16 +33,20 @@ impl Router {
             (true, true, Replication::Chain) => {
                 // Record the receipt now, because the writer thread handles the request later.
                 self.deps.recorder.record_receipt(delivery.from, &delivery.message, delivery.cause);
-                return self.deps.replica.take(delivery.from, delivery.message, delivery.cause);
+                return self.deps.replica.take(delivery);
             }
         };
         let (op, attempt) = (request.op, request.attempt);
         let message = Answer { op, attempt, outcome: Outcome::NotProposed(reason) }.into();
         if op.router == self.me {
             let cause = self.deps.recorder.local(&message, delivery.cause.into());
-            self.deps.router.put(FromNode { from: self.me, message, cause });
+            self.deps.router.put(FromNode { from: self.me, message, cause, epoch: 0 });
         } else {
             self.deps.bridge.send(op.router, &message, delivery.cause);
+            let epoch = self.routing.ring().epoch();
+            if !is_replica && epoch > 0 {
+                self.deps.bridge.send(op.router, &RingEpoch { epoch }.into(), Cause::NONE);
+            }
         }
     }
 }

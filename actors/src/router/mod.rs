@@ -11,6 +11,7 @@
 
 use crate::{
     common::{
+        current_ring::CurrentRing,
         maps::FastMap,
         metrics::CommandKind,
         shards::{Heartbeat, YieldCounter},
@@ -20,7 +21,8 @@ use crate::{
     flow::{Cause, ClientSpans},
     messages::{
         Completed, EnterPhase, Execute, Forget, FromNode, Heard, Liveness, LivenessChanged,
-        MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, TimedOut, Verdict,
+        MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, RingChanged, TimedOut,
+        Verdict,
     },
     settings::{Replication, Settings},
     storage::space::FullDisks,
@@ -77,6 +79,7 @@ struct Client {
 pub struct Router {
     me: NodeId,
     settings: Settings,
+    current: CurrentRing,
     phase: Phase,
     routing: Routing,
     steps: Vec<Step>,
@@ -109,7 +112,7 @@ impl Router {
     pub fn new(
         mut settings: Settings,
         incarnation: u64,
-        RouterPart { shard_index, heartbeat, full_disks }: RouterPart,
+        RouterPart { shard_index, heartbeat, full_disks, ring }: RouterPart,
         deps: CoordinatorDeps,
         detector: Addr<Detector>,
     ) -> Router {
@@ -125,15 +128,18 @@ impl Router {
             },
             chains: settings.replication == Replication::Chain,
         };
-        let routing = Routing::new(settings.me, incarnation, settings.ring.clone(), config)
+        let mut routing = Routing::new(settings.me, incarnation, settings.ring.clone(), config)
             .sharded(shard_index.of as u64, shard_index.index as u64)
             .with_pages(deps.pages.clone());
+        routing.adopt(Time::default(), ring.get());
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(shard_index.of);
         let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(shard_index.of));
         let shared = CoordinatorShared::new(&settings, incarnation, shard_index);
+        shared.ring.replace(routing.ring().clone());
         Router {
             me: settings.me,
+            current: ring,
             phase: Phase::Starting,
             reported: (Time::default(), routing.finished()),
             routing,
@@ -169,6 +175,15 @@ impl Router {
         decision(&mut self.routing, self.now, &is_suspected, &mut self.steps)
     }
 
+    /// Reads the clock, and switches to the current ring map. Call it before handling messages.
+    fn refresh(&mut self) {
+        self.now = self.deps.clock.now();
+        let Some(ring) = self.current.newer_than(self.routing.ring()) else { return };
+        self.routing.adopt(self.now.mono, ring.clone());
+        self.pool.shared.ring.replace(ring);
+        self.pool.busy().for_each(|coordinator| coordinator.do_send(RingChanged));
+    }
+
     /// Returns the verdict if the operation is rejected on arrival, or `None` if it is accepted.
     fn rejected(&self, key: &Key, command: &Command) -> Option<Verdict> {
         if self.routing.in_flight() >= self.settings.limits.requests {
@@ -181,8 +196,9 @@ impl Router {
         if !(self.full_disks.is_any_full() && command.needs_space()) || is_reserved(key) {
             return None;
         }
-        let chain = || self.routing.chain(self.settings.ring.range_of(key));
-        let full = self.full_disks.blocking_nodes(&self.settings, key, chain);
+        let range = self.routing.ring().locate(key);
+        let chain = || self.routing.chain(range.id);
+        let full = self.full_disks.blocking_nodes(&self.settings, &range.replicas, chain);
         (!full.is_empty()).then_some(Verdict::DiskFull(full))
     }
 
@@ -250,7 +266,7 @@ impl Router {
         if to == self.me {
             let message = request.into();
             let cause = self.deps.recorder.local(&message, cause.into());
-            self.coordinate(FromNode { from: to, message, cause });
+            self.coordinate(FromNode { from: to, message, cause, epoch: 0 });
         } else {
             self.deps.bridge.send(to, &request.into(), cause);
         }
@@ -331,7 +347,7 @@ impl Router {
 
     fn tick(&mut self) {
         self.deps.recorder.rest();
-        self.now = self.deps.clock.now();
+        self.refresh();
         let now = self.now.mono;
         self.deps.recorder.turn_at(now);
         if !self.sync_heartbeat(now) {
@@ -386,7 +402,7 @@ impl Handler<Execute> for Router {
             let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
             return;
         }
-        self.now = self.deps.clock.now();
+        self.refresh();
         let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
         let op = self.decide(|routing, now, is_suspected, out| {
             routing.submit(now, of, command, is_suspected, out)
@@ -406,7 +422,7 @@ impl Handler<MessageBatch> for Router {
 
     fn handle(&mut self, batch: MessageBatch, ctx: &mut Context<Self>) {
         let mut messages = batch.take(std::mem::take(&mut self.emptied));
-        self.now = self.deps.clock.now();
+        self.refresh();
         self.deps.recorder.turn_if_worker();
         for message in messages.drain(..) {
             self.yields.count(ctx);

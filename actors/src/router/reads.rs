@@ -15,15 +15,17 @@ impl Router {
         // command as its cause.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         let cause = if cause.id.is_some() { Cause { keep: begun.keep, ..cause } } else { begun };
+        let ring = self.routing.ring();
+        let epoch = if ring.epoch() == 0 { 0 } else { ring.locate(&query.key).since };
         let message = query.into();
         if to == self.me {
             let cause = self.deps.recorder.local_request(&message, cause.into());
             // The local answer is queued, so that the queries to peers are sent first.
             if let Message::Query(query) = &message {
-                self.local_answers.extend(self.deps.replica.query_local(query, cause));
+                self.local_answers.extend(self.deps.replica.query_local(query, epoch, cause));
             }
         } else {
-            self.deps.bridge.send(to, &message, cause);
+            self.deps.bridge.send_stamped(to, &message, epoch, cause);
         }
     }
 

@@ -2,7 +2,10 @@
 
 use super::{Router, STALL_THRESHOLD};
 use crate::{
-    common::shards::{Heartbeat, ShardIndex},
+    common::{
+        current_ring::CurrentRing,
+        shards::{Heartbeat, ShardIndex},
+    },
     storage::space::FullDisks,
 };
 use simpledynamo_protocol::{ring::NodeId, time::Time};
@@ -15,13 +18,14 @@ pub struct RouterPart {
     /// threads.
     pub heartbeat: Option<Arc<Heartbeat>>,
     pub full_disks: FullDisks,
+    pub ring: CurrentRing,
 }
 
 impl RouterPart {
     /// Describes the single router of a node without workers.
     #[must_use]
-    pub fn all(full_disks: FullDisks) -> RouterPart {
-        RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks }
+    pub fn all(full_disks: FullDisks, ring: CurrentRing) -> RouterPart {
+        RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks, ring }
     }
 }
 

@@ -24,7 +24,7 @@ impl Router {
         }
         self.reported = (self.now.mono, finished);
         self.note_finished(self.me, finished);
-        for to in self.settings.ring.nodes().filter(|node| *node != self.me) {
+        for to in self.routing.ring().nodes().filter(|node| *node != self.me) {
             self.deps.bridge.send(to, &finished.into(), Cause::NONE);
         }
     }

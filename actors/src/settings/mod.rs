@@ -8,7 +8,7 @@ use crate::settings::{address::Address, secret::Secret};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
     pages::Paging,
-    ring::{NodeId, Ring},
+    ring::{NodeId, Ring, map::RingNode, quorum::quorum_size},
     routing::{DEADLINE_MAX, request_lifetime},
 };
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
@@ -159,10 +159,16 @@ pub struct Settings {
     pub me: NodeId,
     /// The address on which it listens for peers.
     pub listen: SocketAddr,
-    /// All other nodes.
+    /// All other nodes of the configuration.
     pub peers: Vec<Peer>,
-    /// The hash ring.
+    /// The hash ring of the configuration. Once the ring has changed, the node uses its stored map.
     pub ring: Ring,
+    /// The addresses, zone and weight of each node of the configuration, including this one.
+    #[doc(hidden)]
+    pub nodes: Vec<RingNode>,
+    /// The map of the running cluster that this node joins, if its directory has none.
+    #[doc(hidden)]
+    pub seed_ring: Option<Ring>,
     /// The replication strategy.
     pub replication: Replication,
     /// Answers that a read needs.
@@ -205,6 +211,14 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// The answers that a read needs and the acknowledgments that a write needs, from a list of this
+    /// many replicas.
+    #[must_use]
+    pub fn quorums(&self, replicas: usize) -> (usize, usize) {
+        let size = |configured| quorum_size(configured, self.ring.replicas(), replicas);
+        (size(self.read_quorum), size(self.write_quorum))
+    }
+
     /// How long a request may be in transit to a coordinator.
     #[must_use]
     pub fn request_lifetime(&self) -> Duration {

@@ -91,6 +91,13 @@ impl Fatal {
         self.end(StopReason { why: why.to_owned(), again: true });
     }
 
+    /// Stops a node that the ring map has removed.
+    pub fn removed(&self) {
+        let why = "it was removed from the ring";
+        log::info!("this node stops: {why}; its data directory can be deleted");
+        self.end(StopReason { why: why.to_owned(), again: false });
+    }
+
     /// Stops the node without a restart.
     pub fn stop(&self, what: &str) {
         log::error!("{what}; this node stops");

@@ -18,12 +18,12 @@
 
 use super::{
     IdentityLocation, MarkState, StoreError,
-    identity_file::{FORMAT, FORMAT_CLEAN, FORMAT_PAGES, Hex, IdentityFile, Peer},
+    identity_file::{FORMAT, FORMAT_CLEAN, FORMAT_PAGES, FORMAT_RING, Hex, IdentityFile, Peer},
 };
 use crate::settings::Durability;
 use simpledynamo_protocol::{
     node::incarnation::{Incarnations, PeerIncarnations, PeerRecollection, next_incarnation},
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{collections::BTreeMap, fs};
 
@@ -229,6 +229,27 @@ impl Identity {
         self.change(|file| file.contents = file.contents.max(version))
     }
 
+    /// Returns the stored ring map, if the ring has changed or this node has joined it.
+    pub fn ring(&self) -> Result<Option<Ring>, StoreError> {
+        let decode = |text: &String| {
+            let digits = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).ok());
+            let bytes = digits.map(|pair| u8::from_str_radix(pair?, 16).ok());
+            let ring = bytes.collect::<Option<Vec<_>>>().and_then(|bytes| Ring::decode(&bytes));
+            ring.ok_or_else(|| StoreError::corrupt(&self.location.path(), "invalid ring map"))
+        };
+        self.file.ring.as_ref().map(decode).transpose()
+    }
+
+    /// Persists a ring map, and locks out the releases that know none.
+    pub fn store_ring(&mut self, ring: &Ring) -> Result<(), StoreError> {
+        let nibbles = ring.encode().into_iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+        let text = nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)).collect();
+        self.change(|file| {
+            file.ring = Some(text);
+            file.format = file.format.max(FORMAT_RING);
+        })
+    }
+
     /// Persists that the store has an end mark from now on.
     pub fn enable_end_mark(&mut self) -> Result<(), StoreError> {
         self.change(|file| file.marked = true)
@@ -343,6 +364,7 @@ fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
         learner: None,
         begun: false,
         damaged: None,
+        ring: None,
         peers: Vec::new(),
     }
 }
@@ -369,6 +391,11 @@ fn check_owner(
         }
     };
     differs("node", file.node.to_string(), expected.node.to_string())?;
+    if file.ring.is_some() {
+        // The map has the nodes and the number of replicas, so the configuration may list others.
+        let kind = |strategy: &str| strategy.split(',').next().unwrap_or_default().to_owned();
+        return differs("strategy", kind(&file.strategy), kind(&expected.strategy));
+    }
     differs("strategy", file.strategy.clone(), expected.strategy.clone())?;
     // Checked last: a different strategy also changes the digest, but has a clearer error.
     differs("cluster", file.cluster.to_string(), Hex(expected.cluster).to_string())

@@ -35,6 +35,8 @@ pub(crate) const FORMAT_PAGES: u32 = 4;
 const FORMAT_SUPERVISION: u32 = 5;
 /// The format version of a store that has had the catalog.
 const FORMAT_CATALOG: u32 = 6;
+/// The format version of a directory that has a ring map.
+pub(super) const FORMAT_RING: u32 = 7;
 
 /// The format version that a directory must have before it stores `record`, or 0 for any.
 pub(crate) fn format_for(key: &[u8], record: &Record) -> u32 {
@@ -50,7 +52,7 @@ pub(crate) fn format_for(key: &[u8], record: &Record) -> u32 {
 }
 
 /// The limit on the bytes read from the file, far above what the largest cluster needs.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
+const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// The content of the file. Its serialized field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +90,9 @@ pub(super) struct IdentityFile {
     pub(super) begun: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) damaged: Option<String>,
+    /// The newest ring map, in hex digits. Absent while the ring is that of the configuration.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ring: Option<String>,
     #[serde(default, rename = "peer")]
     pub(super) peers: Vec<Peer>,
 }
@@ -291,7 +296,7 @@ fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
-    if format > FORMAT_CATALOG {
+    if format > FORMAT_RING {
         return Err(StoreError::TooNew { path: path.into(), format });
     }
     toml::from_str(body).map_err(unreadable)

@@ -19,7 +19,6 @@ use crate::{
 use parking_lot::{Mutex, MutexGuard};
 use simpledynamo_protocol::{
     node::headroom::{DiskUsage, Headroom},
-    record::Key,
     ring::{NodeId, chain_config::Config, quorum::Quorum},
 };
 use std::{
@@ -205,17 +204,17 @@ impl FullDisks {
         self.space.is_short() || self.peers.is_any_full()
     }
 
-    /// Returns the nodes whose full disks prevent a write of this key, or an empty list if the
+    /// Returns the nodes whose full disks prevent a write to a key's replicas, or an empty list if the
     /// write can proceed. A chain needs all its members.
     #[must_use]
     pub fn blocking_nodes(
         &self,
         settings: &Settings,
-        key: &Key,
+        replicas: &[NodeId],
         chain: impl FnOnce() -> Config,
     ) -> Vec<NodeId> {
         let (nodes, needed) = match settings.replication {
-            Replication::Quorum => (settings.ring.replicas_of(key), settings.write_quorum),
+            Replication::Quorum => (replicas.to_vec(), settings.quorums(replicas.len()).1),
             Replication::Chain => {
                 let members: Vec<_> = chain().members.iter().map(|member| member.node).collect();
                 let needed = members.len();
@@ -244,6 +243,7 @@ mod tests {
         settings::Durability,
         storage::{Meta, StoreError},
     };
+    use simpledynamo_protocol::record::Key;
     use simpledynamo_protocol::{chain::StoredChains, effect::Write, record::Record};
     use simpledynamo_protocol::{pages::PageName, record::Value};
     use std::ops::ControlFlow;

@@ -2,13 +2,14 @@
 
 use crate::{
     bridge::BridgeSender,
-    common::clock::Clock,
+    common::{clock::Clock, current_ring::CurrentRing},
     flow::Cause,
     messages::{AcquireLease, FromNode},
 };
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, WrapFuture};
 use simpledynamo_protocol::{
     message::RpcId,
+    ring::Ring,
     transaction::leases::{LeaseEffect, NodeLeases},
 };
 use std::collections::BTreeMap;
@@ -16,6 +17,8 @@ use tokio::sync::oneshot;
 
 pub struct LeaseManager {
     leases: NodeLeases,
+    current: CurrentRing,
+    ring: Ring,
     clock: Clock,
     bridge: BridgeSender,
     /// This node's batches that wait for a lease.
@@ -25,8 +28,15 @@ pub struct LeaseManager {
 
 impl LeaseManager {
     #[must_use]
-    pub fn new(leases: NodeLeases, clock: Clock, bridge: BridgeSender) -> LeaseManager {
-        LeaseManager { leases, clock, bridge, waiting: BTreeMap::new(), is_tick_scheduled: false }
+    pub fn new(
+        mut leases: NodeLeases,
+        current: CurrentRing,
+        clock: Clock,
+        bridge: BridgeSender,
+    ) -> LeaseManager {
+        let (ring, waiting) = (current.get(), BTreeMap::new());
+        leases.set_nodes(ring.nodes().collect());
+        LeaseManager { leases, current, ring, clock, bridge, waiting, is_tick_scheduled: false }
     }
 
     fn apply_effects(&mut self, ctx: &mut Context<Self>) {
@@ -62,6 +72,9 @@ impl Handler<AcquireLease> for LeaseManager {
     type Result = ();
 
     fn handle(&mut self, request: AcquireLease, ctx: &mut Context<Self>) {
+        if self.current.refresh(&mut self.ring) {
+            self.leases.set_nodes(self.ring.nodes().collect());
+        }
         let id = self.leases.acquire(self.clock.mono(), request.keys);
         self.waiting.insert(id, request.granted);
         ctx.spawn(request.released.into_actor(self).map(move |_, manager, ctx| {

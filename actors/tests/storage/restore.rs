@@ -155,6 +155,8 @@ fn a_damaged_table_fails_one_start_and_is_then_set_aside() {
         sync_method: SyncMethod::default(),
         limits: Limits::default(),
         flow: Flow { mode: FlowMode::Off, ..Flow::default() },
+        nodes: Vec::new(),
+        seed_ring: None,
         cluster_id: CLUSTER,
         secrets: Vec::new(),
         data_dir: dir.path().into(),

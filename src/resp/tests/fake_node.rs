@@ -5,13 +5,14 @@ use crate::catalog::{decode, encode};
 use crate::resp::state::wall_millis;
 use actix::{Actor, Context, Handler, MessageResult};
 use simpledynamo_actors::{
-    common::peer_status::PeerStatuses,
+    common::{current_ring::CurrentRing, peer_status::PeerStatuses},
     flow::Reader,
     messages::{
-        AcquireLease, AskSnapshot, AskStatus, AskTable, AskTraffic, Broadcast, ClientLinks,
-        Completed, CountKeys, Execute, ExportKeys, ExportPage, Liveness, LocalGet, LocalPage,
-        LocalRows, Member, NodeHandle, Page, Phase, ProbePeers, RequestStats, ScanPage,
-        SendToPeers, Status, Table, Traffic, TransactionDeps, Verdict,
+        AcquireLease, AskRingProgress, AskSnapshot, AskStatus, AskTable, AskTraffic, Broadcast,
+        ChangeRing, ClientLinks, Completed, CountKeys, Execute, ExportKeys, ExportPage, Liveness,
+        LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, ProbePeers, RequestStats,
+        RingError, RingLinks, RingPlan, ScanPage, SendToPeers, Status, Table, Traffic,
+        TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -27,7 +28,7 @@ use simpledynamo_protocol::{
         dedup::{DedupTable, OpId},
     },
     register::counts::KeyCounts,
-    ring::{NodeId, Position, Ring},
+    ring::{NodeId, Position, Ring, progress::RingProgress},
 };
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc};
 use tokio::sync::{broadcast, mpsc};
@@ -168,6 +169,11 @@ impl FakeNode {
                 inbound,
                 subscribe: mpsc::channel(1).0,
             },
+            ring: RingLinks {
+                current: CurrentRing::new(super::settings().ring),
+                change: address.clone().recipient(),
+                progress: address.clone().recipient(),
+            },
             broadcast: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
             notifications,
@@ -249,6 +255,21 @@ impl Handler<AskSnapshot> for FakeNode {
     type Result = MessageResult<AskSnapshot>;
     fn handle(&mut self, _: AskSnapshot, _: &mut Self::Context) -> Self::Result {
         MessageResult(SnapshotReply::Released)
+    }
+}
+
+impl Handler<ChangeRing> for FakeNode {
+    type Result = Result<RingPlan, RingError>;
+    fn handle(&mut self, request: ChangeRing, _: &mut Self::Context) -> Self::Result {
+        Err(RingError::Refused(format!("{:?}", request.change)))
+    }
+}
+
+impl Handler<AskRingProgress> for FakeNode {
+    type Result = MessageResult<AskRingProgress>;
+    fn handle(&mut self, _: AskRingProgress, _: &mut Self::Context) -> Self::Result {
+        let ring = super::settings().ring;
+        MessageResult(RingProgress::of(ring.map(), &ring, &Default::default(), 0))
     }
 }
 

@@ -29,6 +29,10 @@ names! {
         Pages = "pages",
         /// The snapshot service, which takes the snapshots that a backup reads.
         Snapshots = "snapshots",
+        /// The ring service, which spreads the ring map and drives its changes.
+        Ring = "ring",
+        /// The mover, which copies the ranges that a node receives.
+        Mover = "mover",
     }
 }
 
@@ -55,6 +59,10 @@ pub mod callers {
     pub const LEASES: u64 = 8;
     /// The caller id of requests for pages.
     pub const PAGES: u64 = 9;
+    /// The caller id of requests for ring reports.
+    pub const RING: u64 = 10;
+    /// The caller id of the transfers of moving ranges.
+    pub const MOVER: u64 = 11;
     /// The caller id of a node's first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
@@ -71,6 +79,8 @@ pub mod callers {
             PEER_STATUS => Actor::Membership,
             LEASES => Actor::Leases,
             PAGES => Actor::Pages,
+            RING => Actor::Ring,
+            MOVER => Actor::Mover,
             _ => Actor::Coordinator,
         }
     }

@@ -72,6 +72,9 @@ impl fmt::Display for Message {
             Message::Announce(m) => write!(f, " range={} {}", m.range, m.config),
             Message::Attach(m) => write!(f, " range={} e{}", m.range, m.config.epoch),
             Message::Attached(m) => write!(f, " range={} e{}", m.range, m.epoch),
+            Message::RingEpoch(m) => write!(f, " epoch={}", m.epoch),
+            Message::NewRing(m) => write!(f, " epoch={}", m.ring.epoch()),
+            Message::RingReport(m) => write!(f, " epoch={}", m.report.epoch),
             _ => Ok(()),
         }
     }

@@ -17,6 +17,7 @@ mod leases;
 mod pages;
 mod peers;
 mod request;
+mod ring;
 mod rounds;
 pub mod status;
 mod table;
@@ -30,6 +31,7 @@ pub use leases::*;
 pub use pages::*;
 pub use peers::*;
 pub use request::*;
+pub use ring::*;
 pub use rounds::*;
 pub use table::{Message, MessageClass, MessageKind};
 

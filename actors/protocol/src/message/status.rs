@@ -64,7 +64,7 @@ pub struct Condition {
 
 /// The newest data format that this version can read. Each format includes the earlier ones,
 /// starting with strings. A new format is used only once every node has reported support for it.
-pub const DATA_FORMAT: u32 = FORMAT_CATALOG;
+pub const DATA_FORMAT: u32 = FORMAT_RING;
 /// The data format that adds lists, hashes, sets, sorted sets, streams and transaction state.
 pub const FORMAT_COLLECTIONS: u32 = 1;
 /// The data format that adds entities.
@@ -76,6 +76,8 @@ pub const FORMAT_PAGES: u32 = 3;
 pub const FORMAT_SUPERVISION: u32 = 4;
 /// The data format that adds the catalog of users, settings, scripts and functions.
 pub const FORMAT_CATALOG: u32 = 5;
+/// The data format that adds ring maps, and messages that are stamped with their epochs.
+pub const FORMAT_RING: u32 = 6;
 
 /// The state of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

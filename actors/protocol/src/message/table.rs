@@ -10,6 +10,7 @@ use super::{
     pages::*,
     peers::*,
     request::*,
+    ring::*,
     rounds::*,
 };
 use crate::{
@@ -229,6 +230,12 @@ messages! {
     61 CommitsHeld:    Snapshots -> Snapshots,   Other,   IN_ORDER;
     62 ResumeCommits:  Snapshots -> Snapshots,   Other,   IN_ORDER;
     63 CommitsResumed: Snapshots -> Snapshots,   Other,   IN_ORDER;
+
+    // Ring changes.
+    70 RingEpoch:     Ring       -> Ring,        Other,   ANY_ORDER;
+    71 NewRing:       Ring       -> Ring,        Other,   ANY_ORDER;
+    72 AskRingReport: Ring       -> Ring,        Other,   ANY_ORDER;
+    73 RingReport:    Ring       -> Ring,        Other,   ANY_ORDER;
 }
 
 impl Message {

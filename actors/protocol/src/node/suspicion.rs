@@ -37,6 +37,14 @@ impl Suspicion {
         Suspicion { peers: peers.into_iter().map(|id| (id, PeerLiveness::default())).collect() }
     }
 
+    /// Replaces the set of peers. New ones are trusted. Returns the suspected nodes that have left.
+    pub fn set_peers(&mut self, peers: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        let mut old = std::mem::take(&mut self.peers);
+        self.peers =
+            peers.into_iter().map(|id| (id, old.remove(&id).unwrap_or_default())).collect();
+        old.into_iter().filter(|(_, peer)| peer.suspected.is_some()).map(|(id, _)| id).collect()
+    }
+
     /// Suspects `node` after a timeout, unless it has responded since the request was `sent`.
     pub fn timed_out(&mut self, now: Time, node: NodeId, sent: Time) -> Option<LivenessChange> {
         let peer = self.peers.get_mut(&node)?;

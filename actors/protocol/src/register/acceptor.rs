@@ -1,7 +1,8 @@
 //! CASPaxos acceptor: decides which ballots a node promises and which records it stores.
 //!
 //! The *effective promise* of a key is the largest of its [remembered promise](super::promises),
-//! the floor, the ballot of the stored record and, if there is no record, the absent floor. The
+//! the floor, the floor of its [range](crate::ring::map::Range::floor), the ballot of the stored
+//! record and, if there is no record, the absent floor. The
 //! *absent floor* is the largest round of a tombstone that was collected here. An older accept
 //! could bring a deleted value back.
 //!
@@ -50,6 +51,7 @@ pub struct Acceptor {
     voter_state: VoterState,
     promises: PromiseTable,
     absent_floor: u64,
+    range_floor: u64,
     headroom: Headroom,
 }
 
@@ -61,8 +63,14 @@ impl Acceptor {
             voter_state,
             promises: PromiseTable::new(state.ceiling),
             absent_floor: state.absent_floor,
+            range_floor: 0,
             headroom: Headroom::default(),
         }
+    }
+
+    /// Sets the floor of the range to which the next requests belong.
+    pub fn set_range_floor(&mut self, round: u64) {
+        self.range_floor = round;
     }
 
     pub fn set_headroom(&mut self, headroom: Headroom) {
@@ -190,12 +198,23 @@ impl Acceptor {
         stored: Option<&Record>,
         out: &mut Effects,
     ) {
-        if self.voter_state == VoterState::Unconfirmed
-            || (stored.is_none() && self.may_be_collected(&record))
-        {
-            return;
+        if stored.is_some() || !self.may_be_collected(&record) {
+            self.transfer(key, record, stored, out);
         }
-        if stored.is_none_or(|stored| stored.stamp < record.stamp) {
+    }
+
+    /// Like [`Acceptor::install`], for a range that moves. It stores every tombstone, because the
+    /// absent floor may come from the node's other ranges.
+    pub fn transfer(
+        &mut self,
+        key: Key,
+        record: Record,
+        stored: Option<&Record>,
+        out: &mut Effects,
+    ) {
+        if self.voter_state != VoterState::Unconfirmed
+            && stored.is_none_or(|stored| stored.stamp < record.stamp)
+        {
             self.promises.release(&key, record.stamp.ballot);
             out.push(Effect::Persist(Write::Put(key, record)));
         }
@@ -223,7 +242,7 @@ impl Acceptor {
             Some(record) => record.stamp.ballot,
             None => Ballot::last_of(self.absent_floor),
         };
-        remembered.max(implied).max(self.promises.floor())
+        remembered.max(implied).max(self.promises.floor()).max(Ballot::last_of(self.range_floor))
     }
 
     /// Whether `record` is a tombstone that may already have been collected here. Storing it again

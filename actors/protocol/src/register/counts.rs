@@ -121,7 +121,7 @@ fn zip_with(
     counts
 }
 
-fn plus(one: KeyCount, other: KeyCount) -> KeyCount {
+pub(super) fn plus(one: KeyCount, other: KeyCount) -> KeyCount {
     KeyCount {
         live: one.live.saturating_add(other.live),
         expiring: one.expiring.saturating_add(other.expiring),

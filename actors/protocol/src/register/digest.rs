@@ -1,127 +1,205 @@
 //! Digests: checksums that let two replicas find their differences cheaply.
 //!
-//! A range is divided into [`BUCKETS`] equal intervals of ring positions. A bucket's digest is the
-//! sum, over its rows, of a 64-bit hash of position, ballot and version. A write updates it in a
-//! few nanoseconds, without the Merkle trees of Dynamo (§4.7). Rows are stored in order of
+//! A range is divided into *buckets*, which are intervals of ring positions. A bucket's digest is
+//! the sum, over its rows, of a 64-bit hash of position, ballot and version. A write updates it in
+//! a few nanoseconds, without the Merkle trees of Dynamo (§4.7). Rows are stored in order of
 //! position, so a short scan lists a bucket.
+//!
+//! Digests and counts are kept per *cell*: the part of a range that lies in one of the smallest
+//! possible slots. A split never cuts a cell, so it needs no scan of the store. A split ring's
+//! buckets are a fixed grid of 65,536. Until the first split, each range has [`BUCKETS`] equal
+//! buckets instead, as nodes of older versions expect.
 //!
 //! Caveat: different rows have equal digests with probability 2⁻⁶⁴. That only delays a copy.
 
-use super::counts::{KeyCounts, LiveRows};
+use super::counts::{KeyCounts, LiveRows, plus};
 use crate::{
     message::Row,
     record::{Datum, Key, Record, ballot::Stamp},
-    ring::{RangeId, Ring},
+    ring::{RangeId, Ring, map::SLOT_BITS_MAX},
     time::WallMillis,
 };
 use simpledynamo_data::{
     common::splitmix,
     value::{
-        database::{DATABASES, Database, is_reserved},
+        database::{Database, is_reserved},
         intent::{LOCKED_ABSENT, LOCKED_PRESENT},
     },
 };
-use std::collections::BTreeMap;
+use smallvec::SmallVec;
+use std::{collections::BTreeMap, ops::Bound};
 
-/// Buckets per range. Their digests take 2 KiB.
+/// Buckets per range of a ring that is not split. Their digests take 2 KiB.
 pub const BUCKETS: usize = 256;
+/// The bits of a prefix below those that select its bucket of the grid, and its slot.
+const BUCKET_SHIFT: u32 = 48;
+const SLOT_SHIFT: u32 = u64::BITS - SLOT_BITS_MAX;
+const CELL_BUCKETS: usize = 1 << (SLOT_SHIFT - BUCKET_SHIFT);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeDigest {
     pub buckets: Vec<u64>,
     /// Clients' rows with a value, including expired ones not yet deleted.
     pub live: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+struct DigestCell {
+    buckets: [u64; CELL_BUCKETS],
+    live: u64,
     /// All rows, including tombstones.
-    pub rows: u64,
-    databases: [LiveRows; DATABASES],
+    rows: u64,
+    /// The databases that have had a key here, by number.
+    databases: SmallVec<[(usize, LiveRows); 1]>,
 }
 
-impl RangeDigest {
-    /// Counts the keys that clients see at `wall`.
-    #[must_use]
-    pub fn count(&self, wall: WallMillis) -> KeyCounts {
-        self.databases.each_ref().map(|rows| rows.count(wall))
-    }
-
-    fn database_rows(&mut self, key: &Key) -> Option<&mut LiveRows> {
-        self.databases.get_mut(Database::of(key).0.number())
-    }
+/// What one row adds to the digests and counts.
+#[derive(Clone, Copy, Default)]
+struct RowSummary {
+    digest: u64,
+    rows: u64,
+    live: u64,
+    counted: (u64, Option<WallMillis>),
 }
 
-/// The digests of all ranges, including those that this node does not replicate.
+/// The digests and counts of all ranges, including those that this node does not replicate.
 #[derive(Clone, Debug)]
 pub struct Digests {
     ring: Ring,
-    ranges: BTreeMap<RangeId, RangeDigest>,
+    /// The cells that have rows, by their last prefix.
+    cells: BTreeMap<u64, Box<DigestCell>>,
+    /// The buckets of each range, while the ring is not split.
+    unsplit: BTreeMap<RangeId, Vec<u64>>,
+    /// The number of all rows, and of live rows.
+    totals: (u64, u64),
 }
 
 impl Digests {
     #[must_use]
     pub fn new(ring: Ring) -> Digests {
-        let empty = RangeDigest {
-            buckets: vec![0; BUCKETS],
-            live: 0,
-            rows: 0,
-            databases: Default::default(),
-        };
-        let ranges = ring.ranges().map(|range| (range, empty.clone())).collect();
-        Digests { ring, ranges }
+        let unsplit = ring.ranges().filter(|_| !ring.is_split());
+        let unsplit = unsplit.map(|range| (range, vec![0; BUCKETS])).collect();
+        Digests { ring, cells: BTreeMap::new(), unsplit, totals: (0, 0) }
+    }
+
+    /// Switches to a newer ring map.
+    pub fn adopt(&mut self, ring: Ring) {
+        self.unsplit.retain(|_, _| !ring.is_split());
+        self.ring = ring;
     }
 
     /// Updates the digests and counts when the key's record changes from `old` to `new`.
     pub fn change(&mut self, key: &Key, old: Option<&Record>, new: Option<&Record>) {
-        let (range, prefix) = (self.ring.range_of_key(key), key.prefix());
-        let bucket = bucket_of(&self.ring, range, prefix);
-        let Some(summary) = self.ranges.get_mut(&range) else { return };
-        let digest = |record: Option<&Record>| record.map_or(0, |record| row(prefix, record.stamp));
-        if let Some(sum) = summary.buckets.get_mut(bucket) {
-            *sum = sum.wrapping_add(digest(new)).wrapping_sub(digest(old));
-        }
-        let count = |record: Option<&Record>| (u64::from(record.is_some()), live(record));
-        let ((old_rows, old_live), (rows, live)) = (count(old), count(new));
-        summary.rows = (summary.rows + rows).saturating_sub(old_rows);
-        if is_reserved(key) {
-            return;
-        }
-        summary.live = (summary.live + live).saturating_sub(old_live);
-        if let Some(rows) = summary.database_rows(key) {
-            rows.change(counted(old), counted(new));
-        }
+        let prefix = key.prefix();
+        let summary = |record: Option<&Record>| RowSummary {
+            digest: record.map_or(0, |record| row(prefix, record.stamp)),
+            rows: u64::from(record.is_some()),
+            live: live(record),
+            counted: counted(record),
+        };
+        self.replace(key, prefix, summary(old), summary(new));
     }
 
     /// Adds a row that was found at startup to the digests and counts. A row does not show its
     /// intent, so use [`Digests::change`] to count a key with transaction state.
     pub fn add_row(&mut self, row: &Row) {
-        let (range, prefix) = (self.ring.range_of_key(&row.key), row.key.prefix());
-        let bucket = bucket_of(&self.ring, range, prefix);
-        let Some(summary) = self.ranges.get_mut(&range) else { return };
-        if let Some(sum) = summary.buckets.get_mut(bucket) {
-            *sum = sum.wrapping_add(self::row(prefix, row.stamp));
-        }
-        summary.rows += 1;
-        if is_reserved(&row.key) {
-            return;
-        }
-        let live = row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT);
+        let prefix = row.key.prefix();
+        let live = u64::from(row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT));
         let expires = |at: &WallMillis| row.deleted_at.is_none() && *at > LOCKED_PRESENT;
-        let new = (u64::from(live), row.expires_at.filter(expires));
-        summary.live += new.0;
-        if let Some(rows) = summary.database_rows(&row.key) {
-            rows.change((0, None), new);
+        let (digest, counted) =
+            (self::row(prefix, row.stamp), (live, row.expires_at.filter(expires)));
+        let new = RowSummary { digest, rows: 1, live, counted };
+        self.replace(&row.key, prefix, RowSummary::default(), new);
+    }
+
+    fn replace(&mut self, key: &Key, prefix: u64, old: RowSummary, new: RowSummary) {
+        let update = |sum: &mut u64| *sum = sum.wrapping_add(new.digest).wrapping_sub(old.digest);
+        if !self.unsplit.is_empty() {
+            let range = self.ring.range_of_key(key);
+            let bucket = bucket_of(&self.ring, range, prefix);
+            self.unsplit.get_mut(&range).and_then(|it| it.get_mut(bucket)).map(update);
+        }
+        let end = self.ring.segment_end(prefix).min(prefix | ((1 << SLOT_SHIFT) - 1));
+        let cell = self.cells.entry(end).or_default();
+        cell.buckets.get_mut((prefix >> BUCKET_SHIFT) as usize % CELL_BUCKETS).map(update);
+        for rows in [&mut cell.rows, &mut self.totals.0] {
+            *rows = (*rows + new.rows).saturating_sub(old.rows);
+        }
+        if !is_reserved(key) {
+            for live in [&mut cell.live, &mut self.totals.1] {
+                *live = (*live + new.live).saturating_sub(old.live);
+            }
+            let number = Database::of(key).0.number();
+            if cell.databases.iter().all(|(known, _)| *known != number) {
+                cell.databases.push((number, LiveRows::default()));
+            }
+            let database = cell.databases.iter_mut().filter(|(known, _)| *known == number);
+            database.for_each(|(_, rows)| rows.change(old.counted, new.counted));
+        }
+        if cell.rows == 0 {
+            self.cells.remove(&end);
         }
     }
 
+    /// The cells of a range that have rows, each with its last prefix.
+    fn cells_of(&self, range: RangeId) -> impl Iterator<Item = (u64, &DigestCell)> {
+        let (low, high) = self.ring.edges(range);
+        let after_low = Bound::Excluded(low);
+        let wraps = low >= high;
+        let upper = (after_low, Bound::Included(if wraps { u64::MAX } else { high }));
+        let lower = self.cells.range(..=high).take_while(move |_| wraps);
+        lower.chain(self.cells.range(upper)).map(|(end, cell)| (*end, &**cell))
+    }
+
+    /// The digests of a range. `None` if the range is unknown.
     #[must_use]
-    pub fn of(&self, range: RangeId) -> Option<&RangeDigest> {
-        self.ranges.get(&range)
+    pub fn of(&self, range: RangeId) -> Option<RangeDigest> {
+        self.ring.range(range).replicas.first()?;
+        let live = self.cells_of(range).map(|(_, cell)| cell.live).sum();
+        if let Some(buckets) = self.unsplit.get(&range) {
+            return Some(RangeDigest { buckets: buckets.clone(), live });
+        }
+        let mut sums = vec![0; buckets(&self.ring, range)];
+        let first = (span(&self.ring, range).0 >> BUCKET_SHIFT) as usize;
+        for (end, cell) in self.cells_of(range) {
+            for (bucket, sum) in ((end >> SLOT_SHIFT) as usize * CELL_BUCKETS..).zip(cell.buckets) {
+                // The buckets of a cell outside its range are empty.
+                if let Some(place) = bucket.checked_sub(first).and_then(|at| sums.get_mut(at)) {
+                    *place = sum;
+                }
+            }
+        }
+        Some(RangeDigest { buckets: sums, live })
+    }
+
+    /// Counts the keys of a range that clients see at `wall`.
+    #[must_use]
+    pub fn count(&self, range: RangeId, wall: WallMillis) -> KeyCounts {
+        let mut counts = KeyCounts::default();
+        for (number, rows) in self.cells_of(range).flat_map(|(_, cell)| &cell.databases) {
+            if let Some(count) = counts.get_mut(*number) {
+                *count = plus(*count, rows.count(wall));
+            }
+        }
+        counts
+    }
+
+    /// The number of a range's rows, including tombstones.
+    #[must_use]
+    pub fn rows(&self, range: RangeId) -> u64 {
+        self.cells_of(range).map(|(_, cell)| cell.rows).sum()
+    }
+
+    /// The first prefix of the slot in which a range has its first row.
+    #[must_use]
+    pub fn first_prefix(&self, range: RangeId) -> Option<u64> {
+        self.cells_of(range).next().map(|(end, _)| end >> SLOT_SHIFT << SLOT_SHIFT)
     }
 
     /// The number of all rows, and of live rows.
     #[must_use]
     pub fn totals(&self) -> (u64, u64) {
-        self.ranges
-            .values()
-            .fold((0, 0), |(rows, live), summary| (rows + summary.rows, live + summary.live))
+        self.totals
     }
 }
 
@@ -143,15 +221,26 @@ fn row(prefix: u64, stamp: Stamp) -> u64 {
     mix(prefix ^ mix(ballot.round ^ mix(u64::from(ballot.node.0) ^ mix(version))))
 }
 
-/// A range's first prefix, and its number of prefixes.
+/// A range's first prefix, and its number of prefixes. In a ring that is not split, it includes the
+/// prefix at which the previous range ends.
 fn span(ring: &Ring, range: RangeId) -> (u64, u128) {
     let (low, high) = ring.edges(range);
-    (low, u128::from(high.wrapping_sub(low)) + 1)
+    let first = low.wrapping_add(u64::from(ring.is_split()));
+    (first, u128::from(high.wrapping_sub(first)) + 1)
+}
+
+/// The number of a range's buckets.
+#[must_use]
+pub fn buckets(ring: &Ring, range: RangeId) -> usize {
+    if ring.is_split() { bucket_of(ring, range, ring.edges(range).1) + 1 } else { BUCKETS }
 }
 
 #[must_use]
 pub fn bucket_of(ring: &Ring, range: RangeId, prefix: u64) -> usize {
     let (start, width) = span(ring, range);
+    if ring.is_split() {
+        return (prefix >> BUCKET_SHIFT).saturating_sub(start >> BUCKET_SHIFT) as usize;
+    }
     let offset = u128::from(prefix.wrapping_sub(start));
     usize::try_from(offset * BUCKETS as u128 / width).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
@@ -183,6 +272,11 @@ pub fn intervals(
 
 fn bucket_span(ring: &Ring, range: RangeId, (first, last): (usize, usize)) -> Vec<(u64, u64)> {
     let (start, width) = span(ring, range);
+    if ring.is_split() {
+        let begins = |bucket: usize| ((start >> BUCKET_SHIFT) + bucket as u64) << BUCKET_SHIFT;
+        let ends = begins(last) | ((1 << BUCKET_SHIFT) - 1);
+        return vec![(begins(first).max(start), ends.min(ring.edges(range).1))];
+    }
     let edge = |bucket: usize| (bucket as u128 * width).div_ceil(BUCKETS as u128);
     let at = |offset: u128| start.wrapping_add(u64::try_from(offset).unwrap_or(u64::MAX));
     let (low, high) = (at(edge(first)), at(edge(last + 1).saturating_sub(1)));
@@ -293,7 +387,7 @@ mod tests {
             ..record(1)
         };
         let count = |digests: &Digests, wall| {
-            let [KeyCount { live, expiring }, ..] = digests.of(range).unwrap().count(wall);
+            let [KeyCount { live, expiring }, ..] = digests.count(range, wall);
             (live, expiring)
         };
         let row = |key: &str, expires_at| Row {
@@ -327,7 +421,7 @@ mod tests {
                 LockedKey { datum: committed.clone(), written: 1, intents, refused: Vec::new() };
             let locked = Record { datum: Datum::Locked(locked.into()), ..record(1) };
             digests.change(&key, None, Some(&locked));
-            assert_eq!(digests.of(ring().range_of(&key)).unwrap().count(0)[0].live, count);
+            assert_eq!(digests.count(ring().range_of(&key), 0)[0].live, count);
             digests.change(&key, Some(&locked), None);
         }
     }
@@ -345,7 +439,7 @@ mod tests {
         digests.change(&key, None, Some(&until(Some(50))));
         let count = |digests: &Digests, wall| {
             let range = ring().range_of(&key);
-            digests.of(range).unwrap().count(wall)[three.number()]
+            digests.count(range, wall)[three.number()]
         };
         let one = KeyCount { live: 1, expiring: 1 };
         assert_eq!(count(&digests, 49), one);

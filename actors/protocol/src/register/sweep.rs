@@ -20,13 +20,16 @@
 //! deletion may have returned the old value in a promise just before. That round must end before
 //! another replica can respond to its prepare with no record.
 //!
+//! No tombstone is collected while its range moves, because a new replica may have copied the value
+//! before it. After the move the watch begins anew.
+//!
 //! Caveat: a tombstone dated in the future counts as old. Its age is unknown, and it should not
 //! stay until the clocks catch up.
 
 use crate::{
     message::{AskList, Collect, Listed, Message, Row, RpcId},
     record::{Key, ballot::Stamp},
-    ring::{NodeId, RangeId, Ring},
+    ring::{NodeId, RangeId, Ring, map::Range},
     time::{Now, Time},
 };
 use simpledynamo_data::value::intent::LOCKED_PRESENT;
@@ -68,39 +71,35 @@ enum SweepStage {
     },
 }
 
-/// The sweep of the range whose preference list starts with this node.
+/// The sweep of the ranges whose preference lists start with this node.
 #[derive(Clone, Debug)]
 pub struct Sweep {
     me: NodeId,
     ring: Ring,
-    range: RangeId,
     grace: Duration,
     watch: Duration,
     /// Old tombstones by key prefix, each with the time when it was first seen at all replicas.
     watched: BTreeMap<u64, (Stamp, Time)>,
     rpc: RpcId,
     /// Intervals of key prefixes that this pass has yet to list. The current one is last.
-    intervals: Vec<(u64, u64)>,
+    intervals: Vec<(u64, u64, RangeId)>,
     stage: SweepStage,
     until: Time,
 }
 
 impl Sweep {
-    /// Returns `None` if the node is not in the ring. `lifetime` is the [request
-    /// lifetime](crate::routing::request_lifetime), and `rpc` is the first RPC id.
+    /// `lifetime` is the [request lifetime](crate::routing::request_lifetime), and `rpc` is the
+    /// first RPC id.
     #[must_use]
     pub fn new(
         me: NodeId,
         ring: Ring,
         (grace, lifetime): (Duration, Duration),
         rpc: RpcId,
-    ) -> Option<Sweep> {
-        let range =
-            ring.ranges().find(|range| ring.preference_list(*range).first() == Some(&me))?;
-        Some(Sweep {
+    ) -> Sweep {
+        Sweep {
             me,
             ring,
-            range,
             grace,
             // A request may arrive for two lifetimes: one until its operation sends the last
             // request, and one more while that request is in transit.
@@ -110,7 +109,28 @@ impl Sweep {
             intervals: Vec::new(),
             stage: SweepStage::Idle,
             until: Time::default(),
-        })
+        }
+    }
+
+    /// Switches to a newer ring map. The pass continues in the ranges that have not changed.
+    pub fn adopt(&mut self, ring: Ring) {
+        let old = std::mem::replace(&mut self.ring, ring);
+        let is_unchanged = |id| {
+            let range = self.ring.range(id);
+            range.replicas.first() == Some(&self.me) && range.since == old.range(id).since
+        };
+        if self.intervals.last().is_some_and(|(.., range)| !is_unchanged(*range)) {
+            self.stage = SweepStage::Idle;
+        }
+        self.intervals.retain(|(.., range)| is_unchanged(*range));
+        for (from, to, _) in old.segments().into_iter().filter(|(.., it)| !is_unchanged(*it)) {
+            self.watched.extract_if(from..=to, |_, _| true).for_each(drop);
+        }
+    }
+
+    /// The entry of the range that is being listed.
+    fn range(&self) -> Option<&Range> {
+        self.intervals.last().map(|(.., range)| self.ring.range(*range))
     }
 
     #[must_use]
@@ -133,23 +153,28 @@ impl Sweep {
             SweepStage::ListingAll { next, .. } => return self.page_done(now, next),
         }
         if self.intervals.is_empty() {
-            self.intervals = self.ring.prefixes(self.range);
-            self.intervals.reverse();
+            for range in self.ring.map().ranges.iter().rev() {
+                if range.replicas.first() == Some(&self.me) {
+                    let prefixes = self.ring.prefixes(range.id).into_iter().rev();
+                    self.intervals.extend(prefixes.map(|(from, to)| (from, to, range.id)));
+                }
+            }
         }
-        let Some((from, to)) = self.intervals.last().copied() else { return };
+        let Some((from, to, _)) = self.intervals.last().copied() else { return };
         let rpc = self.start_rpc(now);
         self.stage = SweepStage::ListingLocal { rpc };
         self.send_list(self.me, rpc, from, to, out);
     }
 
     pub fn message(&mut self, now: Now, from: NodeId, body: Listed, out: &mut Vec<Step>) {
+        let replicas = self.range().map_or(0, |range| range.replicas.len());
         match &mut self.stage {
             SweepStage::ListingLocal { rpc } if *rpc == body.rpc && from == self.me => {
                 self.on_local_listing(now, &body, out)
             }
             SweepStage::ListingAll { rpc, answers, .. } if *rpc == body.rpc => {
                 answers.insert(from, body);
-                if answers.len() == self.ring.replicas() {
+                if answers.len() == replicas {
                     self.collect(now, out);
                 }
             }
@@ -162,15 +187,16 @@ impl Sweep {
             ..=LOCKED_PRESENT => Some(Step::Recover { key: row.key.clone() }),
             at => (at <= now.wall).then(|| Step::Expire { key: row.key.clone() }),
         }));
-        let Some((from, to)) = self.intervals.last().copied() else { return };
+        let Some((from, to, _)) = self.intervals.last().copied() else { return };
         let to = body.next.map_or(to, |next| next.saturating_sub(1));
         let old = self.due(now, (from, to), &body.rows);
-        if old.is_empty() {
+        let stable = self.range().filter(|range| range.moving.is_none() && !old.is_empty());
+        let Some(replicas) = stable.map(|range| range.replicas.clone()) else {
             return self.page_done(now, body.next);
-        }
+        };
         let rpc = self.start_rpc(now);
         self.stage = SweepStage::ListingAll { rpc, old, answers: BTreeMap::new(), next: body.next };
-        for node in self.ring.preference_list(self.range) {
+        for node in replicas {
             self.send_list(node, rpc, from, to, out);
         }
     }
@@ -250,12 +276,14 @@ impl Sweep {
     }
 
     fn page_done(&mut self, now: Now, next: Option<u64>) {
-        if let (Some(next), Some((from, _))) = (next, self.intervals.last_mut()) {
+        if let (Some(next), Some((from, ..))) = (next, self.intervals.last_mut()) {
             *from = next;
             return self.idle_for(now, PAGE_EVERY);
         }
         self.intervals.pop();
-        self.idle_for(now, if self.intervals.is_empty() { ROUND_EVERY } else { PAGE_EVERY });
+        // Small ranges take less than a page each, and must not delay the pass by a page's pause.
+        let pause = if self.ring.is_split() { PAGE_EVERY / 5 } else { PAGE_EVERY };
+        self.idle_for(now, if self.intervals.is_empty() { ROUND_EVERY } else { pause });
     }
 
     fn idle_for(&mut self, now: Now, pause: Duration) {
@@ -270,7 +298,8 @@ impl Sweep {
     }
 
     fn send_list(&self, to_node: NodeId, rpc: RpcId, from: u64, to: u64, out: &mut Vec<Step>) {
-        let message = AskList { rpc, range: self.range, from, to, rows: LIST_ROWS }.into();
+        let Some(range) = self.range().map(|range| range.id) else { return };
+        let message = AskList { rpc, range, from, to, rows: LIST_ROWS }.into();
         out.push(Step::Send { to: to_node, message });
     }
 }
@@ -287,7 +316,7 @@ mod tests {
         for marker in [LOCKED_ABSENT, LOCKED_PRESENT] {
             let mut sweep =
                 Sweep::new(me, Ring::new([me], 1), Default::default(), RpcId::default());
-            let (sweep, mut out) = (sweep.as_mut().unwrap(), Vec::new());
+            let mut out = Vec::new();
             sweep.wake(now, &mut Vec::new());
             let (stamp, expires_at) = (Stamp::default(), Some(marker));
             let rows = vec![Row { key: key.clone(), stamp, expires_at, deleted_at: None }];

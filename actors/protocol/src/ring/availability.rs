@@ -2,7 +2,10 @@
 //!
 //! The result is for operators and load balancers only. No request depends on it.
 
-use super::{NodeId, Ring, quorum::Quorum};
+use super::{
+    NodeId, Ring,
+    quorum::{Quorum, quorum_size},
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unserved {
@@ -12,20 +15,22 @@ pub struct Unserved {
     pub without: Vec<NodeId>,
 }
 
-/// Returns the ranges of `node` in which fewer than `quorum` replicas vote.
+/// Returns the ranges of `node` whose voting replicas are no quorum. `size` is the quorum that is
+/// configured for `replicas` replicas.
 #[must_use]
 pub fn unserved(
     ring: &Ring,
     node: NodeId,
-    quorum: usize,
+    (size, replicas): (usize, usize),
     votes: impl Fn(NodeId) -> bool,
 ) -> Vec<Unserved> {
-    let lacks = |range| {
-        let replicas = ring.preference_list(range);
-        let owner = *replicas.first()?;
-        let without: Vec<_> = replicas.iter().copied().filter(|replica| !votes(*replica)).collect();
-        let served = Quorum::new(&replicas, quorum).is_met_without(|node| without.contains(&node));
-        (!served).then_some(Unserved { owner, without })
+    let lacks = |id| {
+        let range = ring.range(id);
+        let size = quorum_size(size, replicas, range.replicas.len());
+        let without: Vec<_> = range.voters().filter(|replica| !votes(*replica)).collect();
+        let quorum = Quorum::new(&range.replicas, size).joint(range.joint());
+        let served = quorum.is_met_without(|node| without.contains(&node));
+        (!served).then_some(Unserved { owner: *range.replicas.first()?, without })
     };
     ring.ranges_of(node).into_iter().filter_map(lacks).collect()
 }
@@ -38,7 +43,7 @@ mod tests {
     fn a_range_is_served_while_its_quorum_votes() {
         let ring = Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3);
         let me = NodeId(5558);
-        let without = |gone: &[u32]| unserved(&ring, me, 2, |node| !gone.contains(&node.0));
+        let without = |gone: &[u32]| unserved(&ring, me, (2, 3), |node| !gone.contains(&node.0));
         assert_eq!(without(&[]), []);
         for one in [5554, 5556, 5558, 5560, 5562] {
             assert_eq!(without(&[one]), [], "one node may be down");
@@ -49,6 +54,6 @@ mod tests {
         assert_eq!(without(&[5556, 5562]), [], "no range of this node has both");
         assert_eq!(without(&[5554, 5556, 5560, 5562]).len(), 3, "cut off from all");
         let alone = Ring::new([me], 1);
-        assert_eq!(unserved(&alone, me, 1, |_| true), []);
+        assert_eq!(unserved(&alone, me, (1, 1), |_| true), []);
     }
 }

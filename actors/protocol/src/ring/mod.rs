@@ -1,118 +1,158 @@
 //! Hash ring: maps keys to ranges, and ranges to their replicas.
 //!
-//! This is consistent hashing as in Dynamo (DeCandia et al., SOSP '07, §4.2), with one position per
-//! node. A key belongs to the first node at or after the SHA-1 of its bytes, wrapping around. That
-//! node and its successors are the key's replicas, the *preference list* (§4.3).
+//! This is consistent hashing as in Dynamo (DeCandia et al., SOSP '07, §4.2). A key belongs to the
+//! range that contains its position, and the [ring map](map) lists each range's replicas, the
+//! *preference list* (§4.3). In the map of epoch 0, a range ends at the position of a node, and its
+//! replicas are that node and its successors.
 //!
-//! The ring is static: `cluster.toml` lists every node.
+//! | module | subject |
+//! |---|---|
+//! | [`map`] | the ring map: nodes, ranges and moves |
+//! | [`quorum`] | the quorum predicate, including joint quorums |
+//! | [`change`] | an operator's requests, and the reasons to refuse them |
+//! | [`planner`] | the placement of ranges, by weights and zones |
+//! | [`driver`] | the steps that move a range |
+//! | [`report`] | what a node tells the driver |
+//! | [`progress`] | the size of a change, and the time left |
 
 pub mod availability;
 pub mod chain_config;
+pub mod change;
+pub mod driver;
+pub mod map;
+pub mod planner;
+mod position;
+pub mod progress;
 pub mod quorum;
+pub mod report;
 
-use serde::{Deserialize, Serialize};
-use sha1::{Digest, Sha1};
+pub use position::{NodeId, Position, RangeId};
+
+use map::{Range, RingMap, RingNode};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 use simpledynamo_data::value::Key;
-use std::{fmt, str::FromStr, sync::Arc};
+use std::sync::Arc;
 
-/// A node's id. Its position on the ring is the SHA-1 of its decimal text.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct NodeId(pub u32);
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl FromStr for NodeId {
-    type Err = std::num::ParseIntError;
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse().map(NodeId)
-    }
-}
-
-/// A point on the ring: a SHA-1 hash.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position(pub [u8; 20]);
-
-impl Position {
-    #[must_use]
-    pub fn of(bytes: &[u8]) -> Position {
-        Position(Sha1::digest(bytes).into())
-    }
-
-    /// The leading 64 bits. Stored rows are sorted by this prefix, and scan cursors refer to it.
-    #[must_use]
-    pub fn prefix(&self) -> u64 {
-        self.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
-    }
-}
-
-impl fmt::Debug for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-/// The id of a range: the positions after one node, up to and including the next node, which is the
-/// range's *owner*. An id means the same range in every message and data directory. Only the
-/// [`Ring`] knows a range's bounds and replicas.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct RangeId(pub u16);
-
-impl fmt::Display for RangeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-/// The hash ring. Clones share their tables.
+/// A valid ring map, indexed for lookups. Clones share their tables.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Ring {
-    /// Sorted by position, and never empty.
-    nodes: Arc<[(Position, NodeId)]>,
-    /// The ids in ring order, listed twice, so that every preference list is a slice.
-    twice: Arc<[NodeId]>,
-    replicas: usize,
+pub struct Ring(Arc<IndexedMap>);
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct IndexedMap {
+    map: RingMap,
+    /// The prefix of each range's last position, in the order of the map's ranges.
+    ends: Vec<u64>,
+    /// For each range id, the range's index in the map.
+    by_id: Vec<usize>,
 }
+
+/// The result of a lookup in a ring without nodes, or of an unknown id. It has no replicas.
+static NO_RANGE: Range = Range::new(RangeId(0), Position::MAX, Vec::new());
 
 impl Ring {
-    /// Creates a ring that stores each key on `replicas` nodes, or on all if there are fewer.
+    /// Creates the ring of epoch 0, which stores each key on `replicas` nodes, or on all if there
+    /// are fewer.
     #[must_use]
     pub fn new(ids: impl IntoIterator<Item = NodeId>, replicas: usize) -> Ring {
-        let mut nodes: Vec<_> =
-            ids.into_iter().map(|id| (Position::of(id.to_string().as_bytes()), id)).collect();
-        nodes.sort();
-        nodes.dedup();
-        let replicas = replicas.min(nodes.len());
-        let twice = nodes.iter().chain(&nodes).map(|(_, id)| *id).collect();
-        Ring { nodes: nodes.into(), twice, replicas }
+        Ring::indexed(RingMap::first(ids, replicas))
     }
 
+    /// Indexes a map. Fails with the reason if the map is not consistent.
+    pub fn of(map: RingMap) -> Result<Ring, &'static str> {
+        map.validate().map(|()| Ring::indexed(map))
+    }
+
+    fn indexed(map: RingMap) -> Ring {
+        let ends = map.ranges.iter().map(|range| range.upto.prefix()).collect();
+        let mut by_id: Vec<_> = (0..map.ranges.len()).collect();
+        by_id.sort_by_key(|at| map.ranges.get(*at).map(|range| range.id));
+        Ring(Arc::new(IndexedMap { map, ends, by_id }))
+    }
+
+    /// The stored form of the map. Its first bytes are the epoch.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_allocvec(self).unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Ring> {
+        let (ring, rest) = postcard::take_from_bytes(bytes).ok()?;
+        rest.is_empty().then_some(ring)
+    }
+
+    /// Reads only the epoch of an [encoded](Ring::encode) map.
+    #[must_use]
+    pub fn epoch_of(bytes: &[u8]) -> Option<u64> {
+        postcard::take_from_bytes(bytes).ok().map(|(epoch, _)| epoch)
+    }
+
+    #[must_use]
+    #[inline]
+    pub fn map(&self) -> &RingMap {
+        &self.0.map
+    }
+
+    #[must_use]
+    #[inline]
+    pub fn epoch(&self) -> u64 {
+        self.map().epoch
+    }
+
+    /// All nodes in the order of their positions, including those that store nothing.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = NodeId> + Clone + '_ {
-        self.nodes.iter().map(|(_, id)| *id)
+        self.map().nodes.iter().map(|node| node.id)
     }
 
-    /// The number of replicas of each key.
+    #[must_use]
+    pub fn node(&self, id: NodeId) -> Option<&RingNode> {
+        self.map().node(id)
+    }
+
+    /// The number of replicas of each key, once all ranges have moved.
     #[must_use]
     pub fn replicas(&self) -> usize {
-        self.replicas
+        self.map().replicas
     }
 
     #[must_use]
     pub fn position(&self, id: NodeId) -> Option<Position> {
-        self.nodes.iter().find(|(_, node)| *node == id).map(|(position, _)| *position)
+        self.node(id).map(|node| node.id.position())
+    }
+
+    fn index_of(&self, id: RangeId) -> Option<usize> {
+        self.0.by_id.get(usize::from(id.0)).copied()
+    }
+
+    /// The range at an index of the map. Positions after the last range belong to the first.
+    #[inline]
+    fn at_index(&self, at: usize) -> &Range {
+        let ranges = &self.map().ranges;
+        ranges.get(at).or(ranges.first()).unwrap_or(&NO_RANGE)
+    }
+
+    /// A range's entry in the map. The entry of an unknown id has no replicas.
+    #[must_use]
+    pub fn range(&self, id: RangeId) -> &Range {
+        self.index_of(id).map_or(&NO_RANGE, |at| self.at_index(at))
+    }
+
+    /// The entry of the key's range. Uses the key's [cached prefix](Key::cache_prefix).
+    #[must_use]
+    #[inline]
+    pub fn locate(&self, key: &Key) -> &Range {
+        let prefix = key.prefix();
+        let at = self.0.ends.partition_point(|end| *end < prefix);
+        if self.0.ends.get(at) == Some(&prefix) {
+            // Equal prefixes: the full hash decides.
+            return self.range(self.range_of(key));
+        }
+        self.at_index(at)
     }
 
     #[must_use]
     pub fn range_at(&self, position: Position) -> RangeId {
-        let at = self.nodes.partition_point(|(node, _)| *node < position);
-        RangeId(u16::try_from(at % self.nodes.len().max(1)).unwrap_or(0))
+        self.at_index(self.map().ranges.partition_point(|range| range.upto < position)).id
     }
 
     #[must_use]
@@ -120,31 +160,22 @@ impl Ring {
         self.range_at(Position::of(key))
     }
 
-    /// Like [`Ring::range_of`], but uses the key's [cached prefix](Key::cache_prefix) to avoid
-    /// hashing.
+    /// Like [`Ring::range_of`], but uses the key's cached prefix to avoid hashing.
     #[must_use]
     pub fn range_of_key(&self, key: &Key) -> RangeId {
-        let prefix = key.prefix();
-        let at = self.nodes.partition_point(|(node, _)| node.prefix() < prefix);
-        match self.nodes.get(at) {
-            // Equal prefixes: the full hash decides.
-            Some((node, _)) if node.prefix() == prefix => self.range_of(key),
-            Some(_) => RangeId(u16::try_from(at).unwrap_or(0)),
-            None => RangeId(0),
-        }
+        self.locate(key).id
     }
 
     /// Like [`Ring::replicas_of`], but does not allocate, and uses the key's cached prefix.
     #[must_use]
     pub fn replicas_of_key(&self, key: &Key) -> &[NodeId] {
-        let first = usize::from(self.range_of_key(key).0);
-        self.twice.get(first..first + self.replicas).unwrap_or_default()
+        &self.locate(key).replicas
     }
 
-    /// A range's replicas: its owner, which is the default coordinator, and then its successors.
+    /// A range's replicas, starting with its default coordinator.
     #[must_use]
     pub fn preference_list(&self, range: RangeId) -> Vec<NodeId> {
-        self.nodes().cycle().skip(usize::from(range.0)).take(self.replicas).collect()
+        self.range(range).replicas.clone()
     }
 
     #[must_use]
@@ -154,16 +185,32 @@ impl Ring {
 
     /// Every range, in ring order.
     pub fn ranges(&self) -> impl Iterator<Item = RangeId> + use<> {
-        (0..u16::try_from(self.nodes.len()).unwrap_or(u16::MAX)).map(RangeId)
+        self.map().ranges.iter().map(|range| range.id).collect::<Vec<_>>().into_iter()
     }
 
-    /// The ranges that `node` replicates, starting with the one it owns.
+    /// The ranges that `node` replicates, starting with those that it coordinates by default.
     #[must_use]
     pub fn ranges_of(&self, node: NodeId) -> Vec<RangeId> {
         let mut ranges: Vec<_> =
-            self.ranges().filter(|range| self.preference_list(*range).contains(&node)).collect();
-        ranges.sort_by_key(|range| self.preference_list(*range).first() != Some(&node));
-        ranges
+            self.map().ranges.iter().filter(|range| range.replicas.contains(&node)).collect();
+        ranges.sort_by_key(|range| range.replicas.first() != Some(&node));
+        ranges.into_iter().map(|range| range.id).collect()
+    }
+
+    /// The fence: whether `node` may answer a message about `range` that is stamped with `epoch`.
+    ///
+    /// An older stamp belongs to quorums that no longer count. A newer one may belong to quorums
+    /// that this node does not know yet.
+    #[must_use]
+    #[inline]
+    pub fn admits(&self, range: &Range, node: NodeId, epoch: u64) -> bool {
+        (range.since..=self.epoch()).contains(&epoch) && range.is_voter(node)
+    }
+
+    /// Whether the ranges are cut at slot borders. No range then wraps around.
+    #[must_use]
+    pub fn is_split(&self) -> bool {
+        self.map().is_split()
     }
 
     /// A range as inclusive intervals of [`Position::prefix`]: one, or two if the range wraps
@@ -171,44 +218,66 @@ impl Ring {
     /// filters by [`Ring::range_of`].
     #[must_use]
     pub fn prefixes(&self, range: RangeId) -> Vec<(u64, u64)> {
-        match self.edges(range) {
-            (low, high) if range.0 == 0 => vec![(0, high), (low, u64::MAX)],
-            (low, high) => vec![(low, high)],
+        match (self.edges(range), self.index_of(range)) {
+            ((_, high), Some(0)) if self.is_split() => vec![(0, high)],
+            ((low, high), Some(0)) => vec![(0, high), (low, u64::MAX)],
+            ((low, high), _) => vec![(low, high)],
         }
     }
 
     /// The whole ring as sorted, disjoint, inclusive intervals of prefixes, each with its range.
     #[must_use]
     pub fn segments(&self) -> Vec<(u64, u64, RangeId)> {
-        let ends = self.nodes.iter().map(|(node, _)| (node.prefix(), self.range_at(*node)));
-        // Positions after the last node belong to the first.
-        let last = (u64::MAX, self.range_at(Position([u8::MAX; 20])));
+        let ends = self.map().ranges.iter().map(|range| (range.upto.prefix(), range.id));
+        let wrapped = (!self.is_split()).then(|| (u64::MAX, self.at_index(0).id));
         let mut from = 0;
         let segment = |(to, range): (u64, RangeId)| {
             let begins = std::mem::replace(&mut from, to.saturating_add(1));
             (begins, to, range)
         };
-        ends.chain([last]).map(segment).collect()
+        ends.chain(wrapped).map(segment).collect()
     }
 
-    /// Returns a range's bounds: the prefixes of its owner's predecessor and owner. Range 0 wraps.
+    /// The last prefix of the [segment](Ring::segments) that contains `prefix`.
+    #[inline]
+    pub(crate) fn segment_end(&self, prefix: u64) -> u64 {
+        let at = self.0.ends.partition_point(|end| *end < prefix);
+        self.0.ends.get(at).copied().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the prefixes at which the previous range and this range end.
     pub(crate) fn edges(&self, range: RangeId) -> (u64, u64) {
-        let at = usize::from(range.0);
-        let before = at.checked_sub(1).unwrap_or(self.nodes.len().saturating_sub(1));
-        let prefix = |i: usize| self.nodes.get(i).map_or(0, |(position, _)| position.prefix());
-        (prefix(before), prefix(at))
+        self.map().edges(self.index_of(range).unwrap_or(0))
     }
 
-    /// The fraction of the ring that `node` owns.
+    /// The fraction of the ring that a range covers.
+    #[must_use]
+    pub fn width(&self, range: RangeId) -> f64 {
+        self.index_of(range).map_or(0.0, |at| self.map().width(at))
+    }
+
+    /// The fraction of the ring that `node` coordinates by default.
     #[must_use]
     pub fn share(&self, node: NodeId) -> f64 {
-        let Some(at) = self.nodes.iter().position(|(_, id)| *id == node) else { return 0.0 };
-        let before = if at == 0 { self.nodes.len().saturating_sub(1) } else { at - 1 };
-        let prefix = |i: usize| self.nodes.get(i).map_or(0, |(position, _)| position.prefix());
-        if self.nodes.len() == 1 {
-            return 1.0;
-        }
-        prefix(at).wrapping_sub(prefix(before)) as f64 / 2f64.powi(64)
+        self.map().share(|range| range.replicas.first() == Some(&node))
+    }
+
+    /// The fraction of the ring that `node` replicates.
+    #[must_use]
+    pub fn stored_share(&self, node: NodeId) -> f64 {
+        self.map().share(|range| range.replicas.contains(&node))
+    }
+}
+
+impl Serialize for Ring {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.map().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Ring {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Ring, D::Error> {
+        Ring::of(RingMap::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 

@@ -96,6 +96,8 @@ pub struct Routing {
     me: NodeId,
     incarnation: u64,
     ring: Ring,
+    /// The number of replicas for which `config` gives the size of a quorum.
+    configured_for: usize,
     config: Config,
     seq: u64,
     /// The difference between consecutive sequence numbers.
@@ -121,7 +123,8 @@ pub struct Routing {
 }
 
 impl Routing {
-    /// Creates a router. The node must never have used `incarnation` before.
+    /// Creates a router for the configured `ring`. The node must never have used `incarnation`
+    /// before.
     #[must_use]
     pub fn new(me: NodeId, incarnation: u64, ring: Ring, config: Config) -> Routing {
         // Hedging cannot help a chain: another member could only wait for the responsible one.
@@ -131,6 +134,7 @@ impl Routing {
         Routing {
             me,
             incarnation,
+            configured_for: ring.replicas(),
             ring,
             config,
             seq: 0,
@@ -159,6 +163,32 @@ impl Routing {
     pub fn sharded(self, routers: u64, remainder: u64) -> Routing {
         let step = routers.max(1);
         Routing { seq: remainder, step, pending: Window::new(step), ..self }
+    }
+
+    #[must_use]
+    pub fn ring(&self) -> &Ring {
+        &self.ring
+    }
+
+    /// Switches to a newer ring map. Call [`Routing::wake`] afterward.
+    ///
+    /// A quorum read belongs to one set of quorums, so it ends if they have changed. An attempt
+    /// stays open, because its coordinator answers it or times out.
+    pub fn adopt(&mut self, now: Time, ring: Ring) {
+        let old = std::mem::replace(&mut self.ring, ring);
+        let mut due = Vec::new();
+        for (seq, pending) in self.pending.iter_mut() {
+            let range = self.ring.locate(&pending.key);
+            pending.replicas = SmallVec::from_slice(&range.replicas);
+            if range.since != old.locate(&pending.key).since {
+                pending.reading = None;
+                due.extend(pending.waits_on().is_none().then_some(seq));
+            }
+        }
+        for seq in due {
+            self.reschedule(seq, now);
+        }
+        self.heard.retain(|node, _| self.ring.node(*node).is_some());
     }
 
     pub fn announced(&mut self, range: RangeId, chain: &Chain) {

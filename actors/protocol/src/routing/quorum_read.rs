@@ -8,6 +8,8 @@
 //! A read takes this path only if the router has no other operation in flight on the key. For a hot
 //! key the coordinator is cheaper, because it serves many reads in one round.
 //!
+//! While the key's range is joint, all reads go to a coordinator.
+//!
 //! Like a coordinator, a router must [discard](Routing::forget) the responses of a node that has
 //! lost its store.
 
@@ -18,7 +20,10 @@ use crate::{
     pages::PageShortage,
     record::{Record, ballot::Stamp, stamp_of},
     register::proposer::LAST_REPLICA_WAIT,
-    ring::{NodeId, quorum::Quorum},
+    ring::{
+        NodeId,
+        quorum::{Quorum, quorum_size},
+    },
     time::{Now, Time},
 };
 use std::time::Duration;
@@ -104,6 +109,11 @@ pub fn answers_router(message: &Message) -> bool {
     message.caller() == Some(callers::ROUTER)
 }
 
+/// The quorum of a read, given the `size` that is configured for `configured_for` replicas.
+fn read_quorum(replicas: &[NodeId], size: usize, configured_for: usize) -> Quorum<'_> {
+    Quorum::new(replicas, quorum_size(size, configured_for, replicas.len()))
+}
+
 impl Pending {
     /// Whether the operation is a quorum read that has not fallen back to a coordinator.
     pub(super) fn is_reading(&self) -> bool {
@@ -128,7 +138,10 @@ impl Routing {
         if !pending.command.is_read() || super::oldest(&self.by_key, &pending.key) != Some(seq) {
             return false;
         }
-        let (me, quorum) = (self.me, Quorum::new(&pending.replicas, size));
+        if self.ring.epoch() > 0 && !self.ring.locate(&pending.key).joint().is_empty() {
+            return false;
+        }
+        let (me, quorum) = (self.me, read_quorum(&pending.replicas, size, self.configured_for));
         let trusted = || pending.replicas.iter().copied().filter(|node| !suspected(*node));
         let own = trusted().find(|node| *node == me);
         if !quorum.is_met_by(trusted()) {
@@ -221,7 +234,7 @@ impl Routing {
         {
             reading.own = Some(record.clone());
         }
-        let quorum = Quorum::new(&pending.replicas, size);
+        let quorum = read_quorum(&pending.replicas, size, self.configured_for);
         if !quorum.is_met_by(reading.nodes(|response| response == ReadResponse::Holds(stamp))) {
             return self.check_read(now.mono, seq, suspected, out);
         }
@@ -295,7 +308,7 @@ impl Routing {
         loop {
             let Some(pending) = self.pending.get(seq).filter(|it| it.is_reading()) else { return };
             let Some(reading) = &pending.reading else { return };
-            let quorum = Quorum::new(&pending.replicas, size);
+            let quorum = read_quorum(&pending.replicas, size, self.configured_for);
             let Some(why) = reading.failure_reason(quorum) else {
                 if reading.has_responses(quorum) {
                     self.reschedule(seq, now + LAST_REPLICA_WAIT);
@@ -319,7 +332,8 @@ impl Routing {
         let Some(pending) = self.pending.get_mut(seq) else { return false };
         let Some(reading) = &mut pending.reading else { return false };
         let Some(to) = reading.untried(&pending.replicas, suspected) else { return false };
-        let quorum = self.config.reads.map(|size| Quorum::new(&pending.replicas, size));
+        let quorum =
+            self.config.reads.map(|size| read_quorum(&pending.replicas, size, self.configured_for));
         let differ = quorum.is_some_and(|quorum| reading.has_responses(quorum));
         reading.responses.push((to, ReadResponse::Open));
         self.query(now, seq, to, false, out);
@@ -359,7 +373,7 @@ impl Routing {
     ) {
         let Some(pending) = self.pending.get(seq) else { return };
         let (Some(reading), Some(size)) = (&pending.reading, self.config.reads) else { return };
-        let quorum = Quorum::new(&pending.replicas, size);
+        let quorum = read_quorum(&pending.replicas, size, self.configured_for);
         let timeout = reading.sent + self.config.request_timeout;
         if reading.failure_reason(quorum).is_some() {
             return self.check_read(now, seq, suspected, out);

@@ -110,6 +110,12 @@ impl NodeLeases {
         rpc
     }
 
+    /// Replaces the list of possible managers. Requests move with the next tick.
+    pub fn set_nodes(&mut self, nodes: Vec<NodeId>) {
+        self.silent.retain(|node| nodes.contains(node));
+        self.nodes = nodes;
+    }
+
     /// Ends a lease, or withdraws the request for it.
     pub fn release(&mut self, now: Time, rpc: RpcId) {
         if let Some(lease) = self.own.remove(&rpc) {

@@ -63,7 +63,7 @@ impl Scenario {
         stores.get_mut(&lagging).unwrap().acceptor =
             Acceptor::new(lagging, durable, VoterState::Voter);
         let ages = (Duration::ZERO, ROUND_EVERY / 2);
-        let sweep = Sweep::new(first, ring(), ages, RpcId::default()).unwrap();
+        let sweep = Sweep::new(first, ring(), ages, RpcId::default());
         let config = Config { round_timeout: ROUND_TIMEOUT, ..proposer_config(lagging, &replicas) };
         let proposer = Proposer::new(key(), config, CachedState::default(), RpcId::default(), 1);
         Scenario { stores, sweep, proposer, lagging, waits_from_first_copy }

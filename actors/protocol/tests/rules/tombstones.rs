@@ -51,8 +51,7 @@ fn sweep_while(
     mut change: impl FnMut(u64, &mut Stores),
 ) -> Vec<Key> {
     let me = ring().replicas_of(&key())[0];
-    let mut sweep =
-        Sweep::new(me, ring(), (GRACE, lifetime), RpcId::default()).expect("a node of the ring");
+    let mut sweep = Sweep::new(me, ring(), (GRACE, lifetime), RpcId::default());
     let (mut out, mut expired) = (Vec::new(), Vec::new());
     let end = Time(0) + ROUND_EVERY * rounds;
     let round = u64::try_from(ROUND_EVERY.as_micros()).expect("short");

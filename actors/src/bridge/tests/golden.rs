@@ -1,7 +1,7 @@
 //! Golden bytes of every message. A change here breaks wire compatibility: a changed message needs
 //! a new tag.
 
-use super::super::codec::{Decoded, Decoder, HEADER_BYTES, encode};
+use super::super::codec::{Decoded, Decoder, HEADER_BYTES, encode, encode_stamped};
 use crate::flow::{RecordId, Trace, WireCause};
 use bytes::BytesMut;
 use simpledynamo_protocol::{
@@ -17,7 +17,12 @@ use simpledynamo_protocol::{
         ballot::{Ballot, Stamp},
         dedup::{DedupTable, OpId},
     },
-    ring::{NodeId, RangeId, chain_config::Config},
+    ring::{
+        NodeId, RangeId, Ring,
+        chain_config::Config,
+        map::{Move, MovePhase, NodeAddresses, NodeState, RingNode, RunningChange},
+        report::NodeReport,
+    },
 };
 
 /// An example of every message, in order of the tags.
@@ -96,7 +101,53 @@ pub(super) fn examples() -> Vec<Message> {
         ResumeCommits { cut, keep: true }.into(),
         CommitsResumed { cut, is_kept: false }.into(),
     ]);
+    all.extend(ring_examples(RpcId { incarnation: 2, caller: 10, n: 300 }));
     all
+}
+
+/// The map is also the stored form in `identity.toml`, and in its register.
+fn ring_examples(rpc: RpcId) -> Vec<Message> {
+    let (one, two) = (NodeId(5554), NodeId(5556));
+    let mut map = Ring::new([one, two], 1).map().clone();
+    (map.epoch, map.birth, map.data_format, map.removed) = (9, 300, 6, vec![NodeId(7)]);
+    map.change = Some(RunningChange { title: "t".to_owned(), copies: 3, resumed: (1_000, 2) });
+    let [peer, client, http, cluster] = ["p", "c", "h", "u"].map(str::to_owned);
+    map.nodes[0] = RingNode {
+        store: 4,
+        addresses: NodeAddresses { peer, client, http, cluster },
+        zone: "z".to_owned(),
+        state: NodeState::Leaving { is_immediate: true },
+        ..map.nodes[0].clone()
+    };
+    let range = &mut map.ranges[0];
+    range.moving = Some(Move { phase: MovePhase::Joint, to: vec![one], began: 7 });
+    (range.goal, range.since, range.floor) = (Some(vec![one]), 8, 5);
+    let report = NodeReport {
+        epoch: 9,
+        votes: true,
+        ceiling: 300,
+        rows: [(RangeId(1), 2)].into(),
+        ready: vec![RangeId(0)],
+        stored_bytes: 3,
+        spare_bytes: 4,
+        clients: 5,
+        entity_types: vec!["e".to_owned()],
+    };
+    vec![
+        RingEpoch { epoch: 300 }.into(),
+        NewRing { ring: Ring::of(map).unwrap() }.into(),
+        AskRingReport { rpc }.into(),
+        RingReport { rpc, report: Box::new(report) }.into(),
+    ]
+}
+
+#[test]
+fn a_stamp_has_golden_bytes() {
+    let (message, mut frame) = (Message::from(Missed {}), BytesMut::new());
+    encode_stamped(&message, None, 300, &mut frame, 1024).unwrap();
+    assert_eq!(hex(&frame), "080000000d4008038bd8ac02");
+    let decoded = Decoder::new(1024).decode(&mut frame);
+    assert_eq!(decoded, Ok(Some(Decoded::Stamped(message, None, 300))));
 }
 
 fn client_examples(op: OpId, stamp: Stamp) -> Vec<Message> {
@@ -237,6 +288,14 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (61, "CommitsHeld", "0c0000003d00b25f5ebeb22b02ac0201"),
     (62, "ResumeCommits", "0c0000003e005158d130b22b02ac0201"),
     (63, "CommitsResumed", "0c0000003f0059687c8bb22b02ac0200"),
+    (70, "RingEpoch", "080000004600f45104e4ac02"),
+    (
+        71,
+        "NewRing",
+        "7700000047006f47236309ac02060102b42b00040170016301680175017a640201b22b01000000000000640101070200208f7f72b198dadd244e61801abe1ec3a4857bc901b42b010101b22b070101b22b08050133d6357cfaaf0f72991b0ecd8c56da066613c08901b22b00000000808080100001017403e80702",
+    ),
+    (72, "AskRingReport", "0a00000048002aaf815c020aac02"),
+    (73, "RingReport", "1900000049009b5304b5020aac020901ac020101020100030405010165"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

@@ -196,6 +196,8 @@ pub(super) fn settings(me: u16) -> Settings {
         me: NodeId(me.into()),
         listen: address(me),
         peers: peers.collect(),
+        nodes: Vec::new(),
+        seed_ring: None,
         ring: Ring::new(ids.map(|id| NodeId(id.into())), 3),
         replication: crate::settings::Replication::Quorum,
         read_quorum: 2,
@@ -283,7 +285,7 @@ impl Inbox {
 }
 
 impl Inbound for Inbox {
-    fn deliver(&self, from: NodeId, message: Message, cause: Cause) {
+    fn deliver(&self, from: NodeId, message: Message, _: u64, cause: Cause) {
         if let (Some(bridge), Message::Probe(probe)) = (self.0.answers.get(), &message) {
             bridge.send(from, &Alive { rpc: probe.rpc }.into(), cause);
         }
@@ -360,8 +362,9 @@ pub(super) async fn start_as<N: Net>(
 ) -> (BridgeHandle, Inbox) {
     let inbox = Inbox::default();
     let recorder = Recorder::off(Clock::system());
-    let bridge = Bridge::new(settings);
-    let bridge = bridge.start(net.clone(), settings, identity, &recorder, inbox.clone());
+    let bridge = Bridge::default();
+    let bridge =
+        bridge.start(net.clone(), (settings, &settings.ring), identity, &recorder, inbox.clone());
     let bridge = bridge.await.unwrap();
     (bridge, inbox)
 }

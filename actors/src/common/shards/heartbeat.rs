@@ -5,6 +5,7 @@
 //! from each peer, and read those times before they check for timeouts.
 
 use crate::common::clock::Clock;
+use parking_lot::RwLock;
 use simpledynamo_protocol::{ring::NodeId, time::Time};
 use std::{
     collections::BTreeMap,
@@ -18,15 +19,14 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Heartbeat {
     clock: Clock,
     beat: AtomicU64,
-    heard: BTreeMap<NodeId, AtomicU64>,
+    heard: RwLock<BTreeMap<NodeId, AtomicU64>>,
 }
 
 impl Heartbeat {
     #[must_use]
-    pub fn new(clock: Clock, peers: impl IntoIterator<Item = NodeId>) -> Heartbeat {
+    pub fn new(clock: Clock) -> Heartbeat {
         let beat = AtomicU64::new(clock.mono().0);
-        let heard = peers.into_iter().map(|peer| (peer, AtomicU64::new(0))).collect();
-        Heartbeat { clock, beat, heard }
+        Heartbeat { clock, beat, heard: RwLock::default() }
     }
 
     pub(crate) fn beat(&self) {
@@ -38,15 +38,17 @@ impl Heartbeat {
     }
 
     pub(crate) fn note(&self, now: Time, peer: NodeId) {
-        if let Some(heard) = self.heard.get(&peer) {
-            heard.fetch_max(now.0, Ordering::Relaxed);
+        let raise = |heard: &AtomicU64| heard.fetch_max(now.0, Ordering::Relaxed);
+        if self.heard.read().get(&peer).map(raise).is_none() {
+            raise(self.heard.write().entry(peer).or_default());
         }
     }
 
     /// Returns when each peer was last heard from, omitting peers that never were.
-    pub(crate) fn heard(&self) -> impl Iterator<Item = (NodeId, Time)> {
-        let heard = self.heard.iter().map(|(peer, at)| (*peer, Time(at.load(Ordering::Relaxed))));
-        heard.filter(|(_, at)| at.0 > 0)
+    pub(crate) fn heard(&self) -> impl Iterator<Item = (NodeId, Time)> + use<> {
+        let heard = self.heard.read();
+        let heard = heard.iter().map(|(peer, at)| (*peer, Time(at.load(Ordering::Relaxed))));
+        heard.collect::<Vec<_>>().into_iter()
     }
 }
 
@@ -56,10 +58,13 @@ mod tests {
 
     #[test]
     fn the_latest_time_from_any_shard_is_kept() {
-        let heartbeat = Heartbeat::new(Clock::system(), [NodeId(1), NodeId(2)]);
+        let heartbeat = Heartbeat::new(Clock::system());
         for (peer, at) in [(1, 50), (1, 70), (1, 60), (3, 80)] {
             heartbeat.note(Time(at), NodeId(peer));
         }
-        assert_eq!(heartbeat.heard().collect::<Vec<_>>(), [(NodeId(1), Time(70))]);
+        assert_eq!(
+            heartbeat.heard().collect::<Vec<_>>(),
+            [(NodeId(1), Time(70)), (NodeId(3), Time(80))]
+        );
     }
 }

@@ -8,9 +8,9 @@
 //!
 //! All other keys that may exist need a quorum read: a write is in flight, or a replica is behind.
 
-use super::{MergedListing, Scan};
+use super::{MergedListing, Scan, repeated_after_move};
 use crate::messages::{ExportKeys, ExportPage, LocalPage};
-use actix::{ActorFutureExt, Context, Handler, ResponseActFuture, WrapFuture};
+use actix::{ActorFutureExt, Context, Handler, ResponseActFuture, ResponseFuture, WrapFuture};
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     message::Reason,
@@ -28,14 +28,15 @@ impl Handler<ExportKeys> for Scan {
     type Result = ResponseActFuture<Scan, Result<ExportPage, Reason>>;
 
     fn handle(&mut self, request: ExportKeys, _: &mut Context<Self>) -> Self::Result {
-        let segment = self.segment(request.from).filter(|(from, ..)| *from <= request.to);
-        let Some((from, to, range)) = segment else {
-            return Box::pin(std::future::ready(Ok(ExportPage::default())).into_actor(self));
-        };
-        let to = to.min(request.to);
-        let own = self.deps.replica.send(LocalPage { from, rows: RECORDS });
-        let page = own.into_actor(self).then(move |own, scan, _| {
-            let own = own.unwrap_or_default();
+        let own = self.deps.replica.send(LocalPage { from: request.from, rows: RECORDS });
+        let page = own.into_actor(self).then(move |own, scan, ctx| {
+            scan.refresh_ring();
+            let segment = scan.segment(request.from).filter(|(from, ..)| *from <= request.to);
+            let Some((from, to, range)) = segment else {
+                let empty: ResponseFuture<_> = Box::pin(async { Ok(ExportPage::default()) });
+                return empty.into_actor(scan);
+            };
+            let (own, to) = (own.unwrap_or_default(), to.min(request.to));
             let to = own.next.map_or(to, |next| to.min(next.saturating_sub(1)));
             let listings = scan.list(range, scan.config.write_quorum, (from, to), LISTED);
             let wall = scan.deps.clock.now().wall;
@@ -61,7 +62,7 @@ impl Handler<ExportKeys> for Scan {
                     next: next.filter(|next| *next <= request.to),
                 })
             };
-            page.into_actor(scan)
+            repeated_after_move(ctx, request, page).into_actor(scan)
         });
         Box::pin(page)
     }

@@ -14,7 +14,7 @@ mod export;
 
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, shards::Shards},
+    common::{clock::Clock, current_ring::CurrentRing, shards::Shards},
     flow::Cause,
     messages::{Completed, CountKeys, Execute, FromNode, Page, ScanPage, Verdict},
     replica::Replica,
@@ -29,7 +29,10 @@ use simpledynamo_protocol::{
     message::{self, AskDigests, AskList, Digests, Listed, Reason, Row, RpcId},
     record::{Key, ballot::Stamp},
     register::counts::{self, KeyCounts},
-    ring::{NodeId, Position, RangeId, Ring, quorum::Quorum},
+    ring::{
+        NodeId, Position, RangeId, Ring,
+        quorum::{Quorum, quorum_size},
+    },
     time::{Time, WallMillis},
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -49,6 +52,7 @@ const DOUBTFUL_CONCURRENCY: usize = 64;
 
 pub struct ScanDeps {
     pub me: NodeId,
+    pub ring: CurrentRing,
     pub clock: Clock,
     pub routers: Shards<Recipient<Execute>>,
     pub replica: Addr<Replica>,
@@ -57,7 +61,8 @@ pub struct ScanDeps {
 }
 
 pub struct Config {
-    pub ring: Ring,
+    /// The number of replicas for which the quorums are given.
+    pub replicas: usize,
     /// Listings needed for a page of keys.
     pub read_quorum: usize,
     /// Listings needed to prove that a state is chosen.
@@ -74,12 +79,13 @@ struct PendingQuery {
     range: RangeId,
     message: message::Message,
     answers: BTreeMap<NodeId, message::Message>,
-    back: oneshot::Sender<Vec<message::Message>>,
+    back: oneshot::Sender<Result<Vec<message::Message>, Reason>>,
 }
 
 pub struct Scan {
     deps: ScanDeps,
     config: Config,
+    ring: Ring,
     rpc: RpcId,
     queries: BTreeMap<RpcId, PendingQuery>,
 }
@@ -88,7 +94,19 @@ impl Scan {
     /// Creates the scan actor. `rpc` identifies its queries to the replicas.
     #[must_use]
     pub fn new(deps: ScanDeps, config: Config, rpc: RpcId) -> Scan {
-        Scan { deps, config, rpc, queries: BTreeMap::new() }
+        Scan { ring: deps.ring.get(), deps, config, rpc, queries: BTreeMap::new() }
+    }
+
+    /// Switches to the current ring map, and fails the queries whose quorums have changed.
+    fn refresh_ring(&mut self) {
+        let Some(new) = self.deps.ring.newer_than(&self.ring) else { return };
+        let old = std::mem::replace(&mut self.ring, new);
+        let has_moved = |_: &_, query: &mut PendingQuery| {
+            self.ring.range(query.range).since != old.range(query.range).since
+        };
+        for (_, query) in self.queries.extract_if(.., has_moved) {
+            let _ = query.back.send(Err(Reason::NotReplica));
+        }
     }
 
     /// Queries all replicas of a range. The receiver yields `needed` answers, or fails at the
@@ -98,7 +116,7 @@ impl Scan {
         range: RangeId,
         needed: usize,
         message: impl Fn(RpcId) -> message::Message,
-    ) -> oneshot::Receiver<Vec<message::Message>> {
+    ) -> oneshot::Receiver<Result<Vec<message::Message>, Reason>> {
         self.rpc.n += 1;
         let rpc = self.rpc;
         let (back, answers) = oneshot::channel();
@@ -114,7 +132,7 @@ impl Scan {
     /// Returns the positions from `from` to the end of its range, and that range. `None` past the
     /// last position.
     fn segment(&self, from: u64) -> Option<(u64, u64, RangeId)> {
-        let mut segments = self.config.ring.segments().into_iter();
+        let mut segments = self.ring.segments().into_iter();
         let (begins, to, range) = segments.find(|(_, to, _)| *to >= from)?;
         Some((from.max(begins), to, range))
     }
@@ -130,7 +148,7 @@ impl Scan {
         let message = |rpc| AskList { rpc, range, from, to, rows }.into();
         let answers = self.query(range, needed, message);
         async move {
-            let answers = answers.await.map_err(|_| Reason::NoQuorum)?;
+            let answers = answers.await.map_err(|_| Reason::NoQuorum)??;
             let listings = answers.into_iter().filter_map(|answer| match answer {
                 message::Message::Listed(listed) => Some(listed),
                 _ => None,
@@ -142,19 +160,21 @@ impl Scan {
     /// Sends the query to the replicas that have not answered.
     fn send(&self, query: &PendingQuery) {
         let silent = |node: &NodeId| !query.answers.contains_key(node);
-        for to in self.config.ring.preference_list(query.range).into_iter().filter(silent) {
-            let cause = Cause::NONE;
+        let range = self.ring.range(query.range);
+        for to in range.voters().filter(silent) {
+            let (cause, epoch) = (Cause::NONE, range.since);
             if to == self.deps.me {
                 let message = query.message.clone();
-                self.deps.replica.do_send(FromNode { from: to, message, cause });
+                self.deps.replica.do_send(FromNode { from: to, message, cause, epoch });
             } else {
-                self.deps.bridge.send(to, &query.message, cause);
+                self.deps.bridge.send_stamped(to, &query.message, epoch, cause);
             }
         }
     }
 
     /// Drops expired and abandoned queries, and resends those that are due.
     fn tick(&mut self) {
+        self.refresh_ring();
         let now = self.deps.clock.mono();
         self.queries.retain(|_, query| query.ends > now && !query.back.is_closed());
         for query in self.queries.values().filter(|query| query.again <= now) {
@@ -183,14 +203,17 @@ impl Handler<FromNode> for Scan {
             | message::Message::Digests(Digests { rpc, votes, .. }) => (*rpc, *votes),
             other => return log::debug!("from {from}: not for a scan: {other}"),
         };
+        self.refresh_ring();
         let Some(query) = self.queries.get_mut(&rpc).filter(|_| votes) else { return };
         query.answers.insert(from, message);
-        let replicas = self.config.ring.preference_list(query.range);
-        if !Quorum::new(&replicas, query.needed).is_met_by(query.answers.keys().copied()) {
+        let range = self.ring.range(query.range);
+        let size = quorum_size(query.needed, self.config.replicas, range.replicas.len());
+        let quorum = Quorum::new(&range.replicas, size).joint(range.joint());
+        if !quorum.is_met_by(query.answers.keys().copied()) {
             return;
         }
         if let Some(query) = self.queries.remove(&rpc) {
-            let _ = query.back.send(query.answers.into_values().collect());
+            let _ = query.back.send(Ok(query.answers.into_values().collect()));
         }
     }
 }
@@ -198,14 +221,15 @@ impl Handler<FromNode> for Scan {
 impl Handler<ScanPage> for Scan {
     type Result = ResponseFuture<Result<Page, Reason>>;
 
-    fn handle(&mut self, page: ScanPage, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, page: ScanPage, ctx: &mut Context<Self>) -> Self::Result {
+        self.refresh_ring();
         let Some((from, to, range)) = self.segment(page.from) else {
             return Box::pin(async { Ok(Page::default()) });
         };
         let listings = self.list(range, self.config.read_quorum, (from, to), page.rows);
         let (routers, wall) = (self.deps.routers.clone(), self.deps.clock.now().wall);
         let transactions = self.deps.transactions.clone();
-        Box::pin(async move {
+        repeated_after_move(ctx, page, async move {
             let merged = MergedListing::of(listings.await?, wall);
             let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();
             let mut needs_quorum_read = stream::iter(merged.needs_quorum_read)
@@ -225,19 +249,19 @@ impl Handler<ScanPage> for Scan {
 impl Handler<CountKeys> for Scan {
     type Result = ResponseFuture<Result<KeyCounts, Reason>>;
 
-    fn handle(&mut self, CountKeys { ranges }: CountKeys, _: &mut Context<Self>) -> Self::Result {
-        let needed = self.config.read_quorum;
+    fn handle(&mut self, count: CountKeys, ctx: &mut Context<Self>) -> Self::Result {
+        self.refresh_ring();
+        let (needed, ranges) = (self.config.read_quorum, &count.ranges);
         let queries: Vec<_> = self
-            .config
             .ring
             .ranges()
             .filter(|range| ranges.as_ref().is_none_or(|ranges| ranges.contains(range)))
             .map(|range| self.query(range, needed, |rpc| AskDigests { rpc, range }.into()))
             .collect();
-        Box::pin(async move {
+        repeated_after_move(ctx, count, async move {
             let mut all = KeyCounts::default();
             for query in queries {
-                let answers = query.await.map_err(|_| Reason::NoQuorum)?;
+                let answers = query.await.map_err(|_| Reason::NoQuorum)??;
                 let per_replica = answers.iter().filter_map(|answer| match answer {
                     message::Message::Digests(digests) => {
                         Some(counts::decode_counts(digests.live, &digests.buckets))
@@ -249,6 +273,26 @@ impl Handler<CountKeys> for Scan {
             Ok(all)
         })
     }
+}
+
+/// Returns the result of `work`, or handles `request` again if one of its ranges has changed.
+fn repeated_after_move<M, T>(
+    ctx: &Context<Scan>,
+    request: M,
+    work: impl Future<Output = Result<T, Reason>> + 'static,
+) -> ResponseFuture<Result<T, Reason>>
+where
+    M: actix::Message<Result = Result<T, Reason>> + Send + 'static,
+    T: Send + 'static,
+    Scan: Handler<M>,
+{
+    let scan = ctx.address();
+    Box::pin(async move {
+        match work.await {
+            Err(Reason::NotReplica) => scan.send(request).await.map_err(|_| Reason::NoQuorum)?,
+            result => result,
+        }
+    })
 }
 
 /// Reads the key through the router, and returns it if it exists.

@@ -83,12 +83,12 @@ pub struct Config {
 }
 
 impl Config {
-    fn read_quorum(&self) -> Quorum<'_> {
-        Quorum::new(&self.replicas, self.read_quorum)
+    fn read_quorum<'a>(&'a self, joint: &'a [NodeId]) -> Quorum<'a> {
+        Quorum::new(&self.replicas, self.read_quorum).joint(joint)
     }
 
-    fn write_quorum(&self) -> Quorum<'_> {
-        Quorum::new(&self.replicas, self.write_quorum)
+    fn write_quorum<'a>(&'a self, joint: &'a [NodeId]) -> Quorum<'a> {
+        Quorum::new(&self.replicas, self.write_quorum).joint(joint)
     }
 }
 
@@ -117,6 +117,8 @@ struct QueuedRequest {
 pub struct Proposer {
     key: Key,
     config: Config,
+    /// The second list of the joint quorums, while the key's range has one.
+    joint: Vec<NodeId>,
     cache: CachedState,
     queue: VecDeque<QueuedRequest>,
     phase: Phase,
@@ -140,6 +142,7 @@ impl Proposer {
         Proposer {
             key,
             config,
+            joint: Vec::new(),
             cache,
             queue: VecDeque::new(),
             phase: Phase::Idle,
@@ -159,12 +162,34 @@ impl Proposer {
         Proposer { pages, ..self }
     }
 
+    #[must_use]
+    pub fn with_joint(self, joint: Vec<NodeId>) -> Proposer {
+        Proposer { joint, ..self }
+    }
+
+    /// Switches to the quorums of a newer ring map. A round and a ballot belong to one set of
+    /// quorums, so both are dropped, and the requests start again with the same operation ids. If
+    /// this node is no replica any more, it answers them, and their routers try another node.
+    pub fn reconfigure(&mut self, now: Now, config: Config, joint: Vec<NodeId>, out: &mut Effects) {
+        self.abandon_round(out);
+        (self.config, self.joint, self.cache) = (config, joint, CachedState::default());
+        if !self.config.replicas.contains(&self.config.me) {
+            for waiting in std::mem::take(&mut self.queue) {
+                answer(&waiting, waiting.unfinished(Reason::NotReplica), out);
+            }
+        }
+        self.advance(now, out);
+    }
+
     /// Queues a client's request, and starts a round if none is in progress.
     pub fn request(&mut self, now: Now, request: Request, out: &mut Effects) {
         let deadline = now.mono + Duration::from_millis(u64::from(request.timeout_ms));
         let waiting = QueuedRequest { request, deadline, proposed: false, changes: false };
         if waiting.request.expires < now.steady {
             return answer(&waiting, Outcome::NotProposed(Reason::Stale), out);
+        }
+        if !self.config.replicas.contains(&self.config.me) {
+            return answer(&waiting, Outcome::NotProposed(Reason::NotReplica), out);
         }
         if self.queue.len() >= QUEUE_MAX {
             return answer(&waiting, Outcome::NotProposed(Reason::Overloaded), out);
@@ -275,12 +300,7 @@ impl Proposer {
             .partition::<VecDeque<_>, _>(|waiting| waiting.deadline <= now.mono);
         self.queue = rest;
         for waiting in &expired {
-            let outcome = if waiting.proposed && !waiting.request.command.is_read() {
-                Outcome::Unknown
-            } else {
-                Outcome::NotProposed(Reason::NoQuorum)
-            };
-            answer(waiting, outcome, out);
+            answer(waiting, waiting.unfinished(Reason::NoQuorum), out);
         }
     }
 
@@ -311,7 +331,11 @@ impl Proposer {
     }
 
     fn tally(&self) -> VoteTally {
-        VoteTally::new(self.config.replicas.len())
+        VoteTally::new(self.voters().count())
+    }
+
+    fn voters(&self) -> impl Iterator<Item = NodeId> {
+        self.config.write_quorum(&self.joint).members()
     }
 
     /// Draws a random pause, whose limit doubles with each recent failed round. Xorshift suffices,
@@ -347,6 +371,12 @@ impl Proposer {
 }
 
 impl QueuedRequest {
+    /// The outcome of a request that the proposer gives up.
+    fn unfinished(&self, reason: Reason) -> Outcome {
+        let may_be_applied = self.proposed && !self.request.command.is_read();
+        if may_be_applied { Outcome::Unknown } else { Outcome::NotProposed(reason) }
+    }
+
     /// Whether a query can answer the request, as far as is known.
     fn may_query(&self) -> bool {
         self.request.command.is_read() && !self.changes

@@ -92,7 +92,7 @@ impl Proposer {
         }
         promises.insert(from, body.record);
         tally.vote(from);
-        if self.config.read_quorum().is_met_by(promises.keys().copied()) {
+        if self.config.read_quorum(&self.joint).is_met_by(promises.keys().copied()) {
             self.take_ownership(now, out);
         }
     }
@@ -122,7 +122,8 @@ impl Proposer {
         let same = promises
             .iter()
             .filter(|(_, stored)| stamp_of(stored.as_ref()) == stamp_of(state.as_ref()));
-        self.cache.chosen = self.config.write_quorum().is_met_by(same.map(|(node, _)| *node));
+        self.cache.chosen =
+            self.config.write_quorum(&self.joint).is_met_by(same.map(|(node, _)| *node));
         self.cache.record = state;
         self.cache.owned = Some(ballot);
         self.advance(now, out);
@@ -180,7 +181,7 @@ impl Proposer {
     ) {
         let batch = served.iter().map(|served| &served.waiting);
         Self::note_round(RoundKind::Accept, record.stamp, batch, out);
-        for &to in &self.config.replicas {
+        for to in self.voters() {
             self.send(to, Accept { key: self.key.clone(), record: record.clone() }, out);
         }
         self.cache.record = Some(record.clone());
@@ -195,7 +196,7 @@ impl Proposer {
             return;
         }
         tally.vote(from);
-        if !self.config.write_quorum().is_met_by(tally.voters()) {
+        if !self.config.write_quorum(&self.joint).is_met_by(tally.voters()) {
             return;
         }
         let Phase::Accepting { served, refused, .. } =
@@ -228,12 +229,12 @@ impl Proposer {
         let (rpc, cached) = (self.rpc, self.cache.record.clone());
         let stamp = stamp_of(cached.as_ref()).unwrap_or_default();
         Self::note_round(RoundKind::Query, stamp, batch.iter(), out);
-        let mut targets = self.config.replicas.clone();
+        let mut targets: Vec<_> = self.voters().collect();
         let (mut unqueried, mut wait) = (Vec::new(), self.config.round_timeout);
         if self.thrifty {
             // Prefer the local replica, which responds fastest.
             targets.sort_by_key(|node| *node != self.config.me);
-            let first = self.config.write_quorum().pick(targets.iter().copied()).count();
+            let first = self.config.write_quorum(&self.joint).pick(targets.iter().copied()).count();
             (unqueried, wait) = (targets.split_off(first), LAST_REPLICA_WAIT);
         }
         for to in targets {
@@ -254,7 +255,7 @@ impl Proposer {
             return;
         };
         let (rpc, cached, unqueried) = (*rpc, stamp_of(cached.as_ref()), std::mem::take(unqueried));
-        let enough = self.config.write_quorum().is_met_by(answers.keys().copied());
+        let enough = self.config.write_quorum(&self.joint).is_met_by(answers.keys().copied());
         for to in unqueried {
             self.send(to, Query { key: self.key.clone(), rpc, cached }, out);
         }
@@ -272,7 +273,7 @@ impl Proposer {
         answers.insert(from, body.stored.stamp());
         let stamp = body.stored.stamp();
         let same = answers.iter().filter(|(_, stored)| **stored == stamp);
-        if self.config.write_quorum().is_met_by(same.map(|(node, _)| *node)) {
+        if self.config.write_quorum(&self.joint).is_met_by(same.map(|(node, _)| *node)) {
             let record = match body.stored {
                 StoredRecord::Nothing => None,
                 StoredRecord::Same(_) => cached.take(),
@@ -323,12 +324,12 @@ impl Proposer {
                 self.query_remaining(now, out);
             }
         } else if tally.all_responded_except(0) {
-            if self.config.read_quorum().is_met_by(answers.keys().copied()) {
+            if self.config.read_quorum(&self.joint).is_met_by(answers.keys().copied()) {
                 self.write_back(now, out);
             } else {
                 self.give_up(now, out);
             }
-        } else if self.config.write_quorum().is_met_by(answers.keys().copied()) {
+        } else if self.config.write_quorum(&self.joint).is_met_by(answers.keys().copied()) {
             self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
         }
     }
@@ -439,8 +440,8 @@ impl Proposer {
     /// (`NoVote`) does not shorten the timeout, because the remaining replicas are now needed.
     fn check_votes(&mut self, now: Now, out: &mut Effects) {
         let (tally, quorum) = match &self.phase {
-            Phase::Preparing { tally, .. } => (tally, self.config.read_quorum()),
-            Phase::Accepting { tally, .. } => (tally, self.config.write_quorum()),
+            Phase::Preparing { tally, .. } => (tally, self.config.read_quorum(&self.joint)),
+            Phase::Accepting { tally, .. } => (tally, self.config.write_quorum(&self.joint)),
             _ => return,
         };
         if !quorum.is_met_without(|node| tally.has_refused(node)) {
@@ -448,15 +449,11 @@ impl Proposer {
         }
     }
 
-    /// Drops the ballot, requeues the requests, and backs off.
-    ///
-    /// If an accept was refused and no other round failed recently, the retry is immediate: another
-    /// coordinator has taken over the key, usually for just one hedged request.
-    fn give_up(&mut self, now: Now, out: &mut Effects) {
+    /// Ends the round without a result, and requeues its requests.
+    pub(super) fn abandon_round(&mut self, out: &mut Effects) {
         if let Some((kind, ballot)) = self.phase.round() {
             out.push(Effect::Note(Note::Abandoned { kind, ballot }));
         }
-        let taken_over = matches!(self.phase, Phase::Accepting { refused: true, .. });
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Accepting { served, .. } => {
                 self.cache = super::CachedState::default();
@@ -470,6 +467,15 @@ impl Proposer {
                 self.cache.owned = None;
             }
         }
+    }
+
+    /// Drops the ballot, requeues the requests, and backs off.
+    ///
+    /// If an accept was refused and no other round failed recently, the retry is immediate: another
+    /// coordinator has taken over the key, usually for just one hedged request.
+    fn give_up(&mut self, now: Now, out: &mut Effects) {
+        let taken_over = matches!(self.phase, Phase::Accepting { refused: true, .. });
+        self.abandon_round(out);
         self.expire(now, out);
         if self.queue.is_empty() {
             return;
@@ -498,7 +504,7 @@ impl Proposer {
                 self.wake(now, out);
             }
             Phase::Querying { answers, .. }
-                if self.config.read_quorum().is_met_by(answers.keys().copied()) =>
+                if self.config.read_quorum(&self.joint).is_met_by(answers.keys().copied()) =>
             {
                 self.write_back(now, out);
             }
@@ -528,6 +534,6 @@ impl Proposer {
     }
 
     fn others(&self) -> Vec<NodeId> {
-        self.config.replicas.iter().copied().filter(|to| *to != self.config.me).collect()
+        self.voters().filter(|to| *to != self.config.me).collect()
     }
 }

@@ -28,12 +28,22 @@
 //! owner's next ballot delivers them. A voter ignores learners, because they copy from it.
 //!
 //! While the disk is nearly full, only tombstones are copied. Skipping makes a pass incomplete.
+//!
+//! A **transfer** is a pass over one moving range, and needs only a majority of the old replicas.
+//! While the range is copied, it installs the chosen records and skips the rest. In the joint phase
+//! it also repairs, until the node has the newest record of each key that this majority has listed.
+
+mod reconcile;
 
 use super::digest;
 use crate::{
     message::{AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row, RpcId},
     record::{Key, Record, ballot::Stamp},
-    ring::{NodeId, RangeId, Ring},
+    ring::{
+        NodeId, RangeId, Ring,
+        map::{MovePhase, Range},
+        quorum::Quorum,
+    },
     time::Time,
 };
 use std::{
@@ -66,6 +76,9 @@ pub const RETRY_EVERY: Duration = Duration::from_millis(1_000);
 /// Pause between passes while the disk is nearly full, when each pass skips the same values.
 pub const DISK_FULL_RETRY_EVERY: Duration = Duration::from_secs(30);
 
+/// How long a transfer waits for the last digests, and before it repeats a check or a pass.
+const TRANSFER_PAUSE: Duration = Duration::from_millis(20);
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Send a message. `to` may be this node.
@@ -92,6 +105,12 @@ pub struct CatchUp {
     me: NodeId,
     ring: Ring,
     learner: bool,
+    /// The phase of the range's move, if this is a transfer.
+    transfer: Option<MovePhase>,
+    /// The range of a transfer.
+    only: Option<RangeId>,
+    /// The time before which the rate limit allows no further request for rows.
+    throttled_until: Time,
     rpc: RpcId,
     /// Ranges that remain in this pass, starting with the current one.
     ranges: VecDeque<RangeId>,
@@ -131,6 +150,9 @@ impl CatchUp {
             me,
             ring,
             learner,
+            transfer: None,
+            only: None,
+            throttled_until: Time::default(),
             rpc,
             ranges: VecDeque::new(),
             stage: CatchUpStage::Idle,
@@ -154,6 +176,58 @@ impl CatchUp {
         }
     }
 
+    /// Creates the transfer of a range that moves to this node, or of which it stays a replica.
+    #[must_use]
+    pub fn transfer(me: NodeId, ring: Ring, range: RangeId, rpc: RpcId) -> CatchUp {
+        let transfer = ring.range(range).phase();
+        CatchUp { transfer, only: Some(range), ..CatchUp::new(me, ring, false, rpc) }
+    }
+
+    /// Switches to a newer ring map. A running pass checks the ranges again whose quorums have
+    /// changed. A transfer must be dropped instead if its range has changed.
+    pub fn adopt(&mut self, now: Time, ring: Ring, out: &mut Vec<Step>) {
+        let old = std::mem::replace(&mut self.ring, ring);
+        let Some(current) = self.ranges.front().copied().filter(|_| self.only.is_none()) else {
+            return;
+        };
+        let has_changed = |id: &RangeId| {
+            let (old, new) = (old.range(*id), self.ring.range(*id));
+            old.replicas.is_empty() || old.since != new.since
+        };
+        let is_interrupted = has_changed(&current);
+        let changed: Vec<_> = self.own_ranges().into_iter().filter(has_changed).collect();
+        self.ranges.retain(|id| !has_changed(id));
+        self.ranges.extend(changed);
+        if is_interrupted {
+            self.reset_range();
+            self.start_range(now, out);
+        }
+    }
+
+    /// The ranges of a pass. A learner may also have lost its votes in joint quorums.
+    fn own_ranges(&self) -> Vec<RangeId> {
+        if let Some(range) = self.only {
+            return vec![range];
+        }
+        let mut ranges = self.ring.ranges_of(self.me);
+        let has_joined = |range: &&Range| {
+            self.learner && range.is_voter(self.me) && !range.replicas.contains(&self.me)
+        };
+        ranges.extend(self.ring.map().ranges.iter().filter(has_joined).map(|range| range.id));
+        ranges
+    }
+
+    /// The entry of the current range.
+    fn range(&self) -> &Range {
+        self.ring.range(self.ranges.front().copied().unwrap_or_default())
+    }
+
+    /// The nodes whose rows are compared.
+    fn compared(&self) -> impl Iterator<Item = NodeId> {
+        let own = Some(self.me).filter(|me| !self.range().is_voter(*me));
+        self.range().voters().chain(own)
+    }
+
     pub fn set_disk_full(&mut self, disk_full: bool) {
         self.disk_full = disk_full;
     }
@@ -170,7 +244,7 @@ impl CatchUp {
         }
         self.rerun = false;
         self.complete = true;
-        self.ranges = self.ring.ranges_of(self.me).into();
+        self.ranges = self.own_ranges().into();
         (self.copied, self.repaired) = (0, 0);
         self.start_range(now, out);
     }
@@ -194,6 +268,13 @@ impl CatchUp {
             CatchUpStage::Idle if self.is_busy() => self.start_range(now, out),
             CatchUpStage::Idle if self.rerun => self.start(now, out),
             CatchUpStage::Idle => {}
+            CatchUpStage::Digests { answers, .. } if self.transfer.is_some() => {
+                if self.may_transfer(answers) {
+                    self.compare(now, out);
+                } else {
+                    self.give_up_range(now, out);
+                }
+            }
             CatchUpStage::Digests { answers, .. } => {
                 let others = answers.keys().filter(|from| **from != self.me).count();
                 if !self.learner && others > 0 && answers.contains_key(&self.me) {
@@ -204,8 +285,9 @@ impl CatchUp {
                 }
             }
             CatchUpStage::Listing { .. } => self.give_up_range(now, out),
-            // Only key rewrites are pending. They have their own deadlines, so keep waiting.
-            CatchUpStage::Copying { from: None, .. } => self.until = now + RPC_TIMEOUT,
+            // The rate limit has delayed the next request, or only key rewrites are pending. They
+            // have their own deadlines, so keep waiting.
+            CatchUpStage::Copying { from: None, .. } => self.advance(now, out),
             CatchUpStage::Copying { .. } => self.give_up_range(now, out),
         }
     }
@@ -221,11 +303,7 @@ impl CatchUp {
                 } else {
                     learners.insert(from);
                 }
-                let ignored = if self.learner { 0 } else { learners.len() };
-                if answers.contains_key(&self.me) && answers.len() + ignored == self.ring.replicas()
-                {
-                    self.compare(now, out);
-                }
+                self.check_digests(now, out);
             }
             (CatchUpStage::Listing { rpc, answers, .. }, Message::Listed(body))
                 if *rpc == body.rpc =>
@@ -247,15 +325,33 @@ impl CatchUp {
         }
     }
 
+    /// Compares the digests once all have arrived. A transfer does not wait long for a minority,
+    /// which may be the dead node that is being removed.
+    fn check_digests(&mut self, now: Time, out: &mut Vec<Step>) {
+        let CatchUpStage::Digests { answers, learners, .. } = &self.stage else { return };
+        let ignored = if self.learner { 0 } else { learners.len() };
+        let has_all =
+            answers.contains_key(&self.me) && answers.len() + ignored == self.compared().count();
+        match (self.transfer.is_none() || self.may_transfer(answers), has_all) {
+            (true, true) => self.compare(now, out),
+            (false, true) => self.give_up_range(now, out),
+            (true, false) if self.transfer.is_some() => {
+                self.until = self.until.min(now + TRANSFER_PAUSE);
+            }
+            (_, false) => {}
+        }
+    }
+
+    fn may_transfer(&self, answers: &BTreeMap<NodeId, Digests>) -> bool {
+        let old_majority = Quorum::majority(&self.range().replicas);
+        answers.contains_key(&self.me) && old_majority.is_met_by(answers.keys().copied())
+    }
+
     /// Abandons the current range if `peer`, which has lost its store, is one of its replicas: the
     /// rows that it listed earlier no longer count as votes. Call this before answering the peer's
     /// greeting with a `Welcome`. A later pass retries the range.
     pub fn forget(&mut self, now: Time, peer: NodeId, out: &mut Vec<Step>) {
-        let affected = self
-            .ranges
-            .front()
-            .is_some_and(|range| self.ring.preference_list(*range).contains(&peer));
-        if affected {
+        if self.is_busy() && self.range().is_voter(peer) {
             self.give_up_range(now, out);
         }
     }
@@ -280,7 +376,13 @@ impl CatchUp {
 
     fn start_range(&mut self, now: Time, out: &mut Vec<Step>) {
         let Some(range) = self.ranges.front().copied() else { return self.end_pass(now, out) };
-        (self.differing, self.fruitless, self.comparisons) = ((0..digest::BUCKETS).collect(), 0, 0);
+        (self.fruitless, self.comparisons) = (0, 0);
+        self.differing = if self.transfer.is_some() && self.checks > 0 {
+            let bucket = |key: &Key| digest::bucket_of(&self.ring, range, key.prefix());
+            BTreeSet::from_iter(self.missing.keys().map(bucket)).into_iter().collect()
+        } else {
+            (0..digest::buckets(&self.ring, range)).collect()
+        };
         self.ask_digests(now, range, out);
     }
 
@@ -288,7 +390,7 @@ impl CatchUp {
         let rpc = self.start_rpc(now);
         self.stage =
             CatchUpStage::Digests { rpc, answers: BTreeMap::new(), learners: BTreeSet::new() };
-        for to in self.ring.preference_list(range) {
+        for to in self.compared() {
             out.push(Step::Send { to, message: AskDigests { rpc, range }.into() });
         }
     }
@@ -313,12 +415,21 @@ impl CatchUp {
             && self.comparisons < COMPARISONS_MAX;
         // Repeat the comparison only if all replicas responded. Otherwise it could rule out a
         // bucket that differs only at the silent replica.
-        let all_answered = answers.len() == self.ring.replicas();
+        let all_answered = self.transfer.is_some() || answers.len() == self.compared().count();
         if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
             return self.ask_digests(now, *range, out);
         }
-        let interval = |bucket: &usize| digest::interval(&self.ring, *range, *bucket);
-        self.intervals = self.differing.iter().flat_map(interval).collect();
+        // A transfer saves requests: it merges the buckets that fit into one listing. If most
+        // buckets differ, it lists the whole range.
+        let buckets = digest::buckets(&self.ring, *range);
+        let rows = answers.values().map(|digests| digests.live).max().unwrap_or(0).max(1);
+        let reach = match self.transfer {
+            None => 0,
+            Some(_) if 2 * self.differing.len() > buckets => buckets,
+            Some(_) => (buckets as u64 * u64::from(LIST_ROWS) / 8 / rows) as usize,
+        };
+        let differing = self.differing.iter().copied();
+        self.intervals = digest::intervals(&self.ring, *range, differing, reach).into();
         self.still_missing.clear();
         self.next_interval(now, out);
     }
@@ -362,55 +473,6 @@ impl CatchUp {
         self.advance(now, out);
     }
 
-    fn reconcile(
-        &mut self,
-        key: Key,
-        rows: &BTreeMap<NodeId, &Row>,
-        answers: &BTreeMap<NodeId, Listed>,
-    ) {
-        let newest = rows.values().map(|row| row.stamp).max();
-        // A tombstone that this node may already have collected does not count as missing.
-        let floor = answers.get(&self.me).map_or(0, |listed| listed.absent_floor);
-        let collected = |row: &&&Row| {
-            row.deleted_at.is_some() && Some(row.stamp) == newest && row.stamp.ballot.round <= floor
-        };
-        let mine = match rows.get(&self.me) {
-            Some(row) => Some(row.stamp),
-            None => rows.values().find(collected).map(|row| row.stamp),
-        };
-        let others: Vec<_> = answers.keys().filter(|from| **from != self.me).collect();
-        // A peer counts as holding a tombstone only if it lists the row. Its largest collected
-        // round (`absent_floor`) proves nothing, because that may come from another key.
-        let stamps: Vec<_> =
-            others.iter().map(|from| rows.get(*from).map(|row| row.stamp)).collect();
-        let agreed = stamps.len() + 1 == self.ring.replicas()
-            && stamps.windows(2).all(|pair| pair.first() == pair.last());
-        let behind = mine < newest;
-        let alone = stamps.iter().all(Option::is_none);
-        if !(behind || self.learner && (alone || !agreed)) {
-            return;
-        }
-        let deleted = |row: &&Row| Some(row.stamp) == newest && row.deleted_at.is_some();
-        if self.disk_full && !rows.values().any(deleted) {
-            self.complete = false;
-            return;
-        }
-        if let (true, Some(newest)) = (behind, newest) {
-            let target =
-                if self.checks == 0 { Some(newest) } else { self.missing.get(&key).copied() };
-            if let Some(target) = target.filter(|target| mine < Some(*target)) {
-                self.still_missing.insert(key.clone(), target);
-            }
-        }
-        let source = others.iter().find(|from| rows.contains_key(**from));
-        match (agreed, source, newest) {
-            (true, Some(source), Some(newest)) => {
-                self.wanted.entry(**source).or_default().insert(key, newest);
-            }
-            _ => self.to_repair.push_back(key),
-        }
-    }
-
     /// Continues the repairs and fetches of the current page, and then lists the next page.
     fn advance(&mut self, now: Time, out: &mut Vec<Step>) {
         let CatchUpStage::Copying { rpc, from, next, to } = &mut self.stage else { return };
@@ -420,6 +482,10 @@ impl CatchUp {
             out.push(Step::Repair { key });
         }
         if from.is_some() {
+            return;
+        }
+        if now < self.throttled_until {
+            self.until = self.throttled_until;
             return;
         }
         if let Some((source, keys)) = self.wanted.iter().find(|(_, keys)| !keys.is_empty()) {
@@ -447,6 +513,14 @@ impl CatchUp {
     fn copy(&mut self, now: Time, from: NodeId, body: Records, out: &mut Vec<Step>) {
         let Some(wanted) = self.wanted.get_mut(&from) else { return };
         let none = body.records.is_empty();
+        if self.transfer == Some(MovePhase::Copying) {
+            let bytes = body.records.iter().map(|(key, record)| key.len() + record.bytes());
+            let seconds = bytes.sum::<usize>() as f64 / self.ring.map().rate as f64;
+            // The time of the requests counts toward the pause.
+            let began = Time(now.0.saturating_sub(TRANSFER_PAUSE.as_micros() as u64));
+            self.throttled_until =
+                self.throttled_until.max(began) + Duration::from_secs_f64(seconds);
+        }
         for (key, record) in body.records {
             if wanted.remove(&key) == Some(record.stamp) {
                 self.copied += 1;
@@ -473,6 +547,8 @@ impl CatchUp {
             self.checks = 0;
             self.ranges.pop_front();
             self.start_range(now, out);
+        } else if self.transfer.is_some() {
+            self.until = now + TRANSFER_PAUSE;
         } else if self.checks == 1 {
             self.start_range(now, out);
         } else {
@@ -483,6 +559,12 @@ impl CatchUp {
 
     fn give_up_range(&mut self, now: Time, out: &mut Vec<Step>) {
         self.complete = false;
+        self.reset_range();
+        self.ranges.pop_front();
+        self.start_range(now, out);
+    }
+
+    fn reset_range(&mut self) {
         self.stage = CatchUpStage::Idle;
         self.intervals.clear();
         self.wanted.clear();
@@ -490,8 +572,6 @@ impl CatchUp {
         self.repairing.clear();
         self.checks = 0;
         self.missing.clear();
-        self.ranges.pop_front();
-        self.start_range(now, out);
     }
 
     fn end_pass(&mut self, now: Time, out: &mut Vec<Step>) {
@@ -503,6 +583,11 @@ impl CatchUp {
         } else {
             self.rerun = true;
         }
-        self.until = now + if self.disk_full { DISK_FULL_RETRY_EVERY } else { RETRY_EVERY };
+        self.until = now
+            + match self.transfer {
+                Some(_) if !self.disk_full => TRANSFER_PAUSE,
+                None if self.disk_full => DISK_FULL_RETRY_EVERY,
+                _ => RETRY_EVERY,
+            };
     }
 }

@@ -1,0 +1,89 @@
+//! Reconciliation: decides from the listings of a key whether it is copied, repaired or left alone.
+
+use super::CatchUp;
+use crate::{
+    message::{Listed, Row},
+    record::Key,
+    ring::{NodeId, map::MovePhase},
+};
+use std::collections::BTreeMap;
+
+impl CatchUp {
+    pub(super) fn reconcile(
+        &mut self,
+        key: Key,
+        rows: &BTreeMap<NodeId, &Row>,
+        answers: &BTreeMap<NodeId, Listed>,
+    ) {
+        if let Some(phase) = self.transfer {
+            return self.reconcile_moving(phase, key, rows);
+        }
+        let newest = rows.values().map(|row| row.stamp).max();
+        // A tombstone that this node may already have collected does not count as missing.
+        let floor = answers.get(&self.me).map_or(0, |listed| listed.absent_floor);
+        let collected = |row: &&&Row| {
+            row.deleted_at.is_some() && Some(row.stamp) == newest && row.stamp.ballot.round <= floor
+        };
+        let mine = match rows.get(&self.me) {
+            Some(row) => Some(row.stamp),
+            None => rows.values().find(collected).map(|row| row.stamp),
+        };
+        let others: Vec<_> = answers.keys().filter(|from| **from != self.me).collect();
+        // A peer counts as holding a tombstone only if it lists the row. Its largest collected
+        // round (`absent_floor`) proves nothing, because that may come from another key.
+        let stamps: Vec<_> =
+            others.iter().map(|from| rows.get(*from).map(|row| row.stamp)).collect();
+        let agreed = stamps.len() + 1 == self.range().voters().count()
+            && self.range().majority().is_met_by(others.iter().map(|node| **node))
+            && stamps.windows(2).all(|pair| pair.first() == pair.last());
+        let behind = mine < newest;
+        let alone = stamps.iter().all(Option::is_none);
+        if !(behind || self.learner && (alone || !agreed)) {
+            return;
+        }
+        let deleted = |row: &&Row| Some(row.stamp) == newest && row.deleted_at.is_some();
+        if self.disk_full && !rows.values().any(deleted) {
+            self.complete = false;
+            return;
+        }
+        if let (true, Some(newest)) = (behind, newest) {
+            let target =
+                if self.checks == 0 { Some(newest) } else { self.missing.get(&key).copied() };
+            if let Some(target) = target.filter(|target| mine < Some(*target)) {
+                self.still_missing.insert(key.clone(), target);
+            }
+        }
+        let source = others.iter().find(|from| rows.contains_key(**from));
+        match (agreed, source, newest) {
+            (true, Some(source), Some(newest)) => {
+                self.wanted.entry(**source).or_default().insert(key, newest);
+            }
+            _ => self.to_repair.push_back(key),
+        }
+    }
+
+    /// Brings this node up to the newest record that an old replica has listed.
+    fn reconcile_moving(&mut self, phase: MovePhase, key: Key, rows: &BTreeMap<NodeId, &Row>) {
+        let range = self.range();
+        let stamp_at = |node: &NodeId| rows.get(node).map(|row| row.stamp);
+        let mine = stamp_at(&self.me);
+        let newest = range.replicas.iter().filter_map(stamp_at).max();
+        let Some(newest) = newest.filter(|newest| mine < Some(*newest)) else { return };
+        let holders = || range.voters().filter(|node| stamp_at(node) == Some(newest));
+        // The last replica has the least other work.
+        let source = holders().last().filter(|_| range.majority().is_met_by(holders()));
+        if phase == MovePhase::Joint {
+            let target =
+                if self.checks == 0 { Some(newest) } else { self.missing.get(&key).copied() };
+            let Some(target) = target.filter(|target| mine < Some(*target)) else { return };
+            self.still_missing.insert(key.clone(), target);
+        }
+        match source {
+            _ if self.disk_full => self.complete = false,
+            Some(source) => drop(self.wanted.entry(source).or_default().insert(key, newest)),
+            // At the first check the write is probably in flight, and arrives by itself.
+            None if phase == MovePhase::Joint && self.checks > 0 => self.to_repair.push_back(key),
+            None => {}
+        }
+    }
+}

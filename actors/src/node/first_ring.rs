@@ -1,0 +1,40 @@
+//! The ring with which a node starts: its stored map, or else the map that it joins with, or else
+//! the ring of its configuration.
+
+use super::StartError;
+use crate::{
+    settings::Settings,
+    storage::{Identity, StoreError},
+};
+use simpledynamo_protocol::ring::{Ring, map::RingNode};
+use std::io;
+
+pub(super) fn load(settings: &Settings, identity: &mut Identity) -> Result<Ring, StartError> {
+    let ring = match (identity.ring()?, &settings.seed_ring) {
+        (Some(stored), _) => stored,
+        (None, Some(seed)) => store_seed(seed, identity)?,
+        (None, None) => configured(settings),
+    };
+    if ring.map().removed.contains(&settings.me) {
+        return Err(StartError::Io(io::Error::other(
+            "it was removed from the ring; delete its data directory, and join with a new id",
+        )));
+    }
+    Ok(ring)
+}
+
+fn store_seed(seed: &Ring, identity: &mut Identity) -> Result<Ring, StoreError> {
+    identity.store_ring(seed).map(|()| seed.clone())
+}
+
+/// The map of epoch 0, with the configuration's addresses, zones and weights.
+fn configured(settings: &Settings) -> Ring {
+    let mut map = settings.ring.map().clone();
+    map.birth = settings.cluster_id;
+    for node in &mut map.nodes {
+        if let Some(described) = settings.nodes.iter().find(|other| other.id == node.id) {
+            *node = RingNode { index: node.index, ..described.clone() };
+        }
+    }
+    Ring::of(map).unwrap_or_else(|_| settings.ring.clone())
+}

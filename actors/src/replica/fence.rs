@@ -1,0 +1,45 @@
+//! The fence: a replica answers only requests whose stamp belongs to the current quorums of their
+//! range.
+
+use super::queue::Work;
+use simpledynamo_protocol::{
+    message::Message,
+    ring::{NodeId, Ring, map::Range},
+};
+
+/// Whether `me` may answer a request about `range` that is stamped with `epoch`.
+pub(super) fn admits(ring: &Ring, range: &Range, me: NodeId, epoch: u64) -> bool {
+    ring.admits(range, me, epoch)
+}
+
+/// The fence's decision on work for the writer.
+pub(super) enum Admission {
+    /// The work proceeds. Ballots up to the round `floor` are void.
+    Admitted {
+        floor: u64,
+    },
+    Refused,
+}
+
+/// Decides on work that may change a key. Listings are fenced when they are read.
+pub(super) fn check(ring: &Ring, me: NodeId, work: &Work) -> Admission {
+    let (key, epoch) = match work {
+        Work::Begin { key, epoch, .. } => (Some(key), *epoch),
+        Work::Message { message, epoch, .. } => (message.key(), *epoch),
+        // A chosen record is right under every map, but a node that has left keeps nothing.
+        Work::Install { key, .. } if ring.epoch() > 0 && !ring.locate(key).is_holder(me) => {
+            return Admission::Refused;
+        }
+        _ => (None, 0),
+    };
+    let Some(key) = key.filter(|_| ring.epoch() > 0 || epoch > 0) else {
+        return Admission::Admitted { floor: 0 };
+    };
+    let range = ring.locate(key);
+    // A newcomer may have copied the value that the tombstone has replaced.
+    let is_collect = matches!(work, Work::Message { message: Message::Collect(_), .. });
+    if !admits(ring, range, me, epoch) || (is_collect && range.moving.is_some()) {
+        return Admission::Refused;
+    }
+    Admission::Admitted { floor: range.floor }
+}

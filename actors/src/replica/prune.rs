@@ -1,0 +1,79 @@
+//! Pruning: deletes the rows of ranges that this node has left.
+//!
+//! The store cannot delete an interval, so the writer removes a few rows at a time, between its
+//! other work. The driver gives a range back to the node only when none of them is left.
+
+use super::Replica;
+use crate::{
+    common::current_ring::CurrentRing,
+    messages::Prune,
+    storage::{ListedRow, Store, StoreError},
+};
+use actix::Addr;
+use simpledynamo_protocol::{
+    record::Key,
+    register::{acceptor::VoterState, digest::Digests},
+    ring::{NodeId, Ring, map::Range},
+};
+use std::{ops::ControlFlow, time::Duration};
+use tokio::time::{sleep, timeout};
+
+/// The rows that one commit removes, and the pause before the next.
+const ROWS_PER_STEP: usize = 128;
+const STEP_PAUSE: Duration = Duration::from_millis(5);
+/// How often the task checks without a new map, because the node may have begun to vote.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Prunes until nothing is left to delete. Returns `None` if the node is stopping.
+pub(crate) async fn prune_all(replica: &Addr<Replica>) -> Option<()> {
+    while replica.send(Prune).await.ok()?? {
+        sleep(STEP_PAUSE).await;
+    }
+    Some(())
+}
+
+/// Prunes after each new map, until the node stops.
+pub(crate) async fn prune_after_changes(ring: CurrentRing, replica: Addr<Replica>) {
+    let mut maps = ring.subscribe();
+    while maps.wait_for(|ring| ring.epoch() > 0).await.is_ok()
+        && prune_all(&replica).await.is_some()
+    {
+        let _ = timeout(CHECK_EVERY, maps.changed()).await;
+    }
+}
+
+/// Lists the next keys to remove.
+///
+/// A learner may have an older copy of its directory. It removes the rows of the ranges that it is
+/// copying, because they may be from an earlier membership. It keeps all others until it votes.
+pub(super) fn next_keys(
+    store: &dyn Store,
+    digests: &Digests,
+    ring: &Ring,
+    (me, state): (NodeId, VoterState),
+) -> Result<Vec<Key>, StoreError> {
+    let is_pruned = |range: &&Range| match state {
+        VoterState::Voter => !range.is_holder(me),
+        VoterState::Learner => range.is_holder(me) && !range.is_voter(me),
+        VoterState::Unconfirmed => false,
+    };
+    let mut keys = Vec::new();
+    for range in ring.map().ranges.iter().filter(is_pruned).filter(|_| ring.is_split()) {
+        // Starting at the first cell with rows skips the engine's markers of earlier removals.
+        let Some(from) = digests.first_prefix(range.id) else { continue };
+        store.list(from, range.upto.prefix(), &mut |ListedRow { row, .. }| {
+            if ring.range_of_key(&row.key) == range.id {
+                keys.push(row.key);
+            }
+            if keys.len() < ROWS_PER_STEP {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })?;
+        if keys.len() >= ROWS_PER_STEP {
+            break;
+        }
+    }
+    Ok(keys)
+}

@@ -1,0 +1,110 @@
+//! An operator's requests: the progress of the ring, and its changes.
+
+use super::{RingService, RingState};
+use crate::{
+    messages::{AskRingProgress, ChangeRing, RingError, RingPlan},
+    settings::Replication,
+};
+use actix::{Context, Handler, ResponseFuture};
+use simpledynamo_protocol::{
+    message::status::{DATA_FORMAT, FORMAT_RING},
+    ring::{
+        NodeId, Ring,
+        change::{self, RingChange},
+        map::RingMap,
+        progress::RingProgress,
+        report::RingReports,
+    },
+};
+use std::{rc::Rc, time::Duration};
+
+/// How long a request waits for the nodes' reports.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a request is planned anew because the driver has decided another map meanwhile.
+const CONFLICTS_MAX: usize = 100;
+
+impl RingState {
+    pub(super) async fn change(&self, request: ChangeRing) -> Result<RingPlan, RingError> {
+        let ChangeRing { change, is_dry_run } = request;
+        if self.deps.settings.replication == Replication::Chain {
+            return Err(RingError::Refused(
+                "a cluster with chains cannot change its ring; back it up, and restore into a new \
+                 cluster"
+                    .to_owned(),
+            ));
+        }
+        self.read_register().await?;
+        let reports = self.poll(POLL_TIMEOUT).await;
+        for _ in 0..CONFLICTS_MAX {
+            let (ring, now) = (self.deps.ring.get(), self.deps.clock.now().wall);
+            let next = change::apply(&ring, &change, &reports, now).map_err(RingError::Refused)?;
+            let progress =
+                RingProgress::of(next.as_ref().unwrap_or(ring.map()), &ring, &reports, now);
+            let plan = RingPlan { has_effect: next.is_some(), progress };
+            let Some(mut next) = next else { return Ok(plan) };
+            if ring.epoch() == 0 {
+                self.require_upgraded(&ring, &reports)?;
+                self.complete_first_map(&mut next, &change);
+            }
+            let next = Ring::of(next).map_err(|why| RingError::Refused(why.to_owned()))?;
+            if is_dry_run || self.propose(&ring, next).await? {
+                return Ok(plan);
+            }
+        }
+        Err(RingError::Unavailable("the ring changes too often; try again".to_owned()))
+    }
+
+    /// A running node of an older version would silently stop being a replica.
+    fn require_upgraded(&self, ring: &Ring, reports: &RingReports) -> Result<(), RingError> {
+        let is_older = |node: &NodeId| {
+            let Some(peer) = self.deps.bridge.identity(*node) else { return false };
+            let status = self.deps.peers.of(*node).map(|it| it.status);
+            let status = status.filter(|status| status.incarnation == peer.incarnation);
+            !reports.answers.contains_key(node)
+                && status.is_none_or(|it| it.data_format < FORMAT_RING)
+        };
+        let older: Vec<_> = ring.nodes().filter(is_older).map(|node| node.to_string()).collect();
+        if older.is_empty() {
+            return Ok(());
+        }
+        Err(RingError::Refused(format!(
+            "these nodes run an older version, which cannot change the ring: {}; upgrade them first",
+            older.join(", ")
+        )))
+    }
+
+    /// Adds what the configuration does not say: the data format, and the founders' stores.
+    fn complete_first_map(&self, map: &mut RingMap, change: &RingChange) {
+        let identity = self.identity();
+        map.data_format = DATA_FORMAT;
+        for node in &mut map.nodes {
+            if node.id == identity.node() {
+                node.store = identity.store();
+            } else if !matches!(change, RingChange::Join(joiner) if joiner.id == node.id) {
+                node.store = identity.peer(node.id).map_or(0, |peer| peer.latest_store);
+            }
+        }
+    }
+}
+
+impl Handler<ChangeRing> for RingService {
+    type Result = ResponseFuture<Result<RingPlan, RingError>>;
+
+    fn handle(&mut self, request: ChangeRing, _: &mut Context<Self>) -> Self::Result {
+        let state = Rc::clone(&self.0);
+        Box::pin(async move { state.change(request).await })
+    }
+}
+
+impl Handler<AskRingProgress> for RingService {
+    type Result = ResponseFuture<RingProgress>;
+
+    fn handle(&mut self, _: AskRingProgress, _: &mut Context<Self>) -> Self::Result {
+        let state = Rc::clone(&self.0);
+        Box::pin(async move {
+            let reports = state.poll(POLL_TIMEOUT).await;
+            let ring = state.deps.ring.get();
+            RingProgress::of(ring.map(), &ring, &reports, state.deps.clock.now().wall)
+        })
+    }
+}
