@@ -29,6 +29,7 @@ mod leases;
 mod model;
 mod pages;
 mod proposer;
+mod ring_changes;
 mod router;
 mod router_reads;
 mod router_retries;
