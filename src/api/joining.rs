@@ -8,7 +8,10 @@ use super::{
 use crate::{
     config::Cluster,
     local::{ClusterPaths, DATA_DIR},
-    server::{self, NodeFault, RunningNode},
+    server::{
+        self, NodeFault, RunningNode,
+        startup::{JoinOptions, Startup},
+    },
 };
 use log::error;
 use serde::de::DeserializeOwned;
@@ -39,6 +42,7 @@ pub struct Joining {
     paths: ClusterPaths,
     types: Vec<EntityType>,
     jobs: JobFunctions,
+    is_new_node: bool,
 }
 
 impl Ring {
@@ -84,11 +88,11 @@ impl Registrations {
 
 impl Joining {
     pub(crate) fn new(paths: ClusterPaths) -> Joining {
-        Joining { paths, types: Vec::new(), jobs: JobFunctions::default() }
+        Joining { paths, types: Vec::new(), jobs: JobFunctions::default(), is_new_node: false }
     }
 
     pub(crate) fn validate(self) -> Result<(ClusterPaths, Registrations), JoinError> {
-        let Joining { paths, types, jobs } = self;
+        let Joining { paths, types, jobs, .. } = self;
         let entities = if types.is_empty() {
             EntityTypes::NONE
         } else {
@@ -151,6 +155,17 @@ impl Joining {
         self
     }
 
+    /// Lets [`join`](Self::join) enter its node into the ring of a running cluster, unless it is in
+    /// that ring already, as `dynamo node ID --join` does.
+    ///
+    /// The configuration file needs a `[[node]]` table for the new node, and one for a running
+    /// node. The new node stores no keys until `dynamo ring add ID`.
+    #[must_use]
+    pub fn new_node(mut self) -> Joining {
+        self.is_new_node = true;
+        self
+    }
+
     /// Starts node `id` on background threads, and returns once it is listening.
     ///
     /// The node is the same as that of `dynamo node`: it also serves Redis clients and the web
@@ -163,14 +178,19 @@ impl Joining {
     /// # Errors
     /// The configuration is invalid, two entity types have the same name, or the node cannot start.
     pub fn join(self, id: u32) -> Result<Ring, JoinError> {
+        let join = self.is_new_node.then(JoinOptions::default);
         let (paths, registrations) = self.validate()?;
         let (me, entities) = (NodeId(id), registrations.entities);
-        let cluster = paths.cluster()?.for_node(me)?;
+        let cluster = paths.cluster()?;
         let (started_tx, started_rx) = std::sync::mpsc::channel();
         let (stop, mut stopped) = signal::channel(false);
         let main = move || {
             let main = server::block_on(async move {
-                let running = match server::start(&cluster, me, &paths.data_dir, entities).await {
+                let start = async {
+                    let startup = Startup::plan(&cluster, me, &paths.data_dir, join.as_ref());
+                    server::start(&startup.await?, entities).await
+                };
+                let running = match start.await {
                     Ok(running) => running,
                     // The caller may have stopped waiting.
                     Err(error) => return drop(started_tx.send(Err(error.into()))),
@@ -234,7 +254,7 @@ async fn serve(mut running: RunningNode, stopped: &mut signal::Receiver<bool>) {
         broken = running.broken() => Some(broken),
     };
     match broken {
-        None => running.stop().await,
+        None | Some(NodeFault::Removed) => running.stop().await,
         Some(NodeFault::FrontEnd(why)) => {
             error!("{why}");
             running.stop().await;

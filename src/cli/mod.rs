@@ -17,12 +17,14 @@ mod flow;
 mod help;
 mod import;
 mod init;
+mod join;
 mod keys;
 mod manual;
 mod missing_types;
 mod node;
 mod restore_offline;
 mod restore_store;
+mod ring;
 mod signal;
 mod simulate;
 mod start;
@@ -71,6 +73,7 @@ Examples:
   dynamo flow                        the newest requests; --key, --slow, --failed draw diagrams
   dynamo kill 5558                   simulate a crash; every key stays readable and writable
   dynamo start 5558                  restart it; it copies what it missed
+  dynamo ring status                 the nodes' shares; `ring add` and `ring remove` change them
   dynamo stop                        shut all nodes down
 
 Environment:
@@ -145,6 +148,9 @@ enum Command {
     RestoreStore(restore_store::RestoreStoreArguments),
     /// Show whether the cluster is healthy, degraded or unavailable, and the state of every node.
     Status(status::StatusArguments),
+    /// Add, remove and replace nodes, and change their shares, while the cluster serves.
+    #[command(after_help = ring::EXAMPLES)]
+    Ring(ring::RingArguments),
     /// Show live load, latency, queues and suspicions of every node.
     ///
     /// Refreshes every second; q or Ctrl-C quits. Without a terminal, use `dynamo status --watch`.
@@ -193,6 +199,24 @@ enum Command {
     Simulate(simulate::SimulateArguments),
     /// Write man pages and completions for bash, zsh and fish to a directory.
     Manual(manual::ManualArguments),
+}
+
+impl Command {
+    /// Whether the running nodes are asked for the ring map first. The other subcommands need any
+    /// one node or only the local ones, or follow the map by themselves.
+    fn needs_all_nodes(&self) -> bool {
+        matches!(
+            self,
+            Command::AcceptLoss(_)
+                | Command::Status(_)
+                | Command::Entities(_)
+                | Command::DeadLetters(_)
+                | Command::Backup(_)
+                | Command::Restore(_)
+                | Command::Import(_)
+                | Command::Flow(_)
+        )
+    }
 }
 
 #[derive(Args, Debug)]
@@ -264,7 +288,13 @@ fn run(program: Joining) -> Result<(), Failure> {
         Command::Simulate(arguments) => simulate::run(&arguments),
         Command::Manual(arguments) => manual::run(&arguments),
         Command::Status(arguments) if arguments.check => status::check(&paths, &arguments),
-        command => with_cluster(&paths.cluster()?, &paths, command, registrations),
+        command => {
+            let mut cluster = paths.cluster()?;
+            if command.needs_all_nodes() {
+                cluster = in_runtime(async { Ok(client::ring::current(&cluster).await) })?;
+            }
+            with_cluster(&cluster, &paths, command, registrations)
+        }
     }
 }
 
@@ -299,6 +329,7 @@ fn with_cluster(
         #[cfg(not(feature = "tui"))]
         Command::Top => Err(needs_feature("tui")),
         Command::Status(arguments) => in_runtime(status::run(cluster, paths, &arguments)),
+        Command::Ring(arguments) => in_runtime(ring::run(cluster, paths, arguments)),
         Command::CheckConfig => check_config::run(cluster),
         Command::Get(arguments) => in_runtime(keys::get(cluster, &arguments)),
         Command::Set(arguments) => in_runtime(keys::set(cluster, &arguments)),
@@ -320,7 +351,7 @@ fn needs_feature(name: &str) -> Failure {
     ))
 }
 
-fn in_runtime(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+fn in_runtime<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 

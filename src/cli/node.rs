@@ -4,12 +4,12 @@
 //! outdated copy. It restarts with `exec`, so no state of the previous incarnation survives. After
 //! a full disk it first waits for free space.
 
-use super::{ClusterPaths, Failure};
+use super::{ClusterPaths, Failure, in_runtime, join::JoinArguments, out};
 use crate::{
     api::Registrations,
     common::{logger, pidfile::PidFile},
     config::Cluster,
-    server::{self, ServeError},
+    server::{self, ServeError, startup::Startup},
 };
 use clap::Args;
 use nix::{
@@ -34,6 +34,8 @@ pub(super) struct NodeArguments {
     /// Wait until this many bytes are free. Used when a node restarts after a full disk.
     #[arg(long, hide = true, value_name = "BYTES")]
     await_room: Option<u64>,
+    #[command(flatten)]
+    join: JoinArguments,
 }
 
 /// The option that a restart after a full disk passes to the new process.
@@ -50,8 +52,17 @@ pub(super) fn run(
     arguments: &NodeArguments,
     registrations: Registrations,
 ) -> Result<(), Failure> {
-    let cluster = cluster.clone().for_node(arguments.id)?;
-    let notice = paths.check_data_dir(&[arguments.id])?;
+    let join = arguments.join.options();
+    let plan = Startup::plan(cluster, arguments.id, &paths.data_dir, join.as_ref());
+    let startup = match in_runtime(async { Ok(plan.await) })? {
+        // A service manager must not start the node again.
+        Err(removed @ ServeError::Removed { dir: Some(_), .. }) => {
+            out::note(removed);
+            return Ok(());
+        }
+        planned => planned?,
+    };
+    let notice = paths.check_data_dir(&[arguments.id])?.filter(|_| !startup.is_new());
     logger::init(cluster.level, arguments.id, &paths.log(arguments.id));
     if let Some(notice) = notice {
         log::warn!("{notice}");
@@ -68,14 +79,13 @@ pub(super) fn run(
         let _pid_file = PidFile::claim(&paths.pid_file(arguments.id));
         wait_for_space(&paths.node_dir(arguments.id), bytes);
     }
-    let (id, data_dir) = (arguments.id, paths.data_dir.clone());
     let main = async move {
         let entities = registrations.entities;
         let start_jobs = |node: &_| {
-            let started = registrations.serve(node, &cluster, id);
+            let started = registrations.serve(node, &startup.cluster, startup.id);
             started.map_err(|error| ServeError::Other(error.to_string()))
         };
-        server::run(&cluster, id, &data_dir, entities, start_jobs).await
+        server::run(&startup, entities, start_jobs).await
     };
     match server::block_on(main).unwrap_or_else(|broken| Err(ServeError::Other(broken))) {
         Err(ServeError::DiskFull { what, bytes }) => {

@@ -45,6 +45,8 @@ pub(super) async fn restore(
     only: &[NodeId],
     expected: u64,
 ) -> Result<(), Failure> {
+    // The directories are those of a new cluster, which has the ring of the file.
+    let cluster = &cluster.clone().without_map();
     let mut nodes = Vec::new();
     for id in cluster.nodes.iter().map(|node| node.id) {
         if !only.is_empty() && !only.contains(&id) {

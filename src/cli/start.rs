@@ -2,6 +2,7 @@
 
 use super::{
     ClusterPaths, Failure,
+    join::JoinArguments,
     launch::{ProcessLifetime, check_startable, describe, launch, wait_until_serving},
     missing_types::TypeGuard,
     out,
@@ -10,6 +11,7 @@ use crate::{
     common::printable::printable,
     config::{Cluster, Node},
     http::{StatusPage, client},
+    server::startup::Startup,
 };
 use clap::Args;
 use simpledynamo_actors::entity::EntityTypes;
@@ -34,6 +36,8 @@ pub(super) struct StartArguments {
     id: NodeId,
     #[command(flatten)]
     guard: TypeGuard,
+    #[command(flatten)]
+    join: JoinArguments,
 }
 
 /// Starts the node and returns once it answers.
@@ -44,13 +48,16 @@ pub(super) async fn run(
     arguments: &StartArguments,
 ) -> Result<(), Failure> {
     let id = arguments.id;
+    let join = arguments.join.options();
+    let startup = Startup::plan(cluster, id, &paths.data_dir, join.as_ref()).await?;
+    let cluster = &startup.cluster;
     let node = *cluster.node(id)?;
     cluster.users()?;
-    paths.check_data_dir(&[id])?.into_iter().for_each(out::note);
+    paths.check_data_dir(&[id])?.filter(|_| !startup.is_new()).into_iter().for_each(out::note);
     check_startable(paths, &node)?;
     arguments.guard.check(paths, id, entities, &format!("start {id}"))?;
     let mut ended = signal(SignalKind::child())?;
-    let mut launched = launch(paths, &node, ProcessLifetime::Detached)?;
+    let mut launched = launch(paths, &node, ProcessLifetime::Detached, &arguments.join.words())?;
     let wait = timeout(START_TIMEOUT, wait_until_serving(cluster, &node));
     let notice = sleep(NOTICE_DELAY);
     tokio::pin!(wait, notice);
@@ -71,6 +78,10 @@ pub(super) async fn run(
                 let pid = launched.child.id();
                 out::line(describe(cluster, &node, pid))?;
                 if done.is_ok() {
+                    if startup.is_new() {
+                        let add = paths.command(&format!("ring add {id}"));
+                        out::note(format!("node {id} has joined; give it its share with: {add}"));
+                    }
                     return Ok(());
                 }
                 let why = why_not_ready(cluster, &node).await;

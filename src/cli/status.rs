@@ -11,7 +11,7 @@ use super::{
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
 };
 use crate::{
-    client::supervision::EntityFaults,
+    client::{ring, supervision::EntityFaults},
     common::{
         pidfile::{holder, paused},
         printable::printable,
@@ -153,7 +153,7 @@ pub(super) async fn run(
 pub(super) fn check(paths: &ClusterPaths, arguments: &StatusArguments) -> Result<(), Failure> {
     let mut health = Health::Unknown;
     let checked = in_runtime(async {
-        let cluster = paths.cluster()?;
+        let cluster = ring::current(&paths.cluster()?).await;
         let verdict = verdict(&cluster, paths, &all(&cluster, paths).await?);
         health = verdict.health;
         // A closed output pipe must not change the exit code.
@@ -224,7 +224,9 @@ async fn wait(
     limit: Duration,
 ) -> Result<(), Failure> {
     let began = Instant::now();
+    let mut current = cluster.clone();
     loop {
+        let cluster = &current;
         let mut polled = all(cluster, paths).await?;
         let pending: Vec<_> = polled
             .iter()
@@ -235,6 +237,7 @@ async fn wait(
         let left = limit.saturating_sub(began.elapsed());
         if !pending.is_empty() && !refused && !left.is_zero() {
             sleep(POLL_INTERVAL.min(left)).await;
+            current = ring::current(&current).await;
             continue;
         }
         add_entity_faults(cluster, &mut polled).await;
@@ -264,8 +267,11 @@ async fn watch(
 ) -> Result<(), Failure> {
     let mut ticks = interval(Duration::from_secs(seconds));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut current = cluster.clone();
     loop {
         ticks.tick().await;
+        current = ring::current(&current).await;
+        let cluster = &current;
         let mut polled = all(cluster, paths).await?;
         add_entity_faults(cluster, &mut polled).await;
         if json {

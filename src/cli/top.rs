@@ -94,9 +94,12 @@ async fn watch(
     let mut ticks = interval(REFRESH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut screen = Screen::default();
+    let mut current = cluster.clone();
     loop {
         tokio::select! {
             _ = ticks.tick() => {
+                current = crate::client::ring::current(&current).await;
+                let cluster = &current;
                 screen.update(all(cluster, paths).await?);
                 screen.verdict = verdict(cluster, paths, &screen.polled).line;
                 let answers = |node: &&Node| screen.polled.iter().any(|it| it.id == node.id.0 && it.status.is_some());

@@ -132,7 +132,7 @@ impl Supervisor<'_> {
         let mut reported = BTreeSet::new();
         self.warn_of_set_aside_stores(&mut reported);
         for node in &self.cluster.nodes {
-            self.launched.push(launch(self.paths, node, ProcessLifetime::Owned)?);
+            self.launched.push(launch(self.paths, node, ProcessLifetime::Owned, &[])?);
         }
         let started = self.start(signals).await;
         // A node may have set its store aside during this start.

@@ -44,6 +44,11 @@ pub(crate) fn note(text: impl Display) {
     let _ = writeln!(anstream::stderr(), "{text}");
 }
 
+/// Prints a question on standard error, without a line break.
+pub(crate) fn prompt(text: &str) {
+    let _ = write!(anstream::stderr(), "{text}");
+}
+
 /// Prints a [`note`] that quotes a subcommand.
 pub(crate) fn hint(text: &str) {
     note(program_name::in_hints(text));

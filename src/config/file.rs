@@ -109,4 +109,8 @@ pub(super) struct NodeFile {
     pub(super) http: Setting<String>,
     #[serde(default, deserialize_with = "text")]
     pub(super) cluster: Setting<String>,
+    #[serde(default, deserialize_with = "text")]
+    pub(super) zone: Setting<String>,
+    #[serde(default, deserialize_with = "count")]
+    pub(super) weight: Setting<u32>,
 }

@@ -11,6 +11,7 @@
 mod deserialize;
 mod error;
 mod file;
+mod ring_map;
 mod units;
 mod validate;
 
@@ -18,6 +19,7 @@ mod validate;
 mod tests;
 
 pub use error::ConfigError;
+pub(crate) use ring_map::{NodeFields, stored_maps};
 pub use units::{parse_size, parse_time, size, time};
 pub(crate) use validate::VALUE_BYTES_MAX;
 
@@ -78,7 +80,7 @@ pub struct Node {
 
 impl Node {
     /// Returns the node's entry for the ring map.
-    pub(crate) fn described(&self) -> RingNode {
+    fn described(&self) -> RingNode {
         let addresses = NodeAddresses {
             peer: self.peer.to_string(),
             client: self.client.to_string(),
@@ -108,8 +110,14 @@ pub struct Cluster {
     pub file: PathBuf,
     /// The master name for Sentinel clients.
     pub name: String,
-    /// In file order. Ids and addresses are distinct.
+    /// The nodes of [`Cluster::ring`], in file order.
     pub nodes: Vec<Node>,
+    /// The `[[node]]` tables. Ids and addresses are distinct.
+    tables: Vec<RingNode>,
+    /// The ring map, if one has been [applied](Cluster::with_map).
+    pub(crate) map: Option<Ring>,
+    /// The node that this process runs under a map. It is in `nodes` even before it has joined.
+    own: Option<NodeId>,
     pub replication: Replication,
     /// Replicas per key: 1, 3 or 5, and at most the number of nodes.
     pub replicas: u32,
@@ -152,7 +160,7 @@ impl Cluster {
     /// Rereads the file for a running process. The result reuses the loaded TLS client (`Dialer`).
     pub fn read_again(&self, environment: &Environment) -> Result<Cluster, ConfigError> {
         let mut again = Cluster::read(&self.file, environment)?;
-        let tls = self.nodes.first().and_then(|node| node.tls);
+        let tls = self.dialer();
         again.nodes.iter_mut().for_each(|node| node.tls = tls);
         if let (Some(again), Some(now)) = (&mut again.tls, &self.tls) {
             again.hosts.clone_from(&now.hosts);
@@ -215,7 +223,13 @@ impl Cluster {
     pub fn node(&self, id: NodeId) -> Result<&Node, ConfigError> {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(|| {
             let ids: Vec<_> = self.nodes.iter().map(|node| node.id.to_string()).collect();
-            let what = format!("there is no node {id}; the node ids are {}", ids.join(", "));
+            let what = if self.was_removed(id) {
+                format!("node {id} was removed from the ring")
+            } else if self.table(id).is_some() {
+                format!("node {id} is not in the ring: a new node must start with --join")
+            } else {
+                format!("there is no node {id}; the node ids are {}", ids.join(", "))
+            };
             ConfigError::of_file(&self.file, what)
         })
     }
@@ -234,17 +248,32 @@ impl Cluster {
             .map_err(|what| ConfigError::of_file(&self.file, format!("users file: {what}")))
     }
 
+    /// The ring map, or else the ring of the file.
     #[must_use]
     pub fn ring(&self) -> Ring {
+        self.map.clone().unwrap_or_else(|| {
+            let ring = self.configured_ring();
+            let mut map = ring.map().clone();
+            map.birth = self.cluster_id();
+            for node in &mut map.nodes {
+                if let Some(table) = self.table(node.id) {
+                    *node = RingNode { index: node.index, ..table.clone() };
+                }
+            }
+            Ring::of(map).unwrap_or(ring)
+        })
+    }
+
+    fn configured_ring(&self) -> Ring {
         let replicas = usize::try_from(self.replicas).unwrap_or(usize::MAX);
-        Ring::new(self.nodes.iter().map(|node| node.id), replicas)
+        Ring::new(self.tables.iter().map(|table| table.id), replicas)
     }
 
     /// The cluster's identity: the first 8 bytes of the SHA-1 of
     /// [`Cluster::strategy`] and the sorted ids, a space before each.
     #[must_use]
     pub fn cluster_id(&self) -> u64 {
-        let mut ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
+        let mut ids: Vec<_> = self.tables.iter().map(|table| table.id).collect();
         ids.sort();
         let mut text = self.strategy();
         for id in ids {
@@ -288,10 +317,10 @@ impl Cluster {
         self.nodes.iter().filter_map(why).collect()
     }
 
-    /// Returns the ids and peer addresses of all nodes except `id`.
+    /// Returns the ids and peer addresses of the nodes that have a table, except `id`.
     #[must_use]
     pub fn peers(&self, id: NodeId) -> Vec<Peer> {
-        let others = self.nodes.iter().filter(|node| node.id != id);
+        let others = self.nodes.iter().filter(|it| it.id != id && self.table(it.id).is_some());
         others.map(|node| Peer { id: node.id, address: node.peer }).collect()
     }
 
@@ -299,12 +328,11 @@ impl Cluster {
     /// exist or a peer has a wildcard address.
     pub fn settings(&self, id: NodeId, data_dir: &Path) -> Result<Settings, ConfigError> {
         let me = self.node(id)?;
-        let others = || self.nodes.iter().filter(|node| node.id != id);
-        if let Some(peer) = others().find(|node| node.peer.is_unspecified()) {
+        if let Some(peer) = self.peers(id).iter().find(|peer| peer.address.is_unspecified()) {
             let what = format!(
                 "node {id} cannot connect to node {} at {}: give that node's real address in this \
                  node's file",
-                peer.id, peer.peer
+                peer.id, peer.address
             );
             return Err(ConfigError::of_file(&self.file, what));
         }
@@ -313,8 +341,8 @@ impl Cluster {
             me: id,
             listen: me.peer.listen_address(),
             peers: self.peers(id),
-            ring: self.ring(),
-            nodes: self.nodes.iter().map(Node::described).collect(),
+            ring: self.configured_ring(),
+            nodes: self.tables.clone(),
             seed_ring: None,
             replication: self.replication,
             read_quorum: count(self.read_quorum),

@@ -1,7 +1,7 @@
 //! Validation: turns the parsed file into a [`Cluster`], with one function per group of settings.
 
 use super::{
-    Cluster, Environment, Node, Replication, Secret, TlsFiles,
+    Cluster, Environment, Node, NodeFields, Replication, Secret, TlsFiles,
     error::Finding,
     file::{ClusterFile, LimitsFile, LoggingFile, NodeFile, Setting, TlsFile},
     units::{SizeText, TimeText, size, time},
@@ -12,7 +12,13 @@ use simpledynamo_actors::settings::{
     address::{Address, Host},
 };
 use simpledynamo_protocol::{
-    record::dedup::RESULTS_BYTES_MAX, ring::NodeId, routing::DEADLINE_MAX,
+    record::dedup::RESULTS_BYTES_MAX,
+    ring::{
+        NodeId,
+        change::{checked_weight, checked_zone},
+        map::{RingNode, WEIGHT_DEFAULT},
+    },
+    routing::DEADLINE_MAX,
 };
 use std::{
     net::Ipv4Addr,
@@ -101,7 +107,15 @@ pub(super) fn cluster(
     Ok(Cluster {
         file: file.to_owned(),
         name: name(&raw.name)?,
+        tables: raw
+            .node
+            .iter()
+            .zip(&nodes)
+            .map(|(raw, node)| table(raw.get_ref(), node))
+            .collect::<Checked<_>>()?,
         nodes,
+        map: None,
+        own: None,
         replication,
         replicas,
         read_quorum,
@@ -485,6 +499,64 @@ fn nodes(raw: &[Spanned<NodeFile>]) -> Checked<Vec<Node>> {
         nodes.push(node);
     }
     Ok(nodes)
+}
+
+/// A node's entry for the ring map, with its zone and weight.
+fn table(raw: &NodeFile, node: &Node) -> Checked<RingNode> {
+    let zone = or(&raw.zone, String::new());
+    if raw.zone.is_some() {
+        checked_zone(&zone).or_else(|why| fail(span_of(&raw.zone), why))?;
+    }
+    let weight = checked_weight(or(&raw.weight, WEIGHT_DEFAULT));
+    let weight = weight.or_else(|why| fail(span_of(&raw.weight), why))?;
+    Ok(RingNode { zone, weight, ..node.described() })
+}
+
+/// Validates the node `id` like a table. `fields` override what is `known` about it.
+pub(super) fn own_node(
+    cluster: &Cluster,
+    id: NodeId,
+    known: Option<&RingNode>,
+    fields: &NodeFields,
+) -> Checked<RingNode> {
+    let text = |given: &Option<String>, field: fn(&RingNode) -> &String| {
+        let known = known.map(field).filter(|text| !text.is_empty());
+        given.as_ref().or(known).map(|text| Spanned::new(0..0, text.clone()))
+    };
+    let raw = NodeFile {
+        id: Some(Spanned::new(0..0, id.0.into())),
+        client: text(&fields.client, |it| &it.addresses.client),
+        peer: text(&fields.peer, |it| &it.addresses.peer),
+        http: text(&fields.http, |it| &it.addresses.http),
+        cluster: text(&fields.cluster, |it| &it.addresses.cluster),
+        zone: text(&fields.zone, |it| &it.zone),
+        weight: fields.weight.or(known.map(|it| it.weight)).map(|it| Spanned::new(0..0, it)),
+    };
+    if [&raw.client, &raw.peer, &raw.http].iter().any(|address| address.is_none()) {
+        let what = format!(
+            "node {id} has no [[node]] table: add one, or give its addresses with --client, --peer \
+             and --http"
+        );
+        return fail(None, what);
+    }
+    let raw = [Spanned::new(0..0, raw)];
+    let own = node(&raw[0])?;
+    // The file has been validated, and hosts may use the same loopback address in their own files.
+    let given = [&fields.client, &fields.peer, &fields.http, &fields.cluster];
+    for ((purpose, address), _) in own.addresses().zip(given).filter(|(_, it)| it.is_some()) {
+        let mut others = cluster.nodes.iter().filter(|other| other.id != id);
+        if let Some(other) = others.find_map(|other| clash(other, address)) {
+            return fail(
+                None,
+                format!("{address} is already the {other}: choose another --{purpose}"),
+            );
+        }
+    }
+    let (no_secret, no_password) = (cluster.secrets.is_empty(), cluster.password.is_none());
+    if no_secret || no_password {
+        require_loopback(&raw, &[own], no_secret, no_password)?;
+    }
+    table(raw[0].get_ref(), &own)
 }
 
 /// A node's addresses, each with its purpose and its source in the file.

@@ -67,9 +67,10 @@ impl From<ServeError> for Failure {
     fn from(error: ServeError) -> Failure {
         match error {
             ServeError::Config(error) => error.into(),
-            ServeError::DiskFull { .. } | ServeError::NeedsRestart(_) | ServeError::Other(_) => {
-                Failure::new(error.to_string())
-            }
+            ServeError::DiskFull { .. }
+            | ServeError::NeedsRestart(_)
+            | ServeError::Removed { .. }
+            | ServeError::Other(_) => Failure::new(error.to_string()),
         }
     }
 }

@@ -56,13 +56,14 @@ pub(crate) enum ProcessLifetime {
     Detached,
 }
 
-/// Starts a node with the current executable.
+/// Starts a node with the current executable. `options` are added to its command line.
 pub(crate) fn launch(
     paths: &ClusterPaths,
     node: &Node,
     lifetime: ProcessLifetime,
+    options: &[String],
 ) -> Result<NodeProcess, Failure> {
-    launch_program(&std::env::current_exe()?, paths, node, lifetime)
+    launch_program(&std::env::current_exe()?, paths, node, lifetime, options)
 }
 
 pub(crate) fn launch_program(
@@ -70,6 +71,7 @@ pub(crate) fn launch_program(
     paths: &ClusterPaths,
     node: &Node,
     lifetime: ProcessLifetime,
+    options: &[String],
 ) -> Result<NodeProcess, Failure> {
     let dir = paths.node_dir(node.id);
     let named = |path: PathBuf| {
@@ -83,7 +85,7 @@ pub(crate) fn launch_program(
     let log = log_file::open(&path).map_err(named(path.clone()))?;
     let log_start = log.metadata()?.len();
     let mut command = Command::new(program);
-    command.arg("node").arg(node.id.to_string());
+    command.arg("node").arg(node.id.to_string()).args(options);
     command.arg("--config").arg(&paths.config).arg("--data-dir").arg(&paths.data_dir);
     match lifetime {
         ProcessLifetime::Owned => {

@@ -29,13 +29,14 @@ pub(crate) struct ClusterPaths {
 
 impl ClusterPaths {
     /// Loads the configuration. A missing `cluster.toml` means the built-in configuration; any
-    /// other file must exist.
+    /// other file must exist. The nodes are those of the newest ring map in the data directory.
     pub(crate) fn cluster(&self) -> Result<Cluster, ConfigError> {
         let environment = Environment::of_process();
-        if self.is_built_in() {
-            return Cluster::parse(Path::new(BUILT_IN_NAME), BUILT_IN, &environment);
-        }
-        Cluster::load(&self.config, &environment)
+        let cluster = match self.is_built_in() {
+            true => Cluster::parse(Path::new(BUILT_IN_NAME), BUILT_IN, &environment)?,
+            false => Cluster::load(&self.config, &environment)?,
+        };
+        Ok(cluster.with_stored_map(&self.data_dir))
     }
 
     pub(crate) fn is_built_in(&self) -> bool {

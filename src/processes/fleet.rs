@@ -131,7 +131,8 @@ impl Fleet {
         let data_dir = self.dir.join("data");
         let config = self.dir.join(format!("{}.toml", node_config.id));
         let paths = ClusterPaths { config, data_dir };
-        let launched = launch_program(&self.program, &paths, node_config, ProcessLifetime::Owned)?;
+        let launched =
+            launch_program(&self.program, &paths, node_config, ProcessLifetime::Owned, &[])?;
         foreign_load::add_node(launched.child.id());
         *slot = Some(launched);
         Ok(())

@@ -13,11 +13,15 @@
 //! may then get `-LOADING`.
 
 pub(crate) mod last_run;
+mod map_lookup;
 pub(crate) mod reload;
+pub(crate) mod startup;
 pub(crate) mod systemd;
 
 use last_run::RunBy;
+use map_lookup::MapLookup;
 use reload::Reload;
+use startup::Startup;
 
 use crate::{
     common::{
@@ -25,7 +29,7 @@ use crate::{
         pidfile::{ClaimError, PidFile},
         plural::plural,
     },
-    config::{Cluster, ConfigError, Node, node_dir},
+    config::{ConfigError, Node, node_dir},
     http,
     resp::{self, ClientSettings, FailoverSettings},
     tls::{self, TlsPorts},
@@ -42,7 +46,7 @@ use simpledynamo_actors::{
     },
     entity::{EntityTypes, is_handling},
     flow::Reader,
-    messages::NodeHandle,
+    messages::{AskStatus, NodeHandle},
     node::{self, StartError, Stopper},
     settings::Settings,
     storage::START_BYTES,
@@ -71,6 +75,12 @@ pub enum ServeError {
     },
     /// A restart fixes the cause, which has already been logged.
     NeedsRestart(String),
+    /// The node has been removed from the ring.
+    Removed {
+        id: NodeId,
+        /// The node's directory, if it has one.
+        dir: Option<PathBuf>,
+    },
     Other(String),
 }
 
@@ -79,6 +89,10 @@ impl fmt::Display for ServeError {
         match self {
             ServeError::Config(error) => error.fmt(f),
             ServeError::NeedsRestart(why) => write!(f, "{why}: start the node again"),
+            ServeError::Removed { id, dir } => {
+                write!(f, "node {id} was removed from the ring, and an id is never reused")?;
+                dir.iter().try_for_each(|dir| write!(f, "; {} can be deleted", dir.display()))
+            }
             ServeError::DiskFull { what, .. } | ServeError::Other(what) => what.fmt(f),
         }
     }
@@ -99,8 +113,8 @@ pub struct RunningNode {
     stopper: Stopper,
     front_ends: JoinSet<io::Result<()>>,
     stop: watch::Sender<bool>,
-    /// The task that handles SIGHUP.
-    _reload: JoinSet<()>,
+    /// The tasks that keep the configuration and the ring map current.
+    _tasks: JoinSet<()>,
     _pid_file: PidFile,
 }
 
@@ -110,34 +124,34 @@ pub enum NodeFault {
     Node(ServeError),
     /// A front end. The node can still shut down cleanly.
     FrontEnd(ServeError),
+    /// The node has been removed from the ring, and shuts down cleanly.
+    Removed,
 }
 
-/// Starts node `id` inside a user's program, with its data and its log in `data_dir/ID`. Must be
+/// Starts a node inside a user's program, with its data and its log in its directory. Must be
 /// called inside an actix `System`, on a thread that serves only this node.
-pub async fn start(
-    cluster: &Cluster,
-    id: NodeId,
-    data_dir: &Path,
+pub(crate) async fn start(
+    startup: &Startup,
     entities: EntityTypes,
 ) -> Result<RunningNode, ServeError> {
-    logger::init_embedded(cluster.level, id, &node_dir(data_dir, id).join("log"));
-    start_node(cluster, id, data_dir, entities, RunBy::Join).await
+    let Startup { cluster, id, data_dir, .. } = startup;
+    logger::init_embedded(cluster.level, *id, &node_dir(data_dir, *id).join("log"));
+    start_node(startup, entities, RunBy::Join).await
 }
 
 async fn start_node(
-    cluster: &Cluster,
-    id: NodeId,
-    data_dir: &Path,
+    startup: &Startup,
     entities: EntityTypes,
     by: RunBy,
 ) -> Result<RunningNode, ServeError> {
+    let (cluster, id, data_dir) = (&startup.cluster, startup.id, &startup.data_dir);
     // Registered early, so that a SIGHUP during startup is handled afterwards.
     let hangup = signal(SignalKind::hangup()).map_err(cannot_handle_signals)?;
     let me = *cluster.node(id)?;
     let users = cluster.users()?;
     // The catalog may have other users.
     users.confirm_until(tokio::time::Instant::now());
-    let mut settings = Settings { entities, ..cluster.settings(id, data_dir)? };
+    let mut settings = Settings { entities, ..startup.settings()? };
     settings.limits.clients = raise_file_limit(settings.limits.clients)?;
     let dir = node_dir(data_dir, id);
     let pid_file = claim(id, &dir)?;
@@ -201,22 +215,34 @@ async fn start_node(
         stopped.clone(),
     ));
     front_ends.spawn_local(http::serve(http_listener, http_deps, http_settings, stopped));
-    let mut reload = JoinSet::new();
-    let (cluster, bridge) = (cluster.clone(), stopper.bridge());
-    reload.spawn_local(Reload { cluster, me: id, bridge, nodes, users }.on_each_signal(hangup));
+    let mut tasks = JoinSet::new();
+    let (cluster, bridge) = (watch::Sender::new(cluster.clone()), stopper.bridge());
+    let (seeds, node, adopt) = (startup.seeds.clone(), handle.clone(), stopper.adopt_ring());
+    tasks.spawn_local(MapLookup { me: id, cluster: cluster.subscribe(), seeds, node, adopt }.run());
+    let maps = handle.ring.current.subscribe();
+    tasks.spawn_local(Reload { cluster, me: id, bridge, nodes, users }.run(hangup, maps));
     let Node { client, peer, http, .. } = me;
     let more = me.cluster.map(|it| format!(", cluster clients on {it}")).unwrap_or_default();
     log::info!("node {id} is up: clients on {client}, peers on {peer}, http on {http}{more}");
-    Ok(RunningNode {
+    let running = RunningNode {
         node: handle,
         id,
         dir,
         stopper,
         front_ends,
         stop,
-        _reload: reload,
+        _tasks: tasks,
         _pid_file: pid_file,
-    })
+    };
+    if startup.is_new() {
+        let status = running.node.status.send(AskStatus).await;
+        let store = status.map_err(|error| other("the node has ended", &error))?.store;
+        if let Err(error) = startup.join(store).await {
+            running.stop().await;
+            return Err(error);
+        }
+    }
+    Ok(running)
 }
 
 impl RunningNode {
@@ -226,6 +252,9 @@ impl RunningNode {
             why = self.stopper.failed() => why,
             Some(early) = self.front_ends.join_next() => return NodeFault::FrontEnd(ended_early(early)),
         };
+        if self.node.ring.current.get().map().removed.contains(&self.id) {
+            return NodeFault::Removed;
+        }
         // Skip the clean shutdown: it would mark all data as durable, but the store has just
         // failed.
         let full = free_bytes(&self.dir).is_some_and(|free| free < START_BYTES);
@@ -258,19 +287,17 @@ pub fn block_on<T: 'static>(main: impl Future<Output = T> + 'static) -> Result<T
     main.map_err(|broken| format!("the node panicked: {broken}"))
 }
 
-/// Runs node `id` in `data_dir/ID` until SIGTERM or SIGINT. Must be called inside an actix
+/// Runs a node until SIGTERM or SIGINT, or until it is removed. Must be called inside an actix
 /// `System`. `start_jobs` is called once the node is up, and its result is kept until the end.
-pub async fn run<T>(
-    cluster: &Cluster,
-    id: NodeId,
-    data_dir: &Path,
+pub(crate) async fn run<T>(
+    startup: &Startup,
     entities: EntityTypes,
     start_jobs: impl FnOnce(&NodeHandle) -> Result<T, ServeError>,
 ) -> Result<(), ServeError> {
     let mut signals = Signals::new().map_err(cannot_handle_signals)?;
     let mut tasks = JoinSet::new();
     let mut running = tokio::select! {
-        started = start_node(cluster, id, data_dir, entities, RunBy::Subcommand) => started?,
+        started = start_node(startup, entities, RunBy::Subcommand) => started?,
         () = signals.next() => return Ok(()),
     };
     let _jobs = match start_jobs(&running.node) {
@@ -286,6 +313,7 @@ pub async fn run<T>(
         broken = running.broken() => match broken {
             NodeFault::Node(error) => return Err(error),
             NodeFault::FrontEnd(error) => Err(error),
+            NodeFault::Removed => Ok(()),
         },
     };
     log::info!("stopping");

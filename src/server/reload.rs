@@ -2,7 +2,7 @@
 //!
 //! Peer addresses, secrets, passwords and the log level take effect immediately, and open
 //! connections stay open. Other changes are logged as needing a restart. An invalid file changes
-//! nothing.
+//! nothing. The nodes of the configuration also follow the ring map.
 
 use crate::{
     common::logger,
@@ -10,7 +10,7 @@ use crate::{
     users::Users,
 };
 use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::LogLimiter};
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, Ring};
 use tokio::{signal::unix::Signal, sync::watch};
 
 /// The number of reloads that are logged in a burst before the rate limit applies.
@@ -18,7 +18,7 @@ const LOG_BURST: u32 = 8;
 
 pub(crate) struct Reload {
     /// The configuration in effect.
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: watch::Sender<Cluster>,
     pub(crate) me: NodeId,
     pub(crate) bridge: BridgeHandle,
     /// Publishes node addresses to the front ends.
@@ -27,9 +27,19 @@ pub(crate) struct Reload {
 }
 
 impl Reload {
-    pub(crate) async fn on_each_signal(mut self, mut hangup: Signal) {
+    pub(crate) async fn run(self, mut hangup: Signal, mut maps: watch::Receiver<Ring>) {
         let (lines, logs) = (LogLimiter::of(LOG_BURST), LogLimiter::of(LOG_BURST));
-        while hangup.recv().await.is_some() {
+        maps.mark_changed();
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = maps.changed() => {
+                    self.follow(maps.borrow_and_update().clone());
+                    continue;
+                }
+                Some(()) = hangup.recv() => {}
+                else => return,
+            }
             match logger::reopen() {
                 Ok(()) => logs.info(|| "SIGHUP: the log was reopened".to_owned()),
                 Err(error) => logs.warn(|| format!("SIGHUP: cannot reopen the log: {error}")),
@@ -37,7 +47,7 @@ impl Reload {
             match self.read_again() {
                 Ok(changes) => {
                     lines.info(|| changes);
-                    logger::set_level(self.cluster.level);
+                    logger::set_level(self.cluster.borrow().level);
                 }
                 Err(why) => {
                     let why = why.lines().next().unwrap_or_default();
@@ -47,12 +57,25 @@ impl Reload {
         }
     }
 
+    fn follow(&self, ring: Ring) {
+        let cluster = self.cluster.borrow().clone().with_newer_map(Some(ring));
+        if cluster.nodes != self.cluster.borrow().nodes {
+            self.nodes.send_replace(cluster.nodes.clone());
+        }
+        self.cluster.send_replace(cluster);
+    }
+
     /// Applies the reloadable settings, and returns the log line that describes the changes.
-    fn read_again(&mut self) -> Result<String, String> {
-        let next = self.cluster.read_again(&Environment::of_process());
-        let next = next.map_err(|error| error.to_string())?;
+    fn read_again(&self) -> Result<String, String> {
+        let mut now = self.cluster.borrow().clone();
+        let next = now.read_again(&Environment::of_process());
+        let mut next = next.map_err(|error| error.to_string())?;
         let file = next.file.display().to_string();
-        if next.cluster_id() != self.cluster.cluster_id() {
+        if let Some(ring) = now.map.clone() {
+            // This node's addresses may have come from the command line.
+            let own = next.table(self.me).or(now.table(self.me)).cloned();
+            next = own.into_iter().fold(next.with_map(ring), Cluster::with_own_table);
+        } else if next.cluster_id() != now.cluster_id() {
             return Err(format!(
                 "{file} describes another cluster: ids, strategy, replicas or quorums differ"
             ));
@@ -65,27 +88,26 @@ impl Reload {
                 applied.push(what);
             }
         };
-        take(next.peers(self.me) != self.cluster.peers(self.me), "addresses");
-        take(next.secrets != self.cluster.secrets, "secrets");
-        let has_passwords = next.passwords() != self.cluster.passwords();
+        take(next.peers(self.me) != now.peers(self.me), "addresses");
+        take(next.secrets != now.secrets, "secrets");
+        let has_passwords = next.passwords() != now.passwords();
         take(has_passwords, "passwords");
         if has_passwords {
             self.users.set_passwords(next.passwords());
         }
         // Use the more verbose of the two levels until the result of the reload is logged.
-        let sets_level = logger::set_level(next.level.max(self.cluster.level));
-        take(sets_level && next.level != self.cluster.level, "log level");
+        let sets_level = logger::set_level(next.level.max(now.level));
+        take(sets_level && next.level != now.level, "log level");
         self.bridge.renew(&next.peers(self.me), &next.secrets);
         self.nodes.send_replace(next.nodes.clone());
-        let needs_restart = self.needs_restart(&next);
-        let Cluster { nodes, secrets, password, old_passwords, level, .. } = next;
-        for node in nodes {
-            // This node keeps listening on its old addresses.
-            let current = self.cluster.nodes.iter_mut().filter(|current| current.id != self.me);
-            current.filter(|current| current.id == node.id).for_each(|current| *current = node);
-        }
-        (self.cluster.secrets, self.cluster.level) = (secrets, level);
-        (self.cluster.password, self.cluster.old_passwords) = (password, old_passwords);
+        let needs_restart = self.needs_restart(&now, &next);
+        // This node keeps listening on its old addresses.
+        let own = now.table(self.me).cloned();
+        now = own.into_iter().fold(now.with_tables_of(&next), Cluster::with_own_table);
+        let Cluster { secrets, password, old_passwords, level, .. } = next;
+        (now.secrets, now.level) = (secrets, level);
+        (now.password, now.old_passwords) = (password, old_passwords);
+        self.cluster.send_replace(now);
         let applied =
             if applied.is_empty() { "nothing new".to_owned() } else { applied.join(", ") };
         let needs_restart = match needs_restart.as_slice() {
@@ -96,8 +118,7 @@ impl Reload {
     }
 
     /// The changed settings that need a restart.
-    fn needs_restart(&self, next: &Cluster) -> Vec<&'static str> {
-        let now = &self.cluster;
+    fn needs_restart(&self, now: &Cluster, next: &Cluster) -> Vec<&'static str> {
         let own = |cluster: &Cluster| cluster.node(self.me).ok().copied();
         let fields = [
             ("this node's own addresses", own(now) != own(next)),

@@ -114,6 +114,10 @@ pub mod authority {
     pub fn create(_: &Path, _: &[Host]) -> io::Result<()> {
         Err(io::Error::other(REFUSAL))
     }
+
+    pub fn sign(_: &Path, _: &Path, _: &[Host]) -> Result<(), String> {
+        Err(REFUSAL.to_owned())
+    }
 }
 
 pub async fn connect(_: Option<&Dialer>, address: Address) -> io::Result<PlainStream> {

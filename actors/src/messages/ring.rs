@@ -2,7 +2,7 @@
 
 use crate::common::current_ring::CurrentRing;
 use actix::{Message, Recipient};
-use simpledynamo_protocol::ring::{change::RingChange, progress::RingProgress};
+use simpledynamo_protocol::ring::{Ring, change::RingChange, progress::RingProgress};
 
 /// A front end's access to the ring map.
 #[derive(Clone)]
@@ -49,3 +49,9 @@ pub enum RingError {
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "RingProgress")]
 pub struct AskRingProgress;
+
+/// Server → ring service: a map that a node has sent over its client port. It takes effect if it is
+/// newer.
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "()")]
+pub struct AdoptRing(pub Ring);

@@ -11,6 +11,12 @@ use std::io;
 
 pub(super) fn load(settings: &Settings, identity: &mut Identity) -> Result<Ring, StartError> {
     let ring = match (identity.ring()?, &settings.seed_ring) {
+        // A node that stopped while it was joining has a map without itself.
+        (Some(stored), Some(seed))
+            if seed.map().birth == stored.map().birth && seed.epoch() > stored.epoch() =>
+        {
+            store_seed(seed, identity)?
+        }
         (Some(stored), _) => stored,
         (None, Some(seed)) => store_seed(seed, identity)?,
         (None, None) => configured(settings),

@@ -31,7 +31,8 @@ use crate::{
     flow::{self, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
     messages::{
-        ClientLinks, Execute, MessageBatcher, NodeHandle, PageDeps, RingLinks, TransactionDeps,
+        AdoptRing, ClientLinks, Execute, MessageBatcher, NodeHandle, PageDeps, RingLinks,
+        TransactionDeps,
     },
     pages::{PageCache, PageService, PageServiceDeps, WalkDeps, Walker},
     replica::{
@@ -127,6 +128,7 @@ impl From<io::Error> for StartError {
 
 pub struct Stopper {
     bridge: BridgeHandle,
+    adopt_ring: Recipient<AdoptRing>,
     replica: Addr<Replica>,
     shards: Shards<Shard>,
     threads: Option<Threads>,
@@ -159,6 +161,11 @@ impl Stopper {
     #[must_use]
     pub fn bridge(&self) -> BridgeHandle {
         self.bridge.clone()
+    }
+
+    #[must_use]
+    pub fn adopt_ring(&self) -> Recipient<AdoptRing> {
+        self.adopt_ring.clone()
     }
 
     /// Shuts down cleanly: closes the bridge, commits the queued work, and records the clean stop.
@@ -411,6 +418,7 @@ pub(crate) async fn wire<N: Net>(
     let recorder = node.recorder.clone();
     let stopper = Stopper {
         bridge,
+        adopt_ring: node.addresses.ring.clone().recipient(),
         replica,
         shards,
         threads,

@@ -23,7 +23,7 @@ use crate::{
         peer_status::PeerStatuses, shards::Shards,
     },
     flow::Cause,
-    messages::{Execute, FromNode},
+    messages::{AdoptRing, Execute, FromNode},
     replica::{Mover, Replica},
     settings::Settings,
     storage::{Identity, fatal::Fatal, space::DiskSpace},
@@ -190,6 +190,15 @@ impl Actor for RingService {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.spawn(Rc::clone(&self.0).drive().into_actor(self));
+    }
+}
+
+impl Handler<AdoptRing> for RingService {
+    type Result = ();
+
+    fn handle(&mut self, AdoptRing(ring): AdoptRing, ctx: &mut Context<Self>) {
+        let state = Rc::clone(&self.0);
+        ctx.spawn(async move { state.adopt(ring).await }.into_actor(self));
     }
 }
 

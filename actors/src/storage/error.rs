@@ -120,6 +120,15 @@ impl fmt::Display for StoreError {
                 }
                 f.write_str(": stop that node first, or choose another --data-dir")
             }
+            StoreError::Foreign { path, what: "cluster", found, expected } => write!(
+                f,
+                "{} was written under cluster {found}, but the configuration says {expected}: \
+                 correct the configuration, so that it has the [[node]] tables of the first start. \
+                 Nodes are added with `dynamo start ID --join` and `dynamo ring add ID`, and \
+                 removed with `dynamo ring remove ID`. To start without that data, choose an \
+                 empty --data-dir",
+                path.display()
+            ),
             StoreError::Foreign { path, what, found, expected } => write!(
                 f,
                 "{} was written under {what} {found}, but the configuration says {expected}: \

@@ -231,13 +231,7 @@ impl Identity {
 
     /// Returns the stored ring map, if the ring has changed or this node has joined it.
     pub fn ring(&self) -> Result<Option<Ring>, StoreError> {
-        let decode = |text: &String| {
-            let digits = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).ok());
-            let bytes = digits.map(|pair| u8::from_str_radix(pair?, 16).ok());
-            let ring = bytes.collect::<Option<Vec<_>>>().and_then(|bytes| Ring::decode(&bytes));
-            ring.ok_or_else(|| StoreError::corrupt(&self.location.path(), "invalid ring map"))
-        };
-        self.file.ring.as_ref().map(decode).transpose()
+        self.file.decode_ring(&self.location.path())
     }
 
     /// Persists a ring map, and locks out the releases that know none.

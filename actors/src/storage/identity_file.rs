@@ -9,7 +9,7 @@ use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::record::Record;
 use simpledynamo_protocol::{
     node::incarnation::{Incarnations, PeerIncarnations},
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{
     fmt, fs,
@@ -18,7 +18,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-const FILE: &str = "identity.toml";
+pub(super) const FILE: &str = "identity.toml";
 /// The first line. It is part of the format and must match exactly.
 const HEADING: &str = "# Written by this node at every start. Changed by hand it is refused.\n";
 /// The prefix of the second line, which holds the CRC-32 of everything below that line.
@@ -95,6 +95,19 @@ pub(super) struct IdentityFile {
     pub(super) ring: Option<String>,
     #[serde(default, rename = "peer")]
     pub(super) peers: Vec<Peer>,
+}
+
+impl IdentityFile {
+    /// Decodes the ring map. `path` is for the error.
+    pub(super) fn decode_ring(&self, path: &Path) -> Result<Option<Ring>, StoreError> {
+        let decode = |text: &String| {
+            let digits = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).ok());
+            let bytes = digits.map(|pair| u8::from_str_radix(pair?, 16).ok());
+            let ring = bytes.collect::<Option<Vec<_>>>().and_then(|bytes| Ring::decode(&bytes));
+            ring.ok_or_else(|| StoreError::corrupt(path, "invalid ring map"))
+        };
+        self.ring.as_ref().map(decode).transpose()
+    }
 }
 
 /// The stored form of [`PeerIncarnations`].
@@ -267,7 +280,7 @@ impl IdentityLocation {
     }
 }
 
-fn read(path: &Path) -> Result<Option<String>, StoreError> {
+pub(super) fn read(path: &Path) -> Result<Option<String>, StoreError> {
     let mut text = String::new();
     let read =
         fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
@@ -281,7 +294,7 @@ fn read(path: &Path) -> Result<Option<String>, StoreError> {
     }
 }
 
-fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
+pub(super) fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
     /// The field that all formats share.
     #[derive(Deserialize)]
     struct AnyFormat {

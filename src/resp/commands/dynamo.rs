@@ -75,7 +75,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "Dumps or restores users and settings.",
     ),
     spec::query("dynamo|where", 3, replicas).about(GROUP, "1.0.0", "Returns a key's replicas."),
-    spec::query("dynamo|ring", 2, ring).about(GROUP, "1.0.0", "Describes all nodes."),
+    spec::query("dynamo|ring", -2, ring).about(GROUP, "1.0.0", "Describes or changes the ring."),
     spec::query("dynamo|status", 2, status).about(GROUP, "1.0.0", "Describes this node."),
     spec::query("dynamo|flow", 3, flow).about(GROUP, "1.0.0", "Traces the connection's requests."),
     spec::query("dynamo|last", 2, last).about(GROUP, "1.0.0", "Returns the last request's id."),
@@ -135,6 +135,11 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
             "WHERE <key>: the ids of the key's coordinator and of its successors",
             "RING: every node in ring order: id, peer address, position, share, standing (liveness)",
+            "RING MAP, RING STATUS: the encoded ring map; the running change and the shares, as JSON",
+            "RING ADD <id>... [FORCE], RING REMOVE <id>... [NOW], RING REPLACE <old> <new> [FORCE]: moves keys to or from nodes",
+            "RING REBALANCE, RING WEIGHT <id> <weight>, RING ZONE <id> <name>, RING REPLICAS <n>: changes the placement",
+            "RING RATE <size>, RING PAUSE, RING RESUME, RING ABORT: controls a change; with DRYRUN, any change only returns its plan",
+            "RING JOIN <id> <store> <client> <peer> <http> [CLUSTER <address>] [ZONE <name>] [WEIGHT <weight>]: sent by a new node",
             "STATUS: this node's state and counters",
             "CALL <key> <message> [<json>]: sends a message to an entity, and returns the reply as JSON",
             "ASK <key> <message> <body> [<id>], LOOK <key> <message> <body>: the same for programs, with postcard encoding",
@@ -292,6 +297,9 @@ async fn all_of_cluster(executor: &Executor) -> Result<Frame, Failure> {
 }
 
 fn ring(call: &mut Call<'_>) -> Result<Action, Failure> {
+    if let Some(words @ [_, ..]) = call.args.get(2..) {
+        return super::ring::request(call, words);
+    }
     let shared = Rc::clone(call.shared);
     Ok(task(async move {
         let table = shared.node.table.send(AskTable).await.map_err(|_| errors::STOPPING)?;

@@ -26,6 +26,7 @@ mod load;
 pub(super) mod monitor;
 mod multi_key;
 pub(super) mod pubsub;
+mod ring;
 pub(super) mod scripting;
 mod sentinel;
 mod server;

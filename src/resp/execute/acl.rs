@@ -18,7 +18,7 @@ use crate::{
 use bytes::Bytes;
 use simpledynamo_data::{
     acl::{Categories, CommandAccess, Denial, KeyAccess, WildcardRead},
-    common::args::Failure,
+    common::args::{self, Failure},
     dispatch::{script, table},
     entity::DEAD_LETTERS,
     refused_in_exec,
@@ -73,6 +73,11 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         "dynamo|retry" => touched.keys = keys(&[DEAD_LETTERS.into()], KeyAccess::READ_WRITE),
         "dynamo|call" | "dynamo|ask" | "dynamo|delete" | "dynamo|load" => {
             touched.keys = keys(key, KeyAccess::READ_WRITE)
+        }
+        // A change has a name of its own, so that `+dynamo|ring` allows only reading.
+        "dynamo|ring" if key.iter().any(|it| !args::is(it, "map") && !args::is(it, "status")) => {
+            touched.name = "dynamo|ring change".into();
+            touched.categories = Categories::of(spec.name, &["admin"], spec.group);
         }
         "dynamo|where" | "dynamo|exists" => touched.keys = keys(key, KeyAccess::METADATA),
         _ => {}

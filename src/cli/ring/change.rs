@@ -1,0 +1,171 @@
+//! A ring change on the command line: shows the plan, asks, requests the change, and waits for it.
+
+use super::{Failure, RemoteRing, out, print_json, report};
+use crate::{
+    client::ring,
+    config::{size, time},
+};
+use clap::Args;
+use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
+use simpledynamo_protocol::ring::{
+    change::RingChange,
+    progress::{NodeProgress, RingProgress},
+};
+use std::{
+    io::{self, IsTerminal},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often `--wait` prints a line if standard error is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// `--wait` gives up if no node answers for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Args, Debug)]
+pub(super) struct ChangeOptions {
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+    /// Only show the plan.
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+    /// Show the progress until the change has ended. Ctrl-C ends only the waiting.
+    #[arg(long)]
+    wait: bool,
+    /// Print the plan as a JSON object; with --wait, the ring after the change.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(
+    remote: &mut RemoteRing<'_>,
+    change: RingChange,
+    options: &ChangeOptions,
+) -> Result<(), Failure> {
+    let mut plan = request(remote, &change, true).await?;
+    let must_ask = plan.has_effect && !options.dry_run && !options.yes;
+    let text = match plan.has_effect {
+        true => report::plan(&title(&change), &plan.progress),
+        false => format!("{}: the ring is already as requested", title(&change)),
+    };
+    if !options.json {
+        out::line(text)?;
+    } else if must_ask {
+        out::note(text);
+    }
+    if must_ask {
+        confirm()?;
+    }
+    let is_started = plan.has_effect && !options.dry_run;
+    if is_started {
+        plan = request(remote, &change, false).await?;
+    }
+    if options.wait && !plan.progress.is_paused {
+        plan.progress = wait(remote, &plan.progress).await?;
+    }
+    if options.json {
+        return print_json(&plan);
+    }
+    if !is_started && !options.wait {
+        return Ok(());
+    }
+    let epoch = plan.progress.epoch;
+    Ok(out::line(if report::is_at_rest(&plan.progress) {
+        format!("epoch {epoch}: done")
+    } else if plan.progress.is_paused {
+        format!("epoch {epoch}: paused; continue with: {}", remote.paths.command("ring resume"))
+    } else {
+        format!("epoch {epoch}: running; follow it with: {}", remote.paths.command("ring status"))
+    })?)
+}
+
+fn title(change: &RingChange) -> String {
+    match change {
+        RingChange::Rate(rate) => format!("rate {}/s", size(*rate as usize)),
+        RingChange::Zone(id, zone) => format!("zone {id} {zone}"),
+        _ => {
+            let request = ChangeRing { change: change.clone(), is_dry_run: false };
+            ring::arguments(&request).join(" ").to_lowercase()
+        }
+    }
+}
+
+async fn request(
+    remote: &mut RemoteRing<'_>,
+    change: &RingChange,
+    is_dry_run: bool,
+) -> Result<RingPlan, Failure> {
+    let (_, node) = remote.contact().await?;
+    let request = ChangeRing { change: change.clone(), is_dry_run };
+    ring::change(&remote.cluster, &node, &request).await.map_err(|error| {
+        Failure::new(match error {
+            RingError::Refused(why) => format!("nothing was changed: {why}"),
+            RingError::Unavailable(why) => {
+                format!("nothing was changed: {why}; see `{}`", remote.paths.command("status"))
+            }
+            RingError::Unknown(why) => format!(
+                "the change may have begun, or may begin later: {why}; see `{}`",
+                remote.paths.command("ring status")
+            ),
+        })
+    })
+}
+
+fn confirm() -> Result<(), Failure> {
+    if !io::stdin().is_terminal() {
+        return Err(Failure::usage("nothing was changed: without a terminal, confirm with --yes"));
+    }
+    out::prompt("Go on? [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::new("nothing was changed")),
+    }
+}
+
+/// Waits until the ring is at rest. Fails if it is then not as planned.
+async fn wait(remote: &mut RemoteRing<'_>, plan: &RingProgress) -> Result<RingProgress, Failure> {
+    let (mut answered, mut printed) = (Instant::now(), Instant::now());
+    let end = loop {
+        let line = match remote.progress().await {
+            Ok(now) if now.epoch >= plan.epoch && report::is_at_rest(&now) => break now,
+            Ok(now) => {
+                answered = Instant::now();
+                report::progress_line(&now)
+            }
+            Err(failure) if answered.elapsed() > SILENCE_MAX => {
+                out::progress("");
+                return Err(Failure::new(format!(
+                    "no node has answered for {}, and the change continues when they are back: \
+                     {failure}",
+                    time(SILENCE_MAX)
+                )));
+            }
+            Err(_) => "no node answers; trying again".to_owned(),
+        };
+        out::progress(&line);
+        if printed.elapsed() >= LINE_INTERVAL {
+            printed = Instant::now();
+            out::progress_line(&line);
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    out::progress("");
+    let is_as_planned =
+        |planned: &NodeProgress| match end.nodes.iter().find(|node| node.id == planned.id) {
+            Some(node) => {
+                planned.state != "leaving" && (node.stores.0 - planned.stores.1).abs() < 1e-6
+            }
+            None => planned.stores.1 == 0.0,
+        };
+    if plan.nodes.iter().all(is_as_planned) {
+        return Ok(end);
+    }
+    Err(Failure::new(format!(
+        "another request has aborted or altered the change; see `{}`",
+        remote.paths.command("ring status")
+    )))
+}

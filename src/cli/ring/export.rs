@@ -1,0 +1,66 @@
+//! `ring export`: writes the configuration with the ring's present nodes.
+
+use super::{Failure, RemoteRing, out};
+use crate::config::{BUILT_IN, Cluster};
+use clap::Args;
+use simpledynamo_protocol::ring::{Ring, map::WEIGHT_DEFAULT};
+use std::{
+    fs::{self, OpenOptions},
+    io::Write,
+    os::unix::fs::OpenOptionsExt,
+    path::PathBuf,
+};
+use toml::{Table, Value};
+
+#[derive(Args, Debug)]
+pub(super) struct ExportArguments {
+    /// A new file that only its owner can read. Without it, the text goes to standard output, and
+    /// lacks `secret` and `password`.
+    file: Option<PathBuf>,
+}
+
+pub(super) async fn run(
+    remote: &mut RemoteRing<'_>,
+    ExportArguments { file }: &ExportArguments,
+) -> Result<(), Failure> {
+    let (ring, _) = remote.contact().await?;
+    let source = match remote.paths.is_built_in() {
+        true => BUILT_IN.to_owned(),
+        false => fs::read_to_string(&remote.paths.config)?,
+    };
+    let mut settings: Table = source
+        .parse()
+        .map_err(|_| Failure::new("the configuration file has changed; try again"))?;
+    let mut text = format!("# The nodes of the ring at epoch {}.\n", ring.epoch());
+    for (name, variable) in [("secret", "DYNAMO_SECRET"), ("password", "DYNAMO_PASSWORD")] {
+        if file.is_none() && settings.remove(name).is_some() {
+            text.push_str(&format!("# `{name}` is left out: add it here, or set {variable}.\n"));
+        }
+    }
+    set_nodes(&mut settings, &remote.cluster.clone().with_map(ring.clone()), &ring);
+    text.push_str(&settings.to_string());
+    let Some(file) = file else { return Ok(out::line(text.trim_end())?) };
+    let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
+    created
+        .and_then(|mut created| created.write_all(text.as_bytes()))
+        .map_err(|error| Failure::new(format!("cannot create {}: {error}", file.display())))?;
+    Ok(out::line(format!("wrote {}", file.display()))?)
+}
+
+fn set_nodes(settings: &mut Table, cluster: &Cluster, ring: &Ring) {
+    if ring.replicas() != cluster.replicas as usize {
+        settings.retain(|name, _| !["read_quorum", "write_quorum"].contains(&name));
+    }
+    settings.insert("replicas".to_owned(), Value::Integer(ring.replicas() as i64));
+    let tables = cluster.nodes.iter().filter_map(|node| {
+        let entry = ring.node(node.id)?;
+        let addresses = node.addresses().map(|(name, address)| (name, address.to_string().into()));
+        let fields = [("id", Value::from(node.id.0))]
+            .into_iter()
+            .chain(addresses)
+            .chain((!entry.zone.is_empty()).then(|| ("zone", entry.zone.as_str().into())))
+            .chain((entry.weight != WEIGHT_DEFAULT).then(|| ("weight", entry.weight.into())));
+        Some(Value::Table(fields.map(|(name, value)| (name.to_owned(), value)).collect()))
+    });
+    settings.insert("node".to_owned(), Value::Array(tables.collect()));
+}

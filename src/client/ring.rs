@@ -1,0 +1,180 @@
+//! The client side of `DYNAMO RING`: finds the ring map, and requests changes.
+
+use super::{CONNECT_TIMEOUT, Client, Reply};
+use crate::config::{Cluster, Node};
+use futures::{StreamExt, stream::FuturesUnordered};
+use serde::de::DeserializeOwned;
+use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
+use simpledynamo_protocol::ring::{
+    Ring,
+    change::RingChange,
+    map::{NodeAddresses, RingNode},
+};
+use std::{io, time::Duration};
+use tokio::time::timeout;
+
+/// How long the other nodes may take to send their maps, once one node has sent its map.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
+/// The time that a node needs to poll its peers, and for the reply to arrive.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The ring maps of running nodes.
+#[derive(Default)]
+pub(crate) struct RingMaps {
+    pub(crate) answers: Vec<(Node, Ring)>,
+    pub(crate) failures: Vec<(Node, io::Error)>,
+}
+
+impl RingMaps {
+    /// Asks all `nodes` at once. Does not wait long for a silent node if another one answers.
+    pub(crate) async fn fetch(cluster: &Cluster, nodes: &[Node]) -> RingMaps {
+        let ask = |node: &Node| {
+            let node = *node;
+            async move { (node, fetch_map(cluster, &node).await) }
+        };
+        let mut pending: FuturesUnordered<_> = nodes.iter().map(ask).collect();
+        let mut maps = RingMaps::default();
+        while maps.answers.is_empty()
+            && let Some(result) = pending.next().await
+        {
+            maps.add(result);
+        }
+        let rest = pending.for_each(|result| std::future::ready(maps.add(result)));
+        let _ = timeout(STRAGGLER_TIMEOUT, rest).await;
+        maps
+    }
+
+    fn add(&mut self, (node, result): (Node, io::Result<Ring>)) {
+        match result {
+            Ok(ring) => self.answers.push((node, ring)),
+            Err(error) => self.failures.push((node, error)),
+        }
+    }
+
+    pub(crate) fn newest(&self) -> Option<Ring> {
+        self.answers.iter().map(|(_, ring)| ring).max_by_key(|ring| ring.epoch()).cloned()
+    }
+
+    /// The node that is sent requests: one with the newest map, and if possible a member. A
+    /// connection to a leaving node would delay its removal.
+    pub(crate) fn contact(&self) -> Option<Node> {
+        let newest = self.newest()?;
+        let rank = |(node, ring): &&(Node, Ring)| {
+            let entry = newest.node(node.id);
+            let stays = entry.is_some_and(|it| !it.is_leaving());
+            (stays, entry.is_some_and(RingNode::takes_ranges), ring.epoch())
+        };
+        self.answers.iter().max_by_key(rank).map(|(node, _)| *node)
+    }
+
+    /// One indented line for each node that has sent no map.
+    pub(crate) fn describe_failures(&self) -> String {
+        let line = |(node, error): &(Node, _)| format!("\n  {}: {error}", node.client);
+        self.failures.iter().map(line).collect()
+    }
+}
+
+/// Returns the cluster with the nodes that its running nodes know.
+pub(crate) async fn current(cluster: &Cluster) -> Cluster {
+    cluster.clone().with_newer_map(RingMaps::fetch(cluster, &cluster.nodes).await.newest())
+}
+
+async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
+    Client::connect(node, cluster.password.as_ref().map(|password| password.0.as_str())).await
+}
+
+async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<Ring> {
+    let mut client = connect(cluster, node).await?;
+    match client.call(&[b"DYNAMO", b"RING", b"MAP"], CONNECT_TIMEOUT).await? {
+        Reply::Bulk(Some(bytes)) => Ring::decode(&bytes)
+            .ok_or_else(|| io::Error::other("it runs a newer version; upgrade this program")),
+        Reply::Error(text) if text.starts_with("ERR wrong number") => Err(io::Error::other(
+            "it runs an older version, which cannot change the ring; upgrade it first",
+        )),
+        other => Err(unexpected(other)),
+    }
+}
+
+#[cfg(feature = "cli")]
+pub(crate) async fn progress(
+    cluster: &Cluster,
+    node: &Node,
+) -> io::Result<simpledynamo_protocol::ring::progress::RingProgress> {
+    let mut client = connect(cluster, node).await?;
+    from_json(client.call(&[b"DYNAMO", b"RING", b"STATUS"], POLL_TIMEOUT).await?)
+}
+
+pub(crate) async fn change(
+    cluster: &Cluster,
+    node: &Node,
+    request: &ChangeRing,
+) -> Result<RingPlan, RingError> {
+    let silent = |error| format!("the node at {} does not answer: {error}", node.client);
+    let mut client =
+        connect(cluster, node).await.map_err(|error| RingError::Unavailable(silent(error)))?;
+    let words = arguments(request);
+    let command = ["DYNAMO", "RING"].into_iter().chain(words.iter().map(String::as_str));
+    let command: Vec<_> = command.map(str::as_bytes).collect();
+    let lost = if request.is_dry_run { RingError::Unavailable } else { RingError::Unknown };
+    // The node reads the register, polls its peers, and writes the register.
+    match client.call(&command, 3 * cluster.deadline + POLL_TIMEOUT).await {
+        Ok(Reply::Error(text)) => {
+            let why = text.split_once(": ").map_or(text.as_str(), |(_, why)| why).to_owned();
+            Err(match text.split(' ').next() {
+                Some("REFUSED") => RingError::Refused(why),
+                Some("UNKNOWN") => RingError::Unknown(why),
+                Some("NOQUORUM" | "LOADING") => RingError::Unavailable(why),
+                _ => RingError::Refused(text),
+            })
+        }
+        reply => reply.and_then(from_json).map_err(|error| lost(silent(error))),
+    }
+}
+
+/// The arguments of `DYNAMO RING` for a request.
+pub(crate) fn arguments(ChangeRing { change, is_dry_run }: &ChangeRing) -> Vec<String> {
+    let option = |is_set: &bool, name| if *is_set { name } else { "" };
+    let list = |ids: &[_]| ids.iter().map(|id| format!(" {id}")).collect::<String>();
+    let line = match change {
+        RingChange::Join(RingNode { id, store, addresses, zone, weight, .. }) => {
+            let NodeAddresses { peer, client, http, cluster } = addresses;
+            let cluster = format!("{} {cluster}", option(&!cluster.is_empty(), "CLUSTER"));
+            let zone = format!("{} {zone}", option(&!zone.is_empty(), "ZONE"));
+            format!("JOIN {id} {store:x} {client} {peer} {http} {cluster} {zone} WEIGHT {weight}")
+        }
+        // A node announces its own addresses.
+        RingChange::Readdress(id, _) => format!("READDRESS {id}"),
+        RingChange::Add { nodes, is_forced } => {
+            format!("ADD{} {}", list(nodes), option(is_forced, "FORCE"))
+        }
+        RingChange::Remove { nodes, is_immediate } => {
+            format!("REMOVE{} {}", list(nodes), option(is_immediate, "NOW"))
+        }
+        RingChange::Replace { old, new, is_forced } => {
+            format!("REPLACE {old} {new} {}", option(is_forced, "FORCE"))
+        }
+        RingChange::Rebalance => "REBALANCE".to_owned(),
+        RingChange::Weight(id, weight) => format!("WEIGHT {id} {weight}"),
+        RingChange::Zone(id, zone) => format!("ZONE {id} {zone}"),
+        RingChange::Replicas(replicas) => format!("REPLICAS {replicas}"),
+        RingChange::Rate(rate) => format!("RATE {rate}"),
+        RingChange::Pause => "PAUSE".to_owned(),
+        RingChange::Resume => "RESUME".to_owned(),
+        RingChange::Abort => "ABORT".to_owned(),
+    };
+    line.split_whitespace().chain(is_dry_run.then_some("DRYRUN")).map(str::to_owned).collect()
+}
+
+fn from_json<T: DeserializeOwned>(reply: Reply) -> io::Result<T> {
+    match reply {
+        Reply::Bulk(Some(json)) => Ok(serde_json::from_slice(&json)?),
+        other => Err(unexpected(other)),
+    }
+}
+
+fn unexpected(reply: Reply) -> io::Error {
+    match reply {
+        Reply::Error(text) => io::Error::other(text),
+        _ => super::invalid_reply(),
+    }
+}

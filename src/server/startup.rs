@@ -1,0 +1,259 @@
+//! Startup plan: finds the ring that a node belongs to, before its directory is touched.
+//!
+//! A node with a stored ring map, or with a directory of the configured ring, needs no other node
+//! for this. Any other node asks the seeds for the map: the running nodes that its file, its
+//! neighboring directories or `--join ADDRESS` name. A new node then [joins](Startup::join).
+
+use super::ServeError;
+use crate::{
+    client::ring::{self, RingMaps},
+    config::{Address, Cluster, Node, NodeFields, node_dir},
+};
+use simpledynamo_actors::{
+    messages::{ChangeRing, RingError},
+    settings::Settings,
+    storage::IdentitySummary,
+};
+use simpledynamo_protocol::ring::{NodeId, Ring, change::RingChange, map::RingNode};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+/// How long a new node repeats its request to join while the keepers have no quorum.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The request that a node joins a running cluster, unless it has done so before.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JoinOptions {
+    /// The client address of a running node. The default is the other nodes of the file.
+    pub(crate) seed: Option<Address>,
+    pub(crate) fields: NodeFields,
+}
+
+/// A node that is about to start.
+pub(crate) struct Startup {
+    /// The configuration of the node's process. It has the node, even before the node has joined.
+    pub(crate) cluster: Cluster,
+    pub(crate) id: NodeId,
+    pub(crate) data_dir: PathBuf,
+    /// The nodes that can be asked for the map.
+    pub(super) seeds: Vec<Node>,
+    /// The replication and the quorums with which the directory was created.
+    strategy: Option<String>,
+}
+
+impl Startup {
+    /// Plans the start of node `id`. A node that has to join does so in a dry run.
+    pub(crate) async fn plan(
+        cluster: &Cluster,
+        id: NodeId,
+        data_dir: &Path,
+        join: Option<&JoinOptions>,
+    ) -> Result<Startup, ServeError> {
+        let dir = node_dir(data_dir, id);
+        let identity = IdentitySummary::read(&dir);
+        // The node reports an unreadable identity when it opens the directory.
+        let is_unreadable = identity.is_err();
+        let identity = identity.ok().flatten();
+        let mut seeds = others(cluster, id);
+        if let Some((address, any)) = join.and_then(|it| it.seed).zip(cluster.nodes.first()) {
+            seeds = vec![Node { id: NodeId(0), client: address, ..*any }];
+        }
+        let stored = identity.as_ref().and_then(|it| it.ring.clone());
+        let is_settled = |identity: &IdentitySummary| match &stored {
+            Some(ring) => ring.node(id).is_some() || ring.map().removed.contains(&id),
+            None => identity.cluster == cluster.cluster_id() && join.is_none(),
+        };
+        let ring = if is_unreadable {
+            cluster.map.clone()
+        } else if identity.as_ref().is_some_and(is_settled) {
+            stored
+        } else {
+            let found = find_map(cluster, &seeds, id, join).await?;
+            found
+                .filter(|ring| identity.as_ref().is_none_or(|it| belongs_to(it, id, ring)))
+                .or(stored)
+        };
+        let mut own = cluster.clone().without_map();
+        if let Some(ring) = ring {
+            own = own.with_map(ring);
+        }
+        let birth = |cluster: &Cluster| cluster.ring().map().birth;
+        if own.was_removed(id) || (cluster.was_removed(id) && birth(cluster) == birth(&own)) {
+            let has_run = identity.is_some();
+            return Err(ServeError::Removed { id, dir: has_run.then_some(dir) });
+        }
+        let is_new = own.map.as_ref().is_some_and(|ring| ring.node(id).is_none());
+        match (join, &own.map) {
+            (Some(_), None) => return Err(foreign_directory(id, &dir)),
+            (None, _) if is_new => drop(own.node(id)?),
+            (None, None) => drop(own.node(id)?),
+            _ => {}
+        }
+        if own.map.is_some() {
+            own = own.with_own(id, &join.map(|it| it.fields.clone()).unwrap_or_default())?;
+        }
+        let startup = Startup {
+            cluster: own.for_node(id)?,
+            id,
+            data_dir: data_dir.to_owned(),
+            seeds,
+            strategy: identity.as_ref().map(|it| it.strategy.clone()),
+        };
+        // For an id that is in the ring, the dry run checks that this is the same node.
+        if is_new || (join.is_some() && identity.is_none()) {
+            startup.check_join().await?;
+        }
+        // The map of epoch 0 would lock older versions out of a ring that has never changed.
+        let is_founder = !is_new && startup.cluster.ring().epoch() == 0;
+        if is_founder && birth(&startup.cluster) == cluster.cluster_id() {
+            return Ok(Startup { cluster: startup.cluster.clone().without_map(), ..startup });
+        }
+        Ok(startup)
+    }
+
+    /// Whether the node is not in the ring yet.
+    pub(crate) fn is_new(&self) -> bool {
+        self.cluster.ring().node(self.id).is_none()
+    }
+
+    pub(super) fn settings(&self) -> Result<Settings, ServeError> {
+        let mut settings = self.cluster.settings(self.id, &self.data_dir)?;
+        settings.seed_ring.clone_from(&self.cluster.map);
+        // The map has the number of replicas, so only the kind of replication must be the same.
+        let kind = |strategy: &String| strategy.split(',').next().map(str::to_owned);
+        if let Some(stored) = self.strategy.as_ref().filter(|_| settings.seed_ring.is_some())
+            && kind(stored) == kind(&settings.strategy)
+        {
+            settings.strategy.clone_from(stored);
+        }
+        Ok(settings)
+    }
+
+    async fn check_join(&self) -> Result<(), ServeError> {
+        let me = self.cluster.node(self.id)?;
+        if me.peer.is_unspecified() {
+            return Err(self.cannot_join(&format!(
+                "other nodes cannot connect to {}; give its real peer address",
+                me.peer
+            )));
+        }
+        match self.request_join(0, true).await {
+            Ok(()) => Ok(()),
+            // An emptied node may be a keeper that the quorum waits for.
+            Err(RingError::Unavailable(_)) if self.has_mapped_address() => Ok(()),
+            Err(
+                RingError::Refused(why) | RingError::Unavailable(why) | RingError::Unknown(why),
+            ) => Err(self.cannot_join(&why)),
+        }
+    }
+
+    fn has_mapped_address(&self) -> bool {
+        let peer = |node: &RingNode| node.addresses.peer.clone();
+        self.cluster.ring().node(self.id).map(peer) == self.cluster.table(self.id).map(peer)
+    }
+
+    /// Enters the running node, whose store has the id `store`, into the ring map.
+    pub(super) async fn join(&self, store: u64) -> Result<(), ServeError> {
+        let began = Instant::now();
+        loop {
+            match self.request_join(store, false).await {
+                Ok(()) => return Ok(()),
+                Err(RingError::Refused(why)) => return Err(self.cannot_join(&why)),
+                Err(_) if began.elapsed() < JOIN_TIMEOUT => sleep(JOIN_RETRY_DELAY).await,
+                Err(RingError::Unavailable(why) | RingError::Unknown(why)) => {
+                    return Err(ServeError::Other(format!(
+                        "node {} may not have joined: {why}; repeat the command",
+                        self.id
+                    )));
+                }
+            }
+        }
+    }
+
+    async fn request_join(&self, store: u64, is_dry_run: bool) -> Result<(), RingError> {
+        let mut nodes = others(&self.cluster, self.id);
+        nodes.extend(self.seeds.iter().filter(|seed| seed.id == NodeId(0)));
+        let maps = RingMaps::fetch(&self.cluster, &nodes).await;
+        let (Some(contact), Some(own)) = (maps.contact(), self.cluster.table(self.id)) else {
+            return Err(RingError::Unavailable(format!(
+                "no node answers:{}",
+                maps.describe_failures()
+            )));
+        };
+        let change = RingChange::Join(RingNode { store, ..own.clone() });
+        ring::change(&self.cluster, &contact, &ChangeRing { change, is_dry_run }).await.map(drop)
+    }
+
+    fn cannot_join(&self, why: &str) -> ServeError {
+        ServeError::Other(format!("node {} cannot join: {why}", self.id))
+    }
+}
+
+pub(super) fn others(cluster: &Cluster, id: NodeId) -> Vec<Node> {
+    cluster.nodes.iter().filter(|node| node.id != id).copied().collect()
+}
+
+/// Asks the seeds for the map. Without `join`, a node that the configured ring has ignores the map
+/// of epoch 0, so that differing files are reported when the nodes connect.
+async fn find_map(
+    cluster: &Cluster,
+    seeds: &[Node],
+    id: NodeId,
+    join: Option<&JoinOptions>,
+) -> Result<Option<Ring>, ServeError> {
+    let maps = RingMaps::fetch(cluster, seeds).await;
+    let Some(join) = join else {
+        let changed = cluster.clone().with_newer_map(maps.newest()).map;
+        return Ok(changed.or(maps.newest().filter(|ring| ring.node(id).is_none())));
+    };
+    if let Some(ring) = maps.newest() {
+        return Ok(Some(ring));
+    }
+    let advice = match join.seed {
+        Some(address) => match cluster.nodes.iter().find_map(|node| other_port(node, address)) {
+            Some(advice) => advice,
+            None => {
+                "--join needs the client address of a running node, not its peer or http address"
+                    .to_owned()
+            }
+        },
+        None => {
+            "start the cluster first, or give the client address of a running node with --join \
+                 ADDRESS"
+                .to_owned()
+        }
+    };
+    Err(ServeError::Other(format!(
+        "node {id} cannot join, because no node has sent the ring map: {advice}{}",
+        maps.describe_failures()
+    )))
+}
+
+/// Describes the mistake if `address` is another address of `node` than its client address.
+fn other_port(node: &Node, address: Address) -> Option<String> {
+    let (purpose, _) = node.addresses().find(|it| it.1 == address && it.0 != "client")?;
+    Some(format!(
+        "{address} is the {purpose} address of node {}; use --join {}",
+        node.id, node.client
+    ))
+}
+
+/// Whether the directory is one of this ring. A founder must have the store that the map names:
+/// otherwise the map is that of another cluster with the same file, and would delete its data.
+fn belongs_to(identity: &IdentitySummary, id: NodeId, ring: &Ring) -> bool {
+    let is_other_store = |node: &RingNode| ![0, identity.store].contains(&node.store);
+    let is_foreign = identity.is_voter && ring.node(id).is_none_or(is_other_store);
+    identity.cluster == ring.map().birth && (!is_foreign || ring.map().removed.contains(&id))
+}
+
+fn foreign_directory(id: NodeId, dir: &Path) -> ServeError {
+    ServeError::Other(format!(
+        "node {id} cannot join, because {} belongs to another cluster: move that directory away, \
+         or choose another --data-dir",
+        dir.display()
+    ))
+}
