@@ -2,13 +2,14 @@
 //! ports.
 //!
 //! Connections are pooled. The node that answered last is tried first, and unresponsive nodes are
-//! skipped.
+//! skipped. The nodes are those of the ring map, which is fetched every few seconds.
 
 use super::{
     requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
     watch::WatchSender,
 };
 use crate::{
+    client::ring::RingMaps,
     config::{Cluster, Node},
     local::client::{Client, Reply as RespReply},
     resp::WATCH_TIMEOUT,
@@ -18,8 +19,16 @@ use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
+    ring::{NodeId, Ring},
 };
-use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    io,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::{Semaphore, mpsc},
     time::sleep,
@@ -32,20 +41,26 @@ const FAILOVER_DELAY: Duration = Duration::from_millis(100);
 /// Time allowed beyond the deadline for the reply to arrive.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
+/// How often the ring map is fetched.
+const MAP_INTERVAL: Duration = Duration::from_secs(5);
+
 struct RemoteCluster {
     cluster: Cluster,
-    /// Idle connections, by the node's index in the configuration.
-    idle: RefCell<BTreeMap<usize, Vec<Client>>>,
-    /// The index of the node that answered last.
-    last: RefCell<usize>,
+    /// The cluster with the newest known ring map.
+    current: RefCell<Cluster>,
+    idle: RefCell<BTreeMap<NodeId, Vec<Client>>>,
+    /// The node that answered last.
+    last: Cell<Option<NodeId>>,
 }
 
 pub(super) async fn serve_requests(
     cluster: Cluster,
     mut requests: mpsc::UnboundedReceiver<ApiRequest>,
 ) {
-    let remote =
-        Rc::new(RemoteCluster { cluster, idle: RefCell::default(), last: RefCell::default() });
+    let (current, idle, last) =
+        (RefCell::new(cluster.clone()), RefCell::default(), Cell::default());
+    let remote = Rc::new(RemoteCluster { cluster, current, idle, last });
+    tokio::task::spawn_local(remote.clone().follow_map());
     let slots = Arc::new(Semaphore::new(CONCURRENCY));
     while let Some(request) = requests.recv().await {
         let CommandRequest { command, reply, .. } = match request {
@@ -84,6 +99,36 @@ fn to_args(command: &Command) -> Option<Vec<Bytes>> {
 }
 
 impl RemoteCluster {
+    /// Learns of new nodes, and closes the idle connections that a leaving node would wait for.
+    async fn follow_map(self: Rc<RemoteCluster>) {
+        loop {
+            let (known, nodes) = (self.current.borrow().clone(), self.nodes());
+            let (first, others) = nodes.split_at(nodes.len().min(1));
+            let mut newest = RingMaps::fetch(&known, first).await.newest();
+            if newest.is_none() {
+                newest = RingMaps::fetch(&known, others).await.newest();
+            }
+            self.current.replace(known.with_newer_map(newest));
+            self.idle.borrow_mut().retain(|id, _| self.stays(*id));
+            sleep(MAP_INTERVAL).await;
+        }
+    }
+
+    fn stays(&self, id: NodeId) -> bool {
+        let stays = |ring: &Ring| ring.node(id).is_some_and(|node| !node.is_leaving());
+        self.current.borrow().map.as_ref().is_none_or(stays)
+    }
+
+    /// The nodes in the order in which they are tried: from the one that answered last, and with
+    /// the leaving ones at the end.
+    fn nodes(&self) -> Vec<Node> {
+        let mut nodes = self.current.borrow().nodes.clone();
+        let last = nodes.iter().position(|node| Some(node.id) == self.last.get());
+        nodes.rotate_left(last.unwrap_or(0));
+        nodes.sort_by_key(|node| !self.stays(node.id));
+        nodes
+    }
+
     async fn ask(&self, command: &Command) -> Result<Reply, Failure> {
         let args = to_args(command).ok_or("ERR this is not an entity message")?;
         let args: Vec<&[u8]> = args.iter().map(|arg| &arg[..]).collect();
@@ -110,12 +155,9 @@ impl RemoteCluster {
     }
 
     async fn call(&self, args: &[&[u8]], is_read: bool) -> Result<RespReply, Failure> {
-        let nodes = self.cluster.nodes.len();
-        let first = *self.last.borrow();
         let mut refusal = Failure::from("NOQUORUM - not applied: no node of the cluster answers");
-        for index in (first..first + nodes).map(|index| index % nodes.max(1)) {
-            let Some(node) = self.cluster.nodes.get(index) else { continue };
-            let Ok(mut client) = self.connection(index, node).await else { continue };
+        for node in self.nodes() {
+            let Ok(mut client) = self.connection(&node).await else { continue };
             match client.call(args, self.cluster.deadline + REPLY_GRACE).await {
                 Ok(RespReply::Error(text)) if text.starts_with("LOADING") => {}
                 // A transaction runs at the client's node, which may not know the entity's type.
@@ -125,12 +167,12 @@ impl RemoteCluster {
                     refusal = text.into();
                 }
                 Ok(answer) => {
-                    *self.last.borrow_mut() = index;
-                    self.idle.borrow_mut().entry(index).or_default().push(client);
+                    self.last.set(Some(node.id));
+                    self.idle.borrow_mut().entry(node.id).or_default().push(client);
                     return Ok(answer);
                 }
                 Err(_) => {
-                    self.idle.borrow_mut().remove(&index);
+                    self.idle.borrow_mut().remove(&node.id);
                     if !is_read {
                         return Err(
                             "UNKNOWN - the outcome is not known: the node did not answer".into()
@@ -144,10 +186,9 @@ impl RemoteCluster {
 
     /// Watches an entity over a dedicated connection, and fails over from node to node.
     async fn watch(self: Rc<RemoteCluster>, key: Key, mut sender: WatchSender) {
-        let nodes = self.cluster.nodes.iter().cycle().skip(*self.last.borrow());
-        for node in nodes {
+        for node in std::iter::repeat_with(|| self.nodes()).flatten() {
             let password = self.cluster.password.as_ref().map(|password| password.0.as_str());
-            let Ok(mut client) = Client::connect(node, password).await else {
+            let Ok(mut client) = Client::connect(&node, password).await else {
                 sleep(FAILOVER_DELAY).await;
                 continue;
             };
@@ -166,13 +207,16 @@ impl RemoteCluster {
                     // Try the next node.
                     Ok(_) | Err(_) => break,
                 }
+                if !self.stays(node.id) {
+                    break;
+                }
             }
             sleep(FAILOVER_DELAY).await;
         }
     }
 
-    async fn connection(&self, index: usize, node: &Node) -> io::Result<Client> {
-        if let Some(client) = self.idle.borrow_mut().get_mut(&index).and_then(Vec::pop) {
+    async fn connection(&self, node: &Node) -> io::Result<Client> {
+        if let Some(client) = self.idle.borrow_mut().get_mut(&node.id).and_then(Vec::pop) {
             return Ok(client);
         }
         let password = self.cluster.password.as_ref().map(|password| password.0.as_str());

@@ -6,13 +6,18 @@ use super::{
     out::{self, GREEN, PLAIN, YELLOW},
 };
 use crate::{
-    common::plural::plural,
+    common::{plural::plural, program_name},
     config::{Cluster, Node, size, time},
     tls,
 };
 use simpledynamo_actors::settings::{Durability, Replication};
+use simpledynamo_protocol::ring::{
+    map::{RingNode, WEIGHT_DEFAULT},
+    progress,
+};
 
-pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
+pub(super) fn run(current: &Cluster) -> Result<(), Failure> {
+    let cluster = &current.clone().without_map();
     let Cluster { replicas, read_quorum, write_quorum, limits, .. } = cluster;
     let users = cluster.users()?;
     let hosts: Vec<_> = cluster.nodes.iter().map(Node::hosts).collect();
@@ -53,7 +58,8 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
     let ring = cluster.ring();
     for id in ring.nodes() {
         let node = cluster.node(id)?;
-        let more = node.cluster.map(|it| format!("  cluster {it}")).unwrap_or_default();
+        let mut more = node.cluster.map(|it| format!("  cluster {it}")).unwrap_or_default();
+        more.extend(ring.node(id).map(placement));
         out::line(format!(
             "  {id:<10} client {:<21} peer {:<21} http {:<21} {:5.1} % of the ring{more}",
             node.client.to_string(),
@@ -62,11 +68,33 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
             100.0 * ring.share(id)
         ))?;
     }
-    for note in cluster.unreachable() {
+    let mut notes = cluster.unreachable();
+    let mut warnings = warnings.unwrap_or_default();
+    match &current.map {
+        Some(map) => notes.push(format!(
+            "the ring has changed (epoch {}), so the nodes above are only seeds. `dynamo ring \
+             status` shows the nodes, zones, weights and replicas, and `dynamo ring` changes them",
+            map.epoch()
+        )),
+        None => {
+            if ring.map().nodes.iter().any(|node| !placement(node).is_empty()) {
+                notes.push("zones and weights take effect with `dynamo ring rebalance`".to_owned());
+            }
+            warnings.extend(progress::warnings(ring.map()));
+        }
+    }
+    for note in notes.iter().map(|note| program_name::in_hints(note)) {
         out::line(format!("{YELLOW}note{PLAIN}: {note}"))?;
     }
-    for warning in warnings.into_iter().flatten() {
+    for warning in warnings {
         out::line(format!("{YELLOW}warning{PLAIN}: {warning}"))?;
     }
     Ok(())
+}
+
+/// Describes the node's zone and weight, unless they are the defaults.
+fn placement(RingNode { zone, weight, .. }: &RingNode) -> String {
+    let zone = (!zone.is_empty()).then(|| format!("  zone {zone}"));
+    let weight = (*weight != WEIGHT_DEFAULT).then(|| format!("  weight {weight}"));
+    zone.into_iter().chain(weight).collect()
 }

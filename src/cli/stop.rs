@@ -1,7 +1,7 @@
 //! `stop`: shuts down the nodes that run in the data directory, and the `up` that supervises them.
 //!
 //! A process gets a signal only if it holds its pid file, runs the subcommand `node` or `up`, and
-//! uses this configuration file. Each process gets one SIGTERM, because a second one would cut its
+//! belongs to this cluster. Each process gets one SIGTERM, because a second one would cut its
 //! shutdown short. `up` passes the signal on to its nodes, so it is stopped before the others.
 
 use super::{CONFIG, ClusterPaths, Failure, out, quoted, status};
@@ -10,7 +10,7 @@ use crate::{
         pidfile::{gone, holder},
         plural::plural,
     },
-    config::Cluster,
+    config::{Cluster, stored_maps},
 };
 use clap::Args;
 use nix::{
@@ -18,7 +18,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     ffi::OsStr,
     fmt,
@@ -122,14 +122,25 @@ pub(super) async fn run(
     paths: &ClusterPaths,
     arguments: &StopArguments,
 ) -> Result<(), Failure> {
+    // The nodes of a changed ring may run with any file that names one of them.
+    let is_same_ring = cluster.map.is_some();
+    let stored = stored_maps(&paths.data_dir).max_by_key(Ring::epoch);
+    let cluster = &cluster.clone().with_newer_map(stored);
     arguments.ids.iter().try_for_each(|id| cluster.node(*id).map(drop))?;
     let is_all = arguments.ids.is_empty();
     let ids = cluster.nodes.iter().map(|node| node.id);
-    let ids: Vec<_> = ids.filter(|id| is_all || arguments.ids.contains(id)).collect();
+    let mut ids: Vec<_> = ids.filter(|id| is_all || arguments.ids.contains(id)).collect();
+    if is_all {
+        // A node may still run although it has not joined yet, or has been removed.
+        ids.extend(cluster.not_joined());
+        ids.extend(&cluster.ring().map().removed);
+    }
     let find_nodes = || ids.iter().filter_map(|id| PidHolder::find(paths, Some(*id)));
     let (nodes, embedded): (Vec<_>, Vec<_>) = find_nodes().partition(PidHolder::is_subcommand);
     let up = PidHolder::find(paths, None).filter(|up| is_all && up.is_subcommand());
-    up.iter().chain(&nodes).try_for_each(|process| check_config(paths, process))?;
+    if !is_same_ring {
+        up.iter().chain(&nodes).try_for_each(|process| check_config(paths, process))?;
+    }
 
     if let Some(up) = &up {
         up.terminate()?;

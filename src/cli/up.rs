@@ -5,7 +5,8 @@
 //! killed, the kernel signals them (`--owner`).
 //!
 //! A node restarted with `dynamo start` is not a child of this process. It is found through its pid
-//! file, polled every [`RESTARTED_POLL_INTERVAL`], and stopped with the others.
+//! file, polled every [`RESTARTED_POLL_INTERVAL`], and stopped with the others. So is a node that
+//! has joined the ring in this data directory.
 
 use super::{
     ClusterPaths, Failure,
@@ -23,7 +24,7 @@ use crate::{
         pidfile::{ClaimError, PidFile, holder},
         plural::plural,
     },
-    config::Cluster,
+    config::{Cluster, stored_maps},
     local::merged_log::MergedLog,
 };
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -32,7 +33,7 @@ use nix::{
     unistd::Pid,
 };
 use simpledynamo_actors::{entity::EntityTypes, settings::address::Host, storage::damaged_stores};
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
@@ -61,6 +62,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     // Detect anything that would stop a node from starting before the first one starts.
     cluster.users()?;
+    let cluster = &local_nodes(cluster, paths)?;
     let ids: Vec<_> = cluster.nodes.iter().map(|node| node.id).collect();
     paths.check_data_dir(&ids)?.into_iter().for_each(out::note);
     let _lock = claim(paths)?;
@@ -84,6 +86,7 @@ pub(super) async fn run(
         launched: Vec::new(),
         exited: BTreeSet::new(),
         restarted: BTreeMap::new(),
+        joined: Vec::new(),
     };
     let end = supervisor.supervise(&mut signals).await;
     tokio::select! {
@@ -93,6 +96,37 @@ pub(super) async fn run(
     out::note("second signal received: killing the remaining nodes");
     supervisor.kill().await;
     end
+}
+
+/// The newest ring map in the data directory, whatever the configuration says.
+fn stored_map(paths: &ClusterPaths) -> Option<Ring> {
+    stored_maps(&paths.data_dir).max_by_key(Ring::epoch)
+}
+
+/// Returns the cluster with the nodes to start: those of the ring that have a `[[node]]` table or a
+/// directory.
+fn local_nodes(cluster: &Cluster, paths: &ClusterPaths) -> Result<Cluster, Failure> {
+    let ring = cluster.clone().with_newer_map(stored_map(paths));
+    for id in ring.not_joined() {
+        let join = paths.command(&format!("start {id} --join"));
+        out::note(format!(
+            "node {id} is not in the ring, and is not started; it joins with: {join}"
+        ));
+    }
+    let mut local = ring.clone();
+    local.nodes.retain(|node| ring.table(node.id).is_some() || paths.node_dir(node.id).exists());
+    for node in ring.nodes.iter().filter(|node| local.node(node.id).is_err()) {
+        let start = paths.command(&format!("start {}", node.id));
+        out::note(format!(
+            "node {} has no directory here, and is not started; if it belongs on this host, run: \
+             {start}",
+            node.id
+        ));
+    }
+    if local.nodes.is_empty() {
+        return Err(Failure::new("no node of the ring belongs to this data directory"));
+    }
+    Ok(local)
 }
 
 /// Locks `up.pid`, so that only one `up` uses a data directory.
@@ -123,6 +157,8 @@ struct Supervisor<'a> {
     exited: BTreeSet<NodeId>,
     /// Exited children that have been restarted, with their new pids.
     restarted: BTreeMap<NodeId, Pid>,
+    /// The nodes of the ring that are not children. Looked up when the nodes are stopped.
+    joined: Vec<NodeId>,
 }
 
 impl Supervisor<'_> {
@@ -148,6 +184,9 @@ impl Supervisor<'_> {
                 _ = signals.child.recv() => self.report_exits()?,
                 () = sleep(RESTARTED_POLL_INTERVAL), if !self.exited.is_empty() => self.report_restarts(),
                 name = signals.stop.next() => {
+                    let ring = stored_map(self.paths);
+                    let ids = ring.iter().flat_map(Ring::nodes);
+                    self.joined = ids.filter(|id| self.cluster.node(*id).is_err()).collect();
                     out::note(format!("{name}: stopping {}", plural(self.alive().len(), "node")));
                     return Ok(());
                 }
@@ -327,7 +366,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Lists the running nodes: unreaped children, whose pids are still valid, and restarted nodes.
+    /// Lists the running nodes: unreaped children, whose pids are still valid, and nodes that `start` has started.
     fn alive(&mut self) -> Vec<(NodeId, Pid)> {
         let mut alive = Vec::new();
         for launched in &mut self.launched {
@@ -339,11 +378,20 @@ impl Supervisor<'_> {
             };
             alive.extend(pid.map(|pid| (id, pid)));
         }
+        let find = |id: &NodeId| Some((*id, holder(&self.paths.pid_file(*id))?));
+        alive.extend(self.joined.iter().filter_map(find));
         alive
     }
 }
 
 fn report_exit(paths: &ClusterPaths, id: NodeId, pid: impl Display, how: &str) {
+    if stored_map(paths).is_some_and(|ring| ring.map().removed.contains(&id)) {
+        let dir = paths.node_dir(id);
+        return out::note(format!(
+            "node {id} (pid {pid}) was removed from the ring; {} can be deleted",
+            dir.display()
+        ));
+    }
     let start = paths.command(&format!("start {id}"));
     out::note(format!("{YELLOW}node {id}{PLAIN} (pid {pid}) {how}; bring it back with: {start}"));
 }

@@ -110,6 +110,31 @@ fn cluster_address_is_checked_like_the_others() {
 }
 
 #[test]
+fn zones_and_weights_are_checked_and_reach_the_ring() {
+    assert!(node("id = 2", "id = 2\nzone = \"a b\"").contains(":9:8: a zone's name"));
+    assert!(node("id = 2", "id = 2\nweight = 10001").contains("choose 0 to 10000"));
+    let plain = parse(&three_nodes("")).unwrap();
+    let placed = three_nodes("").replace("id = 2", "id = 2\nzone = \"b\"\nweight = 50");
+    let placed = parse(&placed).unwrap();
+    let nodes = placed.settings(NodeId(1), Path::new("")).unwrap().nodes;
+    assert_eq!((nodes[1].zone.as_str(), nodes[1].weight), ("b", 50));
+    assert_eq!(placed.cluster_id(), plain.cluster_id());
+}
+
+#[test]
+fn a_map_gives_the_nodes_and_a_table_overrides_their_addresses() {
+    let other = three_nodes("secret = \"s\"\npassword = \"p\"").replace("id = 3", "id = 4");
+    let other = other.replace("127.0.0.1:1103", "0.0.0.0:1103").replace(":1102", ":2102");
+    let cluster = parse(&three_nodes("")).unwrap().with_map(parse(&other).unwrap().ring());
+    let clients: Vec<_> = cluster.nodes.iter().map(|node| (node.id.0, node.client)).collect();
+    assert_eq!(clients, [(1, address(1101)), (2, address(1102)), (4, address(1103))]);
+    assert_eq!(cluster.not_joined(), [NodeId(3)]);
+    // Node 4 itself would listen on the wildcard, which needs a secret and a password.
+    let own = cluster.with_own(NodeId(4), &NodeFields::default());
+    assert!(own.unwrap_err().to_string().contains("0.0.0.0:1103"));
+}
+
+#[test]
 fn settings_are_one_nodes_view() {
     let cluster = parse(SHIPPED).unwrap();
     let settings = cluster.settings(NodeId(5558), Path::new("data")).unwrap();

@@ -120,8 +120,13 @@ impl Reload {
     /// The changed settings that need a restart.
     fn needs_restart(&self, now: &Cluster, next: &Cluster) -> Vec<&'static str> {
         let own = |cluster: &Cluster| cluster.node(self.me).ok().copied();
+        let placement = |cluster: &Cluster| {
+            let nodes = cluster.ring().map().nodes.clone();
+            nodes.into_iter().map(|node| (node.zone, node.weight)).collect::<Vec<_>>()
+        };
         let fields = [
             ("this node's own addresses", own(now) != own(next)),
+            ("zones and weights", now.map.is_none() && placement(now) != placement(next)),
             ("name", now.name != next.name),
             ("request_timeout", now.request_timeout != next.request_timeout),
             ("hedge_after", now.hedge_after != next.hedge_after),

@@ -28,6 +28,7 @@ mod open_files;
 mod phases;
 mod recovery;
 mod resp_connection;
+mod ring_changes;
 mod scripts;
 mod setup;
 mod simulate;

@@ -67,8 +67,28 @@ impl LocalNodes {
     }
 
     pub(crate) fn start(&mut self, id: &'static str) {
-        let node = self.command(&format!("node {id}")).stderr(Stdio::null()).spawn().unwrap();
-        self.running.insert(id, node);
+        self.start_with(id, "");
+    }
+
+    /// Returns options with free addresses for a node that has no `[[node]]` table.
+    pub(crate) fn new_addresses(&mut self, id: &'static str) -> String {
+        let free = free_ports(3);
+        self.ports.insert(id, (free[0], free[2]));
+        let [client, peer, http] = [0, 1, 2].map(|at| format!("127.0.0.1:{}", free[at]));
+        format!("--client {client} --peer {peer} --http {http}")
+    }
+
+    /// Starts a node with further options.
+    pub(crate) fn start_with(&mut self, id: &'static str, options: &str) {
+        let mut node = self.command(format!("node {id} {options}").trim_end());
+        self.running.insert(id, node.stderr(Stdio::null()).spawn().unwrap());
+    }
+
+    /// Waits until the node ends by itself, and returns its exit code.
+    pub(crate) fn exit_code(&mut self, id: &str) -> Option<i32> {
+        let node = self.running.get_mut(id).unwrap();
+        crate::one_node::until("the node ends", || node.try_wait().unwrap().is_some());
+        node.wait().unwrap().code()
     }
 
     pub(crate) fn signal(&self, id: &str, signal: Signal) {

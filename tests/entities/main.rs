@@ -31,6 +31,7 @@ use support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 mod fixtures;
 mod inspection;
 mod references;
+mod ring_changes;
 mod supervision;
 #[path = "../support/mod.rs"]
 mod support;

@@ -20,6 +20,7 @@ mod entities;
 mod programs_of_2b1d859;
 #[path = "b195911/programs.rs"]
 mod programs_of_b195911;
+mod ring_changes;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -40,6 +41,8 @@ struct Cluster {
     home: TempDir,
     clients: Vec<SocketAddr>,
     up: Child,
+    /// A node that has joined the ring.
+    joined: Option<Child>,
 }
 
 impl Cluster {
@@ -54,7 +57,7 @@ impl Cluster {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn();
-        let mut cluster = Cluster { home, clients, up: up.unwrap() };
+        let mut cluster = Cluster { home, clients, up: up.unwrap(), joined: None };
         cluster.wait();
         cluster
     }
@@ -77,8 +80,10 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // The nodes exit with `up`.
-        let _ = self.up.kill();
-        let _ = self.up.wait();
+        for process in [&mut self.up].into_iter().chain(&mut self.joined) {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
     }
 }
 
@@ -188,8 +193,7 @@ fn stored_by_2b1d859(number: usize) -> (Vec<u8>, Option<Vec<u8>>) {
 }
 
 /// Checks every value, expiry and counter through every node.
-fn check_data_of_2b1d859(archive: &str) {
-    let cluster = Cluster::start(archive);
+fn check_data_of_2b1d859(cluster: &Cluster) {
     let mut nodes: Vec<_> =
         cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     let mut live = 0;
@@ -214,17 +218,16 @@ fn check_data_of_2b1d859(archive: &str) {
 
 #[test]
 fn quorums_of_2b1d859_keep_their_data() {
-    check_data_of_2b1d859("2b1d859/quorum.tar.gz");
+    check_data_of_2b1d859(&Cluster::start("2b1d859/quorum.tar.gz"));
 }
 
 #[test]
 fn chains_of_2b1d859_keep_their_data() {
-    check_data_of_2b1d859("2b1d859/chain.tar.gz");
+    check_data_of_2b1d859(&Cluster::start("2b1d859/chain.tar.gz"));
 }
 
 /// Checks every element of the 100 keys of each collection type.
-fn check_data_of_dcd9321(archive: &str) {
-    let cluster = Cluster::start(archive);
+fn check_data_of_dcd9321(cluster: &Cluster) {
     let mut nodes: Vec<_> =
         cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     for n in 0..100 {
@@ -255,18 +258,17 @@ fn check_data_of_dcd9321(archive: &str) {
 
 #[test]
 fn quorums_of_dcd9321_keep_their_data() {
-    check_data_of_dcd9321("dcd9321/quorum.tar.gz");
+    check_data_of_dcd9321(&Cluster::start("dcd9321/quorum.tar.gz"));
 }
 
 #[test]
 fn chains_of_dcd9321_keep_their_data() {
-    check_data_of_dcd9321("dcd9321/chain.tar.gz");
+    check_data_of_dcd9321(&Cluster::start("dcd9321/chain.tar.gz"));
 }
 
 /// Checks the data of a cluster whose nodes were all killed. Half of its writes had reached the
 /// storage engines, and half were only in the commit logs.
-fn check_data_of_ce54385(archive: &str) {
-    let cluster = Cluster::start(archive);
+fn check_data_of_ce54385(cluster: &Cluster) {
     let mut nodes: Vec<_> =
         cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     for number in 0..200 {
@@ -287,12 +289,12 @@ fn check_data_of_ce54385(archive: &str) {
 
 #[test]
 fn quorums_of_ce54385_keep_their_data() {
-    check_data_of_ce54385("ce54385/quorum.tar.gz");
+    check_data_of_ce54385(&Cluster::start("ce54385/quorum.tar.gz"));
 }
 
 #[test]
 fn chains_of_ce54385_keep_their_data() {
-    check_data_of_ce54385("ce54385/chain.tar.gz");
+    check_data_of_ce54385(&Cluster::start("ce54385/chain.tar.gz"));
 }
 
 /// Checks every element of the paged collections of a cluster whose nodes were all killed.
@@ -300,9 +302,8 @@ fn chains_of_ce54385_keep_their_data() {
 /// Elements 0 to 599 and the renamed list had reached the storage engines. Elements 600 to 619, the
 /// removal of the first 10, and the copy of the renamed list were only in the commit logs. The
 /// pages of the renamed list and of its copy were written as drafts.
-fn check_data_of_295c796(archive: &str) {
+fn check_data_of_295c796(cluster: &Cluster) {
     const FAR: usize = 4_102_444_800_000;
-    let cluster = Cluster::start(archive);
     let mut nodes: Vec<_> =
         cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     let element = |n: usize| format!("element-{n:03}-{}", "x".repeat(n % 40));
@@ -347,10 +348,10 @@ fn check_data_of_295c796(archive: &str) {
 
 #[test]
 fn quorums_of_295c796_keep_their_data() {
-    check_data_of_295c796("295c796/quorum.tar.gz");
+    check_data_of_295c796(&Cluster::start("295c796/quorum.tar.gz"));
 }
 
 #[test]
 fn chains_of_295c796_keep_their_data() {
-    check_data_of_295c796("295c796/chain.tar.gz");
+    check_data_of_295c796(&Cluster::start("295c796/chain.tar.gz"));
 }

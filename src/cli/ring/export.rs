@@ -1,9 +1,9 @@
 //! `ring export`: writes the configuration with the ring's present nodes.
 
 use super::{Failure, RemoteRing, out};
-use crate::config::{BUILT_IN, Cluster};
+use crate::config::{BUILT_IN, Node};
 use clap::Args;
-use simpledynamo_protocol::ring::{Ring, map::WEIGHT_DEFAULT};
+use simpledynamo_protocol::ring::map::{RingNode, WEIGHT_DEFAULT};
 use std::{
     fs::{self, OpenOptions},
     io::Write,
@@ -37,8 +37,15 @@ pub(super) async fn run(
             text.push_str(&format!("# `{name}` is left out: add it here, or set {variable}.\n"));
         }
     }
-    set_nodes(&mut settings, &remote.cluster.clone().with_map(ring.clone()), &ring);
+    if ring.replicas() != remote.cluster.replicas as usize {
+        settings.retain(|name, _| !["read_quorum", "write_quorum"].contains(&name));
+    }
+    settings.insert("replicas".to_owned(), Value::Integer(ring.replicas() as i64));
+    settings.remove("node");
     text.push_str(&settings.to_string());
+    for node in &remote.cluster.clone().with_map(ring.clone()).nodes {
+        text.extend(ring.node(node.id).map(|entry| node_table(node, entry)));
+    }
     let Some(file) = file else { return Ok(out::line(text.trim_end())?) };
     let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
     created
@@ -47,20 +54,10 @@ pub(super) async fn run(
     Ok(out::line(format!("wrote {}", file.display()))?)
 }
 
-fn set_nodes(settings: &mut Table, cluster: &Cluster, ring: &Ring) {
-    if ring.replicas() != cluster.replicas as usize {
-        settings.retain(|name, _| !["read_quorum", "write_quorum"].contains(&name));
-    }
-    settings.insert("replicas".to_owned(), Value::Integer(ring.replicas() as i64));
-    let tables = cluster.nodes.iter().filter_map(|node| {
-        let entry = ring.node(node.id)?;
-        let addresses = node.addresses().map(|(name, address)| (name, address.to_string().into()));
-        let fields = [("id", Value::from(node.id.0))]
-            .into_iter()
-            .chain(addresses)
-            .chain((!entry.zone.is_empty()).then(|| ("zone", entry.zone.as_str().into())))
-            .chain((entry.weight != WEIGHT_DEFAULT).then(|| ("weight", entry.weight.into())));
-        Some(Value::Table(fields.map(|(name, value)| (name.to_owned(), value)).collect()))
-    });
-    settings.insert("node".to_owned(), Value::Array(tables.collect()));
+fn node_table(node: &Node, RingNode { zone, weight, .. }: &RingNode) -> String {
+    let addresses = node.addresses().map(|(name, address)| format!("{name} = \"{address}\"\n"));
+    let zone = (!zone.is_empty()).then(|| format!("zone = {}\n", Value::from(zone.as_str())));
+    let weight = (*weight != WEIGHT_DEFAULT).then(|| format!("weight = {weight}\n"));
+    let fields: String = addresses.chain(zone).chain(weight).collect();
+    format!("\n[[node]]\nid = {}\n{fields}", node.id)
 }

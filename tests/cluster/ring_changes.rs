@@ -1,0 +1,195 @@
+//! The ring grows and shrinks by `dynamo ring`, and the configuration file only gives seeds.
+
+use crate::{nodes::LocalNodes, one_node::until, resp_connection::RespConnection};
+use serde_json::Value;
+use std::fs;
+
+const KEYS: usize = 300;
+
+fn client(nodes: &LocalNodes, id: &str) -> RespConnection {
+    let mut connection = None;
+    until("the node serves", || {
+        connection = RespConnection::try_to(nodes.client_port(id)).ok();
+        let reply = connection.as_mut().and_then(|it| it.try_call(&[b"GET", b"-"]).ok());
+        reply.is_some_and(|reply| reply == [b"$-1"])
+    });
+    connection.unwrap()
+}
+
+fn write_keys(nodes: &LocalNodes, id: &str, round: usize) {
+    let mut client = client(nodes, id);
+    (0..KEYS).for_each(|n| client.ok(&format!("SET key:{n} {round}-{n}")));
+}
+
+#[track_caller]
+fn check_keys(nodes: &LocalNodes, id: &str, round: usize) {
+    let mut client = client(nodes, id);
+    for n in 0..KEYS {
+        assert_eq!(client.ask(&format!("GET key:{n}")), format!("{round}-{n}"));
+    }
+}
+
+fn started(ids: &[&'static str], head: &str) -> LocalNodes {
+    let mut nodes = LocalNodes::new(ids, "quorum");
+    let file = nodes.dir.path().join("cluster.toml");
+    fs::write(&file, format!("{head}\n{}", fs::read_to_string(&file).unwrap())).unwrap();
+    ids.iter().for_each(|id| nodes.start(id));
+    nodes.run("status --wait 120s").unwrap();
+    nodes
+}
+
+/// Starts a node that the file does not list, and returns its options.
+fn join(nodes: &mut LocalNodes, id: &'static str) -> String {
+    let options = format!("--join {}", nodes.new_addresses(id));
+    nodes.start_with(id, &options);
+    client(nodes, id);
+    options
+}
+
+fn status(nodes: &LocalNodes) -> Value {
+    serde_json::from_str(&nodes.run("ring status --json").unwrap()).unwrap()
+}
+
+/// The ids in the JSON array that a subcommand prints.
+fn ids(nodes: &Value) -> Vec<u64> {
+    let mut ids =
+        Vec::from_iter(nodes.as_array().unwrap().iter().filter_map(|it| it["id"].as_u64()));
+    ids.sort();
+    ids
+}
+
+#[track_caller]
+fn change(nodes: &LocalNodes, line: &str) {
+    let output = nodes.run(&format!("ring {line} --yes --wait")).unwrap();
+    assert!(output.ends_with(": done\n"), "{output}");
+}
+
+#[track_caller]
+fn refused(nodes: &LocalNodes, line: &str, reason: &str) {
+    let error = nodes.run(line).unwrap_err();
+    assert!(error.contains(reason), "{line}: {error}");
+}
+
+#[test]
+fn one_node_grows_to_three_and_is_replaced_with_the_original_file() {
+    let mut nodes = started(&["1"], "replicas = 1");
+    write_keys(&nodes, "1", 0);
+    let options = join(&mut nodes, "2");
+    join(&mut nodes, "3");
+    refused(&nodes, "ring replicas 3 --yes", "first add a node");
+    change(&nodes, "add 2 3");
+    change(&nodes, "replicas 3");
+    nodes.kill("1");
+    check_keys(&nodes, "2", 0);
+    write_keys(&nodes, "3", 1);
+
+    // The file's only node is dead, so the data directory names the others.
+    join(&mut nodes, "4");
+    change(&nodes, "replace 1 4");
+    nodes.kill("3");
+    check_keys(&nodes, "4", 1);
+    nodes.start("1");
+    assert_eq!(nodes.exit_code("1"), Some(0));
+
+    ["2", "4"].iter().for_each(|id| nodes.kill(id));
+    nodes.start_with("2", &options);
+    ["3", "4"].iter().for_each(|id| nodes.start(id));
+    let polled = nodes.run("status --json --wait 120s").unwrap();
+    assert_eq!(ids(&serde_json::from_str(&polled).unwrap()), [2, 3, 4]);
+    assert_eq!(nodes.run("get key:7").unwrap(), "1-7\n");
+
+    // An emptied node must not found a cluster of its own.
+    nodes.kill("3");
+    fs::remove_dir_all(nodes.dir.path().join("data/3")).unwrap();
+    nodes.run("ring export all.toml").unwrap();
+    nodes.start_with("3", "--config all.toml --data-dir elsewhere");
+    nodes.run("status --wait 120s --config all.toml --data-dir none").unwrap();
+    nodes.kill("2");
+    check_keys(&nodes, "3", 1);
+}
+
+#[test]
+fn a_removed_node_waits_for_its_clients_and_an_absent_one_finds_out() {
+    let mut nodes = started(&["1", "2", "3", "4", "5"], "");
+    write_keys(&nodes, "1", 0);
+    // This node misses every map, and has no neighboring directory to read one from.
+    nodes.kill("5");
+    let [data, apart] = ["data", "apart"].map(|dir| nodes.dir.path().join(dir));
+    fs::create_dir(&apart).unwrap();
+    fs::rename(data.join("5"), apart.join("5")).unwrap();
+    let last_client = client(&nodes, "1");
+    nodes.run("ring remove 1 5 --yes").unwrap();
+    nodes.until("ring status", |it| it.contains("client connections (1)") && !it.contains("\n5 "));
+    refused(&nodes, "ring remove 2 --yes", "first add a node");
+    drop(last_client);
+    assert_eq!(nodes.exit_code("1"), Some(0));
+    assert_eq!(ids(&status(&nodes)["nodes"]), [2, 3, 4]);
+    check_keys(&nodes, "2", 0);
+
+    // A restart drops the links that the nodes keep to a removed node for a moment.
+    ["2", "3", "4"].iter().for_each(|id| nodes.kill(id));
+    ["2", "3", "4"].iter().for_each(|id| nodes.start(id));
+    nodes.start_with("5", "--data-dir apart");
+    assert_eq!(nodes.exit_code("5"), Some(0));
+    refused(&nodes, "start 5 --join", "never reused");
+}
+
+#[test]
+fn refused_requests_change_nothing() {
+    let mut nodes = started(&["1", "2", "3"], "");
+    let addresses = nodes.new_addresses("4");
+    let taken = format!("127.0.0.1:{}", nodes.client_port("1"));
+    let (client_option, others) = addresses.split_once(" --peer").unwrap();
+    let (_, unused) = client_option.split_once(' ').unwrap();
+    for (line, reason) in [
+        ("start 4".to_owned(), "there is no node 4"),
+        ("start 4 --join".to_owned(), "--client, --peer and --http"),
+        (format!("start 4 --join {unused} {addresses}"), "client address of a running node"),
+        (format!("start 4 --join --client {taken} --peer{others}"), "client address of node 1"),
+        (format!("start 4 --join {addresses} --zone a/b"), "a zone's name"),
+        (format!("start 2 --join {addresses} --data-dir other"), "choose another id"),
+        ("ring add 4 --yes".to_owned(), "--join"),
+        ("ring add 1 --yes".to_owned(), "already a member"),
+        ("ring remove 1 --yes".to_owned(), "first add a node"),
+        ("ring replicas 2 --yes".to_owned(), "1, 3 or 5"),
+        ("ring abort --yes".to_owned(), "no change is running"),
+        ("ring replicas 1".to_owned(), "--yes"),
+    ] {
+        refused(&nodes, &line, reason);
+    }
+    assert!(nodes.run("ring replicas 1 --dry-run").unwrap().contains("100.0 -> 33."));
+
+    let mut client = client(&nodes, "1");
+    client.ok("ACL SETUSER watcher on >pw +@all -@admin");
+    client.ok("AUTH watcher pw");
+    client.ok("DYNAMO RING STATUS");
+    assert!(client.ask("DYNAMO RING REPLICAS 1").starts_with("-NOPERM"));
+
+    // The file lists a new node too early.
+    let file = nodes.dir.path().join("cluster.toml");
+    let words = Vec::from_iter(addresses.split(' '));
+    let fields = words.chunks(2).map(|it| format!("{} = \"{}\"\n", &it[0][2..], it[1]));
+    let table = format!("[[node]]\nid = 4\n{}", String::from_iter(fields));
+    fs::write(&file, fs::read_to_string(&file).unwrap() + &table).unwrap();
+    refused(&nodes, "start 4", "must start with --join");
+    nodes.kill("3");
+    refused(&nodes, "node 3", "dynamo start ID --join");
+    assert_eq!(status(&nodes)["epoch"], 0);
+    assert!(["data/4", "other"].iter().all(|dir| !nodes.dir.path().join(dir).exists()));
+
+    // After the first change, the edited file is valid also for the node that has missed it.
+    nodes.start_with("4", "--join");
+    self::client(&nodes, "4");
+    nodes.start("3");
+    self::client(&nodes, "3");
+}
+
+#[test]
+fn chains_refuse_a_new_node() {
+    let mut nodes = LocalNodes::new(&["1", "2", "3"], "chain");
+    ["1", "2", "3"].iter().for_each(|id| nodes.start(id));
+    nodes.run("status --wait 120s").unwrap();
+    let addresses = nodes.new_addresses("4");
+    refused(&nodes, &format!("start 4 --join {addresses}"), "chains");
+    assert!(!nodes.dir.path().join("data/4").exists());
+}
