@@ -20,7 +20,7 @@ const PROCESSORS_NEEDED: u64 = 2;
 static NODES: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// Counts the CPU time of `pid` as the cluster's own.
-pub(super) fn add_node(pid: u32) {
+pub(crate) fn add_node(pid: u32) {
     NODES.lock().unwrap_or_else(PoisonError::into_inner).push(pid);
 }
 

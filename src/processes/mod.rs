@@ -29,7 +29,7 @@ mod clients;
 pub(crate) mod codec;
 mod faults;
 pub(crate) mod fleet;
-mod foreign_load;
+pub(crate) mod foreign_load;
 mod inspect;
 pub(crate) mod proxy;
 pub(crate) mod stalls;

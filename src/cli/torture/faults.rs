@@ -4,7 +4,7 @@
 //! The seed determines the node, the fault and its duration. Faults are drawn without replacement,
 //! so that even a short run includes each of them.
 
-use super::{super::Failure, TortureState, full_disk, startup::restart};
+use super::{super::Failure, TortureState, full_disk, ring_changes, startup::restart};
 use crate::processes::{fleet::Fleet, proxy::Flow};
 use clap::ValueEnum;
 use nix::sys::signal::Signal;
@@ -34,6 +34,9 @@ pub(super) enum FaultKind {
     Cut,
     /// A node's disk stays nearly full across a restart. Needs user namespaces.
     Disk,
+    /// The ring is rebalanced, and a node is added, replaced and removed. The driver, the newcomer
+    /// and the leaver of each change are killed.
+    Ring,
     /// A client pipelines transactions and plain commands into each starting node.
     Pipelines,
     /// Clients close their connection while they are blocked in BLPOP.
@@ -58,6 +61,7 @@ pub(super) enum Fault {
     Delay,
     Cut,
     Disk,
+    Ring,
 }
 
 impl Fault {
@@ -71,6 +75,7 @@ impl Fault {
             FaultKind::Delay => vec![Fault::Delay],
             FaultKind::Cut => vec![Fault::Cut],
             FaultKind::Disk => vec![Fault::Disk],
+            FaultKind::Ring => vec![Fault::Ring],
             // These kinds are misbehaving clients, which run alongside the scheduled node faults.
             FaultKind::Pipelines | FaultKind::Vanish | FaultKind::Scripts => Vec::new(),
         };
@@ -89,6 +94,7 @@ impl fmt::Display for Fault {
             Fault::Delay => "delay",
             Fault::Cut => "cut",
             Fault::Disk => "nearly full disk",
+            Fault::Ring => "ring changes",
         })
     }
 }
@@ -114,6 +120,11 @@ pub(super) async fn run_schedule(shared: &TortureState, fleet: &mut Fleet) -> Re
         let fault = remaining.swap_remove(index(&mut rng, remaining.len()));
         first = first && !remaining.is_empty();
         let node = index(&mut rng, shared.cluster.nodes.len());
+        if fault == Fault::Ring {
+            // A change excuses no error. It records its kills as faults of their own.
+            inject(shared, fleet, node, fault, &mut rng).await?;
+            continue;
+        }
         shared.fault_started(node, fault)?;
         inject(shared, fleet, node, fault, &mut rng).await?;
         fleet.ready(node).await?;
@@ -139,6 +150,7 @@ async fn inject(
             restart(shared, fleet, node).await
         }
         Fault::Disk => full_disk::inject(shared, fleet, node, duration / 2, rng.chance(500)).await,
+        Fault::Ring => ring_changes::inject(shared, fleet, rng).await,
         Fault::Pause => {
             fleet.signal(node, Signal::SIGSTOP)?;
             wait(shared, duration).await;

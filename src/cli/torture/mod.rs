@@ -18,6 +18,7 @@ mod faults;
 mod full_disk;
 mod large;
 mod load;
+mod ring_changes;
 mod scripts;
 mod slices;
 mod startup;
@@ -59,6 +60,8 @@ use tokio::{
 use verify::CheckTotals;
 
 const PROGRESS: Duration = Duration::from_millis(500);
+/// A shorter run changes the ring only on request, because the changes take about this long.
+const RING_FAULT_FROM: Duration = Duration::from_secs(60);
 
 pub(super) const CAVEATS: &str = "\
 An error is expected if the client's node was disturbed during the operation. While a node is
@@ -96,7 +99,8 @@ pub(super) struct TortureArguments {
     /// Write every operation to FILE, as one line of JSON.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
-    /// The kinds of faults to inject, separated by commas, such as kill,pause; default: all.
+    /// The kinds of faults to inject, separated by commas, such as kill,pause. The default is
+    /// all, but `ring` only with quorums and from one minute on.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<FaultKind>,
     /// Report unexpected errors without failing the run, for a host with other load.
@@ -135,7 +139,8 @@ struct TortureState {
     kinds: Vec<FaultKind>,
     lose_one_in: Option<u64>,
     cluster: Rc<Cluster>,
-    ring: simpledynamo_protocol::ring::Ring,
+    /// The ring at the end of the last change.
+    ring: RefCell<simpledynamo_protocol::ring::Ring>,
     dir: PathBuf,
     start: Instant,
     end: Cell<Instant>,
@@ -193,7 +198,7 @@ impl TortureState {
 
     /// The index of the key's first coordinator.
     fn coordinator(&self, key: &Key) -> usize {
-        let first = self.ring.replicas_of(key).first().copied();
+        let first = self.ring.borrow().replicas_of(key).first().copied();
         let is_first = |node: &crate::config::Node| Some(node.id) == first;
         self.cluster.nodes.iter().position(is_first).unwrap_or(0)
     }
@@ -211,7 +216,10 @@ impl TortureState {
 
     fn log_fault(&self, node: usize, what: &str) -> Result<(), Failure> {
         let Some(node_config) = self.cluster.nodes.get(node) else { return Ok(()) };
-        let text = format!("{}: {what}", node_config.id);
+        self.log(format!("{}: {what}", node_config.id))
+    }
+
+    fn log(&self, text: String) -> Result<(), Failure> {
         let file = self.dir.join("faults.txt");
         let mut file = OpenOptions::new().create(true).append(true).open(file)?;
         writeln!(file, "{:>12} µs  {text}", self.now())?;
@@ -268,9 +276,17 @@ async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
 }
 
 /// Chooses the fault kinds of this run. An unavailable kind is skipped, or an error if requested.
-fn kinds(requested: &[FaultKind], dir: &Path) -> Result<Vec<FaultKind>, Failure> {
+fn kinds(arguments: &TortureArguments, dir: &Path) -> Result<Vec<FaultKind>, Failure> {
+    let requested = arguments.faults.as_slice();
     let mut kinds =
         if requested.is_empty() { FaultKind::value_variants() } else { requested }.to_vec();
+    let has_chains = arguments.replication == Strategy::Chain;
+    if has_chains && requested.contains(&FaultKind::Ring) {
+        return Err(Failure::usage("a cluster with chains cannot change its ring"));
+    }
+    if requested.is_empty() && (has_chains || arguments.minutes < RING_FAULT_FROM) {
+        kinds.retain(|kind| *kind != FaultKind::Ring);
+    }
     if kinds.contains(&FaultKind::Disk)
         && let Err(error) = SmallDisk::mount(dir, 1 << 20)
     {
@@ -296,10 +312,10 @@ fn shared_state(
         seed,
         clients: arguments.clients,
         keys: usize::try_from(arguments.keys).unwrap_or(usize::MAX),
-        kinds: kinds(&arguments.faults, &fleet.dir)?,
+        kinds: kinds(arguments, &fleet.dir)?,
         lose_one_in: arguments.lose_one_in(),
         cluster: Rc::clone(&fleet.cluster),
-        ring: fleet.cluster.ring(),
+        ring: RefCell::new(fleet.cluster.ring()),
         dir: fleet.dir.clone(),
         start,
         end: Cell::new(start),

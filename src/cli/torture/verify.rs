@@ -128,7 +128,7 @@ pub(super) async fn compare(
     shared: &TortureState,
     slices: u32,
 ) -> Result<(usize, Vec<String>), Failure> {
-    let mut clients = BTreeMap::new();
+    let (ring, mut clients) = (shared.ring.borrow().clone(), BTreeMap::new());
     for node in &shared.cluster.nodes {
         clients.insert(node.id, Client::connect(node, shared.password()).await?);
     }
@@ -139,7 +139,7 @@ pub(super) async fn compare(
             let (key, _) = key(slice, index);
             let seen = loop {
                 let mut seen: Vec<Reply> = Vec::new();
-                for id in shared.ring.replicas_of(&key) {
+                for id in ring.replicas_of(&key) {
                     if let Some(client) = clients.get_mut(&id) {
                         seen.push(client.call(&[b"DYNAMO", b"LOCAL", &key], ANSWER_TIMEOUT).await?);
                     }
