@@ -5,7 +5,7 @@
 
 use super::{
     Failure,
-    client::{CONNECT_TIMEOUT, Client, Reply},
+    client::{CONNECT_TIMEOUT, Client, Reply, WRONG_PASSWORD},
     out,
 };
 use crate::{common::printable::quoted, config::Cluster};
@@ -156,7 +156,7 @@ async fn send(
     }
     let details = failures.concat();
     let why = if ["WRONGPASS", "NOAUTH", "ERR AUTH"].iter().any(|it| details.contains(it)) {
-        "authentication failed; set the cluster's password in DYNAMO_PASSWORD or in `password`"
+        WRONG_PASSWORD
     } else if details.contains("LOADING") {
         "no node is ready yet; see `dynamo status`"
     } else {

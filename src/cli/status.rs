@@ -132,8 +132,7 @@ impl PolledNode {
     }
 }
 
-pub(super) const WRONG_PASSWORD: &str =
-    "authentication failed; set the cluster's password in DYNAMO_PASSWORD or in `password`";
+pub(super) use crate::client::WRONG_PASSWORD;
 
 /// Runs `status`. A closed output pipe is not an error.
 pub(super) async fn run(

@@ -18,6 +18,9 @@ use tokio::{
     time::timeout,
 };
 
+pub(crate) const WRONG_PASSWORD: &str =
+    "authentication failed; set the cluster's password in DYNAMO_PASSWORD or in `password`";
+
 /// Timeout for connecting and the first PING.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The length limit of a reply line. It is longer than any error message.

@@ -67,6 +67,17 @@ impl RingMaps {
         self.answers.iter().max_by_key(rank).map(|(node, _)| *node)
     }
 
+    pub(crate) fn has_wrong_password(&self) -> bool {
+        let is_denial = |text: String| {
+            ["WRONGPASS", "NOAUTH", "ERR AUTH"].iter().any(|it| text.starts_with(it))
+        };
+        self.failures.iter().any(|(_, error)| is_denial(error.to_string()))
+    }
+
+    pub(crate) fn has_other_version(&self) -> bool {
+        self.failures.iter().any(|(_, error)| error.kind() == io::ErrorKind::Unsupported)
+    }
+
     /// One indented line for each node that has sent no map.
     pub(crate) fn describe_failures(&self) -> String {
         let line = |(node, error): &(Node, _)| format!("\n  {}: {error}", node.client);
@@ -84,11 +95,12 @@ async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
 }
 
 async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<Ring> {
+    let unsupported = |why| io::Error::new(io::ErrorKind::Unsupported, why);
     let mut client = connect(cluster, node).await?;
     match client.call(&[b"DYNAMO", b"RING", b"MAP"], CONNECT_TIMEOUT).await? {
         Reply::Bulk(Some(bytes)) => Ring::decode(&bytes)
-            .ok_or_else(|| io::Error::other("it runs a newer version; upgrade this program")),
-        Reply::Error(text) if text.starts_with("ERR wrong number") => Err(io::Error::other(
+            .ok_or_else(|| unsupported("it runs a newer version; upgrade this program")),
+        Reply::Error(text) if text.starts_with("ERR wrong number") => Err(unsupported(
             "it runs an older version, which cannot change the ring; upgrade it first",
         )),
         other => Err(unexpected(other)),

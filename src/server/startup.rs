@@ -6,7 +6,10 @@
 
 use super::ServeError;
 use crate::{
-    client::ring::{self, RingMaps},
+    client::{
+        WRONG_PASSWORD,
+        ring::{self, RingMaps},
+    },
     config::{Address, Cluster, Node, NodeFields, node_dir},
 };
 use simpledynamo_actors::{
@@ -213,14 +216,16 @@ async fn find_map(
     if let Some(ring) = maps.newest() {
         return Ok(Some(ring));
     }
-    let advice = match join.seed {
-        Some(address) => match cluster.nodes.iter().find_map(|node| other_port(node, address)) {
-            Some(advice) => advice,
-            None => {
-                "--join needs the client address of a running node, not its peer or http address"
-                    .to_owned()
-            }
-        },
+    let mistake =
+        join.seed.and_then(|seed| cluster.nodes.iter().find_map(|it| other_port(it, seed)));
+    let advice = match mistake {
+        Some(mistake) => mistake,
+        None if maps.has_wrong_password() => WRONG_PASSWORD.to_owned(),
+        None if maps.has_other_version() => "the versions differ".to_owned(),
+        None if join.seed.is_some() => {
+            "--join needs the client address of a running node, not its peer or http address"
+                .to_owned()
+        }
         None => {
             "start the cluster first, or give the client address of a running node with --join \
                  ADDRESS"

@@ -186,7 +186,7 @@ impl RemoteRing<'_> {
         loop {
             let maps = RingMaps::fetch(&self.cluster, &self.cluster.nodes).await;
             let Some((ring, node)) = maps.newest().zip(maps.contact()) else {
-                return Err(self.no_answer(&maps.describe_failures()));
+                return Err(self.no_answer(&maps));
             };
             let next = self.cluster.clone().with_newer_map(Some(ring.clone()));
             let has_new_nodes = next.nodes.iter().any(|it| self.cluster.node(it.id).is_err());
@@ -198,13 +198,13 @@ impl RemoteRing<'_> {
         }
     }
 
-    fn no_answer(&self, details: &str) -> Failure {
-        let why = if ["WRONGPASS", "NOAUTH", "ERR AUTH"].iter().any(|it| details.contains(it)) {
+    fn no_answer(&self, maps: &RingMaps) -> Failure {
+        let why = if maps.has_wrong_password() {
             WRONG_PASSWORD.to_owned()
         } else {
             format!("no node has sent the ring map; see `{}`", self.paths.command("status"))
         };
-        Failure::new(format!("{why}{details}"))
+        Failure::new(why + &maps.describe_failures())
     }
 
     async fn progress(&mut self) -> Result<RingProgress, Failure> {
