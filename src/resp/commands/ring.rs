@@ -50,7 +50,7 @@ fn parse(words: &[Bytes]) -> Result<ChangeRing, Failure> {
     if words.len() > NODES_MAX || words.iter().any(|word| word.len() > ARGUMENT_BYTES_MAX) {
         return Err("ERR too many or too long arguments for DYNAMO RING".into());
     }
-    let mut words = RingArguments(words.iter().peekable());
+    let mut words = RequestWords(words.iter().peekable());
     let mut change = match words.text("a request")?.to_ascii_lowercase().as_str() {
         "join" => RingChange::Join(words.new_node()?),
         "add" => RingChange::Add { nodes: words.ids()?, is_forced: false },
@@ -87,9 +87,9 @@ fn parse(words: &[Bytes]) -> Result<ChangeRing, Failure> {
     Ok(ChangeRing { change, is_dry_run })
 }
 
-struct RingArguments<'a>(Peekable<slice::Iter<'a, Bytes>>);
+struct RequestWords<'a>(Peekable<slice::Iter<'a, Bytes>>);
 
-impl<'a> RingArguments<'a> {
+impl<'a> RequestWords<'a> {
     fn read<T>(&mut self, what: &str, parse: fn(&'a str) -> Option<T>) -> Result<T, Failure> {
         let text = self.0.next().and_then(|word| std::str::from_utf8(word).ok());
         text.and_then(parse).ok_or_else(|| format!("ERR syntax error, expected {what}").into())
