@@ -201,6 +201,28 @@ groups:
           summary: "messages, timers or jobs of {{ $labels.entity }} are piling up"
           description: "Delivery is too slow, or no node has the receiver's type or the job's worker. See `dynamo entities`."
 
+      - alert: DynamoRingChangeStalled
+        expr: >-
+          (max by (job) (dynamo_ring_ranges_moving) > 0 or max by (job) (dynamo_ring_waits) > 0)
+          and max by (job) (changes(dynamo_ring_epoch[3m])) == 0
+          and sum by (job) (increase(dynamo_ring_copied_bytes_total[3m])) == 0
+        for: 7m
+        labels:
+          severity: warning
+        annotations:
+          summary: "a change of the ring has made no progress for ten minutes"
+          description: "`dynamo ring status` says what the change waits for."
+
+      # Epochs follow each other quickly, so a node is compared with the others' epoch a minute ago.
+      - alert: DynamoRingEpochBehind
+        expr: dynamo_ring_epoch < on (job) group_left () max by (job) (dynamo_ring_epoch offset 1m)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has had an old ring map for more than a minute"
+          description: "The node does not hear its peers, or cannot store the map. See its log."
+
       - alert: DynamoFlowRecordsLost
         expr: rate(dynamo_flow_dropped_records_total[5m]) > 0
         for: 5m

@@ -13,8 +13,8 @@ use futures::future::join_all;
 use simpledynamo_actors::{common::clock::Clock, settings::KEY_BYTES_MAX};
 use simpledynamo_protocol::{
     backup::{
-        Cut, CutError, CutReader, HOLD_INTERVAL, SNAPSHOTS_MAX, SnapshotNodes, SnapshotRead,
-        SnapshotReply, SnapshotRequest,
+        Cut, CutError, CutReader, HOLD_INTERVAL, RING_MAPS, SNAPSHOTS_MAX, SnapshotNodes,
+        SnapshotRead, SnapshotReply, SnapshotRequest,
     },
     ring::NodeId,
 };
@@ -72,7 +72,7 @@ impl<'a> ClusterSnapshot<'a> {
             attempts += 1;
             let is_last = attempts > COMPLETE_ATTEMPTS && began.elapsed() >= TAKE_TIMEOUT;
             let mut why = format!("node {initiator} did not answer");
-            let take = SnapshotRequest::Take(nodes.clone());
+            let take = SnapshotRequest::Take(nodes.iter().copied().chain([RING_MAPS]).collect());
             if let Ok(SnapshotReply::Taken(mut cut)) =
                 self.call(initiator, &take, CONTROL_TIMEOUT).await
             {
@@ -101,7 +101,7 @@ impl<'a> ClusterSnapshot<'a> {
 
     /// Returns the nodes that answer, at least one, or the reason why no snapshot can be taken.
     async fn reachable_nodes(&self) -> Result<Result<Vec<NodeId>, String>, Failure> {
-        let probe = SnapshotRequest::Take(Vec::new());
+        let probe = SnapshotRequest::Take(vec![RING_MAPS]);
         let probes = self.cluster.nodes.iter().map(|it| self.call(it.id, &probe, CONTROL_TIMEOUT));
         let (mut nodes, mut why) = (Vec::new(), String::new());
         for (Node { id, client, .. }, reply) in
@@ -225,6 +225,9 @@ pub(super) fn list(nodes: &[NodeId]) -> String {
 /// Says why a cut does not cover the ring, although the nodes `reachable` answer.
 fn explain(error: &CutError, reachable: &[NodeId]) -> String {
     let CutError::NoQuorum { replicas } = error else { return format!("{error:?}") };
+    if replicas.contains(&RING_MAPS) {
+        return "no node with the current ring map took a snapshot in time: try again".to_owned();
+    }
     let down: Vec<_> = replicas.iter().copied().filter(|it| !reachable.contains(it)).collect();
     if 2 * down.len() >= replicas.len() {
         return format!("a part of the ring cannot be read; no answer from {}", list(&down));

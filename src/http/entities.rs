@@ -31,8 +31,7 @@ pub struct EntityStatus {
 impl EntityStatus {
     pub(super) async fn read(state: &HttpState) -> EntityStatus {
         let count = async |key: &str| {
-            if !state.settings.quorums.ring.replicas_of(key.as_bytes()).contains(&state.settings.me)
-            {
+            if !state.node.ring.get().replicas_of(key.as_bytes()).contains(&state.settings.me) {
                 return None;
             }
             let record = state.node.local_get.send(LocalGet { key: key.into() });

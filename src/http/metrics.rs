@@ -16,7 +16,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::entity::MessageType;
 use simpledynamo_protocol::{
     message::{MessageClass, status::ClockOffset},
-    ring::NodeId,
+    ring::{NodeId, Ring, map::MovePhase},
 };
 use std::{
     collections::BTreeSet,
@@ -27,6 +27,9 @@ pub(super) struct MetricInputs<'a> {
     pub(super) status: &'a Status,
     pub(super) table: &'a Table,
     pub(super) traffic: &'a Traffic,
+    pub(super) ring: &'a Ring,
+    /// The causes that block the ring's change.
+    pub(super) ring_waits: usize,
     /// How far each peer's wall clock is ahead of this node's, if known.
     pub(super) clocks: Vec<(NodeId, ClockOffset)>,
     /// When the node's certificate expires, if it uses TLS.
@@ -54,6 +57,7 @@ pub(super) fn render(inputs: &MetricInputs<'_>) -> String {
     store(&mut out, inputs);
     pages(&mut out, inputs);
     peers(&mut out, inputs);
+    ring(&mut out, inputs);
     bridge(&mut out, inputs);
     flow(&mut out, inputs);
     out.finish()
@@ -76,12 +80,31 @@ fn node(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.gauge(
         "dynamo_ready",
         help,
-        u8::from(ready::not_ready_reason(status, table, &[]).is_none()),
+        u8::from(ready::not_ready_reason(status, (table.me, inputs.ring), &[]).is_none()),
     );
     let help = "1 while the node is known to be in sync with the other replicas.";
     out.gauge("dynamo_level", help, u8::from(status.in_sync));
     out.gauge("dynamo_memory_resident_bytes", "Resident memory of the process.", resident);
     out.gauge("dynamo_http_streams", "Open event streams of the web page.", streams);
+}
+
+fn ring(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let map = inputs.ring.map();
+    out.gauge("dynamo_ring_epoch", "The epoch of this node's ring map.", map.epoch);
+    let help = "Ranges that a running change has yet to move, by phase: planned, copying, joint.";
+    let mut moving = out.gauges("dynamo_ring_ranges_moving", help);
+    let unsettled = || map.ranges.iter().filter(|it| it.goal.is_some() || it.moving.is_some());
+    for (name, phase) in [
+        ("planned", None),
+        ("copying", Some(MovePhase::Copying)),
+        ("joint", Some(MovePhase::Joint)),
+    ] {
+        moving.sample(&[("phase", &name)], unsettled().filter(|it| it.phase() == phase).count());
+    }
+    let help = "Bytes that this node has copied for ranges that move to it.";
+    out.counter("dynamo_ring_copied_bytes_total", help, inputs.metrics.moved_bytes.get());
+    let help = "Causes that block the running change; reported by the keepers, 0 elsewhere.";
+    out.gauge("dynamo_ring_waits", help, inputs.ring_waits);
 }
 
 fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
@@ -361,6 +384,8 @@ mod tests {
             LinkStats { peer, connected: true, waiting: 5, sent: [1; MessageClass::ALL.len()] };
         render(&MetricInputs {
             damaged_stores: 1,
+            ring: &Ring::new([NodeId(5), peer], 2),
+            ring_waits: 0,
             status: &Status::default(),
             table: &Table { me: NodeId(5), nodes: vec![member] },
             traffic: &Traffic { links: vec![link], ..Traffic::default() },

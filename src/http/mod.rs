@@ -23,6 +23,7 @@ mod listener;
 mod load;
 mod metrics;
 mod ready;
+mod ring_waits;
 mod site;
 mod status;
 mod verdict;
@@ -46,17 +47,19 @@ use axum::{
 };
 use simpledynamo_actors::{
     common::{
+        current_ring::CurrentRing,
         metrics::Metrics,
         peer_status::{PeerStatuses, STATUS_INTERVAL},
     },
     flow::{Reader, SpanLog},
     messages::{
-        AskStatus, AskTable, AskTraffic, CountWaiting, LocalGet, NodeHandle, Status, Table, Traffic,
+        AskRingProgress, AskStatus, AskTable, AskTraffic, CountWaiting, LocalGet, NodeHandle,
+        Status, Table, Traffic,
     },
     storage::damaged_stores,
 };
 use simpledynamo_data::entity::EntityTypes;
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     path::PathBuf,
     sync::Arc,
@@ -81,6 +84,8 @@ pub struct HttpDeps {
     pub traffic: Recipient<AskTraffic>,
     pub local_get: Recipient<LocalGet>,
     pub peers: PeerStatuses,
+    pub ring: CurrentRing,
+    pub progress: Recipient<AskRingProgress>,
     pub metrics: Arc<Metrics>,
     pub flow: Reader,
     pub spans: SpanLog,
@@ -95,6 +100,8 @@ impl From<&NodeHandle> for HttpDeps {
             traffic: node.traffic.clone(),
             local_get: node.local_get.clone(),
             peers: node.peers.clone(),
+            ring: node.ring.current.clone(),
+            progress: node.ring.progress.clone(),
             metrics: node.metrics.clone(),
             flow: node.flow.clone(),
             spans: node.transactions.spans.clone(),
@@ -107,6 +114,7 @@ impl From<&NodeHandle> for HttpDeps {
 pub struct HttpSettings {
     pub me: NodeId,
     pub dir: PathBuf,
+    /// The configured quorums. The node's current ring map replaces their ring.
     pub quorums: QuorumRules,
     /// Runs the key browser's commands.
     pub commands: InternalClient,
@@ -125,6 +133,7 @@ struct HttpState {
     load: load::LoadHandle,
     feed: view::StatusFeed,
     browser: view::BrowserSlots,
+    ring_waits: ring_waits::CachedWaits,
     stop: watch::Receiver<bool>,
     /// The start time in Unix seconds.
     started: u64,
@@ -143,6 +152,7 @@ pub async fn serve(
         load: load::LoadHandle::default(),
         feed: view::StatusFeed::default(),
         browser: view::BrowserSlots::default(),
+        ring_waits: ring_waits::CachedWaits::default(),
         stop: stop.clone(),
         started: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
     };
@@ -190,7 +200,10 @@ fn routes(state: HttpState) -> Router {
 
 async fn ready(State(state): State<HttpState>) -> Response {
     let Some(report) = state.report().await else { return unavailable() };
-    match ready::not_ready_reason(&report.status, &report.table, &state.peers_without_vote()) {
+    let (me, ring) = (state.settings.me, &report.ring);
+    let leaving = || ring.is_drained(me).then(|| "this node is leaving the cluster".to_owned());
+    let without_vote = state.peers_without_vote();
+    match ready::not_ready_reason(&report.status, (me, ring), &without_vote).or_else(leaving) {
         None => {
             let disk = ready::disk_short(&report.traffic.disk);
             let disk = disk.map(|what| format!("{what}\n")).unwrap_or_default();
@@ -201,20 +214,26 @@ async fn ready(State(state): State<HttpState>) -> Response {
 }
 
 /// The replies of the node's actors to one status query.
-struct NodeReport {
+struct ActorReplies {
     status: Status,
     table: Table,
     traffic: Traffic,
+    ring: Ring,
 }
 
 impl HttpState {
     /// Queries the node's actors. Returns `None` if they do not answer in time.
-    async fn report(&self) -> Option<NodeReport> {
+    async fn report(&self) -> Option<ActorReplies> {
         let all = async {
             let status = self.node.status.send(AskStatus).await?;
             let table = self.node.table.send(AskTable).await?;
             let traffic = self.node.traffic.send(AskTraffic).await?;
-            Ok::<_, MailboxError>(NodeReport { status, table, traffic })
+            Ok::<_, MailboxError>(ActorReplies {
+                status,
+                table,
+                traffic,
+                ring: self.node.ring.get(),
+            })
         };
         timeout(RESPONSE_TIMEOUT, all).await.ok()?.ok()
     }
@@ -266,7 +285,7 @@ impl HttpState {
             peer_status
                 .is_some_and(|it| !it.status.ready && it.heard.elapsed() < PEER_STATUS_AGE_MAX)
         };
-        self.settings.quorums.ring.nodes().filter(is_learner).collect()
+        self.node.ring.get().nodes().filter(is_learner).collect()
     }
 }
 
@@ -275,7 +294,7 @@ async fn status(State(state): State<HttpState>) -> Response {
 }
 
 async fn metrics_text(State(state): State<HttpState>) -> Response {
-    let Some(NodeReport { status, table, traffic }) = state.report().await else {
+    let Some(ActorReplies { status, table, traffic, ring }) = state.report().await else {
         return unavailable();
     };
     let entities = EntityStatus::read(&state).await;
@@ -283,6 +302,8 @@ async fn metrics_text(State(state): State<HttpState>) -> Response {
         status: &status,
         table: &table,
         traffic: &traffic,
+        ring: &ring,
+        ring_waits: state.ring_waits.count(&state, &ring).await,
         clocks: state.node.peers.clocks(),
         certificate_end: state.settings.tls.as_ref().map(|tls| tls.expiry().0),
         damaged_stores: damaged_stores(&state.settings.dir).len(),

@@ -6,17 +6,20 @@
 
 use crate::common::program_name;
 use simpledynamo_actors::{
-    messages::{Member, Phase, Status, Table},
+    messages::{Phase, Status},
     storage::space::DiskStatus,
 };
-use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
+use simpledynamo_protocol::{
+    node::headroom::Headroom,
+    ring::{NodeId, Ring},
+};
 use std::collections::BTreeSet;
 
 /// Why the node is not ready; `None` if it is. `without_vote` lists the peers that report not
 /// voting.
 pub(super) fn not_ready_reason(
     status: &Status,
-    table: &Table,
+    (me, ring): (NodeId, &Ring),
     without_vote: &[NodeId],
 ) -> Option<String> {
     if status.phase == Phase::Starting {
@@ -27,11 +30,9 @@ pub(super) fn not_ready_reason(
     if status.unserved.is_empty() {
         return None;
     }
-    let is_unserved = |node: &&Member| status.unserved.iter().any(|it| it.owner == node.id);
-    let share: f64 = table.nodes.iter().filter(is_unserved).map(|owner| owner.share).sum();
+    let share: f64 = status.unserved.iter().map(|it| ring.width(it.range)).sum();
     let missing: BTreeSet<_> = status.unserved.iter().flat_map(|it| &it.without).copied().collect();
-    let why: Vec<_> =
-        missing.into_iter().map(|node| absence(node, table.me, without_vote)).collect();
+    let why: Vec<_> = missing.into_iter().map(|node| absence(node, me, without_vote)).collect();
     Some(format!("no quorum for {:.1} % of the ring: {}", 100.0 * share, why.join("; ")))
 }
 
@@ -95,38 +96,36 @@ fn absence(node: NodeId, me: NodeId, without_vote: &[NodeId]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_actors::{messages::Liveness, settings::address::Address};
-    use simpledynamo_protocol::{node::headroom::DiskUsage, ring::availability::Unserved};
+    use simpledynamo_protocol::{
+        node::headroom::DiskUsage,
+        ring::{RangeId, availability::Unserved},
+    };
 
     #[test]
     fn reason_names_the_share_and_the_missing_nodes() {
-        let member = |id| Member {
-            id: NodeId(id),
-            peer: Address::read("127.0.0.1:1").unwrap(),
-            position: String::new(),
-            share: 0.25,
-            liveness: Liveness::Trusted,
-        };
-        let table = Table { me: NodeId(1), nodes: [1, 2, 3, 4].map(member).into() };
+        let mut map = Ring::new([NodeId(1)], 1).map().clone();
+        map.ranges[0].upto = simpledynamo_protocol::ring::Position::MAX;
+        map.split(2);
+        let node = (NodeId(1), &Ring::of(map).unwrap());
         let mut status = Status { phase: Phase::Serving, ..Status::default() };
-        assert_eq!(not_ready_reason(&status, &table, &[NodeId(3)]), None);
-        let unserved = |owner, without: [u32; 2]| Unserved {
-            owner: NodeId(owner),
+        assert_eq!(not_ready_reason(&status, node, &[NodeId(3)]), None);
+        let unserved = |range, without: [u32; 2]| Unserved {
+            range: RangeId(range),
             without: without.map(NodeId).into(),
         };
-        status.unserved = vec![unserved(1, [2, 3]), unserved(4, [1, 2])];
+        status.unserved = vec![unserved(1, [2, 3]), unserved(3, [1, 2])];
         assert_eq!(
-            not_ready_reason(&status, &table, &[NodeId(3)]).unwrap(),
+            not_ready_reason(&status, node, &[NodeId(3)]).unwrap(),
             "no quorum for 50.0 % of the ring: this node has lost data and does not vote yet; \
              node 2 does not answer; node 3 is up but does not vote yet"
         );
         status.phase = Phase::Starting;
-        assert!(not_ready_reason(&status, &table, &[NodeId(3)]).unwrap().starts_with("starting: "));
+        assert!(not_ready_reason(&status, node, &[NodeId(3)]).unwrap().starts_with("starting: "));
     }
 
     #[test]
     fn only_a_learner_that_waits_for_a_live_replica_names_accept_loss() {
-        let unserved = vec![Unserved { owner: NodeId(1), without: vec![NodeId(1), NodeId(2)] }];
+        let unserved = vec![Unserved { range: RangeId(1), without: vec![NodeId(1), NodeId(2)] }];
         let mut status = Status { phase: Phase::Learning, unserved, ..Status::default() };
         let warning = learner_blocked(&status, &[NodeId(2), NodeId(4)]).unwrap();
         assert!(warning.contains("either: 2.") && warning.contains("accept-loss"), "{warning}");

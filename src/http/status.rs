@@ -1,7 +1,7 @@
 //! The JSON of `/status`. It is a stable interface: fields may only be added. Fields with
 //! `#[serde(default)]` are missing in responses of older versions.
 
-use super::{EntityStatus, NodeReport, load::Load, ready};
+use super::{ActorReplies, EntityStatus, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
 use simpledynamo_protocol::message::MessageClass;
@@ -105,6 +105,9 @@ pub struct StatusPage {
     /// `None` for an older node, whose entity types are unknown.
     #[serde(default)]
     pub entities: Option<EntityStatus>,
+    /// The epoch of the node's ring map.
+    #[serde(default)]
+    pub ring_epoch: u64,
 }
 
 /// The outgoing link to one peer.
@@ -166,7 +169,7 @@ impl StatusPage {
     }
 
     pub(super) fn new(
-        NodeReport { status, table, traffic }: &NodeReport,
+        ActorReplies { status, table, traffic, ring }: &ActorReplies,
         without_vote: &[NodeId],
         differences: Vec<String>,
         load: Load,
@@ -202,7 +205,7 @@ impl StatusPage {
             committed: status.committed,
             nodes: table.nodes.iter().map(row).collect(),
             caught_up: Some(status.caught_up),
-            not_ready: ready::not_ready_reason(status, table, without_vote),
+            not_ready: ready::not_ready_reason(status, (table.me, ring), without_vote),
             queued: traffic.queued,
             queued_bytes: traffic.queued_bytes,
             disk_bytes: traffic.disk_bytes,
@@ -218,6 +221,7 @@ impl StatusPage {
             store_damaged: None,
             load,
             entities: None,
+            ring_epoch: ring.epoch(),
             links: traffic.links.iter().map(link).collect(),
         }
     }

@@ -54,6 +54,13 @@ impl Handler<AskTraffic> for Node {
     }
 }
 
+impl Handler<AskRingProgress> for Node {
+    type Result = MessageResult<AskRingProgress>;
+    fn handle(&mut self, _: AskRingProgress, _: &mut Context<Self>) -> Self::Result {
+        panic!("a ring at rest needs no poll")
+    }
+}
+
 /// The fake node has a record for every key except `none`.
 impl Handler<LocalGet> for Node {
     type Result = Option<Record>;
@@ -77,6 +84,8 @@ fn deps(node: &Addr<Node>) -> HttpDeps {
         local_get: node.clone().recipient(),
         metrics: Arc::default(),
         peers: PeerStatuses::default(),
+        ring: CurrentRing::new(Ring::new([5, 6, 7].map(NodeId), 3)),
+        progress: node.clone().recipient(),
         flow: Reader::default(),
         spans: SpanLog::default(),
         waiting: Arc::new(Default::default),
@@ -102,6 +111,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
         quorums: QuorumRules {
             ring: Ring::new([5, 6, 7].map(NodeId), 3),
             replication: Replication::Quorum,
+            replicas: 3,
             read_quorum: 2,
             write_quorum: 2,
         },

@@ -193,7 +193,8 @@ async fn start_node(
     let client_settings = ClientSettings {
         limits: settings.limits,
         users: users.clone(),
-        ring: settings.ring,
+        dir: dir.clone(),
+        replicas: settings.ring.replicas(),
         me: id,
         write_quorum: settings.write_quorum,
         failover: FailoverSettings {

@@ -29,6 +29,7 @@ mod phases;
 mod recovery;
 mod resp_connection;
 mod ring_changes;
+mod ring_features;
 mod scripts;
 mod setup;
 mod simulate;

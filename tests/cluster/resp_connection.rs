@@ -3,6 +3,7 @@
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::TcpStream,
+    time::Duration,
 };
 
 pub(crate) struct RespConnection(BufReader<TcpStream>);
@@ -13,7 +14,9 @@ impl RespConnection {
     }
 
     pub(crate) fn try_to(port: u16) -> io::Result<RespConnection> {
-        Ok(RespConnection(BufReader::new(TcpStream::connect(("127.0.0.1", port))?)))
+        let stream = TcpStream::connect(("127.0.0.1", port))?;
+        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        Ok(RespConnection(BufReader::new(stream)))
     }
 
     /// Returns the bulk strings and the other lines of the reply, without its arrays' headers.
@@ -22,11 +25,20 @@ impl RespConnection {
     }
 
     pub(crate) fn try_call(&mut self, args: &[&[u8]]) -> io::Result<Vec<Vec<u8>>> {
+        self.send(args)?;
+        self.receive()
+    }
+
+    pub(crate) fn send(&mut self, args: &[&[u8]]) -> io::Result<()> {
         let mut request = format!("*{}\r\n", args.len()).into_bytes();
         for arg in args {
             request.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
         }
-        self.0.get_mut().write_all(&request)?;
+        self.0.get_mut().write_all(&request)
+    }
+
+    /// Reads the next reply or message.
+    pub(crate) fn receive(&mut self) -> io::Result<Vec<Vec<u8>>> {
         let (mut parts, mut left) = (Vec::new(), 1);
         while left > 0 {
             left -= 1;

@@ -30,6 +30,12 @@ fn element(number: usize) -> String {
 
 fn cluster(ids: &[&'static str], replication: &str) -> LocalNodes {
     let mut nodes = LocalNodes::new(ids, replication);
+    start_and_fill(&mut nodes, ids);
+    nodes
+}
+
+/// Starts the nodes, and stores the keys of the load.
+pub(crate) fn start_and_fill(nodes: &mut LocalNodes, ids: &[&'static str]) {
     ids.iter().for_each(|id| nodes.start(id));
     nodes.run("status --wait 120s").unwrap();
     let mut client = RespConnection::to(nodes.client_port(ids[0]));
@@ -41,7 +47,6 @@ fn cluster(ids: &[&'static str], replication: &str) -> LocalNodes {
     (0..ACCOUNTS).for_each(|account| client.ok(&format!("SET account{account} 500")));
     (0..BALLAST).for_each(|key| client.ok(&format!("SET ballast{key} {}", "x".repeat(16 << 10))));
     client.ok("SET name0 v");
-    nodes
 }
 
 /// Runs one random transfer, move or rename. Its outcome does not matter.
@@ -59,14 +64,14 @@ fn transact(client: &mut RespConnection, seed: &mut u64) -> io::Result<()> {
 }
 
 #[derive(Default)]
-struct Load {
+pub(crate) struct Load {
     is_stopped: AtomicBool,
     done: AtomicU64,
 }
 
 impl Load {
     /// Runs transactions at one node after another, each until its connection breaks.
-    fn run(&self, ports: &[u16], first: usize) {
+    pub(crate) fn run(&self, ports: &[u16], first: usize) {
         let mut seed = first as u64;
         for port in ports.iter().cycle().skip(first) {
             let mut client = RespConnection::try_to(*port).ok();
@@ -82,14 +87,14 @@ impl Load {
         }
     }
 
-    fn wait_for_progress(&self) {
+    pub(crate) fn wait_for_progress(&self) {
         let before = self.done.load(Relaxed);
         until("transactions", || self.done.load(Relaxed) > before + 20);
     }
 }
 
 /// Stops the load, also if the test panics.
-struct LoadGuard<'a>(&'a Load);
+pub(crate) struct LoadGuard<'a>(pub(crate) &'a Load);
 
 impl Drop for LoadGuard<'_> {
     fn drop(&mut self) {
@@ -116,7 +121,7 @@ fn stderr(output: &Output) -> String {
 }
 
 /// Restores a backup into an emptied node, and checks the invariants of the load.
-fn check(target: &OneNode, backup: &[u8], what: &str) {
+pub(crate) fn check(target: &OneNode, backup: &[u8], what: &str) {
     fs::write(target.path().join("backup.rdb"), backup).unwrap();
     let mut client = RespConnection::to(target.port);
     client.ok("FLUSHALL");

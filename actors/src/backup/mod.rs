@@ -5,7 +5,7 @@ mod reads;
 
 use crate::{
     bridge::BridgeSender,
-    common::clock::Clock,
+    common::{clock::Clock, current_ring::CurrentRing},
     flow::Cause,
     messages::{AskSnapshot, FromNode},
     replica::{HoldRequest, ReplicaHandle, ReplicaSnapshot},
@@ -15,8 +15,8 @@ use crate::{
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, ResponseFuture, WrapFuture};
 use simpledynamo_protocol::{
     backup::{
-        Cut, CutInitiator, HOLD_MAX, ReleaseCause, SnapshotRead, SnapshotReply, SnapshotRequest,
-        SnapshotTable,
+        Cut, CutInitiator, HOLD_MAX, RING_MAPS, ReleaseCause, SnapshotRead, SnapshotReply,
+        SnapshotRequest, SnapshotTable,
     },
     effect::{Effect, Effects},
     message::{CommitsHeld, CommitsResumed, CutId, HoldCommits, Message, ResumeCommits},
@@ -31,6 +31,7 @@ const EXPIRE_EVERY: Duration = Duration::from_millis(200);
 
 pub struct SnapshotDeps {
     pub settings: Settings,
+    pub ring: CurrentRing,
     pub incarnation: u64,
     pub clock: Clock,
     pub bridge: BridgeSender,
@@ -79,10 +80,10 @@ impl SnapshotService {
         nodes: &[NodeId],
         ctx: &mut Context<Self>,
     ) -> oneshot::Receiver<SnapshotReply> {
-        let SnapshotDeps { settings, incarnation, clock, .. } = &self.deps;
+        let SnapshotDeps { settings, ring, incarnation, clock, .. } = &self.deps;
         self.last_number += 1;
         let id = CutId { node: settings.me, incarnation: *incarnation, number: self.last_number };
-        let invited = settings.ring.nodes().filter(|node| nodes.contains(node)).collect();
+        let invited = ring.get().nodes().filter(|node| nodes.contains(node)).collect();
         let (now, mut out, (reply, taken)) = (clock.now(), Effects::new(), oneshot::channel());
         let initiator = CutInitiator::start(now.mono, id, invited, &mut out);
         self.cuts.insert(id, PendingCut { initiator, wall: now.wall, reply });
@@ -120,7 +121,9 @@ impl SnapshotService {
         };
         let Settings { ring, replication, read_quorum, limits, .. } = &self.deps.settings;
         let read_quorum = (*replication == Replication::Quorum).then_some(*read_quorum);
-        let (wall, nodes, replicas) = (cut.wall, ring.nodes().collect(), ring.replicas());
+        let is_classic = self.deps.ring.get().is_classic();
+        let nodes = if is_classic { ring.nodes().collect() } else { vec![RING_MAPS] };
+        let (wall, replicas) = (cut.wall, ring.replicas());
         let request_bytes = limits.value_bytes + limits.key_bytes;
         let taken = Cut { id, members, wall, nodes, replicas, read_quorum, request_bytes };
         // If the client has gone, the leases end the snapshots.

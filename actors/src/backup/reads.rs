@@ -18,11 +18,12 @@ const ROW_BYTES: usize = 64;
 const VISITED_BYTES: usize = 8 * 1024 * 1024;
 
 pub(super) fn answer(
-    ReplicaSnapshot { store, state }: &ReplicaSnapshot,
+    ReplicaSnapshot { store, state, ring }: &ReplicaSnapshot,
     read: SnapshotRead,
 ) -> Result<SnapshotReply, StoreError> {
     Ok(match read {
-        SnapshotRead::State => SnapshotReply::State(state.clone()),
+        SnapshotRead::State if ring.is_classic() => SnapshotReply::State(state.clone()),
+        SnapshotRead::State => SnapshotReply::MappedState(state.clone(), ring.clone()),
         SnapshotRead::Rows { from, to, detail } => rows(&**store, (from, to), detail)?,
         SnapshotRead::Records(keys) => {
             let get = |key: Key| {

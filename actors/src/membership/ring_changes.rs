@@ -5,12 +5,13 @@ use crate::{flow::Cause, messages::Phase};
 use actix::{ActorFutureExt, AsyncContext, Context, WrapFuture};
 use simpledynamo_protocol::{
     message::RingEpoch,
+    node::catalog_lease::FAREWELL_MILLIS,
     ring::{NodeId, map::NodeState},
 };
 use std::time::Duration;
 
 /// How long the link to a removed node stays, so that the node gets the map that removes it.
-const FAREWELL: Duration = Duration::from_secs(2);
+const FAREWELL: Duration = Duration::from_millis(FAREWELL_MILLIS);
 /// How long a removed node goes on, so that its requests in flight end.
 const DRAIN: Duration = Duration::from_millis(500);
 

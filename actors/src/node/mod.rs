@@ -550,6 +550,7 @@ impl Node {
 
     fn snapshot_service(&self) -> SnapshotService {
         SnapshotService::new(SnapshotDeps {
+            ring: self.ring.clone(),
             settings: self.settings.clone(),
             incarnation: self.incarnation,
             clock: self.clock.clone(),
@@ -754,8 +755,9 @@ impl Node {
             // With chains, only the tail answers a listing.
             (read_quorum, write_quorum) = (1, 1);
         }
-        let config =
-            scan::Config { replicas: ring.replicas(), read_quorum, write_quorum, deadline };
+        let (replicas, has_chains) =
+            (ring.replicas(), self.settings.replication == Replication::Chain);
+        let config = scan::Config { replicas, read_quorum, write_quorum, has_chains, deadline };
         Scan::new(deps, config, self.first_rpc(callers::SCAN))
     }
 

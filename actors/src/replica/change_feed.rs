@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use simpledynamo_protocol::{
     clients::feed::{FeedSubscribers, LEASE},
     message::{Changes, Envelope, KeyChange},
+    record::Key,
     ring::NodeId,
 };
 use std::sync::{
@@ -43,13 +44,18 @@ struct QueuedChanges {
 
 impl ChangeQueue {
     /// Queues the changes of a batch. Reads must already see the batch: a read that follows a
-    /// subscription then either sees a write, or the subscriber gets its report.
-    pub(super) fn committed(&self, batch: &Overlay) {
+    /// subscription then either sees a write, or the subscriber gets its report. The rows of a
+    /// range in which this node does not vote are only copies, and are left out.
+    pub(super) fn committed(&self, batch: &Overlay, is_voter: impl Fn(&Key) -> bool) {
         if !self.0.has_subscribers.load(SeqCst) {
             return;
         }
         let mut changes = Vec::new();
-        batch.each_put(|key, old, new| changes.extend(KeyChange::between(key, old, new)));
+        batch.each_put(|key, old, new| {
+            if is_voter(key) {
+                changes.extend(KeyChange::between(key, old, new));
+            }
+        });
         if changes.is_empty() {
             return;
         }

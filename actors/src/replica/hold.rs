@@ -1,7 +1,7 @@
 //! Hold: the writer takes a snapshot between two commits, and pauses until the cut ends.
 
 use crate::storage::StoreSnapshot;
-use simpledynamo_protocol::backup::ReplicaRole;
+use simpledynamo_protocol::{backup::ReplicaRole, ring::Ring};
 use std::{fmt, sync::Arc};
 use tokio::{
     sync::oneshot,
@@ -13,6 +13,8 @@ use tokio::{
 pub struct ReplicaSnapshot {
     pub store: Arc<dyn StoreSnapshot>,
     pub state: ReplicaRole,
+    /// No older than any map under which the replica has answered.
+    pub ring: Ring,
 }
 
 /// Snapshot service → writer: a request for a hold.

@@ -26,7 +26,7 @@ pub(super) fn digests(
     request: &AskDigests,
     votes: bool,
     wall: WallMillis,
-) -> Option<Message> {
+) -> Option<message::Digests> {
     let AskDigests { rpc, range } = *request;
     let (buckets, live) = if rpc.caller == callers::SCAN {
         let (live, numbers) = counts::encode_counts(&digests.count(range, wall));
@@ -34,7 +34,7 @@ pub(super) fn digests(
     } else {
         digests.of(range).map(|digest| (digest.buckets, digest.live))?
     };
-    Some(message::Digests { rpc, range, buckets, votes, live }.into())
+    Some(message::Digests { rpc, range, buckets, votes, live })
 }
 
 /// Lists one page of a range's rows between two ring positions.

@@ -41,7 +41,7 @@ use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::{
     backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
-    message::{Accept, Message, Reason, RingEpoch},
+    message::{self, Accept, AskCounts, AskDigests, Message, RangeCounts, Reason, RingEpoch},
     node::headroom::Headroom,
     record::{Key, Record, stamp_of},
     register::{acceptor::VoterState, digest::Digests},
@@ -240,7 +240,8 @@ impl Writer {
 
     fn snapshot(&self) -> Result<Option<ReplicaSnapshot>, StoreError> {
         let state = ReplicaRole::new(self.me, self.protocol.voter_state(), self.store.chains()?);
-        Ok(Arc::clone(self.store.inner()).snapshot().map(|store| ReplicaSnapshot { store, state }))
+        let (store, ring) = (Arc::clone(self.store.inner()).snapshot(), self.current.get());
+        Ok(store.map(|store| ReplicaSnapshot { store, state, ring }))
     }
 
     /// Takes one batch from the queue, and runs the protocol on it.
@@ -376,6 +377,10 @@ impl Writer {
         }
         let work = match work {
             Work::Prune(done) => return self.prune(done),
+            Work::Message { from, message: message @ Message::AskCounts(_), .. } => {
+                self.batch.reads.push(PendingAnswer { to: from, message, origin, epoch });
+                return Ok(());
+            }
             Work::Pages { write: WritePages::Discard(key, _), done }
                 if self.ring.locate(&key).is_holder(self.me) =>
             {
@@ -491,7 +496,9 @@ impl Writer {
         self.store.commit(self.batch.overlay.writes(), self.durability)?;
         self.metrics.commit_time.record_time(began.elapsed());
         self.metrics.commit_operations.record(self.batch.operations);
-        self.feed.committed(&self.batch.overlay);
+        let is_voter =
+            |key: &Key| self.ring.epoch() == 0 || self.ring.locate(key).is_voter(self.me);
+        self.feed.committed(&self.batch.overlay, is_voter);
         self.full_disks.own().note_deleted(deleted);
         self.shared.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.committed.fetch_add(self.batch.operations, Ordering::Relaxed);
@@ -526,6 +533,17 @@ impl Writer {
         is_admitted
     }
 
+    fn digests_of(
+        &mut self,
+        from: NodeId,
+        request: &AskDigests,
+        epoch: u64,
+    ) -> Option<message::Digests> {
+        let votes = self.admits_listing(from, request.range, epoch)
+            && self.protocol.votes(request.range, request.rpc);
+        listing::digests(&self.digests, request, votes, self.clock.now().wall)
+    }
+
     fn read(
         &mut self,
         from: NodeId,
@@ -534,9 +552,12 @@ impl Writer {
     ) -> Result<Option<Message>, StoreError> {
         match message {
             Message::AskDigests(request) => {
-                let votes = self.admits_listing(from, request.range, epoch)
-                    && self.protocol.votes(request.range, request.rpc);
-                Ok(listing::digests(&self.digests, &request, votes, self.clock.now().wall))
+                Ok(self.digests_of(from, &request, epoch).map(Message::from))
+            }
+            Message::AskCounts(AskCounts { requests }) => {
+                let answer = |(request, epoch): &(_, u64)| self.digests_of(from, request, *epoch);
+                let responses = requests.iter().filter_map(answer).collect();
+                Ok(Some(RangeCounts { responses }.into()))
             }
             Message::AskList(request) => {
                 let votes = self.admits_listing(from, request.range, epoch)

@@ -8,14 +8,18 @@ use std::time::Duration;
 
 /// The minimum time between two reports. An idle router sends none.
 const REPORT_EVERY: Duration = Duration::from_millis(250);
+/// With more peers than this, reports become rarer, so that a node sends no more of them per second.
+const PEERS_PER_PERIOD: usize = 4;
 
 impl Router {
     /// Sends this router's watermark, below which all its operations have finished, to all nodes.
     /// Does so only if a report is due and the watermark has moved.
     pub(super) fn report_finished(&mut self) {
         let (at, before) = self.reported;
-        if self.settings.replication == Replication::Chain || self.now.mono.since(at) < REPORT_EVERY
-        {
+        let periods = self.routing.ring().nodes().len().saturating_sub(1) / PEERS_PER_PERIOD;
+        let interval =
+            REPORT_EVERY.saturating_mul(u32::try_from(periods.max(1)).unwrap_or(u32::MAX));
+        if self.settings.replication == Replication::Chain || self.now.mono.since(at) < interval {
             return;
         }
         let finished = self.routing.finished();

@@ -48,8 +48,16 @@ async function fetchHistory() {
   }
 }
 
+function showChange(change) {
+  $("change").hidden = !change;
+  if (!change) return;
+  const { title, is_paused, copies, copies_left } = change;
+  say($("change"), `${title}${is_paused ? " (paused)" : ""}: ${number(copies - copies_left)} of ${number(copies)} copies made`);
+}
+
 function show() {
-  ring.update(view.nodes);
+  ring.update(view);
+  showChange(view.change);
   nodes.update(view.nodes, view.me);
   if (view.verdict) showVerdict($("verdict"), view.verdict);
   if (user.all_keys) updateEntities(view.nodes);

@@ -1,9 +1,11 @@
-// The ring: nodes at their SHA-1, the parts they coordinate, and messages on their way.
+// The ring: nodes at their SHA-1, the ranges with their coordinators and moves, and messages.
 
 import { number, say, standing, svg } from "./text.js";
 
 const MIDDLE = [220, 180];
 const RADIUS = 128;
+// Moves are drawn on an inner circle.
+const MOVE_RADIUS = RADIUS - 15;
 // Dots alive at a time: enough to see a busy ring, few enough for a slow machine.
 const DOTS_MAX = 80;
 const TRAVEL_MILLIS = 650;
@@ -16,10 +18,10 @@ const at = (angle, radius = RADIUS) => {
 };
 const point = ([x, y]) => `${x.toFixed(1)} ${y.toFixed(1)}`;
 
-function arc(from, to) {
+function arc(from, to, radius = RADIUS) {
   const part = (to - from + 1) % 1 || 1;
-  if (part > 0.999) return `${arc(from, from + 0.5)} ${arc(from + 0.5, from + 0.999)}`;
-  return `M ${point(at(from))} A ${RADIUS} ${RADIUS} 0 ${part > 0.5 ? 1 : 0} 1 ${point(at(to))}`;
+  if (part > 0.999) return `${arc(from, from + 0.5, radius)} ${arc(from + 0.5, from + 0.999, radius)}`;
+  return `M ${point(at(from, radius))} A ${radius} ${radius} 0 ${part > 0.5 ? 1 : 0} 1 ${point(at(to, radius))}`;
 }
 
 /** Where labels go: beside the node, pushed apart where nodes are close. */
@@ -56,11 +58,11 @@ export class Ring {
     this.chords = svg("g");
     this.moving = svg("g", { "aria-hidden": "true" });
     this.keyMark = svg("g");
-    const arcs = svg("g"), marks = svg("g");
+    this.arcs = svg("g");
+    this.epoch = null;
+    const marks = svg("g");
     const places = labels(nodes);
     nodes.forEach((node, index) => {
-      const before = nodes[(index + nodes.length - 1) % nodes.length].angle;
-      arcs.append(svg("path", { d: arc(before, node.angle), class: `range c${index % 8}` }));
       const [x, y] = at(node.angle);
       const place = places[index];
       const anchor = place.right ? "start" : "end";
@@ -72,11 +74,24 @@ export class Ring {
       marks.append(line, dot, mark, name, load);
       this.nodes.set(node.id, { index, angle: node.angle, dot, mark, name, load });
     });
-    this.root.append(arcs, this.chords, this.moving, this.keyMark, marks);
+    this.root.append(this.arcs, this.chords, this.moving, this.keyMark, marks);
   }
 
-  update(nodes) {
+  /** Draws each range in its coordinator's color, and each move in the color of the receiving node. */
+  drawRanges(epoch, ranges) {
+    this.epoch = epoch;
+    const color = (id) => `c${(this.nodes.get(id)?.index ?? 0) % 8}`;
+    this.arcs.replaceChildren(...ranges.flatMap(({ to, node, moving }, index) => {
+      const from = ranges.at(index - 1).to;
+      const range = svg("path", { d: arc(from, to), class: `range ${color(node)}` });
+      if (!moving) return [range];
+      return [range, svg("path", { d: arc(from, to, MOVE_RADIUS), class: `range move ${moving[1]} ${color(moving[0])}` })];
+    }));
+  }
+
+  update({ nodes, epoch, ranges }) {
     if (nodes.length !== this.nodes.size || nodes.some((node) => !this.nodes.has(node.id))) this.draw(nodes);
+    if (epoch !== this.epoch) this.drawRanges(epoch, ranges);
     for (const node of nodes) {
       const drawn = this.nodes.get(node.id);
       const { mark, kind, words } = standing(node.state);

@@ -21,6 +21,8 @@ use simpledynamo_protocol::ring::{NodeId, Ring};
 pub struct QuorumRules {
     pub ring: Ring,
     pub replication: Replication,
+    /// The number of replicas for which the quorums are configured.
+    pub replicas: usize,
     pub read_quorum: usize,
     pub write_quorum: usize,
 }
@@ -30,6 +32,7 @@ impl From<&Cluster> for QuorumRules {
         QuorumRules {
             ring: cluster.ring(),
             replication: cluster.replication,
+            replicas: cluster.replicas as usize,
             read_quorum: cluster.read_quorum as usize,
             write_quorum: cluster.write_quorum as usize,
         }
@@ -108,7 +111,8 @@ pub(crate) struct ClusterVerdict {
 struct ClusterTotals {
     nodes: usize,
     voting: usize,
-    /// Each key counts once. An estimate unless all replicas answer and are in sync.
+    /// Each key counts once. An estimate unless all replicas answer and are in sync, and no range
+    /// moves.
     keys: u64,
     operations_per_second: f64,
     disk_bytes: u64,
@@ -202,9 +206,7 @@ impl ClusterTotals {
         for (id, page) in
             nodes.iter().filter(|it| it.votes()).filter_map(|it| Some((it.id, it.page?)))
         {
-            let ranges = ring.ranges_of(id).into_iter();
-            let owners = ranges.filter_map(|range| ring.preference_list(range).first().copied());
-            copies += owners.map(|owner| ring.share(owner)).sum::<f64>();
+            copies += ring.stored_share(id);
             stored += page.live as f64;
         }
         ClusterTotals {

@@ -4,7 +4,10 @@
 
 use super::{NodeCondition, QuorumRules, Witness};
 use simpledynamo_actors::settings::Replication;
-use simpledynamo_protocol::ring::{NodeId, quorum::Quorum};
+use simpledynamo_protocol::ring::{
+    NodeId,
+    quorum::{Quorum, quorum_size},
+};
 
 /// The shares of the ring, from 0 to 1, on which each kind of command fails. Each share includes
 /// the one before it.
@@ -17,25 +20,25 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// Computes the outage with these nodes, after the additional failure of `failed`.
+    /// Computes the outage with these nodes, which are sorted by id, after
+    /// the additional failure of `failed`.
     pub(super) fn of(rules: &QuorumRules, nodes: &[Witness<'_>], failed: Option<NodeId>) -> Outage {
         let mut outage = Outage::default();
-        for range in rules.ring.ranges() {
-            let replicas = rules.ring.preference_list(range);
-            let share = replicas.first().map_or(0.0, |owner| rules.ring.share(*owner));
-            let is_left = |node: &&Witness<'_>| {
-                node.votes() && replicas.contains(&node.id) && Some(node.id) != failed
-            };
-            let group = connected(&nodes.iter().filter(is_left).collect::<Vec<_>>());
+        for range in &rules.ring.map().ranges {
+            let (replicas, share) = (&range.replicas, rules.ring.width(range.id));
+            let find = |id| nodes.get(nodes.binary_search_by_key(&id, |node| node.id).ok()?);
+            let left = range.voters().filter(|id| Some(*id) != failed).filter_map(find);
+            let group = connected(&left.filter(|node| node.votes()).collect::<Vec<_>>());
+            let sized = |configured| quorum_size(configured, rules.replicas, replicas.len());
             let meets = |size, counts: fn(&Witness<'_>) -> bool| {
                 let counted = group.iter().filter(|node| counts(node)).map(|node| node.id);
-                Quorum::new(&replicas, size).is_met_by(counted)
+                Quorum::new(replicas, size).joint(range.joint()).is_met_by(counted)
             };
             let (reads, writes, new_values) = match rules.replication {
                 Replication::Quorum => (
-                    meets(rules.read_quorum, |_| true),
-                    meets(rules.write_quorum, |_| true),
-                    meets(rules.write_quorum, |node| !node.has_full_disk()),
+                    meets(sized(rules.read_quorum), |_| true),
+                    meets(sized(rules.write_quorum), |_| true),
+                    meets(sized(rules.write_quorum), |node| !node.has_full_disk()),
                 ),
                 Replication::Chain => {
                     // A chain also needs a member that has every committed write. Nodes report

@@ -32,7 +32,13 @@ impl Scene {
         let (ring, quorum) =
             (Ring::new(ids.iter().copied().map(NodeId), replicas), replicas / 2 + 1);
         Scene {
-            rules: QuorumRules { ring, replication, read_quorum: quorum, write_quorum: quorum },
+            rules: QuorumRules {
+                ring,
+                replication,
+                replicas,
+                read_quorum: quorum,
+                write_quorum: quorum,
+            },
             pages: ids.iter().map(page).collect(),
             absent: BTreeMap::new(),
             host: "127.0.0.1",

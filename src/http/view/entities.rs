@@ -26,7 +26,7 @@ pub(super) async fn all(State(state): State<HttpState>) -> Json<EntitiesView> {
         peers.map(|node| timeout(PEER_TIMEOUT, client::status(node, &passwords))).collect();
     let mut pages: Vec<_> = join_all(pending).await.into_iter().flatten().flatten().collect();
     pages.extend(state.status_page().await);
-    let overview = EntityOverview::of(pages.iter(), state.settings.quorums.ring.replicas());
+    let overview = EntityOverview::of(pages.iter(), state.node.ring.get().replicas());
     let faults = overview.faults(&nodes, &passwords).await;
     Json(EntitiesView { overview, faults })
 }

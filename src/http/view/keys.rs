@@ -173,7 +173,7 @@ pub(super) async fn key(
     let key = database.stored(&name).into_owned();
     let stored_hex = hex::encode(&key);
     let position = Position::of(&key);
-    let replicas = state.settings.quorums.ring.replicas_of(&key);
+    let replicas = state.node.ring.get().replicas_of(&key);
     let pending = replicas.into_iter().map(|node| replica(&state, node, &stored_hex, &key));
     let replicas = join_all(pending).await;
     let agree = replicas.iter().all(|replica| replica.error.is_none()).then(|| {

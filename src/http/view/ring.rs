@@ -7,7 +7,9 @@
 //! A refused connection shows immediately, and a silent node after [`RESPONSE_TIMEOUT`]. A node
 //! whose HTTP address in `cluster.toml` is unreachable shows as silent even if the cluster works.
 
-use super::super::{ClusterVerdict, HttpState, StatusAnswer, client, status::StatusPage};
+use super::super::{
+    ClusterVerdict, HttpState, QuorumRules, StatusAnswer, client, status::StatusPage,
+};
 use crate::{
     common::program_name,
     config::{Node, Secret},
@@ -25,7 +27,7 @@ use futures::{
     stream::{self, FuturesUnordered},
 };
 use serde::Serialize;
-use simpledynamo_protocol::ring::Ring;
+use simpledynamo_protocol::ring::{NodeId, Ring, map::MovePhase};
 use std::{
     convert::Infallible,
     io,
@@ -107,6 +109,32 @@ struct RingView<'a> {
     verdict: Option<ClusterVerdict>,
     /// In ring order.
     nodes: Vec<NodeView<'a>>,
+    /// The epoch of the ring map.
+    epoch: u64,
+    /// In ring order. Each begins where the one before it ends.
+    ranges: Vec<RangeView>,
+    /// `None` unless the ring is changing.
+    change: Option<ChangeView<'a>>,
+}
+
+#[derive(Serialize)]
+struct RangeView {
+    /// The range's end as a fraction of the ring, 0 to 1.
+    to: f64,
+    /// The default coordinator.
+    node: Option<NodeId>,
+    /// A node that has yet to get a copy, and `planned`, `copying` or `joint`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    moving: Option<(NodeId, &'static str)>,
+}
+
+#[derive(Serialize)]
+struct ChangeView<'a> {
+    title: &'a str,
+    is_paused: bool,
+    /// The copies of ranges that the change creates, and those that it has yet to create.
+    copies: u64,
+    copies_left: u64,
 }
 
 #[derive(Serialize)]
@@ -148,7 +176,7 @@ struct TrackedNode {
 }
 
 struct PollResult {
-    at: usize,
+    id: NodeId,
     took: Duration,
     answer: io::Result<StatusPage>,
 }
@@ -162,35 +190,33 @@ pub(in crate::http) async fn run(state: HttpState) {
 }
 
 async fn watch_ring(state: &HttpState) {
-    let mut tracked = all_nodes(state);
+    let (mut tracked, mut ring) = (Vec::new(), state.node.ring.get());
     let mut polls = FuturesUnordered::new();
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while state.feed.latest.receiver_count() > 0 {
         tokio::select! {
             _ = ticks.tick() => {
-                for node in &mut tracked {
-                    let known = state.settings.nodes.borrow().iter().find(|it| it.id == node.node.id).copied();
-                    node.node = known.unwrap_or(node.node);
-                }
-                for (at, node) in tracked.iter_mut().enumerate().filter(|(_, node)| !node.polling) {
+                state.node.ring.refresh(&mut ring);
+                tracked = all_nodes(state, &ring, tracked);
+                for node in tracked.iter_mut().filter(|node| !node.polling) {
                     node.polling = true;
-                    polls.push(poll(state, at, node.node));
+                    polls.push(poll(state, node.node));
                 }
-                publish(state, &tracked);
+                publish(state, &ring, &tracked);
             }
             Some(poll) = polls.next() => {
-                let changed = tracked.get_mut(poll.at).is_some_and(|node| node.take(poll.took, poll.answer));
-                if changed {
-                    publish(state, &tracked);
+                let node = tracked.iter_mut().find(|it| it.node.id == poll.id);
+                if node.is_some_and(|node| node.take(poll.took, poll.answer)) {
+                    publish(state, &ring, &tracked);
                 }
             }
         }
     }
 }
 
-fn all_nodes(state: &HttpState) -> Vec<TrackedNode> {
-    let ring: &Ring = &state.settings.quorums.ring;
+/// The nodes of `ring` with their current addresses, and with what is `known` of them.
+fn all_nodes(state: &HttpState, ring: &Ring, mut known: Vec<TrackedNode>) -> Vec<TrackedNode> {
     let node = |id| state.settings.nodes.borrow().iter().find(|node| node.id == id).copied();
     ring.nodes()
         .filter_map(|id| Some((node(id)?, ring.position(id)?)))
@@ -206,6 +232,10 @@ fn all_nodes(state: &HttpState) -> Vec<TrackedNode> {
             status: None,
             polling: false,
         })
+        .map(|new| match known.iter().position(|old| old.node.id == new.node.id) {
+            Some(at) => TrackedNode { node: new.node, share: new.share, ..known.swap_remove(at) },
+            None => new,
+        })
         .collect()
 }
 
@@ -214,7 +244,7 @@ pub(super) fn ring_fraction(prefix: u64) -> f64 {
     prefix as f64 / 2_f64.powi(64)
 }
 
-async fn poll(state: &HttpState, at: usize, node: Node) -> PollResult {
+async fn poll(state: &HttpState, node: Node) -> PollResult {
     let began = Instant::now();
     let answer = if node.id == state.settings.me {
         state
@@ -229,7 +259,7 @@ async fn poll(state: &HttpState, at: usize, node: Node) -> PollResult {
             Err(io::Error::new(io::ErrorKind::TimedOut, what))
         })
     };
-    PollResult { at, took: began.elapsed(), answer }
+    PollResult { id: node.id, took: began.elapsed(), answer }
 }
 
 async fn ask_peer(node: Node, passwords: &[Secret]) -> io::Result<StatusPage> {
@@ -292,13 +322,35 @@ impl TrackedNode {
     }
 }
 
-fn publish(state: &HttpState, tracked: &[TrackedNode]) {
+fn ranges(ring: &Ring) -> Vec<RangeView> {
+    let views = ring.map().ranges.iter().map(|range| {
+        let phase = match range.phase() {
+            None => "planned",
+            Some(MovePhase::Copying) => "copying",
+            Some(MovePhase::Joint) => "joint",
+        };
+        let moving = range.newcomers().chain(range.missing()).next().map(|node| (node, phase));
+        let node = range.replicas.first().copied();
+        RangeView { to: ring_fraction(range.upto.prefix()), node, moving }
+    });
+    views.collect()
+}
+
+fn publish(state: &HttpState, ring: &Ring, tracked: &[TrackedNode]) {
     let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let nodes = tracked.iter().map(TrackedNode::view).collect();
     let answers: Option<Vec<_>> = tracked.iter().map(TrackedNode::answer).collect();
     let command = |command: &str| format!("{} {command}", program_name::get());
-    let verdict = answers.map(|all| ClusterVerdict::new(&state.settings.quorums, &all, &command));
-    let view = RingView { me: state.settings.me.0, at: millis(at), verdict, nodes };
+    let (rules, map) = (QuorumRules { ring: ring.clone(), ..state.settings.quorums }, ring.map());
+    let verdict = answers.map(|all| ClusterVerdict::new(&rules, &all, &command));
+    let change = map.change.as_ref().map(|change| ChangeView {
+        title: &change.title,
+        is_paused: map.is_paused,
+        copies: change.copies.max(map.copies_left()),
+        copies_left: map.copies_left(),
+    });
+    let (me, at, epoch) = (state.settings.me.0, millis(at), map.epoch);
+    let view = RingView { me, at, verdict, nodes, epoch, ranges: ranges(ring), change };
     match serde_json::to_string(&view) {
         Ok(text) => {
             state.feed.latest.send_replace(Arc::from(text));

@@ -21,6 +21,7 @@ const GROUP: &str = "connection";
 /// Redis's text, by which some clients recognize a standalone server.
 const DISABLED: Failure = Failure::Borrowed("ERR This instance has cluster support disabled");
 const CUT_OFF: &str = "CLUSTERDOWN this node is cut off from a majority of the nodes; use another";
+const LEAVING: &str = "CLUSTERDOWN this node is leaving the cluster; use another";
 
 /// Without `loading`: a starting node refuses.
 const FLAGS: &[&str] = &["noscript", "stale"];
@@ -81,7 +82,9 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
     let (shared, session) = (Rc::clone(call.shared), call.session.clone());
     Ok(Action::Task(Box::pin(async move {
         shared.probe_peers().await;
-        if shared.is_in_minority() {
+        if shared.is_drained() {
+            Frame::error(LEAVING)
+        } else if shared.is_in_minority() {
             Frame::error(CUT_OFF)
         } else {
             frame(&owners(&shared, &session))

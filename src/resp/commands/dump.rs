@@ -20,7 +20,7 @@ use simpledynamo_data::{
     value::{Datum, Key, database::Database},
 };
 use simpledynamo_protocol::{
-    backup::SnapshotRequest,
+    backup::{RING_MAPS, SnapshotRequest},
     pages::{PageError, PageName, schedule::PIN_EVERY},
     transaction::{KeyReads, page_failure},
 };
@@ -41,6 +41,13 @@ const PAGES_MAX: (usize, usize) = (512, 512 * 1024);
 pub(super) fn snapshot(call: &mut Call<'_>) -> Result<Action, Failure> {
     let request = SnapshotRequest::decode(&call.args.get(2..).unwrap_or_default().concat())
         .ok_or("ERR invalid snapshot request: this subcommand is only for `dynamo backup`")?;
+    let is_outdated =
+        matches!(&request, SnapshotRequest::Take(nodes) if !nodes.contains(&RING_MAPS));
+    if is_outdated && !call.shared.ring().is_classic() {
+        return Err(
+            "ERR this `dynamo backup` is too old to read the cluster's ring map: upgrade it".into(),
+        );
+    }
     let shared = Rc::clone(call.shared);
     Ok(task(async move {
         let reply = shared.node.snapshots.send(AskSnapshot(request)).await;

@@ -175,7 +175,7 @@ fn all(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn replicas(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key] = call.args else { return Err(call.wrong_arguments()) };
-    let nodes = call.shared.settings.ring.replicas_of(&call.key(key)?);
+    let nodes = call.shared.ring().replicas_of(&call.key(key)?);
     let ids = nodes.into_iter().map(|id| Frame::Int(id.0.into()));
     Ok(Action::Reply(Frame::Array(ids.collect())))
 }

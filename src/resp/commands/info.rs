@@ -57,7 +57,7 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
         let all = everything || wanted.is_empty() || has("default");
         let keys = if endpoints.is_cluster_port { &shared.led_keys } else { &shared.keys };
         if (all || has("keyspace")) && status.phase != Phase::Starting {
-            let ranges = endpoints.is_cluster_port.then(|| shared.led_ranges());
+            let ranges = endpoints.is_cluster_port.then(|| shared.led_ranges(&shared.ring()));
             let count = shared.node.count.send(CountKeys { ranges });
             if let Ok(Ok(Ok(count))) = timeout(COUNT_TIMEOUT, count).await {
                 keys.set(count);
@@ -237,7 +237,7 @@ fn latency_stats(shared: &Shared, _: &Status) -> String {
 
 /// Every node accepts writes, so it reports itself as a master without replicas.
 fn replication(shared: &Shared, status: &Status) -> String {
-    let ring = &shared.settings.ring;
+    let ring = shared.ring();
     format!(
         "role:master\nconnected_slaves:0\nmaster_failover_state:no-failover\nmaster_replid:{}\n\
          master_repl_offset:0\nring_nodes:{}\nring_replicas:{}\nwrite_quorum:{}\n\
@@ -245,7 +245,7 @@ fn replication(shared: &Shared, status: &Status) -> String {
         run_id(status),
         ring.nodes().len(),
         ring.replicas(),
-        shared.settings.write_quorum,
+        shared.write_quorum(),
         u8::from(status.in_sync),
         status.copied
     )

@@ -6,11 +6,16 @@
 use super::{Call, Failure, keyspace};
 use crate::resp::state::Shared;
 use simpledynamo_actors::messages::{CountKeys, Page, errors};
-use simpledynamo_protocol::{register::counts::KeyCounts, ring::RangeId};
+use simpledynamo_protocol::{
+    register::counts::KeyCounts,
+    ring::{RangeId, Ring},
+};
 use std::rc::Rc;
 
 pub(super) struct KeyScope {
     shared: Rc<Shared>,
+    /// The map to which `ranges` belong.
+    ring: Ring,
     /// `None` stands for all ranges.
     ranges: Option<Vec<RangeId>>,
 }
@@ -22,7 +27,8 @@ impl KeyScope {
             if is_partial {
                 shared.probe_peers().await;
             }
-            KeyScope { ranges: is_partial.then(|| shared.led_ranges()), shared }
+            let ring = shared.ring();
+            KeyScope { ranges: is_partial.then(|| shared.led_ranges(&ring)), ring, shared }
         }
     }
 
@@ -37,7 +43,7 @@ impl KeyScope {
     /// Returns the scope's first position at or after `from`.
     fn first_position(&self, from: u64) -> Option<u64> {
         let Some(ranges) = &self.ranges else { return Some(from) };
-        let mut segments = self.shared.settings.ring.segments().into_iter();
+        let mut segments = self.ring.segments().into_iter();
         let (begins, ..) = segments.find(|(_, to, range)| *to >= from && ranges.contains(range))?;
         Some(from.max(begins))
     }

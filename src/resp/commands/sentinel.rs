@@ -2,7 +2,8 @@
 //!
 //! Every node accepts every key, so each node names itself as the master, lists its peers as the
 //! other Sentinels, and lists no replicas. Nothing is elected: a client that loses its node asks
-//! the next Sentinel, and thereby gets a live node. A node that is starting or cut off refuses.
+//! the next Sentinel, and thereby gets a live node. A node that is starting, cut off or drained
+//! refuses.
 
 use super::{Action, Call, Failure, Frame, Spec, args, cluster, help_reply, reply, spec};
 use crate::config::{Address, Node};
@@ -12,6 +13,7 @@ const GROUP: &str = "connection";
 
 const CUT_OFF: &str =
     "NOQUORUM this node is cut off from a majority of the nodes; use another node";
+const LEAVING: &str = "ERR this node is leaving the cluster; use another node";
 
 pub(super) const COMMANDS: &[Spec] = &[spec::container("sentinel", SUBCOMMANDS).about(
     GROUP,
@@ -47,6 +49,9 @@ const fn discovery(
 fn answer(call: &Call<'_>, frame: fn(&Call<'_>) -> Frame) -> Result<Action, Failure> {
     if call.shared.is_cut_off() {
         return Ok(Action::Close(Frame::error(CUT_OFF)));
+    }
+    if call.shared.is_drained() {
+        return Ok(Action::Close(Frame::error(LEAVING)));
     }
     call.shared.failover.note_sentinel_client(call.session);
     reply(frame(call))
@@ -85,7 +90,7 @@ fn masters(call: &Call<'_>) -> Frame {
 fn master(call: &Call<'_>) -> Frame {
     let settings = &call.shared.settings;
     let name = call.args.get(2).map_or_else(|| settings.failover.name.clone(), |it| args::text(it));
-    let nodes = settings.ring.nodes().len();
+    let nodes = call.shared.advertised_peers().len() + 1;
     let mut fields = instance(call, &settings.failover.own, name, "master");
     fields.extend([
         field("role-reported", "master"),
@@ -108,7 +113,7 @@ fn sentinels(call: &Call<'_>) -> Frame {
         let flags = if is_reachable { "sentinel" } else { "s_down,sentinel" };
         Frame::Map(instance(call, peer, peer.id.to_string(), flags))
     };
-    Frame::Array(call.shared.settings.failover.peers().iter().map(describe).collect())
+    Frame::Array(call.shared.advertised_peers().iter().map(describe).collect())
 }
 
 fn replicas(_: &Call<'_>) -> Frame {

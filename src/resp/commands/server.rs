@@ -40,7 +40,7 @@ fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     if millis < 0 {
         return Err("ERR timeout is negative".into());
     }
-    let others = call.shared.settings.write_quorum.saturating_sub(1);
+    let others = call.shared.write_quorum().saturating_sub(1);
     let frame = Frame::count(others as u64);
     // The reply comes from a task, because a task waits for the earlier writes of the pipeline.
     Ok(Action::Task(Box::pin(async move { frame })))

@@ -567,7 +567,7 @@ pub(super) fn accept(
     let local = stream.local_addr().unwrap_or(peer);
     let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd(), is_cluster_port };
     let user = shared.settings.users.default_user();
-    let id = shared.client_ids.nth(shared.accepted.get());
+    let id = shared.client_ids.nth(shared.accepted.get(), &shared.ring(), shared.settings.me);
     let inbox = Inbox::new(id, Rc::clone(&shared.pubsub.backlog));
     let session = Session::new(id, endpoints, user, inbox);
     shared.update_session(&session);

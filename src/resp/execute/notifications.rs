@@ -57,9 +57,7 @@ impl Shared {
         loop {
             match expired.recv().await {
                 Ok((key, expiration)) => {
-                    let ring = &self.settings.ring;
-                    let replicas = ring.preference_list(ring.range_of(&key));
-                    if replicas.first() == Some(&self.settings.me) {
+                    if self.ring().replicas_of_key(&key).first() == Some(&self.settings.me) {
                         self.publish_expiration(&key, expiration);
                     }
                 }

@@ -8,10 +8,12 @@ use simpledynamo_data::{common::args::Failure, value::Key};
 use simpledynamo_protocol::{
     message::status::FORMAT_CATALOG,
     node::catalog_lease::CatalogLease,
-    ring::{NodeId, Ring},
+    ring::{NodeId, Ring, map::NodeState},
+    time::WallMillis,
 };
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, RefCell, RefMut},
+    path::{Path, PathBuf},
     rc::Rc,
     time::Duration,
 };
@@ -26,12 +28,18 @@ pub(crate) const NO_LEASE: Failure = Failure::Borrowed(
 );
 /// The longest time for which a waiter does not check its condition.
 const RECHECK: Duration = Duration::from_millis(50);
+/// An empty file in the node's directory, which records that the cluster has users. The node's
+/// store may hold no copy of the catalog.
+const USERS_MARKER: &str = "has-users";
 
 pub(crate) struct CachedCatalog {
     pub(crate) primary: Key,
     pub(crate) copies: Vec<CopyKeys>,
     pub(crate) current: RefCell<Rc<Catalog>>,
-    pub(crate) lease: RefCell<CatalogLease>,
+    lease: RefCell<CatalogLease>,
+    pub(crate) users_marker: PathBuf,
+    /// Whether the node assumes that the cluster has users, until its first lease.
+    expects_users: bool,
     /// Whether this process has ever had the lease.
     pub(crate) has_had_lease: Cell<bool>,
     /// Whether a peer waits for a report.
@@ -49,12 +57,21 @@ pub(crate) struct CachedCatalog {
 }
 
 impl CachedCatalog {
-    pub(super) fn new(me: NodeId, ring: &Ring, process: u64) -> CachedCatalog {
+    pub(super) fn new(
+        now: WallMillis,
+        (me, process): (NodeId, u64),
+        ring: &Ring,
+        dir: &Path,
+    ) -> CachedCatalog {
+        let users_marker = dir.join(USERS_MARKER);
+        let is_newcomer = ring.node(me).is_none_or(|node| node.state == NodeState::Joined);
         CachedCatalog {
+            expects_users: is_newcomer || (!ring.is_classic() && users_marker.exists()),
+            users_marker,
             primary: keys::primary(),
             copies: keys::copies(ring),
             current: RefCell::default(),
-            lease: RefCell::new(CatalogLease::new(me, process, ring.nodes())),
+            lease: RefCell::new(CatalogLease::start(now, me, process, ring)),
             has_had_lease: Cell::new(false),
             owes_report: Cell::new(false),
             is_wanted: Cell::new(false),
@@ -83,6 +100,13 @@ impl CachedCatalog {
 }
 
 impl super::Shared {
+    /// The lease, with the nodes of the current ring map.
+    pub(crate) fn lease(&self) -> RefMut<'_, CatalogLease> {
+        let mut lease = self.catalog.lease.borrow_mut();
+        lease.follow(self.clock.steady(), &self.ring());
+        lease
+    }
+
     /// Whether changes go to the catalog. Until all nodes support it, they apply to this node only.
     pub(crate) fn uses_catalog(&self) -> bool {
         self.node.peers.common_format() >= FORMAT_CATALOG
@@ -94,10 +118,11 @@ impl super::Shared {
         self.catalog.lease.borrow().remaining(self.clock.steady()) > 0
     }
 
-    /// Whether the cluster is known to have users that another node could revoke.
+    /// Whether the cluster is known or expected to have users that another node could revoke.
     pub(crate) fn has_replicated_users(&self) -> bool {
         self.catalog.current.borrow().users.is_some()
             || self.catalog.lease.borrow().knows_of_users()
+            || (self.catalog.expects_users && !self.catalog.has_had_lease.get())
             || (self.settings.users.file().is_some() && self.uses_catalog())
     }
 

@@ -1,6 +1,6 @@
 //! Client ids: unique in the cluster, and each names the node of its connection.
 //!
-//! An id is a sequence number times [`NODE_SLOTS`], plus the node's position in the ring. The
+//! An id is a sequence number times [`NODE_SLOTS`], plus the node's index in the ring map. The
 //! sequence starts at the node's start time in milliseconds, so an id from before a restart names no
 //! later connection, unless the node accepted more than 1,000 connections a second on average. Ids
 //! stay below 2⁵³, the limit of integers in JavaScript and Lua.
@@ -10,24 +10,24 @@ use simpledynamo_protocol::ring::{NodeId, Ring};
 
 /// More than the number of nodes in a cluster.
 const NODE_SLOTS: u64 = 1_024;
+/// The slot of a node that is not in the ring map yet. No node has this index.
+const NO_SLOT: u64 = NODE_SLOTS - 1;
 
 pub(crate) struct ClientIds {
-    nodes: Vec<NodeId>,
     first: u64,
 }
 
 impl ClientIds {
-    pub(crate) fn new(ring: &Ring, me: NodeId) -> ClientIds {
-        let slot = ring.nodes().position(|node| node == me).unwrap_or(0) as u64;
-        ClientIds { nodes: ring.nodes().collect(), first: wall_millis() * NODE_SLOTS + slot }
+    pub(crate) fn new() -> ClientIds {
+        ClientIds { first: wall_millis() }
     }
 
-    /// The id of this node's connection with the given number.
-    pub(crate) fn nth(&self, number: u64) -> u64 {
-        self.first + number * NODE_SLOTS
+    /// The id of the connection with the given number at the node `me`.
+    pub(crate) fn nth(&self, number: u64, ring: &Ring, me: NodeId) -> u64 {
+        (self.first + number) * NODE_SLOTS + ring.node(me).map_or(NO_SLOT, |it| it.index.into())
     }
 
-    pub(crate) fn node_of(&self, id: u64) -> Option<NodeId> {
-        self.nodes.get(usize::try_from(id % NODE_SLOTS).ok()?).copied()
+    pub(crate) fn node_of(id: u64, ring: &Ring) -> Option<NodeId> {
+        ring.map().nodes.iter().find(|it| u64::from(it.index) == id % NODE_SLOTS).map(|it| it.id)
     }
 }

@@ -1,5 +1,5 @@
 //! Client failover: the addresses that this node advertises, and the disconnection of clients that
-//! can fail over when the node is cut off.
+//! can fail over when the node is cut off, or is leaving and has no ranges left.
 //!
 //! An error reply moves no client to another node; only a closed connection does. Most Sentinel
 //! clients send `SENTINEL` on one connection and their commands on others, which look like those of
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::config::{Address, Node};
 use simpledynamo_actors::{common::peer_status::PeerStatus, settings::address::Host};
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, map::NodeState};
 use std::{
     cell::RefCell,
     collections::BTreeSet,
@@ -34,15 +34,11 @@ pub struct FailoverSettings {
     pub name: String,
     /// This node, with the addresses on which it listens. A reload does not change them.
     pub own: Node,
-    /// All nodes, as of the last reload.
+    /// All nodes, with their current addresses.
     pub nodes: watch::Receiver<Vec<Node>>,
 }
 
 impl FailoverSettings {
-    pub(crate) fn peers(&self) -> Vec<Node> {
-        self.nodes.borrow().iter().filter(|node| node.id != self.own.id).copied().collect()
-    }
-
     /// Returns one of `node`'s addresses in a form that a client can connect to. A wildcard becomes
     /// the host of a peer's `peer` address, or for this node the `local` end of the connection.
     pub(crate) fn advertised(&self, node: &Node, address: Address, local: SocketAddr) -> Address {
@@ -77,7 +73,22 @@ impl FailoverState {
 
 impl Shared {
     pub(crate) fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
-        self.settings.ring.nodes().filter(|id| *id != self.settings.me)
+        Vec::from_iter(self.ring().nodes().filter(|id| *id != self.settings.me)).into_iter()
+    }
+
+    /// Whether this node is removed, or only waits for its clients to leave.
+    pub(crate) fn is_drained(&self) -> bool {
+        let (ring, me) = (self.ring(), self.settings.me);
+        ring.is_drained(me) || ring.map().removed.contains(&me)
+    }
+
+    /// The peers to which clients may fail over.
+    pub(crate) fn advertised_peers(&self) -> Vec<Node> {
+        let (ring, mut nodes) = (self.ring(), self.settings.failover.nodes.borrow().clone());
+        nodes.retain(|Node { id, .. }| {
+            *id != self.settings.me && ring.node(*id).is_some() && !ring.is_drained(*id)
+        });
+        nodes
     }
 
     /// Returns a peer's last report if the peer is reachable.
@@ -91,13 +102,20 @@ impl Shared {
     }
 
     /// Whether the silent peers are a majority of the nodes. With exactly half, no other node can
-    /// be better off, so clients stay.
+    /// be better off, so clients stay. Nodes that have only joined, or are drained, do not count.
     pub(super) fn is_majority(&self, is_silent: impl Fn(NodeId) -> bool) -> bool {
-        let silent = self.peer_ids().filter(|peer| is_silent(*peer)).count();
-        2 * silent > self.settings.ring.nodes().len()
+        let ring = self.ring();
+        let members = ring.map().nodes.iter().filter(|node| match node.state {
+            NodeState::Joined => false,
+            NodeState::Member => true,
+            NodeState::Leaving { .. } => !ring.is_drained(node.id),
+        });
+        let silent = members.clone().filter(|it| it.id != self.settings.me && is_silent(it.id));
+        2 * silent.count() > members.count()
     }
 
-    /// Tracks the peers' reachability, and disconnects clients while this node is cut off.
+    /// Tracks the peers' reachability, and disconnects clients while this node is cut off or
+    /// drained.
     pub(crate) async fn watch_peers(&self) {
         // `None` until the node has reached its peers for the first time.
         let mut ticks_cut_off: Option<u32> = None;
@@ -108,7 +126,7 @@ impl Shared {
                     self.failover.reachability.borrow_mut().tick(peer, status.heard);
                 }
             }
-            if !self.is_cut_off() {
+            if !self.is_cut_off() && !self.is_drained() {
                 ticks_cut_off = Some(0);
                 if self.settings.failover.own.cluster.is_some() {
                     self.announce_moved_slots().await;
@@ -135,9 +153,13 @@ impl Shared {
         }
         if count > 0 {
             self.log_limits.closed.warn(|| {
+                let state = match self.is_drained() {
+                    true => "is leaving the cluster",
+                    false => "is cut off from a majority of the nodes",
+                };
                 format!(
-                    "this node is cut off from a majority of the nodes: closing client connections \
-                     ({count}), so that their clients fail over"
+                    "this node {state}: closing client connections ({count}), so that their clients \
+                     fail over"
                 )
             });
         }

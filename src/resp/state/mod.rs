@@ -60,7 +60,7 @@ use simpledynamo_data::{common::splitmix, entity::EntityTypes, operation::Contex
 use simpledynamo_protocol::{
     clients::queries::PeerQueries,
     register::counts::KeyCounts,
-    ring::{NodeId, Ring},
+    ring::{NodeId, Ring, quorum::quorum_size},
     time::WallMillis,
 };
 use slowlog::SlowLog;
@@ -69,6 +69,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     net::SocketAddr,
+    path::PathBuf,
     rc::Rc,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -84,10 +85,11 @@ pub(crate) const READ_BYTES: usize = 64 * 1024;
 pub struct ClientSettings {
     pub limits: Limits,
     pub users: Users,
-    /// The hash ring, for `DYNAMO WHERE`.
-    pub ring: Ring,
     pub me: NodeId,
-    /// The size of a write quorum, for `WAIT`.
+    /// The node's directory.
+    pub dir: PathBuf,
+    /// The configured number of replicas, and the size of their write quorum.
+    pub replicas: usize,
     pub write_quorum: usize,
     pub failover: FailoverSettings,
     pub entities: EntityTypes,
@@ -193,11 +195,12 @@ impl Shared {
         let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Clients);
         let clients_max = settings.limits.clients;
         let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
-        let peers = settings.ring.nodes().filter(|node| *node != me);
+        let ring = node.ring.current.get();
+        let peers = ring.nodes().filter(|node| *node != me);
         let process = getrandom::u64().unwrap_or_else(|_| clock.wall_micros());
         Shared {
-            catalog: CachedCatalog::new(me, &settings.ring, process),
-            client_ids: ClientIds::new(&settings.ring, me),
+            catalog: CachedCatalog::new(clock.steady(), (me, process), &ring, &settings.dir),
+            client_ids: ClientIds::new(),
             queries: OpenQueries::new(PeerQueries::new(node.clients.incarnation, peers)),
             tracking: NodeTracking::new(),
             table,
@@ -240,6 +243,18 @@ impl Shared {
             totals_at_reset: Cell::default(),
             read_buffer: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
         }
+    }
+
+    /// The newest ring map that this node knows.
+    pub(crate) fn ring(&self) -> Ring {
+        self.node.ring.current.get()
+    }
+
+    /// The fewest replicas that acknowledge a write, in any range.
+    pub(crate) fn write_quorum(&self) -> usize {
+        let (ring, settings) = (self.ring(), &self.settings);
+        let size = |replicas| quorum_size(settings.write_quorum, settings.replicas, replicas);
+        ring.map().ranges.iter().map(|range| size(range.replicas.len())).min().unwrap_or(0)
     }
 
     /// Updates the copy of a session that other connections see, for example in `CLIENT LIST`.

@@ -2,7 +2,7 @@
 //!
 //! A result covers only the peers that answer. [`PeerQueries`] decides which peers are awaited.
 
-use super::Shared;
+use super::{ClientIds, Shared};
 use simpledynamo_actors::messages::SendToPeers;
 use simpledynamo_data::value::Value;
 use simpledynamo_protocol::{
@@ -65,7 +65,7 @@ impl Shared {
 
     /// The node of a client id, unless it is this node.
     pub(crate) fn peer_of_client(&self, id: u64) -> Option<NodeId> {
-        self.client_ids.node_of(id).filter(|node| *node != self.settings.me)
+        ClientIds::node_of(id, &self.ring()).filter(|node| *node != self.settings.me)
     }
 
     /// Sends a query now. The future returns the results of the peers that answer.
@@ -126,6 +126,7 @@ impl Shared {
 
     pub(super) fn tick_queries(&self) {
         let mut ended = Vec::new();
+        self.queries.peers.borrow_mut().set_peers(self.peer_ids(), &mut ended);
         let pings = self.queries.peers.borrow_mut().tick(&mut ended);
         self.queries.finish(&ended);
         self.tell_peers(pings, ClientQuery::Ping);

@@ -10,8 +10,11 @@ use simpledynamo_actors::{
     common::peer_status::PeerStatus,
     messages::{AskStatus, Phase, ProbePeers},
 };
-use simpledynamo_data::frame::{Frame, Protocol};
-use simpledynamo_protocol::ring::{NodeId, RangeId};
+use simpledynamo_data::{
+    common::splitmix,
+    frame::{Frame, Protocol},
+};
+use simpledynamo_protocol::ring::{NodeId, RangeId, Ring};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -25,6 +28,8 @@ const FRESH: Duration = Duration::from_millis(100);
 /// one second.
 const PROBE_STEP: Duration = Duration::from_millis(1);
 const PROBE_STEPS: u32 = 27;
+/// The primaries divide the ring in 2 to the power of this many parts, each of whole slots.
+const PART_BITS: u32 = 5;
 
 #[derive(Default)]
 pub(crate) struct TopologyState {
@@ -83,7 +88,7 @@ impl Shared {
 
     /// Returns the nodes that have a cluster port, sorted by id.
     fn cluster_nodes(&self) -> Vec<NodeId> {
-        let nodes = self.settings.failover.peers().into_iter().chain([self.settings.failover.own]);
+        let nodes = self.advertised_peers().into_iter().chain([self.settings.failover.own]);
         let mut ids: Vec<_> = nodes.filter(|it| it.cluster.is_some()).map(|it| it.id).collect();
         ids.sort();
         ids
@@ -107,17 +112,27 @@ impl Shared {
     /// Returns a node's cluster address for the client of `session`.
     pub(crate) fn cluster_address(&self, id: NodeId, session: &Session) -> Option<Address> {
         let settings = &self.settings.failover;
-        let node = settings.peers().into_iter().chain([settings.own]).find(|node| node.id == id)?;
+        let nodes = settings.nodes.borrow();
+        let node = *[&settings.own].into_iter().chain(&*nodes).find(|node| node.id == id)?;
         Some(settings.advertised(&node, node.cluster?, session.endpoints.local))
     }
 
-    /// Returns the ranges of the ring whose keys this node lists on its cluster port. A range
-    /// belongs to the first primary at or after its owner, so the primaries list each key once.
-    pub(crate) fn led_ranges(&self) -> Vec<RangeId> {
-        let (ring, primaries) = (&self.settings.ring, self.primaries());
+    /// Returns the ranges of the ring whose keys this node lists on its cluster port. The primaries
+    /// together list each key once.
+    ///
+    /// In a ring that has never changed, a range belongs to the first primary at or after its owner.
+    /// Otherwise rendezvous hashing decides, so that a move changes no scan that is under way.
+    pub(crate) fn led_ranges(&self, ring: &Ring) -> Vec<RangeId> {
+        let primaries = self.primaries();
         let leader = |range: RangeId| {
-            let mut successors = ring.nodes().chain(ring.nodes()).skip(usize::from(range.0));
-            successors.find(|node| primaries.contains(node))
+            if ring.is_classic() {
+                let mut successors = ring.nodes().chain(ring.nodes()).skip(usize::from(range.0));
+                return successors.find(|node| primaries.contains(node));
+            }
+            let part = ring.range(range).upto.prefix() >> (u64::BITS - PART_BITS);
+            let score =
+                |node: &NodeId| splitmix::next(&mut (part << u32::BITS | u64::from(node.0)));
+            primaries.iter().copied().max_by_key(score)
         };
         ring.ranges().filter(|range| leader(*range) == Some(self.settings.me)).collect()
     }

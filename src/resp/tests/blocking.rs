@@ -163,7 +163,7 @@ async fn the_operations_of_a_job_do_not_grow_with_the_waiters() {
 async fn interleaved(line: &str, steps: usize, transaction: &[&str]) -> String {
     let server = TestServer::start(settings()).await;
     // One node serializes transactions on the same keys, so the writer needs a separate server.
-    let (node, state) = super::FakeNode::start(settings().ring);
+    let (node, state) = super::FakeNode::start(super::ring());
     let other = TestServer::of(node, state, settings()).await;
     let (mut reader, mut writer) = (server.connect().await, other.connect().await);
     writer.expect("MULTI", "+OK\r\n").await;

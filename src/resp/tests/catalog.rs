@@ -6,6 +6,7 @@ use crate::{
     users::Users,
 };
 use simpledynamo_data::types::KeyData;
+use simpledynamo_protocol::ring::{Ring, map::NodeState};
 
 #[actix::test]
 async fn a_change_whose_writer_crashed_is_completed() {
@@ -18,7 +19,7 @@ async fn a_change_whose_writer_crashed_is_completed() {
     let datum = KeyData::Text(encode(&catalog).into()).store(None);
     server.state.borrow_mut().reserved.insert(keys::primary(), datum);
 
-    let copies = keys::copies(&settings().ring);
+    let copies = keys::copies(&super::ring());
     let version = |key| decode::<u64>(server.state.borrow().reserved.get(key)?.value()?);
     until(|| copies.iter().all(|copy| version(&copy.version) == Some(1))).await;
     server.connect().await.expect("GET k", "-NOAUTH Authentication required.\r\n").await;
@@ -26,7 +27,7 @@ async fn a_change_whose_writer_crashed_is_completed() {
 
 #[actix::test]
 async fn a_node_that_cannot_fetch_the_users_of_its_peers_serves_nobody() {
-    let (mut node, state) = super::FakeNode::start(settings().ring);
+    let (mut node, state) = super::FakeNode::start(super::ring());
     node.transactions.deadline = std::time::Duration::from_millis(100);
     state.borrow_mut().peers_have_other_users = true;
     let server = TestServer::of(node, state, settings()).await;
@@ -37,5 +38,29 @@ async fn a_node_that_cannot_fetch_the_users_of_its_peers_serves_nobody() {
         let replies = client.read_to_close().await;
         assert!(replies.lines().all(|it| it.starts_with("-NOQUORUM")), "{line}: {replies}");
         assert!(!replies.is_empty());
+    }
+}
+
+#[actix::test]
+async fn a_node_that_may_lack_the_users_serves_nobody_until_it_has_read_them() {
+    let mut map = super::ring().map().successor();
+    let restarted = Ring::of(map.clone()).unwrap();
+    map.nodes.iter_mut().for_each(|node| node.state = NodeState::Joined);
+    for (ring, has_marker) in [(Ring::of(map).unwrap(), false), (restarted, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        if has_marker {
+            std::fs::write(dir.path().join("has-users"), "").unwrap();
+        }
+        let (mut node, state) = super::FakeNode::start(ring.clone());
+        node.transactions.deadline = std::time::Duration::from_millis(100);
+        let unreadable = KeyData::Text(vec![0xff].into()).store(None);
+        let keys =
+            keys::copies(&ring).into_iter().map(|copy| copy.version).chain([keys::primary()]);
+        state.borrow_mut().reserved.extend(keys.map(|key| (key, unreadable.clone())));
+        let settings = super::ClientSettings { dir: dir.path().into(), ..settings() };
+        let server = TestServer::of(node, state, settings).await;
+        let mut client = server.connect().await;
+        client.send("DYNAMO LOCAL\r\nQUIT\r\n").await;
+        assert!(client.read_to_close().await.starts_with("-NOQUORUM"));
     }
 }

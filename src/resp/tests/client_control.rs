@@ -175,7 +175,7 @@ async fn a_pause_stops_reading_from_a_bulk_writer() {
 
 #[actix::test]
 async fn a_waiter_that_gets_its_turn_during_a_pause_pops_after_the_pause() {
-    let (node, state) = super::FakeNode::start(settings().ring);
+    let (node, state) = super::FakeNode::start(super::ring());
     let server = TestServer::of(node.clone(), state.clone(), settings()).await;
     let unpaused = TestServer::of(node, state, settings()).await;
     let (mut admin, mut waiter) = (server.connect().await, server.connect().await);

@@ -58,7 +58,7 @@ async fn a_key_is_in_one_database() {
 /// A node of version 0.1.0 would list and flush the keys of all databases as keys of database 0.
 #[actix::test]
 async fn select_is_refused_until_all_nodes_support_databases() {
-    let (mut node, state) = FakeNode::start(settings().ring);
+    let (mut node, state) = FakeNode::start(super::ring());
     let peers = PeerStatuses::default();
     node.peers = peers.clone();
     let server = TestServer::of(node, state, settings()).await;

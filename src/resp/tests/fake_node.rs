@@ -135,7 +135,7 @@ impl FakeNode {
             ..FakeState::default()
         };
         let state = Rc::new(RefCell::new(state));
-        let notifications = broadcast::channel(16).0;
+        let (notifications, current) = (broadcast::channel(16).0, CurrentRing::new(ring.clone()));
         let node =
             FakeNode { state: Rc::clone(&state), ring, notifications: notifications.clone() };
         let address = Actor::start(node);
@@ -170,7 +170,7 @@ impl FakeNode {
                 subscribe: mpsc::channel(1).0,
             },
             ring: RingLinks {
-                current: CurrentRing::new(super::settings().ring),
+                current,
                 change: address.clone().recipient(),
                 progress: address.clone().recipient(),
             },
@@ -268,7 +268,7 @@ impl Handler<ChangeRing> for FakeNode {
 impl Handler<AskRingProgress> for FakeNode {
     type Result = MessageResult<AskRingProgress>;
     fn handle(&mut self, _: AskRingProgress, _: &mut Self::Context) -> Self::Result {
-        let ring = super::settings().ring;
+        let ring = super::ring();
         MessageResult(RingProgress::of(ring.map(), &ring, &Default::default(), 0))
     }
 }

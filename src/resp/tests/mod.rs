@@ -41,6 +41,10 @@ use tokio::{
     time::timeout,
 };
 
+fn ring() -> Ring {
+    Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3)
+}
+
 /// The settings of the default five-node cluster, without a password.
 fn settings() -> ClientSettings {
     let Cluster { name, nodes, .. } =
@@ -51,7 +55,8 @@ fn settings() -> ClientSettings {
         entities: simpledynamo_data::entity::EntityTypes::NONE,
         limits: Limits::default(),
         users: Users::new(Vec::new()),
-        ring: Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3),
+        dir: std::path::PathBuf::new(),
+        replicas: 3,
         me: NodeId(5554),
         write_quorum: 2,
         failover: FailoverSettings { name, own: nodes[0], nodes: watch::channel(nodes).1 },
@@ -67,7 +72,11 @@ struct TestServer {
 
 impl TestServer {
     async fn start(settings: ClientSettings) -> TestServer {
-        let (node, state) = FakeNode::start(settings.ring.clone());
+        TestServer::in_ring(ring(), settings).await
+    }
+
+    async fn in_ring(ring: Ring, settings: ClientSettings) -> TestServer {
+        let (node, state) = FakeNode::start(ring);
         TestServer::of(node, state, settings).await
     }
 

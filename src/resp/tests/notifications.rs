@@ -128,7 +128,7 @@ async fn only_enabled_events_are_published() {
 async fn the_first_replica_publishes_an_expiration() {
     let server = TestServer::start(settings()).await;
     let (mut subscriber, mut client) = subscribed(&server, "Ex").await;
-    let ring = settings().ring;
+    let ring = super::ring();
     let is_first = |key: &String| {
         let nodes = ring.preference_list(ring.range_of(key.as_bytes()));
         nodes.first() == Some(&settings().me)

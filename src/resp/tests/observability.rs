@@ -237,7 +237,7 @@ async fn config_set_is_atomic() {
 async fn config_get_bind_returns_the_listening_address() {
     let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (node, _state) = FakeNode::start(settings().ring);
+    let (node, _state) = FakeNode::start(super::ring());
     let (_stop, stopped) = watch::channel(false);
     tokio::task::spawn_local(serve(listener, None, node, settings(), stopped));
     let mut client = TestClient::connect(address).await;

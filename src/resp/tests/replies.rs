@@ -299,7 +299,7 @@ async fn dynamo_shows_the_ring_and_the_local_store() {
     client.expect("DYNAMO LOCAL a", "*3\r\n$1\r\n2\r\n:2\r\n$6\r\n3.5554\r\n").await;
     client.expect("DYNAMO LOCAL gone", "*3\r\n$-1\r\n:2\r\n$6\r\n3.5554\r\n").await;
     client.expect("DYNAMO LOCAL never", "*-1\r\n").await;
-    let ring = super::settings().ring;
+    let ring = super::ring();
     let ids: String = ring.replicas_of(b"a").iter().map(|id| format!(":{id}\r\n")).collect();
     client.expect("DYNAMO WHERE a", &format!("*3\r\n{ids}")).await;
     let ring = client.ask("DYNAMO RING").await;

@@ -1,13 +1,13 @@
 //! `SENTINEL` at one node. `tests/cluster/failover.rs` tests it with peers.
 
-use super::{ClientSettings, NodeId, Ring, TestServer, settings};
+use super::{NodeId, Ring, TestServer, settings};
 use simpledynamo_actors::messages::Phase;
 
 const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME any";
 const ADDRESS: &str = "*2\r\n$9\r\n127.0.0.1\r\n$5\r\n11108\r\n";
 
 async fn single_node() -> TestServer {
-    TestServer::start(ClientSettings { ring: Ring::new([NodeId(5554)], 1), ..settings() }).await
+    TestServer::in_ring(Ring::new([NodeId(5554)], 1), settings()).await
 }
 
 #[actix::test]

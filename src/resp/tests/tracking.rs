@@ -25,7 +25,8 @@ struct Feeds {
 impl Feeds {
     async fn start(limits: Limits) -> Rc<Feeds> {
         let ring = Ring::new([5554, PEER].map(NodeId), 2);
-        let server = TestServer::start(ClientSettings { ring, limits, ..settings() }).await;
+        let server =
+            TestServer::in_ring(ring, ClientSettings { replicas: 2, limits, ..settings() }).await;
         let feeds = Rc::new(Feeds { server, sequence: Cell::new(0) });
         feeds.server.meet_peer().await;
         let running = Rc::downgrade(&feeds);

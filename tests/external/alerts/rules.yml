@@ -141,3 +141,37 @@ tests:
           - { labels: '{alertname="DynamoDeadLetters"}', value: 1 }
           - { labels: '{alertname="DynamoMessageTypeInQuarantine"}', value: 1 }
           - { labels: '{alertname="DynamoEntityMessagesWaiting"}', value: 1 }
+
+  - name: a ring change that makes progress raises nothing
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_ring_epoch{job="steps", instance="a"}', values: '3+5x200' }
+      - { series: 'dynamo_ring_epoch{job="steps", instance="b"}', values: '1+5x200' }
+      - { series: 'dynamo_ring_ranges_moving{job="steps", instance="a", phase="joint"}', values: '4x200' }
+      - { series: 'dynamo_ring_copied_bytes_total{job="steps", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_ring_epoch{job="bytes", instance="a"}', values: '3x200' }
+      - { series: 'dynamo_ring_ranges_moving{job="bytes", instance="a", phase="copying"}', values: '4x200' }
+      - { series: 'dynamo_ring_copied_bytes_total{job="bytes", instance="a"}', values: '0+1000x200' }
+      - { series: 'dynamo_ring_epoch{job="rest", instance="a"}', values: '3x200' }
+      - { series: 'dynamo_ring_ranges_moving{job="rest", instance="a", phase="copying"}', values: '0x200' }
+      - { series: 'dynamo_ring_copied_bytes_total{job="rest", instance="a"}', values: '9x200' }
+    promql_expr_test:
+      - { eval_time: 45m, expr: 'count_over_time(ALERTS{alertstate="firing"}[45m])', exp_samples: [] }
+
+  - name: a stalled ring change and an old map are reported
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_ring_epoch{job="dynamo", instance="a"}', values: '7x200' }
+      - { series: 'dynamo_ring_epoch{job="dynamo", instance="b"}', values: '5x200' }
+      - { series: 'dynamo_ring_ranges_moving{job="dynamo", instance="a", phase="planned"}', values: '4x200' }
+      - { series: 'dynamo_ring_copied_bytes_total{job="dynamo", instance="a"}', values: '9x200' }
+    promql_expr_test:
+      - eval_time: 5m
+        expr: 'group by (alertname, instance) (ALERTS{alertstate="firing"})'
+        exp_samples:
+          - { labels: '{alertname="DynamoRingEpochBehind", instance="b"}', value: 1 }
+      - eval_time: 20m
+        expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
+        exp_samples:
+          - { labels: '{alertname="DynamoRingChangeStalled"}', value: 1 }
+          - { labels: '{alertname="DynamoRingEpochBehind"}', value: 1 }

@@ -24,8 +24,8 @@ pub use cut::{CutInitiator, HOLD_MAX};
 pub use intents::is_in_doubt;
 pub use reader::{CutError, CutPart, CutReader, SnapshotNodes};
 pub use request::{
-    ChainView, Cut, ReplicaRole, RowDetail, SnapshotRead, SnapshotReply, SnapshotRequest,
-    SnapshotRow,
+    ChainView, Cut, RING_MAPS, ReplicaRole, RowDetail, SnapshotRead, SnapshotReply,
+    SnapshotRequest, SnapshotRow,
 };
 pub use table::{HOLD_INTERVAL, ReleaseCause, SNAPSHOT_LEASE, SNAPSHOTS_MAX, SnapshotTable};
 

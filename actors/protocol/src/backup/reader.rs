@@ -3,16 +3,18 @@
 //! Two quorums may disagree on a write that was in flight, and the loss of a snapshot changes the
 //! quorum. A transaction must be decided by one record of each key, so the reader resolves all keys
 //! that are in doubt at any snapshot before it reads the others, and keeps the results.
+//!
+//! The newest ring map of any snapshot says which snapshots have a range.
 
 use super::{
     Cut, RowDetail, SnapshotRead, SnapshotReply, SnapshotRow,
     intents::{self, KeyStates},
-    sources::{RangeSources, newest_of_quorum},
+    sources::{RangeSources, excludes_later_map, newest_of_quorum},
 };
 use crate::{
     pages::PageName,
     record::{Datum, Key, Value, ballot::Stamp},
-    ring::{NodeId, RangeId, Ring},
+    ring::{NodeId, RangeId, Ring, quorum::quorum_size},
     time::WallMillis,
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -82,15 +84,25 @@ impl<N: SnapshotNodes> CutReader<N> {
     pub async fn open(nodes: N, cut: &Cut) -> Result<CutReader<N>, CutError> {
         let reads = cut.members.iter().map(|node| (*node, SnapshotRead::State)).collect();
         let replies = nodes.read_all(reads).await.into_iter().zip(&cut.members);
+        let mut newest: Option<Ring> = None;
         let state = |(reply, node): (_, &NodeId)| match reply {
             Some(SnapshotReply::State(state)) if state.node == *node => Some(state),
+            Some(SnapshotReply::MappedState(state, ring)) if state.node == *node => {
+                newest = newest.take().into_iter().chain([ring]).max_by_key(Ring::epoch);
+                Some(state)
+            }
             _ => None,
         };
         let states: Vec<_> = replies.filter_map(state).collect();
-        let ring = Ring::new(cut.nodes.iter().copied(), cut.replicas);
-        let sources = ring.ranges().map(|range| {
-            let replicas = ring.preference_list(range);
-            (range, RangeSources::of((range, &replicas), cut.read_quorum, &states))
+        let ring = newest.unwrap_or_else(|| Ring::new(cut.nodes.iter().copied(), cut.replicas));
+        let ranges = ring.map().ranges.iter();
+        if let Some(range) = ranges.clone().find(|range| !excludes_later_map(range, &states)) {
+            return Err(CutError::NoQuorum { replicas: range.joint().to_vec() });
+        }
+        let sources = ranges.map(|range| {
+            let size =
+                cut.read_quorum.map(|it| quorum_size(it, cut.replicas, range.replicas.len()));
+            (range.id, RangeSources::of((range.id, &range.replicas), size, &states))
         });
         let (sources, resolved) = (sources.collect(), BTreeMap::new());
         let usable = RefCell::new(states.iter().map(|state| state.node).collect());

@@ -10,13 +10,17 @@ use crate::{
     record::{Datum, Key, Value, ballot::Stamp},
     register::acceptor::VoterState,
     ring::{
-        NodeId, RangeId,
+        NodeId, RangeId, Ring,
         chain_config::{Config, MemberState},
     },
     time::WallMillis,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// An id that no node has, and that older versions pass over. In [`SnapshotRequest::Take`] it says
+/// that the backup can read ring maps. In [`Cut::nodes`] it says that the backup must.
+pub const RING_MAPS: NodeId = NodeId(u32::MAX);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotRequest {
@@ -75,6 +79,8 @@ pub enum SnapshotReply {
     },
     Records(Vec<Option<(Stamp, Datum)>>),
     Pages(Vec<Option<Value>>),
+    /// Replaces `State` if the node's ring map does not follow from the ids of the nodes.
+    MappedState(ReplicaRole, Ring),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +100,9 @@ pub struct Cut {
     pub members: Vec<NodeId>,
     /// The initiator's wall clock before that moment. Keys that had expired by then are left out.
     pub wall: WallMillis,
+    /// The nodes of the ring, unless a snapshot has a ring map.
     pub nodes: Vec<NodeId>,
+    /// The number of replicas for which `read_quorum` is configured.
     pub replicas: usize,
     /// `None` with chain replication.
     pub read_quorum: Option<usize>,

@@ -1,7 +1,7 @@
 //! Sources: the snapshots of a cut from which a range may be read.
 
 use super::ReplicaRole;
-use crate::ring::{NodeId, RangeId, quorum::Quorum};
+use crate::ring::{NodeId, RangeId, map::Range, quorum::Quorum};
 
 #[derive(Debug)]
 pub(super) enum RangeSources {
@@ -9,6 +9,14 @@ pub(super) enum RangeSources {
     Quorum { voters: Vec<NodeId>, size: usize },
     /// Each of these members has every committed record. The tail is first.
     Chain(Vec<NodeId>),
+}
+
+/// Whether the snapshots show that a joint phase of the range had not ended. A write under a later
+/// map would have left that map at a majority of the new list. Without such writes, the old list has
+/// every chosen record.
+pub(super) fn excludes_later_map(range: &Range, states: &[ReplicaRole]) -> bool {
+    let voters = states.iter().filter(|state| state.votes).map(|state| state.node);
+    range.joint().is_empty() || Quorum::majority(range.joint()).is_met_by(voters)
 }
 
 impl RangeSources {

@@ -6,8 +6,9 @@ use crate::{
     message::{CommitsHeld, CommitsResumed, CutId, Message, ResumeCommits},
     node::headroom::Headroom,
     ring::{
-        NodeId, RangeId,
+        NodeId, RangeId, Ring,
         chain_config::{Config, MemberState},
+        map::{Move, MovePhase},
     },
     time::Time,
 };
@@ -150,6 +151,65 @@ fn a_chain_is_not_read_if_a_later_one_may_have_been_chosen() {
         chain_sources(&[(head, &first, 0), (middle, &first, 2), (tail, &first, 0)]).len(),
         3
     );
+}
+
+/// Empty snapshots, each with its node's ring map.
+struct MappedSnapshots(BTreeMap<NodeId, Ring>);
+
+impl SnapshotNodes for MappedSnapshots {
+    async fn read_all(&self, reads: Vec<(NodeId, SnapshotRead)>) -> Vec<Option<SnapshotReply>> {
+        let answer = |(node, read): (NodeId, SnapshotRead)| {
+            let role = ReplicaRole { node, votes: true, chains: BTreeMap::new() };
+            Some(match (read, self.0.get(&node)?) {
+                (SnapshotRead::State, ring) if ring.is_classic() => SnapshotReply::State(role),
+                (SnapshotRead::State, ring) => SnapshotReply::MappedState(role, ring.clone()),
+                _ => SnapshotReply::Rows { rows: Vec::new(), next: None },
+            })
+        };
+        reads.into_iter().map(answer).collect()
+    }
+}
+
+/// Whether a cut with these members and their maps covers the ring.
+fn is_covered(nodes: &[NodeId], members: &[(u32, &Ring)]) -> bool {
+    let maps = BTreeMap::from_iter(members.iter().map(|(id, ring)| (NodeId(*id), (*ring).clone())));
+    let (members, nodes) = (maps.keys().copied().collect(), nodes.to_vec());
+    let cut = Cut {
+        id: CUT,
+        members,
+        wall: 0,
+        nodes,
+        replicas: 3,
+        read_quorum: Some(2),
+        request_bytes: 99,
+    };
+    let opened = std::pin::pin!(CutReader::open(MappedSnapshots(maps), &cut));
+    let polled = opened.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
+    matches!(polled, std::task::Poll::Ready(Ok(_)))
+}
+
+#[test]
+fn a_cut_needs_the_quorums_of_its_newest_map() {
+    let first = Ring::new(NODES, 3);
+    let map = |epoch, replicas: &[u32], to: &[u32]| {
+        let mut map = Ring::new((1..=4).map(NodeId), 3).map().clone();
+        let [replicas, to] =
+            [replicas, to].map(|ids| Vec::from_iter(ids.iter().copied().map(NodeId)));
+        let moving = (!to.is_empty()).then_some(Move { phase: MovePhase::Joint, to, began: 1 });
+        for range in &mut map.ranges {
+            (range.replicas, range.moving) = (replicas.clone(), moving.clone());
+        }
+        map.epoch = epoch;
+        Ring::of(map).unwrap()
+    };
+    let (joint, moved) = (map(2, &[1, 2, 3], &[1, 2, 4]), map(3, &[1, 2, 4], &[]));
+    assert!(is_covered(&NODES, &[(1, &first), (3, &first)]));
+    assert!(!is_covered(&[RING_MAPS], &[(1, &first), (3, &first)]), "the initiator has a map");
+    assert!(!is_covered(&NODES, &[(1, &joint), (3, &first)]), "2 and 4 may have later writes");
+    assert!(is_covered(&NODES, &[(1, &joint), (3, &first), (4, &joint)]));
+    assert!(!is_covered(&NODES, &[(1, &joint), (4, &joint)]), "2 and 3 may have earlier writes");
+    assert!(is_covered(&NODES, &[(1, &joint), (4, &moved)]));
+    assert!(is_covered(&NODES, &[(4, &map(4, &[4], &[]))]), "one replica is its own quorum");
 }
 
 #[test]

@@ -10,11 +10,17 @@
 //! confirms within [`CONFIRM_TICKS`] causes its own invalidation.
 //!
 //! All caches are flushed whenever a report may be missing.
+//!
+//! Only the voters of a key confirm its stamps, and only under the quorums of the current ring map.
 
 use crate::{
     message::{Changes, FeedPosition, KeyChange},
     record::{Key, ballot::Stamp},
-    ring::{NodeId, Ring},
+    ring::{
+        NodeId, Ring,
+        map::Range,
+        quorum::{Quorum, quorum_size},
+    },
 };
 use std::collections::BTreeMap;
 
@@ -60,7 +66,13 @@ impl KeyReports {
         KEY_OVERHEAD + key.len() + self.unconfirmed.len() * (size_of::<KeyChange>() + key.len())
     }
 
-    fn add(&mut self, from: NodeId, change: KeyChange, quorum: usize, out: &mut Vec<CacheStep>) {
+    fn add(
+        &mut self,
+        from: NodeId,
+        change: KeyChange,
+        quorum: Quorum<'_>,
+        out: &mut Vec<CacheStep>,
+    ) {
         self.stamps.retain(|(node, _)| *node != from);
         self.stamps.push((from, change.stamp));
         if Some(change.stamp) <= self.confirmed {
@@ -71,7 +83,9 @@ impl KeyReports {
             None => self.unconfirmed.push((change.clone(), self.updated)),
         }
         self.stamps.sort_unstable_by_key(|(_, stamp)| std::cmp::Reverse(*stamp));
-        let confirmed = self.stamps.get(quorum.saturating_sub(1)).map(|(_, stamp)| *stamp);
+        let confirmed = self.stamps.iter().map(|(_, stamp)| *stamp).find(|stamp| {
+            quorum.is_met_by(self.stamps.iter().filter(|it| it.1 >= *stamp).map(|it| it.0))
+        });
         if confirmed <= self.confirmed {
             return;
         }
@@ -89,8 +103,9 @@ impl KeyReports {
 /// The subscriber's end of the change feeds.
 #[derive(Debug)]
 pub struct Invalidator {
-    replicas: usize,
-    quorum: usize,
+    ring: Ring,
+    /// The configured quorum, and the number of replicas for which it is configured.
+    quorum: (usize, usize),
     /// For each node, the position and the tick of its last message. `None` while it is silent.
     feeds: BTreeMap<NodeId, Option<(FeedPosition, u64)>>,
     keys: BTreeMap<Key, KeyReports>,
@@ -99,12 +114,41 @@ pub struct Invalidator {
 }
 
 impl Invalidator {
-    /// `quorum` is the number of replicas that must have a record before every read sees it.
+    /// `quorum` is the number of replicas that must have a record before every read sees it, and
+    /// the length of the lists for which that number holds.
     #[must_use]
-    pub fn new(ring: &Ring, quorum: usize) -> Invalidator {
+    pub fn new(ring: &Ring, quorum: (usize, usize)) -> Invalidator {
         let feeds = ring.nodes().map(|node| (node, None)).collect();
-        let replicas = ring.replicas();
-        Invalidator { replicas, quorum, feeds, keys: BTreeMap::new(), bytes: 0, ticks: 0 }
+        Invalidator { ring: ring.clone(), quorum, feeds, keys: BTreeMap::new(), bytes: 0, ticks: 0 }
+    }
+
+    /// Adopts the node's current ring map. Call this before each other step.
+    pub fn follow(&mut self, ring: &Ring, out: &mut Vec<CacheStep>) {
+        if ring.epoch() <= self.ring.epoch() {
+            return;
+        }
+        let old = std::mem::replace(&mut self.ring, ring.clone());
+        let mut feeds = std::mem::take(&mut self.feeds);
+        self.feeds = ring.nodes().map(|node| (node, feeds.remove(&node).flatten())).collect();
+        // A node that this subscriber did not know may have stored writes, and may never report.
+        let was_unknown = |node| old.node(node).is_none();
+        let mut removed = ring.map().removed.iter().skip(old.map().removed.len()).copied();
+        if removed.any(was_unknown)
+            || ring.map().ranges.iter().any(|range| range.voters().any(was_unknown))
+        {
+            self.flush(out);
+        }
+        for (key, reports) in &mut self.keys {
+            if ring.locate(key).since == old.locate(key).since {
+                continue;
+            }
+            reports.stamps.clear();
+            // The old quorum may have confirmed a stamp that a read under the new map has missed.
+            if let Some(stamp) = reports.confirmed.take() {
+                let change = KeyChange { key: key.clone(), stamp, op: None, expiry: None };
+                out.push(CacheStep::Invalidate(change));
+            }
+        }
     }
 
     /// Whether a client that starts to track should wait, because a feed is about to start and
@@ -132,14 +176,17 @@ impl Invalidator {
 
     fn report(&mut self, from: NodeId, change: KeyChange, out: &mut Vec<CacheStep>) {
         let key = change.key.clone();
-        if self.bytes >= REPORTS_BYTES_MAX {
+        let range = self.ring.locate(&key);
+        // One of the two nodes has an old map if the sender is no voter.
+        if self.bytes >= REPORTS_BYTES_MAX || !range.is_voter(from) {
             return out.push(CacheStep::Invalidate(change));
         }
         let known = self.keys.remove(&key).inspect(|known| self.bytes -= known.bytes(&key));
         let mut reports = KeyReports { updated: self.ticks, ..known.unwrap_or_default() };
-        reports.add(from, change, self.quorum, out);
+        let size = quorum_size(self.quorum.0, self.quorum.1, range.replicas.len());
+        reports.add(from, change, Quorum::new(&range.replicas, size).joint(range.joint()), out);
         let reported = reports.stamps.iter().filter(|(_, stamp)| Some(*stamp) == reports.confirmed);
-        if reported.count() < self.replicas || !reports.unconfirmed.is_empty() {
+        if reported.count() < range.voters().count() || !reports.unconfirmed.is_empty() {
             self.bytes += reports.bytes(&key);
             self.keys.insert(key, reports);
         }
@@ -164,9 +211,14 @@ impl Invalidator {
         }
         // A running node without a feed has an older version. Silent nodes that could form a quorum
         // may be cut off from only this node.
-        let is_incomplete =
-            self.silent().any(is_running) || 2 * self.silent().count() > self.replicas;
-        if is_lost || (is_incomplete && now.is_multiple_of(FLUSH_TICKS)) {
+        let is_incomplete = || {
+            let silent: Vec<_> = self.silent().collect();
+            let has_majority =
+                |range: &Range| Quorum::majority(&range.replicas).is_met_by(silent.iter().copied());
+            silent.iter().any(|node| is_running(*node))
+                || self.ring.map().ranges.iter().any(has_majority)
+        };
+        if is_lost || (now.is_multiple_of(FLUSH_TICKS) && is_incomplete()) {
             self.flush(out);
         }
         self.bytes = 0;

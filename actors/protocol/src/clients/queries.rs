@@ -37,6 +37,15 @@ impl PeerQueries {
         PeerQueries { incarnation, last: 0, peers, open: BTreeMap::new() }
     }
 
+    /// Replaces the set of peers. Adds the queries that waited only for removed ones to `ended`.
+    pub fn set_peers(&mut self, peers: impl Iterator<Item = NodeId>, ended: &mut Vec<u64>) {
+        let mut old = std::mem::take(&mut self.peers);
+        self.peers = peers.map(|peer| (peer, old.remove(&peer).unwrap_or_default())).collect();
+        for n in old.into_values().flat_map(|removed| removed.awaited) {
+            count_down(&mut self.open, n, ended);
+        }
+    }
+
     #[must_use]
     pub fn is_responsive(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.is_responsive)

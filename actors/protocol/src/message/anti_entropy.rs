@@ -32,6 +32,20 @@ pub struct Digests {
     pub live: u64,
 }
 
+/// A scan's requests for the key counts of several ranges.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AskCounts {
+    /// The requests, each with the epoch that is its stamp.
+    pub requests: Vec<(AskDigests, u64)>,
+}
+
+/// The response to [`AskCounts`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RangeCounts {
+    /// The response to each request.
+    pub responses: Vec<Digests>,
+}
+
 /// Requests a listing of the rows in an interval of ring positions, given as 64-bit prefixes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskList {

@@ -236,6 +236,9 @@ messages! {
     71 NewRing:       Ring       -> Ring,        Other,   ANY_ORDER;
     72 AskRingReport: Ring       -> Ring,        Other,   ANY_ORDER;
     73 RingReport:    Ring       -> Ring,        Other,   ANY_ORDER;
+    // Key counts in a ring with many ranges.
+    74 AskCounts:     Scan       -> Replica,     Other,   IN_ORDER;
+    75 RangeCounts:   Replica    -> Scan,        Other,   IN_ORDER;
 }
 
 impl Message {

@@ -3,8 +3,14 @@
 //! A node serves clients from its cached catalog only while it has a lease. A lease is measured from
 //! a request, not from the response, so a pause or a delayed message can only shorten it. A version
 //! is *settled* when every peer has confirmed it, or when all leases from before it have expired.
+//!
+//! Reports replace reads and waits only among nodes that agree on the set of nodes, and only once
+//! no removed node can take part any more. `docs/protocol.md` has the rules.
 
-use crate::{ring::NodeId, time::WallMillis};
+use crate::{
+    ring::{NodeId, Ring},
+    time::WallMillis,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -16,6 +22,11 @@ pub const EXPIRY_MILLIS: u64 = LEASE_MILLIS + LEASE_MILLIS / 16;
 pub const REPORT_MILLIS: u64 = LEASE_MILLIS / 5;
 /// The time within which a running node has sent a report.
 const SILENCE_MILLIS: u64 = LEASE_MILLIS / 2;
+/// How long a node still serves the requests of a peer whose removal it has learned.
+pub const FAREWELL_MILLIS: u64 = 2_000;
+/// The time after a removal at which this node has stopped serving the removed node, and every
+/// lease that it has helped that node to get has expired. It allows the farewell to end late.
+pub const REMOVAL_MILLIS: u64 = FAREWELL_MILLIS + FAREWELL_MILLIS / 2 + EXPIRY_MILLIS;
 
 /// A time of a node's steady clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +52,25 @@ pub struct CatalogReport {
     sent: SentAt,
     /// The `sent` of each peer's latest report.
     echoes: BTreeMap<NodeId, SentAt>,
+    /// The [generation](generation_of) of the sender's set of nodes.
+    generation: u64,
+    /// Whether the sender has yet to make a [required read](CatalogLease::require_read).
+    owes_read: bool,
+}
+
+impl CatalogReport {
+    /// Also decodes the reports of versions without ring maps, which lack the last two fields.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<CatalogReport> {
+        postcard::from_bytes(&[bytes, &[0, 0]].concat()).ok()
+    }
+}
+
+/// A number that grows with each join and each removal, but not when ranges move. 0 at epoch 0.
+#[must_use]
+pub fn generation_of(ring: &Ring) -> u64 {
+    let count = ring.nodes().len() + 2 * ring.map().removed.len();
+    if ring.epoch() == 0 { 0 } else { count as u64 }
 }
 
 /// One node's lease, and the latest report of each peer.
@@ -55,6 +85,11 @@ pub struct CatalogLease {
     /// The first and the last tick since the node started or resumed.
     running: Option<(WallMillis, WallMillis)>,
     peers: BTreeMap<NodeId, Option<CatalogReport>>,
+    generation: u64,
+    /// The number of removed nodes.
+    removals: usize,
+    /// The earliest time at which the required read may begin.
+    read_due: Option<WallMillis>,
 }
 
 impl CatalogLease {
@@ -70,7 +105,52 @@ impl CatalogLease {
             until: 0,
             running: None,
             peers: nodes.filter(|node| *node != me).map(|node| (node, None)).collect(),
+            generation: 0,
+            removals: 0,
+            read_due: None,
         }
+    }
+
+    /// Creates the expired lease of a node that starts with `ring`.
+    #[must_use]
+    pub fn start(now: WallMillis, me: NodeId, process: u64, ring: &Ring) -> CatalogLease {
+        let mut lease = CatalogLease::new(me, process, ring.nodes());
+        // The node may have made a change before its restart, and store none of the copies.
+        if !ring.is_classic() {
+            lease.require_read(now);
+        }
+        lease.follow(now, ring);
+        lease
+    }
+
+    /// Adopts the nodes of the node's current ring map. Call this before any other use.
+    pub fn follow(&mut self, now: WallMillis, ring: &Ring) {
+        if generation_of(ring) != self.generation {
+            self.set_nodes(generation_of(ring), ring.nodes());
+        }
+        let removals = ring.map().removed.len();
+        if std::mem::replace(&mut self.removals, removals) != removals {
+            self.require_read(now.saturating_add(REMOVAL_MILLIS));
+        }
+    }
+
+    /// Replaces the set of nodes.
+    pub fn set_nodes(&mut self, generation: u64, nodes: impl Iterator<Item = NodeId>) {
+        let (mut old, peers) = (std::mem::take(&mut self.peers), nodes.filter(|it| *it != self.me));
+        self.peers = peers.map(|node| (node, old.remove(&node).flatten())).collect();
+        self.generation = generation;
+    }
+
+    /// Makes this node's reports, and those that it receives, renew and confirm nothing until it
+    /// has made a read that begins at `due` or later.
+    pub fn require_read(&mut self, due: WallMillis) {
+        self.read_due = self.read_due.max(Some(due));
+    }
+
+    /// Whether the [required read](CatalogLease::require_read) can be made now.
+    #[must_use]
+    pub fn is_read_due(&self, now: WallMillis) -> bool {
+        self.read_due.is_some_and(|due| due <= now)
     }
 
     /// The time that is left of the lease, in milliseconds. 0 if it has expired.
@@ -100,6 +180,10 @@ impl CatalogLease {
     /// Notes that the node runs. Call this every [`REPORT_MILLIS`].
     pub fn tick(&mut self, now: WallMillis) {
         let unpaused = self.running.filter(|(_, last)| now < last.saturating_add(SILENCE_MILLIS));
+        // A pause may also have prolonged the farewell.
+        if unpaused.is_none() && self.read_due.is_some() && self.removals > 0 {
+            self.require_read(now.saturating_add(REMOVAL_MILLIS));
+        }
         self.running = Some((unpaused.map_or(now, |(first, _)| first), now));
     }
 
@@ -119,6 +203,7 @@ impl CatalogLease {
     pub fn renew_by_read(&mut self, began: WallMillis, version: u64) {
         if version <= self.version {
             self.until = self.until.max(began.saturating_add(LEASE_MILLIS));
+            self.read_due.take_if(|due| *due <= began);
         }
     }
 
@@ -129,7 +214,7 @@ impl CatalogLease {
             let report = latest.as_ref().filter(|it| it.version <= self.version)?;
             Some(oldest.min(self.echo_in(report)?))
         });
-        if let Some(oldest) = oldest {
+        if let Some(oldest) = oldest.filter(|_| self.read_due.is_none()) {
             self.until = self.until.max(oldest.saturating_add(LEASE_MILLIS));
         }
     }
@@ -145,6 +230,8 @@ impl CatalogLease {
             settled: self.settled,
             sent: SentAt { process: self.process, steady: now },
             echoes: self.reports().map(|report| (report.node, report.sent)).collect(),
+            generation: self.generation,
+            owes_read: self.read_due.is_some(),
         }
     }
 
@@ -171,7 +258,8 @@ impl CatalogLease {
         let confirms = |report: &CatalogReport| {
             report.version >= version && self.echo_in(report).is_some_and(|sent| sent >= stored)
         };
-        let is_confirmed = self.peers.values().all(|latest| latest.as_ref().is_some_and(confirms));
+        let is_confirmed = self.read_due.is_none()
+            && self.peers.values().all(|latest| latest.as_ref().is_some_and(confirms));
         if is_confirmed || now >= stored.saturating_add(EXPIRY_MILLIS) {
             self.settled = self.settled.max(version);
         }
@@ -182,8 +270,12 @@ impl CatalogLease {
         self.peers.values().flatten()
     }
 
-    /// When this process sent the report to which `report` responds.
+    /// When this process sent the report to which `report` responds. `None` if `report` does not
+    /// count, because its sender may serve a node that is no peer of this one.
     fn echo_in(&self, report: &CatalogReport) -> Option<WallMillis> {
+        if report.generation != self.generation || report.owes_read {
+            return None;
+        }
         report.echoes.get(&self.me).filter(|it| it.process == self.process).map(|it| it.steady)
     }
 }
@@ -211,6 +303,14 @@ mod tests {
         ask(&mut me, 300, &mut node(3));
         me.renew_by_reports(1_000);
         assert_eq!(me.remaining(1_000), LEASE_MILLIS - 900);
+    }
+
+    #[test]
+    fn a_report_of_a_version_without_ring_maps_is_decoded() {
+        let report = node(1).report(5, true);
+        let bytes = postcard::to_allocvec(&report).unwrap();
+        assert_eq!(bytes, [1, 0, 1, 0, 0, 0, 5, 0, 0, 0]);
+        assert_eq!(CatalogReport::decode(&bytes[..8]), Some(report));
     }
 
     #[test]

@@ -3,20 +3,19 @@
 //! The result is for operators and load balancers only. No request depends on it.
 
 use super::{
-    NodeId, Ring,
+    NodeId, RangeId, Ring,
     quorum::{Quorum, quorum_size},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unserved {
-    /// The first node of the range's preference list.
-    pub owner: NodeId,
+    pub range: RangeId,
     /// The replicas that are not known to vote.
     pub without: Vec<NodeId>,
 }
 
-/// Returns the ranges of `node` whose voting replicas are no quorum. `size` is the quorum that is
-/// configured for `replicas` replicas.
+/// Returns the ranges of `node` whose voting replicas are no quorum. For a node without ranges, which
+/// only routes, all ranges count. `size` is the quorum that is configured for `replicas` replicas.
 #[must_use]
 pub fn unserved(
     ring: &Ring,
@@ -30,9 +29,10 @@ pub fn unserved(
         let without: Vec<_> = range.voters().filter(|replica| !votes(*replica)).collect();
         let quorum = Quorum::new(&range.replicas, size).joint(range.joint());
         let served = quorum.is_met_without(|node| without.contains(&node));
-        (!served).then_some(Unserved { owner: *range.replicas.first()?, without })
+        (!served).then_some(Unserved { range: id, without })
     };
-    ring.ranges_of(node).into_iter().filter_map(lacks).collect()
+    let own = Some(ring.ranges_of(node)).filter(|own| !own.is_empty());
+    own.unwrap_or_else(|| ring.ranges().collect()).into_iter().filter_map(lacks).collect()
 }
 
 #[cfg(test)]
@@ -50,9 +50,10 @@ mod tests {
         }
         // In ring order: 5562, 5556, 5554, 5558, 5560.
         let missing = vec![NodeId(5560), NodeId(5562)];
-        assert_eq!(without(&[5560, 5562]), [Unserved { owner: me, without: missing }]);
+        assert_eq!(without(&[5560, 5562]), [Unserved { range: RangeId(3), without: missing }]);
         assert_eq!(without(&[5556, 5562]), [], "no range of this node has both");
         assert_eq!(without(&[5554, 5556, 5560, 5562]).len(), 3, "cut off from all");
+        assert_eq!(unserved(&ring, NodeId(1), (2, 3), |_| false).len(), 5, "a node without ranges");
         let alone = Ring::new([me], 1);
         assert_eq!(unserved(&alone, me, (1, 1), |_| true), []);
     }

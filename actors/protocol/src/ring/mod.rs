@@ -213,6 +213,19 @@ impl Ring {
         self.map().is_split()
     }
 
+    /// Whether the ids of the nodes alone determine the ring, as in versions without ring maps.
+    #[must_use]
+    pub fn is_classic(&self) -> bool {
+        self.epoch() == 0 && !self.is_split()
+    }
+
+    /// Whether a node is leaving and has handed over all its ranges.
+    #[must_use]
+    pub fn is_drained(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(RingNode::is_leaving)
+            && !self.map().ranges.iter().any(|range| range.is_holder(id))
+    }
+
     /// A range as inclusive intervals of [`Position::prefix`]: one, or two if the range wraps
     /// around. Adjacent ranges share their boundary prefix, so a caller that must separate them
     /// filters by [`Ring::range_of`].

@@ -1,12 +1,12 @@
 //! Simulation of the catalog's leases, under crashes, pauses, lost and late reports, and slow
-//! clocks. The copies are linearizable registers.
+//! clocks, also while a node joins and a node is removed. The copies are linearizable registers.
 //!
 //! The invariant: a node with a lease has every change whose command has returned.
 
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    node::catalog_lease::{CatalogLease, CatalogReport},
-    ring::NodeId,
+    node::catalog_lease::{CatalogLease, CatalogReport, FAREWELL_MILLIS, generation_of},
+    ring::{NodeId, Ring, map::RingNode},
 };
 use std::collections::VecDeque;
 
@@ -14,6 +14,7 @@ const NODES: usize = 3;
 const COPIES: usize = 2;
 const STEPS: usize = 1_500;
 const SEEDS: u64 = 20_000;
+const CHANGING_SEEDS: u64 = 10_000;
 
 /// A rule that is removed, by altering the inputs of the lease.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -36,6 +37,12 @@ enum Control {
     StartsEmpty,
     /// One clock runs 30 % slower, instead of 5 %.
     VerySlowClock,
+    /// Reports count although their sender has another set of nodes.
+    AnyGeneration,
+    /// A node that starts with a changed ring relies on reports without a read.
+    NoReadAfterStart,
+    /// The read after a removal is made at once.
+    EarlyReadAfterRemoval,
 }
 
 #[derive(Clone, Copy)]
@@ -55,6 +62,10 @@ struct Node {
     read: Option<(u64, Option<u64>)>,
     change: Option<Change>,
     paused_until: u64,
+    /// The epoch of the node's ring map.
+    epoch: usize,
+    /// Until when the node serves a removed peer.
+    farewell: u64,
 }
 
 struct World {
@@ -62,6 +73,9 @@ struct World {
     control: Option<Control>,
     now: u64,
     nodes: Vec<Node>,
+    /// The ring maps by epoch, and the epoch that is decided.
+    maps: Vec<Ring>,
+    decided: usize,
     /// By sender and receiver.
     links: [[VecDeque<CatalogReport>; NODES]; NODES],
     /// By sender and receiver: until when the link delivers nothing.
@@ -74,18 +88,40 @@ struct World {
     checks: u64,
 }
 
+fn id(node: usize) -> NodeId {
+    NodeId(u32::try_from(node).unwrap())
+}
+
 fn lease_of(node: usize, process: u64) -> CatalogLease {
-    let id = |node| NodeId(u32::try_from(node).unwrap());
     CatalogLease::new(id(node), process, (0..NODES).map(id))
 }
 
+/// The last node joins the others, and then `removed` is removed. The first stores all ranges.
+fn changing_maps(removed: NodeId) -> Vec<Ring> {
+    let mut first = Ring::new([id(0)], 1).map().clone();
+    first.nodes.push(RingNode::new(id(1)));
+    let mut second = first.successor();
+    second.nodes.push(RingNode::new(id(2)));
+    let mut third = second.successor();
+    third.nodes.retain(|node| node.id != removed);
+    third.removed.push(removed);
+    [first, second, third].map(|map| Ring::of(map).unwrap()).into()
+}
+
 impl World {
+    /// The ring changes with the seeds from [`SEEDS`] on.
     fn new(seed: u64, control: Option<Control>) -> World {
+        let maps = match seed {
+            ..SEEDS => vec![Ring::new((0..NODES).map(id), NODES)],
+            _ => changing_maps(id(1 + usize::from(seed.is_multiple_of(2)))),
+        };
         let mut world = World {
             rng: seed,
             control,
             now: 0,
             nodes: Vec::new(),
+            maps,
+            decided: 0,
             links: Default::default(),
             stalled: Default::default(),
             primary: 0,
@@ -93,7 +129,7 @@ impl World {
             returned: 0,
             checks: 0,
         };
-        world.nodes = (0..NODES).map(|node| world.start(node, 0)).collect();
+        world.nodes = (0..NODES).map(|node| world.start(node, 0, 0)).collect();
         world
     }
 
@@ -109,14 +145,58 @@ impl World {
         self.control == Some(rule)
     }
 
-    fn start(&mut self, node: usize, on_disk: u64) -> Node {
+    fn start(&mut self, node: usize, on_disk: u64, epoch: usize) -> Node {
         let process = if self.lacks(Control::SameProcess) { 0 } else { self.below(u64::MAX) };
-        let version = if self.lacks(Control::StartsEmpty) { 0 } else { on_disk };
-        let mut lease = lease_of(node, process);
-        lease.applied(version, true);
+        // Once the ring has changed, the node's copies may have moved away.
+        let version = if self.lacks(Control::StartsEmpty) || epoch > 0 { 0 } else { on_disk };
         let slow = if self.lacks(Control::VerySlowClock) { 70 } else { 95 };
         let clock = (self.below(10_000), if node == 0 { slow } else { 100 });
-        Node { lease, version, on_disk, clock, read: None, change: None, paused_until: 0 }
+        let (now, ring) = (clock.0 + self.now * clock.1 / 100, &self.maps[epoch]);
+        let mut lease = CatalogLease::start(now, id(node), process, ring);
+        if self.lacks(Control::NoReadAfterStart) {
+            lease = CatalogLease::new(id(node), process, ring.nodes());
+            lease.follow(now, ring);
+        }
+        if self.lacks(Control::AnyGeneration) && ring.map().removed.is_empty() {
+            lease.set_nodes(0, ring.nodes());
+        }
+        lease.applied(version, true);
+        let (read, change, paused_until, farewell) = Default::default();
+        Node { lease, version, on_disk, clock, read, change, paused_until, epoch, farewell }
+    }
+
+    /// May decide the next map, and has the node adopt the newest one.
+    fn adopt(&mut self, node: usize) {
+        self.decided = (self.decided + usize::from(self.below(4) == 0)).min(self.maps.len() - 1);
+        let (now, ring) = (self.clock(node), &self.maps[self.decided]);
+        let node = &mut self.nodes[node];
+        if std::mem::replace(&mut node.epoch, self.decided) == self.decided {
+            return;
+        }
+        node.farewell = self.now + FAREWELL_MILLIS;
+        let has_removal = !ring.map().removed.is_empty();
+        match self.control {
+            Some(Control::AnyGeneration) if !has_removal => node.lease.set_nodes(0, ring.nodes()),
+            Some(Control::EarlyReadAfterRemoval) if has_removal => {
+                node.lease.set_nodes(generation_of(ring), ring.nodes());
+                node.lease.require_read(now);
+            }
+            _ => node.lease.follow(now, ring),
+        }
+    }
+
+    /// Whether a node knows that it has joined, and the node with the copies serves it.
+    fn reaches_copies(&self, node: usize) -> bool {
+        let epoch = self.nodes[node].epoch;
+        self.serves(0, node) && (epoch > 0 || self.maps[0].node(id(node)).is_some())
+    }
+
+    /// Whether `node` handles the messages of `peer`.
+    fn serves(&self, node: usize, peer: usize) -> bool {
+        let Node { epoch, farewell, .. } = self.nodes[node];
+        let ring = &self.maps[epoch];
+        ring.node(id(peer)).is_some()
+            || (ring.map().removed.contains(&id(peer)) && self.now < farewell)
     }
 
     fn clock(&self, node: usize) -> u64 {
@@ -140,8 +220,13 @@ impl World {
             0 => self.nodes[node].paused_until = self.now + self.below(4_000),
             1..=2 => self.stalled[peer][node] = self.now + self.below(6_000),
             3 => self.links[peer][node].clear(),
-            4..=6 => self.nodes[node] = self.start(node, self.nodes[node].on_disk),
+            4..=6 => {
+                let Node { on_disk, epoch, .. } = self.nodes[node];
+                self.nodes[node] = self.start(node, on_disk, epoch);
+            }
             7..=26 => self.send_report(node),
+            27..=81 if !self.reaches_copies(node) => {}
+            82..=84 if self.maps.len() > 1 => self.adopt(node),
             27..=51 => self.read(node),
             52..=81 => self.change(node),
             _ => self.deliver(peer, node),
@@ -162,6 +247,9 @@ impl World {
         let now = self.clock(node);
         for _ in 0..=self.below(3) {
             let Some(report) = self.links[from][node].pop_front() else { return };
+            if !self.serves(node, from) {
+                continue;
+            }
             let is_majority = self.lacks(Control::MajorityOfReports);
             let lease = &mut self.nodes[node].lease;
             lease.receive(report);
@@ -199,7 +287,7 @@ impl World {
             None => self.commit(node),
             Some(Change::Copying { version, next }) => {
                 self.copies[next] = self.copies[next].max(version);
-                let missed = self.index(NODES);
+                let missed = if self.maps.len() > 1 { NODES } else { self.index(NODES) };
                 for (_, holder) in self.nodes.iter_mut().enumerate().filter(|it| it.0 != missed) {
                     holder.on_disk = holder.on_disk.max(version);
                 }
@@ -262,7 +350,7 @@ impl World {
 #[test]
 fn a_node_with_a_lease_has_every_returned_change() {
     let run = |seed| World::new(seed, None).run().unwrap_or_else(|| panic!("seed {seed}"));
-    let checks: u64 = (0..SEEDS).map(run).sum();
+    let checks: u64 = (0..SEEDS + CHANGING_SEEDS).map(run).sum();
     assert!(checks > SEEDS * STEPS as u64, "leases or changes are rare: {checks} checks");
 }
 
@@ -279,9 +367,18 @@ fn each_control_lets_a_node_serve_an_old_version() {
         RetryReturnsAtOnce,
         StartsEmpty,
         VerySlowClock,
+        AnyGeneration,
+        NoReadAfterStart,
+        EarlyReadAfterRemoval,
     ];
     let is_caught = |control: &Control| {
-        let seed = (0..SEEDS).find(|seed| World::new(*seed, Some(*control)).run().is_none());
+        let mut seeds = match control {
+            AnyGeneration | NoReadAfterStart | EarlyReadAfterRemoval => {
+                SEEDS..SEEDS + CHANGING_SEEDS
+            }
+            _ => 0..SEEDS,
+        };
+        let seed = seeds.find(|seed| World::new(*seed, Some(*control)).run().is_none());
         println!("{control:?}: seed {seed:?}");
         seed.is_some()
     };

@@ -14,7 +14,10 @@ use simpledynamo_protocol::{
     command::{Command, Context, Reply, TxnStep, apply},
     message::{KeyChange, QueryId},
     record::{Datum, Record, ballot::Stamp, dedup::OpId},
-    ring::{NodeId, Ring},
+    ring::{
+        NodeId, Ring,
+        map::{Move, MovePhase, RingNode},
+    },
     time::Time,
 };
 
@@ -69,7 +72,8 @@ struct Subscriber {
 impl Subscriber {
     fn new() -> Subscriber {
         let feeds = [1; 3].map(FeedSubscribers::new);
-        let mut new = Subscriber { feeds, invalidator: Invalidator::new(&Ring::new(NODES, 3), 2) };
+        let mut new =
+            Subscriber { feeds, invalidator: Invalidator::new(&Ring::new(NODES, 3), (2, 3)) };
         (0..3).for_each(|replica| assert_eq!(new.renew(replica), [CacheStep::Flush]));
         new
     }
@@ -155,7 +159,7 @@ fn flushes_repeat_while_writes_can_go_unreported() {
 
 #[test]
 fn a_new_subscriber_waits_for_running_nodes_but_not_forever() {
-    let mut invalidator = Invalidator::new(&ring(), 2);
+    let mut invalidator = Invalidator::new(&ring(), (2, 3));
     assert!(invalidator.is_starting(|_| true) && !invalidator.is_starting(|_| false));
     (0..FLUSH_TICKS).for_each(|_| invalidator.tick(|_| true, &mut Vec::new()));
     assert!(!invalidator.is_starting(|_| true));
@@ -239,4 +243,56 @@ fn a_change_names_its_operation_only_if_it_has_no_other() {
     assert_eq!([one, same_value].map(|change| change.unwrap().op.unwrap().seq), [1, 2]);
     second.dedup = first.dedup;
     assert_eq!(KeyChange::between(&"k".into(), Some(&start), &second).unwrap().op, None);
+}
+
+/// The ring of three nodes at epoch 1, in which every range moves from the first one to all three.
+fn growing(phase: MovePhase) -> Ring {
+    let mut map = Ring::new(NODES, 3).map().successor();
+    for range in &mut map.ranges {
+        (range.replicas, range.since) = (vec![A], 1);
+        range.moving = Some(Move { phase, to: NODES.into(), began: 1 });
+    }
+    Ring::of(map).unwrap()
+}
+
+#[test]
+fn a_joint_range_needs_both_quorums_to_confirm_a_write() {
+    let mut node = Subscriber::new();
+    node.invalidator.follow(&growing(MovePhase::Joint), &mut Vec::new());
+    assert_eq!(node.report(0, 1), [], "only the old list");
+    assert_eq!(node.report(1, 1), [CacheStep::Invalidate(change(1))]);
+    assert_eq!([node.report(1, 2), node.report(2, 2)], [[], []], "only the new list");
+    assert_eq!(node.report(0, 2), [CacheStep::Invalidate(change(2))]);
+}
+
+#[test]
+fn a_report_of_a_node_that_is_not_known_to_vote_is_never_dropped() {
+    let mut node = Subscriber::new();
+    node.invalidator.follow(&growing(MovePhase::Copying), &mut Vec::new());
+    assert_eq!(node.report(0, 1), [CacheStep::Invalidate(change(1))]);
+    assert_eq!(node.report(1, 1), [CacheStep::Invalidate(change(1))]);
+}
+
+#[test]
+fn a_new_map_voids_confirmations_and_an_unknown_replica_flushes() {
+    let (mut node, mut steps) = (Subscriber::new(), Vec::new());
+    (0..2).for_each(|replica| drop(node.report(replica, 1)));
+    let joint = growing(MovePhase::Joint);
+    node.invalidator.follow(&joint, &mut steps);
+    assert_eq!(std::mem::take(&mut steps), [CacheStep::Invalidate(change(1))]);
+
+    let mut map = joint.map().successor();
+    map.nodes.push(RingNode::new(NodeId(99)));
+    map.ranges[0].replicas = vec![NodeId(99)];
+    node.invalidator.follow(&Ring::of(map).unwrap(), &mut steps);
+    assert_eq!(steps, [CacheStep::Flush]);
+}
+
+#[test]
+fn a_query_does_not_wait_for_a_removed_peer() {
+    let (mut queries, mut ended) = (responsive_peers(), Vec::new());
+    let id = queries.begin(&mut vec![A, B]).unwrap();
+    queries.answered(A, id, &mut ended);
+    queries.set_peers([A, NODES[2]].into_iter(), &mut ended);
+    assert_eq!((queries.tick(&mut ended), ended), (vec![NODES[2]], vec![id.n]));
 }

@@ -138,6 +138,17 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         NewRing { ring: Ring::of(map).unwrap() }.into(),
         AskRingReport { rpc }.into(),
         RingReport { rpc, report: Box::new(report) }.into(),
+        AskCounts { requests: vec![(AskDigests { rpc, range: RangeId(4) }, 9)] }.into(),
+        RangeCounts {
+            responses: vec![Digests {
+                rpc,
+                range: RangeId(4),
+                buckets: vec![1],
+                votes: true,
+                live: 3,
+            }],
+        }
+        .into(),
     ]
 }
 
@@ -296,6 +307,8 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     ),
     (72, "AskRingReport", "0a00000048002aaf815c020aac02"),
     (73, "RingReport", "1900000049009b5304b5020aac020901ac020101020100030405010165"),
+    (74, "AskCounts", "0d0000004a00081262bb01020aac020409"),
+    (75, "RangeCounts", "100000004b003deab61a01020aac020401010103"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

@@ -26,7 +26,9 @@ use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::{frame::Frame, value::intent::LOCKED_PRESENT};
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
-    message::{self, AskDigests, AskList, Digests, Listed, Reason, Row, RpcId},
+    message::{
+        self, AskCounts, AskDigests, AskList, Digests, Listed, RangeCounts, Reason, Row, RpcId,
+    },
     record::{Key, ballot::Stamp},
     register::counts::{self, KeyCounts},
     ring::{
@@ -50,6 +52,9 @@ const FIRST_RESEND_AFTER: Duration = Duration::from_millis(200);
 /// The most concurrent quorum reads of keys on which the listings disagree.
 const DOUBTFUL_CONCURRENCY: usize = 64;
 
+/// The most ranges that one message counts. Its response is then a few kilobytes.
+const COUNTED_RANGES: usize = 128;
+
 pub struct ScanDeps {
     pub me: NodeId,
     pub ring: CurrentRing,
@@ -67,6 +72,7 @@ pub struct Config {
     pub read_quorum: usize,
     /// Listings needed to prove that a state is chosen.
     pub write_quorum: usize,
+    pub has_chains: bool,
     /// The timeout for one page.
     pub deadline: Duration,
 }
@@ -109,9 +115,9 @@ impl Scan {
         }
     }
 
-    /// Queries all replicas of a range. The receiver yields `needed` answers, or fails at the
-    /// deadline.
-    fn query(
+    /// Opens a query of a range's replicas, which the caller then sends. The receiver yields
+    /// `needed` answers, or fails at the deadline.
+    fn open_query(
         &mut self,
         range: RangeId,
         needed: usize,
@@ -124,7 +130,6 @@ impl Scan {
         let (ends, again) = (now + self.config.deadline, now + FIRST_RESEND_AFTER);
         let query =
             PendingQuery { needed, ends, again, range, message, answers: BTreeMap::new(), back };
-        self.send(&query);
         self.queries.insert(rpc, query);
         answers
     }
@@ -146,7 +151,8 @@ impl Scan {
         rows: u32,
     ) -> impl Future<Output = Result<Vec<Listed>, Reason>> + use<> {
         let message = |rpc| AskList { rpc, range, from, to, rows }.into();
-        let answers = self.query(range, needed, message);
+        let answers = self.open_query(range, needed, message);
+        self.queries.get(&self.rpc).into_iter().for_each(|query| self.send(query));
         async move {
             let answers = answers.await.map_err(|_| Reason::NoQuorum)??;
             let listings = answers.into_iter().filter_map(|answer| match answer {
@@ -162,12 +168,37 @@ impl Scan {
         let silent = |node: &NodeId| !query.answers.contains_key(node);
         let range = self.ring.range(query.range);
         for to in range.voters().filter(silent) {
-            let (cause, epoch) = (Cause::NONE, range.since);
-            if to == self.deps.me {
-                let message = query.message.clone();
-                self.deps.replica.do_send(FromNode { from: to, message, cause, epoch });
-            } else {
-                self.deps.bridge.send_stamped(to, &query.message, epoch, cause);
+            self.send_to(to, query.message.clone(), range.since);
+        }
+    }
+
+    fn send_to(&self, to: NodeId, message: message::Message, epoch: u64) {
+        if to == self.deps.me {
+            self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE, epoch });
+        } else {
+            self.deps.bridge.send_stamped(to, &message, epoch, Cause::NONE);
+        }
+    }
+
+    /// Like [`Scan::send`]. In a split ring, one message to a node holds all its requests for counts.
+    fn send_all<'a>(&self, queries: impl Iterator<Item = &'a PendingQuery>) {
+        let mut by_node: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
+        for query in queries {
+            match &query.message {
+                message::Message::AskDigests(request)
+                    if self.ring.is_split() && !self.config.has_chains =>
+                {
+                    let range = self.ring.range(query.range);
+                    for node in range.voters().filter(|node| !query.answers.contains_key(node)) {
+                        by_node.entry(node).or_default().push((request.clone(), range.since));
+                    }
+                }
+                _ => self.send(query),
+            }
+        }
+        for (to, requests) in by_node {
+            for some in requests.chunks(COUNTED_RANGES) {
+                self.send_to(to, AskCounts { requests: some.to_vec() }.into(), 0);
             }
         }
     }
@@ -177,9 +208,7 @@ impl Scan {
         self.refresh_ring();
         let now = self.deps.clock.mono();
         self.queries.retain(|_, query| query.ends > now && !query.back.is_closed());
-        for query in self.queries.values().filter(|query| query.again <= now) {
-            self.send(query);
-        }
+        self.send_all(self.queries.values().filter(|query| query.again <= now));
         for query in self.queries.values_mut().filter(|query| query.again <= now) {
             query.again = now + RESEND_EVERY;
         }
@@ -198,6 +227,17 @@ impl Handler<FromNode> for Scan {
     type Result = ();
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, _: &mut Context<Self>) {
+        match message {
+            message::Message::RangeCounts(RangeCounts { responses }) => {
+                responses.into_iter().for_each(|response| self.receive(from, response.into()));
+            }
+            message => self.receive(from, message),
+        }
+    }
+}
+
+impl Scan {
+    fn receive(&mut self, from: NodeId, message: message::Message) {
         let (rpc, votes) = match &message {
             message::Message::Listed(Listed { rpc, votes, .. })
             | message::Message::Digests(Digests { rpc, votes, .. }) => (*rpc, *votes),
@@ -251,13 +291,14 @@ impl Handler<CountKeys> for Scan {
 
     fn handle(&mut self, count: CountKeys, ctx: &mut Context<Self>) -> Self::Result {
         self.refresh_ring();
-        let (needed, ranges) = (self.config.read_quorum, &count.ranges);
+        let (needed, ranges, before) = (self.config.read_quorum, &count.ranges, self.rpc);
         let queries: Vec<_> = self
             .ring
             .ranges()
             .filter(|range| ranges.as_ref().is_none_or(|ranges| ranges.contains(range)))
-            .map(|range| self.query(range, needed, |rpc| AskDigests { rpc, range }.into()))
+            .map(|range| self.open_query(range, needed, |rpc| AskDigests { rpc, range }.into()))
             .collect();
+        self.send_all(self.queries.iter().filter(|(rpc, _)| **rpc > before).map(|(_, it)| it));
         repeated_after_move(ctx, count, async move {
             let mut all = KeyCounts::default();
             for query in queries {

@@ -7,7 +7,7 @@ use crate::{
     resp::state::Shared,
 };
 use futures::future::select_ok;
-use simpledynamo_actors::messages::{Broadcast, LocalGet};
+use simpledynamo_actors::messages::{Broadcast, LocalGet, SendToPeers};
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::{
     message::{News, Topic, status::FORMAT_CATALOG},
@@ -25,6 +25,8 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(REPORT_MILLIS);
 const RETRY: Duration = Duration::from_millis(50);
 /// How long the node waits for one copy before it asks all, or for reports before it reads.
 const HEDGE: Duration = Duration::from_millis(50);
+/// The most nodes among which periodic reports go from all to all.
+const ALL_TO_ALL_NODES_MAX: usize = 8;
 
 /// Applies the newest copy in this node's own store. Copies hold only committed versions.
 pub(crate) async fn load_local(shared: &Rc<Shared>) {
@@ -44,21 +46,45 @@ pub(crate) async fn run(shared: Rc<Shared>) {
         renew(&shared),
         repair::share_local_state(&shared),
         repair::complete_changes(&shared),
+        repair::mark_users(&shared),
     );
 }
 
-/// Broadcasts a report as the notification that the primary copy was written, which older versions
+/// Whether each periodic report goes to one random peer. Leases then come from reads.
+fn gossips(shared: &Shared) -> bool {
+    let ring = shared.ring();
+    !ring.is_classic() && ring.nodes().len() > ALL_TO_ALL_NODES_MAX
+}
+
+/// A report is sent as the notification that the primary copy was written, which older versions
 /// ignore.
-pub(super) fn send_report(shared: &Shared, is_urgent: bool) {
-    let report = shared.catalog.lease.borrow().report(shared.clock.steady(), is_urgent);
+fn report(shared: &Shared, is_urgent: bool) -> News {
+    let report = shared.lease().report(shared.clock.steady(), is_urgent);
     let (name, body) = (shared.catalog.primary[..].into(), encode(&report).into());
-    shared.node.broadcast.do_send(Broadcast(News { topic: Topic::Written, name, body }));
+    News { topic: Topic::Written, name, body }
+}
+
+pub(super) fn send_report(shared: &Shared, is_urgent: bool) {
+    shared.node.broadcast.do_send(Broadcast(report(shared, is_urgent)));
+}
+
+/// Sends a report to all peers, or in a large cluster to only the one that `choose` returns.
+fn spread_report(shared: &Shared, is_urgent: bool, choose: impl FnOnce() -> Option<NodeId>) {
+    if !gossips(shared) {
+        return send_report(shared, is_urgent);
+    }
+    let message = report(shared, is_urgent).into();
+    shared.node.clients.send.do_send(SendToPeers(Vec::from_iter(choose()), message));
 }
 
 async fn send_reports(shared: &Shared) {
+    let random_peer = || {
+        let peers: Vec<_> = shared.peer_ids().collect();
+        peers.get(usize::try_from(shared.random().checked_rem(peers.len() as u64)?).ok()?).copied()
+    };
     loop {
-        shared.catalog.lease.borrow_mut().tick(shared.clock.steady());
-        send_report(shared, !shared.has_lease());
+        shared.lease().tick(shared.clock.steady());
+        spread_report(shared, !shared.has_lease(), random_peer);
         renew_by_reports(shared);
         sleep(INTERVAL).await;
     }
@@ -69,26 +95,26 @@ async fn receive_reports(shared: &Shared) {
     loop {
         let report: CatalogReport = match notifications.recv().await {
             Ok(News { topic: Topic::Written, name, body }) if name[..] == cache.primary[..] => {
-                let Some(report) = decode(&body) else { continue };
+                let Some(report) = CatalogReport::decode(&body) else { continue };
                 report
             }
             Ok(_) | Err(RecvError::Lagged(_)) => continue,
             Err(RecvError::Closed) => return,
         };
-        let is_urgent = report.is_urgent;
-        cache.lease.borrow_mut().receive(report);
+        let (from, is_urgent) = (report.node, report.is_urgent);
+        shared.lease().receive(report);
         renew_by_reports(shared);
-        if cache.lease.borrow().is_behind() {
+        if shared.lease().is_behind() {
             cache.owes_report.set(cache.owes_report.get() || is_urgent);
             cache.renewal.notify_one();
         } else if is_urgent {
-            send_report(shared, false);
+            spread_report(shared, false, || Some(from));
         }
     }
 }
 
 fn renew_by_reports(shared: &Shared) {
-    shared.catalog.lease.borrow_mut().renew_by_reports(shared.clock.steady());
+    shared.lease().renew_by_reports(shared.clock.steady());
     publish_lease(shared);
 }
 
@@ -111,8 +137,8 @@ fn is_heard(shared: &Shared, peer: NodeId, period: Duration) -> bool {
 
 async fn renew(shared: &Rc<Shared>) {
     let cache = &shared.catalog;
-    let is_ending = || cache.lease.borrow().remaining(shared.clock.steady()) < LEASE_MILLIS / 2;
-    let is_behind = || cache.lease.borrow().is_behind();
+    let is_ending = || shared.lease().remaining(shared.clock.steady()) < LEASE_MILLIS / 2;
+    let is_behind = || shared.lease().is_behind();
     let may_report = |node| {
         node == shared.settings.me
             || (shared.node.peers.reads(node, FORMAT_CATALOG)
@@ -125,17 +151,18 @@ async fn renew(shared: &Rc<Shared>) {
         let has_clients = std::mem::replace(&mut commands, shared.commands.get()) != commands;
         let is_in_use =
             was_wanted || (has_clients && shared.has_lease()) || shared.has_replicated_users();
-        if is_in_use && is_ending() && !is_behind() {
+        if is_in_use && is_ending() && !is_behind() && !gossips(shared) {
             send_report(shared, true);
             renew_by_reports(shared);
             let reported = async {
-                while is_ending() && shared.settings.ring.nodes().all(may_report) {
+                while is_ending() && shared.ring().nodes().all(may_report) {
                     cache.progressed().await;
                 }
             };
             let _ = timeout(HEDGE, reported).await;
         }
-        if is_behind() || (is_in_use && is_ending()) {
+        let is_required = shared.lease().is_read_due(shared.clock.steady());
+        if is_required || is_behind() || (is_in_use && is_ending()) {
             // A read whose lease has already expired is useless, so a new one replaces it.
             let _ = timeout(Duration::from_millis(LEASE_MILLIS), renew_by_read(shared)).await;
         }
@@ -154,20 +181,23 @@ async fn renew(shared: &Rc<Shared>) {
 pub(super) async fn renew_by_read(shared: &Rc<Shared>) -> Result<(), Failure> {
     let (cache, began) = (&shared.catalog, shared.clock.steady());
     let first = shared.random().checked_rem(cache.copies.len() as u64).ok_or("ERR no ranges")?;
-    let reads = cache.copies.iter().zip(0..).map(|(copy, index)| {
+    // Once ranges have moved, the copies may all lie on a few nodes. The primary copy is one more.
+    let primary = (!shared.ring().is_classic()).then_some((&cache.primary, &cache.primary));
+    let copies = cache.copies.iter().map(|copy| (&copy.version, &copy.contents)).chain(primary);
+    let reads = copies.zip(0..).map(|((version, contents), index)| {
         Box::pin(async move {
             if index != first {
                 sleep(HEDGE).await;
             }
-            let version: u64 = store::read(shared, &copy.version).await?;
+            let version: u64 = store::read(shared, version).await?;
             if version > cache.get().version {
-                apply(shared, store::read(shared, &copy.contents).await?, None);
+                apply(shared, store::read(shared, contents).await?, None);
             }
             Ok::<_, Failure>(version)
         })
     });
     let version = select_ok(reads).await?.0;
-    cache.lease.borrow_mut().renew_by_read(began, version);
+    shared.lease().renew_by_read(began, version);
     publish_lease(shared);
     Ok(())
 }
@@ -190,6 +220,6 @@ pub(super) fn apply(shared: &Rc<Shared>, new: Catalog, spared: Option<u64>) {
     if new.script_generation != old.script_generation {
         shared.scripts.clear();
     }
-    shared.catalog.lease.borrow_mut().applied(new.version, new.users.is_some());
+    shared.lease().applied(new.version, new.users.is_some());
     shared.catalog.current.replace(Rc::new(new));
 }

@@ -5,8 +5,8 @@ use crate::{catalog::decode, resp::state::Shared, users::MergeTime};
 use simpledynamo_actors::messages::LocalGet;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::node::catalog_lease::EXPIRY_MILLIS;
-use std::{rc::Rc, time::Duration};
-use tokio::time::sleep;
+use std::{fs::File, rc::Rc, time::Duration};
+use tokio::{task::spawn_blocking, time::sleep};
 
 /// Stores this node's own users and users file.
 pub(super) async fn share_local_state(shared: &Rc<Shared>) {
@@ -35,6 +35,21 @@ pub(super) async fn share_local_state(shared: &Rc<Shared>) {
     }
 }
 
+/// Records durably that the cluster has users, once the node may be left without a copy.
+pub(super) async fn mark_users(shared: &Shared) {
+    while shared.catalog.get().users.is_none() || shared.ring().is_classic() {
+        sleep(renewal::INTERVAL).await;
+    }
+    let path = shared.catalog.users_marker.clone();
+    let create = move || {
+        File::create(&path)?;
+        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    };
+    if let Ok(Err(error)) = spawn_blocking(create).await {
+        log::warn!("cannot create {}: {error}", shared.catalog.users_marker.display());
+    }
+}
+
 /// Settles a version that stays unsettled in this node's replica of the primary copy. Its writer
 /// has crashed, has not learned the outcome, or could not write all copies.
 pub(super) async fn complete_changes(shared: &Rc<Shared>) {
@@ -42,7 +57,7 @@ pub(super) async fn complete_changes(shared: &Rc<Shared>) {
         let record = shared.node.local_get.send(LocalGet { key: shared.catalog.primary.clone() });
         let version = record.await.ok().flatten().and_then(|it| decode(it.datum.value()?));
         sleep(Duration::from_millis(EXPIRY_MILLIS)).await;
-        if version.is_some_and(|version| !shared.catalog.lease.borrow().is_settled(version))
+        if version.is_some_and(|version| !shared.lease().is_settled(version))
             && let Err(error) = complete(shared).await
         {
             log::debug!("cannot complete a change of the catalog yet: {error}");

@@ -85,7 +85,7 @@ pub(super) async fn update<T: DeserializeOwned + Default>(
     }
 }
 
-/// Raises the copy in every range to at least the version that this node has applied.
+/// Raises every copy to at least the version that this node has applied.
 pub(super) async fn write_copies(shared: &Shared) -> Result<(), Failure> {
     let catalog = &shared.catalog.get();
     let (contents, version) = (&encode(&**catalog), &encode(&catalog.version));

@@ -87,7 +87,7 @@ impl Shared {
         session.tracking.prefixes.borrow_mut().extend(added.cloned());
         self.tracking.invalidator.borrow_mut().get_or_insert_with(|| {
             self.subscribe_to_changes();
-            Invalidator::new(&self.settings.ring, self.node.clients.quorum)
+            Invalidator::new(&self.ring(), (self.node.clients.quorum, self.settings.replicas))
         });
     }
 
@@ -170,6 +170,7 @@ impl Shared {
     fn decide(&self, decision: impl FnOnce(&mut Invalidator, &mut Vec<CacheStep>)) {
         let mut steps = Vec::new();
         if let Some(invalidator) = &mut *self.tracking.invalidator.borrow_mut() {
+            invalidator.follow(&self.ring(), &mut steps);
             decision(invalidator, &mut steps);
         }
         for step in steps {

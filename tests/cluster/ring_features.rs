@@ -1,0 +1,193 @@
+//! Users, pub/sub, tracking, blocking pops, discovery and backups in a cluster that grows and shrinks.
+
+use crate::{
+    nodes::LocalNodes,
+    one_node::{OneNode, until},
+    resp_connection::RespConnection,
+    snapshot_backups::{Load, LoadGuard, check, start_and_fill},
+    support::free_ports,
+};
+use nix::sys::signal::Signal;
+use simpledynamo_protocol::backup::SnapshotRequest;
+use std::{collections::BTreeSet, fs, thread};
+
+const FOUNDERS: [&str; 3] = ["1", "2", "3"];
+/// Enough keys that some are in ranges that move.
+const WATCHED: usize = 16;
+
+fn connect(nodes: &LocalNodes, id: &str) -> RespConnection {
+    RespConnection::to(nodes.client_port(id))
+}
+
+fn next_message(client: &mut RespConnection) -> Vec<String> {
+    client.receive().unwrap().into_iter().map(|part| String::from_utf8(part).unwrap()).collect()
+}
+
+/// Clients of one node that stay connected while the ring changes.
+struct Listeners {
+    subscriber: RespConnection,
+    /// Reads keys, and has their invalidations redirected to `invalidated`.
+    tracker: RespConnection,
+    invalidated: RespConnection,
+    popper: RespConnection,
+    queue: String,
+}
+
+impl Listeners {
+    fn at(nodes: &LocalNodes, id: &str) -> Listeners {
+        let [mut subscriber, mut tracker, mut invalidated, popper] =
+            [id; 4].map(|id| connect(nodes, id));
+        subscriber.ok(&format!("SUBSCRIBE queue{id}"));
+        tracker.ok(&format!("CLIENT TRACKING ON REDIRECT {}", &invalidated.ask("CLIENT ID")[1..]));
+        invalidated.ok("SUBSCRIBE __redis__:invalidate");
+        let queue = format!("queue{id}");
+        let mut listeners = Listeners { subscriber, tracker, invalidated, popper, queue };
+        listeners.wait();
+        listeners
+    }
+
+    fn wait(&mut self) {
+        self.popper.send(&[b"BLPOP", self.queue.as_bytes(), b"0"]).unwrap();
+    }
+
+    /// Checks that each client hears of what `writer` does at another node.
+    fn check(&mut self, writer: &mut RespConnection) {
+        let queue = self.queue.clone();
+        writer.ok(&format!("PUBLISH {queue} hello"));
+        assert_eq!(next_message(&mut self.subscriber), ["message", &queue, "hello"]);
+        writer.ok(&format!("RPUSH {queue} job"));
+        assert_eq!(next_message(&mut self.popper), [&queue, "job"]);
+        self.wait();
+        // A flush is correct too, but proves nothing about the feeds.
+        until("an invalidation of each key", || {
+            let mut cached = BTreeSet::from_iter((0..WATCHED).map(|key| format!("cached{key}")));
+            cached.iter().for_each(|key| self.tracker.ok(&format!("GET {key}")));
+            self.invalidated.send(&[b"PING"]).unwrap();
+            while next_message(&mut self.invalidated)[0] != "pong" {}
+            cached.iter().for_each(|key| writer.ok(&format!("SET {key} v")));
+            while !cached.is_empty() {
+                let message = next_message(&mut self.invalidated);
+                if !message[2].starts_with("cached") {
+                    return false;
+                }
+                cached.retain(|key| !message.contains(key));
+            }
+            true
+        });
+    }
+}
+
+fn back_up(nodes: &LocalNodes, target: &OneNode, what: &str) {
+    nodes.run("backup all.rdb").unwrap();
+    check(target, &fs::read(nodes.dir.path().join("all.rdb")).unwrap(), what);
+}
+
+fn is_at_rest(nodes: &LocalNodes) -> bool {
+    let moving =
+        |phase| nodes.metric("1", &format!("dynamo_ring_ranges_moving{{phase=\"{phase}\"}}"));
+    ["planned", "copying", "joint"].map(moving) == [0; 3]
+}
+
+/// Takes backups and checks the listeners, until the ranges have moved and once more.
+fn check_during_moves(nodes: &LocalNodes, target: &OneNode, listeners: &mut [Listeners]) {
+    for round in 0.. {
+        let is_last = is_at_rest(nodes);
+        assert!(round > 0 || !is_last, "the ranges have moved before the first check");
+        back_up(nodes, target, &format!("backup {round}"));
+        let writers = ["4", "1"].map(|id| connect(nodes, id));
+        listeners.iter_mut().zip(writers).for_each(|(it, mut writer)| it.check(&mut writer));
+        if is_last {
+            return println!("backups during the change: {round}");
+        }
+        assert!(round < 200, "{:?}", nodes.run("ring status"));
+    }
+}
+
+/// A revocation at one node holds at another one that is paused meanwhile.
+fn check_revocation(nodes: &LocalNodes, writer: &str, paused: &str) {
+    connect(nodes, writer).ok("ACL SETUSER app on >secret ~* +@all");
+    assert_eq!(connect(nodes, paused).ask("AUTH app secret"), "+OK");
+    let mut client = connect(nodes, paused);
+    nodes.signal(paused, Signal::SIGSTOP);
+    connect(nodes, writer).ok("ACL SETUSER app off");
+    client.send(&[b"AUTH", b"app", b"secret"]).unwrap();
+    nodes.signal(paused, Signal::SIGCONT);
+    assert!(next_message(&mut client)[0].starts_with("-WRONGPASS"));
+}
+
+/// The ids of the other nodes that a node names as Sentinels.
+fn sentinels(nodes: &LocalNodes, id: &str) -> Vec<String> {
+    let fields = connect(nodes, id).lines("SENTINEL SENTINELS any");
+    let mut ids =
+        Vec::from_iter(fields.chunks(2).filter(|it| it[0] == "name").map(|it| it[1].clone()));
+    ids.sort();
+    ids
+}
+
+#[test]
+fn features_keep_working_while_the_ring_grows_and_shrinks() {
+    let (mut nodes, target) =
+        (LocalNodes::new(&FOUNDERS, "quorum"), OneNode::configure("").start());
+    let mut cluster_ports = Vec::from(FOUNDERS.map(|id| nodes.add_cluster_port(id)));
+    start_and_fill(&mut nodes, &FOUNDERS);
+    connect(&nodes, "1").ok("ACL SETUSER early on >secret ~* +@all");
+    let mut listeners = vec![Listeners::at(&nodes, "1")];
+
+    let (addresses, port) = (nodes.new_addresses("4"), free_ports(1)[0]);
+    nodes.start_with("4", &format!("--join {addresses} --cluster 127.0.0.1:{port}"));
+    cluster_ports.push(port);
+    until("the newcomer's first login", || {
+        let Ok(mut client) = RespConnection::try_to(nodes.client_port("4")) else { return false };
+        let reply = client.ask("AUTH early secret");
+        assert!(reply == "+OK" || reply.starts_with("-NOQUORUM"), "{reply}");
+        reply == "+OK"
+    });
+    nodes.until("status", |text| text.contains("healthy: ") && text.contains("4 of 4 nodes"));
+    listeners.push(Listeners::at(&nodes, "4"));
+    assert_eq!(sentinels(&nodes, "1"), ["2", "3", "4"]);
+    let mut newcomers_client = connect(&nodes, "4");
+    let kill = format!("CLIENT KILL ID {}", &newcomers_client.ask("CLIENT ID")[1..]);
+    until("the kill of a newcomer's client", || connect(&nodes, "2").ask(&kill) == ":1");
+    let old_backup = postcard::to_allocvec(&SnapshotRequest::Take(Vec::new())).unwrap();
+    let refusal = connect(&nodes, "1").call(&[b"DYNAMO", b"SNAPSHOT", &old_backup]);
+    assert!(String::from_utf8_lossy(&refusal[0]).contains("too old"));
+    check_revocation(&nodes, "1", "4");
+
+    let mut sentinel_client = connect(&nodes, "2");
+    let (load, ports) = (&Load::default(), &["1", "3", "4"].map(|id| nodes.client_port(id)));
+    thread::scope(|scope| {
+        let _guard = LoadGuard(load);
+        (0..2).for_each(|first| drop(scope.spawn(move || load.run(ports, first))));
+        load.wait_for_progress();
+        nodes.run("ring rate 2MiB --yes").unwrap();
+        nodes.run("ring add 4 --yes").unwrap();
+        check_during_moves(&nodes, &target, &mut listeners);
+        assert!(nodes.metric("4", "dynamo_ring_copied_bytes_total") > 0);
+        let ballast = |port| RespConnection::to(port).lines("KEYS ballast*").len();
+        let listed = Vec::from_iter(cluster_ports.iter().copied().map(ballast));
+        assert_eq!(listed.iter().sum::<usize>(), ballast(ports[0]), "{listed:?}");
+        assert!(!listed.contains(&0), "{listed:?}");
+
+        sentinel_client.ok("ROLE");
+        nodes.run("ring remove 2 --yes").unwrap();
+        check_during_moves(&nodes, &target, &mut listeners);
+    });
+
+    assert!(sentinel_client.receive().is_err(), "a drained node sends such clients away");
+    assert_eq!(sentinels(&nodes, "1"), ["3", "4"]);
+    assert!(
+        !RespConnection::to(cluster_ports[0]).ask("CLUSTER NODES").contains(&format!("{:040}", 2))
+    );
+    until("the removal", || connect(&nodes, "1").ask("INFO replication").contains("ring_nodes:3"));
+    nodes.until("status", |text| text.contains("healthy: ") && text.contains("3 of 3 nodes"));
+    check_revocation(&nodes, "4", "3");
+
+    let mut client = connect(&nodes, "4");
+    until("an exact count", || {
+        client.ask("DBSIZE") == format!(":{}", client.lines("KEYS *").len())
+    });
+    nodes.run("backup all.rdb --no-snapshot").unwrap();
+    check(&target, &fs::read(nodes.dir.path().join("all.rdb")).unwrap(), "without a snapshot");
+    let restored = RespConnection::to(target.port).ask("DBSIZE");
+    assert_eq!(restored, client.ask("DBSIZE"), "a reserved key is in the backup");
+}
