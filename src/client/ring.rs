@@ -39,7 +39,11 @@ impl RingMaps {
         {
             maps.add(result);
         }
-        let rest = pending.for_each(|result| std::future::ready(maps.add(result)));
+        let rest = async {
+            while let Some(result) = pending.next().await {
+                maps.add(result);
+            }
+        };
         let _ = timeout(STRAGGLER_TIMEOUT, rest).await;
         maps
     }

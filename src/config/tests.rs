@@ -59,7 +59,10 @@ fn shipped_file_is_the_defaults() {
     let expected = Cluster {
         file: "cluster.toml".into(),
         name: "mymaster".to_owned(),
+        tables: nodes.iter().map(Node::described).collect(),
         nodes,
+        map: None,
+        own: None,
         replication: Replication::Quorum,
         replicas: 3,
         read_quorum: 2,
