@@ -235,7 +235,11 @@ impl Proposer {
             // Prefer the local replica, which responds fastest.
             targets.sort_by_key(|node| *node != self.config.me);
             let first = self.config.write_quorum(&self.joint).pick(targets.iter().copied()).count();
-            (unqueried, wait) = (targets.split_off(first), LAST_REPLICA_WAIT);
+            unqueried = targets.split_off(first);
+        }
+        // A joint quorum may need every voter. Giving up early would then only repeat the query.
+        if !unqueried.is_empty() {
+            wait = LAST_REPLICA_WAIT;
         }
         for to in targets {
             let query = Query { key: self.key.clone(), rpc, cached: stamp_of(cached.as_ref()) };
