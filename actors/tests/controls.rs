@@ -12,6 +12,8 @@
 
 #[path = "fixtures/entities.rs"]
 mod fixtures;
+#[path = "controls/ring_scenes.rs"]
+mod ring_scenes;
 
 use fixtures::{Add, Counter};
 use simpledynamo_actors::entity;
@@ -43,6 +45,16 @@ fn is_relevant(rule: Rule, case: &Case) -> bool {
         | Rule::YoungerPagesKept
         | Rule::IntentsMarked
         | Rule::DraftKept => case.is_paged(),
+        Rule::DurableMap => case.changes_ring() && has("crashes"),
+        Rule::WritesFenced
+        | Rule::ReadsFenced
+        | Rule::NewerStampRefused
+        | Rule::JointNeedsOld
+        | Rule::JointNeedsNew
+        | Rule::RoundHasOneMap
+        | Rule::CacheHasOneMap
+        | Rule::SettleInSync
+        | Rule::TransferChosen => case.changes_ring(),
         _ => true,
     }
 }
@@ -106,6 +118,7 @@ macro_rules! controls {
                 .flat_map(|rule| rule.strategies().iter().map(|strategy| (*rule, *strategy)))
                 .collect();
             let mut controls = vec![$((Rule::$rule, Replication::$strategy),)+];
+            controls.extend(ring_scenes::RULES.iter().map(|rule| (*rule, Replication::Quorum)));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -117,15 +130,15 @@ controls! {
     a_read_without_write_back: WriteBack Quorum 48,
     no_exactly_once_record: ExactlyOnce Quorum 0,
     a_volatile_ceiling: DurableCeiling Quorum 0,
-    an_answer_before_the_sync: AnswerAfterSync Quorum 4,
+    an_answer_before_the_sync: AnswerAfterSync Quorum 0,
     a_ballot_used_again_after_a_time_out: FreshBallot Quorum 0,
     catch_up_that_copies_unchosen_records: InstallChosen Quorum 3,
-    a_failed_condition_of_a_retry_unrecorded: RecordFailure Quorum 2,
-    a_learner_that_votes: LearnerSilent Quorum 47,
+    a_failed_condition_of_a_retry_unrecorded: RecordFailure Quorum 0,
+    a_learner_that_votes: LearnerSilent Quorum 130,
     unknown_reported_as_not_applied: HonestUnknown Quorum 3,
-    a_tail_that_does_not_confirm_its_epoch: TailConfirms Chain 22,
-    a_suspicion_that_changes_the_chain: RegisterDecides Chain 3,
-    an_old_epoch_that_is_accepted: OldEpochRefused Chain 60,
+    a_tail_that_does_not_confirm_its_epoch: TailConfirms Chain 50,
+    a_suspicion_that_changes_the_chain: RegisterDecides Chain 0,
+    an_old_epoch_that_is_accepted: OldEpochRefused Chain 10,
     a_new_head_that_forgets: HeadKeeps Chain 0,
     a_member_that_joins_without_copying: JoinerCopies Chain 0,
     a_volatile_member_state: DurableSeat Chain 696,
@@ -133,12 +146,12 @@ controls! {
     an_answer_before_the_sync_in_a_chain: AnswerAfterSync Chain 4,
     unknown_reported_as_not_applied_in_a_chain: HonestUnknown Chain 0,
     an_undetected_journal_truncation: EndMark Quorum 526,
-    an_undetected_journal_truncation_in_a_chain: EndMark Chain 81,
+    an_undetected_journal_truncation_in_a_chain: EndMark Chain 336,
     a_forgotten_sync: JournalsAnew Quorum 2,
-    a_forgotten_sync_in_a_chain: JournalsAnew Chain 15,
-    a_copy_without_values_that_counts_in_a_chain: SparedCounts Chain 9,
-    an_older_copy_that_votes: LivesCompared Quorum 29,
-    an_older_copy_that_votes_in_a_chain: LivesCompared Chain 9,
+    a_forgotten_sync_in_a_chain: JournalsAnew Chain 20,
+    a_copy_without_values_that_counts_in_a_chain: SparedCounts Chain 128,
+    an_older_copy_that_votes: LivesCompared Quorum 3,
+    an_older_copy_that_votes_in_a_chain: LivesCompared Chain 95,
     pages_after_their_record: PagesWithRecord Quorum 16,
     pages_after_their_record_in_a_chain: PagesWithRecord Chain 16,
     pages_that_are_not_written_back: PagesWrittenBack Quorum 51,
@@ -148,7 +161,17 @@ controls! {
     pages_collected_from_an_intent_in_a_chain: IntentsMarked Chain 16,
     pages_collected_from_a_draft: DraftKept Quorum 16,
     pages_collected_from_a_draft_in_a_chain: DraftKept Chain 16,
-    pages_missing_at_a_new_member_of_a_chain: WalkBeforeVote Chain 16,
+    pages_missing_at_a_new_member_of_a_chain: WalkBeforeVote Chain 115,
+    ring_writes_without_a_fence: WritesFenced Quorum 34,
+    ring_reads_without_a_fence: ReadsFenced Quorum 34,
+    ring_answers_to_a_newer_stamp: NewerStampRefused Quorum 24,
+    ring_maps_that_are_volatile: DurableMap Quorum 34,
+    ring_joint_quorums_without_the_old_list: JointNeedsOld Quorum 34,
+    ring_joint_quorums_without_the_new_list: JointNeedsNew Quorum 24,
+    ring_rounds_across_two_maps: RoundHasOneMap Quorum 24,
+    ring_cached_ballots_across_two_maps: CacheHasOneMap Quorum 24,
+    ring_moves_that_end_too_early: SettleInSync Quorum 24,
+    ring_moves_that_copy_unchosen_records: TransferChosen Quorum 38,
 }
 
 /// With entities, the checker's model is the handlers' recorded runs. It must still find a message

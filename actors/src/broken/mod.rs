@@ -9,6 +9,7 @@
 
 mod chain;
 pub(crate) mod pages;
+pub(crate) mod ring;
 
 pub(crate) use chain::ChainTamper;
 
@@ -97,11 +98,46 @@ pub enum Rule {
     /// A joining chain member copies its missing pages before it is in sync. Disabled: it does not
     /// wait for them.
     WalkBeforeVote,
+    /// A replica refuses prepares, accepts and listings whose stamp is from before its range's last
+    /// change. Disabled: it answers them.
+    WritesFenced,
+    /// It also refuses such queries. Disabled: it answers them.
+    ReadsFenced,
+    /// A replica refuses a stamp above its own epoch. Disabled: it answers it.
+    NewerStampRefused,
+    /// A node stores a ring map before it uses it. Disabled: it stores none.
+    DurableMap,
+    /// A joint quorum contains a quorum of the old replicas. Disabled: the new ones suffice.
+    JointNeedsOld,
+    /// A joint quorum contains a quorum of the new replicas. Disabled: the old ones suffice.
+    JointNeedsNew,
+    /// A coordinator drops its round and ballot when the quorums change. Disabled: it continues
+    /// with the new stamp.
+    RoundHasOneMap,
+    /// A cached ballot is void when the quorums change. Disabled: it is used.
+    CacheHasOneMap,
+    /// A move ends only when the new replicas are in sync. Disabled: the driver does not wait.
+    SettleInSync,
+    /// A move copies only chosen records. Disabled: it copies whatever the first replica has.
+    TransferChosen,
+    /// After a move, the ballots of the old quorums are void. Disabled: the range has no floor.
+    RangeFloor,
+    /// A range returns to a node only when its old rows are deleted. Disabled: they stay.
+    NewcomerEmpty,
+    /// No tombstone is collected while its range moves. Disabled: it is.
+    MoveKeepsTombstones,
+    /// In a ring that has changed, an empty node is a learner unless it has just joined. Disabled:
+    /// it votes if no peer remembers another store.
+    ChangedRingLearner,
+    /// A move copies every tombstone. Disabled: it skips those below the node's absent floor.
+    TransferTombstones,
+    /// A `Welcome` counts only when the node has its sender's ring map. Disabled: immediately.
+    WelcomeNeedsMap,
 }
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 26] = [
+    pub const ALL: [Rule; 42] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -128,6 +164,22 @@ impl Rule {
         Rule::IntentsMarked,
         Rule::DraftKept,
         Rule::WalkBeforeVote,
+        Rule::WritesFenced,
+        Rule::ReadsFenced,
+        Rule::NewerStampRefused,
+        Rule::DurableMap,
+        Rule::JointNeedsOld,
+        Rule::JointNeedsNew,
+        Rule::RoundHasOneMap,
+        Rule::CacheHasOneMap,
+        Rule::SettleInSync,
+        Rule::TransferChosen,
+        Rule::RangeFloor,
+        Rule::NewcomerEmpty,
+        Rule::MoveKeepsTombstones,
+        Rule::ChangedRingLearner,
+        Rule::TransferTombstones,
+        Rule::WelcomeNeedsMap,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -141,6 +193,22 @@ impl Rule {
             | Rule::InstallChosen
             | Rule::RecordFailure
             | Rule::PagesWrittenBack
+            | Rule::WritesFenced
+            | Rule::ReadsFenced
+            | Rule::NewerStampRefused
+            | Rule::DurableMap
+            | Rule::JointNeedsOld
+            | Rule::JointNeedsNew
+            | Rule::RoundHasOneMap
+            | Rule::CacheHasOneMap
+            | Rule::SettleInSync
+            | Rule::TransferChosen
+            | Rule::RangeFloor
+            | Rule::NewcomerEmpty
+            | Rule::MoveKeepsTombstones
+            | Rule::ChangedRingLearner
+            | Rule::TransferTombstones
+            | Rule::WelcomeNeedsMap
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync

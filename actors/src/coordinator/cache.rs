@@ -80,6 +80,10 @@ impl ProposerCache {
     /// Removes and returns the entry, which the key's new coordinator then owns. An entry
     /// from other quorums than those of `since` is void.
     pub(crate) fn take(&mut self, key: &Key, since: u64) -> CachedState {
+        #[cfg(feature = "broken-rules")]
+        if crate::broken::is_broken(crate::broken::Rule::CacheHasOneMap) {
+            return self.0.remove(key).map(|(_, entry)| entry.cached).unwrap_or_default();
+        }
         self.0
             .remove(key)
             .filter(|(_, entry)| entry.since == since)

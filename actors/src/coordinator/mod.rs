@@ -120,6 +120,10 @@ impl Coordinator {
         }
         let KeyQuorums { config, joint, since } = self.shared.quorums(&self.key);
         if std::mem::replace(&mut self.since, since) != since {
+            #[cfg(feature = "broken-rules")]
+            if crate::broken::is_broken(crate::broken::Rule::RoundHasOneMap) {
+                return;
+            }
             let now = self.deps.clock.now();
             self.step(self.round_cause(), |proposer, out| {
                 proposer.reconfigure(now, config, joint, out)

@@ -74,6 +74,8 @@ impl CoordinatorShared {
     pub(super) fn quorums(&self, key: &Key) -> KeyQuorums {
         let ring = self.ring.borrow();
         let range = ring.locate(key);
+        #[cfg(feature = "broken-rules")]
+        let range = &crate::broken::ring::for_coordinator(range, self.config.me);
         let size = |configured| quorum_size(configured, self.configured_for, range.replicas.len());
         let config = Config {
             replicas: range.replicas.clone(),

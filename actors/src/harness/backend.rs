@@ -281,8 +281,7 @@ impl Cluster for Sim {
     }
 
     fn holders(&mut self, key: &str) -> Result<Vec<NodeId>, Failure> {
-        let ring = self.world.nodes.values().next().map(|node| node.settings.ring.clone());
-        Ok(ring.map(|ring| ring.replicas_of(key.as_bytes())).unwrap_or_default())
+        Ok(self.ring().replicas_of(key.as_bytes()))
     }
 
     fn explain(&mut self, failure: Failure) -> Failure {

@@ -441,7 +441,7 @@ impl Clients {
         if client.in_flight.is_some() || client.next > now || self.left == 0 {
             return false;
         }
-        let up: Vec<&SimNode> = nodes.values().filter(|node| node.serves()).collect();
+        let up: Vec<&SimNode> = nodes.values().filter(|node| node.takes_clients()).collect();
         let Some(node) = rng.pick(&up) else {
             client.next = now + 5_000;
             return false;

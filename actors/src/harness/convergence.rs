@@ -13,8 +13,8 @@ const SETTLE_TIME_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = ms(250);
 
 impl Sim {
-    /// Ends all faults, starts all stopped nodes, and waits until every node serves and the three
-    /// replicas of each key are equal.
+    /// Ends all faults, starts all stopped nodes, and waits until every node serves, the ring is at
+    /// rest, and each key is at exactly its replicas, with equal records.
     ///
     /// # Errors
     /// That takes more than two simulated minutes, an actor has panicked, or an invariant was
@@ -34,7 +34,10 @@ impl Sim {
         let until = self.elapsed() + SETTLE_TIME_MAX;
         loop {
             for id in self.ids() {
-                if self.nodes.get(&id).is_some_and(SimNode::needs_restart) {
+                if self.is_removed(id) {
+                    // The node may have missed the map that removes it.
+                    self.crash(id);
+                } else if self.nodes.get(&id).is_some_and(SimNode::needs_restart) {
                     self.boot(id, false);
                 }
             }
@@ -52,7 +55,7 @@ impl Sim {
                 continue;
             };
             if self.elapsed() > until {
-                return Err(self.failure(&what));
+                return Err(self.ring_failure(&what));
             }
             self.advance(POLL_INTERVAL)?;
         }
@@ -72,14 +75,17 @@ impl Sim {
 
     /// Describes the first key whose replicas differ.
     fn difference(&self) -> Option<String> {
+        if let Some(what) = self.ring_unrest() {
+            return Some(what);
+        }
         let mut rows_by_key: BTreeMap<Key, BTreeMap<NodeId, (Stamp, Datum)>> = BTreeMap::new();
-        for node in self.nodes.values() {
+        for node in self.remaining() {
             for (key, record) in node.disk.rows() {
                 let row = (record.stamp, record.datum);
                 rows_by_key.entry(key).or_default().insert(node.id(), row);
             }
         }
-        let ring = &self.nodes.values().next()?.settings.ring;
+        let ring = self.ring();
         rows_by_key.into_iter().find_map(|(key, rows)| {
             let replicas = ring.replicas_of(&key);
             let mut expected: Vec<_> = replicas;

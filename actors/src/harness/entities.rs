@@ -89,7 +89,7 @@ impl World {
 
     /// `None` unless all replicas hold the same record, and no transaction is changing it.
     fn settled(&self, types: EntityTypes, key: &Key) -> Option<SettledEntity> {
-        let replicas = self.nodes.values().next()?.settings.ring.replicas_of(key);
+        let replicas = self.ring().replicas_of(key);
         let records = replicas.iter().map(|id| self.nodes.get(id)?.disk.get(key).ok());
         let records: Vec<_> = records.collect::<Option<_>>()?;
         let record = records.first().filter(|first| records.iter().all(|it| it == *first))?;
@@ -109,7 +109,7 @@ impl World {
     fn idle_time(&self) -> Option<WallMillis> {
         let skews = self.nodes.values().map(|node| node.skew.load(Ordering::Relaxed));
         let wall = (WALL_START + self.now() / 1_000).saturating_add_signed(skews.max()?);
-        let rows = self.nodes.values().flat_map(|node| node.disk.rows());
+        let rows = self.remaining().flat_map(|node| node.disk.rows());
         let idle = rows.filter_map(|(key, record)| {
             if let Datum::Locked(locked) = &record.datum
                 && locked.intents.iter().any(|intent| !intent.finished && intent.write.is_some())

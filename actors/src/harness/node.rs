@@ -94,6 +94,7 @@ pub(super) struct SimNode {
     pub(super) paused: bool,
     beside: Option<Beside>,
     tiny_pages: Option<Duration>,
+    slot_bits: u32,
     pub(super) woken: Arc<WakeFlag>,
     /// The span log of each incarnation.
     pub(super) span_logs: Rc<RefCell<Vec<SpanLog>>>,
@@ -111,6 +112,7 @@ impl SimNode {
             paused: false,
             beside: config.beside.clone(),
             tiny_pages: config.tiny_pages,
+            slot_bits: config.slot_bits,
             woken: Arc::default(),
             span_logs: Rc::default(),
             state: Rc::new(RefCell::new(ProcessState::Down)),
@@ -137,6 +139,12 @@ impl SimNode {
 
     pub(super) fn serves(&self) -> bool {
         matches!(&*self.state.borrow(), ProcessState::Running(..))
+    }
+
+    /// Whether the node runs, and is in its own ring map.
+    pub(super) fn takes_clients(&self) -> bool {
+        let ProcessState::Running(handle, _) = &*self.state.borrow() else { return false };
+        handle.ring.current.get().node(self.id()).is_some()
     }
 
     pub(super) fn handle(&self) -> Option<NodeHandle> {
@@ -187,13 +195,15 @@ impl SimNode {
             rng: Rng::new(rng.any(), u64::from(node.0)),
             beside: self.beside.clone(),
             tiny_pages: self.tiny_pages,
+            slot_bits: self.slot_bits,
         };
         self.state = Rc::new(RefCell::new(ProcessState::Starting));
         self.paused = false;
         let (state, local) = (self.state.clone(), LocalSet::new());
-        let span_logs = self.span_logs.clone();
+        let (span_logs, network) = (self.span_logs.clone(), network.clone());
         local.spawn_local(async move {
             let running = |handle: NodeHandle, front_end| {
+                network.borrow_mut().invariants.started(node, handle.ring.current.clone());
                 span_logs.borrow_mut().push(handle.transactions.spans.clone());
                 *state.borrow_mut() = ProcessState::Running(handle, front_end);
             };
@@ -262,6 +272,7 @@ struct Incarnation {
     rng: Rng,
     beside: Option<Beside>,
     tiny_pages: Option<Duration>,
+    slot_bits: u32,
 }
 
 impl Incarnation {
@@ -281,6 +292,7 @@ impl Incarnation {
             mut rng,
             beside,
             tiny_pages,
+            slot_bits,
         } = self;
         // The clock must be created inside a poll: outside the runtime, tokio shows real time.
         let clock = Clock::with_wall(move || {
@@ -296,7 +308,7 @@ impl Incarnation {
         let network = net.wire.clone();
         let (own_settings, own_clock) = (settings.clone(), clock.clone());
         let garbage_delay = tiny_pages.unwrap_or(GARBAGE_DELAY);
-        let parts = OpenedNode { settings, identity, store, clock, garbage_delay };
+        let parts = OpenedNode { settings, identity, store, clock, garbage_delay, slot_bits };
         let (handle, mut stopper) = wire(net, parts, ShardMode::Inline, |writer, replica| {
             let syncing = async move |writes: &[simpledynamo_protocol::effect::Write]| {
                 let span = rng.within(&sync.borrow());

@@ -123,7 +123,7 @@ impl World {
         {
             return false;
         }
-        self.nodes.values().all(|node| {
+        self.remaining().all(|node| {
             node.is_up() && wire.identities.get(&node.id()).is_some_and(MemoryIdentity::votes)
         })
     }

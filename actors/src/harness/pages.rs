@@ -33,8 +33,7 @@ impl Sim {
     fn page_difference(&self) -> Option<String> {
         let wire = self.world.wire.borrow();
         let pages = wire.invariants.pages.as_ref()?;
-        let mut replicas =
-            self.nodes.values().flat_map(|it| pages.keys().map(move |key| (it, key)));
+        let mut replicas = self.remaining().flat_map(|it| pages.keys().map(move |key| (it, key)));
         replicas.find_map(|(node, key)| {
             let (id, record) = (node.id(), node.disk.get(key).ok().flatten());
             let linked = record.as_ref().map(|record| pages.linked(key, &record.datum));

@@ -25,7 +25,7 @@ use simpledynamo_protocol::{
     pages::Paging,
     ring::{
         NodeId, Ring,
-        map::{NodeAddresses, RingNode},
+        map::{NodeAddresses, RingNode, SLOT_BITS_MAX},
     },
 };
 use std::{
@@ -48,8 +48,15 @@ use tokio::{
 pub struct Config {
     /// The seed, which determines everything that happens in the run.
     pub seed: u64,
-    /// The node ids.
+    /// The ids of the nodes with which the cluster starts.
     pub nodes: Vec<u32>,
+    /// The number of replicas with which the cluster starts.
+    pub replicas: usize,
+    /// The number of zones, or 0 for none. The nodes, including later ones, get them in turn.
+    pub zones: usize,
+    /// Limits a changed ring to 2 to the power of this many slots, so that a change takes few moves.
+    #[doc(hidden)]
+    pub slot_bits: u32,
     /// The time after which a router tries the next coordinator.
     pub request_timeout: Duration,
     /// The minimum time after which a router hedges a request to a second coordinator.
@@ -92,6 +99,9 @@ impl Config {
         Config {
             seed,
             nodes: vec![5554, 5556, 5558, 5560, 5562],
+            replicas: 3,
+            zones: 0,
+            slot_bits: SLOT_BITS_MAX,
             request_timeout: ms(100),
             hedge_after: ms(10),
             deadline: ms(2_000),
@@ -134,36 +144,35 @@ impl Config {
         self
     }
 
-    fn settings(&self, me: NodeId) -> Settings {
-        let address = |index: usize| {
-            SocketAddr::from(([10, 0, 0, 1], u16::try_from(12_000 + index).unwrap_or(u16::MAX)))
-        };
+    /// The settings of a node. `index` counts the nodes in the order of their first start.
+    pub(super) fn settings(&self, me: NodeId, index: usize) -> Settings {
         let ids = self.nodes.iter().map(|id| NodeId(*id));
         let defaults = Limits::default();
-        let small_limits =
-            self.uneven_limits && ids.clone().position(|id| id == me).is_some_and(|at| at % 2 == 1);
-        let (frame_bytes, peer_bytes) = if small_limits {
+        let (frame_bytes, peer_bytes) = if self.uneven_limits && index % 2 == 1 {
             (PLAIN_BYTES_MAX, PLAIN_BYTES_MAX)
         } else {
             (defaults.frame_bytes, defaults.peer_bytes)
         };
-        let peers: Vec<_> = ids
-            .clone()
-            .enumerate()
-            .map(|(at, id)| Peer { id, address: address(at).into() })
-            .collect();
-        let listen = address(ids.clone().position(|id| id == me).unwrap_or(0));
+        let peers =
+            ids.clone().enumerate().map(|(at, id)| Peer { id, address: address(at).into() });
+        let nodes = match index < self.nodes.len() {
+            true => ids.clone().enumerate().map(|(at, id)| self.ring_node(id, at)).collect(),
+            false => vec![self.ring_node(me, index)],
+        };
+        let (replicas, majority) = (self.replicas, self.replicas / 2 + 1);
         let strategy = match self.replication {
-            Replication::Quorum => "quorum, 3 replicas, read 2, write 2",
-            Replication::Chain => "chain, 3 replicas",
+            Replication::Quorum => {
+                format!("quorum, {replicas} replicas, read {majority}, write {majority}")
+            }
+            Replication::Chain => format!("chain, {replicas} replicas"),
         };
         Settings {
             me,
-            listen,
-            nodes: peers.iter().map(ring_node).collect(),
+            listen: address(index),
+            nodes,
             seed_ring: None,
-            peers: peers.into_iter().filter(|peer| peer.id != me).collect(),
-            ring: Ring::new(ids, 3),
+            peers: peers.filter(|peer| peer.id != me).collect(),
+            ring: Ring::new(ids, replicas),
             read_quorum: self.quorum(),
             write_quorum: self.quorum(),
             request_timeout: self.request_timeout,
@@ -172,7 +181,7 @@ impl Config {
             tombstone_grace: self.tombstone_grace,
             workers: self.workers,
             replication: self.replication,
-            strategy: strategy.to_owned(),
+            strategy,
             durability: Durability::Sync,
             sync_method: SyncMethod::Direct,
             // Flow records are kept only in memory, but messages still carry trace ids.
@@ -193,14 +202,19 @@ impl Config {
         }
     }
 
-    #[cfg(feature = "broken-rules")]
-    fn quorum(&self) -> usize {
-        if self.broken == Some(crate::broken::Rule::Majority) { 1 } else { 2 }
+    fn ring_node(&self, id: NodeId, index: usize) -> RingNode {
+        let peer = address(index).to_string();
+        let zone = index.checked_rem(self.zones).map(|zone| format!("zone-{zone}"));
+        let addresses = NodeAddresses { peer, ..NodeAddresses::default() };
+        RingNode { addresses, zone: zone.unwrap_or_default(), ..RingNode::new(id) }
     }
 
-    #[cfg(not(feature = "broken-rules"))]
     fn quorum(&self) -> usize {
-        2
+        #[cfg(feature = "broken-rules")]
+        if self.broken == Some(crate::broken::Rule::Majority) {
+            return 1;
+        }
+        self.replicas / 2 + 1
     }
 
     /// Starts the cluster and waits until every node serves.
@@ -216,9 +230,8 @@ impl Config {
     }
 }
 
-fn ring_node(peer: &Peer) -> RingNode {
-    let addresses = NodeAddresses { peer: peer.address.to_string(), ..NodeAddresses::default() };
-    RingNode { addresses, ..RingNode::new(peer.id) }
+fn address(index: usize) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, 1], u16::try_from(12_000 + index).unwrap_or(u16::MAX)))
 }
 
 /// Starts a simulated cluster with the default [`Config`]. The environment variable `SEED`
@@ -238,7 +251,6 @@ pub fn seed_or(seed: u64) -> u64 {
 pub struct Sim {
     pub(super) world: World,
     pub(super) runtime: Runtime,
-    pub(super) config: Config,
     /// Whether the scenario has received the fatal error. If not, `drop` panics with that error.
     pub(super) reported: bool,
 }
@@ -251,7 +263,8 @@ impl Sim {
         let runtime = runtime.map_err(|error| Failure { text: error.to_string() })?;
         let entered = runtime.enter();
         let origin = Instant::now();
-        let settings = config.nodes.iter().map(|id| config.settings(NodeId(*id)));
+        let settings =
+            config.nodes.iter().enumerate().map(|(at, id)| config.settings(NodeId(*id), at));
         let nodes: BTreeMap<_, _> = settings
             .map(|settings| {
                 let node = SimNode::new(settings, &config);
@@ -260,19 +273,19 @@ impl Sim {
             .collect();
         let addresses = nodes.values().map(|node| (node.settings.listen, node.id())).collect();
         let log = MessageLog::new(config.keep_log);
-        let mut wire = Wire::new(origin, Rng::new(config.seed, 1), addresses, log);
+        let ring = Ring::new(nodes.keys().copied(), config.replicas);
+        let mut wire = Wire::new(origin, Rng::new(config.seed, 1), addresses, log, ring.clone());
         wire.invariants.chains = config.replication == Replication::Chain;
-        wire.invariants.pages = config.tiny_pages.map(|_| {
-            PageInvariants::new(Ring::new(nodes.keys().copied(), 3), wire.invariants.chains)
-        });
+        wire.invariants.pages =
+            config.tiny_pages.map(|_| PageInvariants::new(ring, wire.invariants.chains));
         let wire = Rc::new(RefCell::new(wire));
         let ids: Vec<_> = nodes.keys().copied().collect();
-        let mut world = World::new(origin, Rng::new(config.seed, 2), wire, nodes);
+        let mut world = World::new(origin, config.clone(), wire, nodes);
         for id in ids {
             world.boot(id, false);
         }
         drop(entered);
-        let mut sim = Sim { world, runtime, config, reported: false };
+        let mut sim = Sim { world, runtime, reported: false };
         sim.until_serving()?;
         Ok(sim)
     }
@@ -310,6 +323,13 @@ impl Sim {
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         self.world.wire.borrow().traffic
+    }
+
+    /// Returns the messages sent so far and their bytes, by message type.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn traffic_by_type(&self) -> BTreeMap<&'static str, (u64, u64)> {
+        self.world.wire.borrow().by_type.values().map(|(name, sent)| (*name, *sent)).collect()
     }
 
     /// Returns the number of entries in the message log, and their hash.

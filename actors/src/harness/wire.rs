@@ -37,7 +37,7 @@ use simpledynamo_protocol::{
     command::Reply,
     message::{Answer, Message, Outcome},
     record::dedup::OpId,
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -57,7 +57,8 @@ enum Segment {
     Syn,
     SynAck,
     Packet(Bytes),
-    Frame(Bytes, Box<Message>),
+    /// A message with its stamp.
+    Frame(Bytes, Box<Message>, u64),
     Fin,
     Reset,
 }
@@ -141,7 +142,7 @@ pub(super) struct Wire {
     queue: BTreeMap<(u64, u64), Event>,
     connections: BTreeMap<u64, Connection>,
     hosts: BTreeMap<NodeId, HostState>,
-    addresses: BTreeMap<SocketAddr, NodeId>,
+    pub(super) addresses: BTreeMap<SocketAddr, NodeId>,
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     pub(super) delays: BTreeMap<(NodeId, NodeId), Range<u64>>,
     pub(super) rules: Vec<LinkRule>,
@@ -157,6 +158,8 @@ pub(super) struct Wire {
     pub(super) over_budget: BTreeMap<(OpId, u32), u64>,
     pub(super) log: MessageLog,
     pub(super) traffic: Traffic,
+    /// By tag: the name of a message type, and the messages and bytes sent.
+    pub(super) by_type: BTreeMap<u16, (&'static str, (u64, u64))>,
 }
 
 impl Wire {
@@ -165,6 +168,7 @@ impl Wire {
         rng: Rng,
         addresses: BTreeMap<SocketAddr, NodeId>,
         log: MessageLog,
+        ring: Ring,
     ) -> Wire {
         let hosts = addresses.values().map(|id| (*id, HostState::default())).collect();
         Wire {
@@ -183,11 +187,12 @@ impl Wire {
             crashed: BTreeSet::new(),
             disks: BTreeMap::new(),
             identities: BTreeMap::new(),
-            invariants: Invariants::default(),
+            invariants: Invariants::new(ring),
             copied: 0,
             over_budget: BTreeMap::new(),
             log,
             traffic: Traffic::default(),
+            by_type: BTreeMap::new(),
         }
     }
 
@@ -233,6 +238,7 @@ impl Wire {
         if let Some(host) = self.hosts.get_mut(&node).filter(|host| host.up) {
             host.up = false;
             self.crashed.insert(node);
+            self.invariants.crashed(node);
             if let Some(disk) = self.disks.get(&node) {
                 disk.die();
             }
@@ -310,8 +316,8 @@ impl Wire {
             let Some(conn) = self.connections.get_mut(&connection) else { return Ok(()) };
             let Some(segment) = next_segment(&mut conn.pipes[side].partial)? else { return Ok(()) };
             match segment {
-                Segment::Frame(bytes, message) => {
-                    self.message(connection, side, bytes, message, peer)
+                Segment::Frame(bytes, message, epoch) => {
+                    self.message(connection, side, bytes, (message, epoch), peer)
                 }
                 packet => self.send(connection, side, packet, Delivery::default()),
             }
@@ -324,7 +330,7 @@ impl Wire {
         number: u64,
         side: usize,
         bytes: Bytes,
-        message: Box<Message>,
+        (message, epoch): (Box<Message>, u64),
         to: NodeId,
     ) {
         let Some(from) = self.connections.get(&number).map(|conn| conn.nodes[side]) else {
@@ -332,6 +338,8 @@ impl Wire {
         };
         let now = self.now();
         self.traffic.sent += 1;
+        let (_, sent) = self.by_type.entry(message.tag()).or_insert((message.name(), (0, 0)));
+        *sent = (sent.0 + 1, sent.1 + bytes.len() as u64);
         if let Message::Records(records) = &*message {
             self.copied += records.records.len() as u64;
         }
@@ -341,7 +349,7 @@ impl Wire {
             self.over_budget.entry((*op, *attempt)).or_insert(now);
         }
         self.log.message(now, "", from, to, &message, &bytes);
-        self.invariants.sent(from, to, &message, self.disks.get(&from));
+        self.invariants.sent(now, (from, to), (&message, epoch), &self.disks);
         let delivery = message_faults::delivery(&mut self.rules, &mut self.rng, from, to, &message);
         if delivery.lost {
             self.traffic.lost += 1;
@@ -350,10 +358,15 @@ impl Wire {
             if delivery.twice {
                 self.traffic.doubled += 1;
                 let twin = Delivery { overtakes: true, twice: false, ..delivery };
-                self.send(number, side, Segment::Frame(bytes.clone(), message.clone()), twin);
+                self.send(
+                    number,
+                    side,
+                    Segment::Frame(bytes.clone(), message.clone(), epoch),
+                    twin,
+                );
             }
             self.traffic.reordered += u64::from(delivery.overtakes);
-            self.send(number, side, Segment::Frame(bytes, message.clone()), delivery);
+            self.send(number, side, Segment::Frame(bytes, message.clone(), epoch), delivery);
         }
         self.trigger(Step::Sent, from, to, message.tag());
     }
@@ -476,11 +489,12 @@ impl Wire {
             _ if !self.is_up(to, to_incarnation) => return self.refuse(number, 1 - side),
             _ => {}
         }
-        if let Segment::Frame(bytes, message) = &segment {
+        if let Segment::Frame(bytes, message, epoch) = &segment {
             if self.trigger(Step::Received, to, from, message.tag()) {
                 return;
             }
             self.log.message(now, "  ", from, to, message, bytes);
+            self.invariants.arrived((from, to), (message, *epoch));
         }
         let Some(end) = self.end(number, 1 - side) else { return };
         if end.dropped {
@@ -492,7 +506,7 @@ impl Wire {
         match segment {
             Segment::SynAck => end.open = true,
             Segment::Fin => end.eof = true,
-            Segment::Packet(bytes) | Segment::Frame(bytes, _) => {
+            Segment::Packet(bytes) | Segment::Frame(bytes, ..) => {
                 end.inbox.extend_from_slice(&bytes)
             }
             Segment::Syn | Segment::Reset => {}
@@ -560,9 +574,12 @@ fn next_segment(written: &mut BytesMut) -> io::Result<Option<Segment>> {
     let bytes = written.split_to(size).freeze();
     let decoder = Decoder::new(FRAME_BYTES_MAX);
     match decoder.decode(&mut BytesMut::from(bytes.as_ref())) {
-        Ok(Some(
-            Decoded::Message(message) | Decoded::Traced(message, _) | Decoded::Stamped(message, ..),
-        )) => Ok(Some(Segment::Frame(bytes, Box::new(message)))),
+        Ok(Some(Decoded::Message(message) | Decoded::Traced(message, _))) => {
+            Ok(Some(Segment::Frame(bytes, Box::new(message), 0)))
+        }
+        Ok(Some(Decoded::Stamped(message, _, epoch))) => {
+            Ok(Some(Segment::Frame(bytes, Box::new(message), epoch)))
+        }
         other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{other:?}"))),
     }
 }

@@ -5,8 +5,8 @@
 //! have millisecond resolution; messages, syncs and clients have microseconds.
 
 use super::{
-    Id, clients::Clients, disk::SimDisk, message_faults::micros, node::SimNode, panics, rng::Rng,
-    tasks::ClientTasks, wire::Wire,
+    Config, Id, clients::Clients, disk::SimDisk, message_faults::micros, node::SimNode, panics,
+    rng::Rng, tasks::ClientTasks, wire::Wire,
 };
 use crate::storage::MemoryIdentity;
 use simpledynamo_protocol::{checker::entity_trace::HandlerRun, ring::NodeId};
@@ -38,6 +38,7 @@ pub(super) struct DirectoryCopy {
 /// dereferences to it and adds the methods that wait. Actions scheduled with [`World::after`]
 /// receive it.
 pub struct World {
+    pub(super) config: Config,
     pub(super) origin: Instant,
     pub(super) rng: Rng,
     pub(super) wire: Rc<RefCell<Wire>>,
@@ -56,13 +57,14 @@ pub struct World {
 impl World {
     pub(super) fn new(
         origin: Instant,
-        rng: Rng,
+        config: Config,
         wire: Rc<RefCell<Wire>>,
         nodes: BTreeMap<NodeId, SimNode>,
     ) -> World {
         World {
             origin,
-            rng,
+            rng: Rng::new(config.seed, 2),
+            config,
             wire,
             nodes,
             clients: Clients::default(),
@@ -87,10 +89,16 @@ impl World {
         self.scheduled.insert((at, self.count), Box::new(what));
     }
 
-    /// Returns the ids of all nodes, sorted.
+    /// Returns the ids of all nodes, sorted. A removed node counts until its process ends.
     #[must_use]
     pub fn ids(&self) -> Vec<NodeId> {
-        self.nodes.keys().copied().collect()
+        let exists = |node: &&SimNode| node.is_up() || !self.is_removed(node.id());
+        self.nodes.values().filter(exists).map(SimNode::id).collect()
+    }
+
+    /// The nodes that the newest ring map has not removed.
+    pub(super) fn remaining(&self) -> impl Iterator<Item = &SimNode> + Clone {
+        self.nodes.values().filter(|node| !self.is_removed(node.id()))
     }
 
     /// Returns the simulated time since the start.
@@ -202,7 +210,7 @@ impl World {
         self.reap();
         if progressed {
             let Wire { invariants, disks, identities, .. } = &mut *self.wire.borrow_mut();
-            invariants.check_pages(disks, identities);
+            invariants.check_disks(now, disks, identities);
         }
         progressed |= self.clients.step(now, &self.nodes, &mut self.rng);
         if let Some(panic) = panics::take() {
@@ -280,7 +288,8 @@ impl World {
     pub(super) fn peers_know_incarnation(&self, id: NodeId) -> bool {
         let wire = self.wire.borrow();
         let own = wire.identities.get(&id);
-        let others = wire.identities.iter().filter(|(other, _)| **other != id);
+        let is_peer = |other: NodeId| other != id && !self.is_removed(other);
+        let others = wire.identities.iter().filter(|(other, _)| is_peer(**other));
         own.is_some_and(|own| others.into_iter().all(|(_, identity)| identity.remembers(id, own)))
     }
 
@@ -298,6 +307,7 @@ impl World {
             }
             wire.log.event(now, || format!("{id} starts{}", if wipe { " empty" } else { "" }));
         }
+        self.refresh_seed(id, wipe);
         if let Some(node) = self.nodes.get_mut(&id) {
             if wipe {
                 node.disk = node.disk.emptied();

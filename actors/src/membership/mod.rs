@@ -219,6 +219,12 @@ impl Membership {
         let known_otherwise = self.welcomes.values().any(|welcome| welcome.known_store != store);
         // After a change, the nodes that remember an earlier store may all have left.
         let may_have_voted = known_otherwise || (self.ring.epoch() > 0 && !self.has_just_joined());
+        #[cfg(feature = "broken-rules")]
+        let may_have_voted = if crate::broken::is_broken(crate::broken::Rule::ChangedRingLearner) {
+            known_otherwise
+        } else {
+            may_have_voted
+        };
         let learning = may_have_voted || self.identity().learner().is_some();
         if learning {
             let started =
@@ -364,6 +370,9 @@ impl Handler<FromNode> for Membership {
 
     fn handle(&mut self, FromNode { from, message, epoch, .. }: FromNode, ctx: &mut Context<Self>) {
         self.refresh_ring(ctx);
+        #[cfg(feature = "broken-rules")]
+        let epoch =
+            if crate::broken::is_broken(crate::broken::Rule::WelcomeNeedsMap) { 0 } else { epoch };
         match message {
             // The greeting is repeated, and the peer's map arrives meanwhile.
             message::Message::Welcome(_) if epoch > self.ring.epoch() => {}

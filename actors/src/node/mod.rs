@@ -74,7 +74,7 @@ use simpledynamo_protocol::{
         catchup::CatchUp,
         sweep::Sweep,
     },
-    ring::NodeId,
+    ring::{NodeId, map::SLOT_BITS_MAX},
     transaction::leases::NodeLeases,
 };
 use std::{
@@ -223,7 +223,14 @@ pub async fn start<N: Net>(
     let store: Arc<dyn Store> = Arc::new(store);
     let cache = RecordCache::new(settings.limits.cache_bytes);
     let store = Arc::new(CachedStore::new(store, cache));
-    let parts = OpenedNode { settings, identity, store, clock, garbage_delay: GARBAGE_DELAY };
+    let parts = OpenedNode {
+        settings,
+        identity,
+        store,
+        clock,
+        garbage_delay: GARBAGE_DELAY,
+        slot_bits: SLOT_BITS_MAX,
+    };
     wire(net, parts, ShardMode::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
 }
 
@@ -252,13 +259,15 @@ pub(crate) struct OpenedNode {
     pub(crate) clock: Clock,
     /// [`GARBAGE_DELAY`], unless a simulation shortens it.
     pub(crate) garbage_delay: Duration,
+    /// [`SLOT_BITS_MAX`], unless a simulation lowers it.
+    pub(crate) slot_bits: u32,
 }
 
 /// Starts the actors on an open store. `drive` starts the writer. In a simulation, where shards
 /// have no threads, flow records stay in memory.
 pub(crate) async fn wire<N: Net>(
     net: N,
-    OpenedNode { mut settings, mut identity, store, clock, garbage_delay }: OpenedNode,
+    OpenedNode { mut settings, mut identity, store, clock, garbage_delay, slot_bits }: OpenedNode,
     mode: ShardMode,
     drive: impl FnOnce(Writer, Addr<Replica>) -> io::Result<Option<JoinHandle<()>>>,
 ) -> Result<(NodeHandle, Stopper), StartError> {
@@ -400,7 +409,11 @@ pub(crate) async fn wire<N: Net>(
     // The writer exits only when every clone of its queue is dropped.
     drop(queue);
     let membership = node.membership(identity.clone(), shared, due.clone());
-    actors.run(&node, (membership, node.ring_service(identity.clone())), (voter, has_shards));
+    actors.run(
+        &node,
+        (membership, node.ring_service(identity.clone(), slot_bits)),
+        (voter, has_shards),
+    );
 
     let others = node.addresses.membership.clone().recipient();
     let notifier = WatchNotifier { watched, notifications: notifications.clone(), others };
@@ -682,7 +695,7 @@ impl Node {
         Membership::new(self.settings.clone(), identity, deps, self.fatal.clone(), exchange)
     }
 
-    fn ring_service(&self, identity: Arc<Mutex<Identity>>) -> RingService {
+    fn ring_service(&self, identity: Arc<Mutex<Identity>>, slot_bits: u32) -> RingService {
         let deps = RingDeps {
             settings: self.settings.clone(),
             ring: self.ring.clone(),
@@ -697,6 +710,7 @@ impl Node {
             metrics: self.metrics.clone(),
             fatal: self.fatal.clone(),
             has_threads: self.has_threads,
+            slot_bits,
         };
         RingService::new(deps, self.first_rpc(callers::RING))
     }

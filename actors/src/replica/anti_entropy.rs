@@ -176,7 +176,10 @@ impl AntiEntropy {
     fn refresh_ring(&mut self) {
         if self.deps.ring.refresh(&mut self.ring) {
             self.catch_up.adopt(self.deps.clock.mono(), self.ring.clone(), &mut self.steps);
-            self.sweep.adopt(self.ring.clone());
+            let ring = self.ring.clone();
+            #[cfg(feature = "broken-rules")]
+            let ring = crate::broken::ring::for_sweep(ring);
+            self.sweep.adopt(ring);
         }
     }
 

@@ -9,6 +9,8 @@ use simpledynamo_protocol::{
 
 /// Whether `me` may answer a request about `range` that is stamped with `epoch`.
 pub(super) fn admits(ring: &Ring, range: &Range, me: NodeId, epoch: u64) -> bool {
+    #[cfg(feature = "broken-rules")]
+    let epoch = crate::broken::ring::stamp(crate::broken::Rule::WritesFenced, ring, range, epoch);
     ring.admits(range, me, epoch)
 }
 
@@ -38,8 +40,15 @@ pub(super) fn check(ring: &Ring, me: NodeId, work: &Work) -> Admission {
     let range = ring.locate(key);
     // A newcomer may have copied the value that the tombstone has replaced.
     let is_collect = matches!(work, Work::Message { message: Message::Collect(_), .. });
+    #[cfg(feature = "broken-rules")]
+    let is_collect =
+        is_collect && !crate::broken::is_broken(crate::broken::Rule::MoveKeepsTombstones);
     if !admits(ring, range, me, epoch) || (is_collect && range.moving.is_some()) {
         return Admission::Refused;
+    }
+    #[cfg(feature = "broken-rules")]
+    if crate::broken::is_broken(crate::broken::Rule::RangeFloor) {
+        return Admission::Admitted { floor: 0 };
     }
     Admission::Admitted { floor: range.floor }
 }

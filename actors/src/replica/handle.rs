@@ -6,7 +6,7 @@
 //! anti-entropy and scans, which must stay in order.
 
 use super::{
-    HoldRequest, LocalRecipients, PendingAnswer, chain, fence,
+    HoldRequest, LocalRecipients, PendingAnswer, chain,
     queue::{Queue, RejectedWork, Work},
     waited,
 };
@@ -133,7 +133,11 @@ impl ReplicaHandle {
         }
         let mut ring = ring.borrow_mut();
         current.refresh(&mut ring);
-        let is_admitted = fence::admits(&ring, ring.locate(key), *me, epoch);
+        let range = ring.locate(key);
+        #[cfg(feature = "broken-rules")]
+        let epoch =
+            crate::broken::ring::stamp(crate::broken::Rule::ReadsFenced, &ring, range, epoch);
+        let is_admitted = ring.admits(range, *me, epoch);
         if !is_admitted && from != *me {
             bridge.send(from, &RingEpoch { epoch: ring.epoch() }.into(), Cause::NONE);
         }

@@ -105,6 +105,8 @@ impl Mover {
     /// Replaces the transfers by those that the current map requires.
     fn follow_map(&mut self, ctx: &mut Context<Self>) {
         let (me, ring, now) = (self.deps.me, self.ring.clone(), self.deps.clock.mono());
+        #[cfg(feature = "broken-rules")]
+        let ring = crate::broken::ring::for_mover(ring);
         self.transfers.retain(|_, it| ring.range(it.range).copy_epoch() == it.epoch);
         for transfer in self.transfers.values_mut() {
             transfer.catch_up.adopt(now, ring.clone(), &mut Vec::new());

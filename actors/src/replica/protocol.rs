@@ -124,6 +124,9 @@ impl ReplicaProtocol for Acceptor {
         out: &mut Effects,
     ) {
         let stored = rows.read(&key);
+        #[cfg(feature = "broken-rules")]
+        let is_transfer =
+            is_transfer && !crate::broken::is_broken(crate::broken::Rule::TransferTombstones);
         if is_transfer {
             self.transfer(key, record, stored, out);
         } else {

@@ -58,6 +58,10 @@ pub(super) fn next_keys(
         VoterState::Unconfirmed => false,
     };
     let mut keys = Vec::new();
+    #[cfg(feature = "broken-rules")]
+    if crate::broken::is_broken(crate::broken::Rule::NewcomerEmpty) {
+        return Ok(keys);
+    }
     for range in ring.map().ranges.iter().filter(is_pruned).filter(|_| ring.is_split()) {
         // Starting at the first cell with rows skips the engine's markers of earlier removals.
         let Some(from) = digests.first_prefix(range.id) else { continue };

@@ -55,6 +55,8 @@ impl RingState {
 
     async fn step(&self, ring: &Ring, waits: &LogLimiter) -> Result<(), RingError> {
         let reports = self.poll(POLL_TIMEOUT).await;
+        #[cfg(feature = "broken-rules")]
+        let reports = crate::broken::ring::for_driver(reports, ring);
         let decision = driver::decide(ring.map(), &reports);
         let Some(next) = decision.next else {
             if let Some(wait) = decision.waits.iter().find(|wait| wait.is_blocked) {

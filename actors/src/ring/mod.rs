@@ -61,6 +61,8 @@ pub struct RingDeps {
     pub fatal: Fatal,
     /// Whether a map is stored on a blocking thread. A simulation has no threads.
     pub has_threads: bool,
+    /// The binary logarithm of the most slots. Only a simulation lowers it.
+    pub slot_bits: u32,
 }
 
 pub struct RingService(Rc<RingState>);
@@ -134,6 +136,10 @@ impl RingState {
                  data directories"
                     .to_owned()
             });
+        }
+        #[cfg(feature = "broken-rules")]
+        if crate::broken::is_broken(crate::broken::Rule::DurableMap) {
+            return self.deps.ring.publish(ring);
         }
         let (identity, stored) = (self.deps.identity.clone(), ring.clone());
         let store =

@@ -37,7 +37,8 @@ impl RingState {
         let reports = self.poll(POLL_TIMEOUT).await;
         for _ in 0..CONFLICTS_MAX {
             let (ring, now) = (self.deps.ring.get(), self.deps.clock.now().wall);
-            let next = change::apply(&ring, &change, &reports, now).map_err(RingError::Refused)?;
+            let next = change::apply_with_slots(&ring, &change, &reports, now, self.deps.slot_bits)
+                .map_err(RingError::Refused)?;
             let progress =
                 RingProgress::of(next.as_ref().unwrap_or(ring.map()), &ring, &reports, now);
             let plan = RingPlan { has_effect: next.is_some(), progress };

@@ -209,6 +209,12 @@ impl MemoryIdentity {
         MemoryIdentity { store: self.store, text: Arc::new(Mutex::new(text)) }
     }
 
+    /// The id of the first store in this identity.
+    #[cfg(feature = "harness")]
+    pub(crate) fn first_store(&self) -> u64 {
+        self.store
+    }
+
     /// Whether this identity knows the latest incarnation of `peer`, whose identity is `of`.
     #[cfg(feature = "harness")]
     pub(crate) fn remembers(&self, peer: NodeId, of: &MemoryIdentity) -> bool {

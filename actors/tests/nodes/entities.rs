@@ -249,6 +249,54 @@ fn outgoing_messages_arrive_once_despite_crashes() -> Result<(), Failure> {
     Ok(())
 }
 
+/// Orders are placed, and a timer is due, while all nodes are replaced and some crash.
+#[test]
+fn messages_and_timers_survive_the_replacement_of_all_nodes() -> Result<(), Failure> {
+    let seeds = std::env::var("COUNT").ok().and_then(|text| text.parse().ok()).unwrap_or(3);
+    for seed in 1..=seeds {
+        let (nodes, workers) = (vec![5554, 5556, 5558], if seed % 3 == 0 { 2 } else { 0 });
+        let config = Config { nodes, workers, slot_bits: 3, ..Config::new(seed) };
+        let mut t = config.with::<Order>().with::<Stock>().with::<Session>().start();
+        let mut rng = Rng::new(seed, 0);
+        ask(&mut t, "5554", entity::ask::<Stock, _>("shelf", &Fill(100)).unwrap())?;
+        for session in ["early", "late"] {
+            ask(&mut t, "5554", entity::ask::<Session, _>(session, &Touch).unwrap())?;
+            t.clock().advance(IDLE / 2 - ms(400));
+        }
+        let place = |_: u32, _: u64, rng: &mut Rng| {
+            entity::ask::<Order, _>(&rng.below(100).to_string(), &Place(2)).unwrap()
+        };
+        t.clients(3).run(Mix::default().asking(place).think(ms(0)..ms(60))).start();
+        for old in t.ids() {
+            t.replace(old, old.0 + 100)?;
+            t.advance(rng.span(&(ms(0)..ms(200))))?;
+            let victim = *rng.pick(&Vec::from_iter(t.ring().nodes())).unwrap();
+            t.crash(victim);
+            t.advance(rng.span(&(ms(0)..ms(600))))?;
+            t.restart(victim).keep_disk();
+            t.until_ring_rests()?;
+        }
+        t.progress(200)?;
+        t.finish()?;
+        t.heal_and_settle()?;
+        t.settle_entities(Duration::from_secs(60))?;
+        let mut shipped = 0;
+        for number in 0..100 {
+            let get = entity::look::<Order, _>(&number.to_string(), &Get).unwrap();
+            let order: Option<u32> = decode(ask(&mut t, "5654", get)?);
+            shipped += order.unwrap_or_else(|| panic!("seed {seed}: order {number} waits forever"));
+        }
+        let get = entity::look::<Stock, _>("shelf", &Get).unwrap();
+        let (left, taken): (u32, u32) = decode(ask(&mut t, "5654", get)?);
+        assert_eq!((left, taken, shipped), (0, 100, 100), "seed {seed}");
+        for session in ["early", "late"] {
+            let closed = entity::look::<Session, _>(session, &Closed).unwrap();
+            assert_eq!(decode::<u32>(ask(&mut t, "5654", closed)?), 1, "seed {seed}: {session}");
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn counter_stays_linearizable_despite_crashes() -> Result<(), Failure> {
     for seed in 1..=12 {

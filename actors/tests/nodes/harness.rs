@@ -588,7 +588,7 @@ fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
     const LATE: NodeId = NodeId(5558);
     let passes =
         |t: &mut Sim| t.inside(LATE, |node| async move { Some(node.metrics.passes.get()) });
-    let mut t = sim(1);
+    let mut t = sim(3);
     t.crash(LATE);
     for key in 0..150 {
         t.client("5554").set(&key.to_string(), "v")?;

@@ -14,6 +14,7 @@ mod entities;
 mod entity_commands;
 mod harness;
 mod pages;
+mod ring;
 mod snapshots;
 mod transaction_queues;
 mod transactions;

@@ -20,7 +20,9 @@ fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
 /// `FROM` and `COUNT` select other seeds.
 #[test]
 fn paged_cases_take_every_path_and_find_nothing() {
-    let cases = (env_number("FROM").unwrap_or(0)..).map(Case::draw).filter(Case::is_paged);
+    let cases = (env_number("FROM").unwrap_or(0)..)
+        .map(Case::draw)
+        .filter(|case| case.is_paged() && !case.changes_ring());
     let (mut stats, mut failures) = (Figures::default(), 0);
     for case in cases.take(env_number("COUNT").unwrap_or(12)) {
         let outcome = case.run();

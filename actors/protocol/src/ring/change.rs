@@ -5,7 +5,7 @@
 
 use super::{
     NodeId, Ring,
-    map::{NODES_MAX, NodeAddresses, NodeState, RingMap, RingNode, RunningChange},
+    map::{NODES_MAX, NodeAddresses, NodeState, RingMap, RingNode, RunningChange, SLOT_BITS_MAX},
     planner,
     progress::RingProgress,
     report::RingReports,
@@ -62,7 +62,22 @@ pub fn apply(
     reports: &RingReports,
     now: WallMillis,
 ) -> Result<Option<RingMap>, String> {
-    let mut draft = MapDraft { map: ring.map().successor(), reports, now };
+    apply_with_slots(ring, change, reports, now, SLOT_BITS_MAX)
+}
+
+/// Like [`apply`], but splits the ring into at most 2^`slot_bits` slots. A simulation with few keys
+/// thus needs few moves.
+///
+/// # Errors
+/// The reason for a refusal.
+pub fn apply_with_slots(
+    ring: &Ring,
+    change: &RingChange,
+    reports: &RingReports,
+    now: WallMillis,
+    slot_bits: u32,
+) -> Result<Option<RingMap>, String> {
+    let mut draft = MapDraft { map: ring.map().successor(), reports, now, slot_bits };
     draft.apply(change)?;
     let MapDraft { mut map, .. } = draft;
     // A first change that would only split ranges leaves the ring as the configuration has it.
@@ -96,6 +111,7 @@ struct MapDraft<'a> {
     map: RingMap,
     reports: &'a RingReports,
     now: WallMillis,
+    slot_bits: u32,
 }
 
 impl MapDraft<'_> {
@@ -320,7 +336,7 @@ impl MapDraft<'_> {
     /// Splits the ranges, and cancels the moves to nodes that take no ranges. Returns the list that
     /// each range has after its move.
     fn prepare(&mut self) -> Vec<Vec<NodeId>> {
-        self.map.split(planner::slot_bits(self.takers()));
+        self.map.split(planner::slot_bits(self.takers()).min(self.slot_bits));
         let RingMap { epoch, nodes, ranges, .. } = &mut self.map;
         let takes_ranges = |id| nodes.iter().any(|node| node.id == id && node.takes_ranges());
         let list = |range: &mut super::map::Range| {

@@ -1,43 +1,100 @@
 //! Invariant: a ballot is used only by its own node and for one key, also across restarts
 //! (CASPaxos, §2.2).
 //!
+//! A ballot also belongs to one set of quorums. Its messages have one stamp, and it proposes only
+//! after a quorum of that map has promised. It exceeds every ballot that has proposed under a list of
+//! replicas whose quorums need not intersect its own.
+//!
 //! Exception: a node that lost its disk knows only its peers' ceilings (their durable upper bounds
 //! on promised rounds), so it may reuse a ballot whose prepare reached no peer. Nothing was
 //! proposed with such a ballot, because a quorum of promises includes a peer, and that peer first
 //! made its ceiling durable.
 
+use super::maps::RingMaps;
 use simpledynamo_protocol::{
     message::Message,
     record::{Key, ballot::Ballot},
     ring::NodeId,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub(super) struct Ballots(BTreeMap<Ballot, BallotUse>);
+pub(super) struct Ballots {
+    uses: BTreeMap<Ballot, BallotUse>,
+    /// For each key and stamp, the highest ballot that has proposed.
+    highest: BTreeMap<Key, BTreeMap<u64, Ballot>>,
+}
 
 struct BallotUse {
     key: Key,
     proposed: bool,
+    epoch: u64,
+    /// The owner, whose own promise is not visible, and the peers that have sent theirs.
+    promised: BTreeSet<NodeId>,
 }
 
 impl Ballots {
-    pub(super) fn check(&mut self, from: NodeId, message: &Message) -> Result<(), &'static str> {
+    pub(super) fn check(
+        &mut self,
+        from: NodeId,
+        (message, epoch): (&Message, u64),
+        maps: &RingMaps,
+    ) -> Result<(), &'static str> {
         let (key, ballot, proposed) = match message {
             Message::Prepare(request) => (&request.key, request.ballot, false),
             Message::Accept(request) => (&request.key, request.record.stamp.ballot, true),
+            Message::Promise(promise) => {
+                self.uses.entry(promise.ballot).and_modify(|used| used.promised.extend([from]));
+                return Ok(());
+            }
             _ => return Ok(()),
         };
         if ballot.node != from {
             return Err("a ballot is used by its own node only");
         }
-        let used = self.0.entry(ballot).or_insert_with(|| BallotUse { key: key.clone(), proposed });
-        used.proposed |= proposed;
-        if used.key == *key { Ok(()) } else { Err("a ballot is used for one key only") }
+        let used = self.uses.entry(ballot).or_insert_with(|| BallotUse {
+            key: key.clone(),
+            proposed: false,
+            epoch,
+            promised: BTreeSet::from([from]),
+        });
+        if used.key != *key {
+            return Err("a ballot is used for one key only");
+        }
+        if used.epoch != epoch {
+            return Err("a ballot is used under one set of quorums only");
+        }
+        if !proposed || std::mem::replace(&mut used.proposed, true) {
+            return Ok(());
+        }
+        let range = maps.range(key, epoch);
+        if !range.majority().is_met_by(used.promised.iter().copied()) {
+            return Err("a ballot proposes only after a quorum has promised");
+        }
+        let highest = self.highest.entry(key.clone()).or_default();
+        let is_same = |list: &[NodeId]| {
+            list.len() == range.replicas.len() && list.iter().all(|it| range.replicas.contains(it))
+        };
+        let is_overtaken = highest.range(..epoch).any(|(earlier, other)| {
+            let earlier = maps.range(key, *earlier);
+            *other > ballot && !is_same(&earlier.replicas) && !is_same(earlier.joint())
+        });
+        let entry = highest.entry(epoch).or_default();
+        *entry = ballot.max(*entry);
+        if is_overtaken {
+            Err("a ballot exceeds those of a range's former replicas")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The stamp of a ballot, unless no peer was sent one of its messages.
+    pub(super) fn epoch(&self, ballot: Ballot) -> Option<u64> {
+        self.uses.get(&ballot).map(|used| used.epoch)
     }
 
     pub(super) fn wiped(&mut self, node: NodeId) {
-        self.0.retain(|ballot, used| ballot.node != node || used.proposed);
+        self.uses.retain(|ballot, used| ballot.node != node || used.proposed);
     }
 }
 
@@ -45,8 +102,9 @@ impl Ballots {
 mod tests {
     use super::*;
     use simpledynamo_protocol::{
-        message::{Accept, Prepare},
+        message::{Accept, Prepare, Promise},
         record::{Datum, Record, ballot::Stamp},
+        ring::Ring,
     };
 
     const NODE: NodeId = NodeId(5558);
@@ -67,17 +125,25 @@ mod tests {
         Accept { key: Key::from(key), record }.into()
     }
 
+    fn check(ballots: &mut Ballots, message: &Message) -> Result<(), &'static str> {
+        let (peer, key) = (NodeId(5554), Key::from("a"));
+        let maps = RingMaps::new(Ring::new([NODE, peer], 3));
+        let promise = Promise { key, ballot: BALLOT, record: None }.into();
+        ballots.check(NODE, (message, 0), &maps)?;
+        ballots.check(peer, (&promise, 0), &maps)
+    }
+
     #[test]
     fn a_ballot_with_a_proposal_stays_used_after_a_disk_loss() {
         let mut ballots = Ballots::default();
-        assert!(ballots.check(NODE, &prepare("a")).is_ok());
-        assert!(ballots.check(NODE, &prepare("b")).is_err());
+        assert!(check(&mut ballots, &prepare("a")).is_ok());
+        assert!(check(&mut ballots, &prepare("b")).is_err());
         ballots.wiped(NodeId(5554));
-        assert!(ballots.check(NODE, &prepare("b")).is_err(), "another node lost its disk");
+        assert!(check(&mut ballots, &prepare("b")).is_err(), "another node lost its disk");
         ballots.wiped(NODE);
-        assert!(ballots.check(NODE, &prepare("b")).is_ok(), "the first prepare reached no peer");
-        assert!(ballots.check(NODE, &accept("b")).is_ok());
+        assert!(check(&mut ballots, &prepare("b")).is_ok(), "the first prepare reached no peer");
+        assert!(check(&mut ballots, &accept("b")).is_ok());
         ballots.wiped(NODE);
-        assert!(ballots.check(NODE, &prepare("a")).is_err());
+        assert!(check(&mut ballots, &prepare("a")).is_err());
     }
 }

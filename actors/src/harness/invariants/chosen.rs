@@ -1,9 +1,11 @@
 //! Invariant: each chosen state extends the earlier ones (CASPaxos, Rystsov 2018, appendix A; RIFL,
 //! Lee et al., SOSP '15, §3).
 //!
-//! A state is chosen once a majority of the replicas has stored it. In the order of stamps, the
-//! version never decreases, equal versions have equal contents, and an applied operation is never
+//! A state is chosen once a quorum of its ballot's ring map has stored it. In the order of stamps,
+//! the version never decreases, equal versions have equal contents, and an applied operation is never
 //! forgotten or given another result.
+//!
+//! When a range has moved, every quorum of its new replicas holds the newest chosen state.
 
 use simpledynamo_protocol::{
     message::Message,
@@ -12,17 +14,17 @@ use simpledynamo_protocol::{
         ballot::Stamp,
         dedup::{DedupStatus, OpId},
     },
-    ring::NodeId,
+    ring::{NodeId, Ring, quorum::Quorum},
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-const MAJORITY: usize = 2;
 /// How many recent operations are tracked per key: more than can be in flight.
 const OPERATIONS: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Chosen {
-    stored: BTreeMap<(Key, Stamp), BTreeSet<NodeId>>,
+    /// The nodes that have stored each state. `None` once the state is chosen.
+    stored: BTreeMap<(Key, Stamp), Option<BTreeSet<NodeId>>>,
     states: BTreeMap<Key, BTreeMap<Stamp, Record>>,
     operations: BTreeMap<Key, VecDeque<OpId>>,
     pub(super) count: u64,
@@ -40,9 +42,18 @@ impl Chosen {
         }
     }
 
-    pub(super) fn stored(&mut self, at: NodeId, key: &Key, record: &Record) -> Result<(), String> {
-        let voters = self.stored.entry((key.clone(), record.stamp)).or_default();
-        if !voters.insert(at) || voters.len() != MAJORITY {
+    pub(super) fn stored(
+        &mut self,
+        at: NodeId,
+        (key, record): (&Key, &Record),
+        quorum: Quorum<'_>,
+    ) -> Result<(), String> {
+        let voters =
+            self.stored.entry((key.clone(), record.stamp)).or_insert(Some(BTreeSet::new()));
+        let is_chosen = |voters: &mut BTreeSet<NodeId>| {
+            voters.insert(at) && quorum.is_met_by(voters.iter().copied())
+        };
+        if voters.take_if(is_chosen).is_none() {
             return Ok(());
         }
         self.count += 1;
@@ -57,9 +68,31 @@ impl Chosen {
         Ok(())
     }
 
+    /// Checks the keys whose move has ended in the map `new`. `lacks` tells whether a node has
+    /// only an older state of a key.
+    pub(super) fn moved(
+        &self,
+        (old, new): (&Ring, &Ring),
+        lacks: impl Fn(NodeId, &Key, Stamp) -> bool,
+    ) -> Result<(), String> {
+        for (key, states) in &self.states {
+            let (before, replicas) = (old.locate(key), new.replicas_of_key(key));
+            let Some((stamp, _)) = states.last_key_value() else { continue };
+            let behind = || replicas.iter().copied().filter(|node| lacks(*node, key, *stamp));
+            if before.joint() == replicas && Quorum::majority(replicas).is_met_by(behind()) {
+                return Err(format!(
+                    "every new quorum holds what was chosen: at epoch {}, {:?} lack {key} {stamp}",
+                    new.epoch(),
+                    Vec::from_iter(behind().map(|node| node.0))
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Discards the node's votes for states that are not yet chosen.
     pub(super) fn wiped(&mut self, node: NodeId) {
-        for voters in self.stored.values_mut().filter(|voters| voters.len() < MAJORITY) {
+        for voters in self.stored.values_mut().flatten() {
             voters.remove(&node);
         }
     }

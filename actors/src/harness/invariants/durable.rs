@@ -7,7 +7,13 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 
-pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(), &'static str> {
+/// `was_pruned` tells whether the sender has deleted a key because its range had moved away.
+pub(super) fn check(
+    from: NodeId,
+    message: &Message,
+    disk: &SimDisk,
+    was_pruned: impl Fn(&Key) -> bool,
+) -> Result<(), &'static str> {
     let claim: Option<(&Key, Stamp)> = match message {
         Message::Accepted(accepted) => Some((&accepted.key, accepted.stamp)),
         Message::Promise(promise) => {
@@ -44,5 +50,9 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
             member.config.since(from).is_none_or(|since| since > forward.config.epoch)
         }))
     };
-    if durable || removed() { Ok(()) } else { Err("a reported record is durable") }
+    if durable || removed() || was_pruned(key) {
+        Ok(())
+    } else {
+        Err("a reported record is durable")
+    }
 }

@@ -9,6 +9,8 @@ mod ceiling;
 mod chosen;
 mod durable;
 mod epochs;
+mod fence;
+mod maps;
 mod pages;
 mod promises;
 mod provenance;
@@ -17,15 +19,24 @@ mod stamps;
 pub(super) use pages::PageInvariants;
 
 use super::disk::SimDisk;
-use crate::storage::MemoryIdentity;
-use simpledynamo_protocol::{effect::Write, message::Message, ring::NodeId};
+use crate::{
+    common::current_ring::CurrentRing,
+    storage::{MemoryIdentity, Store},
+};
+use simpledynamo_protocol::{
+    effect::Write,
+    message::{Message, NewRing},
+    record::Key,
+    ring::{NodeId, Ring},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of invariants that are checked per message.
-const RULES: u64 = 7;
+const RULES: u64 = 8;
 
-#[derive(Default)]
 pub(super) struct Invariants {
+    pub(super) maps: maps::RingMaps,
+    fence: fence::Fence,
     ballots: ballots::Ballots,
     stamps: stamps::Stamps,
     epochs: epochs::Epochs,
@@ -38,6 +49,8 @@ pub(super) struct Invariants {
     pub(super) chains: bool,
     /// Nodes that lost their disk and are not yet known to vote again.
     learners: BTreeSet<NodeId>,
+    /// The keys that each node has deleted because their range had moved away.
+    pruned: BTreeSet<(NodeId, Key)>,
     violation: Option<String>,
     pub(super) checks: u64,
     /// The number of tombstone rows that were collected.
@@ -45,30 +58,58 @@ pub(super) struct Invariants {
 }
 
 impl Invariants {
-    /// Checks a message that `from` sends. `disk` is the sender's disk.
+    /// `ring` is the map of epoch 0.
+    pub(super) fn new(ring: Ring) -> Invariants {
+        let (ballots, stamps, epochs, promises, chosen, provenance, fence) = Default::default();
+        Invariants {
+            maps: maps::RingMaps::new(ring),
+            ballots,
+            stamps,
+            epochs,
+            promises,
+            chosen,
+            provenance,
+            fence,
+            pages: None,
+            chains: false,
+            learners: BTreeSet::new(),
+            pruned: BTreeSet::new(),
+            violation: None,
+            checks: 0,
+            collected: 0,
+        }
+    }
+
+    /// Checks a message that `from` sends with the stamp `epoch`.
     pub(super) fn sent(
         &mut self,
-        from: NodeId,
-        to: NodeId,
-        message: &Message,
-        disk: Option<&SimDisk>,
+        now: u64,
+        (from, to): (NodeId, NodeId),
+        (message, epoch): (&Message, u64),
+        disks: &BTreeMap<NodeId, SimDisk>,
     ) {
+        self.follow_maps(now, disks);
+        if let Message::NewRing(NewRing { ring }) = message {
+            self.record_map(now, ring, disks);
+        }
+        let disk = disks.get(&from);
         for write in disk.map(SimDisk::take_durable_writes).unwrap_or_default() {
             self.stored(from, &write);
         }
         self.checks += RULES;
         self.pages.iter_mut().for_each(|pages| pages.sent(message));
-        let mut checked = self
-            .stamps
-            .check(message)
-            .and_then(|()| self.epochs.check(message))
-            .and_then(|()| disk.map_or(Ok(()), |disk| durable::check(from, message, disk)));
+        let was_pruned = |key: &Key| self.pruned.contains(&(from, key.clone()));
+        let mut checked =
+            self.stamps.check(message).and_then(|()| self.epochs.check(message)).and_then(|()| {
+                disk.map_or(Ok(()), |it| durable::check(from, message, it, was_pruned))
+            });
         if !self.chains {
             self.chosen.sent(message);
             self.provenance.sent(to, message);
             checked = checked
-                .and_then(|()| self.ballots.check(from, message))
+                .and_then(|()| self.ballots.check(from, (message, epoch), &self.maps))
                 .and_then(|()| self.promises.check(from, to, message))
+                .and_then(|()| self.fence.check((from, to), message, self.maps.epoch_of(from)))
                 .and_then(|()| disk.map_or(Ok(()), |disk| ceiling::check(message, disk)));
         }
         if let Err(rule) = checked {
@@ -76,18 +117,64 @@ impl Invariants {
         }
     }
 
-    /// Checks the invariants of pages, if the cluster has tiny pages.
-    pub(super) fn check_pages(
-        &mut self,
-        disks: &BTreeMap<NodeId, SimDisk>,
-        identities: &BTreeMap<NodeId, MemoryIdentity>,
-    ) {
-        if self.pages.is_none() {
-            return;
+    /// Notes a message that reaches `to`, with its stamp.
+    pub(super) fn arrived(&mut self, (from, to): (NodeId, NodeId), stamped: (&Message, u64)) {
+        if let Some(ring) = self.maps.of(to).filter(|_| !self.chains) {
+            self.fence.arrived((from, to), stamped, &ring);
         }
+    }
+
+    /// Follows the ring maps of a node's new incarnation.
+    pub(super) fn started(&mut self, node: NodeId, ring: CurrentRing) {
+        if let Err(what) = self.maps.started(node, ring) {
+            self.violate(|| format!("invariant violated: {what}"));
+        }
+    }
+
+    pub(super) fn crashed(&mut self, node: NodeId) {
+        self.maps.crashed(node);
+    }
+
+    fn follow_maps(&mut self, now: u64, disks: &BTreeMap<NodeId, SimDisk>) {
+        for ring in self.maps.take_adopted() {
+            self.record_map(now, &ring, disks);
+        }
+    }
+
+    fn record_map(&mut self, now: u64, ring: &Ring, disks: &BTreeMap<NodeId, SimDisk>) {
+        let checked = self.maps.record(now, ring).and_then(|before| {
+            let Some(before) = before else { return Ok(()) };
+            self.take_writes(disks);
+            self.pages.iter_mut().for_each(|pages| pages.adopt(ring.clone()));
+            self.chosen.moved((&before, ring), |node, key, stamp| {
+                let stored = disks.get(&node).and_then(|disk| disk.get(key).ok()?);
+                !self.learners.contains(&node) && stored.is_none_or(|record| record.stamp < stamp)
+            })
+        });
+        if let Err(what) = checked {
+            self.violate(|| format!("invariant violated: {what}"));
+        }
+    }
+
+    fn take_writes(&mut self, disks: &BTreeMap<NodeId, SimDisk>) {
         for (node, disk) in disks {
             disk.take_durable_writes().iter().for_each(|write| self.stored(*node, write));
         }
+    }
+
+    /// Checks what no message shows: adopted ring maps, the writes of a ring that has changed, and
+    /// pages.
+    pub(super) fn check_disks(
+        &mut self,
+        now: u64,
+        disks: &BTreeMap<NodeId, SimDisk>,
+        identities: &BTreeMap<NodeId, MemoryIdentity>,
+    ) {
+        self.follow_maps(now, disks);
+        if self.pages.is_none() && self.maps.newest().epoch() == 0 {
+            return;
+        }
+        self.take_writes(disks);
         match self.pages.as_mut().map_or(Ok(0), |pages| pages.check(disks, identities)) {
             Ok(checks) => self.checks += checks,
             Err(what) => self.violate(|| format!("invariant violated: {what}")),
@@ -104,7 +191,9 @@ impl Invariants {
             Write::Put(..) if self.chains => {}
             Write::Put(key, record) => {
                 self.checks += 3;
-                let accepted = match self.provenance.stored(at, key, record.stamp) {
+                let epoch = self.ballots.epoch(record.stamp.ballot);
+                let ranges = self.maps.ranges_from(key, epoch.unwrap_or(0));
+                let accepted = match self.provenance.stored(at, key, record.stamp, ranges) {
                     Ok(provenance::Origin::Accepted) => {
                         self.promises.accepted(at, key, record.stamp)
                     }
@@ -119,9 +208,13 @@ impl Invariants {
                 if self.learners.contains(&at) {
                     return;
                 }
-                if let Err(what) = self.chosen.stored(at, key, record) {
+                let range = self.maps.range(key, epoch.unwrap_or(self.maps.epoch_of(at)));
+                if let Err(what) = self.chosen.stored(at, (key, record), range.majority()) {
                     self.violate(|| format!("invariant violated: {what}"));
                 }
+            }
+            Write::Remove(key) if !self.maps.range(key, self.maps.epoch_of(at)).is_voter(at) => {
+                self.pruned.insert((at, key.clone()));
             }
             Write::Remove(key) => {
                 self.collected += 1;
@@ -138,6 +231,7 @@ impl Invariants {
     /// Tells the invariants that `node` has lost data.
     pub(super) fn wiped(&mut self, node: NodeId) {
         self.learners.insert(node);
+        self.maps.wiped(node);
         self.chosen.wiped(node);
         self.ballots.wiped(node);
         self.pages.iter_mut().for_each(|pages| pages.wiped(node));

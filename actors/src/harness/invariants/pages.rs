@@ -1,11 +1,11 @@
 //! Invariants of pages, which are checked against the disks after each commit.
 //!
 //! 1. A name identifies one page of a key.
-//! 2. Quorums: each page of the newest chosen record is at two replicas. A replica that has lost
+//! 2. Quorums: each page of the newest chosen record is at a majority of replicas. A replica that has lost
 //!    data counts as having all pages until it votes again, and must then really have them.
 //! 3. Chains: each page of the last in-sync member's record is at every in-sync member.
 //!
-//! With quorums, a record is known to be the newest chosen one while two intact replicas hold it.
+//! With quorums, a record is known to be the newest chosen one while an intact quorum holds it.
 
 use crate::{
     harness::disk::SimDisk,
@@ -17,11 +17,9 @@ use simpledynamo_protocol::{
     message::{Answer, Message, Outcome},
     pages::{PageName, TreeNode},
     record::{Datum, Key, Record, Value},
-    ring::{NodeId, Ring},
+    ring::{NodeId, Ring, quorum::Quorum},
 };
 use std::collections::{BTreeMap, BTreeSet};
-
-const MAJORITY: usize = 2;
 
 /// A page that was stored or sent, with the names of its children.
 type KnownPage = (Value, Vec<PageName>);
@@ -125,6 +123,11 @@ impl PageInvariants {
         Ok(())
     }
 
+    pub(super) fn adopt(&mut self, ring: Ring) {
+        self.ring = ring;
+        self.changed.extend(self.known.keys().cloned());
+    }
+
     pub(super) fn wiped(&mut self, node: NodeId) {
         self.damaged.insert(node, false);
     }
@@ -168,9 +171,9 @@ impl PageInvariants {
         }
         let changed = std::mem::take(&mut self.changed);
         for key in &changed {
-            let replicas = self.ring.replicas_of_key(key).iter();
-            let intact = replicas.filter(|node| !self.damaged.contains_key(node));
-            let intact: Vec<_> = intact.filter_map(|node| disks.get_key_value(node)).collect();
+            let voters = self.ring.locate(key).voters();
+            let intact = voters.filter(|node| !self.damaged.contains_key(node));
+            let intact: Vec<_> = intact.filter_map(|node| disks.get_key_value(&node)).collect();
             if self.has_chains {
                 self.check_chain(key, disks, &intact)?;
             } else {
@@ -181,15 +184,19 @@ impl PageInvariants {
     }
 
     fn check_quorum(&self, key: &Key, intact: &[(&NodeId, &SimDisk)]) -> Result<(), String> {
-        let records: Vec<_> = intact.iter().filter_map(|(_, disk)| disk.get(key).ok()?).collect();
-        let is_chosen = |record: &&Record| {
-            records.iter().filter(|other| other.stamp == record.stamp).count() >= MAJORITY
+        let range = self.ring.locate(key);
+        let records = intact.iter().filter_map(|(node, disk)| Some((**node, disk.get(key).ok()??)));
+        let records: Vec<_> = records.collect();
+        let is_chosen = |(_, record): &&(NodeId, Record)| {
+            let equal = records.iter().filter(|(_, other)| other.stamp == record.stamp);
+            range.majority().is_met_by(equal.map(|(node, _)| *node))
         };
-        let Some(chosen) = records.iter().find(is_chosen) else { return Ok(()) };
-        let excused = self.ring.replicas() - intact.len();
+        let Some((_, chosen)) = records.iter().find(is_chosen) else { return Ok(()) };
         for name in self.linked(key, &chosen.datum) {
             let holders = || intact.iter().filter(|(_, disk)| disk.has_page(key, name));
-            if holders().take(MAJORITY).count() + excused < MAJORITY {
+            // The new list of a joint phase needs the pages only when that phase ends.
+            let nodes = holders().map(|(node, _)| **node).chain(self.damaged.keys().copied());
+            if !Quorum::majority(&range.replicas).is_met_by(nodes) {
                 let holders = Vec::from_iter(holders().map(|(node, _)| node.0));
                 return Err(format!(
                     "each page of the newest chosen record is at a quorum: {key} {chosen} links \

@@ -1,16 +1,16 @@
-//! Invariant: a replica stores a record only if it received an `Accept` for it, or if both other
-//! replicas have stored it (catch-up).
+//! Invariant: a replica stores a record only if it received an `Accept` for it, or if a quorum of
+//! other replicas has stored it (catch-up).
 //!
 //! Otherwise two replicas could hold a state that no quorum chose, and a read would return it.
 
 use simpledynamo_protocol::{
     message::Message,
     record::{Key, ballot::Stamp},
-    ring::NodeId,
+    ring::{NodeId, map::Range},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a replica got a record. A record that both other replicas hold counts as copied.
+/// How a replica got a record. A record that a quorum of others holds counts as copied.
 pub(super) enum Origin {
     Accepted,
     Copied,
@@ -32,24 +32,27 @@ impl Provenance {
         }
     }
 
-    pub(super) fn stored(
+    /// `ranges` are the key's range in the maps under which the record may have been chosen.
+    pub(super) fn stored<'a>(
         &mut self,
         at: NodeId,
         key: &Key,
         stamp: Stamp,
+        mut ranges: impl Iterator<Item = &'a Range>,
     ) -> Result<Origin, &'static str> {
         let state = (key.clone(), stamp);
         let proposed_to =
             self.proposed_to.get(&state).is_some_and(|proposed_to| proposed_to.contains(&at));
         let stored = self.stored.entry(state).or_default();
-        let others = stored.iter().filter(|node| **node != at).count();
+        let others = stored.iter().copied().filter(|node| *node != at);
+        let is_chosen = ranges.any(|range| range.majority().is_met_by(others.clone()));
         stored.insert(at);
-        if others >= 2 {
+        if is_chosen {
             Ok(Origin::Copied)
         } else if stamp.ballot.node == at || proposed_to {
             Ok(Origin::Accepted)
         } else {
-            Err("a replica stores only records that were proposed to it or that both others hold")
+            Err("a replica stores only records that were proposed to it or that a quorum holds")
         }
     }
 }

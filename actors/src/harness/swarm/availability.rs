@@ -1,8 +1,8 @@
-//! Availability check: an operation must succeed while at most one of its three replicas is faulty.
+//! Availability check: an operation must succeed while at most one of its replicas is faulty.
 //!
 //! A reply is required if all of these hold:
 //! - From [`MARGIN`] before the call until its end, the client's node was healthy and at most one
-//!   replica of the key was disturbed.
+//!   voter of the key was disturbed, under all ring maps of that time. A single replica was healthy.
 //! - No link drops messages throughout the run.
 //! - The deadline is many request timeouts long, and link delays are well below one.
 //!
@@ -10,11 +10,7 @@
 //! writes in runs with very large values, whose results are too large to record for a retry.
 //! Runs with transactions require replies only while no node is disturbed.
 
-use super::{
-    case::Case,
-    fault::Fault,
-    inject::{InjectorState, replicas},
-};
+use super::{case::Case, fault::Fault, inject::InjectorState};
 use crate::harness::{
     World,
     message_faults::{LinkAction, micros},
@@ -24,7 +20,7 @@ use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
     ring::NodeId,
 };
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// How long a node still counts as faulty after its fault has ended. Reconnecting takes up to half
 /// a second, and peers suspect the node until it answers their next probe.
@@ -61,23 +57,26 @@ pub(super) fn check(
     if !guarantees_replies(case) {
         return Ok(0);
     }
-    let mut required = 0;
+    let (mut required, wire) = (0, world.wire.borrow());
     for (index, (node, operation)) in operations.iter().enumerate() {
         let from = operation.call.saturating_sub(micros(MARGIN));
         let to = operation.returned.unwrap_or(u64::MAX);
         let disturbed = |node: &NodeId| state.disturbed.within(*node, from, to);
-        let broken = replicas(world, &operation.key).iter().filter(|it| disturbed(it)).count();
+        let ranges = || wire.invariants.maps.during(from, to).map(|it| it.locate(&operation.key));
+        let voters = BTreeSet::from_iter(ranges().flat_map(|range| range.voters()));
+        let broken = voters.iter().filter(|it| disturbed(it)).count();
+        let has_one_replica = ranges().any(|it| it.replicas.len() == 1 || it.joint().len() == 1);
         let full = |node: &NodeId| state.nearly_full.within(*node, from, to);
         let blocked = case.chains() && operation.command.needs_space();
         let unrecorded = case.config.uneven_limits && !operation.command.is_read();
         // A transaction of any node may lock the key, and stall because of any other node's fault.
-        let may_be_locked = case.is_paged() && world.ids().iter().any(disturbed);
+        let may_be_locked = case.is_paged() && world.nodes.keys().any(disturbed);
         if disturbed(node)
             || may_be_locked
             || world.clients.dropped.contains(&index)
-            || broken > 1
+            || broken > usize::from(!has_one_replica)
             || unrecorded
-            || blocked && replicas(world, &operation.key).iter().any(full)
+            || blocked && voters.iter().any(full)
         {
             continue;
         }

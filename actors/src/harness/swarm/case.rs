@@ -1,18 +1,20 @@
 //! Case generation: the cluster, the workload and the fault schedule of a seed.
 //!
 //! The replication strategy and the sharding have their own RNG streams, so a seed has the same
-//! cluster, clients and faults with quorums and with chains. With chains, a fault that names a
-//! message of the register applies to the corresponding chain message.
+//! cluster, clients and faults with quorums and with chains, apart from [ring changes](ring). With
+//! chains, a fault that names a message of the register applies to the corresponding chain message.
 //!
 //! The schedule is a list, so that shrinking can repeat a run without some of its faults. The same
 //! seed and selection give the same run, byte for byte.
 //!
 //! The faults stay within what three replicas tolerate *for safety*: a node loses data only while
-//! all nodes vote. [`Intensity`] decides how many nodes may be unavailable at a time.
+//! all nodes vote and every range has at least three replicas. [`Intensity`]
+//! decides how many nodes may be unavailable at a time.
 
 use super::{
     fault::{Fault, ScheduledFault},
     paged,
+    ring::{self, RING_SHARE, RING_STREAM},
     scripts::HOSTILE,
 };
 use crate::{
@@ -38,11 +40,11 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 /// The minimum number of client operations in a run. A run with tiny pages has half as many.
 pub const OPERATIONS_MIN: u64 = 500;
 /// No fault starts later than this. Some schedules would otherwise delay the clients for minutes.
-const FAULTS_END: Duration = Duration::from_secs(15);
+pub(super) const FAULTS_END: Duration = Duration::from_secs(15);
 /// [`Intensity::Single`]: the time between the end of one fault and the next.
 const RECOVERY: Duration = Duration::from_millis(2_500);
 /// A tombstone grace period that ends within a run, but exceeds twice the deadline.
-const SHORT_GRACE: Duration = Duration::from_secs(8);
+pub(super) const SHORT_GRACE: Duration = Duration::from_secs(8);
 
 /// A value size whose frame exceeds [`PLAIN_BYTES_MAX`], so that the sender must announce the frame
 /// before it sends it.
@@ -57,6 +59,8 @@ const CLIENT_FAULTS_STREAM: u64 = 773;
 const PAGES_STREAM: u64 = 987;
 /// The share of cases with tiny pages, per mille. Each takes about six times as long as another.
 const PAGED_SHARE: u64 = 40;
+/// The further share among the cases with ring changes.
+const PAGED_RING_SHARE: u64 = 120;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intensity {
@@ -99,10 +103,13 @@ impl Case {
     /// Generates the case of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Case {
+        let has_chains = Rng::new(seed, 5).chance(500);
+        Case::draw_for(seed, if has_chains { Replication::Chain } else { Replication::Quorum })
+    }
+
+    fn draw_for(seed: u64, replication: Replication) -> Case {
         let mut case = CaseGenerator { rng: Rng::new(seed, 3), seed }.case();
-        if Rng::new(seed, 5).chance(500) {
-            case.config.replication = Replication::Chain;
-        }
+        case.config.replication = replication;
         let mut rng = Rng::new(seed, 6);
         if rng.chance(300) {
             case.config.workers = 2 + usize::from(rng.chance(500));
@@ -115,7 +122,30 @@ impl Case {
         if draw.rng.chance(PAGED_SHARE) {
             draw.tiny_pages(&mut case);
         }
+        let mut draw = CaseGenerator { rng: Rng::new(seed, RING_STREAM), seed };
+        if draw.rng.chance(RING_SHARE) && replication == Replication::Quorum {
+            // Only these cases have transactions.
+            if draw.rng.chance(PAGED_RING_SHARE) && !case.is_paged() {
+                draw.tiny_pages(&mut case);
+            }
+            ring::add_ring_changes(&mut case, &mut draw.rng);
+        }
         case
+    }
+
+    /// Whether the case's faults include ring changes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn changes_ring(&self) -> bool {
+        self.schedule.iter().any(|scheduled| matches!(scheduled.fault, Fault::Ring(_)))
+    }
+
+    /// The nodes that the run starts with, or may start later.
+    pub(super) fn possible_nodes(&self) -> Vec<NodeId> {
+        match self.changes_ring() {
+            true => (0..ring::NODES_MAX).map(ring::node_id).collect(),
+            false => self.config.nodes.iter().copied().map(NodeId).collect(),
+        }
     }
 
     /// Whether the case has tiny pages and their workload.
@@ -128,7 +158,23 @@ impl Case {
     /// Applies overrides.
     #[must_use]
     pub fn select(mut self, selection: Selection) -> Case {
-        self.config.replication = selection.replication.unwrap_or(self.config.replication);
+        if let Some(other) = selection.replication.filter(|it| *it != self.config.replication) {
+            let drawn = Case::draw_for(self.config.seed, other);
+            let Config { nodes, replicas, zones, slot_bits, tombstone_grace, tiny_pages, .. } =
+                drawn.config;
+            let replication = other;
+            let config = Config {
+                nodes,
+                replicas,
+                zones,
+                slot_bits,
+                tombstone_grace,
+                tiny_pages,
+                replication,
+                ..self.config
+            };
+            self = Case { config, ..drawn };
+        }
         self.selection = selection;
         self
     }
@@ -591,9 +637,10 @@ impl std::fmt::Display for Case {
         let pages = self.config.tiny_pages.map_or_else(String::new, |delay| {
             format!(", tiny pages with a garbage delay of {} ms", delay.as_millis())
         });
+        let ring = if self.changes_ring() { ", ring changes" } else { "" };
         write!(
             f,
-            "seed {seed}: {}, {} nodes{shards}{pages}, {clients} clients, {operations} operations, timeout {} ms, \
+            "seed {seed}: {}, {} nodes{shards}{pages}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
              deadline {} ms; {intensity}; {} of {} faults",
             replication.name(),
             nodes.len(),

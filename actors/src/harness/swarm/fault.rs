@@ -1,5 +1,6 @@
 //! Scheduled faults as plain data, so that a run can be repeated with any subset of them.
 
+use super::ring::RingFault;
 use crate::harness::{disk::DiskFault, message_faults::LinkAction};
 use simpledynamo_protocol::{message::Message, ring::NodeId};
 use std::{fmt, time::Duration};
@@ -83,6 +84,8 @@ pub(super) enum Fault {
         node: NodeId,
         body: &'static str,
     },
+    /// The operator changes the ring.
+    Ring(RingFault),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -118,6 +121,7 @@ impl Fault {
             Fault::Pipeline => "pipeline into a starting node",
             Fault::Vanish { .. } => "vanished client",
             Fault::Script { .. } => "hostile script",
+            Fault::Ring(change) => change.kind(),
             Fault::Link { action, .. } => match action {
                 LinkAction::DropFirst(_) | LinkAction::Drop(_) => "lossy link",
                 LinkAction::Delay(_) => "slow link",
@@ -145,7 +149,7 @@ impl Fault {
             Fault::Cut { from, .. } => Some(*from),
             Fault::Reset { one, .. } => Some(*one),
             Fault::Partition { group, .. } => group.first().copied(),
-            Fault::Link { .. } | Fault::Pipeline => None,
+            Fault::Link { .. } | Fault::Pipeline | Fault::Ring(_) => None,
         }
     }
 }
@@ -214,6 +218,7 @@ impl fmt::Display for ScheduledFault {
             Fault::SlowDisk { node, max } => {
                 write!(f, "syncs of {node} take up to {} ms for{after}", max.as_millis())
             }
+            Fault::Ring(change) => write!(f, "{change}"),
             Fault::Pipeline => write!(f, "a client pipelines into the next node that starts"),
             Fault::Vanish { node } => write!(f, "a client that waits at {node} vanishes"),
             Fault::Script { node, body } => write!(f, "{node} receives the script `{body}`"),

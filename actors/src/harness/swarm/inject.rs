@@ -6,6 +6,7 @@
 use super::{
     case::Case,
     fault::{Fault, ScheduledFault},
+    ring::{Operator, RingFault},
     scripts::{self, SentScript},
 };
 use crate::harness::{
@@ -14,7 +15,7 @@ use crate::harness::{
     ms,
     world::DirectoryCopy,
 };
-use simpledynamo_protocol::{record::Key, ring::NodeId};
+use simpledynamo_protocol::ring::NodeId;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -91,6 +92,7 @@ pub(super) struct InjectorState {
     copies: BTreeMap<NodeId, DirectoryCopy>,
     /// Nodes that were restored from an older copy of their directory and have not yet noticed.
     stale: BTreeSet<NodeId>,
+    pub(super) operator: Operator,
 }
 
 #[derive(Clone)]
@@ -139,8 +141,16 @@ impl Injector {
     /// Restarts the nodes that are due, and records which nodes are disturbed.
     pub(super) fn poll(&self, world: &mut World) {
         let now = world.now();
-        for node in world.ids() {
+        self.poll_operator(world);
+        let ring = world.ring();
+        // A node that was removed while it was down returns, too.
+        let mut nodes = BTreeSet::from_iter(world.ids());
+        nodes.extend(self.state.borrow().restarts.keys());
+        for node in nodes {
             let mut state = self.state.borrow_mut();
+            if ring.epoch() > 0 && ring.node(node).is_none() {
+                state.disturbed.record(node, now, now);
+            }
             if state.stale.contains(&node) && !world.votes(node) {
                 state.stale.remove(&node);
                 state.learning.insert(node);
@@ -170,6 +180,22 @@ impl Injector {
             if slow || copies || world.is_cut_off(node) {
                 state.disturbed.record(node, now, now);
             }
+        }
+    }
+
+    fn poll_operator(&self, world: &mut World) {
+        if !self.case.changes_ring() {
+            return;
+        }
+        let mut state = self.state.borrow_mut();
+        if self.finished.get() {
+            state.operator.waiting.clear();
+        }
+        state.stale.retain(|node| !world.is_removed(*node));
+        let has_lost_data = state.operator.waiting.front() == Some(&RingFault::Replicas(1))
+            && !(state.stale.is_empty() && world.all_vote());
+        if let Some(change) = state.operator.poll(world, has_lost_data) {
+            *state.faults.entry(change.kind()).or_default() += 1;
         }
     }
 
@@ -226,6 +252,11 @@ impl Injector {
     /// Copies the directory of a stopped node. Restores the copy after `duration`, provided that
     /// all peers can then detect the rollback.
     fn copy(&self, node: NodeId, duration: Duration, world: &mut World) {
+        // A node that has been a single replica would serve from its copy without asking a peer.
+        let own = world.wire.borrow().invariants.maps.of(node);
+        if own.is_some_and(|ring| !self.state.borrow().operator.keeps_three_replicas(&ring)) {
+            return;
+        }
         let Some(copy) = world.copy_directory(node) else { return };
         self.state.borrow_mut().copies.insert(node, copy);
         let injector = self.clone();
@@ -246,7 +277,10 @@ impl Injector {
     /// Whether a node may safely lose data, because no node is missing any. A node restored from an
     /// older copy votes until it notices, which a pause or a partition can delay for a long time.
     fn may_lose(&self, world: &World) -> bool {
-        world.all_vote() && self.state.borrow().stale.is_empty()
+        let state = self.state.borrow();
+        world.all_vote()
+            && state.stale.is_empty()
+            && state.operator.keeps_three_replicas(&world.ring())
     }
 
     fn record_clocks(&self, world: &World) {
@@ -305,13 +339,14 @@ impl Injector {
                 world.cut(from, to, true);
                 world.after(duration, move |world| world.cut(from, to, false));
             }
-            Fault::Reset { one, other } => world.reset(*one, *other),
+            Fault::Reset { one, other } => world.wire.borrow_mut().reset(*one, *other),
             Fault::Partition { group, outward } => {
-                let partition = world.partition(group);
+                let mut group = group.clone();
+                group.retain(|node| world.nodes.contains_key(node));
+                let partition = world.partition(&group);
                 if *outward {
                     partition.one_way();
                 }
-                let group = group.clone();
                 world.after(duration, move |world| {
                     for node in group {
                         world.rejoin(node);
@@ -349,6 +384,10 @@ impl Injector {
                 self.state.borrow_mut().pipelines += 1;
                 return false;
             }
+            Fault::Ring(change) => {
+                self.state.borrow_mut().operator.waiting.push_back(*change);
+                return false;
+            }
             Fault::Script { node, body } => {
                 self.state.borrow_mut().scripts.extend(scripts::send(world, *node, body));
                 return false;
@@ -360,8 +399,9 @@ impl Injector {
     fn disturb_links(&self, scheduled: &ScheduledFault, rule_id: u64, world: &mut World) {
         let Fault::Link { from, to, tag, action } = &scheduled.fault else { return };
         let is = |wanted: &Option<NodeId>, node: NodeId| wanted.is_none_or(|it| it == node);
-        for a in world.ids().into_iter().filter(|node| is(from, *node)) {
-            for b in world.ids().into_iter().filter(|node| is(to, *node) && *node != a) {
+        let nodes = self.case.possible_nodes();
+        for a in nodes.iter().copied().filter(|node| is(from, *node)) {
+            for b in nodes.iter().copied().filter(|node| is(to, *node) && *node != a) {
                 let rule = LinkRule { from: a, to: b, tag: *tag, action: action.clone(), rule_id };
                 world.wire.borrow_mut().rules.push(rule);
             }
@@ -390,6 +430,7 @@ impl Injector {
             Fault::Link { .. }
             | Fault::Clock { .. }
             | Fault::Pipeline
+            | Fault::Ring(_)
             | Fault::Vanish { .. }
             | Fault::Script { .. } => Vec::new(),
             Fault::CrashAt { node, .. } | Fault::Disk { node, .. } => vec![*node],
@@ -398,8 +439,4 @@ impl Injector {
             self.state.borrow_mut().disturbed.record(node, now, end);
         }
     }
-}
-
-pub(super) fn replicas(world: &World, key: &Key) -> Vec<NodeId> {
-    world.nodes.values().next().map(|node| node.settings.ring.replicas_of(key)).unwrap_or_default()
 }

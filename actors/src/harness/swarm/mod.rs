@@ -20,6 +20,7 @@ mod fault;
 mod inject;
 mod paged;
 mod pairs;
+mod ring;
 mod scripts;
 mod shrink;
 mod stats;
@@ -97,6 +98,9 @@ pub struct Outcome {
     /// How often each code path for pages was taken before the faults ended.
     #[doc(hidden)]
     pub pages: BTreeMap<&'static str, u64>,
+    /// The number of ring maps that were decided.
+    #[doc(hidden)]
+    pub ring_maps: u64,
     /// The number of states that were chosen.
     pub chosen: u64,
     /// The number of invariant checks.
@@ -185,6 +189,7 @@ impl Case {
             collected: 0,
             copied: 0,
             pages: BTreeMap::new(),
+            ring_maps: 0,
             chosen: 0,
             checks: 0,
             undecided: 0,
@@ -224,6 +229,7 @@ impl Case {
         }
         done.map_err(|failure| (Broke::Convergence, failure))?;
         t.heal_and_settle().map_err(|failure| (Broke::Convergence, failure))?;
+        self.finish_ring_change(t, &injector).map_err(|failure| (Broke::Convergence, failure))?;
         // Poll the fault injector once more, to count the nodes that finished recovering their lost
         // data after the clients had stopped.
         injector.poll(t);
@@ -247,6 +253,19 @@ impl Case {
         outcome.owed = availability::check(self, t, &injector.state.borrow(), &targets)
             .map_err(|text| (Broke::Availability, Failure { text }))?;
         Ok(())
+    }
+
+    /// Waits for the operator's last request, and for the change that it starts.
+    fn finish_ring_change(&self, t: &mut Sim, injector: &Injector) -> Result<(), Failure> {
+        let until = t.elapsed() + COLLECT_TIME_MAX;
+        while injector.state.borrow().operator.is_busy() {
+            if t.elapsed() > until {
+                return Err(t.failure("long after all faults ended, a ring change is not decided"));
+            }
+            t.advance(ms(20))?;
+            injector.poll(t);
+        }
+        if self.changes_ring() { t.heal_and_settle() } else { Ok(()) }
     }
 
     /// Reads every key at every node, and adds the reads to the history.
@@ -381,6 +400,7 @@ impl Outcome {
         self.messages = t.messages();
         let wire = t.world.wire.borrow();
         let invariants = &wire.invariants;
+        self.ring_maps = invariants.maps.newest().epoch();
         (self.checks, self.chosen) = (invariants.checks, invariants.chosen());
         (self.collected, self.copied) = (invariants.collected, wire.copied);
     }
@@ -388,7 +408,7 @@ impl Outcome {
 
 impl Sim {
     fn tombstones(&self) -> Vec<(NodeId, Key)> {
-        let rows = self.nodes.values().flat_map(|node| {
+        let rows = self.remaining().flat_map(|node| {
             node.disk.rows().into_iter().map(|(key, record)| (node.id(), key, record))
         });
         // A deleted key keeps the outcomes of failed transactions for minutes, and is no tombstone yet.

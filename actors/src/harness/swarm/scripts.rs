@@ -48,7 +48,7 @@ pub(super) fn check(case: &Case, world: &World, state: &mut InjectorState) -> Re
         let end = sent_at + micros(took);
         let healthy = availability::guarantees_replies(case)
             && !case.config.uneven_limits
-            && !world.ids().iter().any(|node| state.disturbed.within(*node, 0, end));
+            && !world.nodes.keys().any(|node| state.disturbed.within(*node, 0, end));
         match verdict {
             Verdict::Reply(reply) if is_over_budget(&reply) => stopped += 1,
             Verdict::NotApplied(_) | Verdict::DiskFull(_) | Verdict::Unknown if !healthy => {}

@@ -39,6 +39,9 @@ pub struct Figures {
     /// How often each code path for pages was taken before the faults ended.
     #[doc(hidden)]
     pub pages: BTreeMap<&'static str, u64>,
+    /// The runs whose ring has changed, and their ring maps.
+    #[doc(hidden)]
+    pub rings: (u64, u64),
     /// States that were chosen.
     pub chosen: u64,
     /// The number of invariant checks.
@@ -74,6 +77,8 @@ impl Figures {
         for (path, count) in &outcome.pages {
             *self.pages.entry(path).or_default() += count;
         }
+        self.rings.0 += u64::from(outcome.ring_maps > 0);
+        self.rings.1 += outcome.ring_maps;
         self.relearned += outcome.relearned;
         self.collected += outcome.collected;
         self.copied += outcome.copied;
@@ -140,6 +145,9 @@ impl fmt::Display for Figures {
         )?;
         write!(f, "faults     ")?;
         write_counts(f, &self.faults, 6)?;
+        if let (runs @ 1.., maps) = self.rings {
+            writeln!(f, "ring        changed in {runs} runs, by {maps} maps")?;
+        }
         if self.paged > 0 {
             write!(f, "pages       in {} runs:", self.paged)?;
             write_counts(f, &self.pages, 4)?;

@@ -1,0 +1,182 @@
+//! Scripted negative controls, for the rules of ring changes that random faults rarely need. Each
+//! scene must pass with its rule, and fail in the expected way without it.
+
+use simpledynamo_actors::{
+    harness::{
+        Cluster, Config, Failure, Faults, RingChange, Sim,
+        broken::Rule,
+        message::{Accept, NewRing, Records, RingReport},
+        ms,
+    },
+    messages::Phase,
+};
+use simpledynamo_protocol::{
+    record::Key,
+    ring::{NodeId, map::MovePhase},
+};
+use std::time::Duration;
+
+const NEWCOMER: NodeId = NodeId(5570);
+/// Long enough for the collection of a tombstone.
+const COLLECTION: Duration = Duration::from_secs(40);
+
+macro_rules! scenes {
+    ($($name:ident: $rule:ident $failure:literal,)+) => {
+        pub(crate) const RULES: &[Rule] = &[$(Rule::$rule),+];
+
+        mod ring {
+            use super::*;
+
+            $(#[test]
+            fn $name() {
+                let run = |broken| super::$name(Config { broken, ..three_nodes() });
+                assert_eq!(run(None), Ok(()));
+                let result = run(Some(Rule::$rule));
+                assert!(result.as_ref().is_err_and(|it| it.text.contains($failure)), "{result:?}");
+            })+
+        }
+    };
+}
+
+scenes! {
+    an_unchosen_record_outlives_a_move: RangeFloor "a ballot exceeds those of a range's former",
+    a_range_returns_after_a_deletion: NewcomerEmpty "no order explains",
+    a_key_is_deleted_while_it_is_copied: MoveKeepsTombstones "no order explains",
+    a_tombstone_moves_to_a_node_with_a_high_floor: TransferTombstones "lacks the tombstone",
+    a_wiped_node_has_only_new_peers: ChangedRingLearner "is Serving",
+    a_wiped_node_lacks_the_map: WelcomeNeedsMap "is Learning",
+}
+
+fn three_nodes() -> Config {
+    let (nodes, tombstone_grace) = (vec![5554, 5556, 5558], Duration::from_secs(8));
+    Config { nodes, tombstone_grace, slot_bits: 1, ..Config::new(1) }
+}
+
+/// Starts a cluster with the key `x`. Returns its replicas, too.
+fn with_a_key(config: Config) -> Result<(Sim, [NodeId; 3]), Failure> {
+    let mut t = config.start();
+    t.client(5554).set("x", "old")?;
+    let replicas = t.holders("x")?.try_into();
+    Ok((t, replicas.map_err(|_| Failure { text: "x must have three replicas".to_owned() })?))
+}
+
+/// Reads `x` through `reader` while `down` is down, and checks the history.
+fn read_without(mut t: Sim, reader: NodeId, down: NodeId) -> Result<(), Failure> {
+    t.crash(down);
+    t.client(reader).get("x")?;
+    Ok(t.history().assert_linearizable()?)
+}
+
+fn expect_phase(t: &mut Sim, node: NodeId, expected: Phase) -> Result<(), Failure> {
+    t.advance(ms(3_000))?;
+    match t.statuses()?.get(&node).map(|status| status.phase) {
+        Some(phase) if phase == expected => Ok(()),
+        Some(phase) => Err(Failure { text: format!("{node} is {phase:?}") }),
+        None => Err(Failure { text: format!("{node} is down") }),
+    }
+}
+
+/// A alone stores a write with a high ballot, which only C has promised. C is then replaced.
+fn an_unchosen_record_outlives_a_move(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    // A restart raises a node's ballots.
+    for _ in 0..3 {
+        t.restart(a).keep_disk();
+        t.until_serving()?;
+        t.client(a).set("y", "v")?;
+    }
+    t.advance(ms(1_000))?;
+    t.link(a, b).drop(1.0);
+    t.link(a, c).only::<Accept>().drop(1.0);
+    t.after(ms(8), move |t| t.crash(a));
+    t.client(a).set("x", "unchosen")?;
+    t.replace(c, NEWCOMER)?;
+    t.until_ring_rests()?;
+    t.client(b).set("x", "new")?;
+    t.heal();
+    t.restart(a).keep_disk();
+    t.until_ring_rests()?;
+    read_without(t, NEWCOMER, b)
+}
+
+fn a_range_returns_after_a_deletion(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    t.add(NEWCOMER)?;
+    t.change_ring(RingChange::Weight(a, 0))?;
+    t.until_ring_rests()?;
+    t.client(b).del("x")?;
+    t.advance(COLLECTION)?;
+    assert_eq!(t.stored(b, "x"), None);
+    t.change_ring(RingChange::Weight(a, 100))?;
+    t.remove(NEWCOMER)?;
+    t.until_map(|ring| ring.replicas_of(b"x").contains(&a))?;
+    let other = t.holders("x")?.into_iter().rfind(|node| *node != a);
+    read_without(t, a, other.unwrap_or(c))
+}
+
+/// The driver hears nothing from the newcomer, so the range stays in its copying phase.
+fn a_key_is_deleted_while_it_is_copied(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    t.replace(c, NEWCOMER)?;
+    t.until_map(|ring| ring.locate(&Key::from("x")).phase() == Some(MovePhase::Copying))?;
+    for driver in [a, b, c] {
+        t.link(NEWCOMER, driver).only::<RingReport>().drop(1.0);
+    }
+    t.advance(ms(500))?;
+    assert!(t.stored(NEWCOMER, "x").is_some());
+    t.client(a).del("x")?;
+    t.advance(COLLECTION)?;
+    t.heal();
+    t.until_ring_rests()?;
+    read_without(t, b, a)
+}
+
+/// The receiver has collected a tombstone with a higher ballot, in another range. The replicas that
+/// stay have the moving tombstone, so no read shows its loss.
+fn a_tombstone_moves_to_a_node_with_a_high_floor(config: Config) -> Result<(), Failure> {
+    let mut t = Config { nodes: vec![5554, 5556, 5558, NEWCOMER.0], ..config }.start();
+    let ring = t.ring();
+    let key_with = |has: fn(&[NodeId]) -> bool| {
+        let mut keys = (0..).map(|number| format!("k{number}"));
+        keys.find(|key| has(&ring.replicas_of(key.as_bytes()))).unwrap_or_default()
+    };
+    let moving = key_with(|replicas| !replicas.contains(&NEWCOMER));
+    let collected = key_with(|replicas| replicas.first() == Some(&NEWCOMER));
+    t.client(5554).set(&moving, "v")?;
+    t.client(5554).set(&collected, "v")?;
+    t.restart(NEWCOMER).keep_disk();
+    t.advance(ms(2_000))?;
+    t.client(NEWCOMER).del(&collected)?;
+    t.advance(COLLECTION)?;
+    assert_eq!(t.stored(NEWCOMER, &collected), None);
+    t.client(5554).del(&moving)?;
+    t.remove(5554)?;
+    t.until_ring_rests()?;
+    let lacks = || Failure { text: format!("{NEWCOMER} lacks the tombstone") };
+    t.stored(NEWCOMER, &moving).map(drop).ok_or_else(lacks)
+}
+
+/// All nodes that knew A's store are replaced while A is down. A cannot copy, so it must not vote.
+fn a_wiped_node_has_only_new_peers(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    t.crash(a);
+    for old in [b, c] {
+        t.replace(old, old.0 + 100)?;
+        t.until_ring_rests()?;
+        t.link(old.0 + 100, a).only::<Records>().drop(1.0);
+    }
+    t.restart(a).wipe_disk();
+    expect_phase(&mut t, a, Phase::Learning)
+}
+
+/// A knows only the nodes of its configuration, so it must wait for the map that names the others.
+fn a_wiped_node_lacks_the_map(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    t.add(NEWCOMER)?;
+    t.until_ring_rests()?;
+    for peer in [b, c, NEWCOMER] {
+        t.link(peer, a).only::<NewRing>().drop(1.0);
+    }
+    t.restart(a).wipe_disk();
+    expect_phase(&mut t, a, Phase::Starting)
+}

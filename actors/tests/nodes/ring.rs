@@ -1,0 +1,311 @@
+//! Ring changes under load and faults: scenarios, the swarm's cases, and the cost of an operation.
+
+use simpledynamo_actors::{
+    harness::{
+        Cluster, Config, Failure, Faults, Mix, RingChange, Sim, ms, seed_or,
+        swarm::{Case, Figures},
+    },
+    messages::CountKeys,
+    settings::Replication,
+};
+use simpledynamo_protocol::{
+    checker::history::Outcome,
+    command::Reply,
+    ring::{
+        NodeId, Ring,
+        map::{self, MovePhase},
+    },
+};
+use std::time::Duration;
+
+/// The longest time that a client of a live node may wait.
+const WAIT_MAX: Duration = ms(150);
+/// The keys that are written once, before the first change.
+const IDLE_KEYS: usize = 40;
+
+fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
+    std::env::var(name).ok().and_then(|text| text.parse().ok())
+}
+
+/// `FROM` and `COUNT` select other seeds, and `LOG=1` prints the messages of a failed run.
+#[test]
+fn cases_with_ring_changes_find_nothing() {
+    let draw = |seed| Case::draw(seed).replicated(Replication::Quorum);
+    let cases = (env_number("FROM").unwrap_or(0)..).map(draw).filter(Case::changes_ring);
+    let (mut stats, mut failures) = (Figures::default(), 0);
+    for case in cases.take(env_number("COUNT").unwrap_or(20)) {
+        let outcome = case.run();
+        if outcome.verdict.is_err() {
+            if env_number("LOG") == Some(1) {
+                println!("{}", case.clone().keep_log().run().messages.join("\n"));
+            }
+            println!("{case}\n{outcome}");
+            failures += 1;
+        }
+        stats.add(&outcome);
+        if stats.seeds % 25 == 0 {
+            println!("{} cases up to seed {}, {failures} failed", stats.seeds, outcome.seed);
+        }
+    }
+    println!("{stats}");
+    assert_eq!(failures, 0);
+    let changes = stats.faults.keys().filter(|kind| kind.starts_with("ring "));
+    assert_eq!(changes.count(), 7, "a kind of change was never decided");
+}
+
+/// Five nodes, whose ring has 16 slots after a change.
+fn small_ring(seed: u64) -> Config {
+    Config { slot_bits: 4, ..Config::new(seed_or(seed)) }
+}
+
+/// Starts a cluster with idle keys, and with clients that work on other keys.
+fn under_load(config: Config) -> Result<Sim, Failure> {
+    let mut t = config.start();
+    for number in 0..IDLE_KEYS {
+        t.client(5554).set(&format!("idle{number}"), "v")?;
+    }
+    t.clients(4).run(Mix::default().keys(12).think(ms(0)..ms(40))).start();
+    t.progress(20)?;
+    Ok(t)
+}
+
+/// Checks the history, that the keys are at exactly their replicas, and that no live node has failed
+/// or delayed an operation.
+fn finish(mut t: Sim) -> Result<(), Failure> {
+    t.until_ring_rests()?;
+    t.progress(20)?;
+    let history = t.finish()?;
+    assert_eq!(t.refused(), [""; 0], "seed {}", t.seed());
+    let replied = history.operations.iter().filter(|it| matches!(it.outcome, Outcome::Reply(_)));
+    let slowest = replied.max_by_key(|it| it.returned.unwrap() - it.call).unwrap();
+    let wait = Duration::from_micros(slowest.returned.unwrap() - slowest.call);
+    assert!(wait <= WAIT_MAX, "seed {}: {slowest:?} took {wait:?}", t.seed());
+    t.heal_and_settle()?;
+    let node = t.ids()[0];
+    for number in 0..IDLE_KEYS {
+        let value = t.client(node).get(&format!("idle{number}"))?;
+        assert_eq!(value, Outcome::Reply(Reply::Bulk("v".into())), "idle{number}");
+    }
+    Ok(t.history().assert_linearizable()?)
+}
+
+fn has_phase(phase: MovePhase) -> impl Fn(&Ring) -> bool {
+    move |ring| ring.map().ranges.iter().any(|range| range.phase() == Some(phase))
+}
+
+fn add_all(t: &mut Sim, nodes: &[u32]) -> Result<(), Failure> {
+    nodes.iter().try_for_each(|node| t.join(*node))?;
+    let nodes = nodes.iter().copied().map(NodeId).collect();
+    t.change_ring(RingChange::Add { nodes, is_forced: false })?;
+    t.until_ring_rests()
+}
+
+/// This test has the real number of slots.
+#[test]
+fn one_node_grows_to_eight_and_shrinks_to_five() -> Result<(), Failure> {
+    let mut t = under_load(Config { nodes: vec![5554], replicas: 1, ..Config::new(seed_or(1)) })?;
+    add_all(&mut t, &[5556, 5558])?;
+    t.change_ring(RingChange::Replicas(3))?;
+    t.until_ring_rests()?;
+    assert_eq!(t.holders("idle0")?.len(), 3);
+    add_all(&mut t, &[5560, 5562])?;
+    add_all(&mut t, &[5564, 5566, 5568])?;
+    let ring = t.ring();
+    assert!(ring.nodes().all(|node| (ring.stored_share(node) * 8.0 / 3.0 - 1.0).abs() < 0.03));
+    let leavers = [5554, 5560, 5566].map(NodeId);
+    t.change_ring(RingChange::Remove { nodes: leavers.into(), is_immediate: false })?;
+    t.until_ring_rests()?;
+    t.advance(ms(1_000))?;
+    for node in leavers {
+        assert_eq!(t.ended(node).as_deref(), Some("it was removed from the ring"));
+    }
+    assert_eq!(t.ids().len(), 5);
+    finish(t)
+}
+
+#[test]
+fn every_node_is_replaced() -> Result<(), Failure> {
+    let mut t = under_load(Config { workers: 2, ..small_ring(2) })?;
+    for old in t.ids() {
+        t.replace(old, old.0 + 100)?;
+        t.until_ring_rests()?;
+    }
+    assert!(t.ring().nodes().all(|node| node.0 > 5600));
+    finish(t)
+}
+
+#[test]
+fn a_dead_node_is_removed_and_serves_nothing_when_it_returns() -> Result<(), Failure> {
+    let mut t = under_load(small_ring(3))?;
+    t.crash(5558);
+    t.remove(5558)?;
+    t.until_ring_rests()?;
+    t.advance(ms(3_000))?;
+    t.finish()?;
+    t.restart(5558).keep_disk();
+    t.advance(ms(1_000))?;
+    for number in 0..4 {
+        let outcome = t.client(5558).get(&format!("idle{number}"))?;
+        assert!(!matches!(outcome, Outcome::Reply(_)), "{outcome}");
+    }
+    t.crash(5558);
+    t.clients(1).run(Mix::default()).start();
+    finish(t)
+}
+
+#[test]
+fn driver_newcomer_and_leaver_crash_in_each_phase() -> Result<(), Failure> {
+    let (leaver, newcomer) = (NodeId(5556), NodeId(5564));
+    for (seed, phase) in
+        (0..3).flat_map(|it| [(it, MovePhase::Copying), (it + 3, MovePhase::Joint)])
+    {
+        let mut t = under_load(small_ring(seed))?;
+        t.replace(leaver, newcomer)?;
+        t.until_map(has_phase(phase))?;
+        let driver = t.ring().replicas_of_key(&map::key())[0];
+        let victim = [driver, newcomer, leaver][seed as usize % 3];
+        t.crash(victim);
+        t.advance(ms(2_500))?;
+        t.restart(victim).keep_disk();
+        finish(t)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_whole_zone_fails_during_a_move() -> Result<(), Failure> {
+    let nodes = (0..6).map(|at| 5554 + 2 * at).collect();
+    let mut t = under_load(Config { nodes, zones: 3, ..small_ring(4) })?;
+    t.rebalance()?;
+    t.until_ring_rests()?;
+    t.add(5566)?;
+    t.until_map(has_phase(MovePhase::Joint))?;
+    let ring = t.ring();
+    for node in ring.map().nodes.iter().filter(|node| node.zone == "zone-1") {
+        t.crash(node.id);
+    }
+    t.progress(300)?;
+    assert!(t.ring().epoch() > ring.epoch(), "the change continues");
+    t.heal_and_settle()?;
+    finish(t)
+}
+
+#[test]
+fn a_node_loses_its_disk_during_and_after_a_move() -> Result<(), Failure> {
+    for (seed, victim) in [(5, 5554), (6, 5564)] {
+        let mut t = under_load(small_ring(seed))?;
+        t.add(5564)?;
+        t.until_map(has_phase(MovePhase::Joint))?;
+        t.finish()?;
+        for _ in 0..2 {
+            t.restart(victim).wipe_disk();
+            t.heal_and_settle()?;
+        }
+        t.clients(1).run(Mix::default()).start();
+        finish(t)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_change_is_paused_aborted_and_overtaken() -> Result<(), Failure> {
+    let mut t = under_load(Config { slot_bits: 6, ..small_ring(7) })?;
+    t.add(5564)?;
+    t.until_map(has_phase(MovePhase::Joint))?;
+    t.change_ring(RingChange::Pause)?;
+    t.advance(ms(1_000))?;
+    let paused = t.ring();
+    t.advance(ms(1_000))?;
+    assert!(t.ring() == paused && paused.map().copies_left() > 0);
+    t.change_ring(RingChange::Resume)?;
+    t.until_map(has_phase(MovePhase::Joint))?;
+    t.change_ring(RingChange::Abort)?;
+    assert!(t.ring().map().is_at_rest() && t.ring().stored_share(NodeId(5564)) < 0.4);
+    t.rebalance()?;
+    t.until_map(has_phase(MovePhase::Joint))?;
+    t.remove(5556)?;
+    t.until_ring_rests()?;
+    assert!(t.ring().node(NodeId(5556)).is_none());
+    finish(t)
+}
+
+#[test]
+fn scans_and_counts_are_exact_during_a_split_and_a_move() -> Result<(), Failure> {
+    let mut t = small_ring(8).start();
+    for number in 0..100 {
+        t.client(5554).set(&format!("k{number}"), "v")?;
+    }
+    t.advance(ms(100))?;
+    t.join(5564)?;
+    t.change_ring(RingChange::Add { nodes: vec![NodeId(5564)], is_forced: false })?;
+    let mut during_change = 0;
+    for node in t.ids().into_iter().cycle() {
+        let count =
+            t.inside(
+                node,
+                |it| async move { it.count.send(CountKeys { ranges: None }).await.ok() },
+            )?;
+        assert_eq!(count.map(|counts| counts[0].live), Ok(100), "at epoch {}", t.ring().epoch());
+        assert_eq!(t.all(node)?.len(), 100, "at epoch {}", t.ring().epoch());
+        if t.ring().map().is_at_rest() {
+            if during_change >= 12 {
+                break;
+            }
+            let weight = t.ring().node(NodeId(5564)).unwrap().weight;
+            t.change_ring(RingChange::Weight(NodeId(5564), 100 - weight))?;
+        }
+        during_change += 1;
+    }
+    Ok(())
+}
+
+/// The message types that belong to an operation. All others are background traffic.
+const OF_OPERATIONS: [&str; 10] = [
+    "Request", "Answer", "Prepare", "Promise", "Accept", "Accepted", "Query", "State", "Refused",
+    "NoVote",
+];
+
+/// Runs clients on `keys` keys. Returns the messages and bytes of one operation, and prints them with
+/// the background traffic.
+fn cost(t: &mut Sim, keys: u64, operations: u64) -> Result<(f64, f64), Failure> {
+    let (before, began, nodes) = (t.traffic_by_type(), t.elapsed(), t.ids().len());
+    t.clients(8).run(Mix::default().keys(keys).think(ms(0)..ms(10))).operations(operations)?;
+    let node_seconds = (t.elapsed() - began).as_secs_f64() * nodes as f64;
+    let (mut own, mut background) = ((0.0, 0.0), (0.0, 0.0));
+    for (name, (messages, bytes)) in t.traffic_by_type() {
+        let earlier = before.get(name).copied().unwrap_or_default();
+        let (sum, per) = match OF_OPERATIONS.contains(&name) {
+            true => (&mut own, operations as f64),
+            false => (&mut background, node_seconds),
+        };
+        sum.0 += (messages - earlier.0) as f64 / per;
+        sum.1 += (bytes - earlier.1) as f64 / per;
+    }
+    println!(
+        "{nodes} nodes, {keys} keys: {own:.2?} per operation, {background:.0?} per node and second"
+    );
+    Ok(own)
+}
+
+/// The costs in a balanced ring: with keys that few nodes write, and with keys that all nodes write.
+fn costs(nodes: u32) -> Result<[(f64, f64); 2], Failure> {
+    let ids = (0..nodes).map(|at| 5554 + 2 * at).collect();
+    let slot_bits = env_number("SLOT_BITS").unwrap_or(6);
+    let mut t = Config { nodes: ids, slot_bits, ..Config::new(1) }.start();
+    t.rebalance()?;
+    t.until_ring_rests()?;
+    println!("{nodes} nodes: the map has {} bytes", t.ring().encode().len());
+    let spread = cost(&mut t, 100_000, 2_000)?;
+    t.clients(8).run(Mix::default().keys(10).think(ms(0)..ms(10))).operations(2_000)?;
+    Ok([spread, cost(&mut t, 10, 2_000)?])
+}
+
+/// A record has an entry for each node that has written it, so the bytes of keys that all nodes write
+/// are not bounded. `NODES=10` compares another size, and `SLOT_BITS=12` uses the real slots.
+#[test]
+fn an_operation_costs_the_same_with_5_and_50_nodes() -> Result<(), Failure> {
+    let (small, large) = (costs(5)?, costs(env_number("NODES").unwrap_or(50))?);
+    let pairs = [(small[0].0, large[0].0), (small[0].1, large[0].1), (small[1].0, large[1].0)];
+    assert!(pairs.iter().all(|(small, large)| *large <= 1.2 * small), "{pairs:?}");
+    Ok(())
+}
