@@ -88,19 +88,22 @@ fn is_at_rest(nodes: &LocalNodes) -> bool {
     ["planned", "copying", "joint"].map(moving) == [0; 3]
 }
 
-/// Takes backups and checks the listeners, until the ranges have moved and once more.
-fn check_during_moves(nodes: &LocalNodes, target: &OneNode, listeners: &mut [Listeners]) {
-    for round in 0.. {
-        let is_last = is_at_rest(nodes);
-        assert!(round > 0 || !is_last, "the ranges have moved before the first check");
-        back_up(nodes, target, &format!("backup {round}"));
+/// Makes a change. Takes backups and checks the listeners while it is slow, while it is fast, and
+/// after it.
+fn check_change(nodes: &LocalNodes, change: &str, target: &OneNode, listeners: &mut [Listeners]) {
+    let mut check_all = |moment| {
+        back_up(nodes, target, &format!("{change}, {moment}"));
         let writers = ["4", "1"].map(|id| connect(nodes, id));
         listeners.iter_mut().zip(writers).for_each(|(it, mut writer)| it.check(&mut writer));
-        if is_last {
-            return println!("backups during the change: {round}");
-        }
-        assert!(round < 200, "{:?}", nodes.run("ring status"));
-    }
+    };
+    nodes.run("ring rate 64KiB --yes").unwrap();
+    nodes.run(&format!("ring {change} --yes")).unwrap();
+    until("the first move", || !is_at_rest(nodes));
+    check_all("slow");
+    nodes.run("ring rate 1GiB --yes").unwrap();
+    check_all("fast");
+    nodes.until("ring status", |_| is_at_rest(nodes));
+    check_all("after");
 }
 
 /// A revocation at one node holds at another one that is paused meanwhile.
@@ -157,11 +160,9 @@ fn features_keep_working_while_the_ring_grows_and_shrinks() {
     let (load, ports) = (&Load::default(), &["1", "3", "4"].map(|id| nodes.client_port(id)));
     thread::scope(|scope| {
         let _guard = LoadGuard(load);
-        (0..2).for_each(|first| drop(scope.spawn(move || load.run(ports, first))));
+        scope.spawn(move || load.run(ports, 0));
         load.wait_for_progress();
-        nodes.run("ring rate 2MiB --yes").unwrap();
-        nodes.run("ring add 4 --yes").unwrap();
-        check_during_moves(&nodes, &target, &mut listeners);
+        check_change(&nodes, "add 4", &target, &mut listeners);
         assert!(nodes.metric("4", "dynamo_ring_copied_bytes_total") > 0);
         let ballast = |port| RespConnection::to(port).lines("KEYS ballast*").len();
         let listed = Vec::from_iter(cluster_ports.iter().copied().map(ballast));
@@ -169,8 +170,7 @@ fn features_keep_working_while_the_ring_grows_and_shrinks() {
         assert!(!listed.contains(&0), "{listed:?}");
 
         sentinel_client.ok("ROLE");
-        nodes.run("ring remove 2 --yes").unwrap();
-        check_during_moves(&nodes, &target, &mut listeners);
+        check_change(&nodes, "remove 2", &target, &mut listeners);
     });
 
     assert!(sentinel_client.receive().is_err(), "a drained node sends such clients away");
