@@ -284,6 +284,19 @@ impl World {
         }
     }
 
+    /// Copies a node's directory and restarts the node. The result restarts it from that copy.
+    #[doc(hidden)]
+    pub fn save_directory(&mut self, id: NodeId) -> impl FnOnce(&mut World) + use<> {
+        self.crash(id);
+        let copy = self.copy_directory(id);
+        self.boot(id, false);
+        move |world| {
+            world.crash(id);
+            copy.iter().for_each(|copy| world.restore_directory(id, copy));
+            world.boot(id, false);
+        }
+    }
+
     /// Whether all peers have recorded the node's current incarnation.
     pub(super) fn peers_know_incarnation(&self, id: NodeId) -> bool {
         let wire = self.wire.borrow();

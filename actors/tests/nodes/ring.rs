@@ -207,6 +207,37 @@ fn a_node_loses_its_disk_during_and_after_a_move() -> Result<(), Failure> {
     Ok(())
 }
 
+/// The copy has the rows of a range that has since moved away, and an older map.
+#[test]
+fn a_node_returns_from_an_older_copy_during_and_after_a_move() -> Result<(), Failure> {
+    for (seed, is_during) in [(9, true), (10, false)] {
+        let mut t = under_load(small_ring(seed))?;
+        t.client(5554).set("gone", "v")?;
+        t.rebalance()?;
+        t.until_ring_rests()?;
+        let victim = t.holders("gone")?[0];
+        let restore = t.save_directory(victim);
+        t.advance(ms(2_000))?;
+        t.change_ring(RingChange::Weight(victim, 0))?;
+        t.until_ring_rests()?;
+        t.client(5554).del("gone")?;
+        t.change_ring(RingChange::Weight(victim, 400))?;
+        match is_during {
+            true => t.until_map(has_phase(MovePhase::Joint))?,
+            false => t.until_ring_rests()?,
+        }
+        t.finish()?;
+        restore(&mut t);
+        t.advance(ms(1_000))?;
+        assert!(t.ended(victim).is_some_and(|why| why.contains("older copy")));
+        t.heal_and_settle()?;
+        assert_eq!(t.client(victim).get("gone")?, Outcome::Reply(Reply::Nil));
+        t.clients(1).run(Mix::default()).start();
+        finish(t)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn a_change_is_paused_aborted_and_overtaken() -> Result<(), Failure> {
     let mut t = under_load(Config { slot_bits: 6, ..small_ring(7) })?;
