@@ -388,6 +388,7 @@ impl Link {
             match dialed.and_then(|dialed| refuse_stale_peer(dialed, &*inbound)) {
                 Ok((stream, identity, version)) => {
                     dial_back.note(identity);
+                    addresses.answered(peer);
                     let logs = &self.0.logs;
                     logs.connected
                         .info(|| format!("connected to node {peer} at {}", addresses.name(peer)));

@@ -8,6 +8,7 @@
 //! configuration files later.
 //!
 //! The ring map may have another address than the configuration. The configured one is tried first.
+//! Once an address has answered, the other is tried only after it has failed for several seconds.
 //!
 //! Caveat: a ring that has never changed does not store a move. After a restart this node learns it
 //! again when the peer dials.
@@ -34,6 +35,8 @@ use tokio::{
 /// How long a connection attempt waits for DNS. It is part of the handshake timeout.
 const LOOK_UP_TIME: Duration = Duration::from_millis(400);
 const LOOK_UP_EVERY: Duration = Duration::from_secs(1);
+/// The failed attempts in a row after which an address that has answered before is given up.
+const FAILURES_BEFORE_SWITCH: usize = 100;
 
 #[derive(Default)]
 pub(super) struct PeerAddresses(RefCell<BTreeMap<NodeId, PeerLocation>>);
@@ -57,6 +60,8 @@ struct PeerLocation {
     moved: Option<IpAddr>,
     /// Failed attempts. Each failure advances to the next address.
     failures: usize,
+    /// The value of `failures` when the address last answered.
+    answered_at: Option<usize>,
 }
 
 impl PeerLocation {
@@ -72,6 +77,7 @@ impl PeerLocation {
             is_stale: true,
             moved: None,
             failures: 0,
+            answered_at: None,
         }
     }
 
@@ -199,13 +205,22 @@ impl PeerAddresses {
         }
     }
 
+    pub(super) fn answered(&self, peer: NodeId) {
+        if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
+            location.answered_at = Some(location.failures);
+        }
+    }
+
     pub(super) fn failed(&self, peer: NodeId) {
         if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
             location.is_stale = true;
             location.failures += 1;
             let mut known = location.configured.into_iter().chain(location.announced);
             let other = known.find(|address| *address != location.address);
-            if let Some(other) = other.filter(|_| location.failures >= location.sockets().len()) {
+            let limit = location
+                .answered_at
+                .map_or(location.sockets().len(), |at| at + FAILURES_BEFORE_SWITCH);
+            if let Some(other) = other.filter(|_| location.failures >= limit) {
                 location.switch_to(other);
             }
         }

@@ -52,6 +52,7 @@ impl Preload {
         if dir.try_exists()? {
             return Err(refused(format!("{} already exists", dir.display())));
         }
+        settings.ring.map().placement.activate().map_err(io::Error::other)?;
         let salt = getrandom::u64().map_err(io::Error::other)?;
         let expected = expected(settings, boot_id(), &Clock::system(), salt);
         let ring = settings.ring.clone();

@@ -4,8 +4,8 @@
 //! costs as much as a hundred clones of the key. The cache is cloned with the key, but is never
 //! compared, hashed or serialized.
 
+use super::placement::prefix_of;
 use crate::common::short_bytes::ShortBytes;
-use sha1::{Digest, Sha1};
 use std::{
     cmp::Ordering,
     hash::{Hash, Hasher},
@@ -31,10 +31,6 @@ impl KeyBytes {
         debug_assert_eq!(prefix, prefix_of(self), "the prefix belongs to another key");
         self.prefix = NonZeroU64::new(prefix);
     }
-}
-
-fn prefix_of(bytes: &[u8]) -> u64 {
-    Sha1::digest(bytes).first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
 impl<T: Into<ShortBytes>> From<T> for KeyBytes {

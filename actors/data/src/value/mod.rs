@@ -10,6 +10,8 @@ pub mod packed;
 #[doc(hidden)]
 pub mod page;
 #[doc(hidden)]
+pub mod placement;
+#[doc(hidden)]
 pub mod root;
 
 use crate::value::{

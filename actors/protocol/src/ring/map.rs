@@ -10,7 +10,7 @@
 use super::{NodeId, Position, RangeId, quorum::Quorum};
 use crate::time::WallMillis;
 use serde::{Deserialize, Serialize};
-use simpledynamo_data::value::{Key, database::reserved_key};
+use simpledynamo_data::value::{Key, database::reserved_key, placement::Placement};
 use std::collections::BTreeSet;
 
 /// The most nodes in a ring.
@@ -33,6 +33,7 @@ pub struct RingMap {
     pub epoch: u64,
     /// The cluster id of epoch 0, which identifies the ring from then on.
     pub birth: u64,
+    pub placement: Placement,
     /// The newest data format that every node reads.
     pub data_format: u32,
     /// The number of replicas that each range has, or is moving to.
@@ -270,6 +271,7 @@ impl RingMap {
         RingMap {
             epoch: 0,
             birth: 0,
+            placement: Placement::Sha1,
             data_format: 0,
             replicas,
             nodes,

@@ -30,7 +30,7 @@ pub use position::{NodeId, Position, RangeId};
 
 use map::{Range, RingMap, RingNode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
-use simpledynamo_data::value::Key;
+use simpledynamo_data::value::{Key, placement::Placement};
 use std::sync::Arc;
 
 /// A valid ring map, indexed for lookups. Clones share their tables.
@@ -55,6 +55,32 @@ impl Ring {
     #[must_use]
     pub fn new(ids: impl IntoIterator<Item = NodeId>, replicas: usize) -> Ring {
         Ring::indexed(RingMap::first(ids, replicas))
+    }
+
+    /// Creates the ring of epoch 0 for slot placement: equal slots, shared out by the nodes' weights
+    /// and named zones. Every node computes it from its own configuration, so the result for given
+    /// nodes must never change.
+    #[must_use]
+    pub fn of_slots(nodes: &[RingNode], replicas: usize) -> Ring {
+        let mut map = RingMap::first(nodes.iter().map(|node| node.id), replicas);
+        for node in &mut map.nodes {
+            // Addresses may differ between the files, and so must not imply zones.
+            if let Some(given) = nodes.iter().find(|given| given.id == node.id) {
+                (node.zone, node.weight) = (given.zone.clone(), given.weight);
+            }
+        }
+        map.placement = Placement::Slots;
+        map.ranges = vec![Range::new(RangeId(0), Position::MAX, Vec::new())];
+        map.split(planner::slot_bits(map.nodes.len()));
+        let lists = planner::plan(&map, vec![Vec::new(); map.ranges.len()]);
+        map.ranges.iter_mut().zip(lists).for_each(|(range, list)| range.replicas = list);
+        Ring::indexed(map)
+    }
+
+    /// The same ranges, for keys with another placement.
+    #[must_use]
+    pub fn with_placement(&self, placement: Placement) -> Ring {
+        Ring::indexed(RingMap { placement, ..self.map().clone() })
     }
 
     /// Indexes a map. Fails with the reason if the map is not consistent.
@@ -157,7 +183,7 @@ impl Ring {
 
     #[must_use]
     pub fn range_of(&self, key: &[u8]) -> RangeId {
-        self.range_at(Position::of(key))
+        self.range_at(Position(self.map().placement.position(key)))
     }
 
     /// Like [`Ring::range_of`], but uses the key's cached prefix to avoid hashing.

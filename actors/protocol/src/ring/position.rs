@@ -1,7 +1,7 @@
 //! Node ids, range ids, and positions on the hash ring.
 
 use serde::{Deserialize, Serialize};
-use sha1::{Digest, Sha1};
+use simpledynamo_data::value::placement::{self, Placement};
 use std::{fmt, str::FromStr};
 
 /// A node's id. Its position on the ring is the SHA-1 of its decimal text.
@@ -13,7 +13,7 @@ pub struct NodeId(pub u32);
 impl NodeId {
     #[must_use]
     pub fn position(self) -> Position {
-        Position(Sha1::digest(self.to_string()).into())
+        Position::sha1(self.to_string().as_bytes())
     }
 }
 
@@ -30,7 +30,7 @@ impl FromStr for NodeId {
     }
 }
 
-/// A point on the ring: a SHA-1 hash.
+/// A point on the ring.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position(pub [u8; 20]);
 
@@ -45,9 +45,15 @@ impl Position {
         position
     }
 
+    /// The position of a stored key.
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Position {
-        Position(Sha1::digest(bytes).into())
+    pub fn of(key: &[u8]) -> Position {
+        Position(placement::position_of(key))
+    }
+
+    #[must_use]
+    pub fn sha1(bytes: &[u8]) -> Position {
+        Position(Placement::Sha1.position(bytes))
     }
 
     /// The leading 64 bits. Stored rows are sorted by this prefix, and scan cursors refer to it.

@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
     },
     register::digest::{self, Digests},
     ring::{
-        NodeId, RangeId, Ring,
+        NodeId, Position, RangeId, Ring,
         change::{self, RingChange},
         driver::{self, MOVES_PER_NODE, SILENCE_MAX},
         map::{MovePhase, NodeAddresses, Range, RingNode},
@@ -127,6 +127,33 @@ fn shares_stay_even_from_5_to_50_nodes_and_a_node_moves_only_its_share() {
         assert!(unevenness(&ring) <= 0.03, "without {id}: {}", unevenness(&ring));
     }
     assert_eq!(request(&ring, RingChange::Rebalance), ring, "an even ring stays as it is");
+}
+
+/// Nodes derive this ring from their files. If the planner is to change, new rings need a new rule.
+#[test]
+fn a_new_ring_of_slots_is_even_and_has_a_golden_layout() {
+    let mut digests = Vec::new();
+    for (count, zones) in [(1, 0), (3, 0), (5, 0), (6, 3), (19, 0), (48, 3)] {
+        let zone = |id: u32| id.checked_rem(zones).map(|it| it.to_string()).unwrap_or_default();
+        let nodes: Vec<_> = (1..=count).map(|id| node(id, &zone(id))).collect();
+        let ring = Ring::of(Ring::of_slots(&nodes, 3).map().clone()).unwrap();
+        assert!(unevenness(&ring) <= 0.03, "{count} nodes: {}", unevenness(&ring));
+        let is_spread = |range: &Range| zones == 0 || has_distinct_zones(&ring, &range.replicas);
+        assert!(ring.map().ranges.iter().all(is_spread));
+        assert_eq!(request(&ring, RingChange::Rebalance), ring);
+        digests.push(Position::sha1(&ring.encode()).prefix());
+    }
+    assert_eq!(
+        digests,
+        [
+            12617398741267461144,
+            2744412355939813686,
+            7282074518473844230,
+            5031534291606443667,
+            11158308768825425682,
+            13981692556880720913
+        ]
+    );
 }
 
 #[test]

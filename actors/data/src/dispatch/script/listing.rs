@@ -21,7 +21,6 @@ use crate::{
     value::database::Database,
 };
 use bytes::Bytes;
-use sha1::{Digest, Sha1};
 use std::{cell::OnceCell, collections::BTreeSet, rc::Rc};
 
 /// The internal command that executes a script and supplies the results of its `KEYS` and `SCAN`.
@@ -117,7 +116,7 @@ pub(super) fn eval_listed(exec: &mut Execution, mut args: &[Bytes]) -> CommandRe
 }
 
 fn cursor_of(stored: &[u8]) -> u64 {
-    Sha1::digest(stored).first_chunk().copied().map_or(0, u64::from_be_bytes) >> CURSOR_SHIFT
+    crate::value::placement::prefix_of(stored) >> CURSOR_SHIFT
 }
 
 /// Returns the next cursor and about `count` matching names, starting at the cursor `from`.
