@@ -49,7 +49,7 @@ use actix::{
     Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, MessageResult, ResponseFuture,
     WrapFuture,
 };
-use futures::future::{join_all, try_join_all};
+use futures::future::{Either, join_all, try_join_all};
 use simpledynamo_protocol::{
     message::{self, Greet, Welcome},
     ring::{NodeId, Ring},
@@ -148,7 +148,7 @@ impl Membership {
             Phase::Starting => {}
             // The pass must not end while a range that is being copied has outdated rows.
             Phase::Learning if self.ring.epoch() > 0 => drop(actix::spawn(async move {
-                prune_all(&replica)
+                prune_all(&replica, false)
                     .await
                     .map(|()| anti_entropy.do_send(StartPass { learner: true }))
             })),
@@ -272,7 +272,17 @@ impl Membership {
         ctx: &mut Context<Self>,
         then: impl FnOnce(&mut Membership) + 'static,
     ) {
-        let durable = self.deps.replica.send(change).into_actor(self);
+        let replica = self.deps.replica.clone();
+        let durable = if matches!(change, RoleChange::Vote) && self.ring.epoch() > 0 {
+            // The driver may have chosen this node as an empty newcomer before its data was replaced.
+            Either::Left(async move {
+                prune_all(&replica, true).await;
+                replica.send(change).await
+            })
+        } else {
+            Either::Right(replica.send(change))
+        };
+        let durable = durable.into_actor(self);
         ctx.spawn(durable.map(move |done, membership, _| {
             // Any other result means that the node is stopping. `then` records what the next
             // incarnation may rely on, so it must not run unless the change is durable.

@@ -173,7 +173,10 @@ pub struct Inventory {
 /// there were any, or `None` if the replica is stopping.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "Option<bool>")]
-pub struct Prune;
+pub struct Prune {
+    /// Whether a learner has caught up, and is about to vote.
+    pub has_learned: bool,
+}
 
 /// Anti-entropy, mover → replica: store this chosen record.
 #[derive(Message, Debug)]

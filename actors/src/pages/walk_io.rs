@@ -39,7 +39,7 @@ pub(crate) struct WalkDeps {
 
 impl WalkDeps {
     /// The epoch of the last change of the key's range, or `None` if this node does not hold it.
-    pub(super) fn membership(&self, key: &Key) -> Option<u64> {
+    pub(super) fn held_since(&self, key: &Key) -> Option<u64> {
         let ring = self.ring.get();
         let range = ring.locate(key);
         (ring.epoch() == 0 || range.is_holder(self.me)).then(|| range.copy_epoch())

@@ -226,8 +226,8 @@ impl Walker {
         let mut absent = BTreeSet::new();
         loop {
             let began = self.walks.schedule().barrier();
-            let membership = self.deps.membership(key);
-            let chosen = if membership.is_some() { self.chosen_or_own(key).await? } else { None };
+            let held_since = self.deps.held_since(key);
+            let chosen = if held_since.is_some() { self.chosen_or_own(key).await? } else { None };
             let Some((stamp, datum)) = chosen else {
                 self.walks.schedule().completed(key, began, None);
                 return Some(());
@@ -239,7 +239,7 @@ impl Walker {
             let verified = self.verified.borrow().get(key).copied();
             let report = walk::copy_missing(&io, &roots, verified).await;
             self.walks.schedule().copied(key, stamp, io.added.get(), datum.stored_bytes());
-            if self.deps.membership(key) != membership {
+            if self.deps.held_since(key) != held_since {
                 // The node may have left the range meanwhile, and discarded pages.
                 self.walks.schedule().add_garbage(key);
                 continue;
@@ -331,7 +331,7 @@ impl Walker {
                 io.list(PageName::default()).await?.into_iter().unzip();
             let is_last = names.is_empty();
             let write = if is_last { PageWrite::Unlist } else { PageWrite::Remove(names) };
-            self.deps.membership(io.key).is_none().then_some(())?;
+            self.deps.held_since(io.key).is_none().then_some(())?;
             self.verified.borrow_mut().remove(io.key);
             self.deps.commit(WritePages::Discard(io.key.clone(), write)).await?;
             self.deps.space.note_deleted(sizes.into_iter().map(u64::from).sum());
@@ -345,7 +345,7 @@ impl Walker {
     async fn try_collect(&self, key: &Key) -> Option<()> {
         let (headroom_min, added) = (Headroom::Exhausted, Cell::default());
         let io = KeyWalk { deps: &self.deps, key, headroom_min, added };
-        if self.deps.membership(key).is_none() {
+        if self.deps.held_since(key).is_none() {
             return self.discard(&io).await;
         }
         let (chosen, is_current) = self.chosen_since_due(key).await?;

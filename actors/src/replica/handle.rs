@@ -231,7 +231,7 @@ pub(super) fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId
         | Work::RoleChange { .. }
         | Work::Pages { .. }
         | Work::Inventory(_)
-        | Work::Prune(_)
+        | Work::Prune(..)
         | Work::Tick
         | Work::Resend(_)
         | Work::Forget { .. } => return None,

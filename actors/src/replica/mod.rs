@@ -218,9 +218,9 @@ impl Handler<AskInventory> for Replica {
 impl Handler<Prune> for Replica {
     type Result = ResponseFuture<Option<bool>>;
 
-    fn handle(&mut self, _: Prune, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, request: Prune, _: &mut Context<Self>) -> Self::Result {
         let (done, has_removed) = oneshot::channel();
-        self.enqueue_reliably(Work::Prune(done));
+        self.enqueue_reliably(Work::Prune(request, done));
         Box::pin(async move { has_removed.await.ok() })
     }
 }

@@ -25,8 +25,8 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Prunes until nothing is left to delete. Returns `None` if the node is stopping.
-pub(crate) async fn prune_all(replica: &Addr<Replica>) -> Option<()> {
-    while replica.send(Prune).await.ok()?? {
+pub(crate) async fn prune_all(replica: &Addr<Replica>, has_learned: bool) -> Option<()> {
+    while replica.send(Prune { has_learned }).await.ok()?? {
         sleep(STEP_PAUSE).await;
     }
     Some(())
@@ -36,7 +36,7 @@ pub(crate) async fn prune_all(replica: &Addr<Replica>) -> Option<()> {
 pub(crate) async fn prune_after_changes(ring: CurrentRing, replica: Addr<Replica>) {
     let mut maps = ring.subscribe();
     while maps.wait_for(|ring| ring.epoch() > 0).await.is_ok()
-        && prune_all(&replica).await.is_some()
+        && prune_all(&replica, false).await.is_some()
     {
         let _ = timeout(CHECK_EVERY, maps.changed()).await;
     }
@@ -45,16 +45,18 @@ pub(crate) async fn prune_after_changes(ring: CurrentRing, replica: Addr<Replica
 /// Lists the next keys to remove.
 ///
 /// A learner may have an older copy of its directory. It removes the rows of the ranges that it is
-/// copying, because they may be from an earlier membership. It keeps all others until it votes.
+/// copying, because they may be from an earlier membership. It removes those of the ranges that it
+/// has left only once it has caught up, which shows that the map is that of its own cluster.
 pub(super) fn next_keys(
     store: &dyn Store,
     digests: &Digests,
     ring: &Ring,
     (me, state): (NodeId, VoterState),
+    Prune { has_learned }: Prune,
 ) -> Result<Vec<Key>, StoreError> {
     let is_pruned = |range: &&Range| match state {
         VoterState::Voter => !range.is_holder(me),
-        VoterState::Learner => range.is_holder(me) && !range.is_voter(me),
+        VoterState::Learner => (has_learned || range.is_holder(me)) && !range.is_voter(me),
         VoterState::Unconfirmed => false,
     };
     let mut keys = Vec::new();

@@ -6,7 +6,7 @@ use super::HoldRequest;
 use crate::{
     common::clock::Clock,
     flow::Cause,
-    messages::{Inventory, RoleChange, WritePages},
+    messages::{Inventory, Prune, RoleChange, WritePages},
 };
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
@@ -46,7 +46,7 @@ pub enum Work {
     /// Describe the replica, after the next commit.
     Inventory(oneshot::Sender<Inventory>),
     /// Remove some rows that the node must not keep, and tell whether there were any.
-    Prune(oneshot::Sender<bool>),
+    Prune(Prune, oneshot::Sender<bool>),
     /// Change the replica's role. `done` is notified once the change is durable.
     RoleChange { change: RoleChange, done: oneshot::Sender<()> },
     /// Change the stored pages. `done` is notified once the change is durable.
@@ -67,7 +67,7 @@ impl Work {
             | Work::RoleChange { .. }
             | Work::Pages { .. }
             | Work::Inventory(_)
-            | Work::Prune(_)
+            | Work::Prune(..)
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => Cause::NONE,
@@ -99,7 +99,7 @@ impl Work {
             | Work::RoleChange { .. }
             | Work::Pages { .. }
             | Work::Inventory(_)
-            | Work::Prune(_)
+            | Work::Prune(..)
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => 64,

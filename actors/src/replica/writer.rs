@@ -26,7 +26,7 @@ use crate::{
         threads::claim_thread,
     },
     flow::{Cause, Origin},
-    messages::{Inventory, WritePages},
+    messages::{Inventory, Prune, WritePages},
     replica::{change_feed::ChangeQueue, timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
     storage::{
@@ -45,7 +45,11 @@ use simpledynamo_protocol::{
     node::headroom::Headroom,
     record::{Key, Record, stamp_of},
     register::{acceptor::VoterState, digest::Digests},
-    ring::{NodeId, RangeId, Ring, quorum::quorum_size},
+    ring::{
+        NodeId, RangeId, Ring,
+        map::{self, Range},
+        quorum::quorum_size,
+    },
     time::{Now, WallMillis},
 };
 use std::{
@@ -312,6 +316,14 @@ impl Writer {
         for (done, has_removed) in self.batch.pruned.drain(..) {
             let _ = done.send(has_removed);
         }
+        // The old replicas delete their rows on the strength of an inventory.
+        let is_joint = |range: &Range| range.joint().contains(&self.me);
+        if self.durability == Durability::Os
+            && !self.batch.inventories.is_empty()
+            && self.ring.map().ranges.iter().any(is_joint)
+        {
+            self.store.commit(&[], Durability::Sync)?;
+        }
         for done in std::mem::take(&mut self.batch.inventories) {
             let _ = done.send(self.inventory());
         }
@@ -337,9 +349,9 @@ impl Writer {
         }
     }
 
-    fn prune(&mut self, done: oneshot::Sender<bool>) -> Result<(), StoreError> {
+    fn prune(&mut self, request: Prune, done: oneshot::Sender<bool>) -> Result<(), StoreError> {
         let role = (self.me, self.protocol.voter_state());
-        let keys = prune::next_keys(&*self.store, &self.digests, &self.ring, role)?;
+        let keys = prune::next_keys(&*self.store, &self.digests, &self.ring, role, request)?;
         self.batch.pruned.push((done, !keys.is_empty()));
         for key in keys {
             if !self.batch.overlay.is_full() {
@@ -376,7 +388,7 @@ impl Writer {
             }
         }
         let work = match work {
-            Work::Prune(done) => return self.prune(done),
+            Work::Prune(request, done) => return self.prune(request, done),
             Work::Message { from, message: message @ Message::AskCounts(_), .. } => {
                 self.batch.reads.push(PendingAnswer { to: from, message, origin, epoch });
                 return Ok(());
@@ -396,7 +408,7 @@ impl Writer {
                 protocol.install((key, record), is_transfer, rows, out);
             }
             Work::Inventory(done) => inventory = Some(done),
-            Work::Prune(_) => {}
+            Work::Prune(..) => {}
             Work::RoleChange { change, done } => {
                 settled = Some(done);
                 protocol.change_role(now, change, out);
@@ -473,7 +485,7 @@ impl Writer {
         if self.batch.overlay.writes().is_empty() {
             return Ok(());
         }
-        let mut deleted = 0;
+        let (mut deleted, mut durability) = (0, self.durability);
         let has_subscribers = self.expired.receiver_count() > 0;
         for (key, old, new) in self.batch.overlay.changes() {
             // The rows of a range that is being copied or pruned are no news for clients.
@@ -485,6 +497,10 @@ impl Writer {
             {
                 let _ = self.expired.send((key.clone(), expiration));
             }
+            // A lost vote for a ring map could give its epoch to another map.
+            if is_reserved(key) && *key == map::key() {
+                durability = Durability::Sync;
+            }
             self.digests.change(key, old, new);
             self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
             if is_voter {
@@ -493,7 +509,7 @@ impl Writer {
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
         let began = Instant::now();
-        self.store.commit(self.batch.overlay.writes(), self.durability)?;
+        self.store.commit(self.batch.overlay.writes(), durability)?;
         self.metrics.commit_time.record_time(began.elapsed());
         self.metrics.commit_operations.record(self.batch.operations);
         let is_voter =

@@ -20,6 +20,8 @@ use tokio::time::{sleep, timeout};
 
 /// The pause between two maps, for each node of the ring. Every node stores every map.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(8);
+/// The pause while all ranges wait for a node or an operator.
+const BLOCKED_PAUSE: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_millis(300);
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -61,6 +63,10 @@ impl RingState {
         let Some(next) = decision.next else {
             if let Some(wait) = decision.waits.iter().find(|wait| wait.is_blocked) {
                 waits.info(|| format!("the ring change waits: {}", wait.reason));
+            }
+            if decision.waits.iter().all(|wait| wait.is_blocked) {
+                let mut maps = self.deps.ring.subscribe();
+                let _ = timeout(BLOCKED_PAUSE, maps.wait_for(|it| it.epoch() > ring.epoch())).await;
             }
             return Ok(());
         };

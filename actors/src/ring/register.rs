@@ -10,6 +10,7 @@ use simpledynamo_protocol::{
     record::Value,
     ring::{Ring, map},
 };
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 impl RingState {
@@ -60,6 +61,11 @@ impl RingState {
             expected = self.read_register().await?;
             if expected.as_ref().and_then(|bytes| Ring::epoch_of(bytes)) > Some(old.epoch()) {
                 return Ok(false);
+            }
+            let reports = self.poll(Duration::from_secs(1)).await;
+            if reports.answers.values().any(|report| report.epoch > old.epoch()) {
+                let why = "another node has a newer ring map than the keepers; try again";
+                return Err(RingError::Unavailable(why.to_owned()));
             }
         }
         for peer in old.nodes().filter(|node| *node != self.deps.settings.me) {

@@ -197,7 +197,11 @@ impl Steps<'_> {
             Some(report) => !report.votes || report.spare_bytes == 0,
             None => reports.silence(node) >= SILENCE_MAX,
         };
-        if range.newcomers().any(is_lost) {
+        // A lone replica that has lost data cannot finish learning in a joint quorum.
+        let is_learner = |node| reports.answers.get(&node).is_some_and(|report| !report.votes);
+        if range.newcomers().any(is_lost)
+            || matches!(range.replicas[..], [only] if is_learner(only))
+        {
             range.cancel_move(self.epoch);
             return Ok(());
         }
@@ -244,7 +248,10 @@ impl Steps<'_> {
 
     fn require_space(&self, node: NodeId) -> Result<(), Delay> {
         match self.reports.answers.get(&node).filter(|report| report.votes) {
-            None => Err(Delay::Blocked(self.reports.absence(node))),
+            None => Err(Delay::Blocked(format!(
+                "{}; to plan without it, run `ring weight {node} 0`",
+                self.reports.absence(node)
+            ))),
             Some(report) if report.spare_bytes == 0 => {
                 Err(Delay::Blocked(format!("the disk of node {node} is nearly full")))
             }

@@ -44,7 +44,7 @@ pub struct RingMap {
     pub removed: Vec<NodeId>,
     /// In ring order. The first range also covers the positions after the last.
     pub ranges: Vec<Range>,
-    /// The bytes per second that each node may copy.
+    /// The bytes of records per second that each node may copy. Pages are not limited.
     pub rate: u64,
     /// While this is set, no range starts to move or becomes joint.
     pub is_paused: bool,

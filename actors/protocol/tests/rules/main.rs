@@ -37,6 +37,7 @@ mod tombstones;
 mod transaction_batches;
 mod transaction_reads;
 mod transactions;
+mod transfers;
 
 /// The production allocator. It speeds up these tests, which allocate heavily.
 #[global_allocator]

@@ -185,6 +185,29 @@ fn a_non_voter_does_not_shorten_the_round() {
 }
 
 #[test]
+fn a_replica_with_another_ring_map_shortens_the_round() {
+    for mut fx in [Fixture::preparing(), Fixture::accepting()] {
+        let (round, reason) = (Round::Ballot(ballot(1)), Reason::NotReplica);
+        fx.message(3, B, NoVote { key: key(), round, reason });
+        assert_eq!(fx.proposer.next_wake(), Some(at(3).mono + LAST_REPLICA_WAIT));
+    }
+}
+
+#[test]
+fn a_former_replica_reports_only_unproposed_writes_as_not_applied() {
+    let not_applied = Outcome::NotProposed(Reason::NotReplica);
+    for (mut fx, outcome) in
+        [(Fixture::preparing(), not_applied), (Fixture::accepting(), Outcome::Unknown)]
+    {
+        let mut out = Effects::new();
+        fx.proposer.reconfigure(at(3), proposer_config(ME, &[B, C, ROUTER]), Vec::new(), &mut out);
+        fx.apply(out);
+        assert_eq!(fx.answers, [outcome]);
+        assert!(fx.proposer.is_idle());
+    }
+}
+
+#[test]
 fn only_replicas_that_have_not_answered_get_a_message_again() {
     let owned = CachedState { owned: Some(ballot(1)), record: None, chosen: true };
     let get = || Request { command: Command::Get, ..request(2_000) };

@@ -49,6 +49,9 @@ const RESEND_EVERY: Duration = Duration::from_millis(500);
 /// The delay before the first resend, which signals to a chain that its tail may be dead.
 const FIRST_RESEND_AFTER: Duration = Duration::from_millis(200);
 
+/// How often, and after which pause, a refused query is resent. The replica may be about to get this
+/// node's ring map.
+const QUICK_RESENDS: (u32, Duration) = (8, Duration::from_millis(10));
 /// The most concurrent quorum reads of keys on which the listings disagree.
 const DOUBTFUL_CONCURRENCY: usize = 64;
 
@@ -82,6 +85,7 @@ struct PendingQuery {
     ends: Time,
     /// When to resend the query.
     again: Time,
+    quick_resends: u32,
     range: RangeId,
     message: message::Message,
     answers: BTreeMap<NodeId, message::Message>,
@@ -128,8 +132,16 @@ impl Scan {
         let (back, answers) = oneshot::channel();
         let (now, message) = (self.deps.clock.mono(), message(rpc));
         let (ends, again) = (now + self.config.deadline, now + FIRST_RESEND_AFTER);
-        let query =
-            PendingQuery { needed, ends, again, range, message, answers: BTreeMap::new(), back };
+        let query = PendingQuery {
+            needed,
+            quick_resends: 0,
+            ends,
+            again,
+            range,
+            message,
+            answers: BTreeMap::new(),
+            back,
+        };
         self.queries.insert(rpc, query);
         answers
     }
@@ -226,25 +238,35 @@ impl Actor for Scan {
 impl Handler<FromNode> for Scan {
     type Result = ();
 
-    fn handle(&mut self, FromNode { from, message, .. }: FromNode, _: &mut Context<Self>) {
+    fn handle(&mut self, FromNode { from, message, .. }: FromNode, ctx: &mut Context<Self>) {
         match message {
             message::Message::RangeCounts(RangeCounts { responses }) => {
-                responses.into_iter().for_each(|response| self.receive(from, response.into()));
+                responses.into_iter().for_each(|response| self.receive(from, response.into(), ctx));
             }
-            message => self.receive(from, message),
+            message => self.receive(from, message, ctx),
         }
     }
 }
 
 impl Scan {
-    fn receive(&mut self, from: NodeId, message: message::Message) {
+    fn receive(&mut self, from: NodeId, message: message::Message, ctx: &mut Context<Self>) {
         let (rpc, votes) = match &message {
             message::Message::Listed(Listed { rpc, votes, .. })
             | message::Message::Digests(Digests { rpc, votes, .. }) => (*rpc, *votes),
             other => return log::debug!("from {from}: not for a scan: {other}"),
         };
         self.refresh_ring();
-        let Some(query) = self.queries.get_mut(&rpc).filter(|_| votes) else { return };
+        let Some(query) = self.queries.get_mut(&rpc) else { return };
+        if !votes {
+            if self.ring.epoch() > 0 && query.quick_resends < QUICK_RESENDS.0 {
+                query.quick_resends += 1;
+                ctx.run_later(QUICK_RESENDS.1, move |scan, _| {
+                    scan.refresh_ring();
+                    scan.queries.get(&rpc).into_iter().for_each(|query| scan.send(query));
+                });
+            }
+            return;
+        }
         query.answers.insert(from, message);
         let range = self.ring.range(query.range);
         let size = quorum_size(query.needed, self.config.replicas, range.replicas.len());

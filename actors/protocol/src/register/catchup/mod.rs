@@ -135,6 +135,8 @@ pub struct CatchUp {
     still_missing: BTreeMap<Key, Stamp>,
     checks: u32,
     complete: bool,
+    /// The replicas that have timed out in this pass. It does not wait long for them again.
+    silent: BTreeSet<NodeId>,
     rerun: bool,
     copied: u64,
     repaired: u64,
@@ -169,6 +171,7 @@ impl CatchUp {
             still_missing: BTreeMap::new(),
             checks: 0,
             complete: true,
+            silent: BTreeSet::new(),
             rerun: false,
             copied: 0,
             repaired: 0,
@@ -244,6 +247,7 @@ impl CatchUp {
         }
         self.rerun = false;
         self.complete = true;
+        self.silent.clear();
         self.ranges = self.own_ranges().into();
         (self.copied, self.repaired) = (0, 0);
         self.start_range(now, out);
@@ -277,6 +281,9 @@ impl CatchUp {
             }
             CatchUpStage::Digests { answers, .. } => {
                 let others = answers.keys().filter(|from| **from != self.me).count();
+                let silent: Vec<_> =
+                    self.compared().filter(|it| !answers.contains_key(it)).collect();
+                self.silent.extend(silent);
                 if !self.learner && others > 0 && answers.contains_key(&self.me) {
                     self.complete = false;
                     self.compare(now, out);
@@ -332,10 +339,13 @@ impl CatchUp {
         let ignored = if self.learner { 0 } else { learners.len() };
         let has_all =
             answers.contains_key(&self.me) && answers.len() + ignored == self.compared().count();
+        let awaits_only_silent = self
+            .compared()
+            .all(|it| answers.contains_key(&it) || (it != self.me && self.silent.contains(&it)));
         match (self.transfer.is_none() || self.may_transfer(answers), has_all) {
             (true, true) => self.compare(now, out),
             (false, true) => self.give_up_range(now, out),
-            (true, false) if self.transfer.is_some() => {
+            (true, false) if self.transfer.is_some() || awaits_only_silent => {
                 self.until = self.until.min(now + TRANSFER_PAUSE);
             }
             (_, false) => {}

@@ -68,10 +68,22 @@ impl CatchUp {
         let stamp_at = |node: &NodeId| rows.get(node).map(|row| row.stamp);
         let mine = stamp_at(&self.me);
         let newest = range.replicas.iter().filter_map(stamp_at).max();
-        let Some(newest) = newest.filter(|newest| mine < Some(*newest)) else { return };
+        let Some(newest) = newest.filter(|newest| mine <= Some(*newest)) else { return };
         let holders = || range.voters().filter(|node| stamp_at(node) == Some(newest));
         // The last replica has the least other work.
         let source = holders().last().filter(|_| range.majority().is_met_by(holders()));
+        if mine == Some(newest) {
+            // A minority of a long list can be a quorum of a short one. A failed write at that
+            // minority would then look chosen, although a silent replica has a higher ballot.
+            if range.joint().len() < range.replicas.len()
+                && phase == MovePhase::Joint
+                && source.is_none()
+                && self.checks == 0
+            {
+                self.to_repair.push_back(key);
+            }
+            return;
+        }
         if phase == MovePhase::Joint {
             let target =
                 if self.checks == 0 { Some(newest) } else { self.missing.get(&key).copied() };

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     effect::{Effect, Effects, Note, RoundKind},
     message::{
-        Accept, Message, NoVote, Prepare, Promise, Query, Refused, Round, RpcId, State,
+        Accept, Message, NoVote, Prepare, Promise, Query, Reason, Refused, Round, RpcId, State,
         StoredRecord,
     },
     record::{
@@ -411,6 +411,10 @@ impl Proposer {
     }
 
     pub(super) fn on_no_vote(&mut self, now: Now, from: NodeId, body: &NoVote, out: &mut Effects) {
+        // One of the two nodes is about to get a newer ring map, and the request is not resent then.
+        if body.reason == Reason::NotReplica && self.is_current(body.round) {
+            self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
+        }
         match (&mut self.phase, body.round) {
             (Phase::Beginning, Round::Begin) if from == self.config.me => self.give_up(now, out),
             (Phase::Preparing { ballot, tally, .. }, Round::Ballot(requested))
@@ -430,6 +434,16 @@ impl Proposer {
                 self.check_query(now, out);
             }
             _ => {}
+        }
+    }
+
+    fn is_current(&self, round: Round) -> bool {
+        match (&self.phase, round) {
+            (Phase::Querying { rpc, .. }, Round::Query(requested)) => *rpc == requested,
+            (phase, Round::Ballot(requested)) => {
+                phase.round().is_some_and(|(_, it)| it == requested)
+            }
+            _ => false,
         }
     }
 
