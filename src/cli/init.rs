@@ -1,4 +1,4 @@
-//! `init`: writes a `cluster.toml`. Without options it writes the built-in configuration.
+//! `init`: writes a `cluster.toml`. Without options it has the nodes of the built-in one.
 
 use super::{CONFIG, ClusterPaths, Failure, out, quoted};
 use crate::{
@@ -54,10 +54,12 @@ pub(super) fn run(
     if nodes.len() > NODES_MAX {
         return Err(Failure::new(format!("a cluster can have at most {NODES_MAX} nodes")));
     }
-    let mut text = if nodes.is_empty() {
-        BUILT_IN.to_owned()
-    } else {
-        config_for_hosts(nodes).map_err(cannot)?
+    let has_data = fs::read_dir(&paths.data_dir).is_ok_and(|mut dirs| dirs.next().is_some());
+    let mut text = match nodes.is_empty() {
+        // The directories of the built-in cluster must still open with the new file.
+        true if has_data => BUILT_IN.to_owned(),
+        true => with_slots(BUILT_IN),
+        false => config_for_hosts(nodes).map_err(cannot)?,
     };
     if *tls {
         for line in ["[tls]", "certificate = ", "key = ", "authority = "] {
@@ -169,10 +171,14 @@ fn create_certificates(cluster: &Cluster, dir: &Path) -> Result<(), Failure> {
     })
 }
 
+fn with_slots(text: &str) -> String {
+    text.replacen("\nplacement = \"sha1\"", "\nplacement = \"slots\"", 1)
+}
+
 /// Builds the text of a `cluster.toml` with one node on each of these hosts.
 fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
     let (head, _) = BUILT_IN.split_once("\n[[node]]").unwrap_or((BUILT_IN, ""));
-    let mut text = head.to_owned();
+    let mut text = with_slots(head);
     for name in ["secret", "password"] {
         let line = format!("{name} = \"{}\"", random()?);
         text = text.replacen(&format!("# {name} = \"\""), &line, 1);
@@ -185,6 +191,9 @@ fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
             1,
         );
     }
+    // With a zone for each host, the replicas of a key are on different hosts.
+    let has_zones = (3..nodes.len()).contains(&nodes.iter().collect::<BTreeSet<_>>().len());
+    let first_on = |host: &Host| nodes.iter().position(|other| other == host).unwrap_or(0);
     for (index, (id, host)) in even_ids(nodes.len()).into_iter().zip(nodes).enumerate() {
         // Nodes on the same host need different ports.
         let before = nodes.iter().take(index).filter(|other| *other == host).count();
@@ -195,6 +204,9 @@ fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
             address(12_108),
             address(13_108)
         ));
+        if has_zones {
+            text.push_str(&format!("zone = \"host-{}\"\n", first_on(host) + 1));
+        }
     }
     Ok(text)
 }
@@ -206,10 +218,11 @@ fn random() -> io::Result<String> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Chooses `count` node ids whose ring positions are almost evenly spaced.
+/// Chooses `count` node ids whose SHA-1 positions are almost evenly spaced, as chains need them.
 fn even_ids(count: usize) -> Vec<u32> {
-    let positions: Vec<(u64, u32)> =
-        (1..=CANDIDATES).map(|id| (Position::of(id.to_string().as_bytes()).prefix(), id)).collect();
+    let positions: Vec<(u64, u32)> = (1..=CANDIDATES)
+        .map(|id| (Position::sha1(id.to_string().as_bytes()).prefix(), id))
+        .collect();
     let step = u64::MAX / count.max(1) as u64;
     let nearest = |wanted: u64| {
         positions.iter().min_by_key(|(at, _)| at.abs_diff(wanted)).map_or(1, |(_, id)| *id)
@@ -258,20 +271,21 @@ mod tests {
         assert!(warning("a,b").unwrap().contains("replicas = 1"));
         assert!(warning("a,b,b").unwrap().starts_with("b holds a majority"));
         assert_eq!(warning("a,b,c"), None);
+        assert_eq!(warning("a,a,b,b,c,c"), None, "each host is a zone");
     }
 
     #[test]
     fn new_cluster_is_valid_and_evenly_spaced() {
         for count in [1, 2, 3, 5, 8] {
             let nodes: Vec<Host> =
-                (0..count).map(|at| Host::Ip([10, 0, 0, 1 + at / 2].into())).collect();
+                (0..count).map(|at| Host::Ip([10, 0, 0, 1 + at].into())).collect();
             let text = config_for_hosts(&nodes).unwrap();
             let cluster =
                 Cluster::parse(Path::new("c.toml"), &text, &Environment::default()).unwrap();
             let ring: Ring = cluster.ring();
             let even = 1.0 / f64::from(count);
             let share = |id: NodeId| ring.share(id);
-            assert!(ring.nodes().all(|id| (share(id) - even).abs() < 0.001), "{count} nodes");
+            assert!(ring.nodes().all(|id| (share(id) / even - 1.0).abs() < 0.03), "{count} nodes");
             assert!(!cluster.secrets.is_empty() && cluster.password.is_some());
         }
     }

@@ -308,6 +308,11 @@ fn with_cluster(
     let entities = registrations.entities;
     // The files that these commands write hold keys and values, so they are private.
     permissions::set_private_umask();
+    // A node activates the placement itself, once it has compared it with its cluster's.
+    if !matches!(command, Command::Node(_)) {
+        let placement = cluster.map.as_ref().map_or(cluster.placement, |it| it.map().placement);
+        placement.activate().map_err(Failure::new)?;
+    }
     match command {
         Command::Init(_)
         | Command::Check(_)

@@ -294,7 +294,8 @@ pub(super) async fn all(
 ) -> Result<Vec<PolledNode>, Failure> {
     let ring = cluster.ring();
     let nodes = ring.nodes().map(|id| cluster.node(id)).collect::<Result<Vec<_>, _>>()?;
-    Ok(join_all(nodes.into_iter().map(|node| poll_node(cluster, paths, node))).await)
+    Ok(join_all(nodes.into_iter().map(|node| poll_node(cluster, paths, node, ring.share(node.id))))
+        .await)
 }
 
 async fn add_entity_faults(cluster: &Cluster, polled: &mut [PolledNode]) {
@@ -306,7 +307,7 @@ async fn add_entity_faults(cluster: &Cluster, polled: &mut [PolledNode]) {
     }
 }
 
-async fn poll_node(cluster: &Cluster, paths: &ClusterPaths, node: &Node) -> PolledNode {
+async fn poll_node(cluster: &Cluster, paths: &ClusterPaths, node: &Node, share: f64) -> PolledNode {
     let answer = timeout(RESPONSE_TIMEOUT, client::status(node, &cluster.passwords())).await;
     let answer = answer.unwrap_or_else(|_| {
         let what = format!("no answer within {} ms", RESPONSE_TIMEOUT.as_millis());
@@ -327,7 +328,7 @@ async fn poll_node(cluster: &Cluster, paths: &ClusterPaths, node: &Node) -> Poll
         client: node.client.to_string(),
         peer: node.peer.to_string(),
         http: node.http.to_string(),
-        share: cluster.ring().share(node.id),
+        share,
         error,
         status: answer.ok(),
         missing_entity_types: Vec::new(),

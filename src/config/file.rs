@@ -19,6 +19,8 @@ pub(super) struct ClusterFile {
     pub(super) name: Setting<String>,
     #[serde(default, deserialize_with = "choice")]
     pub(super) replication: Setting<String>,
+    #[serde(default, deserialize_with = "choice")]
+    pub(super) placement: Setting<String>,
     #[serde(default, deserialize_with = "count")]
     pub(super) replicas: Setting<u32>,
     #[serde(default, deserialize_with = "count")]

@@ -27,6 +27,7 @@ pub use crate::tls::TlsFiles;
 use crate::{tls::Dialer, users::Users};
 use log::LevelFilter;
 pub use simpledynamo_actors::settings::{Replication, address::Address, secret::Secret};
+pub use simpledynamo_data::value::placement::Placement;
 
 use simpledynamo_actors::settings::{
     Durability, Flow, Limits, Peer, Settings, SyncMethod, address::Host,
@@ -68,7 +69,7 @@ impl Environment {
 /// One `[[node]]` table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Also determines the node's position on the ring.
+    /// With SHA-1 placement, it also determines the node's first position on the ring.
     pub id: NodeId,
     pub client: Address,
     pub peer: Address,
@@ -119,6 +120,7 @@ pub struct Cluster {
     /// The node that this process runs under a map. It is in `nodes` even before it has joined.
     own: Option<NodeId>,
     pub replication: Replication,
+    pub placement: Placement,
     /// Replicas per key: 1, 3 or 5, and at most the number of nodes.
     pub replicas: u32,
     /// More than half of `replicas`.
@@ -266,32 +268,44 @@ impl Cluster {
 
     fn configured_ring(&self) -> Ring {
         let replicas = usize::try_from(self.replicas).unwrap_or(usize::MAX);
-        Ring::new(self.tables.iter().map(|table| table.id), replicas)
+        if self.has_slot_ranges() {
+            return Ring::of_slots(&self.tables, replicas);
+        }
+        Ring::new(self.tables.iter().map(|table| table.id), replicas).with_placement(self.placement)
     }
 
-    /// The cluster's identity: the first 8 bytes of the SHA-1 of
-    /// [`Cluster::strategy`] and the sorted ids, a space before each.
+    /// Whether the first ring is divided by weights and zones. Chains need one range per node.
+    fn has_slot_ranges(&self) -> bool {
+        self.placement == Placement::Slots && self.replication == Replication::Quorum
+    }
+
+    /// The cluster's identity: the first 8 bytes of the SHA-1 of [`Cluster::strategy`] and the
+    /// sorted ids, a space before each. Zones and weights follow an id if the ranges depend on them.
     #[must_use]
     pub fn cluster_id(&self) -> u64 {
-        let mut ids: Vec<_> = self.tables.iter().map(|table| table.id).collect();
-        ids.sort();
+        let mut tables: Vec<_> = self.tables.iter().collect();
+        tables.sort_by_key(|table| table.id);
         let mut text = self.strategy();
-        for id in ids {
-            text.push_str(&format!(" {id}"));
+        for RingNode { id, zone, weight, .. } in tables {
+            text.push_str(&match self.has_slot_ranges() {
+                true => format!(" {id}/{zone}/{weight}"),
+                false => format!(" {id}"),
+            });
         }
-        Position::of(text.as_bytes()).prefix()
+        Position::sha1(text.as_bytes()).prefix()
     }
 
     /// Describes the replication settings: `quorum, 3 replicas, read 2, write 2`, or
-    /// `chain, 3 replicas`.
+    /// `chain with slots, 3 replicas`.
     #[must_use]
     pub fn strategy(&self) -> String {
         let (replicas, read, write) = (self.replicas, self.read_quorum, self.write_quorum);
+        let slots = if self.placement == Placement::Slots { " with slots" } else { "" };
         match self.replication {
             Replication::Quorum => {
-                format!("quorum, {replicas} replicas, read {read}, write {write}")
+                format!("quorum{slots}, {replicas} replicas, read {read}, write {write}")
             }
-            Replication::Chain => format!("chain, {replicas} replicas"),
+            Replication::Chain => format!("chain{slots}, {replicas} replicas"),
         }
     }
 

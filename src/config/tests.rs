@@ -64,6 +64,7 @@ fn shipped_file_is_the_defaults() {
         map: None,
         own: None,
         replication: Replication::Quorum,
+        placement: Placement::Sha1,
         replicas: 3,
         read_quorum: 2,
         write_quorum: 2,

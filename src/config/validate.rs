@@ -1,7 +1,7 @@
 //! Validation: turns the parsed file into a [`Cluster`], with one function per group of settings.
 
 use super::{
-    Cluster, Environment, Node, NodeFields, Replication, Secret, TlsFiles,
+    Cluster, Environment, Node, NodeFields, Placement, Replication, Secret, TlsFiles,
     error::Finding,
     file::{ClusterFile, LimitsFile, LoggingFile, NodeFile, Setting, TlsFile},
     units::{SizeText, TimeText, size, time},
@@ -97,6 +97,9 @@ pub(super) fn cluster(
     let nodes = nodes(&raw.node)?;
     let (replicas, read_quorum, write_quorum) = quorums(&raw, nodes.len())?;
     check_chain_length(replication, replicas, &raw)?;
+    let tables = raw.node.iter().zip(&nodes).map(|(raw, node)| table(raw.get_ref(), node));
+    let tables = tables.collect::<Checked<Vec<_>>>()?;
+    let placement = placement(&raw.placement, &tables, replicas)?;
     let times = times(&raw)?;
     let secrets = read_secrets(environment.secret.as_ref(), &raw.secret, &SECRET)?;
     let mut old_passwords = read_secrets(environment.password.as_ref(), &raw.password, &PASSWORD)?;
@@ -107,16 +110,12 @@ pub(super) fn cluster(
     Ok(Cluster {
         file: file.to_owned(),
         name: name(&raw.name)?,
-        tables: raw
-            .node
-            .iter()
-            .zip(&nodes)
-            .map(|(raw, node)| table(raw.get_ref(), node))
-            .collect::<Checked<_>>()?,
+        tables,
         nodes,
         map: None,
         own: None,
         replication,
+        placement,
         replicas,
         read_quorum,
         write_quorum,
@@ -194,6 +193,20 @@ fn replication(raw: &Setting<String>) -> Checked<Replication> {
             format!("replication \"{other}\" is unknown: write \"quorum\" or \"chain\""),
         ),
     }
+}
+
+fn placement(raw: &Setting<String>, nodes: &[RingNode], replicas: u32) -> Checked<Placement> {
+    let takers = nodes.iter().filter(|node| node.takes_ranges()).count();
+    let what = match or(raw, "sha1".to_owned()).as_str() {
+        "sha1" => return Ok(Placement::Sha1),
+        "slots" if takers >= replicas as usize => return Ok(Placement::Slots),
+        "slots" => format!(
+            "{replicas} replicas need as many nodes with a weight, and the file has {takers}: raise \
+             a weight or lower replicas"
+        ),
+        other => format!("placement \"{other}\" is unknown: write \"sha1\" or \"slots\""),
+    };
+    fail(span_of(raw), what)
 }
 
 /// Rejects chains of more than three replicas. A chain's tail asks only one other node whether the

@@ -943,9 +943,16 @@ fn built_in_configuration_is_used_without_a_file() {
     assert!(out.contains("wrote cluster.toml") && out.contains("dynamo up"), "{out}");
     let written = fs::read(folder.path().join("cluster.toml")).unwrap();
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster.toml");
-    assert_eq!(written, fs::read(shipped).unwrap());
+    let shipped = fs::read_to_string(shipped).unwrap();
+    let with_slots = shipped.replace("placement = \"sha1\"", "placement = \"slots\"");
+    assert_eq!(written, with_slots.as_bytes());
     let (code, _, err) = ask(&["init"]);
     assert_eq!(code, 1);
     assert!(err.contains("cluster.toml already exists"), "{err}");
     assert_eq!(fs::read(folder.path().join("cluster.toml")).unwrap(), written);
+
+    fs::create_dir_all(folder.path().join("old/5554")).unwrap();
+    assert_eq!(ask(&["init", "--config", "old.toml", "--data-dir", "old"]).0, 0);
+    let kept = fs::read_to_string(folder.path().join("old.toml")).unwrap();
+    assert_eq!(kept, shipped, "the directories of the built-in cluster must still open");
 }

@@ -3,11 +3,32 @@
 
 use super::StartError;
 use crate::{
-    settings::Settings,
+    settings::{Replication, Settings},
     storage::{Identity, StoreError},
 };
 use simpledynamo_protocol::ring::{Ring, map::RingNode};
 use std::io;
+
+/// Makes the configured placement that of the process, before the store is opened. A node must not
+/// join a cluster whose placement or replication differs from that in its configuration.
+pub(super) fn activate_placement(settings: &Settings) -> Result<(), StartError> {
+    let refuse = |why: String| StartError::Io(io::Error::other(why));
+    let placement = settings.ring.map().placement;
+    if let Some(seed) = settings.seed_ring.as_ref().map(Ring::map) {
+        let wanted = if seed.placement != placement {
+            Some(format!("placement = \"{}\"", seed.placement.name()))
+        } else if settings.replication == Replication::Chain {
+            // Only a ring with quorums changes.
+            Some("replication = \"quorum\"".to_owned())
+        } else {
+            None
+        };
+        if let Some(line) = wanted {
+            return Err(refuse(format!("its cluster has {line}; write that in its cluster.toml")));
+        }
+    }
+    placement.activate().map_err(|why| refuse(why.to_owned()))
+}
 
 pub(super) fn load(settings: &Settings, identity: &mut Identity) -> Result<Ring, StartError> {
     let ring = match (identity.ring()?, &settings.seed_ring) {

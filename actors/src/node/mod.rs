@@ -215,7 +215,7 @@ pub async fn start<N: Net>(
     settings: Settings,
 ) -> Result<(NodeHandle, Stopper), StartError> {
     claim_thread();
-    settings.ring.map().placement.activate().map_err(io::Error::other)?;
+    first_ring::activate_placement(&settings)?;
     let clock = Clock::system();
     let expected =
         expected(&settings, boot_id(), &clock, getrandom::u64().map_err(io::Error::other)?);

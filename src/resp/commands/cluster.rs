@@ -6,12 +6,10 @@
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
 use crate::{
     config::Address,
-    resp::state::{
-        Session, Shared,
-        slots::{SLOTS, slot_of},
-    },
+    resp::state::{Session, Shared, slots::SLOTS},
 };
 use simpledynamo_data::frame::Protocol;
+use simpledynamo_data::value::placement::hash_slot;
 use simpledynamo_protocol::ring::NodeId;
 use std::{ops::Range, rc::Rc};
 
@@ -177,7 +175,7 @@ fn my_id(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn key_slot(call: &mut Call<'_>) -> Result<Action, Failure> {
     require_cluster_port(call)?;
     let [_, _, key] = call.args else { return Err(call.wrong_arguments()) };
-    reply(Frame::length(slot_of(key)))
+    reply(Frame::length(usize::from(hash_slot(key))))
 }
 
 /// Handles `CLIENT MAINT_NOTIFICATIONS ON|OFF [option value]...`. The options concern notifications

@@ -1,23 +1,13 @@
 //! Redis Cluster's hash slots, and their assignment to nodes.
 //!
-//! Slots only spread clients over the nodes. They say nothing about where a key is stored.
+//! With slot placement, a slot's primary is the coordinator of its keys. With SHA-1 placement, slots
+//! only spread clients over the nodes.
 
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_data::value::placement::HASH_SLOT_BITS;
+use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::ops::Range;
 
-pub(crate) const SLOTS: usize = 16_384;
-
-/// Returns the slot of a key: the CRC-16 (XMODEM) of its `{tag}`, or else of the whole key.
-pub(crate) fn slot_of(key: &[u8]) -> usize {
-    let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
-        let rest = key.get(open + 1..)?;
-        rest.get(..rest.iter().position(|byte| *byte == b'}')?)
-    });
-    let hashed = tag.filter(|tag| !tag.is_empty()).unwrap_or(key);
-    let shift = |crc: u16, _| if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
-    let crc = hashed.iter().fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), shift));
-    usize::from(crc) % SLOTS
-}
+pub(crate) const SLOTS: usize = 1 << HASH_SLOT_BITS;
 
 /// Runs of slots in ascending order, each with its primary.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -33,6 +23,23 @@ impl SlotMap {
                 runs.push((share, node));
             } else {
                 runs.extend(divide(share, live));
+            }
+        }
+        SlotMap(runs)
+    }
+
+    /// Gives each slot to the first `live` replica of its keys, or else to any live node.
+    pub(crate) fn of_ring(ring: &Ring, live: &[NodeId]) -> SlotMap {
+        let mut runs: Vec<(Range<usize>, NodeId)> = Vec::new();
+        for (_, last, range) in ring.segments() {
+            let start = runs.last().map_or(0, |(slots, _)| slots.end);
+            let end = (last >> (u64::BITS - HASH_SLOT_BITS)) as usize + 1;
+            let replica = ring.preference_list(range).into_iter().find(|id| live.contains(id));
+            let any = || live.iter().cycle().nth(usize::from(range.0)).copied();
+            let Some(primary) = replica.or_else(any).filter(|_| start < end) else { continue };
+            match runs.last_mut() {
+                Some((slots, node)) if *node == primary => slots.end = end,
+                _ => runs.push((start..end, primary)),
             }
         }
         SlotMap(runs)
@@ -66,16 +73,25 @@ fn divide(slots: Range<usize>, nodes: &[NodeId]) -> impl Iterator<Item = (Range<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use simpledynamo_data::value::placement::{Placement, hash_slot};
+    use simpledynamo_protocol::ring::{Position, map::RingNode};
 
     #[test]
-    fn slots_are_those_of_redis() {
-        assert_eq!(slot_of(b"123456789"), 0x31c3);
-        assert_eq!(slot_of(b"foo"), 12_182);
-        assert_eq!(slot_of(b"a{foo}{bar}"), 12_182);
-        assert_eq!(slot_of(b"}{foo}"), 12_182);
-        assert_eq!(slot_of(b"a{{foo}}"), slot_of(b"{foo"));
-        assert_ne!(slot_of(b"{}{foo}"), 12_182);
-        assert_ne!(slot_of(b"{}a"), slot_of(b"{}b"));
+    fn with_slot_placement_a_primary_is_the_first_live_replica() {
+        let all = [1, 2, 3, 4, 5].map(NodeId);
+        let ring = Ring::of_slots(&all.map(RingNode::new), 3);
+        for live in [&all[..], &all[1..], &all[4..]] {
+            let map = SlotMap::of_ring(&ring, live);
+            assert!(map.0.iter().flat_map(|(slots, _)| slots.clone()).eq(0..SLOTS));
+            for key in (0..1_000).map(|number| format!("key {number}")) {
+                let slot = usize::from(hash_slot(key.as_bytes()));
+                let (_, primary) = map.0.iter().find(|(slots, _)| slots.contains(&slot)).unwrap();
+                let position = Position(Placement::Slots.position(key.as_bytes()));
+                let replicas = ring.preference_list(ring.range_at(position));
+                let first = replicas.iter().find(|id| live.contains(id));
+                assert!(live.contains(primary) && first.is_none_or(|id| id == primary), "{key}");
+            }
+        }
     }
 
     #[test]

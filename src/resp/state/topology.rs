@@ -13,6 +13,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::{
     common::splitmix,
     frame::{Frame, Protocol},
+    value::placement::Placement,
 };
 use simpledynamo_protocol::ring::{NodeId, RangeId, Ring};
 use std::{
@@ -106,7 +107,11 @@ impl Shared {
     }
 
     pub(crate) fn slot_map(&self) -> SlotMap {
-        SlotMap::new(&self.cluster_nodes(), &self.primaries())
+        let ring = self.ring();
+        match ring.map().placement {
+            Placement::Slots => SlotMap::of_ring(&ring, &self.primaries()),
+            Placement::Sha1 => SlotMap::new(&self.cluster_nodes(), &self.primaries()),
+        }
     }
 
     /// Returns a node's cluster address for the client of `session`.
