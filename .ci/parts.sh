@@ -11,7 +11,7 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(features bench fuzz snapshots damage torture hostile libraries)
+trials=(features bench fuzz snapshots damage torture ring hostile libraries)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -217,6 +217,12 @@ part_torture() {
     for replication in quorum chain; do
         with_binary dynamo torture --minutes 2 --seed "$seed" --replication "$replication" --excuse-stalls
     done
+}
+
+# with --all: the ring grows and shrinks under load and kills, takes a node at a million keys, and loses zones
+part_ring() {
+    cargo build --release --example server
+    DYNAMO=$PWD/target/release/examples/server tests/external/ring/run
 }
 
 # with --all: ten minutes of hostile scripts and commands beside ordinary clients, on nodes capped at 1 GiB

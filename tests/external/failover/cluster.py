@@ -42,6 +42,7 @@ class Cluster:
         self.dynamo, self.folder, self.features = dynamo, folder, features
         free = free_ports(first_port)
         self.ports = [{name: next(free) for name in ("client", "cluster", "peer", "http")} for _ in range(NODES)]
+        self.spare_ports = {name: next(free) for name in self.ports[0]}
         self.proxies = {pair: next(free) for pair in itertools.permutations(range(NODES), 2)}
         self.servers: list[asyncio.Server] = []
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -66,7 +67,7 @@ class Cluster:
         await asyncio.sleep(0.1)
 
     def configuration(self, me: int) -> str:
-        lines = []
+        lines = ['placement = "slots"'] if "slots" in self.features else []
         if "password" in self.features:
             lines.append('password = "secret"' if "user" not in self.features else 'password = "admin"')
         if "user" in self.features:
@@ -80,10 +81,28 @@ class Cluster:
 
     def start(self, node: int) -> None:
         (self.folder / f"{node}.toml").write_text(self.configuration(node))
-        command = [self.dynamo, "node", str(node + 1), "--config", f"{node}.toml", "--data-dir", "data"]
+        self.launch(node, "node", str(node + 1), "--config", f"{node}.toml")
+
+    def launch(self, number: int, *arguments: str) -> subprocess.Popen[bytes]:
+        command = [self.dynamo, *arguments, "--data-dir", "data"]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}
-        with (self.folder / f"{node}.log").open("ab") as log:
-            self.processes[node] = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=log, stderr=log)
+        with (self.folder / f"{number}.log").open("ab") as log:
+            self.processes[number] = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=log, stderr=log)
+        return self.processes[number]
+
+    async def add_node(self) -> None:
+        """Joins one more node, and waits until it has its share of the ring."""
+        addresses = (f"--{name}={HOST}:{port}" for name, port in self.spare_ports.items())
+        self.launch(NODES, "node", str(NODES + 1), "--config", "0.toml", *addresses, "--join")
+        end = time.monotonic() + 90
+        # The request is refused until the node has joined.
+        while True:
+            adding = self.launch(NODES + 1, "ring", "add", str(NODES + 1), "--config", "0.toml", "--yes", "--wait")
+            if await asyncio.to_thread(adding.wait, 90) == 0:
+                return
+            if time.monotonic() > end:
+                raise TimeoutError([(self.folder / f"{it}.log").read_text()[-1000:] for it in (NODES, NODES + 1)])
+            await asyncio.sleep(0.2)
 
     async def forward(self, pair: tuple[int, int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forwards one connection. A cut silently drops its bytes, as a failed switch does."""
