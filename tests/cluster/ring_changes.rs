@@ -1,6 +1,8 @@
 //! The ring grows and shrinks by `dynamo ring`, and the configuration file only gives seeds.
 
-use crate::{nodes::LocalNodes, one_node::until, resp_connection::RespConnection};
+use crate::{
+    nodes::LocalNodes, one_node::until, resp_connection::RespConnection, support::free_ports,
+};
 use serde_json::Value;
 use std::fs;
 
@@ -192,4 +194,59 @@ fn chains_refuse_a_new_node() {
     let addresses = nodes.new_addresses("4");
     refused(&nodes, &format!("start 4 --join {addresses}"), "chains");
     assert!(!nodes.dir.path().join("data/4").exists());
+}
+
+/// Checks that the cluster port names each key's coordinator as the primary of its slot.
+fn check_primaries(port: u16, nodes: usize) {
+    let mut client = RespConnection::to(port);
+    until("all nodes are primaries", || {
+        client.ask("CLUSTER INFO").contains(&format!("cluster_size:{nodes}"))
+    });
+    let listed = client.ask("CLUSTER NODES");
+    let primary = |slot: usize| {
+        let has_slot = |run: &str| {
+            let (first, last) = run.split_once('-').unwrap_or((run, run));
+            (first.parse().unwrap()..=last.parse().unwrap()).contains(&slot)
+        };
+        let line = listed.lines().find(|line| line.split(' ').skip(8).any(has_slot)).unwrap();
+        line.split(' ').next().unwrap().trim_start_matches('0').to_owned()
+    };
+    for n in 0..KEYS {
+        let slot = client.ask(&format!("CLUSTER KEYSLOT key:{n}"))[1..].parse().unwrap();
+        let replicas = client.lines(&format!("DYNAMO WHERE key:{n}"));
+        assert_eq!(replicas[0].trim_start_matches(':'), primary(slot), "key:{n}");
+        assert_eq!(client.lines(&format!("DYNAMO WHERE other{{key:{n}}}")), replicas);
+    }
+}
+
+#[test]
+fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() {
+    const IDS: [&str; 3] = ["1", "2", "3"];
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    let [port, ..] = IDS.map(|id| nodes.add_cluster_port(id));
+    let file = nodes.dir.path().join("cluster.toml");
+    let with_sha1 = fs::read_to_string(&file).unwrap();
+    fs::write(nodes.dir.path().join("sha1.toml"), &with_sha1).unwrap();
+    fs::write(&file, format!("placement = \"slots\"\n{with_sha1}")).unwrap();
+    IDS.iter().for_each(|id| nodes.start(id));
+    nodes.run("status --wait 120s").unwrap();
+    write_keys(&nodes, "1", 0);
+    check_primaries(port, 3);
+
+    let addresses = nodes.new_addresses("4");
+    let options = format!("--join {addresses} --cluster 127.0.0.1:{}", free_ports(1)[0]);
+    refused(&nodes, &format!("node 4 {options} --config sha1.toml"), "placement = \"slots\"");
+    nodes.start_with("4", &options);
+    client(&nodes, "4");
+    change(&nodes, "add 4");
+    check_primaries(port, 4);
+    nodes.run("backup all.rdb").unwrap();
+
+    ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
+    refused(&nodes, "node 1 --config sha1.toml", "placement = \"slots\"");
+    fs::remove_dir_all(nodes.dir.path().join("data")).unwrap();
+    nodes.run("restore all.rdb --offline").unwrap();
+    refused(&nodes, "node 1 --config sha1.toml", "with slots");
+    IDS.iter().for_each(|id| nodes.start(id));
+    check_keys(&nodes, "2", 0);
 }
