@@ -89,9 +89,13 @@ impl RingMaps {
     }
 }
 
-/// Returns the cluster with the nodes that its running nodes know.
+/// Returns the cluster with the nodes and the placement that its running nodes have. With the
+/// placement of a wrong file, a backup would miss keys.
 pub(crate) async fn current(cluster: &Cluster) -> Cluster {
-    cluster.clone().with_newer_map(RingMaps::fetch(cluster, &cluster.nodes).await.newest())
+    let (mut current, ring) =
+        (cluster.clone(), RingMaps::fetch(cluster, &cluster.nodes).await.newest());
+    current.placement = ring.as_ref().map_or(cluster.placement, |ring| ring.map().placement);
+    current.with_newer_map(ring)
 }
 
 async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {

@@ -232,6 +232,7 @@ fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() 
     nodes.run("status --wait 120s").unwrap();
     write_keys(&nodes, "1", 0);
     check_primaries(port, 3);
+    nodes.run("backup all.rdb --config sha1.toml").unwrap();
 
     let addresses = nodes.new_addresses("4");
     let options = format!("--join {addresses} --cluster 127.0.0.1:{}", free_ports(1)[0]);
@@ -240,7 +241,6 @@ fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() 
     client(&nodes, "4");
     change(&nodes, "add 4");
     check_primaries(port, 4);
-    nodes.run("backup all.rdb").unwrap();
 
     ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
     refused(&nodes, "node 1 --config sha1.toml", "placement = \"slots\"");

@@ -12,7 +12,7 @@ use crate::{
 use simpledynamo_protocol::ring::{
     NodeId, Ring,
     change::RingChange,
-    driver,
+    driver::{self, Wait},
     map::{self, RingNode},
 };
 use std::{rc::Rc, time::Duration};
@@ -61,7 +61,9 @@ impl RingState {
         let reports = crate::broken::ring::for_driver(reports, ring);
         let decision = driver::decide(ring.map(), &reports);
         let Some(next) = decision.next else {
-            if let Some(wait) = decision.waits.iter().find(|wait| wait.is_blocked) {
+            // A node that has just started has heard no peer yet.
+            let is_notable = |wait: &&Wait| wait.is_blocked && reports.votes(self.deps.settings.me);
+            if let Some(wait) = decision.waits.iter().find(is_notable) {
                 waits.info(|| format!("the ring change waits: {}", wait.reason));
             }
             if decision.waits.iter().all(|wait| wait.is_blocked) {

@@ -53,9 +53,10 @@ impl SlotMap {
     pub(crate) fn moves(&self, next: &SlotMap) -> Vec<(Range<usize>, NodeId, NodeId)> {
         let mut moves = Vec::new();
         for (old, from) in &self.0 {
-            for (new, to) in &next.0 {
+            let later = next.0.iter().skip(next.0.partition_point(|(new, _)| new.end <= old.start));
+            for (new, to) in later.take_while(|(new, _)| new.start < old.end) {
                 let common = old.start.max(new.start)..old.end.min(new.end);
-                if from != to && !common.is_empty() {
+                if from != to {
                     moves.push((common, *from, *to));
                 }
             }

@@ -128,7 +128,9 @@ impl Shared {
     /// In a ring that has never changed, a range belongs to the first primary at or after its owner.
     /// Otherwise rendezvous hashing decides, so that a move changes no scan that is under way.
     pub(crate) fn led_ranges(&self, ring: &Ring) -> Vec<RangeId> {
-        let primaries = self.primaries();
+        // Clients do not ask a primary without slots.
+        let (mut primaries, map) = (self.primaries(), self.slot_map());
+        primaries.retain(|node| map.slots_of(*node).next().is_some());
         let leader = |range: RangeId| {
             if ring.is_classic() {
                 let mut successors = ring.nodes().chain(ring.nodes()).skip(usize::from(range.0));

@@ -242,7 +242,7 @@ impl Ring {
     /// Whether the ids of the nodes alone determine the ring, as in versions without ring maps.
     #[must_use]
     pub fn is_classic(&self) -> bool {
-        self.epoch() == 0 && !self.is_split()
+        self.epoch() == 0 && !self.is_split() && self.map().placement == Placement::Sha1
     }
 
     /// Whether a node is leaving and has handed over all its ranges.
