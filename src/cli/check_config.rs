@@ -77,7 +77,7 @@ pub(super) fn run(current: &Cluster) -> Result<(), Failure> {
             map.epoch()
         )),
         None => {
-            if ring.map().nodes.iter().any(|node| !placement(node).is_empty()) {
+            if !ring.is_split() && ring.map().nodes.iter().any(|node| !placement(node).is_empty()) {
                 notes.push("zones and weights take effect with `dynamo ring rebalance`".to_owned());
             }
             warnings.extend(progress::warnings(ring.map()));

@@ -77,7 +77,8 @@ impl Reload {
             next = own.into_iter().fold(next.with_map(ring), Cluster::with_own_table);
         } else if next.cluster_id() != now.cluster_id() {
             return Err(format!(
-                "{file} describes another cluster: ids, strategy, replicas or quorums differ"
+                "{file} describes another cluster: ids, strategy, placement, replicas or quorums \
+                 differ, or with slots the zones or weights"
             ));
         }
         // Rejects, for example, a peer address that cannot be dialed.

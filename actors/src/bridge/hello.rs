@@ -130,8 +130,8 @@ impl fmt::Display for Refusal {
                  upgrade the older node"
             ),
             Refusal::WrongCluster => f.write_str(
-                "the clusters differ; make node ids, replication, replicas and quorums \
-                 the same in both cluster.toml files",
+                "the clusters differ; make node ids, replication, placement, replicas, quorums and, \
+                 with slots, zones and weights the same in both cluster.toml files",
             ),
             Refusal::WrongNode { is } => write!(
                 f,

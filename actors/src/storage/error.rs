@@ -125,8 +125,8 @@ impl fmt::Display for StoreError {
                 "{} was written under cluster {found}, but the configuration says {expected}: \
                  correct the configuration, so that it has the [[node]] tables of the first start. \
                  Nodes are added with `dynamo start ID --join` and `dynamo ring add ID`, and \
-                 removed with `dynamo ring remove ID`. To start without that data, choose an \
-                 empty --data-dir",
+                 changed with `dynamo ring remove`, `zone` and `weight`. To start without that \
+                 data, choose an empty --data-dir",
                 path.display()
             ),
             StoreError::Foreign { path, what, found, expected } => write!(
