@@ -272,7 +272,7 @@ fn dependencies(manifest: &str, table: &str) -> BTreeSet<String> {
 fn dependencies_point_one_way() {
     let protocol = dependencies("actors/protocol/Cargo.toml", "dependencies");
     let allowed =
-        ["bytes", "postcard", "serde", "sha1", "simpledynamo-data", "smallvec"].map(str::to_owned);
+        ["bytes", "postcard", "serde", "simpledynamo-data", "smallvec"].map(str::to_owned);
     assert_eq!(protocol, BTreeSet::from(allowed), "the protocol package stays pure");
     let data = dependencies("actors/data/Cargo.toml", "dependencies");
     assert!(

@@ -65,7 +65,7 @@ pub struct MoverDeps {
     pub walks: PendingWalks,
 }
 
-enum TransferStage {
+enum MoveStage {
     /// The node copies one range at a time, so that the copying does not crowd out its clients.
     Queued,
     Running {
@@ -80,7 +80,7 @@ struct RangeTransfer {
     phase: MovePhase,
     epoch: u64,
     catch_up: CatchUp,
-    stage: TransferStage,
+    stage: MoveStage,
     passes: u32,
 }
 
@@ -119,7 +119,7 @@ impl Mover {
             let Some(phase) = range.phase().filter(|_| is_new) else { continue };
             self.last_rpc.n += 1 << TRANSFER_SHIFT;
             let catch_up = CatchUp::transfer(me, ring.clone(), range.id, self.last_rpc);
-            let (epoch, stage) = (range.copy_epoch(), TransferStage::Queued);
+            let (epoch, stage) = (range.copy_epoch(), MoveStage::Queued);
             let transfer =
                 RangeTransfer { range: range.id, phase, epoch, catch_up, stage, passes: 0 };
             self.transfers.insert(self.last_rpc.n >> TRANSFER_SHIFT, transfer);
@@ -139,7 +139,7 @@ impl Mover {
         for number in Vec::from_iter(self.transfers.keys().copied()) {
             let is_copying = |it: &RangeTransfer| {
                 it.phase == MovePhase::Copying
-                    && matches!(it.stage, TransferStage::Running { .. })
+                    && matches!(it.stage, MoveStage::Running { .. })
                     && it.catch_up.is_busy()
             };
             let is_busy = self.transfers.values().any(is_copying);
@@ -148,21 +148,19 @@ impl Mover {
                 transfer.catch_up.set_disk_full(is_short);
                 let in_range = |key: &Key| ring.range_of_key(key) == transfer.range;
                 match transfer.stage {
-                    TransferStage::Queued if transfer.phase == MovePhase::Joint || !is_busy => {
-                        transfer.stage = TransferStage::Running { since: now };
+                    MoveStage::Queued if transfer.phase == MovePhase::Joint || !is_busy => {
+                        transfer.stage = MoveStage::Running { since: now };
                         transfer.catch_up.start(now, out);
                     }
-                    TransferStage::Running { .. } => transfer.catch_up.wake(now, out),
-                    TransferStage::AwaitingPages(barrier)
-                        if walks.has_passed(barrier, in_range) =>
-                    {
-                        transfer.stage = TransferStage::Ready;
+                    MoveStage::Running { .. } => transfer.catch_up.wake(now, out),
+                    MoveStage::AwaitingPages(barrier) if walks.has_passed(barrier, in_range) => {
+                        transfer.stage = MoveStage::Ready;
                     }
                     _ => {}
                 }
             });
         }
-        let has_work = self.transfers.values().any(|it| !matches!(it.stage, TransferStage::Ready));
+        let has_work = self.transfers.values().any(|it| !matches!(it.stage, MoveStage::Ready));
         if has_work && !std::mem::replace(&mut self.is_tick_scheduled, true) {
             ctx.run_later(TICK, |mover, ctx| {
                 mover.is_tick_scheduled = false;
@@ -202,14 +200,14 @@ impl Mover {
                 Step::Repair { key } => repairs.push(key),
                 Step::InSync { copied, .. } => {
                     transfer.passes += 1;
-                    let is_brief = matches!(transfer.stage, TransferStage::Running { since } if now.since(since) <= LITTLE.1);
+                    let is_brief = matches!(transfer.stage, MoveStage::Running { since } if now.since(since) <= LITTLE.1);
                     let is_last = transfer.phase == MovePhase::Joint
                         || copied <= LITTLE.0
                         || is_brief
                         || transfer.passes >= PASSES_MAX;
                     transfer.stage = match is_last {
-                        true => TransferStage::AwaitingPages(walks.schedule().barrier()),
-                        false => TransferStage::Queued,
+                        true => MoveStage::AwaitingPages(walks.schedule().barrier()),
+                        false => MoveStage::Queued,
                     };
                 }
             }
@@ -293,7 +291,7 @@ impl Handler<AskReadyRanges> for Mover {
 
     fn handle(&mut self, _: AskReadyRanges, ctx: &mut Context<Self>) -> Self::Result {
         self.advance(ctx);
-        let ready = self.transfers.values().filter(|it| matches!(it.stage, TransferStage::Ready));
+        let ready = self.transfers.values().filter(|it| matches!(it.stage, MoveStage::Ready));
         MessageResult(ready.map(|transfer| (transfer.range, transfer.epoch)).collect())
     }
 }

@@ -269,8 +269,7 @@ fn scans_and_counts_are_exact_during_a_split_and_a_move() -> Result<(), Failure>
     t.advance(ms(100))?;
     t.join(5564)?;
     t.change_ring(RingChange::Add { nodes: vec![NodeId(5564)], is_forced: false })?;
-    let mut during_change = 0;
-    for node in t.ids().into_iter().cycle() {
+    for (during_change, node) in t.ids().into_iter().cycle().enumerate() {
         let count =
             t.inside(
                 node,
@@ -285,7 +284,6 @@ fn scans_and_counts_are_exact_during_a_split_and_a_move() -> Result<(), Failure>
             let weight = t.ring().node(NodeId(5564)).unwrap().weight;
             t.change_ring(RingChange::Weight(NodeId(5564), 100 - weight))?;
         }
-        during_change += 1;
     }
     Ok(())
 }

@@ -124,7 +124,9 @@ impl Sweep {
         }
         self.intervals.retain(|(.., range)| is_unchanged(*range));
         for (from, to, _) in old.segments().into_iter().filter(|(.., it)| !is_unchanged(*it)) {
-            self.watched.extract_if(from..=to, |_, _| true).for_each(drop);
+            while let Some((&at, _)) = self.watched.range(from..=to).next() {
+                self.watched.remove(&at);
+            }
         }
     }
 

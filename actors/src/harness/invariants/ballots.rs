@@ -10,7 +10,7 @@
 //! proposed with such a ballot, because a quorum of promises includes a peer, and that peer first
 //! made its ceiling durable.
 
-use super::maps::RingMaps;
+use super::maps::AdoptedMaps;
 use simpledynamo_protocol::{
     message::Message,
     record::{Key, ballot::Ballot},
@@ -38,7 +38,7 @@ impl Ballots {
         &mut self,
         from: NodeId,
         (message, epoch): (&Message, u64),
-        maps: &RingMaps,
+        maps: &AdoptedMaps,
     ) -> Result<(), &'static str> {
         let (key, ballot, proposed) = match message {
             Message::Prepare(request) => (&request.key, request.ballot, false),
@@ -127,7 +127,7 @@ mod tests {
 
     fn check(ballots: &mut Ballots, message: &Message) -> Result<(), &'static str> {
         let (peer, key) = (NodeId(5554), Key::from("a"));
-        let maps = RingMaps::new(Ring::new([NODE, peer], 3));
+        let maps = AdoptedMaps::new(Ring::new([NODE, peer], 3));
         let promise = Promise { key, ballot: BALLOT, record: None }.into();
         ballots.check(NODE, (message, 0), &maps)?;
         ballots.check(peer, (&promise, 0), &maps)

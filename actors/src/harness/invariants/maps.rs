@@ -10,7 +10,7 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeMap;
 
-pub(in crate::harness) struct RingMaps {
+pub(in crate::harness) struct AdoptedMaps {
     newest: Ring,
     /// Each map that a node has adopted or sent, and the time when it was first seen.
     all: BTreeMap<u64, (u64, Ring)>,
@@ -18,10 +18,10 @@ pub(in crate::harness) struct RingMaps {
     nodes: BTreeMap<NodeId, (CurrentRing, u64)>,
 }
 
-impl RingMaps {
-    pub(super) fn new(first: Ring) -> RingMaps {
+impl AdoptedMaps {
+    pub(super) fn new(first: Ring) -> AdoptedMaps {
         let all = BTreeMap::from([(0, (0, first.clone()))]);
-        RingMaps { newest: first, all, nodes: BTreeMap::new() }
+        AdoptedMaps { newest: first, all, nodes: BTreeMap::new() }
     }
 
     pub(in crate::harness) fn newest(&self) -> &Ring {
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn two_maps_with_one_epoch_are_a_violation() {
         let first = Ring::new([1, 2, 3].map(NodeId), 3);
-        let mut maps = RingMaps::new(first.clone());
+        let mut maps = AdoptedMaps::new(first.clone());
         let mut record = |rate| {
             let mut map = first.map().successor();
             map.rate = rate;

@@ -35,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const RULES: u64 = 8;
 
 pub(super) struct Invariants {
-    pub(super) maps: maps::RingMaps,
+    pub(super) maps: maps::AdoptedMaps,
     fence: fence::Fence,
     ballots: ballots::Ballots,
     stamps: stamps::Stamps,
@@ -62,7 +62,7 @@ impl Invariants {
     pub(super) fn new(ring: Ring) -> Invariants {
         let (ballots, stamps, epochs, promises, chosen, provenance, fence) = Default::default();
         Invariants {
-            maps: maps::RingMaps::new(ring),
+            maps: maps::AdoptedMaps::new(ring),
             ballots,
             stamps,
             epochs,

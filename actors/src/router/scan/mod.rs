@@ -111,10 +111,12 @@ impl Scan {
     fn refresh_ring(&mut self) {
         let Some(new) = self.deps.ring.newer_than(&self.ring) else { return };
         let old = std::mem::replace(&mut self.ring, new);
-        let has_moved = |_: &_, query: &mut PendingQuery| {
-            self.ring.range(query.range).since != old.range(query.range).since
+        let is_unchanged = |(_, query): &(RpcId, PendingQuery)| {
+            self.ring.range(query.range).since == old.range(query.range).since
         };
-        for (_, query) in self.queries.extract_if(.., has_moved) {
+        let (kept, moved) = std::mem::take(&mut self.queries).into_iter().partition(is_unchanged);
+        self.queries = kept;
+        for query in BTreeMap::into_values(moved) {
             let _ = query.back.send(Err(Reason::NotReplica));
         }
     }
