@@ -4,7 +4,8 @@
 //! Data format 1 is that of 2b1d859. Format 2 (dcd9321) adds collections and transaction intents.
 //! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
 //! of hash fields. Format 5 (a85240e) adds the retries, answers and named timers of entities.
-//! Format 6 (5196b15) adds the catalog; its archives also have a users file and a backup.
+//! Format 6 (5196b15) adds the catalog; its archives also have a users file and a backup. Format 7
+//! (21199ce) adds the ring map; `ring_map.rs` describes its archives.
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and five data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -21,6 +22,7 @@ mod programs_of_2b1d859;
 #[path = "b195911/programs.rs"]
 mod programs_of_b195911;
 mod ring_changes;
+mod ring_map;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -14,7 +14,7 @@ impl Cluster {
         command
     }
 
-    fn run(&self, line: &str) {
+    pub(super) fn run(&self, line: &str) {
         let output = self.command(line).output().unwrap();
         assert!(output.status.success(), "{line}: {output:?}");
     }
