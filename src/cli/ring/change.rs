@@ -61,6 +61,7 @@ pub(super) async fn run(
     let is_started = plan.has_effect && !options.dry_run;
     if is_started {
         plan = request(remote, &change, false).await?;
+        warn_of_single_seed(remote, &plan.progress);
     }
     if options.wait && !plan.progress.is_paused {
         plan.progress = wait(remote, &plan.progress).await?;
@@ -79,6 +80,24 @@ pub(super) async fn run(
     } else {
         format!("epoch {epoch}: running; follow it with: {}", remote.paths.command("ring status"))
     })?)
+}
+
+/// An emptied node whose file lists no other node cannot know that the ring has grown.
+fn warn_of_single_seed(remote: &RemoteRing<'_>, progress: &RingProgress) {
+    if let [only] = remote.cluster.clone().without_map().nodes[..]
+        && progress.nodes.len() > 1
+    {
+        out::note(format!(
+            "{}warning:{} {} lists only node {}. With that file and an empty data directory, the \
+             node would start a second, empty cluster; replace the file on all hosts by the result \
+             of: {}",
+            out::YELLOW,
+            out::PLAIN,
+            remote.cluster.file.display(),
+            only.id,
+            remote.paths.command("ring export FILE"),
+        ));
+    }
 }
 
 fn title(change: &RingChange) -> String {
@@ -117,7 +136,7 @@ fn confirm() -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage("nothing was changed: without a terminal, confirm with --yes"));
     }
-    out::prompt("Go on? [y/N] ");
+    out::prompt("Continue? [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     match answer.trim().to_ascii_lowercase().as_str() {

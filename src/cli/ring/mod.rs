@@ -202,7 +202,7 @@ impl RemoteRing<'_> {
         let why = if maps.has_wrong_password() {
             WRONG_PASSWORD.to_owned()
         } else {
-            format!("no node has sent the ring map; see `{}`", self.paths.command("status"))
+            format!("no node is reachable; see `{}`", self.paths.command("status"))
         };
         Failure::new(why + &maps.describe_failures())
     }

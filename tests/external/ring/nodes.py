@@ -104,11 +104,14 @@ class Cluster:
         await self.start(node, *options, "--join", f"{HOST}:{self.ports[min(self.serving)]['client']}")
         return node
 
-    async def start(self, node: int, *options: str) -> None:
+    def launch(self, node: int, *options: str) -> None:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}
         with (self.folder / f"{node}.log").open("ab") as log:
             command = [self.dynamo, "node", str(node), *options]
             self.processes[node] = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=log, stderr=log)
+
+    async def start(self, node: int, *options: str) -> None:
+        self.launch(node, *options)
         await until(lambda: self.is_ready_or_gone(node), f"node {node} is ready")
         if self.processes[node].poll() is None:
             self.serving.add(node)

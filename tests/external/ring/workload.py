@@ -146,7 +146,8 @@ class Workload:
             now = time.monotonic()
             self.popped += [(job, now, now) for job in await self.cluster.call(f"LRANGE queue:{queue} 0 -1")]
         history = "\n".join(self.history).encode()
-        checked = subprocess.run([self.cluster.dynamo, "check", "-"], input=history, capture_output=True, check=False)
+        command = [self.cluster.dynamo, "check", "-"]
+        checked = await asyncio.to_thread(subprocess.run, command, input=history, capture_output=True, check=False)
         print(checked.stdout.decode()[:3000], checked.stderr.decode(), sep="", end="")
         print(f"{len(self.pushed)} jobs were pushed, and {self.unknown_pops} pops had no reply")
         history_faults = ["the history is not linearizable"] if checked.returncode else []
