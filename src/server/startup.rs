@@ -144,13 +144,20 @@ impl Startup {
                 me.peer
             )));
         }
-        match self.request_join(0, true).await {
-            Ok(()) => Ok(()),
-            // An emptied node may be a keeper that the quorum waits for.
-            Err(RingError::Unavailable(_)) if self.has_mapped_address() => Ok(()),
-            Err(
-                RingError::Refused(why) | RingError::Unavailable(why) | RingError::Unknown(why),
-            ) => Err(self.cannot_join(&why)),
+        let began = Instant::now();
+        loop {
+            match self.request_join(0, true).await {
+                Ok(()) => return Ok(()),
+                // An emptied node may be a keeper that the quorum waits for.
+                Err(RingError::Unavailable(_)) if self.has_mapped_address() => return Ok(()),
+                // The cluster may still be starting.
+                Err(RingError::Unavailable(_)) if began.elapsed() < JOIN_TIMEOUT => {
+                    sleep(JOIN_RETRY_DELAY).await;
+                }
+                Err(
+                    RingError::Refused(why) | RingError::Unavailable(why) | RingError::Unknown(why),
+                ) => return Err(self.cannot_join(&why)),
+            }
         }
     }
 
