@@ -135,7 +135,8 @@ pub struct CatchUp {
     still_missing: BTreeMap<Key, Stamp>,
     checks: u32,
     complete: bool,
-    /// The replicas that have timed out in this pass. It does not wait long for them again.
+    /// The replicas that have timed out in this pass. A split ring has hundreds of ranges, so its pass
+    /// does not wait long for them again.
     silent: BTreeSet<NodeId>,
     rerun: bool,
     copied: u64,
@@ -281,9 +282,11 @@ impl CatchUp {
             }
             CatchUpStage::Digests { answers, .. } => {
                 let others = answers.keys().filter(|from| **from != self.me).count();
-                let silent: Vec<_> =
-                    self.compared().filter(|it| !answers.contains_key(it)).collect();
-                self.silent.extend(silent);
+                if self.ring.is_split() {
+                    let silent: Vec<_> =
+                        self.compared().filter(|it| !answers.contains_key(it)).collect();
+                    self.silent.extend(silent);
+                }
                 if !self.learner && others > 0 && answers.contains_key(&self.me) {
                     self.complete = false;
                     self.compare(now, out);
