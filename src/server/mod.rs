@@ -3,7 +3,7 @@
 //! Startup order: the pid file (so that two processes never share a store), the client and HTTP
 //! listeners (so that a port conflict is found before the store opens), the node, its front ends.
 //! SIGTERM and SIGINT stop them in reverse order, and a second signal exits immediately. SIGHUP
-//! reloads the configuration (`reload.rs`). A node inside a user's program ([`start`]) handles only
+//! reloads the configuration (`reload.rs`). A node inside a user's program (`start`) handles only
 //! SIGHUP.
 //!
 //! For a full disk and other errors that a restart fixes ([`ServeError`]), `dynamo node` restarts
