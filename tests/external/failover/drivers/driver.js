@@ -3,8 +3,8 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { client, queue, startWorker } = require(process.env.SNIPPET);
 
 const [library, prefix] = process.argv.slice(2);
-// These tags have slots in all five nodes' shares.
-const TAGS = [..."fbcda"];
+// These tags have slots in all five nodes' shares, with either placement.
+const TAGS = [..."abfhk"];
 const report = (error) => console.log(String(error));
 
 async function writeAndRead(key) {

@@ -9,8 +9,8 @@ import time
 import snippet
 
 library, prefix = sys.argv[1:]
-# These tags have slots in all five nodes' shares.
-TAGS = "fbcda"
+# These tags have slots in all five nodes' shares, with either placement.
+TAGS = "abfhk"
 
 if library == "Celery":
     from celery.exceptions import TimeoutError as ResultTimeout
