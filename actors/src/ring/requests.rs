@@ -9,7 +9,7 @@ use actix::{Context, Handler, ResponseFuture};
 use simpledynamo_protocol::{
     message::status::{DATA_FORMAT, FORMAT_RING},
     ring::{
-        NodeId, Ring,
+        Ring,
         change::{self, RingChange},
         map::RingMap,
         progress::RingProgress,
@@ -57,21 +57,30 @@ impl RingState {
 
     /// A running node of an older version would silently stop being a replica.
     fn require_upgraded(&self, ring: &Ring, reports: &RingReports) -> Result<(), RingError> {
-        let is_older = |node: &NodeId| {
-            let Some(peer) = self.deps.bridge.identity(*node) else { return false };
-            let status = self.deps.peers.of(*node).map(|it| it.status);
-            let status = status.filter(|status| status.incarnation == peer.incarnation);
-            !reports.answers.contains_key(node)
-                && status.is_none_or(|it| it.data_format < FORMAT_RING)
-        };
-        let older: Vec<_> = ring.nodes().filter(is_older).map(|node| node.to_string()).collect();
-        if older.is_empty() {
-            return Ok(());
+        let (mut older, mut unknown) = (Vec::new(), Vec::new());
+        for node in ring.nodes().filter(|node| !reports.answers.contains_key(node)) {
+            let Some(peer) = self.deps.bridge.identity(node) else { continue };
+            let status = self.deps.peers.of(node).map(|it| it.status);
+            match status.filter(|status| status.incarnation == peer.incarnation) {
+                Some(status) if status.data_format < FORMAT_RING => older.push(node.to_string()),
+                Some(_) => {}
+                None => unknown.push(node.to_string()),
+            }
         }
-        Err(RingError::Refused(format!(
-            "these nodes run an older version, which cannot change the ring: {}; upgrade them first",
-            older.join(", ")
-        )))
+        if !older.is_empty() {
+            return Err(RingError::Refused(format!(
+                "these nodes run an older version, which cannot change the ring: {}; upgrade them first",
+                older.join(", ")
+            )));
+        }
+        if !unknown.is_empty() {
+            return Err(RingError::Unavailable(format!(
+                "these nodes have not reported their version: {}; try again, or upgrade them if \
+                 they run an older one",
+                unknown.join(", ")
+            )));
+        }
+        Ok(())
     }
 
     /// Adds what the configuration does not say: the data format, and the founders' stores.
