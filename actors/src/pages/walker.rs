@@ -389,6 +389,9 @@ impl Walker {
             self.unlist(key, stamp_of(own.as_ref())).await?;
         }
         let is_final = is_complete || (is_paged && !report.is_partial);
-        (is_current && is_final && !report.has_draft && !is_only_reserved).then_some(())
+        // A replica that is behind may skip all records with pages, so that none makes the key due.
+        let is_plain = |own: &Record| own.pages.is_none() && own.datum.roots().is_empty();
+        let is_unwatched = is_only_reserved || (is_paged && own.as_ref().is_none_or(is_plain));
+        (is_current && is_final && !report.has_draft && !is_unwatched).then_some(())
     }
 }
