@@ -100,7 +100,7 @@ pub fn read_files(
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            for line in BufReader::new(file).lines() {
+            for line in complete_lines(file) {
                 let line = line?;
                 if Span::is_line(&line) {
                     if with_spans {
@@ -121,6 +121,21 @@ pub fn read_files(
         }
     }
     Ok(())
+}
+
+/// The lines of a file, without a last one that has no line end. The node is writing that line, or
+/// was killed in the middle of it.
+fn complete_lines(file: impl io::Read) -> impl Iterator<Item = io::Result<String>> {
+    let mut reader = BufReader::new(file);
+    std::iter::from_fn(move || {
+        let mut line = Vec::new();
+        match reader.read_until(b'\n', &mut line) {
+            Ok(_) => {
+                line.strip_suffix(b"\n").map(|it| Ok(String::from_utf8_lossy(it).into_owned()))
+            }
+            Err(error) => Some(Err(error)),
+        }
+    })
 }
 
 /// Fetches the in-memory records of all nodes. Returns the nodes that failed, with their errors.
@@ -218,5 +233,17 @@ pub async fn fetch(node: &Node, query: &str, password: Option<&str>) -> io::Resu
     match status {
         "200" => Ok(body.to_owned()),
         _ => Err(io::Error::other(format!("status {status}: {}", body.trim()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_last_line_without_its_end_is_not_read() {
+        let torn = &b"one\ntwo\nthr\xc3"[..];
+        let lines: Vec<_> = complete_lines(torn).map(Result::unwrap).collect();
+        assert_eq!(lines, ["one", "two"]);
     }
 }

@@ -1,6 +1,6 @@
 //! Parsing of flow records, in the format of `simpledynamo_actors::flow`.
 //!
-//! Truncated lines and unknown events of newer versions are skipped and counted
+//! Invalid lines and unknown events of newer versions are skipped and counted
 //! ([`super::TraceIndex::skipped`]).
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
