@@ -24,12 +24,19 @@ enum Action {
 
 /// Runs the transfer at node `me`, and returns its first decision. `rounds` has, for each node that
 /// answers, the round of its record of one key, or 0 for no record.
-fn decision(
+fn decision(me: u32, lists: (&[u32], &[u32]), phase: MovePhase, rounds: &[(u32, u64)]) -> Action {
+    decision_with_crash(me, lists, phase, rounds, None)
+}
+
+/// Like [`decision`], but the node `crashing` falls silent after its first listing.
+fn decision_with_crash(
     me: u32,
     (old, new): (&[u32], &[u32]),
     phase: MovePhase,
     rounds: &[(u32, u64)],
+    crashing: Option<u32>,
 ) -> Action {
+    let mut rounds = rounds.to_vec();
     let ids = |list: &[u32]| list.iter().copied().map(NodeId).collect();
     let mut map = Ring::new((1..=5).map(NodeId), 3).map().successor();
     map.split(6);
@@ -61,6 +68,7 @@ fn decision(
                 Digests { rpc: request.rpc, range, buckets, votes: true, live: 1 }.into()
             }
             Message::AskList(request) => {
+                rounds.retain(|(node, _)| *node != to.0 || Some(*node) != crashing);
                 let stamp = Stamp { ballot: Ballot { round, node: NodeId(1) }, version: 1 };
                 let row = Row { key: "k".into(), stamp, expires_at: None, deleted_at: Some(1) };
                 let rows = Vec::from_iter((round > 0).then_some(row));
@@ -98,4 +106,11 @@ fn a_failed_write_is_rewritten_before_its_holders_become_a_quorum() {
     let shrink = |rounds| decision(1, (&[1, 2, 3, 4, 5], &[1, 2, 5]), MovePhase::Joint, rounds);
     assert_eq!(shrink(&[(1, 7), (2, 7), (3, 5), (4, 5)]), Action::Repair);
     assert_eq!(shrink(&[(1, 7), (2, 7), (3, 7), (4, 5)]), Action::Finish);
+}
+
+#[test]
+fn a_failed_write_is_rewritten_if_the_holder_of_a_newer_one_crashes() {
+    let (lists, rounds) =
+        ((&[1, 2, 3, 4, 5][..], &[1, 2, 3][..]), [(1, 7), (2, 7), (3, 9), (4, 5), (5, 5)]);
+    assert_eq!(decision_with_crash(1, lists, MovePhase::Joint, &rounds, Some(3)), Action::Repair);
 }

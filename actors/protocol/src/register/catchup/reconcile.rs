@@ -78,7 +78,7 @@ impl CatchUp {
             if range.joint().len() < range.replicas.len()
                 && phase == MovePhase::Joint
                 && source.is_none()
-                && self.checks == 0
+                && (self.checks == 0 || self.missing.contains_key(&key))
             {
                 self.to_repair.push_back(key);
             }
