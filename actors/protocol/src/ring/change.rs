@@ -340,7 +340,10 @@ impl MapDraft<'_> {
         let RingMap { epoch, nodes, ranges, .. } = &mut self.map;
         let takes_ranges = |id| nodes.iter().any(|node| node.id == id && node.takes_ranges());
         let list = |range: &mut super::map::Range| {
-            if !range.newcomers().all(takes_ranges) {
+            let is_shorter = range.target().len() < range.replicas.len();
+            let mut needed =
+                range.target().iter().filter(|it| is_shorter || !range.replicas.contains(it));
+            if !needed.all(|node| takes_ranges(*node)) {
                 range.cancel_move(*epoch);
             }
             range.moving.as_ref().map_or(&range.replicas, |moving| &moving.to).clone()

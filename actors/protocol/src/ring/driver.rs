@@ -152,6 +152,8 @@ impl Steps<'_> {
                 return Err(Delay::Working(format!("node {node} is deleting its old copy")));
             }
         }
+        // The move could not end, and would keep other ranges from moving.
+        self.require_quorum(&to, "new replicas")?;
         let received = |node| self.moves.iter().filter(|others| others.contains(&node)).count();
         if self.moves.len() >= MOVES_MAX || newcomers().any(|it| received(it) >= MOVES_PER_NODE) {
             return Err(Delay::Working("other ranges move first".to_owned()));
@@ -199,7 +201,11 @@ impl Steps<'_> {
         };
         // A lone replica that has lost data cannot finish learning in a joint quorum.
         let is_learner = |node| reports.answers.get(&node).is_some_and(|report| !report.votes);
+        // A shorter list may lose its quorum while the old one could still serve.
+        let is_dead = |node| !reports.votes(node) && is_lost(node);
+        let is_shorter = range.target().len() < range.replicas.len();
         if range.newcomers().any(is_lost)
+            || (is_shorter && !Quorum::majority(range.target()).is_met_without(is_dead))
             || matches!(range.replicas[..], [only] if is_learner(only))
         {
             range.cancel_move(self.epoch);
