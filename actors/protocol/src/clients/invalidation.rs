@@ -129,13 +129,21 @@ impl Invalidator {
         }
         let old = std::mem::replace(&mut self.ring, ring.clone());
         let mut feeds = std::mem::take(&mut self.feeds);
-        self.feeds = ring.nodes().map(|node| (node, feeds.remove(&node).flatten())).collect();
-        // A node that this subscriber did not know may have stored writes, and may never report.
+        // A write that only a silent replica has reported reaches a newcomer as an unreported copy.
+        let is_silent = |node| feeds.get(&node).is_none_or(Option::is_none);
+        let has_moved_unheard = |range: &Range| {
+            range.since > old.epoch() && old.range(old.range_at(range.upto)).voters().any(is_silent)
+        };
+        // An unknown node may have stored writes, and a removed one cannot show that a report is lost.
         let was_unknown = |node| old.node(node).is_none();
-        let mut removed = ring.map().removed.iter().skip(old.map().removed.len()).copied();
-        if removed.any(was_unknown)
-            || ring.map().ranges.iter().any(|range| range.voters().any(was_unknown))
-        {
+        let may_miss_reports = ring.map().removed.len() > old.map().removed.len()
+            || ring
+                .map()
+                .ranges
+                .iter()
+                .any(|it| it.voters().any(was_unknown) || has_moved_unheard(it));
+        self.feeds = ring.nodes().map(|node| (node, feeds.remove(&node).flatten())).collect();
+        if may_miss_reports {
             self.flush(out);
         }
         for (key, reports) in &mut self.keys {
