@@ -181,7 +181,8 @@ impl BackupJob<'_> {
     /// The replicas of a position, in the order in which this slice asks them.
     fn replicas(&self, slice: u64, position: u64) -> Vec<NodeId> {
         let segment = self.ring.segments().into_iter().find(|(_, end, _)| *end >= position);
-        let mut replicas = segment.map_or_else(Vec::new, |it| self.ring.preference_list(it.2));
+        let mut replicas =
+            segment.map_or_else(Vec::new, |it| self.ring.range(it.2).voters().collect());
         let turn = usize::try_from(slice).unwrap_or(0) % replicas.len().max(1);
         replicas.rotate_left(turn);
         replicas

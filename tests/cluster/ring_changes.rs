@@ -187,13 +187,21 @@ fn refused_requests_change_nothing() {
 }
 
 #[test]
-fn chains_refuse_a_new_node() {
+fn chains_add_replace_and_remove_nodes_but_keep_their_replicas() {
     let mut nodes = LocalNodes::new(&["1", "2", "3"], "chain");
     ["1", "2", "3"].iter().for_each(|id| nodes.start(id));
     nodes.run("status --wait 120s").unwrap();
-    let addresses = nodes.new_addresses("4");
-    refused(&nodes, &format!("start 4 --join {addresses}"), "chains");
-    assert!(!nodes.dir.path().join("data/4").exists());
+    write_keys(&nodes, "1", 0);
+    join(&mut nodes, "4");
+    change(&nodes, "add 4");
+    refused(&nodes, "ring replicas 1 --yes", "chains keep their number of replicas");
+    check_keys(&nodes, "4", 0);
+    write_keys(&nodes, "4", 1);
+    join(&mut nodes, "5");
+    change(&nodes, "replace 2 5");
+    change(&nodes, "remove 3 --now");
+    assert_eq!(ids(&status(&nodes)["nodes"]), [1, 4, 5]);
+    check_keys(&nodes, "5", 1);
 }
 
 /// Checks that the cluster port names each key's coordinator as the primary of its slot.

@@ -139,7 +139,8 @@ impl fmt::Display for Refusal {
             ),
             Refusal::UnknownNode => f.write_str(
                 "the connecting node is not in the listener's cluster.toml or ring map; a new node \
-                 must start with --join, and a removed one must be stopped",
+                 must start with --join, a removed one must be stopped, and a listener that has lost \
+                 its directory needs a current cluster.toml",
             ),
             Refusal::BadProof => {
                 f.write_str("the secrets differ; set the same `secret` on both nodes")

@@ -193,7 +193,6 @@ impl Rule {
             | Rule::InstallChosen
             | Rule::RecordFailure
             | Rule::PagesWrittenBack
-            | Rule::WritesFenced
             | Rule::ReadsFenced
             | Rule::NewerStampRefused
             | Rule::DurableMap
@@ -201,7 +200,6 @@ impl Rule {
             | Rule::JointNeedsNew
             | Rule::RoundHasOneMap
             | Rule::CacheHasOneMap
-            | Rule::SettleInSync
             | Rule::TransferChosen
             | Rule::RangeFloor
             | Rule::NewcomerEmpty
@@ -219,6 +217,8 @@ impl Rule {
             | Rule::YoungerPagesKept
             | Rule::IntentsMarked
             | Rule::DraftKept
+            | Rule::WritesFenced
+            | Rule::SettleInSync
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

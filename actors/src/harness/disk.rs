@@ -272,10 +272,13 @@ impl SimDisk {
         let _ = self.rows.commit(writes, Durability::Sync);
     }
 
-    /// Whether this disk shows its node, `me`, as in sync in all its chains.
-    pub(super) fn is_in_sync(&self, me: NodeId) -> bool {
+    /// Whether this disk shows its node, `me`, as in sync in the chains that `ring` wants it in.
+    pub(super) fn is_in_sync(&self, me: NodeId, ring: &simpledynamo_protocol::ring::Ring) -> bool {
         let chains = self.rows.chains().unwrap_or_default();
-        chains.member_states.values().all(|member| member.is_in_sync(me))
+        chains.member_states.iter().all(|(id, member)| {
+            let range = ring.range(*id);
+            member.is_in_sync(me) || !range.is_voter(me) || !range.outcome().contains(&me)
+        })
     }
 
     pub(super) fn member_state(

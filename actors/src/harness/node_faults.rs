@@ -117,9 +117,9 @@ impl World {
     /// safe to lose a disk.
     #[must_use]
     pub fn all_vote(&self) -> bool {
-        let wire = self.wire.borrow();
+        let (ring, wire) = (self.ring(), self.wire.borrow());
         if wire.invariants.chains
-            && !self.nodes.values().all(|node| node.disk.is_in_sync(node.id()))
+            && !self.remaining().all(|node| node.disk.is_in_sync(node.id(), &ring))
         {
             return false;
         }

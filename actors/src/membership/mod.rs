@@ -164,7 +164,10 @@ impl Membership {
         if phase == Phase::Serving {
             // The peers poll back, and so learn immediately that this node votes.
             self.request_all_statuses();
-            self.deps.mover.do_send(StartMoves);
+            // A chain copies its ranges itself.
+            if !self.ring.map().has_chains {
+                self.deps.mover.do_send(StartMoves);
+            }
         }
     }
 

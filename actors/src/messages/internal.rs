@@ -165,6 +165,8 @@ pub struct Inventory {
     pub ring: Ring,
     pub votes: bool,
     pub ceiling: u64,
+    /// Chains: the moving ranges in whose current phase the node has done its part.
+    pub ready: Vec<RangeId>,
     /// The number of rows in each range that has any.
     pub rows: BTreeMap<RangeId, u64>,
 }

@@ -17,9 +17,9 @@ pub(super) fn activate_placement(settings: &Settings) -> Result<(), StartError> 
     if let Some(seed) = settings.seed_ring.as_ref().map(Ring::map) {
         let wanted = if seed.placement != placement {
             Some(format!("placement = \"{}\"", seed.placement.name()))
-        } else if settings.replication == Replication::Chain {
-            // Only a ring with quorums changes.
-            Some("replication = \"quorum\"".to_owned())
+        } else if seed.has_chains != (settings.replication == Replication::Chain) {
+            let theirs = if seed.has_chains { Replication::Chain } else { Replication::Quorum };
+            Some(format!("replication = \"{}\"", theirs.name()))
         } else {
             None
         };
@@ -58,6 +58,7 @@ fn store_seed(seed: &Ring, identity: &mut Identity) -> Result<Ring, StoreError> 
 fn configured(settings: &Settings) -> Ring {
     let mut map = settings.ring.map().clone();
     map.birth = settings.cluster_id;
+    map.has_chains = settings.replication == Replication::Chain;
     for node in &mut map.nodes {
         if let Some(described) = settings.nodes.iter().find(|other| other.id == node.id) {
             *node = RingNode { index: node.index, ..described.clone() };

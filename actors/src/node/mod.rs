@@ -74,7 +74,7 @@ use simpledynamo_protocol::{
         catchup::CatchUp,
         sweep::Sweep,
     },
-    ring::{NodeId, map::SLOT_BITS_MAX},
+    ring::{NodeId, Ring, map::SLOT_BITS_MAX},
     transaction::leases::NodeLeases,
 };
 use std::{
@@ -314,7 +314,8 @@ pub(crate) async fn wire<N: Net>(
     let pages = Arc::new(pages);
     let (stored, access) =
         ((persisted, &chain_state), (PageAccess::new(pages.clone()), walks.clone()));
-    let protocol = protocol(&settings, incarnation, stored, voter_state, access, &clock);
+    let protocol =
+        protocol((&settings, ring.get()), incarnation, stored, voter_state, access, &clock);
     let due = TimerIndex::default();
     let (watched, changes) = (WatchedKeys::default(), ChangeQueue::default());
     let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
@@ -449,7 +450,7 @@ pub(crate) async fn wire<N: Net>(
 
 /// Creates the writer's state machine for the configured replication strategy.
 fn protocol(
-    settings: &Settings,
+    (settings, ring): (&Settings, Ring),
     incarnation: u64,
     (persisted, chain_state): (AcceptorState, &chain::StoredChains),
     voter_state: VoterState,
@@ -461,14 +462,14 @@ fn protocol(
     }
     let chain_settings = chain::Settings {
         me: settings.me,
-        ring: settings.ring.clone(),
+        ring: ring.clone(),
         request_timeout: settings.request_timeout,
         value_bytes_max: settings.limits.value_bytes,
         entities: settings.entities,
     };
     let chain =
         Chain::new(chain_settings, incarnation, persisted, chain_state, voter_state, clock.mono());
-    Box::new(Chains::new(chain.with_pages(pages), settings.ring.clone(), walks))
+    Box::new(Chains::new(chain.with_pages(pages), ring, walks))
 }
 
 /// The dependencies from which a node's actors are built.
@@ -589,7 +590,7 @@ impl Node {
             has_threads: self.has_threads,
             garbage_delay,
         };
-        let chain_ring = self.has_chains().then(|| self.settings.ring.clone());
+        let chain_ring = self.has_chains().then(|| self.ring.get());
         let requests = (self.addresses.executors(), self.transactions(Initiator::Recovery));
         Walker::new(deps, self.walks.clone(), chain_ring, self.clock.clone(), requests)
     }

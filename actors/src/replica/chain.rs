@@ -125,6 +125,15 @@ impl ReplicaProtocol for Chains {
         self.chain.message(now, from, message, rows, out);
     }
 
+    fn adopt_ring(&mut self, now: Now, ring: Ring, rows: &mut BatchRows<'_>, out: &mut Effects) {
+        let rows = &mut |key: &Key| rows.read(key).cloned();
+        self.act(now, rows, out, |chain, now, rows, out| chain.adopt_ring(now, ring, rows, out));
+    }
+
+    fn ready_ranges(&self) -> Vec<RangeId> {
+        self.chain.ready_ranges().collect()
+    }
+
     fn change_role(&mut self, now: Now, change: RoleChange, out: &mut Effects) {
         match change {
             RoleChange::Learn { ceiling, again } => self.chain.learn(now.mono, ceiling, again, out),

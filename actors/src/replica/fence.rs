@@ -4,7 +4,7 @@
 use super::queue::Work;
 use simpledynamo_protocol::{
     message::Message,
-    ring::{NodeId, Ring, map::Range},
+    ring::{NodeId, RangeId, Ring, map::Range},
 };
 
 /// Whether `me` may answer a request about `range` that is stamped with `epoch`.
@@ -12,6 +12,26 @@ pub(super) fn admits(ring: &Ring, range: &Range, me: NodeId, epoch: u64) -> bool
     #[cfg(feature = "broken-rules")]
     let epoch = crate::broken::ring::stamp(crate::broken::Rule::WritesFenced, ring, range, epoch);
     ring.admits(range, me, epoch)
+}
+
+/// The range of a chain's message that is stamped: one that counts toward a quorum, or that starts a
+/// copy, whose source must know of a move. The chain's own epochs fence its other messages.
+pub(super) fn stamped_chain_range(message: &Message) -> Option<RangeId> {
+    match message {
+        Message::ConfigRound(round) => Some(round.range),
+        Message::Attach(attach) => Some(attach.range),
+        Message::Confirm(confirm) => Some(confirm.range),
+        Message::Confirmed(confirmed) => Some(confirmed.range),
+        _ => None,
+    }
+}
+
+fn is_current(range: &Range, epoch: u64) -> bool {
+    #[cfg(feature = "broken-rules")]
+    if crate::broken::is_broken(crate::broken::Rule::WritesFenced) {
+        return true;
+    }
+    epoch == range.since
 }
 
 /// The fence's decision on work for the writer.
@@ -25,7 +45,14 @@ pub(super) enum Admission {
 
 /// Decides on work that may change a key. Listings are fenced when they are read.
 pub(super) fn check(ring: &Ring, me: NodeId, work: &Work) -> Admission {
+    if let Work::Message { message, epoch, .. } = work
+        && let Some(range) = stamped_chain_range(message)
+        && !is_current(ring.range(range), *epoch)
+    {
+        return Admission::Refused;
+    }
     let (key, epoch) = match work {
+        Work::Message { message: Message::Request(_) | Message::Forward(_), .. } => (None, 0),
         Work::Begin { key, epoch, .. } => (Some(key), *epoch),
         Work::Message { message, epoch, .. } => (message.key(), *epoch),
         // A chosen record is right under every map, but a node that has left keeps nothing.

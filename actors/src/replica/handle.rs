@@ -157,7 +157,8 @@ impl ReplicaHandle {
     pub(super) fn send_answer(&self, PendingAnswer { to, message, origin, epoch }: PendingAnswer) {
         let Inner { me, chains, bridge, locals, .. } = &*self.0;
         if to != *me {
-            bridge.send(to, &message, origin);
+            let is_stamped = *chains && super::fence::stamped_chain_range(&message).is_some();
+            bridge.send_stamped(to, &message, if is_stamped { epoch } else { 0 }, origin);
             return;
         }
         let from = *me;

@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
     node::headroom::Headroom,
     record::{Key, Record},
     register::acceptor::{Acceptor, VoterState},
-    ring::{NodeId, RangeId},
+    ring::{NodeId, RangeId, Ring},
     time::Now,
 };
 
@@ -30,6 +30,21 @@ pub trait ReplicaProtocol: Send {
 
     /// Starts a ballot above the round `above` for a local coordinator.
     fn begin(&mut self, _key: &Key, _above: u64, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
+
+    /// Switches to a newer ring map.
+    fn adopt_ring(
+        &mut self,
+        _now: Now,
+        _ring: Ring,
+        _rows: &mut BatchRows<'_>,
+        _out: &mut Effects,
+    ) {
+    }
+
+    /// The moving ranges for which this node is ready, unless the mover determines them.
+    fn ready_ranges(&self) -> Vec<RangeId> {
+        Vec::new()
+    }
 
     /// Sets the floor of the range to which the next step belongs.
     fn set_range_floor(&mut self, _round: u64) {}

@@ -64,19 +64,21 @@ pub(super) fn next_keys(
     if crate::broken::is_broken(crate::broken::Rule::NewcomerEmpty) {
         return Ok(keys);
     }
-    for range in ring.map().ranges.iter().filter(is_pruned).filter(|_| ring.is_split()) {
+    for range in ring.map().ranges.iter().filter(is_pruned).filter(|_| ring.epoch() > 0) {
         // Starting at the first cell with rows skips the engine's markers of earlier removals.
         let Some(from) = digests.first_prefix(range.id) else { continue };
-        store.list(from, range.upto.prefix(), &mut |ListedRow { row, .. }| {
-            if ring.range_of_key(&row.key) == range.id {
-                keys.push(row.key);
-            }
-            if keys.len() < ROWS_PER_STEP {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        })?;
+        for (low, to) in ring.prefixes(range.id).into_iter().filter(|(_, to)| *to >= from) {
+            store.list(from.max(low), to, &mut |ListedRow { row, .. }| {
+                if ring.range_of_key(&row.key) == range.id {
+                    keys.push(row.key);
+                }
+                if keys.len() < ROWS_PER_STEP {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            })?;
+        }
         if keys.len() >= ROWS_PER_STEP {
             break;
         }

@@ -41,7 +41,10 @@ use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::{
     backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
-    message::{self, Accept, AskCounts, AskDigests, Message, RangeCounts, Reason, RingEpoch},
+    message::{
+        self, Accept, AskCounts, AskDigests, Message, RangeCounts, Reason, RingEpoch, RpcId,
+        callers,
+    },
     node::headroom::Headroom,
     record::{Key, Record, stamp_of},
     register::{acceptor::VoterState, digest::Digests},
@@ -317,7 +320,7 @@ impl Writer {
             let _ = done.send(has_removed);
         }
         // The old replicas delete their rows on the strength of an inventory.
-        let is_joint = |range: &Range| range.joint().contains(&self.me);
+        let is_joint = |range: &Range| !range.joint().is_empty() && range.is_voter(self.me);
         if self.durability == Durability::Os
             && !self.batch.inventories.is_empty()
             && self.ring.map().ranges.iter().any(is_joint)
@@ -336,6 +339,7 @@ impl Writer {
             ring: self.ring.clone(),
             votes: self.protocol.voter_state() == VoterState::Voter,
             ceiling: self.protocol.ceiling(),
+            ready: self.protocol.ready_ranges(),
             rows: rows.filter(|(_, rows)| *rows > 0).collect(),
         }
     }
@@ -374,7 +378,11 @@ impl Writer {
             self.batch.latest = origin;
         }
         if self.current.refresh(&mut self.ring) {
-            self.digests.adopt(self.ring.clone());
+            let ring = self.ring.clone();
+            self.digests.adopt(ring.clone());
+            self.decide((origin, 0), |protocol, now, rows, out| {
+                protocol.adopt_ring(now, ring, rows, out)
+            })?;
         }
         let epoch = work.epoch();
         match fence::check(&self.ring, self.me, &work) {
@@ -382,7 +390,9 @@ impl Writer {
             Admission::Refused => {
                 if let Some((to, message)) = no_vote(self.me, &work, Reason::NotReplica) {
                     self.batch.out.push(PendingAnswer { to, message, origin, epoch });
-                    self.send_epoch(to);
+                }
+                if let Work::Message { from, .. } = work {
+                    self.send_epoch(from);
                 }
                 return Ok(());
             }
@@ -446,6 +456,8 @@ impl Writer {
             match effect {
                 Effect::Persist(write) => self.persist(write)?,
                 Effect::Send { to, message } => {
+                    let range = fence::stamped_chain_range(&message);
+                    let epoch = range.map_or(epoch, |range| self.ring.range(range).since);
                     self.batch.out.push(PendingAnswer { to, message, origin, epoch })
                 }
                 Effect::List { to, request } => {
@@ -540,8 +552,11 @@ impl Writer {
     }
 
     /// Whether this node's listing of a range counts toward a quorum of the map of `epoch`.
-    fn admits_listing(&mut self, from: NodeId, range: RangeId, epoch: u64) -> bool {
+    fn admits_listing(&mut self, from: NodeId, (range, rpc): (RangeId, RpcId), epoch: u64) -> bool {
+        // A chain's member knows by its own state whether its rows count for a copy or a scan.
         let is_admitted = (epoch == 0 && self.ring.epoch() == 0)
+            || (self.ring.map().has_chains
+                && [callers::CHAIN, callers::SCAN].contains(&rpc.caller))
             || fence::admits(&self.ring, self.ring.range(range), self.me, epoch);
         if !is_admitted {
             self.send_epoch(from);
@@ -555,7 +570,7 @@ impl Writer {
         request: &AskDigests,
         epoch: u64,
     ) -> Option<message::Digests> {
-        let votes = self.admits_listing(from, request.range, epoch)
+        let votes = self.admits_listing(from, (request.range, request.rpc), epoch)
             && self.protocol.votes(request.range, request.rpc);
         listing::digests(&self.digests, request, votes, self.clock.now().wall)
     }
@@ -576,7 +591,7 @@ impl Writer {
                 Ok(Some(RangeCounts { responses }.into()))
             }
             Message::AskList(request) => {
-                let votes = self.admits_listing(from, request.range, epoch)
+                let votes = self.admits_listing(from, (request.range, request.rpc), epoch)
                     && self.protocol.votes(request.range, request.rpc);
                 let floor = self.protocol.absent_floor();
                 listing::list(&self.store, &self.ring, &request, votes, floor).map(Some)

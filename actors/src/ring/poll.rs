@@ -101,7 +101,12 @@ impl RingState {
             epoch: inventory.ring.epoch(),
             votes: inventory.votes,
             ceiling: inventory.ceiling,
-            ready: ready.into_iter().filter(is_current).map(|(range, _)| range).collect(),
+            ready: ready
+                .into_iter()
+                .filter(is_current)
+                .map(|(range, _)| range)
+                .chain(inventory.ready)
+                .collect(),
             rows: inventory.rows,
             stored_bytes: disk.usage.files + disk.usage.memory,
             spare_bytes,

@@ -1,10 +1,7 @@
 //! An operator's requests: the progress of the ring, and its changes.
 
 use super::{RingService, RingState};
-use crate::{
-    messages::{AskRingProgress, ChangeRing, RingError, RingPlan},
-    settings::Replication,
-};
+use crate::messages::{AskRingProgress, ChangeRing, RingError, RingPlan};
 use actix::{Context, Handler, ResponseFuture};
 use simpledynamo_protocol::{
     message::status::{DATA_FORMAT, FORMAT_RING},
@@ -26,13 +23,6 @@ const CONFLICTS_MAX: usize = 100;
 impl RingState {
     pub(super) async fn change(&self, request: ChangeRing) -> Result<RingPlan, RingError> {
         let ChangeRing { change, is_dry_run } = request;
-        if self.deps.settings.replication == Replication::Chain {
-            return Err(RingError::Refused(
-                "a cluster with chains cannot change its ring; back it up, and restore into a new \
-                 cluster"
-                    .to_owned(),
-            ));
-        }
         self.read_register().await?;
         let reports = self.poll(POLL_TIMEOUT).await;
         for _ in 0..CONFLICTS_MAX {

@@ -25,7 +25,9 @@ impl Router {
         if delivery.from != self.me {
             self.pool.set_position(&mut request.key);
         }
-        let is_replica = self.routing.ring().replicas_of_key(&request.key).contains(&self.me);
+        let range = self.routing.ring().locate(&request.key);
+        let is_replica = range.replicas.contains(&self.me)
+            || (self.settings.replication == Replication::Chain && range.is_voter(self.me));
         let reason = match (is_replica, self.may_coordinate(), self.settings.replication) {
             (false, _, _) => Reason::NotReplica,
             (true, false, _) => Reason::Learning,

@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// The longest time that a client of a live node may wait.
 const WAIT_MAX: Duration = ms(150);
+/// A chain pauses when a member fails, and while a new tail catches up.
+const CHAIN_WAIT_MAX: Duration = ms(1_000);
 /// The keys that are written once, before the first change.
 const IDLE_KEYS: usize = 40;
 
@@ -30,7 +32,17 @@ fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
 /// `FROM` and `COUNT` select other seeds, and `LOG=1` prints the messages of a failed run.
 #[test]
 fn cases_with_ring_changes_find_nothing() {
-    let draw = |seed| Case::draw(seed).replicated(Replication::Quorum);
+    run_cases(Replication::Quorum, 7);
+}
+
+#[test]
+fn chain_cases_with_ring_changes_find_nothing() {
+    run_cases(Replication::Chain, 6);
+}
+
+/// Runs the swarm's cases with ring changes. At least `kinds` kinds of change must be decided.
+fn run_cases(replication: Replication, kinds: usize) {
+    let draw = |seed| Case::draw(seed).replicated(replication);
     let cases = (env_number("FROM").unwrap_or(0)..).map(draw).filter(Case::changes_ring);
     let (mut stats, mut failures) = (Figures::default(), 0);
     for case in cases.take(env_number("COUNT").unwrap_or(20)) {
@@ -50,12 +62,16 @@ fn cases_with_ring_changes_find_nothing() {
     println!("{stats}");
     assert_eq!(failures, 0);
     let changes = stats.faults.keys().filter(|kind| kind.starts_with("ring "));
-    assert_eq!(changes.count(), 7, "a kind of change was never decided");
+    assert!(changes.count() >= kinds, "a kind of change was never decided");
 }
 
 /// Five nodes, whose ring has 16 slots after a change.
 fn small_ring(seed: u64) -> Config {
     Config { slot_bits: 4, ..Config::new(seed_or(seed)) }
+}
+
+fn chains(seed: u64) -> Config {
+    Config { replication: Replication::Chain, ..Config::new(seed_or(seed)) }
 }
 
 /// Starts a cluster with idle keys, and with clients that work on other keys.
@@ -79,7 +95,12 @@ fn finish(mut t: Sim) -> Result<(), Failure> {
     let replied = history.operations.iter().filter(|it| matches!(it.outcome, Outcome::Reply(_)));
     let slowest = replied.max_by_key(|it| it.returned.unwrap() - it.call).unwrap();
     let wait = Duration::from_micros(slowest.returned.unwrap() - slowest.call);
-    assert!(wait <= WAIT_MAX, "seed {}: {slowest:?} took {wait:?}", t.seed());
+    let has_chains = t.ring().map().has_chains;
+    assert!(
+        wait <= if has_chains { CHAIN_WAIT_MAX } else { WAIT_MAX },
+        "seed {}: {slowest:?} took {wait:?}",
+        t.seed()
+    );
     t.heal_and_settle()?;
     let node = t.ids()[0];
     for number in 0..IDLE_KEYS {
@@ -125,13 +146,16 @@ fn one_node_grows_to_eight_and_shrinks_to_five() -> Result<(), Failure> {
 
 #[test]
 fn every_node_is_replaced() -> Result<(), Failure> {
-    let mut t = under_load(Config { workers: 2, ..small_ring(2) })?;
-    for old in t.ids() {
-        t.replace(old, old.0 + 100)?;
-        t.until_ring_rests()?;
+    for config in [small_ring(2), chains(2)] {
+        let mut t = under_load(Config { workers: 2, ..config })?;
+        for old in t.ids() {
+            t.replace(old, old.0 + 100)?;
+            t.until_ring_rests()?;
+        }
+        assert!(t.ring().nodes().all(|node| node.0 > 5600));
+        finish(t)?;
     }
-    assert!(t.ring().nodes().all(|node| node.0 > 5600));
-    finish(t)
+    Ok(())
 }
 
 #[test]
@@ -159,15 +183,17 @@ fn driver_newcomer_and_leaver_crash_in_each_phase() -> Result<(), Failure> {
     for (seed, phase) in
         (0..3).flat_map(|it| [(it, MovePhase::Copying), (it + 3, MovePhase::Joint)])
     {
-        let mut t = under_load(small_ring(seed))?;
-        t.replace(leaver, newcomer)?;
-        t.until_map(has_phase(phase))?;
-        let driver = t.ring().replicas_of_key(&map::key())[0];
-        let victim = [driver, newcomer, leaver][seed as usize % 3];
-        t.crash(victim);
-        t.advance(ms(2_500))?;
-        t.restart(victim).keep_disk();
-        finish(t)?;
+        for config in [small_ring(seed), chains(seed)] {
+            let mut t = under_load(config)?;
+            t.replace(leaver, newcomer)?;
+            t.until_map(has_phase(phase))?;
+            let driver = t.ring().replicas_of_key(&map::key())[0];
+            let victim = [driver, newcomer, leaver][seed as usize % 3];
+            t.crash(victim);
+            t.advance(ms(2_500))?;
+            t.restart(victim).keep_disk();
+            finish(t)?;
+        }
     }
     Ok(())
 }
@@ -337,4 +363,75 @@ fn an_operation_costs_the_same_with_5_and_50_nodes() -> Result<(), Failure> {
     let pairs = [(small[0].0, large[0].0), (small[0].1, large[0].1), (small[1].0, large[1].0)];
     assert!(pairs.iter().all(|(small, large)| *large <= 1.2 * small), "{pairs:?}");
     Ok(())
+}
+
+#[test]
+fn chains_grow_and_shrink_with_whole_ranges() -> Result<(), Failure> {
+    let mut t = under_load(chains(1))?;
+    add_all(&mut t, &[5564])?;
+    let ring = t.ring();
+    assert!(ring.stored_share(NodeId(5564)) > 0.3 && ring.ranges().count() == 5);
+    t.remove(5558)?;
+    finish(t)
+}
+
+/// No request makes a member notice that the head or the tail is dead.
+#[test]
+fn a_dead_member_of_idle_chains_is_replaced() -> Result<(), Failure> {
+    let mut t = under_load(chains(3))?;
+    t.finish()?;
+    t.crash(5558);
+    t.replace(5558, 5564)?;
+    t.until_ring_rests()?;
+    t.clients(1).run(Mix::default()).start();
+    finish(t)
+}
+
+#[test]
+fn chains_return_to_their_old_replicas_when_a_change_is_aborted() -> Result<(), Failure> {
+    let mut t = under_load(chains(4))?;
+    t.replace(5556, 5564)?;
+    t.until_map(has_phase(MovePhase::Joint))?;
+    t.crash(5564);
+    t.change_ring(RingChange::Abort)?;
+    t.until_ring_rests()?;
+    assert_eq!(t.ring().ranges_of(NodeId(5556)).len(), 3);
+    t.restart(5564).keep_disk();
+    finish(t)
+}
+
+/// A lone replica has no peer that confirms its epoch, or answers it after a restart.
+#[test]
+fn a_chain_of_one_replica_serves_after_a_move_with_a_restart() -> Result<(), Failure> {
+    for crashes in [false, true] {
+        let mut t = under_load(Config { nodes: vec![5554], replicas: 1, ..chains(5) })?;
+        t.finish()?;
+        t.join(5556)?;
+        t.change_ring(RingChange::Add { nodes: vec![NodeId(5556)], is_forced: false })?;
+        t.change_ring(RingChange::Weight(NodeId(5554), 0))?;
+        t.until_map(|ring| ring.ranges_of(NodeId(5556)).len() == 1)?;
+        if crashes {
+            t.restart(5556).keep_disk();
+        }
+        t.until_ring_rests()?;
+        t.heal_and_settle()?;
+        assert_eq!(t.client(5554).set("idle0", "v")?, Outcome::Reply(Reply::Ok));
+        assert!(t.all(NodeId(5554))?.len() >= IDLE_KEYS);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_replica_and_the_newcomer_of_a_chain_lose_their_disks_while_a_move_is_taken_back()
+-> Result<(), Failure> {
+    let mut t = under_load(Config { nodes: vec![5554, 5556, 5558], ..chains(6) })?;
+    t.finish()?;
+    t.replace(5556, 5564)?;
+    t.until_map(has_phase(MovePhase::Joint))?;
+    t.change_ring(RingChange::Abort)?;
+    t.restart(5554).wipe_disk();
+    t.restart(5564).wipe_disk();
+    t.heal_and_settle()?;
+    t.clients(1).run(Mix::default()).start();
+    finish(t)
 }

@@ -70,7 +70,10 @@ pub(super) async fn run(
     }
     check_restored(paths, arguments)?;
     let chains = match cluster.replication {
-        Replication::Chain => cluster.ring().ranges_of(id),
+        Replication::Chain => {
+            let ring = cluster.ring();
+            ring.ranges().filter(|range| ring.range(*range).is_voter(id)).collect()
+        }
         Replication::Quorum => {
             check_other_replicas(cluster, paths, arguments).await?;
             Vec::new()

@@ -280,11 +280,7 @@ fn kinds(arguments: &TortureArguments, dir: &Path) -> Result<Vec<FaultKind>, Fai
     let requested = arguments.faults.as_slice();
     let mut kinds =
         if requested.is_empty() { FaultKind::value_variants() } else { requested }.to_vec();
-    let has_chains = arguments.replication == Strategy::Chain;
-    if has_chains && requested.contains(&FaultKind::Ring) {
-        return Err(Failure::usage("a cluster with chains cannot change its ring"));
-    }
-    if requested.is_empty() && (has_chains || arguments.minutes < RING_FAULT_FROM) {
+    if requested.is_empty() && arguments.minutes < RING_FAULT_FROM {
         kinds.retain(|kind| *kind != FaultKind::Ring);
     }
     if kinds.contains(&FaultKind::Disk)

@@ -102,7 +102,7 @@ impl<N: SnapshotNodes> CutReader<N> {
         let sources = ranges.map(|range| {
             let size =
                 cut.read_quorum.map(|it| quorum_size(it, cut.replicas, range.replicas.len()));
-            (range.id, RangeSources::of((range.id, &range.replicas), size, &states))
+            (range.id, RangeSources::of(range, size, &states))
         });
         let (sources, resolved) = (sources.collect(), BTreeMap::new());
         let usable = RefCell::new(states.iter().map(|state| state.node).collect());
@@ -304,7 +304,7 @@ impl<N: SnapshotNodes> CutReader<N> {
     /// have all of them.
     pub async fn pages(&self, wanted: &[(Key, PageName)]) -> Result<Vec<Value>, CutError> {
         let Some((first, _)) = wanted.first() else { return Ok(Vec::new()) };
-        let replicas = self.ring.replicas_of_key(first);
+        let replicas = &Vec::from_iter(self.ring.locate(first).voters());
         let mut found: Vec<Option<Value>> = vec![None; wanted.len()];
         let parse = |reply| match reply {
             SnapshotReply::Pages(pages) if !pages.is_empty() => Some(pages),

@@ -1,7 +1,7 @@
 //! Sources: the snapshots of a cut from which a range may be read.
 
 use super::ReplicaRole;
-use crate::ring::{NodeId, RangeId, map::Range, quorum::Quorum};
+use crate::ring::{NodeId, map::Range, quorum::Quorum};
 
 #[derive(Debug)]
 pub(super) enum RangeSources {
@@ -22,24 +22,25 @@ pub(super) fn excludes_later_map(range: &Range, states: &[ReplicaRole]) -> bool 
 impl RangeSources {
     /// `read_quorum` is `None` with chain replication.
     pub(super) fn of(
-        (range, replicas): (RangeId, &[NodeId]),
+        range: &Range,
         read_quorum: Option<usize>,
         states: &[ReplicaRole],
     ) -> RangeSources {
         // A learner may have forgotten chosen records, and chain configurations.
-        let voters = states.iter().filter(|state| state.votes && replicas.contains(&state.node));
+        let voters = states.iter().filter(|state| state.votes && range.is_voter(state.node));
         if let Some(size) = read_quorum {
-            return RangeSources::Quorum { voters: voters.map(|it| it.node).collect(), size };
+            let old = voters.map(|it| it.node).filter(|node| range.replicas.contains(node));
+            return RangeSources::Quorum { voters: old.collect(), size };
         }
         let views: Vec<_> =
-            voters.filter_map(|it| Some((it.node, it.chains.get(&range)?))).collect();
+            voters.filter_map(|it| Some((it.node, it.chains.get(&range.id)?))).collect();
         let configs = views.iter().map(|(_, view)| &view.member.config);
         let Some(config) = configs.max_by_key(|config| config.epoch) else {
             return RangeSources::Chain(Vec::new());
         };
         // As for a read at the tail, a majority must show that no later chain was chosen.
         let confirming = views.iter().filter(|(_, view)| view.accepted_epoch <= config.epoch);
-        let is_current = Quorum::majority(replicas).is_met_by(confirming.map(|(node, _)| *node));
+        let is_current = range.majority().is_met_by(confirming.map(|(node, _)| *node));
         let is_in_sync = |member: &NodeId| {
             let view = views.iter().find(|(node, _)| node == member).map(|(_, view)| &view.member);
             view.is_some_and(|view| view.config.epoch == config.epoch && view.is_in_sync(*member))

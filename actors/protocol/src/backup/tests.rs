@@ -6,9 +6,9 @@ use crate::{
     message::{CommitsHeld, CommitsResumed, CutId, Message, ResumeCommits},
     node::headroom::Headroom,
     ring::{
-        NodeId, RangeId, Ring,
+        NodeId, Position, RangeId, Ring,
         chain_config::{Config, MemberState},
-        map::{Move, MovePhase},
+        map::{Move, MovePhase, Range},
     },
     time::Time,
 };
@@ -116,11 +116,15 @@ fn control_each_rule_of_the_cut_is_needed() {
 }
 
 fn chain_sources(views: &[(NodeId, &MemberState, u64)]) -> Vec<NodeId> {
+    sources_in(&Range::new(RangeId(0), Position::MAX, NODES.into()), views)
+}
+
+fn sources_in(range: &Range, views: &[(NodeId, &MemberState, u64)]) -> Vec<NodeId> {
     let state = |(node, member, accepted_epoch): &(NodeId, &MemberState, u64)| {
         let view = ChainView { member: (*member).clone(), accepted_epoch: *accepted_epoch };
         ReplicaRole { node: *node, votes: true, chains: [(RangeId(0), view)].into() }
     };
-    match RangeSources::of((RangeId(0), &NODES), None, &Vec::from_iter(views.iter().map(state))) {
+    match RangeSources::of(range, None, &Vec::from_iter(views.iter().map(state))) {
         RangeSources::Chain(members) => members,
         quorum @ RangeSources::Quorum { .. } => panic!("{quorum:?}"),
     }
@@ -140,6 +144,19 @@ fn a_chain_is_read_from_the_in_sync_members_of_its_newest_epoch() {
     let [member, joiner] = [head, tail].map(|node| first.moved_to(rejoined.clone(), node));
     assert_eq!(chain_sources(&[(head, &member, 3), (tail, &joiner, 3)]), [head], "joining");
     assert_eq!(chain_sources(&[(head, &member, 3), (tail, &first, 0)]), [head], "unaware");
+}
+
+#[test]
+fn a_joint_chain_is_read_from_a_newcomer_and_needs_both_quorums() {
+    let ([a, b, c], d) = (NODES, NodeId(4));
+    let mut range = Range::new(RangeId(0), Position::MAX, NODES.into());
+    range.moving =
+        Some(Move { phase: MovePhase::Joint, to: vec![a, b, d], began: 1, is_reverting: false });
+    let alone = Config::first(&NODES).restarted_from(d);
+    let member = MemberState { config: alone.clone(), in_sync_since: 2, clean: true };
+    let other = MemberState { config: alone, ..MemberState::lost() };
+    assert_eq!(sources_in(&range, &[(a, &other, 2), (c, &other, 2), (d, &member, 2)]), [d]);
+    assert_eq!(sources_in(&range, &[(a, &other, 2), (c, &other, 2), (d, &member, 3)]), []);
 }
 
 #[test]
@@ -195,7 +212,12 @@ fn a_cut_needs_the_quorums_of_its_newest_map() {
         let mut map = Ring::new((1..=4).map(NodeId), 3).map().clone();
         let [replicas, to] =
             [replicas, to].map(|ids| Vec::from_iter(ids.iter().copied().map(NodeId)));
-        let moving = (!to.is_empty()).then_some(Move { phase: MovePhase::Joint, to, began: 1 });
+        let moving = (!to.is_empty()).then_some(Move {
+            phase: MovePhase::Joint,
+            to,
+            began: 1,
+            is_reverting: false,
+        });
         for range in &mut map.ranges {
             (range.replicas, range.moving) = (replicas.clone(), moving.clone());
         }

@@ -14,7 +14,7 @@ use crate::{
     },
     record::{Key, Record, ballot::Ballot, dedup::OpId},
     register::proposer::{self, CachedState, Proposer},
-    ring::{NodeId, RangeId, chain_config::Config, quorum::Quorum},
+    ring::{NodeId, chain_config::Config, map::Range, quorum::Quorum},
     time::Time,
 };
 use simpledynamo_data::entity::EntityTypes;
@@ -40,29 +40,36 @@ pub(super) enum RegisterOp {
     Change(Config),
 }
 
+/// The proposer's configuration and its joint list. Both lists need a majority, so the one that has
+/// this node comes first, and a newcomer can propose too.
+fn quorums(core: &Core, range: &Range) -> (proposer::Config, Vec<NodeId>) {
+    let (mut replicas, mut joint) = (range.replicas.clone(), range.joint().to_vec());
+    if joint.contains(&core.me) {
+        std::mem::swap(&mut replicas, &mut joint);
+    }
+    let majority = Quorum::majority(&replicas).size();
+    let config = proposer::Config {
+        me: core.me,
+        replicas,
+        read_quorum: majority,
+        write_quorum: majority,
+        round_timeout: core.settings.request_timeout,
+        value_bytes_max: usize::MAX,
+        entities: EntityTypes::NONE,
+        // Proposals collide, because all surviving members notice a failure at the same time.
+        contended: true,
+    };
+    (config, joint)
+}
+
 impl ConfigRegister {
-    pub(super) fn new(
-        core: &mut Core,
-        id: RangeId,
-        replicas: &[NodeId],
-        row: Option<Record>,
-    ) -> ConfigRegister {
+    pub(super) fn new(core: &mut Core, range: &Range, row: Option<Record>) -> ConfigRegister {
+        let (id, (config, joint)) = (range.id, quorums(core, range));
         let key = Key::from(format!("chain {}", id.0).as_str());
-        let majority = Quorum::majority(replicas).size();
-        let config = proposer::Config {
-            me: core.me,
-            replicas: replicas.to_vec(),
-            read_quorum: majority,
-            write_quorum: majority,
-            round_timeout: core.settings.request_timeout,
-            value_bytes_max: usize::MAX,
-            entities: EntityTypes::NONE,
-            // Proposals collide, because all surviving members notice a failure at the same time.
-            contended: true,
-        };
         let rpc = RpcId { n: u64::from(id.0) << 32, ..core.next_rpc() };
         let seed = core.incarnation << 32 ^ u64::from(core.me.0) << 8 ^ u64::from(id.0);
-        let proposer = Proposer::new(key.clone(), config, CachedState::default(), rpc, seed);
+        let proposer =
+            Proposer::new(key.clone(), config, CachedState::default(), rpc, seed).with_joint(joint);
         ConfigRegister { key, row, proposer, in_progress: None }
     }
 
@@ -103,13 +110,18 @@ impl RangeChain {
         self.register.accepted().is_some_and(|config| config.epoch > self.state.config.epoch)
     }
 
+    /// Whether this node votes on the range's configuration.
+    pub(super) fn has_vote(&self, core: &Core) -> bool {
+        core.votes() && self.entry.is_voter(core.me)
+    }
+
     pub(super) fn start_register_op(
         &mut self,
         core: &mut Core,
         purpose: RegisterOp,
         io: &mut ChainIo<'_>,
     ) {
-        if self.register.is_busy() || !core.votes() {
+        if self.register.is_busy() || !self.has_vote(core) {
             return;
         }
         core.last_op += 1;
@@ -251,12 +263,14 @@ impl RangeChain {
                 }
             }
             (RegisterOp::Settle, Outcome::Done { .. }) => {
+                self.handover.has_rewritten = true;
                 self.start_register_op(core, RegisterOp::Read, io);
             }
             (RegisterOp::Read, Outcome::Done { reply, .. }) => {
+                self.handover.has_reread = self.handover.has_rewritten;
                 let chosen = match &reply {
                     Reply::Bulk(value) => Config::parse(value),
-                    _ => Some(Config::first(&self.replicas)),
+                    _ => Some(Config::first(&self.entry.replicas)),
                 };
                 if let Some(chosen) = chosen {
                     self.adopt(core, chosen, io);

@@ -54,7 +54,8 @@ impl Chain {
                 out.push(Effect::Persist(Write::MemberState(range.id, MemberState::lost())));
             }
             let rpc = self.core.next_rpc();
-            range.learning = Some(Learning { rpc, answers: BTreeMap::new(), until: now });
+            let learning = Learning { rpc, answers: BTreeMap::new(), until: now };
+            range.learning = range.entry.is_voter(self.core.me).then_some(learning);
         }
         self.vote_if_learned();
     }
@@ -81,6 +82,22 @@ impl Chain {
 }
 
 impl RangeChain {
+    /// Discards the responses so far, because other nodes vote on the configuration now.
+    pub(super) fn restart_learning(&mut self, core: &mut Core) {
+        if let Some(learning) = &mut self.learning {
+            (learning.rpc, learning.answers) = (core.next_rpc(), BTreeMap::new());
+        }
+    }
+
+    /// The nodes from which `me` learns the configuration. While a move is taken back, its newcomer
+    /// may be dead. Every joint quorum with an old replica has another old one, so these suffice.
+    fn learning_sources(&self, me: NodeId) -> Vec<NodeId> {
+        let old = &self.entry.replicas;
+        let old_suffice = self.entry.is_reverting() && old.len() > 1 && old.contains(&me);
+        let voters = if old_suffice { old } else { &self.replicas };
+        voters.iter().copied().filter(|node| *node != me).collect()
+    }
+
     pub(super) fn is_learning(&self, rpc: RpcId) -> bool {
         self.learning.as_ref().is_some_and(|learning| learning.rpc == rpc)
     }
@@ -89,7 +106,7 @@ impl RangeChain {
     /// one of them to rewrite the register.
     pub(super) fn wake_learning(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         let now = io.now.mono;
-        let others: Vec<_> = self.replicas.iter().filter(|node| **node != core.me).collect();
+        let others = self.learning_sources(core.me);
         let Some(learning) = self.learning.as_mut().filter(|learning| learning.until <= now) else {
             return;
         };
@@ -100,13 +117,13 @@ impl RangeChain {
             let at = usize::try_from(learning.rpc.n).unwrap_or(0) % others.len().max(1);
             if let Some(to) = others.get(at) {
                 let body = RegisterMessage::Settle;
-                return io.send(**to, ConfigRound { range: self.id, body });
+                return io.send(*to, ConfigRound { range: self.id, body });
             }
         }
         for to in others.into_iter().filter(|node| !learning.answers.contains_key(node)) {
             let query = Query { key: self.register.key().clone(), rpc: learning.rpc, cached: None };
             let body = RegisterMessage::Query(query);
-            io.send(*to, ConfigRound { range: self.id, body });
+            io.send(to, ConfigRound { range: self.id, body });
         }
     }
 
@@ -117,7 +134,7 @@ impl RangeChain {
         stored: StoredRecord,
         io: &mut ChainIo<'_>,
     ) {
-        let others = self.replicas.len().saturating_sub(1);
+        let others = self.learning_sources(core.me).len();
         let Some(learning) = &mut self.learning else { return };
         let record = match stored {
             StoredRecord::Record(record) => Some(record),
@@ -139,6 +156,6 @@ impl RangeChain {
             core.acceptor.install(key, record, row.as_ref(), &mut effects);
             self.apply_effects(core, effects, io);
         }
-        self.adopt(core, config.unwrap_or_else(|| Config::first(&self.replicas)), io);
+        self.adopt(core, config.unwrap_or_else(|| Config::first(&self.entry.replicas)), io);
     }
 }

@@ -14,6 +14,7 @@
 //! | `config_register` | the register that stores the configuration |
 //! | `state_transfer` | copying data to join a chain or to catch up |
 //! | `learner` | regaining the vote after the loss of a store |
+//! | `handover` | moving a chain to the nodes of a new ring map |
 //!
 //! Invariants, each with a negative control (`docs/protocol.md` has the full argument):
 //! 1. A range has one chain per epoch, and a node never returns to an earlier epoch.
@@ -33,6 +34,7 @@
 //! arrives after the key's tombstone was collected would bring the value back.
 
 mod config_register;
+mod handover;
 mod learner;
 mod pages;
 mod read;
@@ -51,6 +53,7 @@ use crate::{
     ring::{
         NodeId, RangeId, Ring,
         chain_config::{Config, MemberState},
+        map::Range,
     },
     time::{Now, Time},
 };
@@ -135,7 +138,11 @@ impl Core {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct RangeChain {
     id: RangeId,
+    /// The range's entry in the ring map.
+    entry: Range,
+    /// The nodes that vote on the configuration.
     replicas: Vec<NodeId>,
+    handover: handover::Handover,
     state: MemberState,
     register: config_register::ConfigRegister,
     /// Requests that this node cannot serve yet, in order of arrival.
@@ -222,7 +229,8 @@ impl Chain {
             headroom,
             pages,
         };
-        let ids = core.settings.ring.ranges_of(me);
+        let held = core.settings.ring.map().ranges.iter().filter(|range| range.is_holder(me));
+        let ids: Vec<_> = held.map(|range| range.id).collect();
         let ranges =
             ids.into_iter().map(|id| (id, RangeChain::new(&mut core, id, stored, now))).collect();
         Chain { core, ranges }
@@ -276,7 +284,10 @@ impl Chain {
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         let votes = self.voter_state() == VoterState::Voter;
-        votes && self.ranges.values().all(|range| range.state.is_in_sync(self.core.me))
+        let me = self.core.me;
+        let is_own =
+            |range: &&RangeChain| range.entry.replicas.contains(&me) && range.is_wanted(me);
+        votes && self.ranges.values().filter(is_own).all(|range| range.state.is_in_sync(me))
     }
 
     #[must_use]
@@ -297,7 +308,10 @@ impl Chain {
         let first = StoredChains::first(&self.core.settings.ring, self.core.me);
         for (id, state) in first.member_states {
             // Keep the state if the node stored this epoch or a later one before a restart.
-            let new = |range: &&mut RangeChain| range.state.config.epoch < state.config.epoch;
+            // A range that has moved has no first chain.
+            let new = |range: &&mut RangeChain| {
+                range.state.config.epoch < state.config.epoch && range.entry.since == 0
+            };
             if let Some(range) = self.ranges.get_mut(&id).filter(new) {
                 range.state = state.clone();
                 out.push(Effect::Persist(Write::MemberState(id, state)));
@@ -350,8 +364,13 @@ impl Chain {
             Message::Request(mut request) => {
                 request.key.cache_prefix();
                 let id = self.core.settings.ring.range_of_key(&request.key);
-                if let Some(range) = self.ranges.get_mut(&id) {
-                    range.on_request(&mut self.core, from, request, io);
+                match self.ranges.get_mut(&id).filter(|it| it.entry.is_voter(self.core.me)) {
+                    Some(range) => range.on_request(&mut self.core, from, request, io),
+                    None => {
+                        let deadline = now.mono;
+                        write::Parked { from, request, deadline }
+                            .refuse(message::Reason::NotReplica, io);
+                    }
                 }
             }
             Message::Digests(_) | Message::Listed(_) | Message::Records(_) => {
@@ -482,15 +501,17 @@ impl Core {
 
 impl RangeChain {
     fn new(core: &mut Core, id: RangeId, stored: &StoredChains, now: Time) -> RangeChain {
-        let replicas = core.settings.ring.preference_list(id);
+        let entry = core.settings.ring.range(id).clone();
         // A node stores a `MemberState` per range when it joins the cluster, so a missing one means
         // lost data.
         let state = stored.member_states.get(&id).cloned().unwrap_or_else(MemberState::lost);
         let row = stored.configs.get(&id).cloned();
         RangeChain {
             id,
-            register: config_register::ConfigRegister::new(core, id, &replicas, row),
-            replicas,
+            register: config_register::ConfigRegister::new(core, &entry, row),
+            replicas: entry.voters().collect(),
+            entry,
+            handover: handover::Handover::default(),
             state,
             parked: VecDeque::new(),
             unacked: BTreeMap::new(),
@@ -515,6 +536,7 @@ impl RangeChain {
         self.wake_reads(core, io);
         self.wake_writes(core, io);
         self.wake_survey(core, io);
+        self.wake_handover(core, io);
         self.wake_announce(core, io);
         self.wake_copy(core, io);
         self.flush_reads(core, io);
@@ -533,6 +555,7 @@ impl RangeChain {
             self.next_survey(core),
             self.must_announce(core).then_some(self.announce_at),
             self.next_copy(core),
+            self.next_handover_step(core),
         ]
         .into_iter()
         .flatten()

@@ -10,6 +10,8 @@
 //! If the response is late, the tail also asks the next replica. Either response counts, because a
 //! link may be slower than the retry interval.
 //!
+//! While the range is joint, the tail asks all other replicas, and needs a joint quorum with itself.
+//!
 //! The confirmation ignores promises. A promise without an accept chooses nothing, and a restarted
 //! replica counts as having promised every round up to its ceiling.
 //!
@@ -70,6 +72,8 @@ struct Confirmation {
     /// When to ask the next replica.
     until: Time,
     covers: VecDeque<Unconfirmed>,
+    /// The replicas that have confirmed, while they are no quorum.
+    confirmed: Vec<NodeId>,
 }
 
 impl Unconfirmed {
@@ -123,6 +127,15 @@ impl Reads {
     /// Whether every other replica has timed out when asked to confirm the epoch.
     pub(super) fn is_failing(&self, replicas: usize) -> bool {
         self.failed + 1 >= replicas.max(2)
+    }
+
+    /// Discards the confirmations so far, because they are from other quorums.
+    pub(super) fn restart_confirmation(&mut self) {
+        self.failed = 0;
+        if let Some(mut confirmation) = self.confirmation.take() {
+            confirmation.covers.append(&mut self.waiting);
+            self.waiting = confirmation.covers;
+        }
     }
 
     /// Empties the queue and returns its reads. Write answers and scans are dropped; senders retry.
@@ -187,7 +200,8 @@ impl RangeChain {
             return all.into_iter().for_each(|waiting| self.answer(core, waiting, io));
         }
         let covers = std::mem::take(&mut self.reads.waiting);
-        self.reads.confirmation = Some(Confirmation { rpc: core.next_rpc(), until: now, covers });
+        self.reads.confirmation =
+            Some(Confirmation { rpc: core.next_rpc(), until: now, covers, confirmed: Vec::new() });
         self.send_confirm(core, io);
     }
 
@@ -201,19 +215,24 @@ impl RangeChain {
         let Some(confirmation) = &mut self.reads.confirmation else { return };
         confirmation.until = io.now.mono + core.settings.request_timeout / RETRY_DIVISOR;
         let (config, rpc) = (self.state.config.clone(), confirmation.rpc);
-        if let Some(to) = self.confirmer(core) {
-            io.send(to, Confirm { range: self.id, config, rpc });
+        for to in self.confirmers(core) {
+            io.send(to, Confirm { range: self.id, config: config.clone(), rpc });
         }
     }
 
-    fn confirmer(&self, core: &Core) -> Option<NodeId> {
-        let others: Vec<_> = self.replicas.iter().filter(|node| **node != core.me).collect();
-        others.get(self.reads.candidate % others.len().max(1)).map(|node| **node)
+    fn confirmers(&self, core: &Core) -> impl Iterator<Item = NodeId> {
+        let others = self.replicas.iter().copied().filter(|node| *node != core.me);
+        let chosen = self.reads.candidate % self.replicas.len().saturating_sub(1).max(1);
+        let asks_all = !self.entry.joint().is_empty();
+        others.enumerate().filter(move |(at, _)| asks_all || *at == chosen).map(|(_, node)| node)
     }
 
     pub(super) fn resend_confirm(&self, core: &Core, node: NodeId, io: &mut ChainIo<'_>) {
-        let confirmation =
-            self.reads.confirmation.as_ref().filter(|_| self.confirmer(core) == Some(node));
+        let confirmation = self
+            .reads
+            .confirmation
+            .as_ref()
+            .filter(|_| self.confirmers(core).any(|asked| asked == node));
         if let Some(Confirmation { rpc, .. }) = confirmation {
             let (config, rpc) = (self.state.config.clone(), *rpc);
             io.send(node, Confirm { range: self.id, config, rpc });
@@ -245,8 +264,18 @@ impl RangeChain {
         body: &Confirmed,
         io: &mut ChainIo<'_>,
     ) {
-        let other = from != core.me && self.replicas.contains(&from);
-        let matches = |confirmation: &mut Confirmation| other && confirmation.rpc == body.rpc;
+        let (other, quorum) =
+            (from != core.me && self.replicas.contains(&from), self.entry.majority());
+        let matches = |confirmation: &mut Confirmation| {
+            let is_new =
+                other && confirmation.rpc == body.rpc && !confirmation.confirmed.contains(&from);
+            let is_enough =
+                quorum.is_met_by(confirmation.confirmed.iter().copied().chain([core.me, from]));
+            if is_new && !is_enough {
+                confirmation.confirmed.push(from);
+            }
+            is_new && is_enough
+        };
         let Some(confirmation) = self.reads.confirmation.take_if(matches) else { return };
         let isolated = self.reads.is_failing(self.replicas.len());
         self.reads.failed = 0;

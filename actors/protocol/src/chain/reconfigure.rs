@@ -18,7 +18,7 @@ use crate::{
         RpcId,
         chain::{Fitness, Present},
     },
-    ring::{NodeId, chain_config::Config, quorum::Quorum},
+    ring::{NodeId, chain_config::Config},
     time::Time,
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -65,7 +65,7 @@ impl RangeChain {
     /// Surveys all replicas of the range, unless a survey is in progress or has just ended.
     pub(super) fn start_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         let now = io.now.mono;
-        if self.survey.is_open() || now < self.survey_after || !core.votes() {
+        if self.survey.is_open() || now < self.survey_after || !self.has_vote(core) {
             return;
         }
         if self.state.config.epoch == 0 || self.is_sealed() {
@@ -141,25 +141,33 @@ impl RangeChain {
         let members = &self.state.config.members;
         let all = members.iter().all(|member| present.contains_key(&member.node));
         let intact = survivors(&self.state.config, present).members == *members;
-        if all && !self.awaiting_peer && (intact || self.is_majority(present)) {
+        if all
+            && !self.awaiting_peer
+            && ((intact && !self.must_drop_leavers(core)) || self.is_majority(present))
+        {
             self.finish_survey(core, io);
         }
     }
 
     fn is_majority(&self, present: &BTreeMap<NodeId, Fitness>) -> bool {
-        Quorum::majority(&self.replicas).is_met_by(present.keys().copied())
+        self.entry.majority().is_met_by(present.keys().copied())
     }
 
     fn finish_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
-        let SurveyState::Collecting { present, .. } =
+        let SurveyState::Collecting { mut present, .. } =
             std::mem::replace(&mut self.survey, SurveyState::Idle)
         else {
             return;
         };
         let now = io.now.mono;
         self.survey_after = now + SURVEY_PAUSE;
-        let (next, has_majority) =
-            (survivors(&self.state.config, &present), self.is_majority(&present));
+        let has_majority = self.is_majority(&present);
+        let in_sync =
+            present.iter().filter(|(_, it)| **it == Fitness::InSync).map(|(node, _)| *node);
+        if has_majority && self.must_drop_leavers(core) && self.can_replace_leavers(in_sync) {
+            present.retain(|node, _| self.is_wanted(*node));
+        }
+        let next = survivors(&self.state.config, &present);
         self.broken = next.members != self.state.config.members;
         if !self.broken {
             self.revoke_accepted_loss(core, io);
@@ -206,9 +214,14 @@ impl RangeChain {
     fn wants_survey(&self, core: &Core) -> bool {
         let lost = self.fitness(core) == Fitness::Lost;
         let must_leave = core.votes() && lost && self.state.config.since(core.me).is_some();
-        let has_no_config = core.votes() && self.state.config.epoch == 0;
+        let has_no_config = self.has_vote(core) && self.state.config.epoch == 0;
         let may_restart = core.votes() && self.state.is_loss_accepted();
-        !self.parked.is_empty() || self.broken || must_leave || has_no_config || may_restart
+        !self.parked.is_empty()
+            || self.broken
+            || must_leave
+            || has_no_config
+            || may_restart
+            || self.must_drop_leavers(core)
     }
 
     pub(super) fn next_survey(&self, core: &Core) -> Option<Time> {
@@ -222,7 +235,7 @@ impl RangeChain {
     /// Whether this node is the head of a chain that lacks some replicas.
     pub(super) fn must_announce(&self, core: &Core) -> bool {
         let config = &self.state.config;
-        config.head() == Some(core.me) && config.members.len() < self.replicas.len()
+        config.head() == Some(core.me) && self.wanted().any(|node| config.since(node).is_none())
     }
 
     pub(super) fn wake_announce(&mut self, core: &Core, io: &mut ChainIo<'_>) {
@@ -230,8 +243,8 @@ impl RangeChain {
             return;
         }
         self.announce_at = io.now.mono + ANNOUNCE_EVERY;
-        for node in self.replicas.iter().filter(|node| self.state.config.since(**node).is_none()) {
-            self.announce_to(*node, io);
+        for node in self.wanted().filter(|node| self.state.config.since(*node).is_none()) {
+            self.announce_to(node, io);
         }
     }
 

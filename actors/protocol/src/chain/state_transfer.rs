@@ -153,9 +153,7 @@ impl RangeChain {
             return None;
         }
         match config.since(core.me) {
-            None if config.members.len() < self.replicas.len() => {
-                Some((TransferKind::Mirror, config.tail()?))
-            }
+            None if self.is_wanted(core.me) => Some((TransferKind::Mirror, config.tail()?)),
             None => None,
             Some(_) if !self.state.clean => None,
             Some(_) => Some((TransferKind::CatchUp, config.before(core.me)?)),
@@ -446,7 +444,9 @@ impl RangeChain {
                     self.state.clean = true;
                     io.persist(Write::MemberState(self.id, self.state.clone()));
                 }
-                if converged && !self.survey.is_open() {
+                self.handover.has_mirrored |= converged;
+                let may_join = self.entry.is_voter(core.me) && self.is_wanted(core.me);
+                if converged && may_join && !self.survey.is_open() {
                     self.change(core, self.state.config.joined_by(core.me), io);
                 }
             }

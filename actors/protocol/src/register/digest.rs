@@ -225,7 +225,8 @@ fn row(prefix: u64, stamp: Stamp) -> u64 {
 /// prefix at which the previous range ends.
 fn span(ring: &Ring, range: RangeId) -> (u64, u128) {
     let (low, high) = ring.edges(range);
-    let first = low.wrapping_add(u64::from(ring.is_split()));
+    // The only range of a ring begins after its own end.
+    let first = low.wrapping_add(u64::from(ring.is_split() || low == high));
     (first, u128::from(high.wrapping_sub(first)) + 1)
 }
 

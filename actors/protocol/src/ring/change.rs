@@ -151,6 +151,13 @@ impl MapDraft<'_> {
                 self.node(*id)?.zone = checked_zone(zone)?.to_owned();
                 format!("putting {id} into the zone {zone}")
             }
+            RingChange::Replicas(_) if self.map.has_chains => {
+                return Err(
+                    "chains keep their number of replicas; to change it, restore a backup \
+                            into a new cluster"
+                        .to_owned(),
+                );
+            }
             RingChange::Replicas(replicas @ (1 | 3 | 5)) => {
                 self.map.replicas = *replicas;
                 format!("setting the replicas to {replicas}")
@@ -294,7 +301,8 @@ impl MapDraft<'_> {
     }
 
     fn abort(&mut self) -> Result<(), String> {
-        let RingMap { epoch, nodes, ranges, replicas, change, is_paused, .. } = &mut self.map;
+        let RingMap { epoch, nodes, ranges, replicas, change, is_paused, has_chains, .. } =
+            &mut self.map;
         let lengths = || ranges.iter().map(|range| range.replicas.len());
         if lengths().min() != lengths().max() {
             return Err(
@@ -306,10 +314,10 @@ impl MapDraft<'_> {
         *replicas = lengths().max().unwrap_or(*replicas);
         for range in ranges.iter_mut() {
             range.goal = None;
-            range.cancel_move(*epoch);
+            range.cancel_move(*epoch, *has_chains);
         }
         for node in nodes {
-            let has_ranges = ranges.iter().any(|range| range.is_holder(node.id));
+            let has_ranges = ranges.iter().any(|range| range.replicas.contains(&node.id));
             if node.is_leaving() || (node.takes_ranges() && !has_ranges) {
                 node.state = if has_ranges { NodeState::Member } else { NodeState::Joined };
             }
@@ -336,17 +344,19 @@ impl MapDraft<'_> {
     /// Splits the ranges, and cancels the moves to nodes that take no ranges. Returns the list that
     /// each range has after its move.
     fn prepare(&mut self) -> Vec<Vec<NodeId>> {
-        self.map.split(planner::slot_bits(self.takers()).min(self.slot_bits));
-        let RingMap { epoch, nodes, ranges, .. } = &mut self.map;
+        if !self.map.has_chains {
+            self.map.split(planner::slot_bits(self.takers()).min(self.slot_bits));
+        }
+        let RingMap { epoch, nodes, ranges, has_chains, .. } = &mut self.map;
         let takes_ranges = |id| nodes.iter().any(|node| node.id == id && node.takes_ranges());
         let list = |range: &mut super::map::Range| {
             let is_shorter = range.target().len() < range.replicas.len();
             let mut needed =
                 range.target().iter().filter(|it| is_shorter || !range.replicas.contains(it));
             if !needed.all(|node| takes_ranges(*node)) {
-                range.cancel_move(*epoch);
+                range.cancel_move(*epoch, *has_chains);
             }
-            range.moving.as_ref().map_or(&range.replicas, |moving| &moving.to).clone()
+            range.outcome().to_vec()
         };
         ranges.iter_mut().map(list).collect()
     }

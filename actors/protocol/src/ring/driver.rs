@@ -56,7 +56,13 @@ enum Delay {
 #[must_use]
 pub fn decide(map: &RingMap, reports: &RingReports) -> Decision {
     let mut next = map.successor();
-    let mut steps = Steps { epoch: next.epoch, is_paused: map.is_paused, reports, moves: vec![] };
+    let mut steps = Steps {
+        epoch: next.epoch,
+        is_paused: map.is_paused,
+        has_chains: map.has_chains,
+        reports,
+        moves: vec![],
+    };
     let mut delays: BTreeMap<(bool, String), Vec<RangeId>> = BTreeMap::new();
     let mut note = |range: Option<RangeId>, delay| {
         let key = match delay {
@@ -120,6 +126,7 @@ struct Steps<'a> {
     /// The epoch of the next map.
     epoch: u64,
     is_paused: bool,
+    has_chains: bool,
     reports: &'a RingReports,
     /// The newcomers of each move in the next map.
     moves: Vec<Vec<NodeId>>,
@@ -137,8 +144,12 @@ impl Steps<'_> {
     fn begin(&self, range: &mut Range) -> Result<(), Delay> {
         let Some(goal) = range.goal.clone() else { return Ok(()) };
         if is_permutation(&goal, &range.replicas) {
-            // Every replica may coordinate, so a new order changes no quorum.
-            (range.replicas, range.goal) = (goal, None);
+            // Every replica may coordinate, so a new order changes no quorum. A chain's order is in
+            // its configuration, and the list only gives the first one.
+            range.goal = None;
+            if !self.has_chains {
+                range.replicas = goal;
+            }
             return Ok(());
         }
         self.require_running()?;
@@ -158,7 +169,8 @@ impl Steps<'_> {
         if self.moves.len() >= MOVES_MAX || newcomers().any(|it| received(it) >= MOVES_PER_NODE) {
             return Err(Delay::Working("other ranges move first".to_owned()));
         }
-        range.moving = Some(Move { phase: MovePhase::Copying, to, began: self.epoch });
+        range.moving =
+            Some(Move { phase: MovePhase::Copying, to, began: self.epoch, is_reverting: false });
         Ok(())
     }
 
@@ -204,21 +216,23 @@ impl Steps<'_> {
         // A shorter list may lose its quorum while the old one could still serve.
         let is_dead = |node| !reports.votes(node) && is_lost(node);
         let is_shorter = range.target().len() < range.replicas.len();
-        if range.newcomers().any(is_lost)
+        let outcome = range.outcome().to_vec();
+        let added = || range.newcomers().filter(|node| outcome.contains(node));
+        if added().any(is_lost)
             || (is_shorter && !Quorum::majority(range.target()).is_met_without(is_dead))
             || matches!(range.replicas[..], [only] if is_learner(only))
         {
-            range.cancel_move(self.epoch);
+            range.cancel_move(self.epoch, self.has_chains);
             return Ok(());
         }
         self.require_quorum(&range.replicas, "replicas")?;
         self.require_quorum(range.target(), "new replicas")?;
-        range.newcomers().try_for_each(|node| self.require_space(node))?;
+        added().try_for_each(|node| self.require_space(node))?;
         let is_behind = |node| !reports.is_ready(node, range);
         let fenced =
             || range.replicas.iter().filter_map(|it| Some((*it, reports.current(*it, range)?)));
-        if range.newcomers().any(is_behind)
-            || !Quorum::majority(range.target()).is_met_without(is_behind)
+        if added().any(is_behind)
+            || !Quorum::majority(&outcome).is_met_without(is_behind)
             || !Quorum::majority(&range.replicas).is_met_by(fenced().map(|(node, _)| node))
         {
             return Err(Delay::Working("the new replicas compare their rows".to_owned()));
@@ -226,7 +240,7 @@ impl Steps<'_> {
         // One node of every old majority has promised each ballot that the old quorums used. A
         // record of such a ballot may be unchosen, and must not overtake later writes.
         range.floor = fenced().map(|(_, report)| report.ceiling).fold(range.floor, u64::max);
-        range.replicas = range.target().to_vec();
+        range.replicas = outcome;
         (range.moving, range.since) = (None, self.epoch);
         range.goal.take_if(|goal| *goal == range.replicas);
         Ok(())

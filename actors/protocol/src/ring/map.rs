@@ -34,6 +34,8 @@ pub struct RingMap {
     /// The cluster id of epoch 0, which identifies the ring from then on.
     pub birth: u64,
     pub placement: Placement,
+    /// Whether the ranges are replicated by chains. Such ranges are never split or reordered.
+    pub has_chains: bool,
     /// The newest data format that every node reads.
     pub data_format: u32,
     /// The number of replicas that each range has, or is moving to.
@@ -110,6 +112,9 @@ pub struct Move {
     pub to: Vec<NodeId>,
     /// The epoch in which the move began.
     pub began: u64,
+    /// Chains: the joint phase is being taken back. The chain may have newcomers as members, and
+    /// must first return to the old replicas.
+    pub is_reverting: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -234,11 +239,21 @@ impl Range {
         self.since.max(self.moving.as_ref().map_or(0, |moving| moving.began))
     }
 
+    #[must_use]
+    pub fn is_reverting(&self) -> bool {
+        self.moving.as_ref().is_some_and(|moving| moving.is_reverting)
+    }
+
+    /// The preference list after the running move.
+    #[must_use]
+    pub fn outcome(&self) -> &[NodeId] {
+        if self.moving.is_none() || self.is_reverting() { &self.replicas } else { self.target() }
+    }
+
     /// The preference list after the running change.
     #[must_use]
     pub fn destination(&self) -> &[NodeId] {
-        let target = self.moving.as_ref().map(|moving| &moving.to);
-        self.goal.as_ref().or(target).unwrap_or(&self.replicas)
+        self.goal.as_deref().unwrap_or_else(|| self.outcome())
     }
 
     /// The nodes that the running change has yet to make replicas.
@@ -246,11 +261,13 @@ impl Range {
         self.destination().iter().copied().filter(|node| !self.replicas.contains(node))
     }
 
-    /// Ends the move in the map of `epoch`, and keeps the old replicas. Their quorums were part of
-    /// every joint quorum, so they have every chosen record.
-    pub(super) fn cancel_move(&mut self, epoch: u64) {
-        if self.moving.take().is_some() {
-            self.since = epoch;
+    /// Takes the move back in the map of `epoch`. With quorums it ends at once: the old quorums were
+    /// part of every joint quorum, so they have every chosen record.
+    pub(super) fn cancel_move(&mut self, epoch: u64, has_chains: bool) {
+        let Some(moving) = self.moving.take_if(|moving| !moving.is_reverting) else { return };
+        self.since = epoch;
+        if has_chains && moving.phase == MovePhase::Joint {
+            self.moving = Some(Move { is_reverting: true, ..moving });
         }
     }
 }
@@ -272,6 +289,7 @@ impl RingMap {
             epoch: 0,
             birth: 0,
             placement: Placement::Sha1,
+            has_chains: false,
             data_format: 0,
             replicas,
             nodes,

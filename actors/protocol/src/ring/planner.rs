@@ -93,7 +93,10 @@ pub fn plan(map: &RingMap, start: Vec<Vec<NodeId>>) -> Vec<Vec<NodeId>> {
     for range in &mut shuffled {
         range.fill(map.replicas, &zones, &mut stored);
     }
-    while move_one_copy(&mut shuffled, &zones, &mut stored) {}
+    while move_one_copy(&mut shuffled, &zones, &mut stored, map.is_split()) {}
+    if map.has_chains {
+        return ranges.into_iter().map(|range| range.list).collect();
+    }
 
     let weights = map.nodes.iter().filter(|node| node.takes_ranges());
     let weights = weights.map(|node| {
@@ -208,18 +211,24 @@ impl PlannedRange {
 }
 
 /// Moves a copy from a node above its target to one below it. Returns false if no move helps.
-fn move_one_copy(ranges: &mut [&mut PlannedRange], zones: &Zones, stored: &mut Excess) -> bool {
+fn move_one_copy(
+    ranges: &mut [&mut PlannedRange],
+    zones: &Zones,
+    stored: &mut Excess,
+    has_slots: bool,
+) -> bool {
     let nodes = stored.ascending();
-    let width_max = ranges.iter().map(|range| range.width).fold(0.0, f64::max);
+    let slot = ranges.iter().map(|range| range.width).filter(|_| has_slots).fold(0.0, f64::max);
     for (to, from) in nodes.iter().flat_map(|to| nodes.iter().rev().map(move |from| (*to, *from))) {
         // Nodes within half a slot of their targets are even. Smaller moves would achieve nothing.
-        if !stored.improves((from, to), width_max) || (stored.of(from) < 0.0 && stored.of(to) < 0.0)
-        {
+        if !stored.improves((from, to), slot) || (stored.of(from) < 0.0 && stored.of(to) < 0.0) {
             continue;
         }
         let movable = ranges.iter_mut().filter(|range| {
             let others = range.list.iter().copied().filter(|node| *node != from);
-            range.list.contains(&from) && zones.admits(others, to)
+            range.list.contains(&from)
+                && stored.improves((from, to), range.width)
+                && zones.admits(others, to)
         });
         // A range that changes one replica needs only one move.
         let effort =

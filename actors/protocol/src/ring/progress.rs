@@ -149,6 +149,14 @@ fn measured_seconds(map: &RingMap, now: WallMillis) -> Option<f64> {
 #[must_use]
 pub fn warnings(map: &RingMap) -> Vec<String> {
     let zones = Zones::of(map);
+    let is_idle = |id: &NodeId| map.ranges.iter().all(|range| !range.destination().contains(id));
+    let mut takers = map.nodes.iter().filter(|node| node.takes_ranges()).map(|node| node.id);
+    if let Some(idle) = takers.find(is_idle).filter(|_| map.has_chains) {
+        let ranges = map.ranges.len();
+        return vec![format!(
+            "node {idle} gets no range, because chains keep their {ranges} ranges"
+        )];
+    }
     if map.replicas > 1 && 2 * zones.copies_max > map.replicas {
         return vec![format!(
             "with {} zones, one zone holds a majority of each range's replicas, so its failure \

@@ -25,7 +25,7 @@ use crate::{
     message::{Answer, Finished, Outcome, Reason, Request},
     pages::PageAccess,
     record::{Key, ballot::Stamp, dedup::OpId},
-    ring::{NodeId, RangeId, Ring, chain_config::Config as Chain},
+    ring::{NodeId, RangeId, Ring, chain_config::Config as Chain, map::Range},
     routing::hedge::Hedge,
     time::{Now, Time},
 };
@@ -179,7 +179,7 @@ impl Routing {
         let mut due = Vec::new();
         for (seq, pending) in self.pending.iter_mut() {
             let range = self.ring.locate(&pending.key);
-            pending.replicas = SmallVec::from_slice(&range.replicas);
+            pending.replicas = coordinators(range, self.config.chains);
             if range.since != old.locate(&pending.key).since {
                 pending.reading = None;
                 due.extend(pending.waits_on().is_none().then_some(seq));
@@ -255,7 +255,7 @@ impl Routing {
         let now = now.mono;
         let deadline = now + self.config.deadline;
         key.cache_prefix();
-        let replicas = SmallVec::from_slice(self.ring.replicas_of_key(&key));
+        let replicas = coordinators(self.ring.locate(&key), self.config.chains);
         self.by_key.insert((key.prefix(), seq));
         let pending = Pending {
             key,
@@ -634,6 +634,12 @@ impl Routing {
         self.by_key.remove(&(pending.key.prefix(), seq));
         out.push(Step::Finish { op: self.op(seq), verdict, agreed });
     }
+}
+
+/// The nodes that may serve a range's requests. A chain may include newcomers.
+#[inline]
+fn coordinators(range: &Range, has_chains: bool) -> SmallVec<[NodeId; 4]> {
+    if has_chains { range.voters().collect() } else { SmallVec::from_slice(&range.replicas) }
 }
 
 /// The sequence number of the oldest operation in flight on `key`.

@@ -250,7 +250,7 @@ fn growing(phase: MovePhase) -> Ring {
     let mut map = Ring::new(NODES, 3).map().successor();
     for range in &mut map.ranges {
         (range.replicas, range.since) = (vec![A], 1);
-        range.moving = Some(Move { phase, to: NODES.into(), began: 1 });
+        range.moving = Some(Move { phase, to: NODES.into(), began: 1, is_reverting: false });
     }
     Ring::of(map).unwrap()
 }
@@ -295,4 +295,20 @@ fn a_query_does_not_wait_for_a_removed_peer() {
     queries.answered(A, id, &mut ended);
     queries.set_peers([A, NODES[2]].into_iter(), &mut ended);
     assert_eq!((queries.tick(&mut ended), ended), (vec![NODES[2]], vec![id.n]));
+}
+
+#[test]
+fn a_removal_flushes_the_caches() {
+    let (mut node, mut steps) = (Subscriber::new(), Vec::new());
+    let mut map = Ring::new([A, B], 2).map().successor();
+    map.removed.push(NODES[2]);
+    node.invalidator.follow(&Ring::of(map).unwrap(), &mut steps);
+    assert_eq!(steps, [CacheStep::Flush]);
+}
+
+#[test]
+fn a_move_with_a_silent_replica_flushes_the_caches() {
+    let (mut unheard, mut steps) = (Invalidator::new(&Ring::new(NODES, 3), (2, 3)), Vec::new());
+    unheard.follow(&growing(MovePhase::Joint), &mut steps);
+    assert_eq!(steps, [CacheStep::Flush]);
 }

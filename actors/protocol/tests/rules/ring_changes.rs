@@ -146,12 +146,12 @@ fn a_new_ring_of_slots_is_even_and_has_a_golden_layout() {
     assert_eq!(
         digests,
         [
-            12617398741267461144,
-            2744412355939813686,
-            7282074518473844230,
-            5031534291606443667,
-            11158308768825425682,
-            13981692556880720913
+            9848655855567012924,
+            545996190677149194,
+            13363265792248327662,
+            12169278142525717329,
+            10376015722869010411,
+            8663297489415448764
         ]
     );
 }
@@ -399,4 +399,42 @@ fn a_damaged_map_is_not_decoded_as_an_inconsistent_one() {
         assert!(ring.replicas_of(b"k").iter().all(|node| ring.node(*node).is_some()));
         let _ = driver::decide(ring.map(), &ready(&ring));
     }
+}
+
+#[test]
+fn the_replicas_are_lowered_while_two_of_five_nodes_are_dead() {
+    let without_two = |ring: &Ring| {
+        let mut reports = ready(ring);
+        reports.answers.retain(|node, _| node.0 <= 3);
+        reports.silent = [4, 5].map(|node| (NodeId(node), SILENCE_MAX)).into();
+        reports
+    };
+    let drive = |mut ring: Ring| {
+        while let Some(next) = step(&ring, &without_two(&ring)) {
+            ring = next;
+        }
+        ring
+    };
+    // The nodes die before the moves begin, while they copy, or in the joint phase.
+    for steps in 0..3 {
+        let mut ring = request(&ring_of(5, 5), RingChange::Replicas(3));
+        for _ in 0..steps {
+            ring = step(&ring, &ready(&ring)).unwrap();
+        }
+        let ring = drive(ring);
+        assert!(ring.map().ranges.iter().all(|range| range.joint().is_empty()));
+        let dead = RingChange::Remove { nodes: vec![NodeId(4), NodeId(5)], is_immediate: false };
+        let ring = drive(request(&ring, dead));
+        assert!(ring.map().is_at_rest() && ring.nodes().len() == 3, "after {steps} steps");
+    }
+}
+
+#[test]
+fn chains_keep_their_ranges_and_their_number_of_replicas() {
+    let mut map = ring_of(3, 3).map().clone();
+    map.has_chains = true;
+    let ring = finish(adding(&Ring::of(map).unwrap(), 4, ""));
+    assert_eq!(ring.ranges().count(), 3);
+    assert!(ring.stored_share(NodeId(4)) > 0.0);
+    assert!(refusal(&ring, RingChange::Replicas(1), &ready(&ring)).contains("chains"));
 }

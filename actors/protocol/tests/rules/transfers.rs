@@ -42,7 +42,7 @@ fn decision_with_crash(
     map.split(6);
     for range in &mut map.ranges {
         range.replicas = ids(old);
-        range.moving = Some(Move { phase, to: ids(new), began: 1 });
+        range.moving = Some(Move { phase, to: ids(new), began: 1, is_reverting: false });
     }
     let ring = Ring::of(map).unwrap();
     let range = ring.range_of(b"k");

@@ -120,7 +120,8 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         ..map.nodes[0].clone()
     };
     let range = &mut map.ranges[0];
-    range.moving = Some(Move { phase: MovePhase::Joint, to: vec![one], began: 7 });
+    range.moving =
+        Some(Move { phase: MovePhase::Joint, to: vec![one], began: 7, is_reverting: true });
     (range.goal, range.since, range.floor) = (Some(vec![one]), 8, 5);
     let report = NodeReport {
         epoch: 9,
@@ -303,7 +304,7 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (
         71,
         "NewRing",
-        "78000000470005e03cca09ac0200060102b42b00040170016301680175017a640201b22b01000000000000640101070200208f7f72b198dadd244e61801abe1ec3a4857bc901b42b010101b22b070101b22b08050133d6357cfaaf0f72991b0ecd8c56da066613c08901b22b00000000808080100001017403e80702",
+        "7a0000004700bcbea9c009ac020000060102b42b00040170016301680175017a640201b22b01000000000000640101070200208f7f72b198dadd244e61801abe1ec3a4857bc901b42b010101b22b07010101b22b08050133d6357cfaaf0f72991b0ecd8c56da066613c08901b22b00000000808080100001017403e80702",
     ),
     (72, "AskRingReport", "0a00000048002aaf815c020aac02"),
     (73, "RingReport", "1900000049009b5304b5020aac020901ac020101020100030405010165"),

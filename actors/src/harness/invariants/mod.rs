@@ -7,6 +7,7 @@
 mod ballots;
 mod ceiling;
 mod chosen;
+mod confirmations;
 mod durable;
 mod epochs;
 mod fence;
@@ -40,6 +41,7 @@ pub(super) struct Invariants {
     ballots: ballots::Ballots,
     stamps: stamps::Stamps,
     epochs: epochs::Epochs,
+    confirmations: confirmations::Confirmations,
     promises: promises::Promises,
     chosen: chosen::Chosen,
     provenance: provenance::Provenance,
@@ -72,6 +74,7 @@ impl Invariants {
             fence,
             pages: None,
             chains: false,
+            confirmations: confirmations::Confirmations::default(),
             learners: BTreeSet::new(),
             pruned: BTreeSet::new(),
             violation: None,
@@ -103,7 +106,9 @@ impl Invariants {
             self.stamps.check(message).and_then(|()| self.epochs.check(message)).and_then(|()| {
                 disk.map_or(Ok(()), |it| durable::check(from, message, it, was_pruned))
             });
-        if !self.chains {
+        if self.chains {
+            checked = checked.and_then(|()| self.confirmations.check((from, to), (message, epoch)));
+        } else {
             self.chosen.sent(message);
             self.provenance.sent(to, message);
             checked = checked

@@ -214,9 +214,9 @@ impl PageInvariants {
         intact: &[(&NodeId, &SimDisk)],
     ) -> Result<(), String> {
         let range = self.ring.range_of_key(key);
-        let replicas = self.ring.replicas_of_key(key).iter();
+        let replicas = self.ring.locate(key).voters();
         let states: BTreeMap<_, _> =
-            replicas.filter_map(|id| Some((*id, disks.get(id)?.member_state(range)?))).collect();
+            replicas.filter_map(|id| Some((id, disks.get(&id)?.member_state(range)?))).collect();
         let newest = states.values().map(|state| &state.config).max_by_key(|config| config.epoch);
         let members = newest.into_iter().flat_map(|config| &config.members);
         let in_sync: Vec<_> = members

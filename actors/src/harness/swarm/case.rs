@@ -1,7 +1,7 @@
 //! Case generation: the cluster, the workload and the fault schedule of a seed.
 //!
 //! The replication strategy and the sharding have their own RNG streams, so a seed has the same
-//! cluster, clients and faults with quorums and with chains, apart from [ring changes](ring). With
+//! cluster, clients and faults with quorums and with chains. With
 //! chains, a fault that names a message of the register applies to the corresponding chain message.
 //!
 //! The schedule is a list, so that shrinking can repeat a run without some of its faults. The same
@@ -123,7 +123,7 @@ impl Case {
             draw.tiny_pages(&mut case);
         }
         let mut draw = CaseGenerator { rng: Rng::new(seed, RING_STREAM), seed };
-        if draw.rng.chance(RING_SHARE) && replication == Replication::Quorum {
+        if draw.rng.chance(RING_SHARE) {
             // Only these cases have transactions.
             if draw.rng.chance(PAGED_RING_SHARE) && !case.is_paged() {
                 draw.tiny_pages(&mut case);

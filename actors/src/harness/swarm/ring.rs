@@ -1,8 +1,7 @@
 //! Ring changes in the swarm: their generation, and the operator that requests them.
 //!
 //! A case with ring changes starts with only some of its nodes. The others join later, so the
-//! scheduled faults also hit newcomers. Ring changes need quorums; with chains, the seed's case
-//! stays as it is.
+//! scheduled faults also hit newcomers. Chains refuse another number of replicas.
 
 use super::{
     case::{Case, FAULTS_END, SHORT_GRACE},
@@ -15,7 +14,7 @@ use std::{collections::VecDeque, fmt};
 /// The RNG stream of ring changes. With this number, the seeds that were listed anywhere before ring
 /// changes existed have none.
 pub(super) const RING_STREAM: u64 = 1145;
-/// The share of the cases with quorums that have ring changes, per mille.
+/// The share of the cases that have ring changes, per mille.
 pub(super) const RING_SHARE: u64 = 200;
 /// The most nodes that a run ever starts.
 pub(super) const NODES_MAX: u32 = 12;

@@ -273,7 +273,8 @@ impl Scan {
         let range = self.ring.range(query.range);
         let size = quorum_size(query.needed, self.config.replicas, range.replicas.len());
         let quorum = Quorum::new(&range.replicas, size).joint(range.joint());
-        if !quorum.is_met_by(query.answers.keys().copied()) {
+        // In a chain only the tail answers.
+        if !self.config.has_chains && !quorum.is_met_by(query.answers.keys().copied()) {
             return;
         }
         if let Some(query) = self.queries.remove(&rpc) {
