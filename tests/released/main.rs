@@ -5,7 +5,7 @@
 //! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
 //! of hash fields. Format 5 (a85240e) adds the retries, answers and named timers of entities.
 //! Format 6 (5196b15) adds the catalog; its archives also have a users file and a backup. Format 7
-//! (21199ce) adds the ring map; `ring_map.rs` describes its archives.
+//! (468a27a) adds the ring map; `ring_map.rs` describes its archives.
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and five data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the

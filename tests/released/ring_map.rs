@@ -1,4 +1,4 @@
-//! The rings of commit 21199ce: one that was killed while its ranges moved to a sixth node, and one of
+//! The rings of commit 468a27a: one that was killed while its ranges moved to a sixth node, and one of
 //! slots that has never changed. Each has the keys `key:N` with the value `N`.
 
 use super::{Client, Cluster, WAIT_TIMEOUT};
@@ -18,8 +18,8 @@ fn check_keys(cluster: &Cluster) {
 }
 
 #[test]
-fn a_change_of_21199ce_goes_on() {
-    let cluster = Cluster::start("21199ce/moving.tar.gz");
+fn a_change_of_468a27a_goes_on() {
+    let cluster = Cluster::start("468a27a/moving.tar.gz");
     check_keys(&cluster);
     let (mut client, end) =
         (Client::connect(cluster.clients[0]).unwrap(), Instant::now() + 3 * WAIT_TIMEOUT);
@@ -33,6 +33,6 @@ fn a_change_of_21199ce_goes_on() {
 }
 
 #[test]
-fn slots_of_21199ce_keep_their_keys() {
-    check_keys(&Cluster::start("21199ce/slots.tar.gz"));
+fn slots_of_468a27a_keep_their_keys() {
+    check_keys(&Cluster::start("468a27a/slots.tar.gz"));
 }
