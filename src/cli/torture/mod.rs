@@ -100,7 +100,7 @@ pub(super) struct TortureArguments {
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
     /// The kinds of faults to inject, separated by commas, such as kill,pause. The default is
-    /// all, but `ring` only with quorums and from one minute on.
+    /// all, but `ring` only from one minute on.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<FaultKind>,
     /// Report unexpected errors without failing the run, for a host with other load.
