@@ -194,7 +194,12 @@ impl Identity {
 
     /// Persists that the learner has dropped all state that its data loss may have made stale.
     pub fn begin_learning(&mut self) -> Result<(), StoreError> {
-        self.change(|file| file.begun = true)
+        self.change(|file| {
+            file.begun = true;
+            // A harmless rollback may have left a gap, which a peer could later take for a new one.
+            file.incarnations = Incarnations::default();
+            file.incarnations.begin(file.incarnation);
+        })
     }
 
     /// Makes the node a learner if the store ends before its end mark, or the mark is unreadable. A
