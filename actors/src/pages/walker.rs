@@ -102,7 +102,7 @@ impl Walker {
         let (mut copies, mut collections) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut copying, mut collecting) = (BTreeSet::new(), BTreeSet::new());
         let (mut last_copied, mut last_collected) = (Key::from(""), Key::from(""));
-        let mut scans = FuturesUnordered::new();
+        let (mut scans, mut maps) = (FuturesUnordered::new(), self.deps.ring.subscribe());
         loop {
             {
                 let mut schedule = self.walks.schedule();
@@ -133,6 +133,9 @@ impl Walker {
                 // The store has failed, which stops the node.
                 Some(scanned) = scans.next() => if scanned.is_none() { return },
                 () = self.walks.changed() => {}
+                Ok(()) = maps.changed() => if self.deps.ring.get().map().is_at_rest() {
+                    self.walks.schedule().request_discard_scan();
+                },
             }
         }
     }
@@ -153,7 +156,8 @@ impl Walker {
             })?;
             Ok((keys, next))
         });
-        let (keys, next) = listed.await?;
+        let (mut keys, next) = listed.await?;
+        keys.retain(|key| kind != WalkKind::Discard || self.deps.held_since(key).is_none());
         self.walks.schedule().scanned(kind, &keys, next);
         Some(())
     }

@@ -50,6 +50,8 @@ struct Incomplete {
 pub enum WalkKind {
     Copy,
     Collect,
+    /// Like `Collect`, but only for the keys of ranges that the node has left.
+    Discard,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +77,7 @@ pub struct WalkSchedule {
     garbage: BTreeSet<Key>,
     incomplete_scan: IndexScan,
     garbage_scan: IndexScan,
+    discard_scan: IndexScan,
     is_disk_full: bool,
     /// When each pin ends, by its key and the time when its root was read.
     pins: BTreeMap<(Key, u64), Time>,
@@ -94,6 +97,7 @@ impl WalkSchedule {
             garbage,
             incomplete_scan,
             garbage_scan,
+            discard_scan: IndexScan { running: None, requested: None },
             is_disk_full,
             pins,
         }
@@ -173,18 +177,29 @@ impl WalkSchedule {
         }
     }
 
+    /// Requests a search for the pages of ranges that the node has left. The removal of a record
+    /// does not find them all: a replica may have copied pages that its own record lacks.
+    pub fn request_discard_scan(&mut self) {
+        self.discard_scan.requested = Some(0);
+    }
+
     /// The ring position from which the index must be listed next, for a set that has space.
     pub fn scan_position(&mut self) -> Option<(WalkKind, u64)> {
-        let copy = self.incomplete_scan.position(self.incomplete.len());
-        let collect = self.garbage_scan.position(self.garbage.len());
-        copy.map(|from| (WalkKind::Copy, from)).or(collect.map(|from| (WalkKind::Collect, from)))
+        let scans = [
+            (WalkKind::Copy, self.incomplete_scan.position(self.incomplete.len())),
+            (WalkKind::Collect, self.garbage_scan.position(self.garbage.len())),
+            (WalkKind::Discard, self.discard_scan.position(self.garbage.len())),
+        ];
+        scans.into_iter().find_map(|(kind, from)| Some((kind, from?)))
     }
 
     /// Adds the keys that a scan has listed. `next` is `None` at the end of the index.
     pub fn scanned(&mut self, kind: WalkKind, keys: &[Key], next: Option<u64>) {
-        if kind == WalkKind::Collect {
+        if kind != WalkKind::Copy {
             keys.iter().for_each(|key| self.add_garbage(key));
-            self.garbage_scan.running = next.map(|position| (0, position));
+            let is_discard = kind == WalkKind::Discard;
+            let scan = if is_discard { &mut self.discard_scan } else { &mut self.garbage_scan };
+            scan.running = next.map(|position| (0, position));
         } else if let Some((event, _)) = self.incomplete_scan.running {
             self.events += 1;
             keys.iter().for_each(|key| self.add_event(key, event));
