@@ -257,6 +257,8 @@ impl Routing {
         key.cache_prefix();
         let replicas = coordinators(self.ring.locate(&key), self.config.chains);
         self.by_key.insert((key.prefix(), seq));
+        let (first, skipped) =
+            (replicas.first().copied(), self.overdue_replica(now, &replicas, &suspected));
         let pending = Pending {
             key,
             command,
@@ -270,10 +272,32 @@ impl Routing {
         };
         self.pending.push(seq, pending);
         // Both `start_quorum_read` and `try_next_replica` set the operation's first timer.
-        if !self.start_quorum_read(now, seq, &suspected, out) {
+        if self.start_quorum_read(now, seq, &|it| suspected(it) || skipped == Some(it), out) {
+            return self.op(seq);
+        }
+        // Another coordinator preempts the first one, so this costs as much as a hedge.
+        if skipped.is_some() && skipped == first && self.hedge.spend() {
+            self.hedges += 1;
+            let why = Some("the first replica has not answered an earlier request");
+            self.try_next_replica(now, seq, why, |node| skipped == Some(node), out);
+        } else {
             self.try_next_replica(now, seq, None, suspected, out);
         }
         self.op(seq)
+    }
+
+    /// A replica that has been silent for longer than the delay of a hedge, provided that no replica
+    /// is suspected. A new operation avoids it, so that a command of many steps waits only once.
+    fn overdue_replica(
+        &self,
+        now: Time,
+        replicas: &[NodeId],
+        suspected: &impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let after = self.hedge.after()?;
+        let mut overdue = self.unanswered.iter().filter(|(_, it)| now.since(it.since) > after);
+        let (node, _) = overdue.find(|(node, _)| replicas.contains(node))?;
+        (replicas.len() > 2 && !replicas.iter().any(|it| suspected(*it))).then_some(*node)
     }
 
     pub fn answer(
@@ -320,6 +344,11 @@ impl Routing {
         if pending.is_unsupported() {
             return self.finish(seq, Verdict::NotApplied(Reason::Unsupported), None, out);
         }
+        if let Some(after) = self.hedge.after()
+            && pending.awaits_hedge(now, self.config.request_timeout).is_some()
+        {
+            return self.reschedule(seq, now + after);
+        }
         // Retry only once the latest attempt and all its resends are answered: a node may refuse
         // one copy while it still works on another.
         let is_latest = at + pending.latest_attempts().len() >= pending.attempts.len();
@@ -356,6 +385,12 @@ impl Routing {
                 } else {
                     self.send_hedge(now, seq, suspected, out);
                 }
+                continue;
+            }
+            // The hedge may have gone to a dead node. The first coordinator can record its reply.
+            if let Some(first) = pending.awaits_hedge(now, self.config.request_timeout) {
+                let why = Some("the hedge is late, and the first reply was not recorded");
+                self.send_attempt(now, seq, (first, false), why, out);
                 continue;
             }
             if let Some(open) = pending.waits_on() {

@@ -9,6 +9,7 @@ use crate::{
     time::{Time, WallMillis},
 };
 use smallvec::SmallVec;
+use std::time::Duration;
 
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
@@ -48,6 +49,15 @@ pub(super) struct Pending {
 }
 
 impl Pending {
+    /// The first coordinator, if its unrecorded reply waits only for a hedge that has not timed out.
+    pub(super) fn awaits_hedge(&self, now: Time, timeout: Duration) -> Option<NodeId> {
+        let [first, hedge] = &self.attempts[..] else { return None };
+        let awaits = matches!(first.status, AttemptStatus::Unrecorded(_))
+            && matches!(hedge.status, AttemptStatus::Open)
+            && now < (first.sent + timeout).min(self.deadline);
+        (awaits && hedge.to != first.to).then_some(first.to)
+    }
+
     /// The latest attempt and its resends.
     pub(super) fn latest_attempts(&self) -> &[Attempt] {
         let from = self.attempts.iter().rposition(|attempt| !attempt.resend);
