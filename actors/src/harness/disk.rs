@@ -24,7 +24,7 @@ use simpledynamo_protocol::{
     node::headroom::{DiskUsage, Headroom},
     pages::PageName,
     record::{Key, Record, Value, ballot::Stamp},
-    ring::{NodeId, RangeId},
+    ring::{NodeId, RangeId, Ring, map::MovePhase},
 };
 use std::{
     collections::BTreeSet,
@@ -273,11 +273,14 @@ impl SimDisk {
     }
 
     /// Whether this disk shows its node, `me`, as in sync in the chains that `ring` wants it in.
-    pub(super) fn is_in_sync(&self, me: NodeId, ring: &simpledynamo_protocol::ring::Ring) -> bool {
+    pub(super) fn is_in_sync(&self, me: NodeId, ring: &Ring) -> bool {
         let chains = self.rows.chains().unwrap_or_default();
         chains.member_states.iter().all(|(id, member)| {
             let range = ring.range(*id);
-            member.is_in_sync(me) || !range.is_voter(me) || !range.outcome().contains(&me)
+            // A leaver is needed until its successor has copied the range.
+            let is_needed =
+                range.outcome().contains(&me) || range.phase() == Some(MovePhase::Copying);
+            member.is_in_sync(me) || !range.is_voter(me) || !is_needed
         })
     }
 

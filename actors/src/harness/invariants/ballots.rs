@@ -18,6 +18,8 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+const ONE_KEY: &str = "a ballot is used for one key only";
+
 #[derive(Default)]
 pub(super) struct Ballots {
     uses: BTreeMap<Ballot, BallotUse>,
@@ -44,8 +46,9 @@ impl Ballots {
             Message::Prepare(request) => (&request.key, request.ballot, false),
             Message::Accept(request) => (&request.key, request.record.stamp.ballot, true),
             Message::Promise(promise) => {
-                self.uses.entry(promise.ballot).and_modify(|used| used.promised.extend([from]));
-                return Ok(());
+                let Some(used) = self.uses.get_mut(&promise.ballot) else { return Ok(()) };
+                used.promised.insert(from);
+                return if used.key == promise.key { Ok(()) } else { Err(ONE_KEY) };
             }
             _ => return Ok(()),
         };
@@ -59,7 +62,7 @@ impl Ballots {
             promised: BTreeSet::from([from]),
         });
         if used.key != *key {
-            return Err("a ballot is used for one key only");
+            return Err(ONE_KEY);
         }
         if used.epoch != epoch {
             return Err("a ballot is used under one set of quorums only");

@@ -148,7 +148,7 @@ impl Injector {
         nodes.extend(self.state.borrow().restarts.keys());
         for node in nodes {
             let mut state = self.state.borrow_mut();
-            if ring.epoch() > 0 && ring.node(node).is_none() {
+            if ring.node(node).is_none() {
                 state.disturbed.record(node, now, now);
             }
             if state.stale.contains(&node) && !world.votes(node) {
