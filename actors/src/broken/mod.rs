@@ -133,11 +133,16 @@ pub enum Rule {
     TransferTombstones,
     /// A `Welcome` counts only when the node has its sender's ring map. Disabled: immediately.
     WelcomeNeedsMap,
+    /// In the joint phase, a read needs a joint quorum. Disabled: a router reads the old replicas.
+    JointReads,
+    /// A router's entry in a deduplication table outlives its requests. Disabled: the entry is
+    /// dropped with its last result.
+    EntryOutlivesRequests,
 }
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 42] = [
+    pub const ALL: [Rule; 44] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -180,6 +185,8 @@ impl Rule {
         Rule::ChangedRingLearner,
         Rule::TransferTombstones,
         Rule::WelcomeNeedsMap,
+        Rule::JointReads,
+        Rule::EntryOutlivesRequests,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -207,6 +214,8 @@ impl Rule {
             | Rule::ChangedRingLearner
             | Rule::TransferTombstones
             | Rule::WelcomeNeedsMap
+            | Rule::JointReads
+            | Rule::EntryOutlivesRequests
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync

@@ -44,19 +44,24 @@ pub(crate) fn for_driver(mut reports: RingReports, ring: &Ring) -> RingReports {
 
 /// The map by which the mover copies.
 pub(crate) fn for_mover(ring: Ring) -> Ring {
-    with_copying_ranges(ring, Rule::TransferChosen, |range| range.replicas.truncate(1))
+    with_ranges(ring, Rule::TransferChosen, MovePhase::Copying, |range| range.replicas.truncate(1))
 }
 
 /// The map by which tombstones are collected.
 pub(crate) fn for_sweep(ring: Ring) -> Ring {
-    with_copying_ranges(ring, Rule::MoveKeepsTombstones, |range| range.moving = None)
+    with_ranges(ring, Rule::MoveKeepsTombstones, MovePhase::Copying, |range| range.moving = None)
 }
 
-fn with_copying_ranges(ring: Ring, rule: Rule, alter: impl FnMut(&mut Range)) -> Ring {
+/// The map by which a router reads.
+pub(crate) fn for_router(ring: Ring) -> Ring {
+    with_ranges(ring, Rule::JointReads, MovePhase::Joint, |range| range.moving = None)
+}
+
+fn with_ranges(ring: Ring, rule: Rule, phase: MovePhase, alter: impl FnMut(&mut Range)) -> Ring {
     if !is_broken(rule) {
         return ring;
     }
     let mut map = ring.map().clone();
-    map.ranges.iter_mut().filter(|it| it.phase() == Some(MovePhase::Copying)).for_each(alter);
+    map.ranges.iter_mut().filter(|it| it.phase() == Some(phase)).for_each(alter);
     Ring::of(map).unwrap_or(ring)
 }

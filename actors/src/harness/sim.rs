@@ -27,6 +27,7 @@ use simpledynamo_protocol::{
         NodeId, Ring,
         map::{NodeAddresses, RingNode, SLOT_BITS_MAX},
     },
+    routing::request_lifetime,
 };
 use std::{
     cell::RefCell,
@@ -276,6 +277,8 @@ impl Sim {
         let ring = Ring::new(nodes.keys().copied(), config.replicas);
         let mut wire = Wire::new(origin, Rng::new(config.seed, 1), addresses, log, ring.clone());
         wire.invariants.chains = config.replication == Replication::Chain;
+        wire.invariants
+            .set_request_lifetime(request_lifetime(config.deadline, config.tombstone_grace));
         wire.invariants.pages =
             config.tiny_pages.map(|_| PageInvariants::new(ring, wire.invariants.chains));
         let wire = Rc::new(RefCell::new(wire));

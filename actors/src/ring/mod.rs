@@ -112,6 +112,7 @@ impl RingState {
 
     /// Sends the map to a peer that is behind, or has a peer that is ahead send its map.
     fn compare_epochs(&self, peer: NodeId, theirs: u64) {
+        self.deps.ring.note_peer_epoch(peer, theirs);
         let ring = self.deps.ring.get();
         match theirs.cmp(&ring.epoch()) {
             std::cmp::Ordering::Less => self.send_map(peer, &ring),

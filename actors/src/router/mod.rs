@@ -101,6 +101,8 @@ pub struct Router {
     last_tick: Time,
     /// The time and content of the last report of which operations have finished.
     reported: (Time, message::Finished),
+    /// When the watermarks were last aged.
+    aged_at: Time,
     stats: RequestStats,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::Tamper,
@@ -142,6 +144,7 @@ impl Router {
             current: ring,
             phase: Phase::Starting,
             reported: (Time::default(), routing.finished()),
+            aged_at: Time::default(),
             routing,
             steps: Vec::new(),
             local_answers: Vec::new(),
@@ -179,8 +182,10 @@ impl Router {
     fn refresh(&mut self) {
         self.now = self.deps.clock.now();
         let Some(ring) = self.current.newer_than(self.routing.ring()) else { return };
-        self.routing.adopt(self.now.mono, ring.clone());
-        self.pool.shared.ring.replace(ring);
+        self.pool.shared.ring.replace(ring.clone());
+        #[cfg(feature = "broken-rules")]
+        let ring = crate::broken::ring::for_router(ring);
+        self.routing.adopt(self.now.mono, ring);
         self.pool.busy().for_each(|coordinator| coordinator.do_send(RingChanged));
     }
 
@@ -362,6 +367,7 @@ impl Router {
         self.pool.retire(now);
         self.pool.wake(now);
         self.report_finished();
+        self.age_watermarks();
         if self.routing.next_wake().is_some_and(|at| at <= now) {
             self.decide(|routing, now, is_suspected, out| {
                 routing.wake(now.mono, is_suspected, out)

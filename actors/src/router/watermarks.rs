@@ -3,7 +3,9 @@
 
 use super::Router;
 use crate::{flow::Cause, settings::Replication};
-use simpledynamo_protocol::{message::Finished, ring::NodeId, time::Time};
+use simpledynamo_protocol::{
+    message::Finished, node::catalog_lease::FAREWELL_MILLIS, ring::NodeId, time::Time,
+};
 use std::time::Duration;
 
 /// The minimum time between two reports. An idle router sends none.
@@ -31,6 +33,23 @@ impl Router {
         for to in self.routing.ring().nodes().filter(|node| *node != self.me) {
             self.deps.bridge.send(to, &finished.into(), Cause::NONE);
         }
+    }
+
+    /// Lets the coordinators drop the entries of operations whose requests have all expired.
+    pub(super) fn age_watermarks(&mut self) {
+        // A node accepts a removed peer's requests for a moment after it has learned of the removal.
+        let period = 2 * self.settings.longest_lifetime() + Duration::from_millis(FAREWELL_MILLIS);
+        #[cfg(feature = "broken-rules")]
+        let period = match crate::broken::is_broken(crate::broken::Rule::EntryOutlivesRequests) {
+            true => Duration::ZERO,
+            false => period,
+        };
+        if self.now.mono.since(self.aged_at) < period {
+            return;
+        }
+        self.aged_at = self.now.mono;
+        let removed = self.current.removed_everywhere(self.me);
+        self.pool.shared.watermarks.borrow_mut().age(removed.into_iter());
     }
 
     /// Resends the last report, which `node` may have lost in a reconnect or restart.

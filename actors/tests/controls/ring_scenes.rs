@@ -5,14 +5,14 @@ use simpledynamo_actors::{
     harness::{
         Cluster, Config, Failure, Faults, RingChange, Sim,
         broken::Rule,
-        message::{Accept, NewRing, Records, RingReport},
+        message::{Accept, AskDigests, NewRing, Records, Request, RingReport},
         ms,
     },
     messages::Phase,
 };
 use simpledynamo_protocol::{
     record::Key,
-    ring::{NodeId, map::MovePhase},
+    ring::{NodeId, Ring, map::MovePhase},
 };
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ scenes! {
     a_tombstone_moves_to_a_node_with_a_high_floor: TransferTombstones "lacks the tombstone",
     a_wiped_node_has_only_new_peers: ChangedRingLearner "is Serving",
     a_wiped_node_lacks_the_map: WelcomeNeedsMap "is Learning",
+    a_write_reaches_only_old_replicas: JointReads "no order explains",
+    a_request_arrives_after_its_operation_has_ended: EntryOutlivesRequests "stays chosen",
 }
 
 fn three_nodes() -> Config {
@@ -179,4 +181,49 @@ fn a_wiped_node_lacks_the_map(config: Config) -> Result<(), Failure> {
     }
     t.restart(a).wipe_disk();
     expect_phase(&mut t, a, Phase::Starting)
+}
+
+/// A and the leaver C store a write, which is no joint quorum. A read must not return it unless it
+/// makes it last.
+fn a_write_reaches_only_old_replicas(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    let is_joint = |ring: &Ring| ring.locate(&Key::from("x")).phase() == Some(MovePhase::Joint);
+    t.replace(c, NEWCOMER)?;
+    t.until_map(is_joint)?;
+    t.every_link(|link| drop(link.only::<RingReport>().drop(1.0)));
+    t.advance(ms(1_000))?;
+    assert!(is_joint(&t.ring()));
+    // Anti-entropy would complete the write.
+    let stop_anti_entropy =
+        |t: &mut Sim| t.every_link(|it| drop(it.only::<AskDigests>().drop(1.0)));
+    stop_anti_entropy(&mut t);
+    for other in [b, NEWCOMER] {
+        t.link(a, other).only::<Accept>().drop(1.0);
+    }
+    for other in [b, c] {
+        t.link(a, other).only::<Request>().drop(1.0);
+    }
+    t.client(a).set("x", "new")?;
+    t.client(c).get("x")?;
+    t.crash(a);
+    t.heal();
+    stop_anti_entropy(&mut t);
+    t.until_map(|ring| !is_joint(ring))?;
+    t.advance(ms(100))?;
+    t.client(NEWCOMER).get("x")?;
+    Ok(t.history().assert_linearizable()?)
+}
+
+/// B applies C's increment, and then writes the key again. C's first attempt reaches A only afterward.
+fn a_request_arrives_after_its_operation_has_ended(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    t.client(b).del("x")?;
+    for router in [b, c] {
+        t.link(router, a).only::<Request>().delay(ms(1_500)..ms(1_501));
+    }
+    t.client(c).incr("x")?;
+    t.advance(ms(500))?;
+    t.client(b).incr("x")?;
+    t.advance(ms(3_000))?;
+    read_without(t, b, a)
 }

@@ -2,8 +2,8 @@
 //! Lee et al., SOSP '15, §3).
 //!
 //! A state is chosen once a quorum of its ballot's ring map has stored it. In the order of stamps,
-//! the version never decreases, equal versions have equal contents, and an applied operation is never
-//! forgotten or given another result.
+//! the version never decreases, equal versions have equal contents, and an applied operation is not
+//! given another result, or forgotten while one of its requests is valid.
 //!
 //! When a range has moved, every quorum of its new replicas holds the newest chosen state.
 
@@ -26,16 +26,21 @@ pub(super) struct Chosen {
     /// The nodes that have stored each state. `None` once the state is chosen.
     stored: BTreeMap<(Key, Stamp), Option<BTreeSet<NodeId>>>,
     states: BTreeMap<Key, BTreeMap<Stamp, Record>>,
-    operations: BTreeMap<Key, VecDeque<OpId>>,
+    /// The recent operations of each key, with the time of their first request.
+    operations: BTreeMap<Key, VecDeque<(OpId, u64)>>,
+    /// The time of the last message, and how long a request is valid, in microseconds.
+    now: u64,
+    pub(super) request_lifetime: u64,
     pub(super) count: u64,
 }
 
 impl Chosen {
-    pub(super) fn sent(&mut self, message: &Message) {
+    pub(super) fn sent(&mut self, now: u64, message: &Message) {
+        self.now = now;
         let Message::Request(request) = message else { return };
         let operations = self.operations.entry(request.key.clone()).or_default();
-        if !operations.contains(&request.op) {
-            operations.push_back(request.op);
+        if operations.iter().all(|(op, _)| *op != request.op) {
+            operations.push_back((request.op, now));
         }
         if operations.len() > OPERATIONS {
             operations.pop_front();
@@ -57,8 +62,9 @@ impl Chosen {
             return Ok(());
         }
         self.count += 1;
-        let none = VecDeque::new();
-        let operations = self.operations.get(key).unwrap_or(&none);
+        let operations = self.operations.get(key).into_iter().flatten();
+        let valid = operations.filter(|(_, began)| self.now - began <= self.request_lifetime);
+        let operations = &Vec::from_iter(valid.map(|(op, _)| *op));
         let states = self.states.entry(key.clone()).or_default();
         let before = states.range(..record.stamp).next_back().map(|(_, state)| state);
         let after = states.range(record.stamp..).next().map(|(_, state)| state);
@@ -103,7 +109,7 @@ impl Chosen {
     }
 }
 
-fn contains(key: &Key, old: &Record, new: &Record, ops: &VecDeque<OpId>) -> Result<(), String> {
+fn contains(key: &Key, old: &Record, new: &Record, ops: &[OpId]) -> Result<(), String> {
     let same = (&old.datum, &old.dedup) == (&new.datum, &new.dedup);
     if new.stamp.version < old.stamp.version || (new.stamp.version == old.stamp.version && !same) {
         return Err(format!("each chosen state extends the previous one: {key} {new} after {old}"));

@@ -83,6 +83,10 @@ impl Invariants {
         }
     }
 
+    pub(super) fn set_request_lifetime(&mut self, lifetime: std::time::Duration) {
+        self.chosen.request_lifetime = super::message_faults::micros(lifetime);
+    }
+
     /// Checks a message that `from` sends with the stamp `epoch`.
     pub(super) fn sent(
         &mut self,
@@ -109,10 +113,17 @@ impl Invariants {
         if self.chains {
             checked = checked.and_then(|()| self.confirmations.check((from, to), (message, epoch)));
         } else {
-            self.chosen.sent(message);
+            self.chosen.sent(now, message);
             self.provenance.sent(to, message);
+            // An older copy of a directory reuses ballots until a peer exposes it. A peer that has
+            // lost its own disk cannot do that, but does not promise either.
+            let is_ignored = matches!(message, Message::Prepare(_))
+                && [from, to].iter().all(|node| self.learners.contains(node));
+            if !is_ignored {
+                checked =
+                    checked.and_then(|()| self.ballots.check(from, (message, epoch), &self.maps));
+            }
             checked = checked
-                .and_then(|()| self.ballots.check(from, (message, epoch), &self.maps))
                 .and_then(|()| self.promises.check(from, to, message))
                 .and_then(|()| self.fence.check((from, to), message, self.maps.epoch_of(from)))
                 .and_then(|()| disk.map_or(Ok(()), |disk| ceiling::check(message, disk)));

@@ -109,7 +109,14 @@ impl DecodedTable {
     }
 
     /// Drops the results of operations below the watermarks. Requests for them become stale.
+    /// Also drops the entries whose last operation has expired.
     pub(crate) fn forget_finished(&mut self, watermarks: &Watermarks) {
+        self.routers.retain(|&RouterEntry { router, incarnation, done_below, ref results }| {
+            // An entry loses its last result only below, which leaves `done_below` right after it.
+            let last = results.iter().map(|(seq, _)| *seq).max();
+            let seq = last.unwrap_or(done_below.saturating_sub(1));
+            !watermarks.is_expired(OpId { router, incarnation, seq })
+        });
         for entry in &mut self.routers {
             let op = |seq| OpId { router: entry.router, incarnation: entry.incarnation, seq };
             let finished = entry

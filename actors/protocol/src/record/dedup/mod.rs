@@ -283,6 +283,26 @@ mod tests {
         assert_eq!(decoded.len(), 4);
     }
 
+    #[test]
+    fn an_entry_is_dropped_a_whole_period_after_its_last_operation_has_finished() {
+        let ops = [op(1, 1, 4), op(2, 1, 4), op(2, 1, 6), op(3, 7, 9), op(4, 1, 4)];
+        let mut decoded = table_with(&ops.map(|op| (op, 0))).decode();
+        let mut watermarks = Watermarks::default();
+        for node in [1, 2] {
+            watermarks.raise(NodeId(node), Finished { incarnation: 1, routers: 1, below: 5 });
+        }
+        let mut age = |watermarks: &mut Watermarks| {
+            watermarks.age([NodeId(3)].into_iter());
+            decoded.forget_finished(watermarks);
+            ops.map(|op| decoded.lookup(op))
+        };
+        let (new, stale) = (DedupStatus::New, DedupStatus::Stale);
+        let first = [stale.clone(), stale.clone(), applied(6), applied(9), applied(4)];
+        assert_eq!(age(&mut watermarks), first);
+        watermarks.raise(NodeId(4), Finished { incarnation: 1, routers: 1, below: 5 });
+        assert_eq!(age(&mut watermarks), [new.clone(), stale.clone(), applied(6), new, stale]);
+    }
+
     /// The largest reply that is kept.
     const LARGEST: usize = RESULTS_BYTES_MAX - RESULT_BYTES;
 

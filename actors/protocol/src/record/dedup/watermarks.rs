@@ -3,6 +3,9 @@
 //! A request drops only the results of its own router. Without watermarks, the last result of every
 //! other router, however large, would be sent with each write of the key.
 //!
+//! An entry without results still refuses late requests. It is dropped once those have expired, so
+//! that a record does not grow with every node that has ever written it.
+//!
 //! A node with workers has several routers. Each uses the sequence numbers of one residue class.
 //! Within an incarnation, all operations on a key go through the same router.
 
@@ -28,7 +31,17 @@ pub struct Finished {
 
 /// The watermarks that routers have reported. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Watermarks(Option<Arc<BTreeMap<NodeId, NodeWatermarks>>>);
+pub struct Watermarks(Option<Arc<Generations>>);
+
+type Generation = BTreeMap<NodeId, NodeWatermarks>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Generations {
+    current: Generation,
+    /// The watermarks at the last call of [`Watermarks::age`], and at the call before it.
+    aging: Generation,
+    expired: Generation,
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct NodeWatermarks {
@@ -41,6 +54,11 @@ impl NodeWatermarks {
     fn router_index(&self, seq: u64) -> Option<usize> {
         seq.checked_rem(self.below.len() as u64)?.try_into().ok()
     }
+
+    fn covers(&self, op: OpId) -> bool {
+        let below = self.router_index(op.seq).and_then(|at| self.below.get(at));
+        below.is_some_and(|below| (op.incarnation, op.seq) < (self.incarnation, *below))
+    }
 }
 
 impl Watermarks {
@@ -49,7 +67,8 @@ impl Watermarks {
         if routers > ROUTERS_MAX {
             return;
         }
-        let watermarks = Arc::make_mut(self.0.get_or_insert_default()).entry(node).or_default();
+        let watermarks =
+            Arc::make_mut(self.0.get_or_insert_default()).current.entry(node).or_default();
         if incarnation < watermarks.incarnation {
             return;
         }
@@ -67,10 +86,22 @@ impl Watermarks {
     /// includes all operations of earlier incarnations.
     #[must_use]
     pub fn is_finished(&self, op: OpId) -> bool {
-        let Some(watermarks) = self.0.as_ref().and_then(|nodes| nodes.get(&op.router)) else {
-            return false;
-        };
-        let below = watermarks.router_index(op.seq).and_then(|at| watermarks.below.get(at));
-        below.is_some_and(|below| (op.incarnation, op.seq) < (watermarks.incarnation, *below))
+        self.0.as_ref().and_then(|it| it.current.get(&op.router)).is_some_and(|it| it.covers(op))
+    }
+
+    /// Whether no coordinator accepts a request of `op`, or of an earlier operation of its router.
+    #[must_use]
+    pub fn is_expired(&self, op: OpId) -> bool {
+        self.0.as_ref().and_then(|it| it.expired.get(&op.router)).is_some_and(|it| it.covers(op))
+    }
+
+    /// Makes the watermarks of the previous call count as expired. Two calls must be two request
+    /// lifetimes apart. `removed` are the nodes whose removal every other node knows.
+    pub fn age(&mut self, removed: impl Iterator<Item = NodeId>) {
+        let generations = Arc::make_mut(self.0.get_or_insert_default());
+        let ended = NodeWatermarks { incarnation: u64::MAX, below: vec![0] };
+        let mut aging = generations.current.clone();
+        aging.extend(removed.map(|node| (node, ended.clone())));
+        generations.expired = std::mem::replace(&mut generations.aging, aging);
     }
 }
