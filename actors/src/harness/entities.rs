@@ -105,6 +105,10 @@ impl World {
         })
     }
 
+    pub(super) fn has_due_entities(&self) -> bool {
+        self.idle_time().is_some()
+    }
+
     /// For how many milliseconds no message, timer or job is due. `None` if none is left.
     fn idle_time(&self) -> Option<WallMillis> {
         let skews = self.nodes.values().map(|node| node.skew.load(Ordering::Relaxed));

@@ -590,12 +590,13 @@ fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
         |t: &mut Sim| t.inside(LATE, |node| async move { Some(node.metrics.passes.get()) });
     let mut t = sim(3);
     t.crash(LATE);
-    for key in 0..150 {
+    for key in 0..600 {
         t.client("5554").set(&key.to_string(), "v")?;
     }
     t.advance(ms(5_000))?;
     t.every_link(|link| {
-        link.only::<Listed>().delay(ms(700)..ms(800));
+        // Two delays in a row must not reach the time-out, which would end the pass.
+        link.only::<Listed>().delay(ms(400)..ms(450));
     });
     t.restart(LATE).keep_disk();
     t.advance(ms(5_000))?;

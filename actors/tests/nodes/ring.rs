@@ -32,20 +32,28 @@ fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
 /// `FROM` and `COUNT` select other seeds, and `LOG=1` prints the messages of a failed run.
 #[test]
 fn cases_with_ring_changes_find_nothing() {
-    run_cases(Replication::Quorum, 7);
+    run_cases(|case| case.replicated(Replication::Quorum), Case::changes_ring, (20, 7));
 }
 
 #[test]
 fn chain_cases_with_ring_changes_find_nothing() {
-    run_cases(Replication::Chain, 6);
+    run_cases(|case| case.replicated(Replication::Chain), Case::changes_ring, (20, 6));
 }
 
-/// Runs the swarm's cases with ring changes. At least `kinds` kinds of change must be decided.
-fn run_cases(replication: Replication, kinds: usize) {
-    let draw = |seed| Case::draw(seed).replicated(replication);
-    let cases = (env_number("FROM").unwrap_or(0)..).map(draw).filter(Case::changes_ring);
+#[test]
+fn cases_with_entities_find_nothing() {
+    run_cases(|case| case, Case::has_entities, (8, 4));
+}
+
+/// Runs `count` of the swarm's cases. At least `kinds` kinds of change must be decided.
+fn run_cases(
+    adjust: fn(Case) -> Case,
+    is_wanted: fn(&Case) -> bool,
+    (count, kinds): (usize, usize),
+) {
+    let cases = (env_number("FROM").unwrap_or(0)..).map(Case::draw).map(adjust).filter(is_wanted);
     let (mut stats, mut failures) = (Figures::default(), 0);
-    for case in cases.take(env_number("COUNT").unwrap_or(20)) {
+    for case in cases.take(env_number("COUNT").unwrap_or(count)) {
         let outcome = case.run();
         if outcome.verdict.is_err() {
             if env_number("LOG") == Some(1) {
@@ -312,6 +320,29 @@ fn scans_and_counts_are_exact_during_a_split_and_a_move() -> Result<(), Failure>
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_record_forgets_the_nodes_that_no_longer_write_it() -> Result<(), Failure> {
+    let mut t = Config { tombstone_grace: ms(8_000), ..small_ring(11) }.start();
+    let table_bytes = |t: &mut Sim| {
+        t.client(5554).incr("n")?;
+        t.advance(ms(100))?;
+        let holder = t.holders("n")?[0];
+        Ok::<_, Failure>(t.stored(holder, "n").unwrap().dedup.bytes())
+    };
+    let of_one_node = table_bytes(&mut t)?;
+    for node in t.ids() {
+        t.client(node).incr("n")?;
+    }
+    // This node never reports that its operation has ended.
+    t.crash(5562);
+    t.remove(5562)?;
+    t.until_ring_rests()?;
+    assert!(table_bytes(&mut t)? > 4 * of_one_node);
+    t.advance(ms(25_000))?;
+    assert!(table_bytes(&mut t)? < of_one_node + 4);
+    Ok(t.history().assert_linearizable()?)
 }
 
 /// The message types that belong to an operation. All others are background traffic.

@@ -71,6 +71,9 @@ pub(super) fn check(
         let unrecorded = case.config.uneven_limits && !operation.command.is_read();
         // A transaction of any node may lock the key, and stall because of any other node's fault.
         let may_be_locked = case.is_paged() && world.nodes.keys().any(disturbed);
+        // Without a front end, a client does not wait for a delivery that has locked its entity.
+        let may_be_locked =
+            may_be_locked || (case.has_entities() && operation.outcome == Outcome::NotApplied);
         if disturbed(node)
             || may_be_locked
             || world.clients.dropped.contains(&index)

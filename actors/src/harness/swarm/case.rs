@@ -1,17 +1,18 @@
 //! Case generation: the cluster, the workload and the fault schedule of a seed.
 //!
 //! The replication strategy and the sharding have their own RNG streams, so a seed has the same
-//! cluster, clients and faults with quorums and with chains. With
-//! chains, a fault that names a message of the register applies to the corresponding chain message.
+//! cluster, clients and faults with quorums and with chains. With chains, a fault that names a
+//! message of the register applies to the corresponding chain message.
 //!
 //! The schedule is a list, so that shrinking can repeat a run without some of its faults. The same
 //! seed and selection give the same run, byte for byte.
 //!
 //! The faults stay within what three replicas tolerate *for safety*: a node loses data only while
-//! all nodes vote and every range has at least three replicas. [`Intensity`]
-//! decides how many nodes may be unavailable at a time.
+//! all nodes vote and every range has at least three replicas. [`Intensity`] decides how many nodes
+//! may be unavailable at a time.
 
 use super::{
+    entities,
     fault::{Fault, ScheduledFault},
     paged,
     ring::{self, RING_SHARE, RING_STREAM},
@@ -61,6 +62,10 @@ const PAGES_STREAM: u64 = 987;
 const PAGED_SHARE: u64 = 40;
 /// The further share among the cases with ring changes.
 const PAGED_RING_SHARE: u64 = 120;
+
+/// The RNG stream that decides whether a case with ring changes has entities, and their share.
+const ENTITIES_STREAM: u64 = 1_203;
+const ENTITIES_RING_SHARE: u64 = 120;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intensity {
@@ -124,9 +129,12 @@ impl Case {
         }
         let mut draw = CaseGenerator { rng: Rng::new(seed, RING_STREAM), seed };
         if draw.rng.chance(RING_SHARE) {
-            // Only these cases have transactions.
+            // Only these cases have transactions of clients.
             if draw.rng.chance(PAGED_RING_SHARE) && !case.is_paged() {
                 draw.tiny_pages(&mut case);
+            }
+            if !case.is_paged() && Rng::new(seed, ENTITIES_STREAM).chance(ENTITIES_RING_SHARE) {
+                entities::add_entities(&mut case);
             }
             ring::add_ring_changes(&mut case, &mut draw.rng);
         }
@@ -153,6 +161,13 @@ impl Case {
     #[must_use]
     pub fn is_paged(&self) -> bool {
         self.config.tiny_pages.is_some()
+    }
+
+    /// Whether the case's clients send messages to entities.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_entities(&self) -> bool {
+        self.config.entities.iter().next().is_some()
     }
 
     /// Applies overrides.
@@ -638,9 +653,10 @@ impl std::fmt::Display for Case {
             format!(", tiny pages with a garbage delay of {} ms", delay.as_millis())
         });
         let ring = if self.changes_ring() { ", ring changes" } else { "" };
+        let entities = if self.has_entities() { ", entities" } else { "" };
         write!(
             f,
-            "seed {seed}: {}, {} nodes{shards}{pages}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
+            "seed {seed}: {}, {} nodes{shards}{pages}{entities}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
              deadline {} ms; {intensity}; {} of {} faults",
             replication.name(),
             nodes.len(),

@@ -16,6 +16,7 @@
 
 mod availability;
 mod case;
+mod entities;
 mod fault;
 mod inject;
 mod paged;
@@ -31,7 +32,7 @@ pub use stats::Figures;
 
 use crate::settings::Replication;
 
-use super::{Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START};
+use super::{Cluster, Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START};
 use inject::Injector;
 use simpledynamo_protocol::{
     checker::{
@@ -246,8 +247,12 @@ impl Case {
         outcome.operations = (history.operations.len(), replies, refused, unknown);
         let targets: Vec<_> =
             t.clients.targets.iter().copied().zip(history.operations.iter().cloned()).collect();
-        let history = self.read_all_keys(t, history)?;
-        self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
+        if self.has_entities() {
+            check_entities(t, outcome)?;
+        } else {
+            let history = self.read_all_keys(t, history)?;
+            self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
+        }
         self.until_collected(t).map_err(|failure| (Broke::Convergence, failure))?;
         t.until_pages_settle().map_err(|failure| (Broke::Convergence, failure))?;
         outcome.owed = availability::check(self, t, &injector.state.borrow(), &targets)
@@ -381,6 +386,22 @@ impl Case {
             }
         }
     }
+}
+
+/// Waits until all messages and timers are handled, and checks that each took effect once.
+fn check_entities(t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
+    let stuck = |failure| (Broke::Convergence, failure);
+    t.settle_entities(COLLECT_TIME_MAX).map_err(stuck)?;
+    if t.has_due_entities() {
+        return Err(stuck(t.failure("long after all faults ended, a message or a timer is due")));
+    }
+    t.heal_and_settle().map_err(stuck)?;
+    let report = checker::check(&t.history());
+    if !report.wrong.is_empty() {
+        return Err((Broke::History, Box::new(report).into()));
+    }
+    outcome.undecided += report.undecided.len() as u64;
+    Ok(())
 }
 
 impl Broke {
