@@ -7,7 +7,7 @@
 use super::{Failed, Ring, executor::KeyExecutor};
 use simpledynamo_actors::{
     entity::{self, Entity},
-    messages::{Broadcast, NodeHandle},
+    messages::{NodeHandle, Notify},
     replica::watchers::WATCH_TTL,
 };
 use simpledynamo_data::entity::{EntitySnapshot, state};
@@ -108,7 +108,7 @@ pub(super) async fn watch(
             let awaited = News { topic: Topic::Awaited, name, body };
             // There may be no local subscriber.
             let _ = node.notifications.send(awaited.clone());
-            node.broadcast.do_send(Broadcast(awaited));
+            node.notify.do_send(Notify(awaited));
         }
         // A failed read is retried in the next iteration.
         if let Ok(Reply::Bulk(found)) = executor.execute(&key, state(&key, sender.version)).await {

@@ -72,7 +72,12 @@ pub async fn serve(
     });
     let subscriber = tokio::task::spawn_local({
         let shared = Rc::clone(&shared);
-        async move { shared.receive_peer_messages().await }
+        async move {
+            tokio::select! {
+                () = shared.receive_peer_messages() => {}
+                () = shared.send_filter() => {}
+            }
+        }
     });
     let expirer = tokio::task::spawn_local({
         let shared = Rc::clone(&shared);

@@ -22,6 +22,7 @@ mod import;
 mod key_browser;
 mod large_backups;
 mod large_collections;
+mod large_ring;
 mod nodes;
 mod one_node;
 mod open_files;

@@ -111,6 +111,21 @@ fn one_node_grows_to_three_and_is_replaced_with_the_original_file() {
 }
 
 #[test]
+fn an_emptied_founder_does_not_serve_a_ring_of_its_own() {
+    let mut nodes = started(&["1"], "replicas = 1");
+    write_keys(&nodes, "1", 0);
+    join(&mut nodes, "2");
+    join(&mut nodes, "3");
+    change(&nodes, "add 2 3");
+    change(&nodes, "replicas 3");
+    nodes.kill("1");
+    // The node must not find the map in a neighboring directory.
+    nodes.start_with("1", "--data-dir elsewhere");
+    assert_eq!(nodes.exit_code("1"), Some(1));
+    check_keys(&nodes, "2", 0);
+}
+
+#[test]
 fn a_removed_node_waits_for_its_clients_and_an_absent_one_finds_out() {
     let mut nodes = started(&["1", "2", "3", "4", "5"], "");
     write_keys(&nodes, "1", 0);

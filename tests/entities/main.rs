@@ -30,6 +30,7 @@ use support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 #[path = "../../actors/tests/fixtures/entities.rs"]
 mod fixtures;
 mod inspection;
+mod large_ring;
 mod references;
 mod ring_changes;
 mod supervision;
@@ -125,10 +126,14 @@ fn visit(config: &Path) -> Vec<u64> {
 
 /// Creates a directory with the `cluster.toml` of five nodes.
 fn configure() -> tempfile::TempDir {
+    configure_nodes(&IDS)
+}
+
+fn configure_nodes(ids: &[u32]) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let ports = free_ports(3 * IDS.len());
+    let ports = free_ports(3 * ids.len());
     let mut config = LONG_DEADLINE.to_owned();
-    for (id, ports) in IDS.iter().zip(ports.chunks(3)) {
+    for (id, ports) in ids.iter().zip(ports.chunks(3)) {
         writeln!(
             config,
             "[[node]]\nid = {id}\nclient = \"127.0.0.1:{}\"\npeer = \"127.0.0.1:{}\"\nhttp = \"127.0.0.1:{}\"",

@@ -46,6 +46,10 @@ pub const PACKET_BYTES_MAX: usize = 256;
 /// Bytes before a packet's body: magic and length.
 pub const PACKET_HEADER_BYTES: usize = 6;
 
+/// The bit of [`Hello::connection`] that says that the dialer's ring has changed. The numbers of an
+/// incarnation still grow, because a ring never returns to its first map.
+pub const RING_HAS_CHANGED: u64 = 1 << 62;
+
 /// Random bytes, fresh for each connection.
 pub type Challenge = [u8; 32];
 

@@ -436,7 +436,8 @@ impl Link {
         inbound: &dyn Inbound,
     ) -> Result<(N::Stream, PeerIdentity, u16), HandshakeError> {
         let peer = self.0.config.peer;
-        let number = self.0.connections.fetch_add(1, Ordering::Relaxed) + 1;
+        let flag = if inbound.ring().epoch() > 0 { super::hello::RING_HAS_CHANGED } else { 0 };
+        let number = (self.0.connections.fetch_add(1, Ordering::Relaxed) + 1) | flag;
         let (socket, host) = addresses.next(net, peer).await?;
         let mut stream = net.connect(socket, host).await?;
         let has_forgotten = |peer, past| inbound.has_forgotten(peer, past);

@@ -23,7 +23,7 @@ use super::{
     codec::{CodecError, Decoded, Decoder},
     dial_back::{DialBack, Dialer},
     handshake::{self, HandshakeError, IDENTIFY_ONLY, with_timeout},
-    hello::{Credentials, Hello, Refusal, VERSION_PAST},
+    hello::{Credentials, Hello, RING_HAS_CHANGED, Refusal, VERSION_PAST},
     link::{CONNECTION_LOG_BURST, NO_DEADLINE},
     net::Net,
 };
@@ -193,10 +193,14 @@ impl PeerListener {
     ) -> Result<Admitted, HandshakeError> {
         let shared = &self.0;
         let (mut verified, mut by_wall, mut dialer) = (Ok(()), false, None);
+        let mut lacks_map = false;
         let remembers = async |hello: &Hello| {
             let Hello { from, store, incarnation, connection, .. } = *hello;
             if !shared.dial_back.knows(from) {
-                return None;
+                // A single node decides its ring's first change, so it cannot have missed that map.
+                lacks_map =
+                    connection & RING_HAS_CHANGED != 0 && shared.inbound.ring().has_sole_founder();
+                return lacks_map.then(PeerRecollection::default);
             }
             by_wall = hello.version_max < VERSION_PAST;
             if connection != IDENTIFY_ONLY {
@@ -218,6 +222,10 @@ impl PeerListener {
         };
         let (peer, connection) =
             handshake::accept_hello(stream, &shared.credentials, remembers).await?;
+        if lacks_map {
+            shared.inbound.lacks_ring_map(peer.id);
+            return handshake::refuse(stream, Refusal::UnknownNode).await;
+        }
         if let Err(error) = verified {
             let _ = handshake::refuse::<_, ()>(stream, Refusal::UnknownNode).await;
             return Err(error);

@@ -87,6 +87,13 @@ pub trait Inbound: 'static {
     /// peer has then restarted from an outdated directory and lost acknowledged writes, so it is
     /// refused.
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64>;
+
+    /// Returns this node's ring map.
+    fn ring(&self) -> Ring;
+
+    /// Called if this node is the only one of a ring that has never changed, and yet an
+    /// authenticated node of a changed ring has dialed it.
+    fn lacks_ring_map(&self, peer: NodeId);
 }
 
 /// Bridge statistics since the start. No decision depends on them.
@@ -257,6 +264,14 @@ impl Inbound for Redialing {
 
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
         self.inbound.newer_incarnation(peer)
+    }
+
+    fn ring(&self) -> Ring {
+        self.inbound.ring()
+    }
+
+    fn lacks_ring_map(&self, peer: NodeId) {
+        self.inbound.lacks_ring_map(peer);
     }
 }
 

@@ -242,14 +242,15 @@ impl Outbox {
         });
     }
 
-    /// Announces a job to all nodes. It stays due until a worker claims it.
+    /// Offers a job to workers, and an overdue job to all nodes. It stays due until it is claimed.
     fn offer(&self, key: &Key, (name, id): (&str, &str), at: WallMillis, log_limiter: &LogLimiter) {
-        self.notifier.notify(key);
-        if self.clock.now().wall.saturating_sub(at) > JOB_WARN_AFTER {
-            log_limiter.warn(|| {
-                format!("{id}: a job waits: no node has a worker for jobs named \"{name}\", or all workers are busy")
-            });
+        if self.clock.now().wall.saturating_sub(at) <= JOB_WARN_AFTER {
+            return self.notifier.notify(key);
         }
+        self.notifier.broadcast(key);
+        log_limiter.warn(|| {
+            format!("{id}: a job waits: no node has a worker for jobs named \"{name}\", or all workers are busy")
+        });
     }
 
     fn context(&self) -> Context {

@@ -17,6 +17,7 @@
 //! The actor also exchanges [status reports](crate::common::peer_status) with every peer.
 
 mod availability;
+mod notifications;
 mod ring_changes;
 mod status_exchange;
 
@@ -31,15 +32,14 @@ use crate::{
     },
     flow::Cause,
     messages::{
-        AskRequestStats, AskStatus, AskTable, AskTraffic, Broadcast, EnterPhase, Forget, FromNode,
-        Liveness, LivenessChanged, Member, PeerConnected, Phase, Progress, Reconnected,
-        RequestStats, Resend, Restarted, RoleChange, SendToPeers, StartPass, Status, Table,
-        Traffic,
+        AskRequestStats, AskStatus, AskTable, AskTraffic, EnterPhase, Forget, FromNode, Liveness,
+        LivenessChanged, Member, PeerConnected, Phase, Progress, Reconnected, RequestStats, Resend,
+        Restarted, RoleChange, StartPass, Status, Table, Traffic,
     },
     pages::PageCache,
     replica::{
         Mover, PendingWalks, Replica, Shared, StartMoves, anti_entropy::AntiEntropy,
-        prune::prune_all, timer_index::TimerIndex,
+        prune::prune_all, timer_index::TimerIndex, watchers::WatchedKeys,
     },
     router::Router,
     settings::Settings,
@@ -51,11 +51,13 @@ use actix::{
 };
 use futures::future::{Either, join_all, try_join_all};
 use simpledynamo_protocol::{
+    clients::interests::Interests,
     message::{self, Greet, Welcome},
+    record::Value,
     ring::{NodeId, Ring},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::Duration,
 };
@@ -72,6 +74,7 @@ pub struct MembershipDeps {
     pub mover: Addr<Mover>,
     pub ring: CurrentRing,
     pub due: TimerIndex,
+    pub(crate) watched: WatchedKeys,
     pub bridge: BridgeHandle,
     /// The writer's published state.
     pub shared: Arc<Shared>,
@@ -98,6 +101,9 @@ pub struct Membership {
     progress: Progress,
     exchange: StatusExchange,
     polls: PollTimes,
+    interests: Interests,
+    /// The addresses of the jobs for which this node has functions.
+    own_jobs: BTreeSet<Value>,
 }
 
 impl Membership {
@@ -133,6 +139,8 @@ impl Membership {
             progress: Progress { in_sync: false, caught_up: false, copied: 0 },
             exchange,
             polls: PollTimes::new(),
+            interests: Interests::default(),
+            own_jobs: BTreeSet::new(),
         }
     }
 
@@ -364,6 +372,7 @@ impl Handler<PeerConnected> for Membership {
     fn handle(&mut self, PeerConnected(peer): PeerConnected, _: &mut Context<Self>) {
         self.request_status(peer.id);
         self.send_epoch(peer.id);
+        self.announce_jobs(peer.id);
         let before = self.met.insert(peer.id, peer);
         for router in self.deps.routers.iter() {
             match before {
@@ -404,6 +413,7 @@ impl Handler<FromNode> for Membership {
             }
             message::Message::Condition(_) if self.ring.node(from).is_none() => {}
             message::Message::Condition(condition) => self.receive_status(from, condition),
+            message::Message::News(news) => self.note_interest(from, news),
             other => log::debug!("from {from}: not for membership: {other}"),
         }
     }
@@ -481,27 +491,6 @@ impl Handler<AskStatus> for Membership {
             let requests = stats.fold(RequestStats::default(), RequestStats::and);
             Status { requests, ..status }
         })
-    }
-}
-
-impl Handler<Broadcast> for Membership {
-    type Result = ();
-
-    fn handle(&mut self, Broadcast(notification): Broadcast, _: &mut Context<Self>) {
-        let notification = notification.into();
-        for peer in self.peers() {
-            self.deps.bridge.send(peer, &notification, Cause::NONE);
-        }
-    }
-}
-
-impl Handler<SendToPeers> for Membership {
-    type Result = ();
-
-    fn handle(&mut self, SendToPeers(peers, message): SendToPeers, _: &mut Context<Self>) {
-        for peer in peers {
-            self.deps.bridge.send(peer, &message, Cause::NONE);
-        }
     }
 }
 

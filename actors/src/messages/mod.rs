@@ -354,6 +354,12 @@ pub struct AskTraffic;
 #[rtype(result = "()")]
 pub struct Broadcast(pub News);
 
+/// Client front end, replica → membership: sends an `Awaited` or a `Written` to the peers that need
+/// it. An `Awaited` for the address of a job says that this node runs such jobs.
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "()")]
+pub struct Notify(pub News);
+
 /// A node's network and disk statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
@@ -421,6 +427,8 @@ pub struct NodeHandle {
     pub traffic: Recipient<AskTraffic>,
     /// Sends a notification to all peers.
     pub broadcast: Recipient<Broadcast>,
+    /// Sends a notification about a key to the peers that need it.
+    pub notify: Recipient<Notify>,
     /// The channel to the clients of other nodes, and to the change feeds.
     pub clients: ClientLinks,
     /// The ring map and its changes.

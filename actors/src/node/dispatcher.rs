@@ -3,7 +3,7 @@
 use super::Addresses;
 use crate::{
     bridge::{Inbound, PeerIdentity},
-    common::{peer_status::PeerStatuses, shards::Shards},
+    common::{current_ring::CurrentRing, peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder},
     messages::{ClientLinks, FromNode, Heard, MessageBatcher, PeerConnected, Probed},
     pages::PageCache,
@@ -13,7 +13,7 @@ use crate::{
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
     node::incarnation::PeerRecollection,
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::broadcast;
@@ -31,6 +31,7 @@ pub(super) struct Dispatcher {
     pub(super) peers: PeerStatuses,
     pub(super) notifications: broadcast::Sender<News>,
     pub(super) me: NodeId,
+    pub(super) ring: CurrentRing,
     pub(super) clients: ClientLinks,
     pub(super) fatal: Fatal,
     pub(super) recorder: Recorder,
@@ -57,6 +58,10 @@ impl Dispatcher {
     fn for_clients(&self, from: NodeId, message: Message) {
         match message {
             Message::News(news @ News { topic: Topic::Awaited | Topic::Written, .. }) => {
+                if news.topic == Topic::Awaited {
+                    let (message, cause) = (news.clone().into(), Cause::NONE);
+                    self.addresses.membership.do_send(FromNode { from, message, cause, epoch: 0 });
+                }
                 drop(self.notifications.send(news));
             }
             Message::SubscribeChanges(_) => drop(self.clients.subscribe.try_send(from)),
@@ -145,5 +150,17 @@ impl Inbound for Dispatcher {
 
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
         self.identity().peer(peer.id)?.later_than(peer.store, peer.incarnation)
+    }
+
+    fn ring(&self) -> Ring {
+        self.ring.get()
+    }
+
+    fn lacks_ring_map(&self, peer: NodeId) {
+        self.fatal.stop(&format!(
+            "node {peer} knows this node as a member of a larger ring, but its data directory is \
+             new or outdated: move the directory away, and start the node with --join and the \
+             client address of a running node; for a new cluster, stop the old nodes instead"
+        ));
     }
 }

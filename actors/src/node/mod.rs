@@ -95,6 +95,10 @@ const NOTIFICATIONS_MAX: usize = 16 * 1024;
 /// See [`PageDeps::inline_fetches`].
 const INLINE_FETCHES_MAX: usize = 48;
 
+/// How long the only node of a ring waits before it serves. If the ring has grown and the node has
+/// lost its map, the other nodes dial it within this time.
+const SOLE_FOUNDER_WAIT: Duration = crate::bridge::link::BACK_OFF_MAX.saturating_mul(2);
+
 /// Why a node cannot start. `Display` includes advice.
 #[derive(Debug)]
 pub enum StartError {
@@ -232,7 +236,16 @@ pub async fn start<N: Net>(
         garbage_delay: GARBAGE_DELAY,
         slot_bits: SLOT_BITS_MAX,
     };
-    wire(net, parts, ShardMode::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
+    let drive = |writer: Writer, replica| writer.spawn(replica).map(Some);
+    let (handle, mut stopper) = wire(net, parts, ShardMode::Threads, drive).await?;
+    if handle.ring.current.get().has_sole_founder()
+        && let Ok(why) = tokio::time::timeout(SOLE_FOUNDER_WAIT, stopper.failed()).await
+        && !stopper.may_start_again()
+    {
+        stopper.stop().await;
+        return Err(StartError::Io(io::Error::other(why)));
+    }
+    Ok((handle, stopper))
 }
 
 /// Returns the identity that the data directory must match.
@@ -372,6 +385,7 @@ pub(crate) async fn wire<N: Net>(
     };
     let dispatcher = Dispatcher {
         me,
+        ring: ring.clone(),
         clients: clients.clone(),
         addresses: addresses.clone(),
         routers: addresses.routers(),
@@ -410,15 +424,15 @@ pub(crate) async fn wire<N: Net>(
     let has_shards = threads.is_some();
     // The writer exits only when every clone of its queue is dropped.
     drop(queue);
-    let membership = node.membership(identity.clone(), shared, due.clone());
+    let membership = node.membership(identity.clone(), shared, due.clone(), watched.clone());
     actors.run(
         &node,
         (membership, node.ring_service(identity.clone(), slot_bits)),
         (voter, has_shards),
     );
 
-    let others = node.addresses.membership.clone().recipient();
-    let notifier = WatchNotifier { watched, notifications: notifications.clone(), others };
+    let membership = node.addresses.membership.clone();
+    let notifier = WatchNotifier { watched, notifications: notifications.clone(), membership };
     let outbox = node.outbox(due.clone(), notifier.clone());
     let quarantine = node.quarantine(&outbox);
     let mut tasks = JoinSet::new();
@@ -541,7 +555,7 @@ impl Node {
         // The timeout covers a round trip, and the interval until a request is repeated.
         let (timeout, first_id) = (2 * *request_timeout, self.first_rpc(callers::LEASES));
         let leases = NodeLeases::new(*me, ring.nodes().collect(), timeout, first_id);
-        LeaseManager::new(leases, self.ring.clone(), self.clock.clone(), self.bridge.sender())
+        LeaseManager::new(leases, self.ring.clone(), self.bridge.sender())
     }
 
     fn page_service(&self) -> PageService {
@@ -672,6 +686,7 @@ impl Node {
         identity: Arc<Mutex<Identity>>,
         shared: Arc<Shared>,
         due: TimerIndex,
+        watched: WatchedKeys,
     ) -> Membership {
         let Addresses { shards, replica, anti_entropy, mover, .. } = self.addresses.clone();
         let routers = shards.map(|shard| shard.router.clone());
@@ -685,6 +700,7 @@ impl Node {
             mover,
             ring: self.ring.clone(),
             due,
+            watched,
             bridge,
             shared,
             space,
@@ -799,7 +815,8 @@ impl Node {
             status: membership.clone().recipient(),
             probe: membership.clone().recipient(),
             traffic: membership.clone().recipient(),
-            broadcast: membership.recipient(),
+            broadcast: membership.clone().recipient(),
+            notify: membership.recipient(),
             clients: self.clients,
             ring: RingLinks {
                 current: self.ring,

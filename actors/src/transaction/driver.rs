@@ -45,6 +45,8 @@ pub(super) struct TxnDriver {
     /// Whether the lease was checked against the keys of a failed attempt. That happens only once,
     /// because each new lease starts at the end of the queue.
     is_lease_final: Cell<bool>,
+    /// Whether a recovery has ended since the last backoff, which can then be short.
+    has_recovered: Cell<bool>,
     /// Whether requests wait for a permit. A future that a connection polls must not hold permits,
     /// because a client can stall it.
     is_throttled: bool,
@@ -66,6 +68,7 @@ impl TransactionsInner {
             began: Cell::new(Instant::now()),
             lease: RefCell::default(),
             is_lease_final: Cell::new(false),
+            has_recovered: Cell::new(false),
             is_throttled: false,
             computed: Cell::default(),
             unyielded: Cell::default(),
@@ -118,7 +121,8 @@ impl Registers for TxnDriver {
     }
 
     async fn back_off(&self, tries: u32) -> bool {
-        let most = (1 << tries.min(10)).min(PAUSE_MAX) * 1_000;
+        let doublings = if self.has_recovered.take() { 0 } else { tries.min(10) };
+        let most = (1 << doublings).min(PAUSE_MAX) * 1_000;
         tokio::time::sleep(Duration::from_micros(self.shared.random() % most)).await;
         tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit.get()
     }
@@ -146,6 +150,7 @@ impl Registers for TxnDriver {
     }
 
     async fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) {
+        self.has_recovered.set(true);
         // The attempt's router cannot have a lease that this batch has.
         if !self.shared.is_upgraded() || self.is_large.get() || self.has_lease_on(primary) {
             return transaction::resolve(self, txn, primary, blocked).await;

@@ -2,7 +2,7 @@
 
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, current_ring::CurrentRing},
+    common::current_ring::CurrentRing,
     flow::Cause,
     messages::{AcquireLease, FromNode},
 };
@@ -19,7 +19,6 @@ pub struct LeaseManager {
     leases: NodeLeases,
     current: CurrentRing,
     ring: Ring,
-    clock: Clock,
     bridge: BridgeSender,
     /// This node's batches that wait for a lease.
     waiting: BTreeMap<RpcId, oneshot::Sender<bool>>,
@@ -28,15 +27,10 @@ pub struct LeaseManager {
 
 impl LeaseManager {
     #[must_use]
-    pub fn new(
-        mut leases: NodeLeases,
-        current: CurrentRing,
-        clock: Clock,
-        bridge: BridgeSender,
-    ) -> LeaseManager {
+    pub fn new(mut leases: NodeLeases, current: CurrentRing, bridge: BridgeSender) -> LeaseManager {
         let (ring, waiting) = (current.get(), BTreeMap::new());
         leases.set_nodes(ring.nodes().collect());
-        LeaseManager { leases, current, ring, clock, bridge, waiting, is_tick_scheduled: false }
+        LeaseManager { leases, current, ring, bridge, waiting, is_tick_scheduled: false }
     }
 
     fn apply_effects(&mut self, ctx: &mut Context<Self>) {
@@ -57,7 +51,7 @@ impl LeaseManager {
             self.is_tick_scheduled = true;
             ctx.run_later(interval, |manager, ctx| {
                 manager.is_tick_scheduled = false;
-                manager.leases.tick(manager.clock.mono());
+                manager.leases.tick();
                 manager.apply_effects(ctx);
             });
         }
@@ -75,11 +69,11 @@ impl Handler<AcquireLease> for LeaseManager {
         if self.current.refresh(&mut self.ring) {
             self.leases.set_nodes(self.ring.nodes().collect());
         }
-        let id = self.leases.acquire(self.clock.mono(), request.keys);
+        let id = self.leases.acquire(request.keys);
         self.waiting.insert(id, request.granted);
         ctx.spawn(request.released.into_actor(self).map(move |_, manager, ctx| {
             manager.waiting.remove(&id);
-            manager.leases.release(manager.clock.mono(), id);
+            manager.leases.release(id);
             manager.apply_effects(ctx);
         }));
         self.apply_effects(ctx);
@@ -90,7 +84,7 @@ impl Handler<FromNode> for LeaseManager {
     type Result = ();
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, ctx: &mut Context<Self>) {
-        self.leases.receive(self.clock.mono(), from, message);
+        self.leases.receive(from, message);
         self.apply_effects(ctx);
     }
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use simpledynamo_actors::{
     common::clock::Clock,
-    harness::{Config, Failure, Faults, Sim},
+    harness::{Config, Failure, Faults, Rng, Sim, ms},
     settings::Replication,
     transaction::{AtomicCommand, Initiator, Transactions},
 };
@@ -161,5 +161,58 @@ fn overlapping_readers_do_not_starve_a_writer() -> Result<(), Failure> {
     let (reads, writes) = (counts(&reads.all()), counts(&writes.all()));
     assert!(reads.len() > 20 && writes.len() > 5, "{} reads, writes {writes:?}", reads.len());
     assert_eq!(writes, (1..).take(writes.len()).collect::<Vec<_>>());
+    Ok(())
+}
+
+/// Four clients at each node transfer between the accounts of a few banks, or read them all. Returns
+/// the longest wait of a client at another node than `victim`, which crashes and restarts.
+fn longest_wait(seed: u64, victim: u32) -> Result<Duration, Failure> {
+    let (mut t, longest) = (Config::new(seed).start(), Rc::new(Cell::new(Duration::ZERO)));
+    for node in NODES {
+        let longest = if node == victim { Rc::default() } else { Rc::clone(&longest) };
+        t.inside(NodeId(node), move |handle| async move {
+            let (me, clock) = (NodeId(node), Clock::with_wall(|| 1_000));
+            let transactions =
+                Transactions::new(me, handle.transactions, clock, Initiator::Clients);
+            for client in 0..4 {
+                let rng = Rng::new(seed, u64::from(node) * 4 + client);
+                tokio::task::spawn_local(use_banks(transactions.clone(), rng, Rc::clone(&longest)));
+            }
+            Some(())
+        })?;
+    }
+    t.advance(ms(1_000))?;
+    t.crash(victim);
+    t.advance(ms(500))?;
+    t.restart(victim).keep_disk();
+    t.advance(ms(1_500))?;
+    Ok(longest.get())
+}
+
+async fn use_banks(transactions: Transactions, mut rng: Rng, longest: Rc<Cell<Duration>>) {
+    const BANKS: u64 = 16;
+    loop {
+        tokio::time::sleep(rng.span(&(ms(0)..ms(80)))).await;
+        let (bank, first, began) = (rng.below(BANKS), rng.below(4), tokio::time::Instant::now());
+        let accounts = [0, 1, 2, 3].map(|at| format!("account:{bank}:{}", (first + at) % 4));
+        let commands = match rng.chance(300) {
+            true => Vec::from_iter(accounts.iter().map(|account| ["GET", account.as_str()])),
+            false => vec![["DECR", accounts[0].as_str()], ["INCR", accounts[1].as_str()]],
+        };
+        let reply = transact(transactions.clone(), &commands).await;
+        assert!(!matches!(reply, Frame::Error(_)), "{reply:?}");
+        longest.set(longest.get().max(began.elapsed()));
+    }
+}
+
+/// A transaction that must first recover one of the crashed node may take longer.
+#[test]
+fn a_crash_rarely_delays_a_transaction_of_another_node_by_more_than_150_ms() -> Result<(), Failure>
+{
+    let crashes = (0..20).zip(NODES.into_iter().cycle());
+    let waits = crashes.map(|(seed, victim)| longest_wait(seed, victim));
+    let mut late = waits.collect::<Result<Vec<_>, _>>()?;
+    late.retain(|wait| *wait > ms(150));
+    assert!(late.len() <= 2 && late.iter().all(|wait| *wait < ms(220)), "{late:?}");
     Ok(())
 }

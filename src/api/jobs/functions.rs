@@ -101,6 +101,10 @@ impl JobFunctions {
         self.functions.contains_key(name).then_some(policy)
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.functions.keys().map(String::as_str)
+    }
+
     /// Starts the task that runs jobs. On its own thread, a function that blocks delays other jobs,
     /// but not the node.
     pub(super) fn run(self, has_thread: bool) -> Result<mpsc::UnboundedSender<JobTask>, JoinError> {

@@ -1,6 +1,6 @@
 //! Job workers: run the program's functions for the side effects that entities request.
 //!
-//! When a job is due, its replicas notify all nodes. A node with a function for that job takes a
+//! When a job is due, its replicas offer it to other nodes. A node with a function for it takes a
 //! lease by postponing the job's due time, and renews the lease while the function runs. The job is
 //! deleted when the function returns `Ok`. If the node dies, the lease expires and another node
 //! takes the job.
@@ -18,13 +18,13 @@ use simpledynamo_actors::{
     common::log_limit::LogLimiter,
     entity::supervision::last_culprit,
     flow::{Span, SpanLog, SpanOutcome},
-    messages::NodeHandle,
+    messages::{NodeHandle, Notify},
 };
 use simpledynamo_data::entity::{DeliveryKind, DeliveryReport, EntitySnapshot, SpanId, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{News, Topic},
-    record::Key,
+    record::{Key, Value},
 };
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
@@ -72,6 +72,10 @@ pub(super) fn start(
     });
     if has_thread {
         spawn_local(worker.clone().bury_culprit());
+    }
+    for name in functions.names() {
+        let (name, body) = (Value::from(jobs::address(name).as_bytes()), Value::from(""));
+        node.notify.do_send(Notify(News { topic: Topic::Awaited, name, body }));
     }
     let mut notifications = node.notifications.subscribe();
     spawn_local(async move {

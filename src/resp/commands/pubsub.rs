@@ -92,7 +92,11 @@ fn subscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure>
         ];
         replies.push(Frame::Push(parts));
     }
-    Ok(Action::Reply(Frame::Several(replies)))
+    let reply = Frame::Several(replies);
+    Ok(match call.shared.filter_sent() {
+        Some(sent) => Action::Task(sent.map(|()| reply).boxed_local()),
+        None => Action::Reply(reply),
+    })
 }
 
 fn unsubscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {

@@ -442,8 +442,9 @@ impl Client {
         self.draining |= name == "client|tracking" && !is_immediate;
         tracking::end_caching(&self.session, started);
         // As in Redis, the confirmation of a subscription counts as a message.
-        let silent =
-            self.session.replies.end() && !matches!(action, Action::Reply(Frame::Several(_)));
+        let is_confirmation = matches!(action, Action::Reply(Frame::Several(_)))
+            || (!is_immediate && name.ends_with("subscribe"));
+        let silent = self.session.replies.end() && !is_confirmation;
         let record = started.and_then(|spec| self.call_record(spec, request, &action));
         self.pipeline.push(action, self.session.protocol, silent, record);
     }

@@ -4,6 +4,7 @@
 pub(super) mod acl_log;
 mod call;
 pub(super) mod catalog;
+mod channel_filters;
 mod client_ids;
 pub(super) mod command_stats;
 mod failover;
@@ -144,6 +145,7 @@ pub(crate) struct Shared {
     /// The values that clients have given to Redis settings that have no effect here.
     pub(crate) inert_settings: RefCell<BTreeMap<&'static str, String>>,
     pub(crate) pubsub: PubSub,
+    channel_filters: channel_filters::ChannelFilters,
     pub(crate) client_ids: ClientIds,
     queries: OpenQueries,
     pub(crate) tracking: NodeTracking,
@@ -230,6 +232,7 @@ impl Shared {
             blocked: Cell::new(0),
             inert_settings: RefCell::default(),
             pubsub: PubSub::new(backlog),
+            channel_filters: channel_filters::ChannelFilters::default(),
             pause: Pause::default(),
             failover: FailoverState::default(),
             topology: TopologyState::default(),

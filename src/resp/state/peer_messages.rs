@@ -12,6 +12,7 @@ use simpledynamo_protocol::{
         AskClients, ClientFilter, ClientQuery, ClientsAnswer, Envelope, Message, News, QueryResult,
         Topic,
     },
+    ring::NodeId,
 };
 use std::{ops::Bound, sync::Arc};
 use tokio::{
@@ -59,7 +60,7 @@ impl Shared {
             Message::News(news) => self.receive_news(news),
             Message::AskClients(AskClients { id, query }) => {
                 self.queries.peers.borrow_mut().asked(from, id);
-                let answer = ClientsAnswer { id, result: self.answer(query) };
+                let answer = ClientsAnswer { id, result: self.answer(from, query) };
                 self.node.clients.send.do_send(SendToPeers(vec![from], answer.into()));
             }
             Message::ClientsAnswer(answer) => self.queries.receive(from, answer),
@@ -79,7 +80,7 @@ impl Shared {
     }
 
     /// The asking node has checked the permissions of its client.
-    fn answer(&self, query: ClientQuery) -> QueryResult {
+    fn answer(&self, from: NodeId, query: ClientQuery) -> QueryResult {
         let count = match query {
             ClientQuery::Ping => 0,
             ClientQuery::Publish { is_sharded, channel, body } => {
@@ -108,6 +109,9 @@ impl Shared {
             ClientQuery::FlushCaches => {
                 self.flush_caches();
                 0
+            }
+            ClientQuery::Filter(update) => {
+                self.channel_filters.peers.borrow_mut().apply(from, update).into()
             }
         };
         QueryResult { count, ..QueryResult::default() }

@@ -137,7 +137,9 @@ impl Shared {
             let now = self.reachable(*peer).map(|peer| peer.status.incarnation);
             incarnations.insert(*peer, now).flatten() != now
         };
-        drop(self.ask_peers(self.peer_ids().filter(has_changed).collect(), ClientQuery::Ping));
+        let changed: Vec<_> = self.peer_ids().filter(has_changed).collect();
+        changed.iter().for_each(|peer| self.pubsub.log.borrow_mut().confirm(*peer, None));
+        drop(self.ask_peers(changed, ClientQuery::Ping));
     }
 }
 

@@ -1,8 +1,9 @@
 //! Pub/sub registry: the subscribers of this node, and message delivery.
 //!
-//! The node that receives a `PUBLISH` broadcasts it, and each node delivers it to its own
-//! subscribers and answers with their number. Delivery is at most once. All subscribers see one
-//! node's messages in the same order, but messages from different nodes may interleave differently.
+//! The node that receives a `PUBLISH` sends it to all peers, or in a large ring to those whose
+//! filters match. Each delivers it to its own subscribers and answers with their number. Delivery
+//! is at most once. All subscribers see one node's messages in the same order, but messages from
+//! different nodes may interleave differently.
 //!
 //! Subscriptions, patterns and unread messages each have a per-node limit. If a channel name is too
 //! long to match against a node's patterns, the message reaches no pattern subscriber there.
@@ -13,13 +14,16 @@ use super::{
     peer_queries::page_of,
 };
 use bytes::Bytes;
-use simpledynamo_actors::messages::{Broadcast, SendToPeers};
+use simpledynamo_actors::messages::SendToPeers;
 use simpledynamo_data::{
     common::{args::Failure, glob},
     frame::Frame,
     value::Value,
 };
-use simpledynamo_protocol::message::{ClientQuery, News, QueryResult, Topic};
+use simpledynamo_protocol::{
+    clients::subscriptions::SubscriptionLog,
+    message::{ClientQuery, News, QueryResult, Topic},
+};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -45,6 +49,7 @@ pub(crate) struct PubSub {
     bytes: Cell<usize>,
     /// The sum of [`pattern_weight`] of all patterns.
     pattern_weight: Cell<usize>,
+    pub(super) log: RefCell<SubscriptionLog>,
     pub(crate) backlog: Rc<Backlog>,
 }
 
@@ -55,8 +60,8 @@ fn pattern_weight(kind: Subscription, name: &[u8]) -> usize {
 
 impl PubSub {
     pub(crate) fn new(backlog: Rc<Backlog>) -> PubSub {
-        let (subscribers, counts, bytes, pattern_weight) = Default::default();
-        PubSub { subscribers, counts, bytes, pattern_weight, backlog }
+        let (subscribers, counts, bytes, pattern_weight, log) = Default::default();
+        PubSub { subscribers, counts, bytes, pattern_weight, log, backlog }
     }
 
     /// Whether matching this channel against all patterns is within [`MATCH_STEPS_MAX`].
@@ -180,6 +185,7 @@ impl PubSub {
         if inboxes.is_empty() {
             self.counts.of(kind).update(|count| count + 1);
             self.pattern_weight.update(|weight| weight + pattern_weight(kind, name));
+            self.log.borrow_mut().add((kind != Subscription::Pattern).then_some(name));
         }
         inboxes.insert(id, Rc::clone(inbox));
     }
@@ -201,6 +207,12 @@ impl PubSub {
         }
     }
 
+    pub(super) fn compact_log(&self) {
+        let subscribers = self.subscribers.borrow();
+        let names = subscribers.keys().map(|(_, name)| &name[..]);
+        self.log.borrow_mut().compact(self.count(true) > 0, subscribers.len(), names);
+    }
+
     /// Ends all subscriptions of a connection.
     pub(crate) fn leave(&self, id: u64, inbox: &Inbox) {
         let names = inbox.subscriptions.borrow().clone();
@@ -213,7 +225,10 @@ impl Shared {
     pub(crate) fn publish(&self, topic: Topic, channel: &[u8], body: &[u8]) {
         let body = Value::from(body);
         self.pubsub.deliver(topic == Topic::Shard, channel, Some(&body));
-        self.node.broadcast.do_send(Broadcast(News { topic, name: channel.into(), body }));
+        let mut peers = self.peer_ids().collect();
+        self.retain_subscribed(&mut peers, channel);
+        let news = News { topic, name: channel.into(), body };
+        self.node.clients.send.do_send(SendToPeers(peers, news.into()));
     }
 
     /// Publishes a message at all nodes now, if it has a body. The future returns the number of
@@ -225,7 +240,9 @@ impl Shared {
         body: Option<Value>,
     ) -> impl Future<Output = u64> + use<> {
         let local = self.pubsub.deliver(is_sharded, &channel, body.as_ref());
-        let (responsive, others) = self.peers_by_response();
+        let (mut responsive, mut others) = self.peers_by_response();
+        self.retain_subscribed(&mut responsive, &channel);
+        self.retain_subscribed(&mut others, &channel);
         if let Some(body) = body.clone().filter(|_| !others.is_empty()) {
             // Every version reads `News`.
             let topic = if is_sharded { Topic::Shard } else { Topic::Channel };

@@ -10,9 +10,9 @@ use simpledynamo_actors::{
     messages::{
         AcquireLease, AskRingProgress, AskSnapshot, AskStatus, AskTable, AskTraffic, Broadcast,
         ChangeRing, ClientLinks, Completed, CountKeys, Execute, ExportKeys, ExportPage, Liveness,
-        LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, ProbePeers, RequestStats,
-        RingError, RingLinks, RingPlan, ScanPage, SendToPeers, Status, Table, Traffic,
-        TransactionDeps, Verdict,
+        LocalGet, LocalPage, LocalRows, Member, NodeHandle, Notify, Page, Phase, ProbePeers,
+        RequestStats, RingError, RingLinks, RingPlan, ScanPage, SendToPeers, Status, Table,
+        Traffic, TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -174,7 +174,8 @@ impl FakeNode {
                 change: address.clone().recipient(),
                 progress: address.clone().recipient(),
             },
-            broadcast: address.recipient(),
+            broadcast: address.clone().recipient(),
+            notify: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
             notifications,
             expired,
@@ -210,6 +211,11 @@ impl Handler<AcquireLease> for FakeNode {
     fn handle(&mut self, request: AcquireLease, _: &mut Self::Context) {
         let _ = request.granted.send(false);
     }
+}
+
+impl Handler<Notify> for FakeNode {
+    type Result = ();
+    fn handle(&mut self, _: Notify, _: &mut Self::Context) {}
 }
 
 impl Handler<Broadcast> for FakeNode {

@@ -1,12 +1,14 @@
-//! Cluster-wide client state: queries about the clients of other nodes, and the invalidation of
-//! client-side caches.
+//! Cluster-wide client state: queries about the clients of other nodes, the routing of their
+//! notifications, and the invalidation of client-side caches.
 //!
 //! Silence is counted in ticks of this process, not in elapsed time, so a node that was paused does
 //! not blame its peers.
 
 pub mod feed;
+pub mod interests;
 pub mod invalidation;
 pub mod queries;
+pub mod subscriptions;
 
 use std::time::Duration;
 

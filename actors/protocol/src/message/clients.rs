@@ -82,6 +82,22 @@ pub enum ClientQuery {
     },
     /// Invalidates all keys of all tracking clients.
     FlushCaches,
+    /// Updates the sender's subscription filter. The count is 1 if the update was applied. Only
+    /// nodes that read ring maps get it.
+    Filter(FilterUpdate),
+}
+
+/// New entries of a node's [subscription filter](crate::clients::subscriptions).
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct FilterUpdate {
+    /// The sender's incarnation, and the generation of its log.
+    pub generation: (u64, u64),
+    /// The number of the generation's earlier entries.
+    pub from: u64,
+    /// The hashes of channels.
+    pub hashes: Vec<u32>,
+    /// Whether the sender needs the messages of all channels.
+    pub matches_all: bool,
 }
 
 /// The kind of a pub/sub subscription.

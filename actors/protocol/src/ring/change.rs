@@ -331,9 +331,10 @@ impl MapDraft<'_> {
         if nodes >= replicas {
             return Ok(());
         }
+        let alternative = if self.map.has_chains { "" } else { ", or lower `ring replicas`" };
         Err(format!(
             "each key needs as many nodes as it has replicas ({replicas}), but the members with a \
-             weight would be fewer ({nodes}); first add a node, or lower `ring replicas`"
+             weight would be fewer ({nodes}); first add a node{alternative}"
         ))
     }
 

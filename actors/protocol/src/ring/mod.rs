@@ -125,6 +125,19 @@ impl Ring {
         self.map().epoch
     }
 
+    /// Whether the ring has one node, and has never changed.
+    #[must_use]
+    pub fn has_sole_founder(&self) -> bool {
+        self.epoch() == 0 && self.nodes().len() == 1
+    }
+
+    /// Whether the ring has so many nodes that frequent notifications must not go to all of them.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        const ALL_TO_ALL_NODES_MAX: usize = 8;
+        self.nodes().len() > ALL_TO_ALL_NODES_MAX
+    }
+
     /// All nodes in the order of their positions, including those that store nothing.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = NodeId> + Clone + '_ {
         self.map().nodes.iter().map(|node| node.id)

@@ -5,6 +5,8 @@
 //! the manager drops a request that is no longer repeated. The manager's table is thus soft state:
 //! a new or restarted manager rebuilds it from the repeated requests.
 //!
+//! Silence is counted in ticks, so a node that was stalled does not blame its peers.
+//!
 //! Safety does not depend on leases. After a fault two nodes may hold a lease on the same key, and
 //! their transactions then conflict and retry.
 
@@ -12,15 +14,16 @@ use super::key_queues::{KeyQueues, QueueTicket};
 use crate::{
     message::{AskLease, EndLease, LeaseState, Message, RpcId},
     ring::NodeId,
-    time::Time,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-/// How many times a request is repeated within the timeout.
-const REPEATS_PER_TIMEOUT: u32 = 4;
+/// The ticks within the timeout. A request is repeated at each tick.
+pub const TICKS_PER_TIMEOUT: u32 = 12;
+/// The silence that ends a new lease, in ticks.
+const SILENT_TICKS_MIN: u32 = TICKS_PER_TIMEOUT / 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseEffect {
@@ -32,13 +35,34 @@ pub enum LeaseEffect {
     },
 }
 
+/// The silence of the other party to a lease. Its limit grows with the lease's age: most leases last
+/// milliseconds and are cheap to lose, but an old one may guard much work.
+#[derive(Clone, Copy, Debug, Default)]
+struct Silence {
+    /// The ticks since the lease was requested.
+    age: u32,
+    age_when_heard: u32,
+}
+
+impl Silence {
+    fn end(&mut self) {
+        self.age_when_heard = self.age;
+    }
+
+    /// Counts a tick, and returns whether the silence is too long.
+    fn tick(&mut self) -> bool {
+        self.age = self.age.saturating_add(1);
+        let limit = self.age_when_heard.clamp(SILENT_TICKS_MIN, TICKS_PER_TIMEOUT);
+        self.age - self.age_when_heard > limit
+    }
+}
+
 /// A lease that this node holds or waits for.
 #[derive(Debug)]
 struct OwnLease {
     keys: Vec<u64>,
     manager: NodeId,
-    /// When the manager last answered, or was first asked.
-    heard: Time,
+    silence: Silence,
     waited: bool,
     granted: bool,
 }
@@ -47,8 +71,7 @@ struct OwnLease {
 #[derive(Clone, Copy, Debug)]
 struct LeaseEntry {
     ticket: QueueTicket,
-    /// When the request was last repeated.
-    heard: Time,
+    silence: Silence,
 }
 
 /// One node's part of the protocol: its own leases, and those that it manages.
@@ -57,7 +80,7 @@ pub struct NodeLeases {
     me: NodeId,
     /// All nodes, in ring order.
     nodes: Vec<NodeId>,
-    /// The silence after which a manager is replaced, or a request is dropped.
+    /// The longest silence after which a manager is replaced, or a request is dropped.
     timeout: Duration,
     last_id: RpcId,
     own: BTreeMap<RpcId, OwnLease>,
@@ -96,17 +119,22 @@ impl NodeLeases {
     #[must_use]
     pub fn tick_interval(&self) -> Option<Duration> {
         let is_idle = self.own.is_empty() && self.entries.is_empty();
-        (!is_idle).then(|| self.timeout / REPEATS_PER_TIMEOUT)
+        (!is_idle).then(|| self.timeout / TICKS_PER_TIMEOUT)
     }
 
     /// Requests a lease on the keys at these ring positions, and returns its id.
-    pub fn acquire(&mut self, now: Time, keys: Vec<u64>) -> RpcId {
+    pub fn acquire(&mut self, keys: Vec<u64>) -> RpcId {
         self.last_id.n += 1;
         let (rpc, manager) = (self.last_id, self.manager());
-        let lease =
-            OwnLease { keys: keys.clone(), manager, heard: now, waited: false, granted: false };
+        let lease = OwnLease {
+            keys: keys.clone(),
+            manager,
+            silence: Silence::default(),
+            waited: false,
+            granted: false,
+        };
         self.own.insert(rpc, lease);
-        self.send(now, manager, AskLease { rpc, keys });
+        self.send(manager, AskLease { rpc, keys });
         rpc
     }
 
@@ -117,27 +145,28 @@ impl NodeLeases {
     }
 
     /// Ends a lease, or withdraws the request for it.
-    pub fn release(&mut self, now: Time, rpc: RpcId) {
+    pub fn release(&mut self, rpc: RpcId) {
         if let Some(lease) = self.own.remove(&rpc) {
-            self.send(now, lease.manager, EndLease { rpc });
+            self.send(lease.manager, EndLease { rpc });
         }
     }
 
-    pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
+    pub fn receive(&mut self, from: NodeId, message: Message) {
         match message {
-            Message::AskLease(request) => self.enqueue(now, from, request),
-            Message::EndLease(EndLease { rpc }) => self.dequeue(now, (from, rpc)),
-            Message::LeaseState(answer) => self.answered(now, from, answer),
+            Message::AskLease(request) => self.enqueue(from, request),
+            Message::EndLease(EndLease { rpc }) => self.dequeue((from, rpc)),
+            Message::LeaseState(answer) => self.answered(from, answer),
             _ => {}
         }
     }
 
     /// Repeats this node's requests, and drops the requests that other nodes no longer repeat.
-    pub fn tick(&mut self, now: Time) {
-        self.repeat_requests(now);
-        let expired = self.entries.iter().filter(|(_, it)| now.since(it.heard) > self.timeout);
-        for requester in expired.map(|(requester, _)| *requester).collect::<Vec<_>>() {
-            self.dequeue(now, requester);
+    pub fn tick(&mut self) {
+        self.repeat_requests();
+        let expired =
+            self.entries.iter_mut().filter_map(|(id, it)| it.silence.tick().then_some(*id));
+        for requester in expired.collect::<Vec<_>>() {
+            self.dequeue(requester);
         }
     }
 
@@ -145,26 +174,27 @@ impl NodeLeases {
         self.nodes.iter().copied().find(|node| !self.silent.contains(node)).unwrap_or(self.me)
     }
 
-    fn send(&mut self, now: Time, to: NodeId, message: impl Into<Message>) {
+    fn send(&mut self, to: NodeId, message: impl Into<Message>) {
         if to == self.me {
-            self.receive(now, to, message.into());
+            self.receive(to, message.into());
         } else {
             self.effects.push(LeaseEffect::Send(to, message.into()));
         }
     }
 
-    fn repeat_requests(&mut self, now: Time) {
+    fn repeat_requests(&mut self) {
         if self.own.is_empty() {
             return;
         }
-        let unanswered = self.own.values().filter(|lease| now.since(lease.heard) > self.timeout);
-        self.silent.extend(unanswered.map(|lease| lease.manager).filter(|node| *node != self.me));
+        let unanswered =
+            self.own.values_mut().filter_map(|it| it.silence.tick().then_some(it.manager));
+        self.silent.extend(unanswered.filter(|node| *node != self.me));
         let manager = self.manager();
         let mut messages: Vec<(NodeId, Message)> = Vec::new();
         for (&rpc, lease) in &mut self.own {
             if lease.manager != manager {
                 messages.push((lease.manager, EndLease { rpc }.into()));
-                (lease.manager, lease.heard) = (manager, now);
+                (lease.manager, lease.silence) = (manager, Silence::default());
             }
             messages.push((manager, AskLease { rpc, keys: lease.keys.clone() }.into()));
         }
@@ -173,39 +203,39 @@ impl NodeLeases {
         let skipped = self.nodes.iter().take_while(|node| **node != manager);
         messages.extend(skipped.map(|node| (*node, probe.clone().into())));
         for (to, message) in messages {
-            self.send(now, to, message);
+            self.send(to, message);
         }
     }
 
-    fn answered(&mut self, now: Time, from: NodeId, LeaseState { rpc, granted }: LeaseState) {
+    fn answered(&mut self, from: NodeId, LeaseState { rpc, granted }: LeaseState) {
         self.silent.remove(&from);
         let Some(lease) = self.own.get_mut(&rpc).filter(|lease| lease.manager == from) else {
             return;
         };
-        lease.heard = now;
+        lease.silence.end();
         lease.waited |= !granted;
         if granted && !std::mem::replace(&mut lease.granted, true) {
             self.effects.push(LeaseEffect::Granted { id: rpc, waited: lease.waited });
         }
     }
 
-    fn enqueue(&mut self, now: Time, from: NodeId, AskLease { rpc, keys }: AskLease) {
+    fn enqueue(&mut self, from: NodeId, AskLease { rpc, keys }: AskLease) {
         let entry = self.entries.entry((from, rpc)).or_insert_with(|| {
             let ticket = self.queues.push(keys.into_iter().collect());
             self.requesters.insert(ticket, (from, rpc));
-            LeaseEntry { ticket, heard: now }
+            LeaseEntry { ticket, silence: Silence::default() }
         });
-        entry.heard = now;
+        entry.silence.end();
         let granted = self.queues.is_first(entry.ticket);
-        self.send(now, from, LeaseState { rpc, granted });
+        self.send(from, LeaseState { rpc, granted });
     }
 
-    fn dequeue(&mut self, now: Time, requester: (NodeId, RpcId)) {
+    fn dequeue(&mut self, requester: (NodeId, RpcId)) {
         let Some(LeaseEntry { ticket, .. }) = self.entries.remove(&requester) else { return };
         self.requesters.remove(&ticket);
         for next in self.queues.remove(ticket) {
             if let Some(&(node, rpc)) = self.requesters.get(&next) {
-                self.send(now, node, LeaseState { rpc, granted: true });
+                self.send(node, LeaseState { rpc, granted: true });
             }
         }
     }

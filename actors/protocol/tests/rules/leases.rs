@@ -5,7 +5,6 @@ use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
     message::{Message, RpcId},
     ring::NodeId,
-    time::Time,
     transaction::leases::{LeaseEffect, NodeLeases},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -88,7 +87,6 @@ impl Cluster {
     /// Advances one node by a millisecond.
     fn step(&mut self, at: u32) -> Result<(), String> {
         let (now, index) = (self.now, at as usize);
-        let time = Time(now * 1_000);
         if self.is_faulty() && self.below(3_000) == 0 {
             let is_down = self.nodes[index].leases.is_none();
             self.nodes[index] = self.start(at);
@@ -102,15 +100,15 @@ impl Cluster {
             return Ok(());
         };
         for (_, from, _, message) in arrived {
-            leases.receive(time, NodeId(from), message);
+            leases.receive(NodeId(from), message);
         }
         match request {
             None if wants_lease => {
-                let id = leases.acquire(time, keys.iter().copied().collect());
+                let id = leases.acquire(keys.iter().copied().collect());
                 *request = Some(Request { id, keys, since: now, until: None });
             }
             Some(Request { id, until: Some(until), .. }) if *until <= now => {
-                leases.release(time, *id);
+                leases.release(*id);
                 *request = None;
             }
             Some(Request { since, until: None, .. }) if now > *since + WAIT_MAX => {
@@ -118,9 +116,11 @@ impl Cluster {
             }
             _ => {}
         }
-        if *next_tick <= now && leases.tick_interval().is_some() {
-            leases.tick(time);
-            *next_tick = now + TIMEOUT / 4;
+        if *next_tick <= now
+            && let Some(interval) = leases.tick_interval()
+        {
+            leases.tick();
+            *next_tick = now + (interval.as_millis() as u64).min(TIMEOUT / 4);
         }
         leases.take_effects().into_iter().try_for_each(|effect| self.apply(at, effect))
     }

@@ -311,6 +311,14 @@ impl Inbound for Inbox {
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
         self.0.later.get().filter(|later| *later > peer.incarnation)
     }
+
+    fn ring(&self) -> Ring {
+        Ring::new([NodeId(1), NodeId(2)], 1)
+    }
+
+    fn lacks_ring_map(&self, _: NodeId) {
+        panic!("the ring has two nodes");
+    }
 }
 
 /// Answers handshakes at a node's address, without running a bridge.

@@ -98,7 +98,7 @@ impl QuarantineSync {
             let reported = REPORTED.notified();
             for (field, message) in self.messages() {
                 if message.figures.has_unsent_alarm.swap(false, Relaxed) {
-                    self.notifier.notify(&alarm_name(&field));
+                    self.notifier.broadcast(&alarm_name(&field));
                 }
             }
             tokio::join!(reported, sleep(REPORT_INTERVAL));
@@ -159,7 +159,7 @@ impl QuarantineSync {
             if let Some(Frame::Int(_)) = self.execute(key, &args).await {
                 unreported(message).take_if(|fault| fault.0 == entity && fault.1 == reason);
             } else {
-                self.notifier.notify(&alarm_name(&field));
+                self.notifier.broadcast(&alarm_name(&field));
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
-use simpledynamo_actors::messages::Broadcast;
+use simpledynamo_actors::messages::Notify;
 use simpledynamo_data::{frame::Frame, types::stream::EntryId, value::database::Database};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -90,7 +90,7 @@ async fn send_messages(shared: &Shared) {
             // A timeout means that it is time to forget the expired announcements of other nodes.
             let _ = timeout_at(sweep_at, messages_due.notified()).await;
         } else {
-            messages.into_iter().for_each(|it| shared.node.broadcast.do_send(Broadcast(it)));
+            messages.into_iter().for_each(|it| shared.node.notify.do_send(Notify(it)));
             sleep(BATCH_PAUSE).await;
         }
     }

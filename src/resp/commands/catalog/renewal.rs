@@ -25,8 +25,6 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(REPORT_MILLIS);
 const RETRY: Duration = Duration::from_millis(50);
 /// How long the node waits for one copy before it asks all, or for reports before it reads.
 const HEDGE: Duration = Duration::from_millis(50);
-/// The most nodes among which periodic reports go from all to all.
-const ALL_TO_ALL_NODES_MAX: usize = 8;
 
 /// Applies the newest copy in this node's own store. Copies hold only committed versions.
 pub(crate) async fn load_local(shared: &Rc<Shared>) {
@@ -53,7 +51,7 @@ pub(crate) async fn run(shared: Rc<Shared>) {
 /// Whether each periodic report goes to one random peer. Leases then come from reads.
 fn gossips(shared: &Shared) -> bool {
     let ring = shared.ring();
-    !ring.is_classic() && ring.nodes().len() > ALL_TO_ALL_NODES_MAX
+    !ring.is_classic() && ring.is_large()
 }
 
 /// A report is sent as the notification that the primary copy was written, which older versions

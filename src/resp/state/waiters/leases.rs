@@ -108,6 +108,12 @@ impl Leases {
         self.leases.is_empty()
     }
 
+    /// Whether an announcement of this queue by `node` would create a lease.
+    pub(super) fn is_new(&self, queue: &QueueId, node: NodeId) -> bool {
+        let id = (queue.clone(), Some(node));
+        !self.leases.contains_key(&id) && self.bytes + bytes_of(&id) <= BYTES_MAX
+    }
+
     pub(super) fn on_announcement(
         &mut self,
         key: Key,

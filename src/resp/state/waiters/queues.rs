@@ -264,8 +264,12 @@ impl WaitQueues {
 
     pub(crate) fn on_announcement(&mut self, key: Key, body: &[u8], now: Instant) {
         let announcement = Announcement::decode(body);
-        if let Some(Announcement { demand, .. }) = &announcement {
+        if let Some(Announcement { node, demand, waited }) = &announcement {
             let id = (key.clone(), demand.clone());
+            // In a large ring, a node that has not waited for the key has not heard of this queue.
+            if waited.is_some() && self.queues.contains_key(&id) && self.leases.is_new(&id, *node) {
+                self.announcements.push(&id);
+            }
             // Probe again: an element that was left for the announcing node's older waiter may now
             // be free for local waiters.
             if self.leases.has_priority(&id) {
@@ -373,7 +377,7 @@ impl WaitQueues {
         self.leases.has_notifications() || !self.announcements.is_empty()
     }
 
-    /// Returns messages for all other nodes: up to `max` notifications and `max` announcements.
+    /// Returns messages for other nodes: up to `max` notifications and `max` announcements.
     pub(crate) fn messages(&mut self, me: NodeId, max: usize, now: Instant) -> Vec<News> {
         let mut messages = Vec::new();
         for id in std::iter::from_fn(|| self.announcements.pop()).take(max) {

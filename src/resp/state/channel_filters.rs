@@ -1,0 +1,78 @@
+//! Keeps the peers' copies of this node's [subscription
+//! filter](simpledynamo_protocol::clients::subscriptions) current, once the ring is large.
+
+use super::Shared;
+use futures::future::join_all;
+use simpledynamo_protocol::{
+    clients::{
+        TICK,
+        subscriptions::{LogPosition, PeerFilters},
+    },
+    message::{ClientQuery, status::FORMAT_RING},
+    ring::NodeId,
+};
+use std::cell::{Cell, RefCell};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
+
+#[derive(Default)]
+pub(crate) struct ChannelFilters {
+    pub(super) peers: RefCell<PeerFilters>,
+    /// Whether this node sends its filter. It never stops, because peers would keep old copies.
+    is_sending: Cell<bool>,
+    has_grown: Notify,
+    /// The end of the log that all responsive peers have.
+    sent: watch::Sender<LogPosition>,
+}
+
+impl Shared {
+    /// Runs until the node stops. Subscriptions that arrive during one round share the next.
+    pub(crate) async fn send_filter(&self) {
+        let (filters, log) = (&self.channel_filters, &self.pubsub.log);
+        loop {
+            // A timeout means that it is time to try the peers again that have not confirmed.
+            let _ = timeout(TICK, filters.has_grown.notified()).await;
+            self.pubsub.compact_log();
+            if self.ring().is_large() && self.node.peers.all_support(FORMAT_RING) {
+                filters.is_sending.set(true);
+            }
+            let end = log.borrow().end();
+            if filters.is_sending.get() {
+                join_all(self.peer_ids().map(|peer| self.update_filter_at(peer))).await;
+            }
+            filters.sent.send_replace(end);
+        }
+    }
+
+    async fn update_filter_at(&self, peer: NodeId) {
+        let log = &self.pubsub.log;
+        let is_responsive = self.queries.peers.borrow().is_responsive(peer);
+        let update = || log.borrow().update_for(peer, self.node.clients.incarnation);
+        let Some(update) = is_responsive.then(update).flatten() else { return };
+        let end = log.borrow().end();
+        if let Some(result) = self.ask_peers(vec![peer], ClientQuery::Filter(update)).await.pop() {
+            log.borrow_mut().confirm(peer, (result.count > 0).then_some(end));
+        }
+    }
+
+    /// If some peer may not yet send this node the messages for all its subscriptions, returns a
+    /// future that waits until the responsive peers do.
+    pub(crate) fn filter_sent(&self) -> Option<impl Future<Output = ()> + use<>> {
+        let (filters, end) = (&self.channel_filters, self.pubsub.log.borrow().end());
+        (filters.is_sending.get() && *filters.sent.borrow() < end).then(|| {
+            filters.has_grown.notify_one();
+            let mut sent = filters.sent.subscribe();
+            // `Err`: the node is stopping.
+            async move { drop(sent.wait_for(|sent| *sent >= end).await) }
+        })
+    }
+
+    /// Keeps the peers that may have a subscriber of `channel`.
+    pub(super) fn retain_subscribed(&self, peers: &mut Vec<NodeId>, channel: &[u8]) {
+        let mut filters = self.channel_filters.peers.borrow_mut();
+        filters.retain_current(|peer| Some(self.node.peers.of(peer)?.status.incarnation));
+        peers.retain(filters.matcher(channel));
+    }
+}

@@ -1,0 +1,39 @@
+//! In a ring of more than eight nodes, a job is offered to one worker at a time.
+
+use super::{
+    Add, Clerk, Counter, Mail, Write, ask_until_handled, configure_nodes, joining, runtime,
+};
+use std::collections::BTreeSet;
+
+#[test]
+fn workers_share_the_jobs_and_a_watcher_sees_the_last_state() {
+    const JOBS: u64 = 60;
+    let ids = Vec::from_iter(1..=9);
+    let dir = configure_nodes(&ids);
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let start = |&id: &u32| {
+        let sender = sender.clone();
+        let mail = move |Mail(number), _: String| {
+            std::future::ready(sender.send((number, id)).map_err(|_| "the test has ended"))
+        };
+        let node = joining(dir.path());
+        if id <= 3 { node.jobs("mail", mail).join(id) } else { node.join(id) }.unwrap()
+    };
+    let nodes = Vec::from_iter(ids.iter().map(start));
+    runtime().block_on(async {
+        let mut watch = nodes[7].get::<Counter>("all").watch();
+        let (mut done, mut workers) = (BTreeSet::new(), BTreeSet::new());
+        for job in 1..=JOBS {
+            let id = job.to_string();
+            ask_until_handled::<Clerk, _>(&nodes[8], "a", &id, || Write).await;
+            while !done.contains(&job) {
+                let (number, worker) = received.recv().await.unwrap();
+                done.insert(number);
+                workers.insert(worker);
+            }
+            ask_until_handled::<Counter, _>(&nodes[8], "all", &id, || Add(1)).await;
+            while watch.changed().await.unwrap().0 < job {}
+        }
+        assert_eq!(workers.len(), 3);
+    });
+}
