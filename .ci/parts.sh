@@ -219,7 +219,7 @@ part_torture() {
     done
 }
 
-# with --all: the ring grows and shrinks under load and kills, takes a node at a million keys, and loses zones
+# with --all: the ring changes under load and kills, at a million keys and after upgrades, and loses zones
 part_ring() {
     cargo build --release --example server
     DYNAMO=$PWD/target/release/examples/server tests/external/ring/run

@@ -88,11 +88,13 @@ class Cluster:
         self.ports[node] = {name: next(self.free) for name in ("client", "cluster", "peer", "http")}
         return node
 
-    async def found(self, settings: str, zones: list[str]) -> None:
+    async def found(self, settings: str, zones: list[str], has_cluster_ports: bool = True) -> None:
         """Starts a new cluster, with one node for each entry of `zones`."""
         lines = [settings]
         for zone in zones:
             node = self.new_node()
+            if not has_cluster_ports:
+                del self.ports[node]["cluster"]
             lines += ["[[node]]", f"id = {node}", f'zone = "{zone}"' if zone else ""]
             lines += [f'{name} = "{HOST}:{port}"' for name, port in self.ports[node].items()]
         (self.folder / "cluster.toml").write_text("\n".join(lines) + "\n")
