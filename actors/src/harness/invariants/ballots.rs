@@ -129,7 +129,7 @@ mod tests {
     }
 
     fn check(ballots: &mut Ballots, message: &Message) -> Result<(), &'static str> {
-        let (peer, key) = (NodeId(5554), Key::from("a"));
+        let (peer, key) = (NodeId(5554), message.key().unwrap().clone());
         let maps = AdoptedMaps::new(Ring::new([NODE, peer], 3));
         let promise = Promise { key, ballot: BALLOT, record: None }.into();
         ballots.check(NODE, (message, 0), &maps)?;

@@ -46,6 +46,7 @@ use simpledynamo_protocol::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
 
@@ -391,6 +392,10 @@ impl Case {
 /// Waits until all messages and timers are handled, and checks that each took effect once.
 fn check_entities(t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
     let stuck = |failure| (Broke::Convergence, failure);
+    // A timer that a fast clock has set would wait for the slow ones.
+    let skews = || t.world.nodes.values().map(|node| &node.skew);
+    let fastest = skews().map(|skew| skew.load(Relaxed)).max().unwrap_or(0);
+    skews().for_each(|skew| skew.store(fastest, Relaxed));
     t.settle_entities(COLLECT_TIME_MAX).map_err(stuck)?;
     if t.has_due_entities() {
         return Err(stuck(t.failure("long after all faults ended, a message or a timer is due")));
