@@ -101,8 +101,8 @@ pub struct Router {
     last_tick: Time,
     /// The time and content of the last report of which operations have finished.
     reported: (Time, message::Finished),
-    /// When the watermarks were last aged.
-    aged_at: Time,
+    /// When the watermarks were last rotated.
+    rotated_at: Time,
     stats: RequestStats,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::Tamper,
@@ -144,7 +144,7 @@ impl Router {
             current: ring,
             phase: Phase::Starting,
             reported: (Time::default(), routing.finished()),
-            aged_at: Time::default(),
+            rotated_at: Time::default(),
             routing,
             steps: Vec::new(),
             local_answers: Vec::new(),
@@ -367,7 +367,7 @@ impl Router {
         self.pool.retire(now);
         self.pool.wake(now);
         self.report_finished();
-        self.age_watermarks();
+        self.rotate_watermarks();
         if self.routing.next_wake().is_some_and(|at| at <= now) {
             self.decide(|routing, now, is_suspected, out| {
                 routing.wake(now.mono, is_suspected, out)

@@ -36,20 +36,21 @@ impl Router {
     }
 
     /// Lets the coordinators drop the entries of operations whose requests have all expired.
-    pub(super) fn age_watermarks(&mut self) {
-        // A node accepts a removed peer's requests for a moment after it has learned of the removal.
-        let period = 2 * self.settings.longest_lifetime() + Duration::from_millis(FAREWELL_MILLIS);
+    pub(super) fn rotate_watermarks(&mut self) {
+        // An entry refuses the same late requests as a tombstone. A node also accepts a removed
+        // peer's requests for a moment after it has learned of the removal.
+        let period = self.settings.tombstone_grace + Duration::from_millis(FAREWELL_MILLIS);
         #[cfg(feature = "broken-rules")]
         let period = match crate::broken::is_broken(crate::broken::Rule::EntryOutlivesRequests) {
             true => Duration::ZERO,
             false => period,
         };
-        if self.now.mono.since(self.aged_at) < period {
+        if self.now.mono.since(self.rotated_at) < period {
             return;
         }
-        self.aged_at = self.now.mono;
+        self.rotated_at = self.now.mono;
         let removed = self.current.removed_everywhere(self.me);
-        self.pool.shared.watermarks.borrow_mut().age(removed.into_iter());
+        self.pool.shared.watermarks.borrow_mut().rotate(removed.into_iter());
     }
 
     /// Resends the last report, which `node` may have lost in a reconnect or restart.

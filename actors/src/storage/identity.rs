@@ -196,7 +196,7 @@ impl Identity {
     pub fn begin_learning(&mut self) -> Result<(), StoreError> {
         self.change(|file| {
             file.begun = true;
-            // A harmless rollback may have left a gap, which a peer could later take for a new one.
+            // A harmless rollback may have left a gap, which a peer would mistake for another one.
             file.incarnations = Incarnations::default();
             file.incarnations.begin(file.incarnation);
         })

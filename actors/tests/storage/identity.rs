@@ -139,6 +139,18 @@ fn a_copy_from_before_the_first_vote_is_detected() {
     assert!(next.has_forgotten(PeerRecollection::default(), 0), "until this incarnation ends");
 }
 
+/// A peer on an older copy of its own directory may report the forgotten incarnation much later.
+#[test]
+fn a_rollback_before_learning_began_is_not_detected_afterward() {
+    let (location, start_at) = (location(), |now| ExpectedIdentity { now, ..expected() });
+    open(&location, &start_at(1_000)).start_learning("the host went down").unwrap();
+    let mut learner = open(&location, &start_at(3_000));
+    learner.begin_learning().unwrap();
+    learner.end_learning().unwrap();
+    let forgotten = PeerRecollection { incarnation: 2_000, ..PeerRecollection::default() };
+    assert!(!open(&location, &start_at(4_000)).has_forgotten(forgotten, 0));
+}
+
 #[test]
 fn directory_of_another_node_cluster_or_strategy_is_refused_and_not_touched() {
     let location = location();

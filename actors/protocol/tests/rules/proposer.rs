@@ -348,6 +348,18 @@ fn an_expired_request_is_refused_as_stale() {
     );
 }
 
+/// The key's record may have forgotten the operation by then.
+#[test]
+fn a_request_that_expires_while_the_host_is_suspended_is_not_proposed() {
+    let (mut fx, mut out) = (Fixture::preparing(), Effects::new());
+    let resumed = Now { steady: request(0).expires + 1, ..at(1) };
+    let promise = Promise { key: key(), ballot: ballot(1), record: None };
+    fx.proposer.message(resumed, B, promise.into(), &mut out);
+    fx.apply(out);
+    assert_eq!(fx.answers, [Outcome::NotProposed(Reason::NoQuorum)]);
+    assert_eq!(fx.sent, []);
+}
+
 #[test]
 fn a_request_that_runs_out_of_time_before_its_accept_is_not_proposed() {
     let mut fx = Fixture::new(CachedState::default());

@@ -112,7 +112,7 @@ impl DecodedTable {
     /// Also drops the entries whose last operation has expired.
     pub(crate) fn forget_finished(&mut self, watermarks: &Watermarks) {
         self.routers.retain(|&RouterEntry { router, incarnation, done_below, ref results }| {
-            // An entry loses its last result only below, which leaves `done_below` right after it.
+            // The loop below, which removes the last result, sets `done_below` to the next number.
             let last = results.iter().map(|(seq, _)| *seq).max();
             let seq = last.unwrap_or(done_below.saturating_sub(1));
             !watermarks.is_expired(OpId { router, incarnation, seq })

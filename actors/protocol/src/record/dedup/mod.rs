@@ -292,7 +292,7 @@ mod tests {
             watermarks.raise(NodeId(node), Finished { incarnation: 1, routers: 1, below: 5 });
         }
         let mut age = |watermarks: &mut Watermarks| {
-            watermarks.age([NodeId(3)].into_iter());
+            watermarks.rotate([NodeId(3)].into_iter());
             decoded.forget_finished(watermarks);
             ops.map(|op| decoded.lookup(op))
         };

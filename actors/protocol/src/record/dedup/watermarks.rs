@@ -38,8 +38,8 @@ type Generation = BTreeMap<NodeId, NodeWatermarks>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Generations {
     current: Generation,
-    /// The watermarks at the last call of [`Watermarks::age`], and at the call before it.
-    aging: Generation,
+    /// The watermarks at the last call of [`Watermarks::rotate`], and at the call before it.
+    previous: Generation,
     expired: Generation,
 }
 
@@ -95,13 +95,13 @@ impl Watermarks {
         self.0.as_ref().and_then(|it| it.expired.get(&op.router)).is_some_and(|it| it.covers(op))
     }
 
-    /// Makes the watermarks of the previous call count as expired. Two calls must be two request
-    /// lifetimes apart. `removed` are the nodes whose removal every other node knows.
-    pub fn age(&mut self, removed: impl Iterator<Item = NodeId>) {
+    /// Makes the watermarks of the previous call count as expired. Two calls must be the
+    /// tombstones' grace period apart. `removed` are the nodes whose removal every other node knows.
+    pub fn rotate(&mut self, removed: impl Iterator<Item = NodeId>) {
         let generations = Arc::make_mut(self.0.get_or_insert_default());
         let ended = NodeWatermarks { incarnation: u64::MAX, below: vec![0] };
-        let mut aging = generations.current.clone();
-        aging.extend(removed.map(|node| (node, ended.clone())));
-        generations.expired = std::mem::replace(&mut generations.aging, aging);
+        let mut previous = generations.current.clone();
+        previous.extend(removed.map(|node| (node, ended.clone())));
+        generations.expired = std::mem::replace(&mut generations.previous, previous);
     }
 }

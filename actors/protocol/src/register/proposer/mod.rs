@@ -292,12 +292,14 @@ impl Proposer {
     }
 
     fn expire(&mut self, now: Now, out: &mut Effects) {
-        if self.queue.iter().all(|waiting| waiting.deadline > now.mono) {
+        // The monotonic clock stops while the host is suspended, but the steady clock does not.
+        let is_over =
+            |it: &QueuedRequest| it.deadline <= now.mono || it.request.expires < now.steady;
+        if !self.queue.iter().any(is_over) {
             return;
         }
-        let (expired, rest) = std::mem::take(&mut self.queue)
-            .into_iter()
-            .partition::<VecDeque<_>, _>(|waiting| waiting.deadline <= now.mono);
+        let (expired, rest) =
+            std::mem::take(&mut self.queue).into_iter().partition::<VecDeque<_>, _>(is_over);
         self.queue = rest;
         for waiting in &expired {
             answer(waiting, waiting.unfinished(Reason::NoQuorum), out);
