@@ -63,6 +63,9 @@ pub fn request_lifetime(deadline: Duration, grace: Duration) -> Duration {
 /// Limit on resends of one attempt, because each reconnect, in either direction, causes one.
 const RESENDS_MAX: usize = 8;
 
+/// One in this many operations does not avoid an overdue replica.
+const PROBING_OPERATIONS: u64 = 8;
+
 /// The router waits for a slow node, one that still answers other requests, for at most
 /// `deadline / SLOW_DIVISOR`.
 const SLOW_DIVISOR: u32 = 4;
@@ -275,7 +278,7 @@ impl Routing {
         if self.start_quorum_read(now, seq, &|it| suspected(it) || skipped == Some(it), out) {
             return self.op(seq);
         }
-        // Another coordinator preempts the first one, so this costs as much as a hedge.
+        // Another coordinator preempts the first one, so the attempt uses the hedge budget.
         if skipped.is_some() && skipped == first && self.hedge.spend() {
             self.hedges += 1;
             let why = Some("the first replica has not answered an earlier request");
@@ -294,9 +297,14 @@ impl Routing {
         replicas: &[NodeId],
         suspected: &impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let after = self.hedge.after()?;
-        let mut overdue = self.unanswered.iter().filter(|(_, it)| now.since(it.since) > after);
-        let (node, _) = overdue.find(|(node, _)| replicas.contains(node))?;
+        // Some operations still use the replica, so that a slow node can show that it is alive.
+        let after = self
+            .hedge
+            .after()
+            .filter(|_| !(self.seq / self.step).is_multiple_of(PROBING_OPERATIONS))?;
+        let is_overdue =
+            |node| self.unanswered.get(node).is_some_and(|it| now.since(it.since) > after);
+        let node = replicas.iter().find(|node| is_overdue(*node))?;
         (replicas.len() > 2 && !replicas.iter().any(|it| suspected(*it))).then_some(*node)
     }
 
@@ -345,7 +353,7 @@ impl Routing {
             return self.finish(seq, Verdict::NotApplied(Reason::Unsupported), None, out);
         }
         if let Some(after) = self.hedge.after()
-            && pending.awaits_hedge(now, self.config.request_timeout).is_some()
+            && pending.awaits_hedge(now + after, self.config.request_timeout).is_some()
         {
             return self.reschedule(seq, now + after);
         }

@@ -346,3 +346,40 @@ fn a_request_to_a_restarted_node_is_retried_immediately() {
     router.routing.restarted(Time(10_000), owner);
     assert_eq!(requests(&router.wake_at(10)).len(), 1);
 }
+
+/// Returns a router that hedges after 10 ms, and a key of which it is no replica.
+fn hedging_router() -> (Router, String) {
+    let config =
+        Config { hedge: Duration::from_millis(10), ..router_config(Duration::from_secs(1)) };
+    let mut router = Router::new();
+    router.routing = Routing::new(ME, 7, router.routing.ring().clone(), config);
+    let key =
+        (0..99).map(|n| n.to_string()).find(|it| !Router::replicas(it).contains(&ME)).unwrap();
+    let (op, _) = router.submit(&key, set_nx());
+    router.answer(Router::replicas(&key)[0], op, 1, unrecorded(Reply::Nil));
+    (router, key)
+}
+
+#[test]
+fn most_new_operations_avoid_a_coordinator_that_is_overdue() {
+    let (mut router, key) = hedging_router();
+    let replicas = Router::replicas(&key);
+    let (late, _) = router.submit(&key, set_nx());
+    router.wake_at(11);
+    let coordinator = |router: &mut Router| requests(&router.submit(&key, set_nx()).1)[0].0;
+    let avoided = (0..8).filter(|_| coordinator(&mut router) == replicas[1]).count();
+    assert_eq!(avoided, 7);
+    router.answer(replicas[0], late, 1, unrecorded(Reply::Nil));
+    assert_eq!(coordinator(&mut router), replicas[0]);
+}
+
+#[test]
+fn the_first_coordinator_records_its_reply_if_the_hedge_is_late() {
+    let (mut router, key) = hedging_router();
+    let replicas = Router::replicas(&key);
+    let (op, _) = router.submit(&key, set_nx());
+    assert_eq!(requests(&router.wake_at(10))[0].0, replicas[1]);
+    assert_eq!(verdict(&router.answer(replicas[0], op, 1, unrecorded(Reply::Nil))), None);
+    let (to, request) = requests(&router.wake_at(30)).remove(0);
+    assert_eq!((to, request.attempt, request.record), (replicas[0], 3, true));
+}
