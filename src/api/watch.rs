@@ -7,7 +7,7 @@
 use super::{Failed, Ring, executor::KeyExecutor};
 use simpledynamo_actors::{
     entity::{self, Entity},
-    messages::{NodeHandle, Notify},
+    messages::{NodeHandle, RouteNotification},
     replica::watchers::WATCH_TTL,
 };
 use simpledynamo_data::entity::{EntitySnapshot, state};
@@ -102,13 +102,16 @@ pub(super) async fn watch(
     let mut notifications = node.notifications.subscribe();
     let (mut announced, mut pause) = (None, POLL_INTERVALS.0);
     loop {
-        if announced.is_none_or(|announced: Instant| announced.elapsed() > WATCH_TTL / 2) {
-            announced = Some(Instant::now());
+        // Under a new ring map, the key may have other replicas.
+        let epoch = node.ring.current.get().epoch();
+        let is_old = |(at, known): (Instant, u64)| at.elapsed() > WATCH_TTL / 2 || known != epoch;
+        if announced.is_none_or(is_old) {
+            announced = Some((Instant::now(), epoch));
             let (name, body) = (Value::from(&key[..]), Value::from(&b""[..]));
             let awaited = News { topic: Topic::Awaited, name, body };
             // There may be no local subscriber.
             let _ = node.notifications.send(awaited.clone());
-            node.notify.do_send(Notify(awaited));
+            node.notify.do_send(RouteNotification(awaited));
         }
         // A failed read is retried in the next iteration.
         if let Ok(Reply::Bulk(found)) = executor.execute(&key, state(&key, sender.version)).await {

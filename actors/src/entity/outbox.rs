@@ -36,8 +36,8 @@ const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The longest sleep between checks, because the wall clock may jump.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
-/// Milliseconds after which an unclaimed job is logged.
-const JOB_WARN_AFTER: WallMillis = 5_000;
+/// Milliseconds after which an unclaimed job is offered to all nodes, and logged.
+const JOB_OVERDUE_AFTER: WallMillis = 5_000;
 /// The most entities that are processed at the same time.
 const CONCURRENCY_MAX: usize = 64;
 /// After this many messages, an entity's timers and the other entities get their turn.
@@ -244,8 +244,8 @@ impl Outbox {
 
     /// Offers a job to workers, and an overdue job to all nodes. It stays due until it is claimed.
     fn offer(&self, key: &Key, (name, id): (&str, &str), at: WallMillis, log_limiter: &LogLimiter) {
-        if self.clock.now().wall.saturating_sub(at) <= JOB_WARN_AFTER {
-            return self.notifier.notify(key);
+        if self.clock.now().wall.saturating_sub(at) <= JOB_OVERDUE_AFTER {
+            return self.notifier.offer_job(key);
         }
         self.notifier.broadcast(key);
         log_limiter.warn(|| {

@@ -51,9 +51,8 @@ use actix::{
 };
 use futures::future::{Either, join_all, try_join_all};
 use simpledynamo_protocol::{
-    clients::interests::Interests,
+    clients::interests::{Interests, JobWorkers},
     message::{self, Greet, Welcome},
-    record::Value,
     ring::{NodeId, Ring},
 };
 use std::{
@@ -102,8 +101,9 @@ pub struct Membership {
     exchange: StatusExchange,
     polls: PollTimes,
     interests: Interests,
-    /// The addresses of the jobs for which this node has functions.
-    own_jobs: BTreeSet<Value>,
+    workers: JobWorkers,
+    /// The names of the jobs for which this node has functions.
+    own_jobs: BTreeSet<String>,
 }
 
 impl Membership {
@@ -140,6 +140,7 @@ impl Membership {
             exchange,
             polls: PollTimes::new(),
             interests: Interests::default(),
+            workers: JobWorkers::default(),
             own_jobs: BTreeSet::new(),
         }
     }
@@ -410,10 +411,11 @@ impl Handler<FromNode> for Membership {
             message::Message::AskCondition(poll) => {
                 self.send_status(from, poll);
                 self.poll_back(from);
+                self.sweep_interests();
             }
             message::Message::Condition(_) if self.ring.node(from).is_none() => {}
             message::Message::Condition(condition) => self.receive_status(from, condition),
-            message::Message::News(news) => self.note_interest(from, news),
+            message::Message::News(news) => self.note_interest(from, &news),
             other => log::debug!("from {from}: not for membership: {other}"),
         }
     }

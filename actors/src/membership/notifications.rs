@@ -4,15 +4,20 @@
 use super::Membership;
 use crate::{
     flow::Cause,
-    messages::{Broadcast, Liveness, Notify, SendToPeers},
+    messages::{AddJobWorker, Broadcast, Liveness, OfferJob, RouteNotification, SendToPeers},
 };
 use actix::{Context, Handler};
 use simpledynamo_data::entity::jobs;
 use simpledynamo_protocol::{
+    clients::announcement::Announcement,
     message::{Message, News, Topic, status::FORMAT_RING},
     record::{Key, Value},
     ring::NodeId,
 };
+
+fn news(topic: Topic, name: &[u8], body: Value) -> Message {
+    News { topic, name: name.into(), body }.into()
+}
 
 impl Membership {
     fn send_to(&self, nodes: impl IntoIterator<Item = NodeId>, message: &Message) {
@@ -21,70 +26,108 @@ impl Membership {
         }
     }
 
+    /// Whether notifications go only to the nodes that need them.
+    fn routes_notifications(&self) -> bool {
+        let peers = self.exchange.peers();
+        self.ring.is_large() && peers.all_support(FORMAT_RING) && !peers.has_older(FORMAT_RING)
+    }
+
+    fn is_trusted(&self, node: NodeId) -> bool {
+        self.liveness.get(&node) != Some(&Liveness::Suspected)
+    }
+
     /// Tells a peer for which jobs this node has functions. The body is this node's incarnation.
     pub(super) fn announce_jobs(&self, peer: NodeId) {
         for name in &self.own_jobs {
             let body = Value::from(&self.own.incarnation.to_le_bytes()[..]);
-            self.send_to([peer], &News { topic: Topic::Awaited, name: name.clone(), body }.into());
+            self.send_to([peer], &news(Topic::Awaited, jobs::address(name).as_bytes(), body));
         }
     }
 
-    /// Notes the interest that an `Awaited` of this node or of a peer expresses.
-    pub(super) fn note_interest(&mut self, from: NodeId, news: News) {
-        if let Some((name, "")) = jobs::names(&news.name) {
-            if let Ok(incarnation) = news.body[..].try_into() {
-                self.interests.add_worker(name, from, u64::from_le_bytes(incarnation));
+    /// Handles an `Awaited` of this node or of a peer.
+    pub(super) fn note_interest(&mut self, from: NodeId, News { name, body, .. }: &News) {
+        if let (Some((name, "")), Ok(incarnation)) = (jobs::names(name), body[..].try_into()) {
+            return self.workers.add(name, from, u64::from_le_bytes(incarnation));
+        }
+        if !self.routes_notifications() {
+            return;
+        }
+        let (key, now) = (Key::from(&name[..]), self.exchange.now());
+        let (range, announcement) = (self.ring.locate(&key), Announcement::decode(body));
+        let is_relayed = announcement.as_ref().is_some_and(|it| it.node != from);
+        if is_relayed || !range.is_voter(self.own.id) {
+            return;
+        }
+        let is_new = self.interests.note(now, &key, from, announcement.as_ref());
+        if announcement.is_none() {
+            return;
+        }
+        if is_new {
+            self.deps.watched.add_awaited(key.clone());
+            // The key may have been written before its watch began.
+            self.send_to([from], &news(Topic::Written, name, "".into()));
+        }
+        if range.replicas.iter().find(|node| self.is_trusted(**node)) != Some(&self.own.id) {
+            return;
+        }
+        // The replicas get all announcements directly.
+        let others = self.interests.waiting_nodes(now, &key).into_iter();
+        let others = others.filter(|node| *node != from && !range.is_voter(*node));
+        self.send_to(others, &news(Topic::Awaited, name, body.clone()));
+        if is_new && !range.is_voter(from) {
+            for earlier in self.interests.announcements(now, &key).filter(|it| it.node != from) {
+                self.send_to([from], &news(Topic::Awaited, name, earlier.encode()));
             }
-            return;
-        }
-        let (key, now) = (Key::from(&news.name[..]), self.exchange.now());
-        let range = self.ring.locate(&key);
-        if !self.ring.is_large() || !range.is_voter(self.own.id) {
-            return;
-        }
-        self.interests.watch(now, &key, from);
-        self.deps.watched.watch(key.clone(), !news.body.is_empty());
-        if !news.body.is_empty() && range.replicas.first() == Some(&self.own.id) {
-            let others = self.interests.watchers(now, &key).into_iter();
-            self.send_to(others.filter(|it| *it != from && !range.is_voter(*it)), &news.into());
         }
     }
 
-    /// The nodes that need a notification of this node. `None` stands for all.
-    fn recipients(&mut self, news: &News) -> Option<Vec<NodeId>> {
-        let peers = self.exchange.peers();
-        if !self.ring.is_large() || !peers.all_support(FORMAT_RING) {
-            return None;
-        }
-        let key = Key::from(&news.name[..]);
-        if news.topic == Topic::Awaited {
-            return Some(self.ring.locate(&key).voters().collect());
-        }
-        let Some((name, _)) = jobs::names(&key) else {
-            return Some(self.interests.watchers(self.exchange.now(), &key));
-        };
-        let is_running = |node, incarnation| {
-            self.liveness.get(&node).is_none_or(|it| *it == Liveness::Trusted)
-                && peers.of(node).is_some_and(|it| it.status.incarnation == incarnation)
-        };
-        self.interests.next_worker(name, is_running).map(|worker| vec![worker])
+    pub(super) fn sweep_interests(&mut self) {
+        self.deps.watched.remove_awaited(&self.interests.sweep(self.exchange.now()));
     }
 }
 
-impl Handler<Notify> for Membership {
+impl Handler<RouteNotification> for Membership {
     type Result = ();
 
-    fn handle(&mut self, Notify(news): Notify, ctx: &mut Context<Self>) {
+    fn handle(&mut self, RouteNotification(news): RouteNotification, ctx: &mut Context<Self>) {
         self.refresh_ring(ctx);
-        if news.topic == Topic::Awaited {
-            if let Some((_, "")) = jobs::names(&news.name) {
-                self.own_jobs.insert(news.name);
-                return self.peers().for_each(|peer| self.announce_jobs(peer));
-            }
-            self.note_interest(self.own.id, news.clone());
-        }
-        let recipients = self.recipients(&news).unwrap_or_else(|| self.peers().collect());
+        let key = Key::from(&news.name[..]);
+        let recipients = if !self.routes_notifications() {
+            self.peers().collect()
+        } else if news.topic == Topic::Awaited {
+            self.note_interest(self.own.id, &news);
+            self.ring.locate(&key).voters().collect()
+        } else {
+            self.interests.waiting_nodes(self.exchange.now(), &key)
+        };
         self.send_to(recipients, &news.into());
+    }
+}
+
+impl Handler<AddJobWorker> for Membership {
+    type Result = ();
+
+    fn handle(&mut self, AddJobWorker(names): AddJobWorker, _: &mut Context<Self>) {
+        self.own_jobs.extend(names);
+        self.peers().for_each(|peer| self.announce_jobs(peer));
+    }
+}
+
+impl Handler<OfferJob> for Membership {
+    type Result = ();
+
+    fn handle(&mut self, OfferJob(key): OfferJob, _: &mut Context<Self>) {
+        let name = jobs::names(&key).filter(|_| self.routes_notifications());
+        let is_running = |node, incarnation| {
+            let status = self.exchange.peers().of(node);
+            self.liveness.get(&node) != Some(&Liveness::Suspected)
+                && status.is_some_and(|it| it.status.incarnation == incarnation)
+        };
+        let offer = news(Topic::Written, &key, "".into());
+        match name.and_then(|(name, _)| self.workers.pick(name, is_running)) {
+            Some(worker) => self.send_to([worker], &offer),
+            None => self.send_to(self.peers(), &offer),
+        }
     }
 }
 

@@ -65,6 +65,8 @@ pub struct Execute {
 pub struct AcquireLease {
     /// The ring positions of the keys (their 64-bit prefixes).
     pub keys: Vec<u64>,
+    /// Whether the lease only decides whose turn it is, and guards no long work.
+    pub is_brief: bool,
     /// Once the lease is granted, receives whether another request was ahead of this one.
     pub granted: oneshot::Sender<bool>,
     /// The lease ends when the sender of this channel is dropped.
@@ -354,11 +356,20 @@ pub struct AskTraffic;
 #[rtype(result = "()")]
 pub struct Broadcast(pub News);
 
-/// Client front end, replica → membership: sends an `Awaited` or a `Written` to the peers that need
-/// it. An `Awaited` for the address of a job says that this node runs such jobs.
+/// Job worker → membership: this node has functions for the jobs with these names.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
-pub struct Notify(pub News);
+pub struct AddJobWorker(pub Vec<String>);
+
+/// Outbox → membership: offers the job with this key to the workers of other nodes.
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "()")]
+pub struct OfferJob(pub Key);
+
+/// Client front end, replica → membership: sends an `Awaited` or a `Written` to the peers that need it.
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "()")]
+pub struct RouteNotification(pub News);
 
 /// A node's network and disk statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -428,7 +439,9 @@ pub struct NodeHandle {
     /// Sends a notification to all peers.
     pub broadcast: Recipient<Broadcast>,
     /// Sends a notification about a key to the peers that need it.
-    pub notify: Recipient<Notify>,
+    pub notify: Recipient<RouteNotification>,
+    /// Announces the jobs that this node runs.
+    pub add_job_worker: Recipient<AddJobWorker>,
     /// The channel to the clients of other nodes, and to the change feeds.
     pub clients: ClientLinks,
     /// The ring map and its changes.

@@ -158,9 +158,9 @@ impl Inbound for Dispatcher {
 
     fn lacks_ring_map(&self, peer: NodeId) {
         self.fatal.stop(&format!(
-            "node {peer} knows this node as a member of a larger ring, but its data directory is \
-             new or outdated: move the directory away, and start the node with --join and the \
-             client address of a running node; for a new cluster, stop the old nodes instead"
+            "node {peer} knows this node as a member of a larger ring. If this is a new or restored \
+             cluster, stop the nodes of the old one. If this node has lost its data, move its \
+             directory away, and start it with --join and the client address of a running node"
         ));
     }
 }

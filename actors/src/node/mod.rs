@@ -432,7 +432,13 @@ pub(crate) async fn wire<N: Net>(
     );
 
     let membership = node.addresses.membership.clone();
-    let notifier = WatchNotifier { watched, notifications: notifications.clone(), membership };
+    let notifier = WatchNotifier {
+        watched,
+        notifications: notifications.clone(),
+        route: membership.clone().recipient(),
+        offer: membership.clone().recipient(),
+        broadcast: membership.recipient(),
+    };
     let outbox = node.outbox(due.clone(), notifier.clone());
     let quarantine = node.quarantine(&outbox);
     let mut tasks = JoinSet::new();
@@ -816,7 +822,8 @@ impl Node {
             probe: membership.clone().recipient(),
             traffic: membership.clone().recipient(),
             broadcast: membership.clone().recipient(),
-            notify: membership.recipient(),
+            notify: membership.clone().recipient(),
+            add_job_worker: membership.recipient(),
             clients: self.clients,
             ring: RingLinks {
                 current: self.ring,

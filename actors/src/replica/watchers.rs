@@ -1,18 +1,14 @@
-//! Watches: each replica of a watched entity notifies the watchers when it stores a new state. In a
-//! large ring it does the same for the keys on which clients are blocked.
+//! Entity watches: each replica of a watched entity notifies the watchers when it stores a new state.
+//! In a large ring it does the same for the keys on which clients are blocked.
 //!
 //! The writer thread collects the changed keys, and a task sends the notifications in batches. An
 //! entity that changes a thousand times a second thus causes at most about 200 notifications a
 //! second.
 
-use crate::{
-    membership::Membership,
-    messages::{self, Broadcast},
-};
-use actix::Addr;
+use crate::messages::{Broadcast, OfferJob, RouteNotification};
+use actix::Recipient;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
-    clients::interests::WATCHED_KEYS_MAX,
     message::{News, Topic},
     record::{Key, Record, Value},
 };
@@ -36,6 +32,8 @@ pub use simpledynamo_protocol::clients::interests::WATCH_TTL;
 
 /// The pause between two batches of notifications.
 const PAUSE: Duration = Duration::from_millis(5);
+/// The most watched keys. Watchers of further keys rely on polling.
+const KEYS_MAX: usize = 100_000;
 
 /// The keys that any node watches. Cheap to clone, and usable from any thread.
 #[derive(Clone, Default)]
@@ -45,8 +43,10 @@ pub(crate) struct WatchedKeys(Arc<WatchTable>);
 struct WatchTable {
     /// Whether any key may be watched. If not, writes skip the lock.
     any: AtomicBool,
-    /// The end of each watch, and whether it covers values other than entities.
-    keys: Mutex<BTreeMap<Key, (Instant, bool)>>,
+    keys: Mutex<BTreeMap<Key, Instant>>,
+    /// Like `any` and `keys`, for the keys on which clients are blocked.
+    any_awaited: AtomicBool,
+    awaited: Mutex<BTreeSet<Key>>,
     written: Mutex<BTreeSet<Key>>,
     changed: Notify,
 }
@@ -56,37 +56,55 @@ struct WatchTable {
 pub(crate) struct WatchNotifier {
     pub(crate) watched: WatchedKeys,
     pub(crate) notifications: broadcast::Sender<News>,
-    pub(crate) membership: Addr<Membership>,
+    pub(crate) route: Recipient<RouteNotification>,
+    pub(crate) offer: Recipient<OfferJob>,
+    pub(crate) broadcast: Recipient<Broadcast>,
 }
 
 impl WatchedKeys {
-    /// Whether a change of `key` needs a notification.
-    pub(crate) fn covers(&self, key: &Key, old: Option<&Record>, new: Option<&Record>) -> bool {
-        let is_entity = || new.or(old).is_some_and(|record| record.datum.is_entity());
-        self.0.any.load(Relaxed)
-            && self.0.keys.lock().get(key).is_some_and(|(_, all)| *all || is_entity())
-    }
-
-    /// Schedules the notifications for a commit that reads can see.
-    pub(crate) fn written(&self, keys: Vec<Key>) {
-        if !keys.is_empty() {
-            self.0.written.lock().extend(keys);
-            self.0.changed.notify_one();
+    /// Schedules the notifications for a commit. Reads must be able to see it already.
+    pub(crate) fn committed<'a>(
+        &self,
+        changes: impl Iterator<Item = (&'a Key, Option<&'a Record>, Option<&'a Record>)>,
+    ) {
+        if !self.0.any.load(Relaxed) && !self.0.any_awaited.load(Relaxed) {
+            return;
+        }
+        for (key, old, new) in changes {
+            let is_entity = new.or(old).is_some_and(|record| record.datum.is_entity());
+            let is_watched = is_entity && self.0.keys.lock().contains_key(key);
+            let has_changed = || old.map(|it| &it.datum) != new.map(|it| &it.datum);
+            if is_watched || (self.0.awaited.lock().contains(key) && has_changed()) {
+                self.0.written.lock().insert(key.clone());
+                self.0.changed.notify_one();
+            }
         }
     }
 
-    pub(crate) fn watch(&self, key: Key, covers_all_types: bool) {
+    pub(crate) fn add_awaited(&self, key: Key) {
+        self.0.awaited.lock().insert(key);
+        self.0.any_awaited.store(true, Relaxed);
+    }
+
+    pub(crate) fn remove_awaited(&self, keys: &[Key]) {
+        let mut awaited = self.0.awaited.lock();
+        for key in keys {
+            awaited.remove(key);
+        }
+        self.0.any_awaited.store(!awaited.is_empty(), Relaxed);
+    }
+
+    fn watch(&self, key: Key) {
         let (now, mut keys) = (Instant::now(), self.0.keys.lock());
-        if keys.len() < WATCHED_KEYS_MAX || keys.contains_key(&key) {
-            let watch = keys.entry(key).or_insert((now, false));
-            *watch = (now + WATCH_TTL, watch.1 || covers_all_types);
+        if keys.len() < KEYS_MAX || keys.contains_key(&key) {
+            keys.insert(key, now + WATCH_TTL);
         }
         self.0.any.store(true, Relaxed);
     }
 
     fn expire(&self) {
         let mut keys = self.0.keys.lock();
-        keys.retain(|_, (until, _)| *until > Instant::now());
+        keys.retain(|_, until| *until > Instant::now());
         self.0.any.store(!keys.is_empty(), Relaxed);
     }
 }
@@ -101,14 +119,16 @@ impl WatchNotifier {
                     // Only an `Awaited` notification with an empty body asks to watch an entity.
                     // One with a body comes from a blocking command.
                     Ok(News { topic: Topic::Awaited, name, body }) if body.is_empty() => {
-                        self.watched.watch(Key::from(&name[..]), false);
+                        self.watched.watch(Key::from(&name[..]));
                     }
                     Ok(_) | Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return,
                 },
                 () = self.watched.0.changed.notified() => {
                     let written = std::mem::take(&mut *self.watched.0.written.lock());
-                    written.iter().for_each(|key| self.notify(key));
+                    for key in &written {
+                        self.route.do_send(RouteNotification(self.notify_locally(key)));
+                    }
                     sleep(PAUSE).await;
                 }
             }
@@ -119,14 +139,15 @@ impl WatchNotifier {
         }
     }
 
-    /// Notifies the watchers of a key that it may have changed, or a worker that a job is due.
-    pub(crate) fn notify(&self, key: &Key) {
-        self.membership.do_send(messages::Notify(self.notify_locally(key)));
+    /// Offers a job to the worker of this node, and to at least one other.
+    pub(crate) fn offer_job(&self, key: &Key) {
+        self.notify_locally(key);
+        self.offer.do_send(OfferJob(key.clone()));
     }
 
-    /// Like [`WatchNotifier::notify`], but reaches every node.
+    /// Notifies all nodes that a key may have changed.
     pub(crate) fn broadcast(&self, key: &Key) {
-        self.membership.do_send(Broadcast(self.notify_locally(key)));
+        self.broadcast.do_send(Broadcast(self.notify_locally(key)));
     }
 
     fn notify_locally(&self, key: &Key) -> News {

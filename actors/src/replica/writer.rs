@@ -497,7 +497,7 @@ impl Writer {
         if self.batch.overlay.writes().is_empty() {
             return Ok(());
         }
-        let (mut deleted, mut durability, mut watched) = (0, self.durability, Vec::new());
+        let (mut deleted, mut durability) = (0, self.durability);
         let has_subscribers = self.expired.receiver_count() > 0;
         for (key, old, new) in self.batch.overlay.changes() {
             // The rows of a range that is being copied or pruned are no news for clients.
@@ -515,9 +515,6 @@ impl Writer {
             }
             self.digests.change(key, old, new);
             self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
-            if is_voter && self.watched.covers(key, old, new) {
-                watched.push(key.clone());
-            }
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
         let began = Instant::now();
@@ -527,7 +524,7 @@ impl Writer {
         let is_voter =
             |key: &Key| self.ring.epoch() == 0 || self.ring.locate(key).is_voter(self.me);
         self.feed.committed(&self.batch.overlay, is_voter);
-        self.watched.written(watched);
+        self.watched.committed(self.batch.overlay.changes().filter(|(key, ..)| is_voter(key)));
         self.full_disks.own().note_deleted(deleted);
         self.shared.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.committed.fetch_add(self.batch.operations, Ordering::Relaxed);

@@ -45,7 +45,7 @@ pub(super) struct TxnDriver {
     /// Whether the lease was checked against the keys of a failed attempt. That happens only once,
     /// because each new lease starts at the end of the queue.
     is_lease_final: Cell<bool>,
-    /// Whether a recovery has ended since the last backoff, which can then be short.
+    /// Whether a recovery has run since the last backoff, which can then be short.
     has_recovered: Cell<bool>,
     /// Whether requests wait for a permit. A future that a connection polls must not hold permits,
     /// because a client can stall it.
@@ -127,26 +127,12 @@ impl Registers for TxnDriver {
         tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit.get()
     }
 
-    async fn acquire_lease(&self, keys: &[Key]) -> bool {
-        // A request for a lease is repeated many times a second, so it must be short.
-        if let Some(primary) = keys.first().filter(|_| keys.len() > BATCH_KEYS_MAX) {
-            self.is_large.set(true);
-            self.time_limit.set(self.shared.deadline_for(keys.len()));
-            let is_new = !self.has_lease_on(primary);
-            if is_new {
-                self.wait_for_lease(std::slice::from_ref(primary)).await;
-            }
-            return is_new;
-        }
-        self.shared.contended.borrow_mut().insert(keys, Instant::now());
-        // A lease from before the first attempt has only the keys that one group has declared.
-        if self.is_lease_final.replace(true)
-            || (self.lease.borrow().is_some() && keys.iter().all(|key| self.has_lease_on(key)))
-        {
-            return false;
-        }
-        self.wait_for_lease(keys).await;
-        true
+    fn acquire_lease(&self, keys: &[Key]) -> impl Future<Output = bool> {
+        self.ensure_lease(keys, false)
+    }
+
+    fn acquire_brief_lease(&self, keys: &[Key]) -> impl Future<Output = bool> {
+        self.ensure_lease(keys, true)
     }
 
     async fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) {
@@ -191,17 +177,48 @@ impl TxnDriver {
         end
     }
 
+    async fn ensure_lease(&self, keys: &[Key], is_brief: bool) -> bool {
+        // A request for a lease is repeated many times a second, so it must be short.
+        if let Some(primary) = keys.first().filter(|_| keys.len() > BATCH_KEYS_MAX) {
+            self.is_large.set(true);
+            self.time_limit.set(self.shared.deadline_for(keys.len()));
+            let is_new = !self.has_lease_on(primary);
+            if is_new {
+                self.request_lease(std::slice::from_ref(primary), false).await;
+            }
+            return is_new;
+        }
+        self.shared.contended.borrow_mut().insert(keys, Instant::now());
+        // A lease from before the first attempt has only the keys that one group has declared.
+        if self.is_lease_final.replace(true)
+            || (self.lease.borrow().is_some() && keys.iter().all(|key| self.has_lease_on(key)))
+        {
+            return false;
+        }
+        self.request_lease(keys, is_brief).await;
+        true
+    }
+
     fn has_lease_on(&self, key: &Key) -> bool {
         self.lease.borrow().as_ref().is_some_and(|(keys, _)| keys.binary_search(key).is_ok())
     }
 
-    /// Gives up the batch's lease, if any, and waits for one on these sorted keys. Returns whether
-    /// another request was ahead.
+    /// Gives up the batch's lease, if any, and waits for a brief one on these sorted keys. Returns
+    /// whether another request was ahead.
     pub(super) async fn wait_for_lease(&self, keys: &[Key]) -> bool {
+        self.request_lease(keys, true).await
+    }
+
+    async fn request_lease(&self, keys: &[Key], is_brief: bool) -> bool {
         let ((release, released), (granted, grant)) = (oneshot::channel(), oneshot::channel());
         self.lease.replace(Some((keys.to_vec(), release)));
         let positions = keys.iter().map(|key| Position::of(key).prefix()).collect();
-        self.shared.deps.leases.do_send(AcquireLease { keys: positions, granted, released });
+        self.shared.deps.leases.do_send(AcquireLease {
+            keys: positions,
+            is_brief,
+            granted,
+            released,
+        });
         // An error means that the node is stopping, and the next request then fails.
         let waited = grant.await == Ok(true);
         if waited {

@@ -69,7 +69,7 @@ impl Handler<AcquireLease> for LeaseManager {
         if self.current.refresh(&mut self.ring) {
             self.leases.set_nodes(self.ring.nodes().collect());
         }
-        let id = self.leases.acquire(request.keys);
+        let id = self.leases.acquire(request.keys, request.is_brief);
         self.waiting.insert(id, request.granted);
         ctx.spawn(request.released.into_actor(self).map(move |_, manager, ctx| {
             manager.waiting.remove(&id);

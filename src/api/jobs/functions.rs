@@ -101,8 +101,8 @@ impl JobFunctions {
         self.functions.contains_key(name).then_some(policy)
     }
 
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.functions.keys().map(String::as_str)
+    pub(super) fn names(&self) -> Vec<String> {
+        self.functions.keys().cloned().collect()
     }
 
     /// Starts the task that runs jobs. On its own thread, a function that blocks delays other jobs,

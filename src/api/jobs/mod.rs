@@ -18,13 +18,13 @@ use simpledynamo_actors::{
     common::log_limit::LogLimiter,
     entity::supervision::last_culprit,
     flow::{Span, SpanLog, SpanOutcome},
-    messages::{NodeHandle, Notify},
+    messages::{AddJobWorker, NodeHandle},
 };
 use simpledynamo_data::entity::{DeliveryKind, DeliveryReport, EntitySnapshot, SpanId, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{News, Topic},
-    record::{Key, Value},
+    record::Key,
 };
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
@@ -73,10 +73,7 @@ pub(super) fn start(
     if has_thread {
         spawn_local(worker.clone().bury_culprit());
     }
-    for name in functions.names() {
-        let (name, body) = (Value::from(jobs::address(name).as_bytes()), Value::from(""));
-        node.notify.do_send(Notify(News { topic: Topic::Awaited, name, body }));
-    }
+    node.add_job_worker.do_send(AddJobWorker(functions.names()));
     let mut notifications = node.notifications.subscribe();
     spawn_local(async move {
         loop {

@@ -180,7 +180,11 @@ fn list(call: &mut Call<'_>) -> Result<Action, Failure> {
         rows.sort_unstable_by_key(|(_, id)| *id);
         Frame::Verbatim(rows.iter().map(|(line, _)| String::from_utf8_lossy(line) + "\n").collect())
     };
-    let peers = client_control::peers_for(&shared, &filter, shared.peers_by_response().0);
+    let peers = client_control::peers_for(
+        &shared,
+        &filter,
+        shared.split_by_response(shared.peer_ids().collect()).0,
+    );
     if peers.is_empty() {
         return reply(lines(rows));
     }

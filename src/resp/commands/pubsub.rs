@@ -93,8 +93,8 @@ fn subscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure>
         replies.push(Frame::Push(parts));
     }
     let reply = Frame::Several(replies);
-    Ok(match call.shared.filter_sent() {
-        Some(sent) => Action::Task(sent.map(|()| reply).boxed_local()),
+    Ok(match call.shared.filter_acknowledged() {
+        Some(wait) => Action::Task(wait.map(|()| reply).boxed_local()),
         None => Action::Reply(reply),
     })
 }

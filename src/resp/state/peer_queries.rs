@@ -57,10 +57,10 @@ impl OpenQueries {
 }
 
 impl Shared {
-    /// Splits the peers into those that answer queries and the others.
-    pub(crate) fn peers_by_response(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+    /// Splits peers into those that answer queries and the others.
+    pub(crate) fn split_by_response(&self, peers: Vec<NodeId>) -> (Vec<NodeId>, Vec<NodeId>) {
         let queries = self.queries.peers.borrow();
-        self.peer_ids().partition(|peer| queries.is_responsive(*peer))
+        peers.into_iter().partition(|peer| queries.is_responsive(*peer))
     }
 
     /// The node of a client id, unless it is this node.
@@ -138,7 +138,7 @@ impl Shared {
             incarnations.insert(*peer, now).flatten() != now
         };
         let changed: Vec<_> = self.peer_ids().filter(has_changed).collect();
-        changed.iter().for_each(|peer| self.pubsub.log.borrow_mut().confirm(*peer, None));
+        changed.iter().for_each(|peer| self.pubsub.log.borrow_mut().acknowledge(*peer, None));
         drop(self.ask_peers(changed, ClientQuery::Ping));
     }
 }

@@ -221,17 +221,16 @@ impl PubSub {
 }
 
 impl Shared {
-    /// Publishes a message at all nodes, without counting its receivers.
+    /// Publishes a message in the cluster, without counting its receivers.
     pub(crate) fn publish(&self, topic: Topic, channel: &[u8], body: &[u8]) {
         let body = Value::from(body);
         self.pubsub.deliver(topic == Topic::Shard, channel, Some(&body));
-        let mut peers = self.peer_ids().collect();
-        self.retain_subscribed(&mut peers, channel);
+        let peers = self.peers_for_channel(channel);
         let news = News { topic, name: channel.into(), body };
         self.node.clients.send.do_send(SendToPeers(peers, news.into()));
     }
 
-    /// Publishes a message at all nodes now, if it has a body. The future returns the number of
+    /// Publishes a message in the cluster now, if it has a body. The future returns the number of
     /// receivers at the nodes that answer.
     pub(crate) fn publish_and_count(
         &self,
@@ -240,9 +239,7 @@ impl Shared {
         body: Option<Value>,
     ) -> impl Future<Output = u64> + use<> {
         let local = self.pubsub.deliver(is_sharded, &channel, body.as_ref());
-        let (mut responsive, mut others) = self.peers_by_response();
-        self.retain_subscribed(&mut responsive, &channel);
-        self.retain_subscribed(&mut others, &channel);
+        let (responsive, others) = self.split_by_response(self.peers_for_channel(&channel));
         if let Some(body) = body.clone().filter(|_| !others.is_empty()) {
             // Every version reads `News`.
             let topic = if is_sharded { Topic::Shard } else { Topic::Channel };

@@ -8,11 +8,11 @@ use simpledynamo_actors::{
     common::{current_ring::CurrentRing, peer_status::PeerStatuses},
     flow::Reader,
     messages::{
-        AcquireLease, AskRingProgress, AskSnapshot, AskStatus, AskTable, AskTraffic, Broadcast,
-        ChangeRing, ClientLinks, Completed, CountKeys, Execute, ExportKeys, ExportPage, Liveness,
-        LocalGet, LocalPage, LocalRows, Member, NodeHandle, Notify, Page, Phase, ProbePeers,
-        RequestStats, RingError, RingLinks, RingPlan, ScanPage, SendToPeers, Status, Table,
-        Traffic, TransactionDeps, Verdict,
+        AcquireLease, AddJobWorker, AskRingProgress, AskSnapshot, AskStatus, AskTable, AskTraffic,
+        Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, Execute, ExportKeys, ExportPage,
+        Liveness, LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, ProbePeers,
+        RequestStats, RingError, RingLinks, RingPlan, RouteNotification, ScanPage, SendToPeers,
+        Status, Table, Traffic, TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -175,7 +175,8 @@ impl FakeNode {
                 progress: address.clone().recipient(),
             },
             broadcast: address.clone().recipient(),
-            notify: address.recipient(),
+            notify: address.clone().recipient(),
+            add_job_worker: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
             notifications,
             expired,
@@ -213,9 +214,14 @@ impl Handler<AcquireLease> for FakeNode {
     }
 }
 
-impl Handler<Notify> for FakeNode {
+impl Handler<RouteNotification> for FakeNode {
     type Result = ();
-    fn handle(&mut self, _: Notify, _: &mut Self::Context) {}
+    fn handle(&mut self, _: RouteNotification, _: &mut Self::Context) {}
+}
+
+impl Handler<AddJobWorker> for FakeNode {
+    type Result = ();
+    fn handle(&mut self, _: AddJobWorker, _: &mut Self::Context) {}
 }
 
 impl Handler<Broadcast> for FakeNode {

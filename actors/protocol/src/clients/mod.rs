@@ -4,6 +4,7 @@
 //! Silence is counted in ticks of this process, not in elapsed time, so a node that was paused does
 //! not blame its peers.
 
+pub mod announcement;
 pub mod feed;
 pub mod interests;
 pub mod invalidation;

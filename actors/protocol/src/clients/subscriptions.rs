@@ -2,7 +2,7 @@
 //! subscriber for its channel.
 //!
 //! A node appends the hash of each new channel to its [`SubscriptionLog`], and sends the new entries
-//! to each peer until the peer confirms them. The peer keeps them in [`PeerFilters`]. A filter may
+//! to each peer until the peer acknowledges them. The peer keeps them in [`PeerFilters`]. A filter may
 //! match too much: the log drops ended subscriptions only when it starts a new *generation*, and a
 //! node with patterns or very many channels matches everything.
 
@@ -10,7 +10,7 @@ use crate::{message::FilterUpdate, ring::NodeId};
 use simpledynamo_data::common::splitmix;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node with more channels gets all messages. Its filter takes about 1 MiB at each peer.
+/// A node with at most this many channels has a filter. With twice as many it gets all messages.
 const CHANNELS_MAX: usize = 50_000;
 /// The log is rebuilt when it has this many entries more than twice the number of channels.
 const SURPLUS_MAX: usize = 256;
@@ -25,14 +25,14 @@ fn hash(channel: &[u8]) -> u32 {
 /// A generation of a log, and a number of its entries.
 pub type LogPosition = (u64, usize);
 
-/// This node's filter, and how much of it each peer has confirmed.
+/// This node's filter, and how much of it each peer has acknowledged.
 #[derive(Debug, Default)]
 pub struct SubscriptionLog {
     generation: u64,
     entries: Vec<u32>,
     known: BTreeSet<u32>,
     matches_all: bool,
-    confirmed: BTreeMap<NodeId, LogPosition>,
+    acknowledged: BTreeMap<NodeId, LogPosition>,
 }
 
 impl SubscriptionLog {
@@ -73,12 +73,12 @@ impl SubscriptionLog {
         (self.generation, self.entries.len())
     }
 
-    /// The part of the log that `peer` has not confirmed, if any. `incarnation` is this node's.
+    /// The part of the log that `peer` has not acknowledged, if any. `incarnation` is this node's.
     #[must_use]
     pub fn update_for(&self, peer: NodeId, incarnation: u64) -> Option<FilterUpdate> {
-        let confirmed = self.confirmed.get(&peer);
-        let from = confirmed.filter(|it| it.0 == self.generation).map_or(0, |it| it.1);
-        (confirmed != Some(&self.end())).then(|| FilterUpdate {
+        let acknowledged = self.acknowledged.get(&peer);
+        let from = acknowledged.filter(|it| it.0 == self.generation).map_or(0, |it| it.1);
+        (acknowledged != Some(&self.end())).then(|| FilterUpdate {
             generation: (incarnation, self.generation),
             from: from as u64,
             hashes: self.entries.get(from..).unwrap_or_default().to_vec(),
@@ -87,10 +87,10 @@ impl SubscriptionLog {
     }
 
     /// Notes how much of the log `peer` has. With `None`, it gets the whole log again.
-    pub fn confirm(&mut self, peer: NodeId, position: Option<LogPosition>) {
+    pub fn acknowledge(&mut self, peer: NodeId, position: Option<LogPosition>) {
         match position {
-            Some(position) => drop(self.confirmed.insert(peer, position)),
-            None => drop(self.confirmed.remove(&peer)),
+            Some(position) => drop(self.acknowledged.insert(peer, position)),
+            None => drop(self.acknowledged.remove(&peer)),
         }
     }
 }
@@ -118,9 +118,9 @@ impl PeerFilters {
         filter.map(|filter| filter.hashes.extend(hashes)).is_some()
     }
 
-    /// Drops the filters of nodes that have restarted or left. `incarnation` gives a peer's latest.
+    /// Drops the filters of nodes that have restarted. `incarnation` gives a peer's latest.
     pub fn retain_current(&mut self, incarnation: impl Fn(NodeId) -> Option<u64>) {
-        self.0.retain(|peer, it| incarnation(*peer).is_some_and(|now| now <= it.generation.0));
+        self.0.retain(|peer, it| incarnation(*peer).is_none_or(|now| now <= it.generation.0));
     }
 
     /// Returns a test of whether a peer may have a subscriber of `channel`.
@@ -139,12 +139,12 @@ mod tests {
 
     fn synchronize(log: &mut SubscriptionLog, filters: &mut PeerFilters, incarnation: u64) {
         while let Some(update) = log.update_for(PUBLISHER, incarnation) {
-            log.confirm(PUBLISHER, filters.apply(SUBSCRIBER, update).then(|| log.end()));
+            log.acknowledge(PUBLISHER, filters.apply(SUBSCRIBER, update).then(|| log.end()));
         }
     }
 
     #[test]
-    fn a_confirmed_filter_matches_all_subscriptions_despite_late_updates_and_restarts() {
+    fn an_acknowledged_filter_matches_all_subscriptions_despite_late_updates_and_restarts() {
         for mut rng in 0..20 {
             let mut below = |bound: u64| splitmix::next(&mut rng) % bound;
             let (mut log, mut filters) = <(SubscriptionLog, PeerFilters)>::default();

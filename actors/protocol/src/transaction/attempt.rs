@@ -84,7 +84,7 @@ pub(super) async fn until_committed(
         };
         refusals.retain(|(_, text)| is_final(text) || tries > OPTIMISTIC_ATTEMPTS);
         batch.add_refusals(refusals);
-        let has_new_lease = refusal.is_none() && registers.acquire_lease(&batch.keys()).await;
+        let has_new_lease = refusal.is_none() && registers.acquire_brief_lease(&batch.keys()).await;
         if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
             return Err(refusal.unwrap_or(TIMED_OUT));
         }

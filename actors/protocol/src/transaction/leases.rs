@@ -5,7 +5,7 @@
 //! the manager drops a request that is no longer repeated. The manager's table is thus soft state:
 //! a new or restarted manager rebuilds it from the repeated requests.
 //!
-//! Silence is counted in ticks, so a node that was stalled does not blame its peers.
+//! Silence is counted in ticks, so a node that was stalled does not suspect its peers.
 //!
 //! Safety does not depend on leases. After a fault two nodes may hold a lease on the same key, and
 //! their transactions then conflict and retry.
@@ -22,7 +22,9 @@ use std::{
 
 /// The ticks within the timeout. A request is repeated at each tick.
 pub const TICKS_PER_TIMEOUT: u32 = 12;
-/// The silence that ends a new lease, in ticks.
+/// The bit in an id's number that marks a *brief* lease: one that only decides whose turn it is.
+const BRIEF: u64 = 1 << 63;
+/// The silence that ends a new brief lease, in ticks.
 const SILENT_TICKS_MIN: u32 = TICKS_PER_TIMEOUT / 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,8 +37,8 @@ pub enum LeaseEffect {
     },
 }
 
-/// The silence of the other party to a lease. Its limit grows with the lease's age: most leases last
-/// milliseconds and are cheap to lose, but an old one may guard much work.
+/// The silence of the other party to a lease. For a brief lease, its limit grows with the lease's
+/// age: most of them last milliseconds and are cheap to lose.
 #[derive(Clone, Copy, Debug, Default)]
 struct Silence {
     /// The ticks since the lease was requested.
@@ -45,14 +47,15 @@ struct Silence {
 }
 
 impl Silence {
-    fn end(&mut self) {
+    fn reset(&mut self) {
         self.age_when_heard = self.age;
     }
 
     /// Counts a tick, and returns whether the silence is too long.
-    fn tick(&mut self) -> bool {
+    fn tick(&mut self, lease: RpcId) -> bool {
         self.age = self.age.saturating_add(1);
-        let limit = self.age_when_heard.clamp(SILENT_TICKS_MIN, TICKS_PER_TIMEOUT);
+        let least = if lease.n & BRIEF == 0 { TICKS_PER_TIMEOUT } else { SILENT_TICKS_MIN };
+        let limit = self.age_when_heard.clamp(least, TICKS_PER_TIMEOUT);
         self.age - self.age_when_heard > limit
     }
 }
@@ -122,10 +125,12 @@ impl NodeLeases {
         (!is_idle).then(|| self.timeout / TICKS_PER_TIMEOUT)
     }
 
-    /// Requests a lease on the keys at these ring positions, and returns its id.
-    pub fn acquire(&mut self, keys: Vec<u64>) -> RpcId {
+    /// Requests a lease on the keys at these ring positions, and returns its id. A brief lease ends
+    /// sooner after a failure.
+    pub fn acquire(&mut self, keys: Vec<u64>, is_brief: bool) -> RpcId {
         self.last_id.n += 1;
-        let (rpc, manager) = (self.last_id, self.manager());
+        let n = self.last_id.n | if is_brief { BRIEF } else { 0 };
+        let (rpc, manager) = (RpcId { n, ..self.last_id }, self.manager());
         let lease = OwnLease {
             keys: keys.clone(),
             manager,
@@ -164,7 +169,7 @@ impl NodeLeases {
     pub fn tick(&mut self) {
         self.repeat_requests();
         let expired =
-            self.entries.iter_mut().filter_map(|(id, it)| it.silence.tick().then_some(*id));
+            self.entries.iter_mut().filter_map(|(id, it)| it.silence.tick(id.1).then_some(*id));
         for requester in expired.collect::<Vec<_>>() {
             self.dequeue(requester);
         }
@@ -186,17 +191,25 @@ impl NodeLeases {
         if self.own.is_empty() {
             return;
         }
-        let unanswered =
-            self.own.values_mut().filter_map(|it| it.silence.tick().then_some(it.manager));
-        self.silent.extend(unanswered.filter(|node| *node != self.me));
+        let unanswered = self
+            .own
+            .iter_mut()
+            .filter_map(|(id, it)| it.silence.tick(*id).then_some((*id, it.manager)));
+        let unanswered = BTreeMap::from_iter(unanswered);
+        self.silent.extend(unanswered.values().filter(|node| **node != self.me));
         let manager = self.manager();
         let mut messages: Vec<(NodeId, Message)> = Vec::new();
         for (&rpc, lease) in &mut self.own {
-            if lease.manager != manager {
+            // A lease that guards work stays with a manager that only a brief lease has given up on.
+            let stays = rpc.n & BRIEF == 0
+                && lease.granted
+                && self.silent.contains(&lease.manager)
+                && !unanswered.contains_key(&rpc);
+            if lease.manager != manager && !stays {
                 messages.push((lease.manager, EndLease { rpc }.into()));
                 (lease.manager, lease.silence) = (manager, Silence::default());
             }
-            messages.push((manager, AskLease { rpc, keys: lease.keys.clone() }.into()));
+            messages.push((lease.manager, AskLease { rpc, keys: lease.keys.clone() }.into()));
         }
         // Probe the skipped nodes, so that all nodes agree on the manager again when one is back.
         let probe = AskLease { rpc: RpcId { n: 0, ..self.last_id }, keys: Vec::new() };
@@ -212,7 +225,7 @@ impl NodeLeases {
         let Some(lease) = self.own.get_mut(&rpc).filter(|lease| lease.manager == from) else {
             return;
         };
-        lease.silence.end();
+        lease.silence.reset();
         lease.waited |= !granted;
         if granted && !std::mem::replace(&mut lease.granted, true) {
             self.effects.push(LeaseEffect::Granted { id: rpc, waited: lease.waited });
@@ -225,7 +238,7 @@ impl NodeLeases {
             self.requesters.insert(ticket, (from, rpc));
             LeaseEntry { ticket, silence: Silence::default() }
         });
-        entry.silence.end();
+        entry.silence.reset();
         let granted = self.queues.is_first(entry.ticket);
         self.send(from, LeaseState { rpc, granted });
     }

@@ -113,6 +113,11 @@ pub trait Registers: Sized {
     /// immediately if the batch keeps a lease that it has already.
     fn acquire_lease(&self, keys: &[Key]) -> impl Future<Output = bool>;
 
+    /// Like [`Registers::acquire_lease`], for a batch that only waits for its turn after a conflict.
+    fn acquire_brief_lease(&self, keys: &[Key]) -> impl Future<Output = bool> {
+        self.acquire_lease(keys)
+    }
+
     /// Recovers an attempt that blocks keys, by [`resolve`]. An implementation may first wait for
     /// the attempt's router, and do nothing if that has finished the attempt.
     fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) -> impl Future<Output = ()> {

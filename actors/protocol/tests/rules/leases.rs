@@ -3,9 +3,9 @@
 
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    message::{Message, RpcId},
+    message::{LeaseState, Message, RpcId},
     ring::NodeId,
-    transaction::leases::{LeaseEffect, NodeLeases},
+    transaction::leases::{LeaseEffect, NodeLeases, TICKS_PER_TIMEOUT},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -72,12 +72,7 @@ impl Cluster {
     }
 
     fn start(&self, node: u32) -> Node {
-        let is_patient = match self.without {
-            Without::Expiry => node == 0,
-            Without::Failover => node > 0,
-            _ => false,
-        };
-        let timeout = Duration::from_millis(if is_patient { 2 * END } else { TIMEOUT });
+        let timeout = Duration::from_millis(TIMEOUT);
         let first_id = RpcId { incarnation: self.now, caller: 0, n: 0 };
         let leases =
             NodeLeases::new(NodeId(node), (0..NODES).map(NodeId).collect(), timeout, first_id);
@@ -93,7 +88,8 @@ impl Cluster {
             self.nodes[index].leases.take_if(|_| !is_down);
         }
         let keys = BTreeSet::from([self.below(KEYS), self.below(KEYS)]);
-        let wants_lease = now < END && self.below(20) == 0;
+        let is_frozen = self.without == Without::Expiry && at == 0;
+        let wants_lease = now < END && self.below(20) == 0 && !is_frozen;
         let arrived = self.network.extract_if(.., |(due, _, to, _)| *due <= now && to.0 == at);
         let arrived: Vec<_> = arrived.collect();
         let Node { leases: Some(leases), request, next_tick } = &mut self.nodes[index] else {
@@ -104,7 +100,7 @@ impl Cluster {
         }
         match request {
             None if wants_lease => {
-                let id = leases.acquire(keys.iter().copied().collect());
+                let id = leases.acquire(keys.iter().copied().collect(), now % 2 == 0);
                 *request = Some(Request { id, keys, since: now, until: None });
             }
             Some(Request { id, until: Some(until), .. }) if *until <= now => {
@@ -116,11 +112,17 @@ impl Cluster {
             }
             _ => {}
         }
+        if self.without == Without::Failover
+            && let Some(Request { id, .. }) = request
+        {
+            leases.receive(NodeId(0), LeaseState { rpc: *id, granted: false }.into());
+        }
         if *next_tick <= now
+            && !is_frozen
             && let Some(interval) = leases.tick_interval()
         {
             leases.tick();
-            *next_tick = now + (interval.as_millis() as u64).min(TIMEOUT / 4);
+            *next_tick = now + interval.as_millis() as u64;
         }
         leases.take_effects().into_iter().try_for_each(|effect| self.apply(at, effect))
     }
@@ -208,4 +210,24 @@ fn each_rule_has_a_control_that_fails() {
         let mut violations = (0..200).filter_map(|seed| run(seed, has_faults, without).err());
         assert!(violations.any(|found| found.contains(violation)), "{violation}");
     }
+}
+
+/// The lease of a large transaction must outlast a stall that ends a brief lease.
+#[test]
+fn only_a_brief_lease_leaves_a_manager_that_stalls() {
+    let first_id = RpcId { incarnation: 1, caller: 0, n: 0 };
+    let timeout = Duration::from_millis(TIMEOUT);
+    let mut leases = NodeLeases::new(NodeId(1), vec![NodeId(0), NodeId(1)], timeout, first_id);
+    let [long, brief] =
+        [false, true].map(|is_brief| leases.acquire(vec![is_brief.into()], is_brief));
+    leases.receive(NodeId(0), LeaseState { rpc: long, granted: true }.into());
+    let mut ended_after = |ticks| {
+        (0..ticks).for_each(|_| leases.tick());
+        Vec::from_iter(leases.take_effects().into_iter().filter_map(|effect| match effect {
+            LeaseEffect::Send(_, Message::EndLease(end)) => Some(end.rpc),
+            _ => None,
+        }))
+    };
+    assert_eq!(ended_after(TICKS_PER_TIMEOUT), [brief]);
+    assert_eq!(ended_after(1), [long]);
 }

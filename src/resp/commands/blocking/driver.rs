@@ -14,7 +14,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
-use simpledynamo_actors::messages::Notify;
+use simpledynamo_actors::messages::RouteNotification;
 use simpledynamo_data::{frame::Frame, types::stream::EntryId, value::database::Database};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -78,19 +78,24 @@ async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
 
 async fn send_messages(shared: &Shared) {
     let Waiters { queues, messages_due, .. } = &shared.waiters;
-    let mut sweep_at = Instant::now() + SWEEP_INTERVAL;
+    let (mut sweep_at, mut epoch) = (Instant::now() + SWEEP_INTERVAL, shared.ring().epoch());
     loop {
         let now = Instant::now();
         if sweep_at <= now {
             queues.borrow_mut().sweep(now);
             sweep_at = now + SWEEP_INTERVAL;
+            // Under a new ring map, the keys may have other replicas.
+            let ring = shared.ring();
+            if std::mem::replace(&mut epoch, ring.epoch()) != epoch && ring.is_large() {
+                queues.borrow_mut().announce_all();
+            }
         }
         let messages = queues.borrow_mut().messages(shared.settings.me, BATCH_MAX, now);
         if messages.is_empty() {
             // A timeout means that it is time to forget the expired announcements of other nodes.
             let _ = timeout_at(sweep_at, messages_due.notified()).await;
         } else {
-            messages.into_iter().for_each(|it| shared.node.notify.do_send(Notify(it)));
+            messages.into_iter().for_each(|it| shared.node.notify.do_send(RouteNotification(it)));
             sleep(BATCH_PAUSE).await;
         }
     }

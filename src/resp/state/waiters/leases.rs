@@ -3,7 +3,8 @@
 //! A node announces a queue when the queue's oldest waiter changes. An announcement creates or
 //! renews a lease. While this node holds a lease on a key, it notifies the other nodes of each
 //! write to the key. It also answers a new lease with a notification, which covers a write that
-//! preceded the announcement.
+//! preceded the announcement. In a large ring, only the key's replicas and other waiting nodes get
+//! an announcement, and the replicas report the writes.
 //!
 //! An announcement states how long the oldest waiter has waited. This node leaves an element to
 //! each node whose oldest waiter is older than its own, so a node near the producer cannot starve
@@ -18,63 +19,58 @@ use super::{
     queues::{Demand, QueueId},
 };
 use bytes::Bytes;
-use simpledynamo_actors::replica::watchers::WATCH_TTL;
 use simpledynamo_data::value::{Key, Value};
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::{
+    clients::{
+        announcement::Announcement,
+        interests::{LINGER, WATCH_TTL},
+    },
+    ring::NodeId,
+};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// How long this node leaves an element for an older waiter at another node to take.
 pub(super) const GRACE: Duration = Duration::from_millis(100);
-/// How long a lease lasts after its queue empties, so that a client that blocks again reuses it.
-const LINGER: Duration = Duration::from_secs(2);
 /// The memory of a lease in addition to its key and group.
 const LEASE_BYTES: usize = 256;
 /// The memory limit of all leases. Beyond it, a remote queue is not notified of this node's writes,
 /// and finds them only by its periodic probe.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The body of an `Awaited` message, which tells other nodes that clients wait for a key.
+/// An [`Announcement`] with its demand decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Announcement {
+pub(super) struct QueueAnnouncement {
     pub(super) node: NodeId,
     pub(super) demand: Demand,
     /// How long the oldest waiter has waited. `None` if the queue is empty.
     pub(super) waited: Option<Duration>,
 }
 
-impl Announcement {
-    /// Encodes the demand (one byte), the node id, the wait in microseconds (`u64::MAX` for
-    /// `None`), and the group name. The announcement for an entity is empty.
+impl QueueAnnouncement {
+    /// The announcement for an entity is empty.
     pub(super) fn encode(&self) -> Value {
-        let (kind, group): (u8, &[u8]) = match &self.demand {
-            Demand::List => (b'l', b""),
-            Demand::SortedSet => (b'z', b""),
-            Demand::Group(group) => (b'g', group),
-            Demand::Entries => (b'x', b""),
+        let demand = match &self.demand {
+            Demand::List => "l".into(),
+            Demand::SortedSet => "z".into(),
+            Demand::Group(group) => [b"g", &group[..]].concat().into(),
+            Demand::Entries => "x".into(),
             Demand::Change => return Value::from(""),
         };
-        let micros = self.waited.and_then(|waited| u64::try_from(waited.as_micros()).ok());
-        let (node, micros) = (u64::from(self.node.0), micros.unwrap_or(u64::MAX));
-        [&[kind][..], &node.to_le_bytes(), &micros.to_le_bytes(), group].concat().into()
+        Announcement { node: self.node, demand, waited: self.waited }.encode()
     }
 
-    /// Returns `None` for a malformed body, and for the empty body that entity watchers and older
-    /// versions send.
-    pub(super) fn decode(body: &[u8]) -> Option<Announcement> {
-        let (kind, rest) = body.split_first()?;
-        let (node, rest) = rest.split_first_chunk()?;
-        let (micros, group) = rest.split_first_chunk()?;
-        let demand = match (kind, group) {
+    /// Returns `None` for a malformed or empty body.
+    pub(super) fn decode(body: &[u8]) -> Option<QueueAnnouncement> {
+        let decoded = Announcement::decode(body)?;
+        let demand = match decoded.demand.split_first()? {
             (b'l', []) => Demand::List,
             (b'z', []) => Demand::SortedSet,
             (b'g', group) => Demand::Group(Bytes::copy_from_slice(group)),
             (b'x', []) => Demand::Entries,
             _ => return None,
         };
-        let node = NodeId(u64::from_le_bytes(*node).try_into().ok()?);
-        let micros = Some(u64::from_le_bytes(*micros)).filter(|micros| *micros != u64::MAX);
-        Some(Announcement { node, demand, waited: micros.map(Duration::from_micros) })
+        Some(QueueAnnouncement { node: decoded.node, demand, waited: decoded.waited })
     }
 }
 
@@ -108,20 +104,14 @@ impl Leases {
         self.leases.is_empty()
     }
 
-    /// Whether an announcement of this queue by `node` would create a lease.
-    pub(super) fn is_new(&self, queue: &QueueId, node: NodeId) -> bool {
-        let id = (queue.clone(), Some(node));
-        !self.leases.contains_key(&id) && self.bytes + bytes_of(&id) <= BYTES_MAX
-    }
-
     pub(super) fn on_announcement(
         &mut self,
         key: Key,
-        announcement: Option<Announcement>,
+        announcement: Option<QueueAnnouncement>,
         now: Instant,
     ) {
         let (id, waited, is_over) = match announcement {
-            Some(Announcement { node, demand, waited }) => {
+            Some(QueueAnnouncement { node, demand, waited }) => {
                 (((key, demand), Some(node)), waited, waited.is_none())
             }
             None => (((key, Demand::Change), None), None, false),
@@ -217,8 +207,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn list(node: u16, waited: Option<Duration>) -> Option<Announcement> {
-        Some(Announcement { node: NodeId(node.into()), demand: Demand::List, waited })
+    fn list(node: u16, waited: Option<Duration>) -> Option<QueueAnnouncement> {
+        Some(QueueAnnouncement { node: NodeId(node.into()), demand: Demand::List, waited })
     }
 
     fn notified_after_write(leases: &mut Leases, key: &str) -> bool {
@@ -243,7 +233,7 @@ mod tests {
     #[test]
     fn an_empty_announcement_is_answered_by_one_write() {
         let mut leases = Leases::default();
-        leases.on_announcement("q".into(), Announcement::decode(b""), Instant::now());
+        leases.on_announcement("q".into(), QueueAnnouncement::decode(b""), Instant::now());
         assert!(!leases.has_notifications());
         assert!(notified_after_write(&mut leases, "q"));
         assert!(!notified_after_write(&mut leases, "q"));
@@ -278,7 +268,7 @@ mod tests {
         ) {
             let shaped = [&[kind][..], &u64::from(node).to_le_bytes(), &rest].concat();
             for body in [shaped, noise] {
-                let decoded = Announcement::decode(&body);
+                let decoded = QueueAnnouncement::decode(&body);
                 if let Some(announcement) = &decoded {
                     prop_assert_eq!(&*announcement.encode(), &*body);
                 }

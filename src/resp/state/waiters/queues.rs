@@ -9,7 +9,7 @@
 
 use super::{
     fifo::UniqueFifo,
-    leases::{Announcement, GRACE, Leases},
+    leases::{GRACE, Leases, QueueAnnouncement},
 };
 use bytes::Bytes;
 use simpledynamo_actors::replica::watchers::WATCH_TTL;
@@ -263,13 +263,9 @@ impl WaitQueues {
     }
 
     pub(crate) fn on_announcement(&mut self, key: Key, body: &[u8], now: Instant) {
-        let announcement = Announcement::decode(body);
-        if let Some(Announcement { node, demand, waited }) = &announcement {
+        let announcement = QueueAnnouncement::decode(body);
+        if let Some(QueueAnnouncement { demand, .. }) = &announcement {
             let id = (key.clone(), demand.clone());
-            // In a large ring, a node that has not waited for the key has not heard of this queue.
-            if waited.is_some() && self.queues.contains_key(&id) && self.leases.is_new(&id, *node) {
-                self.announcements.push(&id);
-            }
             // Probe again: an element that was left for the announcing node's older waiter may now
             // be free for local waiters.
             if self.leases.has_priority(&id) {
@@ -387,7 +383,7 @@ impl WaitQueues {
             });
             let waited = oldest.map(|(since, _)| now.saturating_duration_since(*since));
             let (key, demand) = id;
-            let body = Announcement { node: me, demand, waited }.encode();
+            let body = QueueAnnouncement { node: me, demand, waited }.encode();
             messages.push(News { topic: Topic::Awaited, name: Value::from(&key[..]), body });
         }
         for key in std::iter::from_fn(|| self.leases.next_notification()).take(max) {
@@ -395,6 +391,10 @@ impl WaitQueues {
             messages.push(News { topic: Topic::Written, name, body });
         }
         messages
+    }
+
+    pub(crate) fn announce_all(&mut self) {
+        self.queues.keys().for_each(|id| self.announcements.push(id));
     }
 
     pub(crate) fn sweep(&mut self, now: Instant) {
