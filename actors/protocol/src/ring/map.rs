@@ -17,6 +17,9 @@ use std::collections::BTreeSet;
 pub const NODES_MAX: usize = 1_000;
 /// The ring has at most 2 to the power of this many slots.
 pub const SLOT_BITS_MAX: u32 = 12;
+/// A smaller row counts as this many bytes toward the rate of a move, because it costs processor time
+/// rather than bandwidth.
+pub const RATED_ROW_BYTES_MIN: usize = 2_048;
 /// The weight of a node for which none is given.
 pub const WEIGHT_DEFAULT: u32 = 100;
 /// The bytes per second that a node copies, unless the operator sets another rate.

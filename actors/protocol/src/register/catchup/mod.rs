@@ -41,7 +41,7 @@ use crate::{
     record::{Key, Record, ballot::Stamp},
     ring::{
         NodeId, RangeId, Ring,
-        map::{MovePhase, Range},
+        map::{MovePhase, RATED_ROW_BYTES_MIN, Range},
         quorum::Quorum,
     },
     time::Time,
@@ -75,6 +75,9 @@ pub const RETRY_EVERY: Duration = Duration::from_millis(1_000);
 
 /// Pause between passes while the disk is nearly full, when each pass skips the same values.
 pub const DISK_FULL_RETRY_EVERY: Duration = Duration::from_secs(30);
+
+/// The rows per fetch while a range is copied. Clients wait behind the commit of each fetch.
+const TRANSFER_ROWS: usize = 128;
 
 /// How long a transfer waits for the last digests, and before it repeats a check or a pass.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(20);
@@ -191,6 +194,12 @@ impl CatchUp {
     /// changed. A transfer must be dropped instead if its range has changed.
     pub fn adopt(&mut self, now: Time, ring: Ring, out: &mut Vec<Step>) {
         let old = std::mem::replace(&mut self.ring, ring);
+        if old.map().rate < self.ring.map().rate && now < self.throttled_until {
+            if matches!(self.stage, CatchUpStage::Copying { from: None, .. }) {
+                self.until = now;
+            }
+            self.throttled_until = now;
+        }
         let Some(current) = self.ranges.front().copied().filter(|_| self.only.is_none()) else {
             return;
         };
@@ -506,7 +515,9 @@ impl CatchUp {
             self.rpc.n += 1;
             self.until = now + RPC_TIMEOUT;
             (*rpc, *from) = (self.rpc, Some(source));
-            let fetch = Fetch { rpc: self.rpc, keys: keys.keys().cloned().collect() };
+            let is_copying = self.transfer == Some(MovePhase::Copying);
+            let keys = keys.keys().take(if is_copying { TRANSFER_ROWS } else { usize::MAX });
+            let fetch = Fetch { rpc: self.rpc, keys: keys.cloned().collect() };
             out.push(Step::Send { to: source, message: fetch.into() });
             return;
         }
@@ -528,6 +539,7 @@ impl CatchUp {
         let none = body.records.is_empty();
         if self.transfer == Some(MovePhase::Copying) {
             let bytes = body.records.iter().map(|(key, record)| key.len() + record.bytes());
+            let bytes = bytes.map(|bytes| bytes.max(RATED_ROW_BYTES_MIN));
             let seconds = bytes.sum::<usize>() as f64 / self.ring.map().rate as f64;
             // The time of the requests counts toward the pause.
             let began = Time(now.0.saturating_sub(TRANSFER_PAUSE.as_micros() as u64));
