@@ -190,12 +190,17 @@ fn a_write_reaches_only_old_replicas(config: Config) -> Result<(), Failure> {
     let is_joint = |ring: &Ring| ring.locate(&Key::from("x")).phase() == Some(MovePhase::Joint);
     t.replace(c, NEWCOMER)?;
     t.until_map(is_joint)?;
-    t.every_link(|link| drop(link.only::<RingReport>().drop(1.0)));
+    t.every_link(|link| {
+        link.only::<RingReport>().drop(1.0);
+    });
     t.advance(ms(1_000))?;
     assert!(is_joint(&t.ring()));
     // Anti-entropy would complete the write.
-    let stop_anti_entropy =
-        |t: &mut Sim| t.every_link(|it| drop(it.only::<AskDigests>().drop(1.0)));
+    let stop_anti_entropy = |t: &mut Sim| {
+        t.every_link(|link| {
+            link.only::<AskDigests>().drop(1.0);
+        })
+    };
     stop_anti_entropy(&mut t);
     for other in [b, NEWCOMER] {
         t.link(a, other).only::<Accept>().drop(1.0);
