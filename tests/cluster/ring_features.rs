@@ -148,9 +148,12 @@ fn features_keep_working_while_the_ring_grows_and_shrinks() {
     nodes.until("status", |text| text.contains("healthy: ") && text.contains("4 of 4 nodes"));
     listeners.push(Listeners::at(&nodes, "4"));
     assert_eq!(sentinels(&nodes, "1"), ["2", "3", "4"]);
-    let mut newcomers_client = connect(&nodes, "4");
-    let kill = format!("CLIENT KILL ID {}", &newcomers_client.ask("CLIENT ID")[1..]);
-    until("the kill of a newcomer's client", || connect(&nodes, "2").ask(&kill) == ":1");
+    // A node does not count the clients of a peer that is slow to answer, although they are killed.
+    until("the kill of a newcomer's client", || {
+        let mut client = connect(&nodes, "4");
+        let kill = format!("CLIENT KILL ID {}", &client.ask("CLIENT ID")[1..]);
+        connect(&nodes, "2").ask(&kill) == ":1" && client.receive().is_err()
+    });
     let old_backup = postcard::to_allocvec(&SnapshotRequest::Take(Vec::new())).unwrap();
     let refusal = connect(&nodes, "1").call(&[b"DYNAMO", b"SNAPSHOT", &old_backup]);
     assert!(String::from_utf8_lossy(&refusal[0]).contains("too old"));
