@@ -22,6 +22,7 @@ mod catch_up_learners;
 mod catch_up_lost_store;
 mod catch_up_under_load;
 mod chain_admission;
+mod chain_handover;
 mod checker;
 mod clients;
 mod late_prepare;
