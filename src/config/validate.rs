@@ -18,7 +18,7 @@ use simpledynamo_protocol::{
         change::{checked_weight, checked_zone},
         map::{RingNode, WEIGHT_DEFAULT},
     },
-    routing::DEADLINE_MAX,
+    routing::{DEADLINE_MAX, GRACE_MIN},
 };
 use std::{
     net::Ipv4Addr,
@@ -31,10 +31,8 @@ use toml::Spanned;
 /// Range of `request_timeout`, `hedge_after` and `deadline`. Timers are too coarse below 1 ms.
 const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=DEADLINE_MAX;
 /// A tombstone must outlive every request in flight, so `tombstone_grace` must be at least this
-/// many times `deadline`, plus [`GRACE_SKEW`].
+/// many times `deadline`, plus [`GRACE_MIN`].
 const GRACE_DEADLINES: u32 = 10;
-/// The part of the minimum `tombstone_grace` that allows for clock skew.
-const GRACE_SKEW: Duration = Duration::from_secs(60);
 /// Largest `value_bytes`, the same limit as in Redis.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
 /// The largest `frame_bytes`. This limit also keeps the sums of sizes in `limits` from overflowing.
@@ -399,7 +397,7 @@ fn times(raw: &ClusterFile) -> Checked<Times> {
         return fail(span_of(&raw.request_timeout).or(span_of(&raw.deadline)), what);
     }
     let grace = or(&raw.tombstone_grace, TimeText(Duration::from_secs(3600))).0;
-    let min = deadline * GRACE_DEADLINES + GRACE_SKEW;
+    let min = deadline * GRACE_DEADLINES + GRACE_MIN;
     if grace < min {
         let what = format!(
             "tombstone_grace = \"{}\" could remove a tombstone while an older request is still in \

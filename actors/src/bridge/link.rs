@@ -153,6 +153,8 @@ struct Queue {
     /// clocks are never set, so the offset should stay constant.
     first_ahead: Option<(u64, i64)>,
     traced: bool,
+    /// The earliest expiry of the queued requests that carry [`NO_DEADLINE`].
+    first_expiry: Option<WallMillis>,
 }
 
 /// The deadline of a request that is sent before the receiver's clock is known. The receiver then
@@ -286,6 +288,10 @@ impl Link {
                 }
                 let expires =
                     queue.clock.deadline_of(request, || clock.now(), self.0.config.tombstone_grace);
+                if expires == NO_DEADLINE {
+                    let first = queue.first_expiry.get_or_insert(request.expires);
+                    *first = request.expires.min(*first);
+                }
                 Some(Request { expires, ..request.clone() }.into())
             }
             _ => None,
@@ -480,7 +486,7 @@ impl Link {
         }
         let mut queue = self.0.queue.lock();
         std::mem::swap(&mut queue.waiting, batch);
-        queue.traced = false;
+        (queue.traced, queue.first_expiry) = (false, None);
         queue.writing_bytes = batch.len();
         queue.writing_frames = std::mem::take(&mut queue.frames);
         !batch.is_empty()
@@ -519,11 +525,18 @@ impl Link {
         if version < VERSION_PAST {
             queue.clock = PeerClock::OldVersion;
         }
-        // A downgraded peer cannot read queued frames with traces, so the queue is dropped.
-        let unreadable = (queue.omit_traces && queue.traced).then(|| queue.take_frames());
+        let why = if queue.omit_traces && queue.traced {
+            // A downgraded peer cannot read frames with traces.
+            Some("that node was set back to an older version")
+        } else {
+            // The new connection would give an expired request a new lifetime.
+            let has_expired = queue.first_expiry.is_some_and(|at| at < recorder.clock().steady());
+            has_expired.then_some("its time is up")
+        };
+        let dropped = why.map(|why| (queue.take_frames(), why));
         drop(queue);
-        if let Some(dropped) = unreadable {
-            self.record_dropped(&dropped, "that node was set back to an older version", recorder);
+        if let Some((dropped, why)) = dropped {
+            self.record_dropped(&dropped, why, recorder);
         }
         self.0.counters.lock().connects += 1;
     }
@@ -571,6 +584,7 @@ impl Queue {
     }
 
     fn take_frames(&mut self) -> DroppedFrames {
+        self.first_expiry = None;
         DroppedFrames {
             waiting: std::mem::take(&mut self.waiting),
             traced: std::mem::take(&mut self.traced),
@@ -619,6 +633,40 @@ fn pause(failures: u32, seed: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::clock::Clock;
+    use simpledynamo_protocol::{command::Command, record::dedup::OpId};
+
+    #[test]
+    fn an_expired_request_does_not_reach_a_new_connection() {
+        let (peer, recorder) = (NodeId(2), Recorder::off(Clock::system()));
+        let config = LinkConfig { peer, peer_bytes: 1 << 20, tombstone_grace: Duration::ZERO };
+        let link = Link::new(config, Arc::default());
+        let send = |lifetime| {
+            let request = Request {
+                op: OpId { router: NodeId(1), incarnation: 1, seq: 1 },
+                attempt: 1,
+                done_below: 1,
+                record: false,
+                key: "k".into(),
+                command: Command::Get,
+                timeout_ms: 1,
+                expires: recorder.clock().steady() + lifetime,
+            };
+            link.send(&request.into(), 0, Origin::default(), &recorder)
+        };
+        let connect = || {
+            link.connected(PeerIdentity { id: peer, store: 1, incarnation: 1 }, 3, &recorder);
+            link.waiting()
+        };
+        assert_eq!(send(3_600_000), Sent::Queued);
+        assert!(connect() > 0);
+        while send(0) == Sent::TooLate {}
+        let sent = recorder.clock().steady();
+        while recorder.clock().steady() == sent {
+            std::thread::yield_now();
+        }
+        assert_eq!(connect(), 0);
+    }
 
     #[test]
     fn backoff_grows_to_its_limit_with_jitter() {

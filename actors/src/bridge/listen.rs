@@ -246,8 +246,10 @@ impl PeerListener {
         if let Some(dialer) = dialer {
             shared.dial_back.follow(net, dialer);
         }
+        // The peer may send from the next line on, even if this process is paused meanwhile.
+        let since = shared.recorder.clock().steady();
         handshake::welcome(stream).await?;
-        Ok(Admitted { peer, close: current, by_wall })
+        Ok(Admitted { peer, close: current, by_wall, since })
     }
 
     fn log_rejection(&self, from: SocketAddr, error: &HandshakeError) {
@@ -281,7 +283,7 @@ impl PeerListener {
         let mut received = BytesMut::new();
         let lifetime = self.0.request_lifetime.as_millis();
         let lifetime = u64::try_from(lifetime).unwrap_or(u64::MAX);
-        let first_deadline = self.0.recorder.clock().steady().saturating_add(lifetime);
+        let first_deadline = admitted.since.saturating_add(lifetime);
         let mut superseded = std::pin::pin!(admitted.close.notified());
         loop {
             if received.is_empty() && received.capacity() > IDLE_CAPACITY_MAX {
@@ -356,6 +358,8 @@ struct Admitted {
     close: Rc<Notify>,
     /// Whether the peer is of an older version, which sends request deadlines in wall-clock time.
     by_wall: bool,
+    /// A time of the steady clock before which the peer has sent no message.
+    since: WallMillis,
 }
 
 /// Removes a connection from [`OpenConnections`] when its task ends.

@@ -10,6 +10,7 @@ use simpledynamo_protocol::{
     message::status::{ClockOffset, Condition, DATA_FORMAT, Disk},
     node::mismatch::{NodeLimits, PeerMismatch},
     ring::NodeId,
+    routing::{DEADLINE_MAX, request_lifetime},
 };
 use std::{
     collections::BTreeMap,
@@ -112,6 +113,17 @@ impl PeerStatuses {
         table.values().flat_map(|status| status.differences.iter()).map(str::to_owned).collect()
     }
 
+    /// A time for which no node forgets a deletion. `grace` is this node's `tombstone_grace`. With
+    /// other settings or another clock, a peer guarantees only the sweep's waiting period.
+    #[must_use]
+    pub fn tombstone_retention(&self, grace: Duration) -> Duration {
+        let differs = |status: &PeerStatus| status.differences.iter().next().is_some();
+        match self.table.read().values().any(differs) {
+            true => (grace / 2).min(request_lifetime(DEADLINE_MAX, grace) * 2),
+            false => grace / 2,
+        }
+    }
+
     /// Stores a peer's report, and returns the newly found mismatches with this node's clock and
     /// limits (`own`). The previous clock offset stays if `clock` is `None`.
     pub(crate) fn note(
@@ -150,5 +162,42 @@ impl PeerStatuses {
         let oldest = table.values().map(|status| status.status.data_format).min();
         let behind = oldest.map_or(0, |oldest| DATA_FORMAT.saturating_sub(oldest));
         self.formats_behind.store(behind, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_protocol::message::RpcId;
+
+    fn report(tombstone_grace: u64) -> Condition {
+        Condition {
+            rpc: RpcId { incarnation: 1, caller: 0, n: 0 },
+            wall: 0,
+            steady: 0,
+            store: 1,
+            incarnation: 1,
+            commits: 0,
+            disk: Disk::Ample,
+            disk_free: 0,
+            value_bytes: 1,
+            key_bytes: 1,
+            frame_bytes: 1,
+            tombstone_grace,
+            ready: true,
+            in_sync: true,
+            data_format: DATA_FORMAT,
+            version: String::new(),
+        }
+    }
+
+    #[test]
+    fn a_peer_with_another_grace_period_shortens_the_retention_of_tombstones() {
+        let (peers, hour) = (PeerStatuses::default(), Duration::from_secs(3_600));
+        let own = NodeLimits::of(&report(3_600_000));
+        peers.note(NodeId(2), report(3_600_000), None, own);
+        assert_eq!(peers.tombstone_retention(hour), hour / 2);
+        peers.note(NodeId(3), report(80_000), None, own);
+        assert_eq!(peers.tombstone_retention(hour), Duration::from_secs(180));
     }
 }

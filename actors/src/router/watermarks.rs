@@ -4,7 +4,11 @@
 use super::Router;
 use crate::{flow::Cause, settings::Replication};
 use simpledynamo_protocol::{
-    message::Finished, node::catalog_lease::FAREWELL_MILLIS, ring::NodeId, time::Time,
+    message::{Finished, status::FORMAT_RING},
+    node::catalog_lease::FAREWELL_MILLIS,
+    ring::NodeId,
+    routing::entry_retention,
+    time::Time,
 };
 use std::time::Duration;
 
@@ -39,13 +43,17 @@ impl Router {
     pub(super) fn rotate_watermarks(&mut self) {
         // An entry refuses the same late requests as a tombstone. A node also accepts a removed
         // peer's requests for a moment after it has learned of the removal.
-        let period = self.settings.tombstone_grace + Duration::from_millis(FAREWELL_MILLIS);
+        let period =
+            entry_retention(self.settings.tombstone_grace) + Duration::from_millis(FAREWELL_MILLIS);
         #[cfg(feature = "broken-rules")]
         let period = match crate::broken::is_broken(crate::broken::Rule::EntryOutlivesRequests) {
             true => Duration::ZERO,
             false => period,
         };
-        if self.now.mono.since(self.rotated_at) < period {
+        // An older version may start a request long after its expiry.
+        if self.now.mono.since(self.rotated_at) < period
+            || self.full_disks.peers().common_format() < FORMAT_RING
+        {
             return;
         }
         self.rotated_at = self.now.mono;

@@ -219,7 +219,7 @@ impl Settings {
         (size(self.read_quorum), size(self.write_quorum))
     }
 
-    /// How long a request may be in transit to a coordinator.
+    /// How long after the start of an operation a coordinator may accept its request.
     #[must_use]
     pub fn request_lifetime(&self) -> Duration {
         request_lifetime(self.deadline, self.tombstone_grace)

@@ -179,7 +179,9 @@ async fn execute(
     // Abort after a long watch, because a change could go unnoticed: a deleted key's version
     // restarts once its tombstone is collected.
     let age = executor.shared.clock.now().steady.saturating_sub(set.since.get());
-    if !watched.is_empty() && Duration::from_millis(age) > executor.shared.node.tombstone_grace / 2
+    let node = &executor.shared.node;
+    if !watched.is_empty()
+        && Duration::from_millis(age) > node.peers.tombstone_retention(node.tombstone_grace)
     {
         return Frame::NilArray;
     }

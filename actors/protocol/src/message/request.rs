@@ -27,7 +27,7 @@ pub struct Request {
     pub timeout_ms: u32,
     /// The time after which no coordinator may start the request: the key's tombstone may be gone
     /// by then, and with it the proof that the request was already applied. The time is on the
-    /// monotonic clock of the node that holds the request, so a sender converts it for the
+    /// steady clock of the node that holds the request, so a sender converts it for the
     /// receiver.
     pub expires: WallMillis,
 }

@@ -88,8 +88,8 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// `lifetime` is the [request lifetime](crate::routing::request_lifetime), and `rpc` is the
-    /// first RPC id.
+    /// `lifetime` is the longest [request lifetime](crate::routing::request_lifetime) of any node,
+    /// and `rpc` is the first RPC id.
     #[must_use]
     pub fn new(
         me: NodeId,

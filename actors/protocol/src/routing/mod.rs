@@ -51,13 +51,24 @@ pub const STALL_MAX: Duration = Duration::from_secs(30);
 /// The largest allowed `deadline` setting. The setting may differ between nodes.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
+/// Every valid `tombstone_grace` setting is longer than this. Only simulations use a shorter one.
+pub const GRACE_MIN: Duration = Duration::from_secs(60);
+
 /// How long after the start of an operation a coordinator may still accept its request.
 ///
-/// A tombstone must outlive the request, or a late duplicate would be applied again. So with a
-/// short grace period, as in tests, the lifetime is at most half of that period.
+/// A tombstone must outlive the request, or a late duplicate would be applied again. Simulations
+/// use a grace period below [`GRACE_MIN`] at all nodes, and the lifetime is then half of it.
 #[must_use]
 pub fn request_lifetime(deadline: Duration, grace: Duration) -> Duration {
-    (deadline + STALL_MAX).min(grace / 2)
+    let lifetime = deadline + STALL_MAX;
+    if grace < GRACE_MIN { lifetime.min(grace / 2) } else { lifetime }
+}
+
+/// How long a router's entry stays in a deduplication table after its operations have ended. It
+/// outlives the requests of every node, whatever that node's settings are.
+#[must_use]
+pub fn entry_retention(grace: Duration) -> Duration {
+    grace.max(request_lifetime(DEADLINE_MAX, grace) * 2)
 }
 
 /// Limit on resends of one attempt, because each reconnect, in either direction, causes one.

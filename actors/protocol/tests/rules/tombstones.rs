@@ -225,3 +225,13 @@ fn a_silent_replica_does_not_keep_the_sweep_from_later_pages() {
     let last = ring().replicas_of(&key())[2];
     assert!(sweep(&mut stores, |_, to, _| to != last).contains(&keys[1]));
 }
+
+#[test]
+fn the_shortest_grace_period_outlives_the_requests_of_a_node_with_the_longest_deadline() {
+    use simpledynamo_protocol::routing::{
+        DEADLINE_MAX, GRACE_MIN, entry_retention, request_lifetime,
+    };
+    let other = request_lifetime(DEADLINE_MAX, GRACE_MIN * 60);
+    assert_eq!(request_lifetime(DEADLINE_MAX, GRACE_MIN), other, "the sweep waits for twice this");
+    assert!(entry_retention(GRACE_MIN) >= other * 2);
+}

@@ -95,8 +95,8 @@ impl Watermarks {
         self.0.as_ref().and_then(|it| it.expired.get(&op.router)).is_some_and(|it| it.covers(op))
     }
 
-    /// Makes the watermarks of the previous call count as expired. Two calls must be the
-    /// tombstones' grace period apart. `removed` are the nodes whose removal every other node knows.
+    /// Makes the watermarks of the previous call count as expired. Calls must be at least
+    /// `entry_retention` apart. `removed` are the nodes whose removal every other node knows.
     pub fn rotate(&mut self, removed: impl Iterator<Item = NodeId>) {
         let generations = Arc::make_mut(self.0.get_or_insert_default());
         let ended = NodeWatermarks { incarnation: u64::MAX, below: vec![0] };
