@@ -291,7 +291,14 @@ fn run(program: Joining) -> Result<(), Failure> {
         command => {
             let mut cluster = paths.cluster()?;
             if command.needs_all_nodes() {
-                cluster = in_runtime(async { Ok(client::ring::current(&cluster).await) })?;
+                let current = async {
+                    match command {
+                        Command::Backup(_) => client::ring::confirmed(&cluster).await,
+                        Command::Status(_) => client::ring::checked(&cluster).await,
+                        _ => Ok(client::ring::current(&cluster).await),
+                    }
+                };
+                cluster = in_runtime(async { current.await.map_err(Failure::new) })?;
             }
             with_cluster(&cluster, &paths, command, registrations)
         }

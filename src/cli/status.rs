@@ -152,7 +152,7 @@ pub(super) async fn run(
 pub(super) fn check(paths: &ClusterPaths, arguments: &StatusArguments) -> Result<(), Failure> {
     let mut health = Health::Unknown;
     let checked = in_runtime(async {
-        let cluster = ring::current(&paths.cluster()?).await;
+        let cluster = ring::checked(&paths.cluster()?).await.map_err(Failure::new)?;
         let verdict = verdict(&cluster, paths, &all(&cluster, paths).await?);
         health = verdict.health;
         // A closed output pipe must not change the exit code.

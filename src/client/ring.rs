@@ -59,6 +59,30 @@ impl RingMaps {
         self.answers.iter().map(|(_, ring)| ring).max_by_key(|ring| ring.epoch()).cloned()
     }
 
+    fn applied_to(&self, cluster: &Cluster) -> Cluster {
+        let (mut current, ring) = (cluster.clone(), self.newest());
+        current.placement = ring.as_ref().map_or(cluster.placement, |ring| ring.map().placement);
+        current.with_newer_map(ring)
+    }
+
+    /// Until a ring has changed, only the file gives the addresses of its nodes.
+    #[cfg(feature = "cli")]
+    fn checked(&self, cluster: &Cluster) -> Result<Cluster, String> {
+        let current = self.applied_to(cluster);
+        let is_of_file = |ring: &Ring| current.nodes.iter().all(|it| ring.node(it.id).is_some());
+        let ring = self.newest().filter(|ring| ring.epoch() == 0 && is_of_file(ring));
+        let missing = ring.iter().flat_map(Ring::nodes).filter(|id| current.node(*id).is_err());
+        let missing: Vec<_> = missing.map(|id| id.to_string()).collect();
+        if missing.is_empty() || current.map.is_some() {
+            return Ok(current);
+        }
+        Err(format!(
+            "{} lacks nodes of the running cluster ({}); use the file that the nodes started with",
+            cluster.file.display(),
+            missing.join(", ")
+        ))
+    }
+
     /// The node that is sent requests: one with the newest map, and if possible a member. A
     /// connection to a leaving node would delay its removal.
     pub(crate) fn contact(&self) -> Option<Node> {
@@ -89,13 +113,34 @@ impl RingMaps {
     }
 }
 
-/// Returns the cluster with the nodes and the placement that its running nodes have. With the
-/// placement of a wrong file, a backup would miss keys.
+/// Returns the cluster with the nodes and the placement that its running nodes have.
 pub(crate) async fn current(cluster: &Cluster) -> Cluster {
-    let (mut current, ring) =
-        (cluster.clone(), RingMaps::fetch(cluster, &cluster.nodes).await.newest());
-    current.placement = ring.as_ref().map_or(cluster.placement, |ring| ring.map().placement);
-    current.with_newer_map(ring)
+    RingMaps::fetch(cluster, &cluster.nodes).await.applied_to(cluster)
+}
+
+/// Like [`current`], but refuses a file that lacks nodes.
+#[cfg(feature = "cli")]
+pub(crate) async fn checked(cluster: &Cluster) -> Result<Cluster, String> {
+    RingMaps::fetch(cluster, &cluster.nodes).await.checked(cluster)
+}
+
+/// Like [`checked`], but waits for slow nodes instead of relying on the file. With the placement of
+/// a wrong file, a backup would miss keys.
+#[cfg(feature = "cli")]
+pub(crate) async fn confirmed(cluster: &Cluster) -> Result<Cluster, String> {
+    const ATTEMPTS: u32 = 20;
+    for _ in 0..ATTEMPTS {
+        let maps = RingMaps::fetch(cluster, &cluster.nodes).await;
+        let kinds = || maps.failures.iter().map(|(_, error)| error.kind());
+        let is_slow = maps.answers.is_empty()
+            && kinds().any(|kind| kind == io::ErrorKind::TimedOut)
+            && !maps.has_other_version()
+            && !maps.has_wrong_password();
+        if !is_slow {
+            return maps.checked(cluster);
+        }
+    }
+    Err("no node answers in time; `dynamo status` shows their state".to_owned())
 }
 
 async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
@@ -196,5 +241,44 @@ fn unexpected(reply: Reply) -> io::Error {
     match reply {
         Reply::Error(text) => io::Error::other(text),
         _ => super::invalid_reply(),
+    }
+}
+
+#[cfg(all(test, feature = "cli"))]
+mod tests {
+    use super::*;
+    use crate::config::Environment;
+    use simpledynamo_data::value::placement::Placement;
+    use simpledynamo_protocol::ring::NodeId;
+    use std::{
+        io::{Read, Write},
+        net::TcpListener,
+        path::Path,
+    };
+
+    #[tokio::test]
+    async fn a_backup_waits_for_the_placement_of_a_slow_node() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let text = format!(
+            "replicas = 1\n[[node]]\nid = 1\nclient = \"{}\"\npeer = \"127.0.0.1:1\"\n\
+             http = \"127.0.0.1:2\"\n",
+            listener.local_addr().unwrap()
+        );
+        let file = Cluster::parse(Path::new("cluster.toml"), &text, &Environment::default());
+        let mut map = Ring::new([NodeId(1)], 1).map().clone();
+        map.placement = Placement::Slots;
+        let map = Ring::of(map).unwrap().encode();
+        let reply = [format!("${}\r\n", map.len()).as_bytes(), &map[..], b"\r\n"].concat();
+        // The node ignores its first connection.
+        std::thread::spawn(move || {
+            for (number, mut stream) in listener.incoming().flatten().enumerate() {
+                for reply in [b"+PONG\r\n".as_slice(), &reply] {
+                    if stream.read(&mut [0; 256]).is_ok_and(|read| read > 0) && number > 0 {
+                        let _ = stream.write_all(reply);
+                    }
+                }
+            }
+        });
+        assert_eq!(confirmed(&file.unwrap()).await.unwrap().placement, Placement::Slots);
     }
 }

@@ -256,6 +256,10 @@ fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() 
     write_keys(&nodes, "1", 0);
     check_primaries(port, 3);
     nodes.run("backup all.rdb --config sha1.toml").unwrap();
+    let first_node = with_sha1.split_inclusive("[[node]]").take(2).collect::<String>();
+    let partial = format!("replicas = 1\n{}", first_node.trim_end_matches("[[node]]"));
+    fs::write(nodes.dir.path().join("partial.toml"), partial).unwrap();
+    refused(&nodes, "backup no.rdb --config partial.toml --data-dir none", "lacks nodes");
 
     let addresses = nodes.new_addresses("4");
     let options = format!("--join {addresses} --cluster 127.0.0.1:{}", free_ports(1)[0]);

@@ -6,7 +6,10 @@ use crate::{
     config::{size, time},
 };
 use clap::Args;
-use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
+use simpledynamo_actors::{
+    messages::{ChangeRing, RingError, RingPlan},
+    settings::Replication,
+};
 use simpledynamo_protocol::ring::{
     change::RingChange,
     progress::{NodeProgress, RingProgress},
@@ -46,8 +49,9 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let mut plan = request(remote, &change, true).await?;
     let must_ask = plan.has_effect && !options.dry_run && !options.yes;
+    let is_limited = remote.cluster.replication == Replication::Quorum;
     let text = match plan.has_effect {
-        true => report::plan(&title(&change), &plan.progress),
+        true => report::plan(&title(&change), &plan.progress, is_limited),
         false => format!("{}: the ring is already as requested", title(&change)),
     };
     if !options.json {
@@ -184,7 +188,8 @@ async fn wait(remote: &mut RemoteRing<'_>, plan: &RingProgress) -> Result<RingPr
         return Ok(end);
     }
     Err(Failure::new(format!(
-        "another request has aborted or altered the change; see `{}`",
+        "the result is not as planned, because another request has aborted the change or was merged \
+         into it; see `{}`",
         remote.paths.command("ring status")
     )))
 }

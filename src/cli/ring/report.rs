@@ -18,17 +18,21 @@ pub(super) fn is_at_rest(progress: &RingProgress) -> bool {
     progress.change.is_none() && progress.nodes.iter().all(|node| node.state != "leaving")
 }
 
-pub(super) fn plan(title: &str, progress: &RingProgress) -> String {
+/// `is_limited`: whether the copies obey `ring rate`, which those of chains do not.
+pub(super) fn plan(title: &str, progress: &RingProgress, is_limited: bool) -> String {
+    let speed = match is_limited {
+        true => format!("With at most {}/s for each node, this", size(progress.rate as usize)),
+        false => "This".to_owned(),
+    };
     let RingProgress { copies_left, bytes_left, .. } = *progress;
     let mut lines = table(progress);
     lines.extend(warnings(progress));
     lines.push(match progress.seconds_left {
         _ if copies_left == 0 => format!("{title}: no data has to move"),
         seconds => format!(
-            "{title}: {} of ranges, about {}. With at most {}/s for each node, this takes {}",
+            "{title}: {} of ranges, about {}. {speed} takes {}",
             copies(copies_left),
             bytes(bytes_left),
-            size(progress.rate as usize),
             seconds.map_or_else(|| "an unknown time".to_owned(), about)
         ),
     });

@@ -274,7 +274,10 @@ impl MapDraft<'_> {
     fn replace(&mut self, old: NodeId, new: NodeId, is_forced: bool) -> Result<(), String> {
         let leaver = self.node(old)?.clone();
         if old == new || leaver.state != NodeState::Member {
-            return Err(format!("node {old} is not a member that {new} could replace"));
+            let why = if old == new { "the same node" } else { leaver.state.name() };
+            return Err(format!(
+                "node {old} is not a member that {new} could replace: it is {why}"
+            ));
         }
         self.add(new, is_forced)?;
         self.node(old)?.state = NodeState::Leaving { is_immediate: false };
@@ -312,13 +315,14 @@ impl MapDraft<'_> {
             );
         }
         *replicas = lengths().max().unwrap_or(*replicas);
+        let receivers: Vec<_> = ranges.iter().flat_map(|range| range.missing()).collect();
         for range in ranges.iter_mut() {
             range.goal = None;
             range.cancel_move(*epoch, *has_chains);
         }
         for node in nodes {
             let has_ranges = ranges.iter().any(|range| range.replicas.contains(&node.id));
-            if node.is_leaving() || (node.takes_ranges() && !has_ranges) {
+            if node.is_leaving() || (node.takes_ranges() && receivers.contains(&node.id)) {
                 node.state = if has_ranges { NodeState::Member } else { NodeState::Joined };
             }
         }

@@ -269,7 +269,7 @@ impl Steps<'_> {
     fn require_space(&self, node: NodeId) -> Result<(), Delay> {
         match self.reports.answers.get(&node).filter(|report| report.votes) {
             None => Err(Delay::Blocked(format!(
-                "{}; to plan without it, run `ring weight {node} 0`",
+                "{}; start it, or run `ring remove {node}`",
                 self.reports.absence(node)
             ))),
             Some(report) if report.spare_bytes == 0 => {

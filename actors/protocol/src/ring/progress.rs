@@ -107,7 +107,8 @@ impl RingProgress {
         let waits = if is_planned { Vec::new() } else { driver::decide(map, reports).waits };
         let seconds = measured_seconds(map, now).unwrap_or_else(|| {
             let rated_bytes = row_bytes.max(map::RATED_ROW_BYTES_MIN as f64);
-            let row_seconds = (rated_bytes / map.rate as f64).max(1.0 / ROWS_PER_SECOND);
+            let rated_seconds = if map.has_chains { 0.0 } else { rated_bytes / map.rate as f64 };
+            let row_seconds = rated_seconds.max(1.0 / ROWS_PER_SECOND);
             let seconds = |(copies, rows): &(u64, f64)| {
                 rows * row_seconds + *copies as f64 * SECONDS_PER_MOVE / MOVES_PER_NODE as f64
             };

@@ -438,3 +438,16 @@ fn chains_keep_their_ranges_and_their_number_of_replicas() {
     assert!(ring.stored_share(NodeId(4)) > 0.0);
     assert!(refusal(&ring, RingChange::Replicas(1), &ready(&ring)).contains("chains"));
 }
+
+#[test]
+fn an_abort_keeps_a_member_that_an_earlier_change_gave_no_range() {
+    let mut map = ring_of(3, 3).map().clone();
+    map.has_chains = true;
+    let light = RingChange::Join(RingNode { weight: 1, ..node(4, "") });
+    let add = RingChange::Add { nodes: vec![NodeId(4)], is_forced: false };
+    let ring = finish(request(&request(&Ring::of(map).unwrap(), light), add));
+    assert!(ring.ranges_of(NodeId(4)).is_empty());
+    let aborted = request(&adding(&ring, 5, ""), RingChange::Abort);
+    let states = [4, 5].map(|id| aborted.node(NodeId(id)).unwrap().state.name());
+    assert_eq!(states, ["member", "joined"]);
+}
