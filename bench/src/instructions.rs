@@ -23,7 +23,8 @@ use std::{
 };
 
 const CLIENTS: usize = 64;
-const KEYS: usize = 500;
+/// More than the operations in flight, so that those rarely share a key.
+const KEYS: usize = 2_000;
 /// Timeout for the nodes' startup and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -36,6 +37,9 @@ pub struct Instructions {
     /// Number of measured operations of each kind
     #[arg(long, default_value_t = 8_000)]
     operations: u32,
+    /// Operations in flight per client
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pipeline: u32,
     /// Fail if an executable needs more than this multiple of the first one's instructions
     #[arg(long, value_name = "RATIO")]
     at_most: Option<f64>,
@@ -66,7 +70,7 @@ impl Instructions {
         for kind in ["SET", "GET"] {
             let mut first = None;
             for program in &self.programs {
-                let cost = measure(program, kind, self.operations)?;
+                let cost = measure(program, kind, (self.operations, self.pipeline))?;
                 let ratio = cost.all() / *first.get_or_insert(cost.all());
                 worst = worst.max(ratio);
                 let name = program.file_name().unwrap_or_default().to_string_lossy();
@@ -107,16 +111,14 @@ impl Drop for Cluster {
     }
 }
 
-fn measure(program: &Path, kind: &str, operations: u32) -> io::Result<Cost> {
+fn measure(program: &Path, kind: &str, (operations, pipeline): (u32, u32)) -> io::Result<Cost> {
     let cluster = Cluster::start(program)?;
     let front = cluster.front()?;
     let keys = cluster.keys(front)?;
-    if kind == "GET" {
-        drive(cluster.clients[front], "SET", &keys, KEYS as u32)?;
-    }
-    drive(cluster.clients[front], kind, &keys, operations / 2)?;
+    drive(cluster.clients[front], "SET", &keys, (KEYS as u32, pipeline))?;
+    drive(cluster.clients[front], kind, &keys, (operations / 2, pipeline))?;
     cluster.count("on")?;
-    drive(cluster.clients[front], kind, &keys, operations)?;
+    drive(cluster.clients[front], kind, &keys, (operations, pipeline))?;
     cluster.count("off")?;
     let [coordinator, second, third] = cluster.replicas(&keys[0])?;
     let counted = cluster.end()?;
@@ -132,9 +134,10 @@ impl Cluster {
         let dir = std::env::temp_dir().join(format!("dynamo-instructions-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
         let ports = free_ports(3 * IDS.len())?;
-        // Long timeouts, so that no slow node is suspected.
+        // Long timeouts, so that no slow node is suspected, and no request is recorded as slow.
         let mut text = String::from(
-            "durability = \"os\"\nrequest_timeout = \"30s\"\nhedge_after = \"60s\"\ndeadline = \"60s\"\n",
+            "durability = \"os\"\nrequest_timeout = \"30s\"\nhedge_after = \"60s\"\ndeadline = \"60s\"\n\
+             [logging]\nflow_slow = \"60s\"\n",
         );
         for (id, ports) in IDS.iter().zip(ports.chunks(3)) {
             let [client, peer, http] = [0, 1, 2].map(|at| local(ports[at]));
@@ -253,22 +256,26 @@ impl Cluster {
     }
 }
 
-fn drive(front: SocketAddr, kind: &str, keys: &[String], operations: u32) -> io::Result<()> {
-    let (begun, value) = (AtomicU32::new(0), "v".repeat(100));
+fn drive(
+    front: SocketAddr,
+    kind: &str,
+    keys: &[String],
+    (operations, pipeline): (u32, u32),
+) -> io::Result<()> {
+    let begun = AtomicU32::new(0);
+    let value = if kind == "SET" { format!(" {}", "v".repeat(100)) } else { String::new() };
     let client = || -> io::Result<()> {
         let mut connection = Connection::open(front)?;
         loop {
-            let number = begun.fetch_add(1, Ordering::Relaxed);
-            if number >= operations {
+            let first = begun.fetch_add(pipeline, Ordering::Relaxed);
+            let line = |number| format!("{kind} {}{value}", keys[number as usize % keys.len()]);
+            let lines: Vec<_> = (first..operations.min(first + pipeline)).map(line).collect();
+            if lines.is_empty() {
                 return Ok(());
             }
-            let key = &keys[number as usize % keys.len()];
-            let response = match kind {
-                "SET" => connection.request(&format!("SET {key} {value}"))?,
-                _ => connection.request(&format!("GET {key}"))?,
-            };
-            if response.first().is_none_or(|reply| reply.starts_with('-')) {
-                return Err(io::Error::other(format!("{kind} {key}: {response:?}")));
+            let replies = connection.request(&lines.join("\n"))?;
+            if replies.len() < lines.len() || replies.iter().any(|reply| reply.starts_with('-')) {
+                return Err(io::Error::other(format!("{}: {replies:?}", lines[0])));
             }
         }
     };
@@ -291,12 +298,15 @@ impl Connection {
         Ok(Connection(BufReader::new(stream)))
     }
 
-    /// Sends a command, and returns the reply's lines without the length prefixes.
-    fn request(&mut self, line: &str) -> io::Result<Vec<String>> {
-        let words: Vec<_> =
-            line.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
-        self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes())?;
-        let (mut left, mut response) = (1, Vec::new());
+    /// Sends a command per line, and returns the lines of their replies without the length prefixes.
+    fn request(&mut self, lines: &str) -> io::Result<Vec<String>> {
+        let command = |line: &str| {
+            let words: Vec<_> =
+                line.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+            format!("*{}\r\n{}", words.len(), words.concat())
+        };
+        self.0.get_mut().write_all(lines.lines().map(command).collect::<String>().as_bytes())?;
+        let (mut left, mut response) = (lines.lines().count(), Vec::new());
         while left > 0 {
             let mut line = String::new();
             if self.0.read_line(&mut line)? == 0 {

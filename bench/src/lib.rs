@@ -11,6 +11,8 @@
 //! | [`redis`], [`etcd`] | protocol clients |
 //! | [`fill`] | preloading and readiness probes |
 //! | [`host`] | CPU time, a high-resolution timer, signals, stalls |
+//! | [`page_cache`] | forces reads from the disk |
+//! | [`slots`] | the keys of a cluster-aware client |
 //! | [`suite`] | starts servers, schedules runs, stores results |
 //! | [`instructions`] | instruction counts with callgrind |
 //! | [`report`] | tables and plots |
@@ -26,10 +28,12 @@ mod grpc;
 mod host;
 mod instructions;
 mod meter;
+mod page_cache;
 mod plan;
 mod redis;
 mod report;
 mod resp;
+mod slots;
 mod suite;
 
 use clap::{Args, Parser, Subcommand};

@@ -8,6 +8,7 @@
 //! A value consists of its key's number, an offset into a block of random bytes, and the bytes at
 //! that offset. Every value read is verified byte for byte.
 
+use crate::slots::Slots;
 use bytes::{Buf, BufMut, BytesMut};
 use clap::{Args, ValueEnum};
 use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
@@ -21,6 +22,8 @@ const ZIPF_EXPONENT: f64 = 0.99;
 /// start.
 const VALUE_OFFSETS: usize = 4096;
 pub const KEY_BYTES: usize = 16;
+/// The numbers of new keys. They are so many that a run hardly draws one twice.
+const NEW_KEYS: Range<u64> = 1_000_000_000..1_000_000_000_000;
 /// The minimum length of a value: the key's number (8 bytes) and the offset (2 bytes).
 pub const VALUE_HEAD: usize = 10;
 
@@ -41,6 +44,8 @@ pub enum Workload {
     Mixed,
     /// Half reads and half writes, keys drawn by Zipf's law.
     Zipf,
+    /// Writes of keys that do not exist yet.
+    NewKeys,
     /// RPUSH.
     List,
     /// HSET.
@@ -104,6 +109,9 @@ pub struct Plan {
     /// Server addresses; clients are assigned round-robin
     #[arg(long, value_delimiter = ',', required = true)]
     pub address: Vec<SocketAddr>,
+    /// Redis Cluster: each client uses only the keys of its server's slots
+    #[arg(long)]
+    pub cluster: bool,
     /// Redis Sentinels, which are queried for the master at each reconnect
     #[arg(long, value_delimiter = ',')]
     pub sentinel: Vec<SocketAddr>,
@@ -160,6 +168,7 @@ impl Plan {
             round: 1,
             protocol,
             address: address.to_vec(),
+            cluster: false,
             sentinel: Vec::new(),
             connections: 64,
             pipeline: 1,
@@ -185,6 +194,9 @@ impl Plan {
         match self {
             _ if self.connections == 0 || self.pipeline == 0 => {
                 wrong("--connections and --pipeline must be at least 1")
+            }
+            _ if self.cluster && (self.keys < 10_000 || self.workload > Workload::NewKeys) => {
+                wrong("--cluster needs at least 10,000 keys, and a workload of GET and SET")
             }
             _ if self.keys == 0 => wrong("--keys must be at least 1"),
             _ if self.value_bytes < VALUE_HEAD => wrong("--value-bytes must be at least 10"),
@@ -267,22 +279,38 @@ pub struct Generator {
     rng: SmallRng,
     dataset: Rc<Dataset>,
     at: usize,
+    slots: Option<Slots>,
 }
 
 impl Generator {
     pub fn new(dataset: &Rc<Dataset>, client: usize) -> Generator {
         let mut rng = SmallRng::seed_from_u64((u64::from(dataset.round) << 32) + client as u64 + 1);
         let at = rng.random_range(0..ZIPF_DRAWS);
-        Generator { rng, dataset: Rc::clone(dataset), at }
+        Generator { rng, dataset: Rc::clone(dataset), at, slots: None }
+    }
+
+    /// Restricts the keys to those of `slots`.
+    pub fn within(self, slots: Option<Slots>) -> Generator {
+        Generator { slots, ..self }
     }
 
     pub fn next(&mut self) -> Operation {
+        loop {
+            let operation = self.draw();
+            if self.slots.as_ref().is_none_or(|slots| slots.contains(&key(operation.key))) {
+                return operation;
+            }
+        }
+    }
+
+    fn draw(&mut self) -> Operation {
         let bits = self.rng.next_u64();
         let half = bits & 1 == 0;
         let (write, key) = match self.dataset.workload {
             Workload::Write => (true, self.uniform()),
             Workload::Read => (false, self.uniform()),
             Workload::Mixed => (half, self.uniform()),
+            Workload::NewKeys => (true, self.rng.random_range(NEW_KEYS)),
             Workload::Zipf => {
                 self.at = (self.at + 1) % ZIPF_DRAWS;
                 (half, u64::from(self.dataset.zipf[self.at]))

@@ -12,6 +12,7 @@ use crate::{
     drive::{Clients, Run},
     plan::Generator,
     resp::{self, Reply},
+    slots::Slots,
 };
 use bytes::{Buf, BytesMut};
 use std::{
@@ -103,6 +104,7 @@ pub async fn connect(run: &Rc<Run>) -> io::Result<Redis> {
     for number in 0..run.plan.connections {
         let address = run.plan.address[number % run.plan.address.len()];
         let (reader, writer) = open(address).await?.into_split();
+        let slots = if run.plan.cluster { Some(Slots::of(address).await?) } else { None };
         let state = State {
             writer: Some(Rc::new(writer)),
             address,
@@ -111,7 +113,7 @@ pub async fn connect(run: &Rc<Run>) -> io::Result<Redis> {
             expected: VecDeque::new(),
             unacked: Vec::new(),
             backlog: VecDeque::new(),
-            generator: Generator::new(&run.dataset, number),
+            generator: Generator::new(&run.dataset, number).within(slots),
             waiting_since: None,
         };
         let run = Rc::clone(run);

@@ -85,7 +85,7 @@ fn write(out: &mut BytesMut, dataset: &Dataset, op: &Operation) {
             all.push(&value);
             array(out, &all);
         }
-        Workload::Write | Workload::Read | Workload::Mixed | Workload::Zipf => {
+        Workload::Write | Workload::Read | Workload::Mixed | Workload::Zipf | Workload::NewKeys => {
             set(out, dataset, op.key, op.offset);
         }
     }

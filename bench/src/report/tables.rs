@@ -46,10 +46,13 @@ host.
 ";
 
 const DUELS: &str = "\
-Writes from 64 clients. Both systems are running and warm, and their runs alternate; Redis and
-Valkey receive `WAIT 1`. The ratio is the median over the pairs of runs. *tail*: both are offered
-half of SimpleDynamo's closed-loop rate. *many-keys*: the cluster has ten times more keys than its
-caches hold, and the baseline is a cluster whose keys all fit.";
+64 clients. Both systems are running and warm, and take turns of five seconds; Redis and Valkey
+receive `WAIT 1`. The ratio is the median over the pairs of turns. *slots*: the clients are
+cluster-aware. *tail*: both are offered half of SimpleDynamo's closed-loop rate. *2m-keys*,
+*10m-keys* and *new-keys*: the baseline is a cluster that overwrites or reads warm keys. *on-disk*: a
+million values of 1,000 B, whose files are evicted from the page cache ten times a second.
+*warm-tail*: 1,000 reads a second of warm keys, beside 2,000 of all keys; the baseline has only warm
+keys.";
 
 const COMMANDS: &str = "\
 Values have 100 B, and keys are drawn uniformly. 64 clients run a closed loop. A single client sends
@@ -189,6 +192,7 @@ fn name(workload: Option<Workload>) -> &'static str {
         Some(Workload::Read) => "reads",
         Some(Workload::Mixed) => "half reads, half writes",
         Some(Workload::Zipf) => "half reads, half writes, Zipf 0.99",
+        Some(Workload::NewKeys) => "writes of new keys",
         Some(Workload::List) => "`RPUSH`",
         Some(Workload::Hash) => "`HSET`",
         Some(Workload::Set) => "`SADD`",
@@ -206,7 +210,7 @@ fn duels(text: &mut String, records: &[Record]) {
         return;
     }
     let titles = columns(&[
-        "system / baseline / scenario",
+        "system / baseline / data / scenario",
         "metric",
         "system",
         "baseline",
@@ -214,8 +218,9 @@ fn duels(text: &mut String, records: &[Record]) {
         "min to max",
     ]);
     heading(text, &format!("## Paired runs\n\n{DUELS}"), &titles);
-    for duel in duels::DUELS {
-        let (name, (metric, unit)) = (duel.name(), duel.scenario.metric());
+    let all = duels::DUELS.iter().flat_map(|duel| duel.scenarios.iter().map(move |it| (duel, *it)));
+    for (duel, scenario) in all {
+        let (name, (metric, unit)) = (duel.name_of(scenario), scenario.metric());
         let [cluster, baseline] = duels::SIDES.map(|side| {
             let is_in_duel = |run: &&Record| run.system == side && run.name.as_ref() == Some(&name);
             records.iter().filter(is_in_duel).cloned().collect::<Vec<_>>()

@@ -10,6 +10,7 @@ pub mod duels;
 mod parts;
 pub mod plan;
 pub mod servers;
+mod turns;
 
 use crate::{host, meter::Record, report};
 use clap::Args;
@@ -36,7 +37,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// `load suite`
 #[derive(Args)]
 pub struct Suite {
-    /// Fewer and shorter runs: about six minutes
+    /// Fewer and shorter runs: about seven minutes
     #[arg(long, conflicts_with = "full")]
     quick: bool,
     /// Long runs and ten million keys: takes hours
@@ -369,6 +370,7 @@ impl Session {
             format!("etcd: {}", first_line("etcd", &["--version"])),
             format!("Redis: {}", first_line("redis-server", &["--version"])),
             format!("Valkey: {}", first_line("valkey-server", &["--version"])),
+            format!("Kvrocks: {}", first_line("kvrocks", &["--version"])),
         ];
         let record = |line: String| Record {
             kind: "about".to_owned(),

@@ -2,10 +2,9 @@
 
 use super::{
     Session,
-    duels::{self, Duel, Scenario},
     plan::{
-        Block, CACHE_VALUE, COMMANDS, DUEL_PAIRS, DUEL_WARMUP, FAILOVER_CLIENTS, FAILOVER_RATE,
-        FAULT_AFTER, Part, Task, wait,
+        Block, CACHE_VALUE, COMMANDS, FAILOVER_CLIENTS, FAILOVER_RATE, FAULT_AFTER, Part, Task,
+        wait,
     },
     run_interruptible,
     servers::{Group, IDS, Servers},
@@ -14,14 +13,14 @@ use crate::{
     drive,
     fill::Fill,
     meter::Record,
-    plan::{Fault, Plan, Protocol, Workload},
+    plan::{Fault, Plan, Workload},
     report,
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
     io,
     os::unix::process::CommandExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
@@ -30,9 +29,6 @@ use std::{
 const VALUE: usize = 100;
 /// Delay between the last write and the memory measurement.
 const IDLE_TIME: Duration = Duration::from_secs(5);
-/// The pause after preloading, which overloads the cluster and leaves some replicas behind. Within
-/// this time every node starts an anti-entropy pass.
-const SETTLING: Duration = Duration::from_secs(45);
 const HALF_PEAK_CLIENTS: usize = 64;
 /// Client timeout in failover runs, in milliseconds.
 const FAILOVER_TIMEOUT_MS: u64 = 1_000;
@@ -47,7 +43,7 @@ pub(super) struct Bench {
 }
 
 impl Bench {
-    fn servers(&mut self) -> io::Result<&mut Servers> {
+    pub(super) fn servers(&mut self) -> io::Result<&mut Servers> {
         self.servers.as_mut().ok_or_else(|| io::Error::other("a part without servers"))
     }
 }
@@ -69,11 +65,23 @@ const SINGLE_CLIENT_RATE: f64 = 100.0;
 
 impl Session {
     pub(super) fn bench(&self, block: &Block) -> io::Result<Bench> {
-        let start = |group: Group| {
-            Servers::start(group, &self.dynamo, &self.data, block.limits, &self.interrupt)
-        };
-        let servers = block.group.map(start).transpose()?;
-        Ok(Bench { servers, start_seconds: 0.0, filled: None })
+        match block.group {
+            Some(group) => self.start_servers(group, &self.data, block.limits),
+            None => Ok(Bench { servers: None, start_seconds: 0.0, filled: None }),
+        }
+    }
+
+    pub(super) fn start_servers(
+        &self,
+        group: Group,
+        dir: &Path,
+        limits: &str,
+    ) -> io::Result<Bench> {
+        let released = self.here.join("../target/rival/release/dynamo");
+        let program =
+            if matches!(group, Group::Released { .. }) { &released } else { &self.dynamo };
+        let servers = Servers::start(group, program, dir, limits, &self.interrupt)?;
+        Ok(Bench { servers: Some(servers), start_seconds: 0.0, filled: None })
     }
 
     pub(super) fn part(
@@ -87,6 +95,7 @@ impl Session {
             Task::Start => Ok(vec![self.start(bench)?]),
             Task::Simulation(nodes) => self.simulation(*nodes),
             Task::Micro => self.micro(),
+            Task::Duel(duel) => self.duel(bench, *duel),
             task => {
                 let refill = if let Task::Run { refill, .. } = task { *refill } else { None };
                 self.fill(bench, refill.unwrap_or((block.fill, VALUE)))?;
@@ -107,19 +116,18 @@ impl Session {
                 }
                 Ok(vec![self.drive(plan)?])
             }
-            Task::Duel(duel) => self.duel(bench, *duel),
             Task::HalfPeak { system, workload } => self.half_peak(bench, system, *workload),
             Task::Failover { fault, victim } => self.failover(bench, *fault, *victim),
             Task::Memory => self.memory(bench, block.fill),
             Task::Restart => Ok(vec![self.restart(bench, block.fill)?]),
             Task::CatchUp => Ok(vec![self.catch_up(bench)?]),
             Task::CacheMemory => self.cache_memory(bench),
-            Task::Start | Task::Simulation(_) | Task::Micro => Ok(Vec::new()),
+            Task::Start | Task::Simulation(_) | Task::Micro | Task::Duel(_) => Ok(Vec::new()),
         }
     }
 
     /// Preloads the keys, unless they are already there.
-    fn fill(&self, bench: &mut Bench, wanted: (u64, usize)) -> io::Result<()> {
+    pub(super) fn fill(&self, bench: &mut Bench, wanted: (u64, usize)) -> io::Result<()> {
         if bench.filled == Some(wanted) {
             return Ok(());
         }
@@ -132,7 +140,7 @@ impl Session {
         Ok(())
     }
 
-    fn plan(&self, bench: &mut Bench, system: &str) -> io::Result<Plan> {
+    pub(super) fn plan(&self, bench: &mut Bench, system: &str) -> io::Result<Plan> {
         let (keys, value_bytes) = bench.filled.unwrap_or((self.settings.keys, VALUE));
         let servers = bench.servers()?;
         Ok(Plan {
@@ -142,44 +150,13 @@ impl Session {
             warmup: self.settings.warmup,
             seconds: self.settings.seconds,
             server_pid: servers.pids(),
-            ..Plan::new(system, servers.protocol, &servers.addresses)
+            cluster: servers.group.is_cluster_aware(),
+            ..Plan::new(system, servers.protocol, &servers.load_addresses())
         })
     }
 
-    fn drive(&self, plan: Plan) -> io::Result<Record> {
+    pub(super) fn drive(&self, plan: Plan) -> io::Result<Record> {
         run_interruptible(&self.interrupt, drive::run(plan))
-    }
-
-    fn duel(&self, baseline: &mut Bench, duel: Duel) -> io::Result<Vec<Record>> {
-        let dir = self.data.join("ring");
-        let servers = Servers::start(duel.cluster, &self.dynamo, &dir, "", &self.interrupt)?;
-        let mut cluster = Bench { servers: Some(servers), start_seconds: 0.0, filled: None };
-        self.fill(&mut cluster, (self.settings.dynamo_keys(duel), VALUE))?;
-        if duel.scenario == Scenario::ManyKeys {
-            self.interrupt.sleep(SETTLING)?;
-            cluster.servers()?.wait_in_sync(0)?;
-        }
-        let [ours, theirs] = duels::SIDES;
-        let mut plans = [self.plan(&mut cluster, ours)?, self.plan(baseline, theirs)?];
-        plans[1].wait =
-            u32::from(!duel.baseline.is_dynamo() && plans[1].protocol == Protocol::Redis);
-        for plan in &mut plans {
-            (plan.kind, plan.note) = (duels::KIND.to_owned(), Some(duel.name()));
-            plan.pipeline = if duel.scenario == Scenario::Pipelined { 16 } else { 1 };
-            self.drive(Plan { seconds: DUEL_WARMUP, round: 0, ..plan.clone() })?;
-        }
-        let mut records = Vec::new();
-        for round in 1..=DUEL_PAIRS {
-            let mut rate = 0.0;
-            if duel.scenario == Scenario::Tail {
-                rate = (self.drive(plans[0].clone())?.ops_per_second / 2.0).round();
-            }
-            for plan in &plans {
-                records.push(self.drive(Plan { round, rate, ..plan.clone() })?);
-            }
-        }
-        cluster.servers()?.check()?;
-        Ok(records)
     }
 
     fn half_peak(

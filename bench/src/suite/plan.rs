@@ -8,8 +8,9 @@
 //! cut short.
 
 use super::{
-    duels::{self, DUELS, Duel, Scenario},
+    duels::{self, DUELS, Data, Duel},
     servers::{Group, IDS},
+    turns::SETTLING,
 };
 use crate::plan::{Fault, Workload};
 use clap::ValueEnum;
@@ -58,6 +59,8 @@ pub struct Settings {
     ring_sizes: &'static [u32],
     /// How many of the paired comparisons in [`DUELS`] to run.
     duels: usize,
+    /// The turns of each side in a paired comparison.
+    pub duel_pairs: u32,
 }
 
 /// Value size in bytes for runs with more data than memory.
@@ -69,12 +72,10 @@ pub const FAILOVER_RATE: f64 = 2_000.0;
 pub const FAILOVER_CLIENTS: usize = 32;
 /// Seconds from the start of the measurement to the fault.
 pub const FAULT_AFTER: f64 = 2.0;
-pub const DUEL_PAIRS: u32 = 9;
-/// Seconds of warm-up before paired runs, during which a new node preallocates its log segments.
-pub const DUEL_WARMUP: f64 = 6.0;
-/// Ten times the keys that the cluster can cache: each of five nodes caches about 150,000 records
-/// of 100 B in 64 MiB, and each key has three copies.
-pub const TEN_CACHES_KEYS: u64 = 2_500_000;
+/// Seconds of measurement per turn of a paired run.
+pub const DUEL_TURN: f64 = 5.0;
+/// Seconds of one warm-up before paired runs.
+pub const DUEL_WARMUP: f64 = 3.0;
 
 use Workload::{Mixed, Read, Write, Zipf};
 
@@ -103,7 +104,8 @@ const QUICK: Settings = Settings {
     client_counts: &[1, 64, 1_000],
     cache_keys: 20_000,
     ring_sizes: &[5, 20],
-    duels: 2,
+    duels: 1,
+    duel_pairs: 3,
 };
 
 const DEFAULT: Settings = Settings {
@@ -128,13 +130,16 @@ const DEFAULT: Settings = Settings {
     // the block cache (32 MiB).
     cache_keys: 160_000,
     ring_sizes: &[5, 10, 20, 30, 50],
-    duels: DUELS.len(),
+    duels: DUELS.len() - 1,
+    duel_pairs: 5,
     ..QUICK
 };
 
 const FULL: Settings = Settings {
     seconds: 5.0,
     warmup: 1.0,
+    duels: DUELS.len(),
+    duel_pairs: 9,
     key_counts: &[10_000, 100_000, 1_000_000, 10_000_000],
     ..DEFAULT
 };
@@ -227,6 +232,7 @@ pub fn systems(group: Group) -> &'static [&'static str] {
         Group::Dynamo { chain: true, sync: false } => &["chain-os"],
         Group::DynamoOfThree { sync: true } => &["ring3-sync"],
         Group::DynamoOfThree { sync: false } => &["ring3-os"],
+        Group::Slots { .. } | Group::Released { .. } | Group::Kvrocks => &[],
     }
 }
 
@@ -241,6 +247,7 @@ fn word(workload: Workload) -> &'static str {
         Read => "read",
         Mixed => "mixed",
         Zipf => "zipf",
+        Workload::NewKeys => "new-keys",
         Workload::List => "list",
         Workload::Hash => "hash",
         Workload::Set => "set",
@@ -279,18 +286,18 @@ impl Settings {
         self.warmup + self.seconds + 0.1
     }
 
-    /// Returns the number of keys that SimpleDynamo holds during paired runs.
-    pub fn dynamo_keys(&self, duel: Duel) -> u64 {
-        if duel.scenario == Scenario::ManyKeys { TEN_CACHES_KEYS } else { self.keys }
-    }
-
     fn duel(&self, duel: Duel) -> Block {
-        let runs = 2.0 * (DUEL_WARMUP + f64::from(DUEL_PAIRS) * self.run_seconds());
-        let seconds = runs + fill_seconds(self.dynamo_keys(duel), 100);
+        let turns = f64::from(self.duel_pairs) * duel.scenarios.len() as f64;
+        let fills = duel.contents(self.keys).map(|(keys, bytes)| fill_seconds(keys, bytes));
+        let settling = if duel.data == Data::Warm { 0.0 } else { SETTLING.as_secs_f64() };
+        let warm_up = |group: Group| if group.is_dynamo() { 25.0 } else { DUEL_WARMUP };
+        let runs = 2.0 * turns * (DUEL_TURN + self.warmup);
+        let seconds =
+            runs + warm_up(duel.cluster) + warm_up(duel.baseline) + fills[0] + fills[1] + settling;
         let parts =
             vec![part(format!("{}/{}", duels::KIND, duel.name()), seconds, Task::Duel(duel))];
         let title = format!("{} paired with {}", duel.cluster.name(), duel.baseline.name());
-        Block { title, group: Some(duel.baseline), limits: "", fill: self.keys, parts }
+        Block { title, group: Some(duel.baseline), limits: "", fill: 0, parts }
     }
 
     fn throughput(&self, group: Group, round: u32) -> Block {
@@ -499,8 +506,8 @@ mod tests {
 
     #[test]
     fn plans_fit_into_the_time_they_promise() {
-        assert!(minutes(Size::Quick) < 6.0, "{}", minutes(Size::Quick));
-        assert!(minutes(Size::Default) < 45.0, "{}", minutes(Size::Default));
+        assert!(minutes(Size::Quick) < 7.0, "{}", minutes(Size::Quick));
+        assert!(minutes(Size::Default) < 75.0, "{}", minutes(Size::Default));
     }
 
     #[test]

@@ -23,6 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const SEGMENT_BYTES: u64 = 64 << 20;
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// A system and configuration whose servers are started together.
@@ -44,6 +45,16 @@ pub enum Group {
     DynamoOfThree {
         sync: bool,
     },
+    /// Five nodes with quorums and slot placement, whose clients are cluster-aware.
+    Slots {
+        sync: bool,
+    },
+    /// Five nodes with quorums, of the release b195911.
+    Released {
+        sync: bool,
+    },
+    /// One server that syncs every write.
+    Kvrocks,
 }
 
 impl Group {
@@ -70,11 +81,35 @@ impl Group {
             Group::Dynamo { chain: true, sync: false } => "chain-os",
             Group::DynamoOfThree { sync: true } => "ring3-sync",
             Group::DynamoOfThree { sync: false } => "ring3-os",
+            Group::Slots { sync: true } => "slots-sync",
+            Group::Slots { sync: false } => "slots-os",
+            Group::Released { sync: true } => "b195911-sync",
+            Group::Released { sync: false } => "b195911-os",
+            Group::Kvrocks => "kvrocks",
         }
     }
 
     pub fn is_dynamo(self) -> bool {
-        matches!(self, Group::Dynamo { .. } | Group::DynamoOfThree { .. })
+        self.chain_and_sync().is_some()
+    }
+
+    /// For SimpleDynamo: whether it uses chains, and whether it syncs.
+    fn chain_and_sync(self) -> Option<(bool, bool)> {
+        match self {
+            Group::Dynamo { chain, sync } => Some((chain, sync)),
+            Group::DynamoOfThree { sync } | Group::Slots { sync } | Group::Released { sync } => {
+                Some((false, sync))
+            }
+            _ => None,
+        }
+    }
+
+    pub fn is_cluster_aware(self) -> bool {
+        matches!(self, Group::Slots { .. })
+    }
+
+    pub fn has_redis_replicas(self) -> bool {
+        matches!(self, Group::Redis | Group::RedisAof | Group::Valkey | Group::ValkeyAof)
     }
 
     /// Whether the group is measured only with 64 clients.
@@ -82,17 +117,18 @@ impl Group {
         matches!(self, Group::Valkey | Group::ValkeyAof | Group::DynamoOfThree { .. })
     }
 
-    /// The server executable of a Redis or Valkey group.
+    /// The server executable of a Redis, Valkey or Kvrocks group.
     fn program(self) -> &'static str {
         match self {
             Group::Valkey | Group::ValkeyAof => "valkey-server",
+            Group::Kvrocks => "kvrocks",
             _ => "redis-server",
         }
     }
 
-    /// Whether the server program exists. Only Valkey is checked; `bench/run` installs the others.
+    /// Whether the server program exists. `bench/run` installs those that are not checked.
     pub fn is_installed(self) -> bool {
-        !matches!(self, Group::Valkey | Group::ValkeyAof)
+        !matches!(self, Group::Valkey | Group::ValkeyAof | Group::Kvrocks)
             || Command::new(self.program()).arg("--version").output().is_ok()
     }
 
@@ -101,7 +137,11 @@ impl Group {
     }
 
     fn servers(self) -> usize {
-        if matches!(self, Group::Dynamo { .. }) { IDS.len() } else { 3 }
+        match self {
+            Group::Dynamo { .. } | Group::Slots { .. } | Group::Released { .. } => IDS.len(),
+            Group::Kvrocks => 1,
+            _ => 3,
+        }
     }
 }
 
@@ -133,7 +173,7 @@ impl Servers {
             fs::remove_dir_all(dir)?;
         }
         fs::create_dir_all(dir)?;
-        let ports = free_ports(3 * IDS.len())?;
+        let ports = free_ports(4 * IDS.len())?;
         let client_ports = if group.protocol() == Protocol::Etcd || group.is_dynamo() {
             group.servers()
         } else {
@@ -150,12 +190,7 @@ impl Servers {
             children: Vec::new(),
             interrupt: interrupt.clone(),
         };
-        let cluster = match group {
-            Group::Dynamo { chain, sync } => Some((chain, sync)),
-            Group::DynamoOfThree { sync } => Some((false, sync)),
-            _ => None,
-        };
-        if let Some((chain, sync)) = cluster {
+        if let Some((chain, sync)) = group.chain_and_sync() {
             fs::write(dir.join("cluster.toml"), servers.cluster(chain, sync, limits))?;
         }
         servers.launch_all()?;
@@ -175,7 +210,8 @@ impl Servers {
         let command = match self.group {
             Group::Etcd => self.etcd(at),
             Group::Redis | Group::RedisAof | Group::Valkey | Group::ValkeyAof => self.redis(at)?,
-            Group::Dynamo { .. } | Group::DynamoOfThree { .. } => {
+            Group::Kvrocks => self.kvrocks(),
+            _ => {
                 let mut command = Command::new(&self.dynamo);
                 command.arg("node").arg(IDS[at].to_string());
                 command.arg("--config").arg(self.dir.join("cluster.toml"));
@@ -237,12 +273,24 @@ impl Servers {
         Ok(command)
     }
 
+    fn kvrocks(&self) -> Command {
+        let mut command = Command::new(self.group.program());
+        command.args(["--port", &self.ports[0].to_string(), "--bind", "127.0.0.1"]);
+        command.arg("--dir").arg(&self.dir).args(["--rocksdb.write_options.sync", "yes"]);
+        // As much cache as a node of SimpleDynamo has, in MiB.
+        command.args(["--rocksdb.block_cache_size", "96"]);
+        command
+    }
+
     fn cluster(&self, chain: bool, sync: bool, limits: &str) -> String {
         let mut text = format!(
             "replication = \"{}\"\ndurability = \"{}\"\n",
             if chain { "chain" } else { "quorum" },
             if sync { "sync" } else { "os" }
         );
+        if self.group.is_cluster_aware() {
+            text += "placement = \"slots\"\n";
+        }
         if !limits.is_empty() {
             let _ = writeln!(text, "[limits]\n{limits}");
         }
@@ -252,6 +300,9 @@ impl Servers {
                 text,
                 "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\""
             );
+            if self.group.is_cluster_aware() {
+                let _ = writeln!(text, "cluster = \"{}\"", local(self.ports[at + 15]));
+            }
         }
         text
     }
@@ -264,7 +315,7 @@ impl Servers {
                 .iter()
                 .try_for_each(|at| run_interruptible(interrupt, fill::probe_write(protocol, *at)))
         })?;
-        if self.group.is_dynamo() || self.protocol == Protocol::Etcd {
+        if !self.group.has_redis_replicas() {
             return Ok(());
         }
         let master = self.addresses[0];
@@ -319,6 +370,33 @@ impl Servers {
         Ok(())
     }
 
+    /// The addresses of the measured clients.
+    pub fn load_addresses(&self) -> Vec<SocketAddr> {
+        match self.group.is_cluster_aware() {
+            true => self.ports[15..].iter().map(|port| local(*port)).collect(),
+            false => self.addresses.clone(),
+        }
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Whether every SimpleDynamo node has preallocated both segments of its commit log.
+    pub fn has_log_segments(&self) -> io::Result<bool> {
+        let is_preallocated = |entry: &fs::DirEntry| {
+            entry.path().extension().is_some_and(|extension| extension == "segment")
+                && entry.metadata().is_ok_and(|file| file.len() >= SEGMENT_BYTES)
+        };
+        for id in IDS.iter().take(self.group.servers()).filter(|_| self.group.is_dynamo()) {
+            let log = fs::read_dir(self.dir.join(format!("data/{id}/store.log")))?;
+            if log.flatten().filter(is_preallocated).count() < 2 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// The ids of the running server processes, without Sentinels.
     pub fn pids(&self) -> Vec<u32> {
         self.children.iter().take(self.group.servers()).flatten().map(Child::id).collect()
@@ -331,7 +409,7 @@ impl Servers {
     /// A server's name in the report.
     pub fn title(&self, at: usize) -> String {
         match self.group {
-            Group::Dynamo { .. } | Group::DynamoOfThree { .. } => format!("node {}", IDS[at]),
+            group if group.is_dynamo() => format!("node {}", IDS[at]),
             Group::Etcd => format!("server {at}"),
             _ if at == 0 => "master".to_owned(),
             _ => format!("replica {at}"),
