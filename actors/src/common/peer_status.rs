@@ -24,9 +24,6 @@ use tokio::time::Instant;
 
 pub const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a report of a full disk is valid. A dead peer must not block writes.
-const DISK_STATUS_TTL: Duration = Duration::from_secs(5);
-
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
     pub status: Arc<Condition>,
@@ -57,12 +54,11 @@ impl PeerStatuses {
         self.table.read().get(&peer).cloned()
     }
 
-    /// Whether the peer has recently reported that its disk takes no new values.
+    /// Whether the peer has reported within `ttl` that its disk takes no new values.
     #[must_use]
-    pub fn is_full(&self, peer: NodeId) -> bool {
-        let full = |status: &PeerStatus| {
-            status.status.disk == Disk::Full && status.heard.elapsed() < DISK_STATUS_TTL
-        };
+    pub fn is_full(&self, peer: NodeId, ttl: Duration) -> bool {
+        let full =
+            |status: &PeerStatus| status.status.disk == Disk::Full && status.heard.elapsed() < ttl;
         self.table.read().get(&peer).is_some_and(full)
     }
 

@@ -12,7 +12,10 @@
 //! and then fails for lack of a quorum.
 
 use crate::{
-    common::{log_limit::LogLimiter, peer_status::PeerStatuses},
+    common::{
+        log_limit::LogLimiter,
+        peer_status::{PeerStatuses, STATUS_INTERVAL},
+    },
     settings::{Replication, Settings},
     storage::Store,
 };
@@ -35,6 +38,11 @@ use tokio::time::Instant;
 /// The minimum time between two measurements of free space. One costs microseconds, and in this
 /// time writes can fill only a small part of the space that is reserved for compactions.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
+/// How long a report of a full disk is valid. A dead peer must not block writes.
+const REPORT_TTL: Duration = Duration::from_secs(5);
+/// With chains it is valid only until the next report is overdue. One report blocks a chain, and
+/// without writes the chain would not notice that the member has died.
+const CHAIN_REPORT_TTL: Duration = STATUS_INTERVAL.saturating_add(Duration::from_millis(250));
 
 /// The minimum time between two major compactions.
 const COMPACT_EVERY: Duration = Duration::from_secs(600);
@@ -217,23 +225,25 @@ impl FullDisks {
         replicas: &[NodeId],
         chain: impl FnOnce() -> Config,
     ) -> Vec<NodeId> {
-        let (nodes, needed) = match settings.replication {
-            Replication::Quorum => (replicas.to_vec(), settings.quorums(replicas.len()).1),
-            Replication::Chain => {
-                let members: Vec<_> = chain().members.iter().map(|member| member.node).collect();
-                let needed = members.len();
-                (members, needed)
+        match settings.replication {
+            Replication::Quorum => {
+                self.preventing_quorum(replicas, settings.quorums(replicas.len()).1)
             }
-        };
-        self.preventing_quorum(&nodes, needed)
+            Replication::Chain => {
+                let members = chain().members.into_iter().map(|member| member.node);
+                members.filter(|node| self.is_full(*node, CHAIN_REPORT_TTL)).collect()
+            }
+        }
+    }
+
+    fn is_full(&self, node: NodeId, ttl: Duration) -> bool {
+        if node == self.me { self.space.is_short() } else { self.peers.is_full(node, ttl) }
     }
 
     /// Returns the full nodes among `nodes` if fewer than `needed` others remain, or else none.
     #[must_use]
     pub fn preventing_quorum(&self, nodes: &[NodeId], needed: usize) -> Vec<NodeId> {
-        let is_full = |node: &NodeId| {
-            if *node == self.me { self.space.is_short() } else { self.peers.is_full(*node) }
-        };
+        let is_full = |node: &NodeId| self.is_full(*node, REPORT_TTL);
         let full: Vec<_> = nodes.iter().copied().filter(is_full).collect();
         let quorum = Quorum::new(nodes, needed);
         if quorum.is_met_without(|node| full.contains(&node)) { Vec::new() } else { full }
