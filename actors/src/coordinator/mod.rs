@@ -255,13 +255,18 @@ impl Handler<FromNode> for Coordinator {
             self.requests.track(&delivery.message, delivery.cause);
         }
         #[cfg(feature = "broken-rules")]
-        for (from, message) in self.tamper.incoming(delivery.from, delivery.message) {
-            self.step(delivery.cause, |proposer, out| proposer.message(now, from, message, out));
-        }
+        let messages = self.tamper.incoming(delivery.from, delivery.message);
         #[cfg(not(feature = "broken-rules"))]
-        self.step(delivery.cause, |proposer, out| {
-            proposer.message(now, delivery.from, delivery.message, out)
-        });
+        let messages = [(delivery.from, delivery.message)];
+        let deps = self.deps.clone();
+        for (from, message) in messages {
+            self.step(delivery.cause, |proposer, out| match message {
+                message::Message::Request(request) => {
+                    proposer.request_with_hint(now, request, |key| deps.replica.read(key), out);
+                }
+                message => proposer.message(now, from, message, out),
+            });
+        }
         self.deps.recorder.finish_receipt(receipt);
     }
 }

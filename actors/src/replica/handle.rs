@@ -144,8 +144,8 @@ impl ReplicaHandle {
         is_admitted
     }
 
-    /// The durable record of a key, for inspection.
-    pub(super) fn read(&self, key: &Key) -> Option<Record> {
+    /// The durable record of a key, for inspection or as a hint. It need not be chosen.
+    pub(crate) fn read(&self, key: &Key) -> Option<Record> {
         self.stored(key)?
     }
 

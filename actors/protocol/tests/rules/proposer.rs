@@ -2,7 +2,10 @@
 //! refusal, and otherwise at its timeout. The proposer reports an outcome before the router's
 //! deadline.
 
-use crate::fixtures::{TIMEOUT, proposer_config, router_config};
+use crate::{
+    fixtures::{TIMEOUT, proposer_config, router_config},
+    stores::live,
+};
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects},
@@ -532,4 +535,44 @@ fn a_thrifty_read_waits_only_briefly_for_the_third_replica() {
     let late = silent.proposer.next_wake().expect("a timer for querying the third replica");
     silent.wake(late);
     assert_eq!(silent.proposer.next_wake(), Some(late + TIMEOUT));
+}
+
+/// Sends `command` to a proposer without a ballot, whose local replica holds `local`.
+fn with_hint(command: Command, local: Option<Record>) -> Fixture {
+    let (mut fx, mut out) = (Fixture::new(CachedState::default()), Effects::new());
+    let request = Request { command, ..request(2_000) };
+    fx.proposer.request_with_hint(at(0), request, |_| local, &mut out);
+    fx.apply(out);
+    fx
+}
+
+/// Answers the proposer's query from two replicas.
+fn show(fx: &mut Fixture, record: Option<Record>) {
+    let Some((_, Message::Query(query))) = fx.sent.first().cloned() else { panic!("no query") };
+    for from in [B, C] {
+        let stored = record.clone().map_or(StoredRecord::Nothing, StoredRecord::Record);
+        fx.message(1, from, State { key: key(), rpc: query.rpc, stored });
+    }
+}
+
+#[test]
+fn a_command_that_changes_nothing_needs_no_ballot() {
+    let (value, condition) = (Value::from("b"), Condition::IfAbsent);
+    let set_if_absent = Command::Set { value, condition, expiry: Expiry::Clear, get: false };
+    for (command, record, reply) in
+        [(Command::Del, None, Reply::Int(0)), (set_if_absent, Some(live(1, 1)), Reply::Nil)]
+    {
+        let mut fx = with_hint(command, record.clone());
+        show(&mut fx, record);
+        assert_eq!((fx.begins, fx.answers), (0, vec![Outcome::Done { reply, recorded: false }]));
+    }
+    assert_eq!(with_hint(Command::Del, Some(live(1, 1))).begins, 1);
+}
+
+#[test]
+fn an_outdated_hint_decides_no_reply() {
+    let mut fx = with_hint(Command::Del, None);
+    assert_eq!((fx.begins, fx.answers.len()), (0, 0));
+    show(&mut fx, Some(live(1, 1)));
+    assert_eq!((fx.begins, fx.answers.len()), (1, 0));
 }

@@ -502,7 +502,13 @@ impl Node {
         let before = proposer.clone().into_cached();
         let mut effects = Effects::new();
         proposer.set_watermarks(self.watermarks.clone());
-        proposer.message(cx.now, from, message, &mut effects);
+        match message {
+            Message::Request(request) => {
+                let local = |key: &Key| self.disk.synced().rows.get(key).cloned();
+                proposer.request_with_hint(cx.now, request, local, &mut effects);
+            }
+            message => proposer.message(cx.now, from, message, &mut effects),
+        }
         self.apply_coordinator_effects(key, &before, effects, cx);
     }
 

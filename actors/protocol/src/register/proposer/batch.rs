@@ -2,7 +2,7 @@
 
 use super::{Proposer, QueuedRequest, answer};
 use crate::{
-    command::{Command, Context, TxnStep},
+    command::{Command, Condition, Context, TxnStep},
     effect::Effects,
     message::{Outcome, Reason, Request},
     pages::{NewPages, PageAccess},
@@ -164,7 +164,35 @@ impl StateBuilder {
     }
 }
 
+/// Whether a dry run of the command is likely to save a ballot. A read needs none, some commands nearly
+/// always write, and users' code and transactions are too expensive to run twice.
+pub(super) fn allows_dry_run(command: &Command) -> bool {
+    match command {
+        Command::Set { condition: Condition::Always, .. }
+        | Command::IncrBy(_)
+        | Command::IncrByFloat(_)
+        | Command::Append(_)
+        | Command::SetRange { .. }
+        | Command::Rewrite
+        | Command::Step(_) => false,
+        Command::Call(call) => call.spec().is_some_and(|spec| {
+            !spec.has("readonly") && !matches!(spec.group, "entity" | "scripting" | "transactions")
+        }),
+        command => !command.is_read(),
+    }
+}
+
 impl Proposer {
+    /// Whether a dry run on `base` changes nothing. A paged collection is too expensive for one.
+    pub(super) fn is_no_op(&self, now: Now, request: &Request, base: Option<&Record>) -> bool {
+        if base.is_some_and(|base| base.datum.root().is_some()) {
+            return false;
+        }
+        let mut builder = StateBuilder::new(base, self.context(now));
+        builder.serve(request, false, &self.pages);
+        !builder.changed()
+    }
+
     pub(super) fn context(&self, now: Now) -> Context {
         Context {
             entities: self.config.entities,

@@ -46,6 +46,7 @@ use simpledynamo_data::entity::EntityTypes;
 use std::{collections::VecDeque, time::Duration};
 
 pub(crate) use batch::StateBuilder;
+use batch::allows_dry_run;
 use rounds::Phase;
 use tally::VoteTally;
 
@@ -111,6 +112,8 @@ struct QueuedRequest {
     proposed: bool,
     /// The request needs a write, so a query cannot answer it.
     changes: bool,
+    /// The command can write, but would not change the local replica's record.
+    is_likely_no_op: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -183,8 +186,30 @@ impl Proposer {
 
     /// Queues a client's request, and starts a round if none is in progress.
     pub fn request(&mut self, now: Now, request: Request, out: &mut Effects) {
+        self.enqueue(now, request, false, out);
+    }
+
+    /// Like [`Proposer::request`], but allocates no ballot for a command that would not change the
+    /// record that `local` returns. That record is only a hint, and may be out of date: a query
+    /// decides the reply.
+    pub fn request_with_hint(
+        &mut self,
+        now: Now,
+        request: Request,
+        local: impl FnOnce(&Key) -> Option<Record>,
+        out: &mut Effects,
+    ) {
+        let is_likely_no_op = self.cache.owned.is_none()
+            && matches!(self.phase, Phase::Idle | Phase::Querying { .. })
+            && allows_dry_run(&request.command)
+            && self.is_no_op(now, &request, local(&self.key).as_ref());
+        self.enqueue(now, request, is_likely_no_op, out);
+    }
+
+    fn enqueue(&mut self, now: Now, request: Request, is_likely_no_op: bool, out: &mut Effects) {
         let deadline = now.mono + Duration::from_millis(u64::from(request.timeout_ms));
-        let waiting = QueuedRequest { request, deadline, proposed: false, changes: false };
+        let waiting =
+            QueuedRequest { request, deadline, proposed: false, changes: false, is_likely_no_op };
         if waiting.request.expires < now.steady {
             return answer(&waiting, Outcome::NotProposed(Reason::Stale), out);
         }
@@ -381,7 +406,7 @@ impl QueuedRequest {
 
     /// Whether a query can answer the request, as far as is known.
     fn may_query(&self) -> bool {
-        self.request.command.is_read() && !self.changes
+        (self.is_likely_no_op || self.request.command.is_read()) && !self.changes
     }
 }
 
