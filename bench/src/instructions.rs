@@ -9,7 +9,7 @@
 //! Everything runs about fifty times slower, so more batches hold only one write.
 
 use crate::suite::servers::{IDS, free_ports, local};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use std::{
     fmt::Write as _,
     fs::{self, File},
@@ -43,6 +43,32 @@ pub struct Instructions {
     /// Fail if an executable needs more than this multiple of the first one's instructions
     #[arg(long, value_name = "RATIO")]
     at_most: Option<f64>,
+    /// Measure only these operations
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "set,new,get")]
+    only: Vec<Kind>,
+    /// Keep callgrind's profiles in this directory, for callgrind_annotate
+    #[arg(long, value_name = "DIR")]
+    profiles: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Kind {
+    /// SET of a key that its coordinator owns
+    Set,
+    /// SET of a new key
+    New,
+    /// GET of a cached key
+    Get,
+}
+
+impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Kind::Set => "SET",
+            Kind::New => "NEW",
+            Kind::Get => "GET",
+        }
+    }
 }
 
 /// Instructions per operation.
@@ -67,16 +93,16 @@ impl Instructions {
             "", "front", "coordinator", "other replica", "all nodes"
         );
         let mut worst: f64 = 0.0;
-        for kind in ["SET", "GET"] {
+        for &kind in &self.only {
             let mut first = None;
             for program in &self.programs {
-                let cost = measure(program, kind, (self.operations, self.pipeline))?;
+                let cost = measure(program, kind, &self)?;
                 let ratio = cost.all() / *first.get_or_insert(cost.all());
                 worst = worst.max(ratio);
                 let name = program.file_name().unwrap_or_default().to_string_lossy();
                 println!(
                     "{:24} {:9.0} {:12.0} {:13.0} {:9.0}  × {ratio:.3}",
-                    format!("{kind} {name}"),
+                    format!("{} {name}", kind.name()),
                     cost.front,
                     cost.coordinator,
                     cost.replica,
@@ -111,17 +137,30 @@ impl Drop for Cluster {
     }
 }
 
-fn measure(program: &Path, kind: &str, (operations, pipeline): (u32, u32)) -> io::Result<Cost> {
-    let cluster = Cluster::start(program)?;
+fn measure(program: &Path, kind: Kind, options: &Instructions) -> io::Result<Cost> {
+    let Instructions { operations, pipeline, .. } = *options;
+    let mut cluster = Cluster::start(program)?;
     let front = cluster.front()?;
-    let keys = cluster.keys(front)?;
-    drive(cluster.clients[front], "SET", &keys, (KEYS as u32, pipeline))?;
-    drive(cluster.clients[front], kind, &keys, (operations / 2, pipeline))?;
+    let keys =
+        cluster.keys(front, KEYS + if kind == Kind::New { operations as usize } else { 0 })?;
+    let (warm, new) = keys.split_at(KEYS);
+    let command = if kind == Kind::Get { "GET" } else { "SET" };
+    drive(cluster.clients[front], "SET", warm, (KEYS as u32, pipeline))?;
+    drive(cluster.clients[front], command, warm, (operations / 2, pipeline))?;
     cluster.count("on")?;
-    drive(cluster.clients[front], kind, &keys, (operations, pipeline))?;
+    let measured = if kind == Kind::New { new } else { warm };
+    drive(cluster.clients[front], command, measured, (operations, pipeline))?;
     cluster.count("off")?;
     let [coordinator, second, third] = cluster.replicas(&keys[0])?;
     let counted = cluster.end()?;
+    if let Some(dir) = &options.profiles {
+        fs::create_dir_all(dir)?;
+        let program = program.file_name().unwrap_or_default().to_string_lossy();
+        for (role, at) in [("front", front), ("coordinator", coordinator), ("replica", second)] {
+            let name = format!("{program}.{}.{role}", kind.name());
+            fs::copy(cluster.dir.join(format!("{}.profile", IDS[at])), dir.join(name))?;
+        }
+    }
     let idle = (0..IDS.len()).find(|at| ![front, coordinator, second, third].contains(at));
     let idle = counted[idle.unwrap_or(front)];
     let each = |at: usize| (counted[at] - idle) / f64::from(operations);
@@ -152,11 +191,8 @@ impl Cluster {
         for id in IDS {
             let log = File::create(cluster.log(id))?;
             let mut command = Command::new("valgrind");
-            command.args([
-                "--tool=callgrind",
-                "--instr-atstart=no",
-                "--callgrind-out-file=/dev/null",
-            ]);
+            command.args(["--tool=callgrind", "--instr-atstart=no"]);
+            command.arg(format!("--callgrind-out-file={id}.profile"));
             command.arg(fs::canonicalize(program)?).arg("node").arg(id.to_string());
             command.current_dir(&cluster.dir).stdin(Stdio::null());
             command.stdout(log.try_clone()?).stderr(log);
@@ -206,7 +242,7 @@ impl Cluster {
     }
 
     /// Finds keys with the same replicas as `key:0`.
-    fn keys(&self, front: usize) -> io::Result<Vec<String>> {
+    fn keys(&self, front: usize, count: usize) -> io::Result<Vec<String>> {
         let wanted = self.replicas("key:0")?;
         let (mut keys, mut connection) = (Vec::new(), Connection::open(self.clients[front])?);
         for number in 0.. {
@@ -218,7 +254,7 @@ impl Cluster {
             if same.is_some_and(|word| word.ends_with(&first)) {
                 keys.push(key);
             }
-            if keys.len() == KEYS {
+            if keys.len() == count {
                 break;
             }
         }
@@ -238,7 +274,7 @@ impl Cluster {
     }
 
     /// Stops all nodes, and returns their instruction counts.
-    fn end(mut self) -> io::Result<Vec<f64>> {
+    fn end(&mut self) -> io::Result<Vec<f64>> {
         for node in &self.nodes {
             let pid = rustix::process::Pid::from_child(node);
             rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
