@@ -174,6 +174,7 @@ controls! {
     ring_moves_that_end_too_early: SettleInSync Quorum 24,
     ring_chain_moves_that_end_too_early: SettleInSync Chain 1101,
     ring_moves_that_copy_unchosen_records: TransferChosen Quorum 38,
+    a_conditional_accept_on_any_record: SameBase Quorum 0,
 }
 
 /// With entities, the checker's model is the handlers' recorded runs. It must still find a message

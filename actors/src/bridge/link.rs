@@ -23,7 +23,7 @@ use super::{
     Counters, Inbound, LinkStats, PeerIdentity, codec,
     dial_back::DialBack,
     handshake::{self, HandshakeError},
-    hello::{Credentials, Refusal, VERSION_PAST, VERSION_TRACES},
+    hello::{Credentials, Refusal, VERSION_ACCEPT_IF, VERSION_PAST, VERSION_TRACES},
     net::Net,
     peer_addresses::PeerAddresses,
 };
@@ -39,7 +39,7 @@ use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    message::{Message, MessageClass, Request},
+    message::{AcceptIf, Message, MessageClass, Request},
     ring::NodeId,
     routing::STALL_MAX,
     time::{Now, WallMillis},
@@ -146,6 +146,8 @@ struct Queue {
     writing_bytes: usize,
     writing_frames: u64,
     state: State,
+    /// The protocol version of the last connection.
+    version: u16,
     /// The peer's version cannot read traces.
     omit_traces: bool,
     clock: PeerClock,
@@ -294,6 +296,14 @@ impl Link {
                 }
                 Some(Request { expires, ..request.clone() }.into())
             }
+            Message::AcceptIf(request) => {
+                let expires = match queue.clock {
+                    PeerClock::Ahead(by) => request.expires.saturating_add_signed(by),
+                    // Unlike a request, the message must not get a new lifetime, so it is sent as expired.
+                    PeerClock::Unknown | PeerClock::OldVersion => 0,
+                };
+                Some(AcceptIf { expires, ..request.clone() }.into())
+            }
             _ => None,
         };
         let message = timed.as_ref().unwrap_or(message);
@@ -357,6 +367,12 @@ impl Link {
             State::Connected(peer) => Some(peer),
             State::Dialing | State::BackingOff => None,
         }
+    }
+
+    pub(super) fn supports_conditional_accepts(&self) -> bool {
+        let queue = self.0.queue.lock();
+        matches!((queue.state, queue.clock), (State::Connected(_), PeerClock::Ahead(_)))
+            && queue.version >= VERSION_ACCEPT_IF
     }
 
     pub(super) fn waiting(&self) -> usize {
@@ -521,6 +537,7 @@ impl Link {
     fn connected(&self, identity: PeerIdentity, version: u16, recorder: &Recorder) {
         let mut queue = self.0.queue.lock();
         queue.state = State::Connected(identity);
+        queue.version = version;
         queue.omit_traces = version < VERSION_TRACES;
         if version < VERSION_PAST {
             queue.clock = PeerClock::OldVersion;
@@ -634,7 +651,10 @@ fn pause(failures: u32, seed: u64) -> Duration {
 mod tests {
     use super::*;
     use crate::common::clock::Clock;
-    use simpledynamo_protocol::{command::Command, record::dedup::OpId};
+    use simpledynamo_protocol::{
+        command::Command,
+        record::{Datum, Record, dedup::OpId},
+    };
 
     #[test]
     fn an_expired_request_does_not_reach_a_new_connection() {
@@ -666,6 +686,32 @@ mod tests {
             std::thread::yield_now();
         }
         assert_eq!(connect(), 0);
+    }
+
+    #[test]
+    fn a_conditional_accept_expires_by_the_peers_clock() {
+        let (peer, recorder) = (NodeId(2), Recorder::off(Clock::system()));
+        let config = LinkConfig { peer, peer_bytes: 1 << 20, tombstone_grace: Duration::ZERO };
+        let link = Link::new(config, Arc::default());
+        let sent_expiry = || {
+            let record =
+                Record::new(Default::default(), Datum::Tombstone { at: 1 }, Default::default());
+            let request = AcceptIf { key: "k".into(), base: None, record, expires: 5_000 };
+            link.send(&request.into(), 0, Origin::default(), &recorder);
+            let mut frames = BytesMut::new();
+            link.take(&mut frames);
+            match codec::Decoder::new(1024).decode(&mut frames) {
+                Ok(Some(codec::Decoded::Message(Message::AcceptIf(sent)))) => sent.expires,
+                other => panic!("{other:?}"),
+            }
+        };
+        let identity = PeerIdentity { id: peer, store: 1, incarnation: 1 };
+        link.connected(identity, VERSION_ACCEPT_IF, &recorder);
+        assert_eq!((link.supports_conditional_accepts(), sent_expiry()), (false, 0));
+        link.update_peer_clock(1, -2_000, true);
+        assert_eq!((link.supports_conditional_accepts(), sent_expiry()), (true, 3_000));
+        link.connected(identity, VERSION_PAST, &recorder);
+        assert!(!link.supports_conditional_accepts());
     }
 
     #[test]

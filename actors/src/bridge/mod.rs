@@ -313,6 +313,11 @@ impl BridgeSender {
         links.get(&to).map_or(Sent::NoSuchPeer, send)
     }
 
+    /// Whether `peer` is connected and supports conditional accepts, and its clock is known.
+    pub(crate) fn supports_conditional_accepts(&self, peer: NodeId) -> bool {
+        self.links.0.read().get(&peer).is_some_and(Link::supports_conditional_accepts)
+    }
+
     #[must_use]
     pub fn links(&self) -> Links {
         self.links.clone()

@@ -16,8 +16,8 @@ pub(crate) use chain::ChainTamper;
 use crate::settings::Replication;
 use simpledynamo_protocol::{
     effect::{Effect, Effects},
-    message::{Listed, Message, Outcome, Request, Row, RpcId, State},
-    record::{Key, ballot::Ballot},
+    message::{AcceptIf, Listed, Message, Outcome, Request, Row, RpcId, State},
+    record::{Key, Record, ballot::Ballot, stamp_of},
     register::proposer::{CachedState, Config, Proposer},
     ring::NodeId,
     time::Now,
@@ -138,11 +138,13 @@ pub enum Rule {
     /// A router's entry in a deduplication table outlives its requests. Disabled: the entry is
     /// dropped with its last result.
     EntryOutlivesRequests,
+    /// A replica stores a conditional accept only on top of the sender's record. Disabled: on any.
+    SameBase,
 }
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 44] = [
+    pub const ALL: [Rule; 45] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -187,6 +189,7 @@ impl Rule {
         Rule::WelcomeNeedsMap,
         Rule::JointReads,
         Rule::EntryOutlivesRequests,
+        Rule::SameBase,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -216,6 +219,7 @@ impl Rule {
             | Rule::WelcomeNeedsMap
             | Rule::JointReads
             | Rule::EntryOutlivesRequests
+            | Rule::SameBase
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync
@@ -347,6 +351,9 @@ impl Tamper {
                         self.before = Some((ballot, cached.clone()));
                     }
                 }
+                Message::AcceptIf(accept) if is_broken(Rule::ExactlyOnce) => {
+                    accept.record.dedup = Default::default();
+                }
                 Message::Answer(answer) => {
                     let ended = |it: &Request| (it.op, it.attempt) == (answer.op, answer.attempt);
                     self.open.retain(|request| !ended(request));
@@ -380,6 +387,11 @@ impl Tamper {
         self.reused = Some(ballot);
         Some((before, self.open.clone()))
     }
+}
+
+/// For the control `SameBase`: makes the request expect the stored record.
+pub(crate) fn for_acceptor(request: AcceptIf, stored: Option<&Record>) -> AcceptIf {
+    if is_broken(Rule::SameBase) { AcceptIf { base: stamp_of(stored), ..request } } else { request }
 }
 
 /// For the control `SparedCounts`: on a nearly full disk, removes all but the tombstones from a

@@ -62,6 +62,12 @@ impl PeerStatuses {
         self.table.read().get(&peer).is_some_and(full)
     }
 
+    /// Whether the peer's last report says that it votes and has disk space.
+    pub(crate) fn is_ready_for_writes(&self, peer: NodeId) -> bool {
+        let is_ready = |it: &PeerStatus| it.status.ready && it.status.disk != Disk::Full;
+        self.table.read().get(&peer).is_some_and(is_ready)
+    }
+
     /// A cheap precheck for [`PeerStatuses::is_full`].
     #[must_use]
     pub fn is_any_full(&self) -> bool {

@@ -236,15 +236,18 @@ impl Handler<FromNode> for Coordinator {
         }
         let receipt = self.deps.recorder.receipt(delivery.from, &delivery.message, delivery.cause);
         // A `Begin` names no ballot, so only its stamp shows that an answer is for older quorums.
-        let is_outdated = delivery.epoch != self.since
-            && delivery.from == self.deps.me
+        let is_new_ballot = delivery.from == self.deps.me
             && matches!(delivery.message, message::Message::Promise(_));
+        let is_outdated = is_new_ballot && delivery.epoch != self.since;
         let Some(proposer) = self.proposer.as_mut().filter(|_| !is_outdated) else {
             return self.deps.recorder.finish_receipt(receipt);
         };
         proposer.set_thrifty(self.shared.all_trusted.get());
         if matches!(delivery.message, message::Message::Request(_)) {
             proposer.set_watermarks(self.shared.watermarks.borrow().clone());
+        }
+        if is_new_ballot {
+            proposer.set_responsive(|peer| self.shared.responsive.borrow().contains(&peer));
         }
         if proposer.needs_time(&delivery.message) {
             self.now = self.deps.clock.now();

@@ -36,6 +36,8 @@ pub(crate) struct CoordinatorShared {
     pub(crate) cache: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
     pub(crate) all_trusted: Cell<bool>,
+    /// The peers that can vote on conditional accepts, and have answered within the request timeout.
+    pub(crate) responsive: RefCell<Vec<NodeId>>,
     /// The earliest wake-up time of any coordinator.
     pub(crate) first_wake: Cell<Option<Time>>,
 }
@@ -66,6 +68,7 @@ impl CoordinatorShared {
             cache: RefCell::new(ProposerCache::one_of(shard_index.of)),
             watermarks: RefCell::default(),
             all_trusted: Cell::new(true),
+            responsive: RefCell::default(),
             first_wake: Cell::new(None),
         }
     }

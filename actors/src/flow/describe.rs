@@ -54,6 +54,11 @@ impl Draft<'_> {
                 self.key(&m.key);
                 self.stamp(m.record.stamp);
             }
+            Message::AcceptIf(m) => {
+                self.named(message);
+                self.key(&m.key);
+                self.stamp(m.record.stamp);
+            }
             Message::Accepted(m) => {
                 self.named(message);
                 self.key(&m.key);
@@ -95,6 +100,10 @@ impl Draft<'_> {
     /// Describes the less frequent messages that have a key.
     fn other(&mut self, message: &Message) {
         match message {
+            Message::Differs(m) => {
+                self.key(&m.key);
+                self.ballot(m.ballot);
+            }
             Message::Collect(m) => {
                 self.key(&m.key);
                 self.stamp(m.stamp);

@@ -3,7 +3,7 @@
 
 use super::{Id, ms, rng::Rng};
 use simpledynamo_protocol::{
-    message::{Message, MessageKind},
+    message::{Accept, Message, MessageKind},
     ring::NodeId,
 };
 use std::{ops::Range, time::Duration};
@@ -40,6 +40,11 @@ pub(super) struct Delivery {
     pub(super) overtakes: bool,
 }
 
+/// Whether a fault for messages with `tag` applies. A conditional accept also counts as an `Accept`.
+fn is_of_kind(message: &Message, tag: u16) -> bool {
+    message.tag() == tag || (tag == Accept::TAG && message.proposal().is_some())
+}
+
 pub(super) fn delivery(
     rules: &mut [LinkRule],
     rng: &mut Rng,
@@ -49,7 +54,7 @@ pub(super) fn delivery(
 ) -> Delivery {
     let mut delivery = Delivery::default();
     for rule in rules.iter_mut().filter(|rule| (rule.from, rule.to) == (from, to)) {
-        if rule.tag.is_some_and(|tag| tag != message.tag()) {
+        if rule.tag.is_some_and(|tag| !is_of_kind(message, tag)) {
             continue;
         }
         match &mut rule.action {
@@ -132,9 +137,15 @@ impl Trigger {
     }
 
     /// Counts a message, and returns whether the trigger fires.
-    pub(super) fn fires(&mut self, step: Step, at: NodeId, peer: NodeId, tag: u16) -> bool {
+    pub(super) fn fires(
+        &mut self,
+        step: Step,
+        at: NodeId,
+        peer: NodeId,
+        message: &Message,
+    ) -> bool {
         let concerned = self.step == step
-            && self.tag == tag
+            && is_of_kind(message, self.tag)
             && self.at.is_none_or(|node| node == at)
             && self.peer.is_none_or(|node| node == peer);
         if concerned {

@@ -368,15 +368,15 @@ impl Wire {
             self.traffic.reordered += u64::from(delivery.overtakes);
             self.send(number, side, Segment::Frame(bytes, message.clone(), epoch), delivery);
         }
-        self.trigger(Step::Sent, from, to, message.tag());
+        self.trigger(Step::Sent, from, to, &message);
     }
 
     /// Crashes node `at` if a crash was scheduled for this message. Returns whether the node
     /// crashed.
-    fn trigger(&mut self, step: Step, at: NodeId, peer: NodeId, tag: u16) -> bool {
+    fn trigger(&mut self, step: Step, at: NodeId, peer: NodeId, message: &Message) -> bool {
         let mut fired = false;
         self.triggers.retain_mut(|trigger| {
-            let fires = trigger.fires(step, at, peer, tag);
+            let fires = trigger.fires(step, at, peer, message);
             fired |= fires;
             !fires
         });
@@ -490,7 +490,7 @@ impl Wire {
             _ => {}
         }
         if let Segment::Frame(bytes, message, epoch) = &segment {
-            if self.trigger(Step::Received, to, from, message.tag()) {
+            if self.trigger(Step::Received, to, from, &message) {
                 return;
             }
             self.log.message(now, "  ", from, to, message, bytes);

@@ -531,7 +531,7 @@ impl Node {
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let pages = PageAccess::new(self.pages.clone());
         let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder, pages };
-        let part = RouterPart::all(self.full_disks.clone(), self.ring.clone());
+        let part = RouterPart::all(self.full_disks.clone(), self.peers.clone(), self.ring.clone());
         Router::new(self.settings.clone(), self.incarnation, part, deps, detector)
     }
 
@@ -670,6 +670,7 @@ impl Node {
             fatal: self.fatal.clone(),
             heartbeat: self.heartbeat(),
             full_disks: self.full_disks.clone(),
+            peers: self.peers.clone(),
             addresses: self.addresses.clone(),
             pages: PageAccess::new(self.pages.clone()),
         }

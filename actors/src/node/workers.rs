@@ -7,6 +7,7 @@ use crate::{
         clock::Clock,
         current_ring::CurrentRing,
         metrics::Metrics,
+        peer_status::PeerStatuses,
         shards::{Heartbeat, ShardIndex, Shards},
         threads::claim_thread,
     },
@@ -46,6 +47,7 @@ pub(super) struct ShardParts {
     pub(super) fatal: Fatal,
     pub(super) heartbeat: Arc<Heartbeat>,
     pub(super) full_disks: FullDisks,
+    pub(super) peers: PeerStatuses,
     pub(super) addresses: Addresses,
     pub(super) pages: PageAccess,
 }
@@ -94,6 +96,7 @@ impl ShardContexts {
             shard_index,
             heartbeat: Some(parts.heartbeat),
             full_disks: parts.full_disks,
+            peers: parts.peers,
             ring: parts.ring,
         };
         let detector = parts.addresses.detector;

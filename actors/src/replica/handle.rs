@@ -223,10 +223,10 @@ pub(super) fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId
         Work::Begin { key, .. } => (me, key, Round::Begin),
         Work::Message { from, message, .. } => match message {
             Message::Prepare(prepare) => (*from, &prepare.key, Round::Ballot(prepare.ballot)),
-            Message::Accept(accept) => {
-                (*from, &accept.key, Round::Ballot(accept.record.stamp.ballot))
+            message => {
+                let (key, record) = message.proposal()?;
+                (*from, key, Round::Ballot(record.stamp.ballot))
             }
-            _ => return None,
         },
         Work::Install { .. }
         | Work::RoleChange { .. }

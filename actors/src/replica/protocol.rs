@@ -99,7 +99,7 @@ pub trait ReplicaProtocol: Send {
 impl ReplicaProtocol for Acceptor {
     fn message(
         &mut self,
-        _: Now,
+        now: Now,
         from: NodeId,
         message: Message,
         rows: &mut BatchRows<'_>,
@@ -113,6 +113,12 @@ impl ReplicaProtocol for Acceptor {
             Message::Accept(request) => {
                 let stored = rows.read(&request.key);
                 self.accept(from, request, stored, out);
+            }
+            Message::AcceptIf(request) => {
+                let stored = rows.read(&request.key);
+                #[cfg(feature = "broken-rules")]
+                let request = crate::broken::for_acceptor(request, stored);
+                self.accept_if((from, now.steady), request, stored, out);
             }
             Message::Collect(request) => {
                 let stored = rows.read(&request.key);

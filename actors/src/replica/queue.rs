@@ -86,6 +86,7 @@ impl Work {
         let record = |record: &Record| 64 + record.bytes();
         match self {
             Work::Message { message: Message::Accept(accept), .. } => record(&accept.record),
+            Work::Message { message: Message::AcceptIf(accept), .. } => record(&accept.record),
             Work::Message { message: Message::Forward(forward), .. } => {
                 64 + forward.record.as_ref().map_or(0, record)
             }
@@ -136,7 +137,7 @@ pub struct Shared {
 }
 
 pub(super) struct Queued {
-    /// The enqueue time. It is set only with chains, because an acceptor needs no clock.
+    /// The enqueue time. It is set only with chains, because an acceptor has no timeouts.
     pub(super) now: Now,
     /// Cached [`Work::bytes`].
     pub(super) bytes: usize,

@@ -42,8 +42,7 @@ use simpledynamo_protocol::{
     backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
     message::{
-        self, Accept, AskCounts, AskDigests, Message, RangeCounts, Reason, RingEpoch, RpcId,
-        callers,
+        self, AskCounts, AskDigests, Message, RangeCounts, Reason, RingEpoch, RpcId, callers,
     },
     node::headroom::Headroom,
     record::{Key, Record, stamp_of},
@@ -101,7 +100,8 @@ pub struct Writer {
     shared: Arc<Shared>,
     receiver: QueueReceiver,
     clock: Clock,
-    /// The time at which the current work was queued. It is set only with chain replication.
+    /// With chains, the time at which the current work was queued. With quorums, only the steady
+    /// clock is set, for conditional accepts.
     now: Now,
     fatal: Fatal,
     batch: Batch,
@@ -270,9 +270,14 @@ impl Writer {
             self.now.wall = queued.now.wall;
             (operations, bytes) = (operations + 1, bytes + queued.bytes);
             if disk.headroom == Headroom::Low
-                && let Work::Message { message: Message::Accept(accept), .. } = &queued.work
+                && let Work::Message { message, .. } = &queued.work
+                && let Some(proposal) = message.proposal()
             {
-                self.protocol.set_headroom(self.headroom_for(accept, disk));
+                self.protocol.set_headroom(self.headroom_for(proposal, disk));
+            }
+            // The clock is read here, because an earlier operation may have collected a tombstone.
+            if let Work::Message { message: Message::AcceptIf(_), .. } = &queued.work {
+                self.now.steady = self.clock.steady();
             }
             self.step(queued.work)?;
         }
@@ -285,7 +290,7 @@ impl Writer {
     }
 
     /// The headroom by which a nearly full replica decides on a record.
-    fn headroom_for(&self, Accept { key, record }: &Accept, disk: DiskStatus) -> Headroom {
+    fn headroom_for(&self, (key, record): (&Key, &Record), disk: DiskStatus) -> Headroom {
         let (replicas, (size, of)) = (self.ring.replicas_of_key(key), self.write_quorum);
         let needed = quorum_size(size, of, replicas.len());
         let is_refused = !self.full_disks.preventing_quorum(replicas, needed).is_empty();

@@ -6,7 +6,10 @@ use crate::{
     messages::{FromNode, Phase},
     settings::Replication,
 };
-use simpledynamo_protocol::message::{Answer, Message, Outcome, Reason, RingEpoch};
+use simpledynamo_protocol::{
+    message::{Answer, Message, Outcome, Reason, RingEpoch},
+    ring::NodeId,
+};
 
 impl Router {
     /// With chains a learner may coordinate: it can be the tail of one range long before it has
@@ -16,6 +19,20 @@ impl Router {
             Phase::Starting => false,
             Phase::Learning => self.settings.replication == Replication::Chain,
             Phase::Serving => true,
+        }
+    }
+
+    /// Tells the coordinators to which peers they may send conditional accepts.
+    pub(super) fn list_responsive_peers(&self) {
+        let mut responsive = self.pool.shared.responsive.borrow_mut();
+        responsive.clear();
+        if self.settings.replication == Replication::Quorum {
+            let heard = self.routing.heard_within(self.now.mono, self.settings.request_timeout);
+            let can_vote = |peer: &NodeId| {
+                self.peers.is_ready_for_writes(*peer)
+                    && self.deps.bridge.supports_conditional_accepts(*peer)
+            };
+            responsive.extend(heard.filter(can_vote));
         }
     }
 

@@ -14,6 +14,7 @@ use crate::{
         current_ring::CurrentRing,
         maps::FastMap,
         metrics::CommandKind,
+        peer_status::PeerStatuses,
         shards::{Heartbeat, YieldCounter},
     },
     coordinator::{CoordinatorDeps, CoordinatorShared},
@@ -97,6 +98,7 @@ pub struct Router {
     incarnation: u64,
     heartbeat: Option<Arc<Heartbeat>>,
     full_disks: FullDisks,
+    peers: PeerStatuses,
     yields: YieldCounter,
     last_tick: Time,
     /// The time and content of the last report of which operations have finished.
@@ -114,7 +116,7 @@ impl Router {
     pub fn new(
         mut settings: Settings,
         incarnation: u64,
-        RouterPart { shard_index, heartbeat, full_disks, ring }: RouterPart,
+        RouterPart { shard_index, heartbeat, full_disks, peers, ring }: RouterPart,
         deps: CoordinatorDeps,
         detector: Addr<Detector>,
     ) -> Router {
@@ -159,6 +161,7 @@ impl Router {
             yields: YieldCounter::of(heartbeat.is_some()),
             heartbeat,
             full_disks,
+            peers,
             last_tick: Time::default(),
             stats: RequestStats::default(),
             #[cfg(feature = "broken-rules")]
@@ -364,6 +367,7 @@ impl Router {
             let span = gap.saturating_sub(TICK);
             self.routing.discount_stall(span);
         }
+        self.list_responsive_peers();
         self.pool.retire(now);
         self.pool.wake(now);
         self.report_finished();

@@ -4,6 +4,7 @@ use super::{Router, STALL_THRESHOLD};
 use crate::{
     common::{
         current_ring::CurrentRing,
+        peer_status::PeerStatuses,
         shards::{Heartbeat, ShardIndex},
     },
     storage::space::FullDisks,
@@ -18,14 +19,15 @@ pub struct RouterPart {
     /// threads.
     pub heartbeat: Option<Arc<Heartbeat>>,
     pub full_disks: FullDisks,
+    pub peers: PeerStatuses,
     pub ring: CurrentRing,
 }
 
 impl RouterPart {
     /// Describes the single router of a node without workers.
     #[must_use]
-    pub fn all(full_disks: FullDisks, ring: CurrentRing) -> RouterPart {
-        RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks, ring }
+    pub fn all(full_disks: FullDisks, peers: PeerStatuses, ring: CurrentRing) -> RouterPart {
+        RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks, peers, ring }
     }
 }
 

@@ -51,8 +51,7 @@ impl Router {
             false => period,
         };
         // An older version may start a request long after its expiry.
-        if self.now.mono.since(self.rotated_at) < period
-            || self.full_disks.peers().common_format() < FORMAT_RING
+        if self.now.mono.since(self.rotated_at) < period || self.peers.common_format() < FORMAT_RING
         {
             return;
         }

@@ -206,10 +206,6 @@ impl FullDisks {
         &self.space
     }
 
-    pub(crate) fn peers(&self) -> &PeerStatuses {
-        &self.peers
-    }
-
     /// Whether any disk is nearly full. Cheap enough for every request.
     #[must_use]
     pub fn is_any_full(&self) -> bool {

@@ -346,9 +346,9 @@ fn a_record_forgets_the_nodes_that_no_longer_write_it() -> Result<(), Failure> {
 }
 
 /// The message types that belong to an operation. All others are background traffic.
-const OF_OPERATIONS: [&str; 10] = [
+const OF_OPERATIONS: [&str; 12] = [
     "Request", "Answer", "Prepare", "Promise", "Accept", "Accepted", "Query", "State", "Refused",
-    "NoVote",
+    "NoVote", "AcceptIf", "Differs",
 ];
 
 /// Runs clients on `keys` keys. Returns the messages and bytes of one operation, and prints them with

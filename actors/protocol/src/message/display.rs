@@ -24,6 +24,11 @@ impl fmt::Display for Message {
                 )
             }
             Message::Accept(m) => write!(f, " key={} {}", m.key, m.record),
+            Message::AcceptIf(m) => match m.base {
+                Some(base) => write!(f, " key={} {} after {base}", m.key, m.record),
+                None => write!(f, " key={} {} after nothing", m.key, m.record),
+            },
+            Message::Differs(m) => write!(f, " key={} ballot={}", m.key, m.ballot),
             Message::Accepted(m) => write!(f, " key={} {}", m.key, m.stamp),
             Message::Refused(m) => {
                 write!(f, " key={} ballot={} for {}", m.key, m.ballot, m.promised)

@@ -11,8 +11,8 @@ use crate::{
     codec::{Encoded, Sink},
     command::{Command, Reply},
     message::{
-        Accept, Accepted, Answer, Message, MessageKind, Outcome, Promise, Query, Request, RpcId,
-        State, StoredRecord, chain::Forward,
+        Accept, AcceptIf, Accepted, Answer, Message, MessageKind, Outcome, Promise, Query, Request,
+        RpcId, State, StoredRecord, chain::Forward,
     },
     record::{
         Datum, Record, RecordPages, WITH_PAGES,
@@ -51,6 +51,7 @@ structs! {
     Answer { op, attempt, outcome }
     Promise { key, ballot, record }
     Accept { key, record }
+    AcceptIf { key, base, record, expires }
     Accepted { key, stamp }
     Query { key, rpc, cached }
     State { key, rpc, stored }
@@ -141,7 +142,7 @@ macro_rules! bodies {
     };
 }
 
-bodies!(Request, Answer, Promise, Accept, Accepted, Query, State, Forward);
+bodies!(Request, Answer, Promise, Accept, AcceptIf, Accepted, Query, State, Forward);
 
 /// Serializes a message's body without its tag.
 struct Body<'a>(&'a Message);

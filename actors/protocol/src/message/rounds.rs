@@ -1,9 +1,12 @@
 //! Messages of the quorum register: the two phases of Paxos, and reads.
 
 use super::{Reason, RpcId};
-use crate::record::{
-    Key, Record,
-    ballot::{Ballot, Stamp},
+use crate::{
+    record::{
+        Key, Record,
+        ballot::{Ballot, Stamp},
+    },
+    time::WallMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -36,16 +39,39 @@ pub struct Accept {
     pub record: Record,
 }
 
+/// Both phases in one request: asks a replica to store a record if it holds the base record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AcceptIf {
+    /// The key.
+    pub key: Key,
+    /// The stamp of the record that the sender's replica held when it promised the ballot.
+    pub base: Option<Stamp>,
+    /// The new state, stamped with that ballot.
+    pub record: Record,
+    /// The earliest [expiry](super::Request::expires) of the requests in the record.
+    pub expires: WallMillis,
+}
+
+/// Declines an [`AcceptIf`], because the replica holds another record or the message has expired.
+/// This response is not a promise.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Differs {
+    /// The key.
+    pub key: Key,
+    /// The ballot of the request.
+    pub ballot: Ballot,
+}
+
 /// Phase 2 response: the replica durably holds the record, or a later one of the same ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Accepted {
     /// The key.
     pub key: Key,
-    /// The stamp from the [`Accept`].
+    /// The stamp from the [`Accept`] or [`AcceptIf`].
     pub stamp: Stamp,
 }
 
-/// Rejects a [`Prepare`] or an [`Accept`], because of a promise that is at least as high.
+/// Rejects a prepare or an accept, because of a promise that is at least as high.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Refused {
     /// The key.

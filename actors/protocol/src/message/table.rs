@@ -22,7 +22,7 @@ use crate::{
         status::{AskCondition, Condition},
     },
     names,
-    record::Key,
+    record::{Key, Record},
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -209,6 +209,9 @@ messages! {
     31 AskPages:     Pages       -> Pages,       Other,   ANY_ORDER;
     32 Pages:        Pages       -> Pages,       Other,   ANY_ORDER;
     33 PinPages:     Pages       -> Pages,       Other,   ANY_ORDER;
+    // The quorum register's conditional accept.
+    34 AcceptIf:     Coordinator -> Replica,     Accept,  ANY_ORDER;
+    35 Differs:      Replica     -> Coordinator, Prepare, ANY_ORDER;
     // Chain replication.
     40 ConfigRound:  Replica     -> Replica,     Other,   ANY_ORDER;
     41 Forward:      Replica     -> Replica,     Accept,  ANY_ORDER;
@@ -261,6 +264,17 @@ impl Message {
         Some(rpc.caller)
     }
 
+    /// The key and the record of an accept, conditional or not.
+    #[must_use]
+    #[inline]
+    pub fn proposal(&self) -> Option<(&Key, &Record)> {
+        match self {
+            Message::Accept(Accept { key, record })
+            | Message::AcceptIf(AcceptIf { key, record, .. }) => Some((key, record)),
+            _ => None,
+        }
+    }
+
     /// The message's key, if it concerns exactly one.
     #[must_use]
     #[inline]
@@ -270,6 +284,8 @@ impl Message {
             Message::Prepare(m) => &m.key,
             Message::Promise(m) => &m.key,
             Message::Accept(m) => &m.key,
+            Message::AcceptIf(m) => &m.key,
+            Message::Differs(m) => &m.key,
             Message::Accepted(m) => &m.key,
             Message::Refused(m) => &m.key,
             Message::Query(m) => &m.key,

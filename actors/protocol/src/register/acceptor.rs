@@ -19,12 +19,13 @@ use super::promises::PromiseTable;
 use crate::{
     effect::{Effect, Effects, Write},
     message::{
-        Accept, Accepted, Collect, Message, NoVote, Prepare, Promise, Query, Reason, Refused,
-        Round, State, StoredRecord,
+        Accept, AcceptIf, Accepted, Collect, Differs, Message, NoVote, Prepare, Promise, Query,
+        Reason, Refused, Round, State, StoredRecord,
     },
     node::headroom::Headroom,
-    record::{Key, Record, ballot::Ballot},
+    record::{Key, Record, ballot::Ballot, stamp_of},
     ring::NodeId,
+    time::WallMillis,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -166,6 +167,32 @@ impl Acceptor {
             return self.no_vote(from, &key, Round::Ballot(stamp.ballot), out);
         }
         out.push(Effect::Send { to: from, message: Accepted { key, stamp }.into() });
+    }
+
+    /// Promises and accepts in one step, if this replica holds the base record.
+    /// `steady` is the steady clock, read after all earlier calls of [`Acceptor::collect`].
+    pub fn accept_if(
+        &mut self,
+        (from, steady): (NodeId, WallMillis),
+        request: AcceptIf,
+        stored: Option<&Record>,
+        out: &mut Effects,
+    ) {
+        let AcceptIf { key, base, record, expires } = request;
+        let ballot = record.stamp.ballot;
+        if self.voter_state != VoterState::Voter {
+            return self.no_vote(from, &key, Round::Ballot(ballot), out);
+        }
+        let promised = self.promised(&key, stored);
+        let is_repeated = stored == Some(&record);
+        if is_repeated || (ballot > promised && stamp_of(stored) == base && steady <= expires) {
+            self.promises.raise_ceiling(ballot.round, out);
+            self.accept(from, Accept { key, record }, stored, out);
+        } else if ballot < promised {
+            Self::refuse(from, &key, ballot, promised, out);
+        } else {
+            out.push(Effect::Send { to: from, message: Differs { key, ballot }.into() });
+        }
     }
 
     pub fn query(&self, from: NodeId, request: &Query, stored: Option<&Record>, out: &mut Effects) {

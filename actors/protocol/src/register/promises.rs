@@ -88,7 +88,7 @@ impl PromiseTable {
         }
     }
 
-    fn raise_ceiling(&mut self, round: u64, out: &mut Effects) {
+    pub(super) fn raise_ceiling(&mut self, round: u64, out: &mut Effects) {
         if round > self.ceiling {
             self.ceiling = round.saturating_add(CEILING_STEP);
             out.push(Effect::Persist(Write::Ceiling(self.ceiling)));

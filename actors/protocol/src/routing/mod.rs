@@ -451,6 +451,11 @@ impl Routing {
         self.heard.get(&node).copied()
     }
 
+    /// The nodes that have responded within `span` before `now`.
+    pub fn heard_within(&self, now: Time, span: Duration) -> impl Iterator<Item = NodeId> {
+        self.heard.iter().filter(move |(_, at)| now.since(**at) < span).map(|(node, _)| *node)
+    }
+
     /// Whether the attempt's coordinator is slow rather than dead. A retry would preempt that
     /// coordinator's ballot, and so worsen an overload.
     fn is_slow(&self, now: Time, open: &Attempt) -> bool {

@@ -25,6 +25,7 @@ mod chain_admission;
 mod chain_handover;
 mod checker;
 mod clients;
+mod conditional_accept;
 mod late_prepare;
 mod leases;
 mod model;

@@ -4,7 +4,7 @@
 use simpledynamo_protocol::{
     effect::Effect,
     message::{Message, Outcome, Reason, Request, RpcId, State, StoredRecord},
-    record::{Key, ballot::Ballot},
+    record::{Key, Record, ballot::Ballot},
     register::proposer::{CachedState, Proposer},
     ring::NodeId,
     routing::Verdict,
@@ -131,20 +131,13 @@ impl Tamper {
             let Effect::Send { message, .. } = effect else { continue };
             match message {
                 Message::Accept(accept) => {
-                    if self.breaks(Rule::ExactlyOnce) {
-                        accept.record.dedup = Default::default();
-                    }
-                    if self.breaks(Rule::FinishedIsStale) {
-                        let mut dedup = serde_json::to_value(&accept.record.dedup).unwrap();
-                        let routers = dedup["routers"].as_array_mut().unwrap();
-                        routers.retain(|router| !router["results"][0].is_null());
-                        accept.record.dedup = serde_json::from_value(dedup).unwrap();
-                    }
+                    self.alter_table(&mut accept.record);
                     let ballot = accept.record.stamp.ballot;
                     if cached.owned == Some(ballot) {
                         self.before.insert(key.clone(), (ballot, cached.clone()));
                     }
                 }
+                Message::AcceptIf(accept) => self.alter_table(&mut accept.record),
                 Message::Answer(answer) => {
                     if let Some(open) = self.open.get_mut(key) {
                         open.retain(|request| {
@@ -154,6 +147,18 @@ impl Tamper {
                 }
                 _ => {}
             }
+        }
+    }
+
+    fn alter_table(&self, record: &mut Record) {
+        if self.breaks(Rule::ExactlyOnce) {
+            record.dedup = Default::default();
+        }
+        if self.breaks(Rule::FinishedIsStale) {
+            let mut dedup = serde_json::to_value(&record.dedup).unwrap();
+            let routers = dedup["routers"].as_array_mut().unwrap();
+            routers.retain(|router| !router["results"][0].is_null());
+            record.dedup = serde_json::from_value(dedup).unwrap();
         }
     }
 

@@ -247,6 +247,15 @@ impl Node {
                 let stored = self.disk.get(&request.key).cloned();
                 self.acceptor.accept(from, request, stored.as_ref(), &mut effects);
             }
+            Message::AcceptIf(request) => {
+                let stored = self.disk.get(&request.key).cloned();
+                self.acceptor.accept_if(
+                    (from, cx.now.steady),
+                    request,
+                    stored.as_ref(),
+                    &mut effects,
+                );
+            }
             Message::Query(request) => self.query(from, &request, cx),
             ref reply if routing::answers_router(reply) => {
                 let mut steps = Vec::new();
@@ -257,6 +266,7 @@ impl Node {
             }
             Message::Promise(_)
             | Message::Accepted(_)
+            | Message::Differs(_)
             | Message::Refused(_)
             | Message::State(_)
             | Message::NoVote(_) => {
@@ -502,6 +512,7 @@ impl Node {
         let before = proposer.clone().into_cached();
         let mut effects = Effects::new();
         proposer.set_watermarks(self.watermarks.clone());
+        proposer.set_responsive(|peer| !self.suspicion.is_suspected(peer));
         match message {
             Message::Request(request) => {
                 let local = |key: &Key| self.disk.synced().rows.get(key).cloned();

@@ -91,6 +91,9 @@ pub(super) fn examples() -> Vec<Message> {
         AskPages { rpc, key: key.clone(), names: vec![page], prefetch: true }.into(),
         Pages { rpc, pages: vec![(page, "p".into())], absent: vec![page] }.into(),
         PinPages { key: key.clone(), age: 2_000 }.into(),
+        AcceptIf { key: key.clone(), base: Some(stamp), record: record.clone(), expires: 1_000 }
+            .into(),
+        Differs { key: key.clone(), ballot }.into(),
     ];
     all.extend(chain_examples(range, rpc, (key, record), answer));
     all.extend(client_examples(op, stamp));
@@ -278,6 +281,12 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (31, "AskPages", "130000001f00cf1440570207ac02016b0103b22b090101"),
     (32, "Pages", "180000002000669a200a0207ac020103b22b090101700103b22b0901"),
     (33, "PinPages", "0a000000210006b5e1d5016bd00f"),
+    (
+        34,
+        "AcceptIf",
+        "25000000220019f2597f016b0103b22b0903b22b0900017601e80701b22b02ab0201ac02010201e807",
+    ),
+    (35, "Differs", "0b000000230038c7bd1f016b03b22b"),
     (40, "ConfigRound", "0d0000002800c5f0702c0400016b03b22b"),
     (
         41,

@@ -5,6 +5,8 @@
 //! after a quorum of that map has promised. It exceeds every ballot that has proposed under a list of
 //! replicas whose quorums need not intersect its own.
 //!
+//! A conditional accept counts as a prepare, and its first stored copy as a promise and a proposal.
+//!
 //! Exception: a node that lost its disk knows only its peers' ceilings (their durable upper bounds
 //! on promised rounds), so it may reuse a ballot whose prepare reached no peer. Nothing was
 //! proposed with such a ballot, because a quorum of promises includes a peer, and that peer first
@@ -42,13 +44,13 @@ impl Ballots {
         (message, epoch): (&Message, u64),
         maps: &AdoptedMaps,
     ) -> Result<(), &'static str> {
-        let (key, ballot, proposed) = match message {
-            Message::Prepare(request) => (&request.key, request.ballot, false),
-            Message::Accept(request) => (&request.key, request.record.stamp.ballot, true),
-            Message::Promise(promise) => {
-                let Some(used) = self.uses.get_mut(&promise.ballot) else { return Ok(()) };
-                used.promised.insert(from);
-                return if used.key == promise.key { Ok(()) } else { Err(ONE_KEY) };
+        let (key, ballot) = match message {
+            Message::Prepare(request) => (&request.key, request.ballot),
+            Message::Accept(request) => (&request.key, request.record.stamp.ballot),
+            Message::AcceptIf(request) => (&request.key, request.record.stamp.ballot),
+            Message::Promise(promise) => return self.promised(from, &promise.key, promise.ballot),
+            Message::Accepted(vote) => {
+                return self.stored(from, &vote.key, vote.stamp.ballot, maps);
             }
             _ => return Ok(()),
         };
@@ -67,9 +69,34 @@ impl Ballots {
         if used.epoch != epoch {
             return Err("a ballot is used under one set of quorums only");
         }
-        if !proposed || std::mem::replace(&mut used.proposed, true) {
+        if let Message::Accept(_) = message { self.propose(ballot, maps) } else { Ok(()) }
+    }
+
+    /// Checks a record of `ballot` that `at` has stored.
+    pub(super) fn stored(
+        &mut self,
+        at: NodeId,
+        key: &Key,
+        ballot: Ballot,
+        maps: &AdoptedMaps,
+    ) -> Result<(), &'static str> {
+        self.promised(at, key, ballot)?;
+        self.propose(ballot, maps)
+    }
+
+    fn promised(&mut self, by: NodeId, key: &Key, ballot: Ballot) -> Result<(), &'static str> {
+        let Some(used) = self.uses.get_mut(&ballot) else { return Ok(()) };
+        used.promised.insert(by);
+        if used.key == *key { Ok(()) } else { Err(ONE_KEY) }
+    }
+
+    /// Checks a ballot's first proposal.
+    fn propose(&mut self, ballot: Ballot, maps: &AdoptedMaps) -> Result<(), &'static str> {
+        let Some(used) = self.uses.get_mut(&ballot).filter(|used| !used.proposed) else {
             return Ok(());
-        }
+        };
+        used.proposed = true;
+        let (key, epoch) = (&used.key, used.epoch);
         let range = maps.range(key, epoch);
         if !range.majority().is_met_by(used.promised.iter().copied()) {
             return Err("a ballot proposes only after a quorum has promised");
@@ -96,8 +123,10 @@ impl Ballots {
         self.uses.get(&ballot).map(|used| used.epoch)
     }
 
-    pub(super) fn wiped(&mut self, node: NodeId) {
-        self.uses.retain(|ballot, used| ballot.node != node || used.proposed);
+    /// Removes and returns the ballots that the node may use again.
+    pub(super) fn wiped(&mut self, node: NodeId) -> BTreeSet<Ballot> {
+        let unused = self.uses.extract_if(.., |ballot, used| ballot.node == node && !used.proposed);
+        unused.map(|(ballot, _)| ballot).collect()
     }
 }
 

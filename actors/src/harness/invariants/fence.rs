@@ -33,6 +33,7 @@ impl Fence {
         let (id, range) = match message {
             Message::Prepare(it) => (RequestId::Prepare(it.ballot), ring.locate(&it.key)),
             Message::Accept(it) => (RequestId::Accept(it.record.stamp), ring.locate(&it.key)),
+            Message::AcceptIf(it) => (RequestId::Accept(it.record.stamp), ring.locate(&it.key)),
             Message::Query(it) => (RequestId::Read(it.rpc), ring.locate(&it.key)),
             Message::AskDigests(it) => (RequestId::Read(it.rpc), ring.range(it.range)),
             Message::AskList(it) => (RequestId::Read(it.rpc), ring.range(it.range)),

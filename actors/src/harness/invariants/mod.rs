@@ -117,7 +117,7 @@ impl Invariants {
             self.provenance.sent(to, message);
             // An older copy of a directory reuses ballots until a peer exposes it. A peer that has
             // lost its own disk cannot do that, but does not promise either.
-            let is_ignored = matches!(message, Message::Prepare(_))
+            let is_ignored = matches!(message, Message::Prepare(_) | Message::AcceptIf(_))
                 && [from, to].iter().all(|node| self.learners.contains(node));
             if !is_ignored {
                 checked =
@@ -211,7 +211,9 @@ impl Invariants {
                 let ranges = self.maps.ranges_from(key, epoch.unwrap_or(0));
                 let accepted = match self.provenance.stored(at, key, record.stamp, ranges) {
                     Ok(provenance::Origin::Accepted) => {
-                        self.promises.accepted(at, key, record.stamp)
+                        self.promises.accepted(at, key, record.stamp).and_then(|()| {
+                            self.ballots.stored(at, key, record.stamp.ballot, &self.maps)
+                        })
                     }
                     Ok(provenance::Origin::Copied) => Ok(()),
                     Err(rule) => Err(rule),
@@ -249,7 +251,7 @@ impl Invariants {
         self.learners.insert(node);
         self.maps.wiped(node);
         self.chosen.wiped(node);
-        self.ballots.wiped(node);
+        self.stamps.forget(&self.ballots.wiped(node));
         self.pages.iter_mut().for_each(|pages| pages.wiped(node));
     }
 

@@ -26,8 +26,8 @@ pub(super) struct Provenance {
 
 impl Provenance {
     pub(super) fn sent(&mut self, to: NodeId, message: &Message) {
-        if let Message::Accept(accept) = message {
-            let state = (accept.key.clone(), accept.record.stamp);
+        if let Some((key, record)) = message.proposal() {
+            let state = (key.clone(), record.stamp);
             self.proposed_to.entry(state).or_default().insert(to);
         }
     }

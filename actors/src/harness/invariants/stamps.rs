@@ -2,9 +2,12 @@
 
 use simpledynamo_protocol::{
     message::{Message, StoredRecord},
-    record::{Key, Record, ballot::Stamp},
+    record::{
+        Key, Record,
+        ballot::{Ballot, Stamp},
+    },
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct Stamps(BTreeMap<(Key, Stamp), Record>);
@@ -13,6 +16,7 @@ impl Stamps {
     pub(super) fn check(&mut self, message: &Message) -> Result<(), &'static str> {
         match message {
             Message::Accept(accept) => self.seen(&accept.key, &accept.record),
+            Message::AcceptIf(accept) => self.seen(&accept.key, &accept.record),
             Message::Promise(promise) => {
                 promise.record.as_ref().map_or(Ok(()), |record| self.seen(&promise.key, record))
             }
@@ -33,6 +37,11 @@ impl Stamps {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Forgets the conditional accepts of ballots that their node may use again.
+    pub(super) fn forget(&mut self, ballots: &BTreeSet<Ballot>) {
+        self.0.retain(|(_, stamp), _| !ballots.contains(&stamp.ballot));
     }
 
     fn seen(&mut self, key: &Key, record: &Record) -> Result<(), &'static str> {

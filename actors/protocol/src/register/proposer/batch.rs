@@ -200,9 +200,11 @@ impl Proposer {
         }
     }
 
-    /// Takes the next round's requests from the queue, and applies them.
-    pub(super) fn apply_batch(&mut self, now: Now) -> (StateBuilder, Vec<AppliedRequest>) {
-        let mut builder = StateBuilder::new(self.cache.record.as_ref(), self.context(now));
+    /// Takes the next round's requests from the queue, and applies them to the state of `builder`.
+    pub(super) fn apply_batch(
+        &mut self,
+        mut builder: StateBuilder,
+    ) -> (StateBuilder, Vec<AppliedRequest>) {
         builder.dedup.forget_finished(&self.watermarks);
         let mut served = Vec::with_capacity(self.queue.len().min(BATCH_MAX));
         while !builder.is_full(&self.pages) {

@@ -4,6 +4,8 @@
 //! A node *owns* a key once a quorum has promised its ballot. The owner writes in one round trip,
 //! by sending each new state under that ballot with a higher version.
 //!
+//! A new owner often needs only one round trip too, with a conditional accept (`conditional`).
+//!
 //! A round serves the requests that are waiting when it starts, and proposes only the final state.
 //! Reads in the batch see the intermediate states, and are answered once the final state is chosen.
 //!
@@ -18,6 +20,7 @@
 //!     │ writes, not owned           │ no agreement              │ refused, timeout
 //!     ▼                             ▼                           ▼
 //!   Beginning ──► Preparing ◄───────┴───────────────────── Backing off
+//!     └─────────► Conditional ──► Accepting, or Beginning again
 //! ```
 //!
 //! A refusal or a timeout ends ownership, so a stamp is never used for two different states. Time
@@ -27,6 +30,7 @@
 //! settles it before its deadline, its outcome is unknown.
 
 mod batch;
+mod conditional;
 mod rounds;
 mod tally;
 
@@ -131,6 +135,7 @@ pub struct Proposer {
     /// Recent failed rounds. Each successful round subtracts one.
     failures: u32,
     thrifty: bool,
+    may_skip_prepare: bool,
     watermarks: Watermarks,
     pages: PageAccess,
     rpc: RpcId,
@@ -153,6 +158,7 @@ impl Proposer {
             max_round: 0,
             failures: 0,
             thrifty: false,
+            may_skip_prepare: false,
             watermarks: Watermarks::default(),
             pages: PageAccess::default(),
             rpc,
@@ -228,6 +234,7 @@ impl Proposer {
             Message::Promise(promise) => self.on_promise(now, from, promise, out),
             Message::Accepted(accepted) => self.on_accepted(now, from, accepted.stamp, out),
             Message::Refused(refused) => self.on_refused(now, from, &refused, out),
+            Message::Differs(differs) => self.on_differs(now, from, &differs, out),
             Message::State(state) => self.on_state(now, from, state, out),
             Message::NoVote(no_vote) => self.on_no_vote(now, from, &no_vote, out),
             Message::Request(request) => self.request(now, request, out),
@@ -239,7 +246,9 @@ impl Proposer {
     /// An `Accepted` needs the time only if another round follows.
     #[must_use]
     pub fn needs_time(&self, message: &Message) -> bool {
-        !(matches!(message, Message::Accepted(_)) && self.queue.is_empty())
+        !matches!(message, Message::Accepted(_))
+            || !self.queue.is_empty()
+            || matches!(self.phase, Phase::Conditional(_))
     }
 
     /// Sets whether queries go to only a quorum at first. Enable this while no node is suspected:
@@ -288,6 +297,7 @@ impl Proposer {
         self.queue.len()
             + match &self.phase {
                 Phase::Accepting { served, .. } => served.len(),
+                Phase::Conditional(round) => round.served.len(),
                 Phase::Querying { batch, .. } => batch.len(),
                 Phase::Idle | Phase::Beginning | Phase::Preparing { .. } | Phase::BackingOff => 0,
             }
@@ -339,10 +349,10 @@ impl Proposer {
     }
 
     /// Enters a phase that times out at `until`, or at the first deadline of a waiting request. The
-    /// accept phase ignores those deadlines.
+    /// accept phases ignore those deadlines.
     fn enter(&mut self, phase: Phase, until: Time) {
         let batch = match &phase {
-            Phase::Accepting { .. } => None,
+            Phase::Accepting { .. } | Phase::Conditional(_) => None,
             Phase::Querying { batch, .. } => Some(batch.as_slice()),
             Phase::Idle | Phase::Beginning | Phase::Preparing { .. } | Phase::BackingOff => {
                 Some([].as_slice())
@@ -363,6 +373,10 @@ impl Proposer {
 
     fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.config.write_quorum(&self.joint).members()
+    }
+
+    fn others(&self) -> impl Iterator<Item = NodeId> {
+        self.voters().filter(|node| *node != self.config.me)
     }
 
     /// Draws a random pause, whose limit doubles with each recent failed round. Xorshift suffices,

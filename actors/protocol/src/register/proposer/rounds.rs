@@ -3,6 +3,7 @@
 use super::{
     FAILURES_MAX, LAST_REPLICA_WAIT, Proposer, QueuedRequest,
     batch::{AppliedRequest, BATCH_MAX, StateBuilder},
+    conditional::ConditionalRound,
     tally::VoteTally,
 };
 use crate::{
@@ -32,6 +33,8 @@ pub(super) enum Phase {
         promises: BTreeMap<NodeId, Option<Record>>,
         tally: VoteTally,
     },
+    /// Both phases at once: waiting for a peer to store the record.
+    Conditional(ConditionalRound),
     /// Phase 2: waiting for votes. `refused` means that a replica has promised a higher ballot.
     Accepting {
         record: Record,
@@ -61,6 +64,7 @@ impl Phase {
             Phase::Beginning => Some((RoundKind::Begin, Ballot::ZERO)),
             Phase::Preparing { ballot, .. } => Some((RoundKind::Prepare, *ballot)),
             Phase::Accepting { record, .. } => Some((RoundKind::Accept, record.stamp.ballot)),
+            Phase::Conditional(round) => Some((RoundKind::Accept, round.ballot())),
             Phase::Querying { .. } => Some((RoundKind::Query, Ballot::ZERO)),
         }
     }
@@ -84,6 +88,10 @@ impl Proposer {
             if from != self.config.me || body.ballot.node != self.config.me {
                 return;
             }
+            self.max_round = self.max_round.max(body.ballot.round);
+            if self.start_conditional(now, &body, out) {
+                return;
+            }
             self.start_prepare(now, body.ballot, out);
         }
         let Phase::Preparing { ballot, promises, tally } = &mut self.phase else { return };
@@ -98,7 +106,6 @@ impl Proposer {
     }
 
     fn start_prepare(&mut self, now: Now, ballot: Ballot, out: &mut Effects) {
-        self.max_round = self.max_round.max(ballot.round);
         let phase = Phase::Preparing { ballot, promises: BTreeMap::new(), tally: self.tally() };
         self.enter(phase, now.mono + self.config.round_timeout);
         let batch = self.queue.iter().take(BATCH_MAX);
@@ -138,7 +145,8 @@ impl Proposer {
     /// another coordinator may have taken over the key.
     pub(super) fn write_or_confirm(&mut self, now: Now, out: &mut Effects) {
         let Some(ballot) = self.cache.owned else { return };
-        let (builder, mut served) = self.apply_batch(now);
+        let (builder, mut served) =
+            self.apply_batch(StateBuilder::new(self.cache.record.as_ref(), self.context(now)));
         // The new pages of a record that is not known to be chosen may be at only one replica. It is
         // written back with them before a record may link to them. A deletion need not wait, so it
         // works even if the replicas have no space for those pages.
@@ -191,6 +199,7 @@ impl Proposer {
     }
 
     pub(super) fn on_accepted(&mut self, now: Now, from: NodeId, stamp: Stamp, out: &mut Effects) {
+        self.confirm_conditional(now, stamp, out);
         let Phase::Accepting { record, tally, .. } = &mut self.phase else { return };
         if record.stamp != stamp {
             return;
@@ -361,19 +370,21 @@ impl Proposer {
     /// The request is identical, so duplicates and extra calls are harmless.
     pub fn resend(&self, node: NodeId, out: &mut Effects) {
         let key = self.key.clone();
-        let (message, tally): (Message, _) = match &self.phase {
+        let (message, has_responded): (Message, _) = match &self.phase {
             Phase::Preparing { ballot, tally, .. } => {
-                (Prepare { key, ballot: *ballot }.into(), tally)
+                (Prepare { key, ballot: *ballot }.into(), tally.has_responded(node))
             }
+            Phase::Conditional(round) => (round.request.clone().into(), round.has_responded(node)),
             Phase::Accepting { record, tally, .. } => {
-                (Accept { key, record: record.clone() }.into(), tally)
+                (Accept { key, record: record.clone() }.into(), tally.has_responded(node))
             }
             Phase::Querying { rpc, cached, tally, unqueried, .. } if !unqueried.contains(&node) => {
-                (Query { key, rpc: *rpc, cached: stamp_of(cached.as_ref()) }.into(), tally)
+                let query = Query { key, rpc: *rpc, cached: stamp_of(cached.as_ref()) };
+                (query.into(), tally.has_responded(node))
             }
             Phase::Idle | Phase::Beginning | Phase::Querying { .. } | Phase::BackingOff => return,
         };
-        if self.others().contains(&node) && !tally.has_responded(node) {
+        if !has_responded && self.others().any(|other| other == node) {
             self.send(node, message, out);
         }
     }
@@ -396,12 +407,18 @@ impl Proposer {
                 *refused = true;
                 self.on_ballot_refused(now, out);
             }
+            Phase::Conditional(round) if round.ballot() == body.ballot => {
+                round.tally.refuse(from);
+                round.refused = true;
+                self.on_conditional_declined(now, out);
+            }
             // The local replica refused the ballot that it just allocated. Only that ballot has a
             // round above all rounds seen so far; other refusals are for earlier ballots.
             Phase::Beginning if from == self.config.me && body.ballot.round > previous_max => {
                 self.give_up(now, out);
             }
             Phase::Preparing { .. }
+            | Phase::Conditional(_)
             | Phase::Accepting { .. }
             | Phase::Beginning
             | Phase::Idle
@@ -428,6 +445,12 @@ impl Proposer {
             {
                 tally.refuse(from);
                 self.check_votes(now, out);
+            }
+            (Phase::Conditional(round), Round::Ballot(requested))
+                if round.ballot() == requested =>
+            {
+                round.tally.refuse(from);
+                self.check_conditional(now, out);
             }
             (Phase::Querying { rpc, tally, .. }, Round::Query(requested)) if *rpc == requested => {
                 tally.refuse(from);
@@ -473,7 +496,8 @@ impl Proposer {
             out.push(Effect::Note(Note::Abandoned { kind, ballot }));
         }
         match std::mem::replace(&mut self.phase, Phase::Idle) {
-            Phase::Accepting { served, .. } => {
+            Phase::Accepting { served, .. }
+            | Phase::Conditional(ConditionalRound { served, .. }) => {
                 self.cache = super::CachedState::default();
                 self.requeue(served.into_iter().map(|served| QueuedRequest {
                     proposed: served.waiting.proposed || served.is_in_state(),
@@ -516,6 +540,7 @@ impl Proposer {
                 self.phase = Phase::Idle;
                 self.advance(now, out);
             }
+            Phase::Conditional(_) => self.fall_back_to_prepare(now, out),
             Phase::Querying { unqueried, .. } if !unqueried.is_empty() => {
                 self.query_remaining(now, out);
                 // A request's deadline may have passed too.
@@ -542,16 +567,14 @@ impl Proposer {
                 promises.remove(&from);
                 tally.forget(from);
             }
-            Phase::Accepting { tally, .. } => tally.forget(from),
+            Phase::Accepting { tally, .. } | Phase::Conditional(ConditionalRound { tally, .. }) => {
+                tally.forget(from);
+            }
             Phase::Querying { answers, tally, .. } => {
                 answers.remove(&from);
                 tally.forget(from);
             }
             Phase::Idle | Phase::Beginning | Phase::BackingOff => {}
         }
-    }
-
-    fn others(&self) -> Vec<NodeId> {
-        self.voters().filter(|to| *to != self.config.me).collect()
     }
 }

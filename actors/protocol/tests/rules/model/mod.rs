@@ -20,6 +20,8 @@ enum Rule {
     Majority,
     /// Without it, records carry no deduplication table.
     ExactlyOnce,
+    /// Without it, a replica stores a conditional accept on top of any record.
+    SameBase,
     /// Without it, the tail answers reads without confirming its epoch.
     TailConfirms,
 }

@@ -26,7 +26,7 @@ use crate::fixtures::proposer_config;
 use simpledynamo_protocol::{
     command::Command,
     effect::{Effect, Effects, Write},
-    message::{Envelope, Message, Promise, RpcId},
+    message::{Accept, AcceptIf, Envelope, Message, Promise, RpcId},
     record::{
         Key, Record,
         ballot::{Ballot, Stamp},
@@ -53,6 +53,8 @@ struct Scenario {
     rounds: u64,
     /// How many timers may fire at each coordinator.
     timers: u8,
+    /// Whether a first attempt takes its ballot with a conditional accept.
+    is_conditional: bool,
     broken: Option<Rule>,
 }
 
@@ -118,6 +120,7 @@ impl Model for Scenario {
                     let mut proposer =
                         Proposer::new(key(), config(*id), CachedState::default(), rpc, 1);
                     proposer.set_thrifty(*id == NODES[0]);
+                    proposer.set_responsive(|_| self.is_conditional);
                     proposer.into()
                 })
                 .collect(),
@@ -198,6 +201,12 @@ impl Scenario {
         match message {
             Message::Prepare(body) => acceptor.prepare(from, &body, stored.as_ref(), &mut effects),
             Message::Accept(body) => acceptor.accept(from, body, stored.as_ref(), &mut effects),
+            Message::AcceptIf(mut body) => {
+                if self.broken == Some(Rule::SameBase) {
+                    body.base = stamp_of(stored.as_ref());
+                }
+                acceptor.accept_if((from, NOW.steady), body, stored.as_ref(), &mut effects);
+            }
             Message::Query(body) => acceptor.query(from, &body, stored.as_ref(), &mut effects),
             Message::Promise(promise) if self.broken == Some(Rule::AdoptHighest) && from != to => {
                 let lower = stamp_of(stored.as_ref()) < stamp_of(promise.record.as_ref());
@@ -225,8 +234,9 @@ impl Scenario {
             match message {
                 Message::Query(m) => m.rpc == rpc,
                 Message::Prepare(m) => m.ballot == ballot || m.ballot > promise,
-                Message::Accept(m) => {
-                    let stamp = m.record.stamp;
+                Message::Accept(Accept { record, .. })
+                | Message::AcceptIf(AcceptIf { record, .. }) => {
+                    let stamp = record.stamp;
                     let newer = stamp_of(stored) < Some(stamp);
                     stamp.ballot == ballot || (stamp.ballot >= promise && newer)
                 }
@@ -265,11 +275,10 @@ impl Scenario {
                 state.latest[index(from)].0 = promise.ballot;
             }
             Message::Query(query) => state.latest[index(from)].1 = query.rpc,
-            Message::Accept(accept) => {
+            Message::Accept(Accept { record, .. }) | Message::AcceptIf(AcceptIf { record, .. }) => {
                 if self.broken == Some(Rule::ExactlyOnce) {
-                    accept.record.dedup = Default::default();
+                    record.dedup = Default::default();
                 }
-                let record = &accept.record;
                 let first =
                     state.votes.entry(record.stamp).or_insert_with(|| (record.clone().into(), 0));
                 if *first.0 != *record {
@@ -282,6 +291,7 @@ impl Scenario {
             message,
             Message::Promise(_)
                 | Message::Accepted(_)
+                | Message::Differs(_)
                 | Message::Refused(_)
                 | Message::State(_)
                 | Message::NoVote(_)
@@ -313,7 +323,7 @@ impl Scenario {
     }
 
     fn new(workload: Workload, rounds: u64, timers: u8) -> Scenario {
-        Scenario { workload, rounds, timers, broken: None }
+        Scenario { workload, rounds, timers, is_conditional: false, broken: None }
     }
 
     fn retry() -> Scenario {
@@ -337,6 +347,10 @@ impl Scenario {
 
     fn condition() -> Scenario {
         Scenario::new(Workload::retried_condition(1), 2, 0)
+    }
+
+    fn with_conditional_accepts(self) -> Scenario {
+        Scenario { is_conditional: true, ..self }
     }
 
     fn without(self, rule: Rule) -> Scenario {
@@ -366,6 +380,20 @@ fn every_schedule_of_two_increments_and_a_read() {
 #[test]
 fn every_schedule_of_a_retried_condition() {
     assert_eq!(Scenario::condition().explore(), None);
+}
+
+#[test]
+fn every_schedule_with_conditional_accepts() {
+    for scenario in [Scenario::retry(), Scenario::duel(), Scenario::read(), Scenario::condition()] {
+        assert_eq!(scenario.with_conditional_accepts().explore(), None);
+    }
+}
+
+#[test]
+fn control_a_conditional_accept_on_any_record() {
+    assert!(
+        Scenario::duel().with_conditional_accepts().without(Rule::SameBase).explore().is_some()
+    );
 }
 
 #[test]
