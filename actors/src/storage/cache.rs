@@ -126,21 +126,27 @@ impl RecordCache {
         key: &Key,
         fetch: impl FnOnce() -> Result<Cached, E>,
     ) -> Result<Cached, E> {
-        self.entry(key, fetch).map(|entry| entry.cached)
+        self.entry(key, |_| fetch()).map(|entry| entry.cached)
     }
 
-    fn entry<E>(&self, key: &Key, fetch: impl FnOnce() -> Result<Cached, E>) -> Result<Entry, E> {
-        match self.cache.get_value_or_guard(key, None) {
-            GuardResult::Value(entry) => Ok(entry),
-            GuardResult::Guard(guard) => {
-                let entry = Entry::new(key, fetch()?);
-                // Fails if a commit has inserted a newer state meanwhile.
-                let _refused = guard.insert(entry.clone());
-                Ok(entry)
-            }
+    /// `fetch` is given the key with its [`Key::prefix`] cached.
+    fn entry<E>(
+        &self,
+        key: &Key,
+        fetch: impl FnOnce(&Key) -> Result<Cached, E>,
+    ) -> Result<Entry, E> {
+        let guard = match self.cache.get_value_or_guard(key, None) {
+            GuardResult::Value(entry) => return Ok(entry),
+            GuardResult::Guard(guard) => Some(guard),
             // Unreachable without a timeout.
-            GuardResult::Timeout => Ok(Entry::new(key, fetch()?)),
-        }
+            GuardResult::Timeout => None,
+        };
+        let mut key = key.clone();
+        key.cache_prefix();
+        let entry = Entry::new(&key, fetch(&key)?);
+        // Fails if a commit has inserted a newer state meanwhile.
+        let _refused = guard.map(|guard| guard.insert(entry.clone()));
+        Ok(entry)
     }
 
     #[must_use]
@@ -175,12 +181,12 @@ impl<S: Store> CachedStore<S> {
 
     /// Like [`Store::get`], without copying the key.
     pub fn read(&self, key: &Key) -> Result<Cached, StoreError> {
-        self.cache.get_or_fetch(key, || self.store.get(key))
+        self.read_with_prefix(key).map(|(cached, _)| cached)
     }
 
     /// Like [`CachedStore::read`], and also returns the key's [`Key::prefix`].
     pub(crate) fn read_with_prefix(&self, key: &Key) -> Result<(Cached, u64), StoreError> {
-        let entry = self.cache.entry(key, || self.store.get(key))?;
+        let entry = self.cache.entry(key, |key| self.store.get_by_key(key))?;
         Ok((entry.cached, entry.prefix))
     }
 }

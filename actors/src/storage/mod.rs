@@ -124,6 +124,15 @@ pub trait Store: Send + Sync + 'static {
     /// [`StoreError::Corrupt`] if its row is damaged. Damage is never reported as absence.
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError>;
 
+    /// Like [`Store::get`], but need not hash a key whose [ring position](Key::prefix) is cached.
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    #[doc(hidden)]
+    fn get_by_key(&self, key: &Key) -> Result<Option<Record>, StoreError> {
+        self.get(key)
+    }
+
     /// Commits a batch atomically, with the requested durability. The last write to a key wins. An
     /// empty batch with [`Durability::Sync`] makes all earlier commits durable.
     ///
@@ -221,6 +230,10 @@ pub trait Store: Send + Sync + 'static {
 impl<S: Store + ?Sized> Store for Arc<S> {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         (**self).get(key)
+    }
+
+    fn get_by_key(&self, key: &Key) -> Result<Option<Record>, StoreError> {
+        (**self).get_by_key(key)
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {

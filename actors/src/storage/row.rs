@@ -82,8 +82,13 @@ pub fn check_key(key: &[u8]) -> Result<(), StoreError> {
 
 /// Returns the row key of a client key that passes [`check_key`].
 pub(super) fn row_key(key: &[u8]) -> Vec<u8> {
+    row_key_at(Position::of(key).prefix(), key)
+}
+
+/// Like [`row_key`]. `prefix` is the prefix of the key's ring position.
+pub(super) fn row_key_at(prefix: u64, key: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(HEADER_BYTES + key.len().min(WHOLE_KEY_BYTES_MAX + 1));
-    append_key(&mut row, Position::of(key).prefix(), key);
+    append_key(&mut row, prefix, key);
     row
 }
 

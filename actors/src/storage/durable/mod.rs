@@ -307,11 +307,15 @@ fn add(frame: &mut Frame, write: &Write) -> Result<(), Damage> {
 
 impl Store for EngineStore {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
+        self.get_by_key(&Key::from(key))
+    }
+
+    fn get_by_key(&self, key: &Key) -> Result<Option<Record>, StoreError> {
         row::check_key(key)?;
-        let row_key = row::row_key(key);
+        let row_key = row::row_key_at(key.prefix(), key);
         let Some(value) = self.row(&row_key)? else { return Ok(None) };
         match row::decode_with_names(&row_key, &value) {
-            Ok((stored, record)) if *stored == *key => self.with_pages(&stored, record).map(Some),
+            Ok((stored, record)) if stored == *key => self.with_pages(&stored, record).map(Some),
             Ok(_) => Err(self.engine().damage(&row_key, "the row holds another key")),
             Err(damage) => Err(self.engine().damage(&row_key, damage)),
         }
