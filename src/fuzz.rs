@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::BytesMut;
 use simpledynamo_actors::{
-    bridge::codec::{Decoded, Decoder, encode_stamped},
+    bridge::codec::{Decoded, Decoder, PLAIN_BYTES_MAX, encode_stamped, seal_batch},
     storage,
 };
 use simpledynamo_data as data;
@@ -32,13 +32,20 @@ pub fn requests(input: &mut BytesMut) -> usize {
 }
 
 /// Fuzzes the peer codec: every decoded message must round-trip. Random bytes rarely have a valid
-/// checksum, so they are also decoded as a bare tag and body.
+/// checksum, so they are also decoded as a bare tag and body, and as the body of a batch.
 pub fn peer_frames(bytes: &[u8]) {
     if let Some((tag, body)) = bytes.split_first() {
         simpledynamo_protocol::message::encoding::fuzz((*tag).into(), body);
     }
+    let mut batch = BytesMut::from(bytes);
+    if bytes.len() < PLAIN_BYTES_MAX / 2 {
+        seal_batch(&mut batch);
+    }
+    [BytesMut::from(bytes), batch].into_iter().for_each(round_trip_frames);
+}
+
+fn round_trip_frames(mut input: BytesMut) {
     let decoder = Decoder::new(FRAME_BYTES);
-    let mut input = BytesMut::from(bytes);
     while let Ok(Some(decoded)) = decoder.decode(&mut input) {
         let (message, trace, epoch) = match &decoded {
             Decoded::Message(message) => (message, None, 0),
@@ -53,7 +60,7 @@ pub fn peer_frames(bytes: &[u8]) {
             Ok(frame.len()),
             "{message} was decoded from a frame but does not fit into one"
         );
-        assert_eq!(decoder.decode(&mut frame), Ok(Some(decoded)));
+        assert_eq!(Decoder::new(FRAME_BYTES).decode(&mut frame), Ok(Some(decoded)));
     }
 }
 

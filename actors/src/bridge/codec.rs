@@ -21,6 +21,9 @@
 //! its length, and is accepted up to that length. Older versions skip the announcement and apply
 //! their limit.
 //!
+//! **Batches.** The frames of one write share a checksum: they are the body of a [`BATCH`] frame, and
+//! their own checksums are 0. Only peers of [version](super::hello::VERSION_BATCHES) 5 get batches.
+//!
 //! Caveats. postcard is not self-describing, so a changed message needs a new tag. The CRC detects
 //! every burst error of up to 32 bits; if the length itself is corrupted, a bad frame passes once
 //! in 2³². It does not protect against an attacker: see [`super::hello`].
@@ -31,7 +34,7 @@ use simpledynamo_protocol::{
     codec::{Encoded, Sink},
     message::Message,
 };
-use std::{fmt, sync::LazyLock};
+use std::{cell::Cell, fmt, sync::LazyLock};
 
 /// Bytes before the body: length, tag, checksum.
 pub const HEADER_BYTES: usize = LENGTH_BYTES + FOLLOWING_MIN;
@@ -48,6 +51,8 @@ pub const FRAME_BYTES_MAX: usize = 1 << 30;
 /// LE, header included.
 pub const ANNOUNCEMENT: u16 = 0x7fff;
 pub const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + LENGTH_BYTES;
+/// The tag of a frame whose body is a sequence of frames without checksums.
+pub const BATCH: u16 = 0x7ffe;
 
 /// The tag bit that marks a frame as carrying a trace.
 pub const TRACED: u16 = 0x8000;
@@ -66,6 +71,8 @@ pub enum CodecError {
     /// The declared length does not cover the tag and the checksum.
     TooShort(usize),
     Checksum,
+    /// The lengths of the frames in a batch do not add up to its body.
+    Batch,
 }
 
 impl fmt::Display for CodecError {
@@ -81,6 +88,7 @@ impl fmt::Display for CodecError {
                 )
             }
             CodecError::TooShort(length) => write!(f, "invalid frame length {length}"),
+            CodecError::Batch => f.write_str("a frame does not fit into its batch"),
             CodecError::Checksum => {
                 f.write_str("checksum mismatch: the frame was corrupted in transit")
             }
@@ -114,6 +122,20 @@ pub fn encode_stamped(
     limit: usize,
 ) -> Result<usize, CodecError> {
     let start = out.len();
+    let size = encode_unsealed(message, trace, epoch, out, limit)?;
+    seal_each(out.get_mut(start..).unwrap_or_default());
+    Ok(size)
+}
+
+/// Like [`encode_stamped`], but leaves the checksum to `seal_each` or [`seal_batch`].
+pub(super) fn encode_unsealed(
+    message: &Message,
+    trace: Option<&Trace>,
+    epoch: u64,
+    out: &mut BytesMut,
+    limit: usize,
+) -> Result<usize, CodecError> {
+    let start = out.len();
     let too_large = CodecError::TooLarge { bytes: 0, limit };
     if limit < HEADER_BYTES {
         return Err(too_large);
@@ -137,7 +159,7 @@ pub fn encode_stamped(
         out.truncate(start);
         return Err(too_large);
     };
-    finish(out.get_mut(start..).unwrap_or_default(), length, tag);
+    set_header(out.get_mut(start..).unwrap_or_default(), length, tag);
     if size <= PLAIN_BYTES_MAX {
         return Ok(size);
     }
@@ -146,17 +168,40 @@ pub fn encode_stamped(
     out.put_bytes(0, HEADER_BYTES);
     out.put_u32_le(length + LENGTH_BYTES as u32);
     let following = (ANNOUNCEMENT_BYTES - LENGTH_BYTES) as u32;
-    finish(out.get_mut(start..).unwrap_or_default(), following, ANNOUNCEMENT);
+    set_header(out.get_mut(start..).unwrap_or_default(), following, ANNOUNCEMENT);
     out.put_slice(&frame);
     Ok(ANNOUNCEMENT_BYTES + size)
 }
 
-/// Fills in the header of a frame whose body is already written.
-fn finish(frame: &mut [u8], length: u32, tag: u16) {
-    let (mut header, body) = frame.split_at_mut(HEADER_BYTES.min(frame.len()));
-    header.put_u32_le(length);
-    header.put_u16_le(tag);
-    header.put_u32_le(checksum(length, tag, body));
+/// Fills in the length and the tag of a frame whose body is already written.
+fn set_header(mut frame: &mut [u8], length: u32, tag: u16) {
+    frame.put_u32_le(length);
+    frame.put_u16_le(tag);
+}
+
+/// Fills in the checksum of each frame.
+pub(super) fn seal_each(mut frames: &mut [u8]) {
+    while let Some(([a, b, c, d, e, f, declared @ ..], rest)) =
+        frames.split_first_chunk_mut::<HEADER_BYTES>()
+    {
+        let (length, tag) = (u32::from_le_bytes([*a, *b, *c, *d]), u16::from_le_bytes([*e, *f]));
+        let (body, next) = rest.split_at_mut(length as usize - FOLLOWING_MIN);
+        *declared = checksum(length, tag, body).to_le_bytes();
+        frames = next;
+    }
+}
+
+/// Makes the frames one [`BATCH`], or seals each if that would be larger than [`PLAIN_BYTES_MAX`].
+pub fn seal_batch(frames: &mut BytesMut) {
+    let bytes = frames.len();
+    if let Ok(length) = u32::try_from(FOLLOWING_MIN + bytes)
+        && HEADER_BYTES + bytes <= PLAIN_BYTES_MAX
+    {
+        frames.put_bytes(0, HEADER_BYTES);
+        frames.copy_within(..bytes, HEADER_BYTES);
+        set_header(frames, length, BATCH);
+    }
+    seal_each(frames);
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,27 +215,54 @@ pub enum Decoded {
     Unknown(u16),
 }
 
-#[derive(Clone, Copy, Debug)]
+/// Decodes the frames of one connection.
+#[derive(Clone, Debug)]
 pub struct Decoder {
     limit: usize,
+    /// The unread bytes of the current batch, whose checksum was right.
+    in_batch: Cell<usize>,
 }
 
 impl Decoder {
     /// `limit` is the largest frame accepted without an `ANNOUNCEMENT`, in bytes, header included.
     #[must_use]
     pub fn new(limit: usize) -> Decoder {
-        Decoder { limit }
+        Decoder { limit, in_batch: Cell::new(0) }
     }
 
     /// Removes the next frame from `received`. Returns `None` if it is incomplete. After an error
     /// the buffer is unusable.
     #[inline]
     pub fn decode(&self, received: &mut BytesMut) -> Result<Option<Decoded>, CodecError> {
-        let Some(Frame { tag, body, size }) = front(received, self.limit)? else { return Ok(None) };
+        let Frame { tag, body, size } = if self.in_batch.get() > 0 {
+            self.next_of_batch(received)?
+        } else {
+            match front(received, self.limit)? {
+                None => return Ok(None),
+                Some(Frame { tag: BATCH, body, size }) if !body.is_empty() => {
+                    self.in_batch.set(body.len());
+                    received.advance(size - self.in_batch.get());
+                    self.next_of_batch(received)?
+                }
+                Some(frame) => frame,
+            }
+        };
         let (tag, traced) = (tag & !TRACED, tag & TRACED != 0);
         let decoded = read(tag, traced, body).unwrap_or(Decoded::Unknown(tag));
         received.advance(size);
         Ok(Some(decoded))
+    }
+
+    #[inline]
+    fn next_of_batch<'a>(&self, received: &'a [u8]) -> Result<Frame<'a>, CodecError> {
+        let batch = received.get(..self.in_batch.get()).unwrap_or_default();
+        let (length, rest) = split_u32(batch).ok_or(CodecError::Batch)?;
+        let following = rest.get(..length as usize).ok_or(CodecError::Batch)?;
+        let ([low, high, ..], body) =
+            following.split_first_chunk::<FOLLOWING_MIN>().ok_or(CodecError::Batch)?;
+        let size = LENGTH_BYTES + following.len();
+        self.in_batch.set(batch.len() - size);
+        Ok(Frame { tag: u16::from_le_bytes([*low, *high]), body, size })
     }
 }
 

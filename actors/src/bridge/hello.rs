@@ -35,13 +35,15 @@ use std::{cell::RefCell, fmt};
 /// The first four bytes of every packet. No client protocol starts with them.
 pub const MAGIC: [u8; 4] = *b"SDYN";
 pub const VERSION_MIN: u16 = 1;
-pub const VERSION_MAX: u16 = VERSION_ACCEPT_IF;
+pub const VERSION_MAX: u16 = VERSION_BATCHES;
 /// The first version in which a frame may carry a [trace](crate::flow::Trace).
 pub const VERSION_TRACES: u16 = 2;
 /// The first version in which the listener reports the dialer's earlier incarnations.
 pub const VERSION_PAST: u16 = 3;
 /// The first version with conditional accepts.
 pub const VERSION_ACCEPT_IF: u16 = 4;
+/// The first version in which frames may come in [batches](super::codec::BATCH).
+pub const VERSION_BATCHES: u16 = 5;
 /// Limit on a packet's body, and so on the memory of an unauthenticated connection. The largest
 /// hello takes about 100 bytes.
 pub const PACKET_BYTES_MAX: usize = 256;
@@ -512,11 +514,11 @@ mod tests {
             Offering::begin(&b, hello, [2; 32], remembers(&hello))
                 .map(|offering| offering.transcript.offer.version)
         };
-        let none = Err(Refusal::Version { min: 1, max: 4 });
+        let none = Err(Refusal::Version { min: 1, max: 5 });
         assert_eq!(offered(1, 1), Ok(1));
-        assert_eq!(offered(0, 9), Ok(4));
+        assert_eq!(offered(0, 9), Ok(5));
         assert_eq!(offered(2, 3), Ok(3));
-        assert_eq!(offered(5, 9), none);
+        assert_eq!(offered(6, 9), none);
         assert_eq!(offered(0, 0), none);
         assert_eq!(offered(3, 1), none, "an empty range");
     }

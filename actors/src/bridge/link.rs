@@ -4,7 +4,7 @@
 //! ([`super::listen`]).
 //!
 //! Senders encode directly into the link's buffer. One task per peer writes the whole buffer, so
-//! under load many messages share a system call. Sending never blocks: a message that does not fit
+//! under load many messages share a system call and a checksum. Sending never blocks: a message that does not fit
 //! is dropped and counted.
 //!
 //! **Without a connection**, messages are queued during a connection attempt (at most
@@ -23,7 +23,9 @@ use super::{
     Counters, Inbound, LinkStats, PeerIdentity, codec,
     dial_back::DialBack,
     handshake::{self, HandshakeError},
-    hello::{Credentials, Refusal, VERSION_ACCEPT_IF, VERSION_PAST, VERSION_TRACES},
+    hello::{
+        Credentials, Refusal, VERSION_ACCEPT_IF, VERSION_BATCHES, VERSION_PAST, VERSION_TRACES,
+    },
     net::Net,
     peer_addresses::PeerAddresses,
 };
@@ -137,7 +139,7 @@ impl Default for LinkLogs {
 
 #[derive(Default)]
 struct Queue {
-    /// Encoded frames.
+    /// Encoded frames, without their checksums.
     waiting: BytesMut,
     frames: u64,
     /// Messages queued so far, per [`MessageClass`].
@@ -307,23 +309,19 @@ impl Link {
             _ => None,
         };
         let message = timed.as_ref().unwrap_or(message);
-        let bytes = match codec::encode_stamped(
-            message,
-            trace.as_ref(),
-            epoch,
-            &mut queue.waiting,
-            limit,
-        ) {
-            Ok(bytes) => bytes,
-            Err(_) if waiting > 0 => {
-                self.0.counters.lock().dropped_full += 1;
-                return (Sent::Full, 0, false);
-            }
-            Err(_) => {
-                self.0.counters.lock().dropped_large += 1;
-                return (Sent::TooLarge, 0, false);
-            }
-        };
+        let bytes =
+            match codec::encode_unsealed(message, trace.as_ref(), epoch, &mut queue.waiting, limit)
+            {
+                Ok(bytes) => bytes,
+                Err(_) if waiting > 0 => {
+                    self.0.counters.lock().dropped_full += 1;
+                    return (Sent::Full, 0, false);
+                }
+                Err(_) => {
+                    self.0.counters.lock().dropped_large += 1;
+                    return (Sent::TooLarge, 0, false);
+                }
+            };
         queue.frames += 1;
         if let Some(count) = queue.sent.get_mut(message.class() as usize) {
             *count += 1;
@@ -417,7 +415,8 @@ impl Link {
                     let since = Instant::now();
                     self.connected(identity, version, &recorder);
                     inbound.met(identity);
-                    let end = self.write_frames(stream).await;
+                    let sends_batches = N::BATCHES && version >= VERSION_BATCHES;
+                    let end = self.write_frames(stream, sends_batches).await;
                     self.0.logs.ended.info(|| format!("connection to node {peer} ended: {end}"));
                     self.lost();
                     failures = if since.elapsed() >= STABLE_AFTER { 0 } else { failures + 1 };
@@ -469,10 +468,19 @@ impl Link {
     }
 
     /// Writes queued frames until the connection ends. Returns the reason.
-    async fn write_frames<S: AsyncRead + AsyncWrite + Unpin>(&self, mut stream: S) -> io::Error {
+    async fn write_frames<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        mut stream: S,
+        sends_batches: bool,
+    ) -> io::Error {
         let mut batch = BytesMut::new();
         loop {
-            if self.take(&mut batch) {
+            if let frames @ 1.. = self.take(&mut batch) {
+                if sends_batches && frames > 1 {
+                    codec::seal_batch(&mut batch);
+                } else {
+                    codec::seal_each(&mut batch);
+                }
                 if let Err(error) = self.write(&mut stream, &batch).await {
                     return error;
                 }
@@ -494,8 +502,8 @@ impl Link {
         }
     }
 
-    /// Swaps `batch` with the queue's buffer. Returns whether there is anything to write.
-    fn take(&self, batch: &mut BytesMut) -> bool {
+    /// Swaps `batch` with the queue's buffer. Returns the number of its frames.
+    fn take(&self, batch: &mut BytesMut) -> u64 {
         batch.clear();
         if batch.capacity() > IDLE_CAPACITY_MAX {
             *batch = BytesMut::new();
@@ -505,7 +513,7 @@ impl Link {
         (queue.traced, queue.first_expiry) = (false, None);
         queue.writing_bytes = batch.len();
         queue.writing_frames = std::mem::take(&mut queue.frames);
-        !batch.is_empty()
+        queue.writing_frames
     }
 
     async fn write<S: AsyncWrite + Unpin>(&self, stream: &mut S, batch: &[u8]) -> io::Result<()> {
@@ -700,6 +708,7 @@ mod tests {
             link.send(&request.into(), 0, Origin::default(), &recorder);
             let mut frames = BytesMut::new();
             link.take(&mut frames);
+            codec::seal_each(&mut frames);
             match codec::Decoder::new(1024).decode(&mut frames) {
                 Ok(Some(codec::Decoded::Message(Message::AcceptIf(sent)))) => sent.expires,
                 other => panic!("{other:?}"),

@@ -31,6 +31,9 @@ pub trait Net: Clone + 'static {
     type Stream: AsyncRead + AsyncWrite + Unpin + 'static;
     type Listener: 'static;
 
+    /// Whether frames are sent in batches. A simulated network needs single frames for its faults.
+    const BATCHES: bool = true;
+
     /// Listens at `at`, and returns the bound address. With port 0 the system picks a port.
     fn bind(
         &self,

@@ -33,6 +33,8 @@ impl Net for SimNet {
     type Stream = SimStream;
     type Listener = ();
 
+    const BATCHES: bool = false;
+
     async fn bind(&self, at: SocketAddr) -> io::Result<((), SocketAddr)> {
         self.wire.borrow_mut().bind(self.node);
         Ok(((), at))

@@ -14,15 +14,19 @@ use std::{collections::VecDeque, sync::Arc};
 /// Messages that the router handles before other actors of its thread may run.
 const BATCH_MAX: usize = 256;
 
-/// Bridge, replica, coordinators → router: protocol messages, in order. The batch can grow until
-/// the router takes it.
-#[derive(Message, Clone, Debug, Default)]
-#[rtype(result = "()")]
-pub struct MessageBatch(Arc<Mutex<VecDeque<FromNode>>>);
+/// Bridge, replica, coordinators, client connections → router: protocol messages or commands, in
+/// order. The batch can grow until the router takes it.
+#[derive(Debug)]
+pub struct MessageBatch<M = FromNode>(Arc<Mutex<VecDeque<M>>>);
 
-impl MessageBatch {
+impl<M> Message for MessageBatch<M> {
+    type Result = ();
+}
+
+impl<M> MessageBatch<M> {
     /// Takes the next messages. `emptied` is an empty queue whose allocation is reused.
-    pub(crate) fn take(self, mut emptied: VecDeque<FromNode>) -> VecDeque<FromNode> {
+    #[must_use]
+    pub fn take(self, mut emptied: VecDeque<M>) -> VecDeque<M> {
         let mut messages = self.0.lock();
         if messages.len() > BATCH_MAX {
             emptied.extend(messages.drain(..BATCH_MAX));
@@ -34,28 +38,33 @@ impl MessageBatch {
 }
 
 /// Batches messages for one router. Cheap to clone, and usable from any thread.
-#[derive(Clone)]
-pub struct MessageBatcher {
-    batch: MessageBatch,
-    router: Recipient<MessageBatch>,
+pub struct MessageBatcher<M: Send = FromNode> {
+    messages: Arc<Mutex<VecDeque<M>>>,
+    router: Recipient<MessageBatch<M>>,
 }
 
-impl MessageBatcher {
+impl<M: Send> Clone for MessageBatcher<M> {
+    fn clone(&self) -> MessageBatcher<M> {
+        MessageBatcher { messages: self.messages.clone(), router: self.router.clone() }
+    }
+}
+
+impl<M: Send> MessageBatcher<M> {
     /// Creates an empty batcher.
     #[must_use]
-    pub fn new(router: Recipient<MessageBatch>) -> MessageBatcher {
-        MessageBatcher { batch: MessageBatch::default(), router }
+    pub fn new(router: Recipient<MessageBatch<M>>) -> MessageBatcher<M> {
+        MessageBatcher { messages: Arc::default(), router }
     }
 
     /// Adds a message.
     #[inline]
-    pub fn put(&self, message: FromNode) {
-        let mut messages = self.batch.0.lock();
+    pub fn put(&self, message: M) {
+        let mut messages = self.messages.lock();
         messages.push_back(message);
         // Under the lock: another thread that finds a nonempty batch relies on it being in the
         // mailbox already.
         if messages.len() % BATCH_MAX == 1 {
-            self.router.do_send(self.batch.clone());
+            self.router.do_send(MessageBatch(self.messages.clone()));
         }
     }
 }

@@ -414,6 +414,9 @@ names! {
 pub struct NodeHandle {
     /// Executes single-key commands, with one router per shard.
     pub execute: Shards<Recipient<Execute>>,
+    /// Like `execute`, but the commands of one turn share a message.
+    #[doc(hidden)]
+    pub commands: Shards<MessageBatcher<Execute>>,
     /// The dependencies of a front end's transactions.
     pub transactions: TransactionDeps,
     /// Lists the cluster's keys.

@@ -811,6 +811,10 @@ impl Node {
         NodeHandle {
             tombstone_grace: self.settings.tombstone_grace,
             execute: self.addresses.executors(),
+            commands: self
+                .addresses
+                .shards
+                .map(|shard| MessageBatcher::new(shard.router.clone().recipient())),
             transactions: self.transaction_deps(),
             scan: scan.clone().recipient(),
             chosen: scan.clone().recipient(),

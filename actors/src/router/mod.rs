@@ -87,8 +87,9 @@ pub struct Router {
     /// The local replica's answers to this router's reads, not yet handled.
     local_answers: Vec<(message::Message, Cause)>,
     clients: FastMap<u64, Client>,
-    /// An allocation to reuse for the next [`MessageBatch`].
+    /// Allocations to reuse for the next [`MessageBatch`].
     emptied: VecDeque<FromNode>,
+    emptied_commands: VecDeque<Execute>,
     /// The last clock reading, taken after the current messages arrived.
     now: Now,
     suspected: BTreeSet<NodeId>,
@@ -152,6 +153,7 @@ impl Router {
             local_answers: Vec::new(),
             clients: FastMap::default(),
             emptied: VecDeque::new(),
+            emptied_commands: VecDeque::new(),
             now: Now::default(),
             suspected: BTreeSet::new(),
             pool: CoordinatorPool::new(deps.clone(), shared, coordinators),
@@ -208,6 +210,29 @@ impl Router {
         let chain = || self.routing.chain(range.id);
         let full = self.full_disks.blocking_nodes(&self.settings, &range.replicas, chain);
         (!full.is_empty()).then_some(Verdict::DiskFull(full))
+    }
+
+    /// Starts a client's operation.
+    fn execute(&mut self, Execute { key, command, keep, reply }: Execute) {
+        let spans = ClientSpans::of(self.deps.recorder.spans(), &command);
+        if let Some(verdict) = self.rejected(&key, &command) {
+            let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
+            self.stats.refused += 1;
+            self.deps.metrics.rejected(CommandKind::from(&command));
+            self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
+            let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
+            return;
+        }
+        let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
+        let op = self.decide(|routing, now, is_suspected, out| {
+            routing.submit(now, of, command, is_suspected, out)
+        });
+        let keep = keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
+        let cause = self.note_command(op, name, &key, keep);
+        let since = self.now.mono;
+        let client = Client { reply, key, command: kind, since, cause, retried: false, spans };
+        self.clients.insert(op.seq, client);
+        self.apply_effects(cause);
     }
 
     /// Executes the pending steps. `cause` is the message that led to them.
@@ -401,29 +426,25 @@ impl Handler<Execute> for Router {
     type Result = ();
 
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
-        let Execute { key, command, keep, reply } = execute;
         self.yields.count(ctx);
-        let spans = ClientSpans::of(self.deps.recorder.spans(), &command);
-        if let Some(verdict) = self.rejected(&key, &command) {
-            let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
-            self.stats.refused += 1;
-            self.deps.metrics.rejected(CommandKind::from(&command));
-            self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
-            let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
-            return;
-        }
         self.refresh();
-        let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
-        let op = self.decide(|routing, now, is_suspected, out| {
-            routing.submit(now, of, command, is_suspected, out)
-        });
         self.deps.recorder.turn_at(self.now.mono);
-        let keep = keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
-        let cause = self.note_command(op, name, &key, keep);
-        let since = self.now.mono;
-        let client = Client { reply, key, command: kind, since, cause, retried: false, spans };
-        self.clients.insert(op.seq, client);
-        self.apply_effects(cause);
+        self.execute(execute);
+    }
+}
+
+impl Handler<MessageBatch<Execute>> for Router {
+    type Result = ();
+
+    fn handle(&mut self, batch: MessageBatch<Execute>, ctx: &mut Context<Self>) {
+        let mut commands = batch.take(std::mem::take(&mut self.emptied_commands));
+        self.refresh();
+        self.deps.recorder.turn_at(self.now.mono);
+        for execute in commands.drain(..) {
+            self.yields.count(ctx);
+            self.execute(execute);
+        }
+        self.emptied_commands = commands;
     }
 }
 

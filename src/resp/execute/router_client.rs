@@ -20,7 +20,7 @@ impl RouterClient {
     pub(crate) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, completion) = oneshot::channel();
         let keep = self.tracker.keep.get();
-        self.node.execute.do_send(Execute { key, command, keep, reply });
+        self.node.commands.of(&key).put(Execute { key, command, keep, reply });
         completion
     }
 

@@ -10,9 +10,9 @@ use simpledynamo_actors::{
     messages::{
         AcquireLease, AddJobWorker, AskRingProgress, AskSnapshot, AskStatus, AskTable, AskTraffic,
         Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, Execute, ExportKeys, ExportPage,
-        Liveness, LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, ProbePeers,
-        RequestStats, RingError, RingLinks, RingPlan, RouteNotification, ScanPage, SendToPeers,
-        Status, Table, Traffic, TransactionDeps, Verdict,
+        Liveness, LocalGet, LocalPage, LocalRows, Member, MessageBatch, MessageBatcher, NodeHandle,
+        Page, Phase, ProbePeers, RequestStats, RingError, RingLinks, RingPlan, RouteNotification,
+        ScanPage, SendToPeers, Status, Table, Traffic, TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -144,6 +144,7 @@ impl FakeNode {
         let handle = NodeHandle {
             waiting: std::sync::Arc::new(Default::default),
             execute: address.clone().recipient().into(),
+            commands: MessageBatcher::new(address.clone().recipient()).into(),
             transactions: TransactionDeps {
                 pages: None,
                 spans: Default::default(),
@@ -190,6 +191,13 @@ impl FakeNode {
 
 impl Actor for FakeNode {
     type Context = Context<FakeNode>;
+}
+
+impl Handler<MessageBatch<Execute>> for FakeNode {
+    type Result = ();
+    fn handle(&mut self, batch: MessageBatch<Execute>, ctx: &mut Self::Context) {
+        batch.take(Default::default()).into_iter().for_each(|execute| self.handle(execute, ctx));
+    }
 }
 
 impl Handler<Execute> for FakeNode {

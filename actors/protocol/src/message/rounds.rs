@@ -93,6 +93,12 @@ pub struct Query {
     pub cached: Option<Stamp>,
 }
 
+impl Query {
+    /// The value of `cached` with which a router asks only for the stamp. No record has it, so a replica
+    /// of an older version returns its record.
+    pub const STAMP_ONLY: Stamp = Stamp { ballot: Ballot::ZERO, version: 0 };
+}
+
 /// The response to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct State {
@@ -109,7 +115,7 @@ pub struct State {
 pub enum StoredRecord {
     /// The key has no row.
     Nothing,
-    /// The replica's record has the stamp that the caller has cached, so the record is omitted.
+    /// The record is omitted, because the caller has it or has asked only for its stamp.
     Same(Stamp),
     /// A record that the caller does not have.
     Record(Record),

@@ -33,6 +33,12 @@ impl Record {
         Record { stamp, datum, dedup, pages: None }
     }
 
+    /// A copy with only the stamp and the contents.
+    #[must_use]
+    pub fn contents_only(&self) -> Record {
+        Record::new(self.stamp, self.datum.clone(), DedupTable::default())
+    }
+
     /// The size of the value, the deduplication table and the new pages, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {

@@ -20,7 +20,7 @@ use crate::{
     effect::{Effect, Effects, Write},
     message::{
         Accept, AcceptIf, Accepted, Collect, Differs, Message, NoVote, Prepare, Promise, Query,
-        Reason, Refused, Round, State, StoredRecord,
+        Reason, Refused, Round, State, StoredRecord, callers,
     },
     node::headroom::Headroom,
     record::{Key, Record, ballot::Ballot, stamp_of},
@@ -206,11 +206,15 @@ impl Acceptor {
     /// Builds a voter's response to a query. The record is already durable, so no fsync is needed.
     #[must_use]
     pub fn answer_to(request: &Query, stored: Option<&Record>) -> State {
+        let is_for_router = request.rpc.caller == callers::ROUTER;
+        let is_stamp_only = is_for_router && request.cached == Some(Query::STAMP_ONLY);
         let stored = match stored {
             None => StoredRecord::Nothing,
-            Some(record) if request.cached == Some(record.stamp) => {
+            Some(record) if is_stamp_only || request.cached == Some(record.stamp) => {
                 StoredRecord::Same(record.stamp)
             }
+            // A router never builds on a record, so it needs no deduplication table.
+            Some(record) if is_for_router => StoredRecord::Record(record.contents_only()),
             Some(record) => StoredRecord::Record(record.without_new_pages()),
         };
         State { key: request.key.clone(), rpc: request.rpc, stored }

@@ -569,8 +569,7 @@ impl Routing {
         for time in self.heard.values_mut().chain(unanswered) {
             *time = *time + span;
         }
-        for (seq, pending) in self.pending.iter_mut() {
-            self.timers.remove(&(pending.next, seq));
+        for (_, pending) in self.pending.iter_mut() {
             pending.deadline = (pending.deadline + span).min(pending.deadline_max);
             pending.next = (pending.next + span).min(pending.deadline);
             for attempt in &mut pending.attempts {
@@ -579,8 +578,8 @@ impl Routing {
             if let Some(reading) = &mut pending.reading {
                 reading.discount_stall(span);
             }
-            self.timers.insert((pending.next, seq));
         }
+        self.timers = self.pending.iter().map(|(seq, pending)| (pending.next, seq)).collect();
     }
 
     #[must_use]

@@ -4,6 +4,7 @@
 //! needs no ballot, and takes one round trip. The router queries a quorum, starting with the local
 //! replica. If the responses differ or one is late, it queries another replica. It falls back to a
 //! coordinator if there is still no agreement, or if the value has expired and needs a tombstone.
+//! Of the first quorum, only one replica returns its record, and the others their stamps.
 //!
 //! A read takes this path only if the router has no other operation in flight on the key. For a hot
 //! key the coordinator is cheaper, because it serves many reads in one round.
@@ -26,6 +27,7 @@ use crate::{
     },
     time::{Now, Time},
 };
+use smallvec::SmallVec;
 use std::time::Duration;
 
 /// A reason for falling back to a coordinator, as shown in request traces.
@@ -41,12 +43,21 @@ enum ReadResponse {
     Void,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueryKind {
+    First,
+    /// A query that is sent together with the first. Too few of these are sent to form a quorum, so
+    /// every agreement includes a record.
+    StampOnly,
+    Later,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct QuorumRead {
     sent: Time,
-    responses: Vec<(NodeId, ReadResponse)>,
-    /// The local replica's record. Replicas with the same stamp respond without their record.
-    own: Option<Record>,
+    responses: SmallVec<[(NodeId, ReadResponse); 3]>,
+    /// The records received so far. A replica with the stamp of the first responds without its record.
+    records: SmallVec<[Record; 1]>,
 }
 
 impl QuorumRead {
@@ -148,25 +159,32 @@ impl Routing {
             return false;
         }
         // The local replica goes first: it is fast, and the others can then omit the record.
-        let queried: Vec<_> = match own {
-            Some(own) => vec![own],
+        let queried: SmallVec<[_; 4]> = match own {
+            Some(own) => SmallVec::from_slice(&[own]),
             None => quorum.pick(trusted()).collect(),
         };
         let responses = queried.iter().map(|node| (*node, ReadResponse::Open)).collect();
-        pending.reading = Some(QuorumRead { sent: now, responses, own: None });
+        pending.reading = Some(QuorumRead { sent: now, responses, records: SmallVec::new() });
         for (at, to) in queried.iter().enumerate() {
-            self.query(now, seq, *to, at == 0, out);
+            let kind = if at == 0 { QueryKind::First } else { QueryKind::StampOnly };
+            self.query(now, seq, *to, kind, out);
         }
         self.read_hedge.earn();
         self.reschedule(seq, now + self.hedge_delay());
         true
     }
 
-    fn query(&mut self, now: Time, seq: u64, to: NodeId, first: bool, out: &mut Vec<Step>) {
+    fn query(&mut self, now: Time, seq: u64, to: NodeId, kind: QueryKind, out: &mut Vec<Step>) {
         let Some(pending) = self.pending.get(seq) else { return };
-        let cached = pending.reading.as_ref().and_then(|reading| stamp_of(reading.own.as_ref()));
+        let cached = match kind {
+            QueryKind::First => None,
+            QueryKind::StampOnly => Some(Query::STAMP_ONLY),
+            QueryKind::Later => {
+                pending.reading.as_ref().and_then(|it| stamp_of(it.records.first()))
+            }
+        };
         let query = Query { key: pending.key.clone(), rpc: self.rpc_id(seq), cached };
-        out.push(Step::Query { to, op: self.op(seq), query, first });
+        out.push(Step::Query { to, op: self.op(seq), query, first: kind == QueryKind::First });
         if to != self.me {
             self.unanswered.entry(to).or_insert(Unanswered {
                 since: now,
@@ -184,7 +202,7 @@ impl Routing {
         let open = self.pending.iter().filter(|(_, pending)| waits(pending));
         let open: Vec<_> = open.map(|(seq, _)| seq).collect();
         for seq in open {
-            self.query(now, seq, node, false, out);
+            self.query(now, seq, node, QueryKind::Later, out);
         }
     }
 
@@ -229,10 +247,8 @@ impl Routing {
         if !reading.record_response(from, ReadResponse::Holds(stamp)) {
             return;
         }
-        if from == self.me
-            && let StoredRecord::Record(record) = &body.stored
-        {
-            reading.own = Some(record.clone());
+        if let StoredRecord::Record(record) = body.stored {
+            reading.records.push(record);
         }
         let quorum = read_quorum(&pending.replicas, size, self.configured_for);
         if !quorum.is_met_by(reading.nodes(|response| response == ReadResponse::Holds(stamp))) {
@@ -243,14 +259,10 @@ impl Routing {
         if pending.attempts.is_empty() && reading.first_agree_on(stamp, quorum) {
             self.read_hedge.sample(now.mono.since(reading.sent));
         }
-        let record = match &body.stored {
-            StoredRecord::Nothing => None,
-            StoredRecord::Record(record) => Some(record),
-            StoredRecord::Same(_) => match &reading.own {
-                Some(own) if Some(own.stamp) == stamp => Some(own),
-                _ => return,
-            },
-        };
+        let record = reading.records.iter().find(|record| Some(record.stamp) == stamp);
+        if stamp_of(record) != stamp {
+            return;
+        }
         let entities = self.config.entities;
         let datum = record.map(|record| &record.datum);
         let version = record.map_or(0, |record| record.stamp.version);
@@ -336,7 +348,7 @@ impl Routing {
             self.config.reads.map(|size| read_quorum(&pending.replicas, size, self.configured_for));
         let differ = quorum.is_some_and(|quorum| reading.has_responses(quorum));
         reading.responses.push((to, ReadResponse::Open));
-        self.query(now, seq, to, false, out);
+        self.query(now, seq, to, QueryKind::Later, out);
         let wait = if differ { LAST_REPLICA_WAIT } else { self.hedge_delay() };
         self.reschedule(seq, now + wait);
         true

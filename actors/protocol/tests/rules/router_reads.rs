@@ -10,6 +10,7 @@ use simpledynamo_protocol::{
         ballot::{Ballot, Stamp},
         dedup::OpId,
     },
+    register::acceptor::Acceptor,
     ring::{NodeId, Ring},
     routing::{Config, PeerRole, Routing, Step, Verdict},
     time::{Now, Time},
@@ -193,6 +194,33 @@ fn the_local_replica_is_queried_first_and_its_stamp_is_passed_on() {
             fx.reply_state(other, &queries[0].1, remote);
             assert_eq!(fx.take_verdict(), value(3));
         }
+    }
+}
+
+#[test]
+fn the_second_replica_returns_only_its_stamp_and_any_agreeing_one_the_record() {
+    let (first, second, third) = (0, 1, 2);
+    for order in [[first, second], [second, first], [second, third], [third, second]] {
+        let mut fx = Fixture::new(non_replica());
+        fx.submit(Command::Get);
+        let mut queries = fx.take_queries();
+        assert_eq!(
+            (queries[first].1.cached, queries[second].1.cached),
+            (None, Some(Query::STAMP_ONLY))
+        );
+        if order.contains(&third) {
+            fx.now = fx.now + TIMEOUT;
+            fx.routing.wake(fx.now, |_| false, &mut fx.steps);
+            queries.extend(fx.take_queries());
+            fx.reply_state(queries[first].0, &queries[first].1, state_at(2));
+        }
+        let StoredRecord::Record(record) = state_at(3) else { unreachable!() };
+        for (to, query) in order.map(|at| &queries[at]) {
+            let stored = Acceptor::answer_to(query, Some(&record)).stored;
+            assert_eq!(matches!(stored, StoredRecord::Same(_)), *to == replicas()[second]);
+            fx.reply_state(*to, query, stored);
+        }
+        assert_eq!(fx.take_verdict(), value(3), "{order:?}");
     }
 }
 

@@ -2,7 +2,8 @@
 
 use super::{
     super::codec::{
-        ANNOUNCEMENT_BYTES, CodecError, Decoded, Decoder, HEADER_BYTES, PLAIN_BYTES_MAX, encode,
+        ANNOUNCEMENT_BYTES, BATCH, CodecError, Decoded, Decoder, HEADER_BYTES, PLAIN_BYTES_MAX,
+        encode, encode_unsealed, seal_batch,
     },
     golden::examples,
 };
@@ -62,6 +63,61 @@ fn every_flipped_bit_of_every_message_is_an_error_or_incomplete() {
             assert_eq!(decoded, [], "{message} with bit {bit} flipped");
             assert!(error.is_some() || bit < 32, "only a longer length may wait for more");
         }
+    }
+}
+
+fn unsealed(messages: &[Message]) -> BytesMut {
+    let mut bytes = BytesMut::new();
+    for message in messages {
+        encode_unsealed(message, None, 0, &mut bytes, LIMIT).unwrap();
+    }
+    bytes
+}
+
+fn batch(messages: &[Message]) -> BytesMut {
+    let mut bytes = unsealed(messages);
+    seal_batch(&mut bytes);
+    bytes
+}
+
+#[test]
+fn a_batch_is_one_frame_and_yields_its_messages_once_it_is_complete() {
+    let (all, whole) = (examples(), batch(&examples()));
+    assert_eq!(whole, frame(BATCH, &unsealed(&all)));
+    assert_eq!(drain(&mut BytesMut::from(&whole[..whole.len() - 1]), LIMIT), (vec![], None));
+    let mut bytes = BytesMut::from(&[&whole[..], &stream(&all), &whole].concat()[..]);
+    assert_eq!(drain(&mut bytes, LIMIT), (expected(&[&all[..]; 3].concat()), None));
+}
+
+#[test]
+fn a_batch_with_a_flipped_bit_yields_no_message() {
+    let whole = batch(&examples()[..3]);
+    for bit in 0..whole.len() * 8 {
+        let mut flipped = whole.clone();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        assert_eq!(drain(&mut flipped, LIMIT).0, [], "bit {bit}");
+    }
+}
+
+#[test]
+fn a_frame_cannot_reach_beyond_its_batch() {
+    let inner = unsealed(&examples()[..1]);
+    for cut in 1..inner.len() {
+        let mut bytes = frame(BATCH, &inner[..cut]);
+        bytes.put_slice(&inner[cut..]);
+        assert_eq!(drain(&mut bytes, LIMIT), (vec![], Some(CodecError::Batch)), "{cut}");
+    }
+    assert_eq!(drain(&mut frame(BATCH, &[0; 20]), LIMIT), (vec![], Some(CodecError::Batch)));
+    assert_eq!(drain(&mut frame(BATCH, &[]), LIMIT), (vec![Decoded::Unknown(BATCH)], None));
+}
+
+#[test]
+fn frames_that_are_too_large_for_a_batch_are_sent_singly() {
+    for bytes in [PLAIN_BYTES_MAX / 2, PLAIN_BYTES_MAX] {
+        let large =
+            Message::from(Prepare { key: vec![7; bytes].into(), ballot: Default::default() });
+        let both = [large.clone(), large];
+        assert!(batch(&both) == stream(&both));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Invariant: a stamp (ballot and version) is never used for two different records of a key.
 
 use simpledynamo_protocol::{
-    message::{Message, StoredRecord},
+    message::{Message, StoredRecord, callers},
     record::{
         Key, Record,
         ballot::{Ballot, Stamp},
@@ -21,7 +21,11 @@ impl Stamps {
                 promise.record.as_ref().map_or(Ok(()), |record| self.seen(&promise.key, record))
             }
             Message::State(state) => match &state.stored {
-                // A reader gets the record without its new pages.
+                StoredRecord::Record(record) if state.rpc.caller == callers::ROUTER => {
+                    let first = self.0.get(&(state.key.clone(), record.stamp));
+                    same(first.is_none_or(|first| first.datum == record.datum))
+                }
+                // A coordinator gets the record without its new pages.
                 StoredRecord::Record(record) if record.pages.is_some() => {
                     let first = self.0.get(&(state.key.clone(), record.stamp));
                     same(first.is_none_or(|first| first.without_new_pages() == *record))
