@@ -265,7 +265,7 @@ impl Handler<FromNode> for Coordinator {
         for (from, message) in messages {
             self.step(delivery.cause, |proposer, out| match message {
                 message::Message::Request(request) => {
-                    proposer.request_with_hint(now, request, |key| deps.replica.read(key), out);
+                    proposer.request_with_hint(now, request, |key| deps.replica.hint(key), out);
                 }
                 message => proposer.message(now, from, message, out),
             });

@@ -34,6 +34,7 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 /// How the next commit fails.
@@ -65,6 +66,8 @@ struct DiskState {
     forgotten: Vec<Write>,
     /// Whether commits are acknowledged before they are durable.
     acks_early: bool,
+    /// Whether reads wait for the disk, as they do after a restart.
+    is_cold: bool,
     /// The pages that the control `PagesWithRecord` has left to the next commit.
     #[cfg(feature = "broken-rules")]
     postponed: Vec<Write>,
@@ -120,7 +123,8 @@ impl SimDisk {
                 self.newly_durable().extend(found);
             }
         }
-        SimDisk { state: Arc::default(), ..self.clone() }
+        let state = DiskState { is_cold: true, ..DiskState::default() };
+        SimDisk { state: Arc::new(Mutex::new(state)), ..self.clone() }
     }
 
     /// Returns an empty disk with the same free space.
@@ -308,6 +312,14 @@ impl SimDisk {
 impl Store for SimDisk {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.rows.get(key)
+    }
+
+    fn waits_for_disk(&self) -> bool {
+        self.state().is_cold
+    }
+
+    fn simulated_latency(&self) -> Option<Duration> {
+        Some(Duration::from_millis(1))
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {

@@ -1,5 +1,5 @@
 //! Replica handle: direct calls into the replica, bypassing its mailbox. Queries are answered
-//! immediately, and all other work goes to the writer's queue.
+//! immediately unless they must wait for the disk, and all other work goes to the writer's queue.
 //!
 //! The router, coordinators and bridge of the same thread use the handle. The actor
 //! [`super::Replica`] serves other threads, the writer's results, and the requests of membership,
@@ -7,6 +7,7 @@
 
 use super::{
     HoldRequest, LocalRecipients, PendingAnswer, chain,
+    loader::RowLoader,
     queue::{Queue, RejectedWork, Work},
     waited,
 };
@@ -32,6 +33,7 @@ pub struct ReplicaHandle(Rc<Inner>);
 struct Inner {
     me: NodeId,
     store: Arc<CachedStore<Arc<dyn Store>>>,
+    loader: RowLoader,
     /// `None` after [`ReplicaHandle::close`].
     queue: RefCell<Option<Queue>>,
     chains: bool,
@@ -57,6 +59,7 @@ impl ReplicaHandle {
         let (queue, ring) = (RefCell::new(Some(queue)), RefCell::new(current.get()));
         ReplicaHandle(Rc::new(Inner {
             me,
+            loader: RowLoader::new(store.clone()),
             store,
             queue,
             chains,
@@ -92,7 +95,8 @@ impl ReplicaHandle {
         }
     }
 
-    /// Answers a query of the local router. Also returns the answer's trace context.
+    /// Answers a query of the local router. Also returns the answer's trace context. An answer
+    /// that must wait for the disk goes to the router's mailbox instead.
     pub fn query_local(&self, query: &Query, epoch: u64, cause: Cause) -> Option<(Message, Cause)> {
         let PendingAnswer { message, origin, .. } = self.query(self.0.me, query, epoch, cause)?;
         let cause = self.0.locals.recorder.local(&message, origin);
@@ -100,7 +104,7 @@ impl ReplicaHandle {
     }
 
     /// Answers without the writer, which is safe because the store shows only durable records.
-    /// `None` if the replica is closed or its store has failed.
+    /// `None` if the answer follows later, the replica is closed, or its store has failed.
     fn query(
         &self,
         from: NodeId,
@@ -108,21 +112,39 @@ impl ReplicaHandle {
         epoch: u64,
         cause: Cause,
     ) -> Option<PendingAnswer> {
-        let votes = self.0.queue.borrow().as_ref().map(Queue::votes)?;
-        // The row is read before the epoch is checked. Otherwise it could be read after the range
-        // has moved and the row is deleted.
-        let stored = if votes { self.stored(&query.key)? } else { None };
-        if !votes || !self.admits(from, &query.key, epoch) {
-            // Refuse explicitly, so that the caller does not wait for the answer.
-            let (key, round) = (query.key.clone(), Round::Query(query.rpc));
-            let reason = if votes { Reason::NotReplica } else { Reason::Learning };
-            let message = NoVote { key, round, reason }.into();
-            return Some(PendingAnswer { to: from, message, origin: Origin::from(cause), epoch });
+        if !self.0.queue.borrow().as_ref().map(Queue::votes)? {
+            return Some(abstention((from, epoch, cause), query, Reason::Learning));
+        }
+        if !self.0.loader.is_needed(&query.key) {
+            let stored = self.stored(&query.key)?;
+            return Some(self.answer((from, epoch, cause), query, stored.as_ref()));
+        }
+        let (handle, waiting) = (self.clone(), query.clone());
+        let is_loading = self.0.loader.load(query.key.clone(), move |stored| match stored {
+            Ok(stored) => {
+                handle.0.locals.recorder.turn();
+                handle.send_answer(handle.answer((from, epoch, cause), &waiting, stored.as_ref()));
+            }
+            Err(error) => handle.0.fatal.store(&error),
+        });
+        (!is_loading).then(|| abstention((from, epoch, cause), query, Reason::Overloaded))
+    }
+
+    /// The row must be read before this call checks the epoch. Otherwise it could be read after the
+    /// range has moved and the row is deleted.
+    fn answer(
+        &self,
+        (from, epoch, cause): (NodeId, u64, Cause),
+        query: &Query,
+        stored: Option<&Record>,
+    ) -> PendingAnswer {
+        if !self.admits(from, &query.key, epoch) {
+            return abstention((from, epoch, cause), query, Reason::NotReplica);
         }
         let queue = waited(cause.at, self.0.locals.recorder.now());
         let origin = Origin { cause, queue, handling: 0 };
-        let message = Acceptor::answer_to(query, stored.as_ref()).into();
-        Some(PendingAnswer { to: from, message, origin, epoch })
+        let message = Acceptor::answer_to(query, stored).into();
+        PendingAnswer { to: from, message, origin, epoch }
     }
 
     /// Applies the fence to a query. A refused peer is told this node's epoch.
@@ -144,9 +166,14 @@ impl ReplicaHandle {
         is_admitted
     }
 
-    /// The durable record of a key, for inspection or as a hint. It need not be chosen.
-    pub(crate) fn read(&self, key: &Key) -> Option<Record> {
+    /// The durable record of a key, for inspection.
+    pub(super) fn read(&self, key: &Key) -> Option<Record> {
         self.stored(key)?
+    }
+
+    /// The durable record of a key, unless reading it would wait for the disk.
+    pub(crate) fn hint(&self, key: &Key) -> Option<Record> {
+        if self.0.loader.is_needed(key) { None } else { self.read(key) }
     }
 
     /// Reads the key's record. Returns `None` if the store has failed, which stops the node.
@@ -178,6 +205,11 @@ impl ReplicaHandle {
 
     /// Queues work for the writer. If the queue is full, the round continues without this replica.
     pub(super) fn enqueue(&self, work: Work) {
+        // The writer reads one row after the other, so the rows of its queue are prefetched. The work
+        // itself must not wait, or it could arrive after a `Forget` of its sender.
+        if let Some(key) = work.key().filter(|key| self.0.loader.is_needed(key)) {
+            self.0.loader.load(key.clone(), drop);
+        }
         let pushed = self.0.queue.borrow().as_ref().map_or(Ok(()), |queue| queue.push(work));
         let Err(rejected) = pushed else { return };
         let RejectedWork { work, reason } = *rejected;
@@ -215,6 +247,16 @@ impl ReplicaHandle {
     pub(super) fn fatal(&self) -> &Fatal {
         &self.0.fatal
     }
+}
+
+/// Refuses a query explicitly, so that the caller does not wait for the answer.
+fn abstention(
+    (to, epoch, cause): (NodeId, u64, Cause),
+    query: &Query,
+    reason: Reason,
+) -> PendingAnswer {
+    let message = NoVote { key: query.key.clone(), round: Round::Query(query.rpc), reason }.into();
+    PendingAnswer { to, message, origin: Origin::from(cause), epoch }
 }
 
 /// Builds the `NoVote` answer to rejected work, and returns it with its recipient.

@@ -1,7 +1,7 @@
 //! Replica: the actor that owns this node's copy of the data.
 //!
 //! It answers the coordinators, anti-entropy and scans of all nodes. Queries are answered
-//! immediately from the store, which shows only durable records. Anything that may write goes
+//! from the store, which shows only durable records; the `loader` waits for the disk. Anything that may write goes
 //! through the `queue` to the `writer` thread, and is answered once the change is durable. A
 //! stalled disk therefore delays only writes.
 //!
@@ -18,6 +18,7 @@ mod fence;
 mod handle;
 mod hold;
 mod listing;
+mod loader;
 mod mover;
 mod overlay;
 mod protocol;

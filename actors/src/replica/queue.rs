@@ -74,6 +74,15 @@ impl Work {
         }
     }
 
+    /// The key of a request.
+    pub(super) fn key(&self) -> Option<&Key> {
+        match self {
+            Work::Message { message, .. } => message.key(),
+            Work::Begin { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+
     /// The stamp of a request.
     pub(super) fn epoch(&self) -> u64 {
         match self {

@@ -173,6 +173,11 @@ impl<S: Store> CachedStore<S> {
         &self.store
     }
 
+    #[cfg(test)]
+    pub(crate) fn cache(&self) -> &RecordCache {
+        &self.cache
+    }
+
     /// Reads from the cache only. Returns `None` on a miss.
     #[must_use]
     pub fn peek(&self, key: &Key) -> Option<Cached> {

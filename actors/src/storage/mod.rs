@@ -25,6 +25,7 @@ mod cache;
 mod chain_row;
 mod commit_log;
 mod directory;
+mod disk_waits;
 mod durable;
 mod end_mark;
 mod engine;
@@ -133,6 +134,19 @@ pub trait Store: Send + Sync + 'static {
         self.get(key)
     }
 
+    /// Whether a recent point read had to wait for the disk.
+    #[doc(hidden)]
+    fn waits_for_disk(&self) -> bool {
+        false
+    }
+
+    /// The time that a read takes on a simulated disk, which has no threads.
+    #[cfg(feature = "harness")]
+    #[doc(hidden)]
+    fn simulated_latency(&self) -> Option<std::time::Duration> {
+        None
+    }
+
     /// Commits a batch atomically, with the requested durability. The last write to a key wins. An
     /// empty batch with [`Durability::Sync`] makes all earlier commits durable.
     ///
@@ -234,6 +248,15 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn get_by_key(&self, key: &Key) -> Result<Option<Record>, StoreError> {
         (**self).get_by_key(key)
+    }
+
+    fn waits_for_disk(&self) -> bool {
+        (**self).waits_for_disk()
+    }
+
+    #[cfg(feature = "harness")]
+    fn simulated_latency(&self) -> Option<std::time::Duration> {
+        (**self).simulated_latency()
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {

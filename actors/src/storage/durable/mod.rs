@@ -12,6 +12,7 @@ mod snapshot;
 use super::{
     DataDir, FailureListener, ListedRow, Meta, Store, StoreError, StoreSnapshot, chain_row,
     commit_log::{self, CommitLog, Frame},
+    disk_waits::DiskWaits,
     end_mark::EndMark,
     engine::Engine,
     flusher::Flusher,
@@ -53,6 +54,7 @@ pub struct EngineStore {
     above: AtomicU64,
     mark: Option<EndMark>,
     compacting: AtomicBool,
+    disk_waits: DiskWaits,
     /// The data directory's lock, which must be dropped last.
     _dir: Option<DataDir>,
 }
@@ -108,6 +110,7 @@ impl EngineStore {
             above: AtomicU64::default(),
             mark: None,
             compacting: AtomicBool::default(),
+            disk_waits: DiskWaits::default(),
             _dir: None,
         })
     }
@@ -171,7 +174,7 @@ impl EngineStore {
     /// Reads a row's value from the memtables or the engine.
     fn row(&self, row_key: &[u8]) -> Result<Option<fjall::UserValue>, StoreError> {
         let newest = self.flusher.shared.memtables.read().get(row_key);
-        newest.map_or_else(|| self.engine().get(row_key), Ok)
+        newest.map_or_else(|| self.disk_waits.observe(|| self.engine().get(row_key)), Ok)
     }
 
     fn page_at(&self, address: KeyAddress, name: PageName) -> Result<Option<Value>, StoreError> {
@@ -319,6 +322,10 @@ impl Store for EngineStore {
             Ok(_) => Err(self.engine().damage(&row_key, "the row holds another key")),
             Err(damage) => Err(self.engine().damage(&row_key, damage)),
         }
+    }
+
+    fn waits_for_disk(&self) -> bool {
+        self.disk_waits.are_recent()
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {
