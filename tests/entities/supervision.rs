@@ -116,13 +116,15 @@ struct Processes {
 impl Processes {
     fn start() -> Processes {
         let dir = configure();
-        let out =
-            fs::File::options().create(true).append(true).open(dir.path().join("out")).unwrap();
+        let [out, err] = ["out", "err"].map(|name| {
+            fs::File::options().create(true).append(true).open(dir.path().join(name)).unwrap()
+        });
         let start = |id: &u32| {
             let mut command = Command::new(env::current_exe().unwrap());
             command.args(["supervision::node", "--exact", "--ignored", "--nocapture"]);
             command.env(crate::NODE, id.to_string()).current_dir(dir.path()).stdin(Stdio::piped());
-            command.stdout(out.try_clone().unwrap()).stderr(Stdio::null()).spawn().unwrap()
+            command.stdout(out.try_clone().unwrap()).stderr(err.try_clone().unwrap());
+            command.spawn().unwrap()
         };
         let nodes = IDS.iter().map(start).collect();
         let client = Ring::open(dir.path().join("cluster.toml")).unwrap().visit().unwrap();
@@ -157,7 +159,13 @@ impl Processes {
     fn until(&self, what: &str, holds: impl Fn(&Processes) -> bool) {
         let began = Instant::now();
         while !holds(self) {
-            assert!(began.elapsed() < WAIT_TIMEOUT, "timed out: {what}");
+            assert!(
+                began.elapsed() < WAIT_TIMEOUT,
+                "timed out: {what}\n{} starts; dead letters: {:?}\n{}",
+                self.starts(),
+                self.redis(&format!("HVALS {DEAD_LETTERS}")),
+                fs::read_to_string(self.dir.path().join("err")).unwrap()
+            );
             thread::sleep(Duration::from_millis(20));
         }
     }
@@ -243,6 +251,9 @@ fn failing_jobs_become_dead_letters_and_can_be_retried() {
     t.ask("a", Do::Job(Work::Hang)).unwrap();
     t.until("the job times out", |t| t.dead_letters_with("took longer than 2s") == 1);
     // The job may crash the client's node before the reply.
-    let _ = t.ask("a", Do::Job(Work::Recurse));
+    t.until("the message is handled", |t| {
+        let entity = t.client.get::<Lab>("a").once("recurse");
+        runtime().block_on(entity.ask(Do::Job(Work::Recurse))).is_ok()
+    });
     t.until("the job is a dead letter", |t| t.dead_letters_with("crashed a node") == 1);
 }

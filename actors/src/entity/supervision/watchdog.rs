@@ -22,6 +22,7 @@ use std::{
     sync::{
         Arc, LazyLock, Once, Weak,
         atomic::{AtomicI32, Ordering::SeqCst},
+        mpsc,
     },
     thread,
     time::{Duration, SystemTime},
@@ -166,9 +167,17 @@ fn register() -> Arc<Mutex<ThreadActivity>> {
 pub(super) fn start() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
-        if let Err(error) = thread::Builder::new().name("watchdog".to_owned()).spawn(watch) {
+        let (started, has_started) = mpsc::channel();
+        let main = move || {
+            let _ = started.send(());
+            watch();
+        };
+        if let Err(error) = thread::Builder::new().name("watchdog".to_owned()).spawn(main) {
             return log::warn!("handlers have no watchdog: {error}");
         }
+        // After a stack overflow no thread can start, because the standard library's signal handler
+        // keeps the lock on its table of threads.
+        let _ = has_started.recv();
         let action =
             SigAction::new(SigHandler::Handler(on_abort), SaFlags::SA_ONSTACK, SigSet::empty());
         // SAFETY: `on_abort` calls only async-signal-safe functions, and the previous action is
