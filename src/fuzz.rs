@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::BytesMut;
 use simpledynamo_actors::{
-    bridge::codec::{Decoded, Decoder, PLAIN_BYTES_MAX, encode_stamped, seal_batch},
+    bridge::codec::{Decoded, Decoder, PLAIN_BYTES_MAX, encode_stamped, wrap_in_batch},
     storage,
 };
 use simpledynamo_data as data;
@@ -39,7 +39,7 @@ pub fn peer_frames(bytes: &[u8]) {
     }
     let mut batch = BytesMut::from(bytes);
     if bytes.len() < PLAIN_BYTES_MAX / 2 {
-        seal_batch(&mut batch);
+        wrap_in_batch(&mut batch);
     }
     [BytesMut::from(bytes), batch].into_iter().for_each(round_trip_frames);
 }

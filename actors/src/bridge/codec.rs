@@ -122,13 +122,13 @@ pub fn encode_stamped(
     limit: usize,
 ) -> Result<usize, CodecError> {
     let start = out.len();
-    let size = encode_unsealed(message, trace, epoch, out, limit)?;
-    seal_each(out.get_mut(start..).unwrap_or_default());
+    let size = encode_without_checksum(message, trace, epoch, out, limit)?;
+    write_checksums(out.get_mut(start..).unwrap_or_default());
     Ok(size)
 }
 
-/// Like [`encode_stamped`], but leaves the checksum to `seal_each` or [`seal_batch`].
-pub(super) fn encode_unsealed(
+/// Like [`encode_stamped`], but leaves the checksum to `write_checksums` or [`wrap_in_batch`].
+pub(super) fn encode_without_checksum(
     message: &Message,
     trace: Option<&Trace>,
     epoch: u64,
@@ -180,7 +180,7 @@ fn set_header(mut frame: &mut [u8], length: u32, tag: u16) {
 }
 
 /// Fills in the checksum of each frame.
-pub(super) fn seal_each(mut frames: &mut [u8]) {
+pub(super) fn write_checksums(mut frames: &mut [u8]) {
     while let Some(([a, b, c, d, e, f, declared @ ..], rest)) =
         frames.split_first_chunk_mut::<HEADER_BYTES>()
     {
@@ -191,8 +191,8 @@ pub(super) fn seal_each(mut frames: &mut [u8]) {
     }
 }
 
-/// Makes the frames one [`BATCH`], or seals each if that would be larger than [`PLAIN_BYTES_MAX`].
-pub fn seal_batch(frames: &mut BytesMut) {
+/// Wraps the frames in a [`BATCH`]. If that would exceed [`PLAIN_BYTES_MAX`], each gets a checksum.
+pub fn wrap_in_batch(frames: &mut BytesMut) {
     let bytes = frames.len();
     if let Ok(length) = u32::try_from(FOLLOWING_MIN + bytes)
         && HEADER_BYTES + bytes <= PLAIN_BYTES_MAX
@@ -201,7 +201,7 @@ pub fn seal_batch(frames: &mut BytesMut) {
         frames.copy_within(..bytes, HEADER_BYTES);
         set_header(frames, length, BATCH);
     }
-    seal_each(frames);
+    write_checksums(frames);
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -219,7 +219,7 @@ pub enum Decoded {
 #[derive(Clone, Debug)]
 pub struct Decoder {
     limit: usize,
-    /// The unread bytes of the current batch, whose checksum was right.
+    /// The unread bytes of the current batch, whose checksum is verified.
     in_batch: Cell<usize>,
 }
 

@@ -450,8 +450,8 @@ mod tests {
         for spoil in spoilers {
             assert_eq!(exchange(&a, &b, 2, spoil), Err(Refusal::BadProof));
         }
-        let version = Refusal::Version { min: 1, max: 3 };
-        assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.version = 4), Err(version));
+        let version = Refusal::Version { min: 1, max: 5 };
+        assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.version = 6), Err(version));
         let older = exchange(&a, &b, 2, |offer, _, _| offer.version = 1);
         assert_eq!(older, Err(Refusal::BadProof), "a downgrade is detected");
         let other = Refusal::WrongNode { is: NodeId(5) };

@@ -4,8 +4,8 @@
 //! ([`super::listen`]).
 //!
 //! Senders encode directly into the link's buffer. One task per peer writes the whole buffer, so
-//! under load many messages share a system call and a checksum. Sending never blocks: a message that does not fit
-//! is dropped and counted.
+//! under load many messages share a system call and a checksum. Sending never blocks: a message that
+//! does not fit is dropped and counted.
 //!
 //! **Without a connection**, messages are queued during a connection attempt (at most
 //! [`HANDSHAKE_TIME_MAX`](handshake::HANDSHAKE_TIME_MAX)). If it fails they are dropped, as are
@@ -309,19 +309,23 @@ impl Link {
             _ => None,
         };
         let message = timed.as_ref().unwrap_or(message);
-        let bytes =
-            match codec::encode_unsealed(message, trace.as_ref(), epoch, &mut queue.waiting, limit)
-            {
-                Ok(bytes) => bytes,
-                Err(_) if waiting > 0 => {
-                    self.0.counters.lock().dropped_full += 1;
-                    return (Sent::Full, 0, false);
-                }
-                Err(_) => {
-                    self.0.counters.lock().dropped_large += 1;
-                    return (Sent::TooLarge, 0, false);
-                }
-            };
+        let bytes = match codec::encode_without_checksum(
+            message,
+            trace.as_ref(),
+            epoch,
+            &mut queue.waiting,
+            limit,
+        ) {
+            Ok(bytes) => bytes,
+            Err(_) if waiting > 0 => {
+                self.0.counters.lock().dropped_full += 1;
+                return (Sent::Full, 0, false);
+            }
+            Err(_) => {
+                self.0.counters.lock().dropped_large += 1;
+                return (Sent::TooLarge, 0, false);
+            }
+        };
         queue.frames += 1;
         if let Some(count) = queue.sent.get_mut(message.class() as usize) {
             *count += 1;
@@ -477,9 +481,9 @@ impl Link {
         loop {
             if let frames @ 1.. = self.take(&mut batch) {
                 if sends_batches && frames > 1 {
-                    codec::seal_batch(&mut batch);
+                    codec::wrap_in_batch(&mut batch);
                 } else {
-                    codec::seal_each(&mut batch);
+                    codec::write_checksums(&mut batch);
                 }
                 if let Err(error) = self.write(&mut stream, &batch).await {
                     return error;
@@ -708,7 +712,7 @@ mod tests {
             link.send(&request.into(), 0, Origin::default(), &recorder);
             let mut frames = BytesMut::new();
             link.take(&mut frames);
-            codec::seal_each(&mut frames);
+            codec::write_checksums(&mut frames);
             match codec::Decoder::new(1024).decode(&mut frames) {
                 Ok(Some(codec::Decoded::Message(Message::AcceptIf(sent)))) => sent.expires,
                 other => panic!("{other:?}"),

@@ -36,7 +36,7 @@ pub(crate) struct CoordinatorShared {
     pub(crate) cache: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
     pub(crate) all_trusted: Cell<bool>,
-    /// The peers that can vote on conditional accepts, and have answered within the request timeout.
+    /// The peers that can vote on conditional accepts, and have answered recently.
     pub(crate) responsive: RefCell<Vec<NodeId>>,
     /// The earliest wake-up time of any coordinator.
     pub(crate) first_wake: Cell<Option<Time>>,

@@ -34,6 +34,8 @@ struct Inner {
     me: NodeId,
     store: Arc<CachedStore<Arc<dyn Store>>>,
     loader: RowLoader,
+    /// Loads the rows for queued writes. It has its own threads, so that queries do not wait for it.
+    prefetcher: RowLoader,
     /// `None` after [`ReplicaHandle::close`].
     queue: RefCell<Option<Queue>>,
     chains: bool,
@@ -60,6 +62,7 @@ impl ReplicaHandle {
         ReplicaHandle(Rc::new(Inner {
             me,
             loader: RowLoader::new(store.clone()),
+            prefetcher: RowLoader::new(store.clone()),
             store,
             queue,
             chains,
@@ -205,13 +208,16 @@ impl ReplicaHandle {
 
     /// Queues work for the writer. If the queue is full, the round continues without this replica.
     pub(super) fn enqueue(&self, work: Work) {
-        // The writer reads one row after the other, so the rows of its queue are prefetched. The work
-        // itself must not wait, or it could arrive after a `Forget` of its sender.
-        if let Some(key) = work.key().filter(|key| self.0.loader.is_needed(key)) {
-            self.0.loader.load(key.clone(), drop);
-        }
+        let uncached = work.key().filter(|key| self.0.prefetcher.is_needed(key)).cloned();
         let pushed = self.0.queue.borrow().as_ref().map_or(Ok(()), |queue| queue.push(work));
-        let Err(rejected) = pushed else { return };
+        let Err(rejected) = pushed else {
+            // The writer reads its rows sequentially. The work does not wait for the prefetch, because
+            // it could then be queued after a `Forget` of its sender.
+            if let Some(key) = uncached {
+                self.0.prefetcher.load(key, drop);
+            }
+            return;
+        };
         let RejectedWork { work, reason } = *rejected;
         let origin = Origin::from(work.cause());
         if let Some((to, message)) = no_vote(self.0.me, &work, reason) {

@@ -1,30 +1,39 @@
 //! Row loader: reads rows that are not in memory on other threads, so that the node's thread keeps
-//! serving the cached keys, and several reads wait for the disk together.
+//! serving the cached keys, and several reads run concurrently.
 //!
 //! Handing a read to another thread costs more than a read from the page cache. The loader is
 //! therefore used only while the store [waits for the disk](Store::waits_for_disk).
 
 use crate::storage::{Cached, CachedStore, Store, StoreError};
 use simpledynamo_protocol::record::Key;
-use std::{rc::Rc, sync::Arc};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
 
-/// The reads of one shard that may wait for the disk at the same time.
+/// The reads that may wait for the disk at the same time.
 const THREADS: usize = 16;
 /// The reads that may wait for a thread. A long key counts once per [`KEY_BYTES_PER_SLOT`].
 const WAITING_MAX: usize = 16_384;
 const KEY_BYTES_PER_SLOT: usize = 256;
+/// The disk counts as stalled if all threads have been blocked for this long. Its node still answers
+/// for cached keys and is not suspected, so further reads must be refused.
+const STALL: Duration = Duration::from_millis(50);
 
 pub(super) struct RowLoader {
     store: Arc<CachedStore<Arc<dyn Store>>>,
     threads: Rc<Semaphore>,
     waiting: Arc<Semaphore>,
+    /// When the last read got a thread.
+    last_start: Rc<Cell<Instant>>,
 }
 
 impl RowLoader {
     pub(super) fn new(store: Arc<CachedStore<Arc<dyn Store>>>) -> RowLoader {
         let (threads, waiting) = (Semaphore::new(THREADS), Semaphore::new(WAITING_MAX));
-        RowLoader { store, threads: Rc::new(threads), waiting: Arc::new(waiting) }
+        let last_start = Rc::new(Cell::new(Instant::now()));
+        RowLoader { store, threads: Rc::new(threads), waiting: Arc::new(waiting), last_start }
     }
 
     /// Whether reading the key on the current thread would probably block it.
@@ -34,7 +43,7 @@ impl RowLoader {
     }
 
     /// Reads a key's record into the cache, and passes it to `then` on the current thread. Returns
-    /// false if too many reads are waiting.
+    /// false if too many reads are waiting, or the disk has stalled.
     pub(super) fn load(
         &self,
         key: Key,
@@ -42,8 +51,10 @@ impl RowLoader {
     ) -> bool {
         let Some(slots) = self.reserve(&key) else { return false };
         let (store, threads) = (self.store.clone(), self.threads.clone());
+        let last_start = self.last_start.clone();
         tokio::task::spawn_local(async move {
             let (_slots, _thread) = (slots, threads.acquire().await);
+            last_start.set(Instant::now());
             if let Some(record) = read(store, key).await {
                 then(record);
             }
@@ -52,6 +63,9 @@ impl RowLoader {
     }
 
     fn reserve(&self, key: &Key) -> Option<OwnedSemaphorePermit> {
+        if self.threads.available_permits() == 0 && self.last_start.get().elapsed() > STALL {
+            return None;
+        }
         let slots = u32::try_from(1 + key.len() / KEY_BYTES_PER_SLOT).ok()?;
         self.waiting.clone().try_acquire_many_owned(slots).ok()
     }
@@ -103,6 +117,18 @@ mod tests {
         end.send(()).unwrap();
         assert_eq!(results.next().await, Some(slow));
         fetching.join().unwrap().unwrap();
+    }
+
+    #[actix_rt::test]
+    async fn a_stalled_disk_gets_no_further_reads() {
+        let loader = loader();
+        let blocked = loader.threads.try_acquire_many(u32::try_from(THREADS).unwrap()).unwrap();
+        loader.last_start.set(Instant::now() + 1_000 * STALL);
+        assert!(loader.load(Key::from("k"), drop), "busy threads alone are no stall");
+        loader.last_start.set(Instant::now() - 2 * STALL);
+        assert!(!loader.load(Key::from("k"), drop));
+        drop(blocked);
+        assert!(loader.load(Key::from("k"), drop));
     }
 
     #[actix_rt::test]

@@ -11,6 +11,10 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 
+/// A peer counts as responsive for this many request timeouts after its last answer. In a large ring, a
+/// busy node hears from most peers only a few times a second.
+const RESPONSIVE_TIMEOUTS: u32 = 10;
+
 impl Router {
     /// With chains a learner may coordinate: it can be the tail of one range long before it has
     /// copied the others, and its replica knows which ranges it can serve.
@@ -27,9 +31,12 @@ impl Router {
         let mut responsive = self.pool.shared.responsive.borrow_mut();
         responsive.clear();
         if self.settings.replication == Replication::Quorum {
-            let heard = self.routing.heard_within(self.now.mono, self.settings.request_timeout);
+            let heard = self
+                .routing
+                .heard_within(self.now.mono, self.settings.request_timeout * RESPONSIVE_TIMEOUTS);
             let can_vote = |peer: &NodeId| {
-                self.peers.is_ready_for_writes(*peer)
+                !self.suspected.contains(peer)
+                    && self.peers.is_ready_for_writes(*peer)
                     && self.deps.bridge.supports_conditional_accepts(*peer)
             };
             responsive.extend(heard.filter(can_vote));

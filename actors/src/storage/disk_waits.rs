@@ -1,7 +1,7 @@
 //! Detects whether point reads wait for the disk, or find their rows in the page cache.
 //!
-//! A slow read alone proves nothing, because its thread may have been preempted. The kernel's count
-//! of the blocks that the thread has read decides.
+//! A slow read alone proves nothing, because its thread may have been preempted. It counts as a disk
+//! read only if the thread's block input count has increased.
 
 use nix::sys::resource::{UsageWho, getrusage};
 use std::{
@@ -22,7 +22,7 @@ thread_local! {
 
 #[derive(Default)]
 pub(super) struct DiskWaits {
-    /// How many more fast reads end the waiting state.
+    /// The number of fast reads until the rows count as cached again.
     left: AtomicU32,
 }
 

@@ -4,7 +4,7 @@
 //! needs no ballot, and takes one round trip. The router queries a quorum, starting with the local
 //! replica. If the responses differ or one is late, it queries another replica. It falls back to a
 //! coordinator if there is still no agreement, or if the value has expired and needs a tombstone.
-//! Of the first quorum, only one replica returns its record, and the others their stamps.
+//! One replica of the first quorum returns its record, and the others return their stamps.
 //!
 //! A read takes this path only if the router has no other operation in flight on the key. For a hot
 //! key the coordinator is cheaper, because it serves many reads in one round.
@@ -46,8 +46,8 @@ enum ReadResponse {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum QueryKind {
     First,
-    /// A query that is sent together with the first. Too few of these are sent to form a quorum, so
-    /// every agreement includes a record.
+    /// A query that is sent together with the first. These queries alone cannot form a quorum, so every
+    /// agreement includes a record.
     StampOnly,
     Later,
 }

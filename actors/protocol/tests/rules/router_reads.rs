@@ -225,7 +225,7 @@ fn the_second_replica_returns_only_its_stamp_and_any_agreeing_one_the_record() {
 }
 
 #[test]
-fn same_counts_only_for_the_stamp_that_was_sent() {
+fn stamps_without_their_record_complete_no_read() {
     let mut fx = Fixture::new(non_replica());
     fx.submit(Command::Get);
     for (to, query) in fx.take_queries() {
@@ -233,15 +233,14 @@ fn same_counts_only_for_the_stamp_that_was_sent() {
     }
     assert_eq!(fx.take_verdict(), None);
 
-    // A `Same` response omits the record, so it cannot complete the read unless the local replica
-    // holds that version.
+    // A `Same` response omits the record, so it cannot complete the read with another version's.
     let me = replicas()[0];
     let mut fx = Fixture::new(me);
     fx.submit(Command::Get);
     let own = fx.take_queries().remove(0);
     fx.reply_state(me, &own.1, state_at(3));
     let other = fx.take_queries().remove(0);
-    fx.reply_state(other.0, &other.1, state_at(4));
+    fx.reply_state(other.0, &other.1, StoredRecord::Same(stamp(4)));
     let third = fx.take_queries().remove(0);
     fx.reply_state(third.0, &third.1, StoredRecord::Same(stamp(4)));
     assert_eq!(fx.take_verdict(), None);
@@ -493,7 +492,7 @@ fn an_unanswered_query_is_resent_after_a_reconnect() {
     let mut fx = Fixture::new(non_replica());
     fx.submit(Command::Get);
     let queries = fx.take_queries();
-    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    fx.reply_state(queries[1].0, &queries[1].1, StoredRecord::Same(stamp(3)));
     for (node, query) in &queries {
         fx.routing.reconnected(fx.now, *node, &mut fx.steps);
         let again = fx.take_queries();

@@ -3,7 +3,7 @@
 use super::{
     super::codec::{
         ANNOUNCEMENT_BYTES, BATCH, CodecError, Decoded, Decoder, HEADER_BYTES, PLAIN_BYTES_MAX,
-        encode, encode_unsealed, seal_batch,
+        encode, encode_without_checksum, wrap_in_batch,
     },
     golden::examples,
 };
@@ -66,24 +66,24 @@ fn every_flipped_bit_of_every_message_is_an_error_or_incomplete() {
     }
 }
 
-fn unsealed(messages: &[Message]) -> BytesMut {
+fn without_checksums(messages: &[Message]) -> BytesMut {
     let mut bytes = BytesMut::new();
     for message in messages {
-        encode_unsealed(message, None, 0, &mut bytes, LIMIT).unwrap();
+        encode_without_checksum(message, None, 0, &mut bytes, LIMIT).unwrap();
     }
     bytes
 }
 
 fn batch(messages: &[Message]) -> BytesMut {
-    let mut bytes = unsealed(messages);
-    seal_batch(&mut bytes);
+    let mut bytes = without_checksums(messages);
+    wrap_in_batch(&mut bytes);
     bytes
 }
 
 #[test]
 fn a_batch_is_one_frame_and_yields_its_messages_once_it_is_complete() {
     let (all, whole) = (examples(), batch(&examples()));
-    assert_eq!(whole, frame(BATCH, &unsealed(&all)));
+    assert_eq!(whole, frame(BATCH, &without_checksums(&all)));
     assert_eq!(drain(&mut BytesMut::from(&whole[..whole.len() - 1]), LIMIT), (vec![], None));
     let mut bytes = BytesMut::from(&[&whole[..], &stream(&all), &whole].concat()[..]);
     assert_eq!(drain(&mut bytes, LIMIT), (expected(&[&all[..]; 3].concat()), None));
@@ -101,7 +101,7 @@ fn a_batch_with_a_flipped_bit_yields_no_message() {
 
 #[test]
 fn a_frame_cannot_reach_beyond_its_batch() {
-    let inner = unsealed(&examples()[..1]);
+    let inner = without_checksums(&examples()[..1]);
     for cut in 1..inner.len() {
         let mut bytes = frame(BATCH, &inner[..cut]);
         bytes.put_slice(&inner[cut..]);

@@ -150,8 +150,8 @@ impl Proposer {
         }
     }
 
-    /// Handles `Differs` or a refusal. The remaining replicas probably decline too, so they get only a
-    /// short time.
+    /// Handles `Differs` or a refusal. The remaining replicas probably decline too, so the timeout is
+    /// shortened.
     pub(super) fn on_conditional_declined(&mut self, now: Now, out: &mut Effects) {
         self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
         self.check_conditional(now, out);
