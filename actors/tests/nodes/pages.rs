@@ -20,11 +20,18 @@ fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
 /// `FROM` and `COUNT` select other seeds.
 #[test]
 fn paged_cases_take_every_path_and_find_nothing() {
-    let cases = (env_number("FROM").unwrap_or(0)..)
+    const PATHS: usize = 12;
+    let mut cases = (env_number("FROM").unwrap_or(0)..)
         .map(Case::draw)
         .filter(|case| case.is_paged() && !case.changes_ring());
-    let (mut stats, mut failures) = (Figures::default(), 0);
-    for case in cases.take(env_number("COUNT").unwrap_or(12)) {
+    let first = Vec::from_iter(cases.by_ref().take(env_number("COUNT").unwrap_or(12)));
+    // Few runs end with a deleted collection, whose row is then removed.
+    let further = cases.filter(Case::collects_tombstones).take(40);
+    let (mut stats, mut failures, count) = (Figures::default(), 0, first.len());
+    for (at, case) in first.into_iter().chain(further).enumerate() {
+        if at >= count && stats.pages.len() == PATHS {
+            break;
+        }
         let outcome = case.run();
         if outcome.verdict.is_err() {
             println!("{case}\n{outcome}");
@@ -34,7 +41,7 @@ fn paged_cases_take_every_path_and_find_nothing() {
     }
     println!("{stats}");
     assert_eq!(failures, 0);
-    assert_eq!(stats.pages.len(), 12, "a path was never taken");
+    assert_eq!(stats.pages.len(), PATHS, "a path was never taken");
 }
 
 fn call(t: &mut Sim, node: u32, words: &[&str]) -> Result<Reply, Failure> {

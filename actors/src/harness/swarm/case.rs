@@ -163,6 +163,13 @@ impl Case {
         self.config.tiny_pages.is_some()
     }
 
+    /// Whether the run is long enough to collect its tombstones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn collects_tombstones(&self) -> bool {
+        self.config.tombstone_grace <= super::COLLECT_TIME_MAX / 4
+    }
+
     /// Whether the case's clients send messages to entities.
     #[doc(hidden)]
     #[must_use]

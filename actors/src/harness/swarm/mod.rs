@@ -369,7 +369,7 @@ impl Case {
 
     /// Waits until all tombstones are collected, if the grace period is short enough.
     fn until_collected(&self, t: &mut Sim) -> Result<(), Failure> {
-        if self.config.tombstone_grace > COLLECT_TIME_MAX / 4 {
+        if !self.collects_tombstones() {
             return Ok(());
         }
         let until = t.elapsed() + COLLECT_TIME_MAX;
