@@ -247,7 +247,10 @@ impl Handler<FromNode> for Coordinator {
             proposer.set_watermarks(self.shared.watermarks.borrow().clone());
         }
         if is_new_ballot {
-            proposer.set_responsive(|peer| self.shared.responsive.borrow().contains(&peer));
+            // Another replica coordinates only if the first one is late, and so is not responsive.
+            let is_first = proposer.is_first_replica();
+            proposer
+                .set_responsive(|peer| is_first && self.shared.responsive.borrow().contains(&peer));
         }
         if proposer.needs_time(&delivery.message) {
             self.now = self.deps.clock.now();

@@ -6,12 +6,13 @@
 //! then does the round continue as an ordinary accept.
 
 use super::{
-    LAST_REPLICA_WAIT, Proposer,
+    LAST_REPLICA_WAIT, Proposer, QueuedRequest,
     batch::{AppliedRequest, StateBuilder},
     rounds::Phase,
     tally::VoteTally,
 };
 use crate::{
+    command::{Command, TxnStep},
     effect::{Effects, RoundKind},
     message::{Accept, AcceptIf, Differs, Promise},
     record::{
@@ -45,6 +46,15 @@ impl ConditionalRound {
     }
 }
 
+/// A retry follows a failure, after which the replicas probably differ. The steps of a transaction
+/// also prepare, except for a blind vote.
+fn needs_prepare(waiting: &QueuedRequest) -> bool {
+    let is_blind = |step: &TxnStep| matches!(step, TxnStep::BlindVote(_));
+    waiting.proposed
+        || waiting.request.attempt > 1
+        || matches!(&waiting.request.command, Command::Step(step) if !is_blind(step))
+}
+
 impl Proposer {
     /// Allows a conditional accept for the next ballot, if all other replicas are `responsive`. With an
     /// unresponsive replica, a conditional accept needs two sequential syncs. Without a quorum, its
@@ -72,11 +82,9 @@ impl Proposer {
         out: &mut Effects,
     ) -> bool {
         let (ballot, base) = (local.ballot, local.record.as_ref());
-        // A retry follows a failure, after which the replicas probably differ.
-        let has_retry = self.queue.iter().any(|it| it.proposed || it.request.attempt > 1);
         let is_behind = stamp_of(base) < stamp_of(self.cache.record.as_ref());
         if !self.may_skip_prepare
-            || has_retry
+            || self.queue.iter().any(needs_prepare)
             || is_behind
             || base.is_some_and(|base| base.pages.is_some())
             || !self.has_quorums_for_conditional()

@@ -291,6 +291,12 @@ impl Proposer {
         matches!(self.phase, Phase::Idle) && self.queue.is_empty()
     }
 
+    /// Whether this node is the key's usual coordinator.
+    #[must_use]
+    pub fn is_first_replica(&self) -> bool {
+        self.config.replicas.first() == Some(&self.config.me)
+    }
+
     /// The number of requests that are queued or in the current round.
     #[must_use]
     pub fn waiting(&self) -> usize {
