@@ -490,7 +490,7 @@ impl Wire {
             _ => {}
         }
         if let Segment::Frame(bytes, message, epoch) = &segment {
-            if self.trigger(Step::Received, to, from, &message) {
+            if self.trigger(Step::Received, to, from, message) {
                 return;
             }
             self.log.message(now, "  ", from, to, message, bytes);

@@ -125,8 +125,11 @@ impl Ballots {
 
     /// Removes and returns the ballots that the node may use again.
     pub(super) fn wiped(&mut self, node: NodeId) -> BTreeSet<Ballot> {
-        let unused = self.uses.extract_if(.., |ballot, used| ballot.node == node && !used.proposed);
-        unused.map(|(ballot, _)| ballot).collect()
+        let unused =
+            self.uses.iter().filter(|(ballot, used)| ballot.node == node && !used.proposed);
+        let unused = BTreeSet::from_iter(unused.map(|(ballot, _)| *ballot));
+        self.uses.retain(|ballot, _| !unused.contains(ballot));
+        unused
     }
 }
 
