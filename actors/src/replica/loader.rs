@@ -36,7 +36,7 @@ impl RowLoader {
         RowLoader { store, threads: Rc::new(threads), waiting: Arc::new(waiting), last_start }
     }
 
-    /// Whether reading the key on the current thread would probably block it.
+    /// Whether the key is not cached, and reads are being offloaded.
     #[inline]
     pub(super) fn is_needed(&self, key: &Key) -> bool {
         self.store.inner().waits_for_disk() && self.store.peek(key).is_none()

@@ -3,7 +3,7 @@
 //! It answers the coordinators, anti-entropy and scans of all nodes. Queries are answered from the
 //! store, which shows only durable records, and the `loader` reads their rows from the disk. Anything
 //! that may write goes through the `queue` to the `writer` thread, and is answered once the change is
-//! durable. A stalled disk therefore does not delay reads of cached keys.
+//! durable. A slow commit therefore does not delay queries.
 //!
 //! If the queue is full, the replica answers [`NoVote`](message::NoVote) immediately, and the round
 //! continues with the other replicas.

@@ -134,7 +134,7 @@ pub trait Store: Send + Sync + 'static {
         self.get(key)
     }
 
-    /// Whether a recent point read had to wait for the disk.
+    /// Whether point reads spend enough time waiting for the disk to justify offloading them.
     #[doc(hidden)]
     fn waits_for_disk(&self) -> bool {
         false

@@ -325,7 +325,7 @@ impl Store for EngineStore {
     }
 
     fn waits_for_disk(&self) -> bool {
-        self.disk_waits.are_recent()
+        self.disk_waits.are_significant()
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {
