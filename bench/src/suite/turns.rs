@@ -90,6 +90,8 @@ impl Session {
             }
             let others = Plan { rate: OTHER_RATE, warmup: 2.0, ..plan };
             let warm = Plan { keys: WARM_KEYS, rate: WARM_RATE, ..others.clone() };
+            // At their low rate, many warm keys would not be cached at all replicas yet.
+            self.drive(Plan { rate: 0.0, warmup: 0.0, seconds: 0.5, ..warm.clone() })?;
             let both = async { tokio::try_join!(drive::run(warm), drive::run(others)) };
             Ok(run_interruptible(&self.interrupt, both)?.0)
         };
