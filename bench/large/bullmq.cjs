@@ -11,7 +11,9 @@ const [mode, portList, amount, concurrency] = process.argv.slice(2);
 const ports = portList.split(",").map(Number);
 
 function options(client) {
-  return { connection: { host: "127.0.0.1", port: ports[client % ports.length], maxRetriesPerRequest: null } };
+  const connection = { host: "127.0.0.1", port: ports[client % ports.length], maxRetriesPerRequest: null };
+  // Kvrocks reports Redis version 4, which BullMQ refuses.
+  return { connection, skipVersionCheck: true };
 }
 
 function fail(error) {
