@@ -194,6 +194,17 @@ mod tests {
     }
 
     #[test]
+    fn only_a_voter_with_disk_space_is_ready_for_writes() {
+        let (peers, healthy) = (PeerStatuses::default(), report(80_000));
+        let own = NodeLimits::of(&healthy);
+        peers.note(NodeId(2), Condition { ready: false, ..healthy.clone() }, None, own);
+        peers.note(NodeId(3), Condition { disk: Disk::Full, ..healthy.clone() }, None, own);
+        peers.note(NodeId(4), healthy, None, own);
+        let ready = [1, 2, 3, 4].map(|peer| peers.is_ready_for_writes(NodeId(peer)));
+        assert_eq!(ready, [false, false, false, true]);
+    }
+
+    #[test]
     fn a_peer_with_another_grace_period_shortens_the_retention_of_tombstones() {
         let (peers, hour) = (PeerStatuses::default(), Duration::from_secs(3_600));
         let own = NodeLimits::of(&report(3_600_000));
