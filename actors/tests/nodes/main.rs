@@ -10,6 +10,7 @@ mod seeds;
 
 mod backup;
 mod chain;
+mod conditional_accepts;
 mod entities;
 mod entity_commands;
 mod harness;
