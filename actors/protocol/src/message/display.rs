@@ -36,7 +36,7 @@ impl fmt::Display for Message {
             Message::Query(m) => write!(f, " key={}", m.key),
             Message::State(m) => match &m.stored {
                 StoredRecord::Nothing => write!(f, " key={} holds nothing", m.key),
-                StoredRecord::Same(stamp) => write!(f, " key={} holds the same {stamp}", m.key),
+                StoredRecord::Same(stamp) => write!(f, " key={} holds stamp {stamp}", m.key),
                 StoredRecord::Record(record) => write!(f, " key={} holds {record}", m.key),
             },
             Message::NoVote(m) => write!(f, " key={} {:?}", m.key, m.reason),
