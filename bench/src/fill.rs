@@ -25,6 +25,7 @@ const BATCH_BYTES: u64 = 1 << 20;
 const ATTEMPTS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 
 pub struct Fill {
     pub protocol: Protocol,
@@ -34,7 +35,8 @@ pub struct Fill {
 }
 
 impl Fill {
-    pub async fn run(self) -> io::Result<()> {
+    /// Writes all keys. A long run periodically passes a line of text to `progress`.
+    pub async fn run(self, progress: impl Fn(&str)) -> io::Result<()> {
         let dataset = Rc::new(Dataset::new(self.keys, self.value_bytes, Workload::Write)?);
         let size = u64::try_from(self.value_bytes).unwrap_or(u64::MAX).max(1);
         let batch = (BATCH_BYTES / size).clamp(1, BATCH_KEYS);
@@ -48,10 +50,16 @@ impl Fill {
                 Protocol::Etcd => writers.spawn_local(fill_etcd(address, left, dataset)),
             };
         }
-        while let Some(ended) = writers.join_next().await {
-            ended.map_err(io::Error::other)??;
+        loop {
+            match timeout(PROGRESS_EVERY, writers.join_next()).await {
+                Ok(Some(ended)) => ended.map_err(io::Error::other)??,
+                Ok(None) => return Ok(()),
+                Err(_) => {
+                    let unsent: u64 = left.borrow().iter().map(|keys| keys.end - keys.start).sum();
+                    progress(&format!("preloading: {} of {} keys", self.keys - unsent, self.keys));
+                }
+            }
         }
-        Ok(())
     }
 }
 

@@ -99,7 +99,8 @@ fn run(command: Subcommands) -> io::Result<()> {
             Ok(())
         }
         Subcommands::Fill(Fill { protocol, address, keys, value_bytes }) => {
-            block_on(fill::Fill { protocol, address, keys, value_bytes }.run())
+            let fill = fill::Fill { protocol, address, keys, value_bytes };
+            block_on(fill.run(|progress| eprintln!("{progress}")))
         }
     }
 }

@@ -135,7 +135,10 @@ impl Session {
         let (keys, value_bytes) = wanted;
         let address = servers.addresses.clone();
         let fill = Fill { protocol: servers.protocol, address, keys, value_bytes };
-        run_interruptible(&self.interrupt, fill.run())?;
+        run_interruptible(
+            &self.interrupt,
+            fill.run(|progress| self.progress(&format!("  {progress}"))),
+        )?;
         bench.filled = Some(wanted);
         Ok(())
     }

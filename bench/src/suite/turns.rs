@@ -40,6 +40,7 @@ impl Session {
             plans.push(plan);
         }
         if duel.data != Data::Warm {
+            self.progress("  waiting until the replicas are in sync");
             self.interrupt.sleep(SETTLING)?;
             sides[0].servers()?.wait_in_sync(0)?;
         }
@@ -56,6 +57,7 @@ impl Session {
                 note: Some(duel.name_of(scenario)),
                 ..plan.clone()
             };
+            self.progress(&format!("  {}", duel.name_of(scenario)));
             let plans: Vec<_> = plans.iter().zip(scenario.workloads()).map(plan).collect();
             for round in 1..=self.settings.duel_pairs {
                 records.extend(self.pair(&plans, scenario, round)?);
