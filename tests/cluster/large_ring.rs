@@ -1,9 +1,13 @@
 //! In a ring of more than eight nodes, messages and wake-ups go only to the nodes that need them.
 
 use crate::{nodes::LocalNodes, one_node::until, resp_connection::RespConnection};
+use std::time::{Duration, Instant};
 
 const IDS: [&str; 12] = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12"];
 const ROUNDS: usize = 200;
+/// Without a wake-up, a blocked client waits a second for its node's next poll.
+const LATE: Duration = Duration::from_millis(500);
+const LATE_ROUNDS_MAX: usize = 5;
 
 fn started() -> LocalNodes {
     let mut nodes = LocalNodes::new(&IDS, "quorum");
@@ -16,15 +20,28 @@ fn connect(nodes: &LocalNodes, id: &str) -> RespConnection {
     RespConnection::to(nodes.client_port(id))
 }
 
-/// Repeats `round` until the nodes `ids` send fewer than `frames` per round. The count includes the
-/// status exchange, whose share is small unless the host is slow.
+/// Repeats `round` until the nodes `ids` send fewer than `frames` per round, and few rounds are late.
+///
+/// The status exchange sends frames at a fixed rate, so a slow host has more of them per round. The
+/// frames of an equally long idle period are therefore subtracted.
 fn until_cheap(nodes: &LocalNodes, ids: &[&str], frames: usize, mut round: impl FnMut(usize)) {
-    let sent = |id: &&str| nodes.metric(id, "dynamo_bridge_sent_frames_total");
+    let metric = |id: &&str| nodes.metric(id, "dynamo_bridge_sent_frames_total");
+    let sent = || ids.iter().map(metric).sum::<usize>();
     let mut rounds = 0..;
-    until("a round needs few frames", || {
-        let before: usize = ids.iter().map(sent).sum();
-        rounds.by_ref().take(ROUNDS).for_each(&mut round);
-        ids.iter().map(sent).sum::<usize>() - before < frames * ROUNDS
+    let mut is_late = |number: &usize| {
+        let began = Instant::now();
+        round(*number);
+        began.elapsed() > LATE
+    };
+    until("a round needs few frames and is not late", || {
+        let (began, before) = (Instant::now(), sent());
+        if rounds.by_ref().take(ROUNDS).filter(&mut is_late).count() > LATE_ROUNDS_MAX {
+            return false;
+        }
+        let (took, after_rounds) = (began.elapsed(), sent());
+        until("the idle period ends", || began.elapsed() >= 2 * took);
+        let idle = sent() - after_rounds;
+        after_rounds - before < frames * ROUNDS + idle
     });
 }
 
@@ -55,8 +72,7 @@ fn a_message_goes_only_to_nodes_with_subscribers_and_misses_no_new_one() {
 fn a_blocked_client_is_woken_by_the_replicas_of_its_key() {
     let nodes = started();
     let (mut pusher, mut popper) = (connect(&nodes, "1"), connect(&nodes, "7"));
-    // Without a wake-up, a round takes a second, in which the status exchange sends 400 frames.
-    until_cheap(&nodes, &IDS, 70, |round| {
+    until_cheap(&nodes, &IDS, 60, |round| {
         let queue = format!("queue{round}");
         popper.send(&[b"BLPOP", queue.as_bytes(), b"0"]).unwrap();
         let mut observer = connect(&nodes, "7");
