@@ -26,6 +26,8 @@ pub const TICKS_PER_TIMEOUT: u32 = 12;
 const BRIEF: u64 = 1 << 63;
 /// The silence that ends a new brief lease, in ticks.
 const SILENT_TICKS_MIN: u32 = TICKS_PER_TIMEOUT / 4;
+/// The margin for jitter that is added to a round-trip time, in ticks.
+const JITTER_TICKS: u32 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseEffect {
@@ -51,12 +53,45 @@ impl Silence {
         self.age_when_heard = self.age;
     }
 
-    /// Counts a tick, and returns whether the silence is too long.
-    fn tick(&mut self, lease: RpcId) -> bool {
+    /// Counts a tick, and returns whether the silence is too long. An answer may take `expected`
+    /// ticks.
+    fn tick(&mut self, lease: RpcId, expected: u32) -> bool {
         self.age = self.age.saturating_add(1);
         let least = if lease.n & BRIEF == 0 { TICKS_PER_TIMEOUT } else { SILENT_TICKS_MIN };
-        let limit = self.age_when_heard.clamp(least, TICKS_PER_TIMEOUT);
+        let limit = self.age_when_heard.max(expected).clamp(least, TICKS_PER_TIMEOUT);
         self.age - self.age_when_heard > limit
+    }
+}
+
+/// Estimates the round-trip time to a manager, in ticks, from one request at a time. A measurement
+/// outlives its lease, because a distant manager answers only after the lease has left it.
+#[derive(Debug, Default)]
+struct RttEstimator {
+    /// The request that is being timed, and its age.
+    pending: Option<(RpcId, u32)>,
+    samples: [u32; 2],
+}
+
+impl RttEstimator {
+    fn sent(&mut self, rpc: RpcId) {
+        self.pending.get_or_insert((rpc, 0));
+    }
+
+    fn tick(&mut self) {
+        let pending = self.pending.map(|(rpc, age)| (rpc, age + 1));
+        self.pending = pending.filter(|(_, age)| *age <= TICKS_PER_TIMEOUT);
+    }
+
+    fn answered(&mut self, rpc: RpcId) {
+        if let Some((_, age)) = self.pending.take_if(|(timed, _)| *timed == rpc) {
+            self.samples = [age, self.samples[0]];
+        }
+    }
+
+    /// The ticks that an answer may take. The smaller sample counts, so that one stall does not delay
+    /// a later failover.
+    fn expected(&self) -> u32 {
+        self.samples[0].min(self.samples[1]) + JITTER_TICKS
     }
 }
 
@@ -89,6 +124,7 @@ pub struct NodeLeases {
     own: BTreeMap<RpcId, OwnLease>,
     /// Nodes that did not answer as the manager. Those of older versions never do.
     silent: BTreeSet<NodeId>,
+    rtts: BTreeMap<NodeId, RttEstimator>,
     queues: KeyQueues<u64>,
     entries: BTreeMap<(NodeId, RpcId), LeaseEntry>,
     requesters: BTreeMap<QueueTicket, (NodeId, RpcId)>,
@@ -106,6 +142,7 @@ impl NodeLeases {
             last_id: first_id,
             own: BTreeMap::new(),
             silent: BTreeSet::new(),
+            rtts: BTreeMap::new(),
             queues: KeyQueues::default(),
             entries: BTreeMap::new(),
             requesters: BTreeMap::new(),
@@ -118,10 +155,12 @@ impl NodeLeases {
         std::mem::take(&mut self.effects)
     }
 
-    /// The time between calls of [`NodeLeases::tick`], or `None` while there is no lease.
+    /// The time between calls of [`NodeLeases::tick`], or `None` while there is nothing to time.
     #[must_use]
     pub fn tick_interval(&self) -> Option<Duration> {
-        let is_idle = self.own.is_empty() && self.entries.is_empty();
+        let is_idle = self.own.is_empty()
+            && self.entries.is_empty()
+            && self.rtts.values().all(|rtt| rtt.pending.is_none());
         (!is_idle).then(|| self.timeout / TICKS_PER_TIMEOUT)
     }
 
@@ -139,6 +178,7 @@ impl NodeLeases {
             granted: false,
         };
         self.own.insert(rpc, lease);
+        self.rtts.entry(manager).or_default().sent(rpc);
         self.send(manager, AskLease { rpc, keys });
         rpc
     }
@@ -146,6 +186,7 @@ impl NodeLeases {
     /// Replaces the list of possible managers. Requests move with the next tick.
     pub fn set_nodes(&mut self, nodes: Vec<NodeId>) {
         self.silent.retain(|node| nodes.contains(node));
+        self.rtts.retain(|node, _| nodes.contains(node));
         self.nodes = nodes;
     }
 
@@ -167,9 +208,10 @@ impl NodeLeases {
 
     /// Repeats this node's requests, and drops the requests that other nodes no longer repeat.
     pub fn tick(&mut self) {
+        self.rtts.values_mut().for_each(RttEstimator::tick);
         self.repeat_requests();
         let expired =
-            self.entries.iter_mut().filter_map(|(id, it)| it.silence.tick(id.1).then_some(*id));
+            self.entries.iter_mut().filter_map(|(id, it)| it.silence.tick(id.1, 0).then_some(*id));
         for requester in expired.collect::<Vec<_>>() {
             self.dequeue(requester);
         }
@@ -191,10 +233,10 @@ impl NodeLeases {
         if self.own.is_empty() {
             return;
         }
-        let unanswered = self
-            .own
-            .iter_mut()
-            .filter_map(|(id, it)| it.silence.tick(*id).then_some((*id, it.manager)));
+        let unanswered = self.own.iter_mut().filter_map(|(id, lease)| {
+            let expected = self.rtts.get(&lease.manager).map_or(0, RttEstimator::expected);
+            lease.silence.tick(*id, expected).then_some((*id, lease.manager))
+        });
         let unanswered = BTreeMap::from_iter(unanswered);
         self.silent.extend(unanswered.values().filter(|node| **node != self.me));
         let manager = self.manager();
@@ -222,6 +264,9 @@ impl NodeLeases {
 
     fn answered(&mut self, from: NodeId, LeaseState { rpc, granted }: LeaseState) {
         self.silent.remove(&from);
+        if let Some(rtt) = self.rtts.get_mut(&from) {
+            rtt.answered(rpc);
+        }
         let Some(lease) = self.own.get_mut(&rpc).filter(|lease| lease.manager == from) else {
             return;
         };

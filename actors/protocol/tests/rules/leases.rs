@@ -13,7 +13,10 @@ const NODES: u32 = 5;
 const KEYS: u64 = 4;
 /// All times are in milliseconds.
 const TIMEOUT: u64 = 200;
-const LATENCY_MAX: u64 = 5;
+/// The usual one-way latency.
+const NEAR: u64 = 5;
+/// A one-way latency whose round trip exceeds the timeout of a new brief lease.
+const DISTANT: u64 = 45;
 /// A holder may outlast the timeout.
 const HOLD_MAX: u64 = 2 * TIMEOUT;
 const FAULTS_END: u64 = 10_000;
@@ -35,6 +38,8 @@ enum Without {
     Renewal,
     /// A node that was silent is not probed.
     Probes,
+    /// A node does not remember the round trip to the manager.
+    RoundTrips,
 }
 
 struct Request {
@@ -56,6 +61,7 @@ struct Cluster {
     rng: u64,
     now: u64,
     has_faults: bool,
+    latency: u64,
     without: Without,
     nodes: Vec<Node>,
     /// Messages with their arrival time, sender and receiver.
@@ -100,6 +106,11 @@ impl Cluster {
         }
         match request {
             None if wants_lease => {
+                if self.without == Without::RoundTrips {
+                    // A node forgets the round trip of a manager that leaves the ring.
+                    leases.set_nodes((1..NODES).map(NodeId).collect());
+                    leases.set_nodes((0..NODES).map(NodeId).collect());
+                }
                 let id = leases.acquire(keys.iter().copied().collect(), now % 2 == 0);
                 *request = Some(Request { id, keys, since: now, until: None });
             }
@@ -138,7 +149,7 @@ impl Cluster {
                 let is_faulty = self.is_faulty();
                 let copies = if is_faulty { [0, 2, 1, 1, 1][self.below(5) as usize] } else { 1 };
                 for _ in 0..copies {
-                    let latency = if is_faulty { self.below(TIMEOUT) } else { LATENCY_MAX };
+                    let latency = if is_faulty { self.below(TIMEOUT) } else { self.latency };
                     self.network.push((self.now + latency, at, to, message.clone()));
                 }
             }
@@ -153,7 +164,7 @@ impl Cluster {
     }
 
     fn check_grant(&self, at: u32) -> Result<(), String> {
-        if self.has_faults && self.now < SETTLED {
+        if (self.has_faults || self.latency == DISTANT) && self.now < SETTLED {
             return Ok(());
         }
         let own = self.nodes[at as usize].request.as_ref().unwrap();
@@ -163,7 +174,7 @@ impl Cluster {
             if other.until.is_some() {
                 return Err(format!("two holders at {}", self.now));
             }
-            if other.since + LATENCY_MAX < own.since {
+            if other.since + self.latency < own.since {
                 return Err(format!("a request of {} was overtaken", other.since));
             }
         }
@@ -171,10 +182,19 @@ impl Cluster {
     }
 }
 
-/// Runs one random schedule. A node that is down when the faults end stays down.
 fn run(seed: u64, has_faults: bool, without: Without) -> Result<(), String> {
+    run_with_latency(seed, has_faults, NEAR, without)
+}
+
+/// Runs one random schedule. A node that is down when the faults end stays down.
+fn run_with_latency(
+    seed: u64,
+    has_faults: bool,
+    latency: u64,
+    without: Without,
+) -> Result<(), String> {
     let (nodes, network) = (Vec::new(), Vec::new());
-    let mut cluster = Cluster { rng: seed, now: 0, has_faults, without, nodes, network };
+    let mut cluster = Cluster { rng: seed, now: 0, has_faults, latency, without, nodes, network };
     cluster.nodes = (0..NODES).map(|node| cluster.start(node)).collect();
     while cluster.now < END + WAIT_MAX + HOLD_MAX {
         cluster.now += 1;
@@ -196,6 +216,47 @@ fn leases_are_exclusive_and_granted_in_order() {
 fn faults_block_no_request_and_leases_are_exclusive_again_afterwards() {
     for seed in 0..100 {
         assert_eq!(run(seed, true, Without::Nothing), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn leases_of_a_distant_manager_are_exclusive_once_its_round_trip_is_known() {
+    let run = |seed, without| run_with_latency(seed, false, DISTANT, without);
+    for seed in 0..20 {
+        assert_eq!(run(seed, Without::Nothing), Ok(()), "seed {seed}");
+        let found = run(seed, Without::RoundTrips).unwrap_err();
+        assert!(found.contains("two holders") || found.contains("overtaken"), "{found}");
+        assert_eq!(run_with_latency(seed, true, DISTANT, Without::Nothing), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn only_repeated_late_answers_delay_a_failover() {
+    let first_id = RpcId { incarnation: 1, caller: 0, n: 0 };
+    let ticks_until_failover = |round_trips: &[u32]| {
+        let timeout = Duration::from_millis(TIMEOUT);
+        let mut leases = NodeLeases::new(NodeId(1), vec![NodeId(0), NodeId(1)], timeout, first_id);
+        for ticks in round_trips {
+            let rpc = leases.acquire(vec![0], true);
+            leases.release(rpc);
+            for _ in 0..*ticks {
+                if leases.tick_interval().is_some() {
+                    leases.tick();
+                }
+            }
+            leases.receive(NodeId(0), LeaseState { rpc, granted: true }.into());
+        }
+        let id = leases.acquire(vec![0], true);
+        (1..100).find(|_| {
+            leases.tick();
+            leases.take_effects().contains(&LeaseEffect::Granted { id, waited: false })
+        })
+    };
+    assert_eq!(ticks_until_failover(&[6, 6]), Some(9));
+    assert_eq!(ticks_until_failover(&[12, 12]), Some(TICKS_PER_TIMEOUT + 1));
+    // No sample, one stall, a manager that is quick again, and two outages.
+    for round_trips in [&[][..], &[0, 10], &[6, 6, 0], &[50, 50]] {
+        assert_eq!(ticks_until_failover(round_trips), Some(4), "{round_trips:?}");
     }
 }
 
