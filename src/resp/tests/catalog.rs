@@ -6,7 +6,7 @@ use crate::{
     users::Users,
 };
 use simpledynamo_data::types::KeyData;
-use simpledynamo_protocol::ring::{Ring, map::NodeState};
+use simpledynamo_protocol::ring::{NodeId, Ring, map::NodeState};
 
 #[actix::test]
 async fn a_change_whose_writer_crashed_is_completed() {
@@ -63,4 +63,34 @@ async fn a_node_that_may_lack_the_users_serves_nobody_until_it_has_read_them() {
         client.send("DYNAMO LOCAL\r\nQUIT\r\n").await;
         assert!(client.read_to_close().await.starts_with("-NOQUORUM"));
     }
+}
+
+/// Reports renew no lease in the first seconds. A command that only waited would run after a second,
+/// on the assumption that there are no users.
+#[actix::test]
+async fn a_local_command_has_the_catalog_read_after_a_start_in_a_ring_that_has_shrunk() {
+    let mut map = super::ring().map().successor();
+    map.removed.push(NodeId(99));
+    let ring = Ring::of(map).unwrap();
+    let users = Users::new(Vec::new());
+    users.set(b"default", &[">pw".into()]).unwrap();
+    let catalog = Catalog { version: 1, users: Some(users.to_stored()), ..Catalog::default() };
+    let [version, contents] =
+        [encode(&catalog.version), encode(&catalog)].map(|it| KeyData::Text(it.into()).store(None));
+    // A stalled host may let that second pass before the command is sent.
+    for _ in 0..5 {
+        let (node, state) = super::FakeNode::start(ring.clone());
+        let server = TestServer::of(node, state, settings()).await;
+        let mut client = server.connect().await;
+        client.expect("PING", "+PONG\r\n").await;
+        for copy in keys::copies(&ring) {
+            let rows = [(copy.version, version.clone()), (copy.contents, contents.clone())];
+            server.state.borrow_mut().reserved.extend(rows);
+        }
+        client.send("MULTI\r\nQUIT\r\n").await;
+        if client.read_to_close().await.starts_with("-NOAUTH") {
+            return;
+        }
+    }
+    panic!("MULTI ran without a read of the catalog");
 }

@@ -67,7 +67,9 @@ pub(crate) fn without_lease(
     if is_trusted && !needs_quorum {
         return LeaseAdmission::Run;
     }
-    if needs_quorum {
+    // A local command needs the read too: reports renew nothing while a peer is down, or soon after
+    // a start in a ring that has removed a node.
+    if needs_quorum || !shared.loading.get() {
         shared.catalog.want_lease();
     }
     // A client that looks for a live node must not wait at one that has lost its peers.
