@@ -119,9 +119,8 @@ impl RecordCache {
         }
     }
 
-    /// Returns the cached state, or calls `fetch` and caches its result unless a
-    /// [`RecordCache::put`] intervened. Other readers of the key wait for the fetch.
-    pub fn get_or_fetch<E>(
+    #[cfg(test)]
+    pub(crate) fn get_or_fetch<E>(
         &self,
         key: &Key,
         fetch: impl FnOnce() -> Result<Cached, E>,
@@ -129,6 +128,9 @@ impl RecordCache {
         self.entry(key, |_| fetch()).map(|entry| entry.cached)
     }
 
+    /// Returns the cached state, or calls `fetch` and caches its result unless a
+    /// [`RecordCache::put`] intervened. Other readers of the key wait for the fetch.
+    ///
     /// `fetch` is given the key with its [`Key::prefix`] cached.
     fn entry<E>(
         &self,
