@@ -217,8 +217,11 @@ impl Router {
         let spans = ClientSpans::of(self.deps.recorder.spans(), &command);
         if let Some(verdict) = self.rejected(&key, &command) {
             let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
-            self.stats.refused += 1;
-            self.deps.metrics.rejected(CommandKind::from(&command));
+            let kind = CommandKind::from(&command);
+            if is_counted(&key, kind, &verdict) {
+                self.stats.refused += 1;
+                self.deps.metrics.rejected(kind);
+            }
             self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
             let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
             return;
@@ -308,17 +311,22 @@ impl Router {
     /// Completes an operation. `agreed` is the stamp (ballot and version) on which a read's quorum
     /// agreed, if it has not been traced yet.
     fn finish(&mut self, op: OpId, verdict: Verdict, cause: Cause, agreed: Option<Stamp>) {
-        self.stats.operations += 1;
         let client = self.clients.remove(&op.seq);
+        let counts = client.as_ref().is_none_or(|it| is_counted(&it.key, it.command, &verdict));
+        self.stats.operations += u64::from(counts);
         let took = client.as_ref().map(|client| self.now.mono.since(client.since));
         if let (Some(client), Some(took)) = (&client, took) {
-            self.deps.metrics.ended(client.command, &verdict, took);
+            if counts {
+                self.deps.metrics.ended(client.command, &verdict, took);
+            }
             self.note_end(op, &verdict, client, cause, agreed);
             self.note_spans(client.spans.as_ref(), op, &verdict, took);
         }
         match verdict {
             Verdict::Reply(_) => {}
-            Verdict::NotApplied(_) | Verdict::DiskFull(_) => self.stats.refused += 1,
+            Verdict::NotApplied(_) | Verdict::DiskFull(_) => {
+                self.stats.refused += u64::from(counts)
+            }
             Verdict::Unknown => self.stats.unknown += 1,
         }
         if let (Some(client), Some(took)) = (client, took) {
@@ -404,6 +412,14 @@ impl Router {
             self.apply_effects(Cause::NONE);
         }
     }
+}
+
+/// Whether an operation appears in the statistics. A starting node repeats its read of the catalog
+/// until a quorum is up, and these refusals would look like errors of clients.
+fn is_counted(key: &Key, command: CommandKind, verdict: &Verdict) -> bool {
+    !(matches!(verdict, Verdict::NotApplied(_))
+        && is_reserved(key)
+        && command == CommandKind::from(&Command::Get))
 }
 
 impl Actor for Router {
