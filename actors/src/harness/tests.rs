@@ -1,9 +1,14 @@
-//! Tests that restore an older copy of a node's directory, which the public interface cannot do.
+//! Tests that need more than the public interface: older copies of directories, older versions and
+//! reserved keys.
 
 use super::{Cluster, Config, Failure, Sim, ms, seed_or};
 use crate::settings::Replication;
 use simpledynamo_protocol::{
-    checker::history::Outcome::Reply as Answered, command::Reply, ring::NodeId,
+    checker::history::Outcome::Reply as Answered,
+    command::{Command, Reply},
+    message::status::{Condition, FORMAT_RING},
+    node::mismatch::NodeLimits,
+    ring::{NodeId, map},
 };
 
 const OLDER: NodeId = NodeId(5556);
@@ -110,5 +115,50 @@ fn a_rolled_back_head_decides_nothing_while_partitioned() -> Result<(), Failure>
     t.client(OLDER).set(&key, "other")?;
     t.heal_and_settle()?;
     assert_eq!(t.client(OLDER).get(&key)?, Answered(Reply::Bulk("new".into())));
+    Ok(())
+}
+
+/// An older version may start a request long after its expiry, and only the entry refuses it then.
+#[test]
+fn deduplication_entries_stay_while_a_peer_has_an_older_version() -> Result<(), Failure> {
+    for (data_format, stay) in [(FORMAT_RING - 1, true), (FORMAT_RING, false)] {
+        let mut t = Config { tombstone_grace: ms(8_000), ..Config::new(1) }.start();
+        for node in t.ids() {
+            t.client(node).incr("n")?;
+        }
+        t.advance(ms(2_000))?;
+        let holders = t.holders("n")?;
+        let coordinator = holders[0];
+        let older = t.ids().into_iter().find(|node| !holders.contains(node)).unwrap();
+        // The peer's last report stays in force while it is down.
+        t.crash(older);
+        t.advance(ms(100))?;
+        t.inside(coordinator, |node| async move {
+            let report =
+                Condition { data_format, ..Condition::clone(&*node.peers.of(older)?.status) };
+            let limits = NodeLimits::of(&report);
+            Some(node.peers.note(older, report, None, limits))
+        })?;
+        let table_bytes = |t: &mut Sim| {
+            t.client(coordinator).incr("n")?;
+            t.advance(ms(100))?;
+            Ok::<_, Failure>(t.stored(coordinator, "n").unwrap().dedup.bytes())
+        };
+        let before = table_bytes(&mut t)?;
+        t.advance(ms(25_000))?;
+        assert_eq!(table_bytes(&mut t)? >= before, stay, "format {data_format}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_failed_read_of_a_reserved_key_does_not_count_as_refused() -> Result<(), Failure> {
+    let (mut t, node) = (Config { nodes: vec![1, 2, 3], ..Config::new(1) }.start(), NodeId(1));
+    t.crash(2);
+    t.crash(3);
+    for (key, refused) in [(map::key(), 0), ("x".into(), 1)] {
+        assert!(!matches!(t.ask_key(node, key, Command::Get)?, Answered(_)));
+        assert_eq!(t.statuses()?[&node].requests.refused, refused);
+    }
     Ok(())
 }

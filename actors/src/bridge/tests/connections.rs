@@ -12,10 +12,8 @@ use super::{
 use crate::{common::clock::Clock, flow::Cause, settings::Settings};
 use bytes::BytesMut;
 use simpledynamo_protocol::{
-    command::Command,
-    message::{Message, Prepare, Request},
+    message::{Message, Prepare},
     node::incarnation::PeerRecollection,
-    record::dedup::OpId,
     ring::NodeId,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -336,19 +334,6 @@ fn request_deadlines_are_converted_to_the_receivers_clock() {
         let (one, _) = start(&net, &settings(1)).await;
         let (_two, at_two) = start(&net, &settings(2)).await;
         connected(&one, TWO).await;
-        let request = |expires| {
-            let key = vec![7].into();
-            Message::from(Request {
-                op: OpId { router: ONE, incarnation: 1, seq: 1 },
-                attempt: 1,
-                done_below: 1,
-                record: false,
-                key,
-                command: Command::Get,
-                timeout_ms: 1_000,
-                expires,
-            })
-        };
         let end = |message: &Message| match message {
             Message::Request(request) => request.expires,
             other => panic!("{other}"),

@@ -4,5 +4,6 @@ mod addresses;
 mod codec;
 mod connections;
 mod golden;
+mod paused_receiver;
 mod support;
 mod unauthenticated;

@@ -15,9 +15,12 @@ use crate::{
     },
 };
 use simpledynamo_protocol::{
-    message::{Alive, Message, Probe, RpcId},
+    command::Command,
+    message::{Alive, Message, Probe, Request, RpcId},
     node::incarnation::PeerRecollection,
+    record::dedup::OpId,
     ring::{NodeId, Ring},
+    time::WallMillis,
 };
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -375,4 +378,18 @@ pub(super) async fn start_as<N: Net>(
         bridge.start(net.clone(), (settings, &settings.ring), identity, &recorder, inbox.clone());
     let bridge = bridge.await.unwrap();
     (bridge, inbox)
+}
+
+/// A request of node 1.
+pub(super) fn request(expires: WallMillis) -> Message {
+    Message::from(Request {
+        op: OpId { router: NodeId(1), incarnation: 1, seq: 1 },
+        attempt: 1,
+        done_below: 1,
+        record: false,
+        key: "k".into(),
+        command: Command::Get,
+        timeout_ms: 1_000,
+        expires,
+    })
 }
