@@ -140,11 +140,19 @@ pub enum Rule {
     EntryOutlivesRequests,
     /// A replica stores a conditional accept only on top of the sender's record. Disabled: on any.
     SameBase,
+    /// A coordinator ignores its own replica's promise from before the quorums changed. Disabled: it
+    /// uses that ballot.
+    OwnPromiseHasOneMap,
+    /// With `durability = "os"`, a node syncs before it reports a range as copied. Disabled: it does
+    /// not.
+    MoveSynced,
+    /// With `durability = "os"`, a vote for a ring map is synced. Disabled: it is not.
+    MapVoteSynced,
 }
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 45] = [
+    pub const ALL: [Rule; 48] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -190,6 +198,9 @@ impl Rule {
         Rule::JointReads,
         Rule::EntryOutlivesRequests,
         Rule::SameBase,
+        Rule::OwnPromiseHasOneMap,
+        Rule::MoveSynced,
+        Rule::MapVoteSynced,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -220,6 +231,9 @@ impl Rule {
             | Rule::JointReads
             | Rule::EntryOutlivesRequests
             | Rule::SameBase
+            | Rule::OwnPromiseHasOneMap
+            | Rule::MoveSynced
+            | Rule::MapVoteSynced
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync

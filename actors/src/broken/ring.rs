@@ -1,6 +1,7 @@
 //! Negative controls for ring changes. They alter the stamps, maps and reports that a node sees.
 
 use super::{Rule, is_broken};
+use crate::settings::Durability;
 use simpledynamo_protocol::ring::{
     NodeId, Ring,
     map::{MovePhase, Range},
@@ -16,6 +17,11 @@ pub(crate) fn stamp(fence: Rule, ring: &Ring, range: &Range, epoch: u64) -> u64 
     } else {
         epoch
     }
+}
+
+/// The durability of a commit that `rule` requires to be `needed`.
+pub(crate) fn durability(rule: Rule, needed: Durability) -> Durability {
+    if is_broken(rule) { Durability::Os } else { needed }
 }
 
 /// The range by which the coordinator `me` forms its quorums.

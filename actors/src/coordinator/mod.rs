@@ -239,6 +239,9 @@ impl Handler<FromNode> for Coordinator {
         let is_new_ballot = delivery.from == self.deps.me
             && matches!(delivery.message, message::Message::Promise(_));
         let is_outdated = is_new_ballot && delivery.epoch != self.since;
+        #[cfg(feature = "broken-rules")]
+        let is_outdated =
+            is_outdated && !crate::broken::is_broken(crate::broken::Rule::OwnPromiseHasOneMap);
         let Some(proposer) = self.proposer.as_mut().filter(|_| !is_outdated) else {
             return self.deps.recorder.finish_receipt(receipt);
         };

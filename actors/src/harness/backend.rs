@@ -72,8 +72,15 @@ impl Sim {
     /// Returns the record of a key on a node's disk, even if the node is down.
     #[must_use]
     pub fn stored(&self, node: impl Id, key: &str) -> Option<Record> {
+        self.stored_key(node, &key.into())
+    }
+
+    /// Like `stored`, for any key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_key(&self, node: impl Id, key: &Key) -> Option<Record> {
         let rows = self.nodes.get(&self.checked_id(node))?.disk.rows();
-        rows.into_iter().find(|(of, _)| **of == *key.as_bytes()).map(|(_, record)| record)
+        rows.into_iter().find(|(of, _)| of == key).map(|(_, record)| record)
     }
 
     /// Runs one operation without recording it in the history.

@@ -90,6 +90,9 @@ pub struct Config {
     /// The protocol rule to disable, for a negative control.
     #[cfg(feature = "broken-rules")]
     pub broken: Option<crate::broken::Rule>,
+    /// The nodes' durability, for the controls of `os`. Each restart then acts as a power cut.
+    #[cfg(feature = "broken-rules")]
+    pub durability: Durability,
 }
 
 impl Config {
@@ -118,6 +121,8 @@ impl Config {
             tiny_pages: None,
             #[cfg(feature = "broken-rules")]
             broken: None,
+            #[cfg(feature = "broken-rules")]
+            durability: Durability::Sync,
         }
     }
 
@@ -183,6 +188,9 @@ impl Config {
             workers: self.workers,
             replication: self.replication,
             strategy,
+            #[cfg(feature = "broken-rules")]
+            durability: self.durability,
+            #[cfg(not(feature = "broken-rules"))]
             durability: Durability::Sync,
             sync_method: SyncMethod::Direct,
             // Flow records are kept only in memory, but messages still carry trace ids.

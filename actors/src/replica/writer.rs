@@ -330,7 +330,11 @@ impl Writer {
             && !self.batch.inventories.is_empty()
             && self.ring.map().ranges.iter().any(is_joint)
         {
-            self.store.commit(&[], Durability::Sync)?;
+            let durability = Durability::Sync;
+            #[cfg(feature = "broken-rules")]
+            let durability =
+                crate::broken::ring::durability(crate::broken::Rule::MoveSynced, durability);
+            self.store.commit(&[], durability)?;
         }
         for done in std::mem::take(&mut self.batch.inventories) {
             let _ = done.send(self.inventory());
@@ -522,6 +526,9 @@ impl Writer {
             self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
+        #[cfg(feature = "broken-rules")]
+        let durability =
+            crate::broken::ring::durability(crate::broken::Rule::MapVoteSynced, durability);
         let began = Instant::now();
         self.store.commit(self.batch.overlay.writes(), durability)?;
         self.metrics.commit_time.record_time(began.elapsed());

@@ -9,10 +9,14 @@ use simpledynamo_actors::{
         ms,
     },
     messages::Phase,
+    settings::Durability,
 };
 use simpledynamo_protocol::{
     record::Key,
-    ring::{NodeId, Ring, map::MovePhase},
+    ring::{
+        NodeId, Ring,
+        map::{self, MovePhase},
+    },
 };
 use std::time::Duration;
 
@@ -47,6 +51,9 @@ scenes! {
     a_wiped_node_lacks_the_map: WelcomeNeedsMap "is Learning",
     a_write_reaches_only_old_replicas: JointReads "no order explains",
     a_request_arrives_after_its_operation_has_ended: EntryOutlivesRequests "stays chosen",
+    the_quorums_change_while_a_ballot_is_allocated: OwnPromiseHasOneMap "the ballot of the old map",
+    the_newcomer_loses_power_after_a_move: MoveSynced "has lost its copy",
+    all_keepers_lose_power_after_a_vote: MapVoteSynced "has lost its vote",
 }
 
 fn three_nodes() -> Config {
@@ -67,6 +74,10 @@ fn read_without(mut t: Sim, reader: NodeId, down: NodeId) -> Result<(), Failure>
     t.crash(down);
     t.client(reader).get("x")?;
     Ok(t.history().assert_linearizable()?)
+}
+
+fn ensure(holds: bool, otherwise: &str) -> Result<(), Failure> {
+    if holds { Ok(()) } else { Err(Failure { text: otherwise.to_owned() }) }
 }
 
 fn expect_phase(t: &mut Sim, node: NodeId, expected: Phase) -> Result<(), Failure> {
@@ -154,8 +165,7 @@ fn a_tombstone_moves_to_a_node_with_a_high_floor(config: Config) -> Result<(), F
     t.client(5554).del(&moving)?;
     t.remove(5554)?;
     t.until_ring_rests()?;
-    let lacks = || Failure { text: format!("{NEWCOMER} lacks the tombstone") };
-    t.stored(NEWCOMER, &moving).map(drop).ok_or_else(lacks)
+    ensure(t.stored(NEWCOMER, &moving).is_some(), "the newcomer lacks the tombstone")
 }
 
 /// All nodes that knew A's store are replaced while A is down. A cannot copy, so it must not vote.
@@ -231,4 +241,61 @@ fn a_request_arrives_after_its_operation_has_ended(config: Config) -> Result<(),
     t.client(b).incr("x")?;
     t.advance(ms(3_000))?;
     read_without(t, b, a)
+}
+
+/// A's first ballot after a restart waits for the sync of its ceiling. A new map arrives meanwhile.
+fn the_quorums_change_while_a_ballot_is_allocated(config: Config) -> Result<(), Failure> {
+    let ballot_of_write = |has_new_map: bool| {
+        let (mut t, [a, b, c]) = with_a_key(config.clone())?;
+        t.restart(a).keep_disk();
+        t.advance(ms(2_000))?;
+        t.disk(a).slow(ms(30)..ms(31));
+        for other in [b, c] {
+            t.link(a, other).only::<Request>().drop(1.0);
+        }
+        let mut map = t.ring().map().successor();
+        map.ranges.iter_mut().for_each(|range| range.since = map.epoch);
+        for node in [a, b, c].into_iter().filter(|_| has_new_map) {
+            let current = t.inside(node, |it| async move { Some(it.ring.current) })?;
+            let ring = Ring::of(map.clone());
+            t.after(ms(5), move |_| ring.into_iter().for_each(|ring| current.publish(ring)));
+        }
+        t.client(a).set("x", "new")?;
+        Ok::<_, Failure>(t.stored(b, "x").map(|record| record.stamp.ballot))
+    };
+    ensure(ballot_of_write(true)? > ballot_of_write(false)?, "x has the ballot of the old map")
+}
+
+/// The leaver is no keeper, so no vote for a map syncs the newcomer's disk.
+fn the_newcomer_loses_power_after_a_move(config: Config) -> Result<(), Failure> {
+    let nodes = (0..7).map(|at| 5554 + 2 * at).collect();
+    let mut t = Config { nodes, durability: Durability::Os, ..config }.start();
+    // The first change chooses the keepers.
+    t.rebalance()?;
+    t.until_ring_rests()?;
+    let ring = t.ring();
+    let keepers = ring.replicas_of(&map::key());
+    let mut copies = (0..100).map(|number| format!("k{number}")).flat_map(|key| {
+        ring.replicas_of(key.as_bytes()).into_iter().map(move |node| (key.clone(), node))
+    });
+    let Some((key, leaver)) = copies.find(|(_, node)| !keepers.contains(node)) else {
+        return ensure(false, "all replicas are keepers");
+    };
+    t.client(leaver).set(&key, "v")?;
+    t.replace(leaver, NEWCOMER)?;
+    t.until_map(|ring| ring.replicas_of(key.as_bytes()).contains(&NEWCOMER))?;
+    assert!(t.stored(NEWCOMER, &key).is_some());
+    assert!(t.stored_key(NEWCOMER, &map::key()).is_none());
+    t.restart(NEWCOMER).keep_disk();
+    ensure(t.stored(NEWCOMER, &key).is_some(), "the newcomer has lost its copy")
+}
+
+fn all_keepers_lose_power_after_a_vote(config: Config) -> Result<(), Failure> {
+    let (mut t, keepers) = with_a_key(Config { durability: Durability::Os, ..config })?;
+    t.join(NEWCOMER)?;
+    keepers.into_iter().try_for_each(|keeper| {
+        let vote = t.stored_key(keeper, &map::key());
+        t.restart(keeper).keep_disk();
+        ensure(t.stored_key(keeper, &map::key()) == vote, "a keeper has lost its vote")
+    })
 }
