@@ -10,13 +10,13 @@ use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects},
     message::{
-        Accept, Accepted, Message, NoVote, Outcome, Prepare, Promise, Reason, Refused, Request,
-        Round, RpcId, State, StoredRecord,
+        Accept, Accepted, Differs, Message, NoVote, Outcome, Prepare, Promise, Reason, Refused,
+        Request, Round, RpcId, State, StoredRecord,
     },
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::{DedupTable, OpId},
+        dedup::{DedupTable, Finished, OpId, Watermarks},
     },
     register::proposer::{CachedState, LAST_REPLICA_WAIT, Proposer},
     ring::{NodeId, Ring},
@@ -567,6 +567,39 @@ fn a_command_that_changes_nothing_needs_no_ballot() {
         assert_eq!((fx.begins, fx.answers), (0, vec![Outcome::Done { reply, recorded: false }]));
     }
     assert_eq!(with_hint(Command::Del, Some(live(1, 1))).begins, 1);
+}
+
+/// The record alone would admit the late write. Only the router's watermark makes it stale.
+#[test]
+fn a_late_write_below_the_watermark_does_not_block_the_reads_behind_it() {
+    let (late, mut record) = (request(2_000), live(1, 1));
+    record.dedup.record(OpId { seq: 2, ..late.op }, 1, &Reply::Ok);
+    let cached = CachedState { owned: Some(ballot(1)), record: Some(record.clone()), chosen: true };
+    let (mut fx, mut watermarks) = (Fixture::new(cached), Watermarks::default());
+    watermarks.raise(ROUTER, Finished { incarnation: 1, routers: 1, below: 3 });
+    fx.proposer.set_watermarks(watermarks);
+    fx.request(0, late);
+    show(&mut fx, Some(record));
+    assert_eq!(fx.answers, [Outcome::NotProposed(Reason::Stale)]);
+    assert!(fx.proposer.is_idle());
+}
+
+/// The local replica has an unchosen record, so each conditional accept on it would be declined.
+#[test]
+fn a_read_of_an_expired_key_prepares_after_a_declined_conditional_accept() {
+    let datum = Datum::Live { value: Value::from("v"), expires_at: Some(WALL - 1) };
+    let expired = |version| Some(Record { datum: datum.clone(), ..live(1, version) });
+    let mut fx = Fixture::new(CachedState::default());
+    fx.proposer.set_responsive(|_| true);
+    fx.request(0, Request { command: Command::Get, ..request(2_000) });
+    show(&mut fx, expired(2));
+    fx.message(2, ME, Promise { key: key(), ballot: ballot(2), record: expired(3) });
+    assert!(matches!(fx.sent[0].1, Message::AcceptIf(_)), "{:?}", fx.sent);
+    for from in [B, C] {
+        fx.message(3, from, Differs { key: key(), ballot: ballot(2) });
+    }
+    fx.message(4, ME, Promise { key: key(), ballot: ballot(3), record: expired(3) });
+    assert!(matches!(fx.sent[0].1, Message::Prepare(_)), "{:?}", fx.sent);
 }
 
 #[test]

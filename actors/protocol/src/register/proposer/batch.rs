@@ -188,16 +188,21 @@ impl Proposer {
         if base.is_some_and(|base| base.datum.root().is_some()) {
             return false;
         }
-        let mut builder = StateBuilder::new(base, self.context(now));
+        let mut builder = self.builder(base, now);
         builder.serve(request, false, &self.pages);
         !builder.changed()
     }
 
-    pub(super) fn context(&self, now: Now) -> Context {
-        Context {
+    /// Creates a builder on `base`, with the watermarks applied. Queries and write rounds must agree
+    /// on whether a request is stale, or it would alternate between them until its deadline.
+    pub(super) fn builder(&self, base: Option<&Record>, now: Now) -> StateBuilder {
+        let context = Context {
             entities: self.config.entities,
             ..Context::new(now.wall, self.config.value_bytes_max)
-        }
+        };
+        let mut builder = StateBuilder::new(base, context);
+        builder.dedup.forget_finished(&self.watermarks);
+        builder
     }
 
     /// Takes the next round's requests from the queue, and applies them to the state of `builder`.
@@ -205,7 +210,6 @@ impl Proposer {
         &mut self,
         mut builder: StateBuilder,
     ) -> (StateBuilder, Vec<AppliedRequest>) {
-        builder.dedup.forget_finished(&self.watermarks);
         let mut served = Vec::with_capacity(self.queue.len().min(BATCH_MAX));
         while !builder.is_full(&self.pages) {
             let Some(waiting) = self.queue.pop_front() else { break };

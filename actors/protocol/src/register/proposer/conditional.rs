@@ -6,9 +6,7 @@
 //! then does the round continue as an ordinary accept.
 
 use super::{
-    LAST_REPLICA_WAIT, Proposer, QueuedRequest,
-    batch::{AppliedRequest, StateBuilder},
-    rounds::Phase,
+    LAST_REPLICA_WAIT, Proposer, QueuedRequest, batch::AppliedRequest, rounds::Phase,
     tally::VoteTally,
 };
 use crate::{
@@ -92,7 +90,7 @@ impl Proposer {
             return false;
         }
         self.expire(now, out);
-        let (builder, served) = self.apply_batch(StateBuilder::new(base, self.context(now)));
+        let (builder, served) = self.apply_batch(self.builder(base, now));
         if !builder.changed() || builder.has_pages() {
             self.requeue(served.into_iter().map(|served| served.waiting));
             return false;

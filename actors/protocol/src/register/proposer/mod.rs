@@ -112,7 +112,7 @@ pub struct CachedState {
 struct QueuedRequest {
     request: Request,
     deadline: Time,
-    /// The request was part of an accept, so it may have been applied.
+    /// The request was part of an abandoned accept. A write may thus have been applied.
     proposed: bool,
     /// The request needs a write, so a query cannot answer it.
     changes: bool,
@@ -251,7 +251,7 @@ impl Proposer {
             || matches!(self.phase, Phase::Conditional(_))
     }
 
-    /// Sets whether queries go to only a quorum at first. Enable this while no node is suspected:
+    /// Sets whether queries go to only a quorum at first. Enable this while no voter is suspected:
     /// an unresponsive replica delays a read by [`LAST_REPLICA_WAIT`].
     pub fn set_thrifty(&mut self, thrifty: bool) {
         self.thrifty = thrifty;
@@ -377,7 +377,8 @@ impl Proposer {
         VoteTally::new(self.voters().count())
     }
 
-    fn voters(&self) -> impl Iterator<Item = NodeId> {
+    /// The nodes whose votes on the key count.
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.config.write_quorum(&self.joint).members()
     }
 

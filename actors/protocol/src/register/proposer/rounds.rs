@@ -2,7 +2,7 @@
 
 use super::{
     FAILURES_MAX, LAST_REPLICA_WAIT, Proposer, QueuedRequest,
-    batch::{AppliedRequest, BATCH_MAX, StateBuilder},
+    batch::{AppliedRequest, BATCH_MAX},
     conditional::ConditionalRound,
     tally::VoteTally,
 };
@@ -145,8 +145,7 @@ impl Proposer {
     /// another coordinator may have taken over the key.
     pub(super) fn write_or_confirm(&mut self, now: Now, out: &mut Effects) {
         let Some(ballot) = self.cache.owned else { return };
-        let (builder, mut served) =
-            self.apply_batch(StateBuilder::new(self.cache.record.as_ref(), self.context(now)));
+        let (builder, mut served) = self.apply_batch(self.builder(self.cache.record.as_ref(), now));
         // The new pages of a record that is not known to be chosen may be at only one replica. It is
         // written back with them before a record may link to them. A deletion need not wait, so it
         // works even if the replicas have no space for those pages.
@@ -313,7 +312,7 @@ impl Proposer {
         self.failures = self.failures.saturating_sub(1);
         let mut batch = batch.into_iter();
         let mut back = Vec::new();
-        let mut builder = StateBuilder::new(self.cache.record.as_ref(), self.context(now));
+        let mut builder = self.builder(self.cache.record.as_ref(), now);
         for mut waiting in batch.by_ref() {
             let outcome = builder.serve(&waiting.request, waiting.proposed, &self.pages);
             if builder.changed() {
@@ -499,8 +498,11 @@ impl Proposer {
             Phase::Accepting { served, .. }
             | Phase::Conditional(ConditionalRound { served, .. }) => {
                 self.cache = super::CachedState::default();
+                // A read of an expired key proposes a tombstone, so its retry must prepare too.
                 self.requeue(served.into_iter().map(|served| QueuedRequest {
-                    proposed: served.waiting.proposed || served.is_in_state(),
+                    proposed: served.waiting.proposed
+                        || served.is_in_state()
+                        || served.waiting.request.command.is_read(),
                     ..served.waiting
                 }));
             }
