@@ -127,14 +127,14 @@ macro_rules! controls {
 
 controls! {
     a_quorum_of_one: Majority Quorum 0,
-    a_read_without_write_back: WriteBack Quorum 60,
+    a_read_without_write_back: WriteBack Quorum 88,
     no_exactly_once_record: ExactlyOnce Quorum 0,
     a_volatile_ceiling: DurableCeiling Quorum 0,
-    an_answer_before_the_sync: AnswerAfterSync Quorum 9,
+    an_answer_before_the_sync: AnswerAfterSync Quorum 0,
     a_ballot_used_again_after_a_time_out: FreshBallot Quorum 0,
     catch_up_that_copies_unchosen_records: InstallChosen Quorum 3,
     a_failed_condition_of_a_retry_unrecorded: RecordFailure Quorum 3,
-    a_learner_that_votes: LearnerSilent Quorum 2,
+    a_learner_that_votes: LearnerSilent Quorum 33,
     unknown_reported_as_not_applied: HonestUnknown Quorum 3,
     a_tail_that_does_not_confirm_its_epoch: TailConfirms Chain 68,
     a_suspicion_that_changes_the_chain: RegisterDecides Chain 0,
@@ -167,14 +167,14 @@ controls! {
     ring_reads_without_a_fence: ReadsFenced Quorum 38,
     ring_answers_to_a_newer_stamp: NewerStampRefused Quorum 24,
     ring_maps_that_are_volatile: DurableMap Quorum 34,
-    ring_joint_quorums_without_the_old_list: JointNeedsOld Quorum 34,
+    ring_joint_quorums_without_the_old_list: JointNeedsOld Quorum 24,
     ring_joint_quorums_without_the_new_list: JointNeedsNew Quorum 24,
     ring_rounds_across_two_maps: RoundHasOneMap Quorum 24,
     ring_cached_ballots_across_two_maps: CacheHasOneMap Quorum 24,
     ring_moves_that_end_too_early: SettleInSync Quorum 24,
     ring_chain_moves_that_end_too_early: SettleInSync Chain 1293,
     ring_moves_that_copy_unchosen_records: TransferChosen Quorum 38,
-    a_conditional_accept_on_any_record: SameBase Quorum 2,
+    a_conditional_accept_on_any_record: SameBase Quorum 4,
 }
 
 /// With entities, the checker's model is the handlers' recorded runs. It must still find a message

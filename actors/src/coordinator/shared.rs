@@ -35,7 +35,8 @@ pub(crate) struct CoordinatorShared {
     routers: u64,
     pub(crate) cache: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
-    pub(crate) all_trusted: Cell<bool>,
+    /// The nodes that the router suspects.
+    pub(crate) suspected: RefCell<Vec<NodeId>>,
     /// The peers that can vote on conditional accepts, and have answered recently.
     pub(crate) responsive: RefCell<Vec<NodeId>>,
     /// The earliest wake-up time of any coordinator.
@@ -67,10 +68,15 @@ impl CoordinatorShared {
             routers: shard_index.of as u64,
             cache: RefCell::new(ProposerCache::one_of(shard_index.of)),
             watermarks: RefCell::default(),
-            all_trusted: Cell::new(true),
+            suspected: RefCell::default(),
             responsive: RefCell::default(),
             first_wake: Cell::new(None),
         }
+    }
+
+    pub(super) fn trusts_all(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
+        let suspected = self.suspected.borrow();
+        suspected.is_empty() || !nodes.any(|node| suspected.contains(&node))
     }
 
     /// Returns a key's quorums under the router's map.

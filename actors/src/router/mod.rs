@@ -487,7 +487,7 @@ impl Handler<LivenessChanged> for Router {
             Liveness::Suspected => self.suspected.insert(changed.node),
             Liveness::Trusted | Liveness::Me => self.suspected.remove(&changed.node),
         };
-        self.pool.shared.all_trusted.set(self.suspected.is_empty());
+        self.pool.shared.suspected.replace(self.suspected.iter().copied().collect());
     }
 }
 
