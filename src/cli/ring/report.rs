@@ -86,7 +86,7 @@ fn headline(progress: &RingProgress) -> String {
 
 fn wait(Wait { ranges, reason, is_blocked }: &Wait) -> String {
     let subject = match ranges.as_slice() {
-        [] => "the removal waits".to_owned(),
+        [] => "the change waits".to_owned(),
         [range] => format!("range {} waits", range.0),
         ranges => format!("{} ranges wait", ranges.len()),
     };

@@ -16,8 +16,8 @@
 //! next map and the other reads it.
 
 use super::{
-    NodeId, RangeId,
-    map::{Move, MovePhase, NodeState, Range, RingMap},
+    NodeId, RangeId, Ring,
+    map::{self, Move, MovePhase, NodeState, Range, RingMap},
     quorum::Quorum,
     report::RingReports,
 };
@@ -40,7 +40,7 @@ pub struct Decision {
 
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Wait {
-    /// The waiting ranges. Empty if a node waits for its removal.
+    /// The waiting ranges. Empty if the change waits for its keepers, or for a node's removal.
     pub ranges: Vec<RangeId>,
     pub reason: String,
     /// Whether the wait may need an operator. Otherwise the nodes are at work.
@@ -108,6 +108,29 @@ pub fn decide(map: &RingMap, reports: &RingReports) -> Decision {
     };
     let has_changed = next != map.successor();
     Decision { next: has_changed.then_some(next), waits: delays.into_iter().map(wait).collect() }
+}
+
+/// Returns a wait if a change is running and too few keepers vote to decide the next map.
+#[must_use]
+pub fn wait_for_keepers(ring: &Ring, reports: &RingReports) -> Option<Wait> {
+    let keepers = ring.locate(&map::key());
+    let mut lists =
+        [&keepers.replicas[..], keepers.joint()].into_iter().filter(|it| !it.is_empty());
+    let reason = lists.find_map(|list| missing_quorum(list, "keepers", reports))?;
+    (!ring.map().is_at_rest()).then_some(Wait { ranges: Vec::new(), reason, is_blocked: true })
+}
+
+/// Names the absent nodes of `list`, if the remaining nodes do not form a majority.
+fn missing_quorum(list: &[NodeId], name: &str, reports: &RingReports) -> Option<String> {
+    let is_absent = |node| !reports.votes(node);
+    let majority = Quorum::majority(list);
+    if majority.is_met_without(is_absent) {
+        return None;
+    }
+    let absent = list.iter().filter(|node| is_absent(**node));
+    let absent: Vec<_> = absent.map(|node| reports.absence(*node)).collect();
+    let (needed, all) = (majority.size(), list.len());
+    Some(format!("{needed} of {all} {name} must vote, but {}", absent.join(", and ")))
 }
 
 fn may_remove(node: NodeId, reports: &RingReports) -> Result<(), Delay> {
@@ -252,18 +275,7 @@ impl Steps<'_> {
     }
 
     fn require_quorum(&self, list: &[NodeId], name: &str) -> Result<(), Delay> {
-        let is_absent = |node| !self.reports.votes(node);
-        let majority = Quorum::majority(list);
-        if majority.is_met_without(is_absent) {
-            return Ok(());
-        }
-        let absent = list.iter().filter(|node| is_absent(**node));
-        let absent: Vec<_> = absent.map(|node| self.reports.absence(*node)).collect();
-        let (needed, all) = (majority.size(), list.len());
-        Err(Delay::Blocked(format!(
-            "{needed} of {all} {name} must vote, but {}",
-            absent.join(", and ")
-        )))
+        missing_quorum(list, name, self.reports).map_or(Ok(()), |why| Err(Delay::Blocked(why)))
     }
 
     fn require_space(&self, node: NodeId) -> Result<(), Delay> {

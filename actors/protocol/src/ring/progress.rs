@@ -104,7 +104,11 @@ impl RingProgress {
         };
         let nodes: Vec<_> = map.nodes.iter().map(describe).collect();
         let is_planned = map.epoch != reported.epoch();
-        let waits = if is_planned { Vec::new() } else { driver::decide(map, reports).waits };
+        let mut waits = Vec::new();
+        if !is_planned {
+            waits.extend(driver::wait_for_keepers(reported, reports));
+            waits.extend(driver::decide(map, reports).waits);
+        }
         let seconds = measured_seconds(map, now).unwrap_or_else(|| {
             let rated_bytes = row_bytes.max(map::RATED_ROW_BYTES_MIN as f64);
             let rated_seconds = if map.has_chains { 0.0 } else { rated_bytes / map.rate as f64 };

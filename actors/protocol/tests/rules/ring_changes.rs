@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
         NodeId, Position, RangeId, Ring,
         change::{self, RingChange},
         driver::{self, MOVES_PER_NODE, SILENCE_MAX},
-        map::{MovePhase, NodeAddresses, Range, RingNode},
+        map::{self, MovePhase, NodeAddresses, Range, RingNode},
         progress::{self, RingProgress},
         report::{NodeReport, RingReports},
     },
@@ -318,12 +318,30 @@ fn a_silent_newcomer_leaves_the_joint_quorum_and_the_status_names_it() {
     assert_eq!((back.range(id).phase(), back.range(id).since), (None, back.epoch()));
     for (silent, reason) in [(&[4][..], "node 4 has not answered for 10 s"), (&[1, 2], "2 of 3")] {
         let status = RingProgress::of(back.map(), &back, &reports_without(&back, silent), 0);
-        assert!(
-            status.waits[0].is_blocked && status.waits[0].reason.contains(reason),
-            "{status:?}"
-        );
-        assert_eq!((&status.waits[0].ranges, status.seconds_left), (&vec![id], None));
+        let wait = status.waits.iter().find(|wait| wait.ranges == [id]).unwrap();
+        assert!(wait.is_blocked && wait.reason.contains(reason), "{status:?}");
+        assert_eq!(status.seconds_left, None);
     }
+}
+
+#[test]
+fn the_status_names_absent_keepers_although_the_moving_range_has_its_quorums() {
+    let still = ring_of(8, 3);
+    let keepers = still.replicas_of_key(&map::key()).to_vec();
+    let others = Vec::from_iter(still.nodes().filter(|node| !keepers.contains(node)));
+    let mut map = still.map().successor();
+    let range = map.ranges.iter_mut().find(|range| range.replicas != keepers).unwrap();
+    (range.replicas, range.goal) = (others[..3].to_vec(), Some(others[1..4].to_vec()));
+    let changing = Ring::of(map).unwrap();
+    let status = |ring: &Ring, absent: &[NodeId]| {
+        let absent = Vec::from_iter(absent.iter().map(|node| node.0));
+        RingProgress::of(ring.map(), ring, &reports_without(ring, &absent), 0)
+    };
+    assert!(status(&changing, &keepers[..1]).seconds_left.is_some());
+    assert_eq!(status(&still, &keepers[..2]).waits, []);
+    let blocked = status(&changing, &keepers[..2]);
+    assert!(blocked.waits[0].reason.starts_with("2 of 3 keepers must vote"), "{blocked:?}");
+    assert_eq!(blocked.seconds_left, None);
 }
 
 #[test]
