@@ -13,6 +13,7 @@ use simpledynamo_protocol::{
 };
 use std::{
     cell::{Cell, RefCell, RefMut},
+    collections::BTreeSet,
     path::{Path, PathBuf},
     rc::Rc,
     time::Duration,
@@ -42,8 +43,8 @@ pub(crate) struct CachedCatalog {
     expects_users: bool,
     /// Whether this process has ever had the lease.
     pub(crate) has_had_lease: Cell<bool>,
-    /// Whether a peer waits for a report.
-    pub(crate) owes_report: Cell<bool>,
+    /// The peers that wait for a report.
+    pub(crate) owed_reports: RefCell<BTreeSet<NodeId>>,
     /// Whether a command waits for a lease.
     pub(crate) is_wanted: Cell<bool>,
     /// Wakes the task that renews the lease.
@@ -73,7 +74,7 @@ impl CachedCatalog {
             current: RefCell::default(),
             lease: RefCell::new(CatalogLease::start(now, me, process, ring)),
             has_had_lease: Cell::new(false),
-            owes_report: Cell::new(false),
+            owed_reports: RefCell::default(),
             is_wanted: Cell::new(false),
             renewal: Notify::new(),
             progress: Notify::new(),

@@ -66,8 +66,11 @@ pub(super) fn send_report(shared: &Shared, is_urgent: bool) {
     shared.node.broadcast.do_send(Broadcast(report(shared, is_urgent)));
 }
 
-/// Sends a report to all peers, or in a large cluster to only the one that `choose` returns.
-fn spread_report(shared: &Shared, is_urgent: bool, choose: impl FnOnce() -> Option<NodeId>) {
+/// Sends a report to all peers, or in a large cluster to only those that `choose` returns.
+fn spread_report<Peers>(shared: &Shared, is_urgent: bool, choose: impl FnOnce() -> Peers)
+where
+    Peers: IntoIterator<Item = NodeId>,
+{
     if !gossips(shared) {
         return send_report(shared, is_urgent);
     }
@@ -103,7 +106,7 @@ async fn receive_reports(shared: &Shared) {
         shared.lease().receive(report);
         renew_by_reports(shared);
         if shared.lease().is_behind() {
-            cache.owes_report.set(cache.owes_report.get() || is_urgent);
+            cache.owed_reports.borrow_mut().extend(is_urgent.then_some(from));
             cache.renewal.notify_one();
         } else if is_urgent {
             spread_report(shared, false, || Some(from));
@@ -165,8 +168,9 @@ async fn renew(shared: &Rc<Shared>) {
             let _ = timeout(Duration::from_millis(LEASE_MILLIS), renew_by_read(shared)).await;
         }
         renew_by_reports(shared);
-        if cache.owes_report.take() {
-            send_report(shared, false);
+        let waiting = cache.owed_reports.take();
+        if !waiting.is_empty() {
+            spread_report(shared, false, || waiting);
         }
         if !shared.has_lease() && was_wanted {
             sleep(RETRY).await;
