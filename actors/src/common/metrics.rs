@@ -243,7 +243,7 @@ pub struct Metrics {
     pub suspicions: Counter,
     /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
-    /// Bytes of the records that were copied for moving ranges.
+    /// Bytes of the records and pages that were copied for moving ranges.
     pub moved_bytes: Counter,
     pub passes: Counter,
     pub pages: PageMetrics,

@@ -122,6 +122,9 @@ impl WalkIo for KeyWalk<'_> {
             self.added.update(|sum| sum + bytes);
             self.deps.metrics.pages.copied.add(pages.len());
             self.deps.metrics.pages.copied_bytes.add(bytes);
+            if self.deps.ring.get().locate(self.key).newcomers().any(|it| it == self.deps.me) {
+                self.deps.metrics.moved_bytes.add(bytes);
+            }
         }
         self.deps.commit(WritePages::Write(self.key.clone(), write)).await
     }

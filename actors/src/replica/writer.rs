@@ -362,6 +362,14 @@ impl Writer {
         }
     }
 
+    /// Counts the records that a chain copies for ranges that move to this node.
+    fn count_moved(&self, body: &message::Records) {
+        let is_moving = |key| self.ring.locate(key).newcomers().any(|node| node == self.me);
+        let moved = body.records.iter().filter(|(key, _)| is_moving(key));
+        let bytes: usize = moved.map(|(key, record)| key.len() + record.bytes()).sum();
+        self.metrics.moved_bytes.add(bytes);
+    }
+
     fn prune(&mut self, request: Prune, done: oneshot::Sender<bool>) -> Result<(), StoreError> {
         let role = (self.me, self.protocol.voter_state());
         let keys = prune::next_keys(&*self.store, &self.digests, &self.ring, role, request)?;
@@ -419,6 +427,9 @@ impl Writer {
             }
             work => work,
         };
+        if let Work::Message { message: Message::Records(body), .. } = &work {
+            self.count_moved(body);
+        }
         let (mut settled, mut inventory) = (None, None);
         self.decide((origin, epoch), |protocol, now, rows, out| match work {
             Work::Message { from, message, .. } => protocol.message(now, from, message, rows, out),
