@@ -192,21 +192,28 @@ pub enum IdentityLocation {
 #[derive(Clone, Debug)]
 pub struct MemoryIdentity {
     store: u64,
-    text: Arc<Mutex<Option<String>>>,
+    saved: Arc<Mutex<Option<SavedIdentity>>>,
 }
+
+/// The serialized text and its parsed form. The simulator reads the parsed form at every step, so
+/// parsing each time would be too slow.
+type SavedIdentity = Arc<(String, IdentityFile)>;
 
 impl MemoryIdentity {
     /// Creates an empty identity file. The identity that is later created in it gets `store` as the
     /// id of its store.
     #[must_use]
     pub fn new(store: u64) -> MemoryIdentity {
-        MemoryIdentity { store, text: Arc::default() }
+        MemoryIdentity { store, saved: Arc::default() }
+    }
+
+    fn saved(&self) -> Option<SavedIdentity> {
+        self.saved.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     #[cfg(feature = "harness")]
     pub(crate) fn copy(&self) -> MemoryIdentity {
-        let text = self.text.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        MemoryIdentity { store: self.store, text: Arc::new(Mutex::new(text)) }
+        MemoryIdentity { store: self.store, saved: Arc::new(Mutex::new(self.saved())) }
     }
 
     /// The id of the first store in this identity.
@@ -218,10 +225,8 @@ impl MemoryIdentity {
     /// Whether this identity knows the latest incarnation of `peer`, whose identity is `of`.
     #[cfg(feature = "harness")]
     pub(crate) fn remembers(&self, peer: NodeId, of: &MemoryIdentity) -> bool {
-        let load = |memory: &MemoryIdentity| {
-            IdentityLocation::Memory(memory.clone()).load().ok().flatten()
-        };
-        let (Some(content), Some(theirs)) = (load(self), load(of)) else { return false };
+        let (Some(own), Some(other)) = (self.saved(), of.saved()) else { return false };
+        let ((_, content), (_, theirs)) = (&*own, &*other);
         let known = content.peers.iter().find(|known| known.node == peer.0).map(Peer::incarnations);
         known.is_some_and(|known| {
             (known.latest_store, known.latest_incarnation) == (theirs.store.0, theirs.incarnation)
@@ -230,8 +235,7 @@ impl MemoryIdentity {
 
     #[cfg(feature = "harness")]
     pub(crate) fn votes(&self) -> bool {
-        let content = IdentityLocation::Memory(self.clone()).load().ok().flatten();
-        content.is_some_and(|content| content.member && content.learner.is_none())
+        self.saved().as_deref().is_some_and(|(_, it)| it.member && it.learner.is_none())
     }
 }
 
@@ -262,9 +266,7 @@ impl IdentityLocation {
     pub(super) fn load(&self) -> Result<Option<IdentityFile>, StoreError> {
         let path = self.path();
         let text = match self {
-            IdentityLocation::Memory(memory) => {
-                memory.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
-            }
+            IdentityLocation::Memory(memory) => memory.saved().map(|saved| saved.0.clone()),
             IdentityLocation::Disk(_) => read(&path)?,
         };
         text.map(|text| parse(&path, &text)).transpose()
@@ -279,7 +281,8 @@ impl IdentityLocation {
         match self {
             IdentityLocation::Disk(_) => directory::replace(&path, text.as_bytes()),
             IdentityLocation::Memory(memory) => {
-                *memory.text.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
+                let saved = Some(Arc::new((text, content.clone())));
+                *memory.saved.lock().unwrap_or_else(PoisonError::into_inner) = saved;
                 Ok(())
             }
         }
