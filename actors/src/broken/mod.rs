@@ -133,6 +133,8 @@ pub enum Rule {
     TransferTombstones,
     /// A `Welcome` counts only when the node has its sender's ring map. Disabled: immediately.
     WelcomeNeedsMap,
+    /// A node inherits its peers' records of incarnations. Disabled: it does not ask for them.
+    IncarnationsInherited,
     /// In the joint phase, a read needs a joint quorum. Disabled: a router reads the old replicas.
     JointReads,
     /// A router's entry in a deduplication table outlives its requests. Disabled: the entry is
@@ -152,7 +154,7 @@ pub enum Rule {
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 48] = [
+    pub const ALL: [Rule; 49] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -195,6 +197,7 @@ impl Rule {
         Rule::ChangedRingLearner,
         Rule::TransferTombstones,
         Rule::WelcomeNeedsMap,
+        Rule::IncarnationsInherited,
         Rule::JointReads,
         Rule::EntryOutlivesRequests,
         Rule::SameBase,
@@ -228,6 +231,7 @@ impl Rule {
             | Rule::ChangedRingLearner
             | Rule::TransferTombstones
             | Rule::WelcomeNeedsMap
+            | Rule::IncarnationsInherited
             | Rule::JointReads
             | Rule::EntryOutlivesRequests
             | Rule::SameBase

@@ -48,6 +48,7 @@ impl Membership {
         self.polls.last = Instant::now();
         self.request_all_statuses();
         self.peers().for_each(|peer| self.send_epoch(peer));
+        self.ask_for_incarnations();
     }
 
     pub(super) fn unserved(&self) -> Vec<Unserved> {

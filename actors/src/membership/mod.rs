@@ -17,6 +17,7 @@
 //! The actor also exchanges [status reports](crate::common::peer_status) with every peer.
 
 mod availability;
+mod inheritance;
 mod notifications;
 mod ring_changes;
 mod status_exchange;
@@ -94,6 +95,9 @@ pub struct Membership {
     liveness: BTreeMap<NodeId, Liveness>,
     welcomes: BTreeMap<NodeId, Welcome>,
     met: BTreeMap<NodeId, PeerIdentity>,
+    has_new_directory: bool,
+    /// The peers that have sent their records of incarnations.
+    inherited_from: BTreeSet<NodeId>,
     greetings: u32,
     /// Whether all peers have answered this node's greeting.
     admitted: bool,
@@ -115,13 +119,10 @@ impl Membership {
         fatal: Fatal,
         exchange: StatusExchange,
     ) -> Membership {
-        let own = {
+        let (own, has_new_directory) = {
             let identity = identity.lock().unwrap_or_else(PoisonError::into_inner);
-            PeerIdentity {
-                id: settings.me,
-                store: identity.store(),
-                incarnation: identity.incarnation(),
-            }
+            let (store, incarnation) = (identity.store(), identity.incarnation());
+            (PeerIdentity { id: settings.me, store, incarnation }, identity.is_new())
         };
         Membership {
             ring: deps.ring.get(),
@@ -134,6 +135,8 @@ impl Membership {
             liveness: BTreeMap::from([(own.id, Liveness::Me)]),
             welcomes: BTreeMap::new(),
             met: BTreeMap::new(),
+            has_new_directory,
+            inherited_from: BTreeSet::new(),
             greetings: 0,
             admitted: false,
             progress: Progress { in_sync: false, caught_up: false, copied: 0 },
@@ -415,6 +418,8 @@ impl Handler<FromNode> for Membership {
             }
             message::Message::Condition(_) if self.ring.node(from).is_none() => {}
             message::Message::Condition(condition) => self.receive_status(from, condition),
+            message::Message::AskIncarnations(request) => self.send_incarnations(from, &request),
+            message::Message::KnownIncarnations(known) => self.inherit_incarnations(from, known),
             message::Message::News(news) => self.note_interest(from, &news),
             other => log::debug!("from {from}: not for membership: {other}"),
         }

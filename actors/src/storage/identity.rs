@@ -305,10 +305,20 @@ impl Identity {
         let mut incarnations =
             self.peer(peer).unwrap_or_else(|| PeerIncarnations::new(store, incarnation));
         incarnations.observe(store, incarnation);
+        self.change(|file| set_peer(file, peer, &incarnations))
+    }
+
+    /// Merges another node's records of peers into this node's, and persists them.
+    pub fn inherit(&mut self, peers: Vec<(NodeId, PeerIncarnations)>) -> Result<(), StoreError> {
+        let known = self.peers();
         self.change(|file| {
-            file.peers.retain(|other| other.node != peer.0);
-            file.peers.push(Peer::new(peer, &incarnations));
-            file.peers.sort_by_key(|peer| peer.node);
+            for (peer, inherited) in peers {
+                let mut merged = known.get(&peer).unwrap_or(&inherited).clone();
+                merged.merge(inherited);
+                if known.get(&peer) != Some(&merged) {
+                    set_peer(file, peer, &merged);
+                }
+            }
         })
     }
 
@@ -366,6 +376,12 @@ fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
         ring: None,
         peers: Vec::new(),
     }
+}
+
+fn set_peer(file: &mut IdentityFile, peer: NodeId, incarnations: &PeerIncarnations) {
+    file.peers.retain(|other| other.node != peer.0);
+    file.peers.push(Peer::new(peer, incarnations));
+    file.peers.sort_by_key(|peer| peer.node);
 }
 
 /// Makes the node a learner, because acknowledged data may be lost.

@@ -5,7 +5,7 @@ use simpledynamo_actors::{
     harness::{
         Cluster, Config, Failure, Faults, RingChange, Sim,
         broken::Rule,
-        message::{Accept, AskDigests, NewRing, Records, Request, RingReport},
+        message::{Accept, AskDigests, KnownIncarnations, NewRing, Records, Request, RingReport},
         ms,
     },
     messages::Phase,
@@ -46,6 +46,7 @@ scenes! {
     an_unchosen_record_outlives_a_move: RangeFloor "a ballot exceeds those of a range's former",
     a_range_returns_after_a_deletion: NewcomerEmpty "no order explains",
     a_key_is_deleted_while_it_is_copied: MoveKeepsTombstones "no order explains",
+    an_older_copy_has_only_new_peers: IncarnationsInherited "no order explains",
     a_tombstone_moves_to_a_node_with_a_high_floor: TransferTombstones "lacks the tombstone",
     a_wiped_node_has_only_new_peers: ChangedRingLearner "is Serving",
     a_wiped_node_lacks_the_map: WelcomeNeedsMap "is Learning",
@@ -168,17 +169,41 @@ fn a_tombstone_moves_to_a_node_with_a_high_floor(config: Config) -> Result<(), F
     ensure(t.stored(NEWCOMER, &moving).is_some(), "the newcomer lacks the tombstone")
 }
 
-/// All nodes that knew A's store are replaced while A is down. A cannot copy, so it must not vote.
+/// All nodes that knew A's store are replaced while A is down, and their records of it are lost. A
+/// cannot copy, so it must not vote.
 fn a_wiped_node_has_only_new_peers(config: Config) -> Result<(), Failure> {
     let (mut t, [a, b, c]) = with_a_key(config)?;
     t.crash(a);
     for old in [b, c] {
-        t.replace(old, old.0 + 100)?;
+        let new = NodeId(old.0 + 100);
+        t.join(new)?;
+        t.every_link(|link| _ = link.only::<KnownIncarnations>().drop(1.0));
+        t.change_ring(RingChange::Replace { old, new, is_forced: false })?;
         t.until_ring_rests()?;
-        t.link(old.0 + 100, a).only::<Records>().drop(1.0);
+        t.link(new, a).only::<Records>().drop(1.0);
     }
     t.restart(a).wipe_disk();
     expect_phase(&mut t, a, Phase::Learning)
+}
+
+/// All nodes that have seen A's last incarnation are replaced while A is down. A then returns from a
+/// copy that has a key whose tombstone is gone.
+fn an_older_copy_has_only_new_peers(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    t.advance(ms(100))?;
+    let restore = t.save_directory(a);
+    t.advance(ms(2_000))?;
+    t.client(b).del("x")?;
+    t.advance(COLLECTION)?;
+    assert_eq!(t.stored(b, "x"), None);
+    t.crash(a);
+    for old in [b, c] {
+        t.replace(old, old.0 + 100)?;
+        t.until_ring_rests()?;
+    }
+    restore(&mut t);
+    t.advance(ms(1_000))?;
+    read_without(t, NodeId(b.0 + 100), NodeId(c.0 + 100))
 }
 
 /// A knows only the nodes of its configuration, so it must wait for the map that names the others.

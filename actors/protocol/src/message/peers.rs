@@ -1,7 +1,10 @@
 //! Messages for failure detection, membership, tracing and client notifications.
 
 use super::RpcId;
-use crate::record::{Key, Value, dedup::OpId};
+use crate::{
+    record::{Key, Value, dedup::OpId},
+    ring::NodeId,
+};
 use serde::{Deserialize, Serialize};
 
 /// The failure detector's ping.
@@ -40,6 +43,35 @@ pub struct Welcome {
     pub incarnation: u64,
     /// An upper bound on the Paxos rounds that the peer has promised or used.
     pub ceiling: u64,
+}
+
+/// Requests a peer's records of the stores and incarnations of other nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AskIncarnations {
+    /// The nodes.
+    pub nodes: Vec<NodeId>,
+}
+
+/// The response to [`AskIncarnations`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct KnownIncarnations {
+    /// The requested nodes that the peer remembers.
+    pub nodes: Vec<(NodeId, PeerIncarnations)>,
+}
+
+/// The stores and incarnations of a peer, as another node has recorded them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct PeerIncarnations {
+    /// The first store seen.
+    pub store: u64,
+    /// The largest incarnation seen, with any store.
+    pub incarnation: u64,
+    /// The most recently seen store.
+    pub latest_store: u64,
+    /// The latest incarnation of that store.
+    pub latest_incarnation: u64,
+    /// Stores that were replaced by others.
+    pub former: Vec<u64>,
 }
 
 /// Asks a node to save its in-memory trace events for a request that was slow, failed or was

@@ -242,6 +242,9 @@ messages! {
     // Key counts in a ring with many ranges.
     74 AskCounts:     Scan       -> Replica,     Other,   IN_ORDER;
     75 RangeCounts:   Replica    -> Scan,        Other,   IN_ORDER;
+    // Inherited records of incarnations.
+    76 AskIncarnations:   Membership -> Membership, Other, ANY_ORDER;
+    77 KnownIncarnations: Membership -> Membership, Other, ANY_ORDER;
 }
 
 impl Message {

@@ -9,14 +9,16 @@
 //! and each peer records the latest one it has seen, with that incarnation's last reported commit.
 //! A peer sends this [`PeerRecollection`] when the node connects. An unknown incarnation, or a
 //! commit beyond the directory's last, proves a rollback. The node must then catch up to vote.
+//! In a changed ring, a node also inherits its peers' records of the other nodes.
 //!
 //! Caveats:
 //! - A rollback goes unnoticed while no peer that saw the later incarnation is reachable.
 //! - Commits are reported once per second, so a rollback by less than that may go unnoticed.
-//! - A peer that has restarted remembers the incarnation, but not its last commit.
+//! - A peer that has restarted, or has inherited its record, does not know the last commit.
 //! - A brief start on an empty directory, as when a disk is not mounted, supersedes the real store.
 //!   The node then needlessly copies data that it already has.
 
+pub use crate::message::PeerIncarnations;
 use serde::{Deserialize, Serialize};
 
 /// The range of the random offset added to a new incarnation, in microseconds. No node restarts
@@ -89,21 +91,6 @@ impl Incarnations {
     }
 }
 
-/// The stores and incarnations of a peer, as seen by this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerIncarnations {
-    /// The first store seen.
-    pub store: u64,
-    /// The largest incarnation seen, with any store.
-    pub incarnation: u64,
-    /// The most recently seen store.
-    pub latest_store: u64,
-    /// The latest incarnation of that store.
-    pub latest_incarnation: u64,
-    /// Stores that were replaced by others.
-    pub former: Vec<u64>,
-}
-
 impl PeerIncarnations {
     #[must_use]
     pub fn new(store: u64, incarnation: u64) -> PeerIncarnations {
@@ -128,6 +115,17 @@ impl PeerIncarnations {
             (self.latest_store, self.latest_incarnation) = (store, incarnation);
         }
         self.incarnation = self.incarnation.max(incarnation);
+    }
+
+    /// Adds another node's record of the same peer. The record with the later incarnation names the
+    /// current store, and the replaced stores of both are kept.
+    pub fn merge(&mut self, mut other: PeerIncarnations) {
+        if other.incarnation > self.incarnation {
+            std::mem::swap(self, &mut other);
+        }
+        other.former.retain(|store| *store != self.latest_store && !self.former.contains(store));
+        other.former.truncate(FORMER_MAX.saturating_sub(self.former.len()));
+        self.former.splice(..0, other.former);
     }
 
     /// Returns the peer's later incarnation that supersedes `incarnation` on `store`, if any. The
@@ -240,6 +238,17 @@ mod tests {
             (None, PeerRecollection::default()),
             "a new store"
         );
+    }
+
+    #[test]
+    fn merged_records_have_the_later_incarnation_and_all_replaced_stores() {
+        let (mut older, newer) = (PeerIncarnations::new(1, 10), PeerIncarnations::new(2, 30));
+        older.observe(2, 20);
+        for (mut own, other) in [(older.clone(), newer.clone()), (newer, older)] {
+            own.merge(other);
+            assert_eq!(own.recollection(2, 0), recollection(30, 0));
+            assert!(own.recollection(1, 0).replaced);
+        }
     }
 
     #[test]

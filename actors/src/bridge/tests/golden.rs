@@ -153,6 +153,20 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
             }],
         }
         .into(),
+        AskIncarnations { nodes: vec![NodeId(5554)] }.into(),
+        KnownIncarnations {
+            nodes: vec![(
+                NodeId(5554),
+                PeerIncarnations {
+                    store: 1,
+                    incarnation: 300,
+                    latest_store: 2,
+                    latest_incarnation: 299,
+                    former: vec![1],
+                },
+            )],
+        }
+        .into(),
     ]
 }
 
@@ -319,6 +333,8 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (73, "RingReport", "1900000049009b5304b5020aac020901ac020101020100030405010165"),
     (74, "AskCounts", "0d0000004a00081262bb01020aac020409"),
     (75, "RangeCounts", "100000004b003deab61a01020aac020401010103"),
+    (76, "AskIncarnations", "090000004c00f04824ac01b22b"),
+    (77, "KnownIncarnations", "110000004d00becacb6401b22b01ac0202ab020101"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].
