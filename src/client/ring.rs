@@ -55,6 +55,11 @@ impl RingMaps {
         }
     }
 
+    /// Discards the answers whose map fails `test`.
+    pub(crate) fn retain(&mut self, test: impl Fn(&Ring) -> bool) {
+        self.answers.retain(|(_, ring)| test(ring));
+    }
+
     pub(crate) fn newest(&self) -> Option<Ring> {
         self.answers.iter().map(|(_, ring)| ring).max_by_key(|ring| ring.epoch()).cloned()
     }

@@ -114,7 +114,7 @@ pub struct RunningNode {
     front_ends: JoinSet<io::Result<()>>,
     stop: watch::Sender<bool>,
     /// The tasks that keep the configuration and the ring map current.
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
     _pid_file: PidFile,
 }
 
@@ -225,20 +225,23 @@ async fn start_node(
     let Node { client, peer, http, .. } = me;
     let more = me.cluster.map(|it| format!(", cluster clients on {it}")).unwrap_or_default();
     log::info!("node {id} is up: clients on {client}, peers on {peer}, http on {http}{more}");
-    let running = RunningNode {
+    let mut running = RunningNode {
         node: handle,
         id,
         dir,
         stopper,
         front_ends,
         stop,
-        _tasks: tasks,
+        tasks,
         _pid_file: pid_file,
     };
-    if startup.is_new() {
+    if startup.is_new() || startup.has_moved() {
         let status = running.node.status.send(AskStatus).await;
         let store = status.map_err(|error| other("the node has ended", &error))?.store;
-        if let Err(error) = startup.join(store).await {
+        if startup.has_moved() {
+            let ring = running.node.ring.current.clone();
+            running.tasks.spawn_local(startup.clone().announce_address(store, ring));
+        } else if let Err(error) = startup.join(store).await {
             running.stop().await;
             return Err(error);
         }

@@ -13,11 +13,14 @@ use crate::{
     config::{Address, Cluster, Node, NodeFields, node_dir},
 };
 use simpledynamo_actors::{
+    common::current_ring::CurrentRing,
     messages::{ChangeRing, RingError},
     settings::Settings,
     storage::IdentitySummary,
 };
-use simpledynamo_protocol::ring::{NodeId, Ring, change::RingChange, map::RingNode};
+use simpledynamo_protocol::ring::{
+    NodeId, Ring, change::RingChange, driver::SILENCE_MAX, map::RingNode,
+};
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -27,6 +30,10 @@ use tokio::time::{Instant, sleep};
 /// How long a new node repeats its request to join while the keepers have no quorum.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The retries after a refusal. A node refuses a peer that it already reaches, and that peer's ring
+/// service then proposes the address.
+const ANNOUNCE_RETRIES: u32 = 5;
 
 /// The request that a node joins a running cluster, unless it has done so before.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +44,7 @@ pub(crate) struct JoinOptions {
 }
 
 /// A node that is about to start.
+#[derive(Clone)]
 pub(crate) struct Startup {
     /// The configuration of the node's process. It has the node, even before the node has joined.
     pub(crate) cluster: Cluster,
@@ -46,6 +54,8 @@ pub(crate) struct Startup {
     pub(super) seeds: Vec<Node>,
     /// The replication and the quorums with which the directory was created.
     strategy: Option<String>,
+    /// Whether the node was started with `--join`.
+    is_joining: bool,
 }
 
 impl Startup {
@@ -105,6 +115,7 @@ impl Startup {
             data_dir: data_dir.to_owned(),
             seeds,
             strategy: identity.as_ref().map(|it| it.strategy.clone()),
+            is_joining: join.is_some(),
         };
         // For an id that is in the ring, the dry run checks that this is the same node.
         if is_new || (join.is_some() && identity.is_none()) {
@@ -184,10 +195,49 @@ impl Startup {
         }
     }
 
+    /// Whether the operator has given a member of a changed ring another peer address than the map
+    /// has. Without `--join`, the process may be an accidental copy of that member.
+    pub(super) fn has_moved(&self) -> bool {
+        let is_concrete = self.cluster.node(self.id).is_ok_and(|me| !me.peer.is_unspecified());
+        let is_member = self.cluster.ring().epoch() > 0 && !self.is_new();
+        self.is_joining && is_member && is_concrete && !self.has_mapped_address()
+    }
+
+    /// Records the node's new address in the map, through the client port of another node. Until then,
+    /// this node's peers may refuse its connections.
+    pub(super) async fn announce_address(self, store: u64, ring: CurrentRing) {
+        let peer = |node: &RingNode| node.addresses.peer.clone();
+        let is_outdated =
+            || ring.get().node(self.id).map(peer) != self.cluster.table(self.id).map(peer);
+        let mut refusals = 0;
+        log::info!(
+            "this node has a new peer address; the ring accepts it once the old one has been silent \
+             for {} s",
+            SILENCE_MAX.as_secs()
+        );
+        while is_outdated() {
+            match self.request_join(store, false).await {
+                Ok(()) => return,
+                Err(RingError::Refused(why)) if refusals == ANNOUNCE_RETRIES => {
+                    return log::warn!("the ring map keeps an old address: {why}");
+                }
+                Err(RingError::Refused(_)) => refusals += 1,
+                Err(_) => {}
+            }
+            sleep(ANNOUNCE_RETRY_DELAY).await;
+        }
+    }
+
     async fn request_join(&self, store: u64, is_dry_run: bool) -> Result<(), RingError> {
         let mut nodes = others(&self.cluster, self.id);
         nodes.extend(self.seeds.iter().filter(|seed| seed.id == NodeId(0)));
-        let maps = RingMaps::fetch(&self.cluster, &nodes).await;
+        let mut maps = RingMaps::fetch(&self.cluster, &nodes).await;
+        if self.has_moved() {
+            // A cluster that was restored from a backup would take the node for a new one, and then
+            // adopt its map.
+            let birth = self.cluster.ring().map().birth;
+            maps.retain(|ring| ring.map().birth == birth && ring.node(self.id).is_some());
+        }
         let (Some(contact), Some(own)) = (maps.contact(), self.cluster.table(self.id)) else {
             return Err(RingError::Unavailable(format!(
                 "no node answers:{}",

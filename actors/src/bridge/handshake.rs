@@ -82,7 +82,7 @@ impl fmt::Display for HandshakeError {
             HandshakeError::DialBackFailed { peer, address, why } => write!(
                 f,
                 "refused: it claims to be node {peer}, but nothing answers at {address}, that node's \
-                 address in the local cluster.toml: {why}"
+                 address in the local cluster.toml or ring map: {why}"
             ),
         }
     }

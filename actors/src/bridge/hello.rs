@@ -146,9 +146,10 @@ impl fmt::Display for Refusal {
                 "node {is} answers at this address; correct the `peer` addresses in cluster.toml"
             ),
             Refusal::UnknownNode => f.write_str(
-                "the connecting node is not in the listener's cluster.toml or ring map; a new node \
-                 must start with --join, a removed one must be stopped, and a listener that has lost \
-                 its directory needs a current cluster.toml",
+                "the connecting node is not in the listener's cluster.toml or ring map, or does not \
+                 answer at the address that they give; a new or moved node must start with --join, a \
+                 removed one must be stopped, and a listener that has lost its directory needs a \
+                 current cluster.toml",
             ),
             Refusal::BadProof => {
                 f.write_str("the secrets differ; set the same `secret` on both nodes")

@@ -428,12 +428,12 @@ impl Link {
                 Err(error) => {
                     failures += 1;
                     self.0.counters.lock().dial_failures += 1;
-                    addresses.failed(peer);
                     // Logged as `info`, not as a warning: peers routinely start and stop, and the
                     // failure detector warns if a request times out.
                     let line =
                         || format!("cannot reach node {peer} at {}: {error}", addresses.name(peer));
                     self.0.logs.unreachable.info(line);
+                    addresses.failed(peer);
                 }
             }
             if failures > 0 {

@@ -119,6 +119,9 @@ impl PeerAddresses {
         let mut addresses = self.0.borrow_mut();
         if let Some(location) = addresses.get_mut(&peer) {
             location.announced = announced;
+            if let Some(address) = announced.filter(|_| location.configured.is_none()) {
+                location.switch_to(address);
+            }
             return false;
         }
         let Some(address) = configured.or(announced) else { return false };

@@ -8,7 +8,8 @@ use simpledynamo_protocol::{
     ring::{
         Ring,
         change::{self, RingChange},
-        map::RingMap,
+        driver::SILENCE_MAX,
+        map::{RingMap, RingNode},
         progress::RingProgress,
         report::RingReports,
     },
@@ -25,6 +26,12 @@ impl RingState {
         let ChangeRing { change, is_dry_run } = request;
         self.read_register().await?;
         let reports = self.poll(POLL_TIMEOUT).await;
+        let change = match change {
+            RingChange::Join(node) if self.has_moved(&node, &reports)? => {
+                RingChange::Readdress(node.id, node.addresses)
+            }
+            change => change,
+        };
         for _ in 0..CONFLICTS_MAX {
             let (ring, now) = (self.deps.ring.get(), self.deps.clock.now().wall);
             let next = change::apply_with_slots(&ring, &change, &reports, now, self.deps.slot_bits)
@@ -43,6 +50,24 @@ impl RingState {
             }
         }
         Err(RingError::Unavailable("the ring changes too often; try again".to_owned()))
+    }
+
+    /// Whether a joining node is a member with a new address: it has that member's store, and the
+    /// member is silent. The joining node may run on a copy of the member's directory, so one missed
+    /// poll does not suffice.
+    fn has_moved(&self, joiner: &RingNode, reports: &RingReports) -> Result<bool, RingError> {
+        let (ring, id) = (self.deps.ring.get(), joiner.id);
+        let is_elsewhere = |known: &&RingNode| known.addresses.peer != joiner.addresses.peer;
+        let Some(known) = ring.node(id).filter(is_elsewhere) else { return Ok(false) };
+        let store = self.identity().peer(id).map_or(known.store, |peer| peer.latest_store);
+        let is_member = ring.epoch() > 0 && joiner.store != 0 && joiner.store == store;
+        match reports.silent.get(&id).filter(|_| is_member) {
+            Some(silence) if *silence < SILENCE_MAX => Err(RingError::Unavailable(format!(
+                "node {id} has answered at its old address within the last {} s",
+                SILENCE_MAX.as_secs()
+            ))),
+            silence => Ok(silence.is_some()),
+        }
     }
 
     /// A running node of an older version would silently stop being a replica.
