@@ -48,19 +48,27 @@ pub(super) async fn run(
     options: &ChangeOptions,
 ) -> Result<(), Failure> {
     let mut plan = request(remote, &change, true).await?;
-    let must_ask = plan.has_effect && !options.dry_run && !options.yes;
-    let is_limited = remote.cluster.replication == Replication::Quorum;
-    let text = match plan.has_effect {
-        true => report::plan(&title(&change), &plan.progress, is_limited),
-        false => format!("{}: the ring is already as requested", title(&change)),
-    };
-    if !options.json {
-        out::line(text)?;
-    } else if must_ask {
-        out::note(text);
-    }
-    if must_ask {
+    loop {
+        let must_ask = plan.has_effect && !options.dry_run && !options.yes;
+        let is_limited = remote.cluster.replication == Replication::Quorum;
+        let text = match plan.has_effect {
+            true => report::plan(&title(&change), &plan.progress, is_limited),
+            false => format!("{}: the ring is already as requested", title(&change)),
+        };
+        if !options.json {
+            out::line(text)?;
+        } else if must_ask {
+            out::note(text);
+        }
+        if !must_ask {
+            break;
+        }
         confirm()?;
+        let confirmed = std::mem::replace(&mut plan, request(remote, &change, true).await?);
+        if has_same_goal(&confirmed.progress, &plan.progress) {
+            break;
+        }
+        out::note("another request has changed the ring meanwhile; the new plan follows");
     }
     let is_started = plan.has_effect && !options.dry_run;
     if is_started {
@@ -84,6 +92,15 @@ pub(super) async fn run(
     } else {
         format!("epoch {epoch}: running; follow it with: {}", remote.paths.command("ring status"))
     })?)
+}
+
+/// Whether each node's final share differs between two plans by at most 1 % of the ring.
+fn has_same_goal(one: &RingProgress, other: &RingProgress) -> bool {
+    let share = |plan: &RingProgress, id| {
+        plan.nodes.iter().find(|node| node.id == id).map_or(0.0, |node| node.stores.1)
+    };
+    let mut ids = one.nodes.iter().chain(&other.nodes).map(|node| node.id);
+    ids.all(|id| (share(one, id) - share(other, id)).abs() <= 0.01)
 }
 
 /// An emptied node whose file lists no other node cannot know that the ring has grown.

@@ -1,7 +1,10 @@
 //! `ring export`: writes the configuration with the ring's present nodes.
 
 use super::{Failure, RemoteRing, out};
-use crate::config::{BUILT_IN, Node};
+use crate::{
+    common::printable::printable,
+    config::{BUILT_IN, Node},
+};
 use clap::Args;
 use simpledynamo_protocol::ring::map::{RingNode, WEIGHT_DEFAULT};
 use std::{
@@ -44,7 +47,19 @@ pub(super) async fn run(
     settings.remove("node");
     text.push_str(&settings.to_string());
     for node in &remote.cluster.clone().with_map(ring.clone()).nodes {
-        text.extend(ring.node(node.id).map(|entry| node_table(node, entry)));
+        let Some(entry) = ring.node(node.id) else { continue };
+        text.push_str(&node_table(node, entry));
+        if ring.epoch() > 0 && entry.addresses.peer != node.peer.to_string() {
+            out::note(format!(
+                "{}warning:{} node {} has the peer address {} in the ring map, but the export keeps \
+                 {} from its [[node]] table",
+                out::YELLOW,
+                out::PLAIN,
+                node.id,
+                printable(&entry.addresses.peer),
+                node.peer
+            ));
+        }
     }
     let Some(file) = file else { return Ok(out::line(text.trim_end())?) };
     let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
