@@ -72,12 +72,15 @@ fn a_message_goes_only_to_nodes_with_subscribers_and_misses_no_new_one() {
 fn a_blocked_client_is_woken_by_the_replicas_of_its_key() {
     let nodes = started();
     let (mut pusher, mut popper) = (connect(&nodes, "1"), connect(&nodes, "7"));
-    until_cheap(&nodes, &IDS, 60, |round| {
+    let mut pop = |round| {
         let queue = format!("queue{round}");
         popper.send(&[b"BLPOP", queue.as_bytes(), b"0"]).unwrap();
         let mut observer = connect(&nodes, "7");
         while !observer.ask("INFO clients").contains("blocked_clients:1") {}
         pusher.ok(&format!("RPUSH {queue} {round}"));
-        assert_eq!(popper.receive().unwrap().pop().unwrap(), round.to_string().as_bytes());
-    });
+        assert_eq!(popper.receive().unwrap().pop().unwrap(), format!("{round}").as_bytes());
+    };
+    until_cheap(&nodes, &IDS, 60, &mut pop);
+    nodes.run("ring remove 12 --now --yes --wait").unwrap();
+    until_cheap(&nodes, &IDS[..11], 60, &mut pop);
 }

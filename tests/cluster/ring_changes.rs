@@ -1,7 +1,10 @@
 //! The ring grows and shrinks by `dynamo ring`, and the configuration file only gives seeds.
 
 use crate::{
-    nodes::LocalNodes, one_node::until, resp_connection::RespConnection, support::free_ports,
+    nodes::LocalNodes,
+    one_node::{run_in, until},
+    resp_connection::RespConnection,
+    support::free_ports,
 };
 use serde_json::Value;
 use std::fs;
@@ -202,6 +205,129 @@ fn refused_requests_change_nothing() {
 }
 
 #[test]
+fn scripts_databases_and_large_collections_move_without_keyspace_events() {
+    const LIST_BYTES: usize = 1 << 20;
+    let mut nodes = started(&["1", "2", "3"], "");
+    let mut writer = client(&nodes, "1");
+    let load = |n| writer.ask(&format!("SCRIPT LOAD return({n})"));
+    let digests = Vec::from_iter((0..20).map(load));
+    writer.ok("SELECT 1");
+    (0..KEYS).for_each(|n| writer.ok(&format!("SET key:{n} v EX 3600")));
+    writer.fill("RPUSH list", LIST_BYTES / 128, |n| format!("{n:0128}"));
+    writer.ok("CONFIG SET notify-keyspace-events EA");
+    drop(writer);
+    let mut subscriber = client(&nodes, "2");
+    subscriber.ok("PSUBSCRIBE __keyevent@*");
+
+    join(&mut nodes, "4");
+    change(&nodes, "add 4");
+    change(&nodes, "remove 1");
+    assert!(nodes.metric("4", "dynamo_ring_copied_bytes_total") > LIST_BYTES);
+    nodes.kill("3");
+
+    let mut reader = client(&nodes, "4");
+    for (n, digest) in digests.iter().enumerate() {
+        assert_eq!(reader.ask(&format!("EVALSHA {digest} 0")), format!(":{n}"));
+    }
+    assert_eq!(reader.ask("DBSIZE"), ":0");
+    reader.ok("SELECT 1");
+    assert_eq!(reader.ask("DBSIZE"), format!(":{}", KEYS + 1));
+    assert_eq!(reader.lines("LRANGE list 0 -1").len(), LIST_BYTES / 128);
+    client(&nodes, "2").ok("SET first v");
+    assert_eq!(subscriber.receive().unwrap().pop().unwrap(), b"first");
+}
+
+#[test]
+fn a_new_address_enters_the_map_and_outlives_a_restart_of_the_peers() {
+    const FOUNDERS: [&str; 3] = ["1", "2", "3"];
+    let mut nodes = started(&FOUNDERS, "");
+    join(&mut nodes, "4");
+    change(&nodes, "add 4");
+    let identity = fs::read_to_string(nodes.dir.path().join("data/4/identity.toml")).unwrap();
+    let store = identity.lines().find_map(|line| line.strip_prefix("store = ")).unwrap();
+    let mut operator = client(&nodes, "1");
+    let mut is_refused = |store: &str| {
+        let request = format!("DYNAMO RING JOIN 4 {store} 127.0.0.1:1 127.0.0.1:2 127.0.0.1:3");
+        operator.ask(&format!("{request} DRYRUN")).contains("belongs to the node at")
+    };
+    until("a running node keeps its address", || is_refused(store.trim_matches('"')));
+    nodes.kill("4");
+    assert!(is_refused("1234"), "another store took the address");
+    let options = join(&mut nodes, "4");
+    let addresses = Vec::from_iter(options.split(' ').filter(|word| word.contains(':')));
+    nodes.until("ring export", |file| addresses.iter().all(|it| file.contains(it)));
+
+    // No file has the new addresses, and the node itself is no longer given them.
+    ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
+    ["1", "2", "3", "4"].iter().for_each(|id| nodes.start(id));
+    nodes.until("status", |text| text.contains("healthy: ") && text.contains("4 of 4 nodes"));
+    client(&nodes, "4");
+}
+
+#[test]
+fn a_moved_node_does_not_join_a_new_cluster_with_the_same_file() {
+    const FOUNDERS: [&str; 3] = ["1", "2", "3"];
+    let mut nodes = started(&FOUNDERS, "");
+    join(&mut nodes, "4");
+    ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
+    FOUNDERS.iter().for_each(|id| nodes.start_with(id, "--data-dir successor"));
+    let mut operator = client(&nodes, "1");
+    let mut connections = || {
+        let stats = operator.ask("INFO stats");
+        let count = stats.lines().find_map(|it| it.strip_prefix("total_connections_received:"));
+        count.unwrap().parse::<u64>().unwrap()
+    };
+    let (before, addresses) = (connections(), nodes.new_addresses("4"));
+    nodes.start_with("4", &format!("--join {addresses}"));
+    until("the moved node has asked for the map several times", || connections() > before + 4);
+    let status: Value = serde_json::from_str(&operator.ask("DYNAMO RING STATUS")).unwrap();
+    assert_eq!(status["epoch"], 0);
+}
+
+#[test]
+fn a_paused_change_takes_weights_and_zones_and_resumes() {
+    let nodes = started(&["1", "2", "3", "4"], "");
+    write_keys(&nodes, "1", 0);
+    for line in ["rate 64KiB", "weight 4 0", "pause", "zone 1 a", "zone 2 b", "zone 3 c"] {
+        nodes.run(&format!("ring {line} --yes")).unwrap();
+    }
+    nodes.until("ring status", |text| text.contains("run `ring resume`"));
+    nodes.run("ring rate 1GiB --yes").unwrap();
+    change(&nodes, "resume");
+    let status = status(&nodes);
+    let node = |id| status["nodes"].as_array().unwrap().iter().find(|it| it["id"] == id).unwrap();
+    assert_eq!((&node(4)["weight"], &node(4)["stores"][0]), (&0.into(), &0.0.into()));
+    assert_eq!(node(2)["zone"], "b");
+    check_keys(&nodes, "4", 0);
+}
+
+#[test]
+fn a_node_joins_an_encrypted_ring_with_a_new_certificate() {
+    let issuer = tempfile::tempdir().unwrap();
+    assert_eq!(run_in(issuer.path(), &["init", "--tls", "--nodes", "127.0.0.1"]).0, 0);
+    let sign = || run_in(issuer.path(), &["ring", "certificate", "db-2"]);
+    assert_eq!(sign().0, 0);
+    assert!(sign().1.contains("cannot create tls-db-2"), "a key was overwritten");
+    let tls = |folder: &str| {
+        let dir = issuer.path().join(folder).display().to_string();
+        format!(
+            "tls = {{ certificate = \"{dir}/node.pem\", key = \"{dir}/node.key\", \
+             authority = \"{dir}/authority.pem\", client_certificates = true }}"
+        )
+    };
+    let mut nodes = started(&["1"], &format!("replicas = 1\n{}", tls("tls")));
+    nodes.run("set key value").unwrap();
+    let [file, newcomer] = ["cluster.toml", "newcomer.toml"].map(|it| nodes.dir.path().join(it));
+    let text = fs::read_to_string(file).unwrap().replace(&tls("tls"), &tls("tls-db-2"));
+    fs::write(newcomer, text).unwrap();
+    let addresses = nodes.new_addresses("2");
+    nodes.start_with("2", &format!("--join {addresses} --config newcomer.toml --data-dir data"));
+    nodes.until("status", |text| text.contains("2 of 2 nodes voting"));
+    change(&nodes, "replace 1 2");
+    assert_eq!(nodes.run("get key").unwrap(), "value\n");
+}
+
+#[test]
 fn chains_add_replace_and_remove_nodes_but_keep_their_replicas() {
     let mut nodes = LocalNodes::new(&["1", "2", "3"], "chain");
     ["1", "2", "3"].iter().for_each(|id| nodes.start(id));
@@ -209,6 +335,7 @@ fn chains_add_replace_and_remove_nodes_but_keep_their_replicas() {
     write_keys(&nodes, "1", 0);
     join(&mut nodes, "4");
     change(&nodes, "add 4");
+    assert!(nodes.metric("4", "dynamo_ring_copied_bytes_total") > 0);
     refused(&nodes, "ring replicas 1 --yes", "chains keep their number of replicas");
     check_keys(&nodes, "4", 0);
     write_keys(&nodes, "4", 1);

@@ -3,10 +3,13 @@
 use super::{
     Add, Clerk, Counter, Mail, Write, ask_until_handled, configure_nodes, joining, runtime,
 };
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    process::{Command, Stdio},
+};
 
 #[test]
-fn workers_share_the_jobs_and_a_watcher_sees_the_last_state() {
+fn workers_share_the_jobs_and_a_watcher_sees_the_last_state_also_during_a_move() {
     const JOBS: u64 = 60;
     let ids = Vec::from_iter(1..=9);
     let dir = configure_nodes(&ids);
@@ -23,7 +26,7 @@ fn workers_share_the_jobs_and_a_watcher_sees_the_last_state() {
     runtime().block_on(async {
         let mut watch = nodes[7].get::<Counter>("all").watch();
         let (mut done, mut workers) = (BTreeSet::new(), BTreeSet::new());
-        for job in 1..=JOBS {
+        let mut run_job = async |job: u64| {
             let id = job.to_string();
             ask_until_handled::<Clerk, _>(&nodes[8], "a", &id, || Write).await;
             while !done.contains(&job) {
@@ -33,7 +36,20 @@ fn workers_share_the_jobs_and_a_watcher_sees_the_last_state() {
             }
             ask_until_handled::<Counter, _>(&nodes[8], "all", &id, || Add(1)).await;
             while watch.changed().await.unwrap().0 < job {}
+        };
+        for job in 1..=JOBS {
+            run_job(job).await;
         }
+        let mut change = Command::new(env!("CARGO_BIN_EXE_dynamo"))
+            .args(["ring", "weight", "5", "0", "--yes", "--wait"])
+            .current_dir(dir.path())
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap();
+        for job in (JOBS + 1..).take_while(|_| change.try_wait().unwrap().is_none()) {
+            run_job(job).await;
+        }
+        assert!(change.wait().unwrap().success());
         assert_eq!(workers.len(), 3);
     });
 }

@@ -429,6 +429,23 @@ async function own(browser) {
   expected = false;
 }
 
+async function moves(browser) {
+  const page = await open(browser, 0);
+  dynamo("ring", "rate", "64KiB", "--yes");
+  dynamo("ring", "rebalance", "--yes");
+  await check("a change of the ring is named, and its moves are drawn", async () => {
+    await page.waitForSelector("path.move.planned", { timeout: 10_000 });
+    await page.waitForSelector("path.move.copying, path.move.joint", { timeout: 10_000 });
+    const [text] = await texts(page, "#change");
+    assert(/^rebalancing: \d+ of \d+ copies made$/.test(text), text);
+  });
+  await shot(page, "moves");
+  dynamo("ring", "rate", "1GiB", "--yes");
+  await check("the moves disappear when the change has ended", () =>
+    page.waitForFunction(() => document.querySelector("#change").hidden && !document.querySelector("path.move"), { timeout: 60_000 }).then(() => ""));
+  await close(page);
+}
+
 /** A dead letter in its stored encoding, with numbers below 128 and short texts. */
 function deadLetter(to, reason) {
   const text = (value) => [Buffer.byteLength(value), ...Buffer.from(value)];
@@ -499,6 +516,7 @@ async function entities(browser) {
     await faults(page);
     await close(page);
     await own(browser);
+    await moves(browser);
     is("nothing was complained about on the console", complaints.length === 0, complaints.slice(0, 5).join(" | "));
   } catch (error) {
     is("the run itself", false, `: ${error.stack}`);
