@@ -74,9 +74,10 @@ class Cluster:
         self.free = filter(is_free, itertools.count(first_port))
         self.ports: dict[int, dict[str, int]] = {}
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
-        # The nodes that clients may use, and the time of each node's last kill.
+        # The nodes that clients may use.
         self.serving: set[int] = set()
-        self.killed: dict[int, float] = {}
+        # The kills and starts, with their times.
+        self.events: list[tuple[float, str]] = []
 
     def close(self) -> None:
         for process in self.processes.values():
@@ -108,12 +109,15 @@ class Cluster:
 
     def launch(self, node: int, *options: str) -> None:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}
+        if killed := self.processes.get(node):
+            killed.wait()
         with (self.folder / f"{node}.log").open("ab") as log:
             command = [self.dynamo, "node", str(node), *options]
             self.processes[node] = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=log, stderr=log)
 
     async def start(self, node: int, *options: str) -> None:
-        self.launch(node, *options)
+        self.events.append((time.monotonic(), f"the start of node {node}"))
+        await asyncio.to_thread(self.launch, node, *options)
         await until(lambda: self.is_ready_or_gone(node), f"node {node} is ready")
         if self.processes[node].poll() is None:
             self.serving.add(node)
@@ -134,10 +138,10 @@ class Cluster:
         return b" 200 " in line
 
     def kill(self, node: int) -> None:
+        """Does not wait for the process to end, because that would stall the clients."""
         self.serving.discard(node)
-        self.killed[node] = time.monotonic()
+        self.events.append((time.monotonic(), f"the kill of node {node}"))
         self.processes[node].kill()
-        self.processes[node].wait()
 
     async def call(self, command: str, node: int | None = None) -> Any:
         connection = await Connection.open(self.ports[node or max(self.serving)]["client"])

@@ -26,6 +26,7 @@ class Sample:
     began: float
     seconds: float
     kind: str
+    node: int
     error: str | None
 
 
@@ -68,7 +69,8 @@ class Client:
             if not isinstance(failure, ErrorReply) and self.node not in self.cluster.serving:
                 return UNKNOWN
             error = f"node {self.node}: {failure!r}"
-        self.workload.samples.append(Sample(self.began, time.monotonic() - self.began, commands[0].split()[0], error))
+        seconds, kind = time.monotonic() - self.began, commands[0].split()[0]
+        self.workload.samples.append(Sample(self.began, seconds, kind, self.node, error))
         return reply
 
     def record(self, key: str, command: object, reply: Any) -> None:
