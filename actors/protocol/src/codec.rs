@@ -124,6 +124,22 @@ impl<T: Encoded> Encoded for Option<T> {
     }
 }
 
+impl Encoded for Vec<u64> {
+    fn put(&self, out: &mut impl Sink) {
+        (self.len() as u64).put(out);
+        self.iter().for_each(|number| number.put(out));
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Vec<u64>> {
+        let count = usize::try_from(u64::take(input)?).ok().filter(|it| *it <= input.len())?;
+        let mut numbers = Vec::with_capacity(count);
+        for _ in 0..count {
+            numbers.push(u64::take(input)?);
+        }
+        Some(numbers)
+    }
+}
+
 /// Implements [`Encoded`] as a length followed by the bytes.
 macro_rules! byte_strings {
     ($($name:ident),+) => {$(

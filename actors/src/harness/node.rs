@@ -55,20 +55,22 @@ impl WakeFlag {
 
     /// Clears the flag. Returns whether it was set.
     pub(super) fn take(&self) -> bool {
-        self.flag.swap(false, Ordering::Relaxed)
+        self.is_set() && self.flag.swap(false, Ordering::Relaxed)
     }
 
     pub(super) fn set_outer(&self, waker: &Waker) {
-        *self.outer.lock().unwrap_or_else(PoisonError::into_inner) = Some(waker.clone());
+        let mut outer = self.outer.lock().unwrap_or_else(PoisonError::into_inner);
+        if !outer.as_ref().is_some_and(|outer| outer.will_wake(waker)) {
+            *outer = Some(waker.clone());
+        }
     }
 }
 
 impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.flag.store(true, Ordering::Relaxed);
-        let outer = self.outer.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some(outer) = outer {
-            outer.wake();
+        if let Some(outer) = &*self.outer.lock().unwrap_or_else(PoisonError::into_inner) {
+            outer.wake_by_ref();
         }
     }
 }

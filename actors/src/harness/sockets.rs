@@ -2,6 +2,7 @@
 
 use super::wire::{DIALER, LISTENER, Wire};
 use crate::{bridge::net::Net, settings::address::Host};
+use bytes::Buf;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     cell::RefCell,
@@ -87,7 +88,8 @@ impl AsyncRead for SimStream {
         };
         if !end.inbox.is_empty() {
             let size = end.inbox.len().min(buf.remaining());
-            buf.put_slice(&end.inbox.split_to(size));
+            buf.put_slice(end.inbox.get(..size).unwrap_or_default());
+            end.inbox.advance(size);
             return Poll::Ready(Ok(()));
         }
         if let Some(error) = end.error {

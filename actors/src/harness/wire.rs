@@ -44,6 +44,7 @@ use std::{
     io,
     net::SocketAddr,
     ops::Range,
+    rc::Rc,
     task::Waker,
 };
 use tokio::time::Instant;
@@ -58,7 +59,7 @@ enum Segment {
     SynAck,
     Packet(Bytes),
     /// A message with its stamp.
-    Frame(Bytes, Box<Message>, u64),
+    Frame(Bytes, Rc<Message>, u64),
     Fin,
     Reset,
 }
@@ -330,7 +331,7 @@ impl Wire {
         number: u64,
         side: usize,
         bytes: Bytes,
-        (message, epoch): (Box<Message>, u64),
+        (message, epoch): (Rc<Message>, u64),
         to: NodeId,
     ) {
         let Some(from) = self.connections.get(&number).map(|conn| conn.nodes[side]) else {
@@ -575,10 +576,10 @@ fn next_segment(written: &mut BytesMut) -> io::Result<Option<Segment>> {
     let decoder = Decoder::new(FRAME_BYTES_MAX);
     match decoder.decode(&mut BytesMut::from(bytes.as_ref())) {
         Ok(Some(Decoded::Message(message) | Decoded::Traced(message, _))) => {
-            Ok(Some(Segment::Frame(bytes, Box::new(message), 0)))
+            Ok(Some(Segment::Frame(bytes, Rc::new(message), 0)))
         }
         Ok(Some(Decoded::Stamped(message, _, epoch))) => {
-            Ok(Some(Segment::Frame(bytes, Box::new(message), epoch)))
+            Ok(Some(Segment::Frame(bytes, Rc::new(message), epoch)))
         }
         other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{other:?}"))),
     }

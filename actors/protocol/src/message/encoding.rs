@@ -2,8 +2,8 @@
 //!
 //! The format is postcard's: integers are varints, and a struct is the sequence of its fields. The
 //! types that every write needs are encoded by hand, because serde cannot pass through bytes that
-//! are already encoded, such as those of a [`DedupTable`](crate::record::dedup::DedupTable). All
-//! other types use serde.
+//! are already encoded, such as those of a [`DedupTable`](crate::record::dedup::DedupTable). So
+//! are digests, which are most of an idle node's bytes. All other types use serde.
 //!
 //! A type's `Serialize` defines its format. [`fuzz`] checks that this module agrees.
 
@@ -11,8 +11,8 @@ use crate::{
     codec::{Encoded, Sink},
     command::{Command, Reply},
     message::{
-        Accept, AcceptIf, Accepted, Answer, Message, MessageKind, Outcome, Promise, Query, Request,
-        RpcId, State, StoredRecord, chain::Forward,
+        Accept, AcceptIf, Accepted, Answer, Digests, Message, MessageKind, Outcome, Promise, Query,
+        Request, RpcId, State, StoredRecord, chain::Forward,
     },
     record::{
         Datum, Record, RecordPages, WITH_PAGES,
@@ -56,6 +56,7 @@ structs! {
     Query { key, rpc, cached }
     State { key, rpc, stored }
     Forward { range, config, key, record, answers }
+    Digests { rpc, range, buckets, votes, live }
 }
 
 impl Encoded for Record {
@@ -142,7 +143,7 @@ macro_rules! bodies {
     };
 }
 
-bodies!(Request, Answer, Promise, Accept, AcceptIf, Accepted, Query, State, Forward);
+bodies!(Request, Answer, Promise, Accept, AcceptIf, Accepted, Query, State, Forward, Digests);
 
 /// Serializes a message's body without its tag.
 struct Body<'a>(&'a Message);

@@ -429,6 +429,9 @@ impl CatchUp {
             answers.values().any(|other| other.buckets.get(*bucket) != mine.buckets.get(*bucket))
         };
         let before = self.differing.len();
+        if answers.values().all(|other| other.buckets == mine.buckets) {
+            self.differing.clear();
+        }
         self.differing.retain(differs);
         self.fruitless = if self.differing.len() < before { 0 } else { self.fruitless + 1 };
         self.comparisons += 1;
