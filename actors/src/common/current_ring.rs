@@ -3,7 +3,7 @@
 //! Each actor keeps its own copy, and [refreshes](CurrentRing::refresh) it between two messages.
 //! An actor whose copy is outdated is safe, because replicas refuse its stamps.
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,10 @@ pub struct CurrentRing(Arc<RingCell>);
 #[derive(Debug)]
 struct RingCell {
     epoch: AtomicU64,
-    ring: watch::Sender<Ring>,
+    ring: RwLock<Ring>,
+    /// One channel for each subscriber. A shared channel wakes its receivers in random order, which
+    /// would make a simulation irreproducible.
+    subscribers: Mutex<Vec<watch::Sender<Ring>>>,
     /// The epoch that each peer has last reported.
     peer_epochs: Mutex<BTreeMap<NodeId, u64>>,
 }
@@ -29,13 +32,13 @@ struct RingCell {
 impl CurrentRing {
     #[must_use]
     pub fn new(ring: Ring) -> CurrentRing {
-        let (epoch, peer_epochs) = (ring.epoch().into(), Mutex::default());
-        CurrentRing(Arc::new(RingCell { epoch, ring: watch::Sender::new(ring), peer_epochs }))
+        let (epoch, (subscribers, peer_epochs)) = (ring.epoch().into(), Default::default());
+        CurrentRing(Arc::new(RingCell { epoch, ring: RwLock::new(ring), subscribers, peer_epochs }))
     }
 
     #[must_use]
     pub fn get(&self) -> Ring {
-        self.0.ring.borrow().clone()
+        self.0.ring.read().clone()
     }
 
     #[must_use]
@@ -60,7 +63,11 @@ impl CurrentRing {
     /// Returns a receiver that is notified of each later map.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Ring> {
-        self.0.ring.subscribe()
+        let mut subscribers = self.0.subscribers.lock();
+        let (sender, receiver) = watch::channel(self.get());
+        subscribers.retain(|subscriber| !subscriber.is_closed());
+        subscribers.push(sender);
+        receiver
     }
 
     /// Notes the epoch that a peer has reported.
@@ -80,9 +87,29 @@ impl CurrentRing {
     pub fn publish(&self, ring: Ring) {
         // The epoch changes under the lock, so that no thread uses a map that another thread's
         // check of the epoch would miss.
-        self.0.ring.send_modify(|current| {
-            self.0.epoch.store(ring.epoch(), Ordering::SeqCst);
-            *current = ring;
-        });
+        let (mut subscribers, mut current) = (self.0.subscribers.lock(), self.0.ring.write());
+        self.0.epoch.store(ring.epoch(), Ordering::SeqCst);
+        *current = ring.clone();
+        drop(current);
+        subscribers.retain(|subscriber| subscriber.send(ring.clone()).is_ok());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::{StreamExt, poll, stream::FuturesUnordered};
+
+    #[tokio::test]
+    async fn subscribers_are_woken_in_order() {
+        let first = Ring::new([NodeId(1)], 1);
+        let current = CurrentRing::new(first.clone());
+        let mut woken = FuturesUnordered::from_iter((0..32).map(|number| {
+            let mut maps = current.subscribe();
+            async move { maps.changed().await.map(|()| number).unwrap() }
+        }));
+        assert!(poll!(woken.next()).is_pending());
+        current.publish(Ring::of(first.map().successor()).unwrap());
+        assert_eq!(woken.collect::<Vec<_>>().await, Vec::from_iter(0..32));
     }
 }

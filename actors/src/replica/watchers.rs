@@ -115,6 +115,8 @@ impl WatchNotifier {
         let mut expired_at = Instant::now();
         loop {
             tokio::select! {
+                // A random choice would make a simulation irreproducible.
+                biased;
                 notifications = heard.recv() => match notifications {
                     // Only an `Awaited` notification with an empty body asks to watch an entity.
                     // One with a body comes from a blocking command.
