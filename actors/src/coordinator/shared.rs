@@ -35,8 +35,8 @@ pub(crate) struct CoordinatorShared {
     routers: u64,
     pub(crate) cache: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
-    /// The nodes that the router suspects.
-    pub(crate) suspected: RefCell<Vec<NodeId>>,
+    /// The nodes that the router suspects, or whose responses are overdue.
+    pub(crate) silent: RefCell<Vec<NodeId>>,
     /// The peers that can vote on conditional accepts, and have answered recently.
     pub(crate) responsive: RefCell<Vec<NodeId>>,
     /// The earliest wake-up time of any coordinator.
@@ -68,15 +68,15 @@ impl CoordinatorShared {
             routers: shard_index.of as u64,
             cache: RefCell::new(ProposerCache::one_of(shard_index.of)),
             watermarks: RefCell::default(),
-            suspected: RefCell::default(),
+            silent: RefCell::default(),
             responsive: RefCell::default(),
             first_wake: Cell::new(None),
         }
     }
 
     pub(super) fn trusts_all(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
-        let suspected = self.suspected.borrow();
-        suspected.is_empty() || !nodes.any(|node| suspected.contains(&node))
+        let silent = self.silent.borrow();
+        silent.is_empty() || !nodes.any(|node| silent.contains(&node))
     }
 
     /// Returns a key's quorums under the router's map.

@@ -143,7 +143,8 @@ impl Handler<TimedOut> for Detector {
     type Result = ();
 
     fn handle(&mut self, report: TimedOut, _: &mut Context<Self>) {
-        if report.heard.is_some_and(|heard| heard >= report.sent) {
+        // With equal times, the node's last response has caused the request that timed out.
+        if report.heard.is_some_and(|heard| heard > report.sent) {
             return;
         }
         if let Some(change) =

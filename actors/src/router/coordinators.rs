@@ -43,6 +43,13 @@ impl Router {
         }
     }
 
+    /// Tells the coordinators which peers their queries should not rely on.
+    pub(super) fn list_silent_peers(&self) {
+        let mut silent = self.pool.shared.silent.borrow_mut();
+        silent.clear();
+        silent.extend(self.suspected.iter().copied().chain(self.routing.overdue(self.now.mono)));
+    }
+
     /// Passes a request to its coordinator or chain, or refuses it.
     pub(super) fn coordinate(&mut self, mut delivery: FromNode) {
         let Message::Request(request) = &mut delivery.message else { return };

@@ -401,6 +401,7 @@ impl Router {
             self.routing.discount_stall(span);
         }
         self.list_responsive_peers();
+        self.list_silent_peers();
         self.pool.retire(now);
         self.pool.wake(now);
         self.report_finished();
@@ -487,7 +488,7 @@ impl Handler<LivenessChanged> for Router {
             Liveness::Suspected => self.suspected.insert(changed.node),
             Liveness::Trusted | Liveness::Me => self.suspected.remove(&changed.node),
         };
-        self.pool.shared.suspected.replace(self.suspected.iter().copied().collect());
+        self.list_silent_peers();
     }
 }
 

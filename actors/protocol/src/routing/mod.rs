@@ -272,7 +272,7 @@ impl Routing {
         let replicas = coordinators(self.ring.locate(&key), self.config.chains);
         self.by_key.insert((key.prefix(), seq));
         let (first, skipped) =
-            (replicas.first().copied(), self.overdue_replica(now, &replicas, &suspected));
+            (replicas.first().copied(), self.overdue_replica(now, seq, &replicas, &suspected));
         let pending = Pending {
             key,
             command,
@@ -300,22 +300,30 @@ impl Routing {
         self.op(seq)
     }
 
-    /// A replica that has been silent for longer than the delay of a hedge, provided that no replica
-    /// is suspected. A new operation avoids it, so that a command of many steps waits only once.
+    /// The nodes that owe a response, and have been silent for longer than the delay of a hedge.
+    pub fn overdue(&self, now: Time) -> impl Iterator<Item = NodeId> {
+        self.unanswered.keys().copied().filter(move |node| self.is_overdue(now, *node))
+    }
+
+    fn is_overdue(&self, now: Time, node: NodeId) -> bool {
+        let Some(Unanswered { since, .. }) = self.unanswered.get(&node) else { return false };
+        self.hedge.after().is_some_and(|after| now.since(*since) > after)
+    }
+
+    /// An [overdue](Routing::overdue) replica, provided that no replica is suspected. A new operation
+    /// avoids it, so that a command of many steps waits only once.
     fn overdue_replica(
         &self,
         now: Time,
+        seq: u64,
         replicas: &[NodeId],
         suspected: &impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         // Some operations still use the replica, so that a slow node can show that it is alive.
-        let after = self
-            .hedge
-            .after()
-            .filter(|_| !(self.seq / self.step).is_multiple_of(PROBING_OPERATIONS))?;
-        let is_overdue =
-            |node| self.unanswered.get(node).is_some_and(|it| now.since(it.since) > after);
-        let node = replicas.iter().find(|node| is_overdue(*node))?;
+        if (seq / self.step).is_multiple_of(PROBING_OPERATIONS) {
+            return None;
+        }
+        let node = replicas.iter().find(|node| self.is_overdue(now, **node))?;
         (replicas.len() > 2 && !replicas.iter().any(|it| suspected(*it))).then_some(*node)
     }
 
@@ -440,7 +448,7 @@ impl Routing {
     pub fn heard_elsewhere(&mut self, at: Time, node: NodeId) {
         let heard = self.heard.entry(node).or_default();
         *heard = at.max(*heard);
-        if self.unanswered.get(&node).is_some_and(|unanswered| unanswered.since <= at) {
+        if self.unanswered.get(&node).is_some_and(|unanswered| unanswered.since < at) {
             self.unanswered.remove(&node);
         }
     }
@@ -485,7 +493,8 @@ impl Routing {
         Some((heard.max(last_sent) + after).max(now).min(timeout))
     }
 
-    /// Sends a hedge to an untried replica that is not suspected, if the budget allows it.
+    /// Sends a hedge to an untried replica that is not suspected, and preferably not overdue, if the
+    /// budget allows it.
     fn send_hedge(
         &mut self,
         now: Time,
@@ -495,11 +504,13 @@ impl Routing {
     ) {
         let Some(pending) = self.pending.get(seq) else { return };
         let tried = |node: NodeId| pending.attempts.iter().any(|attempt| attempt.to == node);
-        let free = pending.replicas.iter().any(|node| !suspected(*node) && !tried(*node));
+        let free = pending.replicas.iter().copied().filter(|it| !suspected(*it) && !tried(*it));
+        let is_queried = |node| pending.reading.as_ref().is_some_and(|it| it.waits_for(node));
+        let to = free.min_by_key(|node| (is_queried(*node), self.is_overdue(now, *node)));
         let sent = pending.attempts.first().map_or(now, |first| first.sent);
-        if free && self.hedge.spend() {
+        if let Some(to) = to.filter(|_| self.hedge.spend()) {
             self.hedges += 1;
-            self.try_next_replica(now, seq, None, suspected, out);
+            self.send_attempt(now, seq, (to, false), None, out);
         } else {
             self.reschedule(seq, sent + self.config.request_timeout);
         }

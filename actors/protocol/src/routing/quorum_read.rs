@@ -333,7 +333,8 @@ impl Routing {
         }
     }
 
-    /// Queries another replica that is not suspected. Returns false if there is none.
+    /// Queries another replica that is not suspected, and preferably not overdue. Returns false if
+    /// there is none.
     fn query_another(
         &mut self,
         now: Time,
@@ -341,9 +342,14 @@ impl Routing {
         suspected: &impl Fn(NodeId) -> bool,
         out: &mut Vec<Step>,
     ) -> bool {
+        let Some(pending) = self.pending.get(seq) else { return false };
+        let overdue = self.overdue_replica(now, seq, &pending.replicas, suspected);
         let Some(pending) = self.pending.get_mut(seq) else { return false };
         let Some(reading) = &mut pending.reading else { return false };
-        let Some(to) = reading.untried(&pending.replicas, suspected) else { return false };
+        let prompt = reading.untried(&pending.replicas, &|it| suspected(it) || overdue == Some(it));
+        let Some(to) = prompt.or_else(|| reading.untried(&pending.replicas, suspected)) else {
+            return false;
+        };
         let quorum =
             self.config.reads.map(|size| read_quorum(&pending.replicas, size, self.configured_for));
         let differ = quorum.is_some_and(|quorum| reading.has_responses(quorum));

@@ -374,6 +374,18 @@ fn most_new_operations_avoid_a_coordinator_that_is_overdue() {
 }
 
 #[test]
+fn a_hedge_avoids_a_replica_that_is_overdue() {
+    let (mut router, key) = hedging_router();
+    let replicas = Router::replicas(&key);
+    let (first, _) = router.submit(&key, set_nx());
+    router.wake_at(11);
+    router.answer(replicas[1], first, 2, recorded(Reply::Nil));
+    assert_eq!(Vec::from_iter(router.routing.overdue(router.now)), replicas[..1]);
+    assert_eq!(requests(&router.submit(&key, set_nx()).1)[0].0, replicas[1]);
+    assert_eq!(requests(&router.wake_at(22))[0].0, replicas[2]);
+}
+
+#[test]
 fn the_first_coordinator_records_its_reply_if_the_hedge_is_late() {
     let (mut router, key) = hedging_router();
     let replicas = Router::replicas(&key);

@@ -665,6 +665,25 @@ fn an_additional_replica_gets_the_full_hedge_delay() {
 }
 
 #[test]
+fn a_replica_does_not_confirm_its_own_state_with_an_overdue_one() {
+    let [dead, me, third] = replicas()[..] else { panic!() };
+    let mut fx = Fixture::new(me);
+    let answer = |fx: &mut Fixture, from, op, attempt| {
+        let outcome = Outcome::Done { reply: Reply::Ok, recorded: true };
+        fx.routing.answer(fx.now, from, Answer { op, attempt, outcome }, |_| false, &mut fx.steps);
+    };
+    let measured = fx.submit(Command::Del);
+    answer(&mut fx, dead, measured, 1);
+    let hedged = fx.submit(Command::Del);
+    fx.wake_at(11);
+    answer(&mut fx, me, hedged, 2);
+    fx.submit(Command::Get);
+    let (_, query) = fx.take_queries().remove(0);
+    fx.reply_state(me, &query, state_at(1));
+    assert_eq!(fx.queried_nodes(), [third]);
+}
+
+#[test]
 fn a_read_is_not_hedged_to_a_suspected_replica() {
     let mut fx = Fixture::measured(non_replica());
     let from = fx.now.0 / 1_000;

@@ -453,7 +453,9 @@ fn an_answer_to_another_local_router_counts_from_its_arrival() {
         "a late report does not move the time back"
     );
     let (mut fx, first) = measured();
-    fx.routing.heard_elsewhere(ms(99), first.0);
+    // A response at the time of the request came before it.
+    fx.routing.heard_elsewhere(ms(100), first.0);
+    assert_eq!(Vec::from_iter(fx.routing.overdue(ms(150))), [first.0]);
     fx.routing.wake(ms(200), |_| false, &mut fx.steps);
     let timed_out = Step::TimedOut {
         op: first.1.op,
