@@ -21,8 +21,12 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-/// The longest backoff between two attempts, in milliseconds.
-const PAUSE_MAX: u64 = 32;
+/// The longest mean backoff between two attempts, in milliseconds. Jitter changes it by up to half.
+const PAUSE_MAX: u64 = 16;
+/// The shortest backoff.
+const PAUSE_MIN: Duration = Duration::from_micros(500);
+/// The most that a wait for a lease takes off later backoffs: all of those before a recovery.
+const CREDIT_MAX: Duration = Duration::from_millis(3 * PAUSE_MAX);
 /// A conflict is retried this often even after the time limit, which one slow key can use up.
 const TRIES_MIN: u32 = 7;
 
@@ -47,6 +51,9 @@ pub(super) struct TxnDriver {
     is_lease_final: Cell<bool>,
     /// Whether a recovery has run since the last backoff, which can then be short.
     has_recovered: Cell<bool>,
+    /// The wait for the lease, which counts toward the next backoffs. A dead node delays both the
+    /// lease and the keys, and the two delays must not add up.
+    credit: Cell<Duration>,
     /// Whether requests wait for a permit. A future that a connection polls must not hold permits,
     /// because a client can stall it.
     is_throttled: bool,
@@ -69,6 +76,7 @@ impl TransactionsInner {
             lease: RefCell::default(),
             is_lease_final: Cell::new(false),
             has_recovered: Cell::new(false),
+            credit: Cell::default(),
             is_throttled: false,
             computed: Cell::default(),
             unyielded: Cell::default(),
@@ -122,8 +130,10 @@ impl Registers for TxnDriver {
 
     async fn back_off(&self, tries: u32) -> bool {
         let doublings = if self.has_recovered.take() { 0 } else { tries.min(10) };
-        let most = (1 << doublings).min(PAUSE_MAX) * 1_000;
-        tokio::time::sleep(Duration::from_micros(self.shared.random() % most)).await;
+        let mean = (500 << doublings).min(PAUSE_MAX * 1_000);
+        let pause = Duration::from_micros(mean / 2 + self.shared.random() % mean);
+        let credit = self.credit.replace(self.credit.get().saturating_sub(pause));
+        tokio::time::sleep(pause.saturating_sub(credit).max(PAUSE_MIN)).await;
         tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit.get()
     }
 
@@ -219,8 +229,10 @@ impl TxnDriver {
             granted,
             released,
         });
+        let requested = Instant::now();
         // An error means that the node is stopping, and the next request then fails.
         let waited = grant.await == Ok(true);
+        self.credit.set(requested.elapsed().min(CREDIT_MAX));
         if waited {
             self.shared.contended.borrow_mut().insert(keys, Instant::now());
         }

@@ -10,7 +10,7 @@ use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, WrapFuture};
 use simpledynamo_protocol::{
     message::RpcId,
     ring::Ring,
-    transaction::leases::{LeaseEffect, NodeLeases},
+    transaction::leases::{LeaseEffect, NodeLeases, managers},
 };
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
@@ -29,8 +29,14 @@ impl LeaseManager {
     #[must_use]
     pub fn new(mut leases: NodeLeases, current: CurrentRing, bridge: BridgeSender) -> LeaseManager {
         let (ring, waiting) = (current.get(), BTreeMap::new());
-        leases.set_nodes(ring.nodes().collect());
+        leases.set_nodes(managers(&ring));
         LeaseManager { leases, current, ring, bridge, waiting, is_tick_scheduled: false }
+    }
+
+    fn refresh_ring(&mut self) {
+        if self.current.refresh(&mut self.ring) {
+            self.leases.set_nodes(managers(&self.ring));
+        }
     }
 
     fn apply_effects(&mut self, ctx: &mut Context<Self>) {
@@ -51,6 +57,7 @@ impl LeaseManager {
             self.is_tick_scheduled = true;
             ctx.run_later(interval, |manager, ctx| {
                 manager.is_tick_scheduled = false;
+                manager.refresh_ring();
                 manager.leases.tick();
                 manager.apply_effects(ctx);
             });
@@ -66,9 +73,7 @@ impl Handler<AcquireLease> for LeaseManager {
     type Result = ();
 
     fn handle(&mut self, request: AcquireLease, ctx: &mut Context<Self>) {
-        if self.current.refresh(&mut self.ring) {
-            self.leases.set_nodes(self.ring.nodes().collect());
-        }
+        self.refresh_ring();
         let id = self.leases.acquire(request.keys, request.is_brief);
         self.waiting.insert(id, request.granted);
         ctx.spawn(request.released.into_actor(self).map(move |_, manager, ctx| {

@@ -205,14 +205,15 @@ async fn use_banks(transactions: Transactions, mut rng: Rng, longest: Rc<Cell<Du
     }
 }
 
-/// A transaction that must first recover one of the crashed node may take longer.
+/// `COUNT` sets the number of crashes.
 #[test]
-fn a_crash_rarely_delays_a_transaction_of_another_node_by_more_than_150_ms() -> Result<(), Failure>
-{
-    let crashes = (0..20).zip(NODES.into_iter().cycle());
+fn a_crash_delays_no_transaction_of_another_node_by_more_than_150_ms() -> Result<(), Failure> {
+    let seeds = std::env::var("COUNT").map_or(20, |count| count.parse().unwrap());
+    let crashes = (0..seeds).zip(NODES.into_iter().cycle());
     let waits = crashes.map(|(seed, victim)| longest_wait(seed, victim));
-    let mut late = waits.collect::<Result<Vec<_>, _>>()?;
-    late.retain(|wait| *wait > ms(150));
-    assert!(late.len() <= 2 && late.iter().all(|wait| *wait < ms(220)), "{late:?}");
+    let mut waits = waits.collect::<Result<Vec<_>, _>>()?;
+    waits.sort_unstable();
+    println!("the longest wait after each crash: {waits:.0?}");
+    assert!(waits.last() <= Some(&ms(150)));
     Ok(())
 }

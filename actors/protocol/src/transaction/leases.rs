@@ -1,9 +1,9 @@
 //! Leases: advisory locks with which the transactions of different nodes queue for contended keys.
 //!
-//! One node, the *lease manager*, grants leases in order of arrival. It is the first node of the
-//! ring that answers. A node repeats its request while it waits and while it holds the lease, and
-//! the manager drops a request that is no longer repeated. The manager's table is thus soft state:
-//! a new or restarted manager rebuilds it from the repeated requests.
+//! One node, the *lease manager*, grants leases in order of arrival. It is the first of the
+//! [`managers`] that answers. A node repeats its request while it waits and while it holds the
+//! lease, and the manager drops a request that is no longer repeated. The manager's table is thus
+//! soft state: a new or restarted manager rebuilds it from the repeated requests.
 //!
 //! Silence is counted in ticks, so a node that was stalled does not suspect its peers.
 //!
@@ -13,7 +13,7 @@
 use super::key_queues::{KeyQueues, QueueTicket};
 use crate::{
     message::{AskLease, EndLease, LeaseState, Message, RpcId},
-    ring::NodeId,
+    ring::{NodeId, Ring},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,6 +28,24 @@ const BRIEF: u64 = 1 << 63;
 const SILENT_TICKS_MIN: u32 = TICKS_PER_TIMEOUT / 4;
 /// The margin for jitter that is added to a round-trip time, in ticks.
 const JITTER_TICKS: u32 = 2;
+
+/// The possible managers in order of preference: the first node of each zone, and then the others.
+/// The loss of a zone thus costs only one timeout.
+#[must_use]
+pub fn managers(ring: &Ring) -> Vec<NodeId> {
+    // Older versions may run, and the nodes' files may name different zones.
+    if ring.is_classic() {
+        return ring.nodes().collect();
+    }
+    // In the first map, each node has the addresses of its own file.
+    let has_hosts = ring.epoch() > 0;
+    let mut zones = BTreeSet::new();
+    let (first, others): (Vec<_>, Vec<_>) =
+        ring.map().nodes.iter().partition(|node| {
+            zones.insert(if has_hosts { node.zone_or_host() } else { &node.zone })
+        });
+    first.into_iter().chain(others).map(|node| node.id).collect()
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseEffect {
@@ -116,7 +134,7 @@ struct LeaseEntry {
 #[derive(Debug)]
 pub struct NodeLeases {
     me: NodeId,
-    /// All nodes, in ring order.
+    /// All nodes, in the order of [`managers`].
     nodes: Vec<NodeId>,
     /// The longest silence after which a manager is replaced, or a request is dropped.
     timeout: Duration,

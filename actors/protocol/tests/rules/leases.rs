@@ -4,8 +4,8 @@
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
     message::{LeaseState, Message, RpcId},
-    ring::NodeId,
-    transaction::leases::{LeaseEffect, NodeLeases, TICKS_PER_TIMEOUT},
+    ring::{NodeId, Ring},
+    transaction::leases::{LeaseEffect, NodeLeases, TICKS_PER_TIMEOUT, managers},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -291,4 +291,23 @@ fn only_a_brief_lease_leaves_a_manager_that_stalls() {
     };
     assert_eq!(ended_after(TICKS_PER_TIMEOUT), [brief]);
     assert_eq!(ended_after(1), [long]);
+}
+
+/// In ring order, which a classic ring keeps, each node of the zone costs a timeout.
+#[test]
+fn the_loss_of_the_managers_zone_costs_one_timeout() {
+    let ticks_until_granted = |epoch| {
+        let mut map = Ring::new((0..6).map(NodeId), 3).map().clone();
+        map.epoch = epoch;
+        map.nodes.iter_mut().zip("aaabbc".chars()).for_each(|(it, zone)| it.zone = zone.into());
+        let (me, first_id) = (map.nodes[3].id, RpcId { incarnation: 1, caller: 0, n: 0 });
+        let managers = managers(&Ring::of(map).unwrap());
+        let mut leases = NodeLeases::new(me, managers, Duration::from_millis(TIMEOUT), first_id);
+        leases.acquire(vec![0], true);
+        (1..100).find(|_| {
+            leases.tick();
+            leases.take_effects().iter().any(|it| matches!(it, LeaseEffect::Granted { .. }))
+        })
+    };
+    assert_eq!([0, 1].map(ticks_until_granted), [Some(12), Some(4)]);
 }
