@@ -38,7 +38,7 @@ pub(crate) use connection::parser::{count as requests, fuzz};
 pub use state::{ClientSettings, FailoverSettings, internal::InternalClient};
 
 use commands::{TABLE, blocking::drive, catalog::renewal};
-use simpledynamo_actors::messages::NodeHandle;
+use simpledynamo_actors::{common::clock::Clock, messages::NodeHandle};
 use state::Shared;
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::{
@@ -62,33 +62,13 @@ pub async fn serve(
     settings: ClientSettings,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let shared = Rc::new(Shared::new(node, settings, listener.local_addr()?, &TABLE));
-    renewal::load_local(&shared).await;
-    let renewer = tokio::task::spawn_local(renewal::run(Rc::clone(&shared)));
-    let mut connections = JoinSet::new();
-    let users_watcher = tokio::task::spawn_local({
-        let shared = Rc::clone(&shared);
-        async move { shared.watch_users_file().await }
-    });
-    let subscriber = tokio::task::spawn_local({
-        let shared = Rc::clone(&shared);
-        async move {
-            tokio::select! {
-                () = shared.receive_peer_messages() => {}
-                () = shared.send_filter() => {}
-            }
-        }
-    });
-    let expirer = tokio::task::spawn_local({
-        let shared = Rc::clone(&shared);
-        async move { shared.expire_tracked_keys().await }
-    });
-    let peers_watcher = tokio::task::spawn_local({
-        let shared = Rc::clone(&shared);
-        async move { shared.watch_peers().await }
-    });
-    let driver = tokio::task::spawn_local(drive(Rc::clone(&shared)));
-    let internal = tokio::task::spawn_local(internal::run(Rc::clone(&shared)));
+    let address = listener.local_addr()?;
+    let shared = Rc::new(Shared::new(node, settings, address, &TABLE, Clock::system()));
+    let _services = start_services(&shared).await;
+    let (mut connections, mut until_stop) = (JoinSet::new(), JoinSet::new());
+    spawn(&mut until_stop, &shared, async |shared| shared.watch_users_file().await);
+    spawn(&mut until_stop, &shared, async |shared| shared.watch_peers().await);
+    spawn(&mut until_stop, &shared, internal::run);
     loop {
         tokio::select! {
             biased;
@@ -103,17 +83,30 @@ pub async fn serve(
             },
         }
     }
-    drop((listener, cluster_listener));
-    internal.abort();
-    peers_watcher.abort();
-    users_watcher.abort();
+    drop((listener, cluster_listener, until_stop));
     shared.clients.borrow().values().for_each(|session| session.inbox.close_gracefully());
     while connections.join_next().await.is_some() {}
-    driver.abort();
-    expirer.abort();
-    subscriber.abort();
-    renewer.abort();
     Ok(())
+}
+
+/// Starts the tasks that commands depend on. They run until the result is dropped.
+async fn start_services(shared: &Rc<Shared>) -> JoinSet<()> {
+    renewal::load_local(shared).await;
+    let mut tasks = JoinSet::new();
+    spawn(&mut tasks, shared, renewal::run);
+    spawn(&mut tasks, shared, async |shared| shared.receive_peer_messages().await);
+    spawn(&mut tasks, shared, async |shared| shared.send_filter().await);
+    spawn(&mut tasks, shared, async |shared| shared.expire_tracked_keys().await);
+    spawn(&mut tasks, shared, drive);
+    tasks
+}
+
+fn spawn(
+    tasks: &mut JoinSet<()>,
+    shared: &Rc<Shared>,
+    task: impl AsyncFnOnce(Rc<Shared>) + 'static,
+) {
+    tasks.spawn_local(task(Rc::clone(shared)));
 }
 
 /// Waits for a connection at either port. Also returns whether it came to the cluster port.

@@ -15,7 +15,7 @@ mod output;
 pub(super) mod parser;
 pub(super) mod pipeline;
 mod read_batch;
-mod socket;
+pub(super) mod socket;
 
 use super::{
     commands::{catalog::admission, pubsub, tracking, transactions},
@@ -33,7 +33,7 @@ use parser::{Parser, ProtocolError, Request, RequestLimits};
 use pipeline::Pipeline;
 use simpledynamo_actors::settings::KEY_BYTES_MAX;
 use simpledynamo_data::{frame::Frame, may_amplify, operation::Command, value::database::Database};
-use socket::Socket;
+use socket::{ClientTransport, Socket};
 use std::{future::poll_fn, io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
 use tokio::{net::TcpStream, task::JoinSet, time::Instant};
 
@@ -49,13 +49,10 @@ const UNFINISHED_COMMANDS: usize = 16;
 const COMMANDS_PER_TURN: usize = 1024;
 /// A command that computes for longer than this makes its connection yield.
 const SLOW_COMMAND: Duration = Duration::from_millis(1);
-/// How long, and for how many bytes, a closing connection is drained. Closing with unread input
-/// makes the kernel send a reset, and the client would never see the final error.
-const LINGER: (Duration, usize) = (Duration::from_millis(500), 1024 * 1024);
 
-struct Client {
+struct Client<S> {
     shared: Rc<Shared>,
-    socket: Socket,
+    socket: S,
     session: Session,
     parser: Parser,
     request_limits: RequestLimits,
@@ -87,8 +84,8 @@ struct Client {
     now: Instant,
 }
 
-impl Client {
-    fn new(shared: Rc<Shared>, socket: Socket, session: Session) -> Client {
+impl<S: ClientTransport> Client<S> {
+    fn new(shared: Rc<Shared>, socket: S, session: Session) -> Client<S> {
         let limits = &shared.settings.limits;
         let request_limits = RequestLimits {
             argument_bytes: limits.value_bytes.max(KEY_BYTES_MAX),
@@ -154,7 +151,7 @@ impl Client {
         self.shared.node.metrics.clients_closed.increment();
         self.count_unfinished(0);
         if self.closed_by_server {
-            self.linger().await;
+            self.socket.linger().await;
         }
     }
 
@@ -516,27 +513,6 @@ impl Client {
         self.postponed = None;
         self.gate.discard_deferred();
     }
-
-    /// Shuts down the sending side, and discards what the client still sends.
-    async fn linger(self) {
-        use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        let (time, max) = LINGER;
-        let mut stream = self.socket.end();
-        let read = async {
-            let _ = stream.shutdown().await;
-            let mut input = BytesMut::with_capacity(READ_BYTES);
-            let mut left = max;
-            while let Ok(count @ 1..) = stream.read_buf(&mut input).await {
-                left = left.saturating_sub(count);
-                if left == 0 {
-                    return;
-                }
-                input.clear();
-            }
-        };
-        // Best effort: the connection is dropped in any case.
-        let _ = tokio::time::timeout(time, read).await;
-    }
 }
 
 /// Starts serving a new connection, or rejects it if `maxclients` is reached. A node that is cut
@@ -561,17 +537,25 @@ pub(super) fn accept(
         }
         return;
     }
-    increment(&shared.accepted);
-    shared.node.metrics.clients_opened.increment();
     // The output buffer already batches replies, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
     let local = stream.local_addr().unwrap_or(peer);
     let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd(), is_cluster_port };
+    connections.spawn_local(open(shared, Socket::plain(stream), endpoints));
+}
+
+/// Registers a session, and returns the future that serves it.
+pub(super) fn open<S: ClientTransport>(
+    shared: &Rc<Shared>,
+    socket: S,
+    endpoints: Endpoints,
+) -> impl Future<Output = ()> + use<S> {
+    increment(&shared.accepted);
+    shared.node.metrics.clients_opened.increment();
     let user = shared.settings.users.default_user();
     let id = shared.client_ids.nth(shared.accepted.get(), &shared.ring(), shared.settings.me);
     let inbox = Inbox::new(id, Rc::clone(&shared.pubsub.backlog));
     let session = Session::new(id, endpoints, user, inbox);
     shared.update_session(&session);
-    let client = Client::new(Rc::clone(shared), Socket::plain(stream), session);
-    connections.spawn_local(client.run());
+    Client::new(Rc::clone(shared), socket, session).run()
 }

@@ -8,7 +8,7 @@
 //! buffer [`MIN_BYTES`], so every client that reads makes progress. The last reply can be far
 //! larger than that, so beyond the budget's hard limit a large reply evicts other clients.
 
-use super::socket::Socket;
+use super::socket::ClientTransport;
 use crate::resp::state::output_budget::{HARD_LIMIT, OutputBudget};
 use bytes::Bytes;
 use simpledynamo_actors::common::metrics::Metrics;
@@ -130,7 +130,11 @@ impl Output {
         self.chunks.push_back(std::mem::take(&mut self.open).into_boxed_slice().into());
     }
 
-    pub(super) fn flush(&mut self, socket: &mut Socket, metrics: &Metrics) -> io::Result<()> {
+    pub(super) fn flush(
+        &mut self,
+        socket: &mut impl ClientTransport,
+        metrics: &Metrics,
+    ) -> io::Result<()> {
         while self.unsent > 0 {
             let chunk = self.chunks.front().map_or(&self.open[..], |chunk| chunk);
             let rest = chunk.get(self.sent..).unwrap_or_default();

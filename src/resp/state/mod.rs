@@ -191,8 +191,8 @@ impl Shared {
         settings: ClientSettings,
         address: SocketAddr,
         table: &'static CommandTable,
+        clock: Clock,
     ) -> Shared {
-        let clock = Clock::system();
         let (me, deps) = (settings.me, node.transactions.clone());
         let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Clients);
         let clients_max = settings.limits.clients;
@@ -223,7 +223,7 @@ impl Shared {
             commands: Cell::new(0),
             unfinished: Cell::new(0),
             loading: Cell::new(true),
-            rng_state: Cell::new(wall_millis()),
+            rng_state: Cell::new(clock.now().wall),
             log_limits: ClientLogLimits::default(),
             scripts: NodeScripts::default(),
             waiters: Waiters::default(),

@@ -26,32 +26,34 @@ const MESSAGES_PER_TURN: usize = 1_024;
 impl Shared {
     /// Runs until the node stops. A buffer that overflows loses its oldest messages, as a link may.
     pub(crate) async fn receive_peer_messages(&self) {
+        tokio::join!(self.receive_envelopes(), self.receive_notifications(), self.run_ticks());
+    }
+
+    async fn receive_envelopes(&self) {
         let mut inbound = self.node.clients.inbound.subscribe();
+        while let first @ (Ok(_) | Err(RecvError::Lagged(_))) = inbound.recv().await {
+            let more = std::iter::from_fn(|| inbound.try_recv().ok());
+            for envelope in first.into_iter().chain(more).take(MESSAGES_PER_TURN) {
+                self.receive(Arc::unwrap_or_clone(envelope));
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn receive_notifications(&self) {
         let mut notifications = self.node.notifications.subscribe();
+        while let news @ (Ok(_) | Err(RecvError::Lagged(_))) = notifications.recv().await {
+            news.into_iter().for_each(|news| self.receive_news(news));
+        }
+    }
+
+    async fn run_ticks(&self) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                first = inbound.recv() => {
-                    if matches!(first, Err(RecvError::Closed)) {
-                        return;
-                    }
-                    let more = std::iter::from_fn(|| inbound.try_recv().ok());
-                    for envelope in first.into_iter().chain(more).take(MESSAGES_PER_TURN) {
-                        self.receive(Arc::unwrap_or_clone(envelope));
-                    }
-                    tokio::task::yield_now().await;
-                }
-                news = notifications.recv() => match news {
-                    Ok(news) => self.receive_news(news),
-                    Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => return,
-                },
-                _ = ticks.tick() => {
-                    self.tick_queries();
-                    self.tick_tracking();
-                }
-            }
+            ticks.tick().await;
+            self.tick_queries();
+            self.tick_tracking();
         }
     }
 

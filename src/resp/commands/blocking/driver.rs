@@ -44,6 +44,8 @@ async fn run_probes(shared: &Rc<Shared>) {
         }
         let due = waiters.queues.borrow().next_due().filter(|_| probes.len() < PROBES_MAX);
         tokio::select! {
+            // A random choice would make a simulation irreproducible.
+            biased;
             Some((id, result)) = probes.next() => {
                 waiters.update(|queues| queues.probed(&id, result, Instant::now()));
             }
