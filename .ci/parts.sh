@@ -11,7 +11,7 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(features bench fuzz snapshots damage torture ring hostile libraries)
+trials=(features bench fuzz snapshots workloads damage torture ring hostile libraries)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -204,6 +204,11 @@ part_fuzz() {
 # with --all: 50 backups under transactions and node kills, with quorums and with chains
 part_snapshots() {
     BACKUPS=50 cargo test --workspace --test cluster are_of_one_moment -- --nocapture
+}
+
+# with --all: Redis features, jobs and backups in 100 of the swarm's cases with ring changes
+part_workloads() {
+    FROM=$seed COUNT=100 cargo test --workspace survive_ring_changes -- --nocapture
 }
 
 # with --all: 40 nodes with damaged files, under load

@@ -172,9 +172,14 @@ impl Simulation {
     /// # Errors
     /// The setup has failed.
     pub fn start(&self, seed: u64) -> Result<Scenario, Failure> {
+        self.start_cluster(Config { seed: super::seed_or(seed), ..self.config.clone() })
+    }
+
+    /// Like [`Simulation::start`], for another cluster than the default one.
+    #[doc(hidden)]
+    pub fn start_cluster(&self, config: Config) -> Result<Scenario, Failure> {
         self.check_jobs()?;
-        let mut scenario =
-            self.scenario(Config { seed: super::seed_or(seed), ..self.config.clone() });
+        let mut scenario = self.scenario(Config { entities: self.config.entities, ..config });
         self.set_up(&mut scenario).map_err(|finding| report::scripted(&scenario, &finding))?;
         Ok(scenario)
     }

@@ -4,9 +4,9 @@
 use serde::{Deserialize, Serialize};
 use simpledynamo::{
     Answer, Cx, Failed, Handle, JobCx, Ring, entity,
-    harness::{Entities, Failure, Rng, Simulation, ms, sleep},
+    harness::{Entities, Failure, Rng, Simulation, ms, sleep, swarm::Case},
 };
-use std::{collections::BTreeSet, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Account {
@@ -175,8 +175,7 @@ fn named_timers_are_replaced_repeated_and_cancelled() -> Result<(), Failure> {
     .run()
 }
 
-#[test]
-fn each_job_finishes_and_its_id_takes_effect_once() -> Result<(), Failure> {
+fn flaky_jobs() -> Simulation {
     let flaky = async |name: String, cx: JobCx| {
         sleep(ms(50)).await;
         cx.ring.get::<Account>(name).once(&cx.id).ask(JobDone(cx.id.clone())).await?;
@@ -185,7 +184,52 @@ fn each_job_finishes_and_its_id_takes_effect_once() -> Result<(), Failure> {
     steps(async |ring, rng| ring.get::<Account>(name(rng)).ask(StartJob).await)
         .job("flaky", flaky)
         .at_end("all are done", |it| all(it, |it| it.jobs.len() == it.jobs_started))
-        .run()
+}
+
+#[test]
+fn each_job_finishes_and_its_id_takes_effect_once() -> Result<(), Failure> {
+    flaky_jobs().run()
+}
+
+/// `FROM` and `COUNT` select other seeds.
+#[test]
+fn jobs_and_watchers_survive_ring_changes_and_faults() -> Result<(), Failure> {
+    let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
+    let cases = (number("FROM", 0)..).map(Case::draw).filter(Case::changes_ring);
+    // A clock that jumps by hours ends the hour for which an entity keeps its idempotency keys.
+    let is_jump = |fault: &str| fault.contains("jumps by") && fault.contains("00000 ms");
+    let cases = cases.filter(|case| !case.schedule().iter().any(|(_, fault)| is_jump(fault)));
+    for (case, _) in cases.zip(0..number("COUNT", 8)) {
+        run_jobs(&case).map_err(|failure| Failure { text: format!("{case}\n{failure}") })?;
+    }
+    Ok(())
+}
+
+fn run_jobs(case: &Case) -> Result<(), Failure> {
+    let mut t = flaky_jobs().start_cluster(case.config())?;
+    let (ring, seen) = (t.ring(5554), Rc::new(Cell::new(0)));
+    let (watched, newest) = (ring.get::<Account>("0"), Rc::clone(&seen));
+    t.spawn(async move {
+        // A watch ends with its node.
+        loop {
+            let mut watch = watched.watch();
+            while let Ok(Account { jobs, .. }) = watch.changed().await {
+                assert!(newest.replace(jobs.len()) <= jobs.len(), "the watcher sees the past");
+            }
+            sleep(ms(10)).await;
+        }
+    });
+    case.disturb(&mut t, |t| {
+        for number in 0..40 {
+            let account = ring.get::<Account>((number % 3).to_string());
+            t.spawn(async move { drop(account.ask(StartJob).await) });
+            t.advance(ms(250))?;
+        }
+        Ok(())
+    })?;
+    let done = t.entities()?.get::<Account>("0").jobs.len();
+    assert!(t.run_until(ms(5_000), || seen.get() >= done)?, "{case}: the watcher stays behind");
+    t.finish().map(drop)
 }
 
 #[test]

@@ -16,6 +16,8 @@ mod peers;
 mod replies;
 mod sentinel;
 mod sort;
+#[cfg(feature = "lua")]
+mod swarm;
 #[cfg(feature = "tls")]
 mod tls;
 mod tracking;

@@ -32,7 +32,7 @@ pub use stats::Figures;
 
 use crate::settings::Replication;
 
-use super::{Cluster, Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START};
+use super::{Cluster, Config, Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START};
 use inject::Injector;
 use simpledynamo_protocol::{
     checker::{
@@ -215,13 +215,41 @@ impl Case {
         outcome
     }
 
-    /// Runs the clients, ends the faults, and runs all checks.
-    fn play(&self, t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
+    /// The case's cluster, for [`Case::disturb`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn config(&self) -> Config {
+        self.config.clone()
+    }
+
+    /// Injects the case's faults while a test runs its own workload, which must stop writing when it
+    /// returns. Then ends the faults, and waits until the ring is at rest and the replicas are equal.
+    #[doc(hidden)]
+    pub fn disturb(
+        &self,
+        t: &mut Sim,
+        workload: impl FnOnce(&mut Sim) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let injector = self.begin_faults(t);
+        workload(t)?;
+        injector.end(t);
+        t.heal_and_settle()?;
+        self.finish_ring_change(t, &injector)?;
+        level_clocks(t);
+        Ok(())
+    }
+
+    fn begin_faults(&self, t: &mut Sim) -> Injector {
         let mut rng = Rng::new(self.config.seed, 4);
         for id in t.ids() {
             t.skew(id, i64::try_from(rng.below(self.skew + 1)).unwrap_or(0));
         }
-        let injector = Injector::begin(self, t);
+        Injector::begin(self, t)
+    }
+
+    /// Runs the clients, ends the faults, and runs all checks.
+    fn play(&self, t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
+        let injector = self.begin_faults(t);
         let (clients, operations) = self.load();
         let done = t.clients(clients).run(self.mix.clone()).operations(operations);
         injector.end(t);
@@ -389,13 +417,17 @@ impl Case {
     }
 }
 
-/// Waits until all messages and timers are handled, and checks that each took effect once.
-fn check_entities(t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
-    let stuck = |failure| (Broke::Convergence, failure);
-    // A timer that a fast clock has set would wait for the slow ones.
+/// Sets all clocks to the fastest one, whose timers would otherwise wait for the slow ones.
+fn level_clocks(t: &Sim) {
     let skews = || t.world.nodes.values().map(|node| &node.skew);
     let fastest = skews().map(|skew| skew.load(Relaxed)).max().unwrap_or(0);
     skews().for_each(|skew| skew.store(fastest, Relaxed));
+}
+
+/// Waits until all messages and timers are handled, and checks that each took effect once.
+fn check_entities(t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
+    let stuck = |failure| (Broke::Convergence, failure);
+    level_clocks(t);
     t.settle_entities(COLLECT_TIME_MAX).map_err(stuck)?;
     if t.has_due_entities() {
         return Err(stuck(t.failure("long after all faults ended, a message or a timer is due")));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::{self, Cx, Handle},
-    harness::{Cluster, Config, Failure, Faults, Rng, Sim, ms},
+    harness::{Cluster, Config, Failure, Faults, Rng, Sim, ms, swarm::Case},
     messages::NodeHandle,
     settings::{Replication, Settings},
     transaction::{AtomicCommand, Initiator, Transactions},
@@ -27,7 +27,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
 };
 
@@ -52,7 +52,7 @@ impl Handle<Pass> for Sender {
 
 simpledynamo_actors::entity!(Sender as "sender": Pass);
 
-/// The last acknowledged value of each node's key `first`. `None` until the load may begin.
+/// The last acknowledged value of each node's key `first`. `None` while the load is off.
 type Acknowledged = Arc<Mutex<Option<BTreeMap<NodeId, i64>>>>;
 
 #[derive(Clone)]
@@ -99,7 +99,9 @@ impl LoadClient {
                 else {
                     return;
                 };
-                self.acknowledged.lock().unwrap().as_mut().unwrap().insert(me, first);
+                if let Some(acknowledged) = &mut *self.acknowledged.lock().unwrap() {
+                    acknowledged.insert(me, first);
+                }
                 self.run(&[format!("INCR second{me}")], 1..2).await;
             }
             _ => {
@@ -139,10 +141,10 @@ fn all_elements() -> Vec<String> {
     (0..ELEMENTS).map(|number| format!("element{number:02}")).collect()
 }
 
-fn loaded_cluster(seed: u64, replication: Replication) -> Result<(Sim, Acknowledged), Failure> {
+fn loaded_cluster(config: Config) -> Result<(Sim, Acknowledged), Failure> {
     let acknowledged = Acknowledged::default();
     let shared = Arc::clone(&acknowledged);
-    let config = Config { replication, tiny_pages: Some(ms(20)), ..Config::new(seed) };
+    let config = Config { tiny_pages: Some(ms(20)), ..config };
     let start = move |node, clock, settings: &Settings| start_load(&node, clock, settings, &shared);
     let mut t = config.with::<Sender>().with::<Counter>().beside(start).start();
     // The nodes must learn that all of them can read pages.
@@ -190,13 +192,27 @@ fn check(contents: &Contents, before: &BTreeMap<NodeId, i64>, nodes: &[NodeId]) 
     violations.into_iter().find(|(is_violated, _)| *is_violated).map(|(_, what)| what.to_owned())
 }
 
+/// Like [`check`], for a backup that a fault may have ended.
+fn violation(
+    contents: Result<Contents, CutError>,
+    before: &BTreeMap<NodeId, i64>,
+    nodes: &[NodeId],
+) -> Option<String> {
+    match contents {
+        Ok(contents) => check(&contents, before, nodes),
+        Err(CutError::PageLost { is_final: true, key }) => Some(format!("{key} lacks a page")),
+        Err(CutError::NoQuorum { .. } | CutError::PageLost { .. }) => None,
+    }
+}
+
 /// Takes backups, each under a random fault. Returns how many were read, or the first violation.
 fn run(
     seed: u64,
     replication: Replication,
     control: Option<Control>,
 ) -> Result<Result<usize, String>, Failure> {
-    let ((mut t, acknowledged), mut rng) = (loaded_cluster(seed, replication)?, Rng::new(seed, 9));
+    let config = Config { replication, ..Config::new(seed) };
+    let ((mut t, acknowledged), mut rng) = (loaded_cluster(config)?, Rng::new(seed, 9));
     let (nodes, mut read) = (t.ids(), 0);
     for round in 0..BACKUPS {
         t.every_link(|link| {
@@ -221,15 +237,8 @@ fn run(
         backup.victim.replace((fault == 4).then(|| (node, 1 + rng.below(50))));
         let contents = backup.contents();
         backup.release();
-        let violation = match contents {
-            Ok(contents) => {
-                read += 1;
-                check(&contents, &before, &nodes)
-            }
-            Err(CutError::PageLost { is_final: true, key }) => Some(format!("{key} lacks a page")),
-            Err(CutError::NoQuorum { .. } | CutError::PageLost { .. }) => None,
-        };
-        if let Some(what) = violation {
+        read += usize::from(contents.is_ok());
+        if let Some(what) = violation(contents, &before, &nodes) {
             return Ok(Err(format!("{replication:?}, seed {seed}, backup {round}: {what}")));
         }
         t.heal();
@@ -254,6 +263,39 @@ fn every_backup_is_one_moment() -> Result<(), Failure> {
         println!("{replication:?}: {read} of {} cuts were read", seeds * BACKUPS);
         assert!(2 * read > seeds * BACKUPS, "most cuts must cover the ring");
     }
+    Ok(())
+}
+
+/// `FROM` and `COUNT` select other seeds.
+#[test]
+fn backups_survive_ring_changes_and_faults() -> Result<(), Failure> {
+    let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
+    let (cases, mut during_moves) = ((number("FROM", 0)..).map(Case::draw), 0);
+    for (case, _) in cases.filter(Case::changes_ring).zip(0..number("COUNT", 4)) {
+        println!("{case}");
+        let (mut t, acknowledged) = loaded_cluster(case.config())?;
+        let (mut rng, until) = (Rng::new(t.seed(), 9), t.elapsed() + ms(4_000));
+        case.disturb(&mut t, |t| {
+            while t.elapsed() < until {
+                t.advance(rng.span(&(ms(200)..ms(400))))?;
+                let before = acknowledged.lock().unwrap().clone().unwrap();
+                let is_moving = t.ring().map().ranges.iter().any(|range| range.moving.is_some());
+                let Some(mut backup) = Backup::try_take(t, &mut rng) else { continue };
+                backup.t.get_mut().advance(ms(100))?;
+                let contents = backup.contents();
+                backup.release();
+                during_moves += usize::from(is_moving && contents.is_ok());
+                let mut nodes = t.ring().map().removed.clone();
+                nodes.extend(t.ids());
+                let nodes = Vec::from_iter(BTreeSet::from_iter(nodes));
+                assert_eq!(violation(contents, &before, &nodes), None, "{case}");
+            }
+            acknowledged.lock().unwrap().take();
+            Ok(())
+        })?;
+    }
+    println!("{during_moves} cuts were taken during a move, and read");
+    assert!(during_moves > 0);
     Ok(())
 }
 

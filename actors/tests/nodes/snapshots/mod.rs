@@ -7,7 +7,7 @@ mod rules;
 
 use futures::executor::block_on;
 use simpledynamo_actors::{
-    harness::{Failure, Faults, Sim, ms},
+    harness::{Failure, Faults, Rng, Sim, ms},
     messages::AskSnapshot,
 };
 use simpledynamo_data::types::{
@@ -100,6 +100,17 @@ impl<'a> Backup<'a> {
             cut.read_quorum = Some(1);
         }
         Ok(Backup { t: RefCell::new(t), cut, control, ids, victim: RefCell::default() })
+    }
+
+    /// Asks a random node for a cut of its ring. Returns `None` if a fault prevents that.
+    fn try_take(t: &'a mut Sim, rng: &mut Rng) -> Option<Backup<'a>> {
+        let nodes = Vec::from_iter(t.ring().nodes().filter(|node| t.is_running(*node)));
+        let SnapshotReply::Taken(cut) = ask(t, *rng.pick(&nodes)?, SnapshotRequest::Take(nodes))?
+        else {
+            return None;
+        };
+        let ids = cut.members.iter().map(|node| (*node, (cut.id, cut.id))).collect();
+        Some(Backup { t: RefCell::new(t), cut, control: None, ids, victim: RefCell::default() })
     }
 
     fn open(&self) -> Result<CutReader<&Self>, CutError> {
