@@ -255,6 +255,12 @@ impl MapDraft<'_> {
         };
         let members = self.map.nodes.iter().filter(|node| node.state != NodeState::Joined);
         let members: Vec<_> = members.filter_map(|it| self.reports.answers.get(&it.id)).collect();
+        if members.is_empty() && !is_forced {
+            return Err(format!(
+                "the entity types of node {id} cannot be checked, because no member has answered; \
+                 try again"
+            ));
+        }
         let is_missing = |name: &&String| {
             !report.entity_types.contains(name)
                 && members.iter().all(|member| member.entity_types.contains(name))

@@ -243,6 +243,8 @@ fn impossible_requests_are_refused_with_their_reason() {
     }
     assert!(refusal(&ring, add(false), &reports).contains("lacks the entity type cart"));
     assert!(change::apply(&ring, &add(true), &reports, 0).is_ok());
+    let only_newcomer = reports_without(&ring, &[1, 2, 3]);
+    assert!(refusal(&ring, add(false), &only_newcomer).contains("no member has answered"));
     reports.answers.get_mut(&NodeId(4)).unwrap().spare_bytes = 10 << 20;
     assert!(refusal(&ring, add(true), &reports).contains("space for 10 MiB"));
     reports.answers.remove(&NodeId(4));
