@@ -1,8 +1,8 @@
-//! Tests that need more than the public interface: older copies of directories, older versions and
-//! reserved keys.
+//! Tests that need more than the public interface: older copies of directories, older versions,
+//! reserved keys and other quorums.
 
 use super::{Cluster, Config, Failure, Sim, ms, seed_or};
-use crate::settings::Replication;
+use crate::{messages::AskRingProgress, settings::Replication};
 use simpledynamo_protocol::{
     checker::history::Outcome::Reply as Answered,
     command::{Command, Reply},
@@ -159,6 +159,34 @@ fn a_failed_read_of_a_reserved_key_does_not_count_as_refused() -> Result<(), Fai
     for (key, refused) in [(map::key(), 0), ("x".into(), 1)] {
         assert!(!matches!(t.ask_key(node, key, Command::Get)?, Answered(_)));
         assert_eq!(t.statuses()?[&node].requests.refused, refused);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_status_names_a_dead_keeper_only_if_the_write_quorum_needs_it() -> Result<(), Failure> {
+    for write_quorum in [2, 3] {
+        let mut t = Config::new(seed_or(1)).start();
+        for id in t.ids() {
+            t.nodes.get_mut(&id).unwrap().settings.write_quorum = write_quorum;
+            t.boot(id, false);
+        }
+        t.heal_and_settle()?;
+        t.add(1)?;
+        let keeper = t.ring().replicas_of_key(&map::key())[2];
+        t.crash(keeper);
+        t.advance(ms(2_000))?;
+        let expected = format!("the keepers have not decided the next map: node {keeper} has not");
+        for _ in 0..20 {
+            let status = t.inside(NodeId(1), |node| async move {
+                node.ring.progress.send(AskRingProgress).await.ok()
+            })?;
+            assert!(status.change.is_some());
+            let is_named = status.waits.iter().any(|wait| wait.reason.starts_with(&expected));
+            assert_eq!(is_named, write_quorum == 3, "{:?}", status.waits);
+            assert!(!is_named || status.seconds_left.is_none());
+            t.advance(ms(10))?;
+        }
     }
     Ok(())
 }

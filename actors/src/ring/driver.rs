@@ -26,6 +26,12 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(300);
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 impl RingState {
+    /// Waits at most `limit` for a map after `ring`. Returns whether there is one.
+    pub(super) async fn has_successor_within(&self, ring: &Ring, limit: Duration) -> bool {
+        let mut maps = self.deps.ring.subscribe();
+        timeout(limit, maps.wait_for(|it| it.epoch() > ring.epoch())).await.is_ok()
+    }
+
     /// Runs until the node stops.
     pub(super) async fn drive(self: Rc<Self>) {
         let (mut maps, waits) = (self.deps.ring.subscribe(), LogLimiter::default());
@@ -67,8 +73,7 @@ impl RingState {
                 waits.info(|| format!("the ring change waits: {}", wait.reason));
             }
             if decision.waits.iter().all(|wait| wait.is_blocked) {
-                let mut maps = self.deps.ring.subscribe();
-                let _ = timeout(BLOCKED_PAUSE, maps.wait_for(|it| it.epoch() > ring.epoch())).await;
+                self.has_successor_within(ring, BLOCKED_PAUSE).await;
             }
             return Ok(());
         };

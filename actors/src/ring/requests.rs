@@ -8,20 +8,38 @@ use simpledynamo_protocol::{
     ring::{
         Ring,
         change::{self, RingChange},
-        driver::SILENCE_MAX,
+        driver::{SILENCE_MAX, wait_for_next_map},
         map::{RingMap, RingNode},
         progress::RingProgress,
         report::RingReports,
     },
 };
 use std::{rc::Rc, time::Duration};
+use tokio::time::Instant;
 
 /// How long a request waits for the nodes' reports.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a status request may take. Its callers wait for at least 2 s.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_700);
 /// How often a request is planned anew because the driver has decided another map meanwhile.
 const CONFLICTS_MAX: usize = 100;
 
 impl RingState {
+    async fn progress(&self) -> RingProgress {
+        let deadline = Instant::now() + STATUS_TIMEOUT;
+        let reports = self.poll(POLL_TIMEOUT).await;
+        let ring = self.deps.ring.get();
+        let mut progress =
+            RingProgress::of(ring.map(), &ring, &reports, self.deps.clock.now().wall);
+        if let Some(wait) = wait_for_next_map(&ring, &reports)
+            && !self.has_successor_within(&ring, deadline - Instant::now()).await
+        {
+            progress.waits.insert(0, wait);
+            progress.seconds_left = None;
+        }
+        progress
+    }
+
     pub(super) async fn change(&self, request: ChangeRing) -> Result<RingPlan, RingError> {
         let ChangeRing { change, is_dry_run } = request;
         self.read_register().await?;
@@ -126,10 +144,6 @@ impl Handler<AskRingProgress> for RingService {
 
     fn handle(&mut self, _: AskRingProgress, _: &mut Context<Self>) -> Self::Result {
         let state = Rc::clone(&self.0);
-        Box::pin(async move {
-            let reports = state.poll(POLL_TIMEOUT).await;
-            let ring = state.deps.ring.get();
-            RingProgress::of(ring.map(), &ring, &reports, state.deps.clock.now().wall)
-        })
+        Box::pin(async move { state.progress().await })
     }
 }

@@ -120,6 +120,27 @@ pub fn wait_for_keepers(ring: &Ring, reports: &RingReports) -> Option<Wait> {
     (!ring.map().is_at_rest()).then_some(Wait { ranges: Vec::new(), reason, is_blocked: true })
 }
 
+/// Returns a wait if the next map is due, and a keeper has a fault that a majority might not mask:
+/// the write quorum may be larger, or that keeper may be the only in-sync member of a chain. The
+/// reports show neither, so the caller reports the wait only if no map follows.
+#[must_use]
+pub fn wait_for_next_map(ring: &Ring, reports: &RingReports) -> Option<Wait> {
+    let fault = |node| match reports.answers.get(&node).filter(|report| report.votes) {
+        None => Some(reports.absence(node)),
+        Some(report) => (report.spare_bytes == 0).then(|| full_disk(node)),
+    };
+    let faults: Vec<_> = ring.locate(&map::key()).voters().filter_map(fault).collect();
+    if faults.is_empty() || wait_for_keepers(ring, reports).is_some() {
+        return None;
+    }
+    let reason = format!("the keepers have not decided the next map: {}", faults.join(", and "));
+    decide(ring.map(), reports).next.map(|_| Wait { ranges: Vec::new(), reason, is_blocked: true })
+}
+
+fn full_disk(node: NodeId) -> String {
+    format!("the disk of node {node} is nearly full")
+}
+
 /// Names the absent nodes of `list`, if the remaining nodes do not form a majority.
 fn missing_quorum(list: &[NodeId], name: &str, reports: &RingReports) -> Option<String> {
     let is_absent = |node| !reports.votes(node);
@@ -218,7 +239,7 @@ impl Steps<'_> {
         for node in range.newcomers() {
             self.require_space(node)?;
             if !self.reports.is_ready(node, range) {
-                return Err(Delay::Working(format!("node {node} is copying")));
+                return Err(self.transfer(range, format!("node {node} is copying")));
             }
         }
         // The range would stop serving in a joint phase without both quorums.
@@ -258,7 +279,7 @@ impl Steps<'_> {
             || !Quorum::majority(&outcome).is_met_without(is_behind)
             || !Quorum::majority(&range.replicas).is_met_by(fenced().map(|(node, _)| node))
         {
-            return Err(Delay::Working("the new replicas compare their rows".to_owned()));
+            return Err(self.transfer(range, "the new replicas compare their rows".to_owned()));
         }
         // One node of every old majority has promised each ballot that the old quorums used. A
         // record of such a ballot may be unchosen, and must not overtake later writes.
@@ -267,6 +288,14 @@ impl Steps<'_> {
         (range.moving, range.since) = (None, self.epoch);
         range.goal.take_if(|goal| *goal == range.replicas);
         Ok(())
+    }
+
+    /// A transfer in progress. The reason names the absent replicas, because a transfer may need
+    /// more than a majority.
+    fn transfer(&self, range: &Range, work: String) -> Delay {
+        let absent = range.replicas.iter().filter(|node| !self.reports.votes(**node));
+        let add = |text, node: &NodeId| format!("{text}, and {}", self.reports.absence(*node));
+        Delay::Working(absent.fold(work, add))
     }
 
     fn require_running(&self) -> Result<(), Delay> {
@@ -284,9 +313,7 @@ impl Steps<'_> {
                 "{}; start it, or run `ring remove {node}`",
                 self.reports.absence(node)
             ))),
-            Some(report) if report.spare_bytes == 0 => {
-                Err(Delay::Blocked(format!("the disk of node {node} is nearly full")))
-            }
+            Some(report) if report.spare_bytes == 0 => Err(Delay::Blocked(full_disk(node))),
             Some(_) => Ok(()),
         }
     }

@@ -347,6 +347,27 @@ fn the_status_names_absent_keepers_although_the_moving_range_has_its_quorums() {
 }
 
 #[test]
+fn a_keeper_with_a_full_disk_may_delay_the_next_map() {
+    let growing = adding(&ring_of(3, 3), 4, "");
+    let mut reports = ready(&growing);
+    assert_eq!(driver::wait_for_next_map(&growing, &reports), None);
+    reports.answers.get_mut(&NodeId(2)).unwrap().spare_bytes = 0;
+    let wait = driver::wait_for_next_map(&growing, &reports).unwrap();
+    assert!(wait.reason.ends_with("the disk of node 2 is nearly full"), "{wait:?}");
+}
+
+#[test]
+fn a_transfer_names_the_absent_replicas_of_its_range() {
+    let growing = adding(&ring_of(3, 3), 4, "");
+    let copying = step(&growing, &ready(&growing)).unwrap();
+    let mut reports = reports_without(&copying, &[2]);
+    reports.answers.values_mut().for_each(|report| report.ready.clear());
+    let waits = driver::decide(copying.map(), &reports).waits;
+    let expected = "node 4 is copying, and node 2 has not answered for 10 s";
+    assert!(waits.iter().any(|wait| wait.reason == expected && !wait.is_blocked), "{waits:?}");
+}
+
+#[test]
 fn a_change_can_be_paused_aborted_and_planned_anew() {
     let before = jump(&request(&ring_of(5, 3), RingChange::Rebalance));
     let growing = adding(&before, 6, "");
