@@ -206,7 +206,7 @@ part_snapshots() {
     BACKUPS=50 cargo test --workspace --test cluster are_of_one_moment -- --nocapture
 }
 
-# with --all: Redis features, jobs and backups in 100 of the swarm's cases with ring changes
+# with --all: Redis features, jobs, backups and moved nodes in 100 of the swarm's cases with ring changes
 part_workloads() {
     FROM=$seed COUNT=100 cargo test --workspace survive_ring_changes -- --nocapture
 }

@@ -22,6 +22,8 @@ mod inject;
 mod paged;
 mod pairs;
 mod ring;
+#[cfg(test)]
+mod ring_tests;
 mod scripts;
 mod shrink;
 mod stats;
@@ -277,7 +279,7 @@ impl Case {
         let targets: Vec<_> =
             t.clients.targets.iter().copied().zip(history.operations.iter().cloned()).collect();
         if self.has_entities() {
-            check_entities(t, outcome)?;
+            outcome.undecided += check_entities(t)?;
         } else {
             let history = self.read_all_keys(t, history)?;
             self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
@@ -425,7 +427,8 @@ fn level_clocks(t: &Sim) {
 }
 
 /// Waits until all messages and timers are handled, and checks that each took effect once.
-fn check_entities(t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
+/// Returns the number of undecided keys.
+fn check_entities(t: &mut Sim) -> Result<u64, (Broke, Failure)> {
     let stuck = |failure| (Broke::Convergence, failure);
     level_clocks(t);
     t.settle_entities(COLLECT_TIME_MAX).map_err(stuck)?;
@@ -437,8 +440,7 @@ fn check_entities(t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Fail
     if !report.wrong.is_empty() {
         return Err((Broke::History, Box::new(report).into()));
     }
-    outcome.undecided += report.undecided.len() as u64;
-    Ok(())
+    Ok(report.undecided.len() as u64)
 }
 
 impl Broke {
