@@ -304,11 +304,11 @@ fn other_port(node: &Node, address: Address) -> Option<String> {
     ))
 }
 
-/// Whether the directory is one of this ring. A founder must have the store that the map names:
-/// otherwise the map is that of another cluster with the same file, and would delete its data.
+/// Whether the directory belongs to this ring. The map of another cluster with the same
+/// `cluster.toml` would delete a founder's data.
 fn belongs_to(identity: &IdentitySummary, id: NodeId, ring: &Ring) -> bool {
-    let is_other_store = |node: &RingNode| ![0, identity.store].contains(&node.store);
-    let is_foreign = identity.is_voter && ring.node(id).is_none_or(is_other_store);
+    let is_foreign = identity.is_voter
+        && (ring.node(id).is_none() || ring.map().is_foreign_to(id, &identity.cluster_stores));
     identity.cluster == ring.map().birth && (!is_foreign || ring.map().removed.contains(&id))
 }
 

@@ -133,6 +133,11 @@ pub enum Rule {
     TransferTombstones,
     /// A `Welcome` counts only when the node has its sender's ring map. Disabled: immediately.
     WelcomeNeedsMap,
+    /// A founder refuses the map of another cluster with the same id. Disabled: it adopts the map.
+    ForeignMapRefused,
+    /// A founder also recognizes a map by the stores that it recorded as a learner. Disabled: only by
+    /// its own store.
+    PeerStoresRecognized,
     /// A node inherits its peers' records of incarnations. Disabled: it does not ask for them.
     IncarnationsInherited,
     /// In the joint phase, a read needs a joint quorum. Disabled: a router reads the old replicas.
@@ -154,7 +159,7 @@ pub enum Rule {
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 49] = [
+    pub const ALL: [Rule; 51] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -197,6 +202,8 @@ impl Rule {
         Rule::ChangedRingLearner,
         Rule::TransferTombstones,
         Rule::WelcomeNeedsMap,
+        Rule::ForeignMapRefused,
+        Rule::PeerStoresRecognized,
         Rule::IncarnationsInherited,
         Rule::JointReads,
         Rule::EntryOutlivesRequests,
@@ -231,6 +238,8 @@ impl Rule {
             | Rule::ChangedRingLearner
             | Rule::TransferTombstones
             | Rule::WelcomeNeedsMap
+            | Rule::ForeignMapRefused
+            | Rule::PeerStoresRecognized
             | Rule::IncarnationsInherited
             | Rule::JointReads
             | Rule::EntryOutlivesRequests

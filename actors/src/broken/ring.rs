@@ -71,3 +71,14 @@ fn with_ranges(ring: Ring, rule: Rule, phase: MovePhase, alter: impl FnMut(&mut 
     map.ranges.iter_mut().filter(|it| it.phase() == Some(phase)).for_each(alter);
     Ring::of(map).unwrap_or(ring)
 }
+
+/// The stores by which a founder recognizes `offered` as a map of its cluster.
+pub(crate) fn cluster_stores(known: Vec<u64>, own: u64, offered: &Ring) -> Vec<u64> {
+    if is_broken(Rule::ForeignMapRefused) {
+        offered.map().nodes.iter().map(|node| node.store).collect()
+    } else if is_broken(Rule::PeerStoresRecognized) {
+        vec![own]
+    } else {
+        known
+    }
+}

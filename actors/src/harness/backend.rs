@@ -84,7 +84,8 @@ impl Sim {
     }
 
     /// Runs one operation without recording it in the history.
-    pub(super) fn ask_key(
+    #[doc(hidden)]
+    pub fn ask_key(
         &mut self,
         node: NodeId,
         key: Key,

@@ -134,7 +134,8 @@ impl RingState {
             return self.foreign_maps.warn(|| {
                 "a peer has the ring map of another cluster with the same cluster.toml, such as \
                  the one that this cluster was restored from; stop the nodes that kept their old \
-                 data directories"
+                 data directories. If there is no other cluster, stop this node, move its data \
+                 directory away, and start it again"
                     .to_owned()
             });
         }
@@ -165,9 +166,11 @@ impl RingState {
     fn is_foreign(&self, own: &Ring, other: &Ring) -> bool {
         let identity = self.identity();
         let is_founder = own.epoch() == 0 && identity.is_member() && identity.learner().is_none();
-        let named = other.node(self.deps.settings.me).map(|node| node.store);
+        let stores = identity.cluster_stores();
+        #[cfg(feature = "broken-rules")]
+        let stores = crate::broken::ring::cluster_stores(stores, identity.store(), other);
         other.map().birth != own.map().birth
-            || (is_founder && named.is_some_and(|store| ![0, identity.store()].contains(&store)))
+            || (is_founder && other.map().is_foreign_to(self.deps.settings.me, &stores))
     }
 }
 

@@ -118,6 +118,12 @@ impl Identity {
         self.file.store.0
     }
 
+    /// This store, and the peers' stores when this node last began to catch up in an unchanged ring.
+    #[must_use]
+    pub fn cluster_stores(&self) -> Vec<u64> {
+        self.file.cluster_stores()
+    }
+
     #[must_use]
     pub fn node(&self) -> NodeId {
         NodeId(self.file.node)
@@ -196,6 +202,10 @@ impl Identity {
     pub fn begin_learning(&mut self) -> Result<(), StoreError> {
         self.change(|file| {
             file.begun = true;
+            if file.ring.is_none() {
+                let stores = file.peers.iter().map(|peer| Hex(peer.incarnations().latest_store));
+                file.learned_from = stores.collect();
+            }
             // A harmless rollback may have left a gap, which a peer would mistake for another one.
             file.incarnations = Incarnations::default();
             file.incarnations.begin(file.incarnation);
@@ -372,6 +382,7 @@ fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
         contents: 0,
         learner: None,
         begun: false,
+        learned_from: Vec::new(),
         damaged: None,
         ring: None,
         peers: Vec::new(),

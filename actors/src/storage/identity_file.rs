@@ -88,6 +88,9 @@ pub(super) struct IdentityFile {
     /// stale.
     #[serde(default)]
     pub(super) begun: bool,
+    /// The peers' stores when this node last began to catch up in an unchanged ring.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) learned_from: Vec<Hex>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) damaged: Option<String>,
     /// The newest ring map, in hex digits. Absent while the ring is that of the configuration.
@@ -98,6 +101,12 @@ pub(super) struct IdentityFile {
 }
 
 impl IdentityFile {
+    /// The stores by which this node recognizes its cluster. A connection does not prove membership,
+    /// because a restored cluster has the id and the secret of its predecessor.
+    pub(super) fn cluster_stores(&self) -> Vec<u64> {
+        [&self.store].into_iter().chain(&self.learned_from).map(|store| store.0).collect()
+    }
+
     /// Decodes the ring map. `path` is for the error.
     pub(super) fn decode_ring(&self, path: &Path) -> Result<Option<Ring>, StoreError> {
         let decode = |text: &String| {

@@ -7,8 +7,8 @@ use std::path::Path;
 /// The part of `identity.toml` that tells to which ring a directory belongs.
 #[derive(Clone, Debug)]
 pub struct IdentitySummary {
-    /// The id of the store.
-    pub store: u64,
+    /// See [`Identity::cluster_stores`](super::Identity::cluster_stores).
+    pub cluster_stores: Vec<u64>,
     /// The cluster id with which the directory was created.
     pub cluster: u64,
     /// The replication and the quorums with which the directory was created.
@@ -29,7 +29,7 @@ impl IdentitySummary {
         let Some(text) = identity_file::read(&path)? else { return Ok(None) };
         let file = identity_file::parse(&path, &text)?;
         Ok(Some(IdentitySummary {
-            store: file.store.0,
+            cluster_stores: file.cluster_stores(),
             cluster: file.cluster.0,
             is_voter: file.member && file.learner.is_none(),
             ring: file.decode_ring(&path)?,

@@ -12,6 +12,7 @@ use simpledynamo_actors::{
     settings::Durability,
 };
 use simpledynamo_protocol::{
+    command::{Command, Condition, Expiry},
     record::Key,
     ring::{
         NodeId, Ring,
@@ -50,6 +51,8 @@ scenes! {
     a_tombstone_moves_to_a_node_with_a_high_floor: TransferTombstones "lacks the tombstone",
     a_wiped_node_has_only_new_peers: ChangedRingLearner "is Serving",
     a_wiped_node_lacks_the_map: WelcomeNeedsMap "is Learning",
+    a_map_names_the_stores_of_another_cluster: ForeignMapRefused "has adopted the map",
+    a_disk_is_replaced_before_the_first_map_is_decided: PeerStoresRecognized "has epoch 0 of 1",
     a_write_reaches_only_old_replicas: JointReads "no order explains",
     a_request_arrives_after_its_operation_has_ended: EntryOutlivesRequests "stays chosen",
     the_quorums_change_while_a_ballot_is_allocated: OwnPromiseHasOneMap "the ballot of the old map",
@@ -323,4 +326,39 @@ fn all_keepers_lose_power_after_a_vote(config: Config) -> Result<(), Failure> {
         t.restart(keeper).keep_disk();
         ensure(t.stored_key(keeper, &map::key()) == vote, "a keeper has lost its vote")
     })
+}
+
+/// Encodes a first map that names the current stores of the nodes.
+fn first_map(t: &mut Sim) -> Result<Vec<u8>, Failure> {
+    let (statuses, mut map) = (t.statuses()?, t.ring().map().successor());
+    map.nodes
+        .iter_mut()
+        .for_each(|node| node.store = statuses.get(&node.id).map_or(0, |it| it.store));
+    Ring::of(map).map(|ring| ring.encode()).map_err(|why| Failure { text: why.to_owned() })
+}
+
+/// Lets one node catch up on an empty disk and restart, and then writes `first` to the register.
+fn offer_after_a_lost_disk(t: &mut Sim, first: Vec<u8>) -> Result<(), Failure> {
+    t.restart(5558).wipe_disk();
+    t.heal_and_settle()?;
+    t.restart(5558).keep_disk();
+    expect_phase(t, NodeId(5558), Phase::Serving)?;
+    let (value, condition, expiry) = (first.into(), Condition::IfAbsent, Expiry::Clear);
+    t.ask_key(NodeId(5554), map::key(), Command::Set { value, condition, expiry, get: false })?;
+    t.advance(ms(3_000))
+}
+
+fn a_map_names_the_stores_of_another_cluster(config: Config) -> Result<(), Failure> {
+    let foreign = first_map(&mut Config { seed: 2, ..config.clone() }.start())?;
+    let mut t = config.start();
+    offer_after_a_lost_disk(&mut t, foreign)?;
+    ensure(t.ring().epoch() == 0, "a node has adopted the map")
+}
+
+fn a_disk_is_replaced_before_the_first_map_is_decided(config: Config) -> Result<(), Failure> {
+    let mut t = config.start();
+    let proposed = first_map(&mut t)?;
+    offer_after_a_lost_disk(&mut t, proposed)?;
+    assert_eq!(t.ring().epoch(), 1);
+    t.until_ring_rests()
 }

@@ -340,3 +340,16 @@ fn accept_loss_lets_a_stopped_learner_vote() {
     drop(after);
     assert_eq!(accept_loss(dir.path(), &[]).unwrap(), None, "nothing to accept");
 }
+
+#[test]
+fn a_connection_alone_adds_no_store_to_the_cluster() {
+    let location = location();
+    let mut identity = open(&location, &expected());
+    identity.meet(NodeId(5556), 11, 1).unwrap();
+    assert_eq!(identity.cluster_stores(), [77]);
+    identity.start_learning("its disk was lost").unwrap();
+    identity.begin_learning().unwrap();
+    identity.end_learning().unwrap();
+    identity.meet(NodeId(5556), 12, 2).unwrap();
+    assert_eq!(open(&location, &expected()).cluster_stores(), [77, 11]);
+}

@@ -276,6 +276,16 @@ impl Range {
 }
 
 impl RingMap {
+    /// Whether the map belongs to a different cluster than `founder`, which has no map yet: it names
+    /// a store for that node, and none of `cluster_stores` for any node. The founder's own store may
+    /// differ, because a disk can be replaced between the first map's proposal and its decision.
+    #[must_use]
+    pub fn is_foreign_to(&self, founder: NodeId, cluster_stores: &[u64]) -> bool {
+        let named = || self.nodes.iter().filter(|node| node.store != 0);
+        named().any(|node| node.id == founder)
+            && !named().any(|node| cluster_stores.contains(&node.store))
+    }
+
     pub(super) fn first(ids: impl IntoIterator<Item = NodeId>, replicas: usize) -> RingMap {
         let mut ids: Vec<_> = ids.into_iter().map(|id| (id.position(), id)).collect();
         ids.sort();
