@@ -15,7 +15,7 @@
 //!
 //! A key with operations that depend on a clock is reported as unchecked; [`expiring`] can check it
 //! if the clock skew is known. The problem is NP-complete, so a key whose search exceeds
-//! [`STEPS_MAX`] is reported as undecided. Neither counts as linearizable.
+//! [`STEPS_MAX`] or its memory limit is reported as undecided. Neither counts as linearizable.
 //!
 //! The [`entities`] of a simulated run have their own checker.
 
@@ -40,7 +40,7 @@ use search::{End, SearchResult, Timed};
 pub use shrink::Violation;
 use std::{collections::BTreeMap, fmt};
 
-/// Limit on search steps per key: about ten seconds and a few hundred MB.
+/// Limit on search steps per key: about ten seconds and a few hundred MB, with small values.
 pub const STEPS_MAX: usize = 10_000_000;
 
 /// The default limit on values that `APPEND` and `SETRANGE` produce.

@@ -122,6 +122,10 @@ impl Model for Register {
             _ => true,
         }
     }
+
+    fn bytes(&self, state: &Self::State) -> usize {
+        state.as_ref().map_or(0, |(value, _)| value.len())
+    }
 }
 
 fn text(number: i64) -> Value {

@@ -37,6 +37,10 @@ use super::needs::{self, Needs};
 use simpledynamo_data::common::splitmix;
 use std::collections::BTreeMap;
 
+/// The limit on the [size](Model::bytes) of the states from which a search has backtracked. Other
+/// states do not count, because their number is at most the history's length.
+const BACKTRACKED_BYTES_MAX: usize = 1 << 30;
+
 /// The sequential specification: a deterministic state machine.
 pub trait Model {
     /// An operation, together with its reply if that is known.
@@ -62,6 +66,11 @@ pub trait Model {
 
     /// Whether `op` may produce `state`. Called only for [`Produces::Some`]. `true` is always safe.
     fn may_produce(&self, op: &Self::Op, state: &Self::State) -> bool;
+
+    /// The heap memory of `state`. A model whose states are all small can keep the default.
+    fn bytes(&self, _state: &Self::State) -> usize {
+        0
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +103,7 @@ pub enum SearchResult {
     /// A linearization, as indices of operations. It may omit optional ones.
     Order(Vec<usize>),
     Impossible,
-    /// The search reached its limit of steps.
+    /// The search reached its limit of steps or memory.
     GaveUp,
 }
 
@@ -110,6 +119,10 @@ pub fn search<M: Model>(model: &M, ops: &[Timed<M::Op>], limit: usize) -> Search
             return SearchResult::GaveUp;
         }
         match search.next_step(node) {
+            // Backtracking needs no memory, and may still prove a violation.
+            Some(_) if search.backtracked_bytes > BACKTRACKED_BYTES_MAX => {
+                return SearchResult::GaveUp;
+            }
             Some((step, state)) => search.enter(Some(step), state),
             None => search.leave(),
         }
@@ -160,6 +173,9 @@ struct Search<'a, M: Model> {
     /// Indices of the groups in `kinds` whose operation depends on the state that it finds.
     state_dependent: Vec<usize>,
     states: Vec<M::State>,
+    /// The size of each state in `states`, or 0 once it is part of `backtracked_bytes`.
+    uncounted_bytes: Vec<usize>,
+    backtracked_bytes: usize,
     ids: BTreeMap<M::State, usize>,
     /// Maps (hash of the required operations taken, state) to the counts of optional operations
     /// with which that configuration was visited.
@@ -190,6 +206,8 @@ impl<'a, M: Model> Search<'a, M> {
             kinds,
             state_dependent,
             states: Vec::new(),
+            uncounted_bytes: Vec::new(),
+            backtracked_bytes: 0,
             ids: BTreeMap::new(),
             visited: BTreeMap::new(),
             path: Vec::new(),
@@ -205,6 +223,7 @@ impl<'a, M: Model> Search<'a, M> {
             return *id;
         }
         self.needed.push(self.need_indices.get(&state).copied());
+        self.uncounted_bytes.push(self.model.bytes(&state));
         self.states.push(state.clone());
         self.ids.insert(state, self.states.len() - 1);
         self.states.len() - 1
@@ -321,6 +340,7 @@ impl<'a, M: Model> Search<'a, M> {
 
     fn leave(&mut self) {
         let Some(node) = self.path.pop() else { return };
+        self.backtracked_bytes += std::mem::take(&mut self.uncounted_bytes[node.state]);
         for op in node.pure.into_iter().rev() {
             self.put_back(op);
         }

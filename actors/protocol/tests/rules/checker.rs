@@ -235,6 +235,20 @@ fn a_search_that_exceeds_its_limit_is_undecided() {
 }
 
 #[test]
+fn a_search_that_exceeds_its_memory_limit_is_undecided() {
+    // The appends can produce 1,956 values, and the search keeps each one.
+    let history = |length: usize| {
+        let first = replied(1, (0, 1), set(&"x".repeat(length)), Reply::Ok);
+        let appends =
+            ["a", "b", "c", "d", "e", "f"].map(|it| lost(2, 2, Command::Append(it.into())));
+        let last = replied(1, (3, 4), Command::StrLen, Reply::Int(0));
+        [first, last].into_iter().chain(appends)
+    };
+    refused(history(1));
+    assert_eq!(check(history(1_000_000)).undecided.len(), 1);
+}
+
+#[test]
 fn the_counterexample_includes_the_unknown_write_that_explains_a_read() {
     let noise = (0..200).map(|i| {
         let at = 1_000 + i * 10;
