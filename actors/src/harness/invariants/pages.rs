@@ -11,24 +11,42 @@ use crate::{
     harness::disk::SimDisk,
     storage::{MemoryIdentity, Store},
 };
+use simpledynamo_data::{dispatch::apply_with_pages, types::tree::PageSource};
 use simpledynamo_protocol::{
-    command::{Reply, TxnReply},
+    checker::VALUE_BYTES_MAX,
+    command::{Command, Context, Reply, TxnReply},
     effect::{PageWrite, Write},
     message::{Answer, Message, Outcome},
     pages::{PageName, TreeNode},
     record::{Datum, Key, Record, Value},
     ring::{NodeId, Ring, quorum::Quorum},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+};
 
 /// A page that was stored or sent, with the names of its children.
 type KnownPage = (Value, Vec<PageName>);
+
+/// All pages that one key has ever had.
+#[derive(Debug)]
+struct KnownPages(BTreeMap<PageName, KnownPage>);
+
+impl PageSource for KnownPages {
+    fn page(&self, _: &Key, name: PageName) -> Option<Arc<TreeNode>> {
+        TreeNode::decode_page(&self.0.get(&name)?.0).map(Arc::new)
+    }
+}
 
 pub(in crate::harness) struct PageInvariants {
     ring: Ring,
     has_chains: bool,
     /// All pages of each key that has ever had a paged record.
     known: BTreeMap<Key, BTreeMap<PageName, KnownPage>>,
+    /// The committed contents of each key's paged records, whether or not they were chosen.
+    versions: BTreeMap<Key, Vec<Datum>>,
     /// The keys whose pages or records have changed since the last check.
     changed: BTreeSet<Key>,
     /// The nodes that have lost data, and whether each has noticed that.
@@ -41,8 +59,8 @@ pub(in crate::harness) struct PageInvariants {
 
 impl PageInvariants {
     pub(in crate::harness) fn new(ring: Ring, has_chains: bool) -> PageInvariants {
-        let (known, changed, damaged, destroyed, paths) = Default::default();
-        PageInvariants { ring, has_chains, known, changed, damaged, destroyed, paths }
+        let (known, versions, changed, damaged, destroyed, paths) = Default::default();
+        PageInvariants { ring, has_chains, known, versions, changed, damaged, destroyed, paths }
     }
 
     fn count(&mut self, path: &'static str, times: usize) {
@@ -68,6 +86,10 @@ impl PageInvariants {
         let key = match write {
             Write::Put(key, record) if record.pages.is_some() => {
                 self.count_record(record);
+                let versions = self.versions.entry(key.clone()).or_default();
+                if versions.last() != Some(record.datum.committed()) {
+                    versions.push(record.datum.committed().clone());
+                }
                 self.add(key, record.new_pages())?;
                 key
             }
@@ -146,6 +168,15 @@ impl PageInvariants {
             }
         }
         linked
+    }
+
+    /// The replies to `read` on each version of the key that some replica has stored.
+    pub(in crate::harness) fn read_versions(&self, key: &Key, read: &Command) -> Vec<Reply> {
+        let pages = KnownPages(self.known.get(key).cloned().unwrap_or_default());
+        let source: Rc<dyn PageSource> = Rc::new(pages);
+        let context = Context::new(0, VALUE_BYTES_MAX);
+        let apply = |datum| apply_with_pages(read, Some(datum), context, key, &source).ok();
+        self.versions.get(key).into_iter().flatten().filter_map(apply).map(|it| it.reply).collect()
     }
 
     /// The keys that have ever had a paged record.

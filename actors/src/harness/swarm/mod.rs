@@ -18,6 +18,7 @@ mod availability;
 mod case;
 mod entities;
 mod fault;
+mod guided;
 mod inject;
 mod paged;
 mod pairs;
@@ -363,7 +364,8 @@ impl Case {
         outcome: &mut Outcome,
     ) -> Result<(), (Broke, Failure)> {
         if self.is_paged() {
-            let undecided = pairs::check(&history.operations);
+            let wire = t.world.wire.borrow();
+            let undecided = pairs::check(&history.operations, wire.invariants.pages.as_ref());
             outcome.undecided += undecided.map_err(|text| (Broke::History, Failure { text }))?;
             return Ok(());
         }

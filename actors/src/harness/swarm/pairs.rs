@@ -3,6 +3,8 @@
 //!
 //! The model executes the same commands on packed collections, so it uses no tree and no page.
 
+use super::guided;
+use crate::harness::invariants::PageInvariants;
 use simpledynamo_data::commands::execution::{Execution, STEPS_OFFLOADED, Stop};
 use simpledynamo_protocol::{
     checker::{
@@ -22,7 +24,13 @@ const STEPS_MAX: usize = 3_000;
 /// The length at which a failure cuts each operation's text.
 const LINE_MAX: usize = 200;
 
-struct KeyPair([Key; 2]);
+pub(super) struct KeyPair(pub(super) [Key; 2]);
+
+/// The packed collection with these contents.
+pub(super) fn datum(contents: KeyContents) -> Option<Datum> {
+    let (value, kind) = contents?;
+    Some(Datum::Packed { kind: kind?, value, expires_at: None })
+}
 
 impl Model for KeyPair {
     /// An operation, and the key that it was sent to.
@@ -37,10 +45,7 @@ impl Model for KeyPair {
         let context = Context::new(0, VALUE_BYTES_MAX);
         let mut exec = Execution::new(context, 0).with_steps(STEPS_OFFLOADED);
         for (key, contents) in self.0.iter().zip(state.clone()) {
-            let packed = |(value, kind): (_, Option<_>)| {
-                Some(Datum::Packed { kind: kind?, value, expires_at: None })
-            };
-            exec.load(key.clone(), contents.and_then(packed), 0);
+            exec.load(key.clone(), datum(contents), 0);
         }
         let result = match &op.command {
             Command::Call(call) => exec.execute(&call.args()?),
@@ -93,7 +98,10 @@ pub(super) fn pair_of(key: &Key) -> [Key; 2] {
 }
 
 /// Returns the number of pairs that the search could not decide, or describes a wrong history.
-pub(super) fn check(operations: &[Operation]) -> Result<u64, String> {
+pub(super) fn check(
+    operations: &[Operation],
+    pages: Option<&PageInvariants>,
+) -> Result<u64, String> {
     // An undecided search must not hide a lost page.
     if let Some(failed) = operations.iter().find(|it| is_unexpected_error(&it.outcome)) {
         return Err(format!("key {}: {failed}", failed.key));
@@ -104,10 +112,14 @@ pub(super) fn check(operations: &[Operation]) -> Result<u64, String> {
     }
     let mut undecided = 0;
     for (keys, operations) in by_pair {
-        let (model, timed) = (KeyPair(keys), operations.iter().copied().filter_map(timed));
-        match search::search(&model, &Vec::from_iter(timed), STEPS_MAX) {
+        let model = KeyPair(keys);
+        let timed = Vec::from_iter(operations.iter().copied().filter_map(timed));
+        match search::search(&model, &timed, STEPS_MAX) {
             SearchResult::Order(_) => {}
-            SearchResult::GaveUp => undecided += 1,
+            SearchResult::GaveUp => {
+                let has_order = pages.is_some_and(|it| guided::finds_order(&model, &timed, it));
+                undecided += u64::from(!has_order);
+            }
             SearchResult::Impossible => return Err(describe(&model, &operations)),
         }
     }
@@ -141,7 +153,10 @@ fn describe(KeyPair([one, other]): &KeyPair, operations: &[&Operation]) -> Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_protocol::command::TypedCommand;
+    use simpledynamo_protocol::{
+        command::TypedCommand,
+        ring::{NodeId, Ring},
+    };
 
     #[test]
     fn a_rename_that_takes_effect_at_one_key_first_is_a_violation() {
@@ -158,7 +173,23 @@ mod tests {
                 operation(["LLEN", "la1", ""], 2, (5, 6), Reply::Int(length)),
             ]
         };
-        assert_eq!(check(&history(1)), Ok(0));
-        assert!(check(&history(0)).is_err());
+        assert_eq!(check(&history(1), None), Ok(0));
+        assert!(check(&history(0), None).is_err());
+
+        let pages = PageInvariants::new(Ring::new([NodeId(1)], 1), false);
+        let finds_order = |length| {
+            let timed = Vec::from_iter(history(length).iter().filter_map(timed));
+            guided::finds_order(&KeyPair(pair_of(&"la0".into())), &timed, &pages)
+        };
+        assert!(finds_order(1) && !finds_order(0));
+    }
+
+    #[test]
+    fn the_stored_contents_decide_pairs_with_many_unknown_outcomes() {
+        // The plain search gives up on five pairs of this run.
+        let case = crate::harness::swarm::Case::draw(60_004_489);
+        let outcome = case.run();
+        assert!(case.is_paged() && outcome.verdict.is_ok(), "{outcome}");
+        assert_eq!(outcome.undecided, 0);
     }
 }
