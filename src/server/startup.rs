@@ -319,3 +319,29 @@ fn foreign_directory(id: NodeId, dir: &Path) -> ServeError {
         dir.display()
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_founder_belongs_only_to_a_ring_that_names_a_store_of_its_cluster() {
+        let mut map = Ring::new([1, 2, 3].map(NodeId), 3).map().successor();
+        map.nodes.iter_mut().for_each(|node| node.store = 10 + u64::from(node.id.0));
+        let ring = Ring::of(map).unwrap();
+        let belongs = |stores: &[u64], is_voter| {
+            let identity = IdentitySummary {
+                cluster_stores: stores.to_vec(),
+                cluster: ring.map().birth,
+                strategy: String::new(),
+                is_voter,
+                ring: None,
+            };
+            belongs_to(&identity, NodeId(1), &ring)
+        };
+        assert!(belongs(&[11], true), "the map names its store");
+        assert!(belongs(&[21, 12], true), "it has caught up from a store that the map names");
+        assert!(belongs(&[21], false), "a learner has no data to lose");
+        assert!(!belongs(&[21, 22], true), "the map is that of another cluster");
+    }
+}
