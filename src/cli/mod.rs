@@ -139,6 +139,9 @@ enum Command {
     /// one node at a time: stop it, accept its loss, start it. Repeat until two replicas of the
     /// range vote, and choose the nodes with the most data. The command is refused if both other
     /// replicas vote, or if the node has a set-aside store that was never restored.
+    ///
+    /// The command also unblocks a ring change whose keepers have lost data. All other nodes must
+    /// then answer.
     AcceptLoss(accept_loss::AcceptLossArguments),
     /// Copy the records of a set-aside damaged store back into a stopped node's store.
     ///

@@ -244,7 +244,13 @@ impl HttpState {
         let page =
             StatusPage::new(&report, &without_vote, self.node.peers.differences(), self.load.get());
         let certificate = self.settings.tls.as_ref().and_then(|tls| tls.expiry().1);
-        let learner_blocked = ready::learner_blocked(&report.status, &without_vote);
+        let learner_blocked = ready::learner_blocked(&report.status, &without_vote).or_else(|| {
+            ready::learner_blocked_by_move(
+                &report.status,
+                (self.settings.me, &report.ring),
+                &without_vote,
+            )
+        });
         let store_damaged =
             ready::store_damaged(&damaged_stores(&self.settings.dir), &report.status);
         let entities = Some(EntityStatus::read(self).await);

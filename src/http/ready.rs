@@ -11,7 +11,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{
     node::headroom::Headroom,
-    ring::{NodeId, Ring},
+    ring::{NodeId, Ring, availability::is_blocked_by_move},
 };
 use std::collections::BTreeSet;
 
@@ -51,6 +51,20 @@ pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Optio
          from each other; if this persists, see `dynamo accept-loss --help`",
         blocking.join(", ")
     )))
+}
+
+/// Returns a warning if this node cannot copy its data back until a blocked move has ended.
+pub(super) fn learner_blocked_by_move(
+    status: &Status,
+    (me, ring): (NodeId, &Ring),
+    without_vote: &[NodeId],
+) -> Option<String> {
+    (status.phase == Phase::Learning && is_blocked_by_move(ring, me, without_vote)).then(|| {
+        program_name::in_hints(
+            "this node cannot copy its lost data until a move has ended, and the keepers of the \
+             ring map have no quorum; if this persists, see `dynamo accept-loss --help`",
+        )
+    })
 }
 
 /// Returns a warning that names the damaged `stores` in the node's directory, if there are any.

@@ -86,7 +86,7 @@ pub struct StatusPage {
     /// A warning if the certificate expires soon or a renewal was rejected.
     #[serde(default)]
     pub certificate: Option<String>,
-    /// A warning if the node cannot copy its data back because other replicas do not vote either.
+    /// A warning if the node cannot copy its data back because too few other replicas vote.
     #[serde(default)]
     pub learner_blocked: Option<String>,
     /// A warning while the node's directory holds a store that was renamed because it was damaged.

@@ -12,6 +12,9 @@
 //!
 //! Otherwise one more voter is safe: every quorum includes a replica that holds the records.
 //!
+//! A learner may also be [blocked by a move](is_blocked_by_move). Every node must then answer,
+//! because any of them may have a newer ring map, in which the move has ended.
+//!
 //! `--force` is also required while the node has a set-aside store that was never restored, because
 //! the node would vote without the records in that store.
 //!
@@ -30,7 +33,7 @@ use simpledynamo_actors::{
     settings::Replication,
     storage::{Restore, accept_loss},
 };
-use simpledynamo_protocol::ring::{NodeId, Ring};
+use simpledynamo_protocol::ring::{NodeId, Ring, availability::is_blocked_by_move};
 use std::collections::BTreeSet;
 
 #[derive(Args, Debug)]
@@ -48,7 +51,7 @@ pub(super) struct AcceptLossArguments {
 enum OtherReplicas {
     /// All other replicas vote, so the node can copy from them.
     AllVote,
-    /// Some are learners, and no replica that holds data can be outvoted.
+    /// The node cannot catch up, and all nodes that may have its data answer.
     SafeToAccept,
     /// These nodes did not report whether they vote.
     Silent(BTreeSet<NodeId>),
@@ -132,6 +135,15 @@ async fn check_other_replicas(
     let of = |node: NodeId| seen.iter().find(|it| it.id == node.0);
     let forced = paths.command(&format!("accept-loss {id} --force"));
     match classify_others(&cluster.ring(), id, |node| of(node).and_then(PolledNode::replica)) {
+        OtherReplicas::AllVote
+            if cluster.ring().map().ranges.iter().all(|it| it.replicas.len() == 1) =>
+        {
+            Err(Failure::new(format!(
+                "nothing to accept: the only replica of a range votes with the data that it has; start \
+             node {id} with: {}",
+                paths.command(&format!("start {id}"))
+            )))
+        }
         OtherReplicas::AllVote => Err(Failure::new(format!(
             "nothing to accept: all other replicas of node {id}'s ranges vote, so it will copy \
              the lost data from them; start it with: {}",
@@ -173,20 +185,28 @@ fn classify_others(
     id: NodeId,
     state_of: impl Fn(NodeId) -> Option<ReplicaState>,
 ) -> OtherReplicas {
-    let (mut all_vote, mut silent, mut copying) = (true, BTreeSet::new(), BTreeSet::new());
+    let (mut all_vote, mut copying) = (true, BTreeSet::new());
     for range in ring.ranges_of(id) {
         let of_range = ring.preference_list(range).into_iter().filter(|node| *node != id);
         let states: Vec<_> = of_range.map(|node| (node, state_of(node))).collect();
         let nodes_in =
             |what| states.iter().filter(move |(_, it)| *it == what).map(|(node, _)| *node);
-        silent.extend(nodes_in(None));
         if nodes_in(None).chain(nodes_in(Some(ReplicaState::Learning))).next().is_some() {
             all_vote = false;
         } else {
             copying.extend(nodes_in(Some(ReplicaState::Copying)));
         }
     }
-    match (all_vote, silent.is_empty(), copying.is_empty()) {
+    let peers_in =
+        |state| Vec::from_iter(ring.nodes().filter(|it| *it != id && state_of(*it) == state));
+    let is_blocked = is_blocked_by_move(ring, id, &peers_in(Some(ReplicaState::Learning)));
+    let shares_range =
+        |peer| ring.map().ranges.iter().any(|it| it.is_voter(id) && it.is_voter(peer));
+    let silent = BTreeSet::from_iter(
+        peers_in(None).into_iter().filter(|peer| is_blocked || shares_range(*peer)),
+    );
+    let can_copy = all_vote && !is_blocked;
+    match (can_copy, silent.is_empty(), copying.is_empty()) {
         (true, _, _) => OtherReplicas::AllVote,
         (false, false, _) => OtherReplicas::Silent(silent),
         (false, true, false) => OtherReplicas::Copying(copying),

@@ -1,7 +1,10 @@
 //! Tests of `accept-loss`: single decisions, and every order of events in small clusters.
 
 use super::{OtherReplicas, ReplicaState, classify_others};
-use simpledynamo_protocol::ring::{NodeId, RangeId, Ring};
+use simpledynamo_protocol::ring::{
+    NodeId, RangeId, Ring,
+    map::{self, Move, MovePhase},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn ring(nodes: u32) -> Ring {
@@ -38,6 +41,47 @@ fn loss_is_accepted_only_if_every_other_replica_answers() {
             );
         }
     }
+}
+
+/// A ring of five nodes in which one range is in its joint phase. The other ranges are at node 5.
+fn moving(from: &[u32], to: &[u32], is_of_keepers: bool) -> Ring {
+    let ids = |ids: &[u32]| ids.iter().copied().map(NodeId).collect();
+    let still = Ring::new((1..=5).map(NodeId), 1);
+    let (keepers, mut map) = (still.range_of_key(&map::key()), still.map().successor());
+    map.ranges.iter_mut().for_each(|range| range.replicas = ids(&[5]));
+    let range = map.ranges.iter_mut().find(|it| (it.id == keepers) == is_of_keepers).unwrap();
+    range.replicas = ids(from);
+    range.moving =
+        Some(Move { phase: MovePhase::Joint, to: ids(to), began: 1, is_reverting: false });
+    Ring::of(map).unwrap()
+}
+
+/// Classifies the peers of node 1. All of them have caught up, except node 4.
+fn with_node_4(ring: &Ring, state: Option<ReplicaState>) -> OtherReplicas {
+    classify_others(
+        ring,
+        NodeId(1),
+        |it| if it.0 == 4 { state } else { Some(ReplicaState::CaughtUp) },
+    )
+}
+
+#[test]
+fn loss_is_accepted_during_a_move_only_if_the_keepers_cannot_cancel_it() {
+    let (votes, learns) = (Some(ReplicaState::CaughtUp), Some(ReplicaState::Learning));
+    let moves: [(&[u32], &[u32], _); 3] =
+        [(&[1], &[1, 2, 3], votes), (&[2], &[1], votes), (&[1, 2, 3], &[1, 2, 4], learns)];
+    for (from, to, state) in moves {
+        assert_eq!(with_node_4(&moving(from, to, true), state), OtherReplicas::SafeToAccept);
+        assert_eq!(with_node_4(&moving(from, to, false), state), OtherReplicas::AllVote);
+    }
+    assert_eq!(with_node_4(&moving(&[1, 2, 3], &[1, 2, 4], true), votes), OtherReplicas::AllVote);
+}
+
+#[test]
+fn a_blocked_move_needs_an_answer_from_every_node() {
+    let silent = OtherReplicas::Silent([NodeId(4)].into());
+    assert_eq!(with_node_4(&moving(&[1], &[1, 2, 4], true), None), silent);
+    assert_eq!(with_node_4(&moving(&[1], &[1, 2, 3], true), None), silent);
 }
 
 /// Returns the other nodes that share a range with `node`.

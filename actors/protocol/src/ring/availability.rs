@@ -4,6 +4,7 @@
 
 use super::{
     NodeId, RangeId, Ring,
+    map::{self, Range},
     quorum::{Quorum, quorum_size},
 };
 
@@ -33,6 +34,21 @@ pub fn unserved(
     };
     let own = Some(ring.ranges_of(node)).filter(|own| !own.is_empty());
     own.unwrap_or_else(|| ring.ranges().collect()).into_iter().filter_map(lacks).collect()
+}
+
+/// Whether a move and `learner` wait for each other. The node cannot catch up on a joint range that
+/// needs its own vote or has another learner. The driver would cancel that move, but the keepers have
+/// no quorum without the learners.
+#[must_use]
+pub fn is_blocked_by_move(ring: &Ring, learner: NodeId, other_learners: &[NodeId]) -> bool {
+    let is_learner = |node| node == learner || other_learners.contains(&node);
+    let lacks_quorum = |range: &Range| !range.majority().is_met_without(is_learner);
+    let blocks = |range: &Range| {
+        !range.joint().is_empty()
+            && range.is_voter(learner)
+            && (lacks_quorum(range) || range.voters().any(|it| it != learner && is_learner(it)))
+    };
+    lacks_quorum(ring.locate(&map::key())) && ring.map().ranges.iter().any(blocks)
 }
 
 #[cfg(test)]
