@@ -46,6 +46,8 @@ const DEPTH_MAX: usize = 8;
 pub(crate) struct Client {
     stream: BufReader<MaybeTlsStream>,
     unsent: Vec<u8>,
+    /// Whether the node answered the first PING with `-LOADING`.
+    was_loading: bool,
 }
 
 impl Client {
@@ -66,7 +68,9 @@ impl Client {
                 client.log_in(password.as_bytes()).await?;
             }
             match client.expect(&[b"PING"], "PONG").await {
-                Err(error) if error.to_string().starts_with("LOADING") => Ok(client),
+                Err(error) if error.to_string().starts_with("LOADING") => {
+                    Ok(Client { was_loading: true, ..client })
+                }
                 other => other.map(|()| client),
             }
         };
@@ -95,7 +99,7 @@ impl Client {
     }
 
     fn new(stream: MaybeTlsStream) -> Client {
-        Client { stream: BufReader::new(stream), unsent: Vec::new() }
+        Client { stream: BufReader::new(stream), unsent: Vec::new(), was_loading: false }
     }
 
     /// Authenticates as the cluster's own user. Older nodes lack that user and take just the

@@ -6,7 +6,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
 use simpledynamo_protocol::ring::{
-    Ring,
+    NodeId, Ring,
     change::RingChange,
     map::{NodeAddresses, RingNode},
 };
@@ -23,10 +23,12 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct RingMaps {
     pub(crate) answers: Vec<(Node, Ring)>,
     pub(crate) failures: Vec<(Node, io::Error)>,
+    /// The nodes in `answers` that are starting, and refuse changes.
+    starting: Vec<NodeId>,
 }
 
 impl RingMaps {
-    /// Asks all `nodes` at once. Does not wait long for a silent node if another one answers.
+    /// Asks all `nodes` at once. Does not wait long for a silent node if a started one answers.
     pub(crate) async fn fetch(cluster: &Cluster, nodes: &[Node]) -> RingMaps {
         let ask = |node: &Node| {
             let node = *node;
@@ -34,7 +36,7 @@ impl RingMaps {
         };
         let mut pending: FuturesUnordered<_> = nodes.iter().map(ask).collect();
         let mut maps = RingMaps::default();
-        while maps.answers.is_empty()
+        while maps.answers.len() == maps.starting.len()
             && let Some(result) = pending.next().await
         {
             maps.add(result);
@@ -48,9 +50,12 @@ impl RingMaps {
         maps
     }
 
-    fn add(&mut self, (node, result): (Node, io::Result<Ring>)) {
+    fn add(&mut self, (node, result): (Node, io::Result<(Ring, bool)>)) {
         match result {
-            Ok(ring) => self.answers.push((node, ring)),
+            Ok((ring, is_starting)) => {
+                self.starting.extend(is_starting.then_some(node.id));
+                self.answers.push((node, ring));
+            }
             Err(error) => self.failures.push((node, error)),
         }
     }
@@ -88,14 +93,21 @@ impl RingMaps {
         ))
     }
 
-    /// The node that is sent requests: one with the newest map, and if possible a member. A
-    /// connection to a leaving node would delay its removal.
+    /// The node that is sent requests: if possible a member that has started and has the newest map.
+    /// A connection to a leaving node would delay its removal.
     pub(crate) fn contact(&self) -> Option<Node> {
         let newest = self.newest()?;
         let rank = |(node, ring): &&(Node, Ring)| {
             let entry = newest.node(node.id);
             let stays = entry.is_some_and(|it| !it.is_leaving());
-            (stays, entry.is_some_and(RingNode::takes_ranges), ring.epoch())
+            let has_started = !self.starting.contains(&node.id);
+            (
+                entry.is_some(),
+                has_started,
+                stays,
+                entry.is_some_and(RingNode::takes_ranges),
+                ring.epoch(),
+            )
         };
         self.answers.iter().max_by_key(rank).map(|(node, _)| *node)
     }
@@ -152,11 +164,13 @@ async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
     Client::connect(node, cluster.password.as_ref().map(|password| password.0.as_str())).await
 }
 
-async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<Ring> {
+/// Returns the node's map, and whether the node is starting.
+async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<(Ring, bool)> {
     let unsupported = |why| io::Error::new(io::ErrorKind::Unsupported, why);
     let mut client = connect(cluster, node).await?;
     match client.call(&[b"DYNAMO", b"RING", b"MAP"], CONNECT_TIMEOUT).await? {
         Reply::Bulk(Some(bytes)) => Ring::decode(&bytes)
+            .map(|ring| (ring, client.was_loading))
             .ok_or_else(|| unsupported("it runs a newer version; upgrade this program")),
         Reply::Error(text) if text.starts_with("ERR wrong number") => Err(unsupported(
             "it runs an older version, which cannot change the ring; upgrade it first",
@@ -254,7 +268,6 @@ mod tests {
     use super::*;
     use crate::config::Environment;
     use simpledynamo_data::value::placement::Placement;
-    use simpledynamo_protocol::ring::NodeId;
     use std::{
         io::{Read, Write},
         net::TcpListener,

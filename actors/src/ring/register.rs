@@ -7,6 +7,7 @@ use super::RingState;
 use crate::messages::{Completed, Execute, RingError, Verdict};
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
+    message::Reason,
     record::Value,
     ring::{Ring, map},
 };
@@ -31,6 +32,9 @@ impl RingState {
                 Err(RingError::Refused(format!("the ring map cannot be stored: {why}")))
             }
             Ok(Verdict::Reply(reply)) => Ok(reply),
+            Ok(Verdict::NotApplied(Reason::Learning)) if !self.identity().is_member() => {
+                Err(RingError::Unavailable(format!("node {} is starting", self.deps.settings.me)))
+            }
             Ok(Verdict::Unknown) | Err(_) if !is_read => Err(RingError::Unknown(keepers())),
             _ => Err(RingError::Unavailable(keepers())),
         }
