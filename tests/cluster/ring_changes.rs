@@ -7,7 +7,11 @@ use crate::{
     support::free_ports,
 };
 use serde_json::Value;
-use std::fs;
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::Stdio,
+};
 
 const KEYS: usize = 300;
 
@@ -282,6 +286,43 @@ fn a_moved_node_does_not_join_a_new_cluster_with_the_same_file() {
     until("the moved node has asked for the map several times", || connections() > before + 4);
     let status: Value = serde_json::from_str(&operator.ask("DYNAMO RING STATUS")).unwrap();
     assert_eq!(status["epoch"], 0);
+}
+
+#[test]
+fn a_removal_is_awaited_although_the_change_is_paused() {
+    let nodes = started(&["1", "2", "3", "4"], "");
+    write_keys(&nodes, "1", 0);
+    for line in ["rate 64KiB", "weight 4 0", "pause --wait", "rate 1GiB"] {
+        nodes.run(&format!("ring {line} --yes")).unwrap();
+    }
+    let mut command = nodes.command("ring remove 4 --yes --wait");
+    let mut removal = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut progress = BufReader::new(removal.stderr.take().unwrap()).lines();
+    let has_waited = progress.any(|line| line.unwrap().contains("run `ring resume`"));
+    nodes.run("ring resume --yes").unwrap();
+    assert!(removal.wait().unwrap().success() && has_waited);
+    assert_eq!(ids(&status(&nodes)["nodes"]), [1, 2, 3]);
+}
+
+#[test]
+fn a_starting_node_does_not_prevent_the_removal_of_the_node_that_it_waits_for() {
+    let mut nodes = started(&["1", "2", "3"], "");
+    write_keys(&nodes, "1", 0);
+    join(&mut nodes, "4");
+    ["4", "3"].iter().for_each(|id| nodes.kill(id));
+    fs::remove_dir_all(nodes.dir.path().join("data/3")).unwrap();
+    nodes.start("3");
+    until("the node refuses the request", || {
+        let connection = RespConnection::try_to(nodes.client_port("3"));
+        connection
+            .is_ok_and(|mut it| it.ask("DYNAMO RING REMOVE 4 DRYRUN").contains("3 is starting"))
+    });
+    // The order of the nodes' answers varies.
+    for _ in 0..20 {
+        nodes.run("ring remove 4 --dry-run").unwrap();
+    }
+    change(&nodes, "remove 4 --now");
+    check_keys(&nodes, "3", 0);
 }
 
 #[test]

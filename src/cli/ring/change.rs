@@ -52,6 +52,7 @@ pub(super) async fn run(
         let must_ask = plan.has_effect && !options.dry_run && !options.yes;
         let is_limited = remote.cluster.replication == Replication::Quorum;
         let text = match plan.has_effect {
+            true if change == RingChange::Pause => report::pause(&plan.progress),
             true => report::plan(&title(&change), &plan.progress, is_limited),
             false => format!("{}: the ring is already as requested", title(&change)),
         };
@@ -75,7 +76,9 @@ pub(super) async fn run(
         plan = request(remote, &change, false).await?;
         warn_of_single_seed(remote, &plan.progress);
     }
-    if options.wait && !plan.progress.is_paused {
+    let is_complete =
+        plan.progress.is_paused && matches!(change, RingChange::Pause | RingChange::Rate(_));
+    if options.wait && !is_complete {
         plan.progress = wait(remote, &plan.progress).await?;
     }
     if options.json {

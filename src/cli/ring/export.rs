@@ -62,6 +62,10 @@ pub(super) async fn run(
         }
     }
     let Some(file) = file else { return Ok(out::line(text.trim_end())?) };
+    if file.exists() {
+        let why = "exists, and is not overwritten; export to a new file, and rename that file";
+        return Err(Failure::new(format!("{} {why}", file.display())));
+    }
     let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
     created
         .and_then(|mut created| created.write_all(text.as_bytes()))

@@ -27,6 +27,9 @@ pub(super) fn plan(title: &str, progress: &RingProgress, is_limited: bool) -> St
     let RingProgress { copies_left, bytes_left, .. } = *progress;
     let mut lines = table(progress);
     lines.extend(warnings(progress));
+    if progress.replicas == 1 {
+        lines.push("with one replica, a disk failure loses the keys on that disk".to_owned());
+    }
     lines.push(match progress.seconds_left {
         _ if copies_left == 0 => format!("{title}: no data has to move"),
         seconds => format!(
@@ -36,6 +39,12 @@ pub(super) fn plan(title: &str, progress: &RingProgress, is_limited: bool) -> St
             seconds.map_or_else(|| "an unknown time".to_owned(), about)
         ),
     });
+    lines.join("\n")
+}
+
+pub(super) fn pause(progress: &RingProgress) -> String {
+    let mut lines = table(progress);
+    lines.push(format!("pause: the change stops with {} left", copies(progress.copies_left)));
     lines.join("\n")
 }
 
@@ -49,7 +58,8 @@ pub(super) fn status(progress: &RingProgress, paths: &ClusterPaths) -> String {
         listed(progress.keepers.iter().copied())
     ));
     lines.extend(table(progress));
-    for node in progress.nodes.iter().filter(|node| node.state == "joined") {
+    for node in progress.nodes.iter().filter(|node| node.state == "joined" && node.epoch.is_some())
+    {
         let add = paths.command(&format!("ring add {}", node.id));
         lines.push(format!("node {} has no keys yet; give it its share with: {add}", node.id));
     }

@@ -130,6 +130,11 @@ impl MapDraft<'_> {
             RingChange::Remove { nodes, is_immediate } => {
                 let mut has_ranges = false;
                 for id in nodes {
+                    if self.map.removed.contains(id) {
+                        return Err(format!("node {id} was already removed"));
+                    } else if self.map.node(*id).is_none() {
+                        return Err(format!("node {id} is not in the ring; see `ring status`"));
+                    }
                     has_ranges |= self.map.ranges.iter().any(|it| it.destination().contains(id));
                     self.node(*id)?.state = NodeState::Leaving { is_immediate: *is_immediate };
                 }
@@ -285,6 +290,12 @@ impl MapDraft<'_> {
                 "node {old} is not a member that {new} could replace: it is {why}"
             ));
         }
+        if self.node(new)?.state == NodeState::Member {
+            return Err(format!(
+                "node {new} is already a member of the ring; to remove node {old}, run `ring remove \
+                 {old}`"
+            ));
+        }
         self.add(new, is_forced)?;
         self.node(old)?.state = NodeState::Leaving { is_immediate: false };
         let newcomer = self.node(new)?;
@@ -343,8 +354,8 @@ impl MapDraft<'_> {
         }
         let alternative = if self.map.has_chains { "" } else { ", or lower `ring replicas`" };
         Err(format!(
-            "each key needs as many nodes as it has replicas ({replicas}), but the members with a \
-             weight would be fewer ({nodes}); first add a node{alternative}"
+            "each key needs as many nodes as it has replicas ({replicas}), but only {nodes} would \
+             store keys; first add a node with `ring add`{alternative}"
         ))
     }
 

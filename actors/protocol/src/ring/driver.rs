@@ -60,6 +60,7 @@ pub fn decide(map: &RingMap, reports: &RingReports) -> Decision {
         epoch: next.epoch,
         is_paused: map.is_paused,
         has_chains: map.has_chains,
+        has_spare_node: map.nodes.iter().filter(|node| node.takes_ranges()).count() > map.replicas,
         reports,
         moves: vec![],
     };
@@ -148,8 +149,10 @@ fn missing_quorum(list: &[NodeId], name: &str, reports: &RingReports) -> Option<
     if majority.is_met_without(is_absent) {
         return None;
     }
-    let absent = list.iter().filter(|node| is_absent(**node));
-    let absent: Vec<_> = absent.map(|node| reports.absence(*node)).collect();
+    let mut absent: Vec<_> = list.iter().copied().filter(|node| is_absent(*node)).collect();
+    // Ranges with the same reason are reported together.
+    absent.sort();
+    let absent: Vec<_> = absent.into_iter().map(|node| reports.absence(node)).collect();
     let (needed, all) = (majority.size(), list.len());
     Some(format!("{needed} of {all} {name} must vote, but {}", absent.join(", and ")))
 }
@@ -171,6 +174,8 @@ struct Steps<'a> {
     epoch: u64,
     is_paused: bool,
     has_chains: bool,
+    /// Whether the removal of a member would leave enough nodes for the replicas.
+    has_spare_node: bool,
     reports: &'a RingReports,
     /// The newcomers of each move in the next map.
     moves: Vec<Vec<NodeId>>,
@@ -309,6 +314,10 @@ impl Steps<'_> {
 
     fn require_space(&self, node: NodeId) -> Result<(), Delay> {
         match self.reports.answers.get(&node).filter(|report| report.votes) {
+            None if !self.has_spare_node => Err(Delay::Blocked(format!(
+                "{}; start it, or start a new node with --join and run `ring replace {node} NEW`",
+                self.reports.absence(node)
+            ))),
             None => Err(Delay::Blocked(format!(
                 "{}; start it, or run `ring remove {node}`",
                 self.reports.absence(node)

@@ -151,7 +151,7 @@ fn measured_seconds(map: &RingMap, now: WallMillis) -> Option<f64> {
     (made >= left_then as f64 * MEASURED_FROM).then(|| seconds / made * left as f64)
 }
 
-/// Describes the failures that the placement does not survive, although its zones suggest so.
+/// Describes how the placement falls short of what the zones and weights suggest.
 #[must_use]
 pub fn warnings(map: &RingMap) -> Vec<String> {
     let zones = Zones::of(map);
@@ -168,6 +168,13 @@ pub fn warnings(map: &RingMap) -> Vec<String> {
             "with {} zones, one zone holds a majority of each range's replicas, so its failure \
              stops those keys; use at least three zones",
             zones.count
+        )];
+    }
+    if let Some(node) = map.nodes.iter().find(|node| node.weight == 0 && !is_idle(&node.id)) {
+        let id = node.id;
+        return vec![format!(
+            "node {id} has weight 0, but still stores ranges; drain it with `ring rebalance`, \
+             or keep it with `ring weight {id} 100`"
         )];
     }
     let is_misplaced = |range: &&Range| !zones.allows(range.destination());

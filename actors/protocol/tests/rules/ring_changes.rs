@@ -492,3 +492,28 @@ fn an_abort_keeps_a_member_that_an_earlier_change_gave_no_range() {
     let states = [4, 5].map(|id| aborted.node(NodeId(id)).unwrap().state.name());
     assert_eq!(states, ["member", "joined"]);
 }
+
+#[test]
+fn the_remedy_for_a_dead_newcomer_is_a_request_that_is_accepted() {
+    let waits = |ring: &Ring| {
+        format!("{:?}", driver::decide(ring.map(), &reports_without(ring, &[3])).waits)
+    };
+    let growing = adding(&ring_of(2, 1), 3, "");
+    assert!(waits(&growing).contains("`ring remove 3`"));
+    finish(request(&growing, removal(3)));
+
+    let growing = request(&growing, RingChange::Replicas(3));
+    assert!(waits(&growing).contains("`ring replace 3 NEW`"));
+    let joined = request(&growing, RingChange::Join(node(4, "")));
+    let (old, new) = (NodeId(3), NodeId(4));
+    finish(request(&joined, RingChange::Replace { old, new, is_forced: false }));
+}
+
+#[test]
+fn an_aborted_drain_is_reported_until_the_node_is_empty() {
+    let draining = request(&ring_of(4, 3), RingChange::Weight(NodeId(3), 0));
+    assert!(progress::warnings(draining.map()).is_empty());
+    let aborted = request(&draining, RingChange::Abort);
+    assert!(progress::warnings(aborted.map())[0].starts_with("node 3 has weight 0"));
+    assert!(progress::warnings(finish(request(&aborted, RingChange::Rebalance)).map()).is_empty());
+}
