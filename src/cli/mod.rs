@@ -38,7 +38,7 @@ mod up;
 use crate::{
     api::{Joining, Registrations},
     common::{out, permissions, program_name},
-    config::Cluster,
+    config::{Cluster, Placement},
     local::{CONFIG, ClusterPaths, DATA_DIR, client, failure::Failure, launch, quoted},
 };
 use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -60,6 +60,24 @@ impl From<Strategy> for Replication {
         match strategy {
             Strategy::Quorum => Replication::Quorum,
             Strategy::Chain => Replication::Chain,
+        }
+    }
+}
+
+/// The values of `--placement`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum PlacementOption {
+    /// By the SHA-1 of the key, as in the built-in configuration.
+    Sha1,
+    /// By the key's hash slot, as in a file that `init` writes.
+    Slots,
+}
+
+impl From<PlacementOption> for Placement {
+    fn from(option: PlacementOption) -> Placement {
+        match option {
+            PlacementOption::Sha1 => Placement::Sha1,
+            PlacementOption::Slots => Placement::Slots,
         }
     }
 }

@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 pub struct Mix {
     keys: u64,
     own: bool,
+    has_tags: bool,
     think: Range<Duration>,
     get: u64,
     set: u64,
@@ -57,6 +58,7 @@ impl Default for Mix {
         Mix {
             keys: 4,
             own: false,
+            has_tags: false,
             think: ms(0)..ms(10),
             get: 40,
             set: 15,
@@ -84,6 +86,13 @@ impl Mix {
     #[must_use]
     pub fn own_keys(mut self) -> Mix {
         self.own = true;
+        self
+    }
+
+    /// Gives every third key the same `{tag}`. With slot placement, these keys share a hash slot.
+    #[must_use]
+    pub fn tagged(mut self) -> Mix {
+        self.has_tags = true;
         self
     }
 
@@ -121,7 +130,9 @@ impl Mix {
         let n = rng.below(self.keys);
         let counter = n.is_multiple_of(2);
         let kind = if counter { 'n' } else { 's' };
-        let name = if self.own { format!("{kind}{n}-{client}") } else { format!("{kind}{n}") };
+        let tag = if self.has_tags && n.is_multiple_of(3) { "{tag}" } else { "" };
+        let name =
+            if self.own { format!("{kind}{n}{tag}-{client}") } else { format!("{kind}{n}{tag}") };
         (Key::from(name.as_str()), counter)
     }
 

@@ -58,6 +58,7 @@ mod node;
 mod node_faults;
 mod pages;
 mod panics;
+mod placement;
 mod ring_changes;
 mod rng;
 mod sim;

@@ -67,7 +67,7 @@ impl World {
     /// Starts a node with an empty disk, which joins the ring while time passes.
     pub(super) fn start_joining(&mut self, id: NodeId) {
         assert!(!self.nodes.contains_key(&id), "{id} has been a node of this cluster");
-        let mut settings = self.config.settings(id, self.nodes.len());
+        let mut settings = self.config.settings(id, self.nodes.len(), self.config.first_ring());
         settings.seed_ring = Some(self.ring());
         let described = settings.nodes.first().cloned().unwrap_or_else(|| RingNode::new(id));
         self.wire.borrow_mut().addresses.insert(settings.listen, id);

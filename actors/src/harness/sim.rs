@@ -9,6 +9,7 @@ use super::{
     ms,
     node::{SimNode, default_sync},
     panics,
+    placement::has_slots,
     rng::Rng,
     tasks::ClientTasks,
     wire::{Traffic, Wire},
@@ -21,6 +22,7 @@ use crate::{
     messages::{NodeHandle, Phase, Status},
     settings::{Durability, Flow, Limits, Peer, Replication, Settings, SyncMethod},
 };
+use simpledynamo_data::value::placement::Placement;
 use simpledynamo_protocol::{
     pages::Paging,
     ring::{
@@ -55,7 +57,7 @@ pub struct Config {
     pub replicas: usize,
     /// The number of zones, or 0 for none. The nodes, including later ones, get them in turn.
     pub zones: usize,
-    /// Limits a changed ring to 2 to the power of this many slots, so that a change takes few moves.
+    /// Limits the ring to 2 to the power of this many slots, so that a change takes few moves.
     #[doc(hidden)]
     pub slot_bits: u32,
     /// The time after which a router tries the next coordinator.
@@ -150,8 +152,23 @@ impl Config {
         self
     }
 
+    /// The ring of epoch 0, as a node computes it from `cluster.toml`.
+    pub(super) fn first_ring(&self) -> Ring {
+        let ids = self.nodes.iter().copied().map(NodeId);
+        if !has_slots() {
+            return Ring::new(ids, self.replicas);
+        }
+        match self.replication {
+            Replication::Chain => Ring::new(ids, self.replicas).with_placement(Placement::Slots),
+            Replication::Quorum => {
+                let nodes = Vec::from_iter(ids.enumerate().map(|(at, id)| self.ring_node(id, at)));
+                Ring::of_limited_slots(&nodes, self.replicas, self.slot_bits)
+            }
+        }
+    }
+
     /// The settings of a node. `index` counts the nodes in the order of their first start.
-    pub(super) fn settings(&self, me: NodeId, index: usize) -> Settings {
+    pub(super) fn settings(&self, me: NodeId, index: usize, first_ring: Ring) -> Settings {
         let ids = self.nodes.iter().map(|id| NodeId(*id));
         let defaults = Limits::default();
         let (frame_bytes, peer_bytes) = if self.uneven_limits && index % 2 == 1 {
@@ -178,7 +195,7 @@ impl Config {
             nodes,
             seed_ring: None,
             peers: peers.filter(|peer| peer.id != me).collect(),
-            ring: Ring::new(ids, replicas),
+            ring: first_ring,
             read_quorum: self.quorum(),
             write_quorum: self.quorum(),
             request_timeout: self.request_timeout,
@@ -272,17 +289,18 @@ impl Sim {
         let runtime = runtime.map_err(|error| Failure { text: error.to_string() })?;
         let entered = runtime.enter();
         let origin = Instant::now();
-        let settings =
-            config.nodes.iter().enumerate().map(|(at, id)| config.settings(NodeId(*id), at));
-        let nodes: BTreeMap<_, _> = settings
-            .map(|settings| {
-                let node = SimNode::new(settings, &config);
+        let ring = config.first_ring();
+        let nodes: BTreeMap<_, _> = config
+            .nodes
+            .iter()
+            .enumerate()
+            .map(|(at, id)| {
+                let node = SimNode::new(config.settings(NodeId(*id), at, ring.clone()), &config);
                 (node.id(), node)
             })
             .collect();
         let addresses = nodes.values().map(|node| (node.settings.listen, node.id())).collect();
         let log = MessageLog::new(config.keep_log);
-        let ring = Ring::new(nodes.keys().copied(), config.replicas);
         let mut wire = Wire::new(origin, Rng::new(config.seed, 1), addresses, log, ring.clone());
         wire.invariants.chains = config.replication == Replication::Chain;
         wire.invariants
@@ -361,13 +379,14 @@ impl Sim {
     }
 
     pub(super) fn replay(&self) -> String {
-        let seed = self.config.seed;
+        let placement = if has_slots() { " PLACEMENT=slots" } else { "" };
+        let variables = format!("SEED={}{placement}", self.config.seed);
         // The test runner names each thread after its test.
         match std::thread::current().name().filter(|name| *name != "main") {
             Some(test) => {
-                format!("replay: SEED={seed} cargo test -- --include-ignored --exact {test}")
+                format!("replay: {variables} cargo test -- --include-ignored --exact {test}")
             }
-            None => format!("replay: SEED={seed} with the same test"),
+            None => format!("replay: {variables} with the same test"),
         }
     }
 

@@ -6,8 +6,8 @@
 
 mod report;
 
-use super::{Failure, Strategy, out};
-use crate::common::plural::plural;
+use super::{Failure, PlacementOption, Strategy, out};
+use crate::{common::plural::plural, config::Placement};
 use clap::Args;
 use report::{FailureKind, SeedRun, failure_report};
 use simpledynamo_actors::harness::swarm::{
@@ -39,6 +39,7 @@ Examples:
   dynamo simulate --seed 1017 --log        one seed, with every message
   dynamo simulate --seed 1017 --shrink     the fewest faults with which it still fails
   dynamo simulate --replication chain      chains only; by default each seed picks a strategy
+  dynamo simulate --placement slots        with the placement that `init` writes
   dynamo simulate --seeds 50 --check-determinism
 
 Exit codes: 0 all checks passed, 1 a check failed, 2 usage error.";
@@ -71,6 +72,9 @@ pub(super) struct SimulateArguments {
     /// The replication strategy; by default each seed picks one.
     #[arg(long, value_enum)]
     replication: Option<Strategy>,
+    /// The placement of keys on the ring.
+    #[arg(long, value_enum, default_value = "sha1")]
+    placement: PlacementOption,
     /// With --seed: print the schedule and every message, when sent and (indented) when received.
     #[arg(long, requires = "seed")]
     log: bool,
@@ -109,6 +113,7 @@ fn numbers(text: &str) -> Result<FaultIndexes, String> {
 }
 
 pub(super) fn run(arguments: &SimulateArguments) -> Result<(), Failure> {
+    Placement::from(arguments.placement).activate().map_err(Failure::new)?;
     install_panic_hook();
     match arguments.seed {
         Some(seed) => run_one(seed, arguments),

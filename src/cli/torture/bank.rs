@@ -54,8 +54,10 @@ impl Tally {
     }
 }
 
+/// With slot placement, half of the accounts share a hash slot.
 fn account(number: u64) -> String {
-    format!("account:{number}")
+    let tag = if number.is_multiple_of(2) { "{bank}" } else { "" };
+    format!("account:{number}{tag}")
 }
 
 pub(super) fn counter_key(teller: u32) -> String {

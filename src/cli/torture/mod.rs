@@ -26,9 +26,9 @@ mod stats;
 mod verify;
 mod waiters;
 
-use super::{Failure, Strategy, out, up::StopSignals};
+use super::{Failure, PlacementOption, Strategy, out, up::StopSignals};
 use crate::{
-    config::{Cluster, Replication},
+    config::{Cluster, Placement, Replication},
     processes::{
         fleet::{Fleet, FleetConfig, IDS},
         stalls::StallDetector,
@@ -92,6 +92,9 @@ pub(super) struct TortureArguments {
     /// The replication strategy.
     #[arg(long, value_enum, default_value = "quorum")]
     replication: Strategy,
+    /// The placement of keys on the ring.
+    #[arg(long, value_enum, default_value = "sha1")]
+    placement: PlacementOption,
     /// The number of shards (worker threads) per node; 0 for no sharding.
     #[arg(long, value_name = "N", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=64))]
@@ -245,7 +248,12 @@ async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
     let timeouts =
         if arguments.excuse_stalls { crate::processes::timeouts_for_this_host() } else { "" };
     let workers = arguments.workers;
-    let settings = format!("{timeouts}replication = \"{replication}\"\nworkers = {workers}\n");
+    let placement = Placement::from(arguments.placement);
+    placement.activate().map_err(Failure::new)?;
+    let settings = format!(
+        "{timeouts}replication = \"{replication}\"\nplacement = \"{}\"\nworkers = {workers}\n",
+        placement.name()
+    );
     let (name, ids) = ("torture", IDS.to_vec());
     let mut fleet = Fleet::new(FleetConfig { name, program, ids, settings, seed })?;
     let end = match shared_state(arguments, seed, &fleet) {
@@ -350,9 +358,10 @@ async fn session(
     startup::start_all(shared, fleet).await?;
     let nodes = shared.cluster.nodes.len();
     out::line(format!(
-        "{nodes} nodes, {} clients, {} keys at a time, seed {}, directory {}",
+        "{nodes} nodes, {} clients, {} keys at a time, placement {}, seed {}, directory {}",
         shared.clients,
         shared.keys,
+        shared.cluster.placement.name(),
         shared.seed,
         shared.dir.display()
     ))?;

@@ -102,10 +102,12 @@ impl Slices {
 /// This many consecutive keys include one collection of each type.
 pub(super) const GROUP_KEYS: usize = 5 * LETTERS.len();
 
-/// Returns key `index` of a slice, and whether it is a counter. Every fifth key is a collection.
+/// Returns key `index` of a slice, and whether it is a counter. Every fifth key is a collection,
+/// and every seventh has the slice's `{tag}`.
 pub(super) fn key(slice: u32, index: usize) -> (Key, bool) {
     let collection = LETTERS.get(index / 5 % LETTERS.len()).filter(|_| index % 5 == 4);
     let counts = collection.is_none() && index.is_multiple_of(2);
     let kind = collection.copied().unwrap_or(if counts { 'n' } else { 's' });
+    let slice = if index.is_multiple_of(7) { format!("{{{slice}}}") } else { slice.to_string() };
     (format!("{kind}-{slice}-{index}").as_str().into(), counts)
 }

@@ -34,6 +34,12 @@ impl Placement {
         }
     }
 
+    /// The placement of the process, once one is activated.
+    #[must_use]
+    pub fn active() -> Option<Placement> {
+        IN_USE.get().copied()
+    }
+
     /// Makes this the placement of the process. Call it before a store is opened.
     ///
     /// # Errors

@@ -62,6 +62,12 @@ impl Ring {
     /// nodes must never change.
     #[must_use]
     pub fn of_slots(nodes: &[RingNode], replicas: usize) -> Ring {
+        Ring::of_limited_slots(nodes, replicas, map::SLOT_BITS_MAX)
+    }
+
+    /// Like [`Ring::of_slots`], with at most 2^`slot_bits` slots, for simulations with few keys.
+    #[must_use]
+    pub fn of_limited_slots(nodes: &[RingNode], replicas: usize, slot_bits: u32) -> Ring {
         let mut map = RingMap::first(nodes.iter().map(|node| node.id), replicas);
         for node in &mut map.nodes {
             // Addresses may differ between the files, and so must not imply zones.
@@ -71,7 +77,7 @@ impl Ring {
         }
         map.placement = Placement::Slots;
         map.ranges = vec![Range::new(RangeId(0), Position::MAX, Vec::new())];
-        map.split(planner::slot_bits(map.nodes.len()));
+        map.split(planner::slot_bits(map.nodes.len()).min(slot_bits));
         let lists = planner::plan(&map, vec![Vec::new(); map.ranges.len()]);
         map.ranges.iter_mut().zip(lists).for_each(|(range, list)| range.replicas = list);
         Ring::indexed(map)

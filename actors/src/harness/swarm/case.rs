@@ -25,6 +25,7 @@ use crate::{
         disk::DiskFault,
         message_faults::{LinkAction, micros},
         ms,
+        placement::has_slots,
     },
     settings::Replication,
 };
@@ -115,6 +116,9 @@ impl Case {
     fn draw_for(seed: u64, replication: Replication) -> Case {
         let mut case = CaseGenerator { rng: Rng::new(seed, 3), seed }.case();
         case.config.replication = replication;
+        if has_slots() {
+            case.mix = case.mix.tagged();
+        }
         let mut rng = Rng::new(seed, 6);
         if rng.chance(300) {
             case.config.workers = 2 + usize::from(rng.chance(500));
@@ -660,10 +664,11 @@ impl std::fmt::Display for Case {
             format!(", tiny pages with a garbage delay of {} ms", delay.as_millis())
         });
         let ring = if self.changes_ring() { ", ring changes" } else { "" };
+        let slots = if has_slots() { " with slots" } else { "" };
         let entities = if self.has_entities() { ", entities" } else { "" };
         write!(
             f,
-            "seed {seed}: {}, {} nodes{shards}{pages}{entities}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
+            "seed {seed}: {}{slots}, {} nodes{shards}{pages}{entities}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
              deadline {} ms; {intensity}; {} of {} faults",
             replication.name(),
             nodes.len(),

@@ -35,7 +35,10 @@ pub use stats::Figures;
 
 use crate::settings::Replication;
 
-use super::{Cluster, Config, Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START};
+use super::{
+    Cluster, Config, Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START,
+    placement::has_slots,
+};
 use inject::Injector;
 use simpledynamo_protocol::{
     checker::{
@@ -165,11 +168,13 @@ pub fn arguments(seed: u64, selection: &Selection) -> String {
     text + &replicated(selection)
 }
 
-/// Returns the `--replication` argument with a leading space, or nothing if the seed decides.
+/// Returns the arguments `--replication` and `--placement`, each with a leading space, unless it has
+/// its default.
 #[must_use]
 pub fn replicated(selection: &Selection) -> String {
     let option = |replication: Replication| format!(" --replication {}", replication.name());
-    selection.replication.map(option).unwrap_or_default()
+    let placement = if has_slots() { " --placement slots" } else { "" };
+    selection.replication.map(option).unwrap_or_default() + placement
 }
 
 /// Runs the case of a seed.

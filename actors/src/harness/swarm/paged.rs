@@ -4,7 +4,7 @@
 //! Transactions, scripts, `RENAME` and `COPY` use both keys of a pair. No reply depends on a clock,
 //! on randomness, or on whether a collection is packed or paged.
 
-use crate::harness::{Rng, collections::LETTERS};
+use crate::harness::{Rng, collections::LETTERS, placement::has_slots};
 use bytes::Bytes;
 use simpledynamo_data::exec_arguments;
 use simpledynamo_protocol::{
@@ -124,7 +124,10 @@ pub(super) fn next(client: u32, number: u64, rng: &mut Rng) -> (Key, Command) {
         return (RESTING.into(), command);
     }
     let (letter, side) = (rng.pick(&LETTERS).copied().unwrap_or('l'), rng.below(2));
-    let (key, other) = (format!("{letter}a{side}"), format!("{letter}a{}", 1 - side));
+    // With slot placement, the transactions on lists and hashes stay within one hash slot.
+    let stem = if matches!(letter, 'l' | 'h') && has_slots() { "{tag}" } else { "a" };
+    let key = format!("{letter}{stem}{side}");
+    let other = format!("{letter}{stem}{}", 1 - side);
     let command = match rng.below(40) {
         0..=4 => call(&read_all(&key)),
         5..=11 => call(&read_part(&key, rng)),
