@@ -9,7 +9,7 @@ mod report;
 use super::{Failure, PlacementOption, Strategy, out};
 use crate::{common::plural::plural, config::Placement};
 use clap::Args;
-use report::{FailureKind, SeedRun, failure_report};
+use report::{FailureKind, SeedRun, UndecidedKeys, failure_report};
 use simpledynamo_actors::harness::swarm::{
     Case, Figures, Outcome, Selection, arguments, replicated, shrink,
 };
@@ -42,7 +42,8 @@ Examples:
   dynamo simulate --placement slots        with the placement that `init` writes
   dynamo simulate --seeds 50 --check-determinism
 
-Exit codes: 0 all checks passed, 1 a check failed, 2 usage error.";
+Exit codes: 0 no check failed, 1 a check failed, 2 usage error. The verdict names the keys whose
+linearizability is undecided.";
 
 thread_local! {
     /// The seed and overrides that this thread is running, for the panic hook to print.
@@ -190,7 +191,9 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     match &outcome.verdict {
         Ok(()) => {
             out::line(&stats)?;
-            Ok(out::line(format!("seed {seed}: all checks passed"))?)
+            let mut undecided = UndecidedKeys::default();
+            undecided.add(&outcome);
+            Ok(out::line(format!("seed {seed}: {}", undecided.verdict()))?)
         }
         Err(_) => {
             out::line(failure_report(&outcome, &command(&self::arguments(seed, &selection))))?;
@@ -235,7 +238,7 @@ fn shrink_seed(case: &Case, seed: u64) -> Result<(), Failure> {
     let whole = case.whole();
     let kind = verdict(&whole)?;
     if kind == FailureKind::Nothing {
-        out::line(format!("seed {seed}: all checks passed, there is nothing to shrink"))?;
+        out::line(format!("seed {seed}: no check failed, there is nothing to shrink"))?;
         return Ok(());
     }
     let mut broken = None;
@@ -307,7 +310,7 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
         }
     }
     match totals.failed.as_slice() {
-        [] => Ok(out::line("all checks passed")?),
+        [] => Ok(out::line(totals.undecided.verdict())?),
         [seed] => Err(Failure::new(format!("seed {seed} failed"))),
         seeds => Err(Failure::new(format!("{} failed", plural(seeds.len(), "seed")))),
     }
@@ -323,6 +326,7 @@ fn fresh_seed() -> u64 {
 struct Totals {
     stats: Figures,
     failed: Vec<u64>,
+    undecided: UndecidedKeys,
     runs: Vec<SeedRun>,
 }
 
@@ -365,6 +369,7 @@ fn collect(
     let (mut shown, mut lined) = (Instant::now(), Instant::now());
     for outcome in receiver {
         totals.stats.add(&outcome);
+        totals.undecided.add(&outcome);
         if arguments.terse {
             out::line(SeedRun::of(&outcome))?;
             continue;

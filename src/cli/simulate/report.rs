@@ -1,7 +1,8 @@
-//! Output formats of `dynamo simulate`: the `--terse` line of a run, and failure reports.
+//! Output formats of `dynamo simulate`: the `--terse` line of a run, verdicts and failure reports.
 
+use crate::common::plural::plural;
 use simpledynamo_actors::harness::swarm::{Broke, Outcome};
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureKind {
@@ -66,6 +67,33 @@ impl FromStr for SeedRun {
         let kind = word()?;
         let kind = NAMES.iter().find(|(_, known)| *known == kind).ok_or(())?.0;
         Ok(SeedRun { seed, entries, digest, kind })
+    }
+}
+
+/// The keys whose linearizability the checker could not decide, by seed.
+#[derive(Default)]
+pub(super) struct UndecidedKeys(BTreeMap<u64, String>);
+
+impl UndecidedKeys {
+    pub(super) fn add(&mut self, outcome: &Outcome) {
+        let keys = Vec::from_iter(outcome.undecided_keys.iter().map(ToString::to_string));
+        if !keys.is_empty() {
+            self.0.insert(outcome.seed, keys.join(", "));
+        }
+    }
+
+    /// The verdict of runs without a failure. `.ci/parts.sh` reads its first line.
+    pub(super) fn verdict(&self) -> String {
+        if self.0.is_empty() {
+            return "all checks passed".to_owned();
+        }
+        let lines = self.0.iter().map(|(seed, keys)| format!("\n  seed {seed}: {keys}"));
+        format!(
+            "no check failed, but linearizability is undecided in {}, where the checker reached its \
+             limit at these keys:{}",
+            plural(self.0.len(), "seed"),
+            String::from_iter(lines)
+        )
     }
 }
 

@@ -115,6 +115,9 @@ pub struct Outcome {
     pub checks: u64,
     /// The number of keys whose history the checker could not decide.
     pub undecided: u64,
+    /// Those keys.
+    #[doc(hidden)]
+    pub undecided_keys: Vec<Key>,
     /// The duration of the run in simulated time.
     pub simulated: Duration,
     /// The number of entries in the message log, and their hash.
@@ -203,6 +206,7 @@ impl Case {
             chosen: 0,
             checks: 0,
             undecided: 0,
+            undecided_keys: Vec::new(),
             simulated: Duration::ZERO,
             digest: (0, 0),
             messages: Vec::new(),
@@ -285,7 +289,7 @@ impl Case {
         let targets: Vec<_> =
             t.clients.targets.iter().copied().zip(history.operations.iter().cloned()).collect();
         if self.has_entities() {
-            outcome.undecided += check_entities(t)?;
+            outcome.undecided_keys = check_entities(t)?;
         } else {
             let history = self.read_all_keys(t, history)?;
             self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
@@ -371,7 +375,8 @@ impl Case {
         if self.is_paged() {
             let wire = t.world.wire.borrow();
             let undecided = pairs::check(&history.operations, wire.invariants.pages.as_ref());
-            outcome.undecided += undecided.map_err(|text| (Broke::History, Failure { text }))?;
+            outcome.undecided_keys =
+                undecided.map_err(|text| (Broke::History, Failure { text }))?;
             return Ok(());
         }
         let (timed, plain): (Vec<_>, Vec<_>) =
@@ -382,7 +387,7 @@ impl Case {
             return Err((Broke::History, Box::new(report).into()));
         }
         // A key with very many unknown outcomes exceeds the checker's limit. That is no failure.
-        outcome.undecided += report.undecided.len() as u64;
+        outcome.undecided_keys = report.undecided;
         let clock_range = |at: u64| {
             let wall = WALL_START + at / 1_000;
             (wall.saturating_add_signed(clocks.0), (wall + 1).saturating_add_signed(clocks.1))
@@ -398,7 +403,7 @@ impl Case {
                     let text = format!("the history of the expiring key {key} is not linearizable");
                     return Err((Broke::History, t.failure(&text)));
                 }
-                None => outcome.undecided += 1,
+                None => outcome.undecided_keys.push(key.clone()),
             }
         }
         Ok(())
@@ -434,8 +439,8 @@ fn level_clocks(t: &Sim) {
 }
 
 /// Waits until all messages and timers are handled, and checks that each took effect once.
-/// Returns the number of undecided keys.
-fn check_entities(t: &mut Sim) -> Result<u64, (Broke, Failure)> {
+/// Returns the undecided keys.
+fn check_entities(t: &mut Sim) -> Result<Vec<Key>, (Broke, Failure)> {
     let stuck = |failure| (Broke::Convergence, failure);
     level_clocks(t);
     t.settle_entities(COLLECT_TIME_MAX).map_err(stuck)?;
@@ -447,7 +452,7 @@ fn check_entities(t: &mut Sim) -> Result<u64, (Broke, Failure)> {
     if !report.wrong.is_empty() {
         return Err((Broke::History, Box::new(report).into()));
     }
-    Ok(report.undecided.len() as u64)
+    Ok(report.undecided)
 }
 
 impl Broke {
@@ -465,6 +470,7 @@ impl Outcome {
     fn add_totals(&mut self, t: &Sim) {
         (self.traffic, self.simulated, self.digest) = (t.traffic(), t.elapsed(), t.digest());
         self.messages = t.messages();
+        self.undecided = self.undecided_keys.len() as u64;
         let wire = t.world.wire.borrow();
         let invariants = &wire.invariants;
         self.ring_maps = invariants.maps.newest().epoch();

@@ -97,11 +97,11 @@ pub(super) fn pair_of(key: &Key) -> [Key; 2] {
     [b"0", b"1"].map(|side| Key::from([stem, &side[..]].concat()))
 }
 
-/// Returns the number of pairs that the search could not decide, or describes a wrong history.
+/// Returns the first key of each undecided pair, or describes a wrong history.
 pub(super) fn check(
     operations: &[Operation],
     pages: Option<&PageInvariants>,
-) -> Result<u64, String> {
+) -> Result<Vec<Key>, String> {
     // An undecided search must not hide a lost page.
     if let Some(failed) = operations.iter().find(|it| is_unexpected_error(&it.outcome)) {
         return Err(format!("key {}: {failed}", failed.key));
@@ -110,7 +110,7 @@ pub(super) fn check(
     for operation in operations {
         by_pair.entry(pair_of(&operation.key)).or_default().push(operation);
     }
-    let mut undecided = 0;
+    let mut undecided = Vec::new();
     for (keys, operations) in by_pair {
         let model = KeyPair(keys);
         let timed = Vec::from_iter(operations.iter().copied().filter_map(timed));
@@ -118,7 +118,8 @@ pub(super) fn check(
             SearchResult::Order(_) => {}
             SearchResult::GaveUp => {
                 let has_order = pages.is_some_and(|it| guided::finds_order(&model, &timed, it));
-                undecided += u64::from(!has_order);
+                let KeyPair([first, _]) = model;
+                undecided.extend((!has_order).then_some(first));
             }
             SearchResult::Impossible => return Err(describe(&model, &operations)),
         }
@@ -173,7 +174,7 @@ mod tests {
                 operation(["LLEN", "la1", ""], 2, (5, 6), Reply::Int(length)),
             ]
         };
-        assert_eq!(check(&history(1), None), Ok(0));
+        assert_eq!(check(&history(1), None), Ok(Vec::new()));
         assert!(check(&history(0), None).is_err());
 
         let pages = PageInvariants::new(Ring::new([NodeId(1)], 1), false);
