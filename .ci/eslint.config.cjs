@@ -1,3 +1,4 @@
+// @ts-check
 // eslint's recommended rules. Scripts of the web page run in a browser, all others in Node.js.
 const js = require("@eslint/js");
 const globals = require("globals");

@@ -1,3 +1,4 @@
+// @ts-check
 // The BullMQ clients of bench/large/job-queue.
 //
 //   node bullmq.cjs fill PORT JOBS
@@ -10,17 +11,20 @@ const PRODUCERS = 4;
 const [mode, portList, amount, concurrency] = process.argv.slice(2);
 const ports = portList.split(",").map(Number);
 
+/** @param {number} client */
 function options(client) {
   const connection = { host: "127.0.0.1", port: ports[client % ports.length], maxRetriesPerRequest: null };
   // Kvrocks reports Redis version 4, which BullMQ refuses.
   return { connection, skipVersionCheck: true };
 }
 
+/** @param {unknown} error */
 function fail(error) {
   console.error(error);
   process.exit(1);
 }
 
+/** @param {number} jobs */
 async function fill(jobs) {
   const queue = new Queue("jobs", options(0));
   for (let added = 0; added < jobs; added += 1000) {
@@ -30,6 +34,7 @@ async function fill(jobs) {
   await queue.close();
 }
 
+/** @param {number} seconds */
 async function work(seconds) {
   let completed = 0;
   let running = true;

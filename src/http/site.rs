@@ -17,7 +17,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// Path, content type and contents.
-pub(super) const FILES: [(&str, &str, &str); 14] = [
+pub(super) const FILES: [(&str, &str, &str); 15] = [
     ("/", HTML, include_str!("site/index.html")),
     ("/site/page.css", CSS, include_str!("site/page.css")),
     ("/site/icon.svg", IMAGE, include_str!("site/icon.svg")),
@@ -28,6 +28,7 @@ pub(super) const FILES: [(&str, &str, &str); 14] = [
     ("/site/entities.js", SCRIPT, include_str!("site/entities.js")),
     ("/site/keys.js", SCRIPT, include_str!("site/keys.js")),
     ("/site/browser.js", SCRIPT, include_str!("site/browser.js")),
+    ("/site/find.js", SCRIPT, include_str!("site/find.js")),
     ("/site/value.js", SCRIPT, include_str!("site/value.js")),
     ("/site/verdict.js", SCRIPT, include_str!("site/verdict.js")),
     ("/site/requests.js", SCRIPT, include_str!("site/requests.js")),

@@ -218,6 +218,8 @@ async fn page_and_its_assets_are_served_with_security_headers() {
         }
         let named = body.split('"').filter(|word| word.starts_with("/site/")).map(str::to_owned);
         let imported = body.split('"').filter_map(|word| word.strip_prefix("./"));
+        // Only the type checker reads declarations.
+        let imported = imported.filter(|name| !name.ends_with(".d.ts"));
         let imported = imported.map(|name| format!("/site/{name}"));
         seen.push(path);
         for next in named.chain(imported) {

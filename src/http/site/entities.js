@@ -1,31 +1,49 @@
+// @ts-check
 // Entity types, the quarantine and the dead letters. Without entities, the section stays hidden and fetches nothing.
 
+import { find } from "./find.js";
 import { el, number, say, shown } from "./text.js";
+
+/** @import { EntitiesView, NodeView } from "./views.d.ts" */
 
 const REFRESH_MILLIS = 2000;
 
+/** @param {string} value */
 const text = (value) => shown(new TextEncoder().encode(value));
+/** @param {string} value */
 const reason = (value) => text(value.replaceAll("\n", " "));
+/** @param {string} value */
 const code = (value) => el("code", { class: "bytes" }, text(value));
+/** @param {number} millis */
 const time = (millis) => (millis < 8e15 ? new Date(millis).toISOString().slice(0, 19).replace("T", " ") : "–");
 
+/** @param {NodeView} node */
 function hasEntities(node) {
-  const { types = {}, waiting = {}, dead_letters, quarantined } = node.status?.entities ?? {};
+  const { types = {}, waiting = {}, dead_letters = 0, quarantined = 0 } = node.status?.entities ?? {};
   return Object.keys({ ...types, ...waiting }).length > 0 || dead_letters > 0 || quarantined > 0;
 }
 
-/** Fills a table, unless its rows are unchanged, so that a selection stays. */
+/**
+ * Fills a table, unless its rows are unchanged, so that a selection stays.
+ * @param {HTMLElement} box
+ * @param {(Node | string)[][]} rows
+ */
 function fill(box, rows) {
   const titles = [...box.querySelectorAll("thead th")].map((title) => title.textContent);
   const body = el("tbody", {}, ...rows.map(([name, ...cells]) => el("tr", {},
     el("th", { scope: "row" }, name),
     ...cells.map((cell, at) => el("td", { "data-title": titles[at + 1], class: titles[at + 1] === "Reason" ? "bad" : undefined }, cell)))));
-  if (!body.isEqualNode(box.querySelector("tbody"))) box.querySelector("tbody").replaceWith(body);
+  if (!body.isEqualNode(box.querySelector("tbody"))) find(box, "tbody", HTMLElement).replaceWith(body);
   box.hidden = rows.length === 0;
 }
 
+/**
+ * @param {HTMLElement} root
+ * @param {EntitiesView} view
+ */
 function show(root, { types, missing, faults }) {
-  const part = (id) => root.querySelector(`#${id}`);
+  /** @param {string} id */
+  const part = (id) => find(root, `#${id}`, HTMLElement);
   const warnings = Object.entries(missing).map(([node, names]) => `Node ${node} lacks entity types that other nodes have: ${text(names.join(", "))}`);
   if (faults?.error) warnings.push(`${number(faults.dead_letter_count)} dead letters and ${number(faults.quarantine_count)} message types in quarantine cannot be read: ${faults.error}`);
   part("entity-warnings").replaceChildren(...warnings.map((warning) => el("li", {}, warning)));
@@ -41,7 +59,10 @@ function show(root, { types, missing, faults }) {
     code(letter.id), time(letter.at), text(`${letter.kind} ${letter.message}`), code(letter.from), code(letter.to), String(letter.tries), reason(letter.reason)]));
 }
 
-/** Returns a function to call with each new status of the nodes. */
+/**
+ * @param {HTMLElement} root
+ * @returns {(nodes: NodeView[]) => Promise<void>} A function to call with each new status of the nodes.
+ */
 export function entities(root) {
   let next = 0;
   return async (nodes) => {

@@ -1,7 +1,11 @@
+// @ts-check
 // One page of a key's value, for each type. Keys and values become text nodes only.
 
 import { bytesOf, el, number, shown, size, span } from "./text.js";
 
+/** @import { ClippedBytes, ElementRow, TextPart, ValuePage } from "./views.d.ts" */
+
+/** @type {Record<string, {name: string, unit?: string, position?: string, titles?: string[]}>} */
 const TYPES = {
   string: { name: "string", position: "byte" },
   entity: { name: "entity", position: "byte" },
@@ -15,24 +19,31 @@ const TYPES = {
 /** @param {string} type The reply of TYPE. */
 export const typeName = (type) => TYPES[type]?.name ?? type;
 
-/** @returns {string | undefined} What a cursor of this type means, if a reader can enter one. */
+/**
+ * @param {string} type
+ * @returns {string | undefined} What a cursor of this type means, if a reader can enter one.
+ */
 export const positionName = (type) => TYPES[type]?.position;
 
+/** @param {ClippedBytes} part */
 function clipped({ hex, bytes }) {
   const rest = bytes > hex.length / 2 ? [el("small", {}, ` … ${size(bytes)} in all`)] : [];
   return el("span", {}, bytes ? el("code", { class: "bytes" }, shown(bytesOf(hex))) : el("small", {}, "empty"), ...rest);
 }
 
-function entry({ parts, fields }) {
+/** @param {ElementRow} row */
+function entry({ parts, fields = 0 }) {
   const lines = [];
   for (let at = 0; at < parts.length; at += 2) lines.push(el("dt", {}, clipped(parts[at])), el("dd", {}, clipped(parts[at + 1])));
   const hidden = fields - parts.length / 2;
   return el("div", {}, el("dl", {}, ...lines), hidden ? el("small", {}, `and ${number(hidden)} more fields`) : "");
 }
 
+/** @param {ValuePage} page */
 function table({ type, rows }) {
   const expires = rows.some((row) => row.ttl_millis !== undefined);
-  const titles = [...TYPES[type].titles, ...(expires ? ["Expires"] : [])];
+  const titles = [...(TYPES[type].titles ?? []), ...(expires ? ["Expires"] : [])];
+  /** @param {ElementRow} row */
   const cells = (row) => [
     row.at,
     ...(type === "stream" ? [entry(row)] : row.parts.map(clipped)),
@@ -45,20 +56,25 @@ function table({ type, rows }) {
       el("tbody", {}, ...rows.map((row) => el("tr", {}, ...cells(row).map((cell) => el("td", { class: typeof cell === "string" ? "short" : undefined }, cell)))))));
 }
 
-function textPart({ type, length, text }) {
+/**
+ * @param {ValuePage} page
+ * @param {TextPart} text
+ */
+function textPart({ type, length }, text) {
   const bytes = bytesOf(text.hex);
   const notes = [];
   if (type === "entity") notes.push(text.is_json ? "The state as JSON." : "The state as it is stored: this node cannot decode it, or the entity has ended.");
-  if (bytes.length < length) notes.push(`${number(bytes.length)} bytes from offset ${number(text.offset)}.`);
+  if (length !== null && bytes.length < length) notes.push(`${number(bytes.length)} bytes from offset ${number(text.offset)}.`);
   // JSON has its own escapes, which `shown` would double.
   const words = text.is_json ? new TextDecoder().decode(bytes).replace(/[^\n\P{C}]/gu, (odd) => shown(new TextEncoder().encode(odd))) : shown(bytes);
   return [el("pre", { tabindex: "0", "aria-label": "Value" }, words), el("p", { class: "hint" }, notes.join(" "))];
 }
 
+/** @param {number} millis */
 const expiry = (millis) => (millis < 0 ? "never" : `in ${millis >= 2 * 86_400_000 ? `${number(Math.floor(millis / 86_400_000))} days` : span(millis)}`);
 
 /**
- * @param {object} page A response of /view/value.
+ * @param {ValuePage} page A response of /view/value.
  * @returns {HTMLElement[]}
  */
 export function valuePage(page) {
@@ -67,6 +83,6 @@ export function valuePage(page) {
   const facts = [["Type", typeName(page.type)]];
   if (page.length !== null) facts.push(page.text ? ["Size", size(page.length)] : [TYPES[page.type].unit, number(page.length)]);
   if (page.ttl_millis !== null) facts.push(["Expires", expiry(page.ttl_millis)]);
-  const contents = page.text ? textPart(page) : [page.rows.length ? table(page) : el("p", {}, "This page has no elements.")];
+  const contents = page.text ? textPart(page, page.text) : [page.rows.length ? table(page) : el("p", {}, "This page has no elements.")];
   return [el("dl", { class: "facts" }, ...facts.flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, value)])), ...contents];
 }

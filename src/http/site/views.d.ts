@@ -1,0 +1,50 @@
+// The JSON of the routes below /view, as src/http/view serializes it. Only the type checker reads this file.
+
+export interface ListingPage {
+  keys: { hex: string; type: string | null }[];
+  next: string | null;
+}
+
+export interface ClippedBytes {
+  hex: string;
+  bytes: number;
+}
+
+export interface ElementRow {
+  at?: string;
+  parts: ClippedBytes[];
+  score?: string;
+  ttl_millis?: number;
+  fields?: number;
+}
+
+export interface TextPart {
+  offset: number;
+  hex: string;
+  is_json: boolean;
+}
+
+export interface ValuePage {
+  type: string;
+  ttl_millis: number | null;
+  length: number | null;
+  text: TextPart | null;
+  rows: ElementRow[];
+  next: string | null;
+}
+
+export interface NodeView {
+  status?: { entities?: { types?: object; waiting?: object; dead_letters?: number; quarantined?: number } } | null;
+}
+
+export interface EntitiesView {
+  types: Record<string, { messages: string[]; nodes: number[]; handled_per_second: number; refused_per_second: number; waiting: number }>;
+  missing: Record<string, string[]>;
+  faults: {
+    dead_letter_count: number;
+    dead_letters: { id: string; at: number; kind: string; from: string; to: string; message: string; tries: number; reason: string }[];
+    quarantine_count: number;
+    quarantine: { message: string; entity: string; reason: string; node: number; at: number }[];
+    error: string | null;
+  } | null;
+}
