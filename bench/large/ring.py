@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 
 NODE_IDS = (5554, 5556, 5558, 5560, 5562)
-RELEASE_BINARY = pathlib.Path(__file__).resolve().parents[2] / "target/release/dynamo"
+RELEASE_BINARY = pathlib.Path(__file__).resolve().parents[2] / "target/dist/dynamo"
 
 
 def free_ports(count: int) -> list[int]:
