@@ -50,6 +50,8 @@
 //! | send messages and watch state | [`EntityRef`], [`EntityWatch`] |
 //! | test with faults in simulated time | [`harness`] |
 //! | run the same tests on real processes | [`processes`] |
+//! | name the commands, replies and histories of these tests | [`types`] |
+//! | run an actix actor beside a node | [`node`] |
 //!
 //! The package also builds the `dynamo` command, which runs nodes and serves Redis clients.
 //! `docs/actors.md` in the repository is the guide to entities.
@@ -78,14 +80,19 @@ pub mod harness;
 #[doc(hidden)]
 pub mod http;
 mod local;
+pub mod node;
 pub mod processes;
 #[doc(hidden)]
 pub mod resp;
+#[cfg(test)]
+#[path = "../tests/seeds/mod.rs"]
+mod seeds;
 #[doc(hidden)]
 pub mod server;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "tls"), path = "tls/without_tls.rs")]
 pub mod tls;
+pub mod types;
 #[doc(hidden)]
 pub mod users;
 

@@ -31,6 +31,7 @@ pub mod detector;
 pub mod entity;
 #[doc(hidden)]
 pub mod flow;
+mod former_paths;
 #[cfg(feature = "harness")]
 pub mod harness;
 #[doc(hidden)]
@@ -51,3 +52,6 @@ pub mod settings;
 pub mod storage;
 #[doc(hidden)]
 pub mod transaction;
+
+#[doc(hidden)]
+pub use former_paths::*;

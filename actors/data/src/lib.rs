@@ -34,6 +34,7 @@ pub mod common;
 pub mod dispatch;
 #[doc(hidden)]
 pub mod entity;
+mod former_paths;
 #[doc(hidden)]
 pub mod frame;
 #[doc(hidden)]
@@ -52,3 +53,5 @@ pub use dispatch::exec::{
     WatchedKey, arguments as exec_arguments, group::arguments as group_arguments,
     refused as refused_in_exec,
 };
+#[doc(hidden)]
+pub use former_paths::*;

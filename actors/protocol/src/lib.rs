@@ -33,8 +33,10 @@ pub mod checker;
 pub mod clients;
 #[doc(hidden)]
 pub mod codec;
+pub mod command;
 #[doc(hidden)]
 pub mod effect;
+mod former_paths;
 pub mod message;
 #[doc(hidden)]
 pub mod names;
@@ -54,7 +56,5 @@ pub mod time;
 #[doc(hidden)]
 pub mod transaction;
 
-/// Commands and replies, and `apply`, which executes a command on one key.
-pub mod command {
-    pub use simpledynamo_data::{dispatch::apply, operation::*};
-}
+#[doc(hidden)]
+pub use former_paths::*;

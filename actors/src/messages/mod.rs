@@ -19,6 +19,13 @@ pub use internal::*;
 pub use ring::*;
 pub use simpledynamo_protocol::routing::Verdict;
 
+// The paths of release 0.2.0.
+#[doc(hidden)]
+pub use self::{
+    Broadcast as TellAll, ExportKeys as AskChosen, ExportPage as ChosenPage, Liveness as Standing,
+    RequestStats as RequestFigures,
+};
+
 use crate::{
     bridge::{Counters, LinkStats},
     common::{

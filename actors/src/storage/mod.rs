@@ -66,7 +66,10 @@ pub use row::{fuzz, fuzz_seed};
 pub use set_aside::damaged_stores;
 pub use volatile::{CommitFault, VolatileStore};
 
-use crate::settings::Durability;
+// The paths of release 0.2.0.
+#[doc(hidden)]
+pub use crate::settings::{Durability, SyncMethod};
+
 use simpledynamo_protocol::{
     chain,
     effect::Write,

@@ -33,6 +33,13 @@ pub use invocation::{Invocation, idempotency_id, invocations, is_atomic, is_dele
 pub use report::{DeliveryOutcome, DeliveryReport};
 pub use snapshot::EntitySnapshot;
 
+// The paths of release 0.2.0.
+#[doc(hidden)]
+pub use self::{
+    EntitySnapshot as SeenState, EntitySummary as ShownEntity, MessageStats as MessageFigures,
+    OutgoingMessage as Letter,
+};
+
 /// The hash in database 0 of the message types whose handlers have crashed or hung. It maps
 /// `TYPE/MESSAGE` to a description in JSON. `HDEL` releases a type.
 pub const QUARANTINE: &str = "@entities/quarantine";

@@ -35,6 +35,10 @@ pub use ring::*;
 pub use rounds::*;
 pub use table::{Message, MessageClass, MessageKind};
 
+// The paths of release 0.2.0.
+#[doc(hidden)]
+pub use self::{MessageClass as Family, MessageKind as Kind, QueryId as Ask, StoredRecord as Held};
+
 use crate::ring::NodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,0 +1,3 @@
+//! Commands and replies, and `apply`, which executes a command on one key.
+
+pub use simpledynamo_data::{dispatch::apply, operation::*};
