@@ -5,9 +5,10 @@
 //! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
 //! of hash fields. Format 5 (a85240e) adds the retries, answers and named timers of entities.
 //! Format 6 (5196b15) adds the catalog; its archives also have a users file and a backup. Format 7
-//! (468a27a) adds the ring map; `ring_map.rs` describes its archives.
+//! (468a27a) adds the ring map; `ring_map.rs` describes its archives. Release 0.3.0 (29c86ae) has
+//! format 7, too.
 //!
-//! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and five data
+//! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
 //! release documented it. These files never change.
 
@@ -17,10 +18,14 @@ mod catalog;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;
+mod paths;
+#[path = "29c86ae/programs.rs"]
+mod programs_of_29c86ae;
 #[path = "2b1d859/programs.rs"]
 mod programs_of_2b1d859;
 #[path = "b195911/programs.rs"]
 mod programs_of_b195911;
+mod release_0_3;
 mod ring_changes;
 mod ring_map;
 #[path = "../support/mod.rs"]

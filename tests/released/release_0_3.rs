@@ -1,0 +1,86 @@
+//! The data of release 0.3.0 (29c86ae): every type, pages, a second database, an entity, the catalog
+//! and a backup, on three nodes.
+//!
+//! The quorums have slot placement and a changed ring, and the chains have SHA-1 placement. All nodes
+//! were restarted after the first half of the writes, and killed after the second.
+
+use crate::{Client, Cluster, support::WAIT_TIMEOUT, unpack};
+use serde::{Deserialize, Serialize};
+use simpledynamo::{Cx, Handle, Ring, entity};
+
+const KEYS_PER_TYPE: u64 = 40;
+const YEAR_2100: u64 = 4_102_444_800_000;
+const SCRIPT: &str = "1fa00e76656cc152ad327c13fe365858fd7be306";
+
+fn check_data(cluster: &Cluster) {
+    for address in &cluster.clients {
+        let mut client = Client::connect(*address).unwrap();
+        let mut expect = |command: &str, expected: &str| {
+            assert_eq!(client.ask(command).join(" "), expected, "{command}");
+        };
+        for n in 0..KEYS_PER_TYPE {
+            expect("SELECT 3", "+OK");
+            expect(&format!("GET key:{n}"), "other");
+            expect("SELECT 0", "+OK");
+            expect(&format!("GET key:{n}"), &n.to_string());
+            expect(&format!("PEXPIRETIME key:{n}"), &format!(":{}", YEAR_2100 + n));
+            expect(&format!("EXISTS deleted:{n}"), ":0");
+            expect(&format!("LRANGE list:{{{n}}} 0 -1"), &format!("a {n}"));
+            expect(&format!("SMEMBERS set:{{{n}}}"), &format!("m{n}"));
+            expect(&format!("ZRANGE zset:{n} 0 -1 WITHSCORES"), &format!("m {n}"));
+            expect(&format!("XRANGE stream:{n} - +"), &format!("7-{n} f v"));
+            expect(&format!("HGET paged f{n}"), &format!("{n:02000}"));
+        }
+        expect("HPEXPIRETIME paged FIELDS 2 f0 f1", &format!(":{YEAR_2100} :-1"));
+        expect("TYPE counter/visits", "+entity");
+        expect("CONFIG GET slowlog-max-len", "slowlog-max-len 7");
+        expect(&format!("EVALSHA {SCRIPT} 0"), ":42");
+        expect("AUTH app secret", "+OK");
+        assert!(client.ask("DEL key:0")[0].starts_with("-NOPERM"));
+    }
+}
+
+fn check_archive(archive: &str) {
+    let cluster = Cluster::start(archive);
+    cluster.run("status --wait 120s");
+    check_data(&cluster);
+    assert_eq!(Client::connect(cluster.clients[0]).unwrap().ask("FLUSHALL"), ["+OK"]);
+    cluster.run("restore all.rdb");
+    check_data(&cluster);
+}
+
+#[test]
+fn quorums_of_29c86ae_keep_their_data() {
+    check_archive("29c86ae/quorum.tar.gz");
+}
+
+#[test]
+fn chains_of_29c86ae_keep_their_data() {
+    check_archive("29c86ae/chain.tar.gz");
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Counter(u64);
+#[derive(Serialize, Deserialize)]
+struct Add(u64);
+
+impl Handle<Add> for Counter {
+    type Reply = u64;
+    fn handle(&mut self, Add(n): Add, _: &mut Cx<Self>) -> u64 {
+        self.0 += n;
+        self.0
+    }
+}
+
+entity!(Counter as "counter": Add);
+
+#[tokio::test]
+async fn an_entity_of_29c86ae_keeps_its_state() {
+    let (home, _) = unpack("29c86ae/chain.tar.gz");
+    let nodes = [1, 2, 3].map(|id| {
+        let joining = Ring::open(home.path().join("cluster.toml")).unwrap().with::<Counter>();
+        joining.data_dir(home.path().join("data")).join(id).unwrap()
+    });
+    let visits = nodes[0].get::<Counter>("visits").within(WAIT_TIMEOUT);
+    assert_eq!(visits.ask(Add(1)).await.unwrap(), KEYS_PER_TYPE + 1);
+}
