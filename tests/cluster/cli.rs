@@ -3,7 +3,11 @@
 //! Each test uses free ports and a temporary directory. `up` is killed on drop, and its nodes exit
 //! with it.
 
-use crate::support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
+use crate::{
+    signals::send_signal,
+    support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports},
+};
+use nix::sys::signal::Signal;
 use std::{
     fs,
     io::{BufRead, BufReader, ErrorKind, Read, Write},
@@ -143,14 +147,13 @@ struct Up {
 }
 
 impl Up {
-    fn signal(&self, signal: &str) {
-        let pid = self.child.id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
+    fn signal(&self, signal: Signal) {
+        send_signal(self.child.id(), signal);
     }
 
     /// Sends SIGTERM and returns the exit code.
     fn stop(mut self) -> i32 {
-        self.signal("-TERM");
+        self.signal(Signal::SIGTERM);
         self.child.wait().unwrap().code().unwrap()
     }
 }
@@ -548,14 +551,14 @@ fn hangup_stops_up_but_not_under_nohup() {
     let mut with_sighup = Command::new("env");
     with_sighup.arg("--default-signal=HUP").arg(env!("CARGO_BIN_EXE_dynamo")).arg("up");
     let mut up = sandbox.up_by(with_sighup.current_dir(sandbox.path()));
-    up.signal("-HUP");
+    up.signal(Signal::SIGHUP);
     assert_eq!(up.child.wait().unwrap().code(), Some(0));
     assert!(sandbox.up_stderr().contains("SIGHUP: stopping 5 nodes"), "{}", sandbox.up_stderr());
 
     let mut command = Command::new("nohup");
     command.arg(env!("CARGO_BIN_EXE_dynamo")).arg("up").current_dir(sandbox.path());
     let up = sandbox.up_by(&mut command);
-    up.signal("-HUP");
+    up.signal(Signal::SIGHUP);
     assert_eq!(sandbox.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
     assert_eq!(up.stop(), 0);
     assert!(sandbox.up_stderr().contains("SIGTERM: stopping 5 nodes"), "{}", sandbox.up_stderr());
@@ -643,7 +646,7 @@ fn log_is_rotated_and_reopened_on_sighup() {
     let file = |name: &str| sandbox.path().join("data/5556").join(name);
     let hang_up = |message| {
         let pid = fs::read_to_string(file("pid")).unwrap();
-        assert!(Command::new("kill").args(["-HUP", pid.trim()]).status().unwrap().success());
+        send_signal(pid.trim().parse().unwrap(), Signal::SIGHUP);
         until(message, || fs::read_to_string(file("log")).is_ok_and(|log| log.contains("SIGHUP")));
     };
     // Move the file, as logrotate does.
@@ -695,12 +698,13 @@ fn get_escapes_values_on_a_terminal() {
     let value = "\x1b]0;owned\x07 \"Grüße\"";
     sandbox.succeed(&["set", "k", value]);
     assert_eq!(sandbox.succeed(&["get", "k"]), format!("{value}\n"), "a pipe gets it as it is");
-    let mut terminal = Command::new("script");
-    let get = format!("{} get k", env!("CARGO_BIN_EXE_dynamo"));
-    terminal.args(["--quiet", "--return", "--command", &get, "/dev/null"]);
-    terminal.current_dir(sandbox.path()).stdin(Stdio::null());
-    let (code, out, err) = decode(terminal.output().unwrap());
+    let terminal = nix::pty::openpty(None, None).unwrap();
+    let mut get = dynamo();
+    get.args(["get", "k"]).current_dir(sandbox.path()).stdout(terminal.slave);
+    let (code, _, err) = decode(get.output().unwrap());
     assert_eq!((code, err.as_str()), (0, ""));
+    drop(get);
+    let out = BufReader::new(fs::File::from(terminal.master)).lines().next().unwrap().unwrap();
     assert_eq!(out.trim_end(), r#""\x1b]0;owned\a \"Grüße\"""#);
     assert_eq!(up.stop(), 0);
 }
@@ -794,8 +798,7 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     assert_eq!(decode(), "READY=1");
     // Only the first node is checked: the others may still be starting.
     assert_ne!(sandbox.states()[0].1, "starting");
-    let pid = nodes.0[0].id().to_string();
-    assert!(Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
+    send_signal(nodes.0[0].id(), Signal::SIGTERM);
     assert_eq!(decode(), "STOPPING=1");
     assert!(nodes.0[0].wait().unwrap().success());
 }
@@ -826,14 +829,13 @@ fn sighup_reloads_the_configuration() {
     ];
     for (text, expected) in files {
         fs::write(&path, text).unwrap();
-        let hangup = Command::new("kill").args(["-HUP", &node.id().to_string()]).status();
-        assert!(hangup.unwrap().success());
+        send_signal(node.id(), Signal::SIGHUP);
         let line = log
             .find(|line| line.contains("was reloaded") || line.contains("not reloaded"))
             .unwrap();
         assert!(line.contains(expected), "{line}");
     }
-    assert!(Command::new("kill").arg(node.id().to_string()).status().unwrap().success());
+    send_signal(node.id(), Signal::SIGTERM);
     assert!(node.wait().unwrap().success());
 }
 
@@ -876,7 +878,7 @@ fn fdatasync_is_used_if_configured_and_keys_survive_a_switch() {
 /// Starts and stops a node with each stop signal. Returns its startup logs.
 fn runs_and_stops(sandbox: &Sandbox) -> String {
     let mut logged = String::new();
-    for signal in ["-TERM", "-INT"] {
+    for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let mut node = sandbox.command(&["node", "5554"]).stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(node.stderr.take().unwrap());
         let mut line = String::new();
@@ -886,16 +888,14 @@ fn runs_and_stops(sandbox: &Sandbox) -> String {
             logged.push_str(&line);
         }
         assert!(line.contains(" INFO  5554 "), "{line}");
-        assert!(
-            Command::new("kill").args(["-HUP", &node.id().to_string()]).status().unwrap().success()
-        );
+        send_signal(node.id(), Signal::SIGHUP);
         while !line.contains("SIGHUP: ") {
             line.clear();
             assert_ne!(log.read_line(&mut line).unwrap(), 0, "a hangup has ended the node");
         }
         let pid = fs::read_to_string(sandbox.path().join("data/5554/pid")).unwrap();
         assert_eq!(pid.trim(), node.id().to_string());
-        assert!(Command::new("kill").args([signal, pid.trim()]).status().unwrap().success());
+        send_signal(node.id(), signal);
         let mut rest = String::new();
         log.read_to_string(&mut rest).unwrap();
         assert_eq!(node.wait().unwrap().code(), Some(0), "{rest}");

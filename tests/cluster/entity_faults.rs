@@ -199,7 +199,7 @@ fn jobs_and_watchers_survive_ring_changes_and_faults() -> Result<(), Failure> {
     // A clock that jumps by hours ends the hour for which an entity keeps its idempotency keys.
     let is_jump = |fault: &str| fault.contains("jumps by") && fault.contains("00000 ms");
     let cases = cases.filter(|case| !case.schedule().iter().any(|(_, fault)| is_jump(fault)));
-    for (case, _) in cases.zip(0..number("COUNT", 8)) {
+    for (case, _) in cases.zip(0..number("COUNT", crate::seeds::by_scale(3, 8))) {
         run_jobs(&case).map_err(|failure| Failure { text: format!("{case}\n{failure}") })?;
     }
     Ok(())

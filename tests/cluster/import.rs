@@ -1,12 +1,16 @@
 //! `backup`, `restore` and `import` against a node. `tests/external/clients/import.py` uses real
 //! servers.
 
-use crate::one_node::{OneNode, command_in, until};
+use crate::{
+    one_node::{OneNode, command_in, until},
+    signals::send_signal,
+};
+use nix::sys::signal::Signal;
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
     net::TcpListener,
-    process::{Command, Stdio},
+    process::Stdio,
     thread,
 };
 
@@ -48,7 +52,7 @@ fn a_backup_that_ends_early_leaves_no_file() {
     until("the partial file", || partial.exists());
     let (code, text) = node.run(&["backup", "slow.rdb"]);
     assert!(code == 1 && text.contains("another backup") && partial.exists(), "{text}");
-    assert!(Command::new("kill").arg(backup.id().to_string()).status().unwrap().success());
+    send_signal(backup.id(), Signal::SIGTERM);
     assert_eq!(backup.wait().unwrap().code(), Some(1));
     assert!(!partial.with_extension("partial-lock").exists());
     assert!(!partial.exists() && !node.path().join("slow.rdb").exists());

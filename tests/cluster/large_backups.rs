@@ -4,7 +4,9 @@ use crate::{
     nodes::LocalNodes,
     one_node::{OneNode, command_in, until},
     resp_connection::RespConnection,
+    signals::send_signal,
 };
+use nix::sys::signal::Signal;
 use simpledynamo_data::value::Datum;
 use std::{fs, process::Stdio};
 
@@ -156,11 +158,8 @@ fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
     let arguments = ["backup", "slow.rdb", "--rate", "400KiB", "--no-snapshot"];
     let mut backup = command_in(node.path(), &arguments);
     let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-    let pid = backup.id().to_string();
-    let signal =
-        |name: &str| std::process::Command::new("kill").args([name, &pid]).status().unwrap();
     until("the first pages", || client.ask("INFO commandstats").contains("dynamo|pages"));
-    signal("-STOP");
+    send_signal(backup.id(), Signal::SIGSTOP);
     client.ok("DEL list");
     client.fill("RPUSH list", 1_000, |n| element(n + 5));
     until("garbage collection", || {
@@ -168,7 +167,7 @@ fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
         client.ok("LRANGE list 0 -1");
         !has_old_page(&mut client)
     });
-    signal("-CONT");
+    send_signal(backup.id(), Signal::SIGCONT);
     assert!(backup.wait().unwrap().success());
     client.ok("DEL list");
     assert_eq!(node.run(&["restore", "slow.rdb"]).0, 0);

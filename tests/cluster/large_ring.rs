@@ -4,10 +4,9 @@ use crate::{nodes::LocalNodes, one_node::until, resp_connection::RespConnection}
 use std::time::{Duration, Instant};
 
 const IDS: [&str; 12] = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12"];
-const ROUNDS: usize = 200;
 /// Without a wake-up, a blocked client waits a second for its node's next poll.
 const LATE: Duration = Duration::from_millis(500);
-const LATE_ROUNDS_MAX: usize = 5;
+const ROUNDS_PER_LATE_ROUND: usize = 40;
 
 fn started() -> LocalNodes {
     let mut nodes = LocalNodes::new(&IDS, "quorum");
@@ -27,6 +26,7 @@ fn connect(nodes: &LocalNodes, id: &str) -> RespConnection {
 fn until_cheap(nodes: &LocalNodes, ids: &[&str], frames: usize, mut round: impl FnMut(usize)) {
     let metric = |id: &&str| nodes.metric(id, "dynamo_bridge_sent_frames_total");
     let sent = || ids.iter().map(metric).sum::<usize>();
+    let count = crate::seeds::by_scale(40, 200);
     let mut rounds = 0..;
     let mut is_late = |number: &usize| {
         let began = Instant::now();
@@ -35,13 +35,14 @@ fn until_cheap(nodes: &LocalNodes, ids: &[&str], frames: usize, mut round: impl 
     };
     until("a round needs few frames and is not late", || {
         let (began, before) = (Instant::now(), sent());
-        if rounds.by_ref().take(ROUNDS).filter(&mut is_late).count() > LATE_ROUNDS_MAX {
+        if rounds.by_ref().take(count).filter(&mut is_late).count() > count / ROUNDS_PER_LATE_ROUND
+        {
             return false;
         }
         let (took, after_rounds) = (began.elapsed(), sent());
         until("the idle period ends", || began.elapsed() >= 2 * took);
         let idle = sent() - after_rounds;
-        after_rounds - before < frames * ROUNDS + idle
+        after_rounds - before < frames * count + idle
     });
 }
 

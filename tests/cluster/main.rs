@@ -4,7 +4,6 @@
 #![allow(clippy::print_stdout, reason = "notes, shown with --nocapture")]
 
 #[path = "../seeds/mod.rs"]
-#[expect(dead_code, reason = "no simulation with a list of failed seeds runs here")]
 mod seeds;
 #[path = "../support/mod.rs"]
 mod support;
@@ -13,6 +12,7 @@ mod all_clients;
 mod backends;
 mod catalog;
 mod cli;
+mod cores;
 mod entity_checks;
 mod entity_faults;
 mod failover;
@@ -33,6 +33,7 @@ mod ring_changes;
 mod ring_features;
 mod scripts;
 mod setup;
+mod signals;
 mod simulate;
 mod snapshot_backups;
 mod stalls;

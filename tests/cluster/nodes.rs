@@ -2,12 +2,10 @@
 
 use crate::{
     one_node::command_in,
+    signals::send_signal,
     support::{LONG_DEADLINE, free_ports},
 };
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use nix::sys::signal::Signal;
 use std::{
     collections::BTreeMap,
     fs,
@@ -92,7 +90,7 @@ impl LocalNodes {
     }
 
     pub(crate) fn signal(&self, id: &str, signal: Signal) {
-        kill(Pid::from_raw(self.running[id].id().try_into().unwrap()), signal).unwrap();
+        send_signal(self.running[id].id(), signal);
     }
 
     pub(crate) fn kill(&mut self, id: &str) {

@@ -1,12 +1,17 @@
 //! Acceptance scenarios: six phases of increasing difficulty, plus full crashes and pauses. Each
-//! runs in the simulator and on five real processes, with quorums and with chains.
+//! runs in the simulator and on five real processes, with both strategies and both placements.
 //!
 //! The clients' history is checked for linearizability. No operation may fail, except that one in
 //! flight at a killed node has an unknown outcome. On processes, a timeout during a measured stall
 //! of the host is ignored.
 
+use crate::{seeds, stalls::play_unless_stalled};
+use simpledynamo::{
+    config::{self, Placement},
+    processes::Processes,
+};
 use simpledynamo_actors::{
-    harness::{self, Cluster, Failure, Mix, Pairs, Sim, ms, play, seed_or, sim},
+    harness::{Cluster, Config, Failure, Mix, Pairs, Sim, ms, play, seed_or},
     settings::Replication,
 };
 use simpledynamo_protocol::{
@@ -25,64 +30,104 @@ const CLIENTS: u32 = 10;
 /// The number of seeds per phase in the simulator. Real processes run only one.
 const SEEDS: u64 = 5;
 
-/// Runs each phase as four tests: two backends times two replication strategies.
+/// Runs each phase as two tests, one per backend. The arguments are those of [`on_processes`].
 macro_rules! on_both_backends {
-    ($($phase:ident),* $(,)?) => {
+    ($($phase:ident($replication:ident, $placement:ident)),* $(,)?) => {
         mod simulated {
             $(#[test]
             fn $phase() -> Result<(), super::Failure> {
-                (0..super::SEEDS).try_for_each(|seed| super::play(super::sim(seed), super::$phase))
+                super::simulated(super::$phase)
             })*
-
-            mod chain {
-                $(#[test]
-                fn $phase() -> Result<(), super::super::Failure> {
-                    use super::super::{SEEDS, play, simulated_chains};
-                    (0..SEEDS).try_for_each(|seed| {
-                        play(simulated_chains(seed), super::super::$phase)
-                    })
-                })*
-            }
         }
 
         mod on_processes {
-            $(#[test]
-            fn $phase() -> Result<(), super::Failure> {
-                crate::stalls::play_unless_stalled(1, "", super::$phase)
-            })*
+            use super::{Failure, Placement, Replication};
 
-            mod chain {
-                $(#[test]
-                fn $phase() -> Result<(), super::super::Failure> {
-                    let settings = "replication = \"chain\"";
-                    crate::stalls::play_unless_stalled(1, settings, super::super::$phase)
-                })*
-            }
+            $(#[test]
+            fn $phase() -> Result<(), Failure> {
+                super::on_processes(super::$phase, Replication::$replication, Placement::$placement)
+            })*
         }
     };
 }
 
-fn simulated_chains(seed: u64) -> Sim {
-    harness::Config { replication: Replication::Chain, ..harness::Config::new(seed_or(seed)) }
-        .start()
-}
-
 on_both_backends!(
-    phase_1_basic_operations_and_key_placement,
-    phase_2_concurrent_operations_on_different_keys,
-    phase_3_concurrent_operations_on_the_same_keys,
-    phase_4_every_operation_with_each_node_dead,
-    phase_5_crash_and_recovery_in_the_middle,
-    phase_6_one_node_after_another_crashes_and_recovers,
-    all_five_killed_together_keep_every_acknowledged_write,
-    each_node_in_turn_pauses_under_load,
-    one_node_pauses_for_ten_seconds_of_reads_and_writes,
+    phase_1_basic_operations_and_key_placement(Quorum, Slots),
+    phase_2_concurrent_operations_on_different_keys(Chain, Slots),
+    phase_3_concurrent_operations_on_the_same_keys(Quorum, Slots),
+    phase_4_every_operation_with_each_node_dead(Quorum, Slots),
+    phase_5_crash_and_recovery_in_the_middle(Chain, Slots),
+    phase_6_one_node_after_another_crashes_and_recovers(Quorum, Slots),
+    all_five_killed_together_keep_every_acknowledged_write(Quorum, Sha1),
+    each_node_in_turn_pauses_under_load(Chain, Sha1),
+    one_node_pauses_for_ten_seconds_of_reads_and_writes(Quorum, Sha1),
 );
 
-fn phase_1_basic_operations_and_key_placement(t: &mut impl Cluster) -> Result<(), Failure> {
+type Phase<C> = fn(&mut C) -> Result<(), Failure>;
+
+fn simulated(phase: Phase<Sim>) -> Result<(), Failure> {
+    for seed in 0..seeds::scaled(SEEDS) {
+        for replication in [Replication::Quorum, Replication::Chain] {
+            play(Config { replication, ..Config::new(seed_or(seed)) }.start(), phase)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn simulated_with_slots() {
+    seeds::rerun_with_slots("phases::simulated::");
+}
+
+/// Runs a phase on one cluster, and at full scale also with both strategies and SHA-1 placement.
+fn on_processes(
+    phase: Phase<Processes>,
+    replication: Replication,
+    placement: Placement,
+) -> Result<(), Failure> {
+    let further = seeds::by_scale(&[][..], &[("quorum", "sha1"), ("chain", "sha1")]);
+    let first = (replication.name(), placement.name());
+    for (replication, placement) in BTreeSet::from_iter(further.iter().chain([&first])) {
+        let settings = format!("replication = \"{replication}\"\nplacement = \"{placement}\"");
+        println!("{settings}");
+        play_unless_stalled(1, &settings, phase)?;
+    }
+    Ok(())
+}
+
+/// A cluster whose configuration tells where each key belongs.
+trait ConfiguredRing: Cluster {
+    fn configured_ring(&self) -> Ring;
+}
+
+impl ConfiguredRing for Processes {
+    fn configured_ring(&self) -> Ring {
+        let file = self.directory().join("cluster.toml");
+        config::Cluster::load(&file, &config::Environment::of_process()).unwrap().ring()
+    }
+}
+
+impl ConfiguredRing for Sim {
+    /// Reads the equivalent file, which also shows that the simulator has the ring of real nodes.
+    fn configured_ring(&self) -> Ring {
+        let mut text = include_str!("../../cluster.toml").to_owned();
+        if seeds::has_slots() {
+            text = text.replace("\nplacement = \"sha1\"", "\nplacement = \"slots\"");
+        }
+        if self.ring().map().has_chains {
+            text = text.replace("\nreplication = \"quorum\"", "\nreplication = \"chain\"");
+        }
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        config::Cluster::load(file.path(), &config::Environment::of_process()).unwrap().ring()
+    }
+}
+
+fn phase_1_basic_operations_and_key_placement(t: &mut impl ConfiguredRing) -> Result<(), Failure> {
     let ids = t.ids();
     let at = |i: usize| ids[i % ids.len()];
-    let keys: Vec<String> = (0..60).map(|i| format!("key-{i}")).collect();
+    let tag = |i| if i < 6 { "{tag}" } else { "" };
+    let keys: Vec<String> = (0..60).map(|i| format!("key-{i}{}", tag(i))).collect();
     for (i, key) in keys.iter().enumerate() {
         expect_outcome(t.client(at(i)).get(key)?, "nil", key)?;
         expect_outcome(t.client(at(i)).set(key, "first")?, "OK", key)?;
@@ -91,7 +136,7 @@ fn phase_1_basic_operations_and_key_placement(t: &mut impl Cluster) -> Result<()
         expect_outcome(t.client(at(i + 3)).get(key)?, &format!("\"{key}\""), key)?;
     }
     t.heal_and_settle()?;
-    let ring = Ring::new(ids.iter().copied(), 3);
+    let ring = t.configured_ring();
     for key in &keys {
         same(t.holders(key)?, ring.replicas_of(key.as_bytes()), key)?;
     }
@@ -242,7 +287,7 @@ fn pairs(ids: &[NodeId]) -> impl Iterator<Item = (NodeId, NodeId)> {
 
 /// Returns a workload with almost no think time.
 fn mix(keys: u64) -> Mix {
-    Mix::default().keys(keys).think(ms(0)..ms(1))
+    Mix::default().keys(keys).tagged().think(ms(0)..ms(1))
 }
 
 /// Stops the clients. Checks that operations failed only through a node's crash or a stall of the

@@ -4,7 +4,9 @@ use crate::{
     nodes::LocalNodes,
     one_node::{OneNode, until},
     resp_connection::RespConnection,
+    signals::send_signal,
 };
+use nix::sys::signal::Signal;
 use simpledynamo_data::common::splitmix;
 use std::{
     fs,
@@ -210,15 +212,11 @@ fn after_the_loss_of_its_snapshots_a_file_starts_again_and_a_pipe_fails() {
     assert!(nodes.run("verify part.rdb").is_err());
 
     let backup = spawn(&nodes, "backup all.rdb --rate 2MiB");
-    let pid = backup.id().to_string();
-    let signal = |name: &str| {
-        assert!(std::process::Command::new("kill").args([name, &pid]).status().unwrap().success());
-    };
     let partial = nodes.dir.path().join("all.rdb.partial");
     until("the first part", || partial.metadata().is_ok_and(|file| file.len() > 0));
-    signal("-STOP");
+    send_signal(backup.id(), Signal::SIGSTOP);
     restart_two(&mut nodes);
-    signal("-CONT");
+    send_signal(backup.id(), Signal::SIGCONT);
     let output = backup.wait_with_output().unwrap();
     assert!(output.status.success() && stderr(&output).contains("starts again"), "{output:?}");
     check(&target, &fs::read(nodes.dir.path().join("all.rdb")).unwrap(), "after a restart");

@@ -1,5 +1,6 @@
 //! Runs scenarios on real processes. Each request must succeed, unless the host stalls.
 
+use crate::cores::Cores;
 use simpledynamo::processes::{Config, Processes, timeouts_for_this_host};
 use simpledynamo_actors::harness::{Cluster, Failure, play, seed_or};
 use std::cell::Cell;
@@ -22,6 +23,7 @@ pub(crate) fn play_unless_stalled(
     scenario: impl Fn(&mut Processes) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let config = Config { settings: settings.to_owned(), ..Config::new(seed_or(seed)) };
+    let _core = Cores::take(1);
     play_to_the_end(&config, Processes::timed_out_in_stall, scenario)
 }
 

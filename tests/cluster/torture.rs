@@ -3,16 +3,17 @@
 //! The torture tests run five real processes for some seconds, with every kind of fault at least
 //! once. They always check safety, and check timeouts unless the host was measured to stall.
 
-use crate::seeds;
+use crate::{cores::Cores, seeds};
 use std::{
     fs,
     io::Write,
     process::{Command, Output, Stdio},
-    sync::{Mutex, PoisonError},
 };
 
-/// Lets only one cluster run at a time, so that clusters do not cause timeouts for each other.
-static EXCLUSIVE: Mutex<()> = Mutex::new(());
+/// At full scale a cluster gets both cores that it can keep busy, so that stalls excuse little.
+fn take_cores() -> Cores {
+    Cores::take(seeds::by_scale(1, 2))
+}
 
 fn dynamo(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
@@ -98,7 +99,7 @@ fn a_parse_error_names_its_line() {
 #[cfg(debug_assertions)]
 #[test]
 fn lost_acknowledged_writes_are_detected() {
-    let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _cores = take_cores();
     let dir = tempfile::tempdir().unwrap();
     let mut command = small_torture("0.02", seeds::of_commit());
     // A busy host completes only a few hundred operations, and a lost write shows only if its key
@@ -120,24 +121,24 @@ fn lost_acknowledged_writes_are_detected() {
 
 #[test]
 fn quorums_under_every_kind_of_fault_stay_linearizable() {
-    torture("quorum", "0");
+    torture("quorum", "sha1", "0");
 }
 
 #[test]
 fn chains_under_every_kind_of_fault_stay_linearizable() {
-    torture("chain", "0");
+    torture("chain", "sha1", "0");
 }
 
 #[test]
-fn shards_under_every_kind_of_fault_stay_linearizable() {
-    torture("quorum", "2");
+fn shards_and_slots_under_every_kind_of_fault_stay_linearizable() {
+    torture("quorum", "slots", "2");
 }
 
 /// This seed delays one node by 45 ms for more than 3 s. The node stays in its chains, and
 /// contending transactions must wait for it without being refused.
 #[test]
 fn transactions_behind_a_slow_node_stay_atomic_and_are_not_refused() {
-    let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _cores = take_cores();
     let dir = tempfile::tempdir().unwrap();
     let mut command = small_torture("0.02", 20_279);
     command.args(["--replication", "chain", "--faults", "delay"]);
@@ -151,12 +152,12 @@ fn small_torture(minutes: &str, seed: u64) -> Command {
     command
 }
 
-fn torture(replication: &str, workers: &str) {
-    let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+fn torture(replication: &str, placement: &str, workers: &str) {
+    let _cores = take_cores();
     let dir = tempfile::tempdir().unwrap();
     let record = dir.path().join("history.jsonl");
     let mut command = small_torture("0.1", seeds::of_commit());
-    command.args(["--replication", replication, "--workers", workers]);
+    command.args(["--replication", replication, "--placement", placement, "--workers", workers]);
     command.env("TMPDIR", dir.path()).arg("--record").arg(&record);
     let (code, out, err) = decode(command.output().unwrap());
     assert_eq!(code, 0, "{out}{err}");
@@ -164,6 +165,7 @@ fn torture(replication: &str, workers: &str) {
         out.contains("\nverdict       linearizable, nothing lost, three replicas equal"),
         "{out}"
     );
+    assert!(out.contains(&format!(", placement {placement}, ")), "{out}");
     for fault in
         ["kill", "pause", "partition, both ways", "partition, outward", "partition, inward"]
             .into_iter()

@@ -81,7 +81,10 @@ fn run_all(seeds: impl Iterator<Item = u64>, strategy: Strategy) {
 
 fn fixed_seeds(strategy: Strategy) {
     let from = std::env::var("FROM").ok().and_then(|from| from.parse().ok()).unwrap_or(0);
-    let count = std::env::var("COUNT").ok().and_then(|count| count.parse().ok()).unwrap_or(SEEDS);
+    let count = std::env::var("COUNT")
+        .ok()
+        .and_then(|count| count.parse().ok())
+        .unwrap_or(seeds::scaled(SEEDS));
     run_all((from..from + count).chain(seeds::failed("protocol")), strategy);
 }
 
@@ -97,7 +100,7 @@ fn fixed_seeds_keep_every_chain_invariant() {
 
 fn fresh_seeds(strategy: Strategy) {
     let first = seeds::of_commit();
-    run_all(first..first + FRESH_SEEDS, strategy);
+    run_all(first..first + seeds::scaled(FRESH_SEEDS), strategy);
 }
 
 #[test]
@@ -169,16 +172,16 @@ macro_rules! controls {
 
 controls! {
     control_a_quorum_of_one: Quorum Majority 0,
-    control_a_read_answers_without_write_back: Quorum WriteBack 67,
+    control_a_read_answers_without_write_back: Quorum WriteBack 298,
     control_no_exactly_once_record: Quorum ExactlyOnce 0,
     control_a_volatile_ceiling: Quorum DurableCeiling 2,
-    control_an_answer_before_the_sync: Quorum AnswerAfterSync 2,
+    control_an_answer_before_the_sync: Quorum AnswerAfterSync 32,
     control_a_ballot_used_again_after_a_time_out: Quorum FreshBallot 6,
     control_installing_any_newer_record: Quorum InstallChosen 6,
-    control_a_failed_condition_of_a_retry_unrecorded: Quorum RecordFailure 56,
+    control_a_failed_condition_of_a_retry_unrecorded: Quorum RecordFailure 171,
     control_a_learner_votes_immediately: Quorum LearnerSilent 6,
-    control_votes_from_a_lost_store_count: Quorum LostVotesDropped 67,
-    control_unknown_reported_as_not_applied: Quorum HonestUnknown 6,
+    control_votes_from_a_lost_store_count: Quorum LostVotesDropped 5,
+    control_unknown_reported_as_not_applied: Quorum HonestUnknown 11,
     control_chain_a_tail_answers_without_confirming: Chain TailConfirms 17,
     control_chain_suspicion_alone_removes_a_member: Chain RegisterDecides 4,
     control_chain_an_old_epoch_is_accepted: Chain OldEpochRefused 684,
@@ -203,7 +206,7 @@ fn installing_any_newer_record_loses_chosen_or_observed_data() {
 #[test]
 fn control_results_dropped_without_making_their_requests_stale() {
     let inner = &["stamps", "chosen", "installs", "counts"];
-    let violation = caught(Rule::FinishedIsStale, Strategy::Quorum, 22, inner);
+    let violation = caught(Rule::FinishedIsStale, Strategy::Quorum, 25, inner);
     assert_eq!(violation.rule, "linearizability", "{violation:?}");
 }
 

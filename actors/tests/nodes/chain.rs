@@ -76,7 +76,7 @@ fn tail_paused_for_ten_seconds_never_answers_stale() -> Result<(), Failure> {
         std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
     };
     let from = number("FROM", 0_u64);
-    for seed in from..from + number("COUNT", 10) {
+    for seed in from..from + number("COUNT", crate::seeds::scaled(10)) {
         let mut t = chains(seed);
         for (after, node) in [(100, "5554"), (11_000, "5560"), (22_000, "5558")] {
             t.after(ms(after), move |t| t.pause(node, ms(10_000)));

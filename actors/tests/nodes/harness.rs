@@ -152,19 +152,32 @@ fn swarm_of_fixed_seeds_finds_nothing() {
 #[test]
 fn swarm_of_fresh_seeds_finds_nothing() {
     let first = seeds::of_commit();
-    swarm_of(first..first + FRESH_SEEDS);
+    swarm_of(first..first + seeds::scaled(FRESH_SEEDS));
 }
 
 #[test]
 fn swarm_of_seeds_that_once_failed_finds_nothing() {
-    let failed = seeds::failed("swarm");
-    assert!(failed.contains(&13), "the list is not read: {failed:?}");
-    for seed in failed {
+    assert!(seeds::failed("swarm").contains(&13), "the list is not read");
+    for seed in seeds::failed(if seeds::has_slots() { "slots" } else { "swarm" }) {
         for replication in [Replication::Quorum, Replication::Chain] {
             let outcome = Case::draw(seed).replicated(replication).run();
             assert!(outcome.verdict.is_ok(), "{outcome}");
         }
     }
+}
+
+#[test]
+fn swarm_of_either_placement_starts_with_its_ring() {
+    for replication in [Replication::Quorum, Replication::Chain] {
+        let ring = Case::draw(0).replicated(replication).config().start().ring();
+        assert_eq!(ring.is_classic(), !seeds::has_slots());
+        assert_eq!(ring.is_split(), seeds::has_slots() && replication == Replication::Quorum);
+    }
+}
+
+#[test]
+fn swarm_with_slots_finds_nothing() {
+    seeds::rerun_with_slots("harness::swarm_of_");
 }
 
 #[test]

@@ -24,7 +24,9 @@ fn paged_cases_take_every_path_and_find_nothing() {
     let mut cases = (env_number("FROM").unwrap_or(0)..)
         .map(Case::draw)
         .filter(|case| case.is_paged() && !case.changes_ring());
-    let first = Vec::from_iter(cases.by_ref().take(env_number("COUNT").unwrap_or(12)));
+    let first = Vec::from_iter(
+        cases.by_ref().take(env_number("COUNT").unwrap_or(crate::seeds::by_scale(4, 12))),
+    );
     // Few runs end with a deleted collection, whose row is then removed.
     let further = cases.filter(Case::collects_tombstones).take(40);
     let (mut stats, mut failures, count) = (Figures::default(), 0, first.len());

@@ -45,15 +45,19 @@ fn cases_with_entities_find_nothing() {
     run_cases(|case| case, Case::has_entities, (8, 4));
 }
 
-/// Runs `count` of the swarm's cases. At least `kinds` kinds of change must be decided.
-fn run_cases(
-    adjust: fn(Case) -> Case,
-    is_wanted: fn(&Case) -> bool,
-    (count, kinds): (usize, usize),
-) {
+/// Runs `count` of the swarm's cases. At least `kinds` kinds of change must be decided. The quick
+/// scale stops once they are.
+fn run_cases(adjust: fn(Case) -> Case, is_wanted: fn(&Case) -> bool, (count, kinds): (u64, usize)) {
     let cases = (env_number("FROM").unwrap_or(0)..).map(Case::draw).map(adjust).filter(is_wanted);
     let (mut stats, mut failures) = (Figures::default(), 0);
-    for case in cases.take(env_number("COUNT").unwrap_or(count)) {
+    let at_least = env_number("COUNT").unwrap_or(crate::seeds::scaled(count));
+    let has_kinds = |stats: &Figures| {
+        stats.faults.keys().filter(|kind| kind.starts_with("ring ")).count() >= kinds
+    };
+    for (case, at) in cases.zip(0..env_number("COUNT").unwrap_or(count)) {
+        if at >= at_least && has_kinds(&stats) {
+            break;
+        }
         let outcome = case.run();
         if outcome.verdict.is_err() {
             if env_number("LOG") == Some(1) {
@@ -69,8 +73,7 @@ fn run_cases(
     }
     println!("{stats}");
     assert_eq!(failures, 0);
-    let changes = stats.faults.keys().filter(|kind| kind.starts_with("ring "));
-    assert!(changes.count() >= kinds, "a kind of change was never decided");
+    assert!(has_kinds(&stats), "a kind of change was never decided");
 }
 
 /// Five nodes, whose ring has 16 slots after a change.

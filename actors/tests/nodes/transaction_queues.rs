@@ -208,7 +208,8 @@ async fn use_banks(transactions: Transactions, mut rng: Rng, longest: Rc<Cell<Du
 /// `COUNT` sets the number of crashes.
 #[test]
 fn a_crash_delays_no_transaction_of_another_node_by_more_than_150_ms() -> Result<(), Failure> {
-    let seeds = std::env::var("COUNT").map_or(20, |count| count.parse().unwrap());
+    let seeds =
+        std::env::var("COUNT").map_or(crate::seeds::scaled(20), |count| count.parse().unwrap());
     let crashes = (0..seeds).zip(NODES.into_iter().cycle());
     let waits = crashes.map(|(seed, victim)| longest_wait(seed, victim));
     let mut waits = waits.collect::<Result<Vec<_>, _>>()?;

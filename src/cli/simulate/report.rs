@@ -111,6 +111,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_verdict_names_undecided_keys() {
+        let mut outcome = simpledynamo_actors::harness::swarm(3);
+        let mut undecided = UndecidedKeys::default();
+        undecided.add(&outcome);
+        assert_eq!(undecided.verdict(), "all checks passed");
+        outcome.undecided_keys = vec!["n0".into(), "s1".into()];
+        undecided.add(&outcome);
+        let verdict = undecided.verdict();
+        assert!(
+            verdict.starts_with("no check failed, but linearizability is undecided in 1 seed,")
+        );
+        assert!(verdict.ends_with("\n  seed 3: n0, s1"), "{verdict}");
+    }
+
+    #[test]
     fn runs_are_read_as_they_are_written() {
         for (kind, _) in NAMES {
             let run = SeedRun { seed: 7, entries: 40_213, digest: 0x0123_4567_89ab_cdef, kind };

@@ -350,8 +350,10 @@ impl World {
 #[test]
 fn a_node_with_a_lease_has_every_returned_change() {
     let run = |seed| World::new(seed, None).run().unwrap_or_else(|| panic!("seed {seed}"));
-    let checks: u64 = (0..SEEDS + CHANGING_SEEDS).map(run).sum();
-    assert!(checks > SEEDS * STEPS as u64, "leases or changes are rare: {checks} checks");
+    let fixed = crate::seeds::scaled(SEEDS);
+    let changing = SEEDS..SEEDS + crate::seeds::scaled(CHANGING_SEEDS);
+    let checks: u64 = (0..fixed).chain(changing).map(run).sum();
+    assert!(checks > fixed * STEPS as u64, "leases or changes are rare: {checks} checks");
 }
 
 #[test]

@@ -13,6 +13,8 @@
 mod fixtures;
 mod histories;
 mod scripted_keys;
+#[path = "../../../../tests/seeds/mod.rs"]
+mod seeds;
 mod stores;
 
 mod acceptor;

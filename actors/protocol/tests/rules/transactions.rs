@@ -826,13 +826,12 @@ fn contention_starves_no_node_and_needs_little_delayed_cleanup() {
 
 #[test]
 fn control_no_reservations() {
-    let most = (0..60).map(|seed| competing_writes(seed, Broken::NoReservations)).max();
-    assert!(most > Some(2_000), "{most:?}");
+    assert!((0..60).any(|seed| competing_writes(seed, Broken::NoReservations) > 2_000));
 }
 
 #[test]
 fn every_transaction_is_atomic_and_serializable() {
-    for seed in 0..3_000 {
+    for seed in 0..crate::seeds::scaled(3_000) {
         if let Err(violation) = run_schedule(seed, Broken::Nothing) {
             panic!("seed {seed}: {violation}");
         }
@@ -841,7 +840,7 @@ fn every_transaction_is_atomic_and_serializable() {
 
 #[test]
 fn paused_routers_and_the_sweep_preserve_atomicity_and_leave_no_intents() {
-    for seed in 0..500 {
+    for seed in 0..crate::seeds::scaled(500) {
         if let Err(violation) = run_with_pauses(seed, Broken::Nothing) {
             panic!("seed {seed}: {violation}");
         }

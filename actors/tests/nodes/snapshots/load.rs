@@ -254,7 +254,8 @@ fn run(
 /// `COUNT` sets the number of seeds.
 #[test]
 fn every_backup_is_one_moment() -> Result<(), Failure> {
-    let seeds = std::env::var("COUNT").map_or(8, |count| count.parse().unwrap());
+    let seeds =
+        std::env::var("COUNT").map_or(crate::seeds::by_scale(2, 8), |count| count.parse().unwrap());
     for replication in [Replication::Quorum, Replication::Chain] {
         let mut read = 0;
         for seed in 0..seeds {
@@ -271,7 +272,10 @@ fn every_backup_is_one_moment() -> Result<(), Failure> {
 fn backups_survive_ring_changes_and_faults() -> Result<(), Failure> {
     let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
     let (cases, mut during_moves) = ((number("FROM", 0)..).map(Case::draw), 0);
-    for (case, _) in cases.filter(Case::changes_ring).zip(0..number("COUNT", 4)) {
+    for (case, at) in cases.filter(Case::changes_ring).zip(0..number("COUNT", 4)) {
+        if at >= number("COUNT", crate::seeds::scaled(4)) && during_moves > 0 {
+            break;
+        }
         println!("{case}");
         let (mut t, acknowledged) = loaded_cluster(case.config())?;
         let (mut rng, until) = (Rng::new(t.seed(), 9), t.elapsed() + ms(4_000));

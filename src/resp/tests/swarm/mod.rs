@@ -130,7 +130,7 @@ fn cases() -> impl Iterator<Item = Case> {
 #[test]
 fn redis_features_survive_ring_changes_and_faults() {
     let (mut totals, mut failures) = (BTreeMap::<_, usize>::new(), 0);
-    for (case, _) in cases().zip(0..env_number("COUNT").unwrap_or(12)) {
+    for (case, _) in cases().zip(0..env_number("COUNT").unwrap_or(crate::seeds::scaled(12))) {
         println!("{case}");
         match run(&case) {
             Ok((steps, _)) => {

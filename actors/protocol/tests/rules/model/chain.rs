@@ -305,7 +305,11 @@ impl Scenario {
     }
 
     fn explore(self) -> Option<&'static str> {
-        verdict(self.checker().spawn_dfs(), |state| state.violation)
+        let violation = |state: &Cluster| state.violation;
+        match super::state_limit(self.broken) {
+            Some(limit) => verdict(self.checker().target_state_count(limit).spawn_dfs(), violation),
+            None => verdict(self.checker().spawn_dfs(), violation),
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Model checking: Stateright explores every schedule of a small cluster that runs the production
-//! state machines.
+//! state machines. At the quick scale it explores only the first states, except in the controls.
 
 mod chain;
 mod copy_on_write;
@@ -24,6 +24,11 @@ enum Rule {
     SameBase,
     /// Without it, the tail answers reads without confirming its epoch.
     TailConfirms,
+}
+
+/// The number of states after which a depth-first search may stop, or `None` for a whole search.
+fn state_limit(broken: Option<Rule>) -> Option<usize> {
+    crate::seeds::by_scale(broken.is_none().then_some(200_000), None)
 }
 
 /// Waits for the checker, and returns the violation that it found. If there is none, asserts that

@@ -207,7 +207,7 @@ fn run(seed: u64, broken: Broken) -> Result<(), String> {
 
 #[test]
 fn blind_writes_and_snapshots_are_linearizable() {
-    for seed in 0..3_000 {
+    for seed in 0..crate::seeds::scaled(3_000) {
         if let Err(violation) = run(seed, Broken::Nothing) {
             panic!("seed {seed}: {violation}");
         }
