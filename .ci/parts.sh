@@ -1,9 +1,8 @@
 # shellcheck shell=bash
 # The parts of CI. A part is a function `part_NAME` below a comment of one line, which `.ci/run --list` shows.
 
-# CI builds each thing once and needs no debugger. These settings save processor time and disk space; the machine code
-# of the release binary stays the same.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_RELEASE_DEBUG=false
+# The other workspaces and the old commits need no debug data either.
+export CARGO_PROFILE_DEV_DEBUG=false SCALE=full
 
 # Each commit gets untried seeds, and each run of a commit gets the same ones. tests/seeds/mod.rs does the same.
 seed=$((16#$(git rev-parse HEAD | cut -c 1-8)))
@@ -11,7 +10,10 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(features bench fuzz snapshots workloads damage torture ring hostile libraries)
+trials=(features bench fuzz semver actors swarm snapshots workloads damage torture dist ring hostile libraries)
+
+# The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
+releases=(29c86ae)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -33,6 +35,24 @@ with_binary() {
 
 dynamo() {
     "$DYNAMO" "$@"
+}
+
+# swarm FIRST COUNT: simulates the seeds, the second half with slots. About 1 % of all seeds have a key whose
+# linearizability is undecided; more than 3 % fail the part.
+swarm() {
+    local first=$1 half=$(($2 / 2)) undecided=0 placement output
+    for placement in sha1 slots; do
+        output=$(dynamo simulate --from "$first" --seeds "$half" --placement "$placement") || {
+            echo "$output"
+            return 1
+        }
+        echo "$output"
+        [[ $output =~ "undecided in "([0-9]+)" seed"|"all checks passed" ]]
+        undecided=$((undecided + ${BASH_REMATCH[1]:-0}))
+        first=$((first + half))
+    done
+    echo "$undecided of $2 seeds have an undecided key; 3 % are allowed"
+    ((undecided * 100 <= $2 * 3))
 }
 
 # A toolchain without a component can often fetch it.
@@ -86,12 +106,11 @@ part_deny() {
     cargo-deny --log-level error check licenses bans sources
 }
 
-# clippy, without and with the rules that the negative controls remove, and without the optional features
+# clippy, without and with the rules that the negative controls remove
 part_clippy() {
     need_component clippy clippy
     cargo clippy --workspace --lib --bins --examples -- -D warnings
     cargo clippy --workspace --all-targets --features simpledynamo-actors/broken-rules -- -D warnings
-    cargo clippy --workspace --lib --no-default-features -- -D warnings
 }
 
 # rustdoc, without warnings
@@ -104,7 +123,7 @@ part_build() {
     cargo test --workspace --no-run
 }
 
-# the README's test command
+# the README's test command, at full scale
 part_test() {
     cargo test --workspace
 }
@@ -119,10 +138,11 @@ part_release() {
     if is_committed; then tests/external/install/build; else cargo build --release; fi
 }
 
-# the swarm on 2,000 seeds of this commit, and on 20 of them twice
+# the swarm on 500 seeds of this commit, and on 20 of them twice
 part_seeds() {
-    with_binary dynamo simulate --from "$seed" --seeds 2000
-    with_binary dynamo simulate --from "$seed" --seeds 20 --check-determinism
+    with_binary swarm "$seed" 500
+    with_binary dynamo simulate --from "$seed" --seeds 10 --check-determinism
+    with_binary dynamo simulate --from "$((seed + 250))" --seeds 10 --check-determinism --placement slots
 }
 
 # the installed program, the Debian package, the service and the containers' configuration
@@ -133,11 +153,6 @@ part_install() {
 # clusters of several hosts, in network namespaces
 part_hosts() {
     with_binary tests/external/hosts/run
-}
-
-# a crate outside the repository, with entities of its own
-part_actors() {
-    tests/external/actors/run
 }
 
 # redis-cli, redis-py, ioredis and redis-benchmark
@@ -175,10 +190,11 @@ part_libraries() {
     with_binary tests/external/failover/run
 }
 
-# with --all: clippy with each Cargo feature alone, and the tests of a build without any
+# with --all: clippy with no Cargo feature and with each alone, and the tests of a build without any
 part_features() {
     local feature
     need_component clippy clippy
+    cargo clippy --workspace --lib --no-default-features -- -D warnings
     for feature in cli tui lua tls; do
         cargo clippy --no-default-features --features "$feature" -- -D warnings
     done
@@ -201,6 +217,21 @@ part_fuzz() {
     cargo build "${fuzz[@]}"
 }
 
+# with --all: cargo-semver-checks, against each release
+part_semver() {
+    .ci/semver "${releases[@]}"
+}
+
+# with --all: a crate outside the repository, with entities of its own
+part_actors() {
+    tests/external/actors/run
+}
+
+# with --all: the swarm on 1,500 further seeds
+part_swarm() {
+    with_binary swarm "$((seed + 500))" 1500
+}
+
 # with --all: 50 backups under transactions and node kills, with quorums and with chains
 part_snapshots() {
     BACKUPS=50 cargo test --workspace --test cluster are_of_one_moment -- --nocapture
@@ -208,7 +239,8 @@ part_snapshots() {
 
 # with --all: Redis features, jobs, backups and moved nodes in 100 of the swarm's cases with ring changes
 part_workloads() {
-    FROM=$seed COUNT=100 cargo test --workspace survive_ring_changes -- --nocapture
+    FROM=$seed COUNT=50 cargo test --workspace --tests survive_ring_changes -- --nocapture
+    FROM=$((seed + 1000)) COUNT=50 PLACEMENT=slots cargo test --workspace --tests survive_ring_changes -- --nocapture
 }
 
 # with --all: 40 nodes with damaged files, under load
@@ -216,18 +248,24 @@ part_damage() {
     with_binary tests/external/damage --trials 40
 }
 
-# with --all: two minutes of `dynamo torture` with quorums, and two with chains
+# with --all: two minutes of `dynamo torture` with quorums, and two with chains; one of them with slots
 part_torture() {
-    local replication
+    local replication placements=(slots sha1) turn=$seed
     for replication in quorum chain; do
-        with_binary dynamo torture --minutes 2 --seed "$seed" --replication "$replication" --excuse-stalls
+        with_binary dynamo torture --minutes 2 --seed "$seed" --replication "$replication" --excuse-stalls \
+            --placement "${placements[turn++ % 2]}"
     done
 }
 
-# with --all: the ring changes under load and kills, at a million keys and after upgrades, and loses zones
+# with --all: a program with the profile of the packages
+part_dist() {
+    cargo build --profile dist --example server
+}
+
+# with --all: that program's ring changes under load and kills, at a million keys and after upgrades, and loses zones
 part_ring() {
-    cargo build --release --example server
-    DYNAMO=$PWD/target/release/examples/server tests/external/ring/run
+    part_dist
+    DYNAMO=$PWD/target/dist/examples/server tests/external/ring/run --busy
 }
 
 # with --all: ten minutes of hostile scripts and commands beside ordinary clients, on nodes capped at 1 GiB
