@@ -34,7 +34,11 @@ const DAY: u64 = 24 * 60 * 60;
 const WARN_EVERY: Duration = Duration::from_secs(DAY);
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
+    let provider = aws_lc_rs::default_provider();
+    // The first use seeds the generator, with about 0.1 s of processor time, which must not count
+    // toward a connection's timeout. The handshake reports an error of the generator.
+    let _ = provider.secure_random.fill(&mut [0]);
+    Arc::new(provider)
 }
 
 pub(super) fn trusted(authority: &Path) -> Result<RootCertStore, String> {
