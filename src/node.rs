@@ -5,13 +5,19 @@
 
 #[doc(inline)]
 pub use simpledynamo_actors::{
-    bridge::net::{Net, Tcp},
+    bridge::{
+        BridgeHandle,
+        net::{Net, Tcp},
+    },
     common::{clock::Clock, metrics::Metrics, peer_status::PeerStatuses, shards::Shards},
+    flow::Reader,
     messages,
     node::{StartError, Stopper, start},
     settings,
     storage::StoreError,
 };
+#[doc(inline)]
+pub use simpledynamo_data::value::field_expiry::Expiration;
 #[doc(inline)]
 pub use simpledynamo_protocol::{
     record::dedup::OpId,
