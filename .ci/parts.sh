@@ -1,8 +1,13 @@
 # shellcheck shell=bash
 # The parts of CI. A part is a function `part_NAME` below a comment of one line, which `.ci/run --list` shows.
 
-# The other workspaces and the old commits need no debug data either.
+# The other workspaces and the old commits need no debug info either.
 export CARGO_PROFILE_DEV_DEBUG=false SCALE=full
+
+# Background parts use the processor time that waiting tests leave. More tests at a time would only cause stalls, which
+# excuse time-outs.
+RUST_TEST_THREADS=$(nproc)
+export RUST_TEST_THREADS
 
 # Each commit gets untried seeds, and each run of a commit gets the same ones. tests/seeds/mod.rs does the same.
 seed=$((16#$(git rev-parse HEAD | cut -c 1-8)))
@@ -248,21 +253,23 @@ part_damage() {
     with_binary tests/external/damage --trials 40
 }
 
-# with --all: two minutes of `dynamo torture` with quorums, and two with chains; one of them with slots
+# with --all: a minute of `dynamo torture`, and its ring changes, with each strategy and each placement
 part_torture() {
-    local replication placements=(slots sha1) turn=$seed
+    local replication placement
     for replication in quorum chain; do
-        with_binary dynamo torture --minutes 2 --seed "$seed" --replication "$replication" --excuse-stalls \
-            --placement "${placements[turn++ % 2]}"
+        for placement in sha1 slots; do
+            with_binary dynamo torture --minutes 1 --seed "$seed" --replication "$replication" \
+                --placement "$placement" --excuse-stalls
+        done
     done
 }
 
-# with --all: a program with the profile of the packages
+# with --all: the example server with the profile `dist`, for the part `ring`
 part_dist() {
     cargo build --profile dist --example server
 }
 
-# with --all: that program's ring changes under load and kills, at a million keys and after upgrades, and loses zones
+# with --all: ring changes under load and kills, at a million keys and after upgrades, and zone failures
 part_ring() {
     part_dist
     DYNAMO=$PWD/target/dist/examples/server tests/external/ring/run --busy

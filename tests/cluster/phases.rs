@@ -5,7 +5,7 @@
 //! flight at a killed node has an unknown outcome. On processes, a timeout during a measured stall
 //! of the host is ignored.
 
-use crate::{seeds, stalls::play_unless_stalled};
+use crate::{cores::Cores, seeds, stalls::play_unless_stalled};
 use simpledynamo::{
     config::{self, Placement},
     processes::Processes,
@@ -66,6 +66,8 @@ on_both_backends!(
 type Phase<C> = fn(&mut C) -> Result<(), Failure>;
 
 fn simulated(phase: Phase<Sim>) -> Result<(), Failure> {
+    // The stall probe would take this load for that of a cluster in a neighboring test.
+    let _core = Cores::take(1);
     for seed in 0..seeds::scaled(SEEDS) {
         for replication in [Replication::Quorum, Replication::Chain] {
             play(Config { replication, ..Config::new(seed_or(seed)) }.start(), phase)?;

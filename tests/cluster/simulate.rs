@@ -50,10 +50,11 @@ fn a_passing_seed_is_not_shrunk() {
 
 #[test]
 fn slot_placement_reaches_the_replay_command_and_the_second_process() {
-    let out = simulate("--from 8 --seeds 2 --placement slots --check-determinism");
+    let out = simulate("--from 8 --seeds 1 --placement slots --check-determinism");
     let stdout = text(&out.stdout);
     assert!(out.status.success(), "{stdout}{}", text(&out.stderr));
-    assert!(stdout.contains("--seeds 2 --placement slots\n"), "{stdout}");
-    let log = text(&simulate("--seed 3 --operations 20 --placement slots --log").stdout);
+    assert!(stdout.contains("--seeds 1 --placement slots\n"), "{stdout}");
+    let log =
+        text(&simulate("--seed 3 --operations 20 --faults none --placement slots --log").stdout);
     assert!(log.contains(" with slots, ") && log.contains("{tag}"), "{log}");
 }

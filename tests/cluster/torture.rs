@@ -10,7 +10,7 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-/// At full scale a cluster gets both cores that it can keep busy, so that stalls excuse little.
+/// At full scale a cluster shares its two cores with no other cluster of this kind.
 fn take_cores() -> Cores {
     Cores::take(seeds::by_scale(1, 2))
 }

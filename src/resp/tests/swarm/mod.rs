@@ -139,7 +139,8 @@ fn redis_features_survive_ring_changes_and_faults() {
             Err(failure) => {
                 // The harness's own advice for a replay uses `SEED`.
                 let text = failure.text.split("\nreplay").next().unwrap();
-                println!("FAILED with FROM={} COUNT=1: {text}", case.config().seed);
+                let slots = if crate::seeds::has_slots() { " PLACEMENT=slots" } else { "" };
+                println!("FAILED with FROM={} COUNT=1{slots}: {text}", case.config().seed);
                 failures += 1;
             }
         }

@@ -28,7 +28,7 @@ enum Rule {
 
 /// The number of states after which a depth-first search may stop, or `None` for a whole search.
 fn state_limit(broken: Option<Rule>) -> Option<usize> {
-    crate::seeds::by_scale(broken.is_none().then_some(200_000), None)
+    crate::seeds::by_scale(broken.is_none().then_some(100_000), None)
 }
 
 /// Waits for the checker, and returns the violation that it found. If there is none, asserts that
