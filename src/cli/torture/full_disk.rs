@@ -10,6 +10,7 @@ use crate::{
     processes::fleet::{Fleet, POLL_INTERVAL, WAIT_TIMEOUT, status_of},
 };
 use nix::{fcntl::posix_fallocate, sys::statvfs::statvfs};
+use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     fs::{self, File},
     io::{self, Read},
@@ -165,11 +166,19 @@ fn fill(root: &Path, free_bytes: u64) -> io::Result<()> {
     Ok(posix_fallocate(&ballast, old.cast_signed(), (new - old).cast_signed())?)
 }
 
-/// Waits until a write that `node` coordinates succeeds through every node, so that no node still
+/// Returns a key that the node coordinates, or else one that it stores, or else any key. After ring
+/// changes, a node may be the head of no chain.
+fn probe_key(ring: &Ring, id: NodeId) -> String {
+    const CANDIDATES: u32 = 1_000;
+    let rank = |key: &String| ring.replicas_of(key.as_bytes()).iter().position(|it| *it == id);
+    let keys = (0..CANDIDATES).map(|number| format!("disk-probe:{number}"));
+    keys.min_by_key(|key| rank(key).unwrap_or(usize::MAX)).unwrap_or_default()
+}
+
+/// Waits until a write that `node` stores succeeds through every node, so that no node still
 /// considers the disk full. Returns the node's warning about a damaged store, if any.
 async fn recovered(shared: &TortureState, node: usize) -> Option<String> {
-    let mut keys = (0..).map(|number| format!("disk-probe:{number}"));
-    let key = keys.find(|key| shared.coordinator(&key.as_str().into()) == node)?;
+    let key = probe_key(&shared.ring.borrow(), shared.cluster.nodes.get(node)?.id);
     for peer in &shared.cluster.nodes {
         let write = async || {
             let mut client = Client::connect(peer, shared.password()).await?;
@@ -184,5 +193,21 @@ async fn recovered(shared: &TortureState, node: usize) -> Option<String> {
             Some(page) => return page.store_damaged,
             None => sleep(POLL_INTERVAL).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_coordinates_no_range_has_a_probe_key() {
+        let id = NodeId(1);
+        let replicas = |ring: &Ring| ring.replicas_of(probe_key(ring, id).as_bytes());
+        let first = Ring::new((1..=5).map(NodeId), 3);
+        assert_eq!(replicas(&first).first(), Some(&id));
+        let mut map = first.map().clone();
+        map.ranges.iter_mut().for_each(|range| range.replicas.sort_by_key(|it| *it == id));
+        assert_eq!(replicas(&Ring::of(map).unwrap()).last(), Some(&id));
     }
 }
