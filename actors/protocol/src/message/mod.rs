@@ -37,7 +37,10 @@ pub use table::{Message, MessageClass, MessageKind};
 
 // The paths of release 0.2.0.
 #[doc(hidden)]
-pub use self::{MessageClass as Family, MessageKind as Kind, QueryId as Ask, StoredRecord as Held};
+pub use self::{MessageClass as Family, QueryId as Ask, StoredRecord as Held};
+// With a hidden path, cargo-semver-checks would take the trait for sealed.
+#[doc(no_inline)]
+pub use self::MessageKind as Kind;
 
 use crate::ring::NodeId;
 use serde::{Deserialize, Serialize};
