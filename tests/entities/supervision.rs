@@ -139,6 +139,11 @@ impl Processes {
         fs::read_to_string(self.dir.path().join("out")).unwrap().matches("started").count()
     }
 
+    /// The standard error of all nodes.
+    fn errors(&self) -> String {
+        fs::read_to_string(self.dir.path().join("err")).unwrap()
+    }
+
     fn ask(&self, name: &str, message: Do) -> Result<u64, Failed> {
         runtime().block_on(self.client.get::<Lab>(name).ask(message))
     }
@@ -164,7 +169,7 @@ impl Processes {
                 "timed out: {what}\n{} starts; dead letters: {:?}\n{}",
                 self.starts(),
                 self.redis(&format!("HVALS {DEAD_LETTERS}")),
-                fs::read_to_string(self.dir.path().join("err")).unwrap()
+                self.errors()
             );
             thread::sleep(Duration::from_millis(20));
         }
@@ -225,14 +230,17 @@ fn a_node_that_a_handler_stops_returns_and_names_the_culprit() {
         .into_iter()
         .zip(["crashed a node", "blocked a node"])
     {
-        let starts = t.starts();
-        // On a busy host, the message may go to another node or off the node's thread.
+        // On a busy host, the message may go to another node or off the node's thread. It may also
+        // stop the node twice, so the number of starts does not tell which poison has worked.
         t.until("the node restarts", |t| {
-            let is_reported = t.redis(&format!("HVALS {QUARANTINE}")).contains(reason);
-            if t.starts() == starts {
+            let has_restarted = t.errors().contains(reason);
+            if !has_restarted {
                 let _ = t.ask("a", Do::In(pid, poison().into()));
             }
-            is_reported
+            has_restarted
+        });
+        t.until("the culprit is in quarantine", |t| {
+            t.redis(&format!("HVALS {QUARANTINE}")).contains(reason)
         });
     }
     t.until("the entity works", |t| t.ask("a", Do::Add).is_ok());
