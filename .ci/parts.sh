@@ -15,7 +15,7 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(features bench fuzz semver actors swarm snapshots workloads damage torture dist ring hostile libraries)
+trials=(features bench fuzz semver actors swarm snapshots workloads damage advice torture dist ring hostile libraries)
 
 # The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
 releases=(29c86ae)
@@ -251,6 +251,12 @@ part_workloads() {
 # with --all: 40 nodes with damaged files, under load
 part_damage() {
     with_binary tests/external/damage --trials 40
+}
+
+# with --all: the advice of `status` leads from 56 states to a healthy cluster, and 150 more seeds of the operator
+part_advice() {
+    cargo test --workspace --test cluster leads_from_every_state -- --ignored
+    FROM=$seed COUNT=150 cargo test --workspace --test nodes operator
 }
 
 # with --all: a minute of `dynamo torture`, and its ring changes, with each strategy and each placement

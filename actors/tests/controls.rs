@@ -21,7 +21,7 @@ use simpledynamo_actors::harness::{
     Cluster, Config, Faults, Mix, Rng,
     broken::Rule,
     message::Answer,
-    swarm::{Broke, Case, Outcome, Selection},
+    swarm::{Broke, Case, Outcome, Selection, operator},
 };
 use simpledynamo_actors::settings::Replication;
 use std::str::FromStr;
@@ -119,6 +119,7 @@ macro_rules! controls {
                 .collect();
             let mut controls = vec![$((Rule::$rule, Replication::$strategy),)+];
             controls.extend(ring_scenes::RULES.iter().map(|rule| (*rule, Replication::Quorum)));
+            controls.extend(OPERATOR_CONTROLS.map(|(rule, strategy, _)| (rule, strategy)));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -175,6 +176,28 @@ controls! {
     ring_chain_moves_that_end_too_early: SettleInSync Chain 200,
     ring_moves_that_copy_unchosen_records: TransferChosen Quorum 86,
     a_conditional_accept_on_any_record: SameBase Quorum 4,
+}
+
+/// The controls of the swarm's operator, each with the seed at which its search begins.
+const OPERATOR_CONTROLS: [(Rule, Replication, u64); 6] = [
+    (Rule::FoundingCompared, Replication::Quorum, 0),
+    (Rule::FoundingCompared, Replication::Chain, 0),
+    (Rule::LossGuarded, Replication::Quorum, 0),
+    (Rule::RestartNeedsAllMembers, Replication::Chain, 0),
+    (Rule::OutvotedStoreKept, Replication::Quorum, 0),
+    (Rule::OutvotedStoreKept, Replication::Chain, 0),
+];
+
+#[test]
+fn an_operator_without_guards() {
+    for (rule, replication, first) in OPERATOR_CONTROLS {
+        let run = |seed, broken| operator::run(Config { replication, broken, ..Config::new(seed) });
+        let loses =
+            |seed: &u64| run(*seed, Some(rule)).is_err_and(|it| it.text.contains("is lost"));
+        let seed = (first..).take(SEEDS / 5).find(loses);
+        println!("{rule:?}, {}: seed {seed:?}", replication.name());
+        assert_eq!(seed.map(|seed| run(seed, None).map(drop)), Some(Ok(())), "{rule:?}");
+    }
 }
 
 /// With entities, the checker's model is the handlers' recorded runs. It must still find a message

@@ -10,10 +10,10 @@ use crate::{
     },
 };
 use futures::future::join_all;
-use simpledynamo_actors::{common::clock::Clock, settings::KEY_BYTES_MAX};
+use simpledynamo_actors::{backup::KeptSnapshot, common::clock::Clock, settings::KEY_BYTES_MAX};
 use simpledynamo_protocol::{
     backup::{
-        Cut, CutError, CutReader, HOLD_INTERVAL, RING_MAPS, SNAPSHOTS_MAX, SnapshotNodes,
+        Cut, CutError, CutGap, CutReader, HOLD_INTERVAL, RING_MAPS, SNAPSHOTS_MAX, SnapshotNodes,
         SnapshotRead, SnapshotReply, SnapshotRequest,
     },
     ring::NodeId,
@@ -40,25 +40,41 @@ pub(crate) enum BackupSource<'a> {
     Live(String),
 }
 
+/// The data that a backup reads.
+pub(crate) enum BackupScope {
+    /// The whole cluster, or nothing.
+    Complete,
+    /// Every key that some node can read.
+    Partial,
+    Kept(KeptSnapshot),
+}
+
 enum CallError {
     Refused(String),
     Unreachable(io::Error),
 }
 
 pub(crate) struct ClusterSnapshot<'a> {
-    cluster: &'a Cluster,
+    pub(super) cluster: &'a Cluster,
+    pub(super) scope: BackupScope,
     idle: RefCell<BTreeMap<NodeId, Vec<Client>>>,
     cut: RefCell<Option<Cut>>,
 }
 
 impl<'a> ClusterSnapshot<'a> {
-    pub(crate) fn new(cluster: &'a Cluster) -> ClusterSnapshot<'a> {
-        ClusterSnapshot { cluster, idle: RefCell::default(), cut: RefCell::default() }
+    pub(crate) fn new(cluster: &'a Cluster, scope: BackupScope) -> ClusterSnapshot<'a> {
+        ClusterSnapshot { cluster, scope, idle: RefCell::default(), cut: RefCell::default() }
     }
 
     /// Takes a cut that covers the ring, in place of the previous one. A backup that cannot start
     /// again waits longer for a cut of all reachable nodes.
     pub(crate) async fn take(&'a self, can_restart: bool) -> Result<BackupSource<'a>, Failure> {
+        if let BackupScope::Kept(_) = self.scope {
+            let reader =
+                CutReader::open(self, &KeptSnapshot::cut(Clock::system().now().wall)).await;
+            let reader = reader.map_err(|_| Failure::new("the kept store cannot be read"))?;
+            return Ok(BackupSource::Snapshot(Box::new(reader)));
+        }
         // The previous cut may have ended because nodes restarted.
         self.idle.take();
         let (began, mut attempts) = (Instant::now(), 0);
@@ -82,9 +98,13 @@ impl<'a> ClusterSnapshot<'a> {
                 let late =
                     Vec::from_iter(nodes.iter().copied().filter(|it| !cut.members.contains(it)));
                 if late.is_empty() || is_last || can_restart && attempts > COMPLETE_ATTEMPTS {
-                    match CutReader::open(self, &cut).await {
+                    // A node that is only late must not cause a gap.
+                    let allows_gaps = matches!(self.scope, BackupScope::Partial)
+                        && (late.is_empty() || (is_last && !cut.members.is_empty()));
+                    match CutReader::open_with(self, &cut, allows_gaps).await {
                         Ok(reader) => {
                             note_late_nodes(&late);
+                            reader.gaps().iter().for_each(note_gap);
                             return Ok(BackupSource::Snapshot(Box::new(reader)));
                         }
                         Err(error) => why = explain(&error, &nodes),
@@ -93,7 +113,8 @@ impl<'a> ClusterSnapshot<'a> {
                 }
             }
             if is_last {
-                return Err(Failure::new(why));
+                let hint = "With --partial, the backup has every key that can be read";
+                return Err(Failure::new(format!("{why}. {hint}")));
             }
             sleep(HOLD_INTERVAL + HOLD_INTERVAL / 4).await;
         }
@@ -156,6 +177,9 @@ impl<'a> ClusterSnapshot<'a> {
     }
 
     async fn read(&self, node: NodeId, read: SnapshotRead) -> Option<SnapshotReply> {
+        if let BackupScope::Kept(store) = &self.scope {
+            return store.read(read).map_err(|error| out::note(error.finding())).ok();
+        }
         let cut = self.cut.borrow().as_ref().filter(|cut| cut.members.contains(&node))?.id;
         let request = SnapshotRequest::Read(cut, read);
         if let Ok(reply) = self.call(node, &request, READ_TIMEOUT).await {
@@ -216,6 +240,15 @@ fn note_late_nodes(late: &[NodeId]) {
         out::progress("");
         out::note(format!("node {node} took no snapshot in time: the backup uses the others"));
     }
+}
+
+fn note_gap(CutGap { replicas, sources, share }: &CutGap) {
+    let keys = format!("{:.1} % of the keys, those of nodes {}", 100.0 * share, list(replicas));
+    out::progress("");
+    out::note(match sources.as_slice() {
+        [] => format!("missing: {keys}"),
+        _ => format!("possibly stale or missing: {keys}, are read only from {}", list(sources)),
+    });
 }
 
 pub(super) fn list(nodes: &[NodeId]) -> String {

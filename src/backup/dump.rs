@@ -6,15 +6,15 @@
 //! listings. Slices rotate among the replicas, and fail over to the next one.
 
 use super::{
-    BackupError, BackupSource, CopyCounts, KeyReceiver, QueuedKey, REPLY_TIMEOUT, Servers,
-    Throttle, catalog, fetch_all, key_queue,
+    BackupError, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, KeyReceiver, QueuedKey,
+    REPLY_TIMEOUT, Servers, Throttle, catalog, fetch_all, key_queue,
     large_key::LargeKeyReader,
     replicas::{ReplicaClients, unexpected},
     snapshot,
     spool::{Spool, SpooledKey},
 };
 use crate::{
-    common::plural::plural,
+    common::{out, plural::plural},
     config::Cluster,
     local::{
         client::{Client, Reply},
@@ -33,7 +33,7 @@ use std::{
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 /// The number of ring slices that are read concurrently.
@@ -63,14 +63,14 @@ pub(crate) fn page_queue() -> (mpsc::Sender<BackupItem>, mpsc::Receiver<BackupIt
 /// Sends the catalog and then all keys to `pages`. Temporary files are created at the path
 /// `spool`.
 pub(crate) async fn read_cluster(
-    cluster: &Cluster,
+    ClusterSnapshot { cluster, scope, .. }: &ClusterSnapshot<'_>,
     source: &BackupSource<'_>,
     pages: mpsc::Sender<BackupItem>,
     spool: &Path,
     throttle: &Throttle,
     counts: &CopyCounts,
 ) -> Result<(), BackupError> {
-    if let Some(catalog) = catalog::read(cluster).await? {
+    if let Some(catalog) = read_catalog(cluster, scope).await? {
         // If the writer has ended, its result says why.
         let _ = pages.send(BackupItem::Keys(catalog)).await;
     }
@@ -92,12 +92,26 @@ pub(crate) async fn read_cluster(
     let (ring, next_slice) = (cluster.ring(), AtomicU64::new(0));
     let large_keys = Arc::new(Semaphore::new(LARGE_KEYS));
     let spool = Spool { path: spool, throttle, counts };
-    let job = BackupJob { ring, next_slice, items: &pages, large_keys, spool };
+    let skips_incomplete = !matches!(scope, BackupScope::Complete);
+    let job = BackupJob { ring, next_slice, items: &pages, large_keys, spool, skips_incomplete };
     let read = async |_| match source {
         BackupSource::Snapshot(cut) => snapshot::read_slices(&job, cut).await,
         BackupSource::Live(_) => Ok(job.read_slices(ReplicaClients::new(cluster)).await?),
     };
     try_join_all((0..READERS).map(read)).await.map(drop)
+}
+
+async fn read_catalog(cluster: &Cluster, scope: &BackupScope) -> Result<Option<KeysPage>, Failure> {
+    let read = match scope {
+        BackupScope::Complete => return catalog::read(cluster).await,
+        BackupScope::Partial => timeout(2 * cluster.deadline, catalog::read(cluster)).await.ok(),
+        BackupScope::Kept(_) => None,
+    };
+    Ok(read.and_then(Result::ok).unwrap_or_else(|| {
+        out::progress("");
+        out::note("missing: users, settings, scripts and functions");
+        None
+    }))
 }
 
 /// Whether all reachable nodes support `DYNAMO DUMP`. Older versions do not.
@@ -136,6 +150,8 @@ pub(super) struct BackupJob<'a> {
     pub(super) items: &'a mpsc::Sender<BackupItem>,
     large_keys: Arc<Semaphore>,
     pub(super) spool: Spool<'a>,
+    /// Whether a key that lacks a page is reported and left out. Otherwise the backup fails.
+    pub(super) skips_incomplete: bool,
 }
 
 /// A reply to `DYNAMO DUMP`.

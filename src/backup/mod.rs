@@ -22,7 +22,7 @@ mod snapshot;
 mod spool;
 mod throttle;
 
-pub(crate) use cut::{BackupSource, ClusterSnapshot};
+pub(crate) use cut::{BackupScope, BackupSource, ClusterSnapshot};
 pub(crate) use dump::{BackupItem, KeysPage, page_queue, read_cluster};
 pub(crate) use lock_file::LockFile;
 pub(crate) use output::write_backup;

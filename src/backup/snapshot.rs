@@ -18,7 +18,7 @@ use simpledynamo_protocol::{
     backup::{CutError, CutPart, CutReader},
     pages::{PageName, TreeNode},
 };
-use std::{collections::BTreeMap, rc::Rc, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, rc::Rc, sync::Arc};
 
 /// The size of the largest paged collection that is read into memory.
 const INLINE_BYTES: usize = 256 * 1024;
@@ -29,6 +29,32 @@ pub(crate) enum BackupError {
     /// Too many snapshots are gone. A backup from a new cut may succeed.
     SnapshotsLost(String),
     Other(Failure),
+}
+
+/// A failure to read a key.
+enum KeyError {
+    Cut(CutError),
+    Other(Failure),
+}
+
+impl From<Failure> for KeyError {
+    fn from(failure: Failure) -> KeyError {
+        KeyError::Other(failure)
+    }
+}
+
+impl KeyError {
+    /// Returns the key if the backup may go on without it, and reports that.
+    fn skip(self, job: &BackupJob<'_>) -> Result<Key, BackupError> {
+        match self {
+            KeyError::Cut(CutError::PageLost { key, .. }) if job.skips_incomplete => {
+                job.spool.counts.fail(Database::of(&key).1, "a part of it cannot be read");
+                Ok(key)
+            }
+            KeyError::Cut(error) => Err(error.into()),
+            KeyError::Other(failure) => Err(failure.into()),
+        }
+    }
 }
 
 impl From<Failure> for BackupError {
@@ -64,15 +90,28 @@ pub(super) async fn read_slices(job: &BackupJob<'_>, cut: &Reader<'_>) -> Result
                 keys.into_iter().partition(|(_, datum)| paged_bytes(datum) > INLINE_BYTES);
             let mut rest = small.as_slice();
             while !rest.is_empty() {
-                let page = encode(cut, take_group(&mut rest)).await?;
+                let mut group = Cow::from(take_group(&mut rest));
+                let page = loop {
+                    let skipped = match encode(cut, &group).await {
+                        Ok(page) => break page,
+                        Err(error) => error.skip(job)?,
+                    };
+                    group.to_mut().retain(|(key, _)| *key != skipped);
+                };
                 if job.items.send(BackupItem::Keys(page)).await.is_err() {
                     return Ok(());
                 }
             }
             for (key, datum) in large {
                 let permit = job.large_key_permit().await?;
-                let spooled =
-                    job.spool.encode(&key, datum, &mut CutPages { cut, key: &key }).await?;
+                let spooled = job.spool.encode(&key, datum, &mut CutPages { cut, key: &key }).await;
+                let spooled = match spooled {
+                    Ok(spooled) => spooled,
+                    Err(error) => {
+                        error.skip(job)?;
+                        continue;
+                    }
+                };
                 if job.items.send(BackupItem::LargeKey(spooled, permit)).await.is_err() {
                     return Ok(());
                 }
@@ -100,7 +139,7 @@ fn take_group<'a>(keys: &mut &'a [(Key, Datum)]) -> &'a [(Key, Datum)] {
     group
 }
 
-async fn encode(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<KeysPage, BackupError> {
+async fn encode(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<KeysPage, KeyError> {
     let source: Rc<dyn PageSource> = Rc::new(load_pages(cut, keys).await?);
     let mut fragment = FragmentWriter::default();
     for (key, datum) in keys {
@@ -119,7 +158,7 @@ async fn encode(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<KeysPage, Bac
 }
 
 /// Reads all pages of the keys, one level of their trees at a time.
-async fn load_pages(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<LoadedPages, BackupError> {
+async fn load_pages(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<LoadedPages, KeyError> {
     let children = |key: &Key, node: &TreeNode| -> Vec<_> {
         node.pages().into_iter().map(|(name, _)| (key.clone(), name)).collect()
     };
@@ -142,8 +181,8 @@ async fn load_pages(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<LoadedPag
 async fn read_nodes(
     cut: &Reader<'_>,
     wanted: &[(Key, PageName)],
-) -> Result<Vec<Arc<TreeNode>>, BackupError> {
-    let pages = cut.pages(wanted).await?.into_iter().zip(wanted);
+) -> Result<Vec<Arc<TreeNode>>, KeyError> {
+    let pages = cut.pages(wanted).await.map_err(KeyError::Cut)?.into_iter().zip(wanted);
     let nodes = pages.map(|(page, (key, _))| {
         let node = TreeNode::decode_page(&page).ok_or_else(|| unreadable(key, "invalid page"))?;
         Ok(Arc::new(node))
@@ -166,9 +205,9 @@ struct CutPages<'r, 'a> {
 }
 
 impl PageFetch for CutPages<'_, '_> {
-    type Error = BackupError;
+    type Error = KeyError;
 
-    async fn fetch(&mut self, names: &[PageName]) -> Result<PagesByName, BackupError> {
+    async fn fetch(&mut self, names: &[PageName]) -> Result<PagesByName, KeyError> {
         let wanted: Vec<_> = names.iter().map(|name| (self.key.clone(), *name)).collect();
         Ok(names.iter().copied().zip(read_nodes(self.cut, &wanted).await?).collect())
     }

@@ -6,8 +6,8 @@
 use super::{ClusterPaths, Failure, import::put_entry, out, restore_offline, up::StopSignals};
 use crate::{
     backup::{
-        BackupError, BackupSource, ClusterSnapshot, CopyCounts, LockFile, Servers, Throttle,
-        catalog,
+        BackupError, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, LockFile, Servers,
+        Throttle, catalog,
         file::{BackupPart, BackupReader},
         key_queue, page_queue, read_cluster, store_all, write_backup,
     },
@@ -18,6 +18,7 @@ use crate::{
 };
 use clap::Args;
 use futures::future::join_all;
+use simpledynamo_actors::backup::KeptSnapshot;
 use simpledynamo_data::{rdb, value::database::Database};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
@@ -51,6 +52,12 @@ pub(super) struct BackupArguments {
     /// Read each key at its own moment. Writes never pause, but transactions may be split.
     #[arg(long)]
     no_snapshot: bool,
+    /// Also read the keys that have no quorum, and say which are missing or possibly stale.
+    #[arg(long, conflicts_with = "no_snapshot")]
+    partial: bool,
+    /// Read a node's directory store.kept-N instead of the cluster.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["no_snapshot", "partial"])]
+    from: Option<PathBuf>,
 }
 
 #[derive(Args, Debug)]
@@ -60,6 +67,9 @@ pub(super) struct RestoreArguments {
     /// Restore into a cluster that has keys. Keys in the file overwrite them; other keys stay.
     #[arg(long)]
     replace: bool,
+    /// Restore only the keys that the cluster lacks. Keys that were deleted since come back.
+    #[arg(long, conflicts_with_all = ["replace", "settings", "offline"])]
+    missing: bool,
     /// Replace the cluster's users and settings. Without --replace, a cluster with keys gets no keys.
     #[arg(long, conflicts_with = "offline")]
     settings: bool,
@@ -152,9 +162,19 @@ impl Destination<'_> {
 
 pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> Result<(), Failure> {
     let to = Destination::of(&arguments.file)?;
+    let scope = match &arguments.from {
+        Some(dir) => {
+            BackupScope::Kept(KeptSnapshot::open(dir).map_err(|it| Failure::new(it.finding()))?)
+        }
+        None if arguments.partial => BackupScope::Partial,
+        None => BackupScope::Complete,
+    };
+    if !matches!(scope, BackupScope::Complete) && to.can_restart() && arguments.file.exists() {
+        return Err(to.failure("it exists, and a backup that may lack keys replaces no file"));
+    }
     let _lock = to.lock()?;
     let (mut stop, begun) = (StopSignals::new()?, Instant::now());
-    let snapshot = ClusterSnapshot::new(cluster);
+    let snapshot = ClusterSnapshot::new(cluster, scope);
     let copied = tokio::select! {
         copied = copy_with_restarts(cluster, &snapshot, arguments, &to) => copied,
         signal = stop.next() => Err(Failure::new(format!("{signal}: no backup was written"))),
@@ -196,7 +216,7 @@ async fn copy_with_restarts<'a>(
             pending().await
         };
         let copied = tokio::select! {
-            copied = copy(cluster, snapshot, arguments, to, &counts) => copied,
+            copied = copy(snapshot, arguments, to, &counts) => copied,
             never = progress => never,
         };
         out::progress("");
@@ -215,7 +235,6 @@ async fn copy_with_restarts<'a>(
 }
 
 async fn copy<'a>(
-    cluster: &Cluster,
     snapshot: &'a ClusterSnapshot<'a>,
     arguments: &BackupArguments,
     to: &Destination<'_>,
@@ -236,7 +255,7 @@ async fn copy<'a>(
     let ((found, items), (complete, is_complete)) = (page_queue(), oneshot::channel());
     let (spool, throttle) = (to.spool(), Arc::new(Throttle::new(arguments.rate)));
     let read = async {
-        read_cluster(cluster, &source, found, &spool, &throttle, counts).await?;
+        read_cluster(snapshot, &source, found, &spool, &throttle, counts).await?;
         // If the writer has ended, its result says why.
         let _ = complete.send(());
         Ok::<_, BackupError>(())
@@ -302,7 +321,7 @@ pub(super) async fn restore(
     paths: &ClusterPaths,
     arguments: &RestoreArguments,
 ) -> Result<(), Failure> {
-    let RestoreArguments { file, replace, settings, offline, node } = arguments;
+    let RestoreArguments { file, replace, missing, settings, offline, node } = arguments;
     // Check the whole file first, so that nothing is restored from a damaged one.
     let (_, expected) = check_file(file, false)?;
     if *offline {
@@ -313,10 +332,10 @@ pub(super) async fn restore(
     if existing > 0 && !replace && *settings {
         return restore_catalog(cluster, file).await;
     }
-    if existing > 0 && !replace {
+    if existing > 0 && !replace && !missing {
         return Err(Failure::new(format!(
-            "the cluster already has {}: add --replace to overwrite existing keys, or empty the \
-             cluster with `FLUSHALL`",
+            "the cluster already has {}: add --replace to overwrite existing keys, or --missing to \
+             keep them, or empty the cluster with `FLUSHALL`",
             plural(existing, "key")
         )));
     }

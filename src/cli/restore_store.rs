@@ -13,12 +13,9 @@ use crate::{common::plural::plural, config::Cluster};
 use clap::Args;
 use simpledynamo_actors::{
     settings::Replication,
-    storage::{Restore, Restored, StoreError, damaged_stores},
+    storage::{Restore, Restored, StoreError, damaged_stores, restored_marker},
 };
-use std::{
-    fs::File,
-    path::{Path, PathBuf},
-};
+use std::fs::File;
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreStoreArguments {
@@ -70,7 +67,7 @@ pub(super) fn run(
     }
     let Restored { copied, superseded, damaged } =
         restore.merge(name).map_err(|error| not_restored(name, &error))?;
-    let marker = marker(&dir, name);
+    let marker = restored_marker(&dir, name);
     // The marker needs no sync: if it is lost, `accept-loss` only asks for another restore.
     File::create(&marker)
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", marker.display())))?;
@@ -88,15 +85,6 @@ pub(super) fn run(
             paths.command("accept-loss --help")
         )
     })?)
-}
-
-/// Returns the newest set-aside store in the node directory `dir` that was never restored.
-pub(super) fn newest_unrestored(dir: &Path) -> Option<String> {
-    damaged_stores(dir).into_iter().rfind(|name| !marker(dir, name).exists())
-}
-
-fn marker(dir: &Path, store: &str) -> PathBuf {
-    dir.join(format!("{store}.restored"))
 }
 
 fn not_restored(name: &str, error: &StoreError) -> Failure {

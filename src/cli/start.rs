@@ -29,15 +29,19 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Args, Debug)]
 pub(super) struct StartArguments {
     /// The node's id, such as 5554.
-    id: NodeId,
+    pub(super) id: NodeId,
+    /// Return as soon as the node runs, even if it has no quorum yet.
+    #[arg(long)]
+    pub(super) no_wait: bool,
     #[command(flatten)]
-    guard: TypeGuard,
+    pub(super) guard: TypeGuard,
     #[command(flatten)]
-    join: JoinArguments,
+    pub(super) join: JoinArguments,
 }
 
 /// Starts the node and returns once it answers.
@@ -58,7 +62,12 @@ pub(super) async fn run(
     arguments.guard.check(paths, id, entities, &format!("start {id}"))?;
     let mut ended = signal(SignalKind::child())?;
     let mut launched = launch(paths, &node, ProcessLifetime::Detached, &arguments.join.words())?;
-    let wait = timeout(START_TIMEOUT, wait_until_serving(cluster, &node));
+    let wait = timeout(START_TIMEOUT, async {
+        match arguments.no_wait {
+            true => wait_until_running(&node).await,
+            false => wait_until_serving(cluster, &node).await,
+        }
+    });
     let notice = sleep(NOTICE_DELAY);
     tokio::pin!(wait, notice);
     let mut notice_shown = false;
@@ -97,6 +106,12 @@ pub(super) async fn run(
                 }
             }
         }
+    }
+}
+
+async fn wait_until_running(node: &Node) {
+    while client::get(node, "/health", &[]).await.is_err() {
+        sleep(POLL_INTERVAL).await;
     }
 }
 

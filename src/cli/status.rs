@@ -87,29 +87,7 @@ pub(super) struct PolledNode {
     pub(super) entity_faults: Option<EntityFaults>,
 }
 
-/// The reported state of a node's replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ReplicaState {
-    /// Does not vote yet.
-    Learning,
-    /// Votes, but has not finished copying from the other replicas.
-    Copying,
-    /// Votes, and has copied what it missed.
-    CaughtUp,
-}
-
 impl PolledNode {
-    /// Returns the replica's state, or `None` if the node does not answer or is still starting.
-    pub(super) fn replica(&self) -> Option<ReplicaState> {
-        let page = self.status.as_ref()?;
-        match page.phase.as_str() {
-            "serving" if page.caught_up.unwrap_or(page.level) => Some(ReplicaState::CaughtUp),
-            "serving" => Some(ReplicaState::Copying),
-            "learning" => Some(ReplicaState::Learning),
-            _ => None,
-        }
-    }
-
     pub(super) fn rejects_password(&self) -> bool {
         matches!(self.answer(), StatusAnswer::WrongPassword)
     }

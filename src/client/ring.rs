@@ -1,7 +1,7 @@
 //! The client side of `DYNAMO RING`: finds the ring map, and requests changes.
 
 use super::{CONNECT_TIMEOUT, Client, Reply};
-use crate::config::{Cluster, Node};
+use crate::config::{Cluster, Node, retain_one_founding};
 use futures::{StreamExt, stream::FuturesUnordered};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
@@ -27,37 +27,56 @@ pub(crate) struct RingMaps {
     starting: Vec<NodeId>,
 }
 
+struct MapAnswer {
+    ring: Ring,
+    founding: Option<u64>,
+    is_starting: bool,
+}
+
 impl RingMaps {
     /// Asks all `nodes` at once. Does not wait long for a silent node if a started one answers.
+    /// Ignores the nodes of another founding than that of most answers.
     pub(crate) async fn fetch(cluster: &Cluster, nodes: &[Node]) -> RingMaps {
+        RingMaps::fetch_of(None, cluster, nodes).await
+    }
+
+    /// Like [`RingMaps::fetch`]. With a founding id, only the nodes that have it count.
+    pub(crate) async fn fetch_of(
+        founding: Option<u64>,
+        cluster: &Cluster,
+        nodes: &[Node],
+    ) -> RingMaps {
         let ask = |node: &Node| {
             let node = *node;
             async move { (node, fetch_map(cluster, &node).await) }
         };
         let mut pending: FuturesUnordered<_> = nodes.iter().map(ask).collect();
         let mut maps = RingMaps::default();
-        while maps.answers.len() == maps.starting.len()
-            && let Some(result) = pending.next().await
-        {
-            maps.add(result);
-        }
+        let mut answers = Vec::new();
+        // Returns whether a started node has answered.
+        let mut add = |(node, result): (Node, io::Result<MapAnswer>)| {
+            match result {
+                Ok(answer) if founding.is_some_and(|id| answer.founding != Some(id)) => {
+                    maps.failures.push((node, io::Error::other("it is of another founding")));
+                }
+                Ok(answer) => answers.push((node, answer)),
+                Err(error) => maps.failures.push((node, error)),
+            }
+            answers.iter().any(|(_, answer)| !answer.is_starting)
+        };
+        while pending.next().await.is_some_and(|result| !add(result)) {}
         let rest = async {
             while let Some(result) = pending.next().await {
-                maps.add(result);
+                add(result);
             }
         };
         let _ = timeout(STRAGGLER_TIMEOUT, rest).await;
-        maps
-    }
-
-    fn add(&mut self, (node, result): (Node, io::Result<(Ring, bool)>)) {
-        match result {
-            Ok((ring, is_starting)) => {
-                self.starting.extend(is_starting.then_some(node.id));
-                self.answers.push((node, ring));
-            }
-            Err(error) => self.failures.push((node, error)),
+        retain_one_founding(&mut answers, |(_, answer)| answer.founding);
+        for (node, MapAnswer { ring, is_starting, .. }) in answers {
+            maps.starting.extend(is_starting.then_some(node.id));
+            maps.answers.push((node, ring));
         }
+        maps
     }
 
     /// Discards the answers whose map fails `test`.
@@ -164,19 +183,23 @@ async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
     Client::connect(node, cluster.password.as_ref().map(|password| password.0.as_str())).await
 }
 
-/// Returns the node's map, and whether the node is starting.
-async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<(Ring, bool)> {
+async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<MapAnswer> {
     let unsupported = |why| io::Error::new(io::ErrorKind::Unsupported, why);
     let mut client = connect(cluster, node).await?;
-    match client.call(&[b"DYNAMO", b"RING", b"MAP"], CONNECT_TIMEOUT).await? {
+    let ring = match client.call(&[b"DYNAMO", b"RING", b"MAP"], CONNECT_TIMEOUT).await? {
         Reply::Bulk(Some(bytes)) => Ring::decode(&bytes)
-            .map(|ring| (ring, client.was_loading))
             .ok_or_else(|| unsupported("it runs a newer version; upgrade this program")),
         Reply::Error(text) if text.starts_with("ERR wrong number") => Err(unsupported(
             "it runs an older version, which cannot change the ring; upgrade it first",
         )),
         other => Err(unexpected(other)),
-    }
+    }?;
+    let founding = match client.call(&[b"DYNAMO", b"RING", b"FOUNDING"], CONNECT_TIMEOUT).await? {
+        Reply::Bulk(Some(hex)) => u64::from_str_radix(&String::from_utf8_lossy(&hex), 16).ok(),
+        // An earlier release answers with an error.
+        _ => None,
+    };
+    Ok(MapAnswer { ring, founding, is_starting: client.was_loading })
 }
 
 #[cfg(feature = "cli")]
@@ -290,7 +313,7 @@ mod tests {
         // The node ignores its first connection.
         std::thread::spawn(move || {
             for (number, mut stream) in listener.incoming().flatten().enumerate() {
-                for reply in [b"+PONG\r\n".as_slice(), &reply] {
+                for reply in [b"+PONG\r\n".as_slice(), &reply, b"$-1\r\n"] {
                     if stream.read(&mut [0; 256]).is_ok_and(|read| read > 0) && number > 0 {
                         let _ = stream.write_all(reply);
                     }

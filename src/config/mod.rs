@@ -19,7 +19,7 @@ mod validate;
 mod tests;
 
 pub use error::ConfigError;
-pub(crate) use ring_map::{NodeFields, stored_maps};
+pub(crate) use ring_map::{NodeFields, retain_one_founding, stored_maps};
 pub use units::{parse_size, parse_time, size, time};
 pub(crate) use validate::VALUE_BYTES_MAX;
 
@@ -257,6 +257,7 @@ impl Cluster {
             let ring = self.configured_ring();
             let mut map = ring.map().clone();
             map.birth = self.cluster_id();
+            map.has_chains = self.replication == Replication::Chain;
             for node in &mut map.nodes {
                 if let Some(table) = self.table(node.id) {
                     *node = RingNode { index: node.index, ..table.clone() };

@@ -153,5 +153,14 @@ impl Cluster {
 pub(crate) fn stored_maps(data_dir: &Path) -> impl Iterator<Item = Ring> + use<> {
     let dirs = fs::read_dir(data_dir).into_iter().flatten().flatten();
     let dirs = dirs.filter(|dir| dir.file_name().to_string_lossy().parse::<u32>().is_ok());
-    dirs.filter_map(|dir| IdentitySummary::read(&dir.path()).ok()??.ring)
+    let mut identities = dirs.filter_map(|dir| IdentitySummary::read(&dir.path()).ok()?).collect();
+    retain_one_founding(&mut identities, |identity| identity.founding);
+    identities.into_iter().filter_map(|identity| identity.ring)
+}
+
+/// Keeps the items with the most frequent founding id, unless no item has an id.
+pub(crate) fn retain_one_founding<T>(items: &mut Vec<T>, founding: impl Fn(&T) -> Option<u64>) {
+    let count = |id: &u64| items.iter().filter(|item| founding(item) == Some(*id)).count();
+    let most = items.iter().filter_map(&founding).max_by_key(count);
+    items.retain(|item| founding(item) == most);
 }

@@ -56,10 +56,13 @@ use simpledynamo_actors::{
         AskRingProgress, AskStatus, AskTable, AskTraffic, CountWaiting, LocalGet, NodeHandle,
         Status, Table, Traffic,
     },
-    storage::damaged_stores,
+    storage::{damaged_stores, newest_unrestored},
 };
 use simpledynamo_data::entity::EntityTypes;
-use simpledynamo_protocol::ring::{NodeId, Ring};
+use simpledynamo_protocol::{
+    node::founding::PeerFounding,
+    ring::{NodeId, Ring},
+};
 use std::{
     path::PathBuf,
     sync::Arc,
@@ -265,7 +268,13 @@ impl HttpState {
             ..page
         };
         let users_file = self.settings.users.file_error();
+        let foundings = self.node.peers.foundings();
+        let foreign = foundings.with(&report.ring, PeerFounding::Foreign);
         Some(StatusPage {
+            founding: foundings.own.map(|id| format!("{id:016x}")),
+            foreign_peers: foreign.iter().map(|peer| peer.0).collect(),
+            stores_kept: ready::stores_kept(&self.settings.dir),
+            has_unrestored_store: newest_unrestored(&self.settings.dir).is_some(),
             entities,
             certificate,
             users_file,

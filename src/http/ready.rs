@@ -7,13 +7,13 @@
 use crate::common::program_name;
 use simpledynamo_actors::{
     messages::{Phase, Status},
-    storage::space::DiskStatus,
+    storage::{kept_stores, space::DiskStatus},
 };
 use simpledynamo_protocol::{
     node::headroom::Headroom,
     ring::{NodeId, Ring, availability::is_blocked_by_move},
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 /// Why the node is not ready; `None` if it is. `without_vote` lists the peers that report not
 /// voting.
@@ -78,6 +78,20 @@ pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String
     let (stores, advice) = (stores.join(", "), program_name::in_hints(advice));
     (!stores.is_empty())
         .then(|| format!("a damaged store was set aside as {stores}: check the disk, and {advice}"))
+}
+
+/// Returns a warning for each kept store in the node's directory.
+pub(super) fn stores_kept(dir: &Path) -> Vec<String> {
+    let program = program_name::get();
+    let warning = |name| {
+        format!(
+            "a peer has accepted a loss, so this node has kept a copy of its rows. Get lost keys \
+             back with `{program} backup {name}.rdb --from {}` and `{program} restore {name}.rdb \
+             --missing`, and then delete that directory",
+            dir.join(&name).display()
+        )
+    };
+    kept_stores(dir).into_iter().map(warning).collect()
 }
 
 pub(super) fn disk_short(disk: &DiskStatus) -> Option<String> {

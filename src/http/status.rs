@@ -5,7 +5,7 @@ use super::{ActorReplies, EntityStatus, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
 use simpledynamo_protocol::message::MessageClass;
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, loss::ReplicaState};
 use std::collections::BTreeMap;
 
 /// A node's status and its view of the cluster.
@@ -108,6 +108,18 @@ pub struct StatusPage {
     /// The epoch of the node's ring map.
     #[serde(default)]
     pub ring_epoch: u64,
+    /// The founding id as 16 hex digits. `None` until the node has one.
+    #[serde(default)]
+    pub founding: Option<String>,
+    /// The peers whose data directories are of another founding.
+    #[serde(default)]
+    pub foreign_peers: Vec<u32>,
+    /// A warning for each copy of its store that the node has kept after a peer's `accept-loss`.
+    #[serde(default)]
+    pub stores_kept: Vec<String>,
+    /// Whether the node has a set-aside store that `restore-store` has not read.
+    #[serde(default)]
+    pub has_unrestored_store: bool,
 }
 
 /// The outgoing link to one peer.
@@ -145,6 +157,21 @@ impl StatusPage {
         }
     }
 
+    /// `None` while the node is starting.
+    pub(crate) fn replica_state(&self) -> Option<ReplicaState> {
+        match self.phase.as_str() {
+            "serving" if self.caught_up.unwrap_or(self.level) => Some(ReplicaState::CaughtUp),
+            "serving" => Some(ReplicaState::Copying),
+            "learning" => Some(ReplicaState::Learning),
+            _ => None,
+        }
+    }
+
+    #[must_use]
+    pub fn is_foreign_to(&self, founding: Option<u64>) -> bool {
+        self.founding.as_ref().zip(founding).is_some_and(|(own, id)| *own != format!("{id:016x}"))
+    }
+
     /// Describes the copying of pages, while the node is not in sync and may lack some.
     #[must_use]
     pub fn page_progress(&self) -> Option<String> {
@@ -165,7 +192,7 @@ impl StatusPage {
             &self.certificate,
             &self.users_file,
         ];
-        one.into_iter().flatten().chain(&self.differences)
+        one.into_iter().flatten().chain(&self.stores_kept).chain(&self.differences)
     }
 
     pub(super) fn new(
@@ -222,6 +249,10 @@ impl StatusPage {
             load,
             entities: None,
             ring_epoch: ring.epoch(),
+            founding: None,
+            foreign_peers: Vec::new(),
+            stores_kept: Vec::new(),
+            has_unrestored_store: false,
             links: traffic.links.iter().map(link).collect(),
         }
     }

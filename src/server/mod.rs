@@ -218,8 +218,16 @@ async fn start_node(
     front_ends.spawn_local(http::serve(http_listener, http_deps, http_settings, stopped));
     let mut tasks = JoinSet::new();
     let (cluster, bridge) = (watch::Sender::new(cluster.clone()), stopper.bridge());
-    let (seeds, node, adopt) = (startup.seeds.clone(), handle.clone(), stopper.adopt_ring());
-    tasks.spawn_local(MapLookup { me: id, cluster: cluster.subscribe(), seeds, node, adopt }.run());
+    let lookup = MapLookup {
+        me: id,
+        cluster: cluster.subscribe(),
+        seeds: startup.seeds.clone(),
+        node: handle.clone(),
+        adopt: stopper.adopt_ring(),
+        dir: dir.clone(),
+        fatal: stopper.fatal(),
+    };
+    tasks.spawn_local(lookup.run());
     let maps = handle.ring.current.subscribe();
     tasks.spawn_local(Reload { cluster, me: id, bridge, nodes, users }.run(hangup, maps));
     let Node { client, peer, http, .. } = me;

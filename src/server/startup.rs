@@ -54,6 +54,7 @@ pub(crate) struct Startup {
     pub(super) seeds: Vec<Node>,
     /// The replication and the quorums with which the directory was created.
     strategy: Option<String>,
+    founding: Option<u64>,
     /// Whether the node was started with `--join`.
     is_joining: bool,
 }
@@ -70,7 +71,7 @@ impl Startup {
         let identity = IdentitySummary::read(&dir);
         // The node reports an unreadable identity when it opens the directory.
         let is_unreadable = identity.is_err();
-        let identity = identity.ok().flatten();
+        let identity = identity.ok().flatten().filter(|identity| !identity.is_unused);
         let mut seeds = others(cluster, id);
         if let Some((address, any)) = join.and_then(|it| it.seed).zip(cluster.nodes.first()) {
             seeds = vec![Node { id: NodeId(0), client: address, ..*any }];
@@ -115,6 +116,7 @@ impl Startup {
             data_dir: data_dir.to_owned(),
             seeds,
             strategy: identity.as_ref().map(|it| it.strategy.clone()),
+            founding: identity.as_ref().and_then(|it| it.founding),
             is_joining: join.is_some(),
         };
         // For an id that is in the ring, the dry run checks that this is the same node.
@@ -231,7 +233,7 @@ impl Startup {
     async fn request_join(&self, store: u64, is_dry_run: bool) -> Result<(), RingError> {
         let mut nodes = others(&self.cluster, self.id);
         nodes.extend(self.seeds.iter().filter(|seed| seed.id == NodeId(0)));
-        let mut maps = RingMaps::fetch(&self.cluster, &nodes).await;
+        let mut maps = RingMaps::fetch_of(self.founding, &self.cluster, &nodes).await;
         if self.has_moved() {
             // A cluster that was restored from a backup would take the node for a new one, and then
             // adopt its map.
@@ -333,9 +335,8 @@ mod tests {
             let identity = IdentitySummary {
                 cluster_stores: stores.to_vec(),
                 cluster: ring.map().birth,
-                strategy: String::new(),
                 is_voter,
-                ring: None,
+                ..IdentitySummary::default()
             };
             belongs_to(&identity, NodeId(1), &ring)
         };

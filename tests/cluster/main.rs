@@ -8,6 +8,7 @@ mod seeds;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod advice;
 mod all_clients;
 mod backends;
 mod catalog;
@@ -17,6 +18,7 @@ mod entity_checks;
 mod entity_faults;
 mod failover;
 mod flow;
+mod foundings;
 mod full_disk;
 mod import;
 mod key_browser;

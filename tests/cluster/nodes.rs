@@ -11,6 +11,7 @@ use std::{
     fs,
     io::{Read, Write},
     net::TcpStream,
+    path::PathBuf,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -98,6 +99,26 @@ impl LocalNodes {
             let _ = node.kill();
             let _ = node.wait();
         }
+        // A subcommand may have started the node.
+        if simpledynamo::common::pidfile::holder(&self.path(&format!("data/{id}/pid"))).is_some() {
+            let _ = self.run(&format!("kill {id}"));
+        }
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Kills the node, and deletes its directory.
+    pub(crate) fn wipe(&mut self, id: &str) {
+        self.kill(id);
+        fs::remove_dir_all(self.path("data").join(id)).unwrap();
+    }
+
+    /// Runs a subcommand. Returns its exit code, and its standard output and error together.
+    pub(crate) fn output(&self, line: &str) -> (Option<i32>, String) {
+        let output = self.command(line).output().unwrap();
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     }
 
     /// Flips a bit in the header of each segment of the node's commit log.

@@ -23,7 +23,7 @@ fn with_set_aside_stores(replication: &str) -> LocalNodes {
     IDS.iter().for_each(|id| nodes.damage(id));
     IDS.into_iter().for_each(|id| nodes.start(id));
 
-    nodes.until("status", |it| at_all(it, "accept-loss") && at_all(it, "set aside"));
+    nodes.until("status", |it| at_all(it, "accept-loss --help") && at_all(it, "set aside"));
 
     IDS.iter().for_each(|id| nodes.kill(id));
     nodes
@@ -31,7 +31,6 @@ fn with_set_aside_stores(replication: &str) -> LocalNodes {
 
 #[test]
 fn accept_loss_skips_a_set_aside_store_only_if_it_is_moved_away_or_with_force() {
-    // With chains the command does not query the other nodes, which are stopped here.
     let nodes = with_set_aside_stores("chain");
     assert!(nodes.run("accept-loss 1").unwrap_err().contains("never restored"));
     assert!(nodes.run("accept-loss 1 --force").unwrap().contains("will vote"));
@@ -40,7 +39,8 @@ fn accept_loss_skips_a_set_aside_store_only_if_it_is_moved_away_or_with_force() 
     let dir = nodes.dir.path().join("data/2");
     let [store] = damaged_stores(&dir).try_into().unwrap();
     fs::rename(dir.join(&store), nodes.dir.path().join(&store)).unwrap();
-    assert!(nodes.run("accept-loss 2").unwrap().contains("will vote"));
+    // The next check finds the other nodes stopped.
+    assert!(nodes.run("accept-loss 2").unwrap_err().contains("do not report whether they vote"));
 }
 
 fn set_aside_stores_are_reported_and_restored(replication: &str) {

@@ -13,9 +13,9 @@ use std::{
     process::Stdio,
 };
 
-const KEYS: usize = 300;
+pub(crate) const KEYS: usize = 300;
 
-fn client(nodes: &LocalNodes, id: &str) -> RespConnection {
+pub(crate) fn client(nodes: &LocalNodes, id: &str) -> RespConnection {
     let mut connection = None;
     until("the node serves", || {
         connection = RespConnection::try_to(nodes.client_port(id)).ok();
@@ -25,21 +25,25 @@ fn client(nodes: &LocalNodes, id: &str) -> RespConnection {
     connection.unwrap()
 }
 
-fn write_keys(nodes: &LocalNodes, id: &str, round: usize) {
+pub(crate) fn write_keys(nodes: &LocalNodes, id: &str, round: usize) {
     let mut client = client(nodes, id);
     (0..KEYS).for_each(|n| client.ok(&format!("SET key:{n} {round}-{n}")));
 }
 
 #[track_caller]
-fn check_keys(nodes: &LocalNodes, id: &str, round: usize) {
+pub(crate) fn check_keys(nodes: &LocalNodes, id: &str, round: usize) {
     let mut client = client(nodes, id);
     for n in 0..KEYS {
         assert_eq!(client.ask(&format!("GET key:{n}")), format!("{round}-{n}"));
     }
 }
 
-fn started(ids: &[&'static str], head: &str) -> LocalNodes {
-    let mut nodes = LocalNodes::new(ids, "quorum");
+pub(crate) fn started(ids: &[&'static str], head: &str) -> LocalNodes {
+    started_with(ids, "quorum", head)
+}
+
+pub(crate) fn started_with(ids: &[&'static str], replication: &str, head: &str) -> LocalNodes {
+    let mut nodes = LocalNodes::new(ids, replication);
     let file = nodes.dir.path().join("cluster.toml");
     fs::write(&file, format!("{head}\n{}", fs::read_to_string(&file).unwrap())).unwrap();
     ids.iter().for_each(|id| nodes.start(id));
@@ -48,14 +52,14 @@ fn started(ids: &[&'static str], head: &str) -> LocalNodes {
 }
 
 /// Starts a node that the file does not list, and returns its options.
-fn join(nodes: &mut LocalNodes, id: &'static str) -> String {
+pub(crate) fn join(nodes: &mut LocalNodes, id: &'static str) -> String {
     let options = format!("--join {}", nodes.new_addresses(id));
     nodes.start_with(id, &options);
     client(nodes, id);
     options
 }
 
-fn status(nodes: &LocalNodes) -> Value {
+pub(crate) fn status(nodes: &LocalNodes) -> Value {
     serde_json::from_str(&nodes.run("ring status --json").unwrap()).unwrap()
 }
 
@@ -68,13 +72,13 @@ fn ids(nodes: &Value) -> Vec<u64> {
 }
 
 #[track_caller]
-fn change(nodes: &LocalNodes, line: &str) {
+pub(crate) fn change(nodes: &LocalNodes, line: &str) {
     let output = nodes.run(&format!("ring {line} --yes --wait")).unwrap();
     assert!(output.ends_with(": done\n"), "{output}");
 }
 
 #[track_caller]
-fn refused(nodes: &LocalNodes, line: &str, reason: &str) {
+pub(crate) fn refused(nodes: &LocalNodes, line: &str, reason: &str) {
     let error = nodes.run(line).unwrap_err();
     assert!(error.contains(reason), "{line}: {error}");
 }

@@ -1,7 +1,10 @@
 //! Snapshot service: the actor that takes part in cuts, initiates them, and serves the reads of
 //! backups. [`simpledynamo_protocol::backup`] makes its decisions.
 
+mod kept;
 mod reads;
+
+pub use kept::KeptSnapshot;
 
 use crate::{
     bridge::BridgeSender,

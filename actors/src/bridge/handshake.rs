@@ -5,14 +5,17 @@
 //! The first four bytes identify a misdirected Redis or HTTP client for the log.
 
 use super::{
-    PeerIdentity,
+    Inbound, PeerIdentity,
     hello::{
-        Challenge, Credentials, Dialing, Hello, MAGIC, Offering, PACKET_BYTES_MAX,
+        Challenge, Claims, Credentials, Dialing, Hello, MAGIC, Offering, PACKET_BYTES_MAX,
         PACKET_HEADER_BYTES, Packet, Proof, Refusal, looks_like,
     },
 };
 use crate::settings::address::Address;
-use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
+use simpledynamo_protocol::{
+    node::{founding::Claim, incarnation::PeerRecollection},
+    ring::NodeId,
+};
 use std::{fmt, future::Future, io, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -20,7 +23,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// short enough that queued messages do not go stale.
 pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The connection number that marks a dial-back, which only asks for the listener's identity.
+/// The connection number that marks a handshake after which no messages flow: a dial-back, or the
+/// announcement of a founding id.
 pub const IDENTIFY_ONLY: u64 = 0;
 
 /// Why a handshake failed. `Display` gives the log text, with advice if there is any.
@@ -95,22 +99,29 @@ pub async fn with_timeout<T>(
 }
 
 /// Runs the dialer's side of the handshake. Returns the peer and the negotiated version. Refuses if
-/// `has_forgotten` finds that the peer remembers a newer state of this node. After an error the
-/// stream must be dropped.
+/// the peer remembers a newer state of this node. After an error the stream must be dropped.
 pub async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
     to: NodeId,
     connection: u64,
-    has_forgotten: impl FnOnce(PeerIdentity, PeerRecollection) -> bool,
+    inbound: &dyn Inbound,
 ) -> Result<(PeerIdentity, u16), HandshakeError> {
-    let Greeted { peer, past, version, own } = greet(stream, credentials, to, connection).await?;
-    if has_forgotten(peer, past) {
+    let Greeted { peer, past, version, claims, own } =
+        greet(stream, credentials, to, connection, |peer| inbound.claim(peer)).await?;
+    if inbound.has_forgotten(peer, past) {
         let incarnation = past.incarnation;
         return refuse(stream, Refusal::Stale { incarnation, connection: 0 }).await;
     }
-    write_packet(stream, &Packet::Proof(own)).await?;
-    match read_packet(stream).await? {
+    let proof =
+        claims.theirs.map_or(Packet::Proof(own), |_| Packet::ProofWithClaim(claims.own, own));
+    write_packet(stream, &proof).await?;
+    let reply = read_packet(stream).await;
+    // After any other reply, the listener may not regard this process as its peer.
+    if let Ok(Packet::Ready) | Err(HandshakeError::Refused(Refusal::OtherFounding)) = reply {
+        inbound.check_claims(peer, claims).map_err(HandshakeError::Refusing)?;
+    }
+    match reply? {
         Packet::Ready => Ok((peer, version)),
         _ => refuse(stream, Refusal::OutOfTurn).await,
     }
@@ -122,7 +133,7 @@ pub async fn identify<S: AsyncRead + AsyncWrite + Unpin>(
     credentials: &Credentials,
     to: NodeId,
 ) -> Result<PeerIdentity, HandshakeError> {
-    Ok(greet(stream, credentials, to, IDENTIFY_ONLY).await?.peer)
+    Ok(greet(stream, credentials, to, IDENTIFY_ONLY, |_| Claim::default()).await?.peer)
 }
 
 /// What the dialer knows once it has authenticated the listener.
@@ -130,6 +141,7 @@ struct Greeted {
     peer: PeerIdentity,
     past: PeerRecollection,
     version: u16,
+    claims: Claims,
     /// The dialer's proof, not yet sent.
     own: Proof,
 }
@@ -140,35 +152,39 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     credentials: &Credentials,
     to: NodeId,
     connection: u64,
+    claim_for: impl FnOnce(PeerIdentity) -> Claim,
 ) -> Result<Greeted, HandshakeError> {
     let dialing = Dialing::begin(credentials, to, connection, challenge()?);
     write_packet(stream, &Packet::Hello(dialing.hello)).await?;
-    let (offer, past, proof) = match read_packet(stream).await? {
-        Packet::HelloBack(offer, proof) => (offer, PeerRecollection::default(), proof),
-        Packet::Remembered(offer, past, proof) => (offer, past, proof),
+    let (offer, past, theirs, proof) = match read_packet(stream).await? {
+        Packet::HelloBack(offer, proof) => (offer, PeerRecollection::default(), None, proof),
+        Packet::Remembered(offer, past, proof) => (offer, past, None, proof),
+        Packet::OfferWithClaim(offer, past, claim, proof) => (offer, past, Some(claim), proof),
         _ => return refuse(stream, Refusal::OutOfTurn).await,
     };
-    match dialing.answer(&offer, past, &proof) {
-        Ok((own, peer)) => Ok(Greeted { peer, past, version: offer.version, own }),
+    let listener = PeerIdentity { id: to, store: offer.store, incarnation: offer.incarnation };
+    let claims = Claims { own: claim_for(listener), theirs };
+    match dialing.answer(&offer, past, claims, &proof) {
+        Ok((own, peer)) => Ok(Greeted { peer, past, version: offer.version, claims, own }),
         Err(refusal) => refuse(stream, refusal).await,
     }
 }
 
-/// Runs the listener's side up to the dialer's proof. Returns the dialer and its connection number.
-/// The caller finishes with [`welcome`] or [`refuse`].
+/// Runs the listener's side up to the dialer's proof. Returns the dialer, its connection number and
+/// the claims. The caller finishes with [`welcome`] or [`refuse`].
 ///
-/// `remembers` returns the dialer's recorded past, or `None` for a node that is not configured.
-/// After an error the stream must be dropped.
+/// `remembers` returns the dialer's recorded past and the claim for it, or `None` for a node that
+/// is not configured. After an error the stream must be dropped.
 pub async fn accept_hello<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
-    remembers: impl AsyncFnOnce(&Hello) -> Option<PeerRecollection>,
-) -> Result<(PeerIdentity, u64), HandshakeError> {
+    remembers: impl AsyncFnOnce(&Hello) -> Option<(PeerRecollection, Claim)>,
+) -> Result<(PeerIdentity, u64, Claims), HandshakeError> {
     let Packet::Hello(hello) = read_packet(stream).await? else {
         return refuse(stream, Refusal::OutOfTurn).await;
     };
-    let past = remembers(&hello).await;
-    match offer(stream, credentials, hello, past).await? {
+    let known = remembers(&hello).await;
+    match offer(stream, credentials, hello, known).await? {
         Ok(dialer) => Ok(dialer),
         Err(refusal) => refuse(stream, refusal).await,
     }
@@ -178,17 +194,20 @@ async fn offer<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
     hello: Hello,
-    past: Option<PeerRecollection>,
-) -> Result<Result<(PeerIdentity, u64), Refusal>, HandshakeError> {
-    let offering = match Offering::begin(credentials, hello, challenge()?, past) {
+    known: Option<(PeerRecollection, Claim)>,
+) -> Result<Result<(PeerIdentity, u64, Claims), Refusal>, HandshakeError> {
+    let offering = match Offering::begin(credentials, hello, challenge()?, known) {
         Ok(offering) => offering,
         Err(refusal) => return Ok(Err(refusal)),
     };
     write_packet(stream, &offering.packet()).await?;
-    Ok(match read_packet(stream).await? {
-        Packet::Proof(proof) => offering.check(&proof),
-        _ => Err(Refusal::OutOfTurn),
-    })
+    let (theirs, proof) = match read_packet(stream).await? {
+        Packet::Proof(proof) => (None, proof),
+        Packet::ProofWithClaim(claim, proof) => (Some(claim), proof),
+        _ => return Ok(Err(Refusal::OutOfTurn)),
+    };
+    let claims = Claims { own: known.unwrap_or_default().1, theirs };
+    Ok(offering.check(theirs, &proof).map(|(peer, connection)| (peer, connection, claims)))
 }
 
 /// Completes the handshake: the dialer may now send messages.
@@ -251,6 +270,7 @@ async fn read_packet<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Packet, Han
 mod tests {
     use super::{super::hello::Offer, *};
     use futures::executor::block_on;
+    use simpledynamo_protocol::node::founding::Founding;
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -286,7 +306,15 @@ mod tests {
             store: u64::MAX,
             challenge: [0xcc; 32],
         };
+        let claim = Claim { founding: Founding::Id(9), knows_store: true, loss_notice: Some(4) };
         let golden = [
+            (Packet::ProofWithClaim(claim, [0xcc; 32]), format!("5344594e2600070209010104{c32}")),
+            (
+                Packet::OfferWithClaim(offer, PeerRecollection::default(), claim, [0xcc; 32]),
+                format!("5344594e57000601b42b07ffffffffffffffffff01{c32}0000000209010104{c32}"),
+            ),
+            (Packet::Refused(Refusal::OtherFounding), "5344594e02000407".into()),
+            (Packet::Refused(Refusal::Restarting), "5344594e02000408".into()),
             (
                 Packet::Hello(hello()),
                 format!(

@@ -3,13 +3,14 @@
 //! ```text
 //! dialer                                   listener
 //!   Hello { versions, cluster, from, to, incarnation, store, connection, challenge } →
-//!   ← Offer { version, from, incarnation, store, challenge, past, proof }
-//!   Proof →
+//!   ← Offer { version, from, incarnation, store, challenge, past, claim, proof }
+//!   claim, proof →
 //!   ← Ready                                 messages flow from dialer to listener only
 //! ```
 //!
 //! `past` is what the listener has recorded about the dialer's earlier incarnations. A dialer whose
-//! data directory is older than that aborts ([`simpledynamo_protocol::node::incarnation`]).
+//! data directory is older than that aborts ([`simpledynamo_protocol::node::incarnation`]). The claims
+//! name each side's [founding](simpledynamo_protocol::node::founding).
 //!
 //! A proof is the HMAC-SHA256 (RFC 2104) of a role label and the transcript, keyed with the cluster
 //! secret. The secret is never sent. The two challenges prevent replay, the labels prevent
@@ -29,13 +30,16 @@ use super::PeerIdentity;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
-use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
+use simpledynamo_protocol::{
+    node::{founding::Claim, incarnation::PeerRecollection},
+    ring::NodeId,
+};
 use std::{cell::RefCell, fmt};
 
 /// The first four bytes of every packet. No client protocol starts with them.
 pub const MAGIC: [u8; 4] = *b"SDYN";
 pub const VERSION_MIN: u16 = 1;
-pub const VERSION_MAX: u16 = VERSION_BATCHES;
+pub const VERSION_MAX: u16 = VERSION_CLAIMS;
 /// The first version in which a frame may carry a [trace](crate::flow::Trace).
 pub const VERSION_TRACES: u16 = 2;
 /// The first version in which the listener reports the dialer's earlier incarnations.
@@ -44,6 +48,8 @@ pub const VERSION_PAST: u16 = 3;
 pub const VERSION_ACCEPT_IF: u16 = 4;
 /// The first version in which frames may come in [batches](super::codec::BATCH).
 pub const VERSION_BATCHES: u16 = 5;
+/// The first version in which both sides state their founding.
+pub const VERSION_CLAIMS: u16 = 6;
 /// Limit on a packet's body, and so on the memory of an unauthenticated connection. The largest
 /// hello takes about 100 bytes.
 pub const PACKET_BYTES_MAX: usize = 256;
@@ -103,6 +109,18 @@ pub enum Packet {
     Refused(Refusal),
     /// From the listener, since [`VERSION_PAST`]: replaces `HelloBack`.
     Remembered(Offer, PeerRecollection, Proof),
+    /// From the listener, since [`VERSION_CLAIMS`]: replaces `Remembered`.
+    OfferWithClaim(Offer, PeerRecollection, Claim, Proof),
+    /// From the dialer, since [`VERSION_CLAIMS`]: replaces `Proof`.
+    ProofWithClaim(Claim, Proof),
+}
+
+/// The claims of one handshake.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Claims {
+    pub own: Claim,
+    /// `None` before [`VERSION_CLAIMS`].
+    pub theirs: Option<Claim>,
 }
 
 /// Why a peer is refused. `Display` gives the log text, with advice.
@@ -127,6 +145,10 @@ pub enum Refusal {
         connection: u64,
     },
     OutOfTurn,
+    /// Since [`VERSION_CLAIMS`].
+    OtherFounding,
+    /// Since [`VERSION_CLAIMS`].
+    Restarting,
 }
 
 impl fmt::Display for Refusal {
@@ -160,6 +182,11 @@ impl fmt::Display for Refusal {
                  {connection}); if this repeats, either two processes use the same node id (stop \
                  one), or its data directory is outdated (empty it, and the node copies its data again)"
             ),
+            Refusal::OtherFounding => f.write_str(
+                "the data directories belong to different foundings of this cluster, as before \
+                 and after a restore; start the node with the outdated directory on an empty one",
+            ),
+            Refusal::Restarting => f.write_str("the refusing node is about to restart"),
             Refusal::OutOfTurn => {
                 f.write_str("unexpected handshake packet; upgrade the older node")
             }
@@ -220,6 +247,12 @@ impl ProofKey {
         if transcript.offer.version >= VERSION_PAST {
             mac.update(&postcard::to_stdvec(&transcript.past).ok()?);
         }
+        if transcript.offer.version >= VERSION_CLAIMS {
+            mac.update(&postcard::to_stdvec(&transcript.claim).ok()?);
+            if let Role::Dialer(claim) = role {
+                mac.update(&postcard::to_stdvec(&claim).ok()?);
+            }
+        }
         Some(mac)
     }
 }
@@ -230,20 +263,23 @@ struct Transcript {
     offer: Offer,
     /// What the listener remembers of the dialer; the default before [`VERSION_PAST`].
     past: PeerRecollection,
+    /// The listener's claim.
+    claim: Claim,
 }
 
 /// The author of a proof. The labels have equal length and the rest is self-delimiting, so the HMAC
 /// input is unambiguous.
 #[derive(Clone, Copy)]
 enum Role {
-    Dialer,
+    /// The dialer's proof also covers its own claim.
+    Dialer(Claim),
     Listener,
 }
 
 impl Role {
     fn label(self) -> &'static [u8; 24] {
         match self {
-            Role::Dialer => b"SimpleDynamo dialer    1",
+            Role::Dialer(_) => b"SimpleDynamo dialer    1",
             Role::Listener => b"SimpleDynamo listener  1",
         }
     }
@@ -283,6 +319,7 @@ impl<'a> Dialing<'a> {
         &self,
         offer: &Offer,
         past: PeerRecollection,
+        claims: Claims,
         proof: &Proof,
     ) -> Result<(Proof, PeerIdentity), Refusal> {
         if !(VERSION_MIN..=VERSION_MAX).contains(&offer.version) {
@@ -291,10 +328,14 @@ impl<'a> Dialing<'a> {
         if offer.from != self.hello.to {
             return Err(Refusal::WrongNode { is: offer.from });
         }
-        let transcript = Transcript { hello: self.hello, offer: *offer, past };
+        if claims.theirs.is_some() != (offer.version >= VERSION_CLAIMS) {
+            return Err(Refusal::OutOfTurn);
+        }
+        let claim = claims.theirs.unwrap_or_default();
+        let transcript = Transcript { hello: self.hello, offer: *offer, past, claim };
         let keys = self.credentials.keys();
         let key = keys.iter().find(|key| key.check(Role::Listener, &transcript, proof));
-        let own = key.ok_or(Refusal::BadProof)?.prove(Role::Dialer, &transcript);
+        let own = key.ok_or(Refusal::BadProof)?.prove(Role::Dialer(claims.own), &transcript);
         let own = own.ok_or(Refusal::BadProof)?;
         let peer =
             PeerIdentity { id: offer.from, store: offer.store, incarnation: offer.incarnation };
@@ -310,13 +351,13 @@ pub struct Offering {
 }
 
 impl Offering {
-    /// Checks a hello, or returns the refusal to send. `past` is `None` if the dialer is not
+    /// Checks a hello, or returns the refusal to send. `known` is `None` if the dialer is not
     /// configured.
     pub fn begin(
         credentials: &Credentials,
         hello: Hello,
         challenge: Challenge,
-        past: Option<PeerRecollection>,
+        known: Option<(PeerRecollection, Claim)>,
     ) -> Result<Offering, Refusal> {
         let version = hello.version_max.min(VERSION_MAX);
         if version < hello.version_min.max(VERSION_MIN) {
@@ -329,11 +370,11 @@ impl Offering {
         if hello.to != me.id {
             return Err(Refusal::WrongNode { is: me.id });
         }
-        let past = past.filter(|_| hello.from != me.id).ok_or(Refusal::UnknownNode)?;
+        let (past, claim) = known.filter(|_| hello.from != me.id).ok_or(Refusal::UnknownNode)?;
         let past = if version >= VERSION_PAST { past } else { PeerRecollection::default() };
         let offer =
             Offer { version, from: me.id, incarnation: me.incarnation, store: me.store, challenge };
-        let transcript = Transcript { hello, offer, past };
+        let transcript = Transcript { hello, offer, past, claim };
         let key = credentials.key_for(&hello.challenge).ok_or(Refusal::BadProof)?;
         let proof = key.prove(Role::Listener, &transcript).ok_or(Refusal::BadProof)?;
         Ok(Offering { key, transcript, proof })
@@ -341,8 +382,10 @@ impl Offering {
 
     #[must_use]
     pub fn packet(&self) -> Packet {
-        let Transcript { offer, past, .. } = self.transcript;
-        if offer.version >= VERSION_PAST {
+        let Transcript { offer, past, claim, .. } = self.transcript;
+        if offer.version >= VERSION_CLAIMS {
+            Packet::OfferWithClaim(offer, past, claim, self.proof)
+        } else if offer.version >= VERSION_PAST {
             Packet::Remembered(offer, past, self.proof)
         } else {
             Packet::HelloBack(offer, self.proof)
@@ -351,9 +394,16 @@ impl Offering {
 
     /// Verifies the dialer's proof. Returns its identity and connection number, or the refusal to
     /// send.
-    pub fn check(&self, proof: &Proof) -> Result<(PeerIdentity, u64), Refusal> {
+    pub fn check(
+        &self,
+        claim: Option<Claim>,
+        proof: &Proof,
+    ) -> Result<(PeerIdentity, u64), Refusal> {
         let Hello { from, store, incarnation, connection, .. } = self.transcript.hello;
-        if !self.key.check(Role::Dialer, &self.transcript, proof) {
+        if claim.is_some() != (self.transcript.offer.version >= VERSION_CLAIMS) {
+            return Err(Refusal::OutOfTurn);
+        }
+        if !self.key.check(Role::Dialer(claim.unwrap_or_default()), &self.transcript, proof) {
             return Err(Refusal::BadProof);
         }
         Ok((PeerIdentity { id: from, store, incarnation }, connection))
@@ -381,6 +431,9 @@ pub fn looks_like(first: [u8; 4]) -> &'static str {
 mod tests {
     use super::*;
 
+    const CLAIM: Claim = Claim::OF_OLDER_VERSION;
+    const CLAIMS: Claims = Claims { own: CLAIM, theirs: Some(CLAIM) };
+
     fn node(id: u32, secret: &str) -> Credentials {
         Credentials {
             me: PeerIdentity { id: NodeId(id), store: u64::from(id) * 10, incarnation: 3 },
@@ -390,9 +443,9 @@ mod tests {
     }
 
     /// Returns what the listener remembers of nodes 1 and 2, and `None` for any other dialer.
-    fn remembers(hello: &Hello) -> Option<PeerRecollection> {
+    fn remembers(hello: &Hello) -> Option<(PeerRecollection, Claim)> {
         let past = PeerRecollection { incarnation: 300, commits: 7, replaced: true };
-        [1, 2].contains(&hello.from.0).then_some(past)
+        [1, 2].contains(&hello.from.0).then_some((past, CLAIM))
     }
 
     /// Runs a whole handshake. `change` may tamper with the offer in transit.
@@ -405,12 +458,14 @@ mod tests {
         let dialing = Dialing::begin(dialer, NodeId(to), 9, [1; 32]);
         let offering =
             Offering::begin(listener, dialing.hello, [2; 32], remembers(&dialing.hello))?;
-        let Packet::Remembered(mut offer, mut past, mut proof) = offering.packet() else {
+        let Packet::OfferWithClaim(mut offer, mut past, claim, mut proof) = offering.packet()
+        else {
             panic!("both support the newest version");
         };
         change(&mut offer, &mut past, &mut proof);
-        let (own, listener) = dialing.answer(&offer, past, &proof)?;
-        let (dialed, connection) = offering.check(&own)?;
+        let theirs = Some(claim).filter(|_| offer.version >= VERSION_CLAIMS);
+        let (own, listener) = dialing.answer(&offer, past, Claims { theirs, ..CLAIMS }, &proof)?;
+        let (dialed, connection) = offering.check(Some(CLAIM), &own)?;
         assert_eq!(connection, 9);
         Ok((dialed, listener))
     }
@@ -451,8 +506,8 @@ mod tests {
         for spoil in spoilers {
             assert_eq!(exchange(&a, &b, 2, spoil), Err(Refusal::BadProof));
         }
-        let version = Refusal::Version { min: 1, max: 5 };
-        assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.version = 6), Err(version));
+        let version = Refusal::Version { min: 1, max: 6 };
+        assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.version = 7), Err(version));
         let older = exchange(&a, &b, 2, |offer, _, _| offer.version = 1);
         assert_eq!(older, Err(Refusal::BadProof), "a downgrade is detected");
         let other = Refusal::WrongNode { is: NodeId(5) };
@@ -465,16 +520,24 @@ mod tests {
         let dialing = Dialing::begin(&a, NodeId(2), 1, [1; 32]);
         let offering =
             Offering::begin(&b, dialing.hello, [2; 32], remembers(&dialing.hello)).unwrap();
-        assert_eq!(offering.check(&offering.proof), Err(Refusal::BadProof), "a reflected proof");
+        assert_eq!(
+            offering.check(Some(CLAIM), &offering.proof),
+            Err(Refusal::BadProof),
+            "a reflected proof"
+        );
 
         let Transcript { offer, past, .. } = offering.transcript;
-        let (proof, _) = dialing.answer(&offer, past, &offering.proof).unwrap();
-        assert!(offering.check(&proof).is_ok());
+        let (proof, _) = dialing.answer(&offer, past, CLAIMS, &offering.proof).unwrap();
+        let forged = Claims { theirs: Some(Claim::default()), ..CLAIMS };
+        assert_eq!(dialing.answer(&offer, past, forged, &offering.proof), Err(Refusal::BadProof));
+        assert_eq!(offering.check(forged.theirs, &proof), Err(Refusal::BadProof));
+        assert_eq!(offering.check(None, &proof), Err(Refusal::OutOfTurn));
+        assert!(offering.check(Some(CLAIM), &proof).is_ok());
         let again = Offering::begin(&b, dialing.hello, [3; 32], remembers(&dialing.hello)).unwrap();
-        assert_eq!(again.check(&proof), Err(Refusal::BadProof), "a replayed proof");
+        assert_eq!(again.check(Some(CLAIM), &proof), Err(Refusal::BadProof), "a replayed proof");
         let later = Hello { connection: 2, ..dialing.hello };
         let later = Offering::begin(&b, later, [2; 32], remembers(&later)).unwrap();
-        assert_eq!(later.check(&proof), Err(Refusal::BadProof), "a changed hello");
+        assert_eq!(later.check(Some(CLAIM), &proof), Err(Refusal::BadProof), "a changed hello");
     }
 
     /// The expected values come from Python's `hmac`. The first pair is from the first release.
@@ -501,7 +564,8 @@ mod tests {
                 Offering::begin(&b, dialing.hello, [2; 32], remembers(&dialing.hello)).unwrap();
             assert_eq!(hex(&offering.proof), listener);
             let Transcript { offer, past, .. } = offering.transcript;
-            let (own, _) = dialing.answer(&offer, past, &offering.proof).unwrap();
+            let (own, _) =
+                dialing.answer(&offer, past, Claims::default(), &offering.proof).unwrap();
             assert_eq!(hex(&own), dialer);
         }
     }
@@ -515,11 +579,11 @@ mod tests {
             Offering::begin(&b, hello, [2; 32], remembers(&hello))
                 .map(|offering| offering.transcript.offer.version)
         };
-        let none = Err(Refusal::Version { min: 1, max: 5 });
+        let none = Err(Refusal::Version { min: 1, max: 6 });
         assert_eq!(offered(1, 1), Ok(1));
-        assert_eq!(offered(0, 9), Ok(5));
+        assert_eq!(offered(0, 9), Ok(6));
         assert_eq!(offered(2, 3), Ok(3));
-        assert_eq!(offered(6, 9), none);
+        assert_eq!(offered(7, 9), none);
         assert_eq!(offered(0, 0), none);
         assert_eq!(offered(3, 1), none, "an empty range");
     }

@@ -465,8 +465,7 @@ impl Link {
         let number = (self.0.connections.fetch_add(1, Ordering::Relaxed) + 1) | flag;
         let (socket, host) = addresses.next(net, peer).await?;
         let mut stream = net.connect(socket, host).await?;
-        let has_forgotten = |peer, past| inbound.has_forgotten(peer, past);
-        let dialed = handshake::dial(&mut stream, credentials, peer, number, has_forgotten).await;
+        let dialed = handshake::dial(&mut stream, credentials, peer, number, inbound).await;
         let (identity, version) = dialed?;
         Ok((stream, identity, version))
     }

@@ -184,13 +184,14 @@ impl PeerListener {
         });
     }
 
-    /// Runs the handshake and makes this the peer's active connection.
+    /// Runs the handshake and makes this the peer's active connection. Returns `None` if the peer
+    /// only announces its founding id.
     async fn admit<N: Net>(
         &self,
         net: &N,
         stream: &mut N::Stream,
         dialed: SocketAddr,
-    ) -> Result<Admitted, HandshakeError> {
+    ) -> Result<Option<Admitted>, HandshakeError> {
         let shared = &self.0;
         let (mut verified, mut by_wall, mut dialer) = (Ok(()), false, None);
         let mut lacks_map = false;
@@ -200,11 +201,11 @@ impl PeerListener {
                 // A single node decides its ring's first change, so it cannot have missed that map.
                 lacks_map =
                     connection & RING_HAS_CHANGED != 0 && shared.inbound.ring().has_sole_founder();
-                return lacks_map.then(PeerRecollection::default);
+                return lacks_map.then(Default::default);
             }
             by_wall = hello.version_max < VERSION_PAST;
+            let peer = PeerIdentity { id: from, store, incarnation };
             if connection != IDENTIFY_ONLY {
-                let peer = PeerIdentity { id: from, store, incarnation };
                 let past = shared.inbound.past(from, store);
                 let is_known = past.incarnation != 0 && !past.replaced;
                 let dials = Dialer { peer, from: dialed, is_known, has_proved: false };
@@ -214,21 +215,35 @@ impl PeerListener {
             // Only a verified dialer is told what this node remembers about the peer. An impostor
             // would mistake the real peer's history for its own.
             let is_verified = connection != IDENTIFY_ONLY && verified.is_ok();
-            Some(if is_verified {
+            let past = if is_verified {
                 shared.inbound.past(from, store)
             } else {
                 PeerRecollection::default()
-            })
+            };
+            Some((past, shared.inbound.claim(peer)))
         };
-        let (peer, connection) =
+        let (peer, connection, claims) =
             handshake::accept_hello(stream, &shared.credentials, remembers).await?;
         if lacks_map {
             shared.inbound.lacks_ring_map(peer.id);
             return handshake::refuse(stream, Refusal::UnknownNode).await;
         }
+        if connection == IDENTIFY_ONLY {
+            let dialer = Dialer { peer, from: dialed, is_known: false, has_proved: true };
+            verified = shared.dial_back.check(net, dialer).await;
+        }
         if let Err(error) = verified {
             let _ = handshake::refuse::<_, ()>(stream, Refusal::UnknownNode).await;
             return Err(error);
+        }
+        if let Err(refusal) = shared.inbound.check_claims(peer, claims) {
+            // An older version cannot read the reason.
+            let sent = claims.theirs.map_or(Refusal::WrongCluster, |_| refusal);
+            let _ = handshake::refuse::<_, ()>(stream, sent).await;
+            return Err(HandshakeError::Refusing(refusal));
+        }
+        if connection == IDENTIFY_ONLY {
+            return handshake::welcome(stream).await.map(|()| None);
         }
         if let Some(incarnation) = shared.inbound.newer_incarnation(peer) {
             return handshake::refuse(stream, Refusal::Stale { incarnation, connection: 0 }).await;
@@ -249,7 +264,7 @@ impl PeerListener {
         // The peer may send from the next line on, even if this process is paused meanwhile.
         let since = shared.recorder.clock().steady();
         handshake::welcome(stream).await?;
-        Ok(Admitted { peer, close: current, by_wall, since })
+        Ok(Some(Admitted { peer, close: current, by_wall, since }))
     }
 
     fn log_rejection(&self, from: SocketAddr, error: &HandshakeError) {
@@ -374,7 +389,8 @@ impl ConnectionGuard {
         let admitted = with_timeout(listener.admit(&net, &mut stream, from)).await;
         listener.0.open.borrow_mut().unauthenticated.remove(&self.number);
         let admitted = match admitted {
-            Ok(admitted) => admitted,
+            Ok(Some(admitted)) => admitted,
+            Ok(None) => return,
             Err(error) => return listener.log_rejection(from, &error),
         };
         let peer = admitted.peer;

@@ -38,7 +38,7 @@ use crate::{
     settings::{Peer, Settings, address::Address, secret::Secret},
 };
 use dial_back::DialBack;
-use hello::Credentials;
+use hello::{Claims, Credentials, Refusal};
 use link::{Link, LinkConfig};
 use listen::PeerListener;
 use net::Net;
@@ -46,7 +46,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use peer_addresses::PeerAddresses;
 use simpledynamo_protocol::{
     message::{Message, MessageClass},
-    node::incarnation::PeerRecollection,
+    node::{founding::Claim, incarnation::PeerRecollection},
     ring::{NodeId, Ring},
     time::WallMillis,
 };
@@ -87,6 +87,12 @@ pub trait Inbound: 'static {
     /// peer has then restarted from an outdated directory and lost acknowledged writes, so it is
     /// refused.
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64>;
+
+    /// Returns this node's claim for a handshake with `peer`.
+    fn claim(&self, peer: PeerIdentity) -> Claim;
+
+    /// Decides on an authenticated peer by its claim, before any message is exchanged.
+    fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal>;
 
     /// Returns this node's ring map.
     fn ring(&self) -> Ring;
@@ -197,6 +203,7 @@ impl Bridge {
             let run = link.clone().run(net, dialing.clone(), inbound, recorder);
             (link, spawn_local(run).abort_handle())
         });
+        let announce = announcer(net.clone(), &credentials, &addresses, &inbound);
         let listener = PeerListener::new(
             credentials.clone(),
             dial_back,
@@ -211,6 +218,7 @@ impl Bridge {
             listener: listener.clone(),
             configured: RefCell::new(settings.peers.clone()),
             start_link,
+            announce,
             tasks: RefCell::default(),
             counters,
             reloadable: (credentials, addresses),
@@ -220,6 +228,25 @@ impl Bridge {
         bridge.0.tasks.borrow_mut().insert(me.id, listening);
         Ok(bridge)
     }
+}
+
+/// Returns the function behind [`BridgeHandle::announce_founding`].
+fn announcer<N: Net>(
+    net: N,
+    credentials: &Rc<Credentials>,
+    addresses: &Rc<PeerAddresses>,
+    inbound: &Rc<dyn Inbound>,
+) -> Box<dyn Fn(NodeId)> {
+    let parts = (net, credentials.clone(), addresses.clone(), inbound.clone());
+    Box::new(move |peer| {
+        let (net, credentials, addresses, inbound) = parts.clone();
+        spawn_local(handshake::with_timeout(async move {
+            let (socket, host) = addresses.next(&net, peer).await?;
+            let mut stream = net.connect(socket, host).await?;
+            handshake::dial(&mut stream, &credentials, peer, handshake::IDENTIFY_ONLY, &*inbound)
+                .await
+        }));
+    })
 }
 
 fn keys(secrets: &[Secret]) -> Vec<Vec<u8>> {
@@ -264,6 +291,14 @@ impl Inbound for Redialing {
 
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
         self.inbound.newer_incarnation(peer)
+    }
+
+    fn claim(&self, peer: PeerIdentity) -> Claim {
+        self.inbound.claim(peer)
+    }
+
+    fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal> {
+        self.inbound.check_claims(peer, claims)
     }
 
     fn ring(&self) -> Ring {
@@ -335,6 +370,7 @@ struct RunningBridge {
     /// The peers of the configuration, which may include nodes that join later.
     configured: RefCell<Vec<Peer>>,
     start_link: Box<dyn Fn(NodeId) -> (Link, AbortHandle)>,
+    announce: Box<dyn Fn(NodeId)>,
     /// The task of each peer's link, and the listener's under this node's id.
     tasks: RefCell<BTreeMap<NodeId, AbortHandle>>,
     counters: Arc<Mutex<Counters>>,
@@ -357,6 +393,11 @@ impl BridgeHandle {
                 self.0.tasks.borrow_mut().insert(node.id, task);
             }
         }
+    }
+
+    /// Tries once to exchange claims with `peer` again, beside the open connections.
+    pub fn announce_founding(&self, peer: NodeId) {
+        (self.0.announce)(peer);
     }
 
     /// Closes both connections with a node that has left the ring, and refuses new ones.

@@ -8,6 +8,7 @@
 //! A control covers one way to break its rule, not every way.
 
 mod chain;
+pub(crate) mod operator;
 pub(crate) mod pages;
 pub(crate) mod ring;
 
@@ -155,11 +156,19 @@ pub enum Rule {
     MoveSynced,
     /// With `durability = "os"`, a vote for a ring map is synced. Disabled: it is not.
     MapVoteSynced,
+    /// A node refuses a directory of another founding. Disabled: it accepts every peer.
+    FoundingCompared,
+    /// `accept-loss` refuses while a replica may be outvoted. Disabled: it does not.
+    LossGuarded,
+    /// Without `--force`, a chain restarts only if all members answer. Disabled: a majority suffices.
+    RestartNeedsAllMembers,
+    /// A node keeps a copy of its store when it gets a loss notice. Disabled: it ignores the notice.
+    OutvotedStoreKept,
 }
 
 impl Rule {
     /// All rules.
-    pub const ALL: [Rule; 51] = [
+    pub const ALL: [Rule; 55] = [
         Rule::Majority,
         Rule::WriteBack,
         Rule::ExactlyOnce,
@@ -211,6 +220,10 @@ impl Rule {
         Rule::OwnPromiseHasOneMap,
         Rule::MoveSynced,
         Rule::MapVoteSynced,
+        Rule::FoundingCompared,
+        Rule::LossGuarded,
+        Rule::RestartNeedsAllMembers,
+        Rule::OutvotedStoreKept,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -247,6 +260,7 @@ impl Rule {
             | Rule::OwnPromiseHasOneMap
             | Rule::MoveSynced
             | Rule::MapVoteSynced
+            | Rule::LossGuarded
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync
@@ -259,6 +273,8 @@ impl Rule {
             | Rule::DraftKept
             | Rule::WritesFenced
             | Rule::SettleInSync
+            | Rule::FoundingCompared
+            | Rule::OutvotedStoreKept
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides
@@ -267,6 +283,7 @@ impl Rule {
             | Rule::JoinerCopies
             | Rule::SparedCounts
             | Rule::WalkBeforeVote
+            | Rule::RestartNeedsAllMembers
             | Rule::DurableSeat => &[Replication::Chain],
         }
     }

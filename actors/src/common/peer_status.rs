@@ -5,10 +5,13 @@
 //!
 //! Caveat: an entry stays when its peer goes silent. Check [`PeerStatus::heard`] for its age.
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use simpledynamo_protocol::{
     message::status::{ClockOffset, Condition, DATA_FORMAT, Disk},
-    node::mismatch::{NodeLimits, PeerMismatch},
+    node::{
+        founding::FoundingTable,
+        mismatch::{NodeLimits, PeerMismatch},
+    },
     ring::NodeId,
     routing::{DEADLINE_MAX, request_lifetime},
 };
@@ -46,9 +49,15 @@ pub struct PeerStatuses {
     data_format: Arc<AtomicU32>,
     /// By how many formats the oldest peer's last report was behind this version.
     formats_behind: Arc<AtomicU32>,
+    foundings: Arc<Mutex<FoundingTable>>,
 }
 
 impl PeerStatuses {
+    /// This node's founding id, and the peers' claims.
+    pub fn foundings(&self) -> MutexGuard<'_, FoundingTable> {
+        self.foundings.lock()
+    }
+
     #[must_use]
     pub fn of(&self, peer: NodeId) -> Option<PeerStatus> {
         self.table.read().get(&peer).cloned()

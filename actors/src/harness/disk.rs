@@ -85,6 +85,8 @@ pub(super) struct SimDisk {
     /// Records that are in the page cache but not on the disk.
     page_cache: Arc<Mutex<Vec<(Key, Stamp)>>>,
     usage: Arc<Mutex<DiskUsage>>,
+    /// The copies that the node has kept after loss notices.
+    kept: Arc<Mutex<Vec<VolatileStore>>>,
 }
 
 impl SimDisk {
@@ -183,6 +185,14 @@ impl SimDisk {
         let mark = Arc::new(AtomicU64::new(self.mark.load(Ordering::Relaxed)));
         let (rows, usage) = (self.rows.copy(), self.usage.clone());
         SimDisk { rows, mark, usage, ..SimDisk::default() }
+    }
+
+    pub(super) fn keep_copy(&self) {
+        self.kept().push(self.rows.copy());
+    }
+
+    pub(super) fn kept(&self) -> MutexGuard<'_, Vec<VolatileStore>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn begin(&self, writes: &[Write]) {

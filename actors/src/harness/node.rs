@@ -94,6 +94,8 @@ pub(super) struct SimNode {
     /// The duration of a sync, in microseconds.
     pub(super) sync: Rc<RefCell<Range<u64>>>,
     pub(super) paused: bool,
+    /// The id with which a new simulation begins. Later directories get theirs by the protocol.
+    pub(super) first_founding: Option<u64>,
     beside: Option<Beside>,
     tiny_pages: Option<Duration>,
     slot_bits: u32,
@@ -112,6 +114,7 @@ impl SimNode {
             skew: Arc::default(),
             sync: Rc::new(RefCell::new(message_faults::micros_of(&config.sync))),
             paused: false,
+            first_founding: None,
             beside: config.beside.clone(),
             tiny_pages: config.tiny_pages,
             slot_bits: config.slot_bits,
@@ -190,6 +193,7 @@ impl SimNode {
             net: SimNet { wire: network.clone(), node, incarnation },
             settings: self.settings.clone(),
             identity_location: IdentityLocation::Memory(identity_location),
+            founding: self.first_founding.take(),
             disk: self.disk.clone(),
             origin,
             skew,
@@ -267,6 +271,7 @@ struct Incarnation {
     net: SimNet,
     settings: Settings,
     identity_location: IdentityLocation,
+    founding: Option<u64>,
     disk: SimDisk,
     origin: Instant,
     skew: Arc<AtomicI64>,
@@ -287,6 +292,7 @@ impl Incarnation {
             net,
             settings,
             identity_location,
+            founding,
             disk,
             origin,
             skew,
@@ -303,6 +309,7 @@ impl Incarnation {
         });
         let expected = expected(&settings, "simulated".to_owned(), &clock, rng.any());
         let mut identity = Identity::open(identity_location, &expected)?;
+        founding.map(|id| identity.adopt_founding(id)).transpose()?;
         verify_store(&mut identity, &disk)?;
         let store: Arc<dyn Store> = Arc::new(disk.clone());
         let cache = RecordCache::seeded(settings.limits.cache_bytes, rng.any());
@@ -354,6 +361,10 @@ fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreErro
     let (renews, compares) = (true, true);
     if renews && !identity.stopped_cleanly() {
         disk.renew();
+    }
+    if identity.is_copy_due() {
+        disk.keep_copy();
+        identity.copy_kept()?;
     }
     let mark = disk.mark();
     if compares {

@@ -295,7 +295,9 @@ impl Sim {
             .iter()
             .enumerate()
             .map(|(at, id)| {
-                let node = SimNode::new(config.settings(NodeId(*id), at, ring.clone()), &config);
+                let mut node =
+                    SimNode::new(config.settings(NodeId(*id), at, ring.clone()), &config);
+                node.first_founding = Some(1);
                 (node.id(), node)
             })
             .collect();

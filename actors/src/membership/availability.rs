@@ -49,6 +49,8 @@ impl Membership {
         self.request_all_statuses();
         self.peers().for_each(|peer| self.send_epoch(peer));
         self.ask_for_incarnations();
+        self.announce_founding();
+        self.choose_founding();
     }
 
     pub(super) fn unserved(&self) -> Vec<Unserved> {

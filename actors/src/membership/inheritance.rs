@@ -8,6 +8,7 @@ use super::Membership;
 use crate::flow::Cause;
 use simpledynamo_protocol::{
     message::{AskIncarnations, KnownIncarnations},
+    node::founding::{Founding, PeerFounding},
     ring::NodeId,
 };
 
@@ -26,8 +27,21 @@ impl Membership {
         if self.ring.epoch() == 0 || nodes.is_empty() {
             return;
         }
+        // Records vouch for stores, so they must come from a peer of the same founding.
+        let founding = self.identity().founding();
+        let is_related = |peer: &NodeId| match founding {
+            Founding::Empty => false,
+            Founding::Unknown => true,
+            Founding::Id(_) => {
+                self.exchange.peers().foundings().of(*peer) != Some(PeerFounding::Pending)
+            }
+        };
         let request = AskIncarnations { nodes }.into();
-        for peer in self.peers().filter(|it| has_met(it) && !self.inherited_from.contains(it)) {
+        for peer in self
+            .peers()
+            .filter(is_related)
+            .filter(|it| has_met(it) && !self.inherited_from.contains(it))
+        {
             self.deps.bridge.send(peer, &request, Cause::NONE);
         }
     }

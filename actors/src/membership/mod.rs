@@ -17,6 +17,7 @@
 //! The actor also exchanges [status reports](crate::common::peer_status) with every peer.
 
 mod availability;
+mod founding;
 mod inheritance;
 mod notifications;
 mod ring_changes;
@@ -121,6 +122,7 @@ impl Membership {
     ) -> Membership {
         let (own, has_new_directory) = {
             let identity = identity.lock().unwrap_or_else(PoisonError::into_inner);
+            exchange.peers().foundings().own = identity.founding().id();
             let (store, incarnation) = (identity.store(), identity.incarnation());
             (PeerIdentity { id: settings.me, store, incarnation }, identity.is_new())
         };
@@ -275,6 +277,7 @@ impl Membership {
                     return membership.fatal.store(&error);
                 }
                 log::info!("this node is new to the cluster and now votes");
+                membership.choose_founding();
                 membership.enter(Phase::Serving);
             });
         }
@@ -374,6 +377,7 @@ impl Handler<PeerConnected> for Membership {
     type Result = ();
 
     fn handle(&mut self, PeerConnected(peer): PeerConnected, _: &mut Context<Self>) {
+        self.choose_founding();
         self.request_status(peer.id);
         self.send_epoch(peer.id);
         self.announce_jobs(peer.id);

@@ -1,8 +1,11 @@
 //! Dispatcher: routes each message from a peer to the local actor that handles it.
 
-use super::Addresses;
+use super::{Addresses, claims::ClaimCheck};
 use crate::{
-    bridge::{Inbound, PeerIdentity},
+    bridge::{
+        Inbound, PeerIdentity,
+        hello::{Claims, Refusal},
+    },
     common::{current_ring::CurrentRing, peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder},
     messages::{ClientLinks, FromNode, Heard, MessageBatcher, PeerConnected, Probed},
@@ -12,7 +15,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
-    node::incarnation::PeerRecollection,
+    node::{founding::Claim, incarnation::PeerRecollection},
     ring::{NodeId, Ring},
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -150,6 +153,15 @@ impl Inbound for Dispatcher {
 
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
         self.identity().peer(peer.id)?.later_than(peer.store, peer.incarnation)
+    }
+
+    fn claim(&self, peer: PeerIdentity) -> Claim {
+        self.identity().claim(peer.id, peer.store)
+    }
+
+    fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal> {
+        let Dispatcher { identity, peers, fatal, .. } = self;
+        ClaimCheck { identity, peers, fatal, ring: self.ring.get(), peer }.run(claims)
     }
 
     fn ring(&self) -> Ring {

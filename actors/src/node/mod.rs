@@ -4,6 +4,7 @@
 //! registry. A node runs on one thread, apart from the replica's writer thread and any configured
 //! `workers`.
 
+mod claims;
 mod dispatcher;
 mod first_ring;
 pub mod preload;
@@ -133,6 +134,7 @@ impl From<io::Error> for StartError {
 pub struct Stopper {
     bridge: BridgeHandle,
     adopt_ring: Recipient<AdoptRing>,
+    fatal: Fatal,
     replica: Addr<Replica>,
     shards: Shards<Shard>,
     threads: Option<Threads>,
@@ -170,6 +172,11 @@ impl Stopper {
     #[must_use]
     pub fn adopt_ring(&self) -> Recipient<AdoptRing> {
         self.adopt_ring.clone()
+    }
+
+    #[must_use]
+    pub fn fatal(&self) -> Fatal {
+        self.fatal.clone()
     }
 
     /// Shuts down cleanly: closes the bridge, commits the queued work, and records the clean stop.
@@ -453,6 +460,7 @@ pub(crate) async fn wire<N: Net>(
     let recorder = node.recorder.clone();
     let stopper = Stopper {
         bridge,
+        fatal: node.fatal.clone(),
         adopt_ring: node.addresses.ring.clone().recipient(),
         replica,
         shards,

@@ -58,7 +58,8 @@ impl Preload {
         let ring = settings.ring.clone();
         let of = |range| Some((range, *ring.preference_list(range).first()?));
         let coordinators = ring.ranges_of(settings.me).into_iter().filter_map(of).collect();
-        let parts = NodeStore::open_with(dir, &expected, settings.sync_method)?;
+        let mut parts = NodeStore::open_with(dir, &expected, settings.sync_method)?;
+        parts.identity.mark_preloaded()?;
         Ok(Preload { ring, coordinators, parts, batch: Vec::new(), batch_bytes: 0 })
     }
 

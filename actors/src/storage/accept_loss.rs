@@ -11,12 +11,12 @@
 
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, end_mark::EndMark,
-    journal_rewrite, open::STORE,
+    identity_file::Hex, journal_rewrite, open::STORE,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{
     effect::Write,
-    ring::{RangeId, chain_config::MemberState},
+    ring::{chain_config::MemberState, loss::LossAcceptance},
 };
 use std::path::Path;
 
@@ -27,39 +27,56 @@ const LOST_ROUNDS: u64 = 1 << 40;
 /// if **all** replicas of a range have lost data, so that none can be copied from. Acknowledged
 /// writes may be lost permanently.
 ///
-/// `chains` lists the node's ranges under chain replication. Returns the reason why the node was a
-/// learner, or `None` if it was not one.
+/// Returns the reason why the node was a learner, or `None` if it was not one.
 ///
 /// # Errors
 /// [`StoreError::InUse`] while the node runs, a corrupt store, or an I/O error.
-pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, StoreError> {
+pub fn accept_loss(path: &Path, plan: &LossAcceptance) -> Result<Option<String>, StoreError> {
     let dir = DataDir::open(path)?;
     let location = IdentityLocation::Disk(dir.clone());
-    let Some(mut file) = location.load()? else { return Ok(None) };
-    if file.member && file.learner.is_none() {
+    let Some(file) = location.load()?.filter(|it| !it.member || it.learner.is_some()) else {
         return Ok(None);
-    }
-    let why = file.learner.take().unwrap_or_else(|| "its store was new".to_owned());
+    };
     let rows = path.join(STORE);
     if !file.clean && rows.is_dir() {
         journal_rewrite::rewrite_journals(&rows)?;
     }
     // Every file system supports `fdatasync`.
     let store = EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.with_lock(dir);
+    if let MarkState::At(number) = MarkState::read(path)? {
+        store.skip_commit_numbers(number);
+    }
+    accept_loss_in(&location, &store, plan, || {
+        store.settle()?;
+        // Reset the end mark, so that the next start does not detect the same loss again.
+        EndMark::begin(path, store.last_commit()).map(drop)
+    })
+}
+
+/// Like [`accept_loss`], for a learner's open store. `settle` runs between the change of the store
+/// and the node's return to voting.
+pub(crate) fn accept_loss_in(
+    location: &IdentityLocation,
+    store: &dyn Store,
+    plan: &LossAcceptance,
+    settle: impl FnOnce() -> Result<(), StoreError>,
+) -> Result<Option<String>, StoreError> {
+    let Some(mut file) = location.load()? else { return Ok(None) };
+    let notice = Hex(file.store.0 ^ file.incarnation);
+    file.losses.issued.retain(|(node, _)| plan.at_risk.iter().all(|it| it.0 != *node));
+    file.losses.issued.extend(plan.at_risk.iter().map(|node| (node.0, notice)));
+    // The commit alone lets a chain restart, so the notices come first.
+    location.save(&file)?;
     // The new bound on used rounds must also exceed that of a lost store, which may already have
     // been raised by `LOST_ROUNDS`. So it is at least the incarnation: a time in microseconds,
     // which grows faster than rounds do.
     let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(file.incarnation);
-    let states =
-        chains.iter().map(|range| Write::MemberState(*range, MemberState::loss_accepted()));
+    let state = MemberState::loss_accepted(plan.is_forced);
+    let states = plan.chains.iter().map(|range| Write::MemberState(*range, state.clone()));
     let writes: Vec<_> = states.chain([Write::Ceiling(ceiling)]).collect();
-    if let MarkState::At(number) = MarkState::read(path)? {
-        store.skip_commit_numbers(number);
-    }
     store.commit(&writes, Durability::Sync)?;
-    store.settle()?;
-    // Reset the end mark, so that the next start does not detect the same loss again.
-    EndMark::begin(path, store.last_commit())?;
+    settle()?;
+    let why = file.learner.take().unwrap_or_else(|| "its store was new".to_owned());
     file.member = true;
     location.save(&file)?;
     Ok(Some(why))

@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::record::Record;
 use simpledynamo_protocol::{
-    node::incarnation::{Incarnations, PeerIncarnations},
+    node::{
+        founding::Founding,
+        incarnation::{Incarnations, PeerIncarnations},
+    },
     ring::{NodeId, Ring},
 };
 use std::{
@@ -62,6 +65,11 @@ pub(super) struct IdentityFile {
     pub(super) node: u32,
     pub(super) cluster: Hex,
     pub(super) strategy: String,
+    /// Earlier releases ignore these fields, and drop them when they rewrite the file.
+    #[serde(default)]
+    pub(super) founding: StoredFounding,
+    #[serde(default, skip_serializing_if = "LossNotices::is_empty")]
+    pub(super) losses: LossNotices,
     pub(super) incarnation: u64,
     /// The incarnations whose state this directory contains. Empty in files of older releases.
     #[serde(default, skip_serializing_if = "Incarnations::is_empty")]
@@ -100,7 +108,48 @@ pub(super) struct IdentityFile {
     pub(super) peers: Vec<Peer>,
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct StoredFounding {
+    pub(super) id: Option<Hex>,
+    /// Whether the directory was created empty, and has had no rows since.
+    pub(super) is_blank: bool,
+    /// Whether the node, while it was empty, has met a directory of an unknown founding.
+    pub(super) has_met_unknown: bool,
+}
+
+/// The runs of `accept-loss` that may overwrite the rows of another replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct LossNotices {
+    /// This node's latest notice for each peer.
+    pub(super) issued: Vec<(u32, Hex)>,
+    pub(super) received: Vec<Hex>,
+    /// Whether the next start must keep a copy of the store.
+    pub(super) is_copy_due: bool,
+}
+
+impl LossNotices {
+    fn is_empty(&self) -> bool {
+        *self == LossNotices::default()
+    }
+}
+
 impl IdentityFile {
+    pub(super) fn founding(&self) -> Founding {
+        let was_replica = !self.founding.is_blank && (self.member || self.learner.is_some());
+        match self.founding.id {
+            Some(id) => Founding::Id(id.0),
+            None if was_replica => Founding::Unknown,
+            None => Founding::Empty,
+        }
+    }
+
+    /// Whether nothing in the directory depends on the configuration with which it was created.
+    pub(super) fn is_unused(&self) -> bool {
+        self.founding.is_blank && self.founding.id.is_none() && !self.member && self.ring.is_none()
+    }
+
     /// The stores by which this node recognizes its cluster. A connection does not prove membership,
     /// because a restored cluster has the id and the secret of its predecessor.
     pub(super) fn cluster_stores(&self) -> Vec<u64> {
@@ -223,6 +272,19 @@ impl MemoryIdentity {
     #[cfg(feature = "harness")]
     pub(crate) fn copy(&self) -> MemoryIdentity {
         MemoryIdentity { store: self.store, saved: Arc::new(Mutex::new(self.saved())) }
+    }
+
+    #[cfg(feature = "harness")]
+    pub(crate) fn founding(&self) -> Founding {
+        self.saved().map_or(Founding::Empty, |saved| saved.1.founding())
+    }
+
+    /// Rewrites the file as a release without founding ids does.
+    #[cfg(feature = "harness")]
+    pub(crate) fn downgrade(&self) -> Result<(), StoreError> {
+        let Some(saved) = self.saved() else { return Ok(()) };
+        let file = IdentityFile { founding: StoredFounding::default(), ..saved.1.clone() };
+        IdentityLocation::Memory(self.clone()).save(&file)
     }
 
     /// The id of the first store in this identity.

@@ -1,11 +1,11 @@
 //! Reads a node's identity without opening its data directory, which a running node may hold.
 
 use super::{StoreError, identity_file};
-use simpledynamo_protocol::ring::Ring;
+use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::path::Path;
 
 /// The part of `identity.toml` that tells to which ring a directory belongs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct IdentitySummary {
     /// See [`Identity::cluster_stores`](super::Identity::cluster_stores).
     pub cluster_stores: Vec<u64>,
@@ -15,6 +15,11 @@ pub struct IdentitySummary {
     pub strategy: String,
     /// Whether the node was admitted, and has lost no data since.
     pub is_voter: bool,
+    /// Whether the directory is as good as an empty one.
+    pub is_unused: bool,
+    pub founding: Option<u64>,
+    /// The other nodes that have ever connected.
+    pub peers: Vec<NodeId>,
     /// The stored ring map.
     pub ring: Option<Ring>,
 }
@@ -32,6 +37,9 @@ impl IdentitySummary {
             cluster_stores: file.cluster_stores(),
             cluster: file.cluster.0,
             is_voter: file.member && file.learner.is_none(),
+            is_unused: file.is_unused(),
+            founding: file.founding().id(),
+            peers: file.peers.iter().map(|peer| NodeId(peer.node)).collect(),
             ring: file.decode_ring(&path)?,
             strategy: file.strategy,
         }))

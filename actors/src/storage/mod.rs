@@ -37,6 +37,7 @@ mod identity_file;
 mod identity_summary;
 mod journal;
 mod journal_rewrite;
+mod kept;
 mod manifest;
 mod memtable;
 mod open;
@@ -49,6 +50,8 @@ pub mod space;
 mod volatile;
 
 pub use accept_loss::accept_loss;
+#[cfg(feature = "harness")]
+pub(crate) use accept_loss::accept_loss_in;
 pub use cache::{Cached, CachedStore, RecordCache};
 pub use directory::DataDir;
 pub use durable::EngineStore;
@@ -58,12 +61,13 @@ pub use identity::{ExpectedIdentity, Identity, boot_id};
 pub(crate) use identity_file::{FORMAT_PAGES, format_for};
 pub use identity_file::{IdentityLocation, MemoryIdentity};
 pub use identity_summary::IdentitySummary;
+pub use kept::{kept_stores, open_kept};
 pub use open::NodeStore;
 pub use restore::{Restore, Restored};
 pub use row::check_key;
 #[doc(hidden)]
 pub use row::{fuzz, fuzz_seed};
-pub use set_aside::damaged_stores;
+pub use set_aside::{damaged_stores, newest_unrestored, restored_marker};
 pub use volatile::{CommitFault, VolatileStore};
 
 // The paths of release 0.2.0.

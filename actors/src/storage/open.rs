@@ -11,7 +11,7 @@
 
 use super::{
     DataDir, EngineStore, ExpectedIdentity, Identity, IdentityLocation, MarkState, Store,
-    StoreError, end_mark::EndMark, journal_rewrite, set_aside::move_aside,
+    StoreError, end_mark::EndMark, journal_rewrite, kept::keep_copy, set_aside::move_aside,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::effect::Write;
@@ -51,6 +51,15 @@ impl NodeStore {
         if identity.is_member() && !had_rows {
             identity.start_learning("its store is missing")?;
         }
+        if identity.is_copy_due() && rows.is_dir() {
+            let kept = keep_copy(&rows, identity.incarnation())?;
+            log::warn!(
+                "a copy of this node's store is kept as {}; `dynamo status` says how to get its \
+                 keys back",
+                kept.display()
+            );
+        }
+        identity.copy_kept()?;
         let store = open_rows(&mut identity, &rows, method)?.with_lock(dir);
         let store = check_end_mark(&mut identity, store, path)?;
         if expected.durability == Durability::Sync {

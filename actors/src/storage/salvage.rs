@@ -44,7 +44,8 @@ pub(super) fn read(path: &Path, visit: Visit<'_>) -> Result<u64, StoreError> {
     skipped.and_then(|skipped| removed.map(|()| skipped))
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
+/// Copies a directory of the store. The immutable table files are shared, if that is possible.
+pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;

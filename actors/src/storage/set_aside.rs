@@ -13,9 +13,26 @@ const PREFIX: &str = "store.damaged-";
 /// if the directory cannot be read.
 #[must_use]
 pub fn damaged_stores(dir: &Path) -> Vec<String> {
+    numbered_entries(dir, PREFIX)
+}
+
+/// Returns the newest set-aside store in a node's directory that was never restored.
+#[must_use]
+pub fn newest_unrestored(dir: &Path) -> Option<String> {
+    damaged_stores(dir).into_iter().rfind(|name| !restored_marker(dir, name).exists())
+}
+
+/// The empty file that a completed restore of the set-aside store leaves.
+#[must_use]
+pub fn restored_marker(dir: &Path, store: &str) -> PathBuf {
+    dir.join(format!("{store}.restored"))
+}
+
+/// Lists the names in `dir` that consist of `prefix` and a number, by that number.
+pub(super) fn numbered_entries(dir: &Path, prefix: &str) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let numbered = |name: String| Some((name.strip_prefix(PREFIX)?.parse::<u64>().ok()?, name));
+    let numbered = |name: String| Some((name.strip_prefix(prefix)?.parse::<u64>().ok()?, name));
     let mut stores: Vec<_> = names.filter_map(numbered).collect();
     stores.sort();
     stores.into_iter().map(|(_, name)| name).collect()

@@ -14,6 +14,7 @@ mod conditional_accepts;
 mod entities;
 mod entity_commands;
 mod harness;
+mod operator;
 mod pages;
 mod ring;
 mod snapshots;

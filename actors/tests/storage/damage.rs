@@ -284,7 +284,7 @@ fn an_accepted_loss_is_not_detected_again() {
             _ => edit(&journal(dir), |bytes| bytes.truncate(bytes.len() - 999)),
         });
         drop(open(&dir));
-        assert!(accept_loss(&dir, &[]).unwrap().is_some(), "{damage}");
+        assert!(accept_loss(&dir, &Default::default()).unwrap().is_some(), "{damage}");
         assert_eq!(open(&dir).identity.learner(), None, "{damage}");
     }
 }

@@ -70,7 +70,7 @@ fn a_learner_gets_back_its_engine_and_its_log_and_keeps_newer_records() {
     assert!(node.identity.learner().is_some() && !node.identity.has_begun_learning());
     assert_eq!(node.store.meta().unwrap().ceiling, 77);
     drop(node);
-    accept_loss(dir.path(), &[]).unwrap().unwrap();
+    accept_loss(dir.path(), &Default::default()).unwrap().unwrap();
     let node = open(dir.path());
     assert_eq!(node.identity.learner(), None);
     let versions = [0, 1, 2, 3, 4].map(|key| version(&node, key));
@@ -251,7 +251,7 @@ fn rounds_after_an_accepted_loss_exceed_those_after_an_earlier_one_in_a_lost_sto
         let mut node = member(dir.path());
         node.identity.raise_incarnation(now).unwrap();
         drop(set_aside(dir.path(), node));
-        accept_loss(dir.path(), &[]).unwrap().unwrap();
+        accept_loss(dir.path(), &Default::default()).unwrap().unwrap();
         ceilings.push(open(dir.path()).store.meta().unwrap().ceiling);
     }
     assert!(ceilings[1] > ceilings[0] + 1_000_000, "{ceilings:?}");

@@ -172,11 +172,19 @@ fn confirm() -> Result<(), Failure> {
 /// Waits until the ring is at rest. Fails if it is then not as planned.
 async fn wait(remote: &mut RemoteRing<'_>, plan: &RingProgress) -> Result<RingProgress, Failure> {
     let (mut answered, mut printed) = (Instant::now(), Instant::now());
+    let mut advice = None;
     let end = loop {
         let line = match remote.progress().await {
             Ok(now) if now.epoch >= plan.epoch && report::is_at_rest(&now) => break now,
             Ok(now) => {
                 answered = Instant::now();
+                if printed.elapsed() >= LINE_INTERVAL
+                    && let Some(next) = remote.next_step(&now).await
+                    && advice.as_ref() != Some(&next)
+                {
+                    out::progress("");
+                    out::note(advice.insert(next));
+                }
                 report::progress_line(&now)
             }
             Err(failure) if answered.elapsed() > SILENCE_MAX => {

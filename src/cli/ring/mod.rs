@@ -8,10 +8,14 @@ mod change;
 mod export;
 mod report;
 
-use super::{ClusterPaths, Failure, out, status::WRONG_PASSWORD};
+use super::{
+    ClusterPaths, Failure, out,
+    status::{self, WRONG_PASSWORD},
+};
 use crate::{
     client::ring::{self, RingMaps},
     config::{Cluster, Node, parse_size},
+    http::Health,
 };
 use change::ChangeOptions;
 use clap::{Args, Subcommand};
@@ -207,6 +211,15 @@ impl RemoteRing<'_> {
         Failure::new(why + &maps.describe_failures())
     }
 
+    /// The advice of `status`, if a fault of the cluster blocks the change.
+    async fn next_step(&self, progress: &RingProgress) -> Option<String> {
+        progress.waits.iter().find(|wait| wait.is_blocked)?;
+        let polled = status::all(&self.cluster, self.paths).await.ok()?;
+        let verdict = status::verdict(&self.cluster, self.paths, &polled);
+        let step = verdict.next_step.filter(|_| verdict.health != Health::Healthy)?;
+        Some(format!("Next: {step}"))
+    }
+
     async fn progress(&mut self) -> Result<RingProgress, Failure> {
         let (_, node) = self.contact().await?;
         let progress = ring::progress(&self.cluster, &node).await;
@@ -222,7 +235,10 @@ async fn status(remote: &mut RemoteRing<'_>, json: bool, watch: bool) -> Result<
         }
         match progress {
             Ok(progress) if json => print_json(&progress)?,
-            Ok(progress) => out::line(report::status(&progress, remote.paths))?,
+            Ok(progress) => {
+                out::line(report::status(&progress, remote.paths))?;
+                remote.next_step(&progress).await.map_or(Ok(()), out::line)?;
+            }
             Err(failure) if watch => failure.print(),
             Err(failure) => return Err(failure),
         }

@@ -5,6 +5,7 @@
 //! fixed words, numbers and configured addresses, and no text that a node has sent.
 
 mod outage;
+mod recovery;
 #[cfg(test)]
 mod tests;
 mod wording;
@@ -102,7 +103,7 @@ pub(crate) struct ClusterVerdict {
     pub(crate) line: String,
     /// The nodes whose failure would stop commands that work now.
     critical_nodes: Vec<u32>,
-    next_step: Option<String>,
+    pub(crate) next_step: Option<String>,
     totals: ClusterTotals,
 }
 
@@ -241,7 +242,7 @@ impl ClusterVerdict {
         let voters = nodes.iter().filter(|node| node.votes());
         let forecasts = voters.map(|node| (node.id, Outage::of(rules, &nodes, Some(node.id))));
         let risks: Vec<_> = forecasts.filter(|(_, after)| *after > outage).collect();
-        let faults = wording::faults(&nodes, command);
+        let faults = wording::faults(&rules.ring, &nodes, command);
         let (health, effect) = match (outage.is_none(), faults.is_empty()) {
             (false, _) => (Health::Unavailable, format!("{} fail", outage.describe())),
             (true, false) => (Health::Degraded, wording::risk("one more failure", &risks, &totals)),

@@ -1,8 +1,11 @@
 //! The words of the verdict: faults with their remedies, the risk of a further failure, and totals.
 
-use super::{ClusterTotals, Health, NodeCondition, QuorumRules, Witness, outage::Outage};
+use super::{
+    ClusterTotals, Health, NodeCondition, QuorumRules, Witness, outage::Outage,
+    recovery::RecoveryAdvice,
+};
 use crate::common::plural::plural;
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, Ring};
 
 /// More nodes than this are counted instead of named, to keep the line short.
 const NAMED_MAX: usize = 5;
@@ -17,7 +20,11 @@ pub(super) struct ClusterFault {
 }
 
 /// Lists the faults in the order in which an operator should repair them.
-pub(super) fn faults(nodes: &[Witness<'_>], command: &dyn Fn(&str) -> String) -> Vec<ClusterFault> {
+pub(super) fn faults(
+    ring: &Ring,
+    nodes: &[Witness<'_>],
+    command: &dyn Fn(&str) -> String,
+) -> Vec<ClusterFault> {
     let mut faults = Vec::new();
     let mut add = |is_hit: &dyn Fn(&Witness<'_>) -> bool,
                    [one, several]: [&str; 2],
@@ -35,21 +42,43 @@ pub(super) fn faults(nodes: &[Witness<'_>], command: &dyn Fn(&str) -> String) ->
     };
     let is = |condition| move |node: &Witness<'_>| node.condition == condition;
     let wait = |_: &Witness<'_>| format!("wait with `{}`", command("status --wait 1h"));
+    let advice = RecoveryAdvice { ring, nodes, command };
+    let if_lost = |node: &Witness<'_>| advice.without(node.id).unwrap_or_default();
 
+    // The two foundings refuse each other, and the smaller one is named.
+    let refusals = |node: &Witness<'_>| {
+        let pages = nodes.iter().filter_map(|other| other.page);
+        pages.filter(|page| page.foreign_peers.contains(&node.id.0)).count()
+    };
+    let most_refusals = nodes.iter().map(refusals).max().filter(|most| *most > 0);
+    add(
+        &|node| Some(refusals(node)) == most_refusals,
+        ["has data of another founding", "have data of another founding"],
+        &|node| {
+            format!(
+                "if the data directory of node {} is from before a restore, stop the node, move \
+                 that directory away, and run `{}`",
+                node.id,
+                advice.start(node.id)
+            )
+        },
+    );
     add(&is(NodeCondition::Down), ["is down", "are down"], &|node| {
-        if !node.http.is_loopback() && !node.http.is_unspecified() {
+        let start = if !node.http.is_loopback() && !node.http.is_unspecified() {
             format!("start node {} on {}", node.id, node.http.host)
         } else if nodes.iter().all(is(NodeCondition::Down)) {
             format!("run `{}`", command("up"))
         } else {
-            format!("run `{}`", command(&format!("start {}", node.id)))
-        }
+            format!("run `{}`", advice.start(node.id))
+        };
+        start + &if_lost(node)
     });
     add(&is(NodeCondition::Paused), ["is paused", "are paused"], &|node| {
         format!("run `{}`", command(&format!("resume {}", node.id)))
     });
     add(&is(NodeCondition::Silent), ["does not answer", "do not answer"], &|node| {
         format!("check the process, host and network of node {} ({})", node.id, node.http)
+            + &if_lost(node)
     });
     // A node that hears few peers is named, and not each of the peers that do not hear it.
     let voters = || nodes.iter().filter(|node| node.votes());
@@ -72,14 +101,7 @@ pub(super) fn faults(nodes: &[Witness<'_>], command: &dyn Fn(&str) -> String) ->
     add(
         &is(NodeCondition::Learning),
         ["has lost data and does not vote yet", "have lost data and do not vote yet"],
-        &|node| {
-            let is_blocked =
-                |it: &&Witness<'_>| it.page.is_some_and(|it| it.learner_blocked.is_some());
-            match nodes.iter().find(is_blocked) {
-                Some(blocked) => format!("follow the warning of node {} below", blocked.id),
-                None => wait(node),
-            }
-        },
+        &|node| advice.for_learners().unwrap_or_else(|| wait(node)),
     );
     add(
         &is(NodeCondition::Hidden),

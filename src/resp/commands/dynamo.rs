@@ -135,7 +135,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
             "WHERE <key>: the ids of the key's coordinator and of its successors",
             "RING: every node in ring order: id, peer address, position, share, standing (liveness)",
-            "RING MAP, RING STATUS: the encoded ring map; the running change and the shares, as JSON",
+            "RING MAP, RING FOUNDING, RING STATUS: the encoded ring map; the founding id; the running change and the shares, as JSON",
             "RING ADD <id>... [FORCE], RING REMOVE <id>... [NOW], RING REPLACE <old> <new> [FORCE]: moves keys to or from nodes",
             "RING REBALANCE, RING WEIGHT <id> <weight>, RING ZONE <id> <name>, RING REPLICAS <n>: changes the placement",
             "RING RATE <size>, RING PAUSE, RING RESUME, RING ABORT: controls a change; with DRYRUN, any change only returns its plan",

@@ -21,6 +21,10 @@ pub(super) fn request(call: &mut Call<'_>, words: &[Bytes]) -> Result<Action, Fa
         [name] if args::is(name, "map") => {
             Ok(Action::Reply(Frame::bulk(&links.current.get().encode())))
         }
+        [name] if args::is(name, "founding") => {
+            let id = call.shared.node.peers.foundings().own;
+            Ok(Action::Reply(id.map_or(Frame::Nil, |id| Frame::text(format!("{id:016x}")))))
+        }
         [name] if args::is(name, "status") => Ok(task(async move {
             json(&links.progress.send(AskRingProgress).await.map_err(|_| errors::STOPPING)?)
         })),
@@ -64,7 +68,7 @@ fn parse(words: &[Bytes]) -> Result<ChangeRing, Failure> {
         "pause" => RingChange::Pause,
         "resume" => RingChange::Resume,
         "abort" => RingChange::Abort,
-        "map" | "status" => return Err(args::SYNTAX),
+        "map" | "founding" | "status" => return Err(args::SYNTAX),
         _ => return Err("ERR unknown request for DYNAMO RING. Try DYNAMO HELP.".into()),
     };
     let mut is_dry_run = false;

@@ -25,6 +25,9 @@ use simpledynamo_data::{
 };
 use std::sync::Arc;
 
+/// The requests of `DYNAMO RING` that change nothing.
+const RING_READS: [&str; 3] = ["map", "founding", "status"];
+
 pub(crate) fn categories(spec: &Spec) -> Categories {
     // As in Redis, a command with subcommands gets no ACL category from its command group.
     let group = if spec.subcommands.is_empty() { spec.group } else { "" };
@@ -75,7 +78,7 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
             touched.keys = keys(key, KeyAccess::READ_WRITE)
         }
         // A change has a name of its own, so that `+dynamo|ring` allows only reading.
-        "dynamo|ring" if key.iter().any(|it| !args::is(it, "map") && !args::is(it, "status")) => {
+        "dynamo|ring" if key.iter().any(|it| !RING_READS.iter().any(|read| args::is(it, read))) => {
             touched.name = "dynamo|ring change".into();
             touched.categories = Categories::of(spec.name, &["admin"], spec.group);
         }

@@ -22,7 +22,7 @@ mod table;
 
 pub use cut::{CutInitiator, HOLD_MAX};
 pub use intents::is_in_doubt;
-pub use reader::{CutError, CutPart, CutReader, SnapshotNodes};
+pub use reader::{CutError, CutGap, CutPart, CutReader, SnapshotNodes};
 pub use request::{
     ChainView, Cut, RING_MAPS, ReplicaRole, RowDetail, SnapshotRead, SnapshotReply,
     SnapshotRequest, SnapshotRow,

@@ -49,6 +49,16 @@ pub enum CutError {
     PageLost { key: Key, is_final: bool },
 }
 
+/// A part of the ring that a cut covers without a quorum.
+#[derive(Debug, PartialEq)]
+pub struct CutGap {
+    pub replicas: Vec<NodeId>,
+    /// The nodes from which the keys are read. If there is none, the keys are missing.
+    pub sources: Vec<NodeId>,
+    /// The fraction of the ring.
+    pub share: f64,
+}
+
 /// The keys of an interval of the ring, in ring order.
 #[derive(Debug)]
 pub struct CutPart {
@@ -82,6 +92,16 @@ pub struct CutReader<N> {
 impl<N: SnapshotNodes> CutReader<N> {
     /// Checks that the cut covers every range, and decides its interrupted transactions.
     pub async fn open(nodes: N, cut: &Cut) -> Result<CutReader<N>, CutError> {
+        CutReader::open_with(nodes, cut, false).await
+    }
+
+    /// Like [`CutReader::open`]. With `allows_gaps`, a range without a quorum is read from any of
+    /// its nodes, and is listed by [`CutReader::gaps`].
+    pub async fn open_with(
+        nodes: N,
+        cut: &Cut,
+        allows_gaps: bool,
+    ) -> Result<CutReader<N>, CutError> {
         let reads = cut.members.iter().map(|node| (*node, SnapshotRead::State)).collect();
         let replies = nodes.read_all(reads).await.into_iter().zip(&cut.members);
         let mut newest: Option<Ring> = None;
@@ -96,13 +116,22 @@ impl<N: SnapshotNodes> CutReader<N> {
         let states: Vec<_> = replies.filter_map(state).collect();
         let ring = newest.unwrap_or_else(|| Ring::new(cut.nodes.iter().copied(), cut.replicas));
         let ranges = ring.map().ranges.iter();
-        if let Some(range) = ranges.clone().find(|range| !excludes_later_map(range, &states)) {
+        if let Some(range) =
+            ranges.clone().find(|range| !allows_gaps && !excludes_later_map(range, &states))
+        {
             return Err(CutError::NoQuorum { replicas: range.joint().to_vec() });
         }
         let sources = ranges.map(|range| {
             let size =
                 cut.read_quorum.map(|it| quorum_size(it, cut.replicas, range.replicas.len()));
-            (range.id, RangeSources::of(range, size, &states))
+            let sources = RangeSources::of(range, size, &states);
+            let is_covered =
+                sources.consult(|_| false).is_some() && excludes_later_map(range, &states);
+            if is_covered || !allows_gaps {
+                return (range.id, sources);
+            }
+            let holders = states.iter().map(|it| it.node).filter(|node| range.is_holder(*node));
+            (range.id, RangeSources::Remaining(holders.collect()))
         });
         let (sources, resolved) = (sources.collect(), BTreeMap::new());
         let usable = RefCell::new(states.iter().map(|state| state.node).collect());
@@ -111,6 +140,23 @@ impl<N: SnapshotNodes> CutReader<N> {
         reader.ring.ranges().try_for_each(|range| reader.consult(range).map(drop))?;
         reader.resolved = reader.resolve_intents().await?;
         Ok(reader)
+    }
+
+    /// The ranges without a quorum, grouped by their replicas.
+    pub fn gaps(&self) -> Vec<CutGap> {
+        let mut shares = BTreeMap::<_, f64>::new();
+        for (range, sources) in &self.sources {
+            if let RangeSources::Remaining(nodes) = sources {
+                let replicas = BTreeSet::from_iter(self.ring.preference_list(*range));
+                *shares.entry((replicas, nodes.clone())).or_default() += self.ring.width(*range);
+            }
+        }
+        let gap = |((replicas, sources), share)| CutGap {
+            replicas: Vec::from_iter(replicas),
+            sources,
+            share,
+        };
+        shares.into_iter().map(gap).collect()
     }
 
     fn no_quorum(&self, range: RangeId) -> CutError {
@@ -271,6 +317,9 @@ impl<N: SnapshotNodes> CutReader<N> {
         to: u64,
     ) -> Result<Option<(u64, RingStates, Vec<Key>)>, CutError> {
         let (mut others, size) = self.consult(range)?;
+        if others.is_empty() {
+            return Ok(Some((to, RingStates::new(), Vec::new())));
+        }
         // Positions are random, so this spreads the reads of values over the replicas.
         let turn = usize::try_from(from % others.len().max(1) as u64).unwrap_or(0);
         let source = [others.swap_remove(turn)];

@@ -9,6 +9,8 @@ pub(super) enum RangeSources {
     Quorum { voters: Vec<NodeId>, size: usize },
     /// Each of these members has every committed record. The tail is first.
     Chain(Vec<NodeId>),
+    /// The range has no quorum. The newest record of these nodes may be outdated, or not chosen.
+    Remaining(Vec<NodeId>),
 }
 
 /// Whether the snapshots show that a joint phase of the range had not ended. A write under a later
@@ -58,6 +60,9 @@ impl RangeSources {
             RangeSources::Quorum { voters, size } => {
                 let left: Vec<_> = voters.iter().copied().filter(|node| !is_lost(node)).collect();
                 Quorum::new(voters, *size).is_met_by(left.iter().copied()).then_some((left, *size))
+            }
+            RangeSources::Remaining(nodes) => {
+                (!nodes.iter().any(is_lost)).then(|| (nodes.clone(), nodes.len()))
             }
             RangeSources::Chain(members) => {
                 members.iter().find(|node| !is_lost(node)).map(|node| (vec![*node], 1))

@@ -33,11 +33,15 @@ pub(super) struct ConfigRegister {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum RegisterOp {
-    Read,
+    /// `known` is the node's epoch when the read begins.
+    Read { known: u64 },
     /// Rewrites the register, which completes or discards a half-finished reconfiguration.
     Settle,
     /// Replaces the current configuration with this one, by compare-and-set.
     Change(Config),
+    /// Replaces this outdated configuration with the current one. The register goes back only if a
+    /// majority has lost its votes, and an operator has accepted that.
+    Repair(Config),
 }
 
 /// The proposer's configuration and its joint list. Both lists need a majority, so the one that has
@@ -60,6 +64,19 @@ fn quorums(core: &Core, range: &Range) -> (proposer::Config, Vec<NodeId>) {
         contended: true,
     };
     (config, joint)
+}
+
+fn compare_and_set(old: &Config, new: &Config) -> Command {
+    Command::Set {
+        value: new.to_value(),
+        // The first configuration (epoch 1) is never stored, so its register is empty.
+        condition: match old.epoch {
+            1 => Condition::IfAbsent,
+            _ => Condition::IfEquals(old.to_value()),
+        },
+        expiry: Expiry::Clear,
+        get: false,
+    }
 }
 
 impl ConfigRegister {
@@ -127,18 +144,10 @@ impl RangeChain {
         core.last_op += 1;
         let op = OpId { router: core.me, incarnation: core.incarnation, seq: core.last_op };
         let command = match &purpose {
-            RegisterOp::Read => Command::Get,
+            RegisterOp::Read { .. } => Command::Get,
             RegisterOp::Settle => Command::Rewrite,
-            RegisterOp::Change(next) => Command::Set {
-                value: next.to_value(),
-                // The first configuration (epoch 1) is never stored, so its register is empty.
-                condition: match self.state.config.epoch {
-                    1 => Condition::IfAbsent,
-                    _ => Condition::IfEquals(self.state.config.to_value()),
-                },
-                expiry: Expiry::Clear,
-                get: false,
-            },
+            RegisterOp::Change(next) => compare_and_set(&self.state.config, next),
+            RegisterOp::Repair(found) => compare_and_set(found, &self.state.config),
         };
         let timeout = core.settings.request_timeout * OPERATION_TIMEOUTS;
         let request = Request {
@@ -247,6 +256,7 @@ impl RangeChain {
         outcome: Outcome,
         io: &mut ChainIo<'_>,
     ) {
+        let read = RegisterOp::Read { known: self.state.config.epoch };
         match (purpose, outcome) {
             (RegisterOp::Change(next), Outcome::Done { reply: Reply::Ok, .. }) => {
                 // Announce first, so that members know the epoch before requests reach them.
@@ -259,24 +269,28 @@ impl RangeChain {
                 self.change_failed(core, io);
                 // Another change won, or the outcome is unknown. Read which chain was chosen.
                 if matches!(outcome, Outcome::Done { .. } | Outcome::Unknown) {
-                    self.start_register_op(core, RegisterOp::Read, io);
+                    self.start_register_op(core, read, io);
                 }
             }
             (RegisterOp::Settle, Outcome::Done { .. }) => {
                 self.handover.has_rewritten = true;
-                self.start_register_op(core, RegisterOp::Read, io);
+                self.start_register_op(core, read, io);
             }
-            (RegisterOp::Read, Outcome::Done { reply, .. }) => {
+            (RegisterOp::Read { known }, Outcome::Done { reply, .. }) => {
                 self.handover.has_reread = self.handover.has_rewritten;
                 let chosen = match &reply {
                     Reply::Bulk(value) => Config::parse(value),
                     _ => Some(Config::first(&self.entry.replicas)),
                 };
-                if let Some(chosen) = chosen {
-                    self.adopt(core, chosen, io);
+                match chosen {
+                    Some(found) if found.epoch < known => {
+                        self.start_register_op(core, RegisterOp::Repair(found), io);
+                    }
+                    Some(chosen) => self.adopt(core, chosen, io),
+                    None => {}
                 }
             }
-            (RegisterOp::Settle | RegisterOp::Read, _) => {}
+            (RegisterOp::Settle | RegisterOp::Read { .. } | RegisterOp::Repair(_), _) => {}
         }
     }
 }

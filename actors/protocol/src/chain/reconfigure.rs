@@ -18,7 +18,10 @@ use crate::{
         RpcId,
         chain::{Fitness, Present},
     },
-    ring::{NodeId, chain_config::Config},
+    ring::{
+        NodeId,
+        chain_config::{Config, LOSS_FORCED},
+    },
     time::Time,
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -162,12 +165,16 @@ impl RangeChain {
         let now = io.now.mono;
         self.survey_after = now + SURVEY_PAUSE;
         let has_majority = self.is_majority(&present);
+        let restart = self.restart(core, &present);
         let in_sync =
             present.iter().filter(|(_, it)| **it == Fitness::InSync).map(|(node, _)| *node);
         if has_majority && self.must_drop_leavers(core) && self.can_replace_leavers(in_sync) {
             present.retain(|node, _| self.is_wanted(*node));
         }
-        let next = survivors(&self.state.config, &present);
+        let mut next = survivors(&self.state.config, &present);
+        if next.members.is_empty() {
+            next = restart.unwrap_or(next);
+        }
         self.broken = next.members != self.state.config.members;
         if !self.broken {
             self.revoke_accepted_loss(core, io);
@@ -177,6 +184,22 @@ impl RangeChain {
         } else if has_majority && !next.members.is_empty() {
             self.change(core, next, io);
         }
+    }
+
+    /// The chain to restart with if no member is in sync: one node whose data loss an operator has
+    /// accepted. The node nearest the old head is preferred, because it had the most data.
+    fn restart(&self, core: &Core, present: &BTreeMap<NodeId, Fitness>) -> Option<Config> {
+        let config = &self.state.config;
+        let members = || config.members.iter().map(|member| member.node);
+        let accepted = |node: &NodeId| present.get(node) == Some(&Fitness::LossAccepted);
+        let node = members().chain(present.keys().copied()).find(accepted)?;
+        if members().all(|member| present.contains_key(&member)) {
+            return Some(config.restarted_from(node, 0));
+        }
+        // A silent member may be in sync, in an epoch that the register has lost. `accept-loss` has
+        // raised the ceiling above all such epochs.
+        let is_forced = self.state.in_sync_since == LOSS_FORCED;
+        is_forced.then(|| config.restarted_from(node, core.acceptor.ceiling()))
     }
 
     /// An operator may allow the chain to restart from this node despite its data loss. This
@@ -287,19 +310,10 @@ impl RangeChain {
     }
 }
 
-/// Builds the next chain from the members that responded, starting at the first that is in sync. If
-/// none is, the chain restarts from a node whose data loss an operator has accepted. The node
-/// nearest the old head is preferred, because it had the most data.
+/// Builds the next chain from the members that responded, starting at the first that is in sync.
 fn survivors(config: &Config, present: &BTreeMap<NodeId, Fitness>) -> Config {
     let in_sync = |node| present.get(&node) == Some(&Fitness::InSync);
     let first = config.members.iter().position(|member| in_sync(member.node));
-    if first.is_none() {
-        let members = config.members.iter().map(|member| member.node);
-        let accepted = |node: &NodeId| present.get(node) == Some(&Fitness::LossAccepted);
-        if let Some(node) = members.chain(present.keys().copied()).find(accepted) {
-            return config.restarted_from(node);
-        }
-    }
     let behind = |node| {
         let at = config.members.iter().position(|member| member.node == node);
         first.is_some() && at >= first

@@ -12,8 +12,10 @@ use simpledynamo_data::value::Value;
 use std::fmt;
 
 /// A special value of [`MemberState::in_sync_since`]: the node has lost data, but an operator
-/// allows the chain to restart from it if no member is in sync.
-pub const LOSS_ACCEPTED: u64 = u64::MAX;
+/// allows the chain to restart from it if all members answer and none is in sync.
+pub const LOSS_ACCEPTED: u64 = u64::MAX - 1;
+/// Like [`LOSS_ACCEPTED`], but the restart does not wait for silent members.
+pub const LOSS_FORCED: u64 = u64::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Member {
@@ -53,10 +55,10 @@ impl Config {
         next
     }
 
-    /// The next epoch's chain, with `node` as its only member, newly joined.
+    /// The chain of a later epoch, at least `epoch_min`, with `node` as its only member.
     #[must_use]
-    pub fn restarted_from(&self, node: NodeId) -> Config {
-        let epoch = self.epoch + 1;
+    pub fn restarted_from(&self, node: NodeId, epoch_min: u64) -> Config {
+        let epoch = epoch_min.max(self.epoch + 1);
         Config { epoch, members: vec![Member { node, since: epoch }] }
     }
 
@@ -124,7 +126,7 @@ pub struct MemberState {
     pub config: Config,
     /// The [epoch in which the node joined](Member::since) the chain, once it has copied every
     /// committed write. If it leaves and rejoins, the epochs differ and it is no longer in sync.
-    /// Special values: 0 for not in sync, and [`LOSS_ACCEPTED`].
+    /// Special values: 0 for not in sync, [`LOSS_ACCEPTED`] and [`LOSS_FORCED`].
     pub in_sync_since: u64,
     /// Whether every row is committed or was received in the current membership. A former member
     /// may still hold uncommitted writes that the chain has dropped.
@@ -146,13 +148,14 @@ impl MemberState {
 
     /// The state of a replica that lost data, once an operator lets the chain restart from it.
     #[must_use]
-    pub fn loss_accepted() -> MemberState {
-        MemberState { in_sync_since: LOSS_ACCEPTED, ..MemberState::lost() }
+    pub fn loss_accepted(is_forced: bool) -> MemberState {
+        let in_sync_since = if is_forced { LOSS_FORCED } else { LOSS_ACCEPTED };
+        MemberState { in_sync_since, ..MemberState::lost() }
     }
 
     #[must_use]
     pub fn is_loss_accepted(&self) -> bool {
-        self.in_sync_since == LOSS_ACCEPTED
+        self.in_sync_since >= LOSS_ACCEPTED
     }
 
     /// Whether `me` holds every committed write, and so may act as head or tail.
@@ -186,7 +189,7 @@ impl MemberState {
         let alone = config.members.len() == 1 && since == Some(config.epoch);
         let (in_sync_since, clean) = match () {
             () if alone => (config.epoch, true),
-            () if since.is_some() || self.config.epoch == 0 => (LOSS_ACCEPTED, self.clean),
+            () if since.is_some() || self.config.epoch == 0 => (self.in_sync_since, self.clean),
             () => (0, false),
         };
         MemberState { config, in_sync_since, clean }
@@ -212,11 +215,11 @@ mod tests {
     #[test]
     fn a_node_with_accepted_loss_is_in_sync_only_if_it_restarts_the_chain() {
         let me = NODES[1];
-        let accepted = MemberState::loss_accepted().moved_to(Config::first(&NODES), me);
+        let accepted = MemberState::loss_accepted(false).moved_to(Config::first(&NODES), me);
         assert!(accepted.is_loss_accepted() && !accepted.is_in_sync(me));
-        let alone = accepted.moved_to(accepted.config.restarted_from(me), me);
+        let alone = accepted.moved_to(accepted.config.restarted_from(me, 0), me);
         assert!(alone.is_in_sync(me) && alone.clean);
-        let other = accepted.moved_to(accepted.config.restarted_from(NODES[0]), me);
+        let other = accepted.moved_to(accepted.config.restarted_from(NODES[0], 0), me);
         assert!(!other.is_loss_accepted() && !other.is_in_sync(me) && !other.clean);
         assert!(!other.moved_to(other.config.joined_by(me), me).is_in_sync(me));
     }

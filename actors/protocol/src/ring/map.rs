@@ -286,6 +286,17 @@ impl RingMap {
             && !named().any(|node| cluster_stores.contains(&node.store))
     }
 
+    /// Whether the maps are of two foundings: they name different stores for all common nodes.
+    #[must_use]
+    pub fn contradicts(&self, other: &RingMap) -> bool {
+        let stores = |node: &RingNode| {
+            let same = other.nodes.iter().find(|it| it.id == node.id)?;
+            (node.store != 0 && same.store != 0).then_some((node.store, same.store))
+        };
+        let mut common = self.nodes.iter().filter_map(stores).peekable();
+        common.peek().is_some() && common.all(|(own, theirs)| own != theirs)
+    }
+
     pub(super) fn first(ids: impl IntoIterator<Item = NodeId>, replicas: usize) -> RingMap {
         let mut ids: Vec<_> = ids.into_iter().map(|id| (id.position(), id)).collect();
         ids.sort();

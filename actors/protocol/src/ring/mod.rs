@@ -19,6 +19,7 @@ pub mod availability;
 pub mod chain_config;
 pub mod change;
 pub mod driver;
+pub mod loss;
 pub mod map;
 pub mod planner;
 mod position;

@@ -3,7 +3,7 @@
 use super::super::{
     Bridge, BridgeHandle, Inbound, PeerIdentity,
     handshake::{self, HandshakeError},
-    hello::{Credentials, Hello},
+    hello::{Claims, Credentials, Hello, Refusal},
     net::{Net, Tcp},
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 use simpledynamo_protocol::{
     command::Command,
     message::{Alive, Message, Probe, Request, RpcId},
-    node::incarnation::PeerRecollection,
+    node::{founding::Claim, incarnation::PeerRecollection},
     record::dedup::OpId,
     ring::{NodeId, Ring},
     time::WallMillis,
@@ -315,6 +315,14 @@ impl Inbound for Inbox {
         self.0.later.get().filter(|later| *later > peer.incarnation)
     }
 
+    fn claim(&self, _: PeerIdentity) -> Claim {
+        Claim::default()
+    }
+
+    fn check_claims(&self, _: PeerIdentity, _: Claims) -> Result<(), Refusal> {
+        Ok(())
+    }
+
     fn ring(&self) -> Ring {
         Ring::new([NodeId(1), NodeId(2)], 1)
     }
@@ -331,7 +339,7 @@ pub(super) async fn answer_dial_backs<N: Net>(net: &N, credentials: &Credentials
     let (mut listener, _) = net.bind(address(u16_of(credentials.me.id))).await.unwrap();
     spawn_local(async move {
         while let Ok((mut stream, _)) = net.accept(&mut listener).await {
-            let remembers = async |_: &Hello| Some(PeerRecollection::default());
+            let remembers = async |_: &Hello| Some(Default::default());
             handshake::accept_hello(&mut stream, &credentials, remembers).await.ok();
         }
     });
@@ -354,7 +362,7 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     to: NodeId,
     connection: u64,
 ) -> Result<(PeerIdentity, u16), HandshakeError> {
-    handshake::dial(stream, credentials, to, connection, |_, _| false).await
+    handshake::dial(stream, credentials, to, connection, &Inbox::default()).await
 }
 
 pub(super) fn probe(n: u64) -> Message {

@@ -54,6 +54,8 @@ pub(super) struct Invariants {
     /// The keys that each node has deleted because their range had moved away.
     pruned: BTreeSet<(NodeId, Key)>,
     violation: Option<String>,
+    /// Set if a majority of disks may be lost. The invariants assume that none is.
+    pub(super) are_void: bool,
     pub(super) checks: u64,
     /// The number of tombstone rows that were collected.
     pub(super) collected: u64,
@@ -78,6 +80,7 @@ impl Invariants {
             learners: BTreeSet::new(),
             pruned: BTreeSet::new(),
             violation: None,
+            are_void: false,
             checks: 0,
             collected: 0,
         }
@@ -266,7 +269,7 @@ impl Invariants {
     }
 
     pub(super) fn violation(&self) -> Option<&str> {
-        self.violation.as_deref()
+        self.violation.as_deref().filter(|_| !self.are_void)
     }
 
     fn violate(&mut self, what: impl FnOnce() -> String) {

@@ -20,6 +20,8 @@ mod entities;
 mod fault;
 mod guided;
 mod inject;
+#[doc(hidden)]
+pub mod operator;
 mod paged;
 mod pairs;
 mod ring;

@@ -59,6 +59,8 @@ pub(crate) fn without_lease(
     }
     // `SCRIPT LOAD` and `CONFIG SET` may need only this node, and otherwise fail by themselves.
     let is_replicated = changes_catalog(spec) && !matches!(spec.name, "script|load" | "config|set");
+    // A partial backup reads the snapshots of nodes without a quorum.
+    let is_local = is_local || spec.name == "dynamo|snapshot";
     let needs_quorum = !is_local || spec.name == "exec" || (is_replicated && shared.uses_catalog());
     let is_late = waited >= shared.node.transactions.deadline;
     let is_trusted = is_cluster_user

@@ -16,9 +16,14 @@
 //! Every change rewrites the file with two syncs, which takes milliseconds and must stay off the
 //! request path. If a change fails, the getters keep returning the old state.
 
+mod founding;
+
 use super::{
     IdentityLocation, MarkState, StoreError,
-    identity_file::{FORMAT, FORMAT_CLEAN, FORMAT_PAGES, FORMAT_RING, Hex, IdentityFile, Peer},
+    identity_file::{
+        FORMAT, FORMAT_CLEAN, FORMAT_PAGES, FORMAT_RING, Hex, IdentityFile, LossNotices, Peer,
+        StoredFounding,
+    },
 };
 use crate::settings::Durability;
 use simpledynamo_protocol::{
@@ -73,6 +78,10 @@ impl Identity {
             None => fresh(location.fresh_store()?, expected),
         };
         let before = file.incarnation;
+        if file.is_unused() {
+            file.cluster = Hex(expected.cluster);
+            file.strategy.clone_from(&expected.strategy);
+        }
         check_owner(&location, &file, expected)?;
         let unsynced = file.unsynced && !file.clean;
         let same_boot = !expected.boot.is_empty() && file.boot == expected.boot;
@@ -180,12 +189,16 @@ impl Identity {
 
     /// Marks the store as admitted by the peers.
     pub fn admit(&mut self) -> Result<(), StoreError> {
-        self.change(|file| file.member = true)
+        self.change(|file| {
+            file.member = true;
+            file.founding.is_blank = false;
+        })
     }
 
     /// Makes the node a learner, across restarts.
     pub fn start_learning(&mut self, why: &str) -> Result<(), StoreError> {
         self.change(|file| {
+            file.founding.is_blank = false;
             if file.learner.is_none() {
                 record_loss(file, why);
             }
@@ -372,6 +385,8 @@ fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
         node: expected.node.0,
         cluster: Hex(expected.cluster),
         strategy: expected.strategy.clone(),
+        founding: StoredFounding { is_blank: true, ..StoredFounding::default() },
+        losses: LossNotices::default(),
         incarnation: 0,
         incarnations: Incarnations::default(),
         boot: String::new(),

@@ -4,37 +4,21 @@
 //! replicas before it votes. If they are in the same state (for example after a host crash with
 //! `durability = "os"`), no node can, and only an operator can decide to continue.
 //!
-//! Two empty voters form a quorum and outvote a third replica that holds the records. The command
-//! therefore queries the other replicas first, and requires `--force` if, for any range:
-//! - a replica does not answer. It may hold the lost data, and would be outvoted when it returns.
-//! - both others vote, but one has not finished copying (its loss was just accepted). That replica
-//!   and this node would outvote the third.
-//!
-//! Otherwise one more voter is safe: every quorum includes a replica that holds the records.
-//!
-//! A learner may also be [blocked by a move](is_blocked_by_move). Every node must then answer,
-//! because any of them may have a newer ring map, in which the move has ended.
-//!
-//! `--force` is also required while the node has a set-aside store that was never restored, because
-//! the node would vote without the records in that store.
-//!
-//! "Finished copying" means `caught_up`, not `level`. While ranges lack a quorum, nodes keep
-//! suspecting each other, so none stays in sync for long. A caught-up node may still lack single
-//! records until its next anti-entropy pass.
+//! The command queries the other replicas first, and requires `--force` if the [loss
+//! guard](simpledynamo_protocol::ring::loss) finds that one of them could be outvoted. It also does
+//! so while the node has a set-aside store that was never restored.
 
 use super::{
     ClusterPaths, Failure, OneNode, out,
-    restore_store::newest_unrestored,
-    status::{self, PolledNode, ReplicaState, WRONG_PASSWORD},
+    status::{self, PolledNode, WRONG_PASSWORD},
 };
 use crate::config::Cluster;
 use clap::Args;
-use simpledynamo_actors::{
-    settings::Replication,
-    storage::{Restore, accept_loss},
+use simpledynamo_actors::storage::{IdentitySummary, Restore, accept_loss, newest_unrestored};
+use simpledynamo_protocol::ring::{
+    NodeId,
+    loss::{LossAcceptance, OtherReplicas, classify_others},
 };
-use simpledynamo_protocol::ring::{NodeId, Ring, availability::is_blocked_by_move};
-use std::collections::BTreeSet;
 
 #[derive(Args, Debug)]
 pub(super) struct AcceptLossArguments {
@@ -44,19 +28,6 @@ pub(super) struct AcceptLossArguments {
     /// set-aside store that was never restored
     #[arg(long)]
     force: bool,
-}
-
-/// The state of the other replicas of a node's ranges.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum OtherReplicas {
-    /// All other replicas vote, so the node can copy from them.
-    AllVote,
-    /// The node cannot catch up, and all nodes that may have its data answer.
-    SafeToAccept,
-    /// These nodes did not report whether they vote.
-    Silent(BTreeSet<NodeId>),
-    /// These nodes vote but have not finished copying.
-    Copying(BTreeSet<NodeId>),
 }
 
 /// Runs `accept-loss`. The node must be stopped.
@@ -72,17 +43,19 @@ pub(super) async fn run(
         return Err(Failure::new(format!("node {id} has no data in {}", dir.display())));
     }
     check_restored(paths, arguments)?;
-    let chains = match cluster.replication {
-        Replication::Chain => {
-            let ring = cluster.ring();
-            ring.ranges().filter(|range| ring.range(*range).is_voter(id)).collect()
+    let identity = IdentitySummary::read(&dir).map_err(|error| Failure::new(error.to_string()))?;
+    let plan = match identity {
+        Some(identity) if !identity.is_voter => {
+            check_other_replicas(cluster, paths, arguments, identity.founding).await?
         }
-        Replication::Quorum => {
-            check_other_replicas(cluster, paths, arguments).await?;
-            Vec::new()
-        }
+        _ => LossAcceptance::default(),
     };
-    let why = accept_loss(&dir, &chains).map_err(|error| Failure::new(error.to_string()))?;
+    let why = accept_loss(&dir, &plan).map_err(|error| Failure::new(error.to_string()))?;
+    for node in &plan.at_risk {
+        out::note(format!(
+            "node {node} may have other rows, and will keep a copy of its store when it connects"
+        ));
+    }
     let start = paths.command(&format!("start {id}"));
     Ok(out::line(match why {
         Some(why) => format!(
@@ -126,7 +99,8 @@ async fn check_other_replicas(
     cluster: &Cluster,
     paths: &ClusterPaths,
     AcceptLossArguments { node, force }: &AcceptLossArguments,
-) -> Result<(), Failure> {
+    founding: Option<u64>,
+) -> Result<LossAcceptance, Failure> {
     let id = node.id;
     let seen = status::all(cluster, paths).await?;
     if !force && seen.iter().any(PolledNode::rejects_password) {
@@ -134,7 +108,9 @@ async fn check_other_replicas(
     }
     let of = |node: NodeId| seen.iter().find(|it| it.id == node.0);
     let forced = paths.command(&format!("accept-loss {id} --force"));
-    match classify_others(&cluster.ring(), id, |node| of(node).and_then(PolledNode::replica)) {
+    let page_of = |node| of(node)?.status.as_ref().filter(|page| !page.is_foreign_to(founding));
+    let state_of = |node| page_of(node)?.replica_state();
+    match classify_others(&cluster.ring(), id, state_of) {
         OtherReplicas::AllVote
             if cluster.ring().map().ranges.iter().all(|it| it.replicas.len() == 1) =>
         {
@@ -174,45 +150,9 @@ async fn check_other_replicas(
             )))
         }
         OtherReplicas::SafeToAccept | OtherReplicas::Silent(_) | OtherReplicas::Copying(_) => {
-            Ok(())
+            let mut plan = LossAcceptance::plan(&cluster.ring(), id, *force, state_of);
+            plan.at_risk.retain(|node| page_of(*node).is_none_or(|page| page.rows > 0));
+            Ok(plan)
         }
     }
 }
-
-/// Classifies the other replicas of node `id`. `state_of` returns `None` for an unreachable node.
-fn classify_others(
-    ring: &Ring,
-    id: NodeId,
-    state_of: impl Fn(NodeId) -> Option<ReplicaState>,
-) -> OtherReplicas {
-    let (mut all_vote, mut copying) = (true, BTreeSet::new());
-    for range in ring.ranges_of(id) {
-        let of_range = ring.preference_list(range).into_iter().filter(|node| *node != id);
-        let states: Vec<_> = of_range.map(|node| (node, state_of(node))).collect();
-        let nodes_in =
-            |what| states.iter().filter(move |(_, it)| *it == what).map(|(node, _)| *node);
-        if nodes_in(None).chain(nodes_in(Some(ReplicaState::Learning))).next().is_some() {
-            all_vote = false;
-        } else {
-            copying.extend(nodes_in(Some(ReplicaState::Copying)));
-        }
-    }
-    let peers_in =
-        |state| Vec::from_iter(ring.nodes().filter(|it| *it != id && state_of(*it) == state));
-    let is_blocked = is_blocked_by_move(ring, id, &peers_in(Some(ReplicaState::Learning)));
-    let shares_range =
-        |peer| ring.map().ranges.iter().any(|it| it.is_voter(id) && it.is_voter(peer));
-    let silent = BTreeSet::from_iter(
-        peers_in(None).into_iter().filter(|peer| is_blocked || shares_range(*peer)),
-    );
-    let can_copy = all_vote && !is_blocked;
-    match (can_copy, silent.is_empty(), copying.is_empty()) {
-        (true, _, _) => OtherReplicas::AllVote,
-        (false, false, _) => OtherReplicas::Silent(silent),
-        (false, true, false) => OtherReplicas::Copying(copying),
-        (false, true, true) => OtherReplicas::SafeToAccept,
-    }
-}
-
-#[cfg(test)]
-mod tests;

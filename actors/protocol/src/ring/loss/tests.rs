@@ -1,7 +1,7 @@
 //! Tests of `accept-loss`: single decisions, and every order of events in small clusters.
 
 use super::{OtherReplicas, ReplicaState, classify_others};
-use simpledynamo_protocol::ring::{
+use crate::ring::{
     NodeId, RangeId, Ring,
     map::{self, Move, MovePhase},
 };

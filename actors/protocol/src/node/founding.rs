@@ -1,0 +1,166 @@
+//! Founding ids: tell apart the clusters that were started from the same `cluster.toml`.
+//!
+//! A cluster that was restored from a backup has the node ids and the secret of its predecessor.
+//! Each *founding*, a first start on empty directories, therefore gets a random id. Both sides of a
+//! handshake state theirs in a [`Claim`], and [`judge`] decides whether they may exchange messages.
+//!
+//! The node with the lowest id chooses the founding id, once every peer has stated that it has
+//! none. A cluster of an earlier release gets its id in the same way, when its upgrade is complete.
+
+use crate::ring::{NodeId, Ring};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The founding to which a data directory belongs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Founding {
+    /// The directory has never been a replica, so it may join any founding.
+    #[default]
+    Empty,
+    /// The directory is from before its cluster had an id, or an earlier release has rewritten it.
+    Unknown,
+    Id(u64),
+}
+
+impl Founding {
+    #[must_use]
+    pub fn id(self) -> Option<u64> {
+        if let Founding::Id(id) = self { Some(id) } else { None }
+    }
+}
+
+/// A node's statement about its data directory, made to one peer in a handshake.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    pub founding: Founding,
+    /// Whether the sender has recorded the peer's store as one of its cluster.
+    pub knows_store: bool,
+    /// Identifies the sender's last `accept-loss` that may overwrite rows of the peer.
+    pub loss_notice: Option<u64>,
+}
+
+impl Claim {
+    /// Stands for a peer of a release without claims.
+    pub const OF_OLDER_VERSION: Claim =
+        Claim { founding: Founding::Unknown, knows_store: false, loss_notice: None };
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FoundingVerdict {
+    Accept,
+    /// The node stores this id, and accepts the peer.
+    Adopt(u64),
+    Refuse,
+}
+
+/// Decides on a peer. Either both sides refuse, or neither does.
+#[must_use]
+pub fn judge(own: Claim, theirs: Claim) -> FoundingVerdict {
+    use Founding::{Empty, Id, Unknown};
+    match (own.founding, theirs.founding) {
+        (Id(one), Id(other)) if one != other => FoundingVerdict::Refuse,
+        (Id(_), Unknown) if !own.knows_store => FoundingVerdict::Refuse,
+        (Unknown, Id(_)) if !theirs.knows_store => FoundingVerdict::Refuse,
+        (Empty | Unknown, Id(id)) => FoundingVerdict::Adopt(id),
+        (Id(_), _) | (_, Empty | Unknown) => FoundingVerdict::Accept,
+    }
+}
+
+/// The result of a handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerFounding {
+    /// The peer is accepted, and cannot store an id.
+    OlderVersion,
+    /// Neither side had an id.
+    Pending,
+    /// Both sides have the same id.
+    Same,
+    Foreign,
+}
+
+/// A node's founding id, and the handshakes of its current incarnation.
+#[derive(Debug, Default)]
+pub struct FoundingTable {
+    pub own: Option<u64>,
+    /// Each peer's latest incarnation, with its result.
+    peers: BTreeMap<NodeId, (u64, PeerFounding)>,
+}
+
+impl FoundingTable {
+    /// Records a handshake. Returns the previous result of the same incarnation.
+    pub fn record(
+        &mut self,
+        peer: NodeId,
+        incarnation: u64,
+        result: PeerFounding,
+    ) -> Option<PeerFounding> {
+        let before = self.peers.insert(peer, (incarnation, result));
+        before.filter(|(known, _)| *known == incarnation).map(|(_, before)| before)
+    }
+
+    #[must_use]
+    pub fn of(&self, peer: NodeId) -> Option<PeerFounding> {
+        self.peers.get(&peer).map(|(_, result)| *result)
+    }
+
+    /// The nodes of `ring` whose last handshake had this result.
+    #[must_use]
+    pub fn with(&self, ring: &Ring, result: PeerFounding) -> Vec<NodeId> {
+        ring.nodes().filter(|node| self.of(*node) == Some(result)).collect()
+    }
+
+    /// Whether `me` chooses the id now. A leaving node does not, because its successor as the
+    /// lowest node would not ask it.
+    #[must_use]
+    pub fn is_chosen_by(&self, ring: &Ring, me: NodeId) -> bool {
+        let lacks_id = |peer| peer > me && self.of(peer) == Some(PeerFounding::Pending);
+        self.own.is_none()
+            && ring.node(me).is_some_and(|node| !node.is_leaving())
+            && ring.nodes().all(|node| node == me || lacks_id(node))
+    }
+
+    /// Whether the node has met more foreign nodes than nodes of its founding, itself included.
+    #[must_use]
+    pub fn is_outnumbered(&self, ring: &Ring) -> bool {
+        let met = ring.nodes().filter(|node| self.of(*node).is_some()).count();
+        2 * self.with(ring, PeerFounding::Foreign).len() > met + 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Founding::*, FoundingVerdict::*, *};
+
+    #[test]
+    fn both_sides_of_a_handshake_reach_the_same_result() {
+        // The first side's founding and `knows_store`, the other's founding, and both verdicts.
+        let cases = [
+            (Id(1), true, Id(2), [Refuse, Refuse]),
+            (Id(1), false, Id(1), [Accept, Accept]),
+            (Id(1), false, Unknown, [Refuse, Refuse]),
+            (Id(1), true, Unknown, [Accept, Adopt(1)]),
+            (Id(1), false, Empty, [Accept, Adopt(1)]),
+            (Unknown, false, Unknown, [Accept, Accept]),
+            (Unknown, false, Empty, [Accept, Accept]),
+        ];
+        for (founding, knows_store, other, expected) in cases {
+            let one = Claim { founding, knows_store, loss_notice: None };
+            let other = Claim { founding: other, knows_store: true, loss_notice: None };
+            assert_eq!([judge(one, other), judge(other, one)], expected, "{one:?} {other:?}");
+        }
+    }
+
+    #[test]
+    fn the_lowest_node_chooses_when_every_peer_can_store_an_id() {
+        let ring = Ring::new([1, 2, 3].map(NodeId), 3);
+        let mut table = FoundingTable::default();
+        table.record(NodeId(2), 1, PeerFounding::Pending);
+        assert!(!table.is_chosen_by(&ring, NodeId(1)), "node 3 may have an id");
+        table.record(NodeId(3), 1, PeerFounding::OlderVersion);
+        assert!(!table.is_chosen_by(&ring, NodeId(1)));
+        table.record(NodeId(3), 2, PeerFounding::Pending);
+        assert!(table.is_chosen_by(&ring, NodeId(1)));
+        table.record(NodeId(1), 1, PeerFounding::Pending);
+        assert!(!table.is_chosen_by(&ring, NodeId(2)));
+    }
+}

@@ -1,0 +1,21 @@
+//! Negative controls for the rules that guard against an operator's mistakes.
+
+use super::{Rule, is_broken};
+use simpledynamo_protocol::{
+    node::founding::{Claim, FoundingVerdict},
+    ring::loss::{LossAcceptance, OtherReplicas},
+};
+
+pub(crate) fn claim_check(verdict: FoundingVerdict, theirs: Claim) -> (FoundingVerdict, Claim) {
+    let is_ignored = verdict == FoundingVerdict::Refuse && is_broken(Rule::FoundingCompared);
+    let loss_notice = theirs.loss_notice.filter(|_| !is_broken(Rule::OutvotedStoreKept));
+    (if is_ignored { FoundingVerdict::Accept } else { verdict }, Claim { loss_notice, ..theirs })
+}
+
+pub(crate) fn loss_guard(
+    others: OtherReplicas,
+    mut plan: LossAcceptance,
+) -> (OtherReplicas, LossAcceptance) {
+    plan.is_forced |= is_broken(Rule::RestartNeedsAllMembers);
+    (if is_broken(Rule::LossGuarded) { OtherReplicas::SafeToAccept } else { others }, plan)
+}

@@ -1,0 +1,77 @@
+//! The durable state behind a node's [`Claim`]: its founding id and its loss notices.
+
+use super::{Hex, Identity, StoreError};
+use simpledynamo_protocol::{
+    node::founding::{Claim, Founding},
+    ring::NodeId,
+};
+
+impl Identity {
+    #[must_use]
+    pub fn founding(&self) -> Founding {
+        self.file.founding()
+    }
+
+    /// The claim for `peer`, whose store has the id `store`.
+    #[must_use]
+    pub fn claim(&self, peer: NodeId, store: u64) -> Claim {
+        let knows_store = self.peer(peer).is_some_and(|known| {
+            [known.store, known.latest_store].contains(&store) || known.former.contains(&store)
+        });
+        let notice = self.file.losses.issued.iter().find(|(node, _)| *node == peer.0);
+        Claim { founding: self.founding(), knows_store, loss_notice: notice.map(|(_, id)| id.0) }
+    }
+
+    /// Persists the founding id. Returns whether the node has forgotten its peers, and must close
+    /// its connections: an empty node accepts any peer, so they may be of another founding.
+    pub fn adopt_founding(&mut self, id: u64) -> Result<bool, StoreError> {
+        let forgets = self.founding() == Founding::Empty && self.file.founding.has_met_unknown;
+        self.change(|file| {
+            file.founding.id = Some(Hex(id));
+            file.founding.has_met_unknown = false;
+            if forgets {
+                file.peers.clear();
+            }
+        })?;
+        Ok(forgets)
+    }
+
+    /// Persists that this node has accepted a directory of an unknown founding.
+    pub fn meet_unknown_founding(&mut self) -> Result<(), StoreError> {
+        if self.founding() != Founding::Empty {
+            return Ok(());
+        }
+        self.change(|file| {
+            file.founding.has_met_unknown = true;
+            // After `accept-loss`, the node votes without an admission.
+            file.founding.is_blank &= !file.member;
+        })
+    }
+
+    /// Persists that the directory gets rows before its first start.
+    pub fn mark_preloaded(&mut self) -> Result<(), StoreError> {
+        self.change(|file| file.founding.is_blank = false)
+    }
+
+    /// Persists a peer's loss notice. A new one makes a copy of the store due, unless it is blank.
+    pub fn receive_loss_notice(&mut self, notice: u64) -> Result<(), StoreError> {
+        if self.file.losses.received.contains(&Hex(notice)) {
+            return Ok(());
+        }
+        self.change(|file| {
+            file.losses.received.push(Hex(notice));
+            file.losses.is_copy_due |= file.member || !file.founding.is_blank;
+        })
+    }
+
+    /// Whether the node must keep a copy of its store before it accepts a peer.
+    #[must_use]
+    pub fn is_copy_due(&self) -> bool {
+        self.file.losses.is_copy_due
+    }
+
+    /// Persists that the copy is durable.
+    pub fn copy_kept(&mut self) -> Result<(), StoreError> {
+        self.change(|file| file.losses.is_copy_due = false)
+    }
+}

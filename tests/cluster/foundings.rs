@@ -1,0 +1,49 @@
+//! Data directories of another founding, and empty ones, on real processes.
+
+use crate::{
+    one_node::until,
+    ring_changes::{change, check_keys, join, refused, started, status, write_keys},
+};
+use std::fs;
+
+#[test]
+fn a_volume_from_before_a_restore_is_refused_with_its_ring_map() {
+    let ids = ["1", "2", "3"];
+    let mut nodes = started(&ids, "");
+    write_keys(&nodes, "1", 0);
+    nodes.run("ring rate 64MiB --yes").unwrap();
+    nodes.until("status --json", |it| it.matches("\"ring_epoch\": 1").count() == ids.len());
+    ids.iter().for_each(|id| nodes.kill(id));
+    fs::rename(nodes.path("data"), nodes.path("before")).unwrap();
+    ids.iter().for_each(|id| nodes.start(id));
+    nodes.until("status --json", |it| it.matches("\"founding\": \"").count() == ids.len());
+    write_keys(&nodes, "1", 1);
+
+    nodes.wipe("3");
+    fs::rename(nodes.path("before/3"), nodes.path("data/3")).unwrap();
+    refused(&nodes, "node 3", "another founding of the cluster than nodes");
+    nodes.until("status", |it| it.contains("node 3 has data of another founding"));
+    assert_eq!(status(&nodes)["epoch"], 0);
+
+    nodes.wipe("3");
+    nodes.start("3");
+    nodes.until("status --check", |it| it.starts_with("healthy"));
+    check_keys(&nodes, "3", 1);
+}
+
+#[test]
+fn an_emptied_node_may_start_before_its_peers() {
+    let mut nodes = started(&["1", "2", "3"], "");
+    write_keys(&nodes, "1", 0);
+    join(&mut nodes, "4");
+    change(&nodes, "rate 64MiB");
+    nodes.run("ring export all.toml").unwrap();
+    ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
+
+    nodes.start_with("1", "--config all.toml --data-dir elsewhere");
+    until("the node has a directory", || nodes.path("elsewhere/1/identity.toml").exists());
+    ["2", "3", "4"].iter().for_each(|id| nodes.start(id));
+    nodes.run("status --wait 120s").unwrap();
+    nodes.kill("2");
+    check_keys(&nodes, "1", 0);
+}
