@@ -16,7 +16,7 @@ use std::{
 
 /// The RDB header and an auxiliary field that marks the file as a backup. Only streams use an
 /// encoding newer than this RDB version.
-const HEADER: &[u8] = b"REDIS0010\xfa\x0ddynamo-backup\x011";
+pub(crate) const HEADER: &[u8] = b"REDIS0010\xfa\x0ddynamo-backup\x011";
 /// Name of the auxiliary field before each part.
 const PART: &[u8] = b"dynamo-part";
 /// Length of the `PART` field: opcode, name length, name, value length and three 8-byte numbers.

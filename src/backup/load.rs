@@ -44,7 +44,7 @@ pub(super) async fn store_large(
         let mut loader = KeyLoader { client, dumped, counts, command_bytes, is_committing: false };
         why = match loader.load(paged, replace).await {
             Ok(()) => {
-                counts.copied.fetch_add(1, Relaxed);
+                counts.stored(dumped.expires_at);
                 return Ok(());
             }
             Err(LoadError::Refused(text)) if text.starts_with("BUSYKEY") => {

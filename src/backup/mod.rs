@@ -10,6 +10,7 @@ pub(crate) mod catalog;
 mod cut;
 mod dump;
 pub(crate) mod file;
+mod input;
 mod large_key;
 mod load;
 mod lock_file;
@@ -24,6 +25,7 @@ mod throttle;
 
 pub(crate) use cut::{BackupScope, BackupSource, ClusterSnapshot};
 pub(crate) use dump::{BackupItem, KeysPage, page_queue, read_cluster};
+pub(crate) use input::BackupInput;
 pub(crate) use lock_file::LockFile;
 pub(crate) use output::write_backup;
 pub(crate) use restore::store_all;
@@ -41,6 +43,7 @@ use crate::{
     local::failure::Failure,
 };
 use bytes::Bytes;
+use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_data::{
     rdb,
     types::{KeyData, page_if_large, tree::Paging},
@@ -203,6 +206,8 @@ pub(crate) struct CopyCounts {
     pub(crate) copied: AtomicU64,
     /// Keys that already existed at the target.
     pub(crate) existing: AtomicU64,
+    /// Keys whose expiry had passed by this host's clock.
+    pub(crate) expired: AtomicU64,
     /// Keys and other parts of the source that were left out.
     pub(crate) failed: AtomicU64,
     /// Estimated total of keys; 0 if unknown.
@@ -212,6 +217,12 @@ pub(crate) struct CopyCounts {
 }
 
 impl CopyCounts {
+    /// Counts a key that the cluster has accepted. The cluster's clock decides whether it is live.
+    pub(crate) fn stored(&self, expires_at: Option<u64>) {
+        let has_expired = expires_at.is_some_and(|at| at <= Clock::system().now().wall);
+        (if has_expired { &self.expired } else { &self.copied }).fetch_add(1, Relaxed);
+    }
+
     /// Reports a key that is not copied.
     pub(crate) fn fail(&self, key: &[u8], why: &str) {
         self.leave_out(&quoted(key), why);
@@ -226,7 +237,8 @@ impl CopyCounts {
 
     fn progress(&self) -> String {
         let copied = self.copied.load(Relaxed);
-        let done = copied + self.existing.load(Relaxed) + self.failed.load(Relaxed);
+        let others = [&self.existing, &self.expired, &self.failed].map(|count| count.load(Relaxed));
+        let done = copied + others.iter().sum::<u64>();
         let keys = match self.expected.load(Relaxed) {
             0 => format!("{copied} keys copied"),
             total => {
@@ -263,8 +275,12 @@ impl CopyCounts {
         out::progress("");
         let [copied, existing, failed] =
             [&self.copied, &self.existing, &self.failed].map(|count| count.load(Relaxed));
+        let expired = match self.expired.load(Relaxed) {
+            0 => String::new(),
+            count => format!(", {count} expired"),
+        };
         out::line(format!(
-            "{} copied in {:.1} s, {existing} skipped (already in the cluster), {failed} failed",
+            "{} copied in {:.1} s, {existing} skipped (already in the cluster), {failed} failed{expired}",
             plural(copied, "key"),
             begun.elapsed().as_secs_f64()
         ))?;

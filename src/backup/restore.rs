@@ -108,9 +108,7 @@ async fn restore(
         let Some(dumped) = left.get(answered) else { break Ok(()) };
         match client.read_reply(REPLY_TIMEOUT).await {
             Err(error) => break Err(error),
-            Ok(Reply::Simple(_)) => {
-                counts.copied.fetch_add(1, Relaxed);
-            }
+            Ok(Reply::Simple(_)) => counts.stored(dumped.expires_at),
             Ok(Reply::Error(text)) if text.starts_with("BUSYKEY") => {
                 // On a retry, the earlier attempt has stored the key.
                 let count = if again { &counts.copied } else { &counts.existing };

@@ -3,12 +3,14 @@
 //! A backup is one moment of the whole cluster, unless it says otherwise. The file gets its final
 //! name only when it is complete and synced.
 
-use super::{ClusterPaths, Failure, import::put_entry, out, restore_offline, up::StopSignals};
+use super::{
+    ClusterPaths, Failure, import::put_entry, out, overwrite, restore_offline, up::StopSignals,
+};
 use crate::{
     backup::{
-        BackupError, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, LockFile, Servers,
-        Throttle, catalog,
-        file::{BackupPart, BackupReader},
+        BackupError, BackupInput, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, LockFile,
+        Servers, Throttle, catalog,
+        file::{BackupPart, BackupReader, HEADER},
         key_queue, page_queue, read_cluster, store_all, write_backup,
     },
     cli::client::Reply,
@@ -44,7 +46,7 @@ const RESTARTS_MAX: usize = 3;
 
 #[derive(Args, Debug)]
 pub(super) struct BackupArguments {
-    /// Output file, or `-` for standard output. An existing file is replaced once the new one is complete.
+    /// Output file, or `-` for standard output. An existing backup is replaced once the new one is complete.
     file: PathBuf,
     /// Limit the write rate to this many bytes per second, such as 20MiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -62,7 +64,7 @@ pub(super) struct BackupArguments {
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreArguments {
-    /// A file written by `dynamo backup`.
+    /// A file written by `dynamo backup`, or `-` for standard input.
     file: PathBuf,
     /// Restore into a cluster that has keys. Keys in the file overwrite them; other keys stay.
     #[arg(long)]
@@ -83,7 +85,7 @@ pub(super) struct RestoreArguments {
 
 #[derive(Args, Debug)]
 pub(super) struct VerifyArguments {
-    /// A file written by `dynamo backup`.
+    /// A file written by `dynamo backup`, or `-` for standard input.
     file: PathBuf,
 }
 
@@ -117,6 +119,8 @@ impl Destination<'_> {
         if parent.try_exists().is_ok_and(|exists| !exists) {
             return Err(to.failure(format!("the directory {} does not exist", parent.display())));
         }
+        overwrite::check_kind(path, HEADER, "a dynamo backup")
+            .map_err(|error| to.failure(error))?;
         Ok(to)
     }
 
@@ -292,12 +296,9 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
 
 /// Checks the whole file and returns its numbers of parts and keys. An error names the first
 /// damaged part. With `decode`, also decodes every value, as a restore does.
-fn check_file(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
-    let in_file = |why: String| Failure::new(format!("{}: {why}", path.display()));
-    if path == Path::new("-") {
-        return Err(Failure::usage("a backup cannot be read from standard input: name a file"));
-    }
-    let mut reader = BackupReader::open(path).map_err(in_file)?;
+fn check_file(input: &BackupInput, decode: bool) -> Result<(u64, u64), Failure> {
+    let in_file = |why: String| Failure::new(format!("{}: {why}", input.name));
+    let mut reader = BackupReader::open(&input.path).map_err(in_file)?;
     let (mut parts, mut keys) = (0, 0);
     while let Some(part) = reader.next_part().map_err(in_file)? {
         (parts, keys) = (parts + 1, keys + part.keys);
@@ -310,9 +311,10 @@ fn check_file(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
 }
 
 pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
-    let (parts, keys) = check_file(&arguments.file, true)?;
+    let input = BackupInput::once(&arguments.file)?;
+    let (parts, keys) = check_file(&input, true)?;
     let (parts, keys) = (plural(parts, "part"), plural(keys, "key"));
-    out::line(format!("{} is intact: {keys} in {parts}", arguments.file.display()))?;
+    out::line(format!("{} is intact: {keys} in {parts}", input.name))?;
     Ok(())
 }
 
@@ -323,7 +325,9 @@ pub(super) async fn restore(
 ) -> Result<(), Failure> {
     let RestoreArguments { file, replace, missing, settings, offline, node } = arguments;
     // Check the whole file first, so that nothing is restored from a damaged one.
-    let (_, expected) = check_file(file, false)?;
+    let input = BackupInput::repeatable(file)?;
+    let (_, expected) = check_file(&input, false)?;
+    let file = &input.path;
     if *offline {
         out::line(format!("{} to restore", plural(expected, "key")))?;
         return restore_offline::restore(cluster, paths, file, node, expected).await;

@@ -22,6 +22,7 @@ mod keys;
 mod manual;
 mod missing_types;
 mod node;
+mod overwrite;
 mod restore_offline;
 mod restore_store;
 mod ring;

@@ -25,7 +25,6 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::Ordering::Relaxed,
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread,
@@ -137,7 +136,7 @@ fn read(
 ) -> Result<(), Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
     let mut reader = BackupReader::open(file).map_err(in_file)?;
-    while let Some(BackupPart { bytes, keys }) = reader.next_part().map_err(in_file)? {
+    while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
         let rows = catalog::in_part(&bytes).map_err(in_file)?.map(|saved| saved.into_rows(ring));
         let text = |(key, value): (Key, Vec<u8>)| (key, KeyData::Text(value.into()).store(None));
         let mut all: Vec<_> = rows.into_iter().flatten().map(text).collect();
@@ -147,6 +146,7 @@ fn read(
             let database = database(number).map_err(in_file)?;
             let stored = content.store(expires_at);
             drop(content);
+            counts.stored(expires_at);
             all.push((database.key(&key), page_if_large(stored, &Paging::DEFAULT, value_bytes)));
         }
         let all = Arc::new(all);
@@ -156,7 +156,6 @@ fn read(
                 return Ok(());
             }
         }
-        counts.copied.fetch_add(keys, Relaxed);
     }
     Ok(())
 }

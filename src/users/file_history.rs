@@ -46,6 +46,15 @@ impl FileHistory {
         self.nodes.get(&node).is_some_and(|(digest, _)| *digest == file_digest(file))
     }
 
+    /// Whether the node's file has lost all its users, other than by `ACL SAVE`. A program that
+    /// rewrites a file in place empties it first.
+    pub(crate) fn is_emptied(&self, node: NodeId, file: &RuleTexts) -> bool {
+        file.is_empty()
+            && self.nodes.contains_key(&node)
+            && !self.has_seen(node, file)
+            && self.saving != Some(file_digest(file))
+    }
+
     pub(crate) fn forget_nodes(&mut self) {
         self.nodes.clear();
         self.files.clear();
@@ -100,8 +109,12 @@ impl FileHistory {
             if is_first_of_node || is_outdated {
                 ignored += 1;
             } else {
+                // The line of a revoked user stays applied, because the file may only be
+                // incomplete. Its return then changes nothing.
+                if line.is_some() || !users.is_revoked(name) {
+                    self.applied.insert(name.clone(), (line, self.merges));
+                }
                 users.set_rules(name, file.get(name));
-                self.applied.insert(name.clone(), (line, self.merges));
             }
         }
         self.note_read(node, file);

@@ -51,6 +51,11 @@ impl StoredUsers {
         known
     }
 
+    /// Whether the user is deleted or disabled. `default` is neither once its rules are removed.
+    pub(super) fn is_revoked(&self, name: &[u8]) -> bool {
+        name != DEFAULT && self.rules.get(name).is_none_or(|rules| rules.starts_with(b"off"))
+    }
+
     /// Replaces a user's rules, or removes the user.
     pub(super) fn set_rules(&mut self, name: &[u8], rules: Option<&Vec<u8>>) {
         match rules {

@@ -25,6 +25,7 @@ mod key_browser;
 mod large_backups;
 mod large_collections;
 mod large_ring;
+mod mistakes;
 mod nodes;
 mod one_node;
 mod open_files;

@@ -109,6 +109,13 @@ impl LocalNodes {
         self.dir.path().join(name)
     }
 
+    /// Rewrites `cluster.toml`, and returns its former text.
+    pub(crate) fn edit(&self, edit: impl FnOnce(&str) -> String) -> String {
+        let text = fs::read_to_string(self.path("cluster.toml")).unwrap();
+        fs::write(self.path("cluster.toml"), edit(&text)).unwrap();
+        text
+    }
+
     /// Kills the node, and deletes its directory.
     pub(crate) fn wipe(&mut self, id: &str) {
         self.kill(id);

@@ -42,7 +42,12 @@ impl Slices {
         record: Option<&Path>,
     ) -> Result<Slices, Failure> {
         let create = |path: &Path| {
-            File::create(path).map(BufWriter::new).map_err(|error| {
+            // A pipe or a device is not replaced.
+            let checked = match path.is_file() {
+                true => crate::cli::overwrite::check_kind(path, b"{\"client\":", "a history"),
+                false => Ok(()),
+            };
+            checked.and_then(|()| File::create(path)).map(BufWriter::new).map_err(|error| {
                 let what = "choose another file with --record FILE";
                 Failure::usage(format!("cannot write {}: {error}: {what}", path.display()))
             })

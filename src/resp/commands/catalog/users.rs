@@ -9,6 +9,9 @@ use crate::{
 use simpledynamo_data::common::args::Failure;
 use std::rc::Rc;
 
+const EMPTIED: &str =
+    "ERR the users file has become empty, and is ignored; to remove all users, run ACL LOAD";
+
 /// Returns the catalog's users. If it has none yet, it gets those of this node.
 fn users_of<'a>(shared: &Shared, catalog: &'a mut Catalog) -> &'a mut StoredUsers {
     let users = &shared.settings.users;
@@ -88,6 +91,9 @@ async fn merge_file(shared: &Rc<Shared>, time: MergeTime, adds_users: bool) -> R
         }
         if catalog.users_file.has_seen(me, &file) {
             return Ok(0);
+        }
+        if catalog.users_file.is_emptied(me, &file) && users.file_rules() == Some(file.clone()) {
+            return Err(EMPTIED.into());
         }
         Ok(catalog.users_file.merge((me, time), &file, stored))
     })

@@ -1,0 +1,63 @@
+//! Wrong files, wide permissions and mistyped names do no harm, and are reported.
+
+use crate::{
+    nodes::LocalNodes,
+    one_node::until,
+    ring_changes::{client, refused, started},
+};
+use std::{fs, io::Write, process::Stdio};
+
+#[test]
+fn no_subcommand_replaces_a_file_of_another_kind() {
+    let nodes = started(&["1"], "replicas = 1");
+    let before = fs::read(nodes.path("cluster.toml")).unwrap();
+    for line in ["backup", "torture --record", "ring export", "init --config"] {
+        refused(&nodes, &format!("{line} cluster.toml"), "exists");
+    }
+    assert_eq!(fs::read(nodes.path("cluster.toml")).unwrap(), before);
+    for _ in 0..2 {
+        nodes.run("backup all.rdb").unwrap();
+    }
+}
+
+#[test]
+fn restore_reads_a_pipe_and_counts_expired_keys_apart() {
+    let nodes = started(&["1"], "replicas = 1");
+    let mut client = client(&nodes, "1");
+    client.ok("SET lasting 1");
+    until("a backup has both keys", || {
+        client.ok("SET brief 1 PX 1500");
+        nodes.run("backup all.rdb").unwrap().starts_with("2 keys")
+    });
+    client.ok("DEL lasting");
+    until("the key expires", || client.ask("DBSIZE") == ":0");
+    let mut restore = nodes.command("restore -");
+    let mut restore = restore.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    restore.stdin.take().unwrap().write_all(&fs::read(nodes.path("all.rdb")).unwrap()).unwrap();
+    let text = String::from_utf8(restore.wait_with_output().unwrap().stdout).unwrap();
+    assert!(text.contains("1 key copied") && text.contains("1 expired"), "{text}");
+    assert_eq!(client.ask("KEYS *"), "lasting");
+}
+
+#[test]
+fn a_users_file_that_is_written_slowly_revives_nobody() {
+    let mut nodes = LocalNodes::new(&["1"], "quorum");
+    let file = nodes.path("users.acl");
+    let write = |names: &[&str]| {
+        let lines = names.iter().map(|name| format!("user {name} on >secret ~* +@all\n"));
+        fs::write(&file, lines.collect::<String>()).unwrap();
+    };
+    nodes.edit(|text| format!("replicas = 1\nusers = \"users.acl\"\n{text}"));
+    write(&["app", "former", "last"]);
+    nodes.start("1");
+    let mut admin = client(&nodes, "1");
+    admin.ok("ACL DELUSER former");
+    write(&[]);
+    nodes.until("status", |it| it.contains("the users file has become empty"));
+    assert_eq!(admin.ask("ACL USERS"), "app default last");
+    write(&["app"]);
+    until("the incomplete file counts", || admin.ask("ACL USERS") == "app default");
+    write(&["app", "former", "last"]);
+    until("the complete file counts", || admin.ask("ACL USERS").ends_with("last"));
+    assert_eq!(admin.ask("ACL USERS"), "app default last");
+}
