@@ -9,7 +9,7 @@ use super::{
     watch::WatchSender,
 };
 use crate::{
-    client::ring::RingMaps,
+    client::ring::{RingMaps, connect},
     config::{Cluster, Node},
     local::client::{Client, Reply as RespReply},
     resp::WATCH_TIMEOUT,
@@ -157,7 +157,14 @@ impl RemoteCluster {
     async fn call(&self, args: &[&[u8]], is_read: bool) -> Result<RespReply, Failure> {
         let mut refusal = Failure::from("NOQUORUM - not applied: no node of the cluster answers");
         for node in self.nodes() {
-            let Ok(mut client) = self.connection(&node).await else { continue };
+            let mut client = match self.connection(&node).await {
+                Ok(client) => client,
+                Err(error) if error.to_string().starts_with("WRONGPASS") => {
+                    refusal = error.to_string().into();
+                    continue;
+                }
+                Err(_) => continue,
+            };
             match client.call(args, self.cluster.deadline + REPLY_GRACE).await {
                 Ok(RespReply::Error(text)) if text.starts_with("LOADING") => {}
                 // A transaction runs at the client's node, which may not know the entity's type.
@@ -187,8 +194,7 @@ impl RemoteCluster {
     /// Watches an entity over a dedicated connection, and fails over from node to node.
     async fn watch(self: Rc<RemoteCluster>, key: Key, mut sender: WatchSender) {
         for node in std::iter::repeat_with(|| self.nodes()).flatten() {
-            let password = self.cluster.password.as_ref().map(|password| password.0.as_str());
-            let Ok(mut client) = Client::connect(&node, password).await else {
+            let Ok(mut client) = connect(&self.cluster, &node).await else {
                 sleep(FAILOVER_DELAY).await;
                 continue;
             };
@@ -219,8 +225,7 @@ impl RemoteCluster {
         if let Some(client) = self.idle.borrow_mut().get_mut(&node.id).and_then(Vec::pop) {
             return Ok(client);
         }
-        let password = self.cluster.password.as_ref().map(|password| password.0.as_str());
-        Client::connect(node, password).await
+        connect(&self.cluster, node).await
     }
 }
 

@@ -6,7 +6,7 @@ use super::{
     node::{self, ApiSettings},
 };
 use crate::{
-    config::Cluster,
+    config::{Cluster, Login, Secret},
     local::{ClusterPaths, DATA_DIR},
     server::{
         self, NodeFault, RunningNode,
@@ -43,6 +43,7 @@ pub struct Joining {
     types: Vec<EntityType>,
     jobs: JobFunctions,
     is_new_node: bool,
+    login: Option<Login>,
 }
 
 impl Ring {
@@ -88,7 +89,13 @@ impl Registrations {
 
 impl Joining {
     pub(crate) fn new(paths: ClusterPaths) -> Joining {
-        Joining { paths, types: Vec::new(), jobs: JobFunctions::default(), is_new_node: false }
+        Joining {
+            paths,
+            types: Vec::new(),
+            jobs: JobFunctions::default(),
+            is_new_node: false,
+            login: None,
+        }
     }
 
     pub(crate) fn validate(self) -> Result<(ClusterPaths, Registrations), JoinError> {
@@ -166,6 +173,14 @@ impl Joining {
         self
     }
 
+    /// Makes [`visit`](Self::visit) log in as an ACL user, and not with the cluster's password. The
+    /// rules `+dynamo +scan -@dangerous` allow entities, and no administration.
+    #[must_use]
+    pub fn user(mut self, name: &str, password: &str) -> Joining {
+        self.login = Some(Login { user: name.to_owned(), password: Secret(password.to_owned()) });
+        self
+    }
+
     /// Starts node `id` on background threads, and returns once it is listening.
     ///
     /// The node is the same as that of `dynamo node`: it also serves Redis clients and the web
@@ -227,7 +242,8 @@ impl Joining {
                 "a client cannot run jobs: use `join` instead of `visit`".to_owned(),
             ));
         }
-        let cluster = self.paths.cluster()?;
+        let mut cluster = self.paths.cluster()?;
+        cluster.login = self.login;
         let (requests, incoming) = mpsc::unbounded_channel();
         let (stop, mut stopped) = signal::channel(false);
         let no_thread = |error| JoinError(format!("cannot start the client thread: {error}"));

@@ -1,7 +1,7 @@
 //! The client side of `DYNAMO RING`: finds the ring map, and requests changes.
 
 use super::{CONNECT_TIMEOUT, Client, Reply};
-use crate::config::{Cluster, Node, retain_one_founding};
+use crate::config::{Cluster, Login, Node, retain_one_founding};
 use futures::{StreamExt, stream::FuturesUnordered};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
@@ -179,7 +179,12 @@ pub(crate) async fn confirmed(cluster: &Cluster) -> Result<Cluster, String> {
     Err("no node answers in time; `dynamo status` shows their state".to_owned())
 }
 
-async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
+/// Connects with the credentials of `cluster`.
+pub(crate) async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
+    if let Some(Login { user, password }) = &cluster.login {
+        let stream = crate::tls::connect(node.tls, node.client);
+        return Client::connect_to(stream, Some(user), Some(&password.0), CONNECT_TIMEOUT).await;
+    }
     Client::connect(node, cluster.password.as_ref().map(|password| password.0.as_str())).await
 }
 

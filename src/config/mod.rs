@@ -107,6 +107,8 @@ impl Node {
 /// A validated cluster configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
+    /// Replaces `password` for a program that is only a client.
+    pub(crate) login: Option<Login>,
     /// The path of the configuration file, for error messages.
     pub file: PathBuf,
     /// The master name for Sentinel clients.
@@ -152,6 +154,13 @@ pub struct Cluster {
     pub old_passwords: Vec<Secret>,
     pub users_file: Option<PathBuf>,
     pub tls: Option<TlsFiles>,
+}
+
+/// The credentials of an ACL user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Login {
+    pub(crate) user: String,
+    pub(crate) password: Secret,
 }
 
 impl Cluster {

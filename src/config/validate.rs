@@ -110,6 +110,7 @@ pub(super) fn cluster(
         name: name(&raw.name)?,
         tables,
         nodes,
+        login: None,
         map: None,
         own: None,
         replication,

@@ -61,3 +61,49 @@ fn a_users_file_that_is_written_slowly_revives_nobody() {
     until("the complete file counts", || admin.ask("ACL USERS").ends_with("last"));
     assert_eq!(admin.ask("ACL USERS"), "app default last");
 }
+
+#[test]
+fn usual_rules_allow_no_administration() {
+    let nodes = started(&["1"], "replicas = 1");
+    let administration = [
+        "SNAPSHOT x",
+        "CATALOG DUMP",
+        "ROOT k 0",
+        "PAGES k 0 0 x",
+        "LOAD k x x",
+        "RETRY x",
+        "RING PAUSE",
+    ];
+    for rules in
+        ["+@read", "+@read +@write", "+@all -@admin", "+@all -@dangerous", "+dynamo -@dangerous"]
+    {
+        let mut user = client(&nodes, "1");
+        user.ok(&format!("ACL SETUSER app reset on >secret ~* &* {rules}"));
+        user.ok("AUTH app secret");
+        for command in administration {
+            let reply = user.ask(&format!("DYNAMO {command}"));
+            assert!(reply.starts_with("-NOPERM"), "{rules}: {command}: {reply}");
+        }
+        assert!(!user.ask("DYNAMO EXISTS counter/a").starts_with("-NOPERM"), "{rules}");
+    }
+    let mut user = client(&nodes, "1");
+    user.ok("ACL SETUSER app +dynamo");
+    user.ok("AUTH app secret");
+    assert!(user.ask("DYNAMO SNAPSHOT x").starts_with("-NOPERM"));
+}
+
+#[test]
+fn no_client_publishes_a_sentinel_event() {
+    let nodes = started(&["1"], "replicas = 1");
+    let mut listener = client(&nodes, "1");
+    listener.ok("PSUBSCRIBE *");
+    let mut user = client(&nodes, "1");
+    user.ok("MULTI");
+    user.ok("PUBLISH +switch-master x");
+    for command in ["EXEC", "PUBLISH -sdown x", "EVAL redis.call('PUBLISH','+switch-master','x') 0"]
+    {
+        assert!(user.ask(command).contains("reserved for Sentinel"), "{command}");
+    }
+    user.ok("PUBLISH +4930123 x");
+    assert_eq!(listener.receive().unwrap()[2], b"+4930123");
+}

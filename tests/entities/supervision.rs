@@ -265,3 +265,18 @@ fn failing_jobs_become_dead_letters_and_can_be_retried() {
     });
     t.until("the job is a dead letter", |t| t.dead_letters_with("crashed a node") == 1);
 }
+
+#[test]
+fn a_client_with_the_documented_rule_reaches_only_its_entities() {
+    let t = Processes::start();
+    let rule = "ACL SETUSER app on >secret ~lab/a +dynamo +scan -@dangerous";
+    t.until("the cluster has the user", |t| t.redis(rule).starts_with("+OK"));
+    let ask = |password, name| {
+        let client = Ring::open(t.dir.path().join("cluster.toml")).unwrap();
+        let client = client.user("app", password).visit().unwrap();
+        runtime().block_on(client.get::<Lab>(name).ask(Do::Add)).map_err(|it| it.to_string())
+    };
+    t.until("the entity answers", |_| ask("secret", "a").is_ok());
+    assert!(ask("secret", "b").unwrap_err().contains("No permissions"));
+    assert!(ask("wrong", "a").unwrap_err().contains("invalid username-password"));
+}

@@ -39,6 +39,10 @@ const PAGES_MAX: (usize, usize) = (512, 512 * 1024);
 
 /// Replies with the encoded answer to an encoded request, which may span several arguments.
 pub(super) fn snapshot(call: &mut Call<'_>) -> Result<Action, Failure> {
+    // A snapshot has the catalog, with the hashes of all passwords.
+    if !call.session.user.is_unrestricted() {
+        return Err("NOPERM only a user with all permissions may run 'dynamo|snapshot'".into());
+    }
     let request = SnapshotRequest::decode(&call.args.get(2..).unwrap_or_default().concat())
         .ok_or("ERR invalid snapshot request: this subcommand is only for `dynamo backup`")?;
     let is_outdated =

@@ -8,6 +8,7 @@ use crate::resp::state::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
+use simpledynamo_data::common::sentinel_channels;
 use simpledynamo_data::{common::glob, value::Value};
 use simpledynamo_protocol::message::ClientQuery;
 use std::{
@@ -129,6 +130,9 @@ fn subscription_count(inbox: &Inbox, kind: Subscription) -> Frame {
 
 fn publish(call: &mut Call<'_>, is_sharded: bool) -> Result<Action, Failure> {
     let [_, channel, body] = call.args else { return Err(call.wrong_arguments()) };
+    if !is_sharded && sentinel_channels::is_reserved(channel) {
+        return Err(sentinel_channels::REFUSAL.into());
+    }
     if !is_sharded && !call.shared.pubsub.can_match(channel) {
         let bytes = channel.len();
         return Err(format!(

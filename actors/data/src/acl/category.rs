@@ -72,9 +72,9 @@ impl Categories {
             "info" | "keys" | "restore" | "dynamo|all" | "dynamo|dump" | "dynamo|local"
         );
         // Scripts and keyless commands have read or write flags here, but Redis does not put them
-        // in `@read` or `@write`.
+        // in `@read` or `@write`. Neither category grants administration.
         let is_key_command =
-            !matches!(group, "scripting" | "connection" | "pubsub") && name != "time";
+            !matches!(group, "scripting" | "connection" | "pubsub") && name != "time" && !admin;
         let all = [
             keyspace,
             has("readonly") && is_key_command,

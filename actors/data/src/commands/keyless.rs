@@ -7,7 +7,7 @@ use crate::{
         execution::{CommandResult, Execution, Publication},
         spec::{CommandHandler, CommandSpec, reader},
     },
-    common::args,
+    common::{args, sentinel_channels},
     frame::Frame,
     value::database::Database,
 };
@@ -35,6 +35,9 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
 fn publish(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [name, channel, message] = args else { return Err(arity_error(args).into()) };
     let is_sharded = args::is(name, "SPUBLISH");
+    if !is_sharded && sentinel_channels::is_reserved(channel) {
+        return Err(args::Failure::from(sentinel_channels::REFUSAL).into());
+    }
     exec.publish(Publication { is_sharded, channel: channel.clone(), message: message.clone() })?;
     Ok(Frame::Int(0))
 }

@@ -4,5 +4,6 @@ pub mod args;
 pub mod glob;
 pub(crate) mod long_double;
 pub mod number;
+pub mod sentinel_channels;
 pub mod short_bytes;
 pub mod splitmix;
