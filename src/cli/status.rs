@@ -17,7 +17,10 @@ use crate::{
         printable::printable,
     },
     config::{Cluster, Node, parse_time, time},
-    http::{ClusterVerdict, EntityOverview, Health, StatusAnswer, StatusPage, client},
+    http::{
+        ClusterVerdict, EntityOverview, Health, StatusAnswer, StatusPage, client,
+        jobs_without_worker,
+    },
 };
 use clap::Args;
 use futures::future::join_all;
@@ -346,6 +349,9 @@ fn print_table(verdict: &ClusterVerdict, polled: &[PolledNode]) -> io::Result<()
             out::line(format!("{}: {}", node.id, printable(what)))?;
         }
         entity_faults::print_missing_types(node.id, &node.missing_entity_types)?;
+    }
+    for warning in jobs_without_worker(polled.iter().filter_map(|node| node.status.as_ref())) {
+        out::line(entity_faults::shown(&warning))?;
     }
     polled.iter().filter_map(|node| node.entity_faults.as_ref()).try_for_each(entity_faults::print)
 }

@@ -11,7 +11,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::messages::LocalGet;
 use simpledynamo_data::entity::{DEAD_LETTERS, QUARANTINE};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::timeout;
 
 /// A part of `/status`. Fields may only be added.
@@ -22,6 +22,8 @@ pub struct EntityStatus {
     pub types: BTreeMap<String, Vec<String>>,
     /// By type, the keys in this replica with a due message, timer or job.
     pub waiting: BTreeMap<String, u64>,
+    /// The jobs for which the node has functions. `None` for an older node.
+    pub jobs: Option<Vec<String>>,
     /// 0 unless the node is a replica of the dead letters.
     pub dead_letters: u64,
     /// Message types in quarantine. 0 unless the node is a replica of their list.
@@ -44,11 +46,33 @@ impl EntityStatus {
         });
         EntityStatus {
             types: types.collect(),
+            jobs: Some(state.node.metrics.job_names.lock().clone()),
             waiting: (state.node.waiting)(),
             dead_letters: count(DEAD_LETTERS).await.unwrap_or(0),
             quarantined: count(QUARANTINE).await.unwrap_or(0),
         }
     }
+}
+
+/// Returns a warning for each name of waiting jobs for which no node in `pages` has a function.
+pub(crate) fn jobs_without_worker<'a>(pages: impl Iterator<Item = &'a StatusPage>) -> Vec<String> {
+    let mut waiting = BTreeSet::new();
+    let mut known = BTreeSet::new();
+    for status in pages.map(|page| page.entities.as_ref()) {
+        let Some(EntityStatus { jobs: Some(jobs), waiting: counts, .. }) = status else {
+            return Vec::new();
+        };
+        known.extend(jobs.iter().map(String::as_str));
+        waiting.extend(counts.keys().filter_map(|name| name.strip_prefix("@job/")));
+    }
+    let warning = |name| {
+        format!(
+            "jobs named {name:?} wait, and no running node has a function of that name; register \
+             one with `job` (registered: {:?})",
+            Vec::from_iter(&known)
+        )
+    };
+    waiting.difference(&known).map(warning).collect()
 }
 
 /// The entities of the nodes that answered.

@@ -29,6 +29,7 @@ mod status;
 mod verdict;
 mod view;
 
+pub(crate) use entities::jobs_without_worker;
 pub use entities::{EntityOverview, EntityStatus};
 pub use load::{EntityLoad, Load};
 pub use status::{LinkRow, MemberRow, StatusPage};

@@ -31,6 +31,7 @@ enum Do {
     /// Happens only in the process with this id, and so escapes the dry run.
     In(u32, Box<Do>),
     Job(Work),
+    MistypedJob,
     /// Waits for a thread of the node's process, as a handler with a thread pool does.
     Delegate,
 }
@@ -70,6 +71,7 @@ impl Handle<Do> for Lab {
             Do::In(pid, message) if pid == process::id() => return self.handle(*message, cx),
             Do::In(..) => {}
             Do::Job(work) => cx.job("work", work),
+            Do::MistypedJob => cx.job("wrok", Work::Hang),
             Do::Delegate => {
                 let (done, wait) = mpsc::channel();
                 POOL.send(done).unwrap();
@@ -279,4 +281,16 @@ fn a_client_with_the_documented_rule_reaches_only_its_entities() {
     t.until("the entity answers", |_| ask("secret", "a").is_ok());
     assert!(ask("secret", "b").unwrap_err().contains("No permissions"));
     assert!(ask("wrong", "a").unwrap_err().contains("invalid username-password"));
+}
+
+#[test]
+fn status_names_a_job_without_a_function() {
+    let t = Processes::start();
+    t.until("the message is handled", |t| t.ask("a", Do::MistypedJob).is_ok());
+    t.until("status has the warning", |t| {
+        let mut status = Command::new(env!("CARGO_BIN_EXE_dynamo"));
+        let output = status.arg("status").current_dir(&t.dir).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        text.contains(r#"jobs named "wrok" wait"#) && text.contains(r#"["work"]"#)
+    });
 }

@@ -237,6 +237,8 @@ impl PageMetrics {
 /// One node's metrics. Statistics that actors keep themselves are not duplicated here.
 #[derive(Debug, Default)]
 pub struct Metrics {
+    /// The names of the jobs for which this node has functions.
+    pub job_names: parking_lot::Mutex<Vec<String>>,
     requests: [[Counter; OUTCOMES.len()]; COMMANDS.len()],
     latency: [Histogram; COMMANDS.len()],
     rounds: [Counter; ROUNDS.len()],

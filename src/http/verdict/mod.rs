@@ -10,7 +10,7 @@ mod recovery;
 mod tests;
 mod wording;
 
-use super::StatusPage;
+use super::{StatusPage, jobs_without_worker};
 use crate::config::{Cluster, Node};
 use outage::Outage;
 use serde::Serialize;
@@ -216,7 +216,8 @@ impl ClusterTotals {
             keys: if copies > 0.0 { (stored / copies).round() as u64 } else { 0 },
             operations_per_second: pages().fold(0.0, |sum, it| sum + it.load.operations_per_second),
             disk_bytes: pages().fold(0, |sum, page| sum.saturating_add(page.disk_bytes)),
-            warnings: pages().map(|page| page.warnings().count()).sum(),
+            warnings: pages().map(|page| page.warnings().count()).sum::<usize>()
+                + jobs_without_worker(pages()).len(),
         }
     }
 }
