@@ -449,3 +449,34 @@ fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() 
     IDS.iter().for_each(|id| nodes.start(id));
     check_keys(&nodes, "2", 0);
 }
+
+#[test]
+fn plan_and_rate_count_pages_and_a_drained_node_frees_its_disk() {
+    const MIB: u64 = 1 << 20;
+    let mut nodes = started(&["1"], "replicas = 1");
+    write_keys(&nodes, "1", 0);
+    let mut rng = simpledynamo_actors::harness::Rng::new(1, 1);
+    let mut writer = client(&nodes, "1");
+    for field in 0..192 {
+        let value = Vec::from_iter((0..4_096).flat_map(|_| rng.any().to_le_bytes()));
+        assert_eq!(writer.call(&[b"HSET", b"large", &[field], &value]), [b":1"]);
+    }
+    // The sizes must survive a restart.
+    nodes.run("stop 1").unwrap();
+    nodes.start("1");
+    client(&nodes, "1");
+    join(&mut nodes, "2");
+    let plan: Value =
+        serde_json::from_str(&nodes.run("ring add 2 --dry-run --json").unwrap()).unwrap();
+    let bytes = plan["progress"]["bytes_left"].as_u64().unwrap();
+    change(&nodes, "rate 512KiB");
+    let began = std::time::Instant::now();
+    change(&nodes, "add 2");
+    assert_eq!(client(&nodes, "1").ask("DYNAMO WHERE large"), ":2");
+    assert!((6 * MIB..9 * MIB).contains(&bytes), "{bytes}");
+    assert!(began.elapsed().as_secs() >= 8, "the pages have exceeded the rate");
+    until("node 1 has freed the space", || {
+        let page: Value = serde_json::from_str(&nodes.get("1", "/status")).unwrap_or_default();
+        page["disk_bytes"].as_u64().is_some_and(|bytes| bytes < MIB)
+    });
+}

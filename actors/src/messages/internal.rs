@@ -169,6 +169,8 @@ pub struct Inventory {
     pub ready: Vec<RangeId>,
     /// The number of rows in each range that has any.
     pub rows: BTreeMap<RangeId, u64>,
+    /// As in a node's report.
+    pub paged_bytes: BTreeMap<u64, u64>,
 }
 
 /// Pruning task → replica: removes some rows that the node must not keep. The result is whether

@@ -617,6 +617,7 @@ impl Node {
             metrics: self.metrics.clone(),
             has_threads: self.has_threads,
             garbage_delay,
+            pace: std::cell::Cell::default(),
         };
         let chain_ring = self.has_chains().then(|| self.ring.get());
         let requests = (self.addresses.executors(), self.transactions(Initiator::Recovery));

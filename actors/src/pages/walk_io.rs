@@ -15,12 +15,15 @@ use simpledynamo_protocol::{
         walk::{LinkedPage, WalkIo},
     },
     record::Key,
-    ring::NodeId,
+    ring::{NodeId, map::MovePhase},
 };
 use std::{cell::Cell, ops::ControlFlow, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
 
 /// The page names that one step lists.
 const LISTED_MAX: usize = 4_096;
+/// How far the copying of pages may be ahead of `ring rate`.
+const BURST: Duration = Duration::from_millis(250);
 
 pub(crate) struct WalkDeps {
     pub(crate) me: NodeId,
@@ -35,6 +38,9 @@ pub(crate) struct WalkDeps {
     pub(crate) has_threads: bool,
     /// The time between the read of a chosen record and the removal of its garbage.
     pub(crate) garbage_delay: Duration,
+    /// The bytes that moves had copied at the last check, and the time at which `ring rate` allows
+    /// that many.
+    pub(crate) pace: Cell<Option<(u64, Instant)>>,
 }
 
 impl WalkDeps {
@@ -43,6 +49,30 @@ impl WalkDeps {
         let ring = self.ring.get();
         let range = ring.locate(key);
         (ring.epoch() == 0 || range.is_holder(self.me)).then(|| range.copy_epoch())
+    }
+
+    /// Waits while this node copies the key's range faster than `ring rate` allows. Rows count too.
+    async fn obey_rate(&self, key: &Key) {
+        let limit = || {
+            let ring = self.ring.get();
+            let range = ring.locate(key);
+            let is_copying = range.phase() == Some(MovePhase::Copying)
+                && range.newcomers().any(|node| node == self.me);
+            (is_copying && !ring.map().has_chains).then(|| ring.map().rate.max(1))
+        };
+        let Some(rate) = limit() else { return };
+        let moved = self.metrics.moved_bytes.get();
+        let now = Instant::now();
+        let allowed_at = self.pace.get().map_or(now, |(before, at)| {
+            at + Duration::from_secs_f64(moved.saturating_sub(before) as f64 / rate as f64)
+        });
+        self.pace.set(Some((moved, allowed_at.max(now))));
+        while Instant::now() + BURST < allowed_at {
+            sleep(BURST).await;
+            if limit() != Some(rate) {
+                return self.pace.set(None);
+            }
+        }
     }
 
     /// Reads from the store without delaying requests. A failure of the store stops the node.
@@ -106,6 +136,7 @@ impl WalkIo for KeyWalk<'_> {
     }
 
     async fn fetch(&self, names: Vec<PageName>) -> Option<FetchedPages> {
+        self.deps.obey_rate(self.key).await;
         if self.deps.space.measure().headroom > self.headroom_min {
             return None;
         }
@@ -126,6 +157,8 @@ impl WalkIo for KeyWalk<'_> {
                 self.deps.metrics.moved_bytes.add(bytes);
             }
         }
-        self.deps.commit(WritePages::Write(self.key.clone(), write)).await
+        self.deps.commit(WritePages::Write(self.key.clone(), write)).await?;
+        self.deps.obey_rate(self.key).await;
+        Some(())
     }
 }

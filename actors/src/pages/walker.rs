@@ -339,6 +339,7 @@ impl Walker {
             self.verified.borrow_mut().remove(io.key);
             self.deps.commit(WritePages::Discard(io.key.clone(), write)).await?;
             self.deps.space.note_deleted(sizes.into_iter().map(u64::from).sum());
+            self.deps.space.note_given_away();
             if is_last {
                 return Some(());
             }

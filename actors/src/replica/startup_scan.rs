@@ -68,16 +68,16 @@ fn read_part(
     due: &TimerIndex,
 ) -> Result<(), StoreError> {
     let (mut rows, mut locked) = (Vec::with_capacity(GATHERED_ROWS), Vec::new());
-    let add = |rows: &mut Vec<Row>| {
+    let add = |rows: &mut Vec<(Row, u64)>| {
         let mut digests = digests.lock();
-        rows.drain(..).for_each(|row| digests.add_row(&row));
+        rows.drain(..).for_each(|(row, paged_bytes)| digests.add_row(&row, paged_bytes));
     };
-    store.list(from, to, &mut |ListedRow { row, due_at }| {
+    store.list(from, to, &mut |ListedRow { row, due_at, paged_bytes }| {
         due.change(&row.key, None, due_at, None);
         if matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) {
             locked.push(row.key);
         } else {
-            rows.push(row);
+            rows.push((row, paged_bytes));
         }
         if rows.len() == GATHERED_ROWS {
             add(&mut rows);

@@ -350,6 +350,7 @@ impl Writer {
             ceiling: self.protocol.ceiling(),
             ready: self.protocol.ready_ranges(),
             rows: rows.filter(|(_, rows)| *rows > 0).collect(),
+            paged_bytes: self.digests.paged_bytes(),
         }
     }
 
@@ -535,6 +536,9 @@ impl Writer {
             }
             self.digests.change(key, old, new);
             self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
+            if !is_voter && new.is_none() {
+                self.full_disks.own().note_given_away();
+            }
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
         #[cfg(feature = "broken-rules")]

@@ -4,6 +4,7 @@ use super::RingState;
 use crate::{messages::AskInventory, replica::AskReadyRanges};
 use simpledynamo_protocol::{
     message::{AskRingReport, RingReport, RpcId},
+    node::founding::PeerFounding,
     ring::{
         NodeId,
         report::{NodeReport, RingReports},
@@ -79,7 +80,10 @@ impl RingState {
     }
 
     pub(super) async fn answer_poll(&self, from: NodeId, AskRingReport { rpc }: AskRingReport) {
-        if let Some(report) = self.own_report().await {
+        if let Some(mut report) = self.own_report().await {
+            if self.deps.peers.foundings().of(from) == Some(PeerFounding::OlderVersion) {
+                report.paged_bytes.clear();
+            }
             self.send(from, RingReport { rpc, report: Box::new(report) });
         }
     }
@@ -108,6 +112,7 @@ impl RingState {
                 .chain(inventory.ready)
                 .collect(),
             rows: inventory.rows,
+            paged_bytes: inventory.paged_bytes,
             stored_bytes: disk.usage.files + disk.usage.memory,
             spare_bytes,
             clients: metrics.clients_opened.get().saturating_sub(metrics.clients_closed.get()),

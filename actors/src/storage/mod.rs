@@ -101,6 +101,8 @@ pub struct ListedRow {
     pub row: Row,
     /// When the entity at this key next has scheduled work.
     pub due_at: Option<WallMillis>,
+    /// The size of the key's large collection, or 0.
+    pub paged_bytes: u64,
 }
 
 /// Receives a failure of a store's background work. It must not use the store.

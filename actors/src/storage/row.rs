@@ -28,6 +28,7 @@ use simpledynamo_protocol::{
         CollectionType, Datum, Key, Record, RecordPages, Value, WITH_PAGES, ballot::Stamp,
         dedup::DedupTable,
     },
+    register::digest::paged_bytes,
     ring::Position,
     time::WallMillis,
 };
@@ -185,7 +186,7 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
             Record::take(&mut { body }).ok_or("the record cannot be decoded")?;
         let (expires_at, deleted_at) = datum.listed();
         let row = Row { key, stamp, expires_at, deleted_at };
-        return Ok(ListedRow { row, due_at: datum.due_at() });
+        return Ok(ListedRow { row, due_at: datum.due_at(), paged_bytes: paged_bytes(&datum) });
     }
     let (listed, _rest): (RecordPrefix<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
@@ -197,6 +198,12 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
         | BorrowedDatum::Paged { .. }
         | BorrowedDatum::Tombstone { .. } => None,
     };
+    let paged_bytes = match listed.datum {
+        BorrowedDatum::Paged { .. } => {
+            Record::take(&mut { body }).map_or(0, |it| paged_bytes(&it.datum))
+        }
+        _ => 0,
+    };
     let (expires_at, deleted_at) = match listed.datum {
         BorrowedDatum::Live { expires_at, .. } | BorrowedDatum::Packed { expires_at, .. } => {
             (expires_at, None)
@@ -207,7 +214,8 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
         BorrowedDatum::Tombstone { at } => (None, Some(at)),
         BorrowedDatum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
-    Ok(ListedRow { row: Row { key, stamp: listed.stamp, expires_at, deleted_at }, due_at })
+    let row = Row { key, stamp: listed.stamp, expires_at, deleted_at };
+    Ok(ListedRow { row, due_at, paged_bytes })
 }
 
 pub(super) fn decode_number(row_key: &[u8], value: &[u8]) -> Result<u64, Damage> {
@@ -413,7 +421,7 @@ mod tests {
         };
         let paged = Datum::Paged { kind, root: root.into(), expires_at: Some(6) };
         for record in [live(), record(Datum::Tombstone { at: 9 }), record(packed), record(paged)] {
-            let ListedRow { row, due_at } =
+            let ListedRow { row, due_at, .. } =
                 decode_listed(&key, &encode(&key, b"k", &record).unwrap()).unwrap();
             assert_eq!(due_at, record.datum.due_at());
             assert_eq!((&*row.key, row.stamp), (&b"k"[..], record.stamp));

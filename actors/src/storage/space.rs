@@ -53,6 +53,9 @@ const COMPACT_URGENTLY_EVERY: Duration = Duration::from_secs(10);
 /// How often a small store on a nearly full disk tries to compact, even without known deletions.
 const COMPACT_SMALL_EVERY: Duration = Duration::from_secs(60);
 
+/// The deletions after a move count as finished once they have paused for this long.
+const GIVEN_AWAY_DELAY: Duration = Duration::from_secs(5);
+
 /// Consecutive state changes that are logged before the rate limit applies.
 const LOG_BURST: u32 = 8;
 
@@ -76,6 +79,8 @@ pub struct DiskSpace {
     /// Bytes of values deleted since the last compaction.
     deleted: AtomicU64,
     compacted_at: Mutex<Option<Instant>>,
+    /// The last deletion in a range that the node has left, unless a compaction has followed it.
+    given_away_at: Mutex<Option<Instant>>,
     changes: LogLimiter,
 }
 
@@ -84,7 +89,18 @@ impl DiskSpace {
     pub fn new(store: Arc<dyn Store>) -> DiskSpace {
         let (device, peer_dirs, last, short, deleted, compacted_at) = Default::default();
         let changes = LogLimiter::of(LOG_BURST);
-        DiskSpace { store, device, peer_dirs, last, short, deleted, compacted_at, changes }
+        let given_away_at = Mutex::default();
+        DiskSpace {
+            store,
+            device,
+            peer_dirs,
+            last,
+            short,
+            deleted,
+            compacted_at,
+            given_away_at,
+            changes,
+        }
     }
 
     /// Also reserves space for the `peers` whose directories are beside `dir` and on its disk.
@@ -128,6 +144,11 @@ impl DiskSpace {
         self.deleted.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Notes a deletion in a range that the node has left. No later write reclaims that space.
+    pub fn note_given_away(&self) {
+        *self.given_away_at.lock() = Some(Instant::now());
+    }
+
     /// Starts a compaction if it may free enough space. The `deleted` counter is an underestimate:
     /// it misses the engine's obsolete files, and deletions before the node started. A small store
     /// therefore also compacts whenever the disk becomes nearly full.
@@ -140,7 +161,12 @@ impl DiskSpace {
             && since(if is_urgent { COMPACT_URGENTLY_EVERY } else { COMPACT_EVERY });
         let unknown = short && usage.is_small() && (becomes_short || since(COMPACT_SMALL_EVERY));
         let fits = usage.is_small() || usage.fits_compaction(deleted);
-        if (worth || unknown) && fits && usage.fits_flush() {
+        let mut given_away_at = self.given_away_at.lock();
+        // The engine measures how much is deleted, which takes a scan of a large store.
+        let has_given_away = given_away_at.is_some_and(|at| at.elapsed() >= GIVEN_AWAY_DELAY)
+            && since(if usage.is_small() { COMPACT_URGENTLY_EVERY } else { COMPACT_EVERY });
+        if (has_given_away || (worth || unknown) && fits) && usage.fits_flush() {
+            given_away_at.take_if(|_| has_given_away);
             *compacted_at = Some(Instant::now());
             self.deleted.fetch_sub(deleted, Ordering::Relaxed);
             self.store.clone().compact();

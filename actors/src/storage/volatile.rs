@@ -14,6 +14,7 @@ use simpledynamo_protocol::{
     message::Row,
     pages::PageName,
     record::{Key, Record, Value},
+    register::digest::paged_bytes,
     ring::{RangeId, chain_config::MemberState},
 };
 use std::{
@@ -299,7 +300,11 @@ impl Store for VolatileStore {
         self.range(from, to, &mut |key, record| {
             let (expires_at, deleted_at) = record.datum.listed();
             let row = Row { key, stamp: record.stamp, expires_at, deleted_at };
-            visit(ListedRow { row, due_at: record.datum.due_at() })
+            visit(ListedRow {
+                row,
+                paged_bytes: paged_bytes(&record.datum),
+                due_at: record.datum.due_at(),
+            })
         })
     }
 

@@ -49,6 +49,7 @@ struct DigestCell {
     live: u64,
     /// All rows, including tombstones.
     rows: u64,
+    paged_bytes: u64,
     /// The databases that have had a key here, by number.
     databases: SmallVec<[(usize, LiveRows); 1]>,
 }
@@ -59,6 +60,7 @@ struct RowSummary {
     digest: u64,
     rows: u64,
     live: u64,
+    paged_bytes: u64,
     counted: (u64, Option<WallMillis>),
 }
 
@@ -72,6 +74,12 @@ pub struct Digests {
     unsplit: BTreeMap<RangeId, Vec<u64>>,
     /// The number of all rows, and of live rows.
     totals: (u64, u64),
+}
+
+/// The size of the datum if it is a large collection, or else 0.
+#[must_use]
+pub fn paged_bytes(datum: &Datum) -> u64 {
+    datum.root().map_or(0, |root| root.bytes() as u64)
 }
 
 impl Digests {
@@ -95,6 +103,7 @@ impl Digests {
             digest: record.map_or(0, |record| row(prefix, record.stamp)),
             rows: u64::from(record.is_some()),
             live: live(record),
+            paged_bytes: record.map_or(0, |record| paged_bytes(&record.datum)),
             counted: counted(record),
         };
         self.replace(key, prefix, summary(old), summary(new));
@@ -102,13 +111,13 @@ impl Digests {
 
     /// Adds a row that was found at startup to the digests and counts. A row does not show its
     /// intent, so use [`Digests::change`] to count a key with transaction state.
-    pub fn add_row(&mut self, row: &Row) {
+    pub fn add_row(&mut self, row: &Row, paged_bytes: u64) {
         let prefix = row.key.prefix();
         let live = u64::from(row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT));
         let expires = |at: &WallMillis| row.deleted_at.is_none() && *at > LOCKED_PRESENT;
         let (digest, counted) =
             (self::row(prefix, row.stamp), (live, row.expires_at.filter(expires)));
-        let new = RowSummary { digest, rows: 1, live, counted };
+        let new = RowSummary { digest, rows: 1, live, paged_bytes, counted };
         self.replace(&row.key, prefix, RowSummary::default(), new);
     }
 
@@ -125,6 +134,7 @@ impl Digests {
         for rows in [&mut cell.rows, &mut self.totals.0] {
             *rows = (*rows + new.rows).saturating_sub(old.rows);
         }
+        cell.paged_bytes = (cell.paged_bytes + new.paged_bytes).saturating_sub(old.paged_bytes);
         if !is_reserved(key) {
             for live in [&mut cell.live, &mut self.totals.1] {
                 *live = (*live + new.live).saturating_sub(old.live);
@@ -188,6 +198,13 @@ impl Digests {
     #[must_use]
     pub fn rows(&self, range: RangeId) -> u64 {
         self.cells_of(range).map(|(_, cell)| cell.rows).sum()
+    }
+
+    /// The bytes of large collections in each cell that has any, by its last prefix.
+    #[must_use]
+    pub fn paged_bytes(&self) -> BTreeMap<u64, u64> {
+        let cells = self.cells.iter().map(|(end, cell)| (*end, cell.paged_bytes));
+        cells.filter(|(_, bytes)| *bytes > 0).collect()
     }
 
     /// The first prefix of the slot in which a range has its first row.
@@ -404,7 +421,7 @@ mod tests {
         digests.change(&key, Some(&until(Some(60))), Some(&until(None)));
         assert_eq!(count(&digests, 100), (1, 0));
         digests.change(&key, Some(&until(None)), None);
-        digests.add_row(&row("k", Some(70)));
+        digests.add_row(&row("k", Some(70)), 0);
         assert_eq!((count(&digests, 69), count(&digests, 70)), ((1, 1), (0, 0)));
         digests.change(&key, Some(&until(Some(70))), None);
         assert_eq!(digests.of(range), Digests::new(ring()).of(range), "nothing is left behind");
@@ -446,12 +463,15 @@ mod tests {
         assert_eq!(count(&digests, 49), one);
         assert_eq!(count(&digests, 50), KeyCount::default());
         let mut again = Digests::new(ring());
-        again.add_row(&Row {
-            key: key.clone(),
-            stamp: record(1).stamp,
-            expires_at: Some(50),
-            deleted_at: None,
-        });
+        again.add_row(
+            &Row {
+                key: key.clone(),
+                stamp: record(1).stamp,
+                expires_at: Some(50),
+                deleted_at: None,
+            },
+            0,
+        );
         assert_eq!(count(&again, 49), one);
         digests.change(&key, Some(&until(Some(50))), None);
         digests.change(&of_zero, Some(&until(None)), None);

@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 
 /// The assumed speed of a move, until it has been measured.
 const ROWS_PER_SECOND: f64 = 20_000.0;
+/// In bytes per second.
+const PAGE_RATE: u64 = 32 << 20;
 const SECONDS_PER_MOVE: f64 = 0.25;
 /// The speed of a change is measured once it has made this fraction of its copies.
 const MEASURED_FROM: f64 = 0.1;
@@ -34,7 +36,7 @@ pub struct RingProgress {
     /// The ranges in each phase of a move.
     pub copying: usize,
     pub joint: usize,
-    /// Estimates, from the average size of a row.
+    /// Estimates, from the average size of a row and the sizes of large collections.
     pub bytes_left: u64,
     /// `None` while the change is blocked.
     pub seconds_left: Option<u64>,
@@ -64,19 +66,28 @@ pub struct NodeProgress {
     pub rows_to_delete: u64,
 }
 
+/// The data that one node has yet to receive.
+#[derive(Clone, Copy, Default)]
+struct InboundCopies {
+    copies: u64,
+    rows: f64,
+    paged_bytes: u64,
+}
+
 impl RingProgress {
     /// Describes `map`, which is the map of `reported` or is planned to follow it.
     #[must_use]
     pub fn of(map: &RingMap, reported: &Ring, reports: &RingReports, now: WallMillis) -> Self {
-        // For each node, the copies and rows that it has yet to receive.
-        let mut inbound: BTreeMap<NodeId, (u64, f64)> = BTreeMap::new();
+        let mut inbound: BTreeMap<NodeId, InboundCopies> = BTreeMap::new();
+        let paged = reports.paged_bytes(map);
         for (at, range) in map.ranges.iter().enumerate() {
             // The range may be a part of the one that the nodes have reported.
             let whole = reported.range_at(range.upto);
             let part = map.width(at) / reported.width(whole).max(f64::MIN_POSITIVE);
             for node in range.missing() {
-                let (copies, rows) = inbound.entry(node).or_default();
+                let InboundCopies { copies, rows, paged_bytes } = inbound.entry(node).or_default();
                 *copies += 1;
+                *paged_bytes += paged.get(&range.id).unwrap_or(&0);
                 *rows += reports.rows(reported.range(whole)) as f64 * part;
             }
         }
@@ -86,7 +97,8 @@ impl RingProgress {
             let shares = |has: fn(&[NodeId], NodeId) -> bool| {
                 (map.share(|it| has(&it.replicas, id)), map.share(|it| has(it.destination(), id)))
             };
-            let (copies_left, rows) = inbound.get(&id).copied().unwrap_or_default();
+            let InboundCopies { copies: copies_left, rows, paged_bytes } =
+                inbound.get(&id).copied().unwrap_or_default();
             let stored = report.iter().flat_map(|report| &report.rows);
             let left_over = stored.filter(|(range, _)| !reported.range(**range).is_holder(id));
             NodeProgress {
@@ -98,7 +110,7 @@ impl RingProgress {
                 stores: shares(|list, id| list.contains(&id)),
                 coordinates: shares(|list, id| list.first() == Some(&id)),
                 copies_left,
-                bytes_left: (rows * row_bytes) as u64,
+                bytes_left: (rows * row_bytes) as u64 + paged_bytes,
                 rows_to_delete: left_over.map(|(_, rows)| rows).sum(),
             }
         };
@@ -109,12 +121,18 @@ impl RingProgress {
             waits.extend(driver::wait_for_keepers(reported, reports));
             waits.extend(driver::decide(map, reports).waits);
         }
-        let seconds = measured_seconds(map, now).unwrap_or_else(|| {
+        // The speed so far says nothing about a range with a large collection.
+        let page_rate = if map.has_chains { PAGE_RATE } else { PAGE_RATE.min(map.rate) } as f64;
+        let most_paged = inbound.values().map(|it| it.paged_bytes).max().unwrap_or(0);
+        let measured = measured_seconds(map, now).map(|it| it.max(most_paged as f64 / page_rate));
+        let seconds = measured.unwrap_or_else(|| {
             let rated_bytes = row_bytes.max(map::RATED_ROW_BYTES_MIN as f64);
             let rated_seconds = if map.has_chains { 0.0 } else { rated_bytes / map.rate as f64 };
             let row_seconds = rated_seconds.max(1.0 / ROWS_PER_SECOND);
-            let seconds = |(copies, rows): &(u64, f64)| {
-                rows * row_seconds + *copies as f64 * SECONDS_PER_MOVE / MOVES_PER_NODE as f64
+            let seconds = |InboundCopies { copies, rows, paged_bytes }: &InboundCopies| {
+                rows * row_seconds
+                    + *paged_bytes as f64 / page_rate
+                    + *copies as f64 * SECONDS_PER_MOVE / MOVES_PER_NODE as f64
             };
             let all_moves = map.copies_left() as f64 * SECONDS_PER_MOVE / MOVES_MAX as f64;
             inbound.values().map(seconds).fold(all_moves, f64::max)

@@ -1,7 +1,10 @@
 //! Node reports: what the driver and the planner know about each node.
 
-use super::{NodeId, RangeId, map::Range};
-use serde::{Deserialize, Serialize};
+use super::{
+    NodeId, RangeId,
+    map::{Range, RingMap},
+};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 
 /// A node's durable state under one ring map.
@@ -25,6 +28,14 @@ pub struct NodeReport {
     pub clients: u64,
     /// The registered entity types.
     pub entity_types: Vec<String>,
+    /// The bytes of large collections, by the last ring position of each small interval that has
+    /// any. An empty map is left out of the message, which earlier releases can then read.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "empty_if_absent")]
+    pub paged_bytes: BTreeMap<u64, u64>,
+}
+
+fn empty_if_absent<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<u64, u64>, D::Error> {
+    Ok(BTreeMap::deserialize(input).unwrap_or_default())
 }
 
 /// The result of one poll of all nodes.
@@ -60,11 +71,30 @@ impl RingReports {
         range.replicas.iter().filter_map(rows).max().unwrap_or(0)
     }
 
-    /// The average size of a stored row.
+    /// The bytes of large collections in each range of `ring`, by the node that has the most.
+    pub(super) fn paged_bytes(&self, ring: &RingMap) -> BTreeMap<RangeId, u64> {
+        let mut intervals = BTreeMap::<u64, u64>::new();
+        for (end, bytes) in self.answers.values().flat_map(|report| &report.paged_bytes) {
+            let most = intervals.entry(*end).or_default();
+            *most = (*most).max(*bytes);
+        }
+        let mut sums = BTreeMap::new();
+        for (end, bytes) in intervals {
+            let at = ring.ranges.partition_point(|range| range.upto.prefix() < end);
+            if let Some(range) = ring.ranges.get(at).or(ring.ranges.first()) {
+                *sums.entry(range.id).or_default() += bytes;
+            }
+        }
+        sums
+    }
+
+    /// The average size of a stored row, without pages.
     pub(super) fn row_bytes(&self) -> f64 {
         let reports = || self.answers.values().filter(|report| !report.rows.is_empty());
         let rows: u64 = reports().flat_map(|report| report.rows.values()).sum();
-        let bytes: u64 = reports().map(|report| report.stored_bytes).sum();
+        let unpaged =
+            |it: &NodeReport| it.stored_bytes.saturating_sub(it.paged_bytes.values().sum());
+        let bytes: u64 = reports().map(unpaged).sum();
         bytes as f64 / rows.max(1) as f64
     }
 

@@ -154,7 +154,7 @@ impl Node<Member> {
         Some(match message {
             Message::AskDigests(request) => {
                 let mut digests = digest::Digests::new(ring());
-                rows.for_each(|row| digests.add_row(&row));
+                rows.for_each(|row| digests.add_row(&row, 0));
                 let buckets = digests.of(request.range).map(|summary| summary.buckets.clone());
                 let (rpc, range, buckets) =
                     (request.rpc, request.range, buckets.unwrap_or_default());

@@ -130,7 +130,7 @@ impl Node {
 
     pub(super) fn buckets(&self, request: &AskDigests) -> Vec<u64> {
         let mut digests = digest::Digests::new(self.setup.ring.clone());
-        self.rows_of(request.range).iter().for_each(|row| digests.add_row(row));
+        self.rows_of(request.range).iter().for_each(|row| digests.add_row(row, 0));
         digests.of(request.range).map(|summary| summary.buckets.clone()).unwrap_or_default()
     }
 

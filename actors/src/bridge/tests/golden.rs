@@ -136,6 +136,7 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         spare_bytes: 4,
         clients: 5,
         entity_types: vec!["e".to_owned()],
+        paged_bytes: Default::default(),
     };
     vec![
         RingEpoch { epoch: 300 }.into(),
