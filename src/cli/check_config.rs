@@ -2,7 +2,7 @@
 //! caller has already validated `cluster.toml`.
 
 use super::{
-    Failure,
+    ClusterPaths, Failure, file_edits,
     out::{self, GREEN, PLAIN, YELLOW},
 };
 use crate::{
@@ -16,7 +16,7 @@ use simpledynamo_protocol::ring::{
     progress,
 };
 
-pub(super) fn run(current: &Cluster) -> Result<(), Failure> {
+pub(super) fn run(current: &Cluster, paths: &ClusterPaths) -> Result<(), Failure> {
     let cluster = &current.clone().without_map();
     let Cluster { replicas, read_quorum, write_quorum, limits, .. } = cluster;
     let users = cluster.users()?;
@@ -70,6 +70,10 @@ pub(super) fn run(current: &Cluster) -> Result<(), Failure> {
     }
     let mut notes = cluster.unreachable();
     let mut warnings = warnings.unwrap_or_default();
+    warnings.extend(file_edits::ineffective(current, paths));
+    let ids = Vec::from_iter(current.nodes.iter().map(|node| node.id));
+    warnings
+        .extend(file_edits::check_directories(current, paths, &ids).err().map(|it| it.to_string()));
     match &current.map {
         Some(map) => notes.push(format!(
             "the ring has changed (epoch {}), so the nodes above are only seeds. `dynamo ring \

@@ -6,7 +6,7 @@ use crate::{
 };
 use clap::Args;
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 #[command(next_help_heading = "Joining a running cluster")]
 pub(super) struct JoinArguments {
     /// Join the running cluster, unless this node has done so before. The node gets its share of
@@ -42,6 +42,11 @@ fn parse_address(text: &str) -> Result<Address, &'static str> {
 }
 
 impl JoinArguments {
+    /// `--join ADDRESS`, for a node with a `[[node]]` table.
+    pub(super) fn at(seed: Address) -> JoinArguments {
+        JoinArguments { join: Some(Some(seed)), ..JoinArguments::default() }
+    }
+
     pub(super) fn options(&self) -> Option<JoinOptions> {
         let fields = NodeFields {
             client: self.client.clone(),

@@ -10,7 +10,7 @@ use simpledynamo_actors::entity::EntityTypes;
 use simpledynamo_protocol::ring::NodeId;
 use std::{env, path::Path};
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub(super) struct TypeGuard {
     /// Start even if a node last ran with entity types that this program lacks.
     #[arg(long)]

@@ -13,6 +13,7 @@ mod check_config;
 mod dead_letters;
 mod entities;
 mod entity_faults;
+mod file_edits;
 mod flow;
 mod help;
 mod import;
@@ -23,9 +24,11 @@ mod manual;
 mod missing_types;
 mod node;
 mod overwrite;
+mod restart;
 mod restore_offline;
 mod restore_store;
 mod ring;
+mod safe_to_stop;
 mod signal;
 mod simulate;
 mod start;
@@ -148,6 +151,10 @@ enum Command {
     /// Sends SIGTERM to the nodes that run in the data directory, and waits until they have exited.
     /// They finish their commands and sync their stores first.
     Stop(stop::StopArguments),
+    /// Restart the nodes on this host one by one, each when all others are in sync.
+    ///
+    /// The nodes then run this program, with the current configuration file.
+    Restart(restart::RestartArguments),
     /// Let a stopped node vote although it has lost data; acknowledged writes may be gone.
     ///
     /// For ranges in which two or all three replicas lost data, as after a power cut with
@@ -157,7 +164,8 @@ enum Command {
     /// First run `dynamo restore-store ID` at each node that has set a damaged store aside. Then,
     /// one node at a time: stop it, accept its loss, start it. Repeat until two replicas of the
     /// range vote, and choose the nodes with the most data. The command is refused if both other
-    /// replicas vote, or if the node has a set-aside store that was never restored.
+    /// replicas vote, if one does not answer, or if the node has a set-aside store that was never
+    /// restored. `dynamo status` names the next command.
     ///
     /// The command also unblocks a ring change whose keepers have lost data. All other nodes must
     /// then answer.
@@ -356,6 +364,9 @@ fn with_cluster(
         Command::Resume(node) => signal::resume(cluster, paths, node.id),
         Command::Start(arguments) => in_runtime(start::run(cluster, paths, entities, &arguments)),
         Command::Stop(arguments) => in_runtime(stop::run(cluster, paths, &arguments)),
+        Command::Restart(arguments) => {
+            in_runtime(restart::run(cluster, paths, entities, &arguments))
+        }
         Command::AcceptLoss(arguments) => in_runtime(accept_loss::run(cluster, paths, &arguments)),
         Command::RestoreStore(arguments) => restore_store::run(cluster, paths, &arguments),
         #[cfg(feature = "tui")]
@@ -363,8 +374,8 @@ fn with_cluster(
         #[cfg(not(feature = "tui"))]
         Command::Top => Err(needs_feature("tui")),
         Command::Status(arguments) => in_runtime(status::run(cluster, paths, &arguments)),
-        Command::Ring(arguments) => in_runtime(ring::run(cluster, paths, arguments)),
-        Command::CheckConfig => check_config::run(cluster),
+        Command::Ring(arguments) => in_runtime(ring::run(cluster, paths, entities, arguments)),
+        Command::CheckConfig => check_config::run(cluster, paths),
         Command::Get(arguments) => in_runtime(keys::get(cluster, &arguments)),
         Command::Set(arguments) => in_runtime(keys::set(cluster, &arguments)),
         Command::Import(arguments) => in_runtime(import::run(cluster, &arguments)),

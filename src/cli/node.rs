@@ -4,7 +4,7 @@
 //! outdated copy. It restarts with `exec`, so no state of the previous incarnation survives. After
 //! a full disk it first waits for free space.
 
-use super::{ClusterPaths, Failure, in_runtime, join::JoinArguments, out};
+use super::{ClusterPaths, Failure, file_edits, in_runtime, join::JoinArguments, out};
 use crate::{
     api::Registrations,
     common::{logger, pidfile::PidFile},
@@ -62,11 +62,13 @@ pub(super) fn run(
         }
         planned => planned?,
     };
+    file_edits::check_directories(&startup.cluster, paths, &[arguments.id])?;
     let notice = paths.check_data_dir(&[arguments.id])?.filter(|_| !startup.is_new());
     logger::init(cluster.level, arguments.id, &paths.log(arguments.id));
     if let Some(notice) = notice {
         log::warn!("{notice}");
     }
+    file_edits::ineffective(&startup.cluster, paths).iter().for_each(|it| log::warn!("{it}"));
     // After a restart with `exec`, the process is already the session leader.
     if arguments.detached && unistd::getsid(None) != Ok(unistd::getpid()) {
         unistd::setsid().map_err(|error| Failure::new(format!("cannot detach: {error}")))?;

@@ -1,7 +1,7 @@
 //! `start ID`: starts one node in the background.
 
 use super::{
-    ClusterPaths, Failure,
+    ClusterPaths, Failure, file_edits,
     join::JoinArguments,
     launch::{ProcessLifetime, check_startable, describe, launch, wait_until_serving},
     missing_types::TypeGuard,
@@ -31,7 +31,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub(super) struct StartArguments {
     /// The node's id, such as 5554.
     pub(super) id: NodeId,
@@ -52,10 +52,26 @@ pub(super) async fn run(
     arguments: &StartArguments,
 ) -> Result<(), Failure> {
     let id = arguments.id;
+    if start(cluster, paths, entities, arguments).await? {
+        let add = paths.command(&format!("ring add {id}"));
+        out::note(format!("node {id} has joined; give it its share with: {add}"));
+    }
+    Ok(())
+}
+
+/// Returns whether the node has joined the ring with this start.
+pub(super) async fn start(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    entities: EntityTypes,
+    arguments: &StartArguments,
+) -> Result<bool, Failure> {
+    let id = arguments.id;
     let join = arguments.join.options();
     let startup = Startup::plan(cluster, id, &paths.data_dir, join.as_ref()).await?;
     let cluster = &startup.cluster;
     let node = *cluster.node(id)?;
+    file_edits::check_directories(cluster, paths, &[id])?;
     cluster.users()?;
     paths.check_data_dir(&[id])?.filter(|_| !startup.is_new()).into_iter().for_each(out::note);
     check_startable(paths, &node)?;
@@ -87,11 +103,7 @@ pub(super) async fn run(
                 let pid = launched.child.id();
                 out::line(describe(cluster, &node, pid))?;
                 if done.is_ok() {
-                    if startup.is_new() {
-                        let add = paths.command(&format!("ring add {id}"));
-                        out::note(format!("node {id} has joined; give it its share with: {add}"));
-                    }
-                    return Ok(());
+                    return Ok(startup.is_new());
                 }
                 let why = why_not_ready(cluster, &node).await;
                 return Err(Failure::new(format!(

@@ -7,8 +7,9 @@
 //! serving and in sync. With `--check`, it follows the verdict.
 
 use super::{
-    ClusterPaths, Failure, entity_faults, in_runtime,
+    ClusterPaths, Failure, entity_faults, file_edits, in_runtime,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
+    safe_to_stop,
 };
 use crate::{
     client::{ring, supervision::EntityFaults},
@@ -64,6 +65,10 @@ pub(super) struct StatusArguments {
     /// 2 unavailable, 3 unknown (a wrong password or configuration).
     #[arg(long, conflicts_with_all = ["watch", "wait"])]
     pub(super) check: bool,
+    /// With --check: exit with 0 only if these nodes may stop now, or without ids any one node. All
+    /// others must be in sync, and serve every key.
+    #[arg(long, requires = "check", value_name = "ID", num_args = 0..)]
+    safe_to_stop: Option<Vec<NodeId>>,
 }
 
 /// One node in the output. The JSON is a stable interface: fields may only be added.
@@ -95,7 +100,7 @@ impl PolledNode {
         matches!(self.answer(), StatusAnswer::WrongPassword)
     }
 
-    fn answer(&self) -> StatusAnswer<'_> {
+    pub(super) fn answer(&self) -> StatusAnswer<'_> {
         StatusAnswer::of(self.state, self.error.as_deref(), self.status.as_ref())
     }
 
@@ -134,8 +139,17 @@ pub(super) fn check(paths: &ClusterPaths, arguments: &StatusArguments) -> Result
     let mut health = Health::Unknown;
     let checked = in_runtime(async {
         let cluster = ring::checked(&paths.cluster()?).await.map_err(Failure::new)?;
-        let verdict = verdict(&cluster, paths, &all(&cluster, paths).await?);
+        let polled = all(&cluster, paths).await?;
+        let verdict = verdict(&cluster, paths, &polled);
         health = verdict.health;
+        if let Some(ids) = arguments.safe_to_stop.as_ref().filter(|_| health != Health::Unknown) {
+            ids.iter().try_for_each(|id| cluster.node(*id).map(drop))?;
+            let objection = safe_to_stop::objection(&cluster, &polled, ids);
+            health = if objection.is_none() { Health::Healthy } else { Health::Degraded };
+            // A closed output pipe must not change the exit code.
+            let _ = print_objection(objection, arguments.json);
+            return Ok(());
+        }
         // A closed output pipe must not change the exit code.
         let _ = match arguments.json {
             true => out::line(serde_json::json!(verdict)),
@@ -149,6 +163,16 @@ pub(super) fn check(paths: &ClusterPaths, arguments: &StatusArguments) -> Result
         Health::Degraded => Err(Failure::silent(1)),
         Health::Unavailable => Err(Failure::silent(2)),
         Health::Unknown => Err(Failure::silent(CHECK_UNKNOWN)),
+    }
+}
+
+fn print_objection(objection: Option<String>, json: bool) -> io::Result<()> {
+    match objection {
+        _ if json => {
+            out::line(serde_json::json!({ "safe": objection.is_none(), "reason": objection }))
+        }
+        Some(why) => out::line(format!("not safe to stop: {why}")),
+        None => out::line("safe to stop"),
     }
 }
 
@@ -177,6 +201,7 @@ async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(),
     let mut polled = all(cluster, paths).await?;
     add_entity_faults(cluster, &mut polled).await;
     show(&verdict(cluster, paths, &polled), &polled, json)?;
+    file_edits::ineffective(cluster, paths).into_iter().for_each(out::note);
     if polled.iter().all(|node| node.status.is_none()) {
         if polled.iter().any(PolledNode::rejects_password) {
             return Err(Failure::new(WRONG_PASSWORD));

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct StopArguments {
     /// Stop only these nodes, and leave `dynamo up` running.
     #[arg(value_name = "ID")]
-    ids: Vec<NodeId>,
+    pub(super) ids: Vec<NodeId>,
 }
 
 /// A process that holds a pid file.
@@ -115,6 +115,12 @@ impl PidHolder {
         }
         Ok(())
     }
+}
+
+/// Whether the node runs, and `up` or `start` has started it.
+pub(super) fn was_launched(paths: &ClusterPaths, id: NodeId) -> bool {
+    let is_launcher_option = |word: &Vec<u8>| word == b"--owner" || word == b"--detached";
+    PidHolder::find(paths, Some(id)).is_some_and(|it| it.arguments.iter().any(is_launcher_option))
 }
 
 pub(super) async fn run(

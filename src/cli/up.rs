@@ -9,7 +9,7 @@
 //! has joined the ring in this data directory.
 
 use super::{
-    ClusterPaths, Failure,
+    ClusterPaths, Failure, file_edits,
     launch::{
         NodeProcess, ProcessLifetime, check_startable, describe, describe_exit, launch,
         wait_until_serving,
@@ -66,6 +66,8 @@ pub(super) async fn run(
     let ids: Vec<_> = cluster.nodes.iter().map(|node| node.id).collect();
     paths.check_data_dir(&ids)?.into_iter().for_each(out::note);
     let _lock = claim(paths)?;
+    file_edits::check_directories(cluster, paths, &ids)?;
+    file_edits::ineffective(cluster, paths).into_iter().for_each(out::note);
     for node in &cluster.nodes {
         check_startable(paths, node)?;
         guard.check(paths, node.id, entities, "up")?;

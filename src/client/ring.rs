@@ -91,7 +91,16 @@ impl RingMaps {
     fn applied_to(&self, cluster: &Cluster) -> Cluster {
         let (mut current, ring) = (cluster.clone(), self.newest());
         current.placement = ring.as_ref().map_or(cluster.placement, |ring| ring.map().placement);
-        current.with_newer_map(ring)
+        // An edit of the file has not changed the ring of the running nodes.
+        let is_edited = |ring: &Ring| {
+            cluster.map.is_none()
+                && ring.map().birth != cluster.cluster_id()
+                && ring.nodes().all(|id| cluster.table(id).is_some())
+        };
+        match ring {
+            Some(ring) if is_edited(&ring) => current.with_map(ring),
+            ring => current.with_newer_map(ring),
+        }
     }
 
     /// Until a ring has changed, only the file gives the addresses of its nodes.
@@ -106,7 +115,8 @@ impl RingMaps {
             return Ok(current);
         }
         Err(format!(
-            "{} lacks nodes of the running cluster ({}); use the file that the nodes started with",
+            "{} lacks nodes of the running cluster ({}); use the file that the nodes started with, or \
+             remove those nodes with `dynamo ring apply`",
             cluster.file.display(),
             missing.join(", ")
         ))

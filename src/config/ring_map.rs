@@ -108,6 +108,11 @@ impl Cluster {
         self.nodes.first().and_then(|node| node.tls)
     }
 
+    #[cfg(feature = "cli")]
+    pub(crate) fn tables(&self) -> &[RingNode] {
+        &self.tables
+    }
+
     pub(crate) fn table(&self, id: NodeId) -> Option<&RingNode> {
         self.tables.iter().find(|table| table.id == id)
     }

@@ -2,6 +2,7 @@
 //!
 //! - `/health`: 200 while the process runs.
 //! - `/ready`: 200 while the node can serve all of its ranges, otherwise 503 with the reason.
+//! - `/in-sync`: like `/ready`, but the node must also vote and have its data.
 //! - `/status`: [`StatusPage`] as JSON.
 //! - `/metrics`: Prometheus metrics.
 //! - `/flow`: the flow records in memory as JSON Lines; `?request=`, `?key=`, `?since=`, …
@@ -189,13 +190,14 @@ fn routes(state: HttpState) -> Router {
         let state = (state.clone(), access);
         routes.layer(axum::middleware::from_fn_with_state(state, auth::user))
     };
-    for_users(checked(site::routes()).route("/ready", get(ready)), Access::Readiness)
+    let probes = Router::new().route("/ready", get(ready)).route("/in-sync", get(in_sync));
+    for_users(checked(site::routes()).merge(probes), Access::Readiness)
         .merge(for_users(checked(view::user_routes()), Access::OwnKeys))
         .merge(for_users(stats.merge(checked(view::load_routes())), Access::Statistics))
         .merge(for_users(checked(shown), Access::Keys))
         .route("/health", get(|| async { "ok\n" }))
         .fallback(|| async {
-            let what = "not found: try /, /health, /ready, /status, /metrics or /flow\n";
+            let what = "not found: try /, /health, /ready, /in-sync, /status, /metrics or /flow\n";
             (StatusCode::NOT_FOUND, what)
         })
         .layer(axum::middleware::map_response(auth::security_headers))
@@ -213,6 +215,14 @@ async fn ready(State(state): State<HttpState>) -> Response {
             let disk = disk.map(|what| format!("{what}\n")).unwrap_or_default();
             format!("ready\n{disk}").into_response()
         }
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+    }
+}
+
+async fn in_sync(State(state): State<HttpState>) -> Response {
+    let Some(page) = state.status_page().await else { return unavailable() };
+    match page.out_of_sync() {
+        None => "in sync\n".into_response(),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
     }
 }

@@ -167,6 +167,18 @@ impl StatusPage {
         }
     }
 
+    /// Why this node could not stand in for another replica. `None` if it could.
+    #[must_use]
+    pub fn out_of_sync(&self) -> Option<&str> {
+        match self.replica_state() {
+            _ if self.not_ready.is_some() => self.not_ready.as_deref(),
+            _ if self.disk_full => Some("its disk is nearly full"),
+            None | Some(ReplicaState::Learning) => Some("it has lost data and does not vote yet"),
+            Some(ReplicaState::Copying) => Some("it is copying the writes that it has missed"),
+            Some(ReplicaState::CaughtUp) => None,
+        }
+    }
+
     #[must_use]
     pub fn is_foreign_to(&self, founding: Option<u64>) -> bool {
         self.founding.as_ref().zip(founding).is_some_and(|(own, id)| *own != format!("{id:016x}"))

@@ -42,6 +42,11 @@ pub(super) struct ChangeOptions {
     json: bool,
 }
 
+impl ChangeOptions {
+    pub(super) const CONFIRMED_AND_AWAITED: ChangeOptions =
+        ChangeOptions { yes: true, dry_run: false, wait: true, json: false };
+}
+
 pub(super) async fn run(
     remote: &mut RemoteRing<'_>,
     change: RingChange,
@@ -156,7 +161,7 @@ async fn request(
     })
 }
 
-fn confirm() -> Result<(), Failure> {
+pub(super) fn confirm() -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage("nothing was changed: without a terminal, confirm with --yes"));
     }

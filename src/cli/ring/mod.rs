@@ -3,6 +3,7 @@
 //! Every request uses a connection of its own, so that this program is never a client that a
 //! leaving node waits for.
 
+mod apply;
 mod certificate;
 mod change;
 mod export;
@@ -20,6 +21,7 @@ use crate::{
 use change::ChangeOptions;
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use simpledynamo_actors::entity::EntityTypes;
 use simpledynamo_protocol::ring::{
     NodeId, Ring,
     change::{RingChange, checked_zone},
@@ -33,6 +35,7 @@ use tokio::time::sleep;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
+  dynamo ring apply                  carry out the edits of cluster.toml
   dynamo start 5564 --join           start a new node; it has no keys yet
   dynamo ring add 5564 --wait        give it its share, and show the progress
   dynamo ring replace 5558 5564      or give it the keys of a node that is dead for good
@@ -58,6 +61,11 @@ enum RingCommand {
         #[arg(long)]
         watch: bool,
     },
+    /// Change the nodes, zones, weights and replicas to those of the edited cluster.toml.
+    ///
+    /// Shows the differences, asks, starts the new nodes of this host, and waits for each change. A
+    /// node without a [[node]] table is removed.
+    Apply(apply::ApplyArguments),
     /// Give nodes that were started with --join their share of the keys.
     Add {
         /// The ids of the new nodes.
@@ -146,6 +154,7 @@ enum RingCommand {
 pub(super) async fn run(
     cluster: &Cluster,
     paths: &ClusterPaths,
+    entities: EntityTypes,
     arguments: RingArguments,
 ) -> Result<(), Failure> {
     let mut remote = RemoteRing { cluster: cluster.clone(), paths };
@@ -154,6 +163,9 @@ pub(super) async fn run(
             let end = status(&mut remote, json, watch).await;
             return end
                 .or_else(|failure| if failure.output_closed { Ok(()) } else { Err(failure) });
+        }
+        RingCommand::Apply(arguments) => {
+            return apply::run(&mut remote, entities, &arguments).await;
         }
         RingCommand::Export(arguments) => return export::run(&mut remote, &arguments).await,
         RingCommand::Certificate(arguments) => return certificate::run(cluster, &arguments),
