@@ -259,7 +259,7 @@ part_advice() {
     FROM=$seed COUNT=150 cargo test --workspace --test nodes operator
 }
 
-# with --all: a minute of `dynamo torture`, and its ring changes, with each strategy and each placement
+# with --all: a minute of `dynamo torture`, and its ring changes, with each strategy and placement, and with workers
 part_torture() {
     local replication placement
     for replication in quorum chain; do
@@ -268,6 +268,7 @@ part_torture() {
                 --placement "$placement" --excuse-stalls
         done
     done
+    with_binary dynamo torture --minutes 1 --seed "$seed" --workers 2 --excuse-stalls
 }
 
 # with --all: the example server with the profile `dist`, for the part `ring`

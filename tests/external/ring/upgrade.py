@@ -13,8 +13,8 @@ from nodes import Cluster, Connection, ErrorReply, until
 from workload import Workload
 
 ROOT = Path(__file__).resolve().parents[3]
-# The commit that introduced each data format.
-COMMITS = {1: "2b1d859", 2: "dcd9321", 3: "ce54385", 4: "295c796"}
+# The commit that introduced each data format, and for format 7 the last release.
+COMMITS = {1: "2b1d859", 2: "dcd9321", 3: "ce54385", 4: "295c796", 7: "29c86ae"}
 KEYS_PER_TYPE = 200
 # The fields of a hash that format 4 pages.
 LARGE_FIELDS = 20_000
@@ -91,7 +91,7 @@ async def upgrade(data_format: int, cluster: Cluster, arguments: argparse.Namesp
     workload, failures = Workload(cluster, 8, ["string"]), []
     cluster.dynamo = current
     for node in sorted(cluster.serving):
-        if node == 5 and ": 5; " not in (reason := await refusal(cluster)):
+        if node == 5 and data_format < 7 and ": 5; " not in (reason := await refusal(cluster)):
             failures.append(f"with an older node, a change had the result: {reason or 'accepted'}")
         cluster.kill(node)
         await cluster.start(node)
@@ -99,6 +99,11 @@ async def upgrade(data_format: int, cluster: Cluster, arguments: argparse.Namesp
     async def is_accepted() -> bool:
         return not await refusal(cluster)
 
+    async def has_one_founding() -> bool:
+        foundings = {await cluster.call("DYNAMO RING FOUNDING", node) for node in cluster.serving}
+        return len(foundings) == 1 and None not in foundings
+
+    await until(has_one_founding, "all nodes have the founding id")
     await until(is_accepted, "a rebalance is accepted")
     await cluster.until_at_rest()
     await cluster.ring(f"ADD {await cluster.join()}")
