@@ -69,7 +69,7 @@ fn spool(mut from: impl Read) -> io::Result<File> {
     from.by_ref().take(HEADER.len() as u64).read_to_end(&mut header)?;
     file.write_all(&header)?;
     while header == HEADER && io::copy(&mut from.by_ref().take(STEP_BYTES), &mut file)? > 0 {
-        out::progress(&format!("{} MiB read", file.metadata()?.len() >> 20));
+        out::progress(format!("{} MiB read", file.metadata()?.len() >> 20));
     }
     Ok(file)
 }

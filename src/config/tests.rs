@@ -61,6 +61,7 @@ fn shipped_file_is_the_defaults() {
         name: "mymaster".to_owned(),
         tables: nodes.iter().map(Node::described).collect(),
         nodes,
+        login: None,
         map: None,
         own: None,
         replication: Replication::Quorum,

@@ -44,9 +44,10 @@ impl EntityStatus {
             let messages = entity.messages.iter().map(|message| message.name.to_owned());
             (entity.name.to_owned(), messages.collect())
         });
+        let jobs = Some(state.node.metrics.job_names.lock().clone());
         EntityStatus {
             types: types.collect(),
-            jobs: Some(state.node.metrics.job_names.lock().clone()),
+            jobs,
             waiting: (state.node.waiting)(),
             dead_letters: count(DEAD_LETTERS).await.unwrap_or(0),
             quarantined: count(QUARANTINE).await.unwrap_or(0),

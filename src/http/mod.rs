@@ -279,10 +279,10 @@ impl HttpState {
             ..page
         };
         let users_file = self.settings.users.file_error();
-        let foundings = self.node.peers.foundings();
-        let foreign = foundings.with(&report.ring, PeerFounding::Foreign);
+        let founding = self.node.peers.foundings().own;
+        let foreign = self.node.peers.foundings().with(&report.ring, PeerFounding::Foreign);
         Some(StatusPage {
-            founding: foundings.own.map(|id| format!("{id:016x}")),
+            founding: founding.map(|id| format!("{id:016x}")),
             foreign_peers: foreign.iter().map(|peer| peer.0).collect(),
             stores_kept: ready::stores_kept(&self.settings.dir),
             has_unrestored_store: newest_unrestored(&self.settings.dir).is_some(),

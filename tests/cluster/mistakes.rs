@@ -11,7 +11,7 @@ use std::{fs, io::Write, process::Stdio};
 fn no_subcommand_replaces_a_file_of_another_kind() {
     let nodes = started(&["1"], "replicas = 1");
     let before = fs::read(nodes.path("cluster.toml")).unwrap();
-    for line in ["backup", "torture --record", "ring export", "init --config"] {
+    for line in ["backup", "torture --minutes 1 --record", "ring export", "init --config"] {
         refused(&nodes, &format!("{line} cluster.toml"), "exists");
     }
     assert_eq!(fs::read(nodes.path("cluster.toml")).unwrap(), before);

@@ -160,6 +160,9 @@ fn a_removed_node_waits_for_its_clients_and_an_absent_one_finds_out() {
     nodes.start_with("5", "--data-dir apart");
     assert_eq!(nodes.exit_code("5"), Some(0));
     refused(&nodes, "start 5 --join", "never reused");
+    // The node has kept its rows, which could be the only copy.
+    assert!(!nodes.run("backup five.rdb --from apart/5").unwrap().starts_with("0 keys"));
+    refused(&nodes, "backup two.rdb --from data/2", "removed node");
 }
 
 #[test]
@@ -465,6 +468,7 @@ fn plan_and_rate_count_pages_and_a_drained_node_frees_its_disk() {
     nodes.run("stop 1").unwrap();
     nodes.start("1");
     client(&nodes, "1");
+    assert!(table_bytes(&nodes.path("data/1/store")) > 5 * MIB);
     join(&mut nodes, "2");
     let plan: Value =
         serde_json::from_str(&nodes.run("ring add 2 --dry-run --json").unwrap()).unwrap();
@@ -475,8 +479,16 @@ fn plan_and_rate_count_pages_and_a_drained_node_frees_its_disk() {
     assert_eq!(client(&nodes, "1").ask("DYNAMO WHERE large"), ":2");
     assert!((6 * MIB..9 * MIB).contains(&bytes), "{bytes}");
     assert!(began.elapsed().as_secs() >= 8, "the pages have exceeded the rate");
-    until("node 1 has freed the space", || {
-        let page: Value = serde_json::from_str(&nodes.get("1", "/status")).unwrap_or_default();
-        page["disk_bytes"].as_u64().is_some_and(|bytes| bytes < MIB)
-    });
+    until("node 1 has freed the space", || table_bytes(&nodes.path("data/1/store")) < MIB);
+}
+
+/// The size of the engine's table files. Its journals have a fixed size.
+fn table_bytes(path: &std::path::Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| table_bytes(&entry.path())).sum(),
+        Err(_) if path.parent().unwrap().ends_with("tables") => {
+            path.metadata().map_or(0, |it| it.len())
+        }
+        Err(_) => 0,
+    }
 }

@@ -13,7 +13,10 @@ use super::{
 };
 use crate::settings::address::Address;
 use simpledynamo_protocol::{
-    node::{founding::Claim, incarnation::PeerRecollection},
+    node::{
+        founding::{Claim, FoundingVerdict, judge},
+        incarnation::PeerRecollection,
+    },
     ring::NodeId,
 };
 use std::{fmt, future::Future, io, time::Duration};
@@ -109,6 +112,11 @@ pub async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<(PeerIdentity, u16), HandshakeError> {
     let Greeted { peer, past, version, claims, own } =
         greet(stream, credentials, to, connection, |peer| inbound.claim(peer)).await?;
+    // An older copy of a directory gets a new store id, for which no peer would vouch.
+    let adopts = |theirs| matches!(judge(claims.own, theirs), FoundingVerdict::Adopt(_));
+    if past != PeerRecollection::default() && claims.theirs.is_some_and(adopts) {
+        inbound.check_claims(peer, claims).map_err(HandshakeError::Refusing)?;
+    }
     if inbound.has_forgotten(peer, past) {
         let incarnation = past.incarnation;
         return refuse(stream, Refusal::Stale { incarnation, connection: 0 }).await;

@@ -184,7 +184,8 @@ impl fmt::Display for Refusal {
             ),
             Refusal::OtherFounding => f.write_str(
                 "the data directories belong to different foundings of this cluster, as before \
-                 and after a restore; start the node with the outdated directory on an empty one",
+                 and after a restore; start the node with the outdated directory on an empty one, \
+                 and with the current release",
             ),
             Refusal::Restarting => f.write_str("the refusing node is about to restart"),
             Refusal::OutOfTurn => {

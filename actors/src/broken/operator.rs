@@ -16,6 +16,8 @@ pub(crate) fn loss_guard(
     others: OtherReplicas,
     mut plan: LossAcceptance,
 ) -> (OtherReplicas, LossAcceptance) {
-    plan.is_forced |= is_broken(Rule::RestartNeedsAllMembers);
+    for (_, is_forced) in &mut plan.chains {
+        *is_forced |= is_broken(Rule::RestartNeedsAllMembers);
+    }
     (if is_broken(Rule::LossGuarded) { OtherReplicas::SafeToAccept } else { others }, plan)
 }

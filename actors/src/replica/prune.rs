@@ -60,6 +60,10 @@ pub(super) fn next_keys(
         VoterState::Unconfirmed => false,
     };
     let mut keys = Vec::new();
+    // A node that was down during its removal may have the only copy of rows.
+    if ring.map().removed.contains(&me) {
+        return Ok(keys);
+    }
     #[cfg(feature = "broken-rules")]
     if crate::broken::is_broken(crate::broken::Rule::NewcomerEmpty) {
         return Ok(keys);

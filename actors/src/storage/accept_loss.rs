@@ -71,8 +71,9 @@ pub(crate) fn accept_loss_in(
     // been raised by `LOST_ROUNDS`. So it is at least the incarnation: a time in microseconds,
     // which grows faster than rounds do.
     let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(file.incarnation);
-    let state = MemberState::loss_accepted(plan.is_forced);
-    let states = plan.chains.iter().map(|range| Write::MemberState(*range, state.clone()));
+    let states = plan.chains.iter().map(|(range, is_forced)| {
+        Write::MemberState(*range, MemberState::loss_accepted(*is_forced))
+    });
     let writes: Vec<_> = states.chain([Write::Ceiling(ceiling)]).collect();
     store.commit(&writes, Durability::Sync)?;
     settle()?;

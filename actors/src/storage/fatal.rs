@@ -94,7 +94,10 @@ impl Fatal {
     /// Stops a node that the ring map has removed.
     pub fn removed(&self) {
         let why = "it was removed from the ring";
-        log::info!("this node stops: {why}; its data directory can be deleted");
+        log::info!(
+            "this node stops: {why}; its data directory can be deleted. If a loss was accepted \
+             without this node, first save its keys with `dynamo backup FILE --from DIRECTORY`"
+        );
         self.end(StopReason { why: why.to_owned(), again: false });
     }
 

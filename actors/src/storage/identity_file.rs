@@ -114,6 +114,8 @@ pub(super) struct StoredFounding {
     pub(super) id: Option<Hex>,
     /// Whether the directory was created empty, and has had no rows since.
     pub(super) is_blank: bool,
+    /// Whether an offline restore has filled the directory, which then joins no existing founding.
+    pub(super) is_preloaded: bool,
     /// Whether the node, while it was empty, has met a directory of an unknown founding.
     pub(super) has_met_unknown: bool,
 }
@@ -140,7 +142,7 @@ impl IdentityFile {
         let was_replica = !self.founding.is_blank && (self.member || self.learner.is_some());
         match self.founding.id {
             Some(id) => Founding::Id(id.0),
-            None if was_replica => Founding::Unknown,
+            None if was_replica || self.founding.is_preloaded => Founding::Unknown,
             None => Founding::Empty,
         }
     }

@@ -7,6 +7,7 @@ use std::path::Path;
 /// The part of `identity.toml` that tells to which ring a directory belongs.
 #[derive(Clone, Debug, Default)]
 pub struct IdentitySummary {
+    pub node: NodeId,
     /// See [`Identity::cluster_stores`](super::Identity::cluster_stores).
     pub cluster_stores: Vec<u64>,
     /// The cluster id with which the directory was created.
@@ -35,6 +36,7 @@ impl IdentitySummary {
         let file = identity_file::parse(&path, &text)?;
         Ok(Some(IdentitySummary {
             cluster_stores: file.cluster_stores(),
+            node: NodeId(file.node),
             cluster: file.cluster.0,
             is_voter: file.member && file.learner.is_none(),
             is_unused: file.is_unused(),

@@ -2,8 +2,8 @@
 //! loss may overwrite its rows.
 
 use super::{
-    DataDir, EngineStore, StoreError, directory, durable::log_of, open::STORE, salvage,
-    set_aside::numbered_entries,
+    DataDir, EngineStore, IdentitySummary, StoreError, directory, durable::log_of, open::STORE,
+    salvage, set_aside::numbered_entries,
 };
 use crate::settings::SyncMethod;
 use std::{
@@ -46,7 +46,14 @@ fn sync_tree(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Locks and opens the kept store at `path`.
+fn is_removed(dir: &Path) -> Result<bool, StoreError> {
+    let Some(IdentitySummary { node, ring, .. }) = IdentitySummary::read(dir)? else {
+        return Ok(false);
+    };
+    Ok(ring.is_some_and(|ring| ring.map().removed.contains(&node)))
+}
+
+/// Locks and opens the kept store at `path`, or the directory of a removed node.
 ///
 /// # Errors
 /// The path is no kept store, or the store is damaged or in use.
@@ -54,8 +61,10 @@ pub fn open_kept(path: &Path) -> Result<EngineStore, StoreError> {
     let rows = path.join(STORE);
     // Opening a store changes it, which only the owner of a node's directory may do.
     let is_kept = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX));
-    if !is_kept || !rows.is_dir() {
-        let why = io::Error::other(format!("it is not a directory {PREFIX}N of a node"));
+    if !rows.is_dir() || !(is_kept || is_removed(path)?) {
+        let why = io::Error::other(format!(
+            "it is neither a {PREFIX}N nor the directory of a removed node"
+        ));
         return Err(StoreError::io(path, "open", why));
     }
     let dir = DataDir::open(path)?;

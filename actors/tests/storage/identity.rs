@@ -154,7 +154,9 @@ fn a_rollback_before_learning_began_is_not_detected_afterward() {
 #[test]
 fn directory_of_another_node_cluster_or_strategy_is_refused_and_not_touched() {
     let location = location();
-    open(&location, &expected());
+    // A directory that was never used takes any configuration.
+    open(&location, &ExpectedIdentity { cluster: 2, ..expected() });
+    open(&location, &expected()).admit().unwrap();
     let foreigners = [
         ("node", ExpectedIdentity { node: NodeId(5556), ..expected() }),
         ("strategy", ExpectedIdentity { strategy: "chain".to_owned(), cluster: 2, ..expected() }),
@@ -165,7 +167,7 @@ fn directory_of_another_node_cluster_or_strategy_is_refused_and_not_touched() {
         assert!(matches!(&error, StoreError::Foreign { what, .. } if *what == field), "{error}");
         assert!(error.to_string().contains("correct the configuration"), "{error}");
     }
-    assert_eq!(open(&location, &expected()).incarnation(), 2);
+    assert_eq!(open(&location, &expected()).incarnation(), 3);
 }
 
 #[test]
@@ -241,7 +243,7 @@ fn identity_file_keeps_its_field_names() {
     let text = fs::read_to_string(dir.path().join("identity.toml")).unwrap();
     let names: Vec<_> = text.lines().filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
     let node = "format store node cluster strategy incarnation lives boot unsynced clean member \
-                marked contents begun";
+                marked contents begun is_blank is_preloaded has_met_unknown";
     assert_eq!(names.join(" "), format!("{node} node store incarnation latest life"));
 }
 

@@ -47,7 +47,7 @@ pub(super) fn faults(
 
     // The two foundings refuse each other, and the smaller one is named.
     let refusals = |node: &Witness<'_>| {
-        let pages = nodes.iter().filter_map(|other| other.page);
+        let pages = nodes.iter().filter(|other| other.votes()).filter_map(|other| other.page);
         pages.filter(|page| page.foreign_peers.contains(&node.id.0)).count()
     };
     let most_refusals = nodes.iter().map(refusals).max().filter(|most| *most > 0);

@@ -126,7 +126,7 @@ fn sources_in(range: &Range, views: &[(NodeId, &MemberState, u64)]) -> Vec<NodeI
     };
     match RangeSources::of(range, None, &Vec::from_iter(views.iter().map(state))) {
         RangeSources::Chain(members) => members,
-        quorum @ RangeSources::Quorum { .. } => panic!("{quorum:?}"),
+        other => panic!("{other:?}"),
     }
 }
 
@@ -152,7 +152,7 @@ fn a_joint_chain_is_read_from_a_newcomer_and_needs_both_quorums() {
     let mut range = Range::new(RangeId(0), Position::MAX, NODES.into());
     range.moving =
         Some(Move { phase: MovePhase::Joint, to: vec![a, b, d], began: 1, is_reverting: false });
-    let alone = Config::first(&NODES).restarted_from(d);
+    let alone = Config::first(&NODES).restarted_from(d, 0);
     let member = MemberState { config: alone.clone(), in_sync_since: 2, clean: true };
     let other = MemberState { config: alone, ..MemberState::lost() };
     assert_eq!(sources_in(&range, &[(a, &other, 2), (c, &other, 2), (d, &member, 2)]), [d]);

@@ -84,6 +84,7 @@ pub struct FoundingTable {
     pub own: Option<u64>,
     /// Each peer's latest incarnation, with its result.
     peers: BTreeMap<NodeId, (u64, PeerFounding)>,
+    has_accepted: bool,
 }
 
 impl FoundingTable {
@@ -94,6 +95,7 @@ impl FoundingTable {
         incarnation: u64,
         result: PeerFounding,
     ) -> Option<PeerFounding> {
+        self.has_accepted |= result != PeerFounding::Foreign;
         let before = self.peers.insert(peer, (incarnation, result));
         before.filter(|(known, _)| *known == incarnation).map(|(_, before)| before)
     }
@@ -119,11 +121,11 @@ impl FoundingTable {
             && ring.nodes().all(|node| node == me || lacks_id(node))
     }
 
-    /// Whether the node has met more foreign nodes than nodes of its founding, itself included.
+    /// Whether most peers are foreign, at least two, and the node has accepted none since its start.
     #[must_use]
     pub fn is_outnumbered(&self, ring: &Ring) -> bool {
-        let met = ring.nodes().filter(|node| self.of(*node).is_some()).count();
-        2 * self.with(ring, PeerFounding::Foreign).len() > met + 1
+        let foreign = self.with(ring, PeerFounding::Foreign).len();
+        !self.has_accepted && foreign > 1 && 2 * foreign >= ring.nodes().count()
     }
 }
 
@@ -148,6 +150,21 @@ mod tests {
             let other = Claim { founding: other, knows_store: true, loss_notice: None };
             assert_eq!([judge(one, other), judge(other, one)], expected, "{one:?} {other:?}");
         }
+    }
+
+    #[test]
+    fn old_volumes_do_not_stop_a_node_of_the_running_cluster() {
+        let stops = |nodes, handshakes: &[(u32, PeerFounding)]| {
+            let mut table = FoundingTable::default();
+            for (peer, result) in handshakes {
+                table.record(NodeId(*peer), 1, *result);
+            }
+            table.is_outnumbered(&Ring::new((1..=nodes).map(NodeId), 3))
+        };
+        let [second, third] = [2, 3].map(|peer| (peer, PeerFounding::Foreign));
+        assert!(stops(3, &[second, third]));
+        assert!(!stops(5, &[second, third]));
+        assert!(!stops(3, &[(2, PeerFounding::Same), second, third]));
     }
 
     #[test]

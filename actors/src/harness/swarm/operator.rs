@@ -28,7 +28,7 @@ const ROUNDS_MAX: usize = 40;
 /// How often each kind of event has happened.
 pub type OperatorEvents = BTreeMap<&'static str, u64>;
 
-struct Operator {
+struct RecoveryRun {
     t: Sim,
     rng: Rng,
     /// The value that every key has had since its last acknowledged write.
@@ -45,7 +45,7 @@ pub fn run(mut config: Config) -> Result<OperatorEvents, Failure> {
     config.nodes.truncate(rng.pick(&[3, 3, 4, 5]).copied().unwrap_or(3));
     let t = Sim::start(config)?;
     t.wire.borrow_mut().invariants.are_void = true;
-    let mut operator = Operator { t, rng, value: String::new(), events: OperatorEvents::new() };
+    let mut operator = RecoveryRun { t, rng, value: String::new(), events: OperatorEvents::new() };
     for _ in 0..EPISODES {
         operator.write()?;
         match operator.rng.below(6) {
@@ -75,14 +75,20 @@ fn replica_state(status: &Status) -> Option<ReplicaState> {
     }
 }
 
-impl Operator {
+impl RecoveryRun {
     /// All directories lose their founding id, and get a new one while a disk may be replaced.
     fn upgrade(&mut self) -> Result<(), Failure> {
         self.count("upgrades");
         self.crash_all();
         self.downgrade()?;
         let wiped = Vec::from_iter(self.shuffled().pop().filter(|_| self.rng.chance(500)));
+        let [node, ..] = self.shuffled()[..] else { return Ok(()) };
+        let snapshot = self.t.copy_directory(node);
         self.start_in_any_order(&wiped)?;
+        self.recover(false)?;
+        // A snapshot from before the upgrade is an older copy, and no foreign volume.
+        self.write()?;
+        self.attach(node, snapshot.as_ref());
         self.recover(false)
     }
 

@@ -50,7 +50,10 @@ impl Identity {
 
     /// Persists that the directory gets rows before its first start.
     pub fn mark_preloaded(&mut self) -> Result<(), StoreError> {
-        self.change(|file| file.founding.is_blank = false)
+        self.change(|file| {
+            file.founding.is_blank = false;
+            file.founding.is_preloaded = true;
+        })
     }
 
     /// Persists a peer's loss notice. A new one makes a copy of the store due, unless it is blank.

@@ -46,9 +46,9 @@ pub enum OtherReplicas {
 /// The changes that `accept-loss` makes, besides letting the node vote.
 #[derive(Clone, Debug, Default)]
 pub struct LossAcceptance {
-    /// The chains that may restart from the node.
-    pub chains: Vec<RangeId>,
-    pub is_forced: bool,
+    /// The chains that may restart from the node, each with whether it does so without silent
+    /// members.
+    pub chains: Vec<(RangeId, bool)>,
     /// The replicas whose rows may be overwritten. Each keeps a copy of its store before that.
     pub at_risk: BTreeSet<NodeId>,
 }
@@ -62,20 +62,20 @@ impl LossAcceptance {
         state_of: impl Fn(NodeId) -> Option<ReplicaState>,
     ) -> LossAcceptance {
         let has_chains = ring.map().has_chains;
-        let mut plan = LossAcceptance { is_forced, ..LossAcceptance::default() };
+        let mut plan = LossAcceptance::default();
         for range in ring.map().ranges.iter().filter(|range| range.is_voter(id)) {
             let others = || range.voters().filter(|node| *node != id);
             let count = |state| others().filter(|node| state_of(*node) == Some(state)).count();
             let has_source = count(ReplicaState::CaughtUp) > 0;
-            let is_outvoted = is_forced && count(ReplicaState::Copying) > 0;
+            let is_outvoted = is_forced && !has_chains && count(ReplicaState::Copying) > 0;
             plan.at_risk.extend(others().filter(|node| match state_of(*node) {
                 None => true,
-                // A forced restart of a chain does not wait if this replica falls silent.
-                Some(ReplicaState::CaughtUp) => is_outvoted || (is_forced && has_chains),
+                Some(ReplicaState::CaughtUp) => is_outvoted,
                 Some(ReplicaState::Copying) => is_outvoted || (has_chains && !has_source),
-                Some(ReplicaState::Learning) => !has_source,
+                // A chain may continue from a former member, whose rows are older.
+                Some(ReplicaState::Learning) => has_chains || !has_source,
             }));
-            plan.chains.extend(has_chains.then_some(range.id));
+            plan.chains.extend(has_chains.then_some((range.id, is_forced && !has_source)));
         }
         plan
     }
