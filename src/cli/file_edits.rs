@@ -6,7 +6,8 @@ use simpledynamo_actors::{settings::Replication, storage::IdentitySummary};
 use simpledynamo_protocol::ring::{NodeId, Ring, map::NodeState};
 use std::fmt;
 
-const KIND: &str = "replication and placement";
+const REPLICATION: &str = "replication";
+const PLACEMENT: &str = "placement";
 const QUORUMS: &str = "quorums";
 const NEW_CLUSTER: &str = "needs a new cluster, into which you restore a backup";
 
@@ -69,8 +70,8 @@ pub(super) fn between(ring: &Ring, cluster: &Cluster) -> Vec<FileEdit> {
     let map = ring.map();
     let replication = if map.has_chains { Replication::Chain } else { Replication::Quorum };
     let mut edits =
-        Vec::from_iter(fixed("replication", replication.name(), cluster.replication.name()));
-    edits.extend(fixed("placement", map.placement.name(), cluster.placement.name()));
+        Vec::from_iter(fixed(REPLICATION, replication.name(), cluster.replication.name()));
+    edits.extend(fixed(PLACEMENT, map.placement.name(), cluster.placement.name()));
     let tables = || cluster.tables().iter().filter(|table| !map.removed.contains(&table.id));
     let is_new = |id: &NodeId| ring.node(*id).is_none_or(|node| node.state == NodeState::Joined);
     edits.extend(tables().map(|table| table.id).filter(is_new).map(FileEdit::Added));
@@ -116,9 +117,11 @@ fn against_strategy(cluster: &Cluster, stored: &str) -> Vec<FileEdit> {
         [(); 3].map(|()| parts.next().unwrap_or_default())
     };
     let [kind, count, quorums] = parts(stored);
-    let [new_kind, _, new_quorums] = parts(&cluster.strategy());
+    let [_, _, new_quorums] = parts(&cluster.strategy());
     let count = count.split(' ').next().and_then(|number| number.parse().ok());
-    let edit = fixed(KIND, &kind, &new_kind)
+    let (replication, placement) = kind.split_once(" with ").unwrap_or((&kind, "sha1"));
+    let edit = fixed(REPLICATION, replication, cluster.replication.name())
+        .or_else(|| fixed(PLACEMENT, placement, cluster.placement.name()))
         .or_else(|| replicas(cluster, count?))
         .or_else(|| fixed(QUORUMS, &quorums, &new_quorums));
     Vec::from_iter(edit)
@@ -146,7 +149,9 @@ pub(super) fn check_directories(
         let identity = used_directory(paths, *id)?;
         let mut edits = against_strategy(cluster, &identity.strategy);
         if identity.ring.is_some() || cluster.map.is_some() {
-            edits.retain(|edit| matches!(edit, FileEdit::Fixed { setting: KIND, .. }));
+            edits.retain(|edit| {
+                matches!(edit, FileEdit::Fixed { setting: REPLICATION | PLACEMENT, .. })
+            });
             return (!edits.is_empty()).then_some((*id, edits));
         }
         let is_added = |other: &NodeId| other != id && !identity.peers.contains(other);

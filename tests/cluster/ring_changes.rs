@@ -204,7 +204,7 @@ fn refused_requests_change_nothing() {
     fs::write(&file, fs::read_to_string(&file).unwrap() + &table).unwrap();
     refused(&nodes, "start 4", "must start with --join");
     nodes.kill("3");
-    refused(&nodes, "node 3", "dynamo start ID --join");
+    refused(&nodes, "node 3", "add node 4");
     assert_eq!(status(&nodes)["epoch"], 0);
     assert!(["data/4", "other"].iter().all(|dir| !nodes.dir.path().join(dir).exists()));
 
@@ -445,7 +445,7 @@ fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() 
     check_primaries(port, 4);
 
     ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
-    refused(&nodes, "node 1 --config sha1.toml", "placement = \"slots\"");
+    refused(&nodes, "node 1 --config sha1.toml", "placement: slots -> sha1");
     fs::remove_dir_all(nodes.dir.path().join("data")).unwrap();
     nodes.run("restore all.rdb --offline").unwrap();
     refused(&nodes, "node 1 --config sha1.toml", "with slots");
@@ -454,7 +454,7 @@ fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() 
 }
 
 #[test]
-fn plan_and_rate_count_pages_and_a_drained_node_frees_its_disk() {
+fn plan_and_rate_count_pages() {
     const MIB: u64 = 1 << 20;
     let mut nodes = started(&["1"], "replicas = 1");
     write_keys(&nodes, "1", 0);
@@ -468,7 +468,6 @@ fn plan_and_rate_count_pages_and_a_drained_node_frees_its_disk() {
     nodes.run("stop 1").unwrap();
     nodes.start("1");
     client(&nodes, "1");
-    assert!(table_bytes(&nodes.path("data/1/store")) > 5 * MIB);
     join(&mut nodes, "2");
     let plan: Value =
         serde_json::from_str(&nodes.run("ring add 2 --dry-run --json").unwrap()).unwrap();
@@ -479,16 +478,4 @@ fn plan_and_rate_count_pages_and_a_drained_node_frees_its_disk() {
     assert_eq!(client(&nodes, "1").ask("DYNAMO WHERE large"), ":2");
     assert!((6 * MIB..9 * MIB).contains(&bytes), "{bytes}");
     assert!(began.elapsed().as_secs() >= 8, "the pages have exceeded the rate");
-    until("node 1 has freed the space", || table_bytes(&nodes.path("data/1/store")) < MIB);
-}
-
-/// The size of the engine's table files. Its journals have a fixed size.
-fn table_bytes(path: &std::path::Path) -> u64 {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| table_bytes(&entry.path())).sum(),
-        Err(_) if path.parent().unwrap().ends_with("tables") => {
-            path.metadata().map_or(0, |it| it.len())
-        }
-        Err(_) => 0,
-    }
 }

@@ -345,6 +345,19 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
+    #[tokio::test(start_paused = true)]
+    async fn a_store_compacts_once_after_it_has_given_ranges_away() {
+        let store = Arc::new(CompactionCounter::default());
+        let space = DiskSpace::new(store.clone());
+        let usage = DiskUsage { size: 4_096 * MIB, free: 3_000 * MIB, ..DiskUsage::default() };
+        space.note_given_away();
+        for expected in [0, 1, 1] {
+            space.update(space.last.lock(), usage);
+            assert_eq!(store.0.load(Ordering::Relaxed), expected);
+            tokio::time::advance(COMPACT_EVERY).await;
+        }
+    }
+
     /// Returns the number of compactions after each step of (free, deleted) MiB, for a 200 MiB
     /// store on a 1 GiB disk.
     fn compactions(steps: &[(u64, u64)]) -> Vec<u64> {

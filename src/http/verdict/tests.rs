@@ -111,7 +111,7 @@ fn one_node_down_names_the_critical_nodes_and_two_stop_their_common_ranges() {
         );
         scene.down(5560).says(
             "unavailable: nodes 5558 and 5560 are down; reads and writes of 54.4 % of the keys fail",
-            "run `dynamo start 5558`",
+            "run `dynamo start 5558 --no-wait`",
         );
     }
     // Of nine nodes, only the two neighbors on each side share a range with a node.
@@ -163,7 +163,10 @@ fn learners_and_starting_nodes_do_not_vote() {
         "wait with `dynamo status --wait",
     );
     let scene = scene.with(3, learn).with(3, |page| page.learner_blocked = Some("waits".into()));
-    scene.says("unavailable: nodes 2 and 3 have lost data", "follow the warning of node 3");
+    scene.says(
+        "unavailable: nodes 2 and 3 have lost data",
+        "to continue with the remaining data, run `dynamo stop 3`, `dynamo accept-loss 3` and",
+    );
     let start = |page: &mut StatusPage| page.phase = "starting".into();
     let scene = Scene::quorum(&[1, 2, 3]).with(1, start).with(2, start);
     scene.says("unavailable: nodes 1 and 2 are starting; reads", "wait; node 1 needs");

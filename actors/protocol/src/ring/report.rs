@@ -4,7 +4,7 @@ use super::{
     NodeId, RangeId,
     map::{Range, RingMap},
 };
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 
 /// A node's durable state under one ring map.
@@ -30,12 +30,50 @@ pub struct NodeReport {
     pub entity_types: Vec<String>,
     /// The bytes of large collections, by the last ring position of each small interval that has
     /// any. An empty map is left out of the message, which earlier releases can then read.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "empty_if_absent")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", with = "trailing_map")]
     pub paged_bytes: BTreeMap<u64, u64>,
 }
 
-fn empty_if_absent<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<u64, u64>, D::Error> {
-    Ok(BTreeMap::deserialize(input).unwrap_or_default())
+/// The encoding of a map that may be absent at the end of a message: a marker, and the map.
+mod trailing_map {
+    use serde::{
+        Deserializer, Serialize, Serializer,
+        de::{Error, SeqAccess, Visitor},
+    };
+    use std::{collections::BTreeMap, fmt};
+
+    const MARKER: u8 = 1;
+
+    pub(super) fn serialize<S: Serializer>(
+        map: &BTreeMap<u64, u64>,
+        out: S,
+    ) -> Result<S::Ok, S::Error> {
+        (MARKER, map).serialize(out)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<BTreeMap<u64, u64>, D::Error> {
+        input.deserialize_tuple(2, MarkedMap)
+    }
+
+    struct MarkedMap;
+
+    impl<'de> Visitor<'de> for MarkedMap {
+        type Value = BTreeMap<u64, u64>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a marker and a map")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Self::Value, A::Error> {
+            // Reading one byte fails only at the end of the message.
+            let Ok(marker) = parts.next_element::<u8>() else { return Ok(BTreeMap::new()) };
+            let map = parts.next_element::<Self::Value>()?;
+            let map = map.filter(|map| marker == Some(MARKER) && !map.is_empty());
+            map.ok_or_else(|| A::Error::custom("invalid trailing map"))
+        }
+    }
 }
 
 /// The result of one poll of all nodes.
