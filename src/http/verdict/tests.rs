@@ -170,7 +170,9 @@ fn learners_and_starting_nodes_do_not_vote() {
     let start = |page: &mut StatusPage| page.phase = "starting".into();
     let scene = Scene::quorum(&[1, 2, 3]).with(1, start).with(2, start);
     scene.says("unavailable: nodes 1 and 2 are starting; reads", "wait; node 1 needs");
-    scene.down(3).says("unavailable: node 3 is down; nodes 1 and 2 are", "run `dynamo start 3`");
+    scene
+        .down(3)
+        .says("unavailable: node 3 is down; nodes 1 and 2 are", "run `dynamo start 3 --no-wait`");
 }
 
 #[test]
