@@ -139,6 +139,9 @@ impl<R: Read> BackupReader<R> {
         let mut reader = BackupReader { from, sum, at: 0, file_bytes, parts: 0 };
         match reader.read(HEADER.len() as u64) {
             Ok(header) if header == HEADER => Ok(reader),
+            Ok(header) if header.starts_with(b"\x1f\x8b") => {
+                Err("it is compressed: unpack it with `zcat`".into())
+            }
             Ok(_) => Err("this is not a dynamo backup; use `dynamo import` for Redis files".into()),
             Err(error) => Err(error.to_string()),
         }

@@ -61,7 +61,8 @@ pub(super) async fn run(
         Some(why) => format!(
             "node {id}: data loss accepted (cause: {why})\n\
              From its next start it will vote with the data that it has now. Acknowledged writes \
-             that no other replica holds are lost.\n\
+             that no other replica holds are lost, and so are such changes of users: check `ACL LIST`.\n\
+             A node that is gone for good then needs `ring replace` or `ring remove`.\n\
              Start it with: {start}"
         ),
         None => format!("node {id} has no recorded data loss: nothing to accept"),

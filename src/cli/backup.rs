@@ -167,9 +167,7 @@ impl Destination<'_> {
 pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> Result<(), Failure> {
     let to = Destination::of(&arguments.file)?;
     let scope = match &arguments.from {
-        Some(dir) => {
-            BackupScope::Kept(KeptSnapshot::open(dir).map_err(|it| Failure::new(it.finding()))?)
-        }
+        Some(dir) => BackupScope::Kept(open_kept(cluster, dir)?),
         None if arguments.partial => BackupScope::Partial,
         None => BackupScope::Complete,
     };
@@ -202,6 +200,14 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
         }
     }
     Ok(())
+}
+
+fn open_kept(cluster: &Cluster, dir: &Path) -> Result<KeptSnapshot, Failure> {
+    let store = KeptSnapshot::open(dir, &cluster.ring().map().removed);
+    store.map_err(|error| Failure::new(error.finding()))?.ok_or_else(|| {
+        let dir = dir.display();
+        Failure::new(format!("{dir} is neither a store.kept-N nor the directory of a removed node"))
+    })
 }
 
 /// Returns the numbers of keys and bytes. A file is started again if its snapshots are lost.

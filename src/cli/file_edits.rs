@@ -98,9 +98,10 @@ pub(super) fn ineffective(cluster: &Cluster, paths: &ClusterPaths) -> Option<Str
         FileEdit::Dropped(_) => false,
         _ => true,
     });
+    let refusal = if ring.epoch() == 0 { " Its nodes cannot restart with this file." } else { "" };
     (!edits.is_empty()).then(|| {
         format!(
-            "{} differs from the cluster, which ignores that: {}. `{}` changes the cluster, and \
+            "{} differs from the cluster, which ignores that: {}.{refusal} `{}` changes the cluster, and \
              `{}` writes a current file",
             cluster.file.display(),
             Vec::from_iter(edits.iter().map(FileEdit::to_string)).join("; "),

@@ -46,6 +46,7 @@ pub(super) async fn run(
     arguments: &RestartArguments,
 ) -> Result<(), Failure> {
     let ids = restartable_nodes(cluster, paths, entities, arguments)?;
+    check_addresses(cluster, paths, &ids).await?;
     for id in &ids {
         let objection = |cluster: &Cluster, polled: &[PolledNode]| match arguments.allow_outage {
             true => safe_to_stop::first_out_of_sync(polled, &[*id]),
@@ -85,6 +86,12 @@ fn restartable_nodes(
     for id in &ids {
         cluster.settings(*id, &paths.data_dir)?;
         arguments.guard.check(paths, *id, entities, "restart")?;
+        if !is_running(id) {
+            let start = paths.command(&format!("start {id}"));
+            return Err(Failure::new(format!(
+                "node {id} is not running here; start it with: {start}"
+            )));
+        }
         if !stop::was_launched(paths, *id) {
             return Err(Failure::new(format!(
                 "node {id} is not running here under `up` or `start`. If a service manager or your \
@@ -94,6 +101,24 @@ fn restartable_nodes(
         }
     }
     Ok(ids)
+}
+
+/// Fails if a node would come back at another peer address, at which its peers may refuse it.
+async fn check_addresses(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    ids: &[NodeId],
+) -> Result<(), Failure> {
+    for page in status::all(cluster, paths).await?.into_iter().filter_map(|node| node.status) {
+        let id = NodeId(page.id);
+        let next = cluster.node(id)?.peer.listen_address().to_string();
+        if ids.contains(&id) && page.nodes.iter().any(|row| row.id == id.0 && row.peer != next) {
+            return Err(Failure::new(format!(
+                "node {id} has another peer address in the file; see \"Addresses\" in docs/hosts.md"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Waits until there is no objection, and reports each new one.

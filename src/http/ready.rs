@@ -87,7 +87,8 @@ pub(super) fn stores_kept(dir: &Path) -> Vec<String> {
         format!(
             "a peer has accepted a loss, so this node has kept a copy of its rows. Get lost keys \
              back with `{program} backup {name}.rdb --from {}` and `{program} restore {name}.rdb \
-             --missing`, and then delete that directory",
+             --missing`. That skips existing keys, also if their last update is lost; --replace \
+             overwrites them. Then keep the file, and delete that directory",
             dir.join(&name).display()
         )
     };

@@ -174,7 +174,7 @@ impl StatusPage {
             _ if self.not_ready.is_some() => self.not_ready.as_deref(),
             _ if self.disk_full => Some("its disk is nearly full"),
             None | Some(ReplicaState::Learning) => Some("it has lost data and does not vote yet"),
-            Some(ReplicaState::Copying) => Some("it is copying the writes that it has missed"),
+            Some(ReplicaState::Copying) => Some("it has not yet caught up with all other replicas"),
             Some(ReplicaState::CaughtUp) => None,
         }
     }

@@ -91,7 +91,12 @@ impl fmt::Display for ServeError {
             ServeError::NeedsRestart(why) => write!(f, "{why}: start the node again"),
             ServeError::Removed { id, dir } => {
                 write!(f, "node {id} was removed from the ring, and an id is never reused")?;
-                dir.iter().try_for_each(|dir| write!(f, "; {} can be deleted", dir.display()))
+                let Some(dir) = dir.as_deref().map(Path::display) else { return Ok(()) };
+                write!(
+                    f,
+                    "; {dir} can be deleted. If a loss was accepted without this node, first save \
+                     its keys with `dynamo backup FILE --from {dir}`"
+                )
             }
             ServeError::DiskFull { what, .. } | ServeError::Other(what) => what.fmt(f),
         }

@@ -18,13 +18,12 @@ const NODE: NodeId = NodeId(0);
 pub struct KeptSnapshot(ReplicaSnapshot);
 
 impl KeptSnapshot {
-    pub fn open(path: &Path) -> Result<KeptSnapshot, StoreError> {
-        let store = Arc::new(open_kept(path)?).snapshot();
-        Ok(KeptSnapshot(ReplicaSnapshot {
-            store: store.ok_or_else(|| StoreError::Failed { path: path.into() })?,
-            state: ReplicaRole { node: NODE, votes: true, chains: BTreeMap::new() },
-            ring: Ring::new([NODE], 1),
-        }))
+    /// Opens a store as [`open_kept`] does.
+    pub fn open(path: &Path, removed: &[NodeId]) -> Result<Option<KeptSnapshot>, StoreError> {
+        let store = open_kept(path, removed)?.and_then(|store| Arc::new(store).snapshot());
+        let state = ReplicaRole { node: NODE, votes: true, chains: BTreeMap::new() };
+        let ring = Ring::new([NODE], 1);
+        Ok(store.map(|store| KeptSnapshot(ReplicaSnapshot { store, state, ring })))
     }
 
     /// The cut leaves out the keys that have expired by `wall`.

@@ -314,12 +314,22 @@ mod tests {
             store: u64::MAX,
             challenge: [0xcc; 32],
         };
-        let claim = Claim { founding: Founding::Id(9), knows_store: true, loss_notice: Some(4) };
+        let claim = Claim {
+            founding: Founding::Id(9),
+            knows_store: true,
+            loss_notice: Some(4),
+            ..Claim::default()
+        };
         let golden = [
-            (Packet::ProofWithClaim(claim, [0xcc; 32]), format!("5344594e2600070209010104{c32}")),
+            (
+                Packet::ProofWithClaim(claim, [0xcc; 32]),
+                format!("5344594e2c00070209010104000000000000{c32}"),
+            ),
             (
                 Packet::OfferWithClaim(offer, PeerRecollection::default(), claim, [0xcc; 32]),
-                format!("5344594e57000601b42b07ffffffffffffffffff01{c32}0000000209010104{c32}"),
+                format!(
+                    "5344594e5d000601b42b07ffffffffffffffffff01{c32}0000000209010104000000000000{c32}"
+                ),
             ),
             (Packet::Refused(Refusal::OtherFounding), "5344594e02000407".into()),
             (Packet::Refused(Refusal::Restarting), "5344594e02000408".into()),
@@ -374,6 +384,17 @@ mod tests {
             challenge: [0xff; 32],
         };
         assert!(written(&Packet::Hello(largest)).len() <= PACKET_HEADER_BYTES + PACKET_BYTES_MAX);
+        let Hello { from, challenge, .. } = largest;
+        let offer = Offer { version: u16::MAX, from, incarnation: most, store: most, challenge };
+        let past = PeerRecollection { incarnation: most, commits: most, replaced: true };
+        let claim = Claim {
+            founding: Founding::Id(most),
+            knows_store: true,
+            loss_notice: Some(most),
+            relayed: [Some((from, most)); _],
+        };
+        let offer = Packet::OfferWithClaim(offer, past, claim, challenge);
+        assert!(written(&offer).len() <= PACKET_HEADER_BYTES + PACKET_BYTES_MAX);
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub const VERSION_BATCHES: u16 = 5;
 /// The first version in which both sides state their founding.
 pub const VERSION_CLAIMS: u16 = 6;
 /// Limit on a packet's body, and so on the memory of an unauthenticated connection. The largest
-/// hello takes about 100 bytes.
+/// offer takes about 230 bytes.
 pub const PACKET_BYTES_MAX: usize = 256;
 /// Bytes before a packet's body: magic and length.
 pub const PACKET_HEADER_BYTES: usize = 6;

@@ -71,7 +71,7 @@ impl ClaimCheck<'_> {
         } else if theirs.founding == Founding::Unknown {
             identity.meet_unknown_founding()?;
         }
-        theirs.loss_notice.map_or(Ok(()), |notice| identity.receive_loss_notice(notice))?;
+        identity.receive_loss_notices(&theirs)?;
         Ok(identity.is_copy_due().then_some(
             "a peer has accepted a loss without this node's data, so a copy of the store is due",
         ))

@@ -11,7 +11,7 @@
 
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, end_mark::EndMark,
-    identity_file::Hex, journal_rewrite, open::STORE,
+    journal_rewrite, open::STORE,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{
@@ -62,9 +62,9 @@ pub(crate) fn accept_loss_in(
     settle: impl FnOnce() -> Result<(), StoreError>,
 ) -> Result<Option<String>, StoreError> {
     let Some(mut file) = location.load()? else { return Ok(None) };
-    let notice = Hex(file.store.0 ^ file.incarnation);
-    file.losses.issued.retain(|(node, _)| plan.at_risk.iter().all(|it| it.0 != *node));
-    file.losses.issued.extend(plan.at_risk.iter().map(|node| (node.0, notice)));
+    let latest = file.losses.issued.first().map_or(0, |(_, notice)| notice.0);
+    let notice = file.incarnation.max(latest.saturating_add(1));
+    plan.at_risk.iter().for_each(|node| file.losses.issue(*node, notice));
     // The commit alone lets a chain restart, so the notices come first.
     location.save(&file)?;
     // The new bound on used rounds must also exceed that of a lost store, which may already have

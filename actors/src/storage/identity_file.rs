@@ -124,7 +124,7 @@ pub(super) struct StoredFounding {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct LossNotices {
-    /// This node's latest notice for each peer.
+    /// The latest notice for each peer, from any node. The newest is first.
     pub(super) issued: Vec<(u32, Hex)>,
     pub(super) received: Vec<Hex>,
     /// Whether the next start must keep a copy of the store.
@@ -132,6 +132,15 @@ pub(super) struct LossNotices {
 }
 
 impl LossNotices {
+    /// Adds a notice for a peer, unless that peer has a later one.
+    pub(super) fn issue(&mut self, peer: NodeId, notice: u64) {
+        if self.issued.iter().all(|(node, known)| *node != peer.0 || known.0 < notice) {
+            self.issued.retain(|(node, _)| *node != peer.0);
+            self.issued.push((peer.0, Hex(notice)));
+            self.issued.sort_by_key(|(_, notice)| std::cmp::Reverse(notice.0));
+        }
+    }
+
     fn is_empty(&self) -> bool {
         *self == LossNotices::default()
     }

@@ -6,6 +6,7 @@ use super::{
     salvage, set_aside::numbered_entries,
 };
 use crate::settings::SyncMethod;
+use simpledynamo_protocol::ring::NodeId;
 use std::{
     fs::{self, File},
     io,
@@ -46,27 +47,18 @@ fn sync_tree(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-fn is_removed(dir: &Path) -> Result<bool, StoreError> {
-    let Some(IdentitySummary { node, ring, .. }) = IdentitySummary::read(dir)? else {
-        return Ok(false);
-    };
-    Ok(ring.is_some_and(|ring| ring.map().removed.contains(&node)))
-}
-
-/// Locks and opens the kept store at `path`, or the directory of a removed node.
+/// Locks and opens the kept store at `path`, or the directory of one of the `removed` nodes. Returns
+/// `None` for any other path, because opening a store changes it.
 ///
 /// # Errors
-/// The path is no kept store, or the store is damaged or in use.
-pub fn open_kept(path: &Path) -> Result<EngineStore, StoreError> {
+/// The store is damaged or in use.
+pub fn open_kept(path: &Path, removed: &[NodeId]) -> Result<Option<EngineStore>, StoreError> {
     let rows = path.join(STORE);
-    // Opening a store changes it, which only the owner of a node's directory may do.
     let is_kept = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX));
-    if !rows.is_dir() || !(is_kept || is_removed(path)?) {
-        let why = io::Error::other(format!(
-            "it is neither a {PREFIX}N nor the directory of a removed node"
-        ));
-        return Err(StoreError::io(path, "open", why));
+    let is_removed = |identity: IdentitySummary| removed.contains(&identity.node);
+    if !rows.is_dir() || !(is_kept || IdentitySummary::read(path)?.is_some_and(is_removed)) {
+        return Ok(None);
     }
     let dir = DataDir::open(path)?;
-    Ok(EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.with_lock(dir))
+    Ok(Some(EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.with_lock(dir)))
 }

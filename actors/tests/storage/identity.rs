@@ -237,6 +237,22 @@ fn identity_file_that_was_changed_or_cut_is_refused() {
 }
 
 #[test]
+fn a_loss_notice_is_relayed_and_makes_one_copy_due() {
+    let absent = NodeId(5558);
+    let mut relay = open(&location(), &expected());
+    let mut claim = relay.claim(NodeId(5556), 1);
+    claim.relayed[0] = Some((absent, 9));
+    relay.receive_loss_notices(&claim).unwrap();
+    let mut returning = open(&location(), &ExpectedIdentity { node: absent, ..expected() });
+    returning.admit().unwrap();
+    for is_due in [true, false] {
+        returning.receive_loss_notices(&relay.claim(absent, 1)).unwrap();
+        assert_eq!(returning.is_copy_due(), is_due);
+        returning.copy_kept().unwrap();
+    }
+}
+
+#[test]
 fn identity_file_keeps_its_field_names() {
     let dir = tempfile::tempdir().unwrap();
     open_node(dir.path()).identity.meet(NodeId(5556), 3, 4).unwrap();

@@ -1,7 +1,7 @@
 //! `ring apply`: changes the cluster until it is as `cluster.toml` describes it.
 //!
-//! Each edit is an ordinary request, and ends before the next one begins. An interrupted run can be
-//! repeated, because the edits are always derived from the current map.
+//! Each edit is an ordinary request. An interrupted run can be repeated, because the
+//! edits are always derived from the current map.
 
 use super::{
     Failure, RemoteRing,
@@ -43,6 +43,10 @@ pub(super) async fn run(
     let mut edits = file_edits::of_quorums(&file, remote.paths);
     edits.extend(file_edits::between(&ring, &file));
     if edits.is_empty() {
+        if !ring.map().is_at_rest() && !arguments.dry_run {
+            let running = remote.progress().await?;
+            change::wait(remote, &running).await?;
+        }
         return Ok(out::line(format!(
             "the ring has the nodes, zones, weights and replicas of {name}"
         ))?);
@@ -65,6 +69,10 @@ pub(super) async fn run(
     new_nodes
         .iter()
         .try_for_each(|it| out::line(format!("node {} will start on this host", it.id)))?;
+    // The plan of a later step depends on the result of the earlier ones.
+    if let Some(first) = requests.first().filter(|_| new_nodes.is_empty() && !arguments.yes) {
+        change::run(remote, first.clone(), &ChangeOptions::DRY_RUN).await?;
+    }
     if arguments.dry_run {
         return Ok(());
     }
@@ -76,8 +84,12 @@ pub(super) async fn run(
         let arguments = StartArguments { id: node.id, join, ..StartArguments::default() };
         start::start(&file, remote.paths, entities, &arguments).await?;
     }
-    for request in requests {
-        let result = change::run(remote, request, &ChangeOptions::CONFIRMED_AND_AWAITED).await;
+    let mut requests = requests.into_iter().peekable();
+    while let Some(request) = requests.next() {
+        // A zone or weight is merged into the running plan, so that fewer keys move twice.
+        let is_merged =
+            matches!(requests.peek(), Some(RingChange::Zone(..) | RingChange::Weight(..)));
+        let result = change::run(remote, request, &ChangeOptions::confirmed(!is_merged)).await;
         result.inspect_err(|_| {
             out::note("this step has failed, and the earlier ones stay in effect")
         })?;
@@ -88,6 +100,9 @@ pub(super) async fn run(
 /// All additions are one request, and so are all removals, so that fewer keys move twice. `None` if
 /// an edit is impossible.
 fn requests(edits: &[FileEdit]) -> Option<Vec<RingChange>> {
+    if let [FileEdit::Added(new), FileEdit::Dropped(old)] = edits {
+        return Some(vec![RingChange::Replace { old: *old, new: *new, is_forced: false }]);
+    }
     let mut requests = Vec::new();
     for edit in edits {
         let request = match (edit, requests.last_mut()) {
@@ -117,7 +132,7 @@ fn note_other_edits(ring: &Ring, file: &Cluster) {
         if ring.map().removed.contains(&table.id) {
             note(table.id, "was removed, and an id is never reused: delete its table");
         } else if ring.node(table.id).is_some_and(|node| node.addresses != table.addresses) {
-            note(table.id, "has other addresses in the file: they take effect when it restarts");
+            note(table.id, "has other addresses in the file: see \"Addresses\" in docs/hosts.md");
         }
     }
 }

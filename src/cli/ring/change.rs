@@ -43,8 +43,12 @@ pub(super) struct ChangeOptions {
 }
 
 impl ChangeOptions {
-    pub(super) const CONFIRMED_AND_AWAITED: ChangeOptions =
-        ChangeOptions { yes: true, dry_run: false, wait: true, json: false };
+    pub(super) const DRY_RUN: ChangeOptions =
+        ChangeOptions { yes: false, dry_run: true, wait: false, json: false };
+
+    pub(super) fn confirmed(wait: bool) -> ChangeOptions {
+        ChangeOptions { yes: true, dry_run: false, wait, json: false }
+    }
 }
 
 pub(super) async fn run(
@@ -175,7 +179,10 @@ pub(super) fn confirm() -> Result<(), Failure> {
 }
 
 /// Waits until the ring is at rest. Fails if it is then not as planned.
-async fn wait(remote: &mut RemoteRing<'_>, plan: &RingProgress) -> Result<RingProgress, Failure> {
+pub(super) async fn wait(
+    remote: &mut RemoteRing<'_>,
+    plan: &RingProgress,
+) -> Result<RingProgress, Failure> {
     let (mut answered, mut printed) = (Instant::now(), Instant::now());
     let mut advice = None;
     let end = loop {

@@ -35,14 +35,21 @@ pub struct Claim {
     pub founding: Founding,
     /// Whether the sender has recorded the peer's store as one of its cluster.
     pub knows_store: bool,
-    /// Identifies the sender's last `accept-loss` that may overwrite rows of the peer.
+    /// Identifies the last `accept-loss` that may overwrite rows of the peer.
     pub loss_notice: Option<u64>,
+    /// The latest notices for other nodes, which may meet the peer first when they return. No more
+    /// fit into a packet.
+    pub relayed: [Option<(NodeId, u64)>; 6],
 }
 
 impl Claim {
     /// Stands for a peer of a release without claims.
-    pub const OF_OLDER_VERSION: Claim =
-        Claim { founding: Founding::Unknown, knows_store: false, loss_notice: None };
+    pub const OF_OLDER_VERSION: Claim = Claim {
+        founding: Founding::Unknown,
+        knows_store: false,
+        loss_notice: None,
+        relayed: [None; 6],
+    };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,8 +153,8 @@ mod tests {
             (Unknown, false, Empty, [Accept, Accept]),
         ];
         for (founding, knows_store, other, expected) in cases {
-            let one = Claim { founding, knows_store, loss_notice: None };
-            let other = Claim { founding: other, knows_store: true, loss_notice: None };
+            let one = Claim { founding, knows_store, ..Claim::default() };
+            let other = Claim { founding: other, knows_store: true, ..Claim::default() };
             assert_eq!([judge(one, other), judge(other, one)], expected, "{one:?} {other:?}");
         }
     }

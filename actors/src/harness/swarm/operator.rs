@@ -12,6 +12,7 @@ use crate::{
 use simpledynamo_protocol::{
     checker::history::Outcome,
     command::Reply,
+    message::chain::Present,
     node::founding::Founding,
     ring::{
         NodeId,
@@ -135,11 +136,21 @@ impl RecoveryRun {
         for node in self.shuffled().into_iter().filter(|node| *node != intact) {
             self.t.boot(node, node == first || node == second);
         }
+        if self.rng.chance(300) {
+            // To a chain, the intact member then seems silent although it votes.
+            for node in [first, second] {
+                self.t.link(intact, node).only::<Present>().drop(1.0);
+            }
+        }
         for node in [first, second, first, second] {
             if self.rng.chance(400) && !self.t.is_running(intact) {
                 self.t.boot(intact, false);
             }
             self.wait(1_000)?;
+            if self.rng.chance(200) {
+                // The operator still reaches the host.
+                self.t.partition(&[intact]);
+            }
             self.accept_loss(node, is_forced)?;
             let delay = self.rng.below(40);
             self.t.advance(ms(delay))?;
@@ -151,6 +162,7 @@ impl RecoveryRun {
         if !is_forced {
             self.check_reads(false, false)?;
         }
+        self.t.heal();
         self.recover(is_forced)
     }
 

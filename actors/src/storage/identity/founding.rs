@@ -19,7 +19,13 @@ impl Identity {
             [known.store, known.latest_store].contains(&store) || known.former.contains(&store)
         });
         let notice = self.file.losses.issued.iter().find(|(node, _)| *node == peer.0);
-        Claim { founding: self.founding(), knows_store, loss_notice: notice.map(|(_, id)| id.0) }
+        let mut others = self.file.losses.issued.iter().filter(|(node, _)| *node != peer.0);
+        Claim {
+            founding: self.founding(),
+            knows_store,
+            loss_notice: notice.map(|(_, id)| id.0),
+            relayed: std::array::from_fn(|_| others.next().map(|(node, id)| (NodeId(*node), id.0))),
+        }
     }
 
     /// Persists the founding id. Returns whether the node has forgotten its peers, and must close
@@ -56,14 +62,16 @@ impl Identity {
         })
     }
 
-    /// Persists a peer's loss notice. A new one makes a copy of the store due, unless it is blank.
-    pub fn receive_loss_notice(&mut self, notice: u64) -> Result<(), StoreError> {
-        if self.file.losses.received.contains(&Hex(notice)) {
-            return Ok(());
-        }
+    /// Persists a peer's loss notices. A new one for this node makes a copy of its store due, unless
+    /// that is blank.
+    pub fn receive_loss_notices(&mut self, claim: &Claim) -> Result<(), StoreError> {
         self.change(|file| {
-            file.losses.received.push(Hex(notice));
-            file.losses.is_copy_due |= file.member || !file.founding.is_blank;
+            claim.relayed.iter().flatten().for_each(|(node, id)| file.losses.issue(*node, *id));
+            let notice = claim.loss_notice.map(Hex);
+            if let Some(notice) = notice.filter(|it| !file.losses.received.contains(it)) {
+                file.losses.received.push(notice);
+                file.losses.is_copy_due |= file.member || !file.founding.is_blank;
+            }
         })
     }
 

@@ -67,7 +67,9 @@ impl LossAcceptance {
             let others = || range.voters().filter(|node| *node != id);
             let count = |state| others().filter(|node| state_of(*node) == Some(state)).count();
             let has_source = count(ReplicaState::CaughtUp) > 0;
-            let is_outvoted = is_forced && !has_chains && count(ReplicaState::Copying) > 0;
+            let voters = count(ReplicaState::Copying) + count(ReplicaState::CaughtUp);
+            let is_outvoted =
+                is_forced && !has_chains && count(ReplicaState::Copying) > 0 && voters > 1;
             plan.at_risk.extend(others().filter(|node| match state_of(*node) {
                 None => true,
                 Some(ReplicaState::CaughtUp) => is_outvoted,
