@@ -130,7 +130,7 @@ part_build() {
 
 # the README's test command, at full scale
 part_test() {
-    cargo test --workspace
+    cargo test --workspace --no-fail-fast
 }
 
 # the swarm's negative controls

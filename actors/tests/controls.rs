@@ -182,10 +182,10 @@ controls! {
 const OPERATOR_CONTROLS: [(Rule, Replication, u64); 6] = [
     (Rule::FoundingCompared, Replication::Quorum, 0),
     (Rule::FoundingCompared, Replication::Chain, 0),
-    (Rule::LossGuarded, Replication::Quorum, 0),
-    (Rule::RestartNeedsAllMembers, Replication::Chain, 0),
-    (Rule::OutvotedStoreKept, Replication::Quorum, 0),
-    (Rule::OutvotedStoreKept, Replication::Chain, 0),
+    (Rule::LossGuarded, Replication::Quorum, 2),
+    (Rule::RestartNeedsAllMembers, Replication::Chain, 10),
+    (Rule::OutvotedStoreKept, Replication::Quorum, 13),
+    (Rule::OutvotedStoreKept, Replication::Chain, 8),
 ];
 
 #[test]
