@@ -14,7 +14,7 @@ use super::{
 use crate::settings::address::Address;
 use simpledynamo_protocol::{
     node::{
-        founding::{Claim, FoundingVerdict, judge},
+        founding::{FoundingClaim, FoundingVerdict, judge},
         incarnation::PeerRecollection,
     },
     ring::NodeId,
@@ -141,7 +141,7 @@ pub async fn identify<S: AsyncRead + AsyncWrite + Unpin>(
     credentials: &Credentials,
     to: NodeId,
 ) -> Result<PeerIdentity, HandshakeError> {
-    Ok(greet(stream, credentials, to, IDENTIFY_ONLY, |_| Claim::default()).await?.peer)
+    Ok(greet(stream, credentials, to, IDENTIFY_ONLY, |_| FoundingClaim::default()).await?.peer)
 }
 
 /// What the dialer knows once it has authenticated the listener.
@@ -160,7 +160,7 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     credentials: &Credentials,
     to: NodeId,
     connection: u64,
-    claim_for: impl FnOnce(PeerIdentity) -> Claim,
+    claim_for: impl FnOnce(PeerIdentity) -> FoundingClaim,
 ) -> Result<Greeted, HandshakeError> {
     let dialing = Dialing::begin(credentials, to, connection, challenge()?);
     write_packet(stream, &Packet::Hello(dialing.hello)).await?;
@@ -186,7 +186,7 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
 pub async fn accept_hello<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
-    remembers: impl AsyncFnOnce(&Hello) -> Option<(PeerRecollection, Claim)>,
+    remembers: impl AsyncFnOnce(&Hello) -> Option<(PeerRecollection, FoundingClaim)>,
 ) -> Result<(PeerIdentity, u64, Claims), HandshakeError> {
     let Packet::Hello(hello) = read_packet(stream).await? else {
         return refuse(stream, Refusal::OutOfTurn).await;
@@ -202,7 +202,7 @@ async fn offer<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
     hello: Hello,
-    known: Option<(PeerRecollection, Claim)>,
+    known: Option<(PeerRecollection, FoundingClaim)>,
 ) -> Result<Result<(PeerIdentity, u64, Claims), Refusal>, HandshakeError> {
     let offering = match Offering::begin(credentials, hello, challenge()?, known) {
         Ok(offering) => offering,
@@ -314,11 +314,11 @@ mod tests {
             store: u64::MAX,
             challenge: [0xcc; 32],
         };
-        let claim = Claim {
+        let claim = FoundingClaim {
             founding: Founding::Id(9),
             knows_store: true,
             loss_notice: Some(4),
-            ..Claim::default()
+            ..FoundingClaim::default()
         };
         let golden = [
             (
@@ -387,7 +387,7 @@ mod tests {
         let Hello { from, challenge, .. } = largest;
         let offer = Offer { version: u16::MAX, from, incarnation: most, store: most, challenge };
         let past = PeerRecollection { incarnation: most, commits: most, replaced: true };
-        let claim = Claim {
+        let claim = FoundingClaim {
             founding: Founding::Id(most),
             knows_store: true,
             loss_notice: Some(most),

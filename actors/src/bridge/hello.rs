@@ -31,7 +31,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use simpledynamo_protocol::{
-    node::{founding::Claim, incarnation::PeerRecollection},
+    node::{founding::FoundingClaim, incarnation::PeerRecollection},
     ring::NodeId,
 };
 use std::{cell::RefCell, fmt};
@@ -110,17 +110,17 @@ pub enum Packet {
     /// From the listener, since [`VERSION_PAST`]: replaces `HelloBack`.
     Remembered(Offer, PeerRecollection, Proof),
     /// From the listener, since [`VERSION_CLAIMS`]: replaces `Remembered`.
-    OfferWithClaim(Offer, PeerRecollection, Claim, Proof),
+    OfferWithClaim(Offer, PeerRecollection, FoundingClaim, Proof),
     /// From the dialer, since [`VERSION_CLAIMS`]: replaces `Proof`.
-    ProofWithClaim(Claim, Proof),
+    ProofWithClaim(FoundingClaim, Proof),
 }
 
 /// The claims of one handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
-    pub own: Claim,
+    pub own: FoundingClaim,
     /// `None` before [`VERSION_CLAIMS`].
-    pub theirs: Option<Claim>,
+    pub theirs: Option<FoundingClaim>,
 }
 
 /// Why a peer is refused. `Display` gives the log text, with advice.
@@ -265,7 +265,7 @@ struct Transcript {
     /// What the listener remembers of the dialer; the default before [`VERSION_PAST`].
     past: PeerRecollection,
     /// The listener's claim.
-    claim: Claim,
+    claim: FoundingClaim,
 }
 
 /// The author of a proof. The labels have equal length and the rest is self-delimiting, so the HMAC
@@ -273,7 +273,7 @@ struct Transcript {
 #[derive(Clone, Copy)]
 enum Role {
     /// The dialer's proof also covers its own claim.
-    Dialer(Claim),
+    Dialer(FoundingClaim),
     Listener,
 }
 
@@ -358,7 +358,7 @@ impl Offering {
         credentials: &Credentials,
         hello: Hello,
         challenge: Challenge,
-        known: Option<(PeerRecollection, Claim)>,
+        known: Option<(PeerRecollection, FoundingClaim)>,
     ) -> Result<Offering, Refusal> {
         let version = hello.version_max.min(VERSION_MAX);
         if version < hello.version_min.max(VERSION_MIN) {
@@ -397,7 +397,7 @@ impl Offering {
     /// send.
     pub fn check(
         &self,
-        claim: Option<Claim>,
+        claim: Option<FoundingClaim>,
         proof: &Proof,
     ) -> Result<(PeerIdentity, u64), Refusal> {
         let Hello { from, store, incarnation, connection, .. } = self.transcript.hello;
@@ -432,7 +432,7 @@ pub fn looks_like(first: [u8; 4]) -> &'static str {
 mod tests {
     use super::*;
 
-    const CLAIM: Claim = Claim::OF_OLDER_VERSION;
+    const CLAIM: FoundingClaim = FoundingClaim::OF_OLDER_VERSION;
     const CLAIMS: Claims = Claims { own: CLAIM, theirs: Some(CLAIM) };
 
     fn node(id: u32, secret: &str) -> Credentials {
@@ -444,7 +444,7 @@ mod tests {
     }
 
     /// Returns what the listener remembers of nodes 1 and 2, and `None` for any other dialer.
-    fn remembers(hello: &Hello) -> Option<(PeerRecollection, Claim)> {
+    fn remembers(hello: &Hello) -> Option<(PeerRecollection, FoundingClaim)> {
         let past = PeerRecollection { incarnation: 300, commits: 7, replaced: true };
         [1, 2].contains(&hello.from.0).then_some((past, CLAIM))
     }
@@ -529,7 +529,7 @@ mod tests {
 
         let Transcript { offer, past, .. } = offering.transcript;
         let (proof, _) = dialing.answer(&offer, past, CLAIMS, &offering.proof).unwrap();
-        let forged = Claims { theirs: Some(Claim::default()), ..CLAIMS };
+        let forged = Claims { theirs: Some(FoundingClaim::default()), ..CLAIMS };
         assert_eq!(dialing.answer(&offer, past, forged, &offering.proof), Err(Refusal::BadProof));
         assert_eq!(offering.check(forged.theirs, &proof), Err(Refusal::BadProof));
         assert_eq!(offering.check(None, &proof), Err(Refusal::OutOfTurn));

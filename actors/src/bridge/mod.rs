@@ -46,7 +46,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use peer_addresses::PeerAddresses;
 use simpledynamo_protocol::{
     message::{Message, MessageClass},
-    node::{founding::Claim, incarnation::PeerRecollection},
+    node::{founding::FoundingClaim, incarnation::PeerRecollection},
     ring::{NodeId, Ring},
     time::WallMillis,
 };
@@ -89,7 +89,7 @@ pub trait Inbound: 'static {
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64>;
 
     /// Returns this node's claim for a handshake with `peer`.
-    fn claim(&self, peer: PeerIdentity) -> Claim;
+    fn claim(&self, peer: PeerIdentity) -> FoundingClaim;
 
     /// Decides on an authenticated peer by its claim, before any message is exchanged.
     fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal>;
@@ -293,7 +293,7 @@ impl Inbound for Redialing {
         self.inbound.newer_incarnation(peer)
     }
 
-    fn claim(&self, peer: PeerIdentity) -> Claim {
+    fn claim(&self, peer: PeerIdentity) -> FoundingClaim {
         self.inbound.claim(peer)
     }
 

@@ -2,14 +2,20 @@
 
 use super::{Rule, is_broken};
 use simpledynamo_protocol::{
-    node::founding::{Claim, FoundingVerdict},
+    node::founding::{FoundingClaim, FoundingVerdict},
     ring::loss::{LossAcceptance, OtherReplicas},
 };
 
-pub(crate) fn claim_check(verdict: FoundingVerdict, theirs: Claim) -> (FoundingVerdict, Claim) {
+pub(crate) fn claim_check(
+    verdict: FoundingVerdict,
+    theirs: FoundingClaim,
+) -> (FoundingVerdict, FoundingClaim) {
     let is_ignored = verdict == FoundingVerdict::Refuse && is_broken(Rule::FoundingCompared);
     let loss_notice = theirs.loss_notice.filter(|_| !is_broken(Rule::OutvotedStoreKept));
-    (if is_ignored { FoundingVerdict::Accept } else { verdict }, Claim { loss_notice, ..theirs })
+    (
+        if is_ignored { FoundingVerdict::Accept } else { verdict },
+        FoundingClaim { loss_notice, ..theirs },
+    )
 }
 
 pub(crate) fn loss_guard(

@@ -9,7 +9,7 @@ use crate::{
     storage::{Identity, StoreError, fatal::Fatal},
 };
 use simpledynamo_protocol::{
-    node::founding::{Claim, Founding, FoundingVerdict, PeerFounding, judge},
+    node::founding::{Founding, FoundingClaim, FoundingVerdict, PeerFounding, judge},
     ring::Ring,
 };
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -24,7 +24,7 @@ pub(super) struct ClaimCheck<'a> {
 
 impl ClaimCheck<'_> {
     pub(super) fn run(&self, claims: Claims) -> Result<(), Refusal> {
-        let theirs = claims.theirs.unwrap_or(Claim::OF_OLDER_VERSION);
+        let theirs = claims.theirs.unwrap_or(FoundingClaim::OF_OLDER_VERSION);
         // Another handshake may have given this node an id since it sent its claim.
         let verdict = judge(self.identity().claim(self.peer.id, self.peer.store), theirs);
         #[cfg(feature = "broken-rules")]
@@ -60,7 +60,7 @@ impl ClaimCheck<'_> {
     fn persist(
         &self,
         verdict: FoundingVerdict,
-        theirs: Claim,
+        theirs: FoundingClaim,
     ) -> Result<Option<&'static str>, StoreError> {
         let mut identity = self.identity();
         if let FoundingVerdict::Adopt(id) = verdict {

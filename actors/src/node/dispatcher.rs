@@ -15,7 +15,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
-    node::{founding::Claim, incarnation::PeerRecollection},
+    node::{founding::FoundingClaim, incarnation::PeerRecollection},
     ring::{NodeId, Ring},
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -155,7 +155,7 @@ impl Inbound for Dispatcher {
         self.identity().peer(peer.id)?.later_than(peer.store, peer.incarnation)
     }
 
-    fn claim(&self, peer: PeerIdentity) -> Claim {
+    fn claim(&self, peer: PeerIdentity) -> FoundingClaim {
         self.identity().claim(peer.id, peer.store)
     }
 

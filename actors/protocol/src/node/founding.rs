@@ -2,7 +2,7 @@
 //!
 //! A cluster that was restored from a backup has the node ids and the secret of its predecessor.
 //! Each *founding*, a first start on empty directories, therefore gets a random id. Both sides of a
-//! handshake state theirs in a [`Claim`], and [`judge`] decides whether they may exchange messages.
+//! handshake state theirs in a [`FoundingClaim`], and [`judge`] decides whether they are peers.
 //!
 //! The node with the lowest id chooses the founding id, once every peer has stated that it has
 //! none. A cluster of an earlier release gets its id in the same way, when its upgrade is complete.
@@ -31,7 +31,7 @@ impl Founding {
 
 /// A node's statement about its data directory, made to one peer in a handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct FoundingClaim {
     pub founding: Founding,
     /// Whether the sender has recorded the peer's store as one of its cluster.
     pub knows_store: bool,
@@ -42,9 +42,9 @@ pub struct Claim {
     pub relayed: [Option<(NodeId, u64)>; 6],
 }
 
-impl Claim {
+impl FoundingClaim {
     /// Stands for a peer of a release without claims.
-    pub const OF_OLDER_VERSION: Claim = Claim {
+    pub const OF_OLDER_VERSION: FoundingClaim = FoundingClaim {
         founding: Founding::Unknown,
         knows_store: false,
         loss_notice: None,
@@ -62,7 +62,7 @@ pub enum FoundingVerdict {
 
 /// Decides on a peer. Either both sides refuse, or neither does.
 #[must_use]
-pub fn judge(own: Claim, theirs: Claim) -> FoundingVerdict {
+pub fn judge(own: FoundingClaim, theirs: FoundingClaim) -> FoundingVerdict {
     use Founding::{Empty, Id, Unknown};
     match (own.founding, theirs.founding) {
         (Id(one), Id(other)) if one != other => FoundingVerdict::Refuse,
@@ -153,8 +153,9 @@ mod tests {
             (Unknown, false, Empty, [Accept, Accept]),
         ];
         for (founding, knows_store, other, expected) in cases {
-            let one = Claim { founding, knows_store, ..Claim::default() };
-            let other = Claim { founding: other, knows_store: true, ..Claim::default() };
+            let one = FoundingClaim { founding, knows_store, ..FoundingClaim::default() };
+            let other =
+                FoundingClaim { founding: other, knows_store: true, ..FoundingClaim::default() };
             assert_eq!([judge(one, other), judge(other, one)], expected, "{one:?} {other:?}");
         }
     }

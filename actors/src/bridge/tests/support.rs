@@ -17,7 +17,7 @@ use crate::{
 use simpledynamo_protocol::{
     command::Command,
     message::{Alive, Message, Probe, Request, RpcId},
-    node::{founding::Claim, incarnation::PeerRecollection},
+    node::{founding::FoundingClaim, incarnation::PeerRecollection},
     record::dedup::OpId,
     ring::{NodeId, Ring},
     time::WallMillis,
@@ -315,8 +315,8 @@ impl Inbound for Inbox {
         self.0.later.get().filter(|later| *later > peer.incarnation)
     }
 
-    fn claim(&self, _: PeerIdentity) -> Claim {
-        Claim::default()
+    fn claim(&self, _: PeerIdentity) -> FoundingClaim {
+        FoundingClaim::default()
     }
 
     fn check_claims(&self, _: PeerIdentity, _: Claims) -> Result<(), Refusal> {

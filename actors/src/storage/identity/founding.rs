@@ -1,8 +1,8 @@
-//! The durable state behind a node's [`Claim`]: its founding id and its loss notices.
+//! The durable state behind a node's [`FoundingClaim`]: its founding id and its loss notices.
 
 use super::{Hex, Identity, StoreError};
 use simpledynamo_protocol::{
-    node::founding::{Claim, Founding},
+    node::founding::{Founding, FoundingClaim},
     ring::NodeId,
 };
 
@@ -14,13 +14,13 @@ impl Identity {
 
     /// The claim for `peer`, whose store has the id `store`.
     #[must_use]
-    pub fn claim(&self, peer: NodeId, store: u64) -> Claim {
+    pub fn claim(&self, peer: NodeId, store: u64) -> FoundingClaim {
         let knows_store = self.peer(peer).is_some_and(|known| {
             [known.store, known.latest_store].contains(&store) || known.former.contains(&store)
         });
         let notice = self.file.losses.issued.iter().find(|(node, _)| *node == peer.0);
         let mut others = self.file.losses.issued.iter().filter(|(node, _)| *node != peer.0);
-        Claim {
+        FoundingClaim {
             founding: self.founding(),
             knows_store,
             loss_notice: notice.map(|(_, id)| id.0),
@@ -64,7 +64,7 @@ impl Identity {
 
     /// Persists a peer's loss notices. A new one for this node makes a copy of its store due, unless
     /// that is blank.
-    pub fn receive_loss_notices(&mut self, claim: &Claim) -> Result<(), StoreError> {
+    pub fn receive_loss_notices(&mut self, claim: &FoundingClaim) -> Result<(), StoreError> {
         self.change(|file| {
             claim.relayed.iter().flatten().for_each(|(node, id)| file.losses.issue(*node, *id));
             let notice = claim.loss_notice.map(Hex);

@@ -74,8 +74,8 @@ impl LossAcceptance {
                 None => true,
                 Some(ReplicaState::CaughtUp) => is_outvoted,
                 Some(ReplicaState::Copying) => is_outvoted || (has_chains && !has_source),
-                // A chain may continue from a former member, whose rows are older.
-                Some(ReplicaState::Learning) => has_chains || !has_source,
+                // A learner drops the rows that the voters lack, once they are a quorum.
+                Some(ReplicaState::Learning) => voters > 0,
             }));
             plan.chains.extend(has_chains.then_some((range.id, is_forced && !has_source)));
         }
