@@ -448,7 +448,7 @@ fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() 
     refused(&nodes, "node 1 --config sha1.toml", "placement: slots -> sha1");
     fs::remove_dir_all(nodes.dir.path().join("data")).unwrap();
     nodes.run("restore all.rdb --offline").unwrap();
-    refused(&nodes, "node 1 --config sha1.toml", "with slots");
+    refused(&nodes, "node 1 --config sha1.toml", "placement: slots -> sha1");
     IDS.iter().for_each(|id| nodes.start(id));
     check_keys(&nodes, "2", 0);
 }
