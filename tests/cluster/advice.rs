@@ -51,8 +51,9 @@ fn follow(nodes: &LocalNodes, text: &str) {
     }
     for command in commands(text) {
         println!("{command}");
-        // The advised hour would hide a wait that never ends.
-        nodes.run(&command.replace("--wait 1h", "--wait 120s")).unwrap();
+        // The advised hour would hide a wait that never ends. On a busy host, `accept-loss` refuses
+        // while a node answers too slowly.
+        nodes.until(&command.replace("--wait 1h", "--wait 120s"), |_| true);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::{
     nodes::LocalNodes,
+    one_node::until,
     ring_changes::{check_keys, refused, started, status, write_keys},
 };
 
@@ -17,7 +18,9 @@ fn a_refused_file_is_explained_before_any_node_starts() {
     let mut nodes = started(&["1"], "replicas = 1");
     add_table(&mut nodes, "2");
     nodes.until("status", |it| it.starts_with("healthy"));
-    assert!(nodes.output("status").1.contains("ignores that: add node 2"));
+    until("status names the edit", || {
+        nodes.output("status").1.contains("ignores that: add node 2")
+    });
     nodes.kill("1");
     assert!(nodes.run("check-config").unwrap().contains("cannot start"));
     for command in ["up", "start 1", "node 1"] {

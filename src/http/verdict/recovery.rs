@@ -26,9 +26,11 @@ impl RecoveryAdvice<'_> {
         }
         let safe = blocked().filter(|node| self.others(node.id) == OtherReplicas::SafeToAccept);
         let Some(node) = safe.min_by_key(|node| Reverse(node.page.map(|page| page.rows))) else {
-            // Another node is catching up, and a second loss may have to be accepted afterward.
+            // A loss may have to be accepted later, when another node has caught up or reported.
             let status = (self.command)("status");
-            return blocked().next().map(|_| format!("wait, and run `{status}` again"));
+            let learners = self.nodes.iter().filter(|it| it.condition == NodeCondition::Learning);
+            let may_block = learners.count() > 1 || blocked().next().is_some();
+            return may_block.then(|| format!("wait, and run `{status}` again"));
         };
         let steps = self.while_stopped(node.id, &format!("accept-loss {}", node.id));
         Some(format!("to continue with the remaining data, {steps}"))
