@@ -96,13 +96,14 @@ fn check_data(nodes: &LocalNodes) {
 
 fn recovers(replication: &str, faults: &[Fault], is_moving: bool) {
     println!("{replication}, {faults:?}, moving: {is_moving}");
+    // The disks must outlast the nodes, which are found by their pid files.
+    let mut disks = Vec::new();
     let mut nodes = filled(replication);
     if is_moving {
         join(&mut nodes, "4");
         nodes.run("ring add 4 --yes").unwrap();
     }
     IDS.iter().take(faults.len()).for_each(|id| nodes.kill(id));
-    let mut disks = Vec::new();
     for (id, fault) in IDS.iter().zip(faults) {
         match fault {
             Fault::Dead => {}
