@@ -101,21 +101,24 @@ async fn no_message_follows_the_unsubscribe_reply() {
 async fn the_slow_log_keeps_the_newest_slow_commands() {
     let server = TestServer::start(settings()).await;
     let mut client = server.connect().await;
+    // The fake node only reports its durations. No real command may reach the threshold.
+    client.expect("CONFIG SET slowlog-log-slower-than 100000000", "+OK\r\n").await;
     client.expect("GET fast", "$-1\r\n").await;
     client.expect("SLOWLOG LEN", ":0\r\n").await;
     client.expect("CLIENT SETNAME me", "+OK\r\n").await;
-    server.state.borrow_mut().takes = Duration::from_micros(10_000);
+    server.state.borrow_mut().takes = Duration::from_secs(100);
     client.expect(&format!("SET a {}", "v".repeat(130)), "+OK\r\n").await;
-    server.state.borrow_mut().takes = Duration::from_micros(9_999);
+    server.state.borrow_mut().takes = Duration::from_micros(99_999_999);
     client.expect("GET b", "$-1\r\n").await;
     let peer = client.stream.local_addr().unwrap().to_string();
     let log = client.ask("SLOWLOG GET").await;
     assert!(log.starts_with("*1\r\n*6\r\n:0\r\n:"), "{log}");
     let value = format!("{}... (2 more bytes)", "v".repeat(128));
-    let args = format!(":10000\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n${}\r\n{value}\r\n", value.len());
+    let args =
+        format!(":100000000\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n${}\r\n{value}\r\n", value.len());
     let origin = format!("${}\r\n{peer}\r\n$2\r\nme\r\n", peer.len());
     assert!(log.ends_with(&format!("{args}{origin}")), "{log}");
-    client.expect("CONFIG SET slowlog-max-len 2 slowlog-log-slower-than 9000", "+OK\r\n").await;
+    client.expect("CONFIG SET slowlog-max-len 2 slowlog-log-slower-than 90000000", "+OK\r\n").await;
     for key in ["x", "y", "z"] {
         client.expect(&format!("GET {key}"), "$-1\r\n").await;
     }
@@ -137,26 +140,28 @@ async fn the_slow_log_keeps_the_newest_slow_commands() {
 async fn latency_events_are_the_slow_commands() {
     let server = TestServer::start(settings()).await;
     let mut client = server.connect().await;
-    server.state.borrow_mut().takes = Duration::from_millis(30);
+    server.state.borrow_mut().takes = Duration::from_secs(30);
     client.expect("GET a", "$-1\r\n").await;
     client.expect("LATENCY LATEST", "*0\r\n").await;
     assert!(client.ask("LATENCY DOCTOR").await.contains("latency-monitor-threshold"));
-    client.expect("CONFIG SET latency-monitor-threshold 30", "+OK\r\n").await;
+    client.expect("CONFIG SET latency-monitor-threshold 30000", "+OK\r\n").await;
     client.expect("GET a", "$-1\r\n").await;
-    server.state.borrow_mut().takes = Duration::from_millis(29);
+    server.state.borrow_mut().takes = Duration::from_millis(29_999);
     client.expect("GET a", "$-1\r\n").await;
     let latest = client.ask("LATENCY LATEST").await;
     assert!(latest.starts_with("*1\r\n*4\r\n$12\r\nfast-command\r\n:"), "{latest}");
-    assert!(latest.ends_with(":30\r\n:30\r\n"), "{latest}");
+    assert!(latest.ends_with(":30000\r\n:30000\r\n"), "{latest}");
     let history = client.ask("LATENCY HISTORY fast-command").await;
-    assert!(history.starts_with("*1\r\n*2\r\n:") && history.ends_with(":30\r\n"), "{history}");
+    assert!(history.starts_with("*1\r\n*2\r\n:") && history.ends_with(":30000\r\n"), "{history}");
     client.expect("LATENCY HISTORY command", "*0\r\n").await;
     client.expect("LATENCY GRAPH foo", "-ERR No samples available for event 'foo'\r\n").await;
-    assert!(client.ask("LATENCY GRAPH fast-command").await.contains("high 30 ms"));
-    assert!(client.ask("LATENCY DOCTOR").await.contains("fast-command: 1 latency spikes, 30 ms"));
+    assert!(client.ask("LATENCY GRAPH fast-command").await.contains("high 30000 ms"));
+    assert!(
+        client.ask("LATENCY DOCTOR").await.contains("fast-command: 1 latency spikes, 30000 ms")
+    );
     client.expect("LATENCY RESET command", ":0\r\n").await;
     client.expect("LATENCY RESET", ":1\r\n").await;
-    let histogram = "*2\r\n$3\r\nget\r\n*4\r\n$5\r\ncalls\r\n:3\r\n$14\r\nhistogram_usec\r\n*2\r\n:32768\r\n:3\r\n";
+    let histogram = "*2\r\n$3\r\nget\r\n*4\r\n$5\r\ncalls\r\n:3\r\n$14\r\nhistogram_usec\r\n*2\r\n:33554432\r\n:3\r\n";
     client.expect("LATENCY HISTOGRAM get nosuch", histogram).await;
 }
 
