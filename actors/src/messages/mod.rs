@@ -203,6 +203,12 @@ pub struct CountKeys {
     pub ranges: Option<Vec<RangeId>>,
 }
 
+/// Front end → scan: like [`CountKeys`], but lists the keys of ranges whose replicas disagree.
+#[doc(hidden)]
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "Result<KeyCounts, Reason>")]
+pub struct CountKeysVerified(pub CountKeys);
+
 /// Front end → replica: reads this node's record of a key, without a quorum.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Option<Record>")]
@@ -432,6 +438,8 @@ pub struct NodeHandle {
     pub chosen: Recipient<ExportKeys>,
     /// Counts the cluster's keys.
     pub count: Recipient<CountKeys>,
+    #[doc(hidden)]
+    pub count_verified: Recipient<CountKeysVerified>,
     /// Serves backups.
     pub snapshots: Recipient<AskSnapshot>,
     /// Reads a local record.

@@ -5,7 +5,7 @@ use simpledynamo_actors::{
         Cluster, Config, Failure, Faults, Mix, RingChange, Sim, ms, seed_or,
         swarm::{Case, Figures},
     },
-    messages::CountKeys,
+    messages::{CountKeys, CountKeysVerified},
     settings::Replication,
 };
 use simpledynamo_protocol::{
@@ -295,6 +295,31 @@ fn a_change_is_paused_aborted_and_overtaken() -> Result<(), Failure> {
     t.until_ring_rests()?;
     assert!(t.ring().node(NodeId(5556)).is_none());
     finish(t)
+}
+
+#[test]
+fn a_verified_count_omits_the_deleted_keys_of_a_lagging_replica() -> Result<(), Failure> {
+    let mut t = Config::new(8).start();
+    for number in 0..30 {
+        t.client(5554).set(&format!("k{number}"), "v")?;
+    }
+    t.advance(ms(100))?;
+    t.partition(&[5556]);
+    for number in 7..30 {
+        t.client(5554).del(&format!("k{number}"))?;
+    }
+    t.crash(5556);
+    t.heal();
+    t.restart(5556).keep_disk();
+    t.until_serving()?;
+    let (estimate, verified) = t.inside(NodeId(5556), |node| async move {
+        let estimate = node.count.send(CountKeys { ranges: None });
+        let verified = node.count_verified.send(CountKeysVerified(CountKeys { ranges: None }));
+        Some((estimate.await.ok()?.ok()?, verified.await.ok()?.ok()?))
+    })?;
+    assert!(estimate[0].live > 7, "no replica lags");
+    assert_eq!(verified[0].live, 7);
+    Ok(())
 }
 
 #[test]

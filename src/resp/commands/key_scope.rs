@@ -5,7 +5,7 @@
 
 use super::{Call, Failure, keyspace};
 use crate::resp::state::Shared;
-use simpledynamo_actors::messages::{CountKeys, Page, errors};
+use simpledynamo_actors::messages::{CountKeys, CountKeysVerified, Page, errors};
 use simpledynamo_protocol::{
     register::counts::KeyCounts,
     ring::{RangeId, Ring},
@@ -49,7 +49,8 @@ impl KeyScope {
     }
 
     pub(super) async fn count(self) -> Result<KeyCounts, Failure> {
-        match self.shared.node.count.send(CountKeys { ranges: self.ranges }).await {
+        let request = CountKeysVerified(CountKeys { ranges: self.ranges });
+        match self.shared.node.count_verified.send(request).await {
             Ok(counts) => counts.map_err(|reason| errors::not_applied(None, reason)),
             Err(_) => Err(errors::STOPPING),
         }

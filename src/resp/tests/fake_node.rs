@@ -9,10 +9,11 @@ use simpledynamo_actors::{
     flow::Reader,
     messages::{
         AcquireLease, AddJobWorker, AskRingProgress, AskSnapshot, AskStatus, AskTable, AskTraffic,
-        Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, Execute, ExportKeys, ExportPage,
-        Liveness, LocalGet, LocalPage, LocalRows, Member, MessageBatch, MessageBatcher, NodeHandle,
-        Page, Phase, ProbePeers, RequestStats, RingError, RingLinks, RingPlan, RouteNotification,
-        ScanPage, SendToPeers, Status, Table, Traffic, TransactionDeps, Verdict,
+        Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, CountKeysVerified, Execute,
+        ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, MessageBatch,
+        MessageBatcher, NodeHandle, Page, Phase, ProbePeers, RequestStats, RingError, RingLinks,
+        RingPlan, RouteNotification, ScanPage, SendToPeers, Status, Table, Traffic,
+        TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -156,6 +157,7 @@ impl FakeNode {
             scan: address.clone().recipient(),
             chosen: address.clone().recipient(),
             count: address.clone().recipient(),
+            count_verified: address.clone().recipient(),
             snapshots: address.clone().recipient(),
             local_get: address.clone().recipient(),
             local_page: address.clone().recipient(),
@@ -313,6 +315,13 @@ impl Handler<ExportKeys> for FakeNode {
             }
         }
         Ok(ExportPage { chosen, needs_quorum_read, next: found.next().map(|(at, _)| at) })
+    }
+}
+
+impl Handler<CountKeysVerified> for FakeNode {
+    type Result = <Self as Handler<CountKeys>>::Result;
+    fn handle(&mut self, request: CountKeysVerified, ctx: &mut Self::Context) -> Self::Result {
+        self.handle(request.0, ctx)
     }
 }
 

@@ -10,13 +10,14 @@
 //! with a node's position (one in 2⁶¹ for five nodes), and belongs to the following range, is not
 //! listed.
 
+mod count;
 mod export;
 
 use crate::{
     bridge::BridgeSender,
     common::{clock::Clock, current_ring::CurrentRing, shards::Shards},
     flow::Cause,
-    messages::{Completed, CountKeys, Execute, FromNode, Page, ScanPage, Verdict},
+    messages::{Completed, Execute, FromNode, Page, ScanPage, Verdict},
     replica::Replica,
     transaction::Transactions,
 };
@@ -26,11 +27,8 @@ use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::{frame::Frame, value::intent::LOCKED_PRESENT};
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
-    message::{
-        self, AskCounts, AskDigests, AskList, Digests, Listed, RangeCounts, Reason, Row, RpcId,
-    },
+    message::{self, AskCounts, AskList, Digests, Listed, RangeCounts, Reason, Row, RpcId},
     record::{Key, ballot::Stamp},
-    register::counts::{self, KeyCounts},
     ring::{
         NodeId, Position, RangeId, Ring,
         quorum::{Quorum, quorum_size},
@@ -307,36 +305,6 @@ impl Handler<ScanPage> for Scan {
             keys.sort_by_cached_key(|key| Position::of(key));
             let next = merged.next.or_else(|| to.checked_add(1));
             Ok(Page { keys, next })
-        })
-    }
-}
-
-impl Handler<CountKeys> for Scan {
-    type Result = ResponseFuture<Result<KeyCounts, Reason>>;
-
-    fn handle(&mut self, count: CountKeys, ctx: &mut Context<Self>) -> Self::Result {
-        self.refresh_ring();
-        let (needed, ranges, before) = (self.config.read_quorum, &count.ranges, self.rpc);
-        let queries: Vec<_> = self
-            .ring
-            .ranges()
-            .filter(|range| ranges.as_ref().is_none_or(|ranges| ranges.contains(range)))
-            .map(|range| self.open_query(range, needed, |rpc| AskDigests { rpc, range }.into()))
-            .collect();
-        self.send_all(self.queries.iter().filter(|(rpc, _)| **rpc > before).map(|(_, it)| it));
-        repeated_after_move(ctx, count, async move {
-            let mut all = KeyCounts::default();
-            for query in queries {
-                let answers = query.await.map_err(|_| Reason::NoQuorum)??;
-                let per_replica = answers.iter().filter_map(|answer| match answer {
-                    message::Message::Digests(digests) => {
-                        Some(counts::decode_counts(digests.live, &digests.buckets))
-                    }
-                    _ => None,
-                });
-                all = counts::add_counts(&all, &counts::merge_replicas(per_replica));
-            }
-            Ok(all)
         })
     }
 }

@@ -1,0 +1,108 @@
+//! Key counts: adds up the counters of each range's read quorum.
+//!
+//! If two counters differ, one replica lacks a write or a deletion, and only a listing can tell
+//! which. Without a listing, the larger count stands.
+
+use super::{Scan, repeated_after_move};
+use crate::messages::{CountKeys, CountKeysVerified, Page, ScanPage};
+use actix::{Addr, AsyncContext, Context, Handler, ResponseFuture};
+use simpledynamo_data::value::database::Database;
+use simpledynamo_protocol::{
+    message::{AskDigests, Message, Reason},
+    register::counts::{self, KeyCounts},
+    ring::{RangeId, Ring},
+};
+
+/// The most rows that one count lists. Under steady writes some counters always differ.
+const LISTED_ROWS_MAX: u64 = 16 * 1024;
+const PAGE_ROWS: u32 = 1024;
+
+impl Handler<CountKeys> for Scan {
+    type Result = ResponseFuture<Result<KeyCounts, Reason>>;
+
+    fn handle(&mut self, request: CountKeys, ctx: &mut Context<Self>) -> Self::Result {
+        let counts = self.count(&request, 0, ctx.address());
+        repeated_after_move(ctx, request, counts)
+    }
+}
+
+impl Handler<CountKeysVerified> for Scan {
+    type Result = ResponseFuture<Result<KeyCounts, Reason>>;
+
+    fn handle(&mut self, request: CountKeysVerified, ctx: &mut Context<Self>) -> Self::Result {
+        let counts = self.count(&request.0, LISTED_ROWS_MAX, ctx.address());
+        repeated_after_move(ctx, request, counts)
+    }
+}
+
+impl Scan {
+    fn count(
+        &mut self,
+        CountKeys { ranges }: &CountKeys,
+        rows_left: u64,
+        scan: Addr<Scan>,
+    ) -> impl Future<Output = Result<KeyCounts, Reason>> + use<> {
+        self.refresh_ring();
+        let (needed, before) = (self.config.read_quorum, self.rpc);
+        let queries: Vec<_> = (self.ring.ranges())
+            .filter(|range| ranges.as_ref().is_none_or(|ranges| ranges.contains(range)))
+            .map(|range| {
+                (range, self.open_query(range, needed, |rpc| AskDigests { rpc, range }.into()))
+            })
+            .collect();
+        self.send_all(self.queries.iter().filter(|(rpc, _)| **rpc > before).map(|(_, it)| it));
+        let mut recount = Recount { scan, ring: self.ring.clone(), rows_left };
+        async move {
+            let mut all = KeyCounts::default();
+            for (range, query) in queries {
+                let answers = query.await.map_err(|_| Reason::NoQuorum)??;
+                let mut reports = answers.iter().filter_map(|answer| match answer {
+                    Message::Digests(it) => Some(counts::decode_counts(it.live, &it.buckets)),
+                    _ => None,
+                });
+                let mut merged = counts::merge_replicas(reports.clone());
+                if reports.any(|report| report.map(|it| it.live) != merged.map(|it| it.live)) {
+                    merged = recount.range(range, merged).await?;
+                }
+                all = counts::add_counts(&all, &merged);
+            }
+            Ok(all)
+        }
+    }
+}
+
+struct Recount {
+    scan: Addr<Scan>,
+    ring: Ring,
+    rows_left: u64,
+}
+
+impl Recount {
+    /// Counts the live keys of a range by listing them. Returns `estimate` if they are too many.
+    async fn range(&mut self, range: RangeId, estimate: KeyCounts) -> Result<KeyCounts, Reason> {
+        if estimate.iter().map(|count| count.live).sum::<u64>() > self.rows_left {
+            return Ok(estimate);
+        }
+        let mut listed = estimate.map(|count| counts::KeyCount { live: 0, ..count });
+        for (first, last, _) in self.ring.segments().into_iter().filter(|(.., it)| *it == range) {
+            let mut position = Some(first);
+            while let Some(from) = position {
+                if self.rows_left == 0 {
+                    return Ok(estimate);
+                }
+                let page = self.scan.send(ScanPage { from, rows: PAGE_ROWS }).await;
+                let Page { keys, next } = page.map_err(|_| Reason::NoQuorum)??;
+                position = next.filter(|next| *next <= last);
+                // A full page may consist of tombstones.
+                let rows = if position.is_some() { PAGE_ROWS.into() } else { keys.len() as u64 };
+                self.rows_left = self.rows_left.saturating_sub(rows);
+                for key in &keys {
+                    if let Some(count) = listed.get_mut(Database::of(key).0.number()) {
+                        count.live += 1;
+                    }
+                }
+            }
+        }
+        Ok(listed)
+    }
+}
