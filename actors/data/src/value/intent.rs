@@ -3,7 +3,7 @@
 //! Each key votes once on a transaction attempt. A yes stores an *intent* with the key's new
 //! contents, and a no can be recorded as a refusal. An attempt is committed exactly when all its
 //! keys have voted yes. Any request that finds an intent can therefore determine the outcome and
-//! finish the transaction. docs/protocol.md has the rules and the correctness argument.
+//! finish the transaction. docs/protocol/transactions.md has the rules and their reasons.
 
 use crate::value::{Datum, Key, WallMillis};
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 //!
 //! The nodes hold their commits at one moment, and each takes a snapshot of its store. Together the
 //! snapshots are a *cut*: the disks that a power failure at that moment would have left. A backup
-//! reads from them what the cluster would have recovered. `docs/protocol.md` has the argument.
+//! reads from them what the cluster would have recovered. See `docs/protocol/backups.md`.
 //!
 //! | module | subject |
 //! |---|---|

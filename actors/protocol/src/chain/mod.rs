@@ -16,7 +16,7 @@
 //! | `learner` | regaining the vote after the loss of a store |
 //! | `handover` | moving a chain to the nodes of a new ring map |
 //!
-//! Invariants, each with a negative control (`docs/protocol.md` has the full argument):
+//! Invariants, each with a negative control (`docs/protocol/chains.md` has the full argument):
 //! 1. A range has one chain per epoch, and a node never returns to an earlier epoch.
 //! 2. For each key, a member durably holds a state at least as new as its successor's.
 //! 3. A write that the tail has answered is part of every later state of the key.

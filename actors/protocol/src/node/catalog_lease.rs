@@ -5,7 +5,7 @@
 //! is *settled* when every peer has confirmed it, or when all leases from before it have expired.
 //!
 //! Reports replace reads and waits only among nodes that agree on the set of nodes, and only once
-//! no removed node can take part any more. `docs/protocol.md` has the rules.
+//! no removed node can take part any more. `docs/protocol/catalog.md` has the rules.
 
 use crate::{
     ring::{NodeId, Ring},

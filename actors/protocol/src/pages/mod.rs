@@ -1,8 +1,8 @@
 //! The pages of large collections.
 //!
 //! A large collection is a tree whose root is in the key's record. Its other nodes are immutable
-//! *pages*, which replicas store beside the record. `docs/protocol.md` has the rules and the
-//! correctness argument.
+//! *pages*, which replicas store beside the record. `docs/protocol/collections.md` has the rules
+//! and the correctness argument.
 //!
 //! | module | subject |
 //! |---|---|

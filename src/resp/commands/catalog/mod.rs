@@ -11,7 +11,7 @@
 //! | `backup` | `DYNAMO CATALOG` |
 //! | `store` | reads and writes the reserved keys |
 //!
-//! docs/protocol.md has the rules, under "The catalog".
+//! docs/protocol/catalog.md has the rules.
 
 pub(crate) mod admission;
 pub(super) mod backup;
