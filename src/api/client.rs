@@ -16,6 +16,8 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_data::common::args::Failure;
+use simpledynamo_data::common::error_code::ErrorCode;
+use simpledynamo_data::entity::UNKNOWN_AT_NODE;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
@@ -166,11 +168,9 @@ impl RemoteCluster {
                 Err(_) => continue,
             };
             match client.call(args, self.cluster.deadline + REPLY_GRACE).await {
-                Ok(RespReply::Error(text)) if text.starts_with("LOADING") => {}
+                Ok(RespReply::Error(text)) if ErrorCode::Loading.matches(&text) => {}
                 // A transaction runs at the client's node, which may not know the entity's type.
-                Ok(RespReply::Error(text))
-                    if text.starts_with("REFUSED - not applied: this node") =>
-                {
+                Ok(RespReply::Error(text)) if text == UNKNOWN_AT_NODE => {
                     refusal = text.into();
                 }
                 Ok(answer) => {

@@ -3,6 +3,7 @@
 use crate::{config::ConfigError, server::ServeError};
 use simpledynamo_actors::entity::Unwritable;
 use simpledynamo_data::common::args::Failure;
+use simpledynamo_data::common::error_code::may_have_applied;
 use std::fmt;
 
 /// The error of opening, joining or visiting a cluster. Its text says how to fix the problem.
@@ -61,7 +62,7 @@ impl From<Unwritable> for Failed {
 impl Failed {
     /// Classifies an error text of the cluster.
     pub(crate) fn of(text: Failure) -> Failed {
-        if text.starts_with("UNKNOWN") { Failed::Unknown } else { Failed::NotHandled(text.into()) }
+        if may_have_applied(&text) { Failed::Unknown } else { Failed::NotHandled(text.into()) }
     }
 
     pub(super) fn node_ended() -> Failed {

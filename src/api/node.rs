@@ -14,6 +14,7 @@ use simpledynamo_actors::{
     messages::{NodeHandle, ScanPage, errors},
     transaction::{Initiator, Transactions},
 };
+use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::{common::args::Failure, entity::DISABLED};
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -112,7 +113,7 @@ impl RequestServer {
             let end = request().await;
             let has_served = self.has_served.fetch_or(end.is_ok(), Ordering::Relaxed);
             // Only a command that was certainly not applied may be retried.
-            let may_retry = end.as_ref().is_err_and(|text| !text.starts_with("UNKNOWN"));
+            let may_retry = end.as_ref().is_err_and(|text| !may_have_applied(text));
             if !may_retry || has_served || began.elapsed() > STARTUP_TIMEOUT {
                 return end;
             }

@@ -10,6 +10,7 @@ use crate::{
         failure::Failure,
     },
 };
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::{
     Datum,
     page::{ChildNode, Element, TreeNode},
@@ -47,7 +48,7 @@ pub(super) async fn store_large(
                 counts.stored(dumped.expires_at);
                 return Ok(());
             }
-            Err(LoadError::Refused(text)) if text.starts_with("BUSYKEY") => {
+            Err(LoadError::Refused(text)) if ErrorCode::BusyKey.matches(&text) => {
                 let count = if may_have_committed { &counts.copied } else { &counts.existing };
                 count.fetch_add(1, Relaxed);
                 return Ok(());

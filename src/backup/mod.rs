@@ -44,6 +44,7 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_actors::common::clock::Clock;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     rdb,
     types::{KeyData, page_if_large, tree::Paging},
@@ -296,7 +297,8 @@ impl CopyCounts {
 
 /// Whether a retry of the same command may succeed.
 fn is_transient(error: &str) -> bool {
-    ["UNKNOWN ", "NOQUORUM ", "BUSY ", "LOADING "].iter().any(|begin| error.starts_with(begin))
+    use ErrorCode::{Busy, Loading, NoQuorum, Unknown};
+    matches!(ErrorCode::of(error), Some(Unknown | NoQuorum | Busy | Loading))
 }
 
 pub(crate) fn database(number: u64) -> Result<Database, String> {

@@ -12,6 +12,7 @@ use crate::{
     },
 };
 use futures::future::join_all;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::database::Database;
 use std::{io, sync::atomic::Ordering::Relaxed};
 use tokio::time::sleep;
@@ -109,7 +110,7 @@ async fn restore(
         match client.read_reply(REPLY_TIMEOUT).await {
             Err(error) => break Err(error),
             Ok(Reply::Simple(_)) => counts.stored(dumped.expires_at),
-            Ok(Reply::Error(text)) if text.starts_with("BUSYKEY") => {
+            Ok(Reply::Error(text)) if ErrorCode::BusyKey.matches(&text) => {
                 // On a retry, the earlier attempt has stored the key.
                 let count = if again { &counts.copied } else { &counts.existing };
                 count.fetch_add(1, Relaxed);

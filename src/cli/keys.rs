@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{common::printable::quoted, config::Cluster};
 use clap::Args;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::database::Database;
 use std::{
     io::{self, IsTerminal, Write},
@@ -138,7 +139,7 @@ async fn send(
             continue;
         }
         match client.call(command, cluster.deadline + REPLY_GRACE).await {
-            Ok(Reply::Error(text)) if text.starts_with("LOADING") => {
+            Ok(Reply::Error(text)) if ErrorCode::Loading.matches(&text) => {
                 failures.push(format!("\n  {} at {}: {text}", node.id, node.client));
             }
             Ok(reply) => return Ok(reply),

@@ -11,6 +11,7 @@ use crate::{
     tls::{self, MaybeTlsStream},
     users::CLUSTER_USER,
 };
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::database::Database;
 use std::{io, time::Duration};
 use tokio::{
@@ -68,7 +69,7 @@ impl Client {
                 client.log_in(password.as_bytes()).await?;
             }
             match client.expect(&[b"PING"], "PONG").await {
-                Err(error) if error.to_string().starts_with("LOADING") => {
+                Err(error) if ErrorCode::Loading.matches(&error.to_string()) => {
                     Ok(Client { was_loading: true, ..client })
                 }
                 other => other.map(|()| client),

@@ -5,6 +5,7 @@ use crate::config::{Cluster, Login, Node, retain_one_founding};
 use futures::{StreamExt, stream::FuturesUnordered};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_protocol::ring::{
     NodeId, Ring,
     change::RingChange,
@@ -242,10 +243,10 @@ pub(crate) async fn change(
     match client.call(&command, 3 * cluster.deadline + POLL_TIMEOUT).await {
         Ok(Reply::Error(text)) => {
             let why = text.split_once(": ").map_or(text.as_str(), |(_, why)| why).to_owned();
-            Err(match text.split(' ').next() {
-                Some("REFUSED") => RingError::Refused(why),
-                Some("UNKNOWN") => RingError::Unknown(why),
-                Some("NOQUORUM" | "LOADING") => RingError::Unavailable(why),
+            Err(match ErrorCode::of(&text) {
+                Some(code) if code.may_have_applied() => RingError::Unknown(why),
+                Some(ErrorCode::Refused) => RingError::Refused(why),
+                Some(ErrorCode::NoQuorum | ErrorCode::Loading) => RingError::Unavailable(why),
                 _ => RingError::Refused(text),
             })
         }

@@ -11,6 +11,7 @@ use crate::{
 };
 use parking_lot::Mutex;
 use simpledynamo_data::common::args::Failure;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
     command::{Command, Reply},
@@ -162,7 +163,7 @@ impl CommandRecorder for ClientRecorder {
         operation.returned = Some(now);
         operation.outcome = match result.clone().map_err(Failed::of) {
             Ok(reply) => Outcome::Reply(reply),
-            Err(Failed::NotHandled(why)) if why.starts_with("REFUSED") => {
+            Err(Failed::NotHandled(why)) if ErrorCode::Refused.matches(&why) => {
                 Outcome::Reply(Reply::Error(why))
             }
             Err(Failed::NotHandled(_)) => Outcome::NotApplied,

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{config::Replication, http::StatusPage, local::client::Reply as RespReply};
 use simpledynamo_actors::harness::{Failure, Faults, Held, Pairs};
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_protocol::{
     record::{
         Key, Value,
@@ -33,7 +34,8 @@ impl Processes {
         self.connections = connections;
         let answer =
             answer.map_err(|error| self.failure(&format!("{node} does not answer: {error}")))?;
-        let timed_out = matches!(&answer, RespReply::Error(text) if text.starts_with("NOQUORUM"));
+        let timed_out =
+            matches!(&answer, RespReply::Error(text) if ErrorCode::NoQuorum.matches(text));
         self.timed_out_in_stall = timed_out && self.ring.shared.stalls.stalled_since(began);
         Ok(answer)
     }

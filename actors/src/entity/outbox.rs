@@ -13,6 +13,7 @@ use crate::{
     transaction::{AtomicCommand, Transactions},
 };
 use bytes::Bytes;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     common::args::Failure,
     entity::{self, DeadLetter, DeliveryOutcome, DeliveryReport, EntityTypes, FORCE, jobs},
@@ -186,7 +187,7 @@ impl Outbox {
                     let why = why.escape_debug();
                     format!("entity {key}: outgoing messages and timers are delayed: {why}")
                 });
-                let is_unknown = why.starts_with("REFUSED");
+                let is_unknown = ErrorCode::Refused.matches(&why);
                 return if is_unknown {
                     DeliveryProgress::UnknownMessage
                 } else {

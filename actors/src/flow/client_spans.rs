@@ -4,6 +4,7 @@
 //! router only notes the start, and the last request or the transaction records the spans.
 
 use super::{Span, SpanLog, SpanOutcome, span_log::SpanText};
+use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::{
     entity::{self, Invocation, SpanId},
     operation::Command,
@@ -52,7 +53,7 @@ impl ClientSpans {
     ) {
         let outcome = match error {
             None => SpanOutcome::Handled,
-            Some(text) if text.starts_with("UNKNOWN") => SpanOutcome::Unknown,
+            Some(text) if may_have_applied(text) => SpanOutcome::Unknown,
             Some(_) => SpanOutcome::Refused,
         };
         for Invocation { span: id, parent, kind, key, message, .. } in &self.messages {

@@ -9,6 +9,7 @@ use crate::{
     settings::Settings,
     transaction::{AtomicCommand, Initiator, Transactions},
 };
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{
     command::{Command, Context, Reply},
@@ -40,10 +41,10 @@ impl SimFrontEnd {
         };
         let verdict = match result {
             Ok(result) => Verdict::Reply(result.reply.into()),
-            Err(text) => match text.split(' ').next() {
-                Some("UNKNOWN") => Verdict::Unknown,
-                Some("NOQUORUM" | "OOM") => Verdict::NotApplied(Reason::NoQuorum),
-                Some("BUSY") => Verdict::NotApplied(Reason::Overloaded),
+            Err(text) => match ErrorCode::of(&text) {
+                Some(code) if code.may_have_applied() => Verdict::Unknown,
+                Some(ErrorCode::NoQuorum | ErrorCode::Oom) => Verdict::NotApplied(Reason::NoQuorum),
+                Some(ErrorCode::Busy) => Verdict::NotApplied(Reason::Overloaded),
                 // No fault excuses another error, such as a lost page, so the checker must see it.
                 _ => Verdict::Reply(Reply::Error(text.into_owned())),
             },

@@ -1,12 +1,12 @@
 //! Client errors: the error text for each way in which an operation can fail.
 //!
-//! The first word is a contract with clients. After `NOQUORUM`, `BUSY` and `OOM` the operation was
-//! certainly not applied. After `UNKNOWN` it may have been applied, or may still be.
+//! The first word is an `ErrorCode`, which tells clients whether a retry is safe.
 
 use crate::{
     messages::{Completed, Verdict},
     settings::KEY_BYTES_MAX,
 };
+use simpledynamo_data::common::error_code::ErrorCode::{Busy, NoQuorum, Oom, Unknown};
 use simpledynamo_data::{common::args::Failure, value::database::Database};
 use simpledynamo_protocol::{
     command::Reply,
@@ -53,7 +53,7 @@ pub fn into_reply(completed: Option<Completed>, read: bool) -> Result<Reply, Fai
         return Err(if read {
             STOPPING
         } else {
-            "UNKNOWN - the outcome is not known: this node is stopping".into()
+            format!("{Unknown} - the outcome is not known: this node is stopping").into()
         });
     };
     match verdict {
@@ -61,7 +61,7 @@ pub fn into_reply(completed: Option<Completed>, read: bool) -> Result<Reply, Fai
         Verdict::NotApplied(reason) => Err(not_applied(Some(op), reason)),
         Verdict::DiskFull(nodes) => Err(disk_full(&nodes)),
         Verdict::Unknown => Err(format!(
-            "UNKNOWN {op} the outcome is not known: no answer in time, it may have been applied or may yet be"
+            "{Unknown} {op} the outcome is not known: no answer in time, it may have been applied or may yet be"
         )
         .into()),
     }
@@ -70,7 +70,7 @@ pub fn into_reply(completed: Option<Completed>, read: bool) -> Result<Reply, Fai
 /// The error for a command that was certainly not applied.
 #[must_use]
 pub fn not_applied(op: Option<OpId>, reason: Reason) -> Failure {
-    let code = if reason == Reason::Overloaded { "BUSY" } else { "NOQUORUM" };
+    let code = if reason == Reason::Overloaded { Busy } else { NoQuorum };
     let op = op.map_or_else(|| "-".to_owned(), |op| op.to_string());
     format!("{code} {op} not applied: {}", describe(reason)).into()
 }
@@ -81,7 +81,7 @@ fn disk_full(nodes: &[NodeId]) -> Failure {
     let (disks, are) =
         if nodes.len() == 1 { ("disk of node", "is") } else { ("disks of nodes", "are") };
     format!(
-        "OOM command not allowed: the {disks} {} {are} nearly full, so this key takes no new value; delete keys or free \
+        "{Oom} command not allowed: the {disks} {} {are} nearly full, so this key takes no new value; delete keys or free \
          space there, and writes resume automatically",
         names.join(" and ")
     )

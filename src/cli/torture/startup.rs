@@ -10,6 +10,7 @@ use crate::{
     processes::fleet::{Fleet, POLL_INTERVAL, WAIT_TIMEOUT},
     tls,
 };
+use simpledynamo_data::common::error_code::ErrorCode;
 use std::{collections::BTreeMap, io, time::Duration};
 use tokio::time::sleep;
 
@@ -107,7 +108,7 @@ impl StartupClient<'_> {
         for args in &batch {
             let reply = client.read_reply(WAIT_TIMEOUT).await?;
 
-            if matches!(&reply, Reply::Error(text) if text.starts_with("LOADING")) {
+            if matches!(&reply, Reply::Error(text) if ErrorCode::Loading.matches(text)) {
                 started = false;
                 events.count("pipelined commands refused with LOADING");
             }

@@ -12,6 +12,7 @@ use futures::StreamExt;
 use simpledynamo_actors::messages::{
     AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status, errors,
 };
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{
     command::Command,
@@ -283,7 +284,7 @@ async fn all_of_cluster(executor: &Executor) -> Result<Frame, Failure> {
                     let length = value.len();
                     pairs.push(name, Frame::Bulk(value), length)?;
                 }
-                Frame::Error(text) if text.starts_with("WRONGTYPE") => {
+                Frame::Error(text) if ErrorCode::WrongType.matches(&text) => {
                     pairs.push(name, Frame::text("(a collection)"), 0)?;
                 }
                 Frame::Error(text) => return Err(text),

@@ -8,6 +8,7 @@ use super::{Action, Call, Executor, Failure, Frame, owned};
 use crate::resp::execute;
 use bytes::Bytes;
 use futures::StreamExt;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     SortLookup, SortOptions, WeightedElement,
     commands::spec::ReplyShape,
@@ -121,7 +122,7 @@ impl Executor {
                 {
                     Frame::Bulk(value) => Ok(Some(value)),
                     // As in Redis, a key of another type yields nil.
-                    Frame::Error(text) if !text.starts_with("WRONGTYPE") => Err(text),
+                    Frame::Error(text) if !ErrorCode::WrongType.matches(&text) => Err(text),
                     _ => Ok(None),
                 }
             }

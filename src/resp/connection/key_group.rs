@@ -8,6 +8,7 @@ use crate::resp::execute::Executor;
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::messages::errors;
+use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::{
     commands::spec::ReplyShape,
     common::args::Failure,
@@ -76,7 +77,7 @@ impl KeyGroup {
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<GroupOutcome> {
         self.work.as_mut().poll(cx).map(|reply| match reply {
-            Frame::Error(text) if text.starts_with("UNKNOWN") => GroupOutcome::Unknown(text),
+            Frame::Error(text) if may_have_applied(&text) => GroupOutcome::Unknown(text),
             Frame::Error(_) => GroupOutcome::NotApplied,
             reply => match reply.into_parts() {
                 Some(replies) if replies.len() == self.count => GroupOutcome::Applied(replies),

@@ -3,6 +3,7 @@
 use super::Executor;
 use bytes::Bytes;
 use simpledynamo_actors::transaction::AtomicCommand;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     WatchedKey,
     commands::{execution::Publication, spec::ReplyShape},
@@ -67,7 +68,7 @@ impl Executor {
             // `HLEN` finds another type if the key has been replaced meanwhile.
             if let Frame::Error(text) =
                 self.execute_on_key(key.clone(), command, ReplyShape::Plain).await
-                && !text.starts_with("WRONGTYPE")
+                && !ErrorCode::WrongType.matches(&text)
             {
                 return Err(text);
             }

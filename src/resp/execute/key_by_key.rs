@@ -2,6 +2,7 @@
 
 use super::Executor;
 use futures::{StreamExt, stream};
+use simpledynamo_data::common::error_code::{ErrorCode, may_have_applied};
 use simpledynamo_data::{
     commands::spec::ReplyShape, common::args::Failure, frame::Frame, operation::Command, value::Key,
 };
@@ -35,7 +36,7 @@ pub(crate) async fn write_each(
     while let Some(reply) = replies.next().await {
         match reply {
             Frame::Error(text) => {
-                applied |= text.starts_with("UNKNOWN");
+                applied |= may_have_applied(&text);
                 failed.get_or_insert(text);
             }
             Frame::Int(number) => {
@@ -55,9 +56,9 @@ pub(crate) async fn write_each(
 /// Converts the error of one write to `UNKNOWN`, because the command's other writes may have been
 /// applied. `keys` describes the keys in the message.
 pub(crate) fn partly_applied(text: Failure, keys: &str) -> Failure {
-    let op = match text.split(' ').take(2).collect::<Vec<_>>()[..] {
-        ["UNKNOWN", ..] => return text,
-        ["NOQUORUM" | "BUSY", op] => op,
+    let op = match ErrorCode::of(&text) {
+        Some(code) if code.may_have_applied() => return text,
+        Some(ErrorCode::NoQuorum | ErrorCode::Busy) => text.split(' ').nth(1).unwrap_or("-"),
         _ => "-",
     };
     format!("UNKNOWN {op} the outcome is not known for all of {keys}, some were written: {text}")

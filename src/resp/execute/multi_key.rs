@@ -6,6 +6,7 @@
 use super::{Executor, each, partly_applied, too_long, write_each};
 use bytes::Bytes;
 use futures::StreamExt;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     common::args::Failure,
     frame::Frame,
@@ -112,7 +113,7 @@ impl Executor {
                 budget.checked_sub(value_bytes(&reply)).ok_or_else(|| self.reply_too_long())?;
             all.push(match reply {
                 // As in Redis, a key of another type yields nil.
-                Frame::Error(text) if text.starts_with("WRONGTYPE") => Frame::Nil,
+                Frame::Error(text) if ErrorCode::WrongType.matches(&text) => Frame::Nil,
                 Frame::Error(_) => return Err(reply),
                 reply => reply,
             });

@@ -196,6 +196,17 @@ async fn watch_notices_a_change_that_the_group_undoes() {
 }
 
 #[actix::test]
+async fn a_script_whose_error_has_a_code_of_the_cluster_runs_once() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    for code in ["NOQUORUM", "BUSY", "OOM", "LOADING", "REFUSED", "UNKNOWN"] {
+        let script = format!("EVAL \"redis.call('incr', 'k') return {{err = '{code} x'}}\" 1 k");
+        let (replies, _) = pipeline(&server, &mut client, &["SET k 0", &script, "INCR k"]).await;
+        assert_eq!(replies.concat(), format!("+OK\r\n-{code} x\r\n:2\r\n"));
+    }
+}
+
+#[actix::test]
 async fn a_script_ends_a_group() {
     let server = TestServer::start(settings()).await;
     let mut client = server.connect().await;

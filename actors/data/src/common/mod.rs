@@ -1,6 +1,7 @@
-//! Utilities: argument parsing, numbers, glob patterns, small byte strings and an RNG.
+//! Utilities: argument parsing, error codes, numbers, glob patterns, small byte strings and an RNG.
 
 pub mod args;
+pub mod error_code;
 pub mod glob;
 pub(crate) mod long_double;
 pub mod number;

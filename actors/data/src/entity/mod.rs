@@ -74,6 +74,9 @@ pub(crate) const POSTPONE: &str = "entity|putoff";
 
 /// The error during a rolling upgrade, while some nodes may not support entities.
 pub const DISABLED: &str = "REFUSED - not applied: entities are disabled until every node has reported a version that supports them";
+/// The error of a transaction that another node may be able to run.
+pub const UNKNOWN_AT_NODE: &str =
+    "REFUSED - not applied: this node does not know the type of the entity, or the message for it";
 
 #[must_use]
 pub fn key(type_name: &str, name: &str) -> Key {

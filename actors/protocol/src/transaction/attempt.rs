@@ -11,6 +11,7 @@ use super::{
     voting::vote,
 };
 use crate::{pages::PageError, time::WallMillis};
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     common::args::Failure,
     value::{
@@ -80,7 +81,7 @@ pub(super) async fn until_committed(
         let is_final = |text: &Failure| {
             is_disk_full(text)
                 || super::is_wrong_type(text)
-                || (blind_requests.is_some() && text.starts_with("NOQUORUM "))
+                || (blind_requests.is_some() && ErrorCode::NoQuorum.matches(text))
         };
         refusals.retain(|(_, text)| is_final(text) || tries > OPTIMISTIC_ATTEMPTS);
         batch.add_refusals(refusals);

@@ -11,6 +11,7 @@ use super::{
     work::{TxnBody, TxnOutput, TxnRequest, TxnWork},
 };
 use crate::pages::{PageError, PageName, Paging};
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     commands::{
         execution::{STEPS_OFFLOADED, Stop},
@@ -55,9 +56,7 @@ const OUTDATED: Failure = Failure::Borrowed(
 /// it, so `WATCH` sees the change.
 const UNCOMMITTED: u64 = 1 << 61;
 
-const UNSUPPORTED: Failure = Failure::Borrowed(
-    "REFUSED - not applied: this node does not know the type of the entity, or the message for it",
-);
+const UNSUPPORTED: Failure = Failure::Borrowed(simpledynamo_data::entity::UNKNOWN_AT_NODE);
 const STEP_LIMIT: Failure = Failure::Borrowed(
     "ERR the script exceeded its step limit (200 million steps, or 3 s of CPU time) and had no effect",
 );
@@ -337,7 +336,7 @@ impl<'a> TxnBatch<'a> {
 
 /// Whether a key has refused a vote for lack of space. It can still be read and deleted.
 pub(super) fn is_disk_full(error: &Failure) -> bool {
-    error.starts_with("OOM ")
+    ErrorCode::Oom.matches(error)
 }
 
 fn value_bytes(reads: &KeyReads) -> usize {

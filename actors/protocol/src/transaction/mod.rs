@@ -49,6 +49,7 @@ use crate::{
     time::{Now, WallMillis},
 };
 use batch::TxnBatch;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     commands::execution::Publication,
     common::args::Failure,
@@ -181,7 +182,7 @@ impl Aborted {
 
 /// Whether a key has refused a blind write, because it holds an entity.
 fn is_wrong_type(error: &str) -> bool {
-    error.starts_with("WRONGTYPE ")
+    ErrorCode::WrongType.matches(error)
 }
 
 const NO_SUPPORT: Failure =

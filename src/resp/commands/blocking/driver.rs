@@ -15,6 +15,7 @@ use crate::resp::{
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_actors::messages::RouteNotification;
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{frame::Frame, types::stream::EntryId, value::database::Database};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -67,7 +68,7 @@ async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
         Frame::Int(elements) => ProbeResult::Elements(usize::try_from(elements).unwrap_or(0)),
         // As in Redis, a change of the key's type unblocks only the clients of `XREADGROUP`.
         Frame::Error(text)
-            if text.starts_with("WRONGTYPE") && !matches!(demand, Demand::Group(_)) =>
+            if ErrorCode::WrongType.matches(&text) && !matches!(demand, Demand::Group(_)) =>
         {
             ProbeResult::Elements(0)
         }

@@ -23,6 +23,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use plan::{WaitPlan, is_empty_reply};
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{News, Topic};
 use std::{rc::Rc, time::Duration};
@@ -80,7 +81,7 @@ fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Fa
 
 /// Whether an error means that nothing was applied and that a retry may succeed.
 fn is_busy(error: &str) -> bool {
-    error.starts_with("BUSY ")
+    ErrorCode::Busy.matches(error)
 }
 
 struct BlockingCommand {
@@ -172,8 +173,7 @@ impl BlockingCommand {
 
     /// Makes an attempt after a wake-up. A pop ignores a key that has changed its type meanwhile.
     async fn later_attempt(&self, keys: usize) -> Option<Frame> {
-        let is_wrong_type =
-            |reply: &Frame| matches!(reply, Frame::Error(text) if text.starts_with("WRONGTYPE"));
+        let is_wrong_type = |reply: &Frame| matches!(reply, Frame::Error(text) if ErrorCode::WrongType.matches(text));
         let reply = self.attempt(keys).await?;
         if !self.plan.has_choice() || !is_wrong_type(&reply) {
             return Some(reply);

@@ -11,6 +11,7 @@ use crate::resp::{
     state::waiters::Demand,
 };
 use bytes::Bytes;
+use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::{
     commands::execution::{Execution, Stop},
     common::{
@@ -233,9 +234,7 @@ impl WaitPlan {
                 // `XREADGROUP` has already assigned entries of the earlier streams to the consumer,
                 // so return those entries instead of the error.
                 Frame::Error(text)
-                    if self.demand.consumes()
-                        && !parts.is_empty()
-                        && !text.starts_with("UNKNOWN") =>
+                    if self.demand.consumes() && !parts.is_empty() && !may_have_applied(&text) =>
                 {
                     break;
                 }
