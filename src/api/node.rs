@@ -18,7 +18,7 @@ use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::{common::args::Failure, entity::DISABLED};
 use simpledynamo_protocol::{
     command::{Command, Reply},
-    message::status::FORMAT_ENTITIES,
+    message::DataFormat,
     record::Key,
     ring::NodeId,
 };
@@ -122,7 +122,7 @@ impl RequestServer {
     }
 
     async fn execute(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
-        if !self.node.peers.all_support(FORMAT_ENTITIES) {
+        if !self.node.peers.all_support(DataFormat::Entities) {
             return Err(DISABLED.into());
         }
         self.executor.execute(key, command).await

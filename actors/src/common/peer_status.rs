@@ -7,6 +7,7 @@
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use simpledynamo_protocol::{
+    message::format::{DataFormat, WireFormat},
     message::status::{ClockOffset, Condition, DATA_FORMAT, Disk},
     node::{
         founding::FoundingTable,
@@ -83,33 +84,41 @@ impl PeerStatuses {
         self.any_full.load(Ordering::Relaxed)
     }
 
-    /// Whether the peer has reported that it can read this value format.
+    /// Whether the peer has reported that it can read this format.
     #[must_use]
-    pub fn reads(&self, peer: NodeId, data_format: u32) -> bool {
-        self.table.read().get(&peer).is_some_and(|status| status.status.data_format >= data_format)
+    pub fn reads(&self, peer: NodeId, format: impl WireFormat) -> bool {
+        self.table.read().get(&peer).is_some_and(|it| it.status.data_format >= format.wire_number())
     }
 
-    /// Whether every node can read this value format, so that clients may create such values.
+    /// Whether the format was ever enabled, so that stores may hold such data. This stays true
+    /// after a downgrade. Ask it before a command that must keep working on existing data.
     #[must_use]
-    pub fn all_support(&self, data_format: u32) -> bool {
-        self.data_format.load(Ordering::Relaxed) >= data_format
+    pub fn all_support(&self, format: impl WireFormat) -> bool {
+        self.data_format.load(Ordering::Relaxed) >= format.wire_number()
     }
 
-    /// The newest format that every node reads, also after a node has been downgraded.
+    /// Whether the format is enabled, and no peer has been downgraded. Ask it before a choice
+    /// between a new encoding and an older one that also works.
+    #[must_use]
+    pub fn all_read_now(&self, format: DataFormat) -> bool {
+        self.common_format() >= format.wire()
+    }
+
+    /// The wire number of the newest format that [all read now](PeerStatuses::all_read_now).
     #[must_use]
     pub fn common_format(&self) -> u32 {
         let reported = DATA_FORMAT - self.formats_behind.load(Ordering::Relaxed);
         self.data_format.load(Ordering::Relaxed).min(reported)
     }
 
-    /// Whether a peer's last report says that it cannot read this value format.
+    /// Whether a peer's last report says that it cannot read this format.
     #[must_use]
-    pub fn has_older(&self, data_format: u32) -> bool {
-        DATA_FORMAT - self.formats_behind.load(Ordering::Relaxed) < data_format
+    pub fn has_older(&self, format: impl WireFormat) -> bool {
+        DATA_FORMAT - self.formats_behind.load(Ordering::Relaxed) < format.wire_number()
     }
 
-    pub fn allow(&self, data_format: u32) {
-        self.data_format.fetch_max(data_format, Ordering::Relaxed);
+    pub fn allow(&self, format: impl WireFormat) {
+        self.data_format.fetch_max(format.wire_number(), Ordering::Relaxed);
     }
 
     #[must_use]

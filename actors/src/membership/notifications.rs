@@ -10,7 +10,7 @@ use actix::{Context, Handler};
 use simpledynamo_data::entity::jobs;
 use simpledynamo_protocol::{
     clients::announcement::Announcement,
-    message::{Message, News, Topic, status::FORMAT_RING},
+    message::{DataFormat, Message, News, Topic},
     record::{Key, Value},
     ring::NodeId,
 };
@@ -29,7 +29,7 @@ impl Membership {
     /// Whether notifications go only to the nodes that need them.
     fn routes_notifications(&self) -> bool {
         let peers = self.exchange.peers();
-        self.ring.is_large() && peers.all_support(FORMAT_RING) && !peers.has_older(FORMAT_RING)
+        self.ring.is_large() && peers.all_read_now(DataFormat::Ring)
     }
 
     fn is_trusted(&self, node: NodeId) -> bool {

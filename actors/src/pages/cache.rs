@@ -12,7 +12,7 @@ use quick_cache::{
     sync::{Cache, DefaultLifecycle},
 };
 use simpledynamo_protocol::{
-    message::status::FORMAT_PAGES,
+    message::DataFormat,
     pages::{PageName, PageStore, Paging, TreeNode},
     record::{Key, Value},
 };
@@ -109,7 +109,7 @@ impl PageCache {
 
 impl PageStore for PageCache {
     fn paging(&self) -> Option<&'static Paging> {
-        (self.data_format() >= FORMAT_PAGES).then_some(self.paging)
+        self.peers.all_read_now(DataFormat::Pages).then_some(self.paging)
     }
 
     fn data_format(&self) -> u32 {

@@ -30,7 +30,7 @@ use crate::{
     replica::{change_feed::ChangeQueue, timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
     storage::{
-        CachedStore, FORMAT_PAGES, Identity, Store, StoreError,
+        CachedStore, Identity, Store, StoreError,
         fatal::Fatal,
         format_for,
         space::{DiskStatus, FullDisks},
@@ -38,6 +38,7 @@ use crate::{
 };
 use actix::Addr;
 use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
+use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
@@ -117,8 +118,8 @@ pub struct Writer {
     feed: ChangeQueue,
     walks: PendingWalks,
     identity: Arc<Mutex<Identity>>,
-    /// The newest directory format that this writer has required.
-    format: u32,
+    /// The newest format that this writer has required.
+    format: DataFormat,
 }
 
 #[derive(Default)]
@@ -182,7 +183,7 @@ impl Writer {
             feed: deps.feed,
             walks: deps.walks,
             identity: deps.identity,
-            format: 0,
+            format: DataFormat::Strings,
         };
         writer.publish();
         writer.publish_votes();
@@ -499,11 +500,11 @@ impl Writer {
         }
         let mut format = match &write {
             Write::Put(key, record) => format_for(key, record),
-            Write::Pages(..) => FORMAT_PAGES,
-            _ => 0,
+            Write::Pages(..) => DataFormat::Pages,
+            _ => DataFormat::Strings,
         };
         self.batch.overlay.add(write, &self.store, |key, old, new| {
-            format = format.max(FORMAT_PAGES);
+            format = format.max(DataFormat::Pages);
             self.walks.replace(key, old, new);
         })?;
         if format > self.format {

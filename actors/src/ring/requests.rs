@@ -4,7 +4,7 @@ use super::{RingService, RingState};
 use crate::messages::{AskRingProgress, ChangeRing, RingError, RingPlan};
 use actix::{Context, Handler, ResponseFuture};
 use simpledynamo_protocol::{
-    message::status::{DATA_FORMAT, FORMAT_RING},
+    message::{DataFormat, status::DATA_FORMAT},
     ring::{
         Ring,
         change::{self, RingChange},
@@ -95,7 +95,9 @@ impl RingState {
             let Some(peer) = self.deps.bridge.identity(node) else { continue };
             let status = self.deps.peers.of(node).map(|it| it.status);
             match status.filter(|status| status.incarnation == peer.incarnation) {
-                Some(status) if status.data_format < FORMAT_RING => older.push(node.to_string()),
+                Some(status) if status.data_format < DataFormat::Ring.wire() => {
+                    older.push(node.to_string())
+                }
                 Some(_) => {}
                 None => unknown.push(node.to_string()),
             }

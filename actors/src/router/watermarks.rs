@@ -4,7 +4,7 @@
 use super::Router;
 use crate::{flow::Cause, settings::Replication};
 use simpledynamo_protocol::{
-    message::{Finished, status::FORMAT_RING},
+    message::{DataFormat, Finished},
     node::catalog_lease::FAREWELL_MILLIS,
     ring::NodeId,
     routing::entry_retention,
@@ -51,7 +51,8 @@ impl Router {
             false => period,
         };
         // An older version may start a request long after its expiry.
-        if self.now.mono.since(self.rotated_at) < period || self.peers.common_format() < FORMAT_RING
+        if self.now.mono.since(self.rotated_at) < period
+            || !self.peers.all_read_now(DataFormat::Ring)
         {
             return;
         }

@@ -6,6 +6,7 @@
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::value::database::is_reserved;
+use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
 use simpledynamo_protocol::record::Record;
 use simpledynamo_protocol::{
     node::{
@@ -26,31 +27,17 @@ pub(super) const FILE: &str = "identity.toml";
 const HEADING: &str = "# Written by this node at every start. Changed by hand it is refused.\n";
 /// The prefix of the second line, which holds the CRC-32 of everything below that line.
 const CHECK: &str = "# check ";
-/// The format version while a node runs. It locks out older releases, which would ignore the commit
-/// log.
-pub(super) const FORMAT: u32 = 3;
-/// The format version after a clean shutdown, when the engine has every commit.
-pub(super) const FORMAT_CLEAN: u32 = 1;
 
-/// The format version of a store that has had pages, whether or not its node runs.
-pub(crate) const FORMAT_PAGES: u32 = 4;
-/// The format version of a store that has had an entity in the extended encoding.
-const FORMAT_SUPERVISION: u32 = 5;
-/// The format version of a store that has had the catalog.
-const FORMAT_CATALOG: u32 = 6;
-/// The format version of a directory that has a ring map.
-pub(super) const FORMAT_RING: u32 = 7;
-
-/// The format version that a directory must have before it stores `record`, or 0 for any.
-pub(crate) fn format_for(key: &[u8], record: &Record) -> u32 {
+/// The format that a directory must support before it stores `record`.
+pub(crate) fn format_for(key: &[u8], record: &Record) -> DataFormat {
     if is_reserved(key) {
-        FORMAT_CATALOG
+        DataFormat::Catalog
     } else if record.datum.has_extended_entity() {
-        FORMAT_SUPERVISION
+        DataFormat::Supervision
     } else if record.pages.is_some() || record.datum.root().is_some() {
-        FORMAT_PAGES
+        DataFormat::Pages
     } else {
-        0
+        DataFormat::Strings
     }
 }
 
@@ -60,7 +47,7 @@ const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The content of the file. Its serialized field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IdentityFile {
-    pub(super) format: u32,
+    pub(super) format: DirectoryFormat,
     pub(super) store: Hex,
     pub(super) node: u32,
     pub(super) cluster: Hex,
@@ -389,7 +376,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError>
     /// The field that all formats share.
     #[derive(Deserialize)]
     struct AnyFormat {
-        format: u32,
+        format: DirectoryFormat,
     }
     let checked = text.strip_prefix(HEADING).and_then(|text| text.strip_prefix(CHECK));
     let (check, body) = checked
@@ -400,8 +387,8 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError>
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
-    if format > FORMAT_RING {
-        return Err(StoreError::TooNew { path: path.into(), format });
+    if format > DataFormat::NEWEST.directory() {
+        return Err(StoreError::TooNew { path: path.into(), format: format.number() });
     }
     toml::from_str(body).map_err(unreadable)
 }

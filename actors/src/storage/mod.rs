@@ -58,7 +58,7 @@ pub use durable::EngineStore;
 pub use end_mark::MarkState;
 pub use error::{START_BYTES, StoreError};
 pub use identity::{ExpectedIdentity, Identity, boot_id};
-pub(crate) use identity_file::{FORMAT_PAGES, format_for};
+pub(crate) use identity_file::format_for;
 pub use identity_file::{IdentityLocation, MemoryIdentity};
 pub use identity_summary::IdentitySummary;
 pub use kept::{kept_stores, open_kept};

@@ -13,12 +13,13 @@
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError,
     identity::record_loss,
-    identity_file::{FORMAT_PAGES, IdentityFile, format_for},
+    identity_file::{IdentityFile, format_for},
     journal_rewrite,
     open::STORE,
     salvage,
 };
 use crate::settings::{Durability, SyncMethod};
+use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     effect::{PageWrite, Write},
     record::Record,
@@ -113,9 +114,9 @@ impl Restore {
         }
         let (location, file) = (IdentityLocation::Disk(self.dir.clone()), &mut self.file);
         // Older versions must refuse the directory before it has data that they cannot read.
-        let require_format = |format| {
+        let require_format = |format: DataFormat| {
             let before = file.format;
-            file.format = before.max(format);
+            file.format = before.max(format.directory());
             if file.format == before { Ok(()) } else { location.save(file) }
         };
         let restored = merge_into(store, &path.join(name), votes, require_format)?;
@@ -128,7 +129,7 @@ fn merge_into(
     store: &EngineStore,
     from: &Path,
     votes: bool,
-    mut require_format: impl FnMut(u32) -> Result<(), StoreError>,
+    mut require_format: impl FnMut(DataFormat) -> Result<(), StoreError>,
 ) -> Result<Restored, StoreError> {
     let (meta, chains) = (store.meta()?, store.chains()?);
     let wins = |old: &Record, current: Option<&Record>| {
@@ -165,7 +166,7 @@ fn merge_into(
         };
         match &write {
             Write::Put(key, record) if wanted => require_format(format_for(key, record))?,
-            Write::Pages(..) if wanted => require_format(FORMAT_PAGES)?,
+            Write::Pages(..) if wanted => require_format(DataFormat::Pages)?,
             _ => {}
         }
         batch.extend(wanted.then_some(write));

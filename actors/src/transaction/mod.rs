@@ -38,7 +38,7 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::{
-    message::status::FORMAT_SUPERVISION,
+    message::DataFormat,
     ring::NodeId,
     time::WallMillis,
     transaction::{
@@ -131,7 +131,8 @@ impl TransactionsInner {
         let store = self.deps.pages.as_ref().map(|pages| &pages.store);
         Context {
             paging: store.and_then(|store| store.paging()),
-            extends_entities: store.is_some_and(|it| it.data_format() >= FORMAT_SUPERVISION),
+            extends_entities: store
+                .is_some_and(|it| it.data_format() >= DataFormat::Supervision.wire()),
             ..context
         }
     }

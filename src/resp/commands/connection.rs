@@ -144,7 +144,7 @@ fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
             .shared
             .node
             .peers
-            .all_support(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
+            .all_support(simpledynamo_protocol::message::DataFormat::Collections)
     {
         return Err(UPGRADE_NEEDED);
     }

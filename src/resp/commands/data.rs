@@ -11,7 +11,7 @@ use simpledynamo_data::{
     dispatch::table,
     operation::{self, Command},
 };
-use simpledynamo_protocol::message::status::{FORMAT_COLLECTIONS, FORMAT_PAGES};
+use simpledynamo_protocol::message::DataFormat;
 
 /// Handles every data command. `spec` is the command's entry in the data package's table.
 pub(crate) fn call(
@@ -23,7 +23,7 @@ pub(crate) fn call(
     }
     if let ("restore", [_, key, _, payload, ..]) = (spec.name, call.args)
         && payload.len() > call.shared.settings.limits.value_bytes
-        && call.shared.node.peers.all_support(FORMAT_PAGES)
+        && call.shared.node.peers.all_support(DataFormat::Pages)
     {
         return execute_here(call, key);
     }
@@ -42,7 +42,7 @@ pub(crate) fn call(
         return blocking::wait(call);
     }
     if !call.shared.fits_frame(call.args)
-        && call.shared.node.peers.all_support(FORMAT_PAGES)
+        && call.shared.node.peers.all_support(DataFormat::Pages)
         && let [key] = &distinct(spec, call.args)[..]
     {
         return execute_here(call, key);
@@ -72,7 +72,7 @@ fn as_task(call: &Call<'_>) -> Action {
 pub(super) fn on_one_key(call: &Call<'_>, args: &[Bytes]) -> Option<Result<Action, Failure>> {
     let spec = args.first().and_then(|name| table::find(name))?;
     let [key] = &distinct(spec, args)[..] else { return None };
-    call.shared.node.peers.all_support(FORMAT_COLLECTIONS).then(|| {
+    call.shared.node.peers.all_support(DataFormat::Collections).then(|| {
         let typed = operation::TypedCommand::new(args, call.shared.random());
         call.single(key, Command::Call(typed), ReplyShape::Plain)
     })

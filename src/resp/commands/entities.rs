@@ -7,12 +7,12 @@ use simpledynamo_data::{
     operation::Command,
     value::Key,
 };
-use simpledynamo_protocol::message::status::FORMAT_ENTITIES;
+use simpledynamo_protocol::message::DataFormat;
 
 /// Returns the action that sends `command` to the entity `name`, with a new span id.
 fn send(call: &Call<'_>, name: &[u8], command: Command) -> Result<Action, Failure> {
     let node = &call.shared.node;
-    if !node.peers.all_support(FORMAT_ENTITIES) {
+    if !node.peers.all_support(DataFormat::Entities) {
         return Err(entity::DISABLED.into());
     }
     let span = node.transactions.spans.new_id(call.session.tracker.keep.get());

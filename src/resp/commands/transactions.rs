@@ -16,7 +16,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{dispatch::table, exec_arguments, value::database::Database};
-use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
+use simpledynamo_protocol::message::DataFormat;
 use std::{rc::Rc, time::Duration};
 
 /// The reply to `EXEC` if a command was refused inside `MULTI`.
@@ -230,7 +230,7 @@ impl WatchSet {
             self.refused.set(true);
             return Err(format!("ERR a connection can watch at most {WATCHED_MAX} keys").into());
         }
-        if !executor.shared.node.peers.all_support(FORMAT_COLLECTIONS) {
+        if !executor.shared.node.peers.all_support(DataFormat::Collections) {
             self.refused.set(true);
             return Err(UPGRADE_NEEDED);
         }

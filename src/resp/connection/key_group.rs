@@ -17,7 +17,7 @@ use simpledynamo_data::{
     operation::{Command, Condition, ExpireIf, Expiry, TtlUnit, TypedCommand},
     value::{Key, database::Database},
 };
-use simpledynamo_protocol::message::{Reason, status::FORMAT_COLLECTIONS};
+use simpledynamo_protocol::message::{DataFormat, Reason};
 use std::task::{Context, Poll};
 use tokio::time::Instant;
 
@@ -60,7 +60,7 @@ impl KeyGroup {
         });
         if members.clone().nth(1).is_none()
             || members.clone().all(Command::is_read)
-            || !shared.node.peers.all_support(FORMAT_COLLECTIONS)
+            || !shared.node.peers.all_support(DataFormat::Collections)
         {
             return None;
         }

@@ -14,7 +14,7 @@ use simpledynamo_data::{
     operation::{Applied, Command, Context, Reply},
     value::Key,
 };
-use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
+use simpledynamo_protocol::message::DataFormat;
 use tokio::sync::oneshot;
 
 /// Returns one future per read. The first future does the work for all.
@@ -46,7 +46,7 @@ pub(super) fn batch(
 async fn replies(executor: &Executor, key: &Key, reads: &[(Command, ReplyShape)]) -> Vec<Frame> {
     let all_equal = reads.windows(2).all(|pair| pair.first() == pair.last());
     let mut replies = Vec::with_capacity(reads.len());
-    if !all_equal && executor.shared.node.peers.all_support(FORMAT_COLLECTIONS) {
+    if !all_equal && executor.shared.node.peers.all_support(DataFormat::Collections) {
         replies = from_one_copy(executor, key, reads).await;
     }
     // The remaining reads go to the key's coordinator, in order.

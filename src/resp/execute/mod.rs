@@ -26,7 +26,7 @@ use simpledynamo_data::{
     operation::{self, Command, Context, Reply, TxnReply},
     value::{Key, database::Database},
 };
-use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
+use simpledynamo_protocol::message::DataFormat;
 use std::rc::Rc;
 
 pub(crate) const UPGRADE_NEEDED: Failure = Failure::Borrowed(
@@ -74,7 +74,7 @@ impl Executor {
             let command = parse(args, self.context())?;
             return Ok(self.execute_on_key(self.database.key(key), command, shape).await);
         }
-        if !self.shared.node.peers.all_support(FORMAT_COLLECTIONS) {
+        if !self.shared.node.peers.all_support(DataFormat::Collections) {
             return Err(UPGRADE_NEEDED);
         }
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();

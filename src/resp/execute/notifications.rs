@@ -30,10 +30,7 @@ impl Shared {
     /// Whether commands publish keyspace events. That needs transactions, which older nodes lack.
     pub(crate) fn tracks_key_events(&self) -> bool {
         self.notifications.tracks_commands.get()
-            && self
-                .node
-                .peers
-                .all_support(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
+            && self.node.peers.all_support(simpledynamo_protocol::message::DataFormat::Collections)
     }
 
     /// Applies a new value of `notify-keyspace-events`.

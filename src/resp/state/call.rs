@@ -14,7 +14,7 @@ use simpledynamo_data::{
     operation::{Command, Context},
     value::{Key, database::Database},
 };
-use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
+use simpledynamo_protocol::message::DataFormat;
 use std::rc::Rc;
 
 /// The part of a request to a coordinator that is neither key nor command.
@@ -84,7 +84,7 @@ impl Call<'_> {
     pub(crate) fn on_several_keys(&self, args: &[Bytes]) -> Option<Action> {
         let database = self.database();
         let keys = table::find(args.first()?)?.stored_keys(args, database);
-        if keys.len() < 2 || !self.shared.node.peers.all_support(FORMAT_COLLECTIONS) {
+        if keys.len() < 2 || !self.shared.node.peers.all_support(DataFormat::Collections) {
             return None;
         }
         let (args, keys) = (args.to_vec(), keys.into_iter().collect());

@@ -6,7 +6,7 @@ use crate::catalog::{
 };
 use simpledynamo_data::{common::args::Failure, value::Key};
 use simpledynamo_protocol::{
-    message::status::FORMAT_CATALOG,
+    message::DataFormat,
     node::catalog_lease::CatalogLease,
     ring::{NodeId, Ring, map::NodeState},
     time::WallMillis,
@@ -110,7 +110,7 @@ impl super::Shared {
 
     /// Whether changes go to the catalog. Until all nodes support it, they apply to this node only.
     pub(crate) fn uses_catalog(&self) -> bool {
-        self.node.peers.common_format() >= FORMAT_CATALOG
+        self.node.peers.all_read_now(DataFormat::Catalog)
             || self.catalog.current.borrow().version > 0
             || self.catalog.lease.borrow().is_behind()
     }

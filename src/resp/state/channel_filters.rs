@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
         TICK,
         subscriptions::{LogPosition, PeerFilters},
     },
-    message::{ClientQuery, status::FORMAT_RING},
+    message::{ClientQuery, DataFormat},
     ring::NodeId,
 };
 use std::cell::{Cell, RefCell};
@@ -38,7 +38,7 @@ impl Shared {
             // A timeout means that it is time to try the peers again that have not acknowledged.
             let _ = timeout(TICK, filters.growth.notified()).await;
             self.pubsub.compact_log();
-            if self.ring().is_large() && self.node.peers.all_support(FORMAT_RING) {
+            if self.ring().is_large() && self.node.peers.all_support(DataFormat::Ring) {
                 filters.is_sending.set(true);
             }
             let end = log.borrow().end();

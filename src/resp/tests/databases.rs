@@ -66,7 +66,7 @@ async fn select_is_refused_until_all_nodes_support_databases() {
     client.expect("SELECT 0", "+OK\r\n").await;
     assert!(client.ask("SELECT 1").await.contains("databases 1 to 15 are disabled until"));
     assert!(client.ask("CLIENT INFO").await.contains(" db=0 "));
-    peers.allow(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS);
+    peers.allow(simpledynamo_protocol::message::DataFormat::Collections);
     client.expect("SELECT 1", "+OK\r\n").await;
 }
 

@@ -13,6 +13,7 @@ mod clients;
 mod display;
 #[doc(hidden)]
 pub mod encoding;
+pub mod format;
 mod leases;
 mod pages;
 mod peers;
@@ -27,6 +28,7 @@ pub use actor::{Actor, callers};
 pub use anti_entropy::*;
 pub use backup::*;
 pub use clients::*;
+pub use format::DataFormat;
 pub use leases::*;
 pub use pages::*;
 pub use peers::*;

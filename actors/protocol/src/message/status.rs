@@ -9,7 +9,10 @@
 //! A status may be out of date when it arrives, so safety must not depend on it. The exception is
 //! the steady clock, which never falls behind a time that it has reported.
 
-use crate::{message::RpcId, time::WallMillis};
+use crate::{
+    message::{DataFormat, RpcId},
+    time::WallMillis,
+};
 use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
@@ -62,22 +65,20 @@ pub struct Condition {
     pub version: String,
 }
 
-/// The newest data format that this version can read. Each format includes the earlier ones,
-/// starting with strings. A new format is used only once every node has reported support for it.
-pub const DATA_FORMAT: u32 = FORMAT_RING;
-/// The data format that adds lists, hashes, sets, sorted sets, streams and transaction state.
-pub const FORMAT_COLLECTIONS: u32 = 1;
-/// The data format that adds entities.
-pub const FORMAT_ENTITIES: u32 = 2;
-
-/// The data format that adds paged collections.
-pub const FORMAT_PAGES: u32 = 3;
-/// The data format that adds the retries, named timers and trace context of entities.
-pub const FORMAT_SUPERVISION: u32 = 4;
-/// The data format that adds the catalog of users, settings, scripts and functions.
-pub const FORMAT_CATALOG: u32 = 5;
-/// The data format that adds ring maps, and messages that are stamped with their epochs.
-pub const FORMAT_RING: u32 = 6;
+/// The wire number of [`DataFormat::NEWEST`].
+pub const DATA_FORMAT: u32 = DataFormat::NEWEST.wire();
+/// The wire number of [`DataFormat::Collections`].
+pub const FORMAT_COLLECTIONS: u32 = DataFormat::Collections.wire();
+/// The wire number of [`DataFormat::Entities`].
+pub const FORMAT_ENTITIES: u32 = DataFormat::Entities.wire();
+/// The wire number of [`DataFormat::Pages`].
+pub const FORMAT_PAGES: u32 = DataFormat::Pages.wire();
+/// The wire number of [`DataFormat::Supervision`].
+pub const FORMAT_SUPERVISION: u32 = DataFormat::Supervision.wire();
+/// The wire number of [`DataFormat::Catalog`].
+pub const FORMAT_CATALOG: u32 = DataFormat::Catalog.wire();
+/// The wire number of [`DataFormat::Ring`].
+pub const FORMAT_RING: u32 = DataFormat::Ring.wire();
 
 /// The state of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 use super::{PageName, Paging, TreeNode};
 use crate::{
     command::{Applied, Command, Context, Reply, TxnReply},
-    message::status::{FORMAT_PAGES, FORMAT_SUPERVISION},
+    message::DataFormat,
     record::{Datum, Key, Value, ballot::Stamp},
 };
 use simpledynamo_data::{
@@ -37,7 +37,7 @@ pub trait PageStore: Send + Sync {
 
     /// The newest data format that every node of the cluster can read.
     fn data_format(&self) -> u32 {
-        FORMAT_PAGES
+        DataFormat::Pages.wire()
     }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
@@ -167,7 +167,7 @@ impl PageAccess {
         current: Option<&Datum>,
         context: Context,
     ) -> Result<Applied, PageShortage> {
-        let extends_entities = store.data_format() >= FORMAT_SUPERVISION;
+        let extends_entities = store.data_format() >= DataFormat::Supervision.wire();
         let context = Context { paging: store.paging(), extends_entities, ..context };
         let applied = if current.and_then(Datum::root).is_some() {
             let reader = Rc::new(PageReader::inline(Arc::clone(store)));

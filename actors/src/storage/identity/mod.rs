@@ -20,12 +20,10 @@ mod founding;
 
 use super::{
     IdentityLocation, MarkState, StoreError,
-    identity_file::{
-        FORMAT, FORMAT_CLEAN, FORMAT_PAGES, FORMAT_RING, Hex, IdentityFile, LossNotices, Peer,
-        StoredFounding,
-    },
+    identity_file::{Hex, IdentityFile, LossNotices, Peer, StoredFounding},
 };
 use crate::settings::Durability;
+use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
 use simpledynamo_protocol::{
     node::incarnation::{Incarnations, PeerIncarnations, PeerRecollection, next_incarnation},
     ring::{NodeId, Ring},
@@ -95,7 +93,7 @@ impl Identity {
         file.unsynced = (unsynced && same_boot) || expected.durability == Durability::Os;
         let was_clean = std::mem::replace(&mut file.clean, false);
         file.boot.clone_from(&expected.boot);
-        file.format = file.format.max(FORMAT);
+        file.format = file.format.max(DirectoryFormat::RUNNING);
         file.incarnation = next_incarnation(before, expected.now, expected.salt);
         file.incarnations.begin(file.incarnation);
         location.save(&file)?;
@@ -268,7 +266,7 @@ impl Identity {
         let text = nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)).collect();
         self.change(|file| {
             file.ring = Some(text);
-            file.format = file.format.max(FORMAT_RING);
+            file.format = file.format.max(DataFormat::Ring.directory());
         })
     }
 
@@ -299,7 +297,8 @@ impl Identity {
     }
 
     /// Locks out the releases that cannot read `format`. Call this before such data is stored.
-    pub fn require_format(&mut self, format: u32) -> Result<(), StoreError> {
+    pub fn require_format(&mut self, format: DataFormat) -> Result<(), StoreError> {
+        let format = format.directory();
         if self.file.format >= format {
             return Ok(());
         }
@@ -317,8 +316,8 @@ impl Identity {
     pub fn stop_clean(&mut self) -> Result<(), StoreError> {
         self.change(|file| {
             file.clean = true;
-            if file.format < FORMAT_PAGES {
-                file.format = FORMAT_CLEAN;
+            if file.format < DataFormat::Pages.directory() {
+                file.format = DirectoryFormat::CLEAN;
             }
         })
     }
@@ -380,7 +379,7 @@ impl Identity {
 
 fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
     IdentityFile {
-        format: FORMAT,
+        format: DirectoryFormat::RUNNING,
         store: Hex(store),
         node: expected.node.0,
         cluster: Hex(expected.cluster),

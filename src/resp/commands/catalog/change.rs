@@ -7,7 +7,7 @@ use crate::{
 };
 use simpledynamo_actors::messages::errors;
 use simpledynamo_data::{common::args::Failure, frame::Frame};
-use simpledynamo_protocol::message::status::FORMAT_CATALOG;
+use simpledynamo_protocol::message::DataFormat;
 use std::{rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -111,7 +111,7 @@ pub(super) async fn settle(shared: &Shared, version: u64) -> Result<(), Failure>
         let is_settled = || shared.lease().try_settle(shared.clock.steady(), version, stored);
         ask_peers_until(shared, is_settled).await;
     }
-    if shared.node.peers.has_older(FORMAT_CATALOG) {
+    if shared.node.peers.has_older(DataFormat::Catalog) {
         return Err(incomplete("a node runs an older version; upgrade it").into());
     }
     Ok(())

@@ -10,7 +10,7 @@ use futures::future::select_ok;
 use simpledynamo_actors::messages::{Broadcast, LocalGet, SendToPeers};
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::{
-    message::{News, Topic, status::FORMAT_CATALOG},
+    message::{DataFormat, News, Topic},
     node::catalog_lease::{CatalogReport, LEASE_MILLIS, REPORT_MILLIS},
     ring::NodeId,
 };
@@ -142,7 +142,7 @@ async fn renew(shared: &Rc<Shared>) {
     let is_behind = || shared.lease().is_behind();
     let may_report = |node| {
         node == shared.settings.me
-            || (shared.node.peers.reads(node, FORMAT_CATALOG)
+            || (shared.node.peers.reads(node, DataFormat::Catalog)
                 && is_heard(shared, node, Duration::from_millis(LEASE_MILLIS)))
     };
     let mut commands = 0;

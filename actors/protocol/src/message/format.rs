@@ -1,0 +1,102 @@
+//! Data formats. Each has one number in messages and another in a data directory.
+//!
+//! The numbers have distinct types, so neither can take the place of the other:
+//!
+//! ```compile_fail,E0308
+//! use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
+//! let stored: DirectoryFormat = DataFormat::Ring.wire();
+//! ```
+
+use serde::{Deserialize, Serialize};
+
+/// Each format includes the earlier ones, and is used only once every node has reported support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum DataFormat {
+    /// Strings.
+    Strings,
+    /// Lists, hashes, sets, sorted sets, streams and transaction state.
+    Collections,
+    /// Entities.
+    Entities,
+    /// Paged collections.
+    Pages,
+    /// The retries, named timers and trace context of entities.
+    Supervision,
+    /// The catalog of users, settings, scripts and functions.
+    Catalog,
+    /// Ring maps, and messages that are stamped with their epochs.
+    Ring,
+}
+
+impl DataFormat {
+    /// The newest format that this version can read.
+    pub const NEWEST: DataFormat = DataFormat::Ring;
+
+    /// The number in status reports and ring maps. A newer peer may report an unknown number.
+    #[must_use]
+    pub const fn wire(self) -> u32 {
+        self as u32
+    }
+
+    /// The number that a directory must have before it stores data of this format.
+    #[must_use]
+    pub const fn directory(self) -> DirectoryFormat {
+        match self {
+            Self::Strings | Self::Collections | Self::Entities => DirectoryFormat::CLEAN,
+            Self::Pages => DirectoryFormat(4),
+            Self::Supervision => DirectoryFormat(5),
+            Self::Catalog => DirectoryFormat(6),
+            Self::Ring => DirectoryFormat(7),
+        }
+    }
+}
+
+/// A [`DataFormat`], or a number that a peer has reported.
+pub trait WireFormat {
+    /// See [`DataFormat::wire`].
+    fn wire_number(self) -> u32;
+}
+
+impl WireFormat for DataFormat {
+    fn wire_number(self) -> u32 {
+        self.wire()
+    }
+}
+
+impl WireFormat for u32 {
+    fn wire_number(self) -> u32 {
+        self
+    }
+}
+
+/// The field `format` of `identity.toml`. A release refuses a number that it does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct DirectoryFormat(u32);
+
+impl DirectoryFormat {
+    /// The lowest number after a clean shutdown, when the storage engine has every commit.
+    pub const CLEAN: DirectoryFormat = DirectoryFormat(1);
+    /// The lowest number while a node runs. Older releases would ignore the commit log.
+    pub const RUNNING: DirectoryFormat = DirectoryFormat(3);
+
+    /// The number, for error messages.
+    #[must_use]
+    pub const fn number(self) -> u32 {
+        self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DataFormat::*;
+
+    #[test]
+    fn the_numbers_never_change() {
+        let formats = [Strings, Collections, Entities, Pages, Supervision, Catalog, Ring];
+        assert_eq!(formats.map(|it| it.wire()), [0, 1, 2, 3, 4, 5, 6]);
+        assert_eq!(formats.map(|it| it.directory().0), [1, 1, 1, 4, 5, 6, 7]);
+        assert_eq!(super::DirectoryFormat::RUNNING.0, 3);
+    }
+}
