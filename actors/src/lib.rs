@@ -19,7 +19,6 @@
 pub mod backup;
 #[doc(hidden)]
 pub mod bridge;
-#[cfg(feature = "broken-rules")]
 #[doc(hidden)]
 pub mod broken;
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! Negative controls for chain replication. They alter the messages and effects around a node's
 //! chain state machine, which itself is unchanged.
 
-use super::{Rule, hide_values, is_broken};
+use super::{Rule, is_broken, quorum::hide_values};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects, Write},

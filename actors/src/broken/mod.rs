@@ -1,39 +1,51 @@
 //! Negative controls: each disables one rule of the protocol, to show that the harness detects the
-//! resulting bug. The protocol's code is unchanged; the controls alter its inputs and outputs.
+//! resulting bug. A control is a branch in an actor, or alters a state machine's inputs and outputs.
 //!
-//! This module needs the feature `broken-rules`. No other feature or package enables it, and it
-//! does not compile with `panic = "abort"`, which the release build of `dynamo` uses. The disabled
-//! rule is thread-local, like a simulated cluster.
+//! Only the feature `broken-rules` can disable a rule. No other feature or package enables it, and
+//! it does not compile with `panic = "abort"`, which the release build of `dynamo` uses. The
+//! disabled rule is thread-local, like a simulated cluster.
 //!
 //! A control covers one way to break its rule, not every way.
 
+#[cfg(feature = "broken-rules")]
 mod chain;
+#[cfg(feature = "broken-rules")]
 pub(crate) mod operator;
+#[cfg(feature = "broken-rules")]
 pub(crate) mod pages;
+#[cfg(feature = "broken-rules")]
+mod quorum;
+#[cfg(feature = "broken-rules")]
 pub(crate) mod ring;
 
-pub(crate) use chain::ChainTamper;
+#[cfg(feature = "broken-rules")]
+pub(crate) use {chain::ChainTamper, quorum::*};
 
 use crate::settings::Replication;
-use simpledynamo_protocol::{
-    effect::{Effect, Effects},
-    message::{AcceptIf, Listed, Message, Outcome, Request, Row, RpcId, State},
-    record::{Key, Record, ballot::Ballot, stamp_of},
-    register::proposer::{CachedState, Config, Proposer},
-    ring::NodeId,
-    time::Now,
-};
-use std::{cell::Cell, collections::BTreeMap};
+use std::cell::Cell;
 
-#[cfg(panic = "abort")]
+#[cfg(all(feature = "broken-rules", panic = "abort"))]
 compile_error!(
     "the feature `broken-rules` disables protocol rules and is only for the negative controls: build \
      without it"
 );
 
-/// A rule that can be disabled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
+macro_rules! rules {
+    ($($(#[$doc:meta])* $rule:ident,)*) => {
+        /// A rule that can be disabled.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Rule {
+            $($(#[$doc])* $rule,)*
+        }
+
+        impl Rule {
+            /// All rules.
+            pub const ALL: [Rule; [$(Rule::$rule),*].len()] = [$(Rule::$rule),*];
+        }
+    };
+}
+
+rules! {
     /// A quorum is a majority. Disabled: one replica is a quorum.
     Majority,
     /// A read that finds disagreeing replicas writes back. Disabled: it returns the newer record.
@@ -167,65 +179,6 @@ pub enum Rule {
 }
 
 impl Rule {
-    /// All rules.
-    pub const ALL: [Rule; 55] = [
-        Rule::Majority,
-        Rule::WriteBack,
-        Rule::ExactlyOnce,
-        Rule::DurableCeiling,
-        Rule::AnswerAfterSync,
-        Rule::FreshBallot,
-        Rule::InstallChosen,
-        Rule::RecordFailure,
-        Rule::LearnerSilent,
-        Rule::HonestUnknown,
-        Rule::TailConfirms,
-        Rule::RegisterDecides,
-        Rule::OldEpochRefused,
-        Rule::HeadKeeps,
-        Rule::JoinerCopies,
-        Rule::DurableSeat,
-        Rule::EndMark,
-        Rule::JournalsAnew,
-        Rule::SparedCounts,
-        Rule::LivesCompared,
-        Rule::PagesWithRecord,
-        Rule::PagesWrittenBack,
-        Rule::YoungerPagesKept,
-        Rule::IntentsMarked,
-        Rule::DraftKept,
-        Rule::WalkBeforeVote,
-        Rule::WritesFenced,
-        Rule::ReadsFenced,
-        Rule::NewerStampRefused,
-        Rule::DurableMap,
-        Rule::JointNeedsOld,
-        Rule::JointNeedsNew,
-        Rule::RoundHasOneMap,
-        Rule::CacheHasOneMap,
-        Rule::SettleInSync,
-        Rule::TransferChosen,
-        Rule::RangeFloor,
-        Rule::NewcomerEmpty,
-        Rule::MoveKeepsTombstones,
-        Rule::ChangedRingLearner,
-        Rule::TransferTombstones,
-        Rule::WelcomeNeedsMap,
-        Rule::ForeignMapRefused,
-        Rule::PeerStoresRecognized,
-        Rule::IncarnationsInherited,
-        Rule::JointReads,
-        Rule::EntryOutlivesRequests,
-        Rule::SameBase,
-        Rule::OwnPromiseHasOneMap,
-        Rule::MoveSynced,
-        Rule::MapVoteSynced,
-        Rule::FoundingCompared,
-        Rule::LossGuarded,
-        Rule::RestartNeedsAllMembers,
-        Rule::OutvotedStoreKept,
-    ];
-
     /// Returns the replication strategies that depend on the rule.
     #[must_use]
     pub fn strategies(self) -> &'static [Replication] {
@@ -294,188 +247,12 @@ thread_local! {
 }
 
 /// Disables a rule for all nodes on this thread.
+#[cfg(feature = "broken-rules")]
 pub(super) fn disable(rule: Option<Rule>) {
     BROKEN.set(rule);
 }
 
+#[inline]
 pub(crate) fn is_broken(rule: Rule) -> bool {
-    BROKEN.get() == Some(rule)
-}
-
-/// The state that the negative controls keep at one coordinator.
-#[derive(Default)]
-pub(crate) struct Tamper {
-    /// The arguments for rebuilding the proposer. Each rebuilt proposer gets fresh query ids.
-    proposer_args: Option<(Key, Config, RpcId)>,
-    /// The first answer to each query.
-    answers: BTreeMap<RpcId, (NodeId, State)>,
-    /// The coordinator's ballot, and its cached state before it proposed with that ballot.
-    before: Option<(Ballot, CachedState)>,
-    /// The last ballot that was reused. Each is reused only once, or coordinators would flood each
-    /// other forever.
-    reused: Option<Ballot>,
-    /// The requests that the coordinator has not yet answered.
-    open: Vec<Request>,
-}
-
-impl Tamper {
-    pub(crate) fn begin(&mut self, key: Key, config: Config, rpc: RpcId) {
-        *self = Tamper { proposer_args: Some((key, config, rpc)), ..Tamper::default() };
-    }
-
-    /// Runs one step of the proposer and alters its effects.
-    pub(crate) fn step(
-        &mut self,
-        proposer: &mut Proposer,
-        now: Now,
-        out: &mut Effects,
-        step: impl FnOnce(&mut Proposer, &mut Effects),
-    ) {
-        let before = proposer.clone().into_cached();
-        step(proposer, out);
-        if let (Some((cached, requests)), Some((key, config, rpc))) =
-            (self.reuse_ballot(&before, proposer), &mut self.proposer_args)
-        {
-            rpc.caller += 1 << 40;
-            *proposer = Proposer::new(key.clone(), config.clone(), cached, *rpc, rpc.caller);
-            // The requests are replayed in reverse, so that the reused ballot carries a different
-            // value.
-            for request in requests.into_iter().rev() {
-                proposer.request(now, request, out);
-            }
-        }
-        self.outgoing(&before, out);
-    }
-
-    /// Alters a message to a coordinator. Returns the messages to handle instead, in order.
-    pub(crate) fn incoming(&mut self, from: NodeId, message: Message) -> Vec<(NodeId, Message)> {
-        match message {
-            Message::Request(request) if is_broken(Rule::RecordFailure) => {
-                vec![(from, Request { record: false, ..request }.into())]
-            }
-            Message::Request(request) if is_broken(Rule::FreshBallot) => {
-                self.open.push(request.clone());
-                vec![(from, request.into())]
-            }
-            Message::State(state) if is_broken(Rule::WriteBack) => self.agree(from, state),
-            Message::Promise(mut promise) if is_broken(Rule::PagesWrittenBack) => {
-                promise.record = promise.record.map(|record| record.without_new_pages());
-                vec![(from, promise.into())]
-            }
-            message => vec![(from, message)],
-        }
-    }
-
-    /// `WriteBack`: replaces two disagreeing answers by two copies of the newer one.
-    fn agree(&mut self, from: NodeId, state: State) -> Vec<(NodeId, Message)> {
-        let stamp = |state: &State| state.stored.stamp();
-        match self.answers.remove(&state.rpc) {
-            Some((first, other)) if first != from && stamp(&other) != stamp(&state) => {
-                let larger = if stamp(&other) > stamp(&state) { other } else { state };
-                vec![(first, larger.clone().into()), (from, larger.into())]
-            }
-            _ => {
-                self.answers.insert(state.rpc, (from, state.clone()));
-                vec![(from, state.into())]
-            }
-        }
-    }
-
-    /// Alters a coordinator's outgoing messages. `cached` is its state before this step.
-    fn outgoing(&mut self, cached: &CachedState, effects: &mut Effects) {
-        for effect in effects {
-            let Effect::Send { message, .. } = effect else { continue };
-            match message {
-                Message::Accept(accept) => {
-                    if is_broken(Rule::ExactlyOnce) {
-                        accept.record.dedup = Default::default();
-                    }
-                    let ballot = accept.record.stamp.ballot;
-                    if cached.owned == Some(ballot) {
-                        self.before = Some((ballot, cached.clone()));
-                    }
-                }
-                Message::AcceptIf(accept) if is_broken(Rule::ExactlyOnce) => {
-                    accept.record.dedup = Default::default();
-                }
-                Message::Answer(answer) => {
-                    let ended = |it: &Request| (it.op, it.attempt) == (answer.op, answer.attempt);
-                    self.open.retain(|request| !ended(request));
-                    if let (true, Outcome::Done { recorded, .. }) =
-                        (is_broken(Rule::RecordFailure), &mut answer.outcome)
-                    {
-                        *recorded = true;
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// For the control `FreshBallot`: if the proposer has just abandoned its ballot, returns its
-    /// state from before the proposal and the unanswered requests, so that it can reuse the ballot.
-    fn reuse_ballot(
-        &mut self,
-        cached: &CachedState,
-        proposer: &Proposer,
-    ) -> Option<(CachedState, Vec<Request>)> {
-        if !is_broken(Rule::FreshBallot) || proposer.is_idle() {
-            return None;
-        }
-        let (ballot, before) = self.before.clone()?;
-        let gave_up =
-            cached.owned == Some(ballot) && proposer.clone().into_cached().owned.is_none();
-        if !gave_up || self.reused == Some(ballot) {
-            return None;
-        }
-        self.reused = Some(ballot);
-        Some((before, self.open.clone()))
-    }
-}
-
-/// For the control `SameBase`: makes the request expect the stored record.
-pub(crate) fn for_acceptor(request: AcceptIf, stored: Option<&Record>) -> AcceptIf {
-    if is_broken(Rule::SameBase) { AcceptIf { base: stamp_of(stored), ..request } } else { request }
-}
-
-/// For the control `SparedCounts`: on a nearly full disk, removes all but the tombstones from a
-/// peer's list of rows, so that the copy appears to have skipped no value.
-pub(crate) fn hide_values(listed: &mut Listed, short: bool) {
-    if short && is_broken(Rule::SparedCounts) {
-        listed.rows.retain(|row| row.deleted_at.is_some());
-    }
-}
-
-/// Buffers the peers' lists of rows for one catch-up request, until both peers have answered.
-#[derive(Default)]
-pub(crate) struct Listings(BTreeMap<NodeId, Listed>);
-
-impl Listings {
-    /// For the control `InstallChosen`: makes both peers appear to hold the newer of their two
-    /// records of each key, so that catch-up takes that record as chosen.
-    pub(crate) fn incoming(
-        &mut self,
-        me: NodeId,
-        from: NodeId,
-        listed: Listed,
-    ) -> Vec<(NodeId, Listed)> {
-        if from == me || !is_broken(Rule::InstallChosen) {
-            return vec![(from, listed)];
-        }
-        self.0.retain(|_, other| other.rpc == listed.rpc);
-        self.0.insert(from, listed);
-        if self.0.len() < 2 {
-            return Vec::new();
-        }
-        let mut rows: BTreeMap<Key, Row> = BTreeMap::new();
-        for row in self.0.values().flat_map(|listed| &listed.rows) {
-            let newer = |other: &Row| other.stamp < row.stamp;
-            if rows.get(&row.key).is_none_or(newer) {
-                rows.insert(row.key.clone(), row.clone());
-            }
-        }
-        let larger: Vec<Row> = rows.into_values().collect();
-        let all = std::mem::take(&mut self.0).into_iter();
-        all.map(|(node, listed)| (node, Listed { rows: larger.clone(), ..listed })).collect()
-    }
+    cfg!(feature = "broken-rules") && BROKEN.get() == Some(rule)
 }

@@ -13,6 +13,8 @@ use simpledynamo_protocol::{
     register::proposer::CachedState,
 };
 
+use crate::broken::{Rule, is_broken};
+
 /// The approximate total size of a node's caches: about 100,000 keys of 100 bytes.
 const CACHE_BYTES: u64 = 32 * 1024 * 1024;
 /// The approximate overhead of an entry.
@@ -80,8 +82,7 @@ impl ProposerCache {
     /// Removes and returns the entry, which the key's new coordinator then owns. An entry
     /// from other quorums than those of `since` is void.
     pub(crate) fn take(&mut self, key: &Key, since: u64) -> CachedState {
-        #[cfg(feature = "broken-rules")]
-        if crate::broken::is_broken(crate::broken::Rule::CacheHasOneMap) {
+        if is_broken(Rule::CacheHasOneMap) {
             return self.0.remove(key).map(|(_, entry)| entry.cached).unwrap_or_default();
         }
         self.0

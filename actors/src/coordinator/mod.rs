@@ -12,6 +12,7 @@ mod trace;
 
 use crate::{
     bridge::BridgeSender,
+    broken::{Rule, is_broken},
     common::{
         clock::Clock,
         metrics::{Metrics, RoundClassifier},
@@ -120,8 +121,7 @@ impl Coordinator {
         }
         let KeyQuorums { config, joint, since } = self.shared.quorums(&self.key);
         if std::mem::replace(&mut self.since, since) != since {
-            #[cfg(feature = "broken-rules")]
-            if crate::broken::is_broken(crate::broken::Rule::RoundHasOneMap) {
+            if is_broken(Rule::RoundHasOneMap) {
                 return;
             }
             let now = self.deps.clock.now();
@@ -238,10 +238,8 @@ impl Handler<FromNode> for Coordinator {
         // A `Begin` names no ballot, so only its stamp shows that an answer is for older quorums.
         let is_new_ballot = delivery.from == self.deps.me
             && matches!(delivery.message, message::Message::Promise(_));
-        let is_outdated = is_new_ballot && delivery.epoch != self.since;
-        #[cfg(feature = "broken-rules")]
         let is_outdated =
-            is_outdated && !crate::broken::is_broken(crate::broken::Rule::OwnPromiseHasOneMap);
+            is_new_ballot && delivery.epoch != self.since && !is_broken(Rule::OwnPromiseHasOneMap);
         let Some(proposer) = self.proposer.as_mut().filter(|_| !is_outdated) else {
             return self.deps.recorder.finish_receipt(receipt);
         };

@@ -5,6 +5,7 @@
 //! paused or partitioned node. If the node crashes, the outcome is unknown.
 
 use super::{WALL_START, collections, message_faults::micros_of, ms, node::SimNode, rng::Rng};
+use crate::broken::{Rule, is_broken};
 use crate::messages::{Completed, Execute, Verdict};
 use simpledynamo_data::{
     common::splitmix,
@@ -398,10 +399,7 @@ impl Clients {
             Ok(Completed { verdict: Verdict::NotApplied(_) | Verdict::DiskFull(_), .. }) => {
                 Outcome::NotApplied
             }
-            #[cfg(feature = "broken-rules")]
-            Ok(Completed { verdict: Verdict::Unknown, .. })
-                if crate::broken::is_broken(crate::broken::Rule::HonestUnknown) =>
-            {
+            Ok(Completed { verdict: Verdict::Unknown, .. }) if is_broken(Rule::HonestUnknown) => {
                 Outcome::NotApplied
             }
             Ok(Completed { verdict: Verdict::Unknown, .. }) => Outcome::Unknown,

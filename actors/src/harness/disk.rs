@@ -210,12 +210,10 @@ impl SimDisk {
     }
 
     /// Acknowledges commits before they are durable. [`SimDisk::catch_up`] makes them durable.
-    #[cfg(feature = "broken-rules")]
     pub(super) fn ack_before_sync(&self) {
         self.state().acks_early = true;
     }
 
-    #[cfg(feature = "broken-rules")]
     pub(super) fn catch_up(&self) {
         if !self.state().dead {
             let _ = self.rows.commit(&[], Durability::Sync);
@@ -223,13 +221,11 @@ impl SimDisk {
         }
     }
 
-    #[cfg(feature = "broken-rules")]
     pub(super) fn forget_ceiling(&self) {
         let _ = self.rows.commit(&[Write::Ceiling(0)], Durability::Sync);
     }
 
     /// Resets the node's stored chain configurations and sync status to those of a new cluster.
-    #[cfg(feature = "broken-rules")]
     pub(super) fn forget_member_states(
         &self,
         ring: &simpledynamo_protocol::ring::Ring,

@@ -8,6 +8,7 @@ use super::{
     sockets::SimNet, wire::Wire,
 };
 use crate::{
+    broken::{Rule, is_broken},
     common::clock::Clock,
     flow::SpanLog,
     messages::{Execute, NodeHandle},
@@ -177,7 +178,6 @@ impl SimNode {
     /// Starts the next incarnation on the current disk.
     pub(super) fn start(&mut self, network: &Rc<RefCell<Wire>>, origin: Instant, rng: &mut Rng) {
         self.disk = self.disk.after_restart(rng);
-        #[cfg(feature = "broken-rules")]
         self.tamper_with_disk();
         let node = self.id();
         let (incarnation, identity_location) = {
@@ -223,9 +223,7 @@ impl SimNode {
         self.woken.set();
     }
 
-    #[cfg(feature = "broken-rules")]
     fn tamper_with_disk(&self) {
-        use crate::broken::{Rule, is_broken};
         if is_broken(Rule::DurableCeiling) {
             self.disk.forget_ceiling();
         }
@@ -321,8 +319,7 @@ impl Incarnation {
         let (handle, mut stopper) = wire(net, parts, ShardMode::Inline, |writer, replica| {
             let syncing = async move |writes: &[simpledynamo_protocol::effect::Write]| {
                 let span = rng.within(&sync.borrow());
-                #[cfg(feature = "broken-rules")]
-                if crate::broken::is_broken(crate::broken::Rule::AnswerAfterSync) {
+                if is_broken(Rule::AnswerAfterSync) {
                     let (disk, network) = (disk.clone(), network.clone());
                     tokio::task::spawn_local(async move {
                         sleep_micros(&network, span).await;
@@ -350,16 +347,7 @@ impl Incarnation {
 
 /// Runs the checks that `NodeStore::open` runs on a real disk.
 fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreError> {
-    #[cfg(feature = "broken-rules")]
-    let keeps = |rule| !crate::broken::is_broken(rule);
-    #[cfg(feature = "broken-rules")]
-    let (renews, compares) = {
-        use crate::broken::Rule;
-        (keeps(Rule::JournalsAnew), keeps(Rule::EndMark))
-    };
-    #[cfg(not(feature = "broken-rules"))]
-    let (renews, compares) = (true, true);
-    if renews && !identity.stopped_cleanly() {
+    if !is_broken(Rule::JournalsAnew) && !identity.stopped_cleanly() {
         disk.renew();
     }
     if identity.is_copy_due() {
@@ -367,7 +355,7 @@ fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreErro
         identity.copy_kept()?;
     }
     let mark = disk.mark();
-    if compares {
+    if !is_broken(Rule::EndMark) {
         identity.check_end_mark(disk.last_commit(), mark)?;
     }
     if let MarkState::At(number) = mark {

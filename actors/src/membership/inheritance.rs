@@ -5,6 +5,7 @@
 //! then. An inherited record may be outdated, like the record of a node that was down for a long time.
 
 use super::Membership;
+use crate::broken::{Rule, is_broken};
 use crate::flow::Cause;
 use simpledynamo_protocol::{
     message::{AskIncarnations, KnownIncarnations},
@@ -17,8 +18,7 @@ impl Membership {
     /// incarnation. A node with a new directory asks about all nodes. Any other node asks about
     /// those that it has not met since its start.
     pub(super) fn ask_for_incarnations(&self) {
-        #[cfg(feature = "broken-rules")]
-        if crate::broken::is_broken(crate::broken::Rule::IncarnationsInherited) {
+        if is_broken(Rule::IncarnationsInherited) {
             return;
         }
         let has_met = |peer: &NodeId| self.met.contains_key(peer);

@@ -29,6 +29,7 @@ use availability::PollTimes;
 
 use crate::{
     bridge::{BridgeHandle, PeerIdentity},
+    broken::{Rule, is_broken},
     common::{
         current_ring::CurrentRing, metrics::Metrics, peer_status::STATUS_INTERVAL, shards::Shards,
     },
@@ -235,13 +236,8 @@ impl Membership {
         }
         let known_otherwise = self.welcomes.values().any(|welcome| welcome.known_store != store);
         // After a change, the nodes that remember an earlier store may all have left.
-        let may_have_voted = known_otherwise || (self.ring.epoch() > 0 && !self.has_just_joined());
-        #[cfg(feature = "broken-rules")]
-        let may_have_voted = if crate::broken::is_broken(crate::broken::Rule::ChangedRingLearner) {
-            known_otherwise
-        } else {
-            may_have_voted
-        };
+        let is_changed = self.ring.epoch() > 0 && !is_broken(Rule::ChangedRingLearner);
+        let may_have_voted = known_otherwise || (is_changed && !self.has_just_joined());
         let learning = may_have_voted || self.identity().learner().is_some();
         if learning {
             let started =
@@ -262,8 +258,7 @@ impl Membership {
                 }
             });
             self.enter(Phase::Learning);
-            #[cfg(feature = "broken-rules")]
-            if crate::broken::is_broken(crate::broken::Rule::LearnerSilent) {
+            if is_broken(Rule::LearnerSilent) {
                 self.deps.replica.do_send(RoleChange::Vote);
                 self.phase = Phase::Serving;
                 self.set_router_phase(Phase::Serving);
@@ -400,12 +395,10 @@ impl Handler<FromNode> for Membership {
 
     fn handle(&mut self, FromNode { from, message, epoch, .. }: FromNode, ctx: &mut Context<Self>) {
         self.refresh_ring(ctx);
-        #[cfg(feature = "broken-rules")]
-        let epoch =
-            if crate::broken::is_broken(crate::broken::Rule::WelcomeNeedsMap) { 0 } else { epoch };
         match message {
             // The greeting is repeated, and the peer's map arrives meanwhile.
-            message::Message::Welcome(_) if epoch > self.ring.epoch() => {}
+            message::Message::Welcome(_)
+                if epoch > self.ring.epoch() && !is_broken(Rule::WelcomeNeedsMap) => {}
             message::Message::Greet(greet) => self.welcome(from, &greet),
             message::Message::Welcome(welcome) => {
                 if self.phase == Phase::Starting && welcome.store == self.identity().store() {

@@ -6,6 +6,7 @@ use crate::{
         Inbound, PeerIdentity,
         hello::{Claims, Refusal},
     },
+    broken::{Rule, is_broken},
     common::{current_ring::CurrentRing, peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder},
     messages::{ClientLinks, FromNode, Heard, MessageBatcher, PeerConnected, Probed},
@@ -140,8 +141,7 @@ impl Inbound for Dispatcher {
     }
 
     fn has_forgotten(&self, peer: PeerIdentity, past: PeerRecollection) -> bool {
-        #[cfg(feature = "broken-rules")]
-        if crate::broken::is_broken(crate::broken::Rule::LivesCompared) {
+        if is_broken(Rule::LivesCompared) {
             return false;
         }
         let forgotten = self.identity().has_forgotten(past, self.commits);

@@ -2,6 +2,7 @@
 //! range.
 
 use super::queue::Work;
+use crate::broken::{Rule, is_broken};
 use simpledynamo_protocol::{
     message::Message,
     ring::{NodeId, RangeId, Ring, map::Range},
@@ -10,7 +11,7 @@ use simpledynamo_protocol::{
 /// Whether `me` may answer a request about `range` that is stamped with `epoch`.
 pub(super) fn admits(ring: &Ring, range: &Range, me: NodeId, epoch: u64) -> bool {
     #[cfg(feature = "broken-rules")]
-    let epoch = crate::broken::ring::stamp(crate::broken::Rule::WritesFenced, ring, range, epoch);
+    let epoch = crate::broken::ring::stamp(Rule::WritesFenced, ring, range, epoch);
     ring.admits(range, me, epoch)
 }
 
@@ -27,11 +28,7 @@ pub(super) fn stamped_chain_range(message: &Message) -> Option<RangeId> {
 }
 
 fn is_current(range: &Range, epoch: u64) -> bool {
-    #[cfg(feature = "broken-rules")]
-    if crate::broken::is_broken(crate::broken::Rule::WritesFenced) {
-        return true;
-    }
-    epoch == range.since
+    is_broken(Rule::WritesFenced) || epoch == range.since
 }
 
 /// The fence's decision on work for the writer.
@@ -66,16 +63,10 @@ pub(super) fn check(ring: &Ring, me: NodeId, work: &Work) -> Admission {
     };
     let range = ring.locate(key);
     // A newcomer may have copied the value that the tombstone has replaced.
-    let is_collect = matches!(work, Work::Message { message: Message::Collect(_), .. });
-    #[cfg(feature = "broken-rules")]
-    let is_collect =
-        is_collect && !crate::broken::is_broken(crate::broken::Rule::MoveKeepsTombstones);
+    let is_collect = matches!(work, Work::Message { message: Message::Collect(_), .. })
+        && !is_broken(Rule::MoveKeepsTombstones);
     if !admits(ring, range, me, epoch) || (is_collect && range.moving.is_some()) {
         return Admission::Refused;
     }
-    #[cfg(feature = "broken-rules")]
-    if crate::broken::is_broken(crate::broken::Rule::RangeFloor) {
-        return Admission::Admitted { floor: 0 };
-    }
-    Admission::Admitted { floor: range.floor }
+    Admission::Admitted { floor: if is_broken(Rule::RangeFloor) { 0 } else { range.floor } }
 }

@@ -4,6 +4,7 @@
 //! effects.
 
 use super::overlay::BatchRows;
+use crate::broken::{Rule, is_broken};
 use crate::messages::RoleChange;
 use simpledynamo_protocol::{
     effect::{Effect, Effects},
@@ -145,10 +146,7 @@ impl ReplicaProtocol for Acceptor {
         out: &mut Effects,
     ) {
         let stored = rows.read(&key);
-        #[cfg(feature = "broken-rules")]
-        let is_transfer =
-            is_transfer && !crate::broken::is_broken(crate::broken::Rule::TransferTombstones);
-        if is_transfer {
+        if is_transfer && !is_broken(Rule::TransferTombstones) {
             self.transfer(key, record, stored, out);
         } else {
             Acceptor::install(self, key, record, stored, out);

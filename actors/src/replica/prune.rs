@@ -5,6 +5,7 @@
 
 use super::Replica;
 use crate::{
+    broken::{Rule, is_broken},
     common::current_ring::CurrentRing,
     messages::Prune,
     storage::{ListedRow, Store, StoreError},
@@ -64,8 +65,7 @@ pub(super) fn next_keys(
     if ring.map().removed.contains(&me) {
         return Ok(keys);
     }
-    #[cfg(feature = "broken-rules")]
-    if crate::broken::is_broken(crate::broken::Rule::NewcomerEmpty) {
+    if is_broken(Rule::NewcomerEmpty) {
         return Ok(keys);
     }
     for range in ring.map().ranges.iter().filter(is_pruned).filter(|_| ring.epoch() > 0) {

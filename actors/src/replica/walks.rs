@@ -12,6 +12,8 @@ use simpledynamo_protocol::{
 use std::sync::Arc;
 use tokio::sync::Notify;
 
+use crate::broken::{Rule, is_broken};
+
 /// Cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct PendingWalks(Arc<WalksShared>);
@@ -48,11 +50,7 @@ impl PendingWalks {
 
     /// Whether the selected keys have all pages that they lacked when the barrier was taken.
     pub(super) fn has_passed(&self, barrier: Barrier, select: impl Fn(&Key) -> bool) -> bool {
-        #[cfg(feature = "broken-rules")]
-        if crate::broken::is_broken(crate::broken::Rule::WalkBeforeVote) {
-            return true;
-        }
-        self.schedule().has_passed(barrier, select)
+        is_broken(Rule::WalkBeforeVote) || self.schedule().has_passed(barrier, select)
     }
 
     pub(super) fn set_joining(&self, ranges: Vec<RangeId>) {

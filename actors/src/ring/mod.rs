@@ -18,6 +18,7 @@ mod requests;
 
 use crate::{
     bridge::BridgeHandle,
+    broken::{Rule, is_broken},
     common::{
         clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter, metrics::Metrics,
         peer_status::PeerStatuses, shards::Shards,
@@ -139,8 +140,7 @@ impl RingState {
                     .to_owned()
             });
         }
-        #[cfg(feature = "broken-rules")]
-        if crate::broken::is_broken(crate::broken::Rule::DurableMap) {
+        if is_broken(Rule::DurableMap) {
             return self.deps.ring.publish(ring);
         }
         let (identity, stored) = (self.deps.identity.clone(), ring.clone());

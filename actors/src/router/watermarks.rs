@@ -2,6 +2,7 @@
 //! finished, so that they can drop the stored results.
 
 use super::Router;
+use crate::broken::{Rule, is_broken};
 use crate::{flow::Cause, settings::Replication};
 use simpledynamo_protocol::{
     message::{DataFormat, Finished},
@@ -45,11 +46,7 @@ impl Router {
         // peer's requests for a moment after it has learned of the removal.
         let period =
             entry_retention(self.settings.tombstone_grace) + Duration::from_millis(FAREWELL_MILLIS);
-        #[cfg(feature = "broken-rules")]
-        let period = match crate::broken::is_broken(crate::broken::Rule::EntryOutlivesRequests) {
-            true => Duration::ZERO,
-            false => period,
-        };
+        let period = if is_broken(Rule::EntryOutlivesRequests) { Duration::ZERO } else { period };
         // An older version may start a request long after its expiry.
         if self.now.mono.since(self.rotated_at) < period
             || !self.peers.all_read_now(DataFormat::Ring)
