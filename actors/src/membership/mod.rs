@@ -56,6 +56,7 @@ use futures::future::{Either, join_all, try_join_all};
 use simpledynamo_protocol::{
     clients::interests::{Interests, JobWorkers},
     message::{self, Greet, Welcome},
+    node::admission::{self, Admission, Candidate},
     ring::{NodeId, Ring},
 };
 use std::{
@@ -220,62 +221,64 @@ impl Membership {
         ctx.run_later(GREET_EVERY, Membership::greet);
     }
 
-    /// Decides whether this node is new and may vote, or must first recover lost data. Runs once
-    /// all peers have answered its greeting.
+    /// Runs once all peers have answered this node's greeting, or the node has just joined.
     fn admit(&mut self, ctx: &mut Context<Self>) {
         if std::mem::replace(&mut self.admitted, true) {
             return;
         }
-        let (store, incarnation) = {
-            let identity = self.identity();
-            (identity.store(), identity.incarnation())
+        let has_just_joined = self.has_just_joined();
+        let identity = self.identity();
+        let candidate = Candidate {
+            store: identity.store(),
+            incarnation: identity.incarnation(),
+            is_learner: identity.learner().is_some(),
+            has_ring_changed: self.ring.epoch() > 0 && !is_broken(Rule::ChangedRingLearner),
+            has_just_joined,
         };
-        let latest = self.welcomes.values().map(|welcome| welcome.incarnation).max();
-        if let Some(latest) = latest.filter(|latest| *latest > incarnation) {
-            return self.fatal.restart_above(latest);
+        drop(identity);
+        match admission::admit(candidate, &Vec::from_iter(self.welcomes.values())) {
+            Admission::Restart { above } => self.fatal.restart_above(above),
+            Admission::Learn { ceiling } => self.become_learner(ceiling, ctx),
+            Admission::Vote => self.become_voter(ctx),
         }
-        let known_otherwise = self.welcomes.values().any(|welcome| welcome.known_store != store);
-        // After a change, the nodes that remember an earlier store may all have left.
-        let is_changed = self.ring.epoch() > 0 && !is_broken(Rule::ChangedRingLearner);
-        let may_have_voted = known_otherwise || (is_changed && !self.has_just_joined());
-        let learning = may_have_voted || self.identity().learner().is_some();
-        if learning {
-            let started =
-                self.identity().start_learning("its peers know another store of this node");
-            if let Err(error) = started {
-                return self.fatal.store(&error);
-            }
-            let ceiling = self.welcomes.values().map(|welcome| welcome.ceiling).max().unwrap_or(0);
-            log::warn!(
-                "this node has lost its data: it will not vote until it has copied the data from \
-                 its peers"
-            );
-            let again = self.identity().has_begun_learning();
-            self.once_durable(RoleChange::Learn { ceiling, again }, ctx, |membership| {
-                let begun = membership.identity().begin_learning();
-                if let Err(error) = begun {
-                    membership.fatal.store(&error);
-                }
-            });
-            self.enter(Phase::Learning);
-            if is_broken(Rule::LearnerSilent) {
-                self.deps.replica.do_send(RoleChange::Vote);
-                self.phase = Phase::Serving;
-                self.set_router_phase(Phase::Serving);
-            }
-        } else {
-            // Persist the admission only once the initial state of each chain is durable, because a
-            // later incarnation relies on that state.
-            self.once_durable(RoleChange::Vote, ctx, |membership| {
-                let admitted = membership.identity().admit();
-                if let Err(error) = admitted {
-                    return membership.fatal.store(&error);
-                }
-                log::info!("this node is new to the cluster and now votes");
-                membership.choose_founding();
-                membership.enter(Phase::Serving);
-            });
+    }
+
+    fn become_learner(&mut self, ceiling: u64, ctx: &mut Context<Self>) {
+        let started = self.identity().start_learning("its peers know another store of this node");
+        if let Err(error) = started {
+            return self.fatal.store(&error);
         }
+        log::warn!(
+            "this node has lost its data: it will not vote until it has copied the data from \
+             its peers"
+        );
+        let again = self.identity().has_begun_learning();
+        self.once_durable(RoleChange::Learn { ceiling, again }, ctx, |membership| {
+            let begun = membership.identity().begin_learning();
+            if let Err(error) = begun {
+                membership.fatal.store(&error);
+            }
+        });
+        self.enter(Phase::Learning);
+        if is_broken(Rule::LearnerSilent) {
+            self.deps.replica.do_send(RoleChange::Vote);
+            self.phase = Phase::Serving;
+            self.set_router_phase(Phase::Serving);
+        }
+    }
+
+    fn become_voter(&self, ctx: &mut Context<Self>) {
+        // Persist the admission only once the initial state of each chain is durable, because a
+        // later incarnation relies on that state.
+        self.once_durable(RoleChange::Vote, ctx, |membership| {
+            let admitted = membership.identity().admit();
+            if let Err(error) = admitted {
+                return membership.fatal.store(&error);
+            }
+            log::info!("this node is new to the cluster and now votes");
+            membership.choose_founding();
+            membership.enter(Phase::Serving);
+        });
     }
 
     /// Changes the replica's role, and calls `then` once the change is durable.

@@ -1,5 +1,6 @@
-//! Node state: founding, incarnations, suspicion, disk headroom, mismatches and the catalog lease.
+//! Node state: founding, admission, incarnations, suspicion, headroom, mismatches, catalog lease.
 
+pub mod admission;
 pub mod catalog_lease;
 pub mod founding;
 pub mod headroom;
