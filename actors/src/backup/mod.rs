@@ -8,7 +8,7 @@ pub use kept::KeptSnapshot;
 
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, current_ring::CurrentRing},
+    common::context::NodeContext,
     flow::Cause,
     messages::{AskSnapshot, FromNode},
     replica::{HoldRequest, ReplicaHandle, ReplicaSnapshot},
@@ -27,22 +27,18 @@ use simpledynamo_protocol::{
     time::{Time, WallMillis},
 };
 use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
-use tokio::{sync::oneshot, task::spawn_blocking, time::Instant};
+use tokio::{sync::oneshot, time::Instant};
 
 /// How often leases and the disk are checked while there are snapshots.
 const EXPIRE_EVERY: Duration = Duration::from_millis(200);
 
 pub struct SnapshotDeps {
+    pub node: NodeContext,
     pub settings: Settings,
-    pub ring: CurrentRing,
-    pub incarnation: u64,
-    pub clock: Clock,
     pub bridge: BridgeSender,
     pub replica: ReplicaHandle,
     pub space: Arc<DiskSpace>,
     pub fatal: Fatal,
-    /// Whether snapshots are read and dropped on a blocking thread. A simulation has no threads.
-    pub has_threads: bool,
 }
 
 /// A cut that this node has initiated.
@@ -83,7 +79,8 @@ impl SnapshotService {
         nodes: &[NodeId],
         ctx: &mut Context<Self>,
     ) -> oneshot::Receiver<SnapshotReply> {
-        let SnapshotDeps { settings, ring, incarnation, clock, .. } = &self.deps;
+        let SnapshotDeps { settings, node: NodeContext { ring, incarnation, clock, .. }, .. } =
+            &self.deps;
         self.last_number += 1;
         let id = CutId { node: settings.me, incarnation: *incarnation, number: self.last_number };
         let invited = ring.get().nodes().filter(|node| nodes.contains(node)).collect();
@@ -111,7 +108,7 @@ impl SnapshotService {
         step: impl FnOnce(&mut CutInitiator, Time, &mut Effects),
     ) {
         let Some(mut cut) = self.cuts.remove(&id) else { return };
-        let (now, mut out) = (self.deps.clock.mono(), Effects::new());
+        let (now, mut out) = (self.deps.node.clock.mono(), Effects::new());
         step(&mut cut.initiator, now, &mut out);
         self.execute(out, ctx);
         let Some(members) = cut.initiator.members() else {
@@ -124,7 +121,7 @@ impl SnapshotService {
         };
         let Settings { ring, replication, read_quorum, limits, .. } = &self.deps.settings;
         let read_quorum = (*replication == Replication::Quorum).then_some(*read_quorum);
-        let is_classic = self.deps.ring.get().is_classic();
+        let is_classic = self.deps.node.ring.get().is_classic();
         let nodes = if is_classic { ring.nodes().collect() } else { vec![RING_MAPS] };
         let (wall, replicas) = (cut.wall, ring.replicas());
         let request_bytes = limits.value_bytes + limits.key_bytes;
@@ -134,7 +131,7 @@ impl SnapshotService {
     }
 
     fn hold(&mut self, from: NodeId, cut: CutId, ctx: &mut Context<Self>) {
-        if !self.table.grant(self.deps.clock.mono(), cut) {
+        if !self.table.grant(self.deps.node.clock.mono(), cut) {
             return self.send(from, CommitsHeld { cut, has_begun: false }, ctx);
         }
         let ((taken, snapshot), (resume, resumed)) = (oneshot::channel(), oneshot::channel());
@@ -147,7 +144,7 @@ impl SnapshotService {
     }
 
     fn keep(&mut self, cut: CutId, snapshot: ReplicaSnapshot, ctx: &mut Context<Self>) -> bool {
-        let (now, headroom) = (self.deps.clock.mono(), self.deps.space.measure().headroom);
+        let (now, headroom) = (self.deps.node.clock.mono(), self.deps.space.measure().headroom);
         let unwanted = self.table.insert(now, cut, snapshot, headroom);
         self.schedule_expiry(ctx);
         unwanted.map(|snapshot| self.discard(snapshot)).is_none()
@@ -156,7 +153,7 @@ impl SnapshotService {
     fn resume(&mut self, from: NodeId, request: &ResumeCommits, ctx: &mut Context<Self>) {
         let ResumeCommits { cut, keep } = *request;
         let end_hold = || self.resume.take().is_some_and(|resume| resume.send(()).is_ok());
-        let is_kept = self.table.resume(self.deps.clock.mono(), (cut, keep), end_hold);
+        let is_kept = self.table.resume(self.deps.node.clock.mono(), (cut, keep), end_hold);
         if !is_kept {
             self.release(cut);
         }
@@ -171,9 +168,7 @@ impl SnapshotService {
 
     /// Dropping a snapshot frees memtables and deletes obsolete files, which takes time.
     fn discard(&self, snapshot: ReplicaSnapshot) {
-        if self.deps.has_threads {
-            spawn_blocking(log::inherit(move || drop(snapshot)));
-        }
+        drop(self.deps.node.offload(move || drop(snapshot)));
     }
 
     fn schedule_expiry(&mut self, ctx: &mut Context<Self>) {
@@ -183,7 +178,7 @@ impl SnapshotService {
     }
 
     fn expire(&mut self, ctx: &mut Context<Self>) {
-        let (now, headroom) = (self.deps.clock.mono(), self.deps.space.measure().headroom);
+        let (now, headroom) = (self.deps.node.clock.mono(), self.deps.space.measure().headroom);
         for (cut, snapshot, cause) in self.table.expire(now, headroom) {
             match cause {
                 ReleaseCause::Abandoned => {
@@ -200,7 +195,7 @@ impl SnapshotService {
     }
 
     fn read(&mut self, cut: CutId, read: SnapshotRead) -> ResponseFuture<SnapshotReply> {
-        let Some(snapshot) = self.table.renew(self.deps.clock.mono(), cut).cloned() else {
+        let Some(snapshot) = self.table.renew(self.deps.node.clock.mono(), cut).cloned() else {
             return Box::pin(ready(SnapshotReply::Released));
         };
         let fatal = self.deps.fatal.clone();
@@ -208,11 +203,7 @@ impl SnapshotService {
             let reply = reads::answer(&snapshot, read).inspect_err(|error| fatal.store(error));
             reply.unwrap_or(SnapshotReply::Released)
         };
-        if !self.deps.has_threads {
-            return Box::pin(ready(answer()));
-        }
-        let reply = spawn_blocking(log::inherit(answer));
-        // `Err`: the node is stopping.
+        let reply = self.deps.node.offload(answer);
         Box::pin(async move { reply.await.unwrap_or(SnapshotReply::Released) })
     }
 }

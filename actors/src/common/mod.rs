@@ -1,6 +1,7 @@
 //! Utilities that every actor may use: clocks, metrics, shards, peer status and process limits.
 
 pub mod clock;
+pub mod context;
 pub mod current_ring;
 pub mod log_limit;
 pub(crate) mod maps;

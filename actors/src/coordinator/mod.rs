@@ -13,10 +13,7 @@ mod trace;
 use crate::{
     bridge::BridgeSender,
     broken::{Rule, is_broken},
-    common::{
-        clock::Clock,
-        metrics::{Metrics, RoundClassifier},
-    },
+    common::{context::NodeContext, metrics::RoundClassifier},
     flow::{Cause, Recorder},
     messages::{Forget, FromNode, MessageBatcher, Resend, Retire, RingChanged, Wake},
     replica::ReplicaHandle,
@@ -28,10 +25,9 @@ use simpledynamo_protocol::{
     pages::PageAccess,
     record::Key,
     register::proposer::Proposer,
-    ring::NodeId,
     time::Now,
 };
-use std::{rc::Rc, sync::Arc};
+use std::rc::Rc;
 
 use shared::KeyQuorums;
 pub(crate) use shared::{CoordinatorShared, CoordinatorStatus};
@@ -39,12 +35,10 @@ use trace::RequestTracker;
 
 /// The dependencies that all coordinators of a shard share.
 pub struct CoordinatorDeps {
-    pub me: NodeId,
-    pub clock: Clock,
+    pub node: NodeContext,
     pub router: MessageBatcher,
     pub replica: ReplicaHandle,
     pub bridge: BridgeSender,
-    pub metrics: Arc<Metrics>,
     pub recorder: Recorder,
     pub pages: PageAccess,
 }
@@ -124,7 +118,7 @@ impl Coordinator {
             if is_broken(Rule::RoundHasOneMap) {
                 return;
             }
-            let now = self.deps.clock.now();
+            let now = self.deps.node.clock.now();
             self.step(self.round_cause(), |proposer, out| {
                 proposer.reconfigure(now, config, joint, out)
             });
@@ -147,7 +141,7 @@ impl Coordinator {
     #[cfg(feature = "broken-rules")]
     fn step(&mut self, cause: Cause, step: impl FnOnce(&mut Proposer, &mut Effects)) {
         let Some(proposer) = &mut self.proposer else { return };
-        self.tamper.step(proposer, self.deps.clock.now(), &mut self.effects, step);
+        self.tamper.step(proposer, self.deps.node.clock.now(), &mut self.effects, step);
         self.apply_effects(cause);
     }
 
@@ -166,7 +160,8 @@ impl Coordinator {
 
     /// Executes the effects of the state machine. `cause` is the message that led to them.
     fn apply_effects(&mut self, cause: Cause) {
-        let CoordinatorDeps { me, router, replica, bridge, metrics, recorder, .. } = &*self.deps;
+        let CoordinatorDeps { node, router, replica, bridge, recorder, .. } = &*self.deps;
+        let NodeContext { me, metrics, .. } = node;
         let (from, epoch) = (*me, self.since);
         let mut cause = Cause { keep: self.requests.keeps(cause), ..cause };
         for effect in self.effects.drain(..) {
@@ -236,7 +231,7 @@ impl Handler<FromNode> for Coordinator {
         }
         let receipt = self.deps.recorder.receipt(delivery.from, &delivery.message, delivery.cause);
         // A `Begin` names no ballot, so only its stamp shows that an answer is for older quorums.
-        let is_new_ballot = delivery.from == self.deps.me
+        let is_new_ballot = delivery.from == self.deps.node.me
             && matches!(delivery.message, message::Message::Promise(_));
         let is_outdated =
             is_new_ballot && delivery.epoch != self.since && !is_broken(Rule::OwnPromiseHasOneMap);
@@ -254,7 +249,7 @@ impl Handler<FromNode> for Coordinator {
                 .set_responsive(|peer| is_first && self.shared.responsive.borrow().contains(&peer));
         }
         if proposer.needs_time(&delivery.message) {
-            self.now = self.deps.clock.now();
+            self.now = self.deps.node.clock.now();
         }
         let now = self.now;
         self.rounds.heard(&delivery.message);
@@ -282,7 +277,7 @@ impl Handler<Wake> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, _: Wake, _: &mut Context<Self>) {
-        let now = self.deps.clock.now();
+        let now = self.deps.node.clock.now();
         self.step(self.round_cause(), |proposer, out| proposer.wake(now, out));
     }
 }

@@ -13,7 +13,7 @@ mod log_filter;
 use self::log_filter::LivenessLog;
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, current_ring::CurrentRing, metrics::Metrics},
+    common::context::NodeContext,
     flow::{Actor as FlowActor, Cause, Event, RecordRef, Recorder},
     messages::{Heard, Liveness, LivenessChanged, Probed, TimedOut},
 };
@@ -24,20 +24,17 @@ use simpledynamo_protocol::{
     record::dedup::OpId,
     ring::{NodeId, Ring},
 };
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 /// How often to check for due probes, which are sent every
 /// [`PROBE_EVERY`](simpledynamo_protocol::node::suspicion::PROBE_EVERY).
 const TICK: Duration = Duration::from_millis(25);
 
 pub struct DetectorDeps {
-    pub me: NodeId,
-    pub ring: CurrentRing,
-    pub clock: Clock,
+    pub node: NodeContext,
     pub bridge: BridgeSender,
     /// The routers and the membership actor.
     pub listeners: Vec<Recipient<LivenessChanged>>,
-    pub metrics: Arc<Metrics>,
     pub recorder: Recorder,
 }
 
@@ -53,18 +50,20 @@ impl Detector {
     /// Initially trusts all peers. `rpc` is the id of its probes.
     #[must_use]
     pub fn new(deps: DetectorDeps, rpc: RpcId) -> Detector {
-        let ring = deps.ring.get();
-        let suspicion = Suspicion::new(ring.nodes().filter(|node| *node != deps.me));
+        let ring = deps.node.ring.get();
+        let suspicion = Suspicion::new(ring.nodes().filter(|node| *node != deps.node.me));
         Detector { deps, ring, suspicion, rpc, logs: HashMap::new() }
     }
 
     /// Follows the nodes of the ring map. A removed node is no longer suspected.
     fn refresh_ring(&mut self) {
-        if !self.deps.ring.refresh(&mut self.ring) {
+        if !self.deps.node.ring.refresh(&mut self.ring) {
             return;
         }
         self.logs.retain(|node, _| self.ring.node(*node).is_some());
-        for node in self.suspicion.set_peers(self.ring.nodes().filter(|it| *it != self.deps.me)) {
+        for node in
+            self.suspicion.set_peers(self.ring.nodes().filter(|it| *it != self.deps.node.me))
+        {
             for listener in &self.deps.listeners {
                 listener.do_send(LivenessChanged { node, liveness: Liveness::Trusted });
             }
@@ -75,9 +74,9 @@ impl Detector {
     fn publish(&mut self, change: LivenessChange, because: Option<(OpId, RecordRef)>) {
         let (node, liveness) = match change {
             LivenessChange::Suspected(node) => {
-                self.deps.metrics.suspicions.increment();
+                self.deps.node.metrics.suspicions.increment();
                 crate::entity::supervision::peer_suspected();
-                let now = self.deps.clock.mono();
+                let now = self.deps.node.clock.mono();
                 if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
                     warn(node, because.map(|(op, _)| op), left_out);
                 }
@@ -91,7 +90,7 @@ impl Detector {
                 (node, Liveness::Suspected)
             }
             LivenessChange::Trusted(node, after) => {
-                let now = self.deps.clock.mono();
+                let now = self.deps.node.clock.mono();
                 if self.logs.entry(node).or_default().trusted(now) {
                     log::info!("node {node} answers again after {} ms", after.as_millis());
                 }
@@ -124,7 +123,7 @@ impl Actor for Detector {
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.run_interval(TICK, |detector, _| {
             detector.refresh_ring();
-            let now = detector.deps.clock.mono();
+            let now = detector.deps.node.clock.mono();
             for (node, logs) in &mut detector.logs {
                 if let Some(left_out) = logs.due(now) {
                     warn(*node, None, left_out);
@@ -148,7 +147,7 @@ impl Handler<TimedOut> for Detector {
             return;
         }
         if let Some(change) =
-            self.suspicion.timed_out(self.deps.clock.mono(), report.node, report.sent)
+            self.suspicion.timed_out(self.deps.node.clock.mono(), report.node, report.sent)
         {
             self.publish(change, Some((report.op, report.cause)));
         }
@@ -159,7 +158,7 @@ impl Handler<Heard> for Detector {
     type Result = ();
 
     fn handle(&mut self, heard: Heard, _: &mut Context<Self>) {
-        if let Some(change) = self.suspicion.heard(self.deps.clock.mono(), heard.node) {
+        if let Some(change) = self.suspicion.heard(self.deps.node.clock.mono(), heard.node) {
             self.publish(change, None);
         }
     }

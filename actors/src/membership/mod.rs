@@ -30,9 +30,7 @@ use availability::PollTimes;
 use crate::{
     bridge::{BridgeHandle, PeerIdentity},
     broken::{Rule, is_broken},
-    common::{
-        current_ring::CurrentRing, metrics::Metrics, peer_status::STATUS_INTERVAL, shards::Shards,
-    },
+    common::{context::NodeContext, peer_status::STATUS_INTERVAL, shards::Shards},
     flow::Cause,
     messages::{
         AskRequestStats, AskStatus, AskTable, AskTraffic, EnterPhase, Forget, FromNode, Liveness,
@@ -71,11 +69,11 @@ const GREET_EVERY: Duration = Duration::from_millis(100);
 const MENTION_EVERY: u32 = 50;
 
 pub struct MembershipDeps {
+    pub node: NodeContext,
     pub routers: Shards<Addr<Router>>,
     pub replica: Addr<Replica>,
     pub anti_entropy: Addr<AntiEntropy>,
     pub mover: Addr<Mover>,
-    pub ring: CurrentRing,
     pub due: TimerIndex,
     pub(crate) watched: WatchedKeys,
     pub bridge: BridgeHandle,
@@ -84,7 +82,6 @@ pub struct MembershipDeps {
     pub space: Arc<DiskSpace>,
     pub pages: Arc<PageCache>,
     pub walks: PendingWalks,
-    pub metrics: Arc<Metrics>,
 }
 
 pub struct Membership {
@@ -129,7 +126,7 @@ impl Membership {
             (PeerIdentity { id: settings.me, store, incarnation }, identity.is_new())
         };
         Membership {
-            ring: deps.ring.get(),
+            ring: deps.node.ring.get(),
             own,
             settings,
             identity,
@@ -317,7 +314,7 @@ impl Membership {
         let (routers, anti_entropy) = (self.deps.routers.clone(), self.deps.anti_entropy.clone());
         let (shared, bridge) = (self.deps.shared.clone(), self.deps.bridge.clone());
         let (replica, mover) = (self.deps.replica.clone(), self.deps.mover.clone());
-        let ring = self.deps.ring.clone();
+        let ring = self.deps.node.ring.clone();
         // Discard all votes of the peer's earlier incarnation before welcoming it. Otherwise a
         // value could be chosen with a vote that the peer has lost, after the peer has finished
         // learning.
@@ -483,7 +480,7 @@ impl Handler<AskStatus> for Membership {
             in_sync: self.is_in_sync(&unserved),
             caught_up: self.progress.caught_up,
             copied: self.progress.copied,
-            copied_pages: self.deps.metrics.pages.copied.get(),
+            copied_pages: self.deps.node.metrics.pages.copied.get(),
             incomplete_keys: self.deps.walks.schedule().backlog().0 as u64,
             dropped: self.deps.bridge.counters().dropped(),
             commits: shared.commits.load(Ordering::Relaxed),
@@ -505,7 +502,7 @@ impl Handler<AskTraffic> for Membership {
     type Result = MessageResult<AskTraffic>;
 
     fn handle(&mut self, _: AskTraffic, _: &mut Context<Self>) -> Self::Result {
-        let MembershipDeps { bridge, shared, space, pages, walks, metrics, .. } = &self.deps;
+        let MembershipDeps { bridge, shared, space, pages, walks, node, .. } = &self.deps;
         MessageResult(Traffic {
             counters: bridge.counters(),
             links: bridge.links(),
@@ -515,7 +512,7 @@ impl Handler<AskTraffic> for Membership {
             disk_bytes: shared.disk_bytes.load(Ordering::Relaxed),
             disk: space.measure(),
             page_cache_bytes: pages.bytes(),
-            garbage_keys: walks.schedule().backlog().1 as u64 + metrics.pages.collecting.get(),
+            garbage_keys: walks.schedule().backlog().1 as u64 + node.metrics.pages.collecting.get(),
         })
     }
 }

@@ -109,7 +109,7 @@ impl Handler<AddJobWorker> for Membership {
 
     fn handle(&mut self, AddJobWorker(names): AddJobWorker, _: &mut Context<Self>) {
         self.own_jobs.extend(names);
-        *self.deps.metrics.job_names.lock() = self.own_jobs.iter().cloned().collect();
+        *self.deps.node.metrics.job_names.lock() = self.own_jobs.iter().cloned().collect();
         self.peers().for_each(|peer| self.announce_jobs(peer));
     }
 }

@@ -17,7 +17,7 @@ const DRAIN: Duration = Duration::from_millis(500);
 
 impl Membership {
     pub(super) fn await_next_map(&self, ctx: &mut Context<Self>) {
-        let (mut maps, known) = (self.deps.ring.subscribe(), self.ring.epoch());
+        let (mut maps, known) = (self.deps.node.ring.subscribe(), self.ring.epoch());
         let changed = async move { maps.wait_for(|ring| ring.epoch() > known).await.is_ok() };
         ctx.spawn(changed.into_actor(self).map(|_, membership, ctx| {
             membership.refresh_ring(ctx);
@@ -27,7 +27,7 @@ impl Membership {
 
     pub(super) fn refresh_ring(&mut self, ctx: &mut Context<Self>) {
         let old = self.ring.clone();
-        if !self.deps.ring.refresh(&mut self.ring) {
+        if !self.deps.node.ring.refresh(&mut self.ring) {
             return;
         }
         let (me, ring) = (self.settings.me, self.ring.clone());

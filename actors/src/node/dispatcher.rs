@@ -1,6 +1,6 @@
 //! Dispatcher: routes each message from a peer to the local actor that handles it.
 
-use super::{Addresses, claims::ClaimCheck};
+use super::{addresses::Addresses, claims::ClaimCheck};
 use crate::{
     bridge::{
         Inbound, PeerIdentity,

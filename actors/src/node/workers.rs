@@ -1,22 +1,19 @@
 //! Worker threads: starts and stops the threads of a node's shards.
 
-use super::{Addresses, Shard};
+use super::{
+    addresses::{Addresses, Shard},
+    state::NodeState,
+};
 use crate::{
     bridge::Links,
     common::{
-        clock::Clock,
-        current_ring::CurrentRing,
-        metrics::Metrics,
-        peer_status::PeerStatuses,
         shards::{Heartbeat, ShardIndex, Shards},
         threads::claim_thread,
     },
     coordinator::CoordinatorDeps,
     flow::RecorderHandle,
-    replica::{Queue, Replica, ReplicaHandle},
+    replica::{Queue, Replica},
     router::{Router, RouterPart},
-    settings::Settings,
-    storage::{CachedStore, Store, fatal::Fatal, space::FullDisks},
 };
 use actix::{Arbiter, AsyncContext, Context};
 use simpledynamo_protocol::pages::PageAccess;
@@ -35,21 +32,12 @@ pub(crate) enum ShardMode {
 /// The dependencies of a shard's actors, which can be sent to its thread.
 #[derive(Clone)]
 pub(super) struct ShardParts {
-    pub(super) settings: Settings,
-    pub(super) ring: CurrentRing,
-    pub(super) incarnation: u64,
-    pub(super) clock: Clock,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) state: NodeState,
     pub(super) for_other_thread: RecorderHandle,
     pub(super) links: Links,
-    pub(super) store: Arc<CachedStore<Arc<dyn Store>>>,
     pub(super) queue: Queue,
-    pub(super) fatal: Fatal,
     pub(super) heartbeat: Arc<Heartbeat>,
-    pub(super) full_disks: FullDisks,
-    pub(super) peers: PeerStatuses,
     pub(super) addresses: Addresses,
-    pub(super) pages: PageAccess,
 }
 
 /// The contexts of a shard's actors, before these run.
@@ -67,40 +55,16 @@ impl ShardContexts {
     /// Must be called on the shard's thread.
     fn run(self, shard_index: ShardIndex, parts: ShardParts) {
         let router = self.shard().batcher;
-        let ShardParts { settings, incarnation, clock, metrics, store, queue, fatal, .. } = parts;
         let recorder = parts.for_other_thread.open();
         let bridge = parts.links.sender(recorder.clone());
         let locals = parts.addresses.locals(&recorder);
-        let (me, sender) = (settings.me, bridge.clone());
-        let replica = ReplicaHandle::new(
-            (me, parts.ring.clone()),
-            store,
-            queue,
-            false,
-            sender,
-            locals,
-            fatal,
-        );
+        let replica = parts.state.replica(parts.queue, false, bridge.clone(), locals);
         self.replica.run(Replica::new(replica.clone()).on_worker());
-        let deps = CoordinatorDeps {
-            me,
-            clock,
-            router,
-            replica,
-            bridge,
-            metrics,
-            recorder,
-            pages: parts.pages,
-        };
-        let part = RouterPart {
-            shard_index,
-            heartbeat: Some(parts.heartbeat),
-            full_disks: parts.full_disks,
-            peers: parts.peers,
-            ring: parts.ring,
-        };
-        let detector = parts.addresses.detector;
-        self.router.run(Router::new(settings, incarnation, part, deps, detector));
+        let NodeState { context: node, settings, full_disks, peers, pages, .. } = parts.state;
+        let pages = PageAccess::new(pages);
+        let deps = CoordinatorDeps { node, router, replica, bridge, recorder, pages };
+        let part = RouterPart { shard_index, heartbeat: Some(parts.heartbeat), full_disks, peers };
+        self.router.run(Router::new(settings, part, deps, parts.addresses.detector));
     }
 }
 

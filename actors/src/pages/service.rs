@@ -5,7 +5,7 @@
 use super::PageCache;
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, current_ring::CurrentRing, metrics::Metrics},
+    common::context::NodeContext,
     flow::Cause,
     messages::{FetchPages, FromNode, KeepPages},
     replica::PendingWalks,
@@ -26,7 +26,6 @@ use std::{
 };
 use tokio::{
     sync::oneshot,
-    task::spawn_blocking,
     time::{Instant, timeout},
 };
 
@@ -41,17 +40,12 @@ const INLINE_NAMES_MAX: usize = 4;
 const PREFETCH_BYTES: usize = 64 * 1024;
 
 pub struct PageServiceDeps {
-    pub me: NodeId,
-    pub ring: CurrentRing,
+    pub node: NodeContext,
     pub request_timeout: Duration,
     pub deadline: Duration,
-    pub clock: Clock,
     pub bridge: BridgeSender,
     pub cache: Arc<PageCache>,
     pub walks: PendingWalks,
-    pub metrics: Arc<Metrics>,
-    /// Whether large requests are answered on a blocking thread. A simulation has no threads.
-    pub has_threads: bool,
 }
 
 pub struct PageService(Rc<PageFetcher>);
@@ -79,7 +73,9 @@ impl PageFetcher {
         &self,
         FetchPages { key, mut names, prefetch }: FetchPages,
     ) -> Option<FetchedPages> {
-        let PageServiceDeps { me, ring, request_timeout, deadline, .. } = &self.deps;
+        let PageServiceDeps {
+            node: NodeContext { me, ring, .. }, request_timeout, deadline, ..
+        } = &self.deps;
         let ring = ring.get();
         let mut peers: Vec<_> = ring.locate(&key).voters().filter(|peer| peer != me).collect();
         peers.sort_by_key(|peer| self.failed.borrow().get(peer).copied());
@@ -89,7 +85,7 @@ impl PageFetcher {
             let wait = *request_timeout * (1 << (timeouts / 2).min(4));
             match self.ask(peer, &key, (&names, prefetch), wait).await {
                 Some(Pages { pages, .. }) if !pages.is_empty() => {
-                    self.deps.metrics.pages.fetched.add(pages.len());
+                    self.deps.node.metrics.pages.fetched.add(pages.len());
                     return Some(FetchedPages { pages, absent: Vec::new() });
                 }
                 Some(Pages { absent, .. }) => names = absent,
@@ -102,7 +98,7 @@ impl PageFetcher {
             self.failed.borrow_mut().insert(peer, Instant::now());
         }
         // The former replicas of a range that has moved meanwhile prove no absence.
-        let has_moved = self.deps.ring.get().locate(&key).since != ring.locate(&key).since;
+        let has_moved = self.deps.node.ring.get().locate(&key).since != ring.locate(&key).since;
         if has_moved {
             return Box::pin(self.fetch(FetchPages { key, names, prefetch })).await;
         }
@@ -167,7 +163,8 @@ impl Handler<KeepPages> for PageService {
     type Result = ();
 
     fn handle(&mut self, KeepPages { key, age }: KeepPages, _: &mut Context<Self>) {
-        let PageServiceDeps { me, ring, clock, bridge, walks, .. } = &self.0.deps;
+        let PageServiceDeps { node: NodeContext { me, ring, clock, .. }, bridge, walks, .. } =
+            &self.0.deps;
         for replica in ring.get().locate(&key).holders() {
             if replica == *me {
                 walks.schedule().pin(clock.mono(), key.clone(), age);
@@ -183,17 +180,15 @@ impl Handler<FromNode> for PageService {
     type Result = ();
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, _: &mut Context<Self>) {
-        let PageServiceDeps { clock, bridge, cache, walks, has_threads, .. } = &self.0.deps;
+        let PageServiceDeps {
+            node: node @ NodeContext { clock, .. }, bridge, cache, walks, ..
+        } = &self.0.deps;
         match message {
-            Message::AskPages(request)
-                if *has_threads && request.names.len() > INLINE_NAMES_MAX =>
-            {
+            Message::AskPages(request) if request.names.len() > INLINE_NAMES_MAX => {
                 let (cache, bridge) = (Arc::clone(cache), bridge.clone());
+                let pages = node.offload(move || answer(&cache, request));
                 actix::spawn(async move {
-                    // `Err`: the node is stopping.
-                    if let Ok(pages) =
-                        spawn_blocking(log::inherit(move || answer(&cache, request))).await
-                    {
+                    if let Some(pages) = pages.await {
                         bridge.send(from, &pages.into(), Cause::NONE);
                     }
                 });

@@ -1,7 +1,7 @@
 //! One walk's access to the local store, the writer and the other replicas.
 
 use crate::{
-    common::{current_ring::CurrentRing, metrics::Metrics},
+    common::context::NodeContext,
     messages::{FetchPages, WritePages},
     replica::Replica,
     storage::{Store, StoreError, fatal::Fatal, space::DiskSpace},
@@ -15,7 +15,7 @@ use simpledynamo_protocol::{
         walk::{LinkedPage, WalkIo},
     },
     record::Key,
-    ring::{NodeId, map::MovePhase},
+    ring::map::MovePhase,
 };
 use std::{cell::Cell, ops::ControlFlow, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -26,16 +26,12 @@ const LISTED_MAX: usize = 4_096;
 const BURST: Duration = Duration::from_millis(250);
 
 pub(crate) struct WalkDeps {
-    pub(crate) me: NodeId,
-    pub(crate) ring: CurrentRing,
+    pub(crate) node: NodeContext,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) replica: Addr<Replica>,
     pub(crate) fetch: Recipient<FetchPages>,
     pub(crate) space: Arc<DiskSpace>,
     pub(crate) fatal: Fatal,
-    pub(crate) metrics: Arc<Metrics>,
-    /// Whether reads of the store run on a blocking thread. A simulation has no threads.
-    pub(crate) has_threads: bool,
     /// The time between the read of a chosen record and the removal of its garbage.
     pub(crate) garbage_delay: Duration,
     /// The bytes that moves had copied at the last check, and the time at which `ring rate` allows
@@ -46,22 +42,22 @@ pub(crate) struct WalkDeps {
 impl WalkDeps {
     /// The epoch of the last change of the key's range, or `None` if this node does not hold it.
     pub(super) fn held_since(&self, key: &Key) -> Option<u64> {
-        let ring = self.ring.get();
+        let ring = self.node.ring.get();
         let range = ring.locate(key);
-        (ring.epoch() == 0 || range.is_holder(self.me)).then(|| range.copy_epoch())
+        (ring.epoch() == 0 || range.is_holder(self.node.me)).then(|| range.copy_epoch())
     }
 
     /// Waits while this node copies the key's range faster than `ring rate` allows. Rows count too.
     async fn obey_rate(&self, key: &Key) {
         let limit = || {
-            let ring = self.ring.get();
+            let ring = self.node.ring.get();
             let range = ring.locate(key);
             let is_copying = range.phase() == Some(MovePhase::Copying)
-                && range.newcomers().any(|node| node == self.me);
+                && range.newcomers().any(|node| node == self.node.me);
             (is_copying && !ring.map().has_chains).then(|| ring.map().rate.max(1))
         };
         let Some(rate) = limit() else { return };
-        let moved = self.metrics.moved_bytes.get();
+        let moved = self.node.metrics.moved_bytes.get();
         let now = Instant::now();
         let allowed_at = self.pace.get().map_or(now, |(before, at)| {
             at + Duration::from_secs_f64(moved.saturating_sub(before) as f64 / rate as f64)
@@ -81,11 +77,7 @@ impl WalkDeps {
         read: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Option<T> {
         let store = Arc::clone(&self.store);
-        let result = if self.has_threads {
-            tokio::task::spawn_blocking(log::inherit(move || read(&*store))).await.ok()?
-        } else {
-            read(&*store)
-        };
+        let result = self.node.offload(move || read(&*store)).await?;
         result.map_err(|error| self.fatal.store(&error)).ok()
     }
 
@@ -151,10 +143,18 @@ impl WalkIo for KeyWalk<'_> {
         if let PageWrite::Add(pages) = &write {
             let bytes: usize = pages.iter().map(|(_, page)| page.len()).sum();
             self.added.update(|sum| sum + bytes);
-            self.deps.metrics.pages.copied.add(pages.len());
-            self.deps.metrics.pages.copied_bytes.add(bytes);
-            if self.deps.ring.get().locate(self.key).newcomers().any(|it| it == self.deps.me) {
-                self.deps.metrics.moved_bytes.add(bytes);
+            self.deps.node.metrics.pages.copied.add(pages.len());
+            self.deps.node.metrics.pages.copied_bytes.add(bytes);
+            if self
+                .deps
+                .node
+                .ring
+                .get()
+                .locate(self.key)
+                .newcomers()
+                .any(|it| it == self.deps.node.me)
+            {
+                self.deps.node.metrics.moved_bytes.add(bytes);
             }
         }
         self.deps.commit(WritePages::Write(self.key.clone(), write)).await?;

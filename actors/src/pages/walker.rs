@@ -6,7 +6,7 @@
 
 use super::walk_io::{KeyWalk, WalkDeps};
 use crate::{
-    common::{clock::Clock, log_limit::LogLimiter, shards::Shards},
+    common::{log_limit::LogLimiter, shards::Shards},
     messages::{Completed, Execute, Verdict, WritePages},
     replica::PendingWalks,
     transaction::Transactions,
@@ -64,7 +64,6 @@ pub(crate) struct Walker {
     walks: PendingWalks,
     /// Set with chain replication.
     chain_ring: Option<Ring>,
-    clock: Clock,
     routers: Shards<Recipient<Execute>>,
     transactions: Transactions,
     /// For each key, a chosen record all of whose pages this replica has had.
@@ -79,30 +78,19 @@ impl Walker {
         deps: WalkDeps,
         walks: PendingWalks,
         chain_ring: Option<Ring>,
-        clock: Clock,
-        (routers, transactions): (Shards<Recipient<Execute>>, Transactions),
+        routers: Shards<Recipient<Execute>>,
+        transactions: Transactions,
     ) -> Walker {
         let (reads, sweeps) = (Semaphore::new(READS_MAX), Semaphore::new(SWEEPS_MAX));
         let (verified, losses) = Default::default();
-        Walker {
-            deps,
-            walks,
-            chain_ring,
-            clock,
-            routers,
-            transactions,
-            verified,
-            reads,
-            sweeps,
-            losses,
-        }
+        Walker { deps, walks, chain_ring, routers, transactions, verified, reads, sweeps, losses }
     }
 
     pub(crate) async fn run(self) {
         let (mut copies, mut collections) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut copying, mut collecting) = (BTreeSet::new(), BTreeSet::new());
         let (mut last_copied, mut last_collected) = (Key::from(""), Key::from(""));
-        let (mut scans, mut maps) = (FuturesUnordered::new(), self.deps.ring.subscribe());
+        let (mut scans, mut maps) = (FuturesUnordered::new(), self.deps.node.ring.subscribe());
         loop {
             {
                 let mut schedule = self.walks.schedule();
@@ -125,7 +113,7 @@ impl Walker {
                     collections.push(self.collect(key));
                 }
             }
-            self.deps.metrics.pages.collecting.set(collecting.len());
+            self.deps.node.metrics.pages.collecting.set(collecting.len());
             tokio::select! {
                 biased;
                 Some(key) = copies.next() => drop(copying.remove(&key)),
@@ -133,7 +121,7 @@ impl Walker {
                 // The store has failed, which stops the node.
                 Some(scanned) = scans.next() => if scanned.is_none() { return },
                 () = self.walks.changed() => {}
-                Ok(()) = maps.changed() => if self.deps.ring.get().map().is_at_rest() {
+                Ok(()) = maps.changed() => if self.deps.node.ring.get().map().is_at_rest() {
                     self.walks.schedule().request_discard_scan();
                 },
             }
@@ -255,7 +243,7 @@ impl Walker {
             }
             if !absent.is_empty() {
                 let lost = absent.len();
-                self.deps.metrics.pages.lost.add(lost);
+                self.deps.node.metrics.pages.lost.add(lost);
                 self.losses.warn(|| format!("pages of key {key} lost at all its replicas: {lost}"));
             } else if roots.reservation.is_none() && !roots.links.is_empty() {
                 let mut verified = self.verified.borrow_mut();
@@ -364,13 +352,13 @@ impl Walker {
             self.execute(key, Command::Rewrite).await;
             return None;
         };
-        let (roots, read_at) = (WalkRoots::new(stamp, &datum), self.clock.mono());
+        let (roots, read_at) = (WalkRoots::new(stamp, &datum), self.deps.node.clock.mono());
         let is_paged = datum.may_have_pages();
         // The end of a reservation does not make a key without roots due again.
         let is_only_reserved = is_paged && datum.roots().is_empty();
         drop(datum);
         sleep(self.deps.garbage_delay).await;
-        while self.walks.schedule().is_pinned(self.clock.mono(), key, read_at) {
+        while self.walks.schedule().is_pinned(self.deps.node.clock.mono(), key, read_at) {
             sleep(self.deps.garbage_delay / 10).await;
         }
         let _permit = self.sweeps.acquire().await.ok()?;
@@ -379,7 +367,7 @@ impl Walker {
         let is_complete = !self.walks.schedule().is_incomplete(key);
         let report = walk::collect_garbage(&io, &roots).await?;
         self.deps.space.note_deleted(report.removed_bytes);
-        self.deps.metrics.pages.count_garbage(&report);
+        self.deps.node.metrics.pages.count_garbage(&report);
         if is_complete && self.has_dropped_write(&io, stamp).await? {
             // The next record is younger than those pages, so the next walk removes them.
             self.execute(key, Command::Rewrite).await;

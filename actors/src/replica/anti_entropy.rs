@@ -14,10 +14,7 @@
 
 use crate::{
     bridge::BridgeSender,
-    common::{
-        clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter, metrics::Metrics,
-        shards::Shards,
-    },
+    common::{context::NodeContext, log_limit::LogLimiter, shards::Shards},
     flow::{Actor as FlowActor, Cause, Event, Recorder},
     messages::{
         Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
@@ -61,14 +58,11 @@ struct Repaired {
 }
 
 pub struct AntiEntropyDeps {
-    pub me: NodeId,
-    pub ring: CurrentRing,
-    pub clock: Clock,
+    pub node: NodeContext,
     pub routers: Shards<Recipient<Execute>>,
     pub replica: Addr<Replica>,
     pub membership: Recipient<Progress>,
     pub bridge: BridgeSender,
-    pub metrics: Arc<Metrics>,
     pub recorder: Recorder,
     pub space: Arc<DiskSpace>,
     pub transactions: Transactions,
@@ -128,11 +122,12 @@ impl AntiEntropy {
     #[must_use]
     pub fn new(
         deps: AntiEntropyDeps,
-        (catch_up, sweep): (CatchUp, Sweep),
+        catch_up: CatchUp,
+        sweep: Sweep,
         ring: Ring,
         chains: bool,
     ) -> AntiEntropy {
-        let now = deps.clock.mono();
+        let now = deps.node.clock.mono();
         AntiEntropy {
             deps,
             catch_up,
@@ -165,7 +160,7 @@ impl AntiEntropy {
             message::Message::Collect(request) => self.ring.locate(&request.key).since,
             _ => 0,
         };
-        if to == self.deps.me {
+        if to == self.deps.node.me {
             self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE, epoch });
         } else {
             self.deps.bridge.send_stamped(to, &message, epoch, Cause::NONE);
@@ -174,8 +169,8 @@ impl AntiEntropy {
 
     /// Switches to the current ring map. Call it before any step of the state machines.
     fn refresh_ring(&mut self) {
-        if self.deps.ring.refresh(&mut self.ring) {
-            self.catch_up.adopt(self.deps.clock.mono(), self.ring.clone(), &mut self.steps);
+        if self.deps.node.ring.refresh(&mut self.ring) {
+            self.catch_up.adopt(self.deps.node.clock.mono(), self.ring.clone(), &mut self.steps);
             let ring = self.ring.clone();
             #[cfg(feature = "broken-rules")]
             let ring = crate::broken::ring::for_sweep(ring);
@@ -187,9 +182,9 @@ impl AntiEntropy {
         if self.chains {
             return;
         }
-        let now = self.deps.clock.mono();
+        let now = self.deps.node.clock.mono();
         self.last_pass = now;
-        self.deps.metrics.passes.increment();
+        self.deps.node.metrics.passes.increment();
         self.catch_up.start(now, &mut self.steps);
     }
 
@@ -231,7 +226,7 @@ impl AntiEntropy {
                     self.deps.replica.do_send(Install { key, record, is_transfer: false });
                 }
                 catchup::Step::Repair { key } => {
-                    self.deps.metrics.repairs.increment();
+                    self.deps.node.metrics.repairs.increment();
                     self.execute(key, Command::Rewrite, Some(ctx.address()));
                 }
                 catchup::Step::InSync { copied, repaired } => {
@@ -247,7 +242,7 @@ impl AntiEntropy {
         if let Some(FinishedPass { copied, repaired, .. }) = self.finished.take_if(has_pages) {
             self.pass_finished(copied, repaired);
         }
-        let now = self.deps.clock.mono();
+        let now = self.deps.node.clock.mono();
         if self.copied > self.reported && now.since(self.last_report) >= REPORT_EVERY {
             self.last_report = now;
             let copied = self.copied;
@@ -263,7 +258,7 @@ impl AntiEntropy {
         if now.since(counted_at) < REPORT_EVERY {
             return;
         }
-        let metrics = &self.deps.metrics.pages;
+        let metrics = &self.deps.node.metrics.pages;
         let (pages, mebibytes) = (metrics.copied.get(), metrics.copied_bytes.get() >> 20);
         let (keys, _) = self.deps.walks.schedule().backlog();
         self.pages_counted = (now, pages);
@@ -284,7 +279,7 @@ impl AntiEntropy {
                 )
             });
         }
-        let me = self.deps.me;
+        let me = self.deps.node.me;
         self.deps.recorder.node_event(Event::Level, me, |record| {
             record.from(NodeId(0), FlowActor::Sync);
             record.bytes(copied);
@@ -318,7 +313,7 @@ impl AntiEntropy {
     }
 
     fn tick(&mut self, ctx: &mut Context<Self>) {
-        let now = self.deps.clock.now();
+        let now = self.deps.node.clock.now();
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
         self.refresh_ring();
@@ -431,7 +426,7 @@ impl Handler<FromNode> for AntiEntropy {
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, ctx: &mut Context<Self>) {
         self.refresh_ring();
-        let now = self.deps.clock.now();
+        let now = self.deps.node.clock.now();
         match message {
             message::Message::Missed(_) => self.mark_out_of_sync(false),
             message::Message::Listed(listed) if listed.rpc.caller == callers::SWEEP => {
@@ -441,7 +436,7 @@ impl Handler<FromNode> for AntiEntropy {
             }
             #[cfg(feature = "broken-rules")]
             message::Message::Listed(listed) => {
-                for (from, listed) in self.listings.incoming(self.deps.me, from, listed) {
+                for (from, listed) in self.listings.incoming(self.deps.node.me, from, listed) {
                     self.catch_up.message(now.mono, from, listed.into(), &mut self.steps);
                 }
             }
@@ -455,7 +450,7 @@ impl Handler<Forget> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, Forget(node): Forget, ctx: &mut Context<Self>) {
-        self.catch_up.forget(self.deps.clock.mono(), node, &mut self.steps);
+        self.catch_up.forget(self.deps.node.clock.mono(), node, &mut self.steps);
         self.apply_effects(ctx);
     }
 }
@@ -465,7 +460,7 @@ impl Handler<Repaired> for AntiEntropy {
 
     fn handle(&mut self, Repaired { key, ok }: Repaired, ctx: &mut Context<Self>) {
         self.refresh_ring();
-        self.catch_up.repaired(self.deps.clock.mono(), &key, ok, &mut self.steps);
+        self.catch_up.repaired(self.deps.node.clock.mono(), &key, ok, &mut self.steps);
         self.apply_effects(ctx);
     }
 }

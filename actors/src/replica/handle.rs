@@ -11,6 +11,7 @@ use super::{
     queue::{Queue, RejectedWork, Work},
     waited,
 };
+use crate::common::context::NodeContext;
 use crate::{
     bridge::BridgeSender,
     common::current_ring::CurrentRing,
@@ -50,7 +51,7 @@ struct Inner {
 impl ReplicaHandle {
     #[must_use]
     pub fn new(
-        (me, current): (NodeId, CurrentRing),
+        NodeContext { me, ring: current, .. }: NodeContext,
         store: Arc<CachedStore<Arc<dyn Store>>>,
         queue: Queue,
         chains: bool,

@@ -9,7 +9,7 @@
 use super::{PendingWalks, Replica};
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, current_ring::CurrentRing, metrics::Metrics, shards::Shards},
+    common::{context::NodeContext, shards::Shards},
     flow::Cause,
     messages::{Completed, Execute, Forget, FromNode, Install, Verdict},
     storage::space::DiskSpace,
@@ -25,7 +25,7 @@ use simpledynamo_protocol::{
     record::Key,
     register::catchup::{CatchUp, Step},
     ring::{
-        NodeId, RangeId, Ring,
+        RangeId, Ring,
         map::{MovePhase, Range},
     },
     time::Time,
@@ -54,13 +54,10 @@ pub struct AskReadyRanges;
 pub struct StartMoves;
 
 pub struct MoverDeps {
-    pub me: NodeId,
-    pub ring: CurrentRing,
-    pub clock: Clock,
+    pub node: NodeContext,
     pub routers: Shards<Recipient<Execute>>,
     pub replica: Addr<Replica>,
     pub bridge: BridgeSender,
-    pub metrics: Arc<Metrics>,
     pub space: Arc<DiskSpace>,
     pub walks: PendingWalks,
 }
@@ -98,13 +95,13 @@ impl Mover {
     /// The actor is idle until it receives [`StartMoves`]. `rpc` is the first RPC id.
     #[must_use]
     pub fn new(deps: MoverDeps, rpc: RpcId) -> Mover {
-        let (ring, transfers) = (deps.ring.get(), BTreeMap::new());
+        let (ring, transfers) = (deps.node.ring.get(), BTreeMap::new());
         Mover { deps, ring, transfers, last_rpc: rpc, is_started: false, is_tick_scheduled: false }
     }
 
     /// Replaces the transfers by those that the current map requires.
     fn follow_map(&mut self, ctx: &mut Context<Self>) {
-        let (me, ring, now) = (self.deps.me, self.ring.clone(), self.deps.clock.mono());
+        let (me, ring, now) = (self.deps.node.me, self.ring.clone(), self.deps.node.clock.mono());
         #[cfg(feature = "broken-rules")]
         let ring = crate::broken::ring::for_mover(ring);
         self.transfers.retain(|_, it| ring.range(it.range).copy_epoch() == it.epoch);
@@ -128,7 +125,7 @@ impl Mover {
     }
 
     fn refresh(&mut self, ctx: &mut Context<Self>) {
-        if self.deps.ring.refresh(&mut self.ring) {
+        if self.deps.node.ring.refresh(&mut self.ring) {
             self.follow_map(ctx);
         }
     }
@@ -178,7 +175,8 @@ impl Mover {
         step: impl FnOnce(&mut RangeTransfer, Time, &mut Vec<Step>),
     ) {
         let Some(transfer) = self.transfers.get_mut(&number) else { return };
-        let MoverDeps { me, clock, replica, bridge, metrics, walks, .. } = &self.deps;
+        let MoverDeps { node, replica, bridge, walks, .. } = &self.deps;
+        let NodeContext { me, clock, metrics, .. } = node;
         let (now, epoch, mut steps, mut repairs) = (clock.mono(), transfer.epoch, vec![], vec![]);
         step(transfer, now, &mut steps);
         for step in steps {
@@ -221,7 +219,7 @@ impl Mover {
     fn repair(&self, number: u64, key: Key, ctx: &mut Context<Self>) {
         let (reply, completed) = oneshot::channel();
         let execute = Execute { key: key.clone(), command: Command::Rewrite, keep: false, reply };
-        self.deps.metrics.repairs.increment();
+        self.deps.node.metrics.repairs.increment();
         self.deps.routers.do_send(execute);
         ctx.spawn(completed.into_actor(self).map(move |completed, mover, ctx| {
             let ok = matches!(completed, Ok(Completed { verdict: Verdict::Reply(_), .. }));
@@ -231,7 +229,7 @@ impl Mover {
     }
 
     fn await_next_map(&self, ctx: &mut Context<Self>) {
-        let mut maps = self.deps.ring.subscribe();
+        let mut maps = self.deps.node.ring.subscribe();
         let known = self.ring.epoch();
         let changed = async move { maps.wait_for(|ring| ring.epoch() > known).await.is_ok() };
         ctx.spawn(changed.into_actor(self).map(|_, mover, ctx| {
@@ -254,7 +252,7 @@ impl Handler<StartMoves> for Mover {
 
     fn handle(&mut self, _: StartMoves, ctx: &mut Context<Self>) {
         self.is_started = true;
-        self.deps.ring.refresh(&mut self.ring);
+        self.deps.node.ring.refresh(&mut self.ring);
         self.follow_map(ctx);
     }
 }

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{
     common::{
-        clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter, metrics::Metrics,
-        threads::claim_thread,
+        clock::Clock, context::NodeContext, current_ring::CurrentRing, log_limit::LogLimiter,
+        metrics::Metrics, threads::claim_thread,
     },
     flow::{Cause, Origin},
     messages::{Inventory, Prune, WritePages},
@@ -73,8 +73,7 @@ const DISK_USAGE_EVERY: Duration = Duration::from_secs(1);
 const CHANGE_LOG_BURST: u32 = 32;
 
 pub struct WriterDeps {
-    pub me: NodeId,
-    pub metrics: Arc<Metrics>,
+    pub node: NodeContext,
     /// The zero point of the timestamps in trace records. `None` if tracing is off.
     pub time_from: Option<Instant>,
     pub full_disks: FullDisks,
@@ -148,17 +147,16 @@ impl Writer {
         protocol: Box<dyn ReplicaProtocol>,
         store: Arc<CachedStore<Arc<dyn Store>>>,
         durability: Durability,
-        current: CurrentRing,
-        clock: Clock,
         fatal: Fatal,
         deps: WriterDeps,
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
+        let NodeContext { me, clock, ring: current, metrics, .. } = deps.node;
         let ring = current.get();
         let digests = startup_scan::read(&*store, ring.clone(), &deps.due)?;
         let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {
-            me: deps.me,
+            me,
             protocol,
             store,
             durability,
@@ -171,7 +169,7 @@ impl Writer {
             now: Now::default(),
             fatal,
             batch,
-            metrics: deps.metrics,
+            metrics,
             measured_at: None,
             changes: LogLimiter::of(CHANGE_LOG_BURST),
             time_from: deps.time_from,

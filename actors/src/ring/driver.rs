@@ -28,13 +28,13 @@ const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 impl RingState {
     /// Waits at most `limit` for a map after `ring`. Returns whether there is one.
     pub(super) async fn has_successor_within(&self, ring: &Ring, limit: Duration) -> bool {
-        let mut maps = self.deps.ring.subscribe();
+        let mut maps = self.deps.node.ring.subscribe();
         timeout(limit, maps.wait_for(|it| it.epoch() > ring.epoch())).await.is_ok()
     }
 
     /// Runs until the node stops.
     pub(super) async fn drive(self: Rc<Self>) {
-        let (mut maps, waits) = (self.deps.ring.subscribe(), LogLimiter::default());
+        let (mut maps, waits) = (self.deps.node.ring.subscribe(), LogLimiter::default());
         let mut has_announced = false;
         loop {
             let ring = maps.borrow_and_update().clone();

@@ -20,8 +20,7 @@ use crate::{
     bridge::BridgeHandle,
     broken::{Rule, is_broken},
     common::{
-        clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter, metrics::Metrics,
-        peer_status::PeerStatuses, shards::Shards,
+        context::NodeContext, log_limit::LogLimiter, peer_status::PeerStatuses, shards::Shards,
     },
     flow::Cause,
     messages::{AdoptRing, Execute, FromNode},
@@ -48,20 +47,16 @@ use tokio::time::Instant;
 const RESEND_AFTER: Duration = Duration::from_millis(100);
 
 pub struct RingDeps {
+    pub node: NodeContext,
     pub settings: Settings,
-    pub ring: CurrentRing,
     pub identity: Arc<Mutex<Identity>>,
-    pub clock: Clock,
     pub bridge: BridgeHandle,
     pub routers: Shards<Recipient<Execute>>,
     pub replica: Addr<Replica>,
     pub mover: Addr<Mover>,
     pub peers: PeerStatuses,
     pub space: Arc<DiskSpace>,
-    pub metrics: Arc<Metrics>,
     pub fatal: Fatal,
-    /// Whether a map is stored on a blocking thread. A simulation has no threads.
-    pub has_threads: bool,
     /// The binary logarithm of the most slots. Only a simulation lowers it.
     pub slot_bits: u32,
 }
@@ -113,8 +108,8 @@ impl RingState {
 
     /// Sends the map to a peer that is behind, or has a peer that is ahead send its map.
     fn compare_epochs(&self, peer: NodeId, theirs: u64) {
-        self.deps.ring.note_peer_epoch(peer, theirs);
-        let ring = self.deps.ring.get();
+        self.deps.node.ring.note_peer_epoch(peer, theirs);
+        let ring = self.deps.node.ring.get();
         match theirs.cmp(&ring.epoch()) {
             std::cmp::Ordering::Less => self.send_map(peer, &ring),
             std::cmp::Ordering::Equal => {}
@@ -127,7 +122,7 @@ impl RingState {
     /// Stores a decided map and puts it in effect, unless this node has a newer one.
     async fn adopt(&self, ring: Ring) {
         let _adopting = self.adopting.lock().await;
-        let old = self.deps.ring.get();
+        let old = self.deps.node.ring.get();
         if ring.epoch() <= old.epoch() {
             return;
         }
@@ -141,22 +136,16 @@ impl RingState {
             });
         }
         if is_broken(Rule::DurableMap) {
-            return self.deps.ring.publish(ring);
+            return self.deps.node.ring.publish(ring);
         }
         let (identity, stored) = (self.deps.identity.clone(), ring.clone());
         let store =
             move || identity.lock().unwrap_or_else(PoisonError::into_inner).store_ring(&stored);
-        let result = if self.deps.has_threads {
-            // `Err`: the node is stopping.
-            let Ok(result) = tokio::task::spawn_blocking(log::inherit(store)).await else { return };
-            result
-        } else {
-            store()
-        };
+        let Some(result) = self.deps.node.offload(store).await else { return };
         match result {
             Ok(()) => {
                 log_change(&old, &ring);
-                self.deps.ring.publish(ring);
+                self.deps.node.ring.publish(ring);
             }
             Err(error) => self.deps.fatal.store(&error),
         }

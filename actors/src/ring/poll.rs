@@ -58,7 +58,7 @@ impl RingState {
 
     /// Asks all nodes, and waits at most `limit` for those that seem to be alive.
     pub(super) async fn poll(&self, limit: Duration) -> RingReports {
-        let (me, ring, polls) = (self.deps.settings.me, self.deps.ring.get(), &self.polls);
+        let (me, ring, polls) = (self.deps.settings.me, self.deps.node.ring.get(), &self.polls);
         polls.rpc.update(|rpc| RpcId { n: rpc.n + 1, ..rpc });
         let (rpc, (sender, mut received)) = (polls.rpc.get(), mpsc::unbounded_channel());
         polls.open.borrow_mut().retain(|_, poll| !poll.is_closed());
@@ -95,7 +95,7 @@ impl RingState {
         let inventory = self.deps.replica.send(AskInventory).await.ok()??;
         let is_current =
             |(range, epoch): &(_, u64)| inventory.ring.range(*range).copy_epoch() == *epoch;
-        let (disk, metrics) = (self.deps.space.measure(), &self.deps.metrics);
+        let (disk, metrics) = (self.deps.space.measure(), &self.deps.node.metrics);
         let spare_bytes = match disk.usage {
             _ if disk.headroom.is_short() => 0,
             usage if usage.size == 0 => u64::MAX,

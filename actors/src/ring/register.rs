@@ -20,7 +20,7 @@ impl RingState {
         let is_read = command.is_read();
         self.deps.routers.do_send(Execute { key: map::key(), command, keep: false, reply });
         let keepers = || {
-            let ring = self.deps.ring.get();
+            let ring = self.deps.node.ring.get();
             let keepers = ring.locate(&map::key()).voters().map(|node| node.to_string());
             format!(
                 "the keepers of the ring map ({}) have no quorum",

@@ -28,9 +28,9 @@ impl RingState {
     async fn progress(&self) -> RingProgress {
         let deadline = Instant::now() + STATUS_TIMEOUT;
         let reports = self.poll(POLL_TIMEOUT).await;
-        let ring = self.deps.ring.get();
+        let ring = self.deps.node.ring.get();
         let mut progress =
-            RingProgress::of(ring.map(), &ring, &reports, self.deps.clock.now().wall);
+            RingProgress::of(ring.map(), &ring, &reports, self.deps.node.clock.now().wall);
         if let Some(wait) = wait_for_next_map(&ring, &reports)
             && !self.has_successor_within(&ring, deadline - Instant::now()).await
         {
@@ -51,7 +51,7 @@ impl RingState {
             change => change,
         };
         for _ in 0..CONFLICTS_MAX {
-            let (ring, now) = (self.deps.ring.get(), self.deps.clock.now().wall);
+            let (ring, now) = (self.deps.node.ring.get(), self.deps.node.clock.now().wall);
             let next = change::apply_with_slots(&ring, &change, &reports, now, self.deps.slot_bits)
                 .map_err(RingError::Refused)?;
             let progress =
@@ -74,7 +74,7 @@ impl RingState {
     /// member is silent. The joining node may run on a copy of the member's directory, so one missed
     /// poll does not suffice.
     fn has_moved(&self, joiner: &RingNode, reports: &RingReports) -> Result<bool, RingError> {
-        let (ring, id) = (self.deps.ring.get(), joiner.id);
+        let (ring, id) = (self.deps.node.ring.get(), joiner.id);
         let is_elsewhere = |known: &&RingNode| known.addresses.peer != joiner.addresses.peer;
         let Some(known) = ring.node(id).filter(is_elsewhere) else { return Ok(false) };
         let store = self.identity().peer(id).map_or(known.store, |peer| peer.latest_store);

@@ -116,11 +116,12 @@ impl Router {
     #[must_use]
     pub fn new(
         mut settings: Settings,
-        incarnation: u64,
-        RouterPart { shard_index, heartbeat, full_disks, peers, ring }: RouterPart,
+        RouterPart { shard_index, heartbeat, full_disks, peers }: RouterPart,
         deps: CoordinatorDeps,
         detector: Addr<Detector>,
     ) -> Router {
+        let incarnation = deps.node.incarnation;
+        let ring = deps.node.ring.clone();
         let config = routing::Config {
             entities: settings.entities,
             request_timeout: settings.request_timeout,
@@ -185,7 +186,7 @@ impl Router {
 
     /// Reads the clock, and switches to the current ring map. Call it before handling messages.
     fn refresh(&mut self) {
-        self.now = self.deps.clock.now();
+        self.now = self.deps.node.clock.now();
         let Some(ring) = self.current.newer_than(self.routing.ring()) else { return };
         self.pool.shared.ring.replace(ring.clone());
         #[cfg(feature = "broken-rules")]
@@ -220,7 +221,7 @@ impl Router {
             let kind = CommandKind::from(&command);
             if is_counted(&key, kind, &verdict) {
                 self.stats.refused += 1;
-                self.deps.metrics.rejected(kind);
+                self.deps.node.metrics.rejected(kind);
             }
             self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
             let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
@@ -261,7 +262,7 @@ impl Router {
                     self.send_request(to, request, why, cause);
                 }
                 Step::Query { to, op, query, first } => {
-                    self.deps.metrics.read_round(first);
+                    self.deps.node.metrics.read_round(first);
                     self.query(to, op, query, cause);
                 }
                 Step::Finish { op, verdict, agreed } => {
@@ -317,7 +318,7 @@ impl Router {
         let took = client.as_ref().map(|client| self.now.mono.since(client.since));
         if let (Some(client), Some(took)) = (&client, took) {
             if counts {
-                self.deps.metrics.ended(client.command, &verdict, took);
+                self.deps.node.metrics.ended(client.command, &verdict, took);
             }
             self.note_end(op, &verdict, client, cause, agreed);
             self.note_spans(client.spans.as_ref(), op, &verdict, took);
@@ -496,7 +497,7 @@ impl Handler<Restarted> for Router {
     type Result = ();
 
     fn handle(&mut self, Restarted(node): Restarted, _: &mut Context<Self>) {
-        self.now = self.deps.clock.now();
+        self.now = self.deps.node.clock.now();
         self.routing.restarted(self.now.mono, node);
         self.decide(|routing, now, is_suspected, out| routing.wake(now.mono, is_suspected, out));
         self.apply_effects(Cause::NONE);
@@ -507,7 +508,7 @@ impl Handler<Reconnected> for Router {
     type Result = ();
 
     fn handle(&mut self, Reconnected(node): Reconnected, _: &mut Context<Self>) {
-        self.now = self.deps.clock.now();
+        self.now = self.deps.node.clock.now();
         self.decide(|routing, now, _, out| routing.reconnected(now.mono, node, out));
         self.apply_effects(Cause::NONE);
         self.pool.busy().for_each(|coordinator| coordinator.do_send(Resend(node)));
@@ -519,7 +520,7 @@ impl Handler<Forget> for Router {
     type Result = ResponseFuture<()>;
 
     fn handle(&mut self, forget: Forget, _: &mut Context<Self>) -> Self::Result {
-        self.routing.forget(self.deps.clock.mono(), forget.0);
+        self.routing.forget(self.deps.node.clock.mono(), forget.0);
         let forgotten: Vec<_> =
             self.pool.busy().map(|coordinator| coordinator.send(forget)).collect();
         Box::pin(async move {

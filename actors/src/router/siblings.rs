@@ -3,7 +3,6 @@
 use super::{Router, STALL_THRESHOLD};
 use crate::{
     common::{
-        current_ring::CurrentRing,
         peer_status::PeerStatuses,
         shards::{Heartbeat, ShardIndex},
     },
@@ -20,15 +19,6 @@ pub struct RouterPart {
     pub heartbeat: Option<Arc<Heartbeat>>,
     pub full_disks: FullDisks,
     pub peers: PeerStatuses,
-    pub ring: CurrentRing,
-}
-
-impl RouterPart {
-    /// Describes the single router of a node without workers.
-    #[must_use]
-    pub fn all(full_disks: FullDisks, peers: PeerStatuses, ring: CurrentRing) -> RouterPart {
-        RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks, peers, ring }
-    }
 }
 
 impl Router {

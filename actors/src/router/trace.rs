@@ -55,7 +55,7 @@ impl Router {
 
     /// Traces the timeout of a coordinator or a queried replica.
     pub(super) fn note_timeout(&self, op: OpId, node: NodeId, role: PeerRole, sent: Time) -> Cause {
-        let waited = self.deps.clock.mono().since(sent);
+        let waited = self.deps.node.clock.mono().since(sent);
         // The client's trace context, or `NONE` if another coordinator has completed the request
         // meanwhile.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
@@ -189,7 +189,7 @@ impl Router {
         took: Duration,
     ) {
         let Some(spans) = spans else { return };
-        let (log, now) = (self.deps.recorder.spans(), self.deps.clock.wall_micros());
+        let (log, now) = (self.deps.recorder.spans(), self.deps.node.clock.wall_micros());
         let began = now.saturating_sub(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
         // A rejected operation has no id.
         let request = Some(op).filter(|op| op.seq != 0);

@@ -39,7 +39,7 @@ impl Handler<ExportKeys> for Scan {
             let (own, to) = (own.unwrap_or_default(), to.min(request.to));
             let to = own.next.map_or(to, |next| to.min(next.saturating_sub(1)));
             let listings = scan.list(range, scan.config.write_quorum, (from, to), LISTED);
-            let wall = scan.deps.clock.now().wall;
+            let wall = scan.deps.node.clock.now().wall;
             let page = async move {
                 let merged = MergedListing::of(listings.await?, wall);
                 let mut live: BTreeMap<Key, Stamp> = merged.live.into_iter().collect();

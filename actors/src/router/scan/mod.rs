@@ -15,7 +15,7 @@ mod export;
 
 use crate::{
     bridge::BridgeSender,
-    common::{clock::Clock, current_ring::CurrentRing, shards::Shards},
+    common::{context::NodeContext, shards::Shards},
     flow::Cause,
     messages::{Completed, Execute, FromNode, Page, ScanPage, Verdict},
     replica::Replica,
@@ -57,9 +57,7 @@ const DOUBTFUL_CONCURRENCY: usize = 64;
 const COUNTED_RANGES: usize = 128;
 
 pub struct ScanDeps {
-    pub me: NodeId,
-    pub ring: CurrentRing,
-    pub clock: Clock,
+    pub node: NodeContext,
     pub routers: Shards<Recipient<Execute>>,
     pub replica: Addr<Replica>,
     pub bridge: BridgeSender,
@@ -102,12 +100,12 @@ impl Scan {
     /// Creates the scan actor. `rpc` identifies its queries to the replicas.
     #[must_use]
     pub fn new(deps: ScanDeps, config: Config, rpc: RpcId) -> Scan {
-        Scan { ring: deps.ring.get(), deps, config, rpc, queries: BTreeMap::new() }
+        Scan { ring: deps.node.ring.get(), deps, config, rpc, queries: BTreeMap::new() }
     }
 
     /// Switches to the current ring map, and fails the queries whose quorums have changed.
     fn refresh_ring(&mut self) {
-        let Some(new) = self.deps.ring.newer_than(&self.ring) else { return };
+        let Some(new) = self.deps.node.ring.newer_than(&self.ring) else { return };
         let old = std::mem::replace(&mut self.ring, new);
         let is_unchanged = |(_, query): &(RpcId, PendingQuery)| {
             self.ring.range(query.range).since == old.range(query.range).since
@@ -130,7 +128,7 @@ impl Scan {
         self.rpc.n += 1;
         let rpc = self.rpc;
         let (back, answers) = oneshot::channel();
-        let (now, message) = (self.deps.clock.mono(), message(rpc));
+        let (now, message) = (self.deps.node.clock.mono(), message(rpc));
         let (ends, again) = (now + self.config.deadline, now + FIRST_RESEND_AFTER);
         let query = PendingQuery {
             needed,
@@ -185,7 +183,7 @@ impl Scan {
     }
 
     fn send_to(&self, to: NodeId, message: message::Message, epoch: u64) {
-        if to == self.deps.me {
+        if to == self.deps.node.me {
             self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE, epoch });
         } else {
             self.deps.bridge.send_stamped(to, &message, epoch, Cause::NONE);
@@ -218,7 +216,7 @@ impl Scan {
     /// Drops expired and abandoned queries, and resends those that are due.
     fn tick(&mut self) {
         self.refresh_ring();
-        let now = self.deps.clock.mono();
+        let now = self.deps.node.clock.mono();
         self.queries.retain(|_, query| query.ends > now && !query.back.is_closed());
         self.send_all(self.queries.values().filter(|query| query.again <= now));
         for query in self.queries.values_mut().filter(|query| query.again <= now) {
@@ -290,7 +288,7 @@ impl Handler<ScanPage> for Scan {
             return Box::pin(async { Ok(Page::default()) });
         };
         let listings = self.list(range, self.config.read_quorum, (from, to), page.rows);
-        let (routers, wall) = (self.deps.routers.clone(), self.deps.clock.now().wall);
+        let (routers, wall) = (self.deps.routers.clone(), self.deps.node.clock.now().wall);
         let transactions = self.deps.transactions.clone();
         repeated_after_move(ctx, page, async move {
             let merged = MergedListing::of(listings.await?, wall);
