@@ -7,6 +7,7 @@
 //! | `coordinator` | runs the consensus rounds of one key |
 //! | `replica` | stores this node's copy of the data, with group commit and anti-entropy |
 //! | `detector` | suspects nodes that do not answer |
+//! | `notifier` | carries pub/sub messages, wake-ups and job offers to other nodes |
 //! | `ring` | spreads the ring map, and drives its changes |
 //!
 //! The actors do the I/O, and the state machines of [`simpledynamo_protocol`] make the decisions.
@@ -38,6 +39,7 @@ pub mod membership;
 pub mod messages;
 #[doc(hidden)]
 pub mod node;
+mod notifier;
 #[doc(hidden)]
 pub mod pages;
 #[doc(hidden)]

@@ -2,8 +2,8 @@
 //! answer.
 //!
 //! This actor wraps the state machine [`Suspicion`]. Routers report timeouts, and answers from
-//! suspected nodes. The detector probes suspected nodes, and reports changes to the routers and the
-//! membership actor. Connection state plays no part.
+//! suspected nodes. The detector probes suspected nodes, and reports changes to its listeners.
+//! Connection state plays no part.
 //!
 //! A node that answers again is sent [`Missed`], so that it starts anti-entropy immediately. It
 //! cannot otherwise know that it missed messages.
@@ -33,7 +33,8 @@ const TICK: Duration = Duration::from_millis(25);
 pub struct DetectorDeps {
     pub node: NodeContext,
     pub bridge: BridgeSender,
-    /// The routers and the membership actor.
+    /// Runs before the listeners hear of a suspicion.
+    pub on_suspicion: fn(),
     pub listeners: Vec<Recipient<LivenessChanged>>,
     pub recorder: Recorder,
 }
@@ -75,7 +76,7 @@ impl Detector {
         let (node, liveness) = match change {
             LivenessChange::Suspected(node) => {
                 self.deps.node.metrics.suspicions.increment();
-                crate::entity::supervision::peer_suspected();
+                (self.deps.on_suspicion)();
                 let now = self.deps.node.clock.mono();
                 if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
                     warn(node, because.map(|(op, _)| op), left_out);

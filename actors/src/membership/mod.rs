@@ -19,7 +19,6 @@
 mod availability;
 mod founding;
 mod inheritance;
-mod notifications;
 mod ring_changes;
 mod status_exchange;
 
@@ -40,7 +39,7 @@ use crate::{
     pages::PageCache,
     replica::{
         Mover, PendingWalks, Replica, Shared, StartMoves, anti_entropy::AntiEntropy,
-        prune::prune_all, timer_index::TimerIndex, watchers::WatchedKeys,
+        prune::prune_all, timer_index::TimerIndex,
     },
     router::Router,
     settings::Settings,
@@ -52,7 +51,6 @@ use actix::{
 };
 use futures::future::{Either, join_all, try_join_all};
 use simpledynamo_protocol::{
-    clients::interests::{Interests, JobWorkers},
     message::{self, Greet, Welcome},
     node::admission::{self, Admission, Candidate},
     ring::{NodeId, Ring},
@@ -75,7 +73,6 @@ pub struct MembershipDeps {
     pub anti_entropy: Addr<AntiEntropy>,
     pub mover: Addr<Mover>,
     pub due: TimerIndex,
-    pub(crate) watched: WatchedKeys,
     pub bridge: BridgeHandle,
     /// The writer's published state.
     pub shared: Arc<Shared>,
@@ -104,10 +101,6 @@ pub struct Membership {
     progress: Progress,
     exchange: StatusExchange,
     polls: PollTimes,
-    interests: Interests,
-    workers: JobWorkers,
-    /// The names of the jobs for which this node has functions.
-    own_jobs: BTreeSet<String>,
 }
 
 impl Membership {
@@ -143,9 +136,6 @@ impl Membership {
             progress: Progress { in_sync: false, caught_up: false, copied: 0 },
             exchange,
             polls: PollTimes::new(),
-            interests: Interests::default(),
-            workers: JobWorkers::default(),
-            own_jobs: BTreeSet::new(),
         }
     }
 
@@ -375,7 +365,6 @@ impl Handler<PeerConnected> for Membership {
         self.choose_founding();
         self.request_status(peer.id);
         self.send_epoch(peer.id);
-        self.announce_jobs(peer.id);
         let before = self.met.insert(peer.id, peer);
         for router in self.deps.routers.iter() {
             match before {
@@ -411,13 +400,11 @@ impl Handler<FromNode> for Membership {
             message::Message::AskCondition(poll) => {
                 self.send_status(from, poll);
                 self.poll_back(from);
-                self.sweep_interests();
             }
             message::Message::Condition(_) if self.ring.node(from).is_none() => {}
             message::Message::Condition(condition) => self.receive_status(from, condition),
             message::Message::AskIncarnations(request) => self.send_incarnations(from, &request),
             message::Message::KnownIncarnations(known) => self.inherit_incarnations(from, known),
-            message::Message::News(news) => self.note_interest(from, &news),
             other => log::debug!("from {from}: not for membership: {other}"),
         }
     }

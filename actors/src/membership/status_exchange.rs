@@ -15,7 +15,6 @@ use simpledynamo_protocol::{
     },
     node::mismatch::NodeLimits,
     ring::NodeId,
-    time::Time,
 };
 use std::sync::atomic::Ordering;
 
@@ -46,10 +45,6 @@ impl StatusExchange {
         };
         let lines = u32::try_from(2 * settings.peers.len()).unwrap_or(u32::MAX);
         StatusExchange { clock, rpc, peers, own, differences: LogLimiter::of(lines) }
-    }
-
-    pub(super) fn now(&self) -> Time {
-        self.clock.mono()
     }
 
     pub(super) fn peers(&self) -> &PeerStatuses {

@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
 use std::sync::Arc;
 use tokio::sync::{broadcast, mpsc};
 
-/// Client front end → membership: sends a message to some peers. It stays in order with each
+/// Client front end → notifier: sends a message to some peers. It stays in order with each
 /// [`Broadcast`](super::Broadcast).
 #[derive(actix::Message, Clone, Debug)]
 #[rtype(result = "()")]

@@ -364,22 +364,22 @@ impl RequestStats {
 #[rtype(result = "Traffic")]
 pub struct AskTraffic;
 
-/// Client front end → membership: sends a notification to all peers.
+/// Client front end → notifier: sends a notification to all peers.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct Broadcast(pub News);
 
-/// Job worker → membership: this node has functions for the jobs with these names.
+/// Job worker → notifier: this node has functions for the jobs with these names.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct AddJobWorker(pub Vec<String>);
 
-/// Outbox → membership: offers the job with this key to the workers of other nodes.
+/// Outbox → notifier: offers the job with this key to the workers of other nodes.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct OfferJob(pub Key);
 
-/// Client front end, replica → membership: sends an `Awaited` or a `Written` to the peers that need it.
+/// Client front end, replica → notifier: sends an `Awaited` or a `Written` to the peers that need it.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct RouteNotification(pub News);

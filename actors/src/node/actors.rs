@@ -18,6 +18,7 @@ use crate::{
     flow::Recorder,
     membership::{Membership, MembershipDeps, StatusExchange},
     messages::{ClientLinks, PageDeps, TransactionDeps},
+    notifier::Notifier,
     pages::{PageService, PageServiceDeps, WalkDeps, Walker},
     replica::{
         Mover, MoverDeps, Queue, Replica, ReplicaHandle, Shared,
@@ -75,15 +76,16 @@ impl Node {
         contexts.mover.run(self.mover());
         contexts.ring.run(self.ring_service());
         contexts.membership.run(self.membership());
+        contexts.notifier.run(self.notifier());
     }
 
     pub(super) fn start_tasks(&self, subscriptions: mpsc::Receiver<NodeId>) -> JoinSet<()> {
         let notifier = WatchNotifier {
             watched: self.state.watched.clone(),
             notifications: self.state.notifications.clone(),
-            route: self.addresses.membership.clone().recipient(),
-            offer: self.addresses.membership.clone().recipient(),
-            broadcast: self.addresses.membership.clone().recipient(),
+            route: self.addresses.notifier.clone().recipient(),
+            offer: self.addresses.notifier.clone().recipient(),
+            broadcast: self.addresses.notifier.clone().recipient(),
         };
         let outbox = self.outbox(notifier.clone());
         let quarantine = quarantine(&outbox);
@@ -231,10 +233,12 @@ impl Node {
     fn detector(&self) -> Detector {
         let routers = self.addresses.shards.iter().map(|shard| shard.router.clone().recipient());
         let membership = self.addresses.membership.clone().recipient();
+        let notifier = self.addresses.notifier.clone().recipient();
         let deps = DetectorDeps {
             node: self.context(),
             bridge: self.bridge.sender(),
-            listeners: routers.chain([membership]).collect(),
+            listeners: routers.chain([membership, notifier]).collect(),
+            on_suspicion: crate::entity::supervision::peer_suspected,
             recorder: self.recorder.clone(),
         };
         Detector::new(deps, self.first_rpc(callers::DETECTOR))
@@ -248,7 +252,6 @@ impl Node {
             anti_entropy: self.addresses.anti_entropy.clone(),
             mover: self.addresses.mover.clone(),
             due: self.state.due.clone(),
-            watched: self.state.watched.clone(),
             bridge: self.bridge.clone(),
             shared: self.shared.clone(),
             space: self.state.full_disks.own().clone(),
@@ -259,6 +262,11 @@ impl Node {
         let rpc = self.first_rpc(callers::PEER_STATUS);
         let exchange = StatusExchange::new(&settings, context.clock, rpc, peers);
         Membership::new(settings, identity, deps, fatal, exchange)
+    }
+
+    fn notifier(&self) -> Notifier {
+        let NodeState { peers, watched, .. } = &self.state;
+        Notifier::new(self.context(), self.bridge.clone(), peers.clone(), watched.clone())
     }
 
     fn ring_service(&self) -> RingService {

@@ -64,7 +64,7 @@ impl Dispatcher {
             Message::News(news @ News { topic: Topic::Awaited | Topic::Written, .. }) => {
                 if news.topic == Topic::Awaited {
                     let (message, cause) = (news.clone().into(), Cause::NONE);
-                    self.addresses.membership.do_send(FromNode { from, message, cause, epoch: 0 });
+                    self.addresses.notifier.do_send(FromNode { from, message, cause, epoch: 0 });
                 }
                 drop(self.notifications.send(news));
             }
@@ -121,6 +121,7 @@ impl Inbound for Dispatcher {
 
     fn met(&self, peer: PeerIdentity) {
         self.addresses.membership.do_send(PeerConnected(peer));
+        self.addresses.notifier.do_send(PeerConnected(peer));
     }
 
     fn admitted(&self, peer: PeerIdentity) {

@@ -87,7 +87,7 @@ async fn connect<N: Net>(
         incarnation: context.incarnation,
         // A chain's reads go to its tail, which is the last replica to store a record.
         quorum: if state.has_chains() { settings.ring.replicas() } else { settings.write_quorum },
-        send: addresses.membership.clone().recipient(),
+        send: addresses.notifier.clone().recipient(),
         inbound: broadcast::channel(NOTIFICATIONS_MAX).0,
         subscribe,
     };
@@ -131,9 +131,9 @@ fn handle(node: &Node) -> NodeHandle {
         status: addresses.membership.clone().recipient(),
         probe: addresses.membership.clone().recipient(),
         traffic: addresses.membership.clone().recipient(),
-        broadcast: addresses.membership.clone().recipient(),
-        notify: addresses.membership.clone().recipient(),
-        add_job_worker: addresses.membership.clone().recipient(),
+        broadcast: addresses.notifier.clone().recipient(),
+        notify: addresses.notifier.clone().recipient(),
+        add_job_worker: addresses.notifier.clone().recipient(),
         clients: node.clients.clone(),
         ring: RingLinks {
             current: context.ring,

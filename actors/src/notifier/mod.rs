@@ -1,0 +1,237 @@
+//! Notifier: carries pub/sub messages, wake-ups and job offers to other nodes. In a large ring, a
+//! notification goes only to the nodes with an [interest](Interests) in it.
+//!
+//! [`Broadcast`] and [`SendToPeers`] share this mailbox, which keeps them in order.
+
+use crate::{
+    bridge::BridgeHandle,
+    common::{context::NodeContext, peer_status::PeerStatuses},
+    flow::Cause,
+    messages::{
+        AddJobWorker, Broadcast, FromNode, Liveness, LivenessChanged, OfferJob, PeerConnected,
+        RouteNotification, SendToPeers,
+    },
+    replica::watchers::WatchedKeys,
+};
+use actix::{Actor, AsyncContext, Context, Handler};
+use simpledynamo_data::entity::jobs;
+use simpledynamo_protocol::{
+    clients::{
+        announcement::Announcement,
+        interests::{Interests, JobWorkers},
+    },
+    message::{DataFormat, Message, News, Topic},
+    record::{Key, Value},
+    ring::{NodeId, Ring},
+};
+use std::{collections::BTreeSet, time::Duration};
+
+/// How often expired interests are removed.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+
+pub(crate) struct Notifier {
+    node: NodeContext,
+    bridge: BridgeHandle,
+    peers: PeerStatuses,
+    watched: WatchedKeys,
+    ring: Ring,
+    suspected: BTreeSet<NodeId>,
+    interests: Interests,
+    workers: JobWorkers,
+    /// The names of the jobs for which this node has functions.
+    own_jobs: BTreeSet<String>,
+}
+
+fn news(topic: Topic, name: &[u8], body: Value) -> Message {
+    News { topic, name: name.into(), body }.into()
+}
+
+impl Notifier {
+    pub(crate) fn new(
+        node: NodeContext,
+        bridge: BridgeHandle,
+        peers: PeerStatuses,
+        watched: WatchedKeys,
+    ) -> Notifier {
+        Notifier {
+            ring: node.ring.get(),
+            node,
+            bridge,
+            peers,
+            watched,
+            suspected: BTreeSet::new(),
+            interests: Interests::default(),
+            workers: JobWorkers::default(),
+            own_jobs: BTreeSet::new(),
+        }
+    }
+
+    fn refresh_ring(&mut self) {
+        if self.node.ring.refresh(&mut self.ring) {
+            // The membership actor may not have seen this map yet.
+            self.bridge.add_peers(&self.ring);
+        }
+    }
+
+    fn send_to(&self, nodes: impl IntoIterator<Item = NodeId>, message: &Message) {
+        for peer in nodes.into_iter().filter(|node| *node != self.node.me) {
+            self.bridge.send(peer, message, Cause::NONE);
+        }
+    }
+
+    /// Whether notifications go only to the nodes that need them.
+    fn routes_notifications(&self) -> bool {
+        self.ring.is_large() && self.peers.all_read_now(DataFormat::Ring)
+    }
+
+    /// Tells a peer for which jobs this node has functions. The body is this node's incarnation.
+    fn announce_jobs(&self, peer: NodeId) {
+        for name in &self.own_jobs {
+            let body = Value::from(&self.node.incarnation.to_le_bytes()[..]);
+            self.send_to([peer], &news(Topic::Awaited, jobs::address(name).as_bytes(), body));
+        }
+    }
+
+    /// Handles an `Awaited` of this node or of a peer.
+    fn note_interest(&mut self, from: NodeId, News { name, body, .. }: &News) {
+        if let (Some((name, "")), Ok(incarnation)) = (jobs::names(name), body[..].try_into()) {
+            return self.workers.add(name, from, u64::from_le_bytes(incarnation));
+        }
+        if !self.routes_notifications() {
+            return;
+        }
+        let (key, now) = (Key::from(&name[..]), self.node.clock.mono());
+        let (range, announcement) = (self.ring.locate(&key), Announcement::decode(body));
+        let is_relayed = announcement.as_ref().is_some_and(|it| it.node != from);
+        if is_relayed || !range.is_voter(self.node.me) {
+            return;
+        }
+        let is_new = self.interests.note(now, &key, from, announcement.as_ref());
+        if announcement.is_none() {
+            return;
+        }
+        if is_new {
+            self.watched.add_awaited(key.clone());
+            // The key may have been written before its watch began.
+            self.send_to([from], &news(Topic::Written, name, "".into()));
+        }
+        if range.replicas.iter().find(|node| !self.suspected.contains(node)) != Some(&self.node.me)
+        {
+            return;
+        }
+        // The replicas get all announcements directly.
+        let others = self.interests.waiting_nodes(now, &key).into_iter();
+        let others = others.filter(|node| *node != from && !range.is_voter(*node));
+        self.send_to(others, &news(Topic::Awaited, name, body.clone()));
+        if is_new && !range.is_voter(from) {
+            for earlier in self.interests.announcements(now, &key).filter(|it| it.node != from) {
+                self.send_to([from], &news(Topic::Awaited, name, earlier.encode()));
+            }
+        }
+    }
+}
+
+impl Actor for Notifier {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        ctx.run_interval(SWEEP_EVERY, |notifier, _| {
+            notifier.watched.remove_awaited(&notifier.interests.sweep(notifier.node.clock.mono()));
+        });
+    }
+}
+
+impl Handler<PeerConnected> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, PeerConnected(peer): PeerConnected, _: &mut Context<Self>) {
+        self.announce_jobs(peer.id);
+    }
+}
+
+impl Handler<LivenessChanged> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, changed: LivenessChanged, _: &mut Context<Self>) {
+        match changed.liveness {
+            Liveness::Suspected => self.suspected.insert(changed.node),
+            _ => self.suspected.remove(&changed.node),
+        };
+    }
+}
+
+impl Handler<FromNode> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, FromNode { from, message, .. }: FromNode, _: &mut Context<Self>) {
+        self.refresh_ring();
+        if let Message::News(news) = message {
+            self.note_interest(from, &news);
+        }
+    }
+}
+
+impl Handler<RouteNotification> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, RouteNotification(news): RouteNotification, _: &mut Context<Self>) {
+        self.refresh_ring();
+        let key = Key::from(&news.name[..]);
+        let recipients = if !self.routes_notifications() {
+            self.ring.nodes().collect()
+        } else if news.topic == Topic::Awaited {
+            self.note_interest(self.node.me, &news);
+            self.ring.locate(&key).voters().collect()
+        } else {
+            self.interests.waiting_nodes(self.node.clock.mono(), &key)
+        };
+        self.send_to(recipients, &news.into());
+    }
+}
+
+impl Handler<AddJobWorker> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, AddJobWorker(names): AddJobWorker, _: &mut Context<Self>) {
+        self.refresh_ring();
+        self.own_jobs.extend(names);
+        *self.node.metrics.job_names.lock() = self.own_jobs.iter().cloned().collect();
+        self.ring.nodes().for_each(|peer| self.announce_jobs(peer));
+    }
+}
+
+impl Handler<OfferJob> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, OfferJob(key): OfferJob, _: &mut Context<Self>) {
+        self.refresh_ring();
+        let name = jobs::names(&key).filter(|_| self.routes_notifications());
+        let is_running = |node, incarnation| {
+            let status = self.peers.of(node);
+            !self.suspected.contains(&node)
+                && status.is_some_and(|it| it.status.incarnation == incarnation)
+        };
+        let offer = news(Topic::Written, &key, "".into());
+        match name.and_then(|(name, _)| self.workers.pick(name, is_running)) {
+            Some(worker) => self.send_to([worker], &offer),
+            None => self.send_to(self.ring.nodes(), &offer),
+        }
+    }
+}
+
+impl Handler<Broadcast> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, Broadcast(news): Broadcast, _: &mut Context<Self>) {
+        self.refresh_ring();
+        self.send_to(self.ring.nodes(), &news.into());
+    }
+}
+
+impl Handler<SendToPeers> for Notifier {
+    type Result = ();
+
+    fn handle(&mut self, SendToPeers(peers, message): SendToPeers, _: &mut Context<Self>) {
+        self.send_to(peers, &message);
+    }
+}
