@@ -68,7 +68,7 @@ pub(super) fn dispatch(
         return (Action::Reply(reply), None);
     }
     if shared.monitors.is_on() {
-        shared.monitors.broadcast(shared.table, call.session, spec, args);
+        shared.monitors.broadcast(&shared.clock, shared.table, call.session, spec, args);
     }
     let handler = |call: &mut Call<'_>| match spec.run {
         Handler::Function(run) => run(call),

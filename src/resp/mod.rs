@@ -67,7 +67,9 @@ pub async fn serve(
     let _services = start_services(&shared).await;
     let (mut connections, mut until_stop) = (JoinSet::new(), JoinSet::new());
     spawn(&mut until_stop, &shared, async |shared| shared.watch_users_file().await);
-    spawn(&mut until_stop, &shared, async |shared| shared.watch_peers().await);
+    spawn(&mut until_stop, &shared, async |shared| {
+        shared.topology.watch_peers(&shared.clients, &shared.log_limits.closed).await
+    });
     spawn(&mut until_stop, &shared, internal::run);
     loop {
         tokio::select! {

@@ -41,7 +41,12 @@ impl Clock {
     #[must_use]
     pub fn now(&self) -> Now {
         let mono = self.mono();
-        Now { mono, wall: (self.wall)() / MICROS, steady: self.steady_at(|| mono) }
+        Now { mono, wall: self.wall(), steady: self.steady_at(|| mono) }
+    }
+
+    #[must_use]
+    pub fn wall(&self) -> WallMillis {
+        (self.wall)() / MICROS
     }
 
     /// Microseconds since the Unix epoch. For display only.

@@ -70,7 +70,7 @@ fn edit_users(
 ) -> Action {
     let (shared, session) = (Rc::clone(call.shared), call.session.clone());
     detached(async move {
-        let reply = if shared.uses_catalog() {
+        let reply = if shared.catalog.is_in_use() {
             catalog::users::edit(&shared, session.id, edit).await
         } else {
             edit(&shared.settings.users)
@@ -212,7 +212,7 @@ fn log(call: &mut Call<'_>) -> Result<Action, Failure> {
         [_, _, count] => usize::try_from(args::need_integer(count)?).unwrap_or(0),
         _ => return Err(unknown_subcommand(call)),
     };
-    reply(call.shared.denials.show(max))
+    reply(call.shared.denials.show(&call.shared.clock, max))
 }
 
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -225,7 +225,7 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
             format!("ERR {reason}. WARNING: ACL errors detected, no change to the previously active ACL rules was performed")
         })?;
         let mut stored = Ok(());
-        if shared.uses_catalog() {
+        if shared.catalog.is_in_use() {
             stored = catalog::users::load_file(&shared, session.id).await;
         }
         if shared.enforce_acl(Some(session.id)) {
@@ -239,7 +239,7 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// also succeeds if there is no file, or if the node may not write it.
 fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = Rc::clone(call.shared);
-    let (users, uses_catalog) = (shared.settings.users.clone(), shared.uses_catalog());
+    let (users, uses_catalog) = (shared.settings.users.clone(), shared.catalog.is_in_use());
     let Some(file) = users.file().map(|file| file.display().to_string()) else {
         return if uses_catalog { reply(Frame::Ok) } else { Err(NO_FILE) };
     };

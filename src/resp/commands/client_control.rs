@@ -145,7 +145,7 @@ pub(super) fn kill(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !has_options && local > 0 {
         return Ok(Action::Reply(Frame::Ok));
     }
-    let (responsive, others) = shared.split_by_response(shared.peer_ids().collect());
+    let (responsive, others) = shared.split_by_response(shared.topology.peer_ids().collect());
     // A paused node closes its connections when it resumes.
     shared.tell_peers(peers_for(shared, &filter, others), ClientQuery::Kill(filter.clone()));
     let peers = peers_for(shared, &filter, responsive);

@@ -6,7 +6,7 @@
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
 use crate::{
     config::Address,
-    resp::state::{Session, Shared, slots::SLOTS},
+    resp::state::{Session, Shared, topology::slots::SLOTS},
 };
 use simpledynamo_data::frame::Protocol;
 use simpledynamo_data::value::placement::hash_slot;
@@ -79,10 +79,10 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
     require_cluster_port(call)?;
     let (shared, session) = (Rc::clone(call.shared), call.session.clone());
     Ok(Action::Task(Box::pin(async move {
-        shared.probe_peers().await;
-        if shared.is_drained() {
+        shared.topology.probe_peers().await;
+        if shared.topology.is_drained() {
             Frame::error(LEAVING)
-        } else if shared.is_in_minority() {
+        } else if shared.topology.is_in_minority() {
             Frame::error(CUT_OFF)
         } else {
             frame(&owners(&shared, &session))
@@ -93,12 +93,13 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
 /// Returns the primaries. This node is always included, if need be without slots, because clients
 /// look for `myself` in `CLUSTER NODES`.
 fn owners(shared: &Shared, session: &Session) -> Vec<SlotOwner> {
-    let (map, me, mut ids) = (shared.slot_map(), shared.settings.me, shared.primaries());
+    let (map, me, mut ids) =
+        (shared.topology.slot_map(), shared.settings.me, shared.topology.primaries());
     if !ids.contains(&me) {
         ids.push(me);
     }
     let owner = |id| {
-        let address = shared.cluster_address(id, session)?;
+        let address = shared.topology.cluster_address(id, session)?;
         Some(SlotOwner { id, is_me: id == me, address, slots: map.slots_of(id).cloned().collect() })
     };
     ids.into_iter().filter_map(owner).collect()

@@ -226,7 +226,7 @@ fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let shared = Rc::clone(call.shared);
     let stored: Vec<_> = changes.iter().filter_map(ConfigChange::stored).collect();
-    if stored.is_empty() || !shared.uses_catalog() {
+    if stored.is_empty() || !shared.catalog.is_in_use() {
         changes.into_iter().for_each(|change| change.apply(&shared));
         return Ok(Action::Reply(Frame::Ok));
     }

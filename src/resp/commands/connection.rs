@@ -67,7 +67,12 @@ fn log_in(call: &mut Call<'_>, name: &[u8], password: &[u8]) -> Result<(), Failu
         let peer = call.session.endpoints.peer;
         call.shared.log_limits.password.warn(|| format!("client {peer} gave a wrong password"));
         let context = DenialContext::of(call.session);
-        call.shared.denials.record(call.session, context, DenialReason::Password(args::text(name)));
+        call.shared.denials.record(
+            &call.shared.clock,
+            call.session,
+            context,
+            DenialReason::Password(args::text(name)),
+        );
         return Err(WRONG_PASSWORD);
     };
     call.session.user = user;

@@ -8,10 +8,7 @@
 //! node keeps no state between those calls, and any node can answer each of them.
 
 use super::{Action, Call, Failure, Frame, args, dynamo::task};
-use crate::resp::{
-    execute::KEYS_IN_FLIGHT,
-    state::{Shared, wall_millis},
-};
+use crate::resp::{execute::KEYS_IN_FLIGHT, state::Shared};
 use bytes::Bytes;
 use simpledynamo_actors::messages::{AskSnapshot, ExportKeys, ExportPage, errors};
 use simpledynamo_data::{
@@ -96,7 +93,8 @@ async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Resu
             let unread = unread.take(KEYS_IN_FLIGHT).map(|(key, _)| key.clone()).collect();
             reads = shared.transactions.read(unread, false).await?;
         }
-        let read = || reads.get(key)?.0.as_ref().filter(|datum| !datum.expired(wall_millis()));
+        let read =
+            || reads.get(key)?.0.as_ref().filter(|datum| !datum.expired(shared.clock.wall()));
         if let Some(datum) = chosen.as_ref().or_else(read) {
             let bytes = datum.root().map_or(0, |root| root.bytes());
             if bytes <= inline_bytes && encode(shared, key, datum, &mut found).await? {
@@ -168,7 +166,8 @@ pub(super) fn root(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (key, shared) = (stored_key(name, database)?, Rc::clone(call.shared));
     Ok(task(async move {
         let read = shared.transactions.read(vec![key.clone()], false).await?.remove(&key);
-        let is_live = |datum: &Datum| datum.value().is_some() && !datum.expired(wall_millis());
+        let is_live =
+            |datum: &Datum| datum.value().is_some() && !datum.expired(shared.clock.wall());
         let Some(datum) = read.and_then(|(datum, _)| datum).filter(is_live) else {
             return Ok(Frame::Nil);
         };

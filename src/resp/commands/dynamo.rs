@@ -4,10 +4,7 @@ use super::{
     Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, entities, help_reply,
     keyspace, load, spec,
 };
-use crate::resp::{
-    execute,
-    state::{Shared, wall_millis},
-};
+use crate::resp::{execute, state::Shared};
 use futures::StreamExt;
 use simpledynamo_actors::messages::{
     AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status, errors,
@@ -246,7 +243,7 @@ async fn all_local(shared: &Shared, database: Database) -> Result<Frame, Failure
     while let Some(at) = from {
         let page = LocalPage { from: at, rows: LOCAL_ROWS };
         let page = shared.node.local_page.send(page).await.map_err(|_| errors::STOPPING)?;
-        let wall = wall_millis();
+        let wall = shared.clock.wall();
         for (key, Record { datum, .. }) in page.rows {
             let Some(name) = keyspace::name_in(database, &key) else { continue };
             if let Some(value) = shown_value(&datum).filter(|_| !datum.expired(wall)) {

@@ -49,7 +49,7 @@ fn edit_libraries(
     codes: Vec<Bytes>,
     edit: impl Fn(&mut Libraries, &[Library]) -> Result<Frame, Failure> + 'static,
 ) -> Result<Action, Failure> {
-    if !call.shared.uses_catalog() {
+    if !call.shared.catalog.is_in_use() {
         return Err(UPGRADE_NEEDED);
     }
     let shared = Rc::clone(call.shared);
@@ -68,7 +68,7 @@ async fn compile(shared: &Shared, code: Bytes) -> Result<Library, Failure> {
         return Ok(known.clone());
     }
     let guard = Arc::clone(&shared.scripts.compiling).lock_owned().await;
-    let context = shared.settings.context();
+    let context = shared.context();
     let compiled = tokio::task::spawn_blocking(move || {
         let _guard = guard;
         Library::compile(&code, context)

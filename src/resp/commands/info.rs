@@ -5,7 +5,7 @@
 //! zero. Values that are not measured are omitted.
 
 use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, spec};
-use crate::resp::state::{Shared, command_stats::CommandCounters, session::Endpoints, wall_millis};
+use crate::resp::state::{Shared, command_stats::CommandCounters, session::Endpoints};
 use nix::sys::{
     resource::{UsageWho, getrusage},
     time::TimeVal,
@@ -57,7 +57,8 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
         let all = everything || wanted.is_empty() || has("default");
         let keys = if endpoints.is_cluster_port { &shared.led_keys } else { &shared.keys };
         if (all || has("keyspace")) && status.phase != Phase::Starting {
-            let ranges = endpoints.is_cluster_port.then(|| shared.led_ranges(&shared.ring()));
+            let ranges =
+                endpoints.is_cluster_port.then(|| shared.topology.led_ranges(&shared.ring()));
             let count = shared.node.count.send(CountKeys { ranges });
             if let Ok(Ok(Ok(count))) = timeout(COUNT_TIMEOUT, count).await {
                 keys.set(count);
@@ -108,7 +109,7 @@ fn server(shared: &Shared, status: &Status) -> String {
         usize::BITS,
         std::process::id(),
         run_id(status),
-        wall_millis().saturating_mul(1_000),
+        shared.clock.wall().saturating_mul(1_000),
         uptime / 86_400,
         shared.settings.me,
         status.incarnation,

@@ -25,10 +25,10 @@ impl KeyScope {
         let (shared, is_partial) = (Rc::clone(call.shared), call.session.endpoints.is_cluster_port);
         async move {
             if is_partial {
-                shared.probe_peers().await;
+                shared.topology.probe_peers().await;
             }
             let ring = shared.ring();
-            KeyScope { ranges: is_partial.then(|| shared.led_ranges(&ring)), ring, shared }
+            KeyScope { ranges: is_partial.then(|| shared.topology.led_ranges(&ring)), ring, shared }
         }
     }
 

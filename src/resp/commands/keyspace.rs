@@ -273,7 +273,9 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
     Ok(Action::Task(Box::pin(async move {
         // Each deletion invalidates its key, too. One flush spares the clients those messages.
         executor.shared.flush_caches();
-        executor.shared.tell_peers(executor.shared.peer_ids().collect(), ClientQuery::FlushCaches);
+        executor
+            .shared
+            .tell_peers(executor.shared.topology.peer_ids().collect(), ClientQuery::FlushCaches);
         let mut has_deleted = false;
         match delete_all(&executor, only, &mut has_deleted).await {
             Ok(()) => Frame::Ok,

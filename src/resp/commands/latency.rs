@@ -1,10 +1,7 @@
 //! `LATENCY`: reports the latency monitor's events, and per-command latency histograms.
 
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
-use crate::resp::state::{
-    latency::{LatencyMonitor, LatencySamples},
-    wall_millis,
-};
+use crate::resp::state::latency::{LatencyMonitor, LatencySamples};
 use simpledynamo_actors::common::metrics::HistogramSnapshot;
 use std::fmt::Write;
 
@@ -61,7 +58,7 @@ fn graph(call: &mut Call<'_>) -> Result<Action, Failure> {
     if seconds.is_empty() {
         return Err(format!("ERR No samples available for event '{name}'").into());
     }
-    Ok(Action::Reply(Frame::Verbatim(draw(&name, &seconds, wall_millis() / 1_000))))
+    Ok(Action::Reply(Frame::Verbatim(draw(&name, &seconds, call.shared.clock.wall() / 1_000))))
 }
 
 /// Draws the latest samples as a bar chart, with each sample's age below its bar.

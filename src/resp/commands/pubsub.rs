@@ -204,7 +204,7 @@ fn subscribed(
             let (pattern, after) = (pattern.clone(), last.map(|(name, _)| name));
             ClientQuery::ListSubscribed { kind, pattern, after }
         };
-        let peers = shared.peer_ids().collect();
+        let peers = shared.topology.peer_ids().collect();
         shared.list_at_peers(peers, query, |(name, _)| add(&mut names, name)).await?;
         Ok(reply(names))
     }))
@@ -237,7 +237,7 @@ fn counts(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
         });
         for chunk in chunks {
             let query = ClientQuery::CountSubscribers { kind, names: chunk.to_vec() };
-            let results = shared.ask_peers(shared.peer_ids().collect(), query).await;
+            let results = shared.ask_peers(shared.topology.peer_ids().collect(), query).await;
             for (name, more) in results.into_iter().flat_map(|result| result.rows) {
                 counts.entry(name).and_modify(|count| *count = count.saturating_add(more));
             }

@@ -47,13 +47,13 @@ const fn discovery(
 }
 
 fn answer(call: &Call<'_>, frame: fn(&Call<'_>) -> Frame) -> Result<Action, Failure> {
-    if call.shared.is_cut_off() {
+    if call.shared.topology.is_cut_off() {
         return Ok(Action::Close(Frame::error(CUT_OFF)));
     }
-    if call.shared.is_drained() {
+    if call.shared.topology.is_drained() {
         return Ok(Action::Close(Frame::error(LEAVING)));
     }
-    call.shared.failover.note_sentinel_client(call.session);
+    call.shared.topology.note_sentinel_client(call.session);
     reply(frame(call))
 }
 
@@ -90,7 +90,7 @@ fn masters(call: &Call<'_>) -> Frame {
 fn master(call: &Call<'_>) -> Frame {
     let settings = &call.shared.settings;
     let name = call.args.get(2).map_or_else(|| settings.failover.name.clone(), |it| args::text(it));
-    let nodes = call.shared.advertised_peers().len() + 1;
+    let nodes = call.shared.topology.advertised_peers().len() + 1;
     let mut fields = instance(call, &settings.failover.own, name, "master");
     fields.extend([
         field("role-reported", "master"),
@@ -109,11 +109,11 @@ fn master_address(call: &Call<'_>) -> Frame {
 
 fn sentinels(call: &Call<'_>) -> Frame {
     let describe = |peer: &Node| {
-        let is_reachable = call.shared.reachable(peer.id).is_some();
+        let is_reachable = call.shared.topology.reachable(peer.id).is_some();
         let flags = if is_reachable { "sentinel" } else { "s_down,sentinel" };
         Frame::Map(instance(call, peer, peer.id.to_string(), flags))
     };
-    Frame::Array(call.shared.advertised_peers().iter().map(describe).collect())
+    Frame::Array(call.shared.topology.advertised_peers().iter().map(describe).collect())
 }
 
 fn replicas(_: &Call<'_>) -> Frame {

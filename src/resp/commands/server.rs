@@ -1,7 +1,6 @@
 //! Server commands: `ROLE`, `TIME` and `WAIT`.
 
 use super::{Action, Call, Failure, Frame, Spec, args, spec};
-use crate::resp::state::wall_millis;
 
 pub(super) const COMMANDS: &[Spec] = &[
     spec::keyless("role", 1, role).flags(&["noscript", "loading", "stale", "fast"]).about(
@@ -24,8 +23,8 @@ fn role(call: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Array(parts)))
 }
 
-fn time(_: &mut Call<'_>) -> Result<Action, Failure> {
-    let now = wall_millis();
+fn time(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let now = call.shared.clock.wall();
     let part = |number: u64| Frame::text(number.to_string());
     Ok(Action::Reply(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)])))
 }

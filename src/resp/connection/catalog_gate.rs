@@ -35,7 +35,7 @@ pub(super) struct CatalogGate {
 
 impl CatalogGate {
     pub(super) fn new(shared: &Shared, session: &Session) -> CatalogGate {
-        let is_provisional = session.authenticated && !shared.has_lease();
+        let is_provisional = session.authenticated && !shared.catalog.has_lease();
         CatalogGate { is_provisional, ..CatalogGate::default() }
     }
 
@@ -52,7 +52,7 @@ impl CatalogGate {
         has_commands: bool,
     ) -> Option<Request> {
         if has_commands || self.has_deferred() || self.is_provisional {
-            self.has_lease = shared.has_lease();
+            self.has_lease = shared.catalog.has_lease();
         }
         if self.has_lease {
             self.waiting_since = None;
@@ -107,9 +107,9 @@ impl CatalogGate {
 
     /// Whether a subscriber or a monitor must get no messages, because it may have been revoked.
     pub(super) fn withholds_messages(&self, shared: &Shared, session: &Session) -> bool {
-        let is_unchecked = || self.is_provisional && shared.has_lease();
+        let is_unchecked = || self.is_provisional && shared.catalog.has_lease();
         is_listening(session)
-            && (self.is_revoked || shared.has_unconfirmed_users() || is_unchecked())
+            && (self.is_revoked || shared.catalog.has_unconfirmed_users() || is_unchecked())
     }
 
     /// Waits until a deferred command or a withheld message may be able to proceed.

@@ -525,7 +525,7 @@ pub(super) fn accept(
 ) {
     // A connection pool silently replaces a closed connection. A cluster client reloads its slot
     // map only if the new connection fails too.
-    if is_cluster_port && shared.is_cut_off() {
+    if is_cluster_port && shared.topology.is_cut_off() {
         return;
     }
     if connections.len() >= shared.clients_max.get() {

@@ -114,7 +114,12 @@ impl Shared {
             } else {
                 DenialContext::Command
             };
-            self.denials.record(session, context, DenialReason::of(&denial, &touched.name));
+            self.denials.record(
+                &self.clock,
+                session,
+                context,
+                DenialReason::of(&denial, &touched.name),
+            );
             text
         })
     }
@@ -184,7 +189,12 @@ pub(crate) fn recheck_at_exec(call: &Call<'_>, queued: Vec<QueuedCommand>) -> Ve
             Denial::Channel(_) => "no permission to access one of the channels used as arguments",
         };
         let reason = DenialReason::of(&denial, &touched.name);
-        call.shared.denials.record(call.session, DenialContext::Transaction, reason);
+        call.shared.denials.record(
+            &call.shared.clock,
+            call.session,
+            DenialContext::Transaction,
+            reason,
+        );
         refused_in_exec(format!("{CHANGED}{detail}"))
     };
     queued.into_iter().map(allowed).collect()

@@ -49,7 +49,7 @@ impl Executor {
     }
 
     pub(crate) fn context(&self) -> Context {
-        self.shared.settings.context()
+        self.shared.context()
     }
 
     /// Executes a data command, with keyspace notifications if they are enabled.

@@ -10,7 +10,6 @@ use super::Executor;
 use crate::resp::state::{
     Shared,
     notifications::{EventMask, Notifications},
-    wall_millis,
 };
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -158,7 +157,7 @@ impl Executor {
                 before: exists(before),
                 after: exists(after),
             });
-            for event in events_of(command, &reply, &presence.collect::<Vec<_>>()) {
+            for event in self.events_of(command, &reply, &presence.collect::<Vec<_>>()) {
                 self.shared.publish_event(database, &event);
             }
             if let ([name, raw], Frame::Ok) = (&command[..], &reply)
@@ -176,7 +175,7 @@ impl Executor {
         if self.shared.tracks_key_events() {
             let existing = |key| KeyPresence { key, before: true, after: true };
             let presence: Vec<_> = written_keys(args).into_iter().map(existing).collect();
-            events_of(args, reply, &presence)
+            self.events_of(args, reply, &presence)
                 .iter()
                 .for_each(|event| self.shared.publish_event(self.database, event));
         }
@@ -188,9 +187,10 @@ impl Executor {
             other => other,
         }
     }
-}
 
-fn events_of(args: &[Bytes], reply: &Frame, keys: &[KeyPresence]) -> Vec<KeyspaceEvent> {
-    let spec = args.first().and_then(|name| table::find(name));
-    spec.map(|spec| spec.events(args, reply, keys, wall_millis())).unwrap_or_default()
+    fn events_of(&self, args: &[Bytes], reply: &Frame, keys: &[KeyPresence]) -> Vec<KeyspaceEvent> {
+        let spec = args.first().and_then(|name| table::find(name));
+        spec.map(|spec| spec.events(args, reply, keys, self.shared.clock.wall()))
+            .unwrap_or_default()
+    }
 }

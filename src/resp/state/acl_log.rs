@@ -1,6 +1,7 @@
 //! ACL log: denied commands and failed logins, for `ACL LOG`.
 
-use super::{Session, Shared, increment, wall_millis};
+use super::{Session, Shared, increment};
+use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_data::{
     acl::{Denial, IN_SCRIPT},
     common::args,
@@ -128,7 +129,13 @@ impl DenialLog {
         self.entries.take();
     }
 
-    pub(crate) fn record(&self, session: &Session, context: DenialContext, reason: DenialReason) {
+    pub(crate) fn record(
+        &self,
+        clock: &Clock,
+        session: &Session,
+        context: DenialContext,
+        reason: DenialReason,
+    ) {
         let DenialCounters { commands, keys, channels, passwords } = &self.counters;
         increment(match reason {
             DenialReason::Command(_) => commands,
@@ -140,7 +147,7 @@ impl DenialLog {
             DenialReason::Password(user) => truncate_name(user.clone()),
             _ => args::text(session.user.name()),
         };
-        let now = wall_millis();
+        let now = clock.wall();
         let mut entries = self.entries.borrow_mut();
         let same = |entry: &DenialEntry| {
             entry.reason == reason
@@ -168,8 +175,8 @@ impl DenialLog {
     }
 
     /// Returns the newest `max` entries as the reply of `ACL LOG`.
-    pub(crate) fn show(&self, max: usize) -> Frame {
-        let now = wall_millis();
+    pub(crate) fn show(&self, clock: &Clock, max: usize) -> Frame {
+        let now = clock.wall();
         let shown = |entry: &DenialEntry| {
             let (reason, object) = entry.reason.names();
             let age = now.saturating_sub(entry.last) as f64 / 1_000.0;
@@ -203,6 +210,6 @@ impl Shared {
             None if detail.contains("channel") => DenialReason::Channel(String::new()),
             None => DenialReason::Key(String::new()),
         };
-        self.denials.record(session, DenialContext::Script, reason);
+        self.denials.record(&self.clock, session, DenialContext::Script, reason);
     }
 }

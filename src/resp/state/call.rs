@@ -56,7 +56,7 @@ impl Call<'_> {
     }
 
     pub(crate) fn context(&self) -> Context {
-        self.shared.settings.context()
+        self.shared.context()
     }
 
     /// Returns the action that sends `command` to the coordinator of the key `bytes`.

@@ -1,20 +1,22 @@
 //! The node's cached catalog, and its lease.
 
+use super::ClientSettings;
 use crate::catalog::{
     Catalog,
     keys::{self, CopyKeys},
 };
+use crate::users::Users;
+use simpledynamo_actors::{common::clock::Clock, messages::NodeHandle};
 use simpledynamo_data::{common::args::Failure, value::Key};
 use simpledynamo_protocol::{
     message::DataFormat,
     node::catalog_lease::CatalogLease,
-    ring::{NodeId, Ring, map::NodeState},
-    time::WallMillis,
+    ring::{NodeId, map::NodeState},
 };
 use std::{
     cell::{Cell, RefCell, RefMut},
     collections::BTreeSet,
-    path::{Path, PathBuf},
+    path::PathBuf,
     rc::Rc,
     time::Duration,
 };
@@ -34,6 +36,9 @@ const RECHECK: Duration = Duration::from_millis(50);
 const USERS_MARKER: &str = "has-users";
 
 pub(crate) struct CachedCatalog {
+    node: NodeHandle,
+    users: Users,
+    clock: Clock,
     pub(crate) primary: Key,
     pub(crate) copies: Vec<CopyKeys>,
     pub(crate) current: RefCell<Rc<Catalog>>,
@@ -58,12 +63,10 @@ pub(crate) struct CachedCatalog {
 }
 
 impl CachedCatalog {
-    pub(super) fn new(
-        now: WallMillis,
-        (me, process): (NodeId, u64),
-        ring: &Ring,
-        dir: &Path,
-    ) -> CachedCatalog {
+    pub(super) fn new(node: NodeHandle, settings: &ClientSettings, clock: Clock) -> CachedCatalog {
+        let ClientSettings { me, ref dir, .. } = *settings;
+        let ring = &node.ring.current.get();
+        let process = getrandom::u64().unwrap_or_else(|_| clock.wall_micros());
         let users_marker = dir.join(USERS_MARKER);
         let is_newcomer = ring.node(me).is_none_or(|node| node.state == NodeState::Joined);
         CachedCatalog {
@@ -72,7 +75,7 @@ impl CachedCatalog {
             primary: keys::primary(),
             copies: keys::copies(ring),
             current: RefCell::default(),
-            lease: RefCell::new(CatalogLease::start(now, me, process, ring)),
+            lease: RefCell::new(CatalogLease::start(clock.steady(), me, process, ring)),
             has_had_lease: Cell::new(false),
             owed_reports: RefCell::default(),
             is_wanted: Cell::new(false),
@@ -80,6 +83,9 @@ impl CachedCatalog {
             progress: Notify::new(),
             writing: Mutex::new(()),
             low_priority: Mutex::new(()),
+            users: settings.users.clone(),
+            node,
+            clock,
         }
     }
 
@@ -98,38 +104,36 @@ impl CachedCatalog {
             self.renewal.notify_one();
         }
     }
-}
 
-impl super::Shared {
     /// The lease, with the nodes of the current ring map.
     pub(crate) fn lease(&self) -> RefMut<'_, CatalogLease> {
-        let mut lease = self.catalog.lease.borrow_mut();
-        lease.follow(self.clock.steady(), &self.ring());
+        let mut lease = self.lease.borrow_mut();
+        lease.follow(self.clock.steady(), &self.node.ring.current.get());
         lease
     }
 
     /// Whether changes go to the catalog. Until all nodes support it, they apply to this node only.
-    pub(crate) fn uses_catalog(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         self.node.peers.all_read_now(DataFormat::Catalog)
-            || self.catalog.current.borrow().version > 0
-            || self.catalog.lease.borrow().is_behind()
+            || self.current.borrow().version > 0
+            || self.lease.borrow().is_behind()
     }
 
     pub(crate) fn has_lease(&self) -> bool {
-        self.catalog.lease.borrow().remaining(self.clock.steady()) > 0
+        self.lease.borrow().remaining(self.clock.steady()) > 0
     }
 
     /// Whether the cluster is known or expected to have users that another node could revoke.
     pub(crate) fn has_replicated_users(&self) -> bool {
-        self.catalog.current.borrow().users.is_some()
-            || self.catalog.lease.borrow().knows_of_users()
-            || (self.catalog.expects_users && !self.catalog.has_had_lease.get())
-            || (self.settings.users.file().is_some() && self.uses_catalog())
+        self.current.borrow().users.is_some()
+            || self.lease.borrow().knows_of_users()
+            || (self.expects_users && !self.has_had_lease.get())
+            || (self.users.file().is_some() && self.is_in_use())
     }
 
     /// For how many more milliseconds this node's users count as the cluster's.
     pub(crate) fn users_confirmed_for(&self) -> u64 {
-        let (lease, now) = (self.catalog.lease.borrow(), self.clock.steady());
+        let (lease, now) = (self.lease.borrow(), self.clock.steady());
         let assumed =
             if self.has_replicated_users() { 0 } else { lease.remaining_without_users(now) };
         lease.remaining(now).max(assumed)
@@ -147,7 +151,7 @@ impl super::Shared {
             if began.elapsed() >= self.node.transactions.deadline {
                 return if self.has_replicated_users() { Err(NO_LEASE) } else { Ok(()) };
             }
-            self.catalog.progressed().await;
+            self.progressed().await;
         }
         Ok(())
     }

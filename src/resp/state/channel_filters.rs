@@ -43,7 +43,7 @@ impl Shared {
             }
             let end = log.borrow().end();
             if filters.is_sending.get() {
-                join_all(self.peer_ids().map(|peer| self.update_filter_at(peer))).await;
+                join_all(self.topology.peer_ids().map(|peer| self.update_filter_at(peer))).await;
             }
             filters.acknowledged.send_replace(end);
         }
@@ -84,6 +84,6 @@ impl Shared {
     pub(super) fn peers_for_channel(&self, channel: &[u8]) -> Vec<NodeId> {
         let mut filters = self.channel_filters.peers.borrow_mut();
         filters.retain_current(|peer| Some(self.node.peers.of(peer)?.status.incarnation));
-        self.peer_ids().filter(filters.matcher(channel)).collect()
+        self.topology.peer_ids().filter(filters.matcher(channel)).collect()
     }
 }

@@ -5,7 +5,6 @@
 //! later connection, unless the node accepted more than 1,000 connections a second on average. Ids
 //! stay below 2⁵³, the limit of integers in JavaScript and Lua.
 
-use super::wall_millis;
 use simpledynamo_protocol::ring::{NodeId, Ring};
 
 /// More than the number of nodes in a cluster.
@@ -18,8 +17,8 @@ pub(crate) struct ClientIds {
 }
 
 impl ClientIds {
-    pub(crate) fn new() -> ClientIds {
-        ClientIds { first: wall_millis() }
+    pub(crate) fn new(wall_millis: u64) -> ClientIds {
+        ClientIds { first: wall_millis }
     }
 
     /// The id of the connection with the given number at the node `me`.

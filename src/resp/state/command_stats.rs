@@ -172,7 +172,7 @@ impl Shared {
             }
         }
         counters.times.record_time(took);
-        self.latency.record_call(record.spec, took);
+        self.latency.record_call(&self.clock, record.spec, took);
         self.slow_log.record_call(self, record, took);
     }
 }

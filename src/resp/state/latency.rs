@@ -3,7 +3,9 @@
 //! There are two events: `fast-command` for commands with the `fast` flag, and `command` for all
 //! others. Each keeps the slowest command of each second.
 
-use super::{Spec, wall_millis};
+use simpledynamo_actors::common::clock::Clock;
+
+use super::Spec;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, VecDeque},
@@ -28,7 +30,7 @@ pub(crate) struct LatencyMonitor {
 }
 
 impl LatencyMonitor {
-    pub(crate) fn record_call(&self, spec: &Spec, took: Duration) {
+    pub(crate) fn record_call(&self, clock: &Clock, spec: &Spec, took: Duration) {
         let threshold = u64::try_from(self.threshold.get()).unwrap_or(0);
         if threshold == 0 {
             return;
@@ -36,7 +38,7 @@ impl LatencyMonitor {
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         if millis >= threshold {
             let event = if spec.has("fast") { "fast-command" } else { "command" };
-            self.add_sample(event, wall_millis() / 1_000, millis);
+            self.add_sample(event, clock.wall() / 1_000, millis);
         }
     }
 

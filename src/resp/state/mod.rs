@@ -7,7 +7,6 @@ pub(super) mod catalog;
 mod channel_filters;
 mod client_ids;
 pub(super) mod command_stats;
-mod failover;
 pub(super) mod inbox;
 pub(super) mod internal;
 pub(super) mod latency;
@@ -18,22 +17,20 @@ pub(super) mod pause;
 mod peer_messages;
 pub(super) mod peer_queries;
 pub(super) mod pubsub;
-mod reachability;
 mod script_cache;
 pub(super) mod session;
-pub(super) mod slots;
 pub(super) mod slowlog;
 pub(super) mod spec;
-mod topology;
+pub(super) mod topology;
 pub(super) mod tracking;
 pub(super) mod transaction;
 pub(super) mod unblock;
 pub(super) mod waiters;
 
 pub(super) use call::{Action, Call};
-pub use failover::FailoverSettings;
 pub(super) use session::Session;
 pub(super) use spec::Spec;
+pub use topology::FailoverSettings;
 
 use crate::{tls::TlsPort, users::Users};
 use acl_log::DenialLog;
@@ -41,7 +38,6 @@ use bytes::Bytes;
 use catalog::CachedCatalog;
 use client_ids::ClientIds;
 use command_stats::CommandStats;
-use failover::FailoverState;
 use inbox::Backlog;
 use latency::LatencyMonitor;
 use monitor::Monitors;
@@ -62,7 +58,6 @@ use simpledynamo_protocol::{
     clients::queries::PeerQueries,
     register::counts::KeyCounts,
     ring::{NodeId, Ring, quorum::quorum_size},
-    time::WallMillis,
 };
 use slowlog::SlowLog;
 use spec::CommandTable;
@@ -72,10 +67,9 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     rc::Rc,
-    time::{SystemTime, UNIX_EPOCH},
 };
 use tokio::time::Instant;
-use topology::TopologyState;
+use topology::Topology;
 use tracking::NodeTracking;
 use waiters::Waiters;
 
@@ -99,10 +93,6 @@ pub struct ClientSettings {
 }
 
 impl ClientSettings {
-    pub(crate) fn context(&self) -> Context {
-        Context { entities: self.entities, ..Context::new(wall_millis(), self.limits.value_bytes) }
-    }
-
     /// Returns the node's memory limit for each of these: blocked commands, subscriptions, unread
     /// pub/sub messages, and each table of client-side caching.
     pub(crate) fn registry_bytes(&self) -> usize {
@@ -110,7 +100,12 @@ impl ClientSettings {
     }
 }
 
+/// The open connections, by id.
+pub(crate) type Sessions = RefCell<BTreeMap<u64, Session>>;
+
 /// The state that all connections of a node share. They all run on one thread.
+///
+/// A new feature is a component with its own methods, like [`Topology`], and adds no `impl Shared`.
 pub(crate) struct Shared {
     pub(crate) table: &'static CommandTable,
     pub(crate) node: NodeHandle,
@@ -118,8 +113,7 @@ pub(crate) struct Shared {
     /// The address that the client listener is bound to.
     pub(crate) address: SocketAddr,
     pub(crate) started: Instant,
-    /// The open connections, by id.
-    pub(crate) clients: RefCell<BTreeMap<u64, Session>>,
+    pub(crate) clients: Sessions,
     pub(crate) accepted: Cell<u64>,
     pub(crate) rejected: Cell<u64>,
     pub(crate) commands: Cell<u64>,
@@ -150,8 +144,7 @@ pub(crate) struct Shared {
     queries: OpenQueries,
     pub(crate) tracking: NodeTracking,
     pub(crate) pause: Pause,
-    pub(crate) failover: FailoverState,
-    topology: TopologyState,
+    pub(crate) topology: Topology,
     pub(crate) stats: CommandStats,
     pub(crate) slow_log: SlowLog,
     pub(crate) latency: LatencyMonitor,
@@ -199,10 +192,10 @@ impl Shared {
         let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
         let ring = node.ring.current.get();
         let peers = ring.nodes().filter(|node| *node != me);
-        let process = getrandom::u64().unwrap_or_else(|_| clock.wall_micros());
         Shared {
-            catalog: CachedCatalog::new(clock.steady(), (me, process), &ring, &settings.dir),
-            client_ids: ClientIds::new(),
+            catalog: CachedCatalog::new(node.clone(), &settings, clock.clone()),
+            topology: Topology::new(me, node.clone(), settings.failover.clone(), clock.clone()),
+            client_ids: ClientIds::new(clock.wall()),
             queries: OpenQueries::new(PeerQueries::new(node.clients.incarnation, peers)),
             tracking: NodeTracking::new(),
             table,
@@ -234,8 +227,6 @@ impl Shared {
             pubsub: PubSub::new(backlog),
             channel_filters: channel_filters::ChannelFilters::default(),
             pause: Pause::default(),
-            failover: FailoverState::default(),
-            topology: TopologyState::default(),
             stats: CommandStats::default(),
             slow_log: SlowLog::default(),
             latency: LatencyMonitor::default(),
@@ -246,6 +237,11 @@ impl Shared {
             totals_at_reset: Cell::default(),
             read_buffer: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
         }
+    }
+
+    pub(crate) fn context(&self) -> Context {
+        let context = Context::new(self.clock.wall(), self.settings.limits.value_bytes);
+        Context { entities: self.settings.entities, ..context }
     }
 
     /// The newest ring map that this node knows.
@@ -350,11 +346,6 @@ impl Shared {
         let limits = &self.settings.limits;
         bytes + limits.key_bytes + call::ENVELOPE_BYTES <= limits.frame_bytes
     }
-}
-
-pub(crate) fn wall_millis() -> WallMillis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(crate) fn increment(cell: &Cell<u64>) {

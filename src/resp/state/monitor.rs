@@ -3,10 +3,9 @@
 //! A slow monitor is disconnected, like a slow subscriber. The commands of a transaction appear at
 //! `EXEC`. The commands of a script do not appear, because the script may run at another node.
 
-use super::{
-    Session, Spec, command_stats::redacted, inbox::Inbox, spec::CommandTable, wall_millis,
-};
+use super::{Session, Spec, command_stats::redacted, inbox::Inbox, spec::CommandTable};
 use bytes::Bytes;
+use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_data::frame::Frame;
 use std::{
     cell::{Cell, RefCell},
@@ -46,6 +45,7 @@ impl Monitors {
     /// Sends a command to all monitors as it starts. `EXEC` is preceded by its queued commands.
     pub(crate) fn broadcast(
         &self,
+        clock: &Clock,
         table: &CommandTable,
         session: &Session,
         spec: &Spec,
@@ -57,15 +57,15 @@ impl Monitors {
         if spec.name == "exec" {
             session.transaction.each(|args| {
                 if let Some(spec) = args.first().and_then(|name| table.find(name)) {
-                    self.send_line(session, spec, args);
+                    self.send_line(clock, session, spec, args);
                 }
             });
         }
-        self.send_line(session, spec, args);
+        self.send_line(clock, session, spec, args);
     }
 
-    fn send_line(&self, session: &Session, spec: &Spec, args: &[Bytes]) {
-        let (millis, peer) = (wall_millis(), session.endpoints.peer);
+    fn send_line(&self, clock: &Clock, session: &Session, spec: &Spec, args: &[Bytes]) {
+        let (millis, peer) = (clock.wall(), session.endpoints.peer);
         let database = session.activity.database.get();
         let (seconds, micros) = (millis / 1_000, millis % 1_000 * 1_000);
         let mut line = format!("{seconds}.{micros:06} [{database} {peer}]");

@@ -126,7 +126,7 @@ impl Shared {
 
     pub(super) fn tick_queries(&self) {
         let mut ended = Vec::new();
-        self.queries.peers.borrow_mut().set_peers(self.peer_ids(), &mut ended);
+        self.queries.peers.borrow_mut().set_peers(self.topology.peer_ids(), &mut ended);
         let pings = self.queries.peers.borrow_mut().tick(&mut ended);
         self.queries.finish(&ended);
         self.tell_peers(pings, ClientQuery::Ping);
@@ -134,10 +134,10 @@ impl Shared {
         // a client's.
         let mut incarnations = self.queries.incarnations.borrow_mut();
         let has_changed = |peer: &NodeId| {
-            let now = self.reachable(*peer).map(|peer| peer.status.incarnation);
+            let now = self.topology.reachable(*peer).map(|peer| peer.status.incarnation);
             incarnations.insert(*peer, now).flatten() != now
         };
-        let changed: Vec<_> = self.peer_ids().filter(has_changed).collect();
+        let changed: Vec<_> = self.topology.peer_ids().filter(has_changed).collect();
         changed.iter().for_each(|peer| self.pubsub.log.borrow_mut().acknowledge(*peer, None));
         drop(self.ask_peers(changed, ClientQuery::Ping));
     }

@@ -4,7 +4,6 @@
 use super::{
     Shared,
     command_stats::{CallRecord, redacted, truncated},
-    wall_millis,
 };
 use bytes::Bytes;
 use std::{
@@ -67,7 +66,7 @@ impl SlowLog {
         self.ids.set(id + 1);
         self.entries.borrow_mut().push_front(SlowEntry {
             id,
-            at: wall_millis() / 1_000,
+            at: shared.clock.wall() / 1_000,
             took,
             args: truncated(&redacted(record.spec, &record.args)),
             peer: client.map(|client| client.endpoints.peer.to_string()).unwrap_or_default(),

@@ -2,8 +2,8 @@
 //! request.
 
 use crate::catalog::{decode, encode};
-use crate::resp::state::wall_millis;
 use actix::{Actor, Context, Handler, MessageResult};
+use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_actors::{
     common::{current_ring::CurrentRing, peer_status::PeerStatuses},
     flow::Reader,
@@ -63,7 +63,7 @@ pub(super) struct FakeState {
 
 impl FakeState {
     fn live(&self, from: u64) -> impl Iterator<Item = (u64, Key)> + '_ {
-        let wall = wall_millis();
+        let wall = Clock::system().wall();
         let live =
             move |record: &Record| record.datum.value().is_some() && !record.datum.expired(wall);
         let rows = self.rows.iter().filter(move |(_, record)| live(record));
@@ -84,7 +84,7 @@ impl FakeState {
         let row = (Position::of(&key).prefix(), key);
         let current = self.rows.get(&row);
         let version = current.map_or(0, |record| record.stamp.version);
-        let at = At { version, ..At::new(wall_millis(), 1024 * 1024) };
+        let at = At { version, ..At::new(Clock::system().wall(), 1024 * 1024) };
         let Applied { next, reply: result } =
             apply(&command, current.map(|record| &record.datum), at);
         if let Some(datum) = next {

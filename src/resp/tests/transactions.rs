@@ -1,7 +1,8 @@
 //! Atomicity and ordering: `MULTI`, `WATCH`, pipelined reads, and multi-step commands.
 
 use super::{TestClient, TestServer, request, settings, until};
-use crate::resp::{ClientSettings, state::wall_millis};
+use crate::resp::ClientSettings;
+use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_actors::{
     messages::{Phase, Verdict},
     settings::Limits,
@@ -133,7 +134,7 @@ async fn watch_sees_writes_after_the_tombstone_is_collected() {
         let (mut a, mut b) = (server.connect().await, server.connect().await);
         pipeline(&mut b, &["SET lock old", "DEL lock"]).await;
         for record in server.state.borrow_mut().rows.values_mut() {
-            record.datum = Datum::Tombstone { at: wall_millis() - 3_600_000 };
+            record.datum = Datum::Tombstone { at: Clock::system().wall() - 3_600_000 };
         }
         a.expect("WATCH lock", OK).await;
         server.state.borrow_mut().rows.clear();
@@ -148,7 +149,8 @@ async fn an_unchanged_deleted_or_expired_key_is_no_conflict() {
     let mut client = server.connect().await;
     client.expect("SET expired 1", OK).await;
     for record in server.state.borrow_mut().rows.values_mut() {
-        record.datum = Datum::Live { value: "1".into(), expires_at: Some(wall_millis() - 1) };
+        record.datum =
+            Datum::Live { value: "1".into(), expires_at: Some(Clock::system().wall() - 1) };
     }
     pipeline(&mut client, &["SET deleted 1", "DEL deleted"]).await;
     for key in ["deleted", "expired"] {

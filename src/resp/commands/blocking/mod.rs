@@ -225,7 +225,7 @@ impl BlockingCommand {
             if pause.is_on() || !(timed_out || std::mem::take(&mut is_woken)) {
                 continue;
             }
-            executor.shared.confirm_users().await?;
+            executor.shared.catalog.confirm_users().await?;
             (self.check_permission)()?;
             let keys = registration.begin_turns()?.filter(|_| !timed_out);
             if keys.is_none() && !timed_out && plan.demand.consumes() {

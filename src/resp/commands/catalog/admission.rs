@@ -53,7 +53,7 @@ pub(crate) fn without_lease(
     let is_local = spec.has("loading");
     let is_discovery = ["sentinel|", "cluster|"].iter().any(|it| spec.name.starts_with(it));
     let is_refused_anyway =
-        !is_local && (shared.loading.get() || (is_discovery && shared.is_cut_off()));
+        !is_local && (shared.loading.get() || (is_discovery && shared.topology.is_cut_off()));
     if is_refused_anyway || matches!(spec.name, "ping" | "quit") {
         return LeaseAdmission::Run;
     }
@@ -61,11 +61,12 @@ pub(crate) fn without_lease(
     let is_replicated = changes_catalog(spec) && !matches!(spec.name, "script|load" | "config|set");
     // A partial backup reads the snapshots of nodes without a quorum.
     let is_local = is_local || spec.name == "dynamo|snapshot";
-    let needs_quorum = !is_local || spec.name == "exec" || (is_replicated && shared.uses_catalog());
+    let needs_quorum =
+        !is_local || spec.name == "exec" || (is_replicated && shared.catalog.is_in_use());
     let is_late = waited >= shared.node.transactions.deadline;
     let is_trusted = is_cluster_user
-        || !shared.has_unconfirmed_users()
-        || (is_late && !shared.has_replicated_users());
+        || !shared.catalog.has_unconfirmed_users()
+        || (is_late && !shared.catalog.has_replicated_users());
     if is_trusted && !needs_quorum {
         return LeaseAdmission::Run;
     }
@@ -76,7 +77,9 @@ pub(crate) fn without_lease(
     }
     // A client that looks for a live node must not wait at one that has lost its peers.
     let is_isolated = || {
-        shared.has_replicated_users() && shared.catalog.has_had_lease.get() && shared.is_cut_off()
+        shared.catalog.has_replicated_users()
+            && shared.catalog.has_had_lease.get()
+            && shared.topology.is_cut_off()
     };
     if !is_late && (needs_quorum || !is_isolated()) {
         return LeaseAdmission::Defer;

@@ -38,7 +38,7 @@ pub(crate) fn catalog(call: &mut Call<'_>) -> Result<Action, Failure> {
         _ => return Err(args::SYNTAX),
     };
     let saved: Catalog = decode(payload).ok_or("ERR the payload is not a catalog")?;
-    if !shared.uses_catalog() {
+    if !shared.catalog.is_in_use() {
         return Err("ERR users and settings cannot be restored until every node has reported a version that supports them: start or upgrade all nodes".into());
     }
     Ok(detached(async move {
@@ -55,7 +55,7 @@ pub(crate) fn catalog(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 async fn dump(shared: &Rc<Shared>) -> Result<Frame, Failure> {
-    if !shared.uses_catalog() {
+    if !shared.catalog.is_in_use() {
         return Ok(Frame::Nil);
     }
     renewal::renew_by_read(shared).await?;

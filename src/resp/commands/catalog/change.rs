@@ -44,7 +44,9 @@ pub(crate) async fn change<T>(
     // Applications repeat `CONFIG SET` and `FUNCTION LOAD` at each start. A repetition needs no
     // quorum, because a node with a lease has every change that has returned.
     let cached = shared.catalog.get();
-    if kind == ChangeKind::Other && shared.has_lease() && shared.lease().is_settled(cached.version)
+    if kind == ChangeKind::Other
+        && shared.catalog.has_lease()
+        && shared.catalog.lease().is_settled(cached.version)
     {
         let mut new = (*cached).clone();
         if let Some(result) = edit(&mut new).ok().filter(|_| new == *cached) {
@@ -104,11 +106,12 @@ pub(super) async fn settle(shared: &Shared, version: u64) -> Result<(), Failure>
     let incomplete = |why: &str| {
         format!("UNKNOWN - the change is stored, but may not be in effect at every node yet: {why}")
     };
-    if !shared.lease().is_settled(version) {
+    if !shared.catalog.lease().is_settled(version) {
         let no_quorum = "a part of the ring has no quorum; the change takes effect when it returns";
         store::write_copies(shared).await.map_err(|_| incomplete(no_quorum))?;
         let stored = shared.clock.steady();
-        let is_settled = || shared.lease().try_settle(shared.clock.steady(), version, stored);
+        let is_settled =
+            || shared.catalog.lease().try_settle(shared.clock.steady(), version, stored);
         ask_peers_until(shared, is_settled).await;
     }
     if shared.node.peers.has_older(DataFormat::Catalog) {

@@ -57,7 +57,7 @@ fn gossips(shared: &Shared) -> bool {
 /// A report is sent as the notification that the primary copy was written, which older versions
 /// ignore.
 fn report(shared: &Shared, is_urgent: bool) -> News {
-    let report = shared.lease().report(shared.clock.steady(), is_urgent);
+    let report = shared.catalog.lease().report(shared.clock.steady(), is_urgent);
     let (name, body) = (shared.catalog.primary[..].into(), encode(&report).into());
     News { topic: Topic::Written, name, body }
 }
@@ -80,12 +80,12 @@ where
 
 async fn send_reports(shared: &Shared) {
     let random_peer = || {
-        let peers: Vec<_> = shared.peer_ids().collect();
+        let peers: Vec<_> = shared.topology.peer_ids().collect();
         peers.get(usize::try_from(shared.random().checked_rem(peers.len() as u64)?).ok()?).copied()
     };
     loop {
-        shared.lease().tick(shared.clock.steady());
-        spread_report(shared, !shared.has_lease(), random_peer);
+        shared.catalog.lease().tick(shared.clock.steady());
+        spread_report(shared, !shared.catalog.has_lease(), random_peer);
         renew_by_reports(shared);
         sleep(INTERVAL).await;
     }
@@ -103,9 +103,9 @@ async fn receive_reports(shared: &Shared) {
             Err(RecvError::Closed) => return,
         };
         let (from, is_urgent) = (report.node, report.is_urgent);
-        shared.lease().receive(report);
+        shared.catalog.lease().receive(report);
         renew_by_reports(shared);
-        if shared.lease().is_behind() {
+        if shared.catalog.lease().is_behind() {
             cache.owed_reports.borrow_mut().extend(is_urgent.then_some(from));
             cache.renewal.notify_one();
         } else if is_urgent {
@@ -115,7 +115,7 @@ async fn receive_reports(shared: &Shared) {
 }
 
 fn renew_by_reports(shared: &Shared) {
-    shared.lease().renew_by_reports(shared.clock.steady());
+    shared.catalog.lease().renew_by_reports(shared.clock.steady());
     publish_lease(shared);
 }
 
@@ -123,8 +123,11 @@ fn renew_by_reports(shared: &Shared) {
 fn publish_lease(shared: &Shared) {
     // In this order, a pause between the two readings of a clock shortens the confirmation.
     let now = Instant::now();
-    shared.settings.users.confirm_until(now + Duration::from_millis(shared.users_confirmed_for()));
-    if shared.has_lease() {
+    shared
+        .settings
+        .users
+        .confirm_until(now + Duration::from_millis(shared.catalog.users_confirmed_for()));
+    if shared.catalog.has_lease() {
         shared.catalog.is_wanted.set(false);
         shared.catalog.has_had_lease.set(true);
     }
@@ -138,8 +141,8 @@ fn is_heard(shared: &Shared, peer: NodeId, period: Duration) -> bool {
 
 async fn renew(shared: &Rc<Shared>) {
     let cache = &shared.catalog;
-    let is_ending = || shared.lease().remaining(shared.clock.steady()) < LEASE_MILLIS / 2;
-    let is_behind = || shared.lease().is_behind();
+    let is_ending = || shared.catalog.lease().remaining(shared.clock.steady()) < LEASE_MILLIS / 2;
+    let is_behind = || shared.catalog.lease().is_behind();
     let may_report = |node| {
         node == shared.settings.me
             || (shared.node.peers.reads(node, DataFormat::Catalog)
@@ -150,8 +153,9 @@ async fn renew(shared: &Rc<Shared>) {
         // An idle node reads nothing, so that its statistics show only the work for its clients.
         let was_wanted = cache.is_wanted.take();
         let has_clients = std::mem::replace(&mut commands, shared.commands.get()) != commands;
-        let is_in_use =
-            was_wanted || (has_clients && shared.has_lease()) || shared.has_replicated_users();
+        let is_in_use = was_wanted
+            || (has_clients && shared.catalog.has_lease())
+            || shared.catalog.has_replicated_users();
         if is_in_use && is_ending() && !is_behind() && !gossips(shared) {
             send_report(shared, true);
             renew_by_reports(shared);
@@ -162,7 +166,7 @@ async fn renew(shared: &Rc<Shared>) {
             };
             let _ = timeout(HEDGE, reported).await;
         }
-        let is_required = shared.lease().is_read_due(shared.clock.steady());
+        let is_required = shared.catalog.lease().is_read_due(shared.clock.steady());
         if is_required || is_behind() || (is_in_use && is_ending()) {
             // A read whose lease has already expired is useless, so a new one replaces it.
             let _ = timeout(Duration::from_millis(LEASE_MILLIS), renew_by_read(shared)).await;
@@ -172,7 +176,7 @@ async fn renew(shared: &Rc<Shared>) {
         if !waiting.is_empty() {
             spread_report(shared, false, || waiting);
         }
-        if !shared.has_lease() && was_wanted {
+        if !shared.catalog.has_lease() && was_wanted {
             sleep(RETRY).await;
         }
         let _ = timeout(INTERVAL, cache.renewal.notified()).await;
@@ -199,7 +203,7 @@ pub(super) async fn renew_by_read(shared: &Rc<Shared>) -> Result<(), Failure> {
         })
     });
     let version = select_ok(reads).await?.0;
-    shared.lease().renew_by_read(began, version);
+    shared.catalog.lease().renew_by_read(began, version);
     publish_lease(shared);
     Ok(())
 }
@@ -222,6 +226,6 @@ pub(super) fn apply(shared: &Rc<Shared>, new: Catalog, spared: Option<u64>) {
     if new.script_generation != old.script_generation {
         shared.scripts.clear();
     }
-    shared.lease().applied(new.version, new.users.is_some());
+    shared.catalog.lease().applied(new.version, new.users.is_some());
     shared.catalog.current.replace(Rc::new(new));
 }

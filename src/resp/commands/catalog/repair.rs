@@ -15,7 +15,7 @@ pub(super) async fn share_local_state(shared: &Rc<Shared>) {
         // A refusal stands until the file or the catalog changes.
         let file = shared.settings.users.file_state();
         let inputs = || Some((file, shared.catalog.get().version));
-        if shared.uses_catalog() && refused != inputs() {
+        if shared.catalog.is_in_use() && refused != inputs() {
             time = match users::store_local(shared, time).await {
                 Ok(()) => MergeTime::Prompt,
                 Err(error) if error.starts_with("ERR") => {
@@ -57,7 +57,7 @@ pub(super) async fn complete_changes(shared: &Rc<Shared>) {
         let record = shared.node.local_get.send(LocalGet { key: shared.catalog.primary.clone() });
         let version = record.await.ok().flatten().and_then(|it| decode(it.datum.value()?));
         sleep(Duration::from_millis(EXPIRY_MILLIS)).await;
-        if version.is_some_and(|version| !shared.lease().is_settled(version))
+        if version.is_some_and(|version| !shared.catalog.lease().is_settled(version))
             && let Err(error) = complete(shared).await
         {
             log::debug!("cannot complete a change of the catalog yet: {error}");

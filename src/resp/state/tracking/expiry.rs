@@ -5,7 +5,7 @@
 //! reads, and reads the key again at that time. The deletion is then reported like any other write.
 
 use super::client::Invalidation;
-use crate::resp::state::{Session, Shared, wall_millis};
+use crate::resp::state::{Session, Shared};
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_actors::messages::Execute;
@@ -107,7 +107,7 @@ impl Shared {
     /// Notes that a `NOLOOP` client gives a key an expiry. If that time passes before the write
     /// arrives, nothing is stored and no deletion follows, although the client may cache the value.
     pub(crate) fn expect_own_expiry(&self, session: &Session, name: &[u8], at: WallMillis) {
-        let remaining = Duration::from_millis(at.saturating_sub(wall_millis()));
+        let remaining = Duration::from_millis(at.saturating_sub(self.clock.wall()));
         let table = self.tracking.table.borrow();
         let is_tracked =
             table.has(session.id, name) || table.by_prefix(name).any(|(id, _)| id == session.id);
@@ -128,7 +128,7 @@ impl Shared {
 
     /// Invalidates the keys of [`Shared::expect_own_expiry`] whose deletion was not reported.
     pub(super) fn invalidate_own_expiries(&self) {
-        let (clients, now) = (self.clients.borrow(), wall_millis());
+        let (clients, now) = (self.clients.borrow(), self.clock.wall());
         for session in self.tracking.clients.borrow().iter().filter_map(|id| clients.get(id)) {
             let mut expiring = session.tracking.expiring.borrow_mut();
             let due = expiring.iter().filter(|(_, at)| **at <= now);
@@ -148,7 +148,7 @@ impl Shared {
     pub(crate) async fn expire_tracked_keys(&self) {
         let mut lookups = FuturesUnordered::new();
         loop {
-            let now = wall_millis();
+            let now = self.clock.wall();
             while lookups.len() < LOOKUPS_IN_FLIGHT
                 && let Some(key) = self.tracking.timers.borrow_mut().take_due(now)
             {
@@ -175,7 +175,7 @@ impl Shared {
         };
         let datum = read.remove(&key).and_then(|(datum, _)| datum);
         let Some(expiry) = datum.as_ref().and_then(Datum::next_expiry) else { return };
-        let now = wall_millis();
+        let now = self.clock.wall();
         if expiry > now {
             return self.check_expiry_at((name, database), expiry);
         }
@@ -188,6 +188,6 @@ impl Shared {
         self.node.execute.do_send(Execute { key, command, keep: false, reply });
         // The next lookup shows whether the command had its effect.
         let _ = completed.await;
-        self.check_expiry_at((name, database), wall_millis() + RECHECK_MILLIS);
+        self.check_expiry_at((name, database), self.clock.wall() + RECHECK_MILLIS);
     }
 }

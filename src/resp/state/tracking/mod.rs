@@ -113,13 +113,13 @@ impl Shared {
     }
 
     fn is_running(&self, node: NodeId) -> bool {
-        node == self.settings.me || self.reachable(node).is_some()
+        node == self.settings.me || self.topology.reachable(node).is_some()
     }
 
     fn subscribe_to_changes(&self) {
         // `Err`: the feed is behind or has stopped. Its silence then causes a flush.
         let _ = self.node.clients.subscribe.try_send(self.settings.me);
-        let peers = self.peer_ids().collect();
+        let peers = self.topology.peer_ids().collect();
         self.node.clients.send.do_send(SendToPeers(peers, SubscribeChanges {}.into()));
     }
 

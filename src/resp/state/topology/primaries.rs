@@ -4,8 +4,9 @@
 //! Each node judges by itself which peers are live, so the nodes' answers may differ for a moment.
 //! That is harmless for commands on keys, because every node serves every key.
 
-use super::{Session, Shared, slots::SlotMap, wall_millis};
+use super::{Topology, slots::SlotMap};
 use crate::config::Address;
+use crate::resp::state::{Session, Sessions};
 use simpledynamo_actors::{
     common::peer_status::PeerStatus,
     messages::{AskStatus, Phase, ProbePeers},
@@ -16,11 +17,7 @@ use simpledynamo_data::{
     value::placement::Placement,
 };
 use simpledynamo_protocol::ring::{NodeId, RangeId, Ring};
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    time::Duration,
-};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A peer whose last report is younger than this is not probed.
@@ -32,17 +29,7 @@ const PROBE_STEPS: u32 = 27;
 /// The primaries divide the ring in 2 to the power of this many parts, each of whole slots.
 const PART_BITS: u32 = 5;
 
-#[derive(Default)]
-pub(crate) struct TopologyState {
-    /// Whether this node votes. Peers present it as a primary only then.
-    votes: Cell<bool>,
-    /// The peers that have missed a probe, each with the arrival time of its last report then.
-    missed: RefCell<BTreeMap<NodeId, Instant>>,
-    /// The slot map at the last tick.
-    announced: RefCell<SlotMap>,
-}
-
-impl Shared {
+impl Topology {
     /// Polls the peers, and notes those that do not answer. A client asks for the topology right
     /// after it has lost a node, which is before the periodic polls would notice.
     pub(crate) async fn probe_peers(&self) {
@@ -64,12 +51,12 @@ impl Shared {
             }
         }
         let missed = awaited();
-        self.topology.missed.borrow_mut().extend(missed);
+        self.missed.borrow_mut().extend(missed);
     }
 
     /// Returns a reachable peer's last report, unless the peer has missed a probe since.
     fn responsive(&self, peer: NodeId) -> Option<PeerStatus> {
-        let missed = self.topology.missed.borrow();
+        let missed = self.missed.borrow();
         self.reachable(peer).filter(|status| missed.get(&peer) != Some(&status.heard))
     }
 
@@ -80,16 +67,16 @@ impl Shared {
     }
 
     async fn refresh_votes(&self) {
-        if !self.topology.votes.get()
+        if !self.votes.get()
             && let Ok(status) = self.node.status.send(AskStatus).await
         {
-            self.topology.votes.set(status.phase == Phase::Serving);
+            self.votes.set(status.phase == Phase::Serving);
         }
     }
 
     /// Returns the nodes that have a cluster port, sorted by id.
     fn cluster_nodes(&self) -> Vec<NodeId> {
-        let nodes = self.advertised_peers().into_iter().chain([self.settings.failover.own]);
+        let nodes = self.advertised_peers().into_iter().chain([self.settings.own]);
         let mut ids: Vec<_> = nodes.filter(|it| it.cluster.is_some()).map(|it| it.id).collect();
         ids.sort();
         ids
@@ -97,10 +84,10 @@ impl Shared {
 
     /// Returns the responsive, voting nodes with a cluster port, or this node if there is none.
     pub(crate) fn primaries(&self) -> Vec<NodeId> {
-        let me = self.settings.me;
+        let me = self.me;
         let mut live = self.cluster_nodes();
         live.retain(|id| match *id == me {
-            true => self.topology.votes.get(),
+            true => self.votes.get(),
             false => self.responsive(*id).is_some_and(|peer| peer.status.ready),
         });
         if live.is_empty() { vec![me] } else { live }
@@ -116,7 +103,7 @@ impl Shared {
 
     /// Returns a node's cluster address for the client of `session`.
     pub(crate) fn cluster_address(&self, id: NodeId, session: &Session) -> Option<Address> {
-        let settings = &self.settings.failover;
+        let settings = &self.settings;
         let nodes = settings.nodes.borrow();
         let node = *[&settings.own].into_iter().chain(&*nodes).find(|node| node.id == id)?;
         Some(settings.advertised(&node, node.cluster?, session.endpoints.local))
@@ -141,21 +128,21 @@ impl Shared {
                 |node: &NodeId| splitmix::next(&mut (part << u32::BITS | u64::from(node.0)));
             primaries.iter().copied().max_by_key(score)
         };
-        ring.ranges().filter(|range| leader(*range) == Some(self.settings.me)).collect()
+        ring.ranges().filter(|range| leader(*range) == Some(self.me)).collect()
     }
 
     /// Pushes `SMIGRATED` to the clients that asked for it, if slots moved since the last call.
-    pub(super) async fn announce_moved_slots(&self) {
+    pub(super) async fn announce_moved_slots(&self, clients: &Sessions) {
         self.refresh_votes().await;
         let next = self.slot_map();
-        let moves = self.topology.announced.borrow().moves(&next);
-        self.topology.announced.replace(next);
+        let moves = self.announced.borrow().moves(&next);
+        self.announced.replace(next);
         if moves.is_empty() {
             return;
         }
         // Clients ignore a notification whose id they have seen, also from an earlier process.
-        let id = Frame::count(wall_millis());
-        for session in self.clients.borrow().values() {
+        let id = Frame::count(self.clock.wall());
+        for session in clients.borrow().values() {
             if !session.wants_slot_moves || session.protocol != Protocol::Resp3 {
                 continue;
             }

@@ -7,18 +7,11 @@
 //! connections of those hosts, besides those of the cluster port. Other clients keep their
 //! connections and get errors.
 
-use super::{
-    Session, Shared,
-    reachability::{Reachability, TICK},
-};
+use super::{Topology, reachability::TICK};
 use crate::config::{Address, Node};
-use simpledynamo_actors::{common::peer_status::PeerStatus, settings::address::Host};
-use simpledynamo_protocol::ring::{NodeId, map::NodeState};
-use std::{
-    cell::RefCell,
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-};
+use crate::resp::state::{Session, Sessions};
+use simpledynamo_actors::{common::log_limit::LogLimiter, settings::address::Host};
+use std::net::SocketAddr;
 use tokio::sync::watch;
 
 /// The most hosts that are remembered. Beyond that, every host counts as a Sentinel client's.
@@ -51,13 +44,7 @@ impl FailoverSettings {
     }
 }
 
-#[derive(Default)]
-pub(crate) struct FailoverState {
-    reachability: RefCell<Reachability>,
-    sentinel_hosts: RefCell<BTreeSet<IpAddr>>,
-}
-
-impl FailoverState {
+impl Topology {
     pub(crate) fn note_sentinel_client(&self, session: &Session) {
         let mut hosts = self.sentinel_hosts.borrow_mut();
         if hosts.len() < HOSTS_MAX {
@@ -69,70 +56,26 @@ impl FailoverState {
         let hosts = self.sentinel_hosts.borrow();
         hosts.len() >= HOSTS_MAX || hosts.contains(&session.endpoints.peer.ip().to_canonical())
     }
-}
-
-impl Shared {
-    pub(crate) fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
-        Vec::from_iter(self.ring().nodes().filter(|id| *id != self.settings.me)).into_iter()
-    }
-
-    /// Whether this node is removed, or only waits for its clients to leave.
-    pub(crate) fn is_drained(&self) -> bool {
-        let (ring, me) = (self.ring(), self.settings.me);
-        ring.is_drained(me) || ring.map().removed.contains(&me)
-    }
-
-    /// The peers to which clients may fail over.
-    pub(crate) fn advertised_peers(&self) -> Vec<Node> {
-        let (ring, mut nodes) = (self.ring(), self.settings.failover.nodes.borrow().clone());
-        nodes.retain(|Node { id, .. }| {
-            *id != self.settings.me && ring.node(*id).is_some() && !ring.is_drained(*id)
-        });
-        nodes
-    }
-
-    /// Returns a peer's last report if the peer is reachable.
-    pub(crate) fn reachable(&self, peer: NodeId) -> Option<PeerStatus> {
-        let reachability = self.failover.reachability.borrow();
-        self.node.peers.of(peer).filter(|status| reachability.is_reachable(peer, status.heard))
-    }
-
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.is_majority(|peer| self.reachable(peer).is_none())
-    }
-
-    /// Whether the silent peers are a majority of the nodes. With exactly half, no other node can
-    /// be better off, so clients stay. Nodes that have only joined, or are drained, do not count.
-    pub(super) fn is_majority(&self, is_silent: impl Fn(NodeId) -> bool) -> bool {
-        let ring = self.ring();
-        let members = ring.map().nodes.iter().filter(|node| match node.state {
-            NodeState::Joined => false,
-            NodeState::Member => true,
-            NodeState::Leaving { .. } => !ring.is_drained(node.id),
-        });
-        let silent = members.clone().filter(|it| it.id != self.settings.me && is_silent(it.id));
-        2 * silent.count() > members.count()
-    }
 
     /// Tracks the peers' reachability, and disconnects clients while this node is cut off or
     /// drained.
-    pub(crate) async fn watch_peers(&self) {
+    pub(crate) async fn watch_peers(&self, clients: &Sessions, log_limit: &LogLimiter) {
         // `None` until the node has reached its peers for the first time.
         let mut ticks_cut_off: Option<u32> = None;
         loop {
             tokio::time::sleep(TICK).await;
             for peer in self.peer_ids() {
                 if let Some(status) = self.node.peers.of(peer) {
-                    self.failover.reachability.borrow_mut().tick(peer, status.heard);
+                    self.reachability.borrow_mut().tick(peer, status.heard);
                 }
             }
             if !self.is_cut_off() && !self.is_drained() {
                 ticks_cut_off = Some(0);
-                if self.settings.failover.own.cluster.is_some() {
-                    self.announce_moved_slots().await;
+                if self.settings.own.cluster.is_some() {
+                    self.announce_moved_slots(clients).await;
                 }
             } else if let Some(ticks) = ticks_cut_off {
-                self.disconnect_failover_clients(ticks < CLOSING_TICKS);
+                self.disconnect_failover_clients(clients, log_limit, ticks < CLOSING_TICKS);
                 ticks_cut_off = Some(ticks.saturating_add(1));
             }
         }
@@ -140,19 +83,24 @@ impl Shared {
 
     /// Commands in flight get their replies first. A library would otherwise send them again, and a
     /// write with an unknown outcome could be applied twice.
-    fn disconnect_failover_clients(&self, includes_hosts: bool) {
+    fn disconnect_failover_clients(
+        &self,
+        clients: &Sessions,
+        log_limit: &LogLimiter,
+        includes_hosts: bool,
+    ) {
         let mut count = 0;
-        for session in self.clients.borrow().values() {
+        for session in clients.borrow().values() {
             let can_fail_over = session.endpoints.is_cluster_port
                 || session.activity.asked_role.get()
-                || (includes_hosts && self.failover.is_from_sentinel_host(session));
+                || (includes_hosts && self.is_from_sentinel_host(session));
             if can_fail_over && !session.inbox.is_closing_gracefully() {
                 session.inbox.close_gracefully();
                 count += 1;
             }
         }
         if count > 0 {
-            self.log_limits.closed.warn(|| {
+            log_limit.warn(|| {
                 let state = match self.is_drained() {
                     true => "is leaving the cluster",
                     false => "is cut off from a majority of the nodes",
@@ -169,6 +117,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use simpledynamo_protocol::ring::NodeId;
 
     #[test]
     fn wildcard_addresses_are_replaced() {

@@ -1,0 +1,106 @@
+//! Topology: the nodes that this node reaches, as Sentinel and cluster clients see them.
+
+mod failover;
+mod primaries;
+mod reachability;
+pub(crate) mod slots;
+
+pub use failover::FailoverSettings;
+
+use crate::config::Node;
+use reachability::Reachability;
+use simpledynamo_actors::{
+    common::{clock::Clock, peer_status::PeerStatus},
+    messages::NodeHandle,
+};
+use simpledynamo_protocol::ring::{NodeId, Ring, map::NodeState};
+use slots::SlotMap;
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+use tokio::time::Instant;
+
+pub(crate) struct Topology {
+    me: NodeId,
+    node: NodeHandle,
+    settings: FailoverSettings,
+    clock: Clock,
+    reachability: RefCell<Reachability>,
+    sentinel_hosts: RefCell<BTreeSet<IpAddr>>,
+    /// Whether this node votes. Peers present it as a primary only then.
+    votes: Cell<bool>,
+    /// The peers that have missed a probe, each with the arrival time of its last report then.
+    missed: RefCell<BTreeMap<NodeId, Instant>>,
+    /// The slot map at the last tick.
+    announced: RefCell<SlotMap>,
+}
+
+impl Topology {
+    pub(super) fn new(
+        me: NodeId,
+        node: NodeHandle,
+        settings: FailoverSettings,
+        clock: Clock,
+    ) -> Topology {
+        let (reachability, sentinel_hosts, votes, missed, announced) = Default::default();
+        Topology {
+            me,
+            node,
+            settings,
+            clock,
+            reachability,
+            sentinel_hosts,
+            votes,
+            missed,
+            announced,
+        }
+    }
+
+    fn ring(&self) -> Ring {
+        self.node.ring.current.get()
+    }
+
+    pub(crate) fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
+        Vec::from_iter(self.ring().nodes().filter(|id| *id != self.me)).into_iter()
+    }
+
+    /// Whether this node is removed, or only waits for its clients to leave.
+    pub(crate) fn is_drained(&self) -> bool {
+        let (ring, me) = (self.ring(), self.me);
+        ring.is_drained(me) || ring.map().removed.contains(&me)
+    }
+
+    /// The peers to which clients may fail over.
+    pub(crate) fn advertised_peers(&self) -> Vec<Node> {
+        let (ring, mut nodes) = (self.ring(), self.settings.nodes.borrow().clone());
+        nodes.retain(|Node { id, .. }| {
+            *id != self.me && ring.node(*id).is_some() && !ring.is_drained(*id)
+        });
+        nodes
+    }
+
+    /// Returns a peer's last report if the peer is reachable.
+    pub(crate) fn reachable(&self, peer: NodeId) -> Option<PeerStatus> {
+        let reachability = self.reachability.borrow();
+        self.node.peers.of(peer).filter(|status| reachability.is_reachable(peer, status.heard))
+    }
+
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_majority(|peer| self.reachable(peer).is_none())
+    }
+
+    /// Whether the silent peers are a majority of the nodes. With exactly half, no other node can
+    /// be better off, so clients stay. Nodes that have only joined, or are drained, do not count.
+    fn is_majority(&self, is_silent: impl Fn(NodeId) -> bool) -> bool {
+        let ring = self.ring();
+        let members = ring.map().nodes.iter().filter(|node| match node.state {
+            NodeState::Joined => false,
+            NodeState::Member => true,
+            NodeState::Leaving { .. } => !ring.is_drained(node.id),
+        });
+        let silent = members.clone().filter(|it| it.id != self.me && is_silent(it.id));
+        2 * silent.count() > members.count()
+    }
+}
