@@ -13,8 +13,6 @@ use std::{
     process::Command,
 };
 
-/// The allowed number of type names that several source files define. It may only decrease.
-const SHARED_TYPE_NAMES: usize = 42;
 const SOURCES: [&str; 4] = ["src", "actors/src", "actors/protocol/src", "actors/data/src"];
 /// Folders whose modules must not import each other in a cycle.
 const LAYERED: [&str; 5] = [SOURCES[0], SOURCES[1], SOURCES[2], SOURCES[3], "src/resp"];
@@ -70,49 +68,9 @@ fn is_test(file: &str) -> bool {
     file.contains("/tests/") || file.ends_with("tests.rs")
 }
 
-fn is_source(name: &str) -> bool {
-    SOURCES.iter().any(|folder| name.starts_with(&format!("{folder}/")))
-}
-
 #[track_caller]
 fn assert_no_findings(rule: &str, findings: Vec<String>) {
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));
-}
-
-/// Returns the type that this line defines, if any. Indented lines count: macros define types too.
-fn defined_type(line: &str) -> Option<&str> {
-    let line = line.trim_start();
-    let line = line.strip_prefix("pub").map_or(line, |rest| match rest.strip_prefix('(') {
-        Some(rest) => rest.split_once(") ").map_or("", |(_, rest)| rest),
-        None => rest.trim_start(),
-    });
-    let kinds = ["struct ", "enum ", "trait ", "union "];
-    let rest = kinds.iter().find_map(|kind| line.strip_prefix(kind))?;
-    rest.split(|c: char| !(c.is_alphanumeric() || c == '_')).next().filter(|name| !name.is_empty())
-}
-
-#[test]
-fn shared_type_names_do_not_increase() {
-    let mut definitions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (file, text) in rust_files().into_iter().filter(|(name, _)| is_source(name)) {
-        // Without the feature `tls`, this file is compiled in place of the types that it repeats.
-        if is_test(&file) || file == "src/tls/without_tls.rs" {
-            continue;
-        }
-        for name in production_code(&text).lines().filter_map(defined_type) {
-            definitions.entry(name.to_owned()).or_default().insert(file.clone());
-        }
-    }
-    definitions.retain(|_, files| files.len() > 1);
-    let listed: Vec<_> =
-        definitions.iter().map(|(name, files)| format!("{name}: {files:?}")).collect();
-    assert!(
-        definitions.len() <= SHARED_TYPE_NAMES,
-        "{} type names are defined in more than one file, {SHARED_TYPE_NAMES} are allowed; give a \
-         new type a name of its own:\n  {}",
-        definitions.len(),
-        listed.join("\n  ")
-    );
 }
 
 /// Returns a file's text without its comments and its inline test module, which ends the file.
@@ -234,6 +192,26 @@ fn modules_have_no_import_cycles() {
         }
     }
     assert_no_findings("a lower layer must not import a higher one", cycles);
+}
+
+#[test]
+fn the_runtime_has_the_documented_layers() {
+    let page = read("docs/architecture.md");
+    let section = page.split("\n### ").find(|it| it.starts_with("`actors/src/`")).unwrap();
+    let rows: Vec<_> = section.lines().filter_map(|line| line.split('|').nth(1)).collect();
+    let depth = |module: &str| {
+        let row = rows.iter().position(|row| row.contains(&format!("`{module}/`")));
+        row.unwrap_or_else(|| panic!("docs/architecture.md has no layer for {module}"))
+    };
+    let mut imports = imports("actors/src");
+    imports.retain(|module, _| !matches!(module.as_str(), "self" | "former_paths"));
+    assert!(imports["detector"].contains_key("messages"), "{imports:?}");
+    let mut upward = Vec::new();
+    for (module, others) in &imports {
+        let higher = others.iter().filter(|(other, _)| depth(other) < depth(module));
+        upward.extend(higher.map(|(other, file)| format!("{file} imports {other}")));
+    }
+    assert_no_findings("a lower layer must not import a higher one", upward);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! Redis libraries add pools and automatic retries. A hidden retry could apply a write twice.
 
+pub(crate) mod http;
 pub(crate) mod ring;
 pub(crate) mod supervision;
 

@@ -5,10 +5,9 @@
 
 use super::trace_index::TraceIndex;
 use crate::{
+    client::http,
     config::{Cluster, Node, node_dir},
-    tls,
 };
-use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::future::join_all;
 use simpledynamo_actors::flow::{Span, files};
 use simpledynamo_protocol::record::dedup::OpId;
@@ -18,10 +17,7 @@ use std::{
     path::Path,
     time::Duration,
 };
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    time::timeout,
-};
+use tokio::time::timeout;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -145,8 +141,7 @@ pub async fn fetch_from_nodes(
     index: &mut TraceIndex,
 ) -> Vec<(u32, io::Error)> {
     let query = wanted.query();
-    let password = cluster.password.as_ref().map(|password| password.0.as_str());
-    let pending = cluster.nodes.iter().map(|node| fetch(node, &query, password));
+    let pending = cluster.nodes.iter().map(|node| fetch(node, &query, cluster));
     let mut silent = Vec::new();
     for (node, answer) in cluster.nodes.iter().zip(join_all(pending).await) {
         match answer {
@@ -159,7 +154,6 @@ pub async fn fetch_from_nodes(
 
 /// Fetches the records that are new since the last call. Returns how many nodes failed.
 pub async fn fetch_new(cluster: &Cluster, wanted: &RecordFilter, index: &mut TraceIndex) -> usize {
-    let password = cluster.password.as_ref().map(|password| password.0.as_str());
     let queries: Vec<_> = cluster
         .nodes
         .iter()
@@ -172,7 +166,7 @@ pub async fn fetch_new(cluster: &Cluster, wanted: &RecordFilter, index: &mut Tra
         })
         .collect();
     let pending = cluster.nodes.iter().zip(&queries);
-    let pending = pending.map(|(node, query)| fetch(node, query, password));
+    let pending = pending.map(|(node, query)| fetch(node, query, cluster));
     let mut silent = 0;
     for answer in join_all(pending).await {
         match answer {
@@ -190,11 +184,10 @@ pub async fn fetch_spans(
     since: u64,
     index: &mut TraceIndex,
 ) -> Vec<(u32, io::Error)> {
-    let password = cluster.password.as_ref().map(|password| password.0.as_str());
     let pending = cluster.nodes.iter().map(|node| {
         let fetched = index.spans_fetched.get(&node.id.0).copied().unwrap_or(0);
         let since = since.max(fetched.saturating_sub(SPAN_OVERLAP_MICROS));
-        async move { fetch(node, &format!("/flow/spans?since={since}"), password).await }
+        async move { fetch(node, &format!("/flow/spans?since={since}"), cluster).await }
     });
     let mut silent = Vec::new();
     for (node, answer) in cluster.nodes.iter().zip(join_all(pending).await) {
@@ -211,28 +204,14 @@ pub async fn fetch_spans(
     silent
 }
 
-pub async fn fetch(node: &Node, query: &str, password: Option<&str>) -> io::Result<String> {
-    let get = async {
-        let mut stream = tls::connect(node.tls, node.http).await?;
-        let authorization = password.map_or_else(String::new, |password| {
-            let pair = STANDARD.encode(format!("dynamo:{password}"));
-            format!("Authorization: Basic {pair}\r\n")
-        });
-        let request = format!("GET {query} HTTP/1.0\r\nHost: {}\r\n{authorization}\r\n", node.http);
-        stream.write_all(request.as_bytes()).await?;
-        stream.flush().await?;
-        let mut answer = Vec::new();
-        stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer).await?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
-    };
-    let answer = timeout(RESPONSE_TIMEOUT, get)
+async fn fetch(node: &Node, query: &str, cluster: &Cluster) -> io::Result<String> {
+    let request = http::request(node, query, cluster.password.as_ref(), RESPONSE_BYTES_MAX);
+    let response = timeout(RESPONSE_TIMEOUT, request)
         .await
-        .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")))?;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((answer.as_str(), ""));
-    let status = head.split(' ').nth(1).unwrap_or_default();
-    match status {
-        "200" => Ok(body.to_owned()),
-        _ => Err(io::Error::other(format!("status {status}: {}", body.trim()))),
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))??;
+    match response.status() {
+        "200" => Ok(response.body),
+        status => Err(io::Error::other(format!("status {status}: {}", response.body.trim()))),
     }
 }
 
