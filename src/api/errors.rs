@@ -69,3 +69,39 @@ impl Failed {
         Failed::NotHandled("the node has ended".to_owned())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::{Cx, Failed, Handle, entity, harness::Simulation};
+    use serde::{Deserialize, Serialize};
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Echo(u64);
+    #[derive(Serialize, Deserialize)]
+    struct Fail(String);
+
+    impl Handle<Fail> for Echo {
+        type Reply = (u64, Result<(), String>);
+        fn handle(&mut self, Fail(text): Fail, _: &mut Cx<Self>) -> Self::Reply {
+            self.0 += 1;
+            assert!(!text.ends_with("panic"), "{text}");
+            (self.0, Err(text))
+        }
+    }
+
+    entity!(Echo as "echo": Fail);
+
+    #[test]
+    fn the_error_of_a_handler_is_not_taken_for_an_error_code() {
+        let simulation = Simulation::new().with::<Echo>().setup(|ring| async move {
+            let echo = ring.get::<Echo>("a");
+            let refusal = echo.ask(Fail("UNKNOWN panic".into())).await;
+            assert!(matches!(refusal, Err(Failed::NotHandled(_))), "{refusal:?}");
+            for (count, text) in [(1, "NOQUORUM x"), (2, "UNKNOWN x")] {
+                assert_eq!(echo.ask(Fail(text.into())).await, Ok((count, Err(text.into()))));
+            }
+            Ok(())
+        });
+        simulation.allow_panics().seeds(1..=1).run().unwrap();
+    }
+}
