@@ -18,10 +18,13 @@ mod ring_scenes;
 use fixtures::{Add, Counter};
 use simpledynamo_actors::entity;
 use simpledynamo_actors::harness::{
-    Cluster, Config, Faults, Mix, Rng,
+    Cluster, Config, Failure, Faults, Mix, Rng,
     broken::Rule,
     message::Answer,
-    swarm::{Broke, Case, Outcome, Selection, operator},
+    swarm::{
+        Broke, Case, Outcome, Selection,
+        operator::{self, scenes},
+    },
 };
 use simpledynamo_actors::settings::Replication;
 use std::str::FromStr;
@@ -120,6 +123,7 @@ macro_rules! controls {
             let mut controls = vec![$((Rule::$rule, Replication::$strategy),)+];
             controls.extend(ring_scenes::RULES.iter().map(|rule| (*rule, Replication::Quorum)));
             controls.extend(OPERATOR_CONTROLS.map(|(rule, strategy, _)| (rule, strategy)));
+            controls.extend(OPERATOR_SCENES.map(|(rule, strategy, _)| (rule, strategy)));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -197,6 +201,26 @@ fn an_operator_without_guards() {
         let seed = (first..).take(SEEDS / 5).find(loses);
         println!("{rule:?}, {}: seed {seed:?}", replication.name());
         assert_eq!(seed.map(|seed| run(seed, None).map(drop)), Some(Ok(())), "{rule:?}");
+    }
+}
+
+type Scene = fn(Config) -> Result<(), Failure>;
+
+const OPERATOR_SCENES: [(Rule, Replication, Scene); 3] = [
+    (Rule::ForcedEpochSkips, Replication::Chain, scenes::the_intact_replica_returns_late),
+    (Rule::LossNoticeRelayed, Replication::Quorum, scenes::the_intact_replica_meets_a_bystander),
+    (Rule::UnknownPeersForgotten, Replication::Quorum, scenes::an_empty_node_meets_an_old_volume),
+];
+
+#[test]
+fn scripted_recoveries_without_guards() {
+    for (rule, replication, scene) in OPERATOR_SCENES {
+        let run = |broken| scene(Config { replication, broken, slot_bits: 1, ..Config::new(1) });
+        assert_eq!(run(None), Ok(()), "{rule:?}");
+        let symptom =
+            if rule == Rule::ForcedEpochSkips { "differ after healing" } else { "is lost" };
+        let result = run(Some(rule));
+        assert!(result.as_ref().is_err_and(|it| it.text.contains(symptom)), "{rule:?} {result:?}");
     }
 }
 

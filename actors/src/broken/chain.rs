@@ -7,10 +7,13 @@ use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
     message::{
         Message,
-        chain::{Announce, Confirmed, Forward},
+        chain::{Announce, Confirmed, Fitness, Forward, Present},
     },
     record::{Key, Record, stamp_of},
-    ring::{NodeId, RangeId, chain_config::Config},
+    ring::{
+        NodeId, RangeId,
+        chain_config::{Config, LOSS_FORCED},
+    },
     time::{Now, Time},
 };
 use std::{
@@ -94,17 +97,26 @@ impl ChainTamper {
         if is_broken(Rule::HeadKeeps) {
             effects = self.roll_back_forwarded(chain.me(), effects, &mut *rows);
         }
-        let mut confirmed = Vec::new();
+        let mut forged = Vec::new();
         for mut effect in effects {
             match &mut effect {
                 Effect::Send { to, message: Message::Confirm(confirm) }
                     if is_broken(Rule::TailConfirms) =>
                 {
                     let (range, epoch, rpc) = (confirm.range, confirm.config.epoch, confirm.rpc);
-                    confirmed.push((*to, Confirmed { range, epoch, rpc }));
+                    forged.push((*to, Confirmed { range, epoch, rpc }.into()));
                     continue;
                 }
-                Effect::Send { message: Message::Survey(request), .. } => {
+                Effect::Send { to, message: Message::Survey(request) } => {
+                    let (range, epoch, rpc) = (request.range, request.config.epoch, request.rpc);
+                    let is_forced =
+                        chain.member_state(range).is_some_and(|it| it.in_sync_since == LOSS_FORCED);
+                    if is_forced && *to != chain.me() && is_broken(Rule::ForcedEpochSkips) {
+                        forged.push((
+                            *to,
+                            Present { range, epoch, rpc, fitness: Fitness::Lost }.into(),
+                        ));
+                    }
                     let (config, heard) = (request.config.clone(), BTreeSet::from([chain.me()]));
                     let survey = OpenSurvey { config, since: now.mono, heard };
                     self.surveys.insert(request.range, survey);
@@ -114,8 +126,8 @@ impl ChainTamper {
             }
             out.push(effect);
         }
-        for (from, confirmed) in confirmed {
-            chain.message(now, from, confirmed.into(), &mut *rows, out);
+        for (from, answer) in forged {
+            chain.message(now, from, answer, &mut *rows, out);
         }
     }
 

@@ -176,6 +176,16 @@ rules! {
     RestartNeedsAllMembers,
     /// A node keeps a copy of its store when it gets a loss notice. Disabled: it ignores the notice.
     OutvotedStoreKept,
+    /// Every peer relays a loss notice. Disabled: only the node that has accepted the loss sends it.
+    LossNoticeRelayed,
+    /// An empty node that has met data without a founding id forgets its peers when it adopts an
+    /// id. Disabled: it vouches for that data.
+    UnknownPeersForgotten,
+    /// A forced restart of a chain skips the epochs that a silent member may know. Disabled: it
+    /// takes the next epoch.
+    ForcedEpochSkips,
+    /// A node refuses a map that names other stores than its own map. Disabled: it adopts the map.
+    MapStoresCompared,
 }
 
 impl Rule {
@@ -208,6 +218,9 @@ impl Rule {
             | Rule::PeerStoresRecognized
             | Rule::IncarnationsInherited
             | Rule::JointReads
+            | Rule::LossNoticeRelayed
+            | Rule::UnknownPeersForgotten
+            | Rule::MapStoresCompared
             | Rule::EntryOutlivesRequests
             | Rule::SameBase
             | Rule::OwnPromiseHasOneMap
@@ -237,6 +250,7 @@ impl Rule {
             | Rule::SparedCounts
             | Rule::WalkBeforeVote
             | Rule::RestartNeedsAllMembers
+            | Rule::ForcedEpochSkips
             | Rule::DurableSeat => &[Replication::Chain],
         }
     }

@@ -12,9 +12,10 @@ pub(crate) fn claim_check(
 ) -> (FoundingVerdict, FoundingClaim) {
     let is_ignored = verdict == FoundingVerdict::Refuse && is_broken(Rule::FoundingCompared);
     let loss_notice = theirs.loss_notice.filter(|_| !is_broken(Rule::OutvotedStoreKept));
+    let relayed = theirs.relayed.map(|it| it.filter(|_| !is_broken(Rule::LossNoticeRelayed)));
     (
         if is_ignored { FoundingVerdict::Accept } else { verdict },
-        FoundingClaim { loss_notice, ..theirs },
+        FoundingClaim { loss_notice, relayed, ..theirs },
     )
 }
 

@@ -5,6 +5,7 @@ use crate::{
         PeerIdentity,
         hello::{Claims, Refusal},
     },
+    broken::{Rule, is_broken},
     common::peer_status::PeerStatuses,
     storage::{Identity, StoreError, fatal::Fatal},
 };
@@ -68,7 +69,7 @@ impl ClaimCheck<'_> {
                 return Ok(Some("this node has met peers whose founding it must check again"));
             }
             self.peers.foundings().own = Some(id);
-        } else if theirs.founding == Founding::Unknown {
+        } else if theirs.founding == Founding::Unknown && !is_broken(Rule::UnknownPeersForgotten) {
             identity.meet_unknown_founding()?;
         }
         identity.receive_loss_notices(&theirs)?;

@@ -159,7 +159,7 @@ impl RingState {
         #[cfg(feature = "broken-rules")]
         let stores = crate::broken::ring::cluster_stores(stores, identity.store(), other);
         other.map().birth != own.map().birth
-            || own.map().contradicts(other.map())
+            || (own.map().contradicts(other.map()) && !is_broken(Rule::MapStoresCompared))
             || (is_founder && other.map().is_foreign_to(self.deps.settings.me, &stores))
     }
 }

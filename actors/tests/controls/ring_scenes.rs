@@ -52,6 +52,7 @@ scenes! {
     a_wiped_node_has_only_new_peers: ChangedRingLearner "is Serving",
     a_wiped_node_lacks_the_map: WelcomeNeedsMap "is Learning",
     a_map_names_the_stores_of_another_cluster: ForeignMapRefused "has adopted the map",
+    a_later_map_is_of_another_founding: MapStoresCompared "has adopted the map",
     a_disk_is_replaced_before_the_first_map_is_decided: PeerStoresRecognized "has epoch 0 of 1",
     a_write_reaches_only_old_replicas: JointReads "no order explains",
     a_request_arrives_after_its_operation_has_ended: EntryOutlivesRequests "stays chosen",
@@ -353,6 +354,23 @@ fn a_map_names_the_stores_of_another_cluster(config: Config) -> Result<(), Failu
     let mut t = config.start();
     offer_after_a_lost_disk(&mut t, foreign)?;
     ensure(t.ring().epoch() == 0, "a node has adopted the map")
+}
+
+fn a_later_map_is_of_another_founding(config: Config) -> Result<(), Failure> {
+    let mut other = Config { seed: 2, ..config.clone() }.start();
+    other.add(NEWCOMER)?;
+    other.until_ring_rests()?;
+    let mut t = config.start();
+    t.join(NEWCOMER)?;
+    t.advance(ms(1_000))?;
+    let epoch = t.ring().epoch();
+    assert!((1..other.ring().epoch()).contains(&epoch));
+    let value = other.ring().encode().into();
+    let set =
+        Command::Set { value, condition: Condition::Always, expiry: Expiry::Clear, get: false };
+    t.ask_key(NodeId(5554), map::key(), set)?;
+    t.advance(ms(3_000))?;
+    ensure(t.ring().epoch() == epoch, "a node has adopted the map")
 }
 
 fn a_disk_is_replaced_before_the_first_map_is_decided(config: Config) -> Result<(), Failure> {

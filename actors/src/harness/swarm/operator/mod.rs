@@ -4,6 +4,9 @@
 //! in any order, and runs `accept-loss` at any learner. Invariant: no acknowledged write is lost
 //! while an intact copy exists. After `--force`, the write may be in a kept store instead.
 
+#[cfg(feature = "broken-rules")]
+pub mod scenes;
+
 use crate::{
     harness::{Config, Failure, Rng, Sim, ms, node::SimNode, world::DirectoryCopy},
     messages::{Phase, Status},
@@ -44,9 +47,7 @@ struct RecoveryRun {
 pub fn run(mut config: Config) -> Result<OperatorEvents, Failure> {
     let mut rng = Rng::new(config.seed, 59);
     config.nodes.truncate(rng.pick(&[3, 3, 4, 5]).copied().unwrap_or(3));
-    let t = Sim::start(config)?;
-    t.wire.borrow_mut().invariants.are_void = true;
-    let mut operator = RecoveryRun { t, rng, value: String::new(), events: OperatorEvents::new() };
+    let mut operator = RecoveryRun::start(config, rng)?;
     for _ in 0..EPISODES {
         operator.write()?;
         match operator.rng.below(6) {
@@ -77,6 +78,12 @@ fn replica_state(status: &Status) -> Option<ReplicaState> {
 }
 
 impl RecoveryRun {
+    fn start(config: Config, rng: Rng) -> Result<RecoveryRun, Failure> {
+        let t = Sim::start(config)?;
+        t.wire.borrow_mut().invariants.are_void = true;
+        Ok(RecoveryRun { t, rng, value: String::new(), events: OperatorEvents::new() })
+    }
+
     /// All directories lose their founding id, and get a new one while a disk may be replaced.
     fn upgrade(&mut self) -> Result<(), Failure> {
         self.count("upgrades");
@@ -227,6 +234,11 @@ impl RecoveryRun {
 
     /// Gives every key a new value, at all its replicas.
     fn write(&mut self) -> Result<(), Failure> {
+        self.write_to_running_nodes()?;
+        self.t.heal_and_settle()
+    }
+
+    fn write_to_running_nodes(&mut self) -> Result<(), Failure> {
         self.value = self.t.elapsed().as_micros().to_string();
         for key in keys() {
             let node = self.any_running();
@@ -235,7 +247,7 @@ impl RecoveryRun {
                 return Err(self.t.failure(&format!("a write of {key} ends with {outcome:?}")));
             }
         }
-        self.t.heal_and_settle()
+        Ok(())
     }
 
     fn check_reads(&mut self, must_answer: bool, may_be_kept: bool) -> Result<(), Failure> {
