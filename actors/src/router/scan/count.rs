@@ -12,9 +12,10 @@ use simpledynamo_protocol::{
     register::counts::{self, KeyCounts},
     ring::{RangeId, Ring},
 };
+use tokio::time::{Instant, timeout_at};
 
-/// The most rows that one count lists. Under steady writes some counters always differ.
-const LISTED_ROWS_MAX: u64 = 16 * 1024;
+/// The most keys that one count lists. Under steady writes some counters always differ.
+const LISTED_KEYS_MAX: u64 = 16 * 1024;
 const PAGE_ROWS: u32 = 1024;
 
 impl Handler<CountKeys> for Scan {
@@ -30,7 +31,7 @@ impl Handler<CountKeysVerified> for Scan {
     type Result = ResponseFuture<Result<KeyCounts, Reason>>;
 
     fn handle(&mut self, request: CountKeysVerified, ctx: &mut Context<Self>) -> Self::Result {
-        let counts = self.count(&request.0, LISTED_ROWS_MAX, ctx.address());
+        let counts = self.count(&request.0, LISTED_KEYS_MAX, ctx.address());
         repeated_after_move(ctx, request, counts)
     }
 }
@@ -39,7 +40,7 @@ impl Scan {
     fn count(
         &mut self,
         CountKeys { ranges }: &CountKeys,
-        rows_left: u64,
+        keys_left: u64,
         scan: Addr<Scan>,
     ) -> impl Future<Output = Result<KeyCounts, Reason>> + use<> {
         self.refresh_ring();
@@ -51,7 +52,8 @@ impl Scan {
             })
             .collect();
         self.send_all(self.queries.iter().filter(|(rpc, _)| **rpc > before).map(|(_, it)| it));
-        let mut recount = Recount { scan, ring: self.ring.clone(), rows_left };
+        let ends = Instant::now() + self.config.deadline;
+        let mut recount = Recount { scan, ring: self.ring.clone(), keys_left, ends };
         async move {
             let mut all = KeyCounts::default();
             for (range, query) in queries {
@@ -62,7 +64,7 @@ impl Scan {
                 });
                 let mut merged = counts::merge_replicas(reports.clone());
                 if reports.any(|report| report.map(|it| it.live) != merged.map(|it| it.live)) {
-                    merged = recount.range(range, merged).await?;
+                    merged = recount.range(range, merged).await.unwrap_or(merged);
                 }
                 all = counts::add_counts(&all, &merged);
             }
@@ -74,28 +76,30 @@ impl Scan {
 struct Recount {
     scan: Addr<Scan>,
     ring: Ring,
-    rows_left: u64,
+    keys_left: u64,
+    ends: Instant,
 }
 
 impl Recount {
-    /// Counts the live keys of a range by listing them. Returns `estimate` if they are too many.
-    async fn range(&mut self, range: RangeId, estimate: KeyCounts) -> Result<KeyCounts, Reason> {
-        if estimate.iter().map(|count| count.live).sum::<u64>() > self.rows_left {
-            return Ok(estimate);
-        }
+    /// Counts the live keys of a range by listing them. `None` if that fails or costs too much.
+    async fn range(&mut self, range: RangeId, estimate: KeyCounts) -> Option<KeyCounts> {
+        self.keys_left = self.keys_left.checked_sub(estimate.iter().map(|it| it.live).sum())?;
         let mut listed = estimate.map(|count| counts::KeyCount { live: 0, ..count });
         for (first, last, _) in self.ring.segments().into_iter().filter(|(.., it)| *it == range) {
             let mut position = Some(first);
             while let Some(from) = position {
-                if self.rows_left == 0 {
-                    return Ok(estimate);
+                if Instant::now() >= self.ends {
+                    return None;
                 }
-                let page = self.scan.send(ScanPage { from, rows: PAGE_ROWS }).await;
-                let Page { keys, next } = page.map_err(|_| Reason::NoQuorum)??;
+                let page = self.scan.send(ScanPage { from, rows: PAGE_ROWS });
+                let Ok(Ok(Ok(Page { keys, next }))) = timeout_at(self.ends, page).await else {
+                    return None;
+                };
                 position = next.filter(|next| *next <= last);
-                // A full page may consist of tombstones.
-                let rows = if position.is_some() { PAGE_ROWS.into() } else { keys.len() as u64 };
-                self.rows_left = self.rows_left.saturating_sub(rows);
+                if position.is_some() {
+                    let tombstones = u64::from(PAGE_ROWS).saturating_sub(keys.len() as u64);
+                    self.keys_left = self.keys_left.checked_sub(tombstones)?;
+                }
                 for key in &keys {
                     if let Some(count) = listed.get_mut(Database::of(key).0.number()) {
                         count.live += 1;
@@ -103,6 +107,6 @@ impl Recount {
                 }
             }
         }
-        Ok(listed)
+        Some(listed)
     }
 }
