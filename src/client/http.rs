@@ -19,7 +19,8 @@ const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub(crate) async fn get(node: &Node, path: &str, passwords: &[Secret]) -> io::Result<String> {
     let mut passwords = passwords.iter();
     loop {
-        let response = request(node, path, passwords.next(), RESPONSE_BYTES_MAX).await?;
+        let bearer = passwords.next().map(|password| format!("Bearer {}", password.0));
+        let response = request(node, path, bearer, RESPONSE_BYTES_MAX).await?;
         match response.status() {
             "200" => return Ok(response.body),
             "401" if passwords.len() > 0 => {}
@@ -47,13 +48,13 @@ impl Response {
 pub(crate) async fn request(
     node: &Node,
     path: &str,
-    password: Option<&Secret>,
+    credentials: Option<String>,
     bytes_max: u64,
 ) -> io::Result<Response> {
     let address = node.http;
     let mut stream = tls::connect(node.tls, address).await?;
-    let authorization = password
-        .map_or_else(String::new, |password| format!("Authorization: Bearer {}\r\n", password.0));
+    let authorization =
+        credentials.map_or_else(String::new, |it| format!("Authorization: {it}\r\n"));
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{authorization}\r\n");
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;

@@ -8,6 +8,7 @@ use crate::{
     client::http,
     config::{Cluster, Node, node_dir},
 };
+use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::future::join_all;
 use simpledynamo_actors::flow::{Span, files};
 use simpledynamo_protocol::record::dedup::OpId;
@@ -141,7 +142,7 @@ pub async fn fetch_from_nodes(
     index: &mut TraceIndex,
 ) -> Vec<(u32, io::Error)> {
     let query = wanted.query();
-    let pending = cluster.nodes.iter().map(|node| fetch(node, &query, cluster));
+    let pending = cluster.nodes.iter().map(|node| fetch(node, &query, password(cluster)));
     let mut silent = Vec::new();
     for (node, answer) in cluster.nodes.iter().zip(join_all(pending).await) {
         match answer {
@@ -166,7 +167,7 @@ pub async fn fetch_new(cluster: &Cluster, wanted: &RecordFilter, index: &mut Tra
         })
         .collect();
     let pending = cluster.nodes.iter().zip(&queries);
-    let pending = pending.map(|(node, query)| fetch(node, query, cluster));
+    let pending = pending.map(|(node, query)| fetch(node, query, password(cluster)));
     let mut silent = 0;
     for answer in join_all(pending).await {
         match answer {
@@ -187,7 +188,7 @@ pub async fn fetch_spans(
     let pending = cluster.nodes.iter().map(|node| {
         let fetched = index.spans_fetched.get(&node.id.0).copied().unwrap_or(0);
         let since = since.max(fetched.saturating_sub(SPAN_OVERLAP_MICROS));
-        async move { fetch(node, &format!("/flow/spans?since={since}"), cluster).await }
+        async move { fetch(node, &format!("/flow/spans?since={since}"), password(cluster)).await }
     });
     let mut silent = Vec::new();
     for (node, answer) in cluster.nodes.iter().zip(join_all(pending).await) {
@@ -204,8 +205,13 @@ pub async fn fetch_spans(
     silent
 }
 
-async fn fetch(node: &Node, query: &str, cluster: &Cluster) -> io::Result<String> {
-    let request = http::request(node, query, cluster.password.as_ref(), RESPONSE_BYTES_MAX);
+fn password(cluster: &Cluster) -> Option<&str> {
+    cluster.password.as_ref().map(|password| password.0.as_str())
+}
+
+pub async fn fetch(node: &Node, query: &str, password: Option<&str>) -> io::Result<String> {
+    let basic = password.map(|it| format!("Basic {}", STANDARD.encode(format!("dynamo:{it}"))));
+    let request = http::request(node, query, basic, RESPONSE_BYTES_MAX);
     let response = timeout(RESPONSE_TIMEOUT, request)
         .await
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))??;
