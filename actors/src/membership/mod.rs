@@ -36,7 +36,6 @@ use crate::{
         LivenessChanged, Member, PeerConnected, Phase, Progress, Reconnected, RequestStats, Resend,
         Restarted, RoleChange, StartPass, Status, Table, Traffic,
     },
-    pages::PageCache,
     replica::{
         Mover, PendingWalks, Replica, Shared, StartMoves, anti_entropy::AntiEntropy,
         prune::prune_all, timer_index::TimerIndex,
@@ -77,7 +76,7 @@ pub struct MembershipDeps {
     /// The writer's published state.
     pub shared: Arc<Shared>,
     pub space: Arc<DiskSpace>,
-    pub pages: Arc<PageCache>,
+    pub page_cache_bytes: Box<dyn Fn() -> u64>,
     pub walks: PendingWalks,
 }
 
@@ -489,7 +488,7 @@ impl Handler<AskTraffic> for Membership {
     type Result = MessageResult<AskTraffic>;
 
     fn handle(&mut self, _: AskTraffic, _: &mut Context<Self>) -> Self::Result {
-        let MembershipDeps { bridge, shared, space, pages, walks, node, .. } = &self.deps;
+        let MembershipDeps { bridge, shared, space, walks, node, .. } = &self.deps;
         MessageResult(Traffic {
             counters: bridge.counters(),
             links: bridge.links(),
@@ -498,7 +497,7 @@ impl Handler<AskTraffic> for Membership {
             queued_bytes: shared.waiting.load(Ordering::Relaxed) as u64,
             disk_bytes: shared.disk_bytes.load(Ordering::Relaxed),
             disk: space.measure(),
-            page_cache_bytes: pages.bytes(),
+            page_cache_bytes: (self.deps.page_cache_bytes)(),
             garbage_keys: walks.schedule().backlog().1 as u64 + node.metrics.pages.collecting.get(),
         })
     }

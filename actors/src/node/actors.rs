@@ -33,7 +33,6 @@ use crate::{
         scan::{self, Scan, ScanDeps},
     },
     settings::Settings,
-    storage::Store,
     transaction::{Initiator, LeaseManager, Transactions},
 };
 use simpledynamo_protocol::{
@@ -245,6 +244,7 @@ impl Node {
     }
 
     fn membership(&self) -> Membership {
+        let pages = self.state.pages.clone();
         let deps = MembershipDeps {
             node: self.context(),
             routers: self.addresses.shards.map(|shard| shard.router.clone()),
@@ -255,7 +255,7 @@ impl Node {
             bridge: self.bridge.clone(),
             shared: self.shared.clone(),
             space: self.state.full_disks.own().clone(),
-            pages: self.state.pages.clone(),
+            page_cache_bytes: Box::new(move || pages.bytes()),
             walks: self.state.walks.clone(),
         };
         let NodeState { context, settings, identity, fatal, peers, .. } = self.state.clone();

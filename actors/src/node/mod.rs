@@ -29,7 +29,6 @@ use crate::{
         CachedStore, ExpectedIdentity, Identity, NodeStore, RecordCache, Store, StoreError, boot_id,
     },
 };
-use actix::AsyncContext;
 use simpledynamo_protocol::{pages::schedule::GARBAGE_DELAY, ring::map::SLOT_BITS_MAX};
 use std::{fmt, io, sync::Arc, time::Duration};
 

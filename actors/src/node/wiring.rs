@@ -16,7 +16,7 @@ use crate::{
     replica::{Queue, Replica, Shared, Writer},
     storage::Store,
 };
-use actix::{Addr, AsyncContext};
+use actix::Addr;
 use simpledynamo_protocol::ring::NodeId;
 use std::{io, sync::Arc, thread::JoinHandle};
 use tokio::sync::{broadcast, mpsc};

@@ -184,7 +184,9 @@ impl Handler<FromNode> for PageService {
             node: node @ NodeContext { clock, .. }, bridge, cache, walks, ..
         } = &self.0.deps;
         match message {
-            Message::AskPages(request) if request.names.len() > INLINE_NAMES_MAX => {
+            Message::AskPages(request)
+                if node.has_threads && request.names.len() > INLINE_NAMES_MAX =>
+            {
                 let (cache, bridge) = (Arc::clone(cache), bridge.clone());
                 let pages = node.offload(move || answer(&cache, request));
                 actix::spawn(async move {
