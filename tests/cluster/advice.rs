@@ -1,18 +1,14 @@
 //! The advice of `status`, followed literally, leads from each fault to a healthy cluster.
 
 use crate::{
-    nodes::LocalNodes,
-    one_node::until,
-    ring_changes::{KEYS, check_keys, client, join, refused, started_with, status, write_keys},
+    ring_changes::{KEYS, check_keys, join, refused, status, write_keys},
     seeds::by_scale,
-    support::WAIT_TIMEOUT,
+    support::{LONG_PAUSE, LocalNodes, WAIT_TIMEOUT, retry, until},
 };
 use std::{
     fs,
     io::Read,
     process::{Child, Command, Stdio},
-    thread,
-    time::{Duration, Instant},
 };
 
 const IDS: [&str; 3] = ["1", "2", "3"];
@@ -59,39 +55,37 @@ fn follow(nodes: &LocalNodes, text: &str) {
 
 /// Follows the advice until the cluster is healthy. Like a person, it acts only on a lasting advice.
 fn follow_until_healthy(nodes: &LocalNodes) {
-    let began = Instant::now();
     let mut before = String::new();
-    loop {
+    retry(WAIT_TIMEOUT, LONG_PAUSE, || {
         let (code, verdict) = nodes.output("status --check");
-        if code == Some(0) {
-            return;
+        if code == 0 {
+            return Ok(());
         }
-        assert!(began.elapsed() < WAIT_TIMEOUT, "{verdict}");
         let advice = verdict.split_once("Next: ").unwrap().1.split(IF_LOST).next().unwrap();
         if std::mem::replace(&mut before, advice.to_owned()) == advice {
             println!("{verdict}");
             follow(nodes, advice);
         }
-        thread::sleep(Duration::from_millis(200));
-    }
+        Err(verdict)
+    });
 }
 
 fn filled(replication: &str) -> LocalNodes {
-    let nodes = started_with(&IDS, replication, "");
+    let nodes = LocalNodes::new(&IDS, replication).started();
     write_keys(&nodes, "1", 0);
-    client(&nodes, "1").fill("HSET large", 3_000, |n| format!("{n} {n:0200}"));
+    nodes.client("1").fill("HSET large", 3_000, |n| format!("{n} {n:0200}"));
     until("all replicas have the same rows", || {
-        let rows = IDS.map(|id| client(&nodes, id).ask("DYNAMO LOCAL"));
+        let rows = IDS.map(|id| nodes.client(id).ask("DYNAMO LOCAL"));
         rows.iter().all(|it| *it == rows[0])
     });
-    nodes.run("status --wait 120s").unwrap();
+    nodes.wait_in_sync();
     nodes
 }
 
 #[track_caller]
 fn check_data(nodes: &LocalNodes) {
     check_keys(nodes, "1", 0);
-    assert_eq!(client(nodes, "1").lines("HVALS large").len(), 3_000);
+    assert_eq!(nodes.client("1").lines("HVALS large").len(), 3_000);
 }
 
 fn recovers(replication: &str, faults: &[Fault], is_moving: bool) {
@@ -113,7 +107,7 @@ fn recovers(replication: &str, faults: &[Fault], is_moving: bool) {
         }
     }
     assert_eq!(status(&nodes)["change"].is_string(), is_moving);
-    assert_ne!(nodes.output("status --check").0, Some(0));
+    assert_ne!(nodes.output("status --check").0, 0);
     follow_until_healthy(&nodes);
     assert!(IDS.iter().all(|id| !nodes.path(&format!("data/{id}/ballast")).exists()));
     nodes.until("ring status", |it| it.contains("no change is running"));
@@ -159,20 +153,16 @@ fn leads_past_a_lost_host_and_a_lost_disk_and_allows_a_partial_backup() {
     nodes.start("2");
     nodes.until("status", |it| it.contains(IF_LOST));
     // A short deadline ends the wait for the users and settings.
-    let config = fs::read_to_string(nodes.path("cluster.toml")).unwrap();
+    let config = nodes.read("cluster.toml");
     let config = config.replace(crate::support::LONG_DEADLINE, "deadline = \"1s\"\n");
     fs::write(nodes.path("short.toml"), config).unwrap();
     let (code, text) = nodes.output("backup some.rdb --partial --config short.toml");
-    assert!(code == Some(0) && text.contains(&format!("{} keys in", KEYS + 1)), "{text}");
+    assert!(code == 0 && text.contains(&format!("{} keys in", KEYS + 1)), "{text}");
     assert!(text.contains("possibly stale or missing: 100.0 % of the keys"), "{text}");
     refused(&nodes, "backup some.rdb --partial", "replaces no file");
 
-    let verdict = std::cell::RefCell::new(String::new());
-    nodes.until("status", |it| {
-        verdict.replace(it.lines().next().unwrap().to_owned());
-        it.contains(IF_LOST)
-    });
-    follow(&nodes, verdict.borrow().split_once(IF_LOST).unwrap().1);
+    let status = nodes.until("status", |it| it.contains(IF_LOST));
+    follow(&nodes, status.lines().next().unwrap().split_once(IF_LOST).unwrap().1);
     check_data(&nodes);
 }
 
@@ -190,11 +180,11 @@ fn brings_the_keys_of_a_returning_node_back_after_a_forced_loss() {
         nodes.run(&format!("accept-loss {id} --force")).unwrap();
         nodes.start(id);
     }
-    assert_eq!(client(&nodes, "1").ask("DBSIZE"), ":0");
-    client(&nodes, "1").ok("SET key:0 newer");
+    assert_eq!(nodes.client("1").ask("DBSIZE"), ":0");
+    nodes.client("1").ok("SET key:0 newer");
     nodes.start("3");
-    let status = nodes.run("status --wait 120s").unwrap();
+    let status = nodes.wait_in_sync();
     follow(&nodes, status.lines().find(|line| line.contains("store.kept-")).unwrap());
-    assert_eq!(client(&nodes, "1").ask("GETSET key:0 0-0"), "newer");
+    assert_eq!(nodes.client("1").ask("GETSET key:0 0-0"), "newer");
     check_data(&nodes);
 }

@@ -1,88 +1,32 @@
 //! The catalog at real nodes: users, settings, scripts and functions are cluster-wide and durable.
 
-use crate::nodes::LocalNodes;
+use crate::support::{LocalNodes, hex, until};
 use nix::sys::signal::Signal;
 use simpledynamo_data::value::database::reserved_key;
-use std::{
-    fs,
-    io::{BufRead, BufReader, Write},
-    net::TcpStream,
-    time::{Duration, Instant},
-};
+use std::fs;
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('bump', \
-    function(keys, args) return redis.call('incrby', keys[1], args[1]) end)";
-
-struct WordClient(BufReader<TcpStream>);
-
-impl WordClient {
-    fn to(nodes: &LocalNodes, id: &str) -> WordClient {
-        let mut stream = None;
-        until(|| {
-            stream = TcpStream::connect(("127.0.0.1", nodes.client_port(id))).ok();
-            stream.is_some()
-        });
-        let stream = stream.unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
-        WordClient(BufReader::new(stream))
-    }
-
-    fn send(&mut self, args: &[&str]) {
-        let bulks: String = args.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())).collect();
-        self.0.get_mut().write_all(format!("*{}\r\n{bulks}", args.len()).as_bytes()).unwrap();
-    }
-
-    /// Returns a reply as words, or nothing if the connection is closed.
-    fn reply(&mut self) -> String {
-        let mut line = String::new();
-        let _ = self.0.read_line(&mut line);
-        match line.trim_end().split_at_checked(1) {
-            Some(("$", length)) if length != "-1" => self.reply(),
-            Some(("*", count)) => {
-                Vec::from_iter((0..count.parse().unwrap()).map(|_: i32| self.reply())).join(" ")
-            }
-            _ => line.trim_end().to_owned(),
-        }
-    }
-
-    fn call(&mut self, args: &[&str]) -> String {
-        self.send(args);
-        self.reply()
-    }
-
-    fn ask(&mut self, line: &str) -> String {
-        self.call(&Vec::from_iter(line.split(' ')))
-    }
-}
-
-fn until(mut done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !done() {
-        assert!(began.elapsed() < Duration::from_secs(60), "the condition did not become true");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
+    function(keys, args) return redis.try_ask('incrby', keys[1], args[1]).unwrap() end)";
 
 fn ask(nodes: &LocalNodes, id: &str, line: &str) -> String {
-    WordClient::to(nodes, id).ask(line)
+    nodes.connect(id).inline(line).join(" ")
 }
 
 /// Starts all nodes, and waits until each serves keys and uses the catalog.
 fn start(nodes: &mut LocalNodes) {
     IDS.into_iter().for_each(|id| nodes.start(id));
     for id in IDS {
-        until(|| ask(nodes, id, "FUNCTION DELETE none") == "-ERR Library not found");
-        until(|| ask(nodes, id, "EXISTS none") == ":0");
+        until("the catalog is in use", || {
+            ask(nodes, id, "FUNCTION DELETE none") == "-ERR Library not found"
+        });
+        until("the node serves", || ask(nodes, id, "EXISTS none") == ":0");
     }
 }
 
 fn with_users_file(text: &str) -> LocalNodes {
-    let nodes = LocalNodes::new(&IDS, "quorum");
-    let config = nodes.dir.path().join("cluster.toml");
-    let rest = fs::read_to_string(&config).unwrap();
-    fs::write(config, format!("users = \"users.acl\"\n{rest}")).unwrap();
-    fs::write(nodes.dir.path().join("users.acl"), text).unwrap();
+    let nodes = LocalNodes::configure(&IDS, "users = \"users.acl\"");
+    fs::write(nodes.path("users.acl"), text).unwrap();
     nodes
 }
 
@@ -90,14 +34,14 @@ fn with_users_file(text: &str) -> LocalNodes {
 fn a_revoked_user_is_locked_out_at_a_paused_node_and_at_a_restarted_one() {
     let mut nodes = with_users_file("user a on >pw ~* +@all\nuser b on >pw ~* +@all\n");
     start(&mut nodes);
-    let mut old = WordClient::to(&nodes, "3");
+    let mut old = nodes.connect("3");
     assert_eq!(old.ask("AUTH a pw"), "+OK");
     nodes.signal("3", Signal::SIGSTOP);
     assert_eq!(ask(&nodes, "1", "ACL DELUSER a"), ":1");
     assert!(ask(&nodes, "2", "AUTH a pw").starts_with("-WRONGPASS"));
-    old.send(&["ACL", "WHOAMI"]);
+    old.send(&["ACL", "WHOAMI"]).unwrap();
     nodes.signal("3", Signal::SIGCONT);
-    assert_eq!(old.reply(), "");
+    assert_eq!(old.reply().join(" "), "");
 
     nodes.kill("3");
     assert_eq!(ask(&nodes, "1", "ACL DELUSER b"), ":1");
@@ -105,11 +49,11 @@ fn a_revoked_user_is_locked_out_at_a_paused_node_and_at_a_restarted_one() {
     nodes.kill("1");
     nodes.kill("2");
     nodes.start("3");
-    let mut early = WordClient::to(&nodes, "3");
-    early.send(&["AUTH", "b", "pw"]);
+    let mut early = nodes.connect("3");
+    early.send(&["AUTH", "b", "pw"]).unwrap();
     assert_eq!(ask(&nodes, "3", "PING"), "+PONG");
     nodes.start("2");
-    assert!(early.reply().starts_with("-WRONGPASS"));
+    assert!(early.reply().join(" ").starts_with("-WRONGPASS"));
 }
 
 #[test]
@@ -122,17 +66,17 @@ fn a_node_that_was_down_asks_for_a_new_password_of_default() {
     nodes.kill("1");
     nodes.kill("2");
     nodes.start("3");
-    let mut early = WordClient::to(&nodes, "3");
-    early.send(&["GET", "k"]);
+    let mut early = nodes.connect("3");
+    early.send(&["GET", "k"]).unwrap();
     // Alone, the node cannot know of the password.
-    let mut subscriber = WordClient::to(&nodes, "3");
+    let mut subscriber = nodes.connect("3");
     assert_eq!(subscriber.ask("SUBSCRIBE news"), "subscribe news :1");
     nodes.start("1");
     nodes.start("2");
-    assert!(early.reply().starts_with("-NOAUTH"));
+    assert!(early.reply().join(" ").starts_with("-NOAUTH"));
     assert_eq!(early.ask("AUTH pw"), "+OK");
     assert!(early.ask("PUBLISH news secret").starts_with(':'));
-    assert_eq!(subscriber.reply(), "");
+    assert_eq!(subscriber.reply().join(" "), "");
 }
 
 #[test]
@@ -140,7 +84,7 @@ fn the_page_shows_no_password_hash() {
     let mut nodes = LocalNodes::new(&IDS, "quorum");
     start(&mut nodes);
     assert_eq!(ask(&nodes, "1", "ACL SETUSER app on >pw"), "+OK");
-    let hex: String = reserved_key("catalog").iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex(reserved_key("catalog"));
     for id in IDS {
         assert_eq!(nodes.get(id, "/view/stored/6b"), "null");
         let stored = nodes.get(id, &format!("/view/stored/{hex}"));
@@ -154,27 +98,30 @@ fn a_revocation_overtakes_queued_changes_of_functions_and_scripts() {
     let mut nodes = with_users_file("user a on >pw\n");
     start(&mut nodes);
     let load = |number: usize| {
-        let mut client = WordClient::to(&nodes, "1");
+        let mut client = nodes.connect("1");
         let register = format!("redis.register_function('f{number}', function() return 1 end)");
-        client.send(&["FUNCTION", "LOAD", &format!("#!lua name=l{number}\n{register}")]);
-        client.send(&["SCRIPT", "LOAD", &format!("return {number}")]);
+        client.send(&["FUNCTION", "LOAD", &format!("#!lua name=l{number}\n{register}")]).unwrap();
+        client.send(&["SCRIPT", "LOAD", &format!("return {number}")]).unwrap();
         client
     };
-    let mut admin = WordClient::to(&nodes, "1");
+    let mut admin = nodes.connect("1");
     let mut loading = Vec::from_iter((0..200).map(load));
-    assert_eq!(loading[0].reply(), "l0");
-    admin.send(&["ACL", "DELUSER", "a"]);
-    let mut watcher = WordClient::to(&nodes, "1");
-    until(|| watcher.ask("ACL USERS") == "default");
+    assert_eq!(loading[0].reply().join(" "), "l0");
+    admin.send(&["ACL", "DELUSER", "a"]).unwrap();
+    let mut watcher = nodes.connect("1");
+    until("the revocation", || watcher.ask("ACL USERS") == "default");
     let stats = watcher.ask("FUNCTION STATS");
     assert!(!stats.contains(":200"), "the revocation came last: {stats}");
-    assert_eq!(admin.reply(), ":1");
+    assert_eq!(admin.reply().join(" "), ":1");
 
-    let mut other = WordClient::to(&nodes, "2");
+    let mut other = nodes.connect("2");
     for (number, client) in loading.iter_mut().enumerate().skip(1) {
-        assert_eq!(client.reply(), format!("l{number}"));
+        assert_eq!(client.reply().join(" "), format!("l{number}"));
         assert_eq!(other.ask(&format!("FCALL f{number} 0")), ":1");
-        assert_eq!(other.ask(&format!("EVALSHA {} 0", client.reply())), format!(":{number}"));
+        assert_eq!(
+            other.ask(&format!("EVALSHA {} 0", client.reply().join(" "))),
+            format!(":{number}")
+        );
     }
 }
 
@@ -195,9 +142,9 @@ fn an_edit_of_the_users_file_does_not_undo_a_revocation_but_acl_load_does() {
     let mut nodes = with_users_file("user a on >pw\n");
     start(&mut nodes);
     assert_eq!(ask(&nodes, "1", "ACL DELUSER a"), ":1");
-    let file = nodes.dir.path().join("users.acl");
+    let file = nodes.path("users.acl");
     fs::write(&file, "user a on >pw\nuser b on >pw\n").unwrap();
-    until(|| ask(&nodes, "2", "ACL USERS") == "b default");
+    until("the edit counts", || ask(&nodes, "2", "ACL USERS") == "b default");
     assert_eq!(ask(&nodes, "2", "ACL LOAD"), "+OK");
     assert_eq!(ask(&nodes, "3", "ACL USERS"), "a b default");
     assert_eq!(ask(&nodes, "3", "ACL DELUSER b"), ":1");
@@ -211,14 +158,14 @@ fn an_edit_of_the_users_file_does_not_undo_a_revocation_but_acl_load_does() {
 fn the_catalog_is_hidden_and_survives_restarts_and_restores() {
     let mut nodes = LocalNodes::new(&IDS, "quorum");
     start(&mut nodes);
-    let mut first = WordClient::to(&nodes, "1");
+    let mut first = nodes.connect("1");
     assert_eq!(first.ask("ACL SETUSER app on >pw ~app:* +@all"), "+OK");
     assert_eq!(first.ask("CONFIG SET slowlog-max-len 7"), "+OK");
-    assert_eq!(first.call(&["FUNCTION", "LOAD", LIBRARY]), "shop");
-    let digest = first.call(&["SCRIPT", "LOAD", "return 42"]);
+    assert_eq!(first.try_ask(&["FUNCTION", "LOAD", LIBRARY]).unwrap(), "shop");
+    let digest = first.try_ask(&["SCRIPT", "LOAD", "return 42"]).unwrap();
     let check = |nodes: &LocalNodes| {
         for id in IDS {
-            let mut client = WordClient::to(nodes, id);
+            let mut client = nodes.connect(id);
             assert_eq!(client.ask(&format!("EVALSHA {digest} 0")), ":42");
             assert_eq!(client.ask("CONFIG GET slowlog-max-len"), "slowlog-max-len 7");
             let listed = ["KEYS *", "DYNAMO LOCAL", "DBSIZE", "FLUSHALL"].map(|it| client.ask(it));
@@ -230,18 +177,20 @@ fn the_catalog_is_hidden_and_survives_restarts_and_restores() {
                 client.ask(line);
             }
             assert_eq!(client.ask("EXEC"), ":2 :1");
-            until(|| IDS.iter().all(|id| ask(nodes, id, "DYNAMO LOCAL").is_empty()));
+            until("no node has a key", || {
+                IDS.iter().all(|id| ask(nodes, id, "DYNAMO LOCAL").is_empty())
+            });
         }
     };
     check(&nodes);
     IDS.into_iter().for_each(|id| nodes.kill(id));
-    let identity = fs::read_to_string(nodes.dir.path().join("data/1/identity.toml")).unwrap();
+    let identity = nodes.read("data/1/identity.toml");
     assert!(identity.contains("\nformat = 6\n"), "older versions are not locked out: {identity}");
     start(&mut nodes);
     check(&nodes);
 
     assert!(nodes.run("backup all.rdb").unwrap().starts_with("0 keys"));
-    let restore = format!("restore {}", nodes.dir.path().join("all.rdb").display());
+    let restore = format!("restore {}", nodes.path("all.rdb").display());
     let [mut online, mut offline] = [(); 2].map(|()| LocalNodes::new(&IDS, "quorum"));
     start(&mut online);
     online.run(&restore).unwrap();

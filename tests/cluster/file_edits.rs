@@ -1,22 +1,14 @@
 //! An edited `cluster.toml` is explained, and `ring apply` carries it out.
 
 use crate::{
-    nodes::LocalNodes,
-    one_node::until,
     ring_changes::{check_keys, refused, started, status, write_keys},
+    support::until,
 };
-
-fn add_table(nodes: &mut LocalNodes, id: &'static str) {
-    let options = nodes.new_addresses(id);
-    let fields =
-        options.split("--").skip(1).map(|option| option.trim().replace(' ', " = \"") + "\"\n");
-    nodes.edit(|text| format!("{text}[[node]]\nid = {id}\n{}", fields.collect::<String>()));
-}
 
 #[test]
 fn a_refused_file_is_explained_before_any_node_starts() {
     let mut nodes = started(&["1"], "replicas = 1");
-    add_table(&mut nodes, "2");
+    nodes.add_table("2");
     nodes.until("status", |it| it.starts_with("healthy"));
     until("status names the edit", || {
         nodes.output("status").1.contains("ignores that: add node 2")
@@ -35,7 +27,7 @@ fn a_refused_file_is_explained_before_any_node_starts() {
 fn apply_starts_nodes_and_changes_the_ring() {
     let mut nodes = started(&["1"], "replicas = 1");
     write_keys(&nodes, "1", 0);
-    ["2", "3"].iter().for_each(|id| add_table(&mut nodes, id));
+    ["2", "3"].iter().for_each(|id| nodes.add_table(id));
     nodes.edit(|text| text.replace("replicas = 1", "replicas = 3"));
     let wanted = nodes.edit(|text| text.replace("quorum", "chain"));
     refused(&nodes, "ring apply --yes", "need a new cluster");

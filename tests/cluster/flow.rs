@@ -4,8 +4,10 @@
 //! receive has its send, each record its cause, and each reply leads back to its command. Only
 //! records that a killed node had not written yet may be missing.
 
-use crate::support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
+use crate::support::{LocalNodes, RespConnection, runtime, until};
+use nix::sys::signal::{Signal, kill};
 use simpledynamo::{
+    common::pidfile,
     config::{Cluster, Environment},
     flow::{FlowLine, RequestTrace, TraceIndex, diagram, diagram::Row, gather, text},
     processes::host_is_busy,
@@ -13,19 +15,14 @@ use simpledynamo::{
 use simpledynamo_actors::flow::{Event, RecordId, request_id};
 use std::{
     collections::BTreeSet,
-    fs,
-    io::{BufRead, BufReader, Read, Write},
-    net::{SocketAddr, TcpStream},
-    path::Path,
-    process::{Child, Command, Stdio},
+    net::TcpStream,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
-use tempfile::TempDir;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 const REQUESTS: u64 = 1_000;
@@ -36,129 +33,40 @@ const NO_RETRIES: &str = "request_timeout = \"30s\"\nhedge_after = \"30s\"\n";
 /// A client abandons a node after this long without a reply.
 const SILENCE: Duration = Duration::from_secs(5);
 
-fn wait(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + WAIT_TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < end, "timed out waiting until {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
+/// Starts five nodes under `dynamo up`, with these extra lines in cluster.toml.
+fn up(settings: &str, log_filter: Option<&str>) -> LocalNodes {
+    let mut nodes = LocalNodes::configure(&IDS, settings);
+    nodes.spawn("up", nodes.command("up").envs(log_filter.map(|filter| ("RUST_LOG", filter))));
+    nodes.await_log("up", "redis-cli");
+    nodes
 }
 
-/// Five nodes under `dynamo up`.
-struct FiveNodes {
-    dir: TempDir,
-    clients: Vec<SocketAddr>,
-    up: Child,
+fn cluster(nodes: &LocalNodes) -> Cluster {
+    Cluster::load(&nodes.path("cluster.toml"), &Environment::default()).unwrap()
 }
 
-/// Writes the cluster.toml of five nodes, with `settings`, to a new directory. Returns the
-/// directory and the nodes' client addresses.
-fn configure(settings: &str) -> (TempDir, Vec<SocketAddr>) {
-    let ports = free_ports(15).into_iter();
-    let addresses: Vec<_> = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
-    let mut file = format!("{LONG_DEADLINE}{settings}");
-    for (id, [client, peer, http]) in IDS.iter().zip(addresses.as_chunks().0) {
-        file.push_str(&format!(
-            "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"
-        ));
-    }
-    let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("cluster.toml"), file).unwrap();
-    (dir, addresses.as_chunks().0.iter().map(|[client, _, _]| *client).collect())
+/// Fetches the trace records in the nodes' memory. Returns `None` if a node times out.
+fn in_memory(nodes: &LocalNodes) -> Option<TraceIndex> {
+    let (mut index, wanted) = (TraceIndex::default(), gather::RecordFilter::default());
+    let silent = runtime().block_on(gather::fetch_from_nodes(&cluster(nodes), &wanted, &mut index));
+    silent.is_empty().then_some(index)
 }
 
-impl FiveNodes {
-    /// Starts the nodes with these extra lines in cluster.toml.
-    fn start(settings: &str) -> FiveNodes {
-        let (dir, clients) = configure(settings);
-        let mut up = command(dir.path(), &["up"]).stdout(Stdio::piped()).spawn().unwrap();
-        let lines = BufReader::new(up.stdout.take().unwrap()).lines();
-        let mut lines = lines.map_while(Result::ok);
-        assert!(lines.any(|line| line.starts_with("redis-cli")), "the cluster did not start");
-        FiveNodes { dir, clients, up }
+/// Shuts every node down cleanly, so that all its trace records are written, and reads them.
+fn stop_and_read(nodes: &LocalNodes) -> TraceIndex {
+    for id in IDS {
+        let pid = pidfile::holder(&nodes.path(&format!("data/{id}/pid"))).unwrap();
+        kill(pid, Signal::SIGTERM).unwrap();
+        until("a node has ended", || pidfile::gone(pid));
     }
-
-    fn run(&self, arguments: &[&str]) {
-        let output = command(self.dir.path(), arguments).output().unwrap();
-        assert!(output.status.success(), "{arguments:?}: {output:?}");
-    }
-
-    /// Shuts every node down cleanly, so that all its trace records are written.
-    fn stop(&self) {
-        for id in IDS {
-            let file = self.dir.path().join(format!("data/{id}/pid"));
-            let pid = fs::read_to_string(file).unwrap().trim().parse().unwrap();
-            let node = nix::unistd::Pid::from_raw(pid);
-            nix::sys::signal::kill(node, nix::sys::signal::Signal::SIGTERM).unwrap();
-            wait("a node has ended", || nix::sys::signal::kill(node, None).is_err());
-        }
-    }
-
-    fn cluster(&self) -> Cluster {
-        let file = self.dir.path().join("cluster.toml");
-        Cluster::load(&file, &Environment::default()).unwrap()
-    }
-
-    /// Fetches the trace records in the nodes' memory. Returns `None` if a node times out.
-    fn in_memory(&self) -> Option<TraceIndex> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let (mut index, wanted) = (TraceIndex::default(), gather::RecordFilter::default());
-        let silent =
-            runtime.block_on(gather::fetch_from_nodes(&self.cluster(), &wanted, &mut index));
-        silent.is_empty().then_some(index)
-    }
-
-    fn index(&self) -> TraceIndex {
-        let (path, cluster) = (self.dir.path(), self.cluster());
-        let mut index = TraceIndex::default();
-        let wanted = gather::RecordFilter::default();
-        gather::read_files(&cluster, &path.join("data"), &wanted, false, &mut index).unwrap();
-        index
-    }
-}
-
-impl Drop for FiveNodes {
-    fn drop(&mut self) {
-        for id in IDS {
-            // Nodes restarted with `start` would outlive `up`.
-            let _ = command(self.dir.path(), &["kill", &id.to_string()]).output();
-        }
-        let _ = self.up.kill();
-        let _ = self.up.wait();
-    }
-}
-
-fn command(nodes: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
-    for variable in ["DYNAMO_SECRET", "DYNAMO_PASSWORD", "RUST_LOG"] {
-        command.env_remove(variable);
-    }
-    command.current_dir(nodes).args(arguments).stderr(Stdio::null());
-    command
-}
-
-/// Sends a command. Returns a bulk reply's contents, or else the reply's first line.
-fn ask(stream: &mut BufReader<TcpStream>, args: &[&str]) -> std::io::Result<String> {
-    let mut request = format!("*{}\r\n", args.len());
-    for arg in args {
-        request.push_str(&format!("${}\r\n{arg}\r\n", arg.len()));
-    }
-    stream.get_mut().write_all(request.as_bytes())?;
-    let mut line = String::new();
-    if stream.read_line(&mut line)? == 0 {
-        return Err(std::io::ErrorKind::UnexpectedEof.into());
-    }
-    if let Some(length) = line.strip_prefix('$').and_then(|rest| rest.trim().parse::<usize>().ok())
-    {
-        let mut value = vec![0; length + 2];
-        stream.read_exact(&mut value)?;
-        return Ok(String::from_utf8_lossy(&value[..length]).into_owned());
-    }
-    Ok(line)
+    let mut index = TraceIndex::default();
+    let wanted = gather::RecordFilter::default();
+    gather::read_files(&cluster(nodes), &nodes.path("data"), &wanted, false, &mut index).unwrap();
+    index
 }
 
 /// Sends random commands to random nodes until `stop` is set.
-fn work(me: u64, clients: &[SocketAddr], stop: &AtomicBool, done: &AtomicU64) {
+fn work(me: u64, clients: &[u16], stop: &AtomicBool, done: &AtomicU64) {
     let mut rng = 0x9e37_79b9_7f4a_7c15 ^ me;
     let mut below = move |end: u64| {
         rng ^= rng << 13;
@@ -166,14 +74,12 @@ fn work(me: u64, clients: &[SocketAddr], stop: &AtomicBool, done: &AtomicU64) {
         rng ^= rng << 17;
         rng % end
     };
-    let mut connection: Option<BufReader<TcpStream>> = None;
+    let mut connection = None;
     while !stop.load(Ordering::SeqCst) {
         if connection.is_none() || below(10) == 0 {
             let node = clients[below(clients.len() as u64) as usize];
-            connection = TcpStream::connect(node).ok().map(BufReader::new);
-            if let Some(stream) = &connection {
-                stream.get_ref().set_read_timeout(Some(SILENCE)).unwrap();
-            }
+            let stream = TcpStream::connect(("127.0.0.1", node));
+            connection = stream.and_then(|it| RespConnection::over(it, SILENCE)).ok();
         }
         let Some(stream) = &mut connection else { continue };
         let key = format!("key {}", below(KEYS));
@@ -183,7 +89,7 @@ fn work(me: u64, clients: &[SocketAddr], stop: &AtomicBool, done: &AtomicU64) {
             3 => &["INCR", &key],
             _ => &["DEL", &key],
         };
-        match ask(stream, args) {
+        match stream.try_ask(args) {
             Ok(_) => {
                 done.fetch_add(1, Ordering::SeqCst);
             }
@@ -254,35 +160,35 @@ fn faults(index: &TraceIndex, trace: &RequestTrace, disturbed: &[u32]) -> Vec<St
 
 #[test]
 fn every_diagram_of_a_thousand_requests_is_complete_under_kills_and_pauses() {
-    let nodes = FiveNodes::start("[logging]\nflow = \"all\"\n");
+    let nodes = up("[logging]\nflow = \"all\"\n", None);
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let workers: Vec<_> = (0..CLIENTS)
         .map(|me| {
-            let (clients, stop, done) = (nodes.clients.clone(), stop.clone(), done.clone());
+            let clients = IDS.map(|id| nodes.client_port(&id.to_string()));
+            let (stop, done) = (stop.clone(), done.clone());
             thread::spawn(move || work(me, &clients, &stop, &done))
         })
         .collect();
     let goal = |requests: u64| {
         let from = done.load(Ordering::SeqCst);
-        wait("the clients make progress", || done.load(Ordering::SeqCst) >= from + requests);
+        until("the clients make progress", || done.load(Ordering::SeqCst) >= from + requests);
     };
     goal(100);
     for (killed, paused) in [("5558", "5560"), ("5562", "5554")] {
-        nodes.run(&["kill", killed]);
+        nodes.run(&format!("kill {killed}")).unwrap();
         goal(80);
-        nodes.run(&["start", killed]);
+        nodes.run(&format!("start {killed}")).unwrap();
         goal(80);
-        nodes.run(&["pause", paused]);
+        nodes.run(&format!("pause {paused}")).unwrap();
         goal(60);
-        nodes.run(&["resume", paused]);
+        nodes.run(&format!("resume {paused}")).unwrap();
         goal(80);
     }
-    wait("a thousand requests are done", || done.load(Ordering::SeqCst) >= REQUESTS);
+    until("a thousand requests are done", || done.load(Ordering::SeqCst) >= REQUESTS);
     stop.store(true, Ordering::SeqCst);
     workers.into_iter().for_each(|worker| worker.join().unwrap());
-    nodes.stop();
 
-    let index = nodes.index();
+    let index = stop_and_read(&nodes);
     assert_eq!(index.skipped(), 0);
     let requests = index.summaries();
     let commands = index.lines().filter(|line| line.event == Event::Command).count();
@@ -304,13 +210,9 @@ fn every_diagram_of_a_thousand_requests_is_complete_under_kills_and_pauses() {
 /// Diagrams built from the nodes' memory must still be complete.
 #[test]
 fn inferred_receives_complete_the_diagrams() {
-    let nodes = FiveNodes::start(NO_RETRIES);
+    let nodes = up(NO_RETRIES, None);
     let was_busy = host_is_busy();
-    let mut connections: Vec<_> = nodes
-        .clients
-        .iter()
-        .map(|node| BufReader::new(TcpStream::connect(node).unwrap()))
-        .collect();
+    let mut connections = IDS.map(|id| nodes.connect(&id.to_string()));
     // Collect the request ids to select traces by, because on a busy host the nodes also make
     // repair requests for these keys.
     let mut requests = Vec::new();
@@ -318,13 +220,13 @@ fn inferred_receives_complete_the_diagrams() {
         for (at, connection) in connections.iter_mut().enumerate() {
             let key = format!("key {}", (turn + at) % 7);
             let args: &[&str] = if turn % 2 == 0 { &["SET", &key, "7"] } else { &["GET", &key] };
-            ask(connection, args).unwrap();
-            requests.push(request_id(&ask(connection, &["DYNAMO", "LAST"]).unwrap()).unwrap());
+            connection.try_ask(args).unwrap();
+            requests.push(request_id(&connection.ask("DYNAMO LAST")).unwrap());
         }
     }
     let mut traces = Vec::new();
-    wait("every sent message is received", || {
-        let Some(index) = nodes.in_memory() else { return false };
+    until("every sent message is received", || {
+        let Some(index) = in_memory(&nodes) else { return false };
         traces = requests.iter().filter_map(|request| index.trace(*request)).collect();
         let gap = traces.iter().find(|trace| !gaps(trace).is_empty());
         if let Some(trace) = gap {
@@ -346,24 +248,14 @@ fn inferred_receives_complete_the_diagrams() {
 
 /// Runs one `SET` with `RUST_LOG=flow=debug`. Returns the lines that `up` logs, without prefixes.
 fn logged_messages_of_a_write(settings: &str) -> Vec<String> {
-    let (dir, clients) = configure(settings);
-    let mut up = command(dir.path(), &["up"]);
-    let mut up = up.env("RUST_LOG", "flow=debug").stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(up.stdout.take().unwrap()).lines().map_while(Result::ok);
-    let nodes = FiveNodes { dir, clients, up };
-    assert!(lines.any(|line| line.starts_with("redis-cli")), "the cluster did not start");
-    let mut client = BufReader::new(TcpStream::connect(nodes.clients[0]).unwrap());
-    assert_eq!(ask(&mut client, &["SET", "greeting", "hello"]).unwrap(), "+OK\r\n");
-    let up = nix::unistd::Pid::from_raw(nodes.up.id().try_into().unwrap());
-    let mut logged = Vec::new();
-    for line in lines {
-        let Some((_, message)) = line.split_once(" flow: ") else { continue };
-        if message.contains("client Reply \"greeting\"") {
-            // The nodes write their last lines as they stop.
-            nix::sys::signal::kill(up, nix::sys::signal::Signal::SIGTERM).unwrap();
-        }
-        logged.push(message.to_owned());
-    }
+    let mut nodes = up(settings, Some("flow=debug"));
+    assert_eq!(nodes.connect("5554").ask("SET greeting hello"), "+OK");
+    nodes.await_log("up", "client Reply \"greeting\"");
+    // The nodes write their last lines as they stop.
+    nodes.signal("up", Signal::SIGTERM);
+    nodes.exit_code("up");
+    let log = nodes.log("up");
+    let logged = Vec::from_iter(log.lines().filter_map(|line| Some(line.split_once(" flow: ")?.1)));
     let command = logged.iter().find(|line| line.ends_with("SET \"greeting\"")).unwrap();
     let request = format!("{} ", command.split(' ').next().unwrap());
     logged.iter().filter_map(|line| line.strip_prefix(&request).map(str::to_owned)).collect()

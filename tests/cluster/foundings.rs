@@ -1,8 +1,8 @@
 //! Data directories of another founding, and empty ones, on real processes.
 
 use crate::{
-    one_node::until,
     ring_changes::{change, check_keys, join, refused, started, status, write_keys},
+    support::until,
 };
 use std::fs;
 
@@ -43,7 +43,7 @@ fn an_emptied_node_may_start_before_its_peers() {
     nodes.start_with("1", "--config all.toml --data-dir elsewhere");
     until("the node has a directory", || nodes.path("elsewhere/1/identity.toml").exists());
     ["2", "3", "4"].iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
+    nodes.wait_in_sync();
     nodes.kill("2");
     check_keys(&nodes, "1", 0);
 }

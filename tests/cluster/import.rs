@@ -1,95 +1,86 @@
 //! `backup`, `restore` and `import` against a node. `tests/external/clients/import.py` uses real
 //! servers.
 
-use crate::{
-    one_node::{OneNode, command_in, until},
-    signals::send_signal,
-};
+use crate::support::{LocalNodes, until};
 use nix::sys::signal::Signal;
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
     net::TcpListener,
-    process::Stdio,
     thread,
 };
 
 #[test]
 fn values_at_the_size_limit_are_restored() {
     const LIMIT: usize = 64 * 1024;
-    let node = OneNode::configure("[limits]\nvalue_bytes = \"64KiB\"").start();
-    assert_eq!(node.ask(&[b"SET", b"string", &[b'x'; LIMIT]]), b"+OK");
+    let node = LocalNodes::single("[limits]\nvalue_bytes = \"64KiB\"");
+    let call = |args: &[&[u8]]| node.connect("1").call(args).remove(0);
+    assert_eq!(call(&[b"SET", b"string", &[b'x'; LIMIT]]), b"+OK");
     // Each element takes 101 bytes when stored and 102 in a dump, so the list is within the limit
     // but its dump is not.
     let mut push: Vec<&[u8]> = vec![b"RPUSH", b"list"];
     push.extend([&[b'e'; 100][..]; LIMIT / 101]);
-    assert_eq!(node.ask(&push), b":648");
+    assert_eq!(call(&push), b":648");
     let keys: [&[u8]; 2] = [b"string", b"list"];
-    let dumps = keys.map(|key| node.ask(&[b"DUMP", key]));
+    let dumps = keys.map(|key| call(&[b"DUMP", key]));
     assert!(dumps.iter().all(|dump| dump.len() > LIMIT));
-    assert_eq!(node.run(&["backup", "all.rdb"]).0, 0);
-    assert_eq!(node.run(&["verify", "all.rdb"]).0, 0);
-    assert_eq!(node.ask_text("FLUSHALL"), "+OK");
-    let (code, text) = node.run(&["restore", "all.rdb"]);
+    assert_eq!(node.output("backup all.rdb").0, 0);
+    assert_eq!(node.output("verify all.rdb").0, 0);
+    assert_eq!(node.connect("1").ask("FLUSHALL"), "+OK");
+    let (code, text) = node.output("restore all.rdb");
     assert_eq!(code, 0, "{text}");
     for (key, dump) in keys.iter().zip(&dumps) {
-        assert!(node.ask(&[b"DUMP", key]) == *dump);
-        assert_eq!(node.ask(&[b"RESTORE", key, b"0", dump, b"REPLACE"]), b"+OK");
+        assert!(call(&[b"DUMP", key]) == *dump);
+        assert_eq!(call(&[b"RESTORE", key, b"0", dump, b"REPLACE"]), b"+OK");
     }
     // A dump may exceed the limit, but `RESTORE` refuses one whose decoded value does.
     let above = [&b"\x00\x80\x00\x01\x00\x01"[..], &[b'x'; LIMIT + 1], b"\x0b\x00", &[0; 8]];
-    let refused = String::from_utf8(node.ask(&[b"RESTORE", b"k", b"0", &above.concat()])).unwrap();
+    let refused = String::from_utf8(call(&[b"RESTORE", b"k", b"0", &above.concat()])).unwrap();
     assert!(refused.contains("limits.value_bytes"), "{refused}");
 }
 
 #[test]
 fn a_backup_that_ends_early_leaves_no_file() {
-    let node = OneNode::configure("").start();
-    let partial = node.path().join("slow.rdb.partial");
-    assert_eq!(node.ask_text("SET a b"), "+OK");
-    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "1B"]);
-    let mut backup = backup.stderr(Stdio::null()).spawn().unwrap();
+    let mut node = LocalNodes::single("");
+    let partial = node.path("slow.rdb.partial");
+    assert_eq!(node.connect("1").ask("SET a b"), "+OK");
+    node.spawn("backup", &mut node.command("backup slow.rdb --rate 1B"));
     until("the partial file", || partial.exists());
-    let (code, text) = node.run(&["backup", "slow.rdb"]);
+    let (code, text) = node.output("backup slow.rdb");
     assert!(code == 1 && text.contains("another backup") && partial.exists(), "{text}");
-    send_signal(backup.id(), Signal::SIGTERM);
-    assert_eq!(backup.wait().unwrap().code(), Some(1));
+    node.signal("backup", Signal::SIGTERM);
+    assert_eq!(node.exit_code("backup"), Some(1));
     assert!(!partial.with_extension("partial-lock").exists());
-    assert!(!partial.exists() && !node.path().join("slow.rdb").exists());
+    assert!(!partial.exists() && !node.path("slow.rdb").exists());
 
-    let (code, text) = node.run(&["backup", "data"]);
+    let (code, text) = node.output("backup data");
     assert!(code == 1 && text.contains("is a directory"), "{text}");
-    assert!(!node.path().join("data.partial").exists());
-    let (code, text) = node.run(&["backup", "no/c.rdb"]);
+    assert!(!node.path("data.partial").exists());
+    let (code, text) = node.output("backup no/c.rdb");
     assert!(code == 1 && text.contains("no/c.rdb: the directory no does not exist"), "{text}");
-    let (_, text) = node.run(&["backup", "small.rdb"]);
-    let bytes = fs::metadata(node.path().join("small.rdb")).unwrap().len();
+    let (_, text) = node.output("backup small.rdb");
+    let bytes = fs::metadata(node.path("small.rdb")).unwrap().len();
     assert!(text.contains(&format!(", {bytes} B, ")), "{text}");
 }
 
 #[test]
 fn backup_progress_has_a_total() {
-    let node = OneNode::configure("").start();
-    assert_eq!(node.ask_text("SET a b"), "+OK");
-    until("the key count", || node.run(&["status", "--json"]).1.contains("\"live\": 1,"));
+    let mut node = LocalNodes::single("");
+    assert_eq!(node.connect("1").ask("SET a b"), "+OK");
+    until("the key count", || node.output("status --json").1.contains("\"live\": 1,"));
     // At this rate the file's header alone takes about half a minute.
-    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "1B"]);
-    let mut backup = backup.stderr(Stdio::piped()).spawn().unwrap();
-    let mut progress = BufReader::new(backup.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let has_total = progress.any(|line| line.contains(" copied of about 1 "));
-    backup.kill().unwrap();
-    backup.wait().unwrap();
-    assert!(has_total);
+    node.spawn("backup", &mut node.command("backup slow.rdb --rate 1B"));
+    node.await_log("backup", " copied of about 1 ");
 }
 
 #[test]
 fn an_import_reports_unsupported_parts_of_a_file() {
-    let node = OneNode::configure("").start();
+    let node = LocalNodes::single("");
     let import = |records: &[u8]| {
         let file = [b"REDIS0012", records, b"\x00\x01k\x01v\xff", &[0; 8]].concat();
-        fs::write(node.path().join("a.1.base.rdb"), file).unwrap();
-        let ended = node.run(&["import", "a.1.base.rdb"]);
-        assert_eq!(node.ask_text("GETDEL k"), "v", "{ended:?}");
+        fs::write(node.path("a.1.base.rdb"), file).unwrap();
+        let ended = node.output("import a.1.base.rdb");
+        assert_eq!(node.connect("1").ask("GETDEL k"), "v", "{ended:?}");
         ended
     };
     let base = b"\xfa\x08aof-base\xc0\x01";
@@ -107,9 +98,9 @@ fn an_import_reports_unsupported_parts_of_a_file() {
         let (code, text) = import(records);
         assert!(code == expected && text.contains(word), "{code}: {text}");
     }
-    assert_eq!(node.ask_text("FCALL f 0"), "x");
+    assert_eq!(node.connect("1").ask("FCALL f 0"), "x");
     for (log, expected) in [("", 0), ("*1", 1)] {
-        fs::write(node.path().join("a.1.incr.aof"), log).unwrap();
+        fs::write(node.path("a.1.incr.aof"), log).unwrap();
         assert_eq!(import(base).0, expected);
     }
 }
@@ -167,7 +158,7 @@ fn fake_redis(
 
 #[test]
 fn an_import_reads_every_primary_of_a_cluster() {
-    let node = OneNode::configure("").start();
+    let node = LocalNodes::single("");
     let [one, two] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [first, second] = [&one, &two].map(|listener| listener.local_addr().unwrap().port());
     let range = |from, to, id, port| {
@@ -179,20 +170,20 @@ fn an_import_reads_every_primary_of_a_cluster() {
     fake_redis(one, "cluster_enabled:1", slots.clone(), &[("plain", -1), ("expired", -2)]);
     fake_redis(two, "cluster_enabled:1", slots, &[("session", 3_600_000), ("secret", -1)]);
     let from = format!("127.0.0.1:{first}");
-    let (code, text) = node.run(&["import", &from, "--user", "reader", "--password", "word"]);
+    let (code, text) = node.output(&format!("import {from} --user reader --password word"));
     assert_eq!(code, 1, "{text}");
     for part in ["2 keys copied in ", "\"secret\" is not copied: NOPERM", "383 of 16384 slots"] {
         assert!(text.contains(part), "{part}: {text}");
     }
-    assert_eq!(node.ask_text("TTL plain"), ":-1");
-    assert_eq!(node.ask_text("TTL expired"), ":-2");
-    let left: i64 = node.ask_text("TTL session")[1..].parse().unwrap();
+    assert_eq!(node.connect("1").ask("TTL plain"), ":-1");
+    assert_eq!(node.connect("1").ask("TTL expired"), ":-2");
+    let left: i64 = node.connect("1").ask("TTL session")[1..].parse().unwrap();
     assert!((1..=3_600).contains(&left), "{left}");
 }
 
 #[test]
 fn an_import_reports_what_a_running_server_cannot_supply() {
-    let node = OneNode::configure("").start();
+    let node = LocalNodes::single("");
     for (info, expected, part) in [
         ("role:master", 0, " 0 failed"),
         ("redis_mode:sentinel", 1, "is a Sentinel"),
@@ -202,7 +193,7 @@ fn an_import_reports_what_a_running_server_cannot_supply() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let from = listener.local_addr().unwrap().to_string();
         fake_redis(listener, info, String::new(), &[("plain", -1)]);
-        let (code, text) = node.run(&["import", &from, "--user", "reader", "--password", "word"]);
+        let (code, text) = node.output(&format!("import {from} --user reader --password word"));
         assert!(code == expected && text.contains(part), "{info}: {code}, {text}");
     }
 }

@@ -1,37 +1,24 @@
 //! The key browser's routes on a real node: paging, each type, limits and ACL rights.
 
-use crate::nodes::LocalNodes;
+use crate::support::{LocalNodes, RespConnection, hex};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use std::{
-    collections::BTreeSet,
-    io::{BufRead, BufReader, Write},
-    net::TcpStream,
-};
+use std::collections::BTreeSet;
 
 struct Browser {
     nodes: LocalNodes,
-    redis: BufReader<TcpStream>,
-}
-
-fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    redis: RespConnection,
 }
 
 impl Browser {
     fn start() -> Browser {
-        let mut nodes = LocalNodes::new(&["1", "2", "3"], "quorum");
-        ["1", "2", "3"].into_iter().for_each(|id| nodes.start(id));
-        nodes.run("status --wait 120s").unwrap();
-        let redis = TcpStream::connect(("127.0.0.1", nodes.client_port("1"))).unwrap();
-        Browser { nodes, redis: BufReader::new(redis) }
+        let nodes = LocalNodes::new(&["1", "2", "3"], "quorum").started();
+        Browser { redis: nodes.connect("1"), nodes }
     }
 
     /// Sends an inline command, whose reply must be a status or an integer.
     fn send(&mut self, command: &str) {
-        self.redis.get_mut().write_all(format!("{command}\r\n").as_bytes()).unwrap();
-        let mut reply = String::new();
-        self.redis.read_line(&mut reply).unwrap();
+        let reply = self.redis.inline(command).join(" ");
         assert!(reply.starts_with(['+', ':']), "{command}: {reply}");
     }
 
@@ -41,7 +28,7 @@ impl Browser {
 
     fn fetch(&self, user: &str, path: &str) -> (u16, String) {
         let pair = STANDARD.encode(format!("{user}:pw"));
-        self.nodes.get_with("1", path, &format!("Authorization: Basic {pair}\r\n"))
+        self.nodes.get_with("1", path, &format!("Authorization: Basic {pair}\r\n")).unwrap()
     }
 
     /// Follows `next` to the last page.

@@ -1,14 +1,12 @@
 //! Backup, restore and import of collections above the value size limit.
 
 use crate::{
-    nodes::LocalNodes,
-    one_node::{OneNode, command_in, until},
-    resp_connection::RespConnection,
-    signals::send_signal,
+    recovery::accept_losses,
+    support::{LocalNodes, RespConnection, until},
 };
 use nix::sys::signal::Signal;
 use simpledynamo_data::value::Datum;
-use std::{fs, process::Stdio};
+use std::fs;
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 /// With [`element`], a collection has about 2.4 MB.
@@ -69,21 +67,10 @@ fn contents(port: u16) -> Vec<Vec<String>> {
     all
 }
 
-fn start_all(nodes: &mut LocalNodes) {
-    IDS.into_iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
-}
-
-fn has_format_4(nodes: &LocalNodes, id: &str) -> bool {
-    let identity = fs::read_to_string(nodes.dir.path().join(format!("data/{id}/identity.toml")));
-    identity.unwrap().contains("format = 4")
-}
-
 #[test]
 fn all_types_survive_restore_import_and_offline_restore() {
-    let mut nodes = LocalNodes::new(&IDS, "quorum");
-    start_all(&mut nodes);
-    let mut client = RespConnection::to(nodes.client_port("1"));
+    let mut nodes = LocalNodes::new(&IDS, "quorum").started();
+    let mut client = nodes.connect("1");
     fill_all_types(&mut client);
     let before = contents(nodes.client_port("1"));
     assert_eq!(before[2].len(), ELEMENTS);
@@ -103,35 +90,33 @@ fn all_types_survive_restore_import_and_offline_restore() {
     assert!(contents(nodes.client_port("3")) == before);
 
     IDS.iter().for_each(|id| nodes.kill(id));
-    fs::remove_dir_all(nodes.dir.path().join("data")).unwrap();
+    fs::remove_dir_all(nodes.path("data")).unwrap();
     for id in IDS {
         nodes.run(&format!("restore all.rdb --offline --node {id}")).unwrap();
-        assert!(has_format_4(&nodes, id));
+        assert!(nodes.read(&format!("data/{id}/identity.toml")).contains("format = 4"));
     }
-    start_all(&mut nodes);
+    let nodes = nodes.started();
     assert!(IDS.iter().all(|id| contents(nodes.client_port(id)) == before));
-    let mut client = RespConnection::to(nodes.client_port("1"));
+    let mut client = nodes.connect("1");
     assert_eq!(client.ask("RPUSH list last"), format!(":{}", ELEMENTS + 1));
     assert!(client.ask("DYNAMO LOCAL set").starts_with("(a paged set of "));
 }
 
 #[test]
 fn a_slow_backup_without_a_snapshot_has_a_collection_of_one_moment() {
-    let node = OneNode::configure(SMALL_CACHE).start();
-    let mut client = RespConnection::to(node.port);
+    let mut node = LocalNodes::single(SMALL_CACHE);
+    let mut client = node.connect("1");
     client.fill("RPUSH list", ELEMENTS, element);
     // At this rate the backup outlasts the delay of garbage collection.
-    let arguments = ["backup", "slow.rdb", "--rate", "120KiB", "--no-snapshot"];
-    let mut backup = command_in(node.path(), &arguments);
-    let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    node.spawn("backup", &mut node.command("backup slow.rdb --rate 120KiB --no-snapshot"));
     until("the first pages", || {
         client.ok("LMOVE list list LEFT RIGHT");
         client.ask("INFO commandstats").contains("dynamo|pages")
     });
     (0..50).for_each(|_| client.ok("LMOVE list list LEFT RIGHT"));
     client.ok("DEL list");
-    assert!(backup.wait().unwrap().success());
-    assert_eq!(node.run(&["restore", "slow.rdb"]).0, 0);
+    assert_eq!(node.exit_code("backup"), Some(0));
+    assert_eq!(node.output("restore slow.rdb").0, 0);
     let list = client.lines("LRANGE list 0 -1");
     let first: usize = list.first().expect("the root was not pinned").parse().unwrap();
     assert!(list == Vec::from_iter((0..ELEMENTS).map(|n| element((first + n) % ELEMENTS))));
@@ -151,15 +136,13 @@ fn page_request(
 
 #[test]
 fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
-    let node = OneNode::configure(SMALL_CACHE).start();
-    let mut client = RespConnection::to(node.port);
+    let mut node = LocalNodes::single(SMALL_CACHE);
+    let mut client = node.connect("1");
     client.fill("RPUSH list", ELEMENTS, element);
     let mut has_old_page = page_request(&mut client, "list");
-    let arguments = ["backup", "slow.rdb", "--rate", "400KiB", "--no-snapshot"];
-    let mut backup = command_in(node.path(), &arguments);
-    let mut backup = backup.stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    node.spawn("backup", &mut node.command("backup slow.rdb --rate 400KiB --no-snapshot"));
     until("the first pages", || client.ask("INFO commandstats").contains("dynamo|pages"));
-    send_signal(backup.id(), Signal::SIGSTOP);
+    node.signal("backup", Signal::SIGSTOP);
     client.ok("DEL list");
     client.fill("RPUSH list", 1_000, |n| element(n + 5));
     until("garbage collection", || {
@@ -167,17 +150,17 @@ fn a_backup_starts_a_key_again_if_its_root_is_outdated() {
         client.ok("LRANGE list 0 -1");
         !has_old_page(&mut client)
     });
-    send_signal(backup.id(), Signal::SIGCONT);
-    assert!(backup.wait().unwrap().success());
+    node.signal("backup", Signal::SIGCONT);
+    assert_eq!(node.exit_code("backup"), Some(0));
     client.ok("DEL list");
-    assert_eq!(node.run(&["restore", "slow.rdb"]).0, 0);
+    assert_eq!(node.output("restore slow.rdb").0, 0);
     assert!(client.lines("LRANGE list 0 -1") == Vec::from_iter((5..1_005).map(element)));
 }
 
 #[test]
 fn many_small_paged_keys_need_no_request_each() {
-    let node = OneNode::configure("").start();
-    let mut client = RespConnection::to(node.port);
+    let node = LocalNodes::single("");
+    let mut client = node.connect("1");
     (0..60).for_each(|key| client.fill(&format!("RPUSH small{key}"), 300, element));
     // The replies end early, and together have each key once.
     let (mut from, mut counts) = ("0".to_owned(), Vec::new());
@@ -201,8 +184,8 @@ fn many_small_paged_keys_need_no_request_each() {
 
 #[test]
 fn a_load_applies_all_of_a_valid_collection_or_nothing() {
-    let node = OneNode::configure("").start();
-    let mut client = RespConnection::to(node.port);
+    let node = LocalNodes::single("");
+    let mut client = node.connect("1");
     client.ok("SET k old");
     let too_large = format!("ADD {0} {0}", "x".repeat(600_000));
     for (kind, steps, error) in [
@@ -228,7 +211,7 @@ fn a_load_applies_all_of_a_valid_collection_or_nothing() {
     assert!(client.ask("DYNAMO LOAD other TREE 0").contains("not loading"));
 
     // A reader sees the old value during a load, and a closed connection releases the key.
-    let mut loader = RespConnection::to(node.port);
+    let mut loader = node.connect("1");
     loader.ok("DYNAMO LOAD k BEGIN list REPLACE");
     loader.ok("DYNAMO LOAD k TREE 0");
     loader.fill("DYNAMO LOAD k ADD", ELEMENTS, |n| format!(" {}", element(n)));
@@ -239,9 +222,8 @@ fn a_load_applies_all_of_a_valid_collection_or_nothing() {
 
 #[test]
 fn a_load_recovers_the_reservation_of_a_dead_node() {
-    let mut nodes = LocalNodes::new(&IDS, "quorum");
-    start_all(&mut nodes);
-    let [mut dead, mut client] = ["1", "2"].map(|id| RespConnection::to(nodes.client_port(id)));
+    let mut nodes = LocalNodes::new(&IDS, "quorum").started();
+    let [mut dead, mut client] = ["1", "2"].map(|id| nodes.connect(id));
     dead.ok("DYNAMO LOAD k BEGIN list");
     nodes.kill("1");
     for step in ["BEGIN list", "TREE 0", "ADD  a", "COMMIT  1 0"] {
@@ -252,8 +234,8 @@ fn a_load_recovers_the_reservation_of_a_dead_node() {
 
 #[test]
 fn dump_and_restore_work_up_to_their_limits() {
-    let node = OneNode::configure("").start();
-    let mut client = RespConnection::to(node.port);
+    let node = LocalNodes::single("");
+    let mut client = node.connect("1");
     client.fill("SADD set", ELEMENTS, element);
     let dump = client.call(&[b"DUMP", b"set"]).remove(0);
     assert_eq!(client.call(&[b"RESTORE", b"copy", b"0", &dump]), [b"+OK"]);
@@ -271,8 +253,8 @@ fn dump_and_restore_work_up_to_their_limits() {
 
 #[test]
 fn sort_stores_a_large_list_after_many_lookups() {
-    let node = OneNode::configure("").start();
-    let mut client = RespConnection::to(node.port);
+    let node = LocalNodes::single("");
+    let mut client = node.connect("1");
     client.fill("RPUSH list", ELEMENTS, element);
     assert_eq!(client.ask("SORT list BY weight:* GET # STORE sorted"), format!(":{ELEMENTS}"));
     assert!(client.lines("LRANGE sorted 0 -1") == client.lines("LRANGE list 0 -1"));
@@ -280,9 +262,8 @@ fn sort_stores_a_large_list_after_many_lookups() {
 
 #[test]
 fn restore_store_brings_back_pages() {
-    let mut nodes = LocalNodes::new(&IDS, "quorum");
-    start_all(&mut nodes);
-    RespConnection::to(nodes.client_port("1")).fill("RPUSH list", ELEMENTS, element);
+    let mut nodes = LocalNodes::new(&IDS, "quorum").started();
+    nodes.connect("1").fill("RPUSH list", ELEMENTS, element);
     IDS.iter().for_each(|id| nodes.kill(id));
     IDS.iter().for_each(|id| nodes.damage(id));
     IDS.into_iter().for_each(|id| nodes.start(id));
@@ -290,15 +271,7 @@ fn restore_store_brings_back_pages() {
     IDS.iter().for_each(|id| nodes.kill(id));
     IDS.iter().for_each(|id| drop(nodes.run(&format!("restore-store {id}")).unwrap()));
     IDS.into_iter().for_each(|id| nodes.start(id));
-    for id in ["1", "2"] {
-        nodes.until("status --json", |it| {
-            it.matches("\"phase\"").count() == IDS.len() && !it.contains("starting")
-        });
-        nodes.kill(id);
-        nodes.until(&format!("accept-loss {id}"), |it| it.contains("will vote"));
-        nodes.start(id);
-    }
-    nodes.run("status --wait 120s").unwrap();
-    let list = RespConnection::to(nodes.client_port("3")).lines("LRANGE list 0 -1");
+    accept_losses(&mut nodes);
+    let list = nodes.connect("3").lines("LRANGE list 0 -1");
     assert!(list == Vec::from_iter((0..ELEMENTS).map(element)));
 }

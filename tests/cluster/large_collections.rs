@@ -1,16 +1,8 @@
 //! Collections above the size of the largest value, on real processes: reads, catch-up, drafts,
 //! garbage collection, limits, and what an operator sees of them.
 
-use crate::{
-    nodes::LocalNodes,
-    one_node::{OneNode, until},
-};
-use std::{
-    fs,
-    io::{BufRead, BufReader, Read, Write},
-    net::TcpStream,
-    ops::Range,
-};
+use crate::support::{LocalNodes, NIL, RespConnection, hex, until, until_some};
+use std::ops::Range;
 
 const THREE: [&str; 3] = ["1", "2", "3"];
 /// One of four nodes is no replica of a key.
@@ -23,56 +15,12 @@ const ELEMENTS: usize = 150;
 const ELEMENT_BYTES: usize = 8_000;
 const COLLECTION_BYTES: usize = ELEMENTS * ELEMENT_BYTES;
 
-/// A client that flattens each reply into its strings and numbers.
-struct FlatClient(BufReader<TcpStream>);
-
-impl FlatClient {
-    fn at(port: u16) -> FlatClient {
-        FlatClient(BufReader::new(TcpStream::connect(("127.0.0.1", port)).unwrap()))
-    }
-
-    fn of(nodes: &LocalNodes, id: &str) -> FlatClient {
-        FlatClient::at(nodes.client_port(id))
-    }
-
-    /// Sends the words of `command`, followed by `more`.
-    fn send(&mut self, command: &str, more: &[String]) {
-        let args: Vec<_> = command.split(' ').chain(more.iter().map(String::as_str)).collect();
-        let bulks = args.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len()));
-        let request = format!("*{}\r\n{}", args.len(), bulks.collect::<String>());
-        self.0.get_mut().write_all(request.as_bytes()).unwrap();
-    }
-
-    fn receive(&mut self) -> Result<Vec<String>, String> {
-        let mut line = String::new();
-        self.0.read_line(&mut line).unwrap();
-        let (kind, rest) = line.trim_end().split_at(1);
-        match (kind, rest.parse::<usize>()) {
-            ("-", _) => Err(rest.to_owned()),
-            ("*", Ok(count)) => {
-                let parts: Result<Vec<_>, _> = (0..count).map(|_| self.receive()).collect();
-                Ok(parts?.concat())
-            }
-            ("$", Ok(length)) => {
-                let mut bulk = vec![0; length + 2];
-                self.0.read_exact(&mut bulk).unwrap();
-                bulk.truncate(length);
-                Ok(vec![String::from_utf8(bulk).unwrap()])
-            }
-            ("$", Err(_)) => Ok(vec!["nil".to_owned()]),
-            _ => Ok(vec![rest.to_owned()]),
-        }
-    }
-
-    fn call(&mut self, command: &str, more: &[String]) -> Result<Vec<String>, String> {
-        self.send(command, more);
-        self.receive()
-    }
-
-    /// Returns the parts of the reply, separated by spaces.
-    fn ask(&mut self, command: &str) -> String {
-        self.call(command, &[]).unwrap().join(" ")
-    }
+/// Sends the words of `command`, followed by `more`. The reply must not be an error.
+#[track_caller]
+fn call(client: &mut RespConnection, command: &str, more: &[String]) -> Vec<String> {
+    let reply = client.lines(format!("{command} {}", more.join(" ")).trim_end());
+    assert!(reply.first().is_none_or(|it| !it.starts_with('-')), "{command}: {reply:?}");
+    reply
 }
 
 fn element(number: usize) -> String {
@@ -89,21 +37,21 @@ fn pairs(numbers: Range<usize>) -> Vec<String> {
 }
 
 /// Adds these elements to the collection of each type.
-fn add(client: &mut FlatClient, numbers: Range<usize>) {
-    client.call("RPUSH list", &elements(numbers.clone())).unwrap();
-    client.call("SADD set", &elements(numbers.clone())).unwrap();
-    client.call("ZADD zset", &pairs(numbers.clone())).unwrap();
-    client.call("HSET hash", &pairs(numbers.clone())).unwrap();
+fn add(client: &mut RespConnection, numbers: Range<usize>) {
+    call(client, "RPUSH list", &elements(numbers.clone()));
+    call(client, "SADD set", &elements(numbers.clone()));
+    call(client, "ZADD zset", &pairs(numbers.clone()));
+    call(client, "HSET hash", &pairs(numbers.clone()));
     for number in numbers.clone() {
-        client.send(&format!("XADD stream 1-{number} f"), &[element(number)]);
+        client.send(&["XADD", "stream", &format!("1-{number}"), "f", &element(number)]).unwrap();
     }
-    numbers.for_each(|_| drop(client.receive().unwrap()));
+    numbers.for_each(|number| assert_eq!(client.reply(), [format!("1-{number}")]));
 }
 
 /// Checks every element of each collection. `assert_eq!` would print megabytes.
 fn check_all(nodes: &LocalNodes, id: &str) {
-    let (mut client, all) = (FlatClient::of(nodes, id), 0..ELEMENTS);
-    let mut read = |command| client.call(command, &[]).unwrap();
+    let (mut client, all) = (nodes.connect(id), 0..ELEMENTS);
+    let mut read = |command| client.lines(command);
     assert!(read("LRANGE list 0 -1") == elements(all.clone()), "the list at {id}");
     assert!(read("ZRANGE zset 0 -1") == elements(all.clone()), "the sorted set at {id}");
     let mut members = read("SMEMBERS set");
@@ -116,28 +64,15 @@ fn check_all(nodes: &LocalNodes, id: &str) {
     assert!(read("XRANGE stream - +") == Vec::from_iter(entries), "the stream at {id}");
 }
 
-fn started(ids: &[&'static str], replication: &str) -> LocalNodes {
-    let mut nodes = LocalNodes::new(ids, replication);
-    ids.iter().for_each(|id| nodes.start(id));
-    wait_in_sync(&nodes);
-    nodes
-}
-
-fn wait_in_sync(nodes: &LocalNodes) {
-    nodes.run("status --wait 120s").unwrap();
-}
-
 fn total(nodes: &LocalNodes, ids: &[&str], metric: &str) -> usize {
     ids.iter().map(|id| nodes.metric(id, metric)).sum()
 }
 
 /// The web page's lookup must describe the collection, and not its root.
 fn check_key_view(nodes: &LocalNodes, key: &str) {
-    let hex: String = key.bytes().map(|byte| format!("{byte:02x}")).collect();
-    let mut view = serde_json::Value::Null;
-    until("three equal replicas", || {
-        view = serde_json::from_str(&nodes.get("1", &format!("/view/key/{hex}"))).unwrap();
-        view["agree"] == true
+    let view = until_some("three equal replicas", || {
+        let view = nodes.get("1", &format!("/view/key/{}", hex(key)));
+        Some(view.parse::<serde_json::Value>().unwrap()).filter(|view| view["agree"] == true)
     });
     let stored = &view["replicas"][0]["stored"];
     assert!(stored["type"] == key && stored["elements"] == ELEMENTS, "{stored}");
@@ -146,9 +81,9 @@ fn check_key_view(nodes: &LocalNodes, key: &str) {
 }
 
 fn every_node_reads_them_and_del_frees_their_pages(replication: &str) {
-    let nodes = started(&FOUR, replication);
+    let nodes = LocalNodes::new(&FOUR, replication).started();
     // One command with all elements needs a draft.
-    add(&mut FlatClient::of(&nodes, "1"), 0..ELEMENTS);
+    add(&mut nodes.connect("1"), 0..ELEMENTS);
     FOUR.iter().for_each(|id| check_all(&nodes, id));
     KEYS.iter().for_each(|key| check_key_view(&nodes, key));
     assert!(total(&nodes, &FOUR, "dynamo_pages_cache_bytes") > COLLECTION_BYTES);
@@ -156,7 +91,7 @@ fn every_node_reads_them_and_del_frees_their_pages(replication: &str) {
     let removed = || total(&nodes, &FOUR, "dynamo_pages_removed_bytes_total");
     let stored = 3 * KEYS.len() * COLLECTION_BYTES;
     assert!(removed() < stored / 10);
-    assert_eq!(FlatClient::of(&nodes, "2").ask(&format!("DEL {}", KEYS.join(" "))), "5");
+    assert_eq!(nodes.connect("2").ask(&format!("DEL {}", KEYS.join(" "))), ":5");
     until("the removal of all pages", || removed() >= stored);
     assert_eq!(total(&nodes, &FOUR, "dynamo_pages_lost_total"), 0);
 }
@@ -172,30 +107,25 @@ fn every_node_reads_them_and_del_frees_their_pages_with_chains() {
 }
 
 fn they_survive_an_absence_and_the_loss_of_each_disk(replication: &str) {
-    let mut nodes = started(&THREE, replication);
-    add(&mut FlatClient::of(&nodes, "1"), 0..ELEMENTS / 2);
+    let mut nodes = LocalNodes::new(&THREE, replication).started();
+    add(&mut nodes.connect("1"), 0..ELEMENTS / 2);
     nodes.kill("3");
-    add(&mut FlatClient::of(&nodes, "1"), ELEMENTS / 2..ELEMENTS - 1);
+    add(&mut nodes.connect("1"), ELEMENTS / 2..ELEMENTS - 1);
     // The pages of the last write travel with its record, and so do not count as copied.
-    add(&mut FlatClient::of(&nodes, "1"), ELEMENTS - 1..ELEMENTS);
+    add(&mut nodes.connect("1"), ELEMENTS - 1..ELEMENTS);
     // Node 3 lacks half of the pages when it becomes necessary for a quorum.
     nodes.start("3");
-    until("node 3", || {
-        let port = nodes.client_port("3");
-        TcpStream::connect(("127.0.0.1", port)).is_ok()
-            && FlatClient::at(port).call("PING", &[]).is_ok()
-    });
+    until("node 3", || nodes.connect("3").ask("PING") == "+PONG");
     nodes.kill("1");
     check_all(&nodes, "3");
     nodes.start("1");
-    wait_in_sync(&nodes);
+    nodes.wait_in_sync();
 
     // In the end, every page is a copy that catch-up has made.
     for id in THREE {
-        nodes.kill(id);
-        fs::remove_dir_all(nodes.dir.path().join("data").join(id)).unwrap();
+        nodes.wipe(id);
         nodes.start(id);
-        wait_in_sync(&nodes);
+        nodes.wait_in_sync();
         let copied = nodes.metric(id, "dynamo_pages_copied_bytes_total");
         assert!(copied >= KEYS.len() * COLLECTION_BYTES, "{id} is in sync after {copied} bytes");
         let pages = nodes.metric(id, "dynamo_pages_copied_total");
@@ -218,29 +148,29 @@ fn they_survive_an_absence_and_the_loss_of_each_disk_with_chains() {
 
 fn an_interrupted_rename_leaves_the_old_or_the_new_state(replication: &str) {
     const PARTS: usize = 8;
-    let mut nodes = started(&THREE, replication);
-    let (mut client, all) = (FlatClient::of(&nodes, "1"), elements(0..PARTS * 100));
-    all.chunks(100).for_each(|part| drop(client.call("RPUSH old", part).unwrap()));
-    client.ask("RPUSH new before");
-    wait_in_sync(&nodes);
+    let mut nodes = LocalNodes::new(&THREE, replication).started();
+    let (mut client, all) = (nodes.connect("1"), elements(0..PARTS * 100));
+    all.chunks(100).for_each(|part| drop(call(&mut client, "RPUSH old", part)));
+    client.ok("RPUSH new before");
+    nodes.wait_in_sync();
 
     // The draft has a dozen pieces. Its node is killed when a replica has received two or three.
     let received = || nodes.metric("2", "dynamo_bridge_received_bytes_total");
     let before = received();
-    client.send("RENAME old new", &[]);
+    client.send(&["RENAME", "old", "new"]).unwrap();
     until("the first pieces", || received() > before + (1 << 20));
     nodes.kill("1");
 
-    let mut client = FlatClient::of(&nodes, "2");
-    let mut read = |key| client.call(&format!("LRANGE {key} 0 -1"), &[]).unwrap();
+    let mut client = nodes.connect("2");
+    let mut read = |key| client.lines(&format!("LRANGE {key} 0 -1"));
     let (old, new) = (read("old"), read("new"));
     println!("the rename took effect: {}", old.is_empty());
     if old.is_empty() {
         assert!(new == all, "the new key has {} elements", new.len());
     } else {
         assert!(old == all && new == ["before"], "{} and {} elements", old.len(), new.len());
-        assert_eq!(client.ask("RENAME old new"), "OK");
-        assert!(client.call("LRANGE new 0 -1", &[]).unwrap() == all);
+        assert_eq!(client.ask("RENAME old new"), "+OK");
+        assert!(client.lines("LRANGE new 0 -1") == all);
     }
 }
 
@@ -258,63 +188,66 @@ fn an_interrupted_rename_leaves_the_old_or_the_new_state_with_chains() {
 fn a_reply_result_or_element_above_its_limit_is_refused_without_an_effect() {
     // One command may use 16 MiB, and the list has 20 MB.
     let limits = "[limits]\nvalue_bytes = \"64KiB\"\nclient_output_bytes = \"1MiB\"";
-    let node = OneNode::configure(limits).start();
-    let mut client = FlatClient::at(node.port);
+    let node = LocalNodes::single(limits);
+    let mut client = node.connect("1");
     let part = vec!["x".repeat(50_000); 10];
-    (0..40).for_each(|_| drop(client.call("RPUSH list", &part).unwrap()));
-    client.ask("RPUSH result before");
+    (0..40).for_each(|_| drop(call(&mut client, "RPUSH list", &part)));
+    client.ok("RPUSH result before");
 
     for command in ["LRANGE list 0 -1", "LPOP list 400", "SORT list ALPHA STORE result"] {
-        let error = client.call(command, &[]).map(|reply| reply.len()).unwrap_err();
+        let error = client.ask(command);
         let names_limit = error.contains("16777216") && error.contains("client_output_bytes");
-        assert!(error.starts_with("ERR") && names_limit, "{command}: {error}");
+        assert!(error.starts_with("-ERR") && names_limit, "{command}: {error:.200}");
     }
     let script = "redis.call('LPOP',KEYS[1])redis.call('RPUSH',KEYS[1],('x'):rep(65537))";
-    let error = client.call(&format!("EVAL {script} 1 list"), &[]).unwrap_err();
-    assert!(error.contains("65536") && error.contains("limits.value_bytes"), "{error}");
-    let error = FlatClient::at(node.port).call("RPUSH list", &["x".repeat(65_537)]).unwrap_err();
-    assert!(error.contains("65536"), "{error}");
+    let error = client.ask(&format!("EVAL {script} 1 list"));
+    assert!(
+        error.starts_with('-') && error.contains("65536") && error.contains("limits.value_bytes"),
+        "{error}"
+    );
+    let error = node.connect("1").ask(&format!("RPUSH list {}", "x".repeat(65_537)));
+    assert!(error.starts_with('-') && error.contains("65536"), "{error}");
 
-    assert_eq!([client.ask("LLEN list"), client.ask("LRANGE result 0 -1")], ["400", "before"]);
-    assert!(client.call("LRANGE list 390 -1", &[]).unwrap() == part);
+    assert_eq!([client.ask("LLEN list"), client.ask("LRANGE result 0 -1")], [":400", "before"]);
+    assert!(client.lines("LRANGE list 390 -1") == part);
 }
 
 #[test]
 fn one_command_may_add_more_than_a_message_holds() {
-    let nodes = started(&THREE, "quorum");
-    let mut client = FlatClient::of(&nodes, "1");
-    assert_eq!(client.call("RPUSH list", &elements(0..400)).unwrap(), ["400"]);
-    assert!(FlatClient::of(&nodes, "2").ask("LINDEX list 399") == element(399));
+    let nodes = LocalNodes::new(&THREE, "quorum").started();
+    let mut client = nodes.connect("1");
+    assert_eq!(call(&mut client, "RPUSH list", &elements(0..400)), [":400"]);
+    assert!(nodes.connect("2").ask("LINDEX list 399") == element(399));
 }
 
 #[test]
 fn fields_of_a_paged_hash_expire_across_a_restart() {
-    let mut nodes = started(&THREE, "quorum");
-    let mut client = FlatClient::of(&nodes, "1");
-    client.call("HSET hash", &pairs(0..ELEMENTS)).unwrap();
-    assert_eq!(client.ask("HPEXPIREAT hash 4102444800000 FIELDS 2 0 none"), "1 -2");
-    assert_eq!(client.ask("HPEXPIRE hash 300 FIELDS 3 1 2 3"), "1 1 1");
+    let mut nodes = LocalNodes::new(&THREE, "quorum").started();
+    let mut client = nodes.connect("1");
+    call(&mut client, "HSET hash", &pairs(0..ELEMENTS));
+    assert_eq!(client.ask("HPEXPIREAT hash 4102444800000 FIELDS 2 0 none"), ":1 :-2");
+    assert_eq!(client.ask("HPEXPIRE hash 300 FIELDS 3 1 2 3"), ":1 :1 :1");
     THREE.iter().for_each(|id| nodes.kill(id));
     THREE.iter().for_each(|id| nodes.start(id));
-    wait_in_sync(&nodes);
+    nodes.wait_in_sync();
 
-    let mut client = FlatClient::of(&nodes, "2");
-    until("the expiry", || client.ask("HLEN hash") == (ELEMENTS - 3).to_string());
-    assert_eq!(client.ask("HPEXPIRETIME hash FIELDS 3 0 1 4"), "4102444800000 -2 -1");
-    assert!(client.call("HMGET hash 0 1", &[]).unwrap() == [element(0), "nil".to_owned()]);
+    let mut client = nodes.connect("2");
+    until("the expiry", || client.ask("HLEN hash") == format!(":{}", ELEMENTS - 3));
+    assert_eq!(client.ask("HPEXPIRETIME hash FIELDS 3 0 1 4"), ":4102444800000 :-2 :-1");
+    assert!(client.lines("HMGET hash 0 1") == [element(0), NIL.to_owned()]);
     let rest = Vec::from_iter((0..ELEMENTS).map(|number| number.to_string()));
-    client.call(&format!("HPEXPIRE hash 50 FIELDS {ELEMENTS}"), &rest).unwrap();
-    until("the expiry of the last field", || client.ask("EXISTS hash") == "0");
+    call(&mut client, &format!("HPEXPIRE hash 50 FIELDS {ELEMENTS}"), &rest);
+    until("the expiry of the last field", || client.ask("EXISTS hash") == ":0");
 }
 
 #[test]
 fn a_diagram_shows_that_a_command_continues_as_a_transaction() {
-    let nodes = started(&THREE, "quorum");
+    let nodes = LocalNodes::new(&THREE, "quorum").started();
     // The coordinator answers another node, or its own.
     for id in THREE {
-        let mut client = FlatClient::of(&nodes, id);
-        client.ask("DYNAMO FLOW ON");
-        client.call("RPUSH list", &elements(0..ELEMENTS)).unwrap();
+        let mut client = nodes.connect(id);
+        client.ok("DYNAMO FLOW ON");
+        call(&mut client, "RPUSH list", &elements(0..ELEMENTS));
         let request = format!("flow --request {}", client.ask("DYNAMO LAST"));
         nodes.until(&request, |diagram| diagram.contains("continues as a transaction"));
     }

@@ -1,23 +1,12 @@
 //! In a ring of more than eight nodes, messages and wake-ups go only to the nodes that need them.
 
-use crate::{nodes::LocalNodes, one_node::until, resp_connection::RespConnection};
+use crate::support::{LocalNodes, until};
 use std::time::{Duration, Instant};
 
 const IDS: [&str; 12] = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12"];
 /// Without a wake-up, a blocked client waits a second for its node's next poll.
 const LATE: Duration = Duration::from_millis(500);
 const ROUNDS_PER_LATE_ROUND: usize = 40;
-
-fn started() -> LocalNodes {
-    let mut nodes = LocalNodes::new(&IDS, "quorum");
-    IDS.iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
-    nodes
-}
-
-fn connect(nodes: &LocalNodes, id: &str) -> RespConnection {
-    RespConnection::to(nodes.client_port(id))
-}
 
 /// Repeats `round` until the nodes `ids` send fewer than `frames` per round, and few rounds are late.
 ///
@@ -48,10 +37,10 @@ fn until_cheap(nodes: &LocalNodes, ids: &[&str], frames: usize, mut round: impl 
 
 #[test]
 fn a_message_goes_only_to_nodes_with_subscribers_and_misses_no_new_one() {
-    let mut nodes = started();
-    let mut publisher = connect(&nodes, "1");
+    let mut nodes = LocalNodes::new(&IDS, "quorum").started();
+    let mut publisher = nodes.connect("1");
     for _ in 0..2 {
-        let mut subscriber = connect(&nodes, "7");
+        let mut subscriber = nodes.connect("7");
         subscriber.ok("SUBSCRIBE first");
         until("the nodes answer each other", || publisher.ask("PUBSUB CHANNELS") != "*0");
         until_cheap(&nodes, &["1"], 1, |_| assert_eq!(publisher.ask("PUBLISH other m"), ":0"));
@@ -65,18 +54,18 @@ fn a_message_goes_only_to_nodes_with_subscribers_and_misses_no_new_one() {
         assert_eq!(subscriber.receive().unwrap().pop().unwrap(), b"matched");
         nodes.kill("7");
         nodes.start("7");
-        nodes.run("status --wait 120s").unwrap();
+        nodes.wait_in_sync();
     }
 }
 
 #[test]
 fn a_blocked_client_is_woken_by_the_replicas_of_its_key() {
-    let nodes = started();
-    let (mut pusher, mut popper) = (connect(&nodes, "1"), connect(&nodes, "7"));
+    let nodes = LocalNodes::new(&IDS, "quorum").started();
+    let (mut pusher, mut popper) = (nodes.connect("1"), nodes.connect("7"));
     let mut pop = |round| {
         let queue = format!("queue{round}");
-        popper.send(&[b"BLPOP", queue.as_bytes(), b"0"]).unwrap();
-        let mut observer = connect(&nodes, "7");
+        popper.send(&["BLPOP", &queue, "0"]).unwrap();
+        let mut observer = nodes.connect("7");
         while !observer.ask("INFO clients").contains("blocked_clients:1") {}
         pusher.ok(&format!("RPUSH {queue} {round}"));
         assert_eq!(popper.receive().unwrap().pop().unwrap(), format!("{round}").as_bytes());

@@ -1,9 +1,8 @@
 //! Wrong files, wide permissions and mistyped names do no harm, and are reported.
 
 use crate::{
-    nodes::LocalNodes,
-    one_node::until,
-    ring_changes::{client, refused, started},
+    ring_changes::{refused, started},
+    support::{LocalNodes, until},
 };
 use std::{fs, io::Write, process::Stdio};
 
@@ -23,7 +22,7 @@ fn no_subcommand_replaces_a_file_of_another_kind() {
 #[test]
 fn restore_reads_a_pipe_and_counts_expired_keys_apart() {
     let nodes = started(&["1"], "replicas = 1");
-    let mut client = client(&nodes, "1");
+    let mut client = nodes.client("1");
     client.ok("SET lasting 1");
     until("a backup has both keys", || {
         client.ok("SET brief 1 PX 1500");
@@ -50,7 +49,7 @@ fn a_users_file_that_is_written_slowly_revives_nobody() {
     nodes.edit(|text| format!("replicas = 1\nusers = \"users.acl\"\n{text}"));
     write(&["app", "former", "last"]);
     nodes.start("1");
-    let mut admin = client(&nodes, "1");
+    let mut admin = nodes.client("1");
     admin.ok("ACL DELUSER former");
     write(&[]);
     nodes.until("status", |it| it.contains("the users file has become empty"));
@@ -77,7 +76,7 @@ fn usual_rules_allow_no_administration() {
     for rules in
         ["+@read", "+@read +@write", "+@all -@admin", "+@all -@dangerous", "+dynamo -@dangerous"]
     {
-        let mut user = client(&nodes, "1");
+        let mut user = nodes.client("1");
         user.ok(&format!("ACL SETUSER app reset on >secret ~* &* {rules}"));
         user.ok("AUTH app secret");
         for command in administration {
@@ -86,7 +85,7 @@ fn usual_rules_allow_no_administration() {
         }
         assert!(!user.ask("DYNAMO EXISTS counter/a").starts_with("-NOPERM"), "{rules}");
     }
-    let mut user = client(&nodes, "1");
+    let mut user = nodes.client("1");
     user.ok("ACL SETUSER app +dynamo");
     user.ok("AUTH app secret");
     assert!(user.ask("DYNAMO SNAPSHOT x").starts_with("-NOPERM"));
@@ -95,9 +94,9 @@ fn usual_rules_allow_no_administration() {
 #[test]
 fn no_client_publishes_a_sentinel_event() {
     let nodes = started(&["1"], "replicas = 1");
-    let mut listener = client(&nodes, "1");
+    let mut listener = nodes.client("1");
     listener.ok("PSUBSCRIBE *");
-    let mut user = client(&nodes, "1");
+    let mut user = nodes.client("1");
     user.ok("MULTI");
     user.ok("PUBLISH +switch-master x");
     for command in ["EXEC", "PUBLISH -sdown x", "EVAL redis.call('PUBLISH','+switch-master','x') 0"]

@@ -1,7 +1,7 @@
 //! The documented recovery of a cluster in which every node has found its store damaged, renamed
 //! it, and started empty.
 
-use crate::nodes::LocalNodes;
+use crate::support::LocalNodes;
 use simpledynamo_actors::storage::damaged_stores;
 use std::fs;
 
@@ -13,9 +13,7 @@ fn at_all(status: &str, text: &str) -> bool {
 
 /// Returns three stopped nodes, each of which has set its store aside.
 fn with_set_aside_stores(replication: &str) -> LocalNodes {
-    let mut nodes = LocalNodes::new(&IDS, replication);
-    IDS.into_iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
+    let mut nodes = LocalNodes::new(&IDS, replication).started();
     nodes.run("set greeting hello").unwrap();
     assert!(nodes.run("restore-store 1").unwrap_err().contains("no set-aside store"));
     IDS.iter().for_each(|id| nodes.kill(id));
@@ -36,11 +34,22 @@ fn accept_loss_skips_a_set_aside_store_only_if_it_is_moved_away_or_with_force() 
     assert!(nodes.run("accept-loss 1 --force").unwrap().contains("will vote"));
     assert!(nodes.run("accept-loss 1").unwrap().contains("nothing to accept"));
 
-    let dir = nodes.dir.path().join("data/2");
+    let dir = nodes.path("data/2");
     let [store] = damaged_stores(&dir).try_into().unwrap();
-    fs::rename(dir.join(&store), nodes.dir.path().join(&store)).unwrap();
+    fs::rename(dir.join(&store), nodes.path(&store)).unwrap();
     // The next check finds the other nodes stopped.
     assert!(nodes.run("accept-loss 2").unwrap_err().contains("do not report whether they vote"));
+}
+
+/// Lets two of the three restored nodes vote. Returns the status once all are in sync.
+pub(crate) fn accept_losses(nodes: &mut LocalNodes) -> String {
+    for id in ["1", "2"] {
+        nodes.until("status --json", |it| at_all(it, "\"phase\"") && !it.contains("starting"));
+        nodes.kill(id);
+        nodes.until(&format!("accept-loss {id}"), |it| it.contains("will vote"));
+        nodes.start(id);
+    }
+    nodes.wait_in_sync()
 }
 
 fn set_aside_stores_are_reported_and_restored(replication: &str) {
@@ -54,15 +63,7 @@ fn set_aside_stores_are_reported_and_restored(replication: &str) {
         nodes.run(&format!("restore-store {id}")).unwrap();
         nodes.start(id);
     }
-    for id in ["1", "2"] {
-        nodes.until("status --json", |it| {
-            it.matches("\"phase\"").count() == IDS.len() && !it.contains("starting")
-        });
-        nodes.kill(id);
-        nodes.until(&format!("accept-loss {id}"), |it| it.contains("will vote"));
-        nodes.start(id);
-    }
-    let status = nodes.run("status --wait 120s").unwrap();
+    let status = accept_losses(&mut nodes);
     assert!(at_all(&status, "set aside") && !status.contains("accept-loss"), "{status}");
     assert_eq!(nodes.run("get greeting").unwrap().trim_end(), "hello");
     nodes.kill("3");

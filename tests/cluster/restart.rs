@@ -1,8 +1,8 @@
 //! Rolling restarts: `/in-sync`, `status --check --safe-to-stop` and `restart`.
 
 use crate::{
-    one_node::until,
-    ring_changes::{check_keys, client, refused, started, write_keys},
+    ring_changes::{check_keys, refused, started, write_keys},
+    support::until,
 };
 use nix::sys::signal::Signal;
 use std::{
@@ -19,11 +19,11 @@ fn a_node_stops_only_while_the_others_are_in_sync() {
     for id in ["2", "3"] {
         nodes.wipe(id);
         nodes.run(&format!("start {id} --no-wait")).unwrap();
-        until("the node is in sync", || nodes.get_with(id, "/in-sync", "").0 == 200);
+        until("the node is in sync", || nodes.get_with(id, "/in-sync", "").unwrap().0 == 200);
         assert!(nodes.get(id, "/status").contains("\"phase\":\"serving\""));
     }
     nodes.until("status --check --safe-to-stop", |it| it == "safe to stop\n");
-    assert_eq!(nodes.output("status --check --safe-to-stop 2 3").0, Some(1));
+    assert_eq!(nodes.output("status --check --safe-to-stop 2 3").0, 1);
 
     let pids = || ["2", "3"].map(|id| fs::read(nodes.path(&format!("data/{id}/pid"))).unwrap());
     let before = pids();
@@ -35,7 +35,7 @@ fn a_node_stops_only_while_the_others_are_in_sync() {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
-            let mut client = client(&nodes, "1");
+            let mut client = nodes.client("1");
             for count in (1..).take_while(|_| !is_done.load(Relaxed)) {
                 assert_eq!(client.ask("INCR count"), format!(":{count}"));
             }

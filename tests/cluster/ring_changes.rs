@@ -1,61 +1,33 @@
 //! The ring grows and shrinks by `dynamo ring`, and the configuration file only gives seeds.
 
-use crate::{
-    nodes::LocalNodes,
-    one_node::{run_in, until},
-    resp_connection::RespConnection,
-    support::free_ports,
-};
+use crate::support::{LocalNodes, RespConnection, free_ports, run_in, until};
 use serde_json::Value;
-use std::{
-    fs,
-    io::{BufRead, BufReader},
-    process::Stdio,
-};
+use std::fs;
 
 pub(crate) const KEYS: usize = 300;
 
-pub(crate) fn client(nodes: &LocalNodes, id: &str) -> RespConnection {
-    let mut connection = None;
-    until("the node serves", || {
-        connection = RespConnection::try_to(nodes.client_port(id)).ok();
-        let reply = connection.as_mut().and_then(|it| it.try_call(&[b"GET", b"-"]).ok());
-        reply.is_some_and(|reply| reply == [b"$-1"])
-    });
-    connection.unwrap()
-}
-
 pub(crate) fn write_keys(nodes: &LocalNodes, id: &str, round: usize) {
-    let mut client = client(nodes, id);
+    let mut client = nodes.client(id);
     (0..KEYS).for_each(|n| client.ok(&format!("SET key:{n} {round}-{n}")));
 }
 
 #[track_caller]
 pub(crate) fn check_keys(nodes: &LocalNodes, id: &str, round: usize) {
-    let mut client = client(nodes, id);
+    let mut client = nodes.client(id);
     for n in 0..KEYS {
         assert_eq!(client.ask(&format!("GET key:{n}")), format!("{round}-{n}"));
     }
 }
 
 pub(crate) fn started(ids: &[&'static str], head: &str) -> LocalNodes {
-    started_with(ids, "quorum", head)
-}
-
-pub(crate) fn started_with(ids: &[&'static str], replication: &str, head: &str) -> LocalNodes {
-    let mut nodes = LocalNodes::new(ids, replication);
-    let file = nodes.dir.path().join("cluster.toml");
-    fs::write(&file, format!("{head}\n{}", fs::read_to_string(&file).unwrap())).unwrap();
-    ids.iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
-    nodes
+    LocalNodes::configure(ids, &format!("replication = \"quorum\"\n{head}")).started()
 }
 
 /// Starts a node that the file does not list, and returns its options.
 pub(crate) fn join(nodes: &mut LocalNodes, id: &'static str) -> String {
     let options = format!("--join {}", nodes.new_addresses(id));
     nodes.start_with(id, &options);
-    client(nodes, id);
+    nodes.client(id);
     options
 }
 
@@ -112,8 +84,7 @@ fn one_node_grows_to_three_and_is_replaced_with_the_original_file() {
     assert_eq!(nodes.run("get key:7").unwrap(), "1-7\n");
 
     // An emptied node must not found a cluster of its own.
-    nodes.kill("3");
-    fs::remove_dir_all(nodes.dir.path().join("data/3")).unwrap();
+    nodes.wipe("3");
     nodes.run("ring export all.toml").unwrap();
     nodes.start_with("3", "--config all.toml --data-dir elsewhere");
     nodes.run("status --wait 120s --config all.toml --data-dir none").unwrap();
@@ -142,10 +113,10 @@ fn a_removed_node_waits_for_its_clients_and_an_absent_one_finds_out() {
     write_keys(&nodes, "1", 0);
     // This node misses every map, and has no neighboring directory to read one from.
     nodes.kill("5");
-    let [data, apart] = ["data", "apart"].map(|dir| nodes.dir.path().join(dir));
+    let [data, apart] = ["data", "apart"].map(|dir| nodes.path(dir));
     fs::create_dir(&apart).unwrap();
     fs::rename(data.join("5"), apart.join("5")).unwrap();
-    let last_client = client(&nodes, "1");
+    let last_client = nodes.client("1");
     nodes.run("ring remove 1 5 --yes").unwrap();
     nodes.until("ring status", |it| it.contains("client connections (1)") && !it.contains("\n5 "));
     refused(&nodes, "ring remove 2 --yes", "first add a node");
@@ -190,36 +161,32 @@ fn refused_requests_change_nothing() {
     }
     assert!(nodes.run("ring replicas 1 --dry-run").unwrap().contains("100.0 -> 33."));
 
-    let mut client = client(&nodes, "1");
+    let mut client = nodes.client("1");
     client.ok("ACL SETUSER watcher on >pw +@all -@admin");
     client.ok("AUTH watcher pw");
     client.ok("DYNAMO RING STATUS");
     assert!(client.ask("DYNAMO RING REPLICAS 1").starts_with("-NOPERM"));
 
     // The file lists a new node too early.
-    let file = nodes.dir.path().join("cluster.toml");
-    let words = Vec::from_iter(addresses.split(' '));
-    let fields = words.chunks(2).map(|it| format!("{} = \"{}\"\n", &it[0][2..], it[1]));
-    let table = format!("[[node]]\nid = 4\n{}", String::from_iter(fields));
-    fs::write(&file, fs::read_to_string(&file).unwrap() + &table).unwrap();
+    nodes.add_table("4");
     refused(&nodes, "start 4", "must start with --join");
     nodes.kill("3");
     refused(&nodes, "node 3", "add node 4");
     assert_eq!(status(&nodes)["epoch"], 0);
-    assert!(["data/4", "other"].iter().all(|dir| !nodes.dir.path().join(dir).exists()));
+    assert!(["data/4", "other"].iter().all(|dir| !nodes.path(dir).exists()));
 
     // After the first change, the edited file is valid also for the node that has missed it.
     nodes.start_with("4", "--join");
-    self::client(&nodes, "4");
+    nodes.client("4");
     nodes.start("3");
-    self::client(&nodes, "3");
+    nodes.client("3");
 }
 
 #[test]
 fn scripts_databases_and_large_collections_move_without_keyspace_events() {
     const LIST_BYTES: usize = 1 << 20;
     let mut nodes = started(&["1", "2", "3"], "");
-    let mut writer = client(&nodes, "1");
+    let mut writer = nodes.client("1");
     let load = |n| writer.ask(&format!("SCRIPT LOAD return({n})"));
     let digests = Vec::from_iter((0..20).map(load));
     writer.ok("SELECT 1");
@@ -227,7 +194,7 @@ fn scripts_databases_and_large_collections_move_without_keyspace_events() {
     writer.fill("RPUSH list", LIST_BYTES / 128, |n| format!("{n:0128}"));
     writer.ok("CONFIG SET notify-keyspace-events EA");
     drop(writer);
-    let mut subscriber = client(&nodes, "2");
+    let mut subscriber = nodes.client("2");
     subscriber.ok("PSUBSCRIBE __keyevent@*");
 
     join(&mut nodes, "4");
@@ -236,7 +203,7 @@ fn scripts_databases_and_large_collections_move_without_keyspace_events() {
     assert!(nodes.metric("4", "dynamo_ring_copied_bytes_total") > LIST_BYTES);
     nodes.kill("3");
 
-    let mut reader = client(&nodes, "4");
+    let mut reader = nodes.client("4");
     for (n, digest) in digests.iter().enumerate() {
         assert_eq!(reader.ask(&format!("EVALSHA {digest} 0")), format!(":{n}"));
     }
@@ -244,7 +211,7 @@ fn scripts_databases_and_large_collections_move_without_keyspace_events() {
     reader.ok("SELECT 1");
     assert_eq!(reader.ask("DBSIZE"), format!(":{}", KEYS + 1));
     assert_eq!(reader.lines("LRANGE list 0 -1").len(), LIST_BYTES / 128);
-    client(&nodes, "2").ok("SET first v");
+    nodes.client("2").ok("SET first v");
     assert_eq!(subscriber.receive().unwrap().pop().unwrap(), b"first");
 }
 
@@ -254,9 +221,9 @@ fn a_new_address_enters_the_map_and_outlives_a_restart_of_the_peers() {
     let mut nodes = started(&FOUNDERS, "");
     join(&mut nodes, "4");
     change(&nodes, "add 4");
-    let identity = fs::read_to_string(nodes.dir.path().join("data/4/identity.toml")).unwrap();
+    let identity = nodes.read("data/4/identity.toml");
     let store = identity.lines().find_map(|line| line.strip_prefix("store = ")).unwrap();
-    let mut operator = client(&nodes, "1");
+    let mut operator = nodes.client("1");
     let mut is_refused = |store: &str| {
         let request = format!("DYNAMO RING JOIN 4 {store} 127.0.0.1:1 127.0.0.1:2 127.0.0.1:3");
         operator.ask(&format!("{request} DRYRUN")).contains("belongs to the node at")
@@ -272,7 +239,7 @@ fn a_new_address_enters_the_map_and_outlives_a_restart_of_the_peers() {
     ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
     ["1", "2", "3", "4"].iter().for_each(|id| nodes.start(id));
     nodes.until("status", |text| text.contains("healthy: ") && text.contains("4 of 4 nodes"));
-    client(&nodes, "4");
+    nodes.client("4");
 }
 
 #[test]
@@ -282,7 +249,7 @@ fn a_moved_node_does_not_join_a_new_cluster_with_the_same_file() {
     join(&mut nodes, "4");
     ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
     FOUNDERS.iter().for_each(|id| nodes.start_with(id, "--data-dir successor"));
-    let mut operator = client(&nodes, "1");
+    let mut operator = nodes.client("1");
     let mut connections = || {
         let stats = operator.ask("INFO stats");
         let count = stats.lines().find_map(|it| it.strip_prefix("total_connections_received:"));
@@ -297,17 +264,15 @@ fn a_moved_node_does_not_join_a_new_cluster_with_the_same_file() {
 
 #[test]
 fn a_removal_is_awaited_although_the_change_is_paused() {
-    let nodes = started(&["1", "2", "3", "4"], "");
+    let mut nodes = started(&["1", "2", "3", "4"], "");
     write_keys(&nodes, "1", 0);
     for line in ["rate 64KiB", "weight 4 0", "pause --wait", "rate 1GiB"] {
         nodes.run(&format!("ring {line} --yes")).unwrap();
     }
-    let mut command = nodes.command("ring remove 4 --yes --wait");
-    let mut removal = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut progress = BufReader::new(removal.stderr.take().unwrap()).lines();
-    let has_waited = progress.any(|line| line.unwrap().contains("run `ring resume`"));
+    nodes.spawn("removal", &mut nodes.command("ring remove 4 --yes --wait"));
+    nodes.await_log("removal", "run `ring resume`");
     nodes.run("ring resume --yes").unwrap();
-    assert!(removal.wait().unwrap().success() && has_waited);
+    assert_eq!(nodes.exit_code("removal"), Some(0));
     assert_eq!(ids(&status(&nodes)["nodes"]), [1, 2, 3]);
 }
 
@@ -316,13 +281,11 @@ fn a_starting_node_does_not_prevent_the_removal_of_the_node_that_it_waits_for() 
     let mut nodes = started(&["1", "2", "3"], "");
     write_keys(&nodes, "1", 0);
     join(&mut nodes, "4");
-    ["4", "3"].iter().for_each(|id| nodes.kill(id));
-    fs::remove_dir_all(nodes.dir.path().join("data/3")).unwrap();
+    nodes.kill("4");
+    nodes.wipe("3");
     nodes.start("3");
     until("the node refuses the request", || {
-        let connection = RespConnection::try_to(nodes.client_port("3"));
-        connection
-            .is_ok_and(|mut it| it.ask("DYNAMO RING REMOVE 4 DRYRUN").contains("3 is starting"))
+        nodes.connect("3").ask("DYNAMO RING REMOVE 4 DRYRUN").contains("3 is starting")
     });
     // The order of the nodes' answers varies.
     for _ in 0..20 {
@@ -365,7 +328,7 @@ fn a_node_joins_an_encrypted_ring_with_a_new_certificate() {
     };
     let mut nodes = started(&["1"], &format!("replicas = 1\n{}", tls("tls")));
     nodes.run("set key value").unwrap();
-    let [file, newcomer] = ["cluster.toml", "newcomer.toml"].map(|it| nodes.dir.path().join(it));
+    let [file, newcomer] = ["cluster.toml", "newcomer.toml"].map(|it| nodes.path(it));
     let text = fs::read_to_string(file).unwrap().replace(&tls("tls"), &tls("tls-db-2"));
     fs::write(newcomer, text).unwrap();
     let addresses = nodes.new_addresses("2");
@@ -377,9 +340,7 @@ fn a_node_joins_an_encrypted_ring_with_a_new_certificate() {
 
 #[test]
 fn chains_add_replace_and_remove_nodes_but_keep_their_replicas() {
-    let mut nodes = LocalNodes::new(&["1", "2", "3"], "chain");
-    ["1", "2", "3"].iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
+    let mut nodes = LocalNodes::new(&["1", "2", "3"], "chain").started();
     write_keys(&nodes, "1", 0);
     join(&mut nodes, "4");
     change(&nodes, "add 4");
@@ -420,33 +381,30 @@ fn check_primaries(port: u16, nodes: usize) {
 #[test]
 fn with_slots_cluster_clients_find_the_coordinator_and_keys_survive_a_restore() {
     const IDS: [&str; 3] = ["1", "2", "3"];
-    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    let nodes = LocalNodes::new(&IDS, "quorum");
     let [port, ..] = IDS.map(|id| nodes.add_cluster_port(id));
-    let file = nodes.dir.path().join("cluster.toml");
-    let with_sha1 = fs::read_to_string(&file).unwrap();
-    fs::write(nodes.dir.path().join("sha1.toml"), &with_sha1).unwrap();
-    fs::write(&file, format!("placement = \"slots\"\n{with_sha1}")).unwrap();
-    IDS.iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
+    let with_sha1 = nodes.edit(|text| format!("placement = \"slots\"\n{text}"));
+    fs::write(nodes.path("sha1.toml"), &with_sha1).unwrap();
+    let mut nodes = nodes.started();
     write_keys(&nodes, "1", 0);
     check_primaries(port, 3);
     nodes.run("backup all.rdb --config sha1.toml").unwrap();
     let first_node = with_sha1.split_inclusive("[[node]]").take(2).collect::<String>();
     let partial = format!("replicas = 1\n{}", first_node.trim_end_matches("[[node]]"));
-    fs::write(nodes.dir.path().join("partial.toml"), partial).unwrap();
+    fs::write(nodes.path("partial.toml"), partial).unwrap();
     refused(&nodes, "backup no.rdb --config partial.toml --data-dir none", "lacks nodes");
 
     let addresses = nodes.new_addresses("4");
     let options = format!("--join {addresses} --cluster 127.0.0.1:{}", free_ports(1)[0]);
     refused(&nodes, &format!("node 4 {options} --config sha1.toml"), "placement = \"slots\"");
     nodes.start_with("4", &options);
-    client(&nodes, "4");
+    nodes.client("4");
     change(&nodes, "add 4");
     check_primaries(port, 4);
 
     ["1", "2", "3", "4"].iter().for_each(|id| nodes.kill(id));
     refused(&nodes, "node 1 --config sha1.toml", "placement: slots -> sha1");
-    fs::remove_dir_all(nodes.dir.path().join("data")).unwrap();
+    fs::remove_dir_all(nodes.path("data")).unwrap();
     nodes.run("restore all.rdb --offline").unwrap();
     refused(&nodes, "node 1 --config sha1.toml", "placement: slots -> sha1");
     IDS.iter().for_each(|id| nodes.start(id));
@@ -459,7 +417,7 @@ fn plan_and_rate_count_pages() {
     let mut nodes = started(&["1"], "replicas = 1");
     write_keys(&nodes, "1", 0);
     let mut rng = simpledynamo_actors::harness::Rng::new(1, 1);
-    let mut writer = client(&nodes, "1");
+    let mut writer = nodes.client("1");
     for field in 0..192 {
         let value = Vec::from_iter((0..4_096).flat_map(|_| rng.any().to_le_bytes()));
         assert_eq!(writer.call(&[b"HSET", b"large", &[field], &value]), [b":1"]);
@@ -467,7 +425,7 @@ fn plan_and_rate_count_pages() {
     // The sizes must survive a restart.
     nodes.run("stop 1").unwrap();
     nodes.start("1");
-    client(&nodes, "1");
+    nodes.client("1");
     join(&mut nodes, "2");
     let plan: Value =
         serde_json::from_str(&nodes.run("ring add 2 --dry-run --json").unwrap()).unwrap();
@@ -475,7 +433,7 @@ fn plan_and_rate_count_pages() {
     change(&nodes, "rate 512KiB");
     let began = std::time::Instant::now();
     change(&nodes, "add 2");
-    assert_eq!(client(&nodes, "1").ask("DYNAMO WHERE large"), ":2");
+    assert_eq!(nodes.client("1").ask("DYNAMO WHERE large"), ":2");
     assert!((6 * MIB..9 * MIB).contains(&bytes), "{bytes}");
     assert!(began.elapsed().as_secs() >= 8, "the pages have exceeded the rate");
 }

@@ -1,11 +1,8 @@
 //! Users, pub/sub, tracking, blocking pops, discovery and backups in a cluster that grows and shrinks.
 
 use crate::{
-    nodes::LocalNodes,
-    one_node::{OneNode, until},
-    resp_connection::RespConnection,
     snapshot_backups::{Load, LoadGuard, check, start_and_fill},
-    support::free_ports,
+    support::{LocalNodes, RespConnection, free_ports, until},
 };
 use nix::sys::signal::Signal;
 use simpledynamo_protocol::backup::SnapshotRequest;
@@ -14,14 +11,6 @@ use std::{collections::BTreeSet, fs, thread};
 const FOUNDERS: [&str; 3] = ["1", "2", "3"];
 /// Enough keys that some are in ranges that move.
 const WATCHED: usize = 16;
-
-fn connect(nodes: &LocalNodes, id: &str) -> RespConnection {
-    RespConnection::to(nodes.client_port(id))
-}
-
-fn next_message(client: &mut RespConnection) -> Vec<String> {
-    client.receive().unwrap().into_iter().map(|part| String::from_utf8(part).unwrap()).collect()
-}
 
 /// Clients of one node that stay connected while the ring changes.
 struct Listeners {
@@ -36,7 +25,7 @@ struct Listeners {
 impl Listeners {
     fn at(nodes: &LocalNodes, id: &str) -> Listeners {
         let [mut subscriber, mut tracker, mut invalidated, popper] =
-            [id; 4].map(|id| connect(nodes, id));
+            [id; 4].map(|id| nodes.connect(id));
         subscriber.ok(&format!("SUBSCRIBE queue{id}"));
         tracker.ok(&format!("CLIENT TRACKING ON REDIRECT {}", &invalidated.ask("CLIENT ID")[1..]));
         invalidated.ok("SUBSCRIBE __redis__:invalidate");
@@ -47,26 +36,26 @@ impl Listeners {
     }
 
     fn wait(&mut self) {
-        self.popper.send(&[b"BLPOP", self.queue.as_bytes(), b"0"]).unwrap();
+        self.popper.send(&["BLPOP", &self.queue, "0"]).unwrap();
     }
 
     /// Checks that each client hears of what `writer` does at another node.
     fn check(&mut self, writer: &mut RespConnection) {
         let queue = self.queue.clone();
         writer.ok(&format!("PUBLISH {queue} hello"));
-        assert_eq!(next_message(&mut self.subscriber), ["message", &queue, "hello"]);
+        assert_eq!(self.subscriber.reply(), ["message", &queue, "hello"]);
         writer.ok(&format!("RPUSH {queue} job"));
-        assert_eq!(next_message(&mut self.popper), [&queue, "job"]);
+        assert_eq!(self.popper.reply(), [&queue, "job"]);
         self.wait();
         // A flush is correct too, but proves nothing about the feeds.
         until("an invalidation of each key", || {
             let mut cached = BTreeSet::from_iter((0..WATCHED).map(|key| format!("cached{key}")));
             cached.iter().for_each(|key| self.tracker.ok(&format!("GET {key}")));
-            self.invalidated.send(&[b"PING"]).unwrap();
-            while next_message(&mut self.invalidated)[0] != "pong" {}
+            self.invalidated.send(&["PING"]).unwrap();
+            while self.invalidated.reply()[0] != "pong" {}
             cached.iter().for_each(|key| writer.ok(&format!("SET {key} v")));
             while !cached.is_empty() {
-                let message = next_message(&mut self.invalidated);
+                let message = self.invalidated.reply();
                 if !message[2].starts_with("cached") {
                     return false;
                 }
@@ -77,9 +66,9 @@ impl Listeners {
     }
 }
 
-fn back_up(nodes: &LocalNodes, target: &OneNode, what: &str) {
+fn back_up(nodes: &LocalNodes, target: &LocalNodes, what: &str) {
     nodes.run("backup all.rdb").unwrap();
-    check(target, &fs::read(nodes.dir.path().join("all.rdb")).unwrap(), what);
+    check(target, &fs::read(nodes.path("all.rdb")).unwrap(), what);
 }
 
 fn is_at_rest(nodes: &LocalNodes) -> bool {
@@ -90,10 +79,15 @@ fn is_at_rest(nodes: &LocalNodes) -> bool {
 
 /// Makes a change. Takes backups and checks the listeners while it is slow, while it is fast, and
 /// after it.
-fn check_change(nodes: &LocalNodes, change: &str, target: &OneNode, listeners: &mut [Listeners]) {
+fn check_change(
+    nodes: &LocalNodes,
+    change: &str,
+    target: &LocalNodes,
+    listeners: &mut [Listeners],
+) {
     let mut check_all = |moment| {
         back_up(nodes, target, &format!("{change}, {moment}"));
-        let writers = ["4", "1"].map(|id| connect(nodes, id));
+        let writers = ["4", "1"].map(|id| nodes.connect(id));
         listeners.iter_mut().zip(writers).for_each(|(it, mut writer)| it.check(&mut writer));
     };
     nodes.run("ring rate 64KiB --yes").unwrap();
@@ -108,19 +102,19 @@ fn check_change(nodes: &LocalNodes, change: &str, target: &OneNode, listeners: &
 
 /// A revocation at one node holds at another one that is paused meanwhile.
 fn check_revocation(nodes: &LocalNodes, writer: &str, paused: &str) {
-    connect(nodes, writer).ok("ACL SETUSER app on >secret ~* +@all");
-    assert_eq!(connect(nodes, paused).ask("AUTH app secret"), "+OK");
-    let mut client = connect(nodes, paused);
+    nodes.connect(writer).ok("ACL SETUSER app on >secret ~* +@all");
+    assert_eq!(nodes.connect(paused).ask("AUTH app secret"), "+OK");
+    let mut client = nodes.connect(paused);
     nodes.signal(paused, Signal::SIGSTOP);
-    connect(nodes, writer).ok("ACL SETUSER app off");
-    client.send(&[b"AUTH", b"app", b"secret"]).unwrap();
+    nodes.connect(writer).ok("ACL SETUSER app off");
+    client.send(&["AUTH", "app", "secret"]).unwrap();
     nodes.signal(paused, Signal::SIGCONT);
-    assert!(next_message(&mut client)[0].starts_with("-WRONGPASS"));
+    assert!(client.reply()[0].starts_with("-WRONGPASS"));
 }
 
 /// The ids of the other nodes that a node names as Sentinels.
 fn sentinels(nodes: &LocalNodes, id: &str) -> Vec<String> {
-    let fields = connect(nodes, id).lines("SENTINEL SENTINELS any");
+    let fields = nodes.connect(id).lines("SENTINEL SENTINELS any");
     let mut ids =
         Vec::from_iter(fields.chunks(2).filter(|it| it[0] == "name").map(|it| it[1].clone()));
     ids.sort();
@@ -129,19 +123,17 @@ fn sentinels(nodes: &LocalNodes, id: &str) -> Vec<String> {
 
 #[test]
 fn features_keep_working_while_the_ring_grows_and_shrinks() {
-    let (mut nodes, target) =
-        (LocalNodes::new(&FOUNDERS, "quorum"), OneNode::configure("").start());
+    let (mut nodes, target) = (LocalNodes::new(&FOUNDERS, "quorum"), LocalNodes::single(""));
     let mut cluster_ports = Vec::from(FOUNDERS.map(|id| nodes.add_cluster_port(id)));
     start_and_fill(&mut nodes, &FOUNDERS);
-    connect(&nodes, "1").ok("ACL SETUSER early on >secret ~* +@all");
+    nodes.connect("1").ok("ACL SETUSER early on >secret ~* +@all");
     let mut listeners = vec![Listeners::at(&nodes, "1")];
 
     let (addresses, port) = (nodes.new_addresses("4"), free_ports(1)[0]);
     nodes.start_with("4", &format!("--join {addresses} --cluster 127.0.0.1:{port}"));
     cluster_ports.push(port);
     until("the newcomer's first login", || {
-        let Ok(mut client) = RespConnection::try_to(nodes.client_port("4")) else { return false };
-        let reply = client.ask("AUTH early secret");
+        let reply = nodes.connect("4").ask("AUTH early secret");
         assert!(reply == "+OK" || reply.starts_with("-NOQUORUM"), "{reply}");
         reply == "+OK"
     });
@@ -150,16 +142,16 @@ fn features_keep_working_while_the_ring_grows_and_shrinks() {
     assert_eq!(sentinels(&nodes, "1"), ["2", "3", "4"]);
     // A node does not count the clients of a peer that is slow to answer, although they are killed.
     until("the kill of a newcomer's client", || {
-        let mut client = connect(&nodes, "4");
+        let mut client = nodes.connect("4");
         let kill = format!("CLIENT KILL ID {}", &client.ask("CLIENT ID")[1..]);
-        connect(&nodes, "2").ask(&kill) == ":1" && client.receive().is_err()
+        nodes.connect("2").ask(&kill) == ":1" && client.receive().is_err()
     });
     let old_backup = postcard::to_allocvec(&SnapshotRequest::Take(Vec::new())).unwrap();
-    let refusal = connect(&nodes, "1").call(&[b"DYNAMO", b"SNAPSHOT", &old_backup]);
+    let refusal = nodes.connect("1").call(&[b"DYNAMO", b"SNAPSHOT", &old_backup]);
     assert!(String::from_utf8_lossy(&refusal[0]).contains("too old"));
     check_revocation(&nodes, "1", "4");
 
-    let mut sentinel_client = connect(&nodes, "2");
+    let mut sentinel_client = nodes.connect("2");
     let (load, ports) = (&Load::default(), &["1", "3", "4"].map(|id| nodes.client_port(id)));
     thread::scope(|scope| {
         let _guard = LoadGuard(load);
@@ -181,16 +173,16 @@ fn features_keep_working_while_the_ring_grows_and_shrinks() {
     assert!(
         !RespConnection::to(cluster_ports[0]).ask("CLUSTER NODES").contains(&format!("{:040}", 2))
     );
-    until("the removal", || connect(&nodes, "1").ask("INFO replication").contains("ring_nodes:3"));
+    until("the removal", || nodes.connect("1").ask("INFO replication").contains("ring_nodes:3"));
     nodes.until("status", |text| text.contains("healthy: ") && text.contains("3 of 3 nodes"));
     check_revocation(&nodes, "4", "3");
 
-    let mut client = connect(&nodes, "4");
+    let mut client = nodes.connect("4");
     until("an exact count", || {
         client.ask("DBSIZE") == format!(":{}", client.lines("KEYS *").len())
     });
     nodes.run("backup all.rdb --no-snapshot").unwrap();
-    check(&target, &fs::read(nodes.dir.path().join("all.rdb")).unwrap(), "without a snapshot");
-    let restored = RespConnection::to(target.port).ask("DBSIZE");
+    check(&target, &fs::read(nodes.path("all.rdb")).unwrap(), "without a snapshot");
+    let restored = target.connect("1").ask("DBSIZE");
     assert_eq!(restored, client.ask("DBSIZE"), "a reserved key is in the backup");
 }

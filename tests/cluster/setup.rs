@@ -1,18 +1,17 @@
 //! Mistakes in setting up a cluster, and the advice in their errors.
 
-use crate::one_node::{OneNode, run_in, until};
+use crate::support::{LocalNodes, run_in, runtime, until};
 use simpledynamo::{
     config::{Address, Cluster, Environment},
     tls::{self, Dialer, TlsFiles},
 };
-use std::fs;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 #[test]
 fn the_same_file_from_another_directory_starts_no_empty_cluster() {
-    let node = OneNode::configure("").start();
-    let (other, config) = (tempfile::tempdir().unwrap(), node.path().join("cluster.toml"));
-    let advice = format!("add --data-dir {}", node.path().join("data").display());
+    let node = LocalNodes::single("");
+    let (other, config) = (tempfile::tempdir().unwrap(), node.path("cluster.toml"));
+    let advice = format!("add --data-dir {}", node.path("data").display());
     for (command, expected) in
         [(&["up"][..], 2), (&["start", "1"], 2), (&["node", "1"], 2), (&["kill", "1"], 1)]
     {
@@ -32,14 +31,14 @@ fn init_warns_that_two_hosts_get_one_replica() {
 
 #[test]
 fn errors_advise_only_what_exists() {
-    let node = OneNode::configure("").start();
-    let text = node.ask_text("ACL LOAD");
+    let node = LocalNodes::single("");
+    let text = node.connect("1").ask("ACL LOAD");
     assert!(text.contains("`users`") && !text.contains("REWRITE"), "{text}");
     for command in ["CONFIG SET maxmemory 1", "CONFIG SET databases 2", "CONFIG REWRITE"] {
-        let text = node.ask_text(command);
+        let text = node.connect("1").ask(command);
         assert!(text.starts_with("-ERR") && !text.contains("cluster.toml"), "{text}");
     }
-    assert!(node.ask_text("CONFIG SET proto-max-bulk-len 1").contains("`value_bytes`"));
+    assert!(node.connect("1").ask("CONFIG SET proto-max-bulk-len 1").contains("`value_bytes`"));
 }
 
 #[test]
@@ -52,16 +51,14 @@ fn client_certificates_are_required_at_every_port_and_refusals_are_logged() {
         "[tls]\ncertificate = \"{tls}/node.pem\"\nkey = \"{tls}/node.key\"\n\
          authority = \"{tls}/authority.pem\"\nclient_certificates = true"
     );
-    let node = OneNode::configure(&table).spawn();
-    let config = Cluster::load(&node.path().join("cluster.toml"), &Environment::default()).unwrap();
+    let mut node = LocalNodes::configure(&[1], &format!("replicas = 1\n{table}"));
+    node.start("1");
+    let config = Cluster::load(&node.path("cluster.toml"), &Environment::default()).unwrap();
     let files = config.tls.unwrap();
     let with = Dialer::load(&files).unwrap();
     // Without the key, a dialer presents no certificate.
     let without = Dialer::load(&TlsFiles { key: "none".into(), ..files }).unwrap();
-    let refusals = || {
-        let log = fs::read_to_string(node.path().join("log")).unwrap();
-        log.matches("failed: peer sent no certificates").count()
-    };
+    let refusals = || node.log("1").matches("failed: peer sent no certificates").count();
     let ports = [
         (config.nodes[0].http, "GET /health HTTP/1.0\r\n\r\n"),
         (config.nodes[0].client, "PING\r\n"),
@@ -83,6 +80,5 @@ fn answers(dialer: &Dialer, address: Address, request: &str) -> bool {
         stream.flush().await?;
         stream.read_u8().await
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(ask).is_ok()
+    runtime().block_on(ask).is_ok()
 }

@@ -1,11 +1,6 @@
 //! Backups of one moment, under transactions and node kills, and backups to standard output.
 
-use crate::{
-    nodes::LocalNodes,
-    one_node::{OneNode, until},
-    resp_connection::RespConnection,
-    signals::send_signal,
-};
+use crate::support::{LocalNodes, RespConnection, send_signal, until};
 use nix::sys::signal::Signal;
 use simpledynamo_data::common::splitmix;
 use std::{
@@ -39,8 +34,8 @@ fn cluster(ids: &[&'static str], replication: &str) -> LocalNodes {
 /// Starts the nodes, and stores the keys of the load.
 pub(crate) fn start_and_fill(nodes: &mut LocalNodes, ids: &[&'static str]) {
     ids.iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
-    let mut client = RespConnection::to(nodes.client_port(ids[0]));
+    nodes.wait_in_sync();
+    let mut client = nodes.connect(ids[0]);
     let mut first = 0;
     for (list, count) in LISTS.into_iter().enumerate() {
         client.fill(&format!("RPUSH list{list}"), count, |number| element(first + number));
@@ -60,9 +55,9 @@ fn transact(client: &mut RespConnection, seed: &mut u64) -> io::Result<()> {
         (1, _, (from, to), _) => format!("LMOVE list{from} list{to} LEFT RIGHT"),
         (.., (from, to)) => format!("RENAME name{from} name{to}"),
     };
-    commands.split(',').try_for_each(|command| {
-        client.try_call(&Vec::from_iter(command.split(' ').map(str::as_bytes))).map(drop)
-    })
+    commands
+        .split(',')
+        .try_for_each(|command| client.try_ask(&Vec::from_iter(command.split(' '))).map(drop))
 }
 
 #[derive(Default)]
@@ -123,11 +118,11 @@ fn stderr(output: &Output) -> String {
 }
 
 /// Restores a backup into an emptied node, and checks the invariants of the load.
-pub(crate) fn check(target: &OneNode, backup: &[u8], what: &str) {
-    fs::write(target.path().join("backup.rdb"), backup).unwrap();
-    let mut client = RespConnection::to(target.port);
+pub(crate) fn check(target: &LocalNodes, backup: &[u8], what: &str) {
+    fs::write(target.path("backup.rdb"), backup).unwrap();
+    let mut client = target.connect("1");
     client.ok("FLUSHALL");
-    let (code, text) = target.run(&["restore", "backup.rdb"]);
+    let (code, text) = target.output("restore backup.rdb");
     assert_eq!(code, 0, "{what}: {text}");
     let balance = |account| client.ask(&format!("GET account{account}")).parse::<i64>().unwrap();
     assert_eq!((0..ACCOUNTS).map(balance).sum::<i64>(), 10_000, "{what}");
@@ -142,7 +137,7 @@ pub(crate) fn check(target: &OneNode, backup: &[u8], what: &str) {
 /// `BACKUPS` sets the number of backups.
 fn trial(replication: &str) {
     let backups = std::env::var("BACKUPS").map_or(4, |count| count.parse().unwrap());
-    let (mut nodes, target) = (cluster(&FIVE, replication), OneNode::configure("").start());
+    let (mut nodes, target) = (cluster(&FIVE, replication), LocalNodes::single(""));
     let (load, ports) = (&Load::default(), &FIVE.map(|id| nodes.client_port(id)));
     thread::scope(|scope| {
         let _guard = LoadGuard(load);
@@ -163,11 +158,11 @@ fn trial(replication: &str) {
             } else {
                 let backup = spawn(&nodes, "backup all.rdb");
                 if moment == "at the start" {
-                    let partial = nodes.dir.path().join("all.rdb.partial");
+                    let partial = nodes.path("all.rdb.partial");
                     until("the backup", || partial.exists() || partial.with_extension("").exists());
                     nodes.kill(victim);
                 }
-                let (output, file) = (backup.wait_with_output(), nodes.dir.path().join("all.rdb"));
+                let (output, file) = (backup.wait_with_output(), nodes.path("all.rdb"));
                 let backup =
                     fs::read(&file).and_then(|bytes| fs::remove_file(file).map(|()| bytes));
                 (output.unwrap(), backup.unwrap_or_default())
@@ -180,7 +175,7 @@ fn trial(replication: &str) {
             }
             check(&target, &backup, &what);
             println!("{what}: correct");
-            nodes.run("status --wait 120s").unwrap();
+            nodes.wait_in_sync();
         }
     });
 }
@@ -197,29 +192,29 @@ fn backups_with_chains_are_of_one_moment() {
 
 #[test]
 fn after_the_loss_of_its_snapshots_a_file_starts_again_and_a_pipe_fails() {
-    let (mut nodes, target) = (cluster(&THREE, "quorum"), OneNode::configure("").start());
+    let (mut nodes, target) = (cluster(&THREE, "quorum"), LocalNodes::single(""));
     let restart_two = |nodes: &mut LocalNodes| {
         for id in ["1", "2"] {
             nodes.kill(id);
             nodes.start(id);
         }
-        nodes.run("status --wait 120s").unwrap();
+        nodes.wait_in_sync();
     };
     let output = piped_backup(&mut nodes, restart_two);
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("have lost their snapshots"), "{}", stderr(&output));
-    fs::write(nodes.dir.path().join("part.rdb"), output.stdout).unwrap();
+    fs::write(nodes.path("part.rdb"), output.stdout).unwrap();
     assert!(nodes.run("verify part.rdb").is_err());
 
     let backup = spawn(&nodes, "backup all.rdb --rate 2MiB");
-    let partial = nodes.dir.path().join("all.rdb.partial");
+    let partial = nodes.path("all.rdb.partial");
     until("the first part", || partial.metadata().is_ok_and(|file| file.len() > 0));
     send_signal(backup.id(), Signal::SIGSTOP);
     restart_two(&mut nodes);
     send_signal(backup.id(), Signal::SIGCONT);
     let output = backup.wait_with_output().unwrap();
     assert!(output.status.success() && stderr(&output).contains("starts again"), "{output:?}");
-    check(&target, &fs::read(nodes.dir.path().join("all.rdb")).unwrap(), "after a restart");
+    check(&target, &fs::read(nodes.path("all.rdb")).unwrap(), "after a restart");
 }
 
 /// Plays a node of version 0.2.0 on one connection, until it is asked for data.
@@ -237,7 +232,7 @@ fn play_old_node(stream: &std::net::TcpStream) -> io::Result<()> {
 
 #[test]
 fn a_backup_says_when_it_is_not_point_in_time() {
-    let (mut nodes, target) = (cluster(&THREE, "quorum"), OneNode::configure("").start());
+    let (mut nodes, target) = (cluster(&THREE, "quorum"), LocalNodes::single(""));
     nodes.kill("3");
     let old_node = TcpListener::bind(("127.0.0.1", nodes.client_port("3"))).unwrap();
     thread::spawn(move || {

@@ -3,31 +3,20 @@
 //! The torture tests run five real processes for some seconds, with every kind of fault at least
 //! once. They always check safety, and check timeouts unless the host was measured to stall.
 
-use crate::{cores::Cores, seeds};
+use crate::{
+    cores::Cores,
+    seeds,
+    support::{decode, dynamo},
+};
 use std::{
     fs,
     io::Write,
-    process::{Command, Output, Stdio},
+    process::{Command, Stdio},
 };
 
 /// At full scale a cluster shares its two cores with no other cluster of this kind.
 fn take_cores() -> Cores {
     Cores::take(seeds::by_scale(1, 2))
-}
-
-fn dynamo(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
-    for variable in ["DYNAMO_SECRET", "DYNAMO_PASSWORD", "RUST_LOG"] {
-        command.env_remove(variable);
-    }
-    command.args(arguments);
-    command
-}
-
-/// Returns the exit code, stdout and stderr.
-fn decode(output: Output) -> (i32, String, String) {
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
 fn check(input: &str) -> (i32, String, String) {

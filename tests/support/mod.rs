@@ -1,5 +1,13 @@
-//! Helpers for tests that run real processes.
+//! The fixture for tests that run real processes.
 
+#![allow(dead_code, unused_imports, reason = "each test executable uses a part")]
+
+mod nodes;
+mod process;
+mod resp;
+mod wait;
+
+pub(crate) use self::{nodes::*, process::*, resp::*, wait::*};
 use std::{
     net::TcpListener,
     sync::atomic::{AtomicU32, Ordering},
@@ -26,4 +34,12 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
         .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         .take(count)
         .collect()
+}
+
+pub(crate) fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+pub(crate) fn hex(bytes: impl AsRef<[u8]>) -> String {
+    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

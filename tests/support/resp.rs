@@ -1,10 +1,13 @@
-//! A blocking RESP2 connection to a node.
+//! A blocking RESP connection to a node.
 
+use super::WAIT_TIMEOUT;
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::TcpStream,
     time::Duration,
 };
+
+pub(crate) const NIL: &str = "$-1";
 
 pub(crate) struct RespConnection(BufReader<TcpStream>);
 
@@ -14,24 +17,28 @@ impl RespConnection {
     }
 
     pub(crate) fn try_to(port: u16) -> io::Result<RespConnection> {
-        let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        RespConnection::over(TcpStream::connect(("127.0.0.1", port))?, WAIT_TIMEOUT)
+    }
+
+    pub(crate) fn over(stream: TcpStream, read_timeout: Duration) -> io::Result<RespConnection> {
+        stream.set_read_timeout(Some(read_timeout))?;
         Ok(RespConnection(BufReader::new(stream)))
+    }
+
+    /// Connects if the node serves keys.
+    pub(crate) fn if_serving(port: u16) -> Option<RespConnection> {
+        let mut client = RespConnection::try_to(port).ok()?;
+        (client.try_ask(&["GET", "-"]).ok()? == NIL).then_some(client)
     }
 
     /// Returns the bulk strings and the other lines of the reply, without its arrays' headers.
     pub(crate) fn call(&mut self, args: &[&[u8]]) -> Vec<Vec<u8>> {
-        self.try_call(args).unwrap()
+        self.send(args).and_then(|()| self.receive()).unwrap()
     }
 
-    pub(crate) fn try_call(&mut self, args: &[&[u8]]) -> io::Result<Vec<Vec<u8>>> {
-        self.send(args)?;
-        self.receive()
-    }
-
-    pub(crate) fn send(&mut self, args: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn send(&mut self, args: &[impl AsRef<[u8]>]) -> io::Result<()> {
         let mut request = format!("*{}\r\n", args.len()).into_bytes();
-        for arg in args {
+        for arg in args.iter().map(AsRef::as_ref) {
             request.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
         }
         self.0.get_mut().write_all(&request)
@@ -47,7 +54,8 @@ impl RespConnection {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             match (&line[..1], line[1..].trim_end().parse::<usize>()) {
-                ("*", Ok(count)) => left += count,
+                ("*" | ">", Ok(count)) => left += count,
+                ("%", Ok(count)) => left += 2 * count,
                 ("$", Ok(length)) => {
                     let mut bulk = vec![0; length + 2];
                     self.0.read_exact(&mut bulk)?;
@@ -59,9 +67,27 @@ impl RespConnection {
         Ok(parts)
     }
 
+    /// Reads the next reply or message as text. It has no parts if the connection is closed.
+    pub(crate) fn reply(&mut self) -> Vec<String> {
+        texts(&self.receive().unwrap_or_default())
+    }
+
+    /// Sends inline commands, which may have quoted arguments, and returns the first reply.
+    pub(crate) fn inline(&mut self, commands: &str) -> Vec<String> {
+        // A rejected client may fail to write, but can still read the error.
+        let _ = self.0.get_mut().write_all(format!("{commands}\r\n").as_bytes());
+        self.reply()
+    }
+
+    /// Sends space-separated arguments.
     pub(crate) fn lines(&mut self, command: &str) -> Vec<String> {
-        let parts = self.call(&Vec::from_iter(command.split(' ').map(str::as_bytes)));
-        parts.iter().map(|part| String::from_utf8_lossy(part).into_owned()).collect()
+        texts(&self.call(&Vec::from_iter(command.split(' ').map(str::as_bytes))))
+    }
+
+    /// Returns the parts of the reply, separated by spaces.
+    pub(crate) fn try_ask(&mut self, args: &[&str]) -> io::Result<String> {
+        self.send(args)?;
+        Ok(texts(&self.receive()?).join(" "))
     }
 
     pub(crate) fn ask(&mut self, command: &str) -> String {
@@ -85,4 +111,8 @@ impl RespConnection {
             self.ok(&format!("{command} {}", some.join(" ")));
         }
     }
+}
+
+fn texts(parts: &[Vec<u8>]) -> Vec<String> {
+    parts.iter().map(|part| String::from_utf8_lossy(part).into_owned()).collect()
 }
