@@ -18,6 +18,7 @@ mod entity_checks;
 mod entity_faults;
 mod failover;
 mod file_edits;
+mod fixture;
 mod flow;
 mod foundings;
 mod full_disk;
