@@ -1,25 +1,23 @@
 //! In a ring of more than eight nodes, a job is offered to one worker at a time.
 
-use super::{
-    Add, Clerk, Counter, Mail, Write, ask_until_handled, configure_nodes, joining, runtime,
+use crate::{
+    Add, Clerk, Counter, Mail, Write, ask_until_handled, joining,
+    support::{LocalNodes, runtime},
 };
-use std::{
-    collections::BTreeSet,
-    process::{Command, Stdio},
-};
+use std::collections::BTreeSet;
 
 #[test]
 fn workers_share_the_jobs_and_a_watcher_sees_the_last_state_also_during_a_move() {
     const JOBS: u64 = 60;
     let ids = Vec::from_iter(1..=9);
-    let dir = configure_nodes(&ids);
+    let mut cluster = LocalNodes::configure(&ids, "");
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let start = |&id: &u32| {
         let sender = sender.clone();
         let mail = move |Mail(number), _: String| {
             std::future::ready(sender.send((number, id)).map_err(|_| "the test has ended"))
         };
-        let node = joining(dir.path());
+        let node = joining(&cluster);
         if id <= 3 { node.jobs("mail", mail).join(id) } else { node.join(id) }.unwrap()
     };
     let nodes = Vec::from_iter(ids.iter().map(start));
@@ -40,16 +38,11 @@ fn workers_share_the_jobs_and_a_watcher_sees_the_last_state_also_during_a_move()
         for job in 1..=JOBS {
             run_job(job).await;
         }
-        let mut change = Command::new(env!("CARGO_BIN_EXE_dynamo"))
-            .args(["ring", "weight", "5", "0", "--yes", "--wait"])
-            .current_dir(dir.path())
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
-        for job in (JOBS + 1..).take_while(|_| change.try_wait().unwrap().is_none()) {
+        cluster.spawn("change", &mut cluster.command("ring weight 5 0 --yes --wait"));
+        for job in (JOBS + 1..).take_while(|_| cluster.is_running("change")) {
             run_job(job).await;
         }
-        assert!(change.wait().unwrap().success());
+        assert_eq!(cluster.exit_code("change"), Some(0));
         assert_eq!(workers.len(), 3);
     });
 }

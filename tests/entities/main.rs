@@ -17,15 +17,13 @@ use simpledynamo::{Cx, EntityWatch, Failed, Handle, Joining, Ring, entity, entit
 use std::{
     cell::Cell,
     collections::BTreeSet,
-    env,
-    fmt::Write as _,
-    fs,
+    env, fs,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::Command,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Duration,
 };
-use support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
+use support::{LocalNodes, runtime, until};
 
 #[path = "../../actors/tests/fixtures/entities.rs"]
 mod fixtures;
@@ -50,8 +48,7 @@ const CLIENTS: usize = 8;
 fn node() {
     let id: u32 = env::var(NODE).unwrap().parse().unwrap();
     let ring = Ring::open("cluster.toml").unwrap().with::<Counter>().join(id).unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
+    runtime().block_on(async {
         let counter = || ring.get::<Counter>("all");
         let work = (0..CLIENTS).map(|_| async {
             while !Path::new("stop").exists() {
@@ -77,34 +74,19 @@ fn node() {
     });
 }
 
-fn start(dir: &Path, id: u32) -> Child {
-    // A restarted node must not overwrite its earlier output.
-    let files = fs::read_dir(dir).unwrap().count();
-    let out = fs::File::create(dir.join(format!("{id}-{files}.out"))).unwrap();
+/// Builds the command of a child process that runs the ignored test `test` as node `id`.
+fn child(test: &str, id: u32) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["node", "--exact", "--ignored", "--nocapture"]).env(NODE, id.to_string());
-    command.current_dir(dir).stdout(out).stderr(Stdio::null()).spawn().unwrap()
+    command.args([test, "--exact", "--ignored", "--nocapture"]).env(NODE, id.to_string());
+    command
 }
 
-/// Returns all lines that the nodes have written.
-fn lines(dir: &Path) -> Vec<String> {
-    let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let outs = files.filter(|path| path.extension().is_some_and(|end| end == "out"));
-    outs.flat_map(|path| {
-        let text = fs::read_to_string(path).unwrap();
-        // The last line of the killed node may be incomplete.
-        let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-        whole.lines().map(str::to_owned).collect::<Vec<_>>()
-    })
-    .collect()
-}
-
-fn until(what: &str, dir: &Path, holds: impl Fn(&[String]) -> bool) {
-    let began = Instant::now();
-    while !holds(&lines(dir)) {
-        assert!(began.elapsed() < WAIT_TIMEOUT, "{what}:\n{}", lines(dir).len());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+/// Returns all lines that these processes have written.
+fn lines(cluster: &LocalNodes, names: &[String]) -> Vec<String> {
+    // The last line of the killed node may be incomplete.
+    let whole = |text: String| text[..text.rfind('\n').map_or(0, |end| end + 1)].to_owned();
+    let text = String::from_iter(names.iter().map(|name| whole(cluster.log(name))));
+    text.lines().map(str::to_owned).collect()
 }
 
 /// Increments the counter as a client that is not a node, and returns the counts.
@@ -124,50 +106,27 @@ fn visit(config: &Path) -> Vec<u64> {
     })
 }
 
-/// Creates a directory with the `cluster.toml` of five nodes.
-fn configure() -> tempfile::TempDir {
-    configure_nodes(&IDS)
-}
-
-fn configure_nodes(ids: &[u32]) -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let ports = free_ports(3 * ids.len());
-    let mut config = LONG_DEADLINE.to_owned();
-    for (id, ports) in ids.iter().zip(ports.chunks(3)) {
-        writeln!(
-            config,
-            "[[node]]\nid = {id}\nclient = \"127.0.0.1:{}\"\npeer = \"127.0.0.1:{}\"\nhttp = \"127.0.0.1:{}\"",
-            ports[0], ports[1], ports[2]
-        )
-        .unwrap();
-    }
-    fs::write(dir.path().join("cluster.toml"), config).unwrap();
-    dir
-}
-
 #[test]
 fn each_message_counts_once_while_a_node_is_killed() {
-    let dir = configure();
-    let dir = dir.path();
-    let mut nodes: Vec<Child> = IDS.iter().map(|id| start(dir, *id)).collect();
-    let counted =
-        |lines: &[String]| lines.iter().filter(|line| line.starts_with("counted")).count();
-    until("nothing is counted", dir, |lines| counted(lines) > 300);
-    nodes[1].kill().unwrap();
-    nodes[1].wait().unwrap();
-    let before = counted(&lines(dir));
-    until("the other nodes make no progress", dir, |lines| counted(lines) > before + 300);
-    nodes[1] = start(dir, IDS[1]);
-    until("no progress after the restart", dir, |lines| counted(lines) > before + 600);
-    let counted_by_client = visit(&dir.join("cluster.toml"));
-    fs::write(dir.join("stop"), "").unwrap();
-    let stopped = |lines: &[String]| lines.iter().filter(|line| *line == "stopped").count();
-    until("the clients do not stop", dir, |lines| stopped(lines) == IDS.len());
-    fs::write(dir.join("end"), "").unwrap();
-    for mut node in nodes {
-        assert!(node.wait().unwrap().success());
+    let mut cluster = LocalNodes::configure(&IDS, "");
+    let mut names = Vec::from(IDS.map(|id| id.to_string()));
+    IDS.iter().for_each(|id| cluster.spawn(&id.to_string(), &mut child("node", *id)));
+    let count = |lines: Vec<String>, word| lines.iter().filter(|it| it.starts_with(word)).count();
+    until("the first counts", || count(lines(&cluster, &names), "counted") > 300);
+    cluster.kill("5556");
+    let before = count(lines(&cluster, &names), "counted");
+    until("the other nodes count", || count(lines(&cluster, &names), "counted") > before + 300);
+    cluster.spawn("restarted", &mut child("node", 5556));
+    names.push("restarted".to_owned());
+    until("counts after the restart", || count(lines(&cluster, &names), "counted") > before + 600);
+    let counted_by_client = visit(&cluster.path("cluster.toml"));
+    fs::write(cluster.path("stop"), "").unwrap();
+    until("the clients stop", || count(lines(&cluster, &names), "stopped") == IDS.len());
+    fs::write(cluster.path("end"), "").unwrap();
+    for name in names.iter().filter(|name| *name != "5556") {
+        assert_eq!(cluster.exit_code(name), Some(0));
     }
-    let lines = lines(dir);
+    let lines = lines(&cluster, &names);
     let counts = lines.iter().filter_map(|line| line.strip_prefix("counted "));
     let counts: Vec<u64> =
         counts.map(|count| count.parse().unwrap()).chain(counted_by_client).collect();
@@ -214,14 +173,10 @@ impl Handle<Write> for Clerk {
 
 entity!(Clerk as "clerk": Write);
 
-/// Returns a builder with all entity types of this file, for the cluster in `dir`.
-fn joining(dir: &Path) -> Joining {
-    let ring = Ring::open(dir.join("cluster.toml")).unwrap().data_dir(dir);
+/// Returns a builder with all entity types of this file.
+fn joining(cluster: &LocalNodes) -> Joining {
+    let ring = Ring::open(cluster.path("cluster.toml")).unwrap().data_dir(cluster.dir.path());
     ring.with::<Counter>().with::<Sleeper>().with::<Clerk>()
-}
-
-fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
 /// Retries a message with an idempotency id until it succeeds.
@@ -244,8 +199,8 @@ where
 
 #[test]
 fn slow_handler_delays_only_its_caller() {
-    let dir = configure();
-    let nodes = IDS.map(|id| joining(dir.path()).join(id).unwrap());
+    let cluster = LocalNodes::configure(&IDS, "");
+    let nodes = IDS.map(|id| joining(&cluster).join(id).unwrap());
     runtime().block_on(async {
         let sleep =
             |id, millis| ask_until_handled::<Sleeper, _>(&nodes[0], "a", id, move || Sleep(millis));
@@ -267,9 +222,9 @@ fn slow_handler_delays_only_its_caller() {
 
 #[test]
 fn watchers_see_the_newest_state_and_none_that_is_older() {
-    let dir = configure();
-    let mut nodes = IDS.map(|id| joining(dir.path()).join(id).unwrap()).to_vec();
-    let client = joining(dir.path()).visit().unwrap();
+    let cluster = LocalNodes::configure(&IDS, "");
+    let mut nodes = IDS.map(|id| joining(&cluster).join(id).unwrap()).to_vec();
+    let client = joining(&cluster).visit().unwrap();
     let until = async |(watch, seen): &mut (EntityWatch<Counter>, u64), last: u64| {
         while *seen < last {
             let Counter(now) = watch.changed().await.unwrap();
@@ -295,8 +250,8 @@ fn watchers_see_the_newest_state_and_none_that_is_older() {
 
 #[test]
 fn job_waits_for_a_worker_and_is_retried_until_it_succeeds() {
-    let dir = configure();
-    let mut nodes = IDS.map(|id| joining(dir.path()).join(id).unwrap()).to_vec();
+    let cluster = LocalNodes::configure(&IDS, "");
+    let mut nodes = IDS.map(|id| joining(&cluster).join(id).unwrap()).to_vec();
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     runtime().block_on(async {
         ask_until_handled::<Clerk, _>(&nodes[0], "a", "one", || Write).await;
@@ -310,7 +265,7 @@ fn job_waits_for_a_worker_and_is_retried_until_it_succeeds() {
                 if TRIES.fetch_add(1, Relaxed) < 2 { Err("no mail server") } else { Ok(()) }
             }
         };
-        let _node = joining(dir.path()).jobs("mail", mail).join(IDS[4]).unwrap();
+        let _node = joining(&cluster).jobs("mail", mail).join(IDS[4]).unwrap();
         let tries = [received.recv().await, received.recv().await, received.recv().await];
         let [Some((1, id)), ..] = &tries else { panic!("{tries:?}") };
         assert!(tries.iter().flatten().all(|(number, again)| (*number, again) == (1, id)));

@@ -1,6 +1,9 @@
 //! Tells, atomic calls, listings and deletion, from a node and from a client.
 
-use crate::{IDS, configure, joining, runtime};
+use crate::{
+    IDS, joining,
+    support::{LocalNodes, runtime},
+};
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Failed, Handle, Look, Ring, entity};
 
@@ -57,9 +60,9 @@ async fn use_references(ring: &Ring) -> Result<(), Failed> {
 
 #[test]
 fn nodes_and_clients_have_the_same_interface() -> Result<(), Failed> {
-    let dir = configure();
-    let nodes = IDS.map(|id| joining(dir.path()).with::<Log>().join(id).unwrap());
-    let client = || joining(dir.path()).visit().unwrap();
+    let cluster = LocalNodes::configure(&IDS, "");
+    let nodes = IDS.map(|id| joining(&cluster).with::<Log>().join(id).unwrap());
+    let client = || joining(&cluster).visit().unwrap();
     runtime().block_on(async {
         // A node waits until the cluster has started, but a client does not.
         for node in &nodes {

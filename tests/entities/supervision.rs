@@ -1,21 +1,21 @@
 //! Handlers and jobs that crash, hang or fail, on real processes.
 
-use crate::{IDS, configure, runtime, support::WAIT_TIMEOUT};
+use crate::{
+    IDS, child,
+    support::{LocalNodes, RespConnection, runtime, until},
+};
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Failed, Handle, JobCx, RetryPolicy, Ring, entity};
 use simpledynamo_data::entity::{DEAD_LETTERS, QUARANTINE};
 use std::{
     env, fs,
     hint::black_box,
-    io::{Read, Write},
-    net::TcpStream,
-    path::Path,
-    process::{self, Child, Command, Stdio},
+    io::Read,
+    process::{self, Stdio},
     sync::{LazyLock, mpsc},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
-use tempfile::TempDir;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Lab(u64);
@@ -104,33 +104,24 @@ fn node() {
     let policy = RetryPolicy::tries(2).backoff(pause, pause).timeout(Duration::from_secs(2));
     let joining = Ring::open("cluster.toml").unwrap().with::<Lab>();
     let _ring = joining.job("work", work).retry("work", policy).join(id).unwrap();
-    println!("started");
+    println!("node started");
     // The test holds the other end of standard input until it ends.
     std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
 }
 
 struct Processes {
-    dir: TempDir,
-    nodes: Vec<Child>,
+    nodes: LocalNodes,
     client: Ring,
 }
 
 impl Processes {
     fn start() -> Processes {
-        let dir = configure();
-        let [out, err] = ["out", "err"].map(|name| {
-            fs::File::options().create(true).append(true).open(dir.path().join(name)).unwrap()
-        });
-        let start = |id: &u32| {
-            let mut command = Command::new(env::current_exe().unwrap());
-            command.args(["supervision::node", "--exact", "--ignored", "--nocapture"]);
-            command.env(crate::NODE, id.to_string()).current_dir(dir.path()).stdin(Stdio::piped());
-            command.stdout(out.try_clone().unwrap()).stderr(err.try_clone().unwrap());
-            command.spawn().unwrap()
-        };
-        let nodes = IDS.iter().map(start).collect();
-        let client = Ring::open(dir.path().join("cluster.toml")).unwrap().visit().unwrap();
-        let processes = Processes { dir, nodes, client };
+        let mut nodes = LocalNodes::configure(&IDS, "");
+        for id in IDS {
+            nodes.spawn(&id.to_string(), child("supervision::node", id).stdin(Stdio::piped()));
+        }
+        let client = Ring::open(nodes.path("cluster.toml")).unwrap().visit().unwrap();
+        let processes = Processes { nodes, client };
         processes
             .until("all nodes serve", |it| it.starts() == IDS.len() && it.count("ready").is_some());
         processes
@@ -138,12 +129,11 @@ impl Processes {
 
     /// How often a node has started.
     fn starts(&self) -> usize {
-        fs::read_to_string(self.dir.path().join("out")).unwrap().matches("started").count()
+        self.logs().matches("node started").count()
     }
 
-    /// The standard error of all nodes.
-    fn errors(&self) -> String {
-        fs::read_to_string(self.dir.path().join("err")).unwrap()
+    fn logs(&self) -> String {
+        IDS.map(|id| self.nodes.log(&id.to_string())).concat()
     }
 
     fn ask(&self, name: &str, message: Do) -> Result<u64, Failed> {
@@ -154,46 +144,28 @@ impl Processes {
         self.ask(name, Do::In(0, Do::Add.into())).ok()
     }
 
-    /// Returns the raw reply of the first node, or nothing if it is restarting.
+    /// Returns the reply of the first node, or nothing if it is restarting.
     fn redis(&self, command: &str) -> String {
-        first_node_reply(self.dir.path(), command).unwrap_or_default()
+        let client = RespConnection::try_to(self.nodes.client_port("5554"));
+        client.map(|mut client| client.inline(command).join(" ")).unwrap_or_default()
     }
 
     fn dead_letters_with(&self, reason: &str) -> usize {
         self.redis(&format!("HVALS {DEAD_LETTERS}")).matches(reason).count()
     }
 
+    #[track_caller]
     fn until(&self, what: &str, holds: impl Fn(&Processes) -> bool) {
-        let began = Instant::now();
-        while !holds(self) {
-            assert!(
-                began.elapsed() < WAIT_TIMEOUT,
-                "timed out: {what}\n{} starts; dead letters: {:?}\n{}",
-                self.starts(),
-                self.redis(&format!("HVALS {DEAD_LETTERS}")),
-                self.errors()
-            );
-            thread::sleep(Duration::from_millis(20));
-        }
+        until(what, || holds(self));
     }
 }
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        for node in &mut self.nodes {
-            let _ = node.kill();
-            let _ = node.wait();
+        if thread::panicking() {
+            println!("dead letters: {:?}", self.redis(&format!("HVALS {DEAD_LETTERS}")));
         }
     }
-}
-
-fn first_node_reply(dir: &Path, command: &str) -> Option<String> {
-    let config = fs::read_to_string(dir.join("cluster.toml")).unwrap();
-    let address = config.split("client = \"").nth(1)?.split('"').next()?;
-    let (mut stream, mut reply) = (TcpStream::connect(address).ok()?, Vec::new());
-    stream.write_all(format!("{command}\r\nQUIT\r\n").as_bytes()).ok()?;
-    stream.read_to_end(&mut reply).ok()?;
-    Some(String::from_utf8_lossy(&reply).into_owned())
 }
 
 #[test]
@@ -226,8 +198,8 @@ fn poison_messages_are_refused_and_cost_no_node() {
 fn a_node_that_a_handler_stops_returns_and_names_the_culprit() {
     let t = Processes::start();
     let replicas = t.redis("DYNAMO WHERE lab/a");
-    let coordinator = IDS.iter().position(|id| replicas.contains(&format!("*3\r\n:{id}"))).unwrap();
-    let pid = t.nodes[coordinator].id();
+    let [coordinator, _, _] = Vec::from_iter(replicas.split(' ')).try_into().unwrap();
+    let pid = t.nodes.pid(&coordinator[1..]);
     for (poison, reason) in [(|| Do::Recurse) as fn() -> Do, || Do::Spin]
         .into_iter()
         .zip(["crashed a node", "blocked a node"])
@@ -235,7 +207,7 @@ fn a_node_that_a_handler_stops_returns_and_names_the_culprit() {
         // On a busy host, the message may go to another node or off the node's thread. It may also
         // stop the node twice, so the number of starts does not tell which poison has worked.
         t.until("the node restarts", |t| {
-            let has_restarted = t.errors().contains(reason);
+            let has_restarted = t.logs().contains(reason);
             if !has_restarted {
                 let _ = t.ask("a", Do::In(pid, poison().into()));
             }
@@ -253,9 +225,9 @@ fn failing_jobs_become_dead_letters_and_can_be_retried() {
     let t = Processes::start();
     t.ask("a", Do::Job(Work::Fragile)).unwrap();
     t.until("the second try is the last", |t| t.dead_letters_with("try 2") == 1);
-    let fields = t.redis(&format!("HKEYS {DEAD_LETTERS}"));
-    fs::write(t.dir.path().join("fixed"), "").unwrap();
-    assert!(t.redis(&format!("DYNAMO RETRY {}", fields.lines().nth(2).unwrap())).starts_with(":1"));
+    let id = t.redis(&format!("HKEYS {DEAD_LETTERS}"));
+    fs::write(t.nodes.path("fixed"), "").unwrap();
+    assert!(t.redis(&format!("DYNAMO RETRY {id}")).starts_with(":1"));
     t.until("the job reports to an entity", |t| t.count("jobs") == Some(1));
 
     t.ask("a", Do::Job(Work::Hang)).unwrap();
@@ -274,7 +246,7 @@ fn a_client_with_the_documented_rule_reaches_only_its_entities() {
     let rule = "ACL SETUSER app on >secret ~lab/a +dynamo +scan -@dangerous";
     t.until("the cluster has the user", |t| t.redis(rule).starts_with("+OK"));
     let ask = |password, name| {
-        let client = Ring::open(t.dir.path().join("cluster.toml")).unwrap();
+        let client = Ring::open(t.nodes.path("cluster.toml")).unwrap();
         let client = client.user("app", password).visit().unwrap();
         runtime().block_on(client.get::<Lab>(name).ask(Do::Add)).map_err(|it| it.to_string())
     };
@@ -288,9 +260,7 @@ fn status_names_a_job_without_a_function() {
     let t = Processes::start();
     t.until("the message is handled", |t| t.ask("a", Do::MistypedJob).is_ok());
     t.until("status has the warning", |t| {
-        let mut status = Command::new(env!("CARGO_BIN_EXE_dynamo"));
-        let output = status.arg("status").current_dir(&t.dir).output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
+        let (_, text) = t.nodes.output("status");
         text.contains(r#"jobs named "wrok" wait"#) && text.contains(r#"["work"]"#)
     });
 }
