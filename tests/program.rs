@@ -10,23 +10,18 @@
     reason = "a test fails by panicking"
 )]
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, JobCx, Look, Ring, entity};
 use std::{
     env,
     error::Error,
-    fmt::Write as _,
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitCode, Stdio},
+    process::{Command, ExitCode, Stdio},
     thread,
-    time::{Duration, Instant},
 };
-use support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
+use support::{LocalNodes, until};
 
 mod support;
 
@@ -121,32 +116,23 @@ fn run_tests(arguments: &[String]) {
 }
 
 /// A directory with `cluster.toml` and the programs. Dropping it kills all its nodes.
-struct Site {
-    dir: tempfile::TempDir,
-    children: Vec<Child>,
-}
+struct Site(LocalNodes);
 
 impl Site {
     fn new() -> Site {
         // A hard link needs the file system of the executable.
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let mut config = LONG_DEADLINE.to_owned();
-        for (id, ports) in IDS.iter().zip(free_ports(3 * IDS.len()).chunks(3)) {
-            writeln!(config, "[[node]]\nid = {id}").unwrap();
-            for (field, port) in ["client", "peer", "http"].iter().zip(ports) {
-                writeln!(config, "{field} = \"127.0.0.1:{port}\"").unwrap();
-            }
-        }
-        fs::write(dir.path().join("cluster.toml"), config).unwrap();
+        let mut nodes = LocalNodes::in_dir(dir);
+        IDS.iter().for_each(|id| nodes.add_table(&id.to_string()));
         for name in ["shop", "preset", "joiner"] {
-            fs::hard_link(env::current_exe().unwrap(), dir.path().join(name)).unwrap();
+            fs::hard_link(env::current_exe().unwrap(), nodes.path(name)).unwrap();
         }
-        fs::hard_link(env!("CARGO_BIN_EXE_dynamo"), dir.path().join("dynamo")).unwrap();
-        Site { dir, children: Vec::new() }
+        fs::hard_link(env!("CARGO_BIN_EXE_dynamo"), nodes.path("dynamo")).unwrap();
+        Site(nodes)
     }
 
     fn path(&self, file: &str) -> PathBuf {
-        self.dir.path().canonicalize().unwrap().join(file)
+        self.0.dir.path().canonicalize().unwrap().join(file)
     }
 
     fn read(&self, file: &str) -> String {
@@ -156,7 +142,7 @@ impl Site {
     fn command(&self, line: &str) -> Command {
         let (program, arguments) = line.split_once(' ').unwrap();
         let mut command = Command::new(self.path(program));
-        command.args(arguments.split(' ')).current_dir(self.dir.path()).env_remove("RUST_LOG");
+        command.args(arguments.split(' ')).current_dir(self.0.dir.path()).env_remove("RUST_LOG");
         command.stdin(Stdio::null());
         command
     }
@@ -170,42 +156,23 @@ impl Site {
         text
     }
 
-    /// Starts a command whose output and errors go to the file `out`, and waits for `text` there.
+    /// Starts a command as the process `program`, with an empty log, and waits for `text` there.
     #[track_caller]
-    fn spawn(&mut self, line: &str, text: &str) -> Pid {
-        let out = File::create(self.path("out")).unwrap();
-        let child = self.command(line).stdout(out.try_clone().unwrap()).stderr(out).spawn();
-        self.children.push(child.unwrap());
-        self.wait_for("out", text);
-        Pid::from_raw(self.children.last().unwrap().id().try_into().unwrap())
+    fn spawn(&mut self, line: &str, text: &str) {
+        fs::write(self.path("program.log"), "").unwrap();
+        self.0.spawn("program", &mut self.command(line));
+        self.0.await_log("program", text);
     }
 
-    /// Sends a signal to the newest child, and returns whether it exits with 0.
+    /// Sends a signal to the program, and returns whether it exits with 0.
     fn end(&mut self, signal: Signal) -> bool {
-        let mut child = self.children.pop().unwrap();
-        kill(Pid::from_raw(child.id().try_into().unwrap()), signal).unwrap();
-        child.wait().unwrap().success()
+        self.0.signal("program", signal);
+        self.0.exit_code("program") == Some(0)
     }
 
     #[track_caller]
     fn wait_for(&self, file: &str, text: &str) {
-        let began = Instant::now();
-        while !self.read(file).contains(text) {
-            assert!(began.elapsed() < WAIT_TIMEOUT, "no `{text}` in {file}:\n{}", self.read(file));
-            thread::sleep(Duration::from_millis(20));
-        }
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        for child in &mut self.children {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        for id in IDS {
-            let _ = self.command(&format!("dynamo kill {id}")).output();
-        }
+        until(&format!("`{text}` in {file}"), || self.read(file).contains(text));
     }
 }
 
@@ -239,16 +206,13 @@ fn help_hints_and_errors_name_the_program() {
 fn subcommands_run_nodes_with_types_and_jobs() {
     let mut site = Site::new();
     site.spawn("shop up", "all 5 nodes are up");
-    let began = Instant::now();
     // Entities are refused until the node has heard from all other nodes.
-    while !site.command("shop call order/first Pay 1").output().unwrap().status.success() {
-        assert!(began.elapsed() < WAIT_TIMEOUT, "{}", site.read("data/5554/log"));
-    }
+    let mut call = site.command("shop call order/first Pay 1");
+    until("the first call", || call.output().unwrap().status.success());
     assert_eq!(site.run(0, "shop call order/a Pay 7"), "7\n");
     site.wait_for("mail-7", "paid 7");
 
-    let node = Pid::from_raw(site.read("data/5558/pid").trim().parse().unwrap());
-    kill(node, Signal::SIGHUP).unwrap();
+    site.0.signal("5558", Signal::SIGHUP);
     site.wait_for("data/5558/log", "cluster.toml was reloaded");
 
     site.run(0, "shop kill 5558");
@@ -283,28 +247,27 @@ fn the_builder_sets_the_default_paths() {
 
 fn each_joined_node_has_its_own_log() {
     let mut site = Site::new();
-    let joiner = site.spawn("joiner never 5554 5556 5558 5560 5562", "joined");
+    site.spawn("joiner never 5554 5556 5558 5560 5562", "joined");
     for id in IDS {
         let log = site.read(&format!("data/{id}/log"));
         assert_has(&log, &format!("INFO  {id} simpledynamo::server: node {id} is up"));
         assert_eq!(log.matches(" is up: clients on").count(), 1, "{log}");
     }
     fs::rename(site.path("data/5556/log"), site.path("moved")).unwrap();
-    let config = site.read("cluster.toml") + "[logging]\nlevel = \"debug\"\n";
-    fs::write(site.path("cluster.toml"), config).unwrap();
-    kill(joiner, Signal::SIGHUP).unwrap();
+    site.0.edit(|text| format!("{text}[logging]\nlevel = \"debug\"\n"));
+    site.0.signal("program", Signal::SIGHUP);
     for id in IDS {
         site.wait_for(&format!("data/{id}/log"), "was reloaded; in force: log level");
     }
-    assert_eq!(site.read("out"), "joined\n");
+    assert_eq!(site.read("program.log"), "joined\n");
 }
 
 fn the_programs_logger_keeps_working() {
     for when in ["before", "after"] {
         let mut site = Site::new();
-        let joiner = site.spawn(&format!("joiner {when} 5554"), "joined");
-        kill(joiner, Signal::SIGHUP).unwrap();
-        site.wait_for("out", "was reloaded");
+        site.spawn(&format!("joiner {when} 5554"), "joined");
+        site.0.signal("program", Signal::SIGHUP);
+        site.wait_for("program.log", "was reloaded");
         site.wait_for("data/5554/log", "was reloaded");
     }
 }

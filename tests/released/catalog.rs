@@ -1,44 +1,40 @@
 //! The catalog of commit 5196b15: users, settings, scripts and functions, in the directories of a
 //! cluster that was killed, and in its backup.
 
-use super::{Client, Cluster};
-use std::process::Command;
+use crate::{
+    Cluster,
+    support::{NIL, RespConnection},
+};
 
 const FLUSHED_SCRIPT: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
 const SCRIPT: &str = "1fa00e76656cc152ad327c13fe365858fd7be306";
 
 fn check_catalog(cluster: &Cluster) {
-    for address in &cluster.clients {
-        let mut client = Client::connect(*address).unwrap();
+    for mut client in cluster.clients() {
         // The users file still has the user `revoked`.
-        assert_eq!(client.ask("ACL USERS"), ["app", "default", "filed"]);
-        assert_eq!(client.ask("CONFIG GET slowlog-max-len"), ["slowlog-max-len", "7"]);
-        assert_eq!(client.ask(&format!("SCRIPT EXISTS {FLUSHED_SCRIPT} {SCRIPT}")), [":0", ":1"]);
-        assert_eq!(client.ask("KEYS *"), ["app:n"]);
-        assert_eq!(client.ask("AUTH filed one"), ["+OK"]);
-        assert_eq!(client.ask("AUTH app three"), ["+OK"]);
-        assert_eq!(client.ask(&format!("EVALSHA {SCRIPT} 0")), [":42"]);
-        assert_eq!(client.ask("FCALL bump 1 app:n 0"), [":5"]);
-        assert_eq!(client.ask("GET shared:a"), [""]);
-        assert!(client.ask("SET shared:a 1")[0].starts_with("-NOPERM"));
+        assert_eq!(client.lines("ACL USERS"), ["app", "default", "filed"]);
+        assert_eq!(client.lines("CONFIG GET slowlog-max-len"), ["slowlog-max-len", "7"]);
+        assert_eq!(client.lines(&format!("SCRIPT EXISTS {FLUSHED_SCRIPT} {SCRIPT}")), [":0", ":1"]);
+        assert_eq!(client.lines("KEYS *"), ["app:n"]);
+        assert_eq!(client.lines("AUTH filed one"), ["+OK"]);
+        assert_eq!(client.lines("AUTH app three"), ["+OK"]);
+        assert_eq!(client.lines(&format!("EVALSHA {SCRIPT} 0")), [":42"]);
+        assert_eq!(client.lines("FCALL bump 1 app:n 0"), [":5"]);
+        assert_eq!(client.lines("GET shared:a"), [NIL]);
+        assert!(client.lines("SET shared:a 1")[0].starts_with("-NOPERM"));
     }
 }
 
 fn check_archive(archive: &str) {
     let cluster = Cluster::start(archive);
     check_catalog(&cluster);
-    let mut client = Client::connect(cluster.clients[0]).unwrap();
+    let mut client = RespConnection::to(cluster.client_ports[0]);
     for change in
         ["ACL DELUSER app", "CONFIG SET slowlog-max-len 1", "SCRIPT FLUSH", "FUNCTION FLUSH"]
     {
-        assert!(!client.ask(change)[0].starts_with('-'), "{change}");
+        assert!(!client.lines(change)[0].starts_with('-'), "{change}");
     }
-    let restored = Command::new(env!("CARGO_BIN_EXE_dynamo"))
-        .args(["restore", "all.rdb", "--replace", "--settings"])
-        .current_dir(cluster.home.path())
-        .output()
-        .unwrap();
-    assert!(restored.status.success(), "{restored:?}");
+    cluster.nodes.run("restore all.rdb --replace --settings").unwrap();
     check_catalog(&cluster);
 }
 

@@ -2,10 +2,9 @@
 //! its backoff, a job without a worker, and a dead letter.
 
 use crate::{
-    Client,
+    Cluster,
     diary::{Diary, Do},
-    support::WAIT_TIMEOUT,
-    unpack,
+    support::{RespConnection, WAIT_TIMEOUT},
 };
 use simpledynamo::{Failed, JobCx, Ring};
 
@@ -25,21 +24,21 @@ async fn notes(ring: &Ring, name: &str, count: usize) -> Vec<String> {
 }
 
 async fn check_data_of_a85240e(archive: &str) {
-    let (home, clients) = unpack(archive);
+    let cluster = Cluster::unpack(archive);
     let nodes = [5554, 5556, 5558, 5560, 5562].map(|id| {
-        let joining = Ring::open(home.path().join("cluster.toml")).unwrap().with::<Diary>();
-        joining.data_dir(home.path().join("data")).job("note", write_note).join(id).unwrap()
+        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap().with::<Diary>();
+        joining.data_dir(cluster.nodes.path("data")).job("note", write_note).join(id).unwrap()
     });
     let ring = &nodes[0];
     assert_eq!(notes(ring, "a", 2).await, ["first", r#"b Note("asked") true"#]);
     assert_eq!(notes(ring, "jobs", 1).await, ["job"]);
     assert_eq!(notes(ring, "clock", 4).await[..4], ["tick"; 4]);
 
-    let mut client = Client::connect(clients[0]).unwrap();
+    let mut client = RespConnection::to(cluster.client_ports[0]);
     assert_eq!(notes(ring, "waiting", 1).await, [r#"empty Continue("never") false"#]);
     ring.get::<Diary>("dead").ask(Do::Note("fixed".to_owned())).await.unwrap();
-    let ids = client.ask("HKEYS @entities/dead-letters");
-    let retries = ids.iter().flat_map(|id| client.ask(&format!("DYNAMO RETRY {id}")));
+    let ids = client.lines("HKEYS @entities/dead-letters");
+    let retries = ids.iter().flat_map(|id| client.lines(&format!("DYNAMO RETRY {id}")));
     // The other dead letter is the ask that has just been answered.
     assert_eq!((retries.filter(|reply| reply == ":1").count(), ids.len()), (1, 2));
     assert_eq!(notes(ring, "dead", 2).await, ["fixed", "retried"]);

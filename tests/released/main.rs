@@ -31,159 +31,63 @@ mod ring_map;
 #[path = "../support/mod.rs"]
 mod support;
 
-use std::{
-    fs,
-    io::{BufRead, BufReader, Read, Write},
-    net::{SocketAddr, TcpStream},
-    path::Path,
-    process::{Child, Command, Stdio},
-    thread,
-    time::{Duration, Instant},
-};
-use support::WAIT_TIMEOUT;
-use tempfile::TempDir;
+use std::{path::Path, process::Command};
+use support::{LocalNodes, NIL, RespConnection, until_some};
 
 /// A cluster on the data directories of an earlier release, run by this version on free ports.
 struct Cluster {
-    home: TempDir,
-    clients: Vec<SocketAddr>,
-    up: Child,
-    /// A node that has joined the ring.
-    joined: Option<Child>,
+    nodes: LocalNodes,
+    client_ports: Vec<u16>,
 }
 
 impl Cluster {
+    /// Unpacks an archive, and moves its nodes to free ports.
+    fn unpack(archive: &str) -> Cluster {
+        let nodes = LocalNodes::in_dir(tempfile::tempdir().unwrap());
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
+        let tar = Command::new("tar").arg("-xzf").arg(archive).current_dir(&nodes.dir).status();
+        assert!(tar.unwrap().success());
+        let (text, client_ports) = at_free_ports(&nodes.read("cluster.toml"));
+        nodes.edit(|_| text);
+        Cluster { nodes, client_ports }
+    }
+
     fn start(archive: &str) -> Cluster {
-        let (home, clients) = unpack(archive);
-        let log = fs::File::create(home.path().join("up.log")).unwrap();
-        let up = Command::new(env!("CARGO_BIN_EXE_dynamo"))
-            .arg("up")
-            .current_dir(home.path())
-            .env_remove("DYNAMO_SECRET")
-            .env_remove("DYNAMO_PASSWORD")
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn();
-        let mut cluster = Cluster { home, clients, up: up.unwrap(), joined: None };
+        let mut cluster = Cluster::unpack(archive);
+        cluster.nodes.spawn("up", &mut cluster.nodes.command("up"));
         cluster.wait();
         cluster
     }
 
     fn wait(&mut self) {
-        let end = Instant::now() + WAIT_TIMEOUT;
-        for address in self.clients.clone() {
-            while !Client::connect(address)
-                .is_some_and(|mut client| client.call(&[b"GET", b"-"]) == NIL)
-            {
-                let log_text = || fs::read_to_string(self.home.path().join("up.log")).unwrap();
-                assert!(self.up.try_wait().unwrap().is_none(), "`up` ended: {}", log_text());
-                assert!(Instant::now() < end, "{address} does not serve: {}", log_text());
-                thread::sleep(Duration::from_millis(20));
-            }
+        for port in &self.client_ports {
+            until_some("the node serves", || {
+                assert!(self.nodes.is_running("up"), "`up` has ended");
+                RespConnection::if_serving(*port)
+            });
         }
+    }
+
+    fn clients(&self) -> Vec<RespConnection> {
+        self.client_ports.iter().copied().map(RespConnection::to).collect()
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        // The nodes exit with `up`.
-        for process in [&mut self.up].into_iter().chain(&mut self.joined) {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-}
-
-/// Unpacks an archive, and moves its nodes to free ports. Returns their client addresses.
-fn unpack(archive: &str) -> (TempDir, Vec<SocketAddr>) {
-    let home = tempfile::tempdir().unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
-    let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(home.path()).status();
-    assert!(unpacked.unwrap().success());
-    let config = home.path().join("cluster.toml");
-    let (text, clients) = at_free_ports(&fs::read_to_string(&config).unwrap());
-    fs::write(config, text).unwrap();
-    (home, clients)
-}
-
-/// Returns the configuration with free ports and a long deadline, and its client addresses.
-fn at_free_ports(text: &str) -> (String, Vec<SocketAddr>) {
+/// Returns the configuration with free ports and a long deadline, and its client ports.
+fn at_free_ports(text: &str) -> (String, Vec<u16>) {
     let (mut lines, mut clients) = (vec![support::LONG_DEADLINE.to_owned()], Vec::new());
     for line in text.lines().filter(|line| !line.starts_with("deadline = ")) {
         let Some((field, _)) = line.split_once(" = \"127.0.0.1:") else {
             lines.push(line.to_owned());
             continue;
         };
-        let address = SocketAddr::from(([127, 0, 0, 1], support::free_ports(1)[0]));
-        lines.push(format!("{field} = \"{address}\""));
+        let port = support::free_ports(1)[0];
+        lines.push(format!("{field} = \"127.0.0.1:{port}\""));
         if field == "client" {
-            clients.push(address);
+            clients.push(port);
         }
     }
     (lines.join("\n"), clients)
-}
-
-const NIL: Reply = Reply::Value(None);
-
-#[derive(Debug, PartialEq, Eq)]
-enum Reply {
-    Line(String),
-    Value(Option<Vec<u8>>),
-    Array(Vec<Reply>),
-}
-
-impl Reply {
-    /// The lines and values of the reply, in order.
-    fn flatten(self) -> Vec<String> {
-        match self {
-            Reply::Line(line) => vec![line],
-            Reply::Value(value) => vec![String::from_utf8(value.unwrap_or_default()).unwrap()],
-            Reply::Array(parts) => parts.into_iter().flat_map(Reply::flatten).collect(),
-        }
-    }
-}
-
-struct Client(BufReader<TcpStream>);
-
-impl Client {
-    fn connect(address: SocketAddr) -> Option<Client> {
-        TcpStream::connect(address).ok().map(|stream| Client(BufReader::new(stream)))
-    }
-
-    fn call(&mut self, arguments: &[&[u8]]) -> Reply {
-        let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
-        for argument in arguments {
-            request.extend(format!("${}\r\n", argument.len()).bytes());
-            request.extend_from_slice(argument);
-            request.extend(b"\r\n");
-        }
-        self.0.get_mut().write_all(&request).unwrap();
-        self.receive()
-    }
-
-    /// Sends space-separated arguments, and flattens the reply.
-    fn ask(&mut self, command: &str) -> Vec<String> {
-        self.call(&Vec::from_iter(command.split(' ').map(str::as_bytes))).flatten()
-    }
-
-    fn receive(&mut self) -> Reply {
-        let mut line = String::new();
-        self.0.read_line(&mut line).unwrap();
-        let line = line.trim_end();
-        if let Some(Ok(count)) = line.strip_prefix('*').map(str::parse::<usize>) {
-            return Reply::Array((0..count).map(|_| self.receive()).collect());
-        }
-        match line.strip_prefix('$') {
-            None => Reply::Line(line.to_owned()),
-            Some("-1") => NIL,
-            Some(length) => {
-                let mut value = vec![0; length.parse::<usize>().unwrap() + 2];
-                self.0.read_exact(&mut value).unwrap();
-                value.truncate(value.len() - 2);
-                Reply::Value(Some(value))
-            }
-        }
-    }
 }
 
 /// Returns key `number` (0 to 299) of commit 2b1d859's data, and its value unless it was deleted.
@@ -201,26 +105,29 @@ fn stored_by_2b1d859(number: usize) -> (Vec<u8>, Option<Vec<u8>>) {
 
 /// Checks every value, expiry and counter through every node.
 fn check_data_of_2b1d859(cluster: &Cluster) {
-    let mut nodes: Vec<_> =
-        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+    let mut nodes = cluster.clients();
     let mut live = 0;
     for number in 0..300 {
         let (key, value) = stored_by_2b1d859(number);
         let expires = number.is_multiple_of(11) && value.is_some();
         live += usize::from(value.is_some());
         let shown = key.escape_ascii().to_string();
-        assert_eq!(nodes[number % 5].call(&[b"GET", &key]), Reply::Value(value), "{shown}");
+        assert_eq!(
+            nodes[number % 5].call(&[b"GET", &key]),
+            [value.unwrap_or(NIL.into())],
+            "{shown}"
+        );
         if expires {
             let at = nodes[(number + 1) % 5].call(&[b"PEXPIRETIME", &key]);
-            assert_eq!(at, Reply::Line(":4102444800000".to_owned()), "{shown}");
+            assert_eq!(at, [b":4102444800000"], "{shown}");
         }
     }
     for number in 0..40 {
-        let counted = nodes[number % 5].call(&[b"INCR", format!("n:{number}").as_bytes()]);
-        assert_eq!(counted, Reply::Line(format!(":{}", number + 2)), "n:{number}");
+        let counted = nodes[number % 5].ask(&format!("INCR n:{number}"));
+        assert_eq!(counted, format!(":{}", number + 2), "n:{number}");
     }
-    let all = nodes[0].call(&[b"DBSIZE"]);
-    assert_eq!(all, Reply::Line(format!(":{}", live + 40)));
+    let all = nodes[0].ask("DBSIZE");
+    assert_eq!(all, format!(":{}", live + 40));
 }
 
 #[test]
@@ -235,12 +142,11 @@ fn chains_of_2b1d859_keep_their_data() {
 
 /// Checks every element of the 100 keys of each collection type.
 fn check_data_of_dcd9321(cluster: &Cluster) {
-    let mut nodes: Vec<_> =
-        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+    let mut nodes = cluster.clients();
     for n in 0..100 {
         let count = |holds: bool| format!(":{}", u8::from(holds));
         let (gone, renamed) = (n % 7 == 0, n % 5 == 0);
-        let square = if gone { String::new() } else { (n * n).to_string() };
+        let square = if gone { NIL.to_owned() } else { (n * n).to_string() };
         let ends = if n % 11 == 0 { ":4102444800000" } else { ":-1" };
         let (set, moved) = (if renamed { "renamed" } else { "set" }, !renamed);
         for (arguments, expected) in [
@@ -257,10 +163,10 @@ fn check_data_of_dcd9321(cluster: &Cluster) {
             (format!("XLEN stream:{n}"), ":2".to_owned()),
             (format!("XACK stream:{n} g 1-1 2-1"), ":1".to_owned()),
         ] {
-            assert_eq!(nodes[n % 5].ask(&arguments), [expected], "{arguments}");
+            assert_eq!(nodes[n % 5].lines(&arguments), [expected], "{arguments}");
         }
     }
-    assert_eq!(nodes[0].call(&[b"DBSIZE"]), Reply::Line(":665".to_owned()));
+    assert_eq!(nodes[0].ask("DBSIZE"), ":665");
 }
 
 #[test]
@@ -276,21 +182,24 @@ fn chains_of_dcd9321_keep_their_data() {
 /// Checks the data of a cluster whose nodes were all killed. Half of its writes had reached the
 /// storage engines, and half were only in the commit logs.
 fn check_data_of_ce54385(cluster: &Cluster) {
-    let mut nodes: Vec<_> =
-        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+    let mut nodes = cluster.clients();
     for number in 0..200 {
         let value = format!("value {number} {}", "x".repeat(number * 7 % 400));
         let value = (!number.is_multiple_of(7)).then(|| value.into_bytes());
         let key = format!("key:{number}");
-        assert_eq!(nodes[number % 5].call(&[b"GET", key.as_bytes()]), Reply::Value(value), "{key}");
+        assert_eq!(
+            nodes[number % 5].call(&[b"GET", key.as_bytes()]),
+            [value.unwrap_or(NIL.into())],
+            "{key}"
+        );
     }
     for number in 0..40 {
-        let length = nodes[number % 5].call(&[b"LLEN", format!("list:{number}").as_bytes()]);
-        assert_eq!(length, Reply::Line(":5".to_owned()), "list:{number}");
+        let length = nodes[number % 5].ask(&format!("LLEN list:{number}"));
+        assert_eq!(length, ":5", "list:{number}");
     }
     for number in 0..10 {
-        let counted = nodes[number % 5].call(&[b"INCR", format!("count:{number}").as_bytes()]);
-        assert_eq!(counted, Reply::Line(":21".to_owned()), "count:{number}");
+        let counted = nodes[number % 5].ask(&format!("INCR count:{number}"));
+        assert_eq!(counted, ":21", "count:{number}");
     }
 }
 
@@ -311,8 +220,7 @@ fn chains_of_ce54385_keep_their_data() {
 /// pages of the renamed list and of its copy were written as drafts.
 fn check_data_of_295c796(cluster: &Cluster) {
     const FAR: usize = 4_102_444_800_000;
-    let mut nodes: Vec<_> =
-        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+    let mut nodes = cluster.clients();
     let element = |n: usize| format!("element-{n:03}-{}", "x".repeat(n % 40));
     let each = |parts: &dyn Fn(usize) -> Vec<String>| Vec::from_iter((10..620).flat_map(parts));
     let sorted = |reply: Vec<String>, width: usize| {
@@ -327,18 +235,20 @@ fn check_data_of_295c796(cluster: &Cluster) {
         each(&|n| vec![if n.is_multiple_of(3) { format!(":{}", FAR + n) } else { ":-1".into() }]);
     let large = Vec::from_iter((0..150).map(|n| format!("{n}{}", "x".repeat(4_000))));
     for node in &mut nodes {
-        assert_eq!(node.ask("LRANGE list 0 -1"), elements);
-        assert_eq!(sorted(node.ask("SMEMBERS set"), 1), elements);
-        assert_eq!(node.ask("ZRANGE zset 0 -1 WITHSCORES"), pairs);
-        assert_eq!(node.ask(&format!("ZSCORE zset {}", element(77))), ["77"]);
-        assert_eq!(sorted(node.ask("HGETALL hash"), 2), pairs);
-        assert_eq!(sorted(node.ask("HGETALL expiring"), 2), pairs);
+        assert_eq!(node.lines("LRANGE list 0 -1"), elements);
+        assert_eq!(sorted(node.lines("SMEMBERS set"), 1), elements);
+        assert_eq!(node.lines("ZRANGE zset 0 -1 WITHSCORES"), pairs);
+        assert_eq!(node.lines(&format!("ZSCORE zset {}", element(77))), ["77"]);
+        assert_eq!(sorted(node.lines("HGETALL hash"), 2), pairs);
+        assert_eq!(sorted(node.lines("HGETALL expiring"), 2), pairs);
         let fields = format!("FIELDS {} {}", elements.len(), elements.join(" "));
-        assert_eq!(node.ask(&format!("HPEXPIRETIME expiring {fields}")), expiries);
-        assert_eq!(node.ask("XRANGE stream - +"), entries);
-        assert_eq!(node.ask("XPENDING stream g"), [":300", "1-100", "1-399", "reader", "300"]);
-        assert_eq!(node.ask("PEXPIRETIME list"), [format!(":{FAR}")]);
-        assert!(node.ask("LRANGE renamed 0 -1") == large && node.ask("LRANGE copy 0 -1") == large);
+        assert_eq!(node.lines(&format!("HPEXPIRETIME expiring {fields}")), expiries);
+        assert_eq!(node.lines("XRANGE stream - +"), entries);
+        assert_eq!(node.lines("XPENDING stream g"), [":300", "1-100", "1-399", "reader", "300"]);
+        assert_eq!(node.lines("PEXPIRETIME list"), [format!(":{FAR}")]);
+        assert!(
+            node.lines("LRANGE renamed 0 -1") == large && node.lines("LRANGE copy 0 -1") == large
+        );
     }
     for (change, expected) in [
         ("RPUSH list new", ":611"),
@@ -349,7 +259,7 @@ fn check_data_of_295c796(cluster: &Cluster) {
         ("RPUSH renamed new", ":151"),
         ("DBSIZE", ":8"),
     ] {
-        assert_eq!(nodes[0].ask(change), [expected], "{change}");
+        assert_eq!(nodes[0].lines(change), [expected], "{change}");
     }
 }
 

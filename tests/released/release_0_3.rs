@@ -4,7 +4,10 @@
 //! The quorums have slot placement and a changed ring, and the chains have SHA-1 placement. All nodes
 //! were restarted after the first half of the writes, and killed after the second.
 
-use crate::{Client, Cluster, support::WAIT_TIMEOUT, unpack};
+use crate::{
+    Cluster,
+    support::{RespConnection, WAIT_TIMEOUT},
+};
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Ring, entity};
 
@@ -13,10 +16,9 @@ const YEAR_2100: u64 = 4_102_444_800_000;
 const SCRIPT: &str = "1fa00e76656cc152ad327c13fe365858fd7be306";
 
 fn check_data(cluster: &Cluster) {
-    for address in &cluster.clients {
-        let mut client = Client::connect(*address).unwrap();
+    for mut client in cluster.clients() {
         let mut expect = |command: &str, expected: &str| {
-            assert_eq!(client.ask(command).join(" "), expected, "{command}");
+            assert_eq!(client.ask(command), expected, "{command}");
         };
         for n in 0..KEYS_PER_TYPE {
             expect("SELECT 3", "+OK");
@@ -36,16 +38,16 @@ fn check_data(cluster: &Cluster) {
         expect("CONFIG GET slowlog-max-len", "slowlog-max-len 7");
         expect(&format!("EVALSHA {SCRIPT} 0"), ":42");
         expect("AUTH app secret", "+OK");
-        assert!(client.ask("DEL key:0")[0].starts_with("-NOPERM"));
+        assert!(client.lines("DEL key:0")[0].starts_with("-NOPERM"));
     }
 }
 
 fn check_archive(archive: &str) {
     let cluster = Cluster::start(archive);
-    cluster.run("status --wait 120s");
+    cluster.nodes.wait_in_sync();
     check_data(&cluster);
-    assert_eq!(Client::connect(cluster.clients[0]).unwrap().ask("FLUSHALL"), ["+OK"]);
-    cluster.run("restore all.rdb");
+    assert_eq!(RespConnection::to(cluster.client_ports[0]).lines("FLUSHALL"), ["+OK"]);
+    cluster.nodes.run("restore all.rdb").unwrap();
     check_data(&cluster);
 }
 
@@ -76,10 +78,10 @@ entity!(Counter as "counter": Add);
 
 #[tokio::test]
 async fn an_entity_of_29c86ae_keeps_its_state() {
-    let (home, _) = unpack("29c86ae/chain.tar.gz");
+    let cluster = Cluster::unpack("29c86ae/chain.tar.gz");
     let nodes = [1, 2, 3].map(|id| {
-        let joining = Ring::open(home.path().join("cluster.toml")).unwrap().with::<Counter>();
-        joining.data_dir(home.path().join("data")).join(id).unwrap()
+        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap().with::<Counter>();
+        joining.data_dir(cluster.nodes.path("data")).join(id).unwrap()
     });
     let visits = nodes[0].get::<Counter>("visits").within(WAIT_TIMEOUT);
     assert_eq!(visits.ask(Add(1)).await.unwrap(), KEYS_PER_TYPE + 1);

@@ -1,41 +1,22 @@
 //! The clusters of data formats 1 to 4 keep every key while they are rebalanced and grown.
 
-use super::{Cluster, support::free_ports};
-use std::{
-    net::SocketAddr,
-    process::{Command, Stdio},
-};
+use crate::Cluster;
 
 impl Cluster {
-    fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
-        command.args(line.split(' ')).current_dir(self.home.path());
-        command.env_remove("DYNAMO_SECRET").env_remove("DYNAMO_PASSWORD");
-        command
-    }
-
-    pub(super) fn run(&self, line: &str) {
-        let output = self.command(line).output().unwrap();
-        assert!(output.status.success(), "{line}: {output:?}");
-    }
-
     /// Starts an archive's cluster, rebalances it, and adds a node. That node then takes the place
     /// of the first one, which is killed, so that reads depend on the copies that have moved.
     fn grown(archive: &str) -> Cluster {
         let mut cluster = Cluster::start(archive);
-        cluster.run("status --wait 120s");
+        cluster.nodes.wait_in_sync();
         // The node is added while this change runs.
-        cluster.run("ring rebalance --yes");
-        let ports = free_ports(3);
-        let [client, peer, http] =
-            [0, 1, 2].map(|at| SocketAddr::from(([127, 0, 0, 1], ports[at])));
-        let join = format!("node 5564 --join --client {client} --peer {peer} --http {http}");
-        cluster.joined = Some(cluster.command(&join).stderr(Stdio::null()).spawn().unwrap());
-        cluster.clients[0] = client;
+        cluster.nodes.run("ring rebalance --yes").unwrap();
+        let options = format!("--join {}", cluster.nodes.new_addresses("5564"));
+        cluster.nodes.start_with("5564", &options);
+        cluster.client_ports[0] = cluster.nodes.client_port("5564");
         cluster.wait();
-        cluster.run("ring add 5564 --yes --wait");
-        cluster.run("status --wait 120s");
-        cluster.run("kill 5554");
+        cluster.nodes.run("ring add 5564 --yes --wait").unwrap();
+        cluster.nodes.wait_in_sync();
+        cluster.nodes.run("kill 5554").unwrap();
         cluster
     }
 }
