@@ -1,6 +1,7 @@
 //! Pub/sub counts, `CLIENT LIST`, `CLIENT KILL` and `CLIENT TRACKING` across real nodes.
 
 use crate::support::{LocalNodes, RespConnection, until};
+use std::time::{Duration, Instant};
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 /// The leaves of an invalidation of all keys.
@@ -106,8 +107,15 @@ fn await_invalidation(
                 assert!(!reply[0].starts_with("-ERR"), "{command}: {reply:?}");
             }
         };
-        run(&format!("DEL KEY;{before}"));
+        run("DEL KEY");
+        // A key that expires before it is cached gets no invalidation, so each trial has more time.
+        let lifetime = Duration::from_millis(700 * trial);
+        let began = Instant::now();
+        run(&before.replace("MILLIS", &lifetime.as_millis().to_string()));
         cache(reader, &key);
+        if before.contains("MILLIS") && began.elapsed() > lifetime * 9 / 10 {
+            return false;
+        }
         run(after);
         let push = reader.reply();
         assert!(!push.is_empty(), "no invalidation after {after}");
@@ -126,8 +134,8 @@ fn writes_through_another_node_invalidate(replication: &str) {
         ("RPUSH KEY a", "BLPOP KEY 0"),
         ("SET KEY 1", "RENAME KEY other"),
         // The sweep never finds this expiry, because the hash keeps a field.
-        ("HSET KEY a 1 b 2;HPEXPIRE KEY 700 FIELDS 1 a", ""),
-        ("SET KEY 1 PX 700", ""),
+        ("HSET KEY a 1 b 2;HPEXPIRE KEY MILLIS FIELDS 1 a", ""),
+        ("SET KEY 1 PX MILLIS", ""),
     ] {
         await_invalidation(&mut reader, &mut writer, before, after);
     }
