@@ -231,9 +231,9 @@ impl LocalNodes {
         until_some("the node serves", || RespConnection::if_serving(self.client_port(id)))
     }
 
-    /// Returns the body of an HTTP response of the node.
+    /// Returns the body of an HTTP response. A stalled node answers 503, and is asked again.
     pub(crate) fn get(&self, id: &str, path: &str) -> String {
-        self.get_with(id, path, "").unwrap().1
+        until_some(path, || self.get_with(id, path, "").filter(|(code, _)| *code != 503)).1
     }
 
     /// Sends a GET with these extra header lines, and returns the status code and the body.
@@ -246,7 +246,7 @@ impl LocalNodes {
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     }
 
-    /// Returns the value of an integer metric. A stalled node answers 503, and is asked again.
+    /// Returns the value of an integer metric.
     pub(crate) fn metric(&self, id: &str, name: &str) -> usize {
         let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
         until_some(name, || self.get(id, "/metrics").lines().find_map(value))
