@@ -293,7 +293,7 @@ fn nodes_are_killed_paused_resumed_and_started() {
     assert_eq!(code, 1);
     assert!(err.contains("node 5556 is paused"), "{err}");
     assert!(sandbox.succeed(&["resume", "5556"]).contains(" resumed"));
-    assert_eq!(state(5556), "serving");
+    until("the resumed node serves", || state(5556) == "serving");
     assert!(sandbox.succeed(&["resume", "5556"]).contains(" was not paused"));
 
     assert!(sandbox.succeed(&["kill", "5558"]).contains("start 5558"));
@@ -328,10 +328,13 @@ fn status_waits_until_every_node_serves_and_is_in_sync() {
     assert_eq!(out.lines().filter(|line| line.contains(" serving ")).count(), 5, "{out}");
 
     sandbox.succeed(&["kill", "5558"]);
-    let (code, out, err) = sandbox.capture(&["status", "--json", "--wait", "300ms"]);
-    assert_eq!(code, 1);
-    assert_eq!(serde_json::from_str::<Value>(&out).unwrap()[3]["state"], "down");
-    assert!(err.contains("after 300ms:\n  node 5558: down: "), "{err}");
+    // A live node that answers late is listed too.
+    until("the dead node is named first", || {
+        let (code, out, err) = sandbox.capture(&["status", "--json", "--wait", "300ms"]);
+        assert_eq!(code, 1);
+        assert_eq!(serde_json::from_str::<Value>(&out).unwrap()[3]["state"], "down");
+        err.contains("after 300ms:\n  node 5558: down: ")
+    });
 
     let waiting = sandbox.command("status --json --wait 60s").stdout(Stdio::piped()).spawn();
     sandbox.succeed(&["start", "5558"]);
@@ -357,9 +360,11 @@ fn status_opens_with_the_verdict_and_check_exits_with_it() {
         let up = sandbox.up();
         sandbox.succeed(&["set", "greeting", "hello"]);
         becomes(0, "healthy: one failure would stop nothing. 5 of 5 nodes voting, 1 key, ");
-        let wrong = sandbox.command("status --check").env("DYNAMO_PASSWORD", "no").output();
-        let (code, out, _) = decode(wrong.unwrap());
-        assert!(code == 3 && out.starts_with("unknown: "), "{code} {out}");
+        until("the refusal of a wrong password", || {
+            let wrong = sandbox.command("status --check").env("DYNAMO_PASSWORD", "no").output();
+            let (code, out, _) = decode(wrong.unwrap());
+            code == 3 && out.starts_with("unknown: ")
+        });
 
         sandbox.succeed(&["kill", "5558"]);
         becomes(
@@ -556,7 +561,7 @@ fn log_is_rotated_and_reopened_on_sighup() {
     let mut log = fs::OpenOptions::new().append(true).open(file("log")).unwrap();
     log.write_all(&vec![b'\n'; 5 << 20]).unwrap();
     hang_up("a line in the full log");
-    until("the rotation of the full log", || file("log.old").exists());
+    until("the rotation of the full log", || file("log.old").exists() && file("log").exists());
     assert!(fs::metadata(file("log")).unwrap().len() < 1 << 20);
     assert_eq!(sandbox.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
     assert_eq!(up.stop(), 0);
