@@ -126,8 +126,9 @@ fn flow_draws_a_story_across_nodes_and_its_steps_on_request() {
         let shop = |name| nodes[1].get::<Shop>(name);
         nodes[1].atomically((shop("x").call(Count), shop("y").call(Count))).await.unwrap();
     });
-    let atomic = cluster.run("flow --key shop/x --format mermaid").unwrap();
-    assert!(atomic.contains("as shop/y") && atomic.matches("ask Count").count() == 2, "{atomic}");
+    cluster.until("flow --key shop/x --format mermaid", |it| {
+        it.contains("as shop/y") && it.matches("ask Count").count() == 2
+    });
 
     let mut follow = cluster.command("flow --follow --list --key shop/live");
     let mut follow = Process::spawn(follow.stdout(Stdio::piped()));
@@ -163,8 +164,7 @@ fn dead_letters_are_named_listed_retried_and_dropped() {
         runtime().block_on(ask_until_handled::<Shop, _>(&nodes[0], &format!("to-{to}"), to, relay));
     }
     assert!(cluster.run("call shop/direct Break").unwrap_err().contains("cups"));
-    let refused = cluster.run("flow --failed --list --key shop/direct").unwrap();
-    assert!(refused.contains("refused") && refused.contains("cups"), "{refused}");
+    let refused = until(&cluster, "flow --failed --list --key shop/direct", &["refused", "cups"]);
     assert_eq!(refused.lines().count(), 2, "{refused}");
     let steps = cluster.run("flow --key shop/direct --list --steps").unwrap();
     assert!(!steps.lines().any(|line| line.contains("Break") && line.contains("done")), "{steps}");
