@@ -160,9 +160,10 @@ fn features_keep_working_while_the_ring_grows_and_shrinks() {
         check_change(&nodes, "add 4", &target, &mut listeners);
         assert!(nodes.metric("4", "dynamo_ring_copied_bytes_total") > 0);
         let ballast = |port| RespConnection::to(port).lines("KEYS ballast*").len();
-        let listed = Vec::from_iter(cluster_ports.iter().copied().map(ballast));
-        assert_eq!(listed.iter().sum::<usize>(), ballast(ports[0]), "{listed:?}");
-        assert!(!listed.contains(&0), "{listed:?}");
+        until("each node lists a part of the keys, and each key is listed once", || {
+            let listed = Vec::from_iter(cluster_ports.iter().copied().map(ballast));
+            listed.iter().sum::<usize>() == ballast(ports[0]) && !listed.contains(&0)
+        });
 
         sentinel_client.ok("ROLE");
         check_change(&nodes, "remove 2", &target, &mut listeners);
