@@ -42,7 +42,7 @@ fn a_message_goes_only_to_nodes_with_subscribers_and_misses_no_new_one() {
     for _ in 0..2 {
         let mut subscriber = nodes.connect("7");
         subscriber.ok("SUBSCRIBE first");
-        until("the nodes answer each other", || publisher.ask("PUBSUB CHANNELS") != "*0");
+        until("the nodes answer each other", || publisher.ask("PUBSUB CHANNELS") == "first");
         until_cheap(&nodes, &["1"], 1, |_| assert_eq!(publisher.ask("PUBLISH other m"), ":0"));
         until_cheap(&nodes, &["1"], 4, |round| {
             subscriber.ok(&format!("SUBSCRIBE channel{round}"));
