@@ -172,15 +172,16 @@ impl Drop for Processes {
 fn poison_messages_are_refused_and_cost_no_node() {
     let t = Processes::start();
     for (poison, reason) in [
-        (Do::Recurse, "overflows its stack"),
-        (Do::Allocate, "MiB of memory"),
-        (Do::Spin, "longer than 1 s"),
+        ((|| Do::Recurse) as fn() -> Do, "overflows its stack"),
+        (|| Do::Allocate, "MiB of memory"),
+        (|| Do::Spin, "longer than 1 s"),
     ] {
-        let refused = t.ask("a", poison);
-        assert!(
-            matches!(&refused, Err(Failed::NotHandled(why)) if why.contains(reason)),
-            "{refused:?}"
-        );
+        // On a busy host, the time limit may end the handler before another limit does.
+        t.until(reason, |t| match t.ask("a", poison()) {
+            Err(Failed::NotHandled(why)) if why.contains(reason) => true,
+            Err(Failed::NotHandled(why)) if why.contains("longer than 1 s") => false,
+            other => panic!("{other:?}"),
+        });
     }
     t.until("a thread pool works", |t| t.ask("a", Do::Delegate).is_ok());
     t.ask("a", Do::Send(Do::Recurse.into())).unwrap();
