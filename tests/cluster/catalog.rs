@@ -7,7 +7,7 @@ use std::fs;
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('bump', \
-    function(keys, args) return redis.try_ask('incrby', keys[1], args[1]).unwrap() end)";
+    function(keys, args) return redis.call('incrby', keys[1], args[1]) end)";
 
 fn ask(nodes: &LocalNodes, id: &str, line: &str) -> String {
     nodes.connect(id).inline(line).join(" ")
