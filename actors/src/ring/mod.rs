@@ -1,6 +1,6 @@
 //! Ring service: the actor that spreads the ring map, and decides and drives its changes.
 //!
-//! A node stores a newer map durably, and only then [publishes](CurrentRing) it to its actors. The
+//! A node stores a newer map durably, and only then publishes it to its actors. The
 //! node that decides a map sends it to all nodes. A node that has missed it gets it from the first
 //! peer that notices an old epoch, in a stamp or in the status exchange.
 //!
