@@ -102,6 +102,9 @@ mod tests {
             }
             Ok(())
         });
-        simulation.allow_panics().seeds(1..=1).run().unwrap();
+        let session = |ring: crate::Ring, _| async move {
+            ring.get::<Echo>("b").ask(Fail("BUSY x".into())).await.map(drop)
+        };
+        simulation.sessions(3, session).allow_panics().seeds(1..=1).run().unwrap();
     }
 }
