@@ -9,13 +9,14 @@ use super::{
 use crate::{
     entity::EntityTypes,
     harness::{Cluster, Failure, RingChange, Sim, World, ms, ring_changes::ChangeRequest, seed_or},
+    settings::address::Address,
 };
 use simpledynamo_protocol::{
     checker,
     message::status::DATA_FORMAT,
     ring::{
         NodeId,
-        map::{NodeState, RingNode},
+        map::{self, NodeState, RingNode},
     },
 };
 
@@ -66,6 +67,27 @@ fn move_node(world: &mut World, id: NodeId) {
     world.boot(id, false);
     announce(world, ChangeRequest::new(RingChange::Join(entry.clone())), entry);
     world.after(ms(30_000), move |world| look_up_map(world, id));
+    world.after(ms(30_000), move |world| edit_files_if_blocked(world, id));
+}
+
+/// The map cannot change while the moved node is the only member in sync of the map's chain. The
+/// operator must then write the address into the peers' files.
+fn edit_files_if_blocked(world: &mut World, moved: NodeId) {
+    let range = world.ring().locate(&map::key()).id;
+    let is_in_sync = |id: &NodeId| {
+        let state = world.nodes[id].disk.member_state(range);
+        state.is_some_and(|it| it.is_in_sync(*id))
+    };
+    if !world.ids().into_iter().filter(is_in_sync).eq([moved]) {
+        return;
+    }
+    for id in world.ids() {
+        let peers = &mut world.nodes.get_mut(&id).unwrap().settings.peers;
+        if let Some(peer) = peers.iter_mut().find(|peer| peer.id == moved) {
+            peer.address = Address::read(NEW_ADDRESS).unwrap();
+            world.boot(id, false);
+        }
+    }
 }
 
 /// Restarts a node with the newest map if all peers that it knows have left. A real node asks for
