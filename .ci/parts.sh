@@ -165,6 +165,11 @@ part_clients() {
     with_binary tests/external/clients/run
 }
 
+# random commands, pipelines, transactions and scripts have the same results as on Redis, with each strategy
+part_differential() {
+    with_binary tests/external/differential/run
+}
+
 # backup and restore under load
 part_backup() {
     with_binary tests/external/backup/run

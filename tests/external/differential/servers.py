@@ -1,0 +1,76 @@
+"""Installs and starts the servers."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from contextlib import ExitStack
+from itertools import count
+from pathlib import Path
+
+from nodes import HOST, Cluster, is_free, until
+
+from client import Connection
+
+ROOT = Path(__file__).resolve().parents[3]
+# The conda-forge release of each version of Redis.
+RELEASES = {"7.2": "7.2.11", "8.8": "8.8.0"}
+NEWEST = "8.8"
+# A busy host must cause no time-out. No node restarts, so none needs fsync.
+SETTINGS = 'request_timeout = "10s"\ndeadline = "60s"\ndurability = "os"'
+
+
+def redis_binary(version: str) -> Path:
+    variable = "REDIS_" + version.replace(".", "_")
+    if variable in os.environ:
+        return Path(os.environ[variable]).absolute()
+    prefix = ROOT / f"target/tools/redis-{version}"
+    binary = prefix / "bin/redis-server"
+    if not binary.exists():
+        if not shutil.which("micromamba"):
+            sys.exit(f"Redis {version} is missing: install micromamba, or set {variable} to the path of redis-server")
+        options = ["--quiet", "--yes", "--prefix", str(prefix), "--channel", "conda-forge"]
+        subprocess.run(["micromamba", "create", *options, f"redis-server={RELEASES[version]}"], check=True)
+    return binary
+
+
+async def start_redis(stack: ExitStack, version: str, first_port: int) -> int:
+    binary = redis_binary(version)
+    port = next(filter(is_free, count(first_port)))
+    folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="differential-"))
+    # SORT with ALPHA depends on the locale, and the delay of a blocking command's time-out on hz.
+    options = ["--bind", HOST, "--port", str(port), "--save", "", "--locale-collate", "C", "--hz", "100"]
+    process = await asyncio.to_thread(subprocess.Popen, [binary, *options], cwd=folder, stdout=subprocess.DEVNULL)
+    stack.callback(process.wait)
+    stack.callback(process.kill)
+
+    async def is_listening() -> bool:
+        if process.poll() is not None:
+            raise RuntimeError(f"Redis {version} has ended")
+        try:
+            (await Connection.open(port)).writer.close()
+        except OSError:
+            return False
+        return True
+
+    await until(is_listening, f"Redis {version} listens")
+    return port
+
+
+async def start_cluster(stack: ExitStack, replication: str, first_port: int) -> list[int]:
+    dynamo = Path(os.environ.get("DYNAMO", ROOT / "target/release/dynamo")).resolve()
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="differential-")))
+    cluster = Cluster(dynamo, folder, first_port)
+
+    def show_crashes() -> None:
+        for node, process in cluster.processes.items():
+            log = (folder / f"{node}.log").read_text(errors="replace")
+            if process.poll() is not None or "panicked" in log:
+                print(f"the log of node {node} ({replication}) ends with:\n{log[-2000:]}")
+
+    stack.callback(cluster.close)
+    stack.callback(show_crashes)
+    await cluster.found(f'replication = "{replication}"\n{SETTINGS}', [""] * 3, has_cluster_ports=False)
+    return [ports["client"] for ports in cluster.ports.values()]
