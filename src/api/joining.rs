@@ -74,7 +74,7 @@ impl Registrations {
         me: NodeId,
     ) -> Result<Ring, JoinError> {
         let Registrations { entities, jobs } = self;
-        let (clock, value_bytes_max) = (Clock::system(), cluster.limits.value_bytes);
+        let (clock, value_bytes_max) = (Clock::system(), cluster.limits.inline_bytes());
         let settings = ApiSettings {
             me,
             clock,

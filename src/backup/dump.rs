@@ -75,7 +75,7 @@ pub(crate) async fn read_cluster(
         let _ = pages.send(BackupItem::Keys(catalog)).await;
     }
     if matches!(source, BackupSource::Live(_)) && !all_support_dump(cluster).await {
-        let (keys, found) = key_queue(cluster.limits.value_bytes);
+        let (keys, found) = key_queue(&cluster.limits);
         let servers = Servers::Cluster(cluster);
         let fetch = async {
             // Moved here, so that the queue closes when this block ends.

@@ -37,7 +37,7 @@ pub(super) async fn store_large(
     counts: &CopyCounts,
     replace: bool,
 ) -> Result<(), Failure> {
-    let command_bytes = COMMAND_BYTES.min(cluster.limits.value_bytes + cluster.limits.key_bytes);
+    let command_bytes = COMMAND_BYTES.min(cluster.limits.inline_bytes() + cluster.limits.key_bytes);
     let (mut why, mut may_have_committed) = (String::new(), false);
     for attempt in 0..ATTEMPTS_MAX {
         // Closing the connection abandons a failed attempt.

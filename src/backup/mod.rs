@@ -44,6 +44,7 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_actors::common::clock::Clock;
+use simpledynamo_actors::settings::Limits;
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     rdb,
@@ -94,17 +95,16 @@ pub(crate) type QueuedKey = (DumpedKey, OwnedSemaphorePermit);
 pub(crate) struct KeySender {
     keys: mpsc::Sender<QueuedKey>,
     capacity: Arc<Semaphore>,
-    /// The cluster's value size limit.
-    value_bytes: usize,
+    limits: Limits,
 }
 
 /// The end of the key queue that the writers to the target drain.
 pub(crate) struct KeyReceiver(Mutex<mpsc::Receiver<QueuedKey>>);
 
-pub(crate) fn key_queue(value_bytes: usize) -> (KeySender, KeyReceiver) {
+pub(crate) fn key_queue(limits: &Limits) -> (KeySender, KeyReceiver) {
     let (keys, receiver) = mpsc::channel(QUEUE_KEYS);
     let capacity = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
-    (KeySender { keys, capacity, value_bytes }, KeyReceiver(Mutex::new(receiver)))
+    (KeySender { keys, capacity, limits: limits.clone() }, KeyReceiver(Mutex::new(receiver)))
 }
 
 impl KeySender {
@@ -124,11 +124,11 @@ impl KeySender {
         // An expiry of 0 would mean "never", so use 1 ms for a key that expired at time 0.
         let expires_at = expires_at.map(|at| at.max(1));
         let stored = content.kind().map(|_| content.store(None));
-        if let Some(stored) = stored.filter(|it| it.stored_bytes() > self.value_bytes) {
+        if let Some(stored) = stored.filter(|it| it.stored_bytes() > self.limits.inline_bytes()) {
             drop(content);
             return self.put_large((database, key), expires_at, stored, counts).await;
         }
-        let dump = match rdb::dump_within(&mut content, self.value_bytes) {
+        let dump = match rdb::dump_within(&mut content, self.limits.inline_bytes()) {
             Ok(dump) => Bytes::from(dump),
             Err(error) => {
                 counts.fail(&key, &error.to_string());
@@ -136,14 +136,14 @@ impl KeySender {
             }
         };
         // A node would treat a longer payload as a protocol error, and close the connection.
-        if dump.len() > VALUE_BYTES_MAX.max(2 * self.value_bytes) {
+        if dump.len() > VALUE_BYTES_MAX.max(2 * self.limits.value_bytes) {
             counts.fail(&key, TOO_LARGE);
             return true;
         }
         self.put(DumpedKey { database, key, expires_at, dump, paged: None }).await
     }
 
-    /// Queues a collection that is above the value size limit.
+    /// Queues a collection that is too large for one record.
     async fn put_large(
         &self,
         (database, key): (Database, Bytes),
@@ -151,8 +151,8 @@ impl KeySender {
         stored: Datum,
         counts: &CopyCounts,
     ) -> bool {
-        let paged = page_if_large(stored, &Paging::DEFAULT, self.value_bytes);
-        let (bytes, max) = (paged.stored_bytes(), self.value_bytes);
+        let paged = page_if_large(stored, &Paging::DEFAULT, self.limits.inline_bytes());
+        let (bytes, max) = (paged.stored_bytes(), self.limits.value_bytes);
         let largest = paged.root().map_or(bytes, |root| root.largest_element());
         if largest > max {
             let why =

@@ -38,8 +38,16 @@ async fn store(
     counts: &CopyCounts,
     replace: bool,
 ) -> Result<(), Failure> {
-    let servers = Servers::Cluster(cluster);
-    let (mut client, mut selected) = (servers.connect(index).await?, Database::ZERO);
+    let connect = async |index| {
+        let mut client = Servers::Cluster(cluster).connect(index).await?;
+        // An older node refuses this, and is concurrent anyway. After a time-out, a late reply would be
+        // mistaken for that of a key.
+        match client.call(&[b"DYNAMO", b"PIPELINE", b"CONCURRENT"], REPLY_TIMEOUT).await {
+            Ok(_) => Ok(client),
+            Err(_) => Servers::Cluster(cluster).connect(index + 1).await,
+        }
+    };
+    let (mut client, mut selected) = (connect(index).await?, Database::ZERO);
     let mut taken = Vec::new();
     while receiver.take(&mut taken).await {
         for (dumped, _permit) in taken.extract_if(.., |(dumped, _)| dumped.paged.is_some()) {
@@ -74,7 +82,7 @@ async fn store(
                     Err(_) => {
                         index += 1;
                         sleep(RETRY_DELAY).await;
-                        (client, selected) = (servers.connect(index).await?, Database::ZERO);
+                        (client, selected) = (connect(index).await?, Database::ZERO);
                     }
                 }
             }

@@ -123,7 +123,7 @@ pub(super) async fn read_slices(job: &BackupJob<'_>, cut: &Reader<'_>) -> Result
 }
 
 fn paged_bytes(datum: &Datum) -> usize {
-    datum.root().map_or(0, |root| root.bytes())
+    datum.root().map_or(0, |_| datum.logical_bytes())
 }
 
 /// Removes the first keys from `keys`, at least one.

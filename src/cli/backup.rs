@@ -352,7 +352,7 @@ pub(super) async fn restore(
     out::line(format!("{} to restore", plural(expected, "key")))?;
     let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
     let begun = Instant::now();
-    let (keys, receiver) = key_queue(cluster.limits.value_bytes);
+    let (keys, receiver) = key_queue(&cluster.limits);
     let mut saved_catalog = None;
     let read = async {
         // Moved here, so that the queue closes when this block ends.

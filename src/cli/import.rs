@@ -61,7 +61,7 @@ pub(super) struct ImportArguments {
 
 pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
     let (counts, begun) = (CopyCounts::default(), Instant::now());
-    let (keys, receiver) = key_queue(cluster.limits.value_bytes);
+    let (keys, receiver) = key_queue(&cluster.limits);
     let path = Path::new(&arguments.from);
     let find = async {
         // Moved here, so that the queue closes when this block ends.

@@ -14,7 +14,7 @@ use crate::{
 use simpledynamo_actors::{node::preload::Preload, settings::Settings};
 use simpledynamo_data::{
     rdb::{self, FileEntry},
-    types::{KeyData, page_if_large, tree::Paging},
+    types::{KeyData, chunk_if_large, page_if_large, tree::Paging},
 };
 use simpledynamo_protocol::{
     record::{Datum, Key},
@@ -68,7 +68,7 @@ pub(super) async fn restore(
     let counts = Arc::new(CopyCounts { expected: expected.into(), ..CopyCounts::default() });
     let begun = Instant::now();
     let (counted, file) = (Arc::clone(&counts), file.to_owned());
-    let (ring, value_bytes) = (cluster.ring(), cluster.limits.value_bytes);
+    let (ring, value_bytes) = (cluster.ring(), cluster.limits.inline_bytes());
     let fill = spawn_blocking(move || fill(&nodes, &file, &ring, value_bytes, &counted));
     tokio::select! {
         filled = fill => filled.map_err(|error| Failure::new(error.to_string()))??,
@@ -147,7 +147,9 @@ fn read(
             let stored = content.store(expires_at);
             drop(content);
             counts.stored(expires_at);
-            all.push((database.key(&key), page_if_large(stored, &Paging::DEFAULT, value_bytes)));
+            let paged = page_if_large(stored, &Paging::DEFAULT, value_bytes);
+            let chunked = chunk_if_large(paged, &Paging::DEFAULT);
+            all.push((database.key(&key), chunked.map_err(|error| in_file(error.to_string()))?));
         }
         let all = Arc::new(all);
         for sender in &senders {

@@ -440,11 +440,13 @@ fn limits(raw: &LimitsFile) -> Checked<Limits> {
     let value = bytes(&raw.value_bytes, "value_bytes", d.value_bytes, 1, VALUE_BYTES_MAX)?;
     let key = bytes(&raw.key_bytes, "key_bytes", d.key_bytes, 1, KEY_BYTES_MAX)?;
     let frame = bytes(&raw.frame_bytes, "frame_bytes", d.frame_bytes, 1, FRAME_BYTES_MAX)?;
-    let min = value + key + RESULTS_BYTES_MAX + RECORD_OVERHEAD;
+    // A larger value is stored in chunks.
+    let inline = value.min(d.inline_bytes());
+    let min = inline + key + RESULTS_BYTES_MAX + RECORD_OVERHEAD;
     if frame < min {
         let what = format!(
             "frame_bytes = \"{}\" cannot carry a record with the largest value and key: write at \
-             least \"{}\" (value_bytes + key_bytes + {} of results + {} for the rest), or lower \
+             least \"{}\" (value_bytes up to 1MiB + key_bytes + {} of results + {} for the rest), or lower \
              value_bytes",
             size(frame),
             size(min),
@@ -463,12 +465,12 @@ fn limits(raw: &LimitsFile) -> Checked<Limits> {
         return fail(span_of(&raw.peer_bytes).or(span_of(&raw.frame_bytes)), what);
     }
     let output = or(&raw.client_output_bytes, SizeText(d.client_output_bytes)).0;
-    if output < 2 * value {
+    if output < 2 * inline {
         let what = format!(
-            "client_output_bytes = \"{}\" must hold two of the largest values: write at least \
+            "client_output_bytes = \"{}\" must hold the values of two records: write at least \
              \"{}\"",
             size(output),
-            size(2 * value)
+            size(2 * inline)
         );
         return fail(span_of(&raw.client_output_bytes).or(span_of(&raw.value_bytes)), what);
     }

@@ -58,7 +58,7 @@ impl Relay {
                 me: settings.me,
                 clock,
                 entities: settings.entities,
-                value_bytes_max: settings.limits.value_bytes,
+                value_bytes_max: settings.limits.inline_bytes(),
                 has_job_thread: false,
                 recorder: Some(shared.recorder(Operation::JOB_CLIENT)),
             };

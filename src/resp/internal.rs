@@ -4,7 +4,7 @@
 use super::{
     dispatch::dispatch,
     execute::{Executor, RouterClient},
-    state::{Action, Session, Shared, inbox::Inbox, internal::InternalCommand, session::Endpoints},
+    state::{Action, Session, Shared, internal::InternalCommand},
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -12,8 +12,6 @@ use simpledynamo_data::frame::Frame;
 use std::rc::Rc;
 
 const RUNNING_MAX: usize = 64;
-/// No connection has this id.
-const SESSION_ID: u64 = 0;
 /// The client's name in `ACL LOG`.
 const SESSION_NAME: &str = "web-page";
 
@@ -26,10 +24,7 @@ pub(super) async fn run(shared: Rc<Shared>) {
 
 async fn answer(shared: &Rc<Shared>, command: InternalCommand) {
     let InternalCommand { user, database, args, mut reply } = command;
-    let at = shared.address;
-    let endpoints = Endpoints { peer: at, local: at, descriptor: -1, is_cluster_port: false };
-    let inbox = Inbox::new(SESSION_ID, Rc::clone(&shared.pubsub.backlog));
-    let mut session = Session::new(SESSION_ID, endpoints, user, inbox);
+    let mut session = Session::internal(shared, user);
     session.authenticated = session.user.rules().is_on;
     session.name = Bytes::from_static(SESSION_NAME.as_bytes());
     session.activity.database.set(database);

@@ -134,7 +134,7 @@ pub fn pages(bytes: &[u8]) {
         Context { paging: Some(&Paging::TINY), ..Context::new(1_000_015, VALUE_BYTES_MAX) };
     for (kind, lines) in PAGE_COMMANDS {
         let mut exec = Execution::new(context, 7).with_pages(source.clone());
-        let datum = Datum::Paged { kind, root: Arc::clone(&root), expires_at: None };
+        let datum = Datum::Paged { kind: Some(kind), root: Arc::clone(&root), expires_at: None };
         exec.load("k".into(), Some(datum), 1);
         for line in lines.split('|') {
             let _ = exec.execute(&line.split(' ').map(Bytes::from).collect::<Vec<_>>());

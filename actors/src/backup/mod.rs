@@ -124,7 +124,7 @@ impl SnapshotService {
         let is_classic = self.deps.node.ring.get().is_classic();
         let nodes = if is_classic { ring.nodes().collect() } else { vec![RING_MAPS] };
         let (wall, replicas) = (cut.wall, ring.replicas());
-        let request_bytes = limits.value_bytes + limits.key_bytes;
+        let request_bytes = limits.inline_bytes() + limits.key_bytes;
         let taken = Cut { id, members, wall, nodes, replicas, read_quorum, request_bytes };
         // If the client has gone, the leases end the snapshots.
         let _ = cut.reply.send(SnapshotReply::Taken(taken));

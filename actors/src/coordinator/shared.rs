@@ -55,7 +55,7 @@ impl CoordinatorShared {
             read_quorum: settings.read_quorum,
             write_quorum: settings.write_quorum,
             round_timeout: settings.request_timeout * ROUND_TIMEOUT_FACTOR,
-            value_bytes_max: settings.limits.value_bytes,
+            value_bytes_max: settings.limits.inline_bytes(),
             entities: settings.entities,
             contended: false,
         };

@@ -29,7 +29,7 @@ impl SimFrontEnd {
         // A dedicated thread cannot wait for pages in simulated time.
         deps.pages.iter_mut().for_each(|pages| pages.inline_fetches = usize::MAX);
         let transactions = Transactions::new(settings.me, deps, clock, Initiator::Clients);
-        SimFrontEnd { transactions, context: Context::new(0, settings.limits.value_bytes) }
+        SimFrontEnd { transactions, context: Context::new(0, settings.limits.inline_bytes()) }
     }
 
     /// Executes a request and sends its verdict. The request id and the duration are not filled in.

@@ -19,26 +19,29 @@ use simpledynamo_protocol::{
 pub const STOPPING: Failure =
     Failure::Borrowed("NOQUORUM - not applied: this node is stopping, ask another");
 
+/// The error for the empty key while a node would neither list it nor recover its transactions.
+#[doc(hidden)]
+pub const EMPTY_KEY_DISABLED: Failure = Failure::Borrowed(
+    "ERR the empty key is disabled until every node has reported a version that supports it: upgrade all nodes",
+);
+
 /// Checks a key's length. `name` is the length that the client sent, `stored` includes the database
 /// prefix, and `most` is the configured limit. Storing an invalid key would be fatal for the node.
 ///
 /// # Errors
-/// If the key is empty or too long.
+/// If the key is too long, or its stored form is empty.
 pub fn check_length(name: usize, stored: usize, most: usize) -> Result<(), Failure> {
     let most = most.min(KEY_BYTES_MAX - (stored - name));
-    match name {
-        0 => Err(format!("ERR key is empty: a key has 1 to {most} bytes").into()),
-        long if long > most => {
-            Err(format!("ERR key of {long} bytes: a key has 1 to {most} bytes").into())
-        }
-        _ => Ok(()),
+    if name > most || stored == 0 {
+        return Err(format!("ERR key of {name} bytes: a key has at most {most} bytes").into());
     }
+    Ok(())
 }
 
 /// Checks the length of a stored key, which a script or multi-key command may have generated.
 ///
 /// # Errors
-/// If the key is empty or too long.
+/// If the key is too long, or its stored form is empty.
 pub fn check_key(stored: &Key) -> Result<(), Failure> {
     check_length(Database::of(stored).1.len(), stored.len(), KEY_BYTES_MAX)
 }

@@ -467,6 +467,8 @@ pub struct NodeHandle {
     pub ring: RingLinks,
     /// How long tombstones are kept.
     pub tombstone_grace: Duration,
+    #[doc(hidden)]
+    pub durability: crate::settings::Durability,
     /// Notifications from other nodes about the keys that clients wait for.
     pub notifications: broadcast::Sender<News>,
     /// Keys whose value or hash fields this node's store has deleted because they expired. They are

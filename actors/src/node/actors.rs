@@ -191,7 +191,7 @@ impl Node {
         let NodeContext { me, ring, clock, .. } = self.context();
         let NodeState { settings: Settings { entities, limits, .. }, due, .. } = self.state.clone();
         let transactions = self.transactions(Initiator::Outbox);
-        let value_bytes_max = limits.value_bytes;
+        let value_bytes_max = limits.inline_bytes();
         let spans = self.recorder.spans().clone();
         Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, notifier, spans }
     }

@@ -97,7 +97,7 @@ impl NodeState {
         let pages = PageCache::new(
             store.inner().clone(),
             (settings.limits.cache_bytes / 2, incarnation),
-            settings.paging,
+            &settings,
             peers.clone(),
             fatal.clone(),
             metrics.clone(),
@@ -143,7 +143,7 @@ impl NodeState {
             me: node.me,
             ring: node.ring.get(),
             request_timeout: settings.request_timeout,
-            value_bytes_max: settings.limits.value_bytes,
+            value_bytes_max: settings.limits.inline_bytes(),
             entities: settings.entities,
         };
         let chain =

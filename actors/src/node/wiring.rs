@@ -117,6 +117,7 @@ fn handle(node: &Node) -> NodeHandle {
     let addresses = &node.addresses;
     NodeHandle {
         tombstone_grace: node.state.settings.tombstone_grace,
+        durability: node.state.settings.durability,
         execute: addresses.executors(),
         commands: addresses.shards.map(|it| MessageBatcher::new(it.router.clone().recipient())),
         transactions: node.transaction_deps(),

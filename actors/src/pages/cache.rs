@@ -2,6 +2,7 @@
 //!
 //! A name identifies one immutable page, so an entry is never out of date.
 
+use crate::settings::Settings;
 use crate::{
     common::{metrics::Metrics, peer_status::PeerStatuses},
     storage::{Store, fatal::Fatal},
@@ -50,6 +51,7 @@ pub struct PageCache {
     cache: Cache<(Key, PageName), Arc<CachedPage>, PageWeight, FixedState>,
     store: Arc<dyn Store>,
     paging: &'static Paging,
+    value_bytes: usize,
     peers: PeerStatuses,
     fatal: Fatal,
     metrics: Arc<Metrics>,
@@ -61,7 +63,7 @@ impl PageCache {
     pub fn new(
         store: Arc<dyn Store>,
         (bytes, seed): (usize, u64),
-        paging: &'static Paging,
+        settings: &Settings,
         peers: PeerStatuses,
         fatal: Fatal,
         metrics: Arc<Metrics>,
@@ -75,7 +77,8 @@ impl PageCache {
             // Unreachable: only contradictory options fail.
             Err(_) => Cache::with(items, bytes, PageWeight, hasher, lifecycle),
         };
-        PageCache { cache, store, paging, peers, fatal, metrics }
+        let value_bytes = settings.limits.value_bytes;
+        PageCache { cache, store, paging: settings.paging, value_bytes, peers, fatal, metrics }
     }
 
     /// The approximate memory of the cached pages.
@@ -114,6 +117,10 @@ impl PageStore for PageCache {
 
     fn data_format(&self) -> u32 {
         self.peers.common_format()
+    }
+
+    fn chunked_bytes_max(&self) -> usize {
+        if self.peers.all_read_now(DataFormat::Chunks) { self.value_bytes } else { 0 }
     }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {

@@ -32,7 +32,7 @@ use crate::{
     storage::{
         CachedStore, Identity, Store, StoreError,
         fatal::Fatal,
-        format_for,
+        format_for, format_of_pages,
         space::{DiskStatus, FullDisks},
     },
 };
@@ -498,6 +498,7 @@ impl Writer {
         }
         let mut format = match &write {
             Write::Put(key, record) => format_for(key, record),
+            Write::Pages(_, PageWrite::Add(pages)) => format_of_pages(pages),
             Write::Pages(..) => DataFormat::Pages,
             _ => DataFormat::Strings,
         };

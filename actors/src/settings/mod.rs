@@ -60,10 +60,30 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// The largest value that fits into one record, and so into one frame. A larger string or
+    /// element needs chunks.
+    #[must_use]
+    pub fn inline_bytes(&self) -> usize {
+        const MIN: usize = 1 << 20;
+        /// The results of recent commands, and the other fields of a record.
+        const RECORD_BYTES: usize = 960 * 1024;
+        self.value_bytes
+            .min(self.frame_bytes.saturating_sub(self.key_bytes + RECORD_BYTES).max(MIN))
+    }
+
+    /// The largest reply that a node builds from the values of several keys.
+    #[must_use]
+    pub fn reply_bytes(&self) -> usize {
+        self.client_output_bytes.max(self.value_bytes.saturating_mul(2))
+    }
+
     /// The memory that one command may use for the elements and nodes of large collections.
     #[must_use]
     pub fn command_bytes(&self) -> usize {
-        self.client_output_bytes.saturating_mul(16).max(16 << 20)
+        self.client_output_bytes
+            .saturating_mul(16)
+            .max(self.value_bytes.saturating_mul(4))
+            .max(16 << 20)
     }
 }
 
@@ -71,7 +91,7 @@ impl Default for Limits {
     fn default() -> Self {
         const MIB: usize = 1024 * 1024;
         Limits {
-            value_bytes: MIB,
+            value_bytes: 64 * MIB,
             key_bytes: KEY_BYTES_MAX,
             frame_bytes: 2 * MIB,
             peer_bytes: 16 * MIB,

@@ -6,6 +6,11 @@
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::value::database::is_reserved;
+use simpledynamo_data::value::{
+    Value,
+    database::Database,
+    page::{PageName, TreeNode},
+};
 use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
 use simpledynamo_protocol::record::Record;
 use simpledynamo_protocol::{
@@ -30,7 +35,11 @@ const CHECK: &str = "# check ";
 
 /// The format that a directory must support before it stores `record`.
 pub(crate) fn format_for(key: &[u8], record: &Record) -> DataFormat {
-    if is_reserved(key) {
+    let has_chunks =
+        record.datum.has_chunks() || format_of_pages(record.new_pages()) == DataFormat::Chunks;
+    if has_chunks || Database::of(key).1.is_empty() {
+        DataFormat::Chunks
+    } else if is_reserved(key) {
         DataFormat::Catalog
     } else if record.datum.has_extended_entity() {
         DataFormat::Supervision
@@ -39,6 +48,12 @@ pub(crate) fn format_for(key: &[u8], record: &Record) -> DataFormat {
     } else {
         DataFormat::Strings
     }
+}
+
+/// The format that a directory must support before it stores these pages.
+pub(crate) fn format_of_pages(pages: &[(PageName, Value)]) -> DataFormat {
+    let has_overflow = pages.iter().any(|(_, page)| TreeNode::is_overflow_parent(page));
+    if has_overflow { DataFormat::Chunks } else { DataFormat::Pages }
 }
 
 /// The limit on the bytes read from the file, far above what the largest cluster needs.

@@ -122,11 +122,16 @@ mod tests {
     fn record() -> Record {
         let leaf = TreeNode::leaf(vec![Element { key: "".into(), value: "v".into() }]);
         let (bytes, separator) = (leaf.bytes(), b"".as_slice().into());
-        let link =
-            ChildLink { count: 1, bytes, separator, child: ChildNode::Unsealed(leaf.into()) };
+        let link = ChildLink {
+            count: 1,
+            bytes,
+            separator,
+            child: ChildNode::Unsealed(leaf.into()),
+            overflow: None,
+        };
         let trees = vec![Arc::new(TreeNode::inner(1, vec![link]))];
         let root = Arc::new(PagedRoot { header: "".into(), trees, copied_from: None });
-        let mut datum = Datum::Paged { kind: CollectionType::List, root, expires_at: None };
+        let mut datum = Datum::Paged { kind: Some(CollectionType::List), root, expires_at: None };
         let pages =
             RecordPages { previous: Stamp { version: 8, ..STAMP }, new: datum.seal(STAMP.into()) };
         Record { stamp: STAMP, datum, dedup: DedupTable::default(), pages: Some(pages.into()) }

@@ -13,7 +13,7 @@
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError,
     identity::record_loss,
-    identity_file::{IdentityFile, format_for},
+    identity_file::{IdentityFile, format_for, format_of_pages},
     journal_rewrite,
     open::STORE,
     salvage,
@@ -166,7 +166,7 @@ fn merge_into(
         };
         match &write {
             Write::Put(key, record) if wanted => require_format(format_for(key, record))?,
-            Write::Pages(..) if wanted => require_format(DataFormat::Pages)?,
+            Write::Pages(_, PageWrite::Add(pages)) => require_format(format_of_pages(pages))?,
             _ => {}
         }
         batch.extend(wanted.then_some(write));

@@ -257,11 +257,25 @@ struct RecordPrefix<'a> {
 /// A borrowed `Datum`. Variants and fields must keep its order: postcard matches them by position.
 #[derive(Deserialize)]
 enum BorrowedDatum<'a> {
-    Live { _value: &'a [u8], expires_at: Option<WallMillis> },
-    Tombstone { at: WallMillis },
-    Packed { _kind: CollectionType, _value: &'a [u8], expires_at: Option<WallMillis> },
+    Live {
+        _value: &'a [u8],
+        expires_at: Option<WallMillis>,
+    },
+    Tombstone {
+        at: WallMillis,
+    },
+    Packed {
+        _kind: CollectionType,
+        _value: &'a [u8],
+        expires_at: Option<WallMillis>,
+    },
     Locked(Box<LockedKey>),
-    Paged { kind: CollectionType, root: &'a [u8], expires_at: Option<WallMillis> },
+    Paged {
+        #[serde(with = "simpledynamo_data::value::root::paged_kind")]
+        kind: Option<CollectionType>,
+        root: &'a [u8],
+        expires_at: Option<WallMillis>,
+    },
 }
 
 /// Returns the value with its checksum filled in.
@@ -419,7 +433,7 @@ mod tests {
             trees: vec![Default::default()],
             copied_from: None,
         };
-        let paged = Datum::Paged { kind, root: root.into(), expires_at: Some(6) };
+        let paged = Datum::Paged { kind: Some(kind), root: root.into(), expires_at: Some(6) };
         for record in [live(), record(Datum::Tombstone { at: 9 }), record(packed), record(paged)] {
             let ListedRow { row, due_at, .. } =
                 decode_listed(&key, &encode(&key, b"k", &record).unwrap()).unwrap();

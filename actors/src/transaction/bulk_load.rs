@@ -1,6 +1,7 @@
 //! Bulk loads at a node: a task holds the key's lease and reservation between a client's steps.
 
 use super::{ABANDONED, Transactions};
+use simpledynamo_data::operation::Context;
 use simpledynamo_data::{
     common::args::Failure,
     value::{CollectionType, Key},
@@ -51,9 +52,15 @@ impl Transactions {
         value_bytes_max: usize,
         on_applied: impl FnOnce(&Key) + 'static,
     ) -> Result<BulkLoad, Failure> {
-        let paging = self.0.deps.pages.as_ref().and_then(|pages| pages.store.paging());
-        let target =
-            LoadTarget { key, kind, replace, value_bytes_max, paging: paging.ok_or(DISABLED)? };
+        let context = self.0.with_paging(Context::new(0, value_bytes_max));
+        let target = LoadTarget {
+            key,
+            kind,
+            replace,
+            value_bytes_max: context.largest_value(),
+            paging: context.paging.ok_or(DISABLED)?,
+            may_overflow: context.chunked_bytes_max > 0,
+        };
         let ((sender, mut steps), (reply, reserved)) = (mpsc::channel(1), oneshot::channel());
         let shared = Rc::clone(&self.0);
         spawn_local(async move {

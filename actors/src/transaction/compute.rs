@@ -46,7 +46,7 @@ impl TxnDriver {
             Some(deps) => pages::compute_inline(deps, |source| run(Some(source))).await,
             None => run(None),
         };
-        if !work.is_alone || !done.exceeded_steps() {
+        if !work.is_alone || !done.exceeded_steps() || done.queries.values().any(Option::is_none) {
             return done;
         }
         let keys = work.roots().map(|(key, _)| key.clone()).collect();

@@ -1,12 +1,16 @@
 //! Transaction driver: gives the commit protocol access to keys, clocks and timers.
 
 use super::{TransactionsInner, pages};
+use crate::messages::PageDeps;
 use crate::messages::{AcquireLease, Completed, Execute, Verdict, errors};
 use futures::{StreamExt, future::join_all, stream};
+use simpledynamo_data::commands::node_queries::NodeAnswers;
+use simpledynamo_data::value::database::Database;
 use simpledynamo_data::{
     operation::{Command, Reply},
     value::{Key, intent::TxnId},
 };
+use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     pages::{PageError, PageName, TreeNode},
     ring::Position,
@@ -62,6 +66,7 @@ pub(super) struct TxnDriver {
     /// The time spent executing transactions since the task last yielded for that reason.
     pub(super) unyielded: Cell<Duration>,
     pub(super) has_prefetched: Cell<bool>,
+    pub(super) answers: Cell<Option<Arc<NodeAnswers>>>,
 }
 
 impl TransactionsInner {
@@ -81,6 +86,7 @@ impl TransactionsInner {
             computed: Cell::default(),
             unyielded: Cell::default(),
             has_prefetched: Cell::default(),
+            answers: Cell::default(),
         }
     }
 
@@ -97,6 +103,12 @@ impl Registers for TxnDriver {
             if let Err(text) = errors::check_key(&key) {
                 return KeyAnswer::NotApplied(text);
             }
+            let is_disabled = |it: &PageDeps| it.store.data_format() < DataFormat::Chunks.wire();
+            if Database::of(&key).1.is_empty()
+                && self.shared.deps.pages.as_ref().is_some_and(is_disabled)
+            {
+                return KeyAnswer::NotApplied(errors::EMPTY_KEY_DISABLED);
+            }
             let _permit =
                 if self.is_throttled { self.shared.requests.acquire().await.ok() } else { None };
             let read = command.is_read();
@@ -112,7 +124,7 @@ impl Registers for TxnDriver {
     }
 
     fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput> {
-        self.compute_within_limits(work)
+        self.compute_with_answers(work)
     }
 
     async fn read_pages(

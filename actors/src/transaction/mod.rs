@@ -10,7 +10,9 @@ mod compute;
 mod contention;
 mod driver;
 mod lease_manager;
+mod node_queries;
 mod pages;
+mod pipeline;
 mod queue;
 mod recovery;
 mod reservations;
@@ -38,7 +40,6 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::{
-    message::DataFormat,
     ring::NodeId,
     time::WallMillis,
     transaction::{
@@ -92,6 +93,9 @@ struct TransactionsInner {
     contended: RefCell<RecentKeys>,
     /// The keys that batches have declared within [`CLEANUP_BATCH_DELAY`].
     declared: RefCell<RecentKeys>,
+    /// The keys whose pipelined commands run one at a time.
+    unbatched: RefCell<RecentKeys>,
+    query_handler: std::cell::OnceCell<node_queries::QueryHandler>,
     /// Limits the requests in flight, so that large batches wait instead of overloading the router.
     requests: Semaphore,
     long_scripts: Semaphore,
@@ -128,13 +132,7 @@ impl TransactionsInner {
 
     /// Enables the data formats that every node can read in a command's context.
     fn with_paging(&self, context: Context) -> Context {
-        let store = self.deps.pages.as_ref().map(|pages| &pages.store);
-        Context {
-            paging: store.and_then(|store| store.paging()),
-            extends_entities: store
-                .is_some_and(|it| it.data_format() >= DataFormat::Supervision.wire()),
-            ..context
-        }
+        self.deps.pages.as_ref().map_or(context, |pages| pages.store.enable_formats(context))
     }
 
     /// Whether every node has reported data format 3.
@@ -177,6 +175,8 @@ impl Transactions {
             queue: RefCell::default(),
             contended: RefCell::new(RecentKeys::new(CONTENDED_FOR)),
             declared: RefCell::new(RecentKeys::new(CLEANUP_BATCH_DELAY)),
+            unbatched: RefCell::new(RecentKeys::new(pipeline::UNBATCHED_FOR)),
+            query_handler: Default::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),
             markers: RefCell::default(),
@@ -261,7 +261,13 @@ impl Transactions {
             return Vec::new();
         }
         let (reply, results) = oneshot::channel();
-        self.0.enqueue(TxnGroup { requests, keep, reply, on_applied: Box::new(on_applied) });
+        self.0.enqueue(TxnGroup {
+            requests,
+            keep,
+            reply,
+            on_applied: Box::new(on_applied),
+            pipelined: None,
+        });
         results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count])
     }
 

@@ -4,6 +4,7 @@
 //! all earlier groups that have one of its keys. When it is first, it starts a batch, and takes
 //! along the groups that wait behind it.
 
+use super::pipeline::PipelinedGroup;
 use super::{GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver::NARROW_WINDOW};
 use futures::future::{FusedFuture, FutureExt, join};
 use simpledynamo_data::value::Key;
@@ -36,6 +37,8 @@ pub(super) struct TxnGroup {
     pub(super) keep: bool,
     pub(super) reply: oneshot::Sender<TxnResults>,
     pub(super) on_applied: OnApplied,
+    /// Set for the commands of a pipeline, which get one attempt in a batch of their own.
+    pub(super) pipelined: Option<PipelinedGroup>,
 }
 
 #[derive(Default)]
@@ -48,11 +51,16 @@ pub(super) struct TxnQueue {
 }
 
 impl TxnQueue {
+    pub(super) fn contains(&self, key: &Key) -> bool {
+        self.order.contains(key)
+    }
+
     /// Adds a group, and returns the groups that must now start a batch.
     fn push(&mut self, group: TxnGroup) -> Vec<QueueTicket> {
         let mut first = self.prune();
         let keys = group.requests.iter().flat_map(|request| request.keys.iter().cloned());
-        let ticket = self.order.push(keys.collect());
+        let is_read_only = group.pipelined.as_ref().is_some_and(|it| it.is_read_only);
+        let ticket = self.order.push(keys.filter(|_| !is_read_only).collect());
         self.waiting.insert(ticket, group);
         first.extend(self.order.is_first(ticket).then_some(ticket));
         first
@@ -88,7 +96,7 @@ impl TxnQueue {
             if group.reply.is_closed() {
                 group.requests.clear();
             }
-            count += group.requests.len();
+            count += if group.pipelined.is_some() { BATCH_MAX } else { group.requests.len() };
             groups.push((ticket, group));
         }
         groups
@@ -133,19 +141,23 @@ impl TransactionsInner {
         if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX && keys.iter().any(is_contended) {
             driver.wait_for_lease(&keys).await;
         }
-        let groups = self.queue.borrow_mut().take_batch(first);
+        let mut groups = self.queue.borrow_mut().take_batch(first);
+        let pipelined = groups.first_mut().and_then(|(_, group)| group.pipelined.take());
         driver.keep = groups.iter().any(|(_, group)| group.keep);
         let requests: Vec<_> = groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
         if requests.iter().all(|request| request.is_blind()) {
             driver.window = NARROW_WINDOW;
         }
-        let BatchResult { results, mut committed } = transaction::execute(&driver, &requests).await;
+        let BatchResult { results, mut committed } = match pipelined {
+            Some(_) => transaction::execute_once(&driver, &requests).await,
+            None => transaction::execute(&driver, &requests).await,
+        };
 
         let (mut results, mut others) = (results.into_iter(), Vec::new());
         let (mut answered, mut callbacks) = (Vec::new(), Vec::new());
         for (ticket, group) in groups {
             let own: TxnResults = results.by_ref().take(group.requests.len()).collect();
-            if own.is_empty() && !group.requests.is_empty() {
+            if own.is_empty() && !group.requests.is_empty() && pipelined.is_none() {
                 others.push((ticket, group));
                 continue;
             }
@@ -194,6 +206,7 @@ impl TransactionsInner {
         drop(driver);
         let first = self.queue.borrow_mut().end_batch(&answered);
         self.start_batches(first);
+        drop(pipelined);
         if !finish.is_terminated() {
             finish.await;
         }

@@ -109,7 +109,7 @@ impl RecordView {
             ballot: record.stamp.ballot.to_string(),
             deleted: record.datum.value().is_none(),
             expires_at,
-            bytes: record.datum.stored_bytes(),
+            bytes: record.datum.logical_bytes(),
             value: hex::encode(value.get(..SHOWN_BYTES_MAX).unwrap_or(value)),
             kind: Some(record.datum.kind_name().to_owned()),
             elements: elements(&record.datum),

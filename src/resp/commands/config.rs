@@ -8,6 +8,7 @@ use super::{
     catalog::change::{self, ChangeKind, detached},
     help_reply, spec,
 };
+use crate::resp::state::session::PipelineMode;
 use crate::{
     catalog::Catalog,
     resp::state::{Shared, acl_log, notifications::EventMask, slowlog},
@@ -94,7 +95,8 @@ const SETTINGS: &[Setting] = &[
     },
 ];
 
-/// The only changeable setting that is not numeric.
+/// The changeable settings that are not numeric.
+const PIPELINES: &str = "pipelines";
 const NOTIFY: &str = "notify-keyspace-events";
 
 /// Redis tuning settings that have no effect here, with their defaults. Values are stored so that
@@ -167,7 +169,8 @@ fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
     });
     let settings = SETTINGS.iter().map(|setting| (setting.name, (setting.get)(shared).to_string()));
     let notify = (NOTIFY, shared.notifications.mask().flags());
-    let all = fixed(shared).into_iter().chain([notify]).chain(settings).chain(inert);
+    let pipelines = (PIPELINES, shared.pipelines.get().name().to_owned());
+    let all = fixed(shared).into_iter().chain([notify, pipelines]).chain(settings).chain(inert);
     let wanted = |(name, _): &(&str, String)| {
         patterns.iter().any(|pattern| glob::matches(pattern, name.as_bytes(), true))
     };
@@ -179,6 +182,7 @@ fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
 enum ConfigChange {
     Setting(&'static Setting, i64),
     Notify(EventMask),
+    Pipelines(PipelineMode),
     Inert(&'static str, String),
     /// No change: the client has set a read-only setting to the value that it already has.
     None,
@@ -192,6 +196,7 @@ impl ConfigChange {
                 None
             }
             ConfigChange::Setting(setting, value) => Some((setting.name.into(), value.to_string())),
+            ConfigChange::Pipelines(mode) => Some((PIPELINES.into(), mode.name().into())),
             ConfigChange::Notify(mask) => Some((NOTIFY.into(), mask.flags())),
             ConfigChange::Inert(name, value) => Some(((*name).into(), value.clone())),
         }
@@ -200,6 +205,7 @@ impl ConfigChange {
     fn apply(self, shared: &Rc<Shared>) {
         match self {
             ConfigChange::Setting(setting, value) => (setting.set)(shared, value),
+            ConfigChange::Pipelines(mode) => shared.pipelines.set(mode),
             ConfigChange::Notify(mask) => shared.set_event_mask(mask),
             ConfigChange::Inert(name, value) => {
                 shared.inert_settings.borrow_mut().insert(name, value);
@@ -264,6 +270,11 @@ fn change(shared: &Shared, name: &Bytes, value: &Bytes) -> Result<ConfigChange, 
             return Err(refused(setting.name, &reason));
         }
         return Ok(ConfigChange::Setting(setting, number));
+    }
+    if args::is(name, PIPELINES) {
+        let reason = "argument(s) must be one of the following: ordered, concurrent";
+        let mode = PipelineMode::parse(value).ok_or_else(|| refused(PIPELINES, reason))?;
+        return Ok(ConfigChange::Pipelines(mode));
     }
     if args::is(name, NOTIFY) {
         let reason = "Invalid event class character. Use 'Ag$lshzxeKEtd'.";

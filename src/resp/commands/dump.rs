@@ -96,7 +96,7 @@ async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Resu
         let read =
             || reads.get(key)?.0.as_ref().filter(|datum| !datum.expired(shared.clock.wall()));
         if let Some(datum) = chosen.as_ref().or_else(read) {
-            let bytes = datum.root().map_or(0, |root| root.bytes());
+            let bytes = datum.root().map_or(0, |_| datum.logical_bytes());
             if bytes <= inline_bytes && encode(shared, key, datum, &mut found).await? {
                 paged_bytes += bytes;
             } else if lists_large {

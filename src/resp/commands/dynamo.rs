@@ -4,6 +4,7 @@ use super::{
     Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, entities, help_reply,
     keyspace, load, spec,
 };
+use crate::resp::state::session::PipelineMode;
 use crate::resp::{execute, state::Shared};
 use futures::StreamExt;
 use simpledynamo_actors::messages::{
@@ -36,6 +37,11 @@ const SUBCOMMANDS: &[Spec] = &[
         GROUP,
         "1.0.0",
         "Reads this node's own store.",
+    ),
+    spec::keyless("dynamo|pipeline", -2, pipeline).about(
+        "connection",
+        "1.0.0",
+        "Sets the order of pipelined commands.",
     ),
     spec::query("dynamo|all", 2, all).flags(&["readonly"]).about(
         GROUP,
@@ -131,6 +137,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "ROOT <key> <db>, PAGES <key> <db> <age> <names>: read a large collection, for backups",
             "SNAPSHOT <request> ...: takes, reads or releases a snapshot of the cluster, for backups",
             "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
+            "PIPELINE [ORDERED|CONCURRENT|DEFAULT]: sets or returns whether this connection's commands on different keys keep their order",
             "WHERE <key>: the ids of the key's coordinator and of its successors",
             "RING: every node in ring order: id, peer address, position, share, standing (liveness)",
             "RING MAP, RING FOUNDING, RING STATUS: the encoded ring map; the founding id; the running change and the shares, as JSON",
@@ -176,6 +183,23 @@ fn replicas(call: &mut Call<'_>) -> Result<Action, Failure> {
     let nodes = call.shared.ring().replicas_of(&call.key(key)?);
     let ids = nodes.into_iter().map(|id| Frame::Int(id.0.into()));
     Ok(Action::Reply(Frame::Array(ids.collect())))
+}
+
+fn pipeline(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let chosen = &call.session.activity.pipelines;
+    match call.args {
+        [_, _] => {
+            let mode = chosen.get().unwrap_or(call.shared.pipelines.get());
+            return Ok(Action::Reply(Frame::text(mode.name())));
+        }
+        [_, _, mode] if args::is(mode, "DEFAULT") => chosen.set(None),
+        [_, _, mode] => chosen.set(Some(
+            PipelineMode::parse(mode)
+                .ok_or("ERR the mode must be ORDERED, CONCURRENT or DEFAULT")?,
+        )),
+        _ => return Err(call.wrong_arguments()),
+    }
+    Ok(Action::Reply(Frame::Ok))
 }
 
 fn flow(call: &mut Call<'_>) -> Result<Action, Failure> {

@@ -125,7 +125,7 @@ fn restore(call: &mut Call<'_>) -> Result<Action, Failure> {
                 .into(),
         );
     }
-    let codes = rdb::restore_libraries(payload, call.shared.settings.limits.value_bytes)?;
+    let codes = rdb::restore_libraries(payload, call.shared.settings.limits.inline_bytes())?;
     edit_libraries(call, codes, move |libraries, new| {
         if flush {
             libraries.0.clear();

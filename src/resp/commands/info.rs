@@ -140,6 +140,24 @@ fn memory(_: &Shared, _: &Status) -> String {
     )
 }
 
+/// The reply to `MEMORY STATS`, for this node.
+pub(super) async fn memory_stats(shared: &Shared) -> Result<Frame, Failure> {
+    let status = shared.node.status.send(AskStatus).await.map_err(|_| errors::STOPPING)?;
+    Ok(Frame::map([
+        ("peak.allocated", Frame::count(process_bytes("VmHWM:"))),
+        ("total.allocated", Frame::count(resident_bytes())),
+        ("replication.backlog", Frame::Int(0)),
+        ("clients.slaves", Frame::Int(0)),
+        ("clients.normal", Frame::length(client_bytes(shared))),
+        ("lua.caches", Frame::length(shared.scripts.usage().1)),
+        ("keys.count", Frame::count(status.live)),
+    ]))
+}
+
+fn client_bytes(shared: &Shared) -> usize {
+    shared.unfinished.get() + shared.output_budget.used.get()
+}
+
 /// Formats a size as Redis's `*_human` fields do: `1.50M`.
 fn human(bytes: u64) -> String {
     let unit = (0..4).find(|unit| bytes >> (10 * (unit + 1)) == 0).unwrap_or(4);

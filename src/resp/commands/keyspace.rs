@@ -296,7 +296,7 @@ async fn delete_all(
         let Page { keys, next } = page(&executor.shared.node, at, PAGE_ROWS).await?;
         let wanted = |key: &Key| only.is_none_or(|only| Database::of(key).0 == only);
         let deletions = keys.into_iter().filter(wanted).map(|key| (key, Command::Del)).collect();
-        *has_deleted |= execute::write_each(executor.clone(), deletions).await? > 0;
+        *has_deleted |= execute::write_each(executor.clone(), deletions, false).await? > 0;
         from = next;
     }
     Ok(())

@@ -54,7 +54,7 @@ fn begin(call: &Call<'_>, key: Key, rest: &[Bytes]) -> Result<Action, Failure> {
     let (shared, slot) = (Rc::clone(call.shared), Rc::clone(&call.session.load));
     Ok(task(async move {
         slot.take();
-        let (max, observer) = (shared.settings.limits.value_bytes, Rc::clone(&shared));
+        let (max, observer) = (shared.settings.limits.inline_bytes(), Rc::clone(&shared));
         let on_applied = move |key: &Key| {
             observer.wake_waiters(key);
             observer.publish_key_event(b'g', "restore", key);

@@ -25,6 +25,8 @@ mod latency;
 mod load;
 pub(super) mod monitor;
 mod multi_key;
+pub(super) mod nested;
+mod persistence;
 pub(super) mod pubsub;
 mod ring;
 pub(super) mod scripting;
@@ -69,6 +71,7 @@ pub(super) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
         config::COMMANDS,
         info::COMMANDS,
         server::COMMANDS,
+        persistence::COMMANDS,
         sentinel::COMMANDS,
         cluster::COMMANDS,
         slowlog::COMMANDS,

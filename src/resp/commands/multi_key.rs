@@ -1,7 +1,9 @@
 //! Multi-key commands outside transactions: `MGET`, `MSET`, `DEL` and `EXISTS`.
 
 use super::{Action, Call, Executor, Failure, Frame, Spec, spec};
+use bytes::Bytes;
 use simpledynamo_data::{commands::spec::ReplyShape, operation::Command, value::Key};
+use simpledynamo_protocol::transaction::limits::BATCH_KEYS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const COMMANDS: &[Spec] = &[
@@ -31,6 +33,13 @@ fn mset(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (pairs, odd) = pairs.as_chunks::<2>();
     if !odd.is_empty() {
         return Err(call.wrong_arguments());
+    }
+    // A blind write stores no chunks, and has its events in the order of the keys.
+    let is_large = |[_, value]: &[Bytes; 2]| value.len() > call.shared.large_arguments.threshold;
+    let has_events = call.shared.tracks_key_events() && pairs.len() <= BATCH_KEYS_MAX;
+    if has_events || pairs.iter().any(is_large) {
+        pairs.iter().try_for_each(|[key, _]| call.new_key(key).map(drop))?;
+        return Ok(super::data::as_task(call));
     }
     // A repeated key gets its last value.
     let mut values = BTreeMap::new();

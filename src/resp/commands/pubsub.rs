@@ -140,6 +140,7 @@ fn publish(call: &mut Call<'_>, is_sharded: bool) -> Result<Action, Failure> {
         )
         .into());
     }
+    simpledynamo_data::commands::check_message(body, call.context())?;
     let (shared, bytes) = (Rc::clone(call.shared), channel.len() + body.len());
     let (channel, body) = (Value::from(&channel[..]), Value::from(&body[..]));
     let start = move || {

@@ -6,12 +6,15 @@ use super::{
         change::{ChangeKind, change, detached},
         scripts,
     },
-    data, help_reply, keyspace, owned, spec,
+    data, help_reply, keyspace, spec,
 };
+use crate::resp::{execute::Location, state::transaction::QueuedScripts};
 use crate::{catalog::Catalog, resp::execute::acl};
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
+use simpledynamo_actors::messages::{CountKeys, CountKeysVerified, errors};
 use simpledynamo_actors::transaction::AtomicCommand;
+use simpledynamo_data::refused_in_exec;
 use simpledynamo_data::{
     commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     common::glob,
@@ -74,30 +77,46 @@ const SUBCOMMANDS: &[Spec] = &[
     spec::query("script|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
-/// Rewrites an `EVALSHA` or `FCALL` as an `EVAL`. Returns `None` for other commands.
-pub(super) fn with_text(call: &Call<'_>) -> Result<Option<Vec<Bytes>>, Failure> {
-    if !["evalsha", "fcall"].iter().any(|name| call.spec.name.starts_with(name)) {
-        return Ok(None);
+/// Returns the arguments that `MULTI` queues for a scripting command. Later commands of the
+/// transaction see its effect on the script cache.
+pub(super) fn queued(call: &Call<'_>) -> Vec<Bytes> {
+    let scripts = &call.session.transaction.scripts;
+    let args = call.kept_args();
+    match (call.spec.name, &args[..]) {
+        ("evalsha" | "evalsha_ro" | "fcall" | "fcall_ro", _) => {
+            return resolve(call)
+                .map_or_else(|text| refused_in_exec(text.into()), |(args, _)| args);
+        }
+        ("eval" | "eval_ro", [_, text, ..]) | ("script|load", [_, _, text]) => {
+            scripts.borrow_mut().added.insert(script::name_of(text), text.clone());
+        }
+        ("script|flush", _) => {
+            drop(scripts.replace(QueuedScripts { is_flushed: true, ..Default::default() }))
+        }
+        _ => {}
     }
-    resolve(call).map(|(args, _)| Some(args))
+    args
 }
 
 /// Rewrites an `EVALSHA` or `FCALL` as an `EVAL`. Also returns whether the script may call `KEYS`
 /// or `SCAN`.
 fn resolve(call: &Call<'_>) -> Result<(Vec<Bytes>, bool), Failure> {
     let [_, name, count, ..] = call.args else { return Err(call.wrong_arguments()) };
+    let queued = call.session.transaction.scripts.borrow();
     let (text, may_list) = if call.spec.name.starts_with("fcall") {
         let catalog = call.shared.catalog.get();
         let (library, function) = catalog.libraries.find(name).ok_or("ERR Function not found")?;
         args::integer(count).ok_or("ERR Bad number of keys provided")?;
         (library.script_for(function), library.may_list)
+    } else if let Some(text) = queued.get(name) {
+        (text, true)
     } else {
-        let cached = call.shared.scripts.get(name);
+        let cached = call.shared.scripts.get(name).filter(|_| !queued.is_flushed);
         let cached = cached.ok_or("NOSCRIPT No matching script. Please use EVAL.")?;
         (cached.text, cached.may_list)
     };
     let eval = if call.spec.name.ends_with("_ro") { "EVAL_RO" } else { "EVAL" };
-    let mut args = owned(call.args);
+    let mut args = call.kept_args();
     if let [name, script, ..] = &mut args[..] {
         (*name, *script) = (eval.into(), text);
     }
@@ -106,7 +125,7 @@ fn resolve(call: &Call<'_>) -> Result<(Vec<Bytes>, bool), Failure> {
 
 fn eval(call: &mut Call<'_>) -> Result<Action, Failure> {
     let may_list = call.args.get(1).is_some_and(|text| call.shared.scripts.cache_eval(text));
-    execute(call, owned(call.args), may_list)
+    execute(call, call.kept_args(), may_list)
 }
 
 fn run_stored(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -118,41 +137,59 @@ fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, 
     let args = acl::with_user_rules(&call.session.user, args);
     // A script that may call `KEYS` or `SCAN` must run as a task. The other actions reply straight
     // to the client, so nothing would fetch the keys for the script.
+    let on_one_key = || call.shared.fits_frame(&args).then(|| data::on_one_key(call, &args))?;
     if !may_list
-        && let Some(action) =
-            data::on_one_key(call, &args).or_else(|| call.on_several_keys(&args).map(Ok))
+        && !call.shared.tracks_key_events()
+        && let Some(action) = on_one_key().or_else(|| call.on_several_keys(&args).map(Ok))
     {
         return action;
     }
-    let done = execute_with_listings(Executor::of(call), args);
+    let done = execute_with_listings(Executor::of(call), args, Location::Any);
     Ok(Action::Task(Box::pin(async { done.await.unwrap_or_else(Frame::Error) })))
 }
 
-/// Returns the task that executes a script again, if it has requested a key listing although its
-/// text names neither `KEYS` nor `SCAN`. That request is the last reply of its batch.
+/// Returns the task that executes a script or a transaction again, if it has requested a key
+/// listing. That request is the last reply of its batch.
 pub(crate) fn retry_with_listings(
     executor: &Executor,
     command: &AtomicCommand,
     reply: &Frame,
 ) -> Option<LocalBoxFuture<'static, Frame>> {
     ListingRequest::of(reply)?;
-    table::find(command.args.first()?).filter(|spec| spec.group == GROUP)?;
+    table::find(command.args.first()?)
+        .filter(|spec| [GROUP, "transactions"].contains(&spec.group))?;
     let executor = Executor { database: command.database, ..executor.clone() };
-    let done = execute_with_listings(executor, command.args.clone());
+    let done = execute_with_listings(executor, command.args.clone(), Location::Here);
     Some(Box::pin(async { done.await.unwrap_or_else(Frame::Error) }))
 }
 
-/// Executes a script. Whenever it requests a key listing, fetches the keys and executes it again.
-async fn execute_with_listings(executor: Executor, mut args: Vec<Bytes>) -> Result<Frame, Failure> {
+/// Executes a script or a transaction, and again with each key listing that it requests.
+pub(super) async fn execute_with_listings(
+    executor: Executor,
+    mut args: Vec<Bytes>,
+    location: Location,
+) -> Result<Frame, Failure> {
     let (mut listings, mut bytes) = (0, 0);
     loop {
-        let reply = executor.execute(&args).await;
+        let reply = executor.execute_at(&args, location).await;
         let Some(request) = ListingRequest::of(&reply) else { return Ok(reply) };
         listings += 1;
         if listings > LISTINGS_MAX {
             return Err(format!("ERR the script lists keys for more than {LISTINGS_MAX} patterns; the script had no effect").into());
         }
-        let mut matcher = glob::Matcher::new(&request.pattern, false);
+        let Some(pattern) = &request.pattern else {
+            let counts = executor
+                .shared
+                .node
+                .count_verified
+                .send(CountKeysVerified(CountKeys { ranges: None }));
+            let counts = counts.await.map_err(|_| errors::STOPPING)?;
+            let counts = counts.map_err(|reason| errors::not_applied(None, reason))?;
+            let count = counts.get(request.database.number()).map_or(0, |count| count.live);
+            args = request.answer(&[count.to_string().into()], &args);
+            continue;
+        };
+        let mut matcher = glob::Matcher::new(pattern, false);
         let (mut names, mut from) = (Vec::new(), Some(0));
         while let Some(at) = from {
             let page = keyspace::page(&executor.shared.node, at, PAGE_ROWS).await?;

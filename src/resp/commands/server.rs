@@ -1,15 +1,29 @@
-//! Server commands: `ROLE`, `TIME` and `WAIT`.
+//! Server commands: `MODULE`, `ROLE`, `TIME` and `WAIT`.
 
 use super::{Action, Call, Failure, Frame, Spec, args, spec};
 
+const MODULE: &[Spec] = &[
+    spec::admin("module|list", 2, |_| super::reply(Frame::Array(Vec::new()))).about(
+        "server",
+        "4.0.0",
+        "Always returns an empty list.",
+    ),
+    spec::query("module|help", 2, |_| super::help_reply("MODULE", &["LIST"])).about(
+        "server",
+        "5.0.0",
+        "Lists the subcommands.",
+    ),
+];
+
 pub(super) const COMMANDS: &[Spec] = &[
+    spec::container("module", MODULE).about("server", "4.0.0", "Inspects modules."),
     spec::keyless("role", 1, role).flags(&["noscript", "loading", "stale", "fast"]).about(
         "server",
         "2.8.12",
         "Always reports a master.",
     ),
     spec::keyless("time", 1, time).about("server", "2.6.0", "Returns the node's clock."),
-    spec::keyless("wait", 3, wait).flags(&["noscript"]).about(
+    spec::keyless("wait", 3, wait).flags(&[]).about(
         "generic",
         "3.0.0",
         "Returns the write quorum minus one.",
@@ -35,12 +49,17 @@ fn time(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, replicas, millis] = call.args else { return Err(call.wrong_arguments()) };
     args::need_integer(replicas)?;
-    let millis = args::integer(millis).ok_or("ERR timeout is not an integer or out of range")?;
-    if millis < 0 {
-        return Err("ERR timeout is negative".into());
-    }
+    check_timeout(millis)?;
     let others = call.shared.write_quorum().saturating_sub(1);
     let frame = Frame::count(others as u64);
     // The reply comes from a task, because a task waits for the earlier writes of the pipeline.
     Ok(Action::Task(Box::pin(async move { frame })))
+}
+
+pub(super) fn check_timeout(millis: &[u8]) -> Result<(), Failure> {
+    let millis = args::integer(millis).ok_or("ERR timeout is not an integer or out of range")?;
+    if millis < 0 {
+        return Err("ERR timeout is negative".into());
+    }
+    Ok(())
 }

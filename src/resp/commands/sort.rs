@@ -56,7 +56,9 @@ impl Executor {
             return Ok(Frame::Array(frames.collect()));
         };
         let reply = self.store_list(store, found).await?;
-        self.notify_written(args, &reply);
+        if matches!(reply, Frame::Int(1..)) {
+            self.shared.publish_key_event(b'l', "sortstore", &self.database.key(store));
+        }
         Ok(reply)
     }
 

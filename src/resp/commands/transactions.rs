@@ -3,10 +3,14 @@
 //! The connection queues the commands. `EXEC` combines them into one command, which takes effect
 //! atomically and at most once. It replies nil if a watched key has changed.
 //!
+//! Server commands such as `INFO` and `CLIENT` use no key. They run in order after the commit.
+//!
 //! `WATCH` cannot fail in Redis, so programs ignore its reply. After a failed `WATCH`, `EXEC`
 //! therefore executes nothing.
 
+use super::nested::ServerCommands;
 use super::{Action, Call, Executor, Failure, Frame, Spec, args, owned, pubsub, scripting, spec};
+use crate::resp::execute::Location;
 use crate::resp::{
     execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
     state::{
@@ -15,7 +19,8 @@ use crate::resp::{
     },
 };
 use bytes::Bytes;
-use simpledynamo_data::{dispatch::table, exec_arguments, value::database::Database};
+use simpledynamo_data::value::intent;
+use simpledynamo_data::{exec_arguments, value::database::Database};
 use simpledynamo_protocol::message::DataFormat;
 use std::{rc::Rc, time::Duration};
 
@@ -83,21 +88,24 @@ pub(crate) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: F
 
 pub(crate) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
     let transaction = &call.session.transaction;
-    let args = match scripting::with_text(call)? {
-        Some(args) => args,
-        None => owned(call.args),
-    };
-    if args.first().and_then(|name| table::find(name)).is_none() {
+    let args =
+        if call.spec.group == "scripting" { scripting::queued(call) } else { call.kept_args() };
+    if call.spec.has("no_multi") {
+        return Err("ERR Command not allowed inside a transaction".into());
+    }
+    if call.spec.name.starts_with("dynamo|")
+        || matches!(call.spec.name, "monitor" | "client|reply" | "swapdb")
+    {
         let name = call.spec.name;
         return Err(format!("ERR '{name}' is not supported inside a transaction").into());
     }
     let (before, frame) = (transaction.bytes.get(), call.shared.settings.limits.frame_bytes);
     let overhead = if before > frame { size_of::<Bytes>() * args.len() } else { 0 };
     let bytes = before + args.iter().map(Bytes::len).sum::<usize>() + overhead;
-    let max = frame.saturating_mul(QUEUED_FRAMES_MAX);
+    let max = frame.saturating_mul(QUEUED_FRAMES_MAX).max(call.shared.large_arguments.bytes_max);
     if bytes > max {
         return Err(format!(
-            "ERR the commands of the transaction exceed {max} bytes ({QUEUED_FRAMES_MAX} times limits.frame_bytes)"
+            "ERR the commands of the transaction exceed {max} bytes ({QUEUED_FRAMES_MAX} times limits.frame_bytes, or twice limits.value_bytes)"
         )
         .into());
     }
@@ -119,13 +127,26 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err("ERR EXEC without MULTI".into());
     }
     let transaction = Rc::clone(&call.session.transaction);
-    let commands = acl::recheck_at_exec(call, transaction.commands.take());
+    let queued = transaction.commands.take();
+    let specs: Vec<_> = queued.iter().map(|queued| queued.spec).collect();
+    let mut commands = acl::recheck_at_exec(call, queued);
     let (failed, watched) = (transaction.failed.get(), transaction.watched.take());
+    let scripts = transaction.scripts.take().added;
     transaction.clear();
+    let is_large =
+        commands.iter().flatten().any(|it| it.len() > call.shared.large_arguments.threshold);
+    let server_commands = ServerCommands::extract(call.session, &specs, &mut commands);
+    if !failed && server_commands.is_none() {
+        for text in scripts.values() {
+            call.shared.scripts.cache_eval(text);
+        }
+    }
     let executor = Executor::of(call);
     let selected = commands.iter().rev().find_map(|command| selects(command));
     let publishes = commands.iter().any(|command| pubsub::channel_of(command).is_some());
-    let is_plain = !failed && watched.is_unused() && selected.is_none() && !publishes;
+    let changes_session = selected.is_some() || server_commands.is_some();
+    // Packing copies the arguments, so only a task can keep the memory of large ones reserved.
+    let is_plain = !failed && watched.is_unused() && !changes_session && !publishes && !is_large;
     if is_plain
         && !call.shared.tracks_key_events()
         && let Some(action) = call.on_several_keys(&exec_arguments(&[], &commands))
@@ -133,7 +154,14 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Ok(action);
     }
     let activity = Rc::clone(&call.session.activity);
-    activity.selecting.set(selected.is_some());
+    activity.may_change.set(changes_session);
+    if changes_session {
+        call.shared
+            .clients
+            .borrow_mut()
+            .entry(call.session.id)
+            .and_modify(|it| it.clone_from(call.session));
+    }
     // `EXEC` runs as a task, which waits for earlier commands: a pipelined `WATCH` may still be
     // reading its keys.
     Ok(Action::Task(Box::pin(async move {
@@ -141,10 +169,12 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
         if publishes {
             reply = pubsub::with_receivers(&executor.shared, &commands, reply).await;
         }
+        if let Some(server_commands) = server_commands {
+            reply = server_commands.run(&executor.shared, reply).await;
+        }
         if let (Some(selected), Frame::Array(_)) = (selected, &reply) {
             activity.database.set(selected);
         }
-        activity.selecting.set(false);
         reply
     })))
 }
@@ -170,7 +200,7 @@ async fn execute(
     if set.refused.get() {
         return Frame::Error(UNGUARDED);
     }
-    if set.unread.get() {
+    if set.unread.get() > 0 {
         return Frame::NilArray;
     }
     if commands.is_empty() && watched.is_empty() {
@@ -188,7 +218,14 @@ async fn execute(
     for watched in &mut watched {
         watched.database = watched.database.filter(|database| *database != executor.database);
     }
-    executor.transact(&watched, commands).await
+    // A key's coordinator compares only version numbers, which restart once a tombstone is
+    // collected. Watching a deleted key therefore needs a full transaction.
+    let has_tombstone = watched.iter().any(|it| intent::is_tombstone_fingerprint(it.version));
+    let location = if has_tombstone { Location::Here } else { Location::Any };
+    let args = exec_arguments(&watched, commands);
+    scripting::execute_with_listings(executor.clone(), args, location)
+        .await
+        .unwrap_or_else(Frame::Error)
 }
 
 fn discard(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -208,6 +245,7 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let names = owned(call.args.get(1..).unwrap_or_default());
     let checked = names.iter().try_for_each(|name| call.key(name).map(drop));
     checked.inspect_err(|_| set.refused.set(true))?;
+    set.unread.update(|count| count + 1);
     let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         set.add(&executor, names).await.map_or_else(Frame::Error, |()| Frame::Ok)
@@ -238,10 +276,10 @@ impl WatchSet {
             self.since.set(executor.shared.clock.now().steady);
         }
         for names in names.chunks(KEYS_IN_FLIGHT) {
-            let read = executor.read_for_watch(names).await;
-            let read = read.inspect_err(|_| self.unread.set(true))?;
+            let read = executor.read_for_watch(names).await?;
             self.keys.borrow_mut().extend(read);
         }
+        self.unread.update(|count| count - 1);
         Ok(())
     }
 }

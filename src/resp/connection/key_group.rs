@@ -5,6 +5,7 @@
 //! that fails, a full disk, large replies, and a coordinator of an older version.
 
 use crate::resp::execute::Executor;
+use crate::resp::execute::UNREADABLE;
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::messages::errors;
@@ -23,9 +24,6 @@ use tokio::time::Instant;
 
 /// The limit on the keys and values of a group. A message between nodes always has space for them.
 const GROUP_BYTES_MAX: usize = 128 * 1024;
-const UNREADABLE: Failure =
-    Failure::Borrowed("UNKNOWN - the outcome is not known: a node sent an unreadable reply");
-
 /// A group in flight.
 pub(super) struct KeyGroup {
     pub(super) key: Key,
@@ -53,7 +51,7 @@ impl KeyGroup {
     ) -> Option<KeyGroup> {
         let shared = &executor.shared;
         // The coordinator refuses a group that could come close to the value size limit.
-        let bytes_max = GROUP_BYTES_MAX.min(shared.settings.limits.value_bytes / 8);
+        let bytes_max = GROUP_BYTES_MAX.min(shared.settings.limits.inline_bytes() / 8);
         let members = commands.scan(0, move |bytes, command| {
             *bytes += key.len() + command.size();
             (*bytes <= bytes_max && may_group(command)).then_some(command)

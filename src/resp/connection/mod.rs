@@ -11,6 +11,8 @@
 
 mod catalog_gate;
 mod key_group;
+mod large_input;
+mod order;
 mod output;
 pub(super) mod parser;
 pub(super) mod pipeline;
@@ -31,7 +33,6 @@ use catalog_gate::CatalogGate;
 use output::Output;
 use parser::{Parser, ProtocolError, Request, RequestLimits};
 use pipeline::Pipeline;
-use simpledynamo_actors::settings::KEY_BYTES_MAX;
 use simpledynamo_data::{frame::Frame, may_amplify, operation::Command, value::database::Database};
 use socket::{ClientTransport, Socket};
 use std::{future::poll_fn, io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
@@ -64,6 +65,10 @@ struct Client<S> {
     /// A command that `CLIENT PAUSE` holds back. It counts as a blocked client.
     postponed: Option<(Request, Blocked)>,
     gate: CatalogGate,
+    large_input: large_input::LargeInput,
+    /// A server command that waits for the commands before it.
+    held: Option<Request>,
+    positions: order::InputPositions,
     /// Whether the last command of the pipeline is a blocking command.
     blocking: bool,
     /// Whether the next command must wait for an empty pipeline, because the last command blocks,
@@ -88,8 +93,9 @@ impl<S: ClientTransport> Client<S> {
     fn new(shared: Rc<Shared>, socket: S, session: Session) -> Client<S> {
         let limits = &shared.settings.limits;
         let request_limits = RequestLimits {
-            argument_bytes: limits.value_bytes.max(KEY_BYTES_MAX),
-            command_bytes: VALUES_PER_COMMAND * (limits.value_bytes + limits.key_bytes),
+            argument_bytes: shared.large_arguments.threshold,
+            value_bytes: limits.value_bytes,
+            command_bytes: VALUES_PER_COMMAND * (limits.inline_bytes() + limits.key_bytes),
         };
         let router = RouterClient::new(&shared, Rc::clone(&session.tracker));
         Client {
@@ -108,6 +114,9 @@ impl<S: ClientTransport> Client<S> {
             session,
             input: BytesMut::new(),
             postponed: None,
+            large_input: Default::default(),
+            held: None,
+            positions: Default::default(),
             blocking: false,
             draining: false,
             messages_wait: false,
@@ -171,9 +180,8 @@ impl<S: ClientTransport> Client<S> {
                 Ok(false) => return,
                 Err(error) => {
                     log::debug!("client {}: {error}", self.session.endpoints.peer);
-                    self.closing = true;
                     self.closed_by_server = false;
-                    return;
+                    return self.finish_without_replies().await;
                 }
             }
         }
@@ -185,11 +193,10 @@ impl<S: ClientTransport> Client<S> {
         if self.shared.loading.get() && !self.input.is_empty() {
             self.shared.refresh_loading().await;
         }
-        if self.draining && self.pipeline.is_empty() {
-            (self.draining, self.blocking) = (false, false);
-            self.closing |= self.session.unblocker.abandoned.get();
-            self.session.unblocker.reset();
+        if self.pipeline.has_unknown_outcome() {
+            Box::pin(self.refuse_pipelined_input()).await?;
         }
+        self.end_draining();
         self.release_messages();
         self.take_commands();
         self.output.flush(&mut self.socket, &self.shared.node.metrics)?;
@@ -211,7 +218,8 @@ impl<S: ClientTransport> Client<S> {
             self.input = BytesMut::new();
         }
         let is_idle = self.pipeline.is_empty() && self.output.is_empty();
-        let is_deferred = self.postponed.is_some() || self.gate.has_deferred();
+        let awaits_memory = self.parser.wanted_bytes().is_some();
+        let is_deferred = self.postponed.is_some() || self.gate.has_deferred() || awaits_memory;
         if !self.needs_input && !self.closing && is_idle && !is_deferred {
             // The buffered commands were waiting for output space, and the output has just been
             // flushed, so there is nothing to wait for.
@@ -220,7 +228,11 @@ impl<S: ClientTransport> Client<S> {
         let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
         let messages_wait = self.messages_wait;
-        let Client { shared, socket, pipeline, output, session, gate, .. } = self;
+        let has_large_input = self.parser.has_large_argument()
+            && (awaits_memory || self.needs_input)
+            && !self.closing;
+        let Client { shared, socket, pipeline, output, session, gate, parser, large_input, .. } =
+            self;
         let socket = &*socket;
         let withholds = gate.withholds_messages(shared, session);
         let awaits_catalog = withholds || gate.has_deferred();
@@ -259,8 +271,31 @@ impl<S: ClientTransport> Client<S> {
                 ready?;
                 self.read()?;
             }
+            is_alive = large_input.admit(shared, parser), if has_large_input => {
+                if !is_alive {
+                    self.close("ERR not applied: the rest of a large value did not arrive".into());
+                }
+            }
         }
         Ok(true)
+    }
+
+    /// Lets the next command start, if it was waiting for an empty pipeline.
+    fn end_draining(&mut self) {
+        if !self.draining || !self.pipeline.is_empty() {
+            return;
+        }
+        (self.draining, self.blocking) = (false, false);
+        self.closing |= self.session.unblocker.abandoned.get();
+        self.session.unblocker.reset();
+        if self.session.activity.may_change.take() {
+            if let Some(changed) = self.shared.clients.borrow().get(&self.session.id) {
+                self.session = Session { replies: self.session.replies, ..changed.clone() };
+            }
+            if self.session.activity.is_killed.get() {
+                self.hang_up();
+            }
+        }
     }
 
     /// Passes on the invalidations and messages that were waiting for replies.
@@ -330,6 +365,7 @@ impl<S: ClientTransport> Client<S> {
             Ok(count) => {
                 self.needs_input = false;
                 self.has_new_input = true;
+                self.positions.received += count as u64;
                 self.input.extend_from_slice(buffer.get(..count).unwrap_or_default());
                 self.shared.node.metrics.client_bytes_in.add(count);
             }
@@ -354,8 +390,10 @@ impl<S: ClientTransport> Client<S> {
                 self.session.activity.last_input.set(self.now);
             }
         }
-        let has_commands = !self.input.is_empty() || self.postponed.is_some();
+        let has_commands =
+            !self.input.is_empty() || self.postponed.is_some() || self.held.is_some();
         let deferred = self.gate.begin_turn(&self.shared, &mut self.session, has_commands);
+        let deferred = deferred.or_else(|| self.held.take_if(|_| !self.draining));
         if let Some(request) = deferred.or_else(|| Some(self.postponed.take()?.0))
             && !self.closing
         {
@@ -366,25 +404,31 @@ impl<S: ClientTransport> Client<S> {
             && self.commands_this_turn < COMMANDS_PER_TURN
             && self.postponed.is_none()
             && !self.gate.has_deferred()
-            && !self.session.activity.selecting.get()
             && self.pipeline.has_capacity()
             && self.output.has_capacity(self.pipeline.len())
         {
             match self.parser.next(&mut self.input, !self.session.authenticated) {
                 Ok(None) => {
-                    self.needs_input = true;
+                    self.needs_input = self.parser.wanted_bytes().is_none();
                     self.gate.input_drained();
                     self.closing = self.input_closed;
                     self.limit_unfinished();
                     return;
                 }
-                Ok(Some(request)) => self.take(request),
+                Ok(Some(request)) => {
+                    self.positions.parsed_request(self.input.len());
+                    self.take(request);
+                }
                 Err(ProtocolError(text)) => self.close(text),
             }
         }
     }
 
     fn take(&mut self, request: Request) {
+        if self.must_hold(&request) {
+            (self.held, self.draining) = (Some(request), true);
+            return;
+        }
         let Some((request, refused)) = self.gate.admit(&self.shared, &self.session, request) else {
             return;
         };
@@ -401,7 +445,7 @@ impl<S: ClientTransport> Client<S> {
         self.session.tracking.started.update(|count| count + 1);
         self.session.replies.begin();
         let (action, started) = match &request {
-            Request::Command(args) => match refused {
+            Request::Command(args) => match refused.or_else(|| self.refusal(args)) {
                 None => dispatch::dispatch(&self.shared, &mut self.session, args),
                 Some(action) => (action, None),
             },
@@ -437,12 +481,17 @@ impl<S: ClientTransport> Client<S> {
         }
         // Whether the next read is tracked depends on the result.
         self.draining |= name == "client|tracking" && !is_immediate;
+        self.draining |= self.session.activity.may_change.get();
+        if !self.session.in_transaction() {
+            self.large_input.end_command();
+        }
         tracking::end_caching(&self.session, started);
         // As in Redis, the confirmation of a subscription counts as a message.
         let is_confirmation = matches!(action, Action::Reply(Frame::Several(_)))
             || (!is_immediate && name.ends_with("subscribe"));
         let silent = self.session.replies.end() && !is_confirmation;
         let record = started.and_then(|spec| self.call_record(spec, request, &action));
+        self.pipeline.expects_more = !self.input.is_empty();
         self.pipeline.push(action, self.session.protocol, silent, record);
     }
 
@@ -485,7 +534,7 @@ impl<S: ClientTransport> Client<S> {
         let buffered = self.input.len() + self.parser.partial_bytes() + postponed;
         let total = self.count_unfinished(buffered);
         let limits = &self.shared.settings.limits;
-        let ordinary = limits.value_bytes.max(limits.key_bytes);
+        let ordinary = limits.inline_bytes().max(limits.key_bytes);
         buffered > ordinary && total > UNFINISHED_COMMANDS * self.request_limits.command_bytes
     }
 
@@ -511,6 +560,8 @@ impl<S: ClientTransport> Client<S> {
         self.closing = true;
         self.closed_by_server = true;
         self.postponed = None;
+        // Frees the memory that a partial command has reserved or waits for.
+        (self.parser, self.large_input) = (Parser::new(self.request_limits), Default::default());
         self.gate.discard_deferred();
     }
 }

@@ -23,6 +23,8 @@ pub(super) const MIN_BYTES: usize = 16 * 1024;
 /// The size at which a chunk is sealed. A backlog is freed chunk by chunk as it is sent, so
 /// growing it never copies more than one chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
+const SHARED_BYTES: usize = 1024 * 1024;
+
 /// The capacity that an empty output keeps.
 const IDLE_BYTES: usize = 4 * 1024;
 
@@ -81,9 +83,7 @@ impl Output {
     }
 
     pub(super) fn push(&mut self, frame: &Frame, protocol: Protocol) {
-        let before = self.open.len();
-        frame.encode(protocol, &mut self.open);
-        let bytes = self.open.len() - before;
+        let bytes = self.encode(frame, protocol);
         let OutputBudget { connection_max, ordinary, used, .. } = &*self.budget;
         if bytes > *ordinary && used.get() >= connection_max.saturating_mul(HARD_LIMIT) {
             self.overdraft += bytes;
@@ -95,6 +95,23 @@ impl Output {
         if self.open.len() >= CHUNK_BYTES {
             self.seal_chunk();
         }
+    }
+
+    /// Appends a reply, and returns its size. A large string is shared, not copied.
+    fn encode(&mut self, frame: &Frame, protocol: Protocol) -> usize {
+        if let Frame::Bulk(value) = frame
+            && value.len() > SHARED_BYTES
+        {
+            let header = format!("${}\r\n", value.len());
+            self.open.extend_from_slice(header.as_bytes());
+            self.seal_chunk();
+            self.chunks.push_back(Bytes::from_owner(value.clone()));
+            self.open.extend_from_slice(b"\r\n");
+            return header.len() + value.len() + 2;
+        }
+        let before = self.open.len();
+        frame.encode(protocol, &mut self.open);
+        self.open.len() - before
     }
 
     /// Returns and resets `overdraft`: the bytes to free by disconnecting other clients, because

@@ -4,7 +4,7 @@
 //! stop and resume at any byte. Library codecs are unsuitable, because they buffer a whole frame,
 //! trust its declared length, and lack inline commands.
 //!
-//! Every limit is checked before memory is allocated, and a declared length reserves nothing. An
+//! Every limit is checked before memory is allocated. A large argument waits for a reservation. An
 //! oversized argument is skipped: the command gets an error, and the connection stays open. A
 //! protocol error closes the connection, with the error text of Redis (`networking.c`).
 //!
@@ -13,6 +13,10 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use simpledynamo_data::common::args;
+use simpledynamo_data::dispatch::table;
+use std::sync::Arc;
+
+use crate::resp::state::large_arguments::MemoryReservation;
 
 /// The longest inline request, array header or bulk string header, as in Redis.
 const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -29,10 +33,12 @@ const UNAUTHENTICATED_BULK_BYTES_MAX: i64 = 16 * 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestLimits {
-    /// The longest argument. The payload of `RESTORE` is limited only by `command_bytes`.
+    /// The longest ordinary argument. The payload of `RESTORE` may have `command_bytes`.
     pub(super) argument_bytes: usize,
-    /// The limit on all arguments of one command, including their overhead.
+    /// The limit on the ordinary arguments of one command, including their overhead.
     pub(super) command_bytes: usize,
+    /// The longest value. The large arguments of one command may total twice as much.
+    pub(super) value_bytes: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +82,16 @@ enum ParserState {
         left: i64,
         length: usize,
     },
+    /// Before a large argument, until [`Parser::admit`].
+    Unadmitted {
+        left: i64,
+        length: usize,
+    },
+    /// Inside a large argument.
+    Large {
+        left: i64,
+        length: usize,
+    },
     /// Inside an oversized argument; `bytes` more bytes must be skipped.
     Skip {
         left: i64,
@@ -87,8 +103,22 @@ enum ParserState {
     },
 }
 
+#[derive(Debug, Default)]
+struct LargeArgument {
+    bytes: Vec<u8>,
+    _reservation: Option<Arc<MemoryReservation>>,
+}
+
+impl AsRef<[u8]> for LargeArgument {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Parser {
+    large: LargeArgument,
+    large_bytes: usize,
     limits: RequestLimits,
     state: ParserState,
     arguments: Vec<Bytes>,
@@ -103,6 +133,8 @@ impl Parser {
             state: ParserState::Start,
             arguments: Vec::new(),
             partial_bytes: 0,
+            large: LargeArgument::default(),
+            large_bytes: 0,
             too_large: None,
         }
     }
@@ -110,6 +142,32 @@ impl Parser {
     /// Returns the memory of the partial request, including the overhead of its arguments.
     pub(super) fn partial_bytes(&self) -> usize {
         self.partial_bytes
+    }
+
+    /// The length of the large argument that waits for memory.
+    pub(super) fn wanted_bytes(&self) -> Option<usize> {
+        if let ParserState::Unadmitted { length, .. } = self.state { Some(length) } else { None }
+    }
+
+    /// Whether the partial request has reserved memory.
+    pub(super) fn has_large_argument(&self) -> bool {
+        self.large_bytes > 0
+    }
+
+    /// Lets the parser read the waiting argument. After an error, it skips the command instead.
+    pub(super) fn admit(&mut self, reservation: Result<Option<Arc<MemoryReservation>>, &str>) {
+        let ParserState::Unadmitted { left, length } = self.state else { return };
+        self.state = match reservation {
+            Ok(reservation) => {
+                self.large =
+                    LargeArgument { bytes: Vec::with_capacity(length), _reservation: reservation };
+                ParserState::Large { left, length }
+            }
+            Err(error) => {
+                self.refuse(error.to_owned());
+                ParserState::Skip { left, bytes: length }
+            }
+        };
     }
 
     /// Returns the next request, or `None` if more input is needed. After an error, the rest of the
@@ -150,6 +208,16 @@ impl Parser {
                         return Ok(None);
                     }
                     self.arguments.push(input.split_to(length).freeze());
+                    self.state = ParserState::End { left };
+                }
+                ParserState::Unadmitted { .. } => return Ok(None),
+                ParserState::Large { left, length } => {
+                    let count = input.len().min(length - self.large.bytes.len());
+                    self.large.bytes.extend_from_slice(&input.split_to(count));
+                    if self.large.bytes.len() < length {
+                        return Ok(None);
+                    }
+                    self.arguments.push(Bytes::from_owner(std::mem::take(&mut self.large)));
                     self.state = ParserState::End { left };
                 }
                 ParserState::Skip { left, bytes } => {
@@ -215,7 +283,10 @@ impl Parser {
             return protocol_error("unauthenticated bulk length");
         }
         let length = usize::try_from(declared).unwrap_or(usize::MAX);
-        self.state = if self.keeps(length) {
+        self.state = if length > self.limits.argument_bytes && self.takes_large(length) {
+            self.large_bytes += length;
+            ParserState::Unadmitted { left, length }
+        } else if self.keeps(length) {
             ParserState::Body { left, length }
         } else {
             ParserState::Skip { left, bytes: length }
@@ -230,27 +301,50 @@ impl Parser {
             return false;
         }
         self.partial_bytes += length + ARGUMENT_OVERHEAD;
-        let RequestLimits { argument_bytes, command_bytes } = self.limits;
-        if self.partial_bytes > command_bytes && self.is_payload() {
-            self.too_large = Some(format!(
-                "ERR RESTORE of more than {command_bytes} bytes (16 times limits.value_bytes and \
-                 key_bytes): use `dynamo import`"
-            ));
-        } else if length > argument_bytes && !self.fits_as_payload(length) {
-            self.too_large = Some(format!(
-                "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes (limits.value_bytes)"
-            ));
-        } else if self.partial_bytes > command_bytes {
-            self.too_large = Some(format!(
-                "ERR command of more than {command_bytes} bytes: send fewer keys at a time"
-            ));
+        let RequestLimits { argument_bytes, command_bytes, value_bytes } = self.limits;
+        let is_large = length > argument_bytes && !self.fits_as_payload(length);
+        if !is_large && self.partial_bytes <= command_bytes {
+            return true;
         }
-        if self.too_large.is_some() {
-            self.arguments.truncate(1);
-            self.arguments.shrink_to_fit();
-            self.partial_bytes = self.arguments.first().map_or(0, Bytes::len);
-        }
+        let (largest, total) = (value_bytes.max(argument_bytes), 2 * value_bytes);
+        self.refuse(if self.is_payload() {
+let max = command_bytes.max(total);
+format!("ERR RESTORE of more than {max} bytes (limits.value_bytes): use `dynamo import`")
+} else if length > largest {
+format!("ERR argument of {length} bytes: the largest value is {largest} bytes (limits.value_bytes)")
+} else if is_large && self.may_be_value() {
+format!("ERR command of more than {total} bytes (twice limits.value_bytes): send fewer values at a time")
+} else if is_large {
+format!("ERR argument of {length} bytes: only a value can have more than {argument_bytes} bytes")
+} else {
+format!("ERR command of more than {command_bytes} bytes: send fewer keys at a time")
+});
+        false
+    }
+
+    fn refuse(&mut self, error: String) {
+        self.too_large = Some(error);
+        self.arguments.truncate(1);
+        self.arguments.shrink_to_fit();
+        self.partial_bytes = self.arguments.first().map_or(0, Bytes::len);
+        self.large_bytes = 0;
+    }
+
+    fn takes_large(&self, length: usize) -> bool {
+        let max = self.limits.value_bytes;
         self.too_large.is_none()
+            && self.may_be_value()
+            && (length <= max || self.is_payload())
+            && self.large_bytes + length <= 2 * max
+    }
+
+    /// Whether the next argument can be a value. Other commands would keep copies of it, outside the
+    /// limit on memory.
+    fn may_be_value(&self) -> bool {
+        let [name, second, ..] = &self.arguments[..] else { return false };
+        table::find(name).is_some_and(|spec| !spec.has("blocking"))
+            || ["EVALSHA", "EVALSHA_RO", "FCALL", "FCALL_RO"].iter().any(|it| args::is(name, it))
+            || (args::is(name, "DYNAMO") && args::is(second, "LOAD"))
     }
 
     /// Whether the next argument is the payload of `RESTORE` and may have this length. The payload
@@ -266,6 +360,7 @@ impl Parser {
     fn finish(&mut self) -> Request {
         self.state = ParserState::Start;
         self.partial_bytes = 0;
+        self.large_bytes = 0;
         let arguments = std::mem::take(&mut self.arguments);
         match self.too_large.take() {
             None => Request::Command(arguments),
@@ -389,7 +484,8 @@ fn hex(digit: u8) -> u8 {
 /// Fuzz target: parsing `bytes` at once and in chunks of `step` must yield the same requests,
 /// within the memory limit.
 pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
-    const LIMITS: RequestLimits = RequestLimits { argument_bytes: 64, command_bytes: 1_024 };
+    const LIMITS: RequestLimits =
+        RequestLimits { argument_bytes: 64, command_bytes: 1_024, value_bytes: 96 };
     let read = |chunks: std::slice::Chunks<'_, u8>| {
         let (mut parser, mut input, mut requests) =
             (Parser::new(LIMITS), BytesMut::new(), Vec::new());
@@ -404,6 +500,7 @@ pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
                 );
                 match next {
                     Ok(Some(request)) => requests.push(request),
+                    Ok(None) if parser.wanted_bytes().is_some() => parser.admit(Ok(None)),
                     Ok(None) => break,
                     Err(error) => return (requests, Some(error)),
                 }
@@ -416,7 +513,8 @@ pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
 
 /// Consumes `input` and counts its requests, for the microbenchmarks.
 pub(crate) fn count(input: &mut BytesMut) -> usize {
-    const LIMITS: RequestLimits = RequestLimits { argument_bytes: 1 << 20, command_bytes: 2 << 20 };
+    const LIMITS: RequestLimits =
+        RequestLimits { argument_bytes: 1 << 20, command_bytes: 2 << 20, value_bytes: 1 << 20 };
     let mut parser = Parser::new(LIMITS);
     std::iter::from_fn(|| parser.next(input, false).ok().flatten()).count()
 }
@@ -426,7 +524,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const LIMITS: RequestLimits = RequestLimits { argument_bytes: 100, command_bytes: 1_000 };
+    const LIMITS: RequestLimits =
+        RequestLimits { argument_bytes: 100, command_bytes: 1_000, value_bytes: 100 };
 
     type Outcome = (Vec<Request>, Option<ProtocolError>);
 
@@ -439,6 +538,7 @@ mod tests {
             loop {
                 match parser.next(&mut input, unauthenticated) {
                     Ok(Some(request)) => requests.push(request),
+                    Ok(None) if parser.wanted_bytes().is_some() => parser.admit(Ok(None)),
                     Ok(None) => break,
                     Err(error) => return (requests, Some(error)),
                 }

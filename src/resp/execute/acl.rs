@@ -181,7 +181,13 @@ pub(crate) fn recheck_at_exec(call: &Call<'_>, queued: Vec<QueuedCommand>) -> Ve
     let allowed = |QueuedCommand { spec, args }: QueuedCommand| {
         let touched = touched(spec, &args);
         let Err((denial, _)) = check(user, &touched) else {
-            return if spec.group == "scripting" { with_user_rules(user, args) } else { args };
+            let is_script =
+                |name: &Bytes| table::find(name).is_some_and(|it| it.group == "scripting");
+            return if args.first().is_some_and(is_script) {
+                with_user_rules(user, args)
+            } else {
+                args
+            };
         };
         let detail = match &denial {
             Denial::Command => "no permission to execute the command or subcommand",

@@ -8,8 +8,6 @@ use simpledynamo_data::{
     WatchedKey,
     commands::{execution::Publication, spec::ReplyShape},
     common::args::Failure,
-    dispatch::table,
-    exec_arguments,
     frame::Frame,
     operation::{Command, Reply, TxnReply, TypedCommand},
     value::{Key, database::Database, intent},
@@ -17,16 +15,6 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
 
 impl Executor {
-    /// Executes commands atomically unless a watched key has changed, and publishes their keyspace
-    /// notifications.
-    pub(crate) async fn transact(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
-        if self.shared.tracks_key_events() {
-            self.exec_with_events(watched, commands).await
-        } else {
-            self.exec(watched, commands).await
-        }
-    }
-
     /// Executes a data command on several keys as one transaction.
     pub(crate) async fn execute_atomically(
         &self,
@@ -83,21 +71,6 @@ impl Executor {
         Ok(names.iter().zip(keys).map(watched).collect())
     }
 
-    /// Like [`Executor::transact`], without keyspace notifications.
-    pub(crate) async fn exec(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
-        let args = exec_arguments(watched, commands);
-        // A key's coordinator compares only version numbers, which restart once a tombstone is
-        // collected. Watching a deleted key therefore needs a full transaction.
-        let has_tombstone =
-            watched.iter().any(|watched| intent::is_tombstone_fingerprint(watched.version));
-        let Some(spec) = args.first().filter(|_| has_tombstone).and_then(|name| table::find(name))
-        else {
-            return self.execute_without_events(&args).await;
-        };
-        let keys = spec.stored_keys(&args, self.database).into_iter().collect();
-        self.execute_atomically(&args, keys).await.unwrap_or_else(Frame::Error)
-    }
-
     /// Hands a single-key command to the transaction layer, because its coordinator could not
     /// execute it alone. `txn_reply` gives the reason, such as a locked key.
     pub(crate) async fn continue_as_transaction(
@@ -116,12 +89,12 @@ impl Executor {
     }
 
     /// Returns a callback that wakes the clients blocked on the written keys.
-    pub(super) fn waiter_callback(&self) -> impl FnOnce(&[Key]) + 'static {
+    pub(crate) fn waiter_callback(&self) -> impl FnOnce(&[Key]) + 'static {
         let shared = self.shared.clone();
         move |keys| keys.iter().for_each(|key| shared.wake_waiters(key))
     }
 
-    fn publish(&self, result: TxnResult) -> Frame {
+    pub(crate) fn publish(&self, result: TxnResult) -> Frame {
         self.publish_all(&result.published);
         result.reply
     }

@@ -29,11 +29,16 @@ pub(crate) fn each(
 pub(crate) async fn write_each(
     executor: Executor,
     commands: Vec<(Key, Command)>,
+    has_events: bool,
 ) -> Result<i64, Failure> {
+    let mut notified = has_events.then(|| commands.clone()).into_iter().flatten();
     let keys = commands.len();
     let mut replies = std::pin::pin!(each(&executor, commands));
     let (mut sum, mut applied, mut failed) = (0, false, None);
     while let Some(reply) = replies.next().await {
+        if let Some((key, command)) = notified.next() {
+            executor.shared.notify_simple(&key, &command, &reply);
+        }
         match reply {
             Frame::Error(text) => {
                 applied |= may_have_applied(&text);

@@ -11,9 +11,9 @@ mod router_client;
 pub(super) use key_by_key::{KEYS_IN_FLIGHT, each, partly_applied, write_each};
 pub(super) use router_client::RouterClient;
 
+use super::state::check_enabled;
 use super::state::{Call, Shared};
 use bytes::Bytes;
-use notifications::written_keys;
 use simpledynamo_actors::messages::{Completed, Verdict, errors};
 use simpledynamo_data::{
     commands::{
@@ -32,6 +32,18 @@ use std::rc::Rc;
 pub(crate) const UPGRADE_NEEDED: Failure = Failure::Borrowed(
     "ERR collections, scripts, transactions and databases 1 to 15 are disabled until every node has reported a version that supports them: upgrade all nodes",
 );
+
+pub(crate) const UNREADABLE: Failure =
+    Failure::Borrowed("UNKNOWN - the outcome is not known: a node sent an unreadable reply");
+
+/// The node that executes a command on one key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Location {
+    /// The key's coordinator, if it can.
+    Any,
+    /// This node, in a transaction.
+    Here,
+}
 
 /// Executes data commands on behalf of one connection.
 #[derive(Clone)]
@@ -54,23 +66,29 @@ impl Executor {
 
     /// Executes a data command, with keyspace notifications if they are enabled.
     pub(crate) async fn execute(&self, args: &[Bytes]) -> Frame {
-        if self.shared.tracks_key_events() && !written_keys(args).is_empty() {
-            return self.execute_with_events(args).await;
-        }
-        self.execute_without_events(args).await
+        self.execute_at(args, Location::Any).await
+    }
+
+    pub(crate) async fn execute_at(&self, args: &[Bytes], location: Location) -> Frame {
+        let result = if self.shared.tracks_key_events() && notifications::is_write(args) {
+            self.execute_with_events(args, location).await
+        } else {
+            self.try_execute(args, location).await
+        };
+        result.unwrap_or_else(Frame::Error)
     }
 
     pub(crate) async fn execute_without_events(&self, args: &[Bytes]) -> Frame {
-        match self.try_execute(args).await {
-            Ok(reply) => reply,
-            Err(text) => Frame::Error(text),
-        }
+        self.try_execute(args, Location::Any).await.unwrap_or_else(Frame::Error)
     }
 
-    async fn try_execute(&self, args: &[Bytes]) -> Result<Frame, Failure> {
+    async fn try_execute(&self, args: &[Bytes], location: Location) -> Result<Frame, Failure> {
         let spec = args.first().and_then(|name| table::find(name));
         let spec = spec.ok_or("ERR unknown command")?;
-        if let (CommandHandler::Native(parse, shape), Some(key)) = (spec.run, args.get(1)) {
+        let may_forward = location == Location::Any && self.shared.fits_frame(args);
+        if may_forward
+            && let (CommandHandler::Native(parse, shape), Some(key)) = (spec.run, args.get(1))
+        {
             let command = parse(args, self.context())?;
             return Ok(self.execute_on_key(self.database.key(key), command, shape).await);
         }
@@ -78,12 +96,11 @@ impl Executor {
             return Err(UPGRADE_NEEDED);
         }
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
-        let fits_frame = self.shared.fits_frame(args);
         match &keys[..] {
             [] => self.execute_keyless(args).await,
             // The key's coordinator looks up all key names in that key's database, so it can
             // execute the command only if that is the selected database.
-            [key] if fits_frame && Database::of(key).0 == self.database => {
+            [key] if may_forward && Database::of(key).0 == self.database => {
                 let typed = operation::TypedCommand::new(args, self.shared.random());
                 Ok(self.execute_on_key(key.clone(), Command::Call(typed), ReplyShape::Plain).await)
             }
@@ -97,7 +114,9 @@ impl Executor {
         command: Command,
         shape: ReplyShape,
     ) -> Frame {
-        if let Err(text) = errors::check_key(&key) {
+        if let Err(text) =
+            errors::check_key(&key).and(check_enabled(&self.shared, Database::of(&key).1))
+        {
             return Frame::Error(text);
         }
         let read = command.is_read();
@@ -115,9 +134,7 @@ impl Executor {
             self.shared.wake_waiters(&key);
         }
         self.shared.stats.record_lookup(&command, &reply);
-        if self.shared.tracks_key_events() {
-            self.shared.notify_simple(&key, &command, &reply);
-        }
+
         reply
     }
 

@@ -122,7 +122,7 @@ impl Executor {
     }
 
     fn output_bytes_max(&self) -> usize {
-        self.shared.settings.limits.client_output_bytes
+        self.shared.settings.limits.reply_bytes()
     }
 
     fn reply_too_long(&self) -> Frame {
@@ -133,7 +133,8 @@ impl Executor {
     pub(crate) async fn set_all(self, keys: Vec<Key>, values: Vec<Value>) -> Result<(), Failure> {
         if self.is_key_by_key(&keys) {
             let commands = keys.into_iter().zip(values.into_iter().map(set)).collect();
-            return write_each(self, commands).await.map(drop);
+            let has_events = self.shared.tracks_key_events();
+            return write_each(self, commands, has_events).await.map(drop);
         }
         let (mut values, any_set) = (values.into_iter(), set(Value::from("")));
         for (number, chunk) in limits::chunks(&keys).enumerate() {
@@ -147,7 +148,8 @@ impl Executor {
     /// Deletes distinct keys, and returns how many existed.
     pub(crate) async fn delete_all(self, keys: Vec<Key>) -> Result<i64, Failure> {
         if self.is_key_by_key(&keys) {
-            return write_each(self, on_each(&keys, &Command::Del)).await;
+            let has_events = self.shared.tracks_key_events();
+            return write_each(self, on_each(&keys, &Command::Del), has_events).await;
         }
         let mut deleted = 0;
         for chunk in limits::chunks(&keys) {

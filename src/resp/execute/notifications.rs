@@ -1,26 +1,26 @@
 //! Keyspace notifications: publishes the events of commands and of expired keys and fields.
 //!
-//! While notifications are enabled, a write runs as a transaction that tests its keys with `EXISTS`
-//! before and after. The events follow from those results and the reply. The node that received the
-//! command publishes them.
+//! While notifications are enabled, a write returns its [events] with its reply. The node that
+//! received the command publishes them.
 //!
 //! Every replica of a key sees it expire, and only the first replica publishes the event.
 
 use super::Executor;
+use super::Location;
 use crate::resp::state::{
     Shared,
     notifications::{EventMask, Notifications},
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    WatchedKey,
-    commands::notifications::{KeyPresence, KeyspaceEvent},
-    common::args,
+    commands::notifications::KeyspaceEvent,
     dispatch::table,
     frame::Frame,
     operation::Command,
     value::{Key, database::Database, field_expiry::Expiration},
 };
+use simpledynamo_data::{common::args::Failure, dispatch::events};
+use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::message::Topic;
 use std::rc::Rc;
 use tokio::sync::broadcast::error::RecvError;
@@ -29,7 +29,7 @@ impl Shared {
     /// Whether commands publish keyspace events. That needs transactions, which older nodes lack.
     pub(crate) fn tracks_key_events(&self) -> bool {
         self.notifications.tracks_commands.get()
-            && self.node.peers.all_support(simpledynamo_protocol::message::DataFormat::Collections)
+            && self.node.peers.all_support(DataFormat::Collections)
     }
 
     /// Applies a new value of `notify-keyspace-events`.
@@ -107,90 +107,22 @@ impl Shared {
     }
 }
 
-/// Returns the distinct keys of a write command. Returns none for a script, whose commands are not
-/// visible to this node.
-pub(crate) fn written_keys(args: &[Bytes]) -> Vec<Bytes> {
-    let spec = args.first().and_then(|name| table::find(name));
-    let spec = spec.filter(|spec| spec.has("write") && spec.group != "scripting");
-    let mut keys = spec.map(|spec| spec.keys_of(args)).unwrap_or_default();
-    keys.sort_unstable();
-    keys.dedup();
-    keys
+pub(super) fn is_write(args: &[Bytes]) -> bool {
+    args.first().and_then(|name| table::find(name)).is_some_and(|spec| spec.has("write"))
 }
 
 impl Executor {
-    /// Executes a transaction with `EXISTS` tests around each write, and publishes its events.
-    pub(crate) async fn exec_with_events(
+    pub(super) async fn execute_with_events(
         &self,
-        watched: &[WatchedKey],
-        commands: &[Vec<Bytes>],
-    ) -> Frame {
-        let mut all = Vec::new();
-        for command in commands {
-            let keys = written_keys(command);
-            let tests = keys.iter().map(|key| vec![Bytes::from("EXISTS"), key.clone()]);
-            all.extend(tests.clone());
-            all.push(command.clone());
-            all.extend(tests);
-        }
-        let reply = self.exec(watched, &all).await;
-        if !matches!(reply, Frame::Array(_) | Frame::Packed(_)) {
-            return reply;
-        }
-        let Some(parts) = reply.into_parts() else {
-            return Frame::error(
-                "UNKNOWN - the outcome is not known: a node sent an unreadable reply",
-            );
-        };
-        let mut parts = parts.into_iter();
-        let mut replies = Vec::new();
-        let mut database = self.database;
-        for command in commands {
-            let keys = written_keys(command);
-            let before: Vec<_> = parts.by_ref().take(keys.len()).collect();
-            let reply = parts.next().unwrap_or(Frame::Nil);
-            let after = parts.by_ref().take(keys.len());
-            let exists = |reply: Frame| reply == Frame::Int(1);
-            let presence = keys.into_iter().zip(before.into_iter().zip(after));
-            let presence = presence.map(|(key, (before, after))| KeyPresence {
-                key,
-                before: exists(before),
-                after: exists(after),
-            });
-            for event in self.events_of(command, &reply, &presence.collect::<Vec<_>>()) {
-                self.shared.publish_event(database, &event);
-            }
-            if let ([name, raw], Frame::Ok) = (&command[..], &reply)
-                && args::is(name, "SELECT")
-            {
-                database = Database::parse(raw).unwrap_or(database);
-            }
-            replies.push(reply);
-        }
-        Frame::Array(replies)
-    }
-
-    /// Publishes the events of a command that has replaced its keys without `EXISTS` tests.
-    pub(crate) fn notify_written(&self, args: &[Bytes], reply: &Frame) {
-        if self.shared.tracks_key_events() {
-            let existing = |key| KeyPresence { key, before: true, after: true };
-            let presence: Vec<_> = written_keys(args).into_iter().map(existing).collect();
-            self.events_of(args, reply, &presence)
-                .iter()
-                .for_each(|event| self.shared.publish_event(self.database, event));
-        }
-    }
-
-    pub(crate) async fn execute_with_events(&self, args: &[Bytes]) -> Frame {
-        match self.transact(&[], &[args.to_vec()]).await {
-            Frame::Array(mut replies) => replies.pop().unwrap_or(Frame::Nil),
-            other => other,
-        }
-    }
-
-    fn events_of(&self, args: &[Bytes], reply: &Frame, keys: &[KeyPresence]) -> Vec<KeyspaceEvent> {
-        let spec = args.first().and_then(|name| table::find(name));
-        spec.map(|spec| spec.events(args, reply, keys, self.shared.clock.wall()))
-            .unwrap_or_default()
+        args: &[Bytes],
+        location: Location,
+    ) -> Result<Frame, Failure> {
+        // An older coordinator cannot report events.
+        let is_upgraded = self.shared.node.peers.all_read_now(DataFormat::Chunks);
+        let location = if is_upgraded { location } else { Location::Here };
+        let reply = self.try_execute(&events::wrap(args), location).await?;
+        let (reply, events) = events::split(reply).ok_or(super::UNREADABLE)?;
+        events.iter().for_each(|event| self.shared.publish_event(self.database, event));
+        Ok(reply)
     }
 }

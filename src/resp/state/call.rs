@@ -48,7 +48,17 @@ impl Call<'_> {
     fn key_up_to(&self, bytes: &[u8], max: usize) -> Result<Key, Failure> {
         let stored = self.database().stored(bytes);
         check_length(bytes.len(), stored.len(), max)?;
+        check_enabled(self.shared, bytes)?;
         Ok(Key::from(&*stored))
+    }
+
+    /// Returns arguments that can outlive the call. Small ones are copied, because they would pin the
+    /// input buffer. Large ones keep their reservation of memory.
+    pub(crate) fn kept_args(&self) -> Vec<Bytes> {
+        let is_large = |arg: &Bytes| arg.len() > self.shared.large_arguments.threshold;
+        let keep =
+            |arg: &Bytes| if is_large(arg) { arg.clone() } else { Bytes::copy_from_slice(arg) };
+        self.args.iter().map(keep).collect()
     }
 
     pub(crate) fn database(&self) -> Database {
@@ -91,6 +101,14 @@ impl Call<'_> {
         let (context, keep) = (self.context(), self.session.tracker.keep.get());
         Some(Action::Transaction(Box::new(AtomicCommand { args, database, keys, context, keep })))
     }
+}
+
+/// Fails for the empty key while an older node runs.
+pub(crate) fn check_enabled(shared: &Shared, name: &[u8]) -> Result<(), Failure> {
+    if name.is_empty() && !shared.node.peers.all_support(DataFormat::Chunks) {
+        return Err(simpledynamo_actors::messages::errors::EMPTY_KEY_DISABLED);
+    }
+    Ok(())
 }
 
 /// The result of a command handler, which the connection's pipeline carries out.

@@ -9,6 +9,7 @@ mod client_ids;
 pub(super) mod command_stats;
 pub(super) mod inbox;
 pub(super) mod internal;
+pub(super) mod large_arguments;
 pub(super) mod latency;
 mod monitor;
 pub(super) mod notifications;
@@ -27,7 +28,7 @@ pub(super) mod transaction;
 pub(super) mod unblock;
 pub(super) mod waiters;
 
-pub(super) use call::{Action, Call};
+pub(super) use call::{Action, Call, check_enabled};
 pub(super) use session::Session;
 pub(super) use spec::Spec;
 pub use topology::FailoverSettings;
@@ -54,6 +55,7 @@ use simpledynamo_actors::{
     transaction::{Initiator, Transactions},
 };
 use simpledynamo_data::{common::splitmix, entity::EntityTypes, operation::Context};
+use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     clients::queries::PeerQueries,
     register::counts::KeyCounts,
@@ -119,6 +121,9 @@ pub(crate) struct Shared {
     pub(crate) commands: Cell<u64>,
     /// The bytes of partially received commands of all connections.
     pub(crate) unfinished: Cell<usize>,
+    pub(crate) large_arguments: large_arguments::ArgumentMemory,
+    /// The setting `pipelines`.
+    pub(crate) pipelines: Cell<session::PipelineMode>,
     pub(crate) output_budget: Rc<OutputBudget>,
     /// The last sample for `instantaneous_ops_per_sec`: its time, the command count, and the rate.
     rate_sample: Cell<(Instant, u64, u64)>,
@@ -202,8 +207,10 @@ impl Shared {
             node,
             output_budget: Rc::new(OutputBudget::new(
                 settings.limits.client_output_bytes,
-                2 * settings.limits.value_bytes,
+                2 * settings.limits.inline_bytes(),
             )),
+            large_arguments: large_arguments::ArgumentMemory::new(&settings.limits),
+            pipelines: Cell::default(),
             rate_sample: Cell::new((Instant::now(), 0, 0)),
             keys: Cell::default(),
             led_keys: Cell::default(),
@@ -240,8 +247,10 @@ impl Shared {
     }
 
     pub(crate) fn context(&self) -> Context {
-        let context = Context::new(self.clock.wall(), self.settings.limits.value_bytes);
-        Context { entities: self.settings.entities, ..context }
+        let context = Context::new(self.clock.wall(), self.settings.limits.inline_bytes());
+        let has_chunks = self.node.peers.all_read_now(DataFormat::Chunks);
+        let chunked_bytes_max = if has_chunks { self.settings.limits.value_bytes } else { 0 };
+        Context { entities: self.settings.entities, chunked_bytes_max, ..context }
     }
 
     /// The newest ring map that this node knows.
@@ -339,12 +348,15 @@ impl Shared {
         number
     }
 
-    /// Whether a command certainly fits into one message to its key's coordinator.
+    /// Whether a command certainly fits into one message to its key's coordinator, and has no
+    /// argument that needs chunks.
     pub(crate) fn fits_frame(&self, args: &[Bytes]) -> bool {
         const LENGTH_BYTES_MAX: usize = 5;
         let bytes: usize = args.iter().map(|arg| arg.len() + LENGTH_BYTES_MAX).sum();
         let limits = &self.settings.limits;
+        let is_inline = |arg: &Bytes| arg.len() <= self.large_arguments.threshold;
         bytes + limits.key_bytes + call::ENVELOPE_BYTES <= limits.frame_bytes
+            && args.iter().all(is_inline)
     }
 }
 

@@ -97,6 +97,12 @@ impl NodeScripts {
         }
     }
 
+    /// The number of cached scripts, and their memory in bytes.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        let (loaded, evaluated) = (self.loaded.borrow(), self.evaluated.borrow());
+        (loaded.scripts.len() + evaluated.scripts.len(), loaded.bytes + evaluated.bytes)
+    }
+
     pub(crate) fn clear(&self) {
         self.loaded.take();
         self.evaluated.take();

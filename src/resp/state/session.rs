@@ -24,6 +24,31 @@ use std::{
 };
 use tokio::time::Instant;
 
+/// How the pipelined commands of a connection take effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum PipelineMode {
+    /// In the order in which they were sent.
+    #[default]
+    Ordered,
+    /// In order on each key, and concurrently on different keys.
+    Concurrent,
+}
+
+impl PipelineMode {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            PipelineMode::Ordered => "ordered",
+            PipelineMode::Concurrent => "concurrent",
+        }
+    }
+
+    pub(crate) fn parse(raw: &Bytes) -> Option<PipelineMode> {
+        [PipelineMode::Ordered, PipelineMode::Concurrent]
+            .into_iter()
+            .find(|it| args::is(raw, it.name()))
+    }
+}
+
 /// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Replies {
@@ -80,8 +105,10 @@ pub(crate) struct Activity {
     /// the command.
     pub(crate) cached_spec: Cell<Option<&'static Spec>>,
     pub(crate) database: Cell<Database>,
-    /// Whether an `EXEC` that contains `SELECT` is running. Later commands must wait for it.
-    pub(crate) selecting: Cell<bool>,
+    /// The choice of `DYNAMO PIPELINE`. `None` follows the cluster's setting.
+    pub(crate) pipelines: Cell<Option<PipelineMode>>,
+    /// Whether a running `EXEC` may change the session. Later commands must wait for it.
+    pub(crate) may_change: Cell<bool>,
     /// Whether the connection closes after the reply to the last command.
     pub(crate) is_killed: Cell<bool>,
     /// Whether the client has sent `ROLE`, as Sentinel clients do.
@@ -101,7 +128,8 @@ impl Default for Activity {
             command: Cell::new(""),
             cached_spec: Cell::new(None),
             database: Cell::default(),
-            selecting: Cell::default(),
+            pipelines: Cell::default(),
+            may_change: Cell::default(),
             is_killed: Cell::default(),
             asked_role: Cell::default(),
             queued: Cell::new(None),
@@ -171,11 +199,19 @@ impl Session {
         }
     }
 
+    /// Creates a session without a connection. No connection has its id, 0.
+    pub(crate) fn internal(shared: &super::Shared, user: Arc<User>) -> Session {
+        let at = shared.address;
+        let endpoints = Endpoints { peer: at, local: at, descriptor: -1, is_cluster_port: false };
+        Session::new(0, endpoints, user, Inbox::new(0, Rc::clone(&shared.pubsub.backlog)))
+    }
+
     /// Implements `RESET` as Redis 7.2 does, which keeps the library name and version.
     pub(crate) fn reset(&mut self, user: Arc<User>) {
         self.tracker.keep.set(false);
         self.activity.queued.set(None);
         self.activity.database.set(Database::ZERO);
+        self.activity.pipelines.set(None);
         self.transaction.clear();
         self.load.take();
         self.authenticated = user.rules().is_open();

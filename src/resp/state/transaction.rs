@@ -4,6 +4,7 @@ use super::Spec;
 use bytes::Bytes;
 use simpledynamo_data::WatchedKey;
 use simpledynamo_protocol::time::WallMillis;
+use std::collections::BTreeMap;
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
@@ -21,11 +22,29 @@ pub(crate) struct QueuedCommand {
 pub(crate) struct Transaction {
     pub(crate) commands: RefCell<Vec<QueuedCommand>>,
     pub(crate) bytes: Cell<usize>,
+    pub(crate) scripts: RefCell<QueuedScripts>,
     /// Whether a command was refused inside `MULTI`.
     pub(crate) failed: Cell<bool>,
     /// The watched keys. A command that ends the watch replaces the set as soon as it is parsed. A
     /// `WATCH` or `EXEC` that is still in the pipeline keeps the old set.
     pub(crate) watched: RefCell<Rc<WatchSet>>,
+}
+
+/// The effect of the queued commands on the script cache.
+#[derive(Debug, Default)]
+pub(crate) struct QueuedScripts {
+    pub(crate) is_flushed: bool,
+    /// The text of each digest.
+    pub(crate) added: BTreeMap<String, Bytes>,
+}
+
+impl QueuedScripts {
+    pub(crate) fn get(&self, digest: &[u8]) -> Option<Bytes> {
+        if self.added.is_empty() {
+            return None;
+        }
+        self.added.get(&String::from_utf8_lossy(digest).to_lowercase()).cloned()
+    }
 }
 
 /// The keys that `WATCH` has registered for one transaction.
@@ -36,8 +55,8 @@ pub(crate) struct WatchSet {
     pub(crate) since: Cell<WallMillis>,
     /// Whether a `WATCH` was refused because of its keys, their number, or the user's permissions.
     pub(crate) refused: Cell<bool>,
-    /// Whether a `WATCH` failed to read its keys, which then count as changed.
-    pub(crate) unread: Cell<bool>,
+    /// The number of `WATCH` commands that have not read their keys, which then count as changed.
+    pub(crate) unread: Cell<usize>,
     /// Whether a `WATCH` was received. It may still be reading its keys.
     pub(crate) is_requested: Cell<bool>,
 }
@@ -52,6 +71,7 @@ impl Transaction {
     pub(crate) fn clear(&self) {
         self.commands.take();
         self.bytes.set(0);
+        self.scripts.take();
         self.failed.set(false);
         self.watched.take();
     }

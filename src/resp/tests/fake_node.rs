@@ -181,6 +181,7 @@ impl FakeNode {
             notify: address.clone().recipient(),
             add_job_worker: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
+            durability: simpledynamo_actors::settings::Durability::Sync,
             notifications,
             expired,
             peers,

@@ -60,12 +60,13 @@ impl Categories {
     pub fn of(name: &str, flags: &[&str], group: &str) -> Categories {
         let has = |flag: &str| flags.contains(&flag);
         // For some commands, the category differs from the command group.
-        let connection = matches!(name, "wait" | "command") || name.starts_with("command|");
+        let connection =
+            matches!(name, "wait" | "waitaof" | "command") || name.starts_with("command|");
         let sort = matches!(name, "sort" | "sort_ro");
         let whole_database = matches!(name, "flushall" | "flushdb" | "swapdb");
         let keyspace =
             whole_database || name == "dbsize" || (group == "generic" && !connection && !sort);
-        let admin = has("admin") || name == "role";
+        let admin = has("admin") || matches!(name, "role" | "lastsave");
         let fast = has("fast") && !SLOW.contains(&name);
         let dangerous = matches!(
             name,

@@ -52,7 +52,7 @@ const CONTAINERS: &[(&str, &str)] = &[
     ("command", "count docs getkeys getkeysandflags help info list"),
     ("commandlog", "get help len reset"),
     ("config", "get help resetstat rewrite set"),
-    ("dynamo", "all ask call flow help last local look ring status watch where"),
+    ("dynamo", "all ask call flow help last local look pipeline ring status watch where"),
     ("function", "delete dump flush help kill list load restore stats"),
     ("hotkeys", "get help reset start stop"),
     ("latency", "doctor graph help histogram history latest reset"),

@@ -2,7 +2,7 @@
 
 use super::{
     arity_error,
-    bitmaps::{BAD_OFFSET, bit, set},
+    bitmaps::{BAD_OFFSET, OFFSET_END, bit, check_writable, read_bits, set},
     execution::{CommandResult, Execution},
     notifications::EventBuilder,
 };
@@ -33,7 +33,7 @@ struct Field {
 }
 
 impl Field {
-    fn parse(exec: &Execution, input: &[u8], at: &[u8]) -> Result<Field, Failure> {
+    fn parse(input: &[u8], at: &[u8]) -> Result<Field, Failure> {
         const BAD_TYPE: Failure = Failure::Borrowed(
             "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
         );
@@ -52,23 +52,27 @@ impl Field {
             }
             _ => number::integer(at).and_then(|at| usize::try_from(at).ok()).ok_or(BAD_OFFSET)?,
         };
-        let end = at.checked_add(bits as usize).ok_or(BAD_OFFSET)?;
-        if end > exec.value_bytes_max().saturating_mul(8) {
+        if at >= OFFSET_END {
             return Err(BAD_OFFSET);
         }
         Ok(Field { signed, bits, at })
     }
 
+    fn span(self) -> std::ops::Range<usize> {
+        self.at..self.at + self.bits as usize
+    }
+
+    /// `bytes` start with the byte that has the first bit, here and in `write`.
     fn read(self, bytes: &[u8]) -> i64 {
         let raw = (0..self.bits as usize)
-            .fold(0_u64, |raw, offset| raw << 1 | u64::from(bit(bytes, self.at + offset)));
+            .fold(0_u64, |raw, offset| raw << 1 | u64::from(bit(bytes, self.at % 8 + offset)));
         self.wrap(i128::from(raw))
     }
 
     fn write(self, bytes: &mut Vec<u8>, number: i64) {
         for offset in 0..self.bits {
             let on = number >> (self.bits - 1 - offset) & 1 == 1;
-            set(bytes, self.at + offset as usize, on);
+            set(bytes, self.at % 8 + offset as usize, on);
         }
     }
 
@@ -113,16 +117,16 @@ pub(super) fn bitfield(exec: &mut Execution, args: &[Bytes], may_write: bool) ->
     while let [word, after @ ..] = rest {
         rest = match after {
             [kind, at, after @ ..] if args::is(word, "GET") => {
-                operations.push(FieldOperation::Get(Field::parse(exec, kind, at)?));
+                operations.push(FieldOperation::Get(Field::parse(kind, at)?));
                 after
             }
             [kind, at, number, after @ ..] if args::is(word, "SET") => {
-                let field = Field::parse(exec, kind, at)?;
+                let field = Field::parse(kind, at)?;
                 operations.push(FieldOperation::Set(field, args::need_integer(number)?, overflow));
                 after
             }
             [kind, at, number, after @ ..] if args::is(word, "INCRBY") => {
-                let field = Field::parse(exec, kind, at)?;
+                let field = Field::parse(kind, at)?;
                 operations.push(FieldOperation::Add(field, args::need_integer(number)?, overflow));
                 after
             }
@@ -143,34 +147,45 @@ pub(super) fn bitfield(exec: &mut Execution, args: &[Bytes], may_write: bool) ->
     if writes && !may_write {
         return Err("ERR BITFIELD_RO only supports the GET subcommand".into());
     }
-    let mut bytes = exec.text(key)?.map_or_else(Vec::new, |value| value.to_vec());
-    let (mut replies, mut changed) = (Vec::new(), false);
+    let length = exec.string(key)?.map_or(0, |string| string.length());
+    let last_bits = operations.iter().filter_map(|operation| match operation {
+        FieldOperation::Get(_) => None,
+        FieldOperation::Set(field, ..) | FieldOperation::Add(field, ..) => field.span().last(),
+    });
+    // As in Redis, the string grows even for a write that fails by overflow.
+    if let Some(last) = last_bits.max() {
+        check_writable(exec, last)?;
+        if last / 8 >= length {
+            exec.patch(key, last / 8, &Bytes::from_static(&[0]))?;
+        }
+    }
+    let mut replies = Vec::new();
     for operation in operations {
-        let (field, next, show_old) = match operation {
-            FieldOperation::Get(field) => {
-                replies.push(Frame::Int(field.read(&bytes)));
-                continue;
+        let (FieldOperation::Get(field)
+        | FieldOperation::Set(field, ..)
+        | FieldOperation::Add(field, ..)) = operation;
+        let mut bytes = read_bits(&exec.string(key)?.unwrap_or_default(), &field.span())?;
+        let old = field.read(&bytes);
+        let next = match operation {
+            FieldOperation::Get(_) => Some(old),
+            FieldOperation::Set(_, number, overflow) if field.signed => {
+                field.fit(number.into(), overflow)
             }
-            FieldOperation::Set(field, number, overflow) => {
-                (field, field.fit(i128::from(number), overflow), true)
+            // Redis reads a negative number as a very large one.
+            FieldOperation::Set(_, number, overflow) => {
+                field.fit(number.cast_unsigned().into(), overflow)
             }
-            FieldOperation::Add(field, by, overflow) => {
-                let sum = i128::from(field.read(&bytes)) + i128::from(by);
-                (field, field.fit(sum, overflow), false)
+            FieldOperation::Add(_, by, overflow) => {
+                field.fit(i128::from(old) + i128::from(by), overflow)
             }
         };
-        let old = field.read(&bytes);
-        replies.push(match next {
-            None => Frame::Nil,
-            Some(next) => {
-                field.write(&mut bytes, next);
-                changed = true;
-                Frame::Int(if show_old { old } else { next })
-            }
-        });
-    }
-    if changed {
-        exec.set_text(key, bytes)?;
+        if let Some(next) = next.filter(|next| *next != old) {
+            field.write(&mut bytes, next);
+            exec.patch(key, field.at / 8, &bytes.into())?;
+        }
+        let shows_old = matches!(operation, FieldOperation::Set(..));
+        replies
+            .push(next.map_or(Frame::Nil, |next| Frame::Int(if shows_old { old } else { next })));
     }
     Ok(Frame::Array(replies))
 }

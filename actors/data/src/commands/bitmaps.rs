@@ -1,9 +1,11 @@
 //! Bitmap commands: `SETBIT`, `BITCOUNT`, `BITOP`, `BITFIELD` and others.
 
+use super::execution::Stop;
 use super::{
     SLOW_READ, SLOW_WRITE, arity_error,
     bitfield::{bitfield, bitfield_access, bitfield_events},
 };
+use crate::types::StoredString;
 use crate::{
     acl::KeyAccess,
     commands::{
@@ -19,6 +21,7 @@ use crate::{
     types::{KeyData, LiveKey},
 };
 use bytes::Bytes;
+use std::ops::Range;
 
 const GROUP: &str = "bitmap";
 pub(super) const BAD_OFFSET: Failure =
@@ -44,10 +47,46 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "6.0.0", "Reads integers of any width within a string."),
 ];
 
-/// Parses a bit offset. Fails if it lies beyond the value size limit.
-fn offset(exec: &Execution, input: &[u8]) -> Result<usize, Failure> {
+/// Redis's limit on a bit offset.
+pub(super) const OFFSET_END: usize = 1 << 32;
+
+fn offset(input: &[u8]) -> Result<usize, Failure> {
     let offset = number::integer(input).and_then(|offset| usize::try_from(offset).ok());
-    offset.filter(|offset| offset / 8 < exec.value_bytes_max()).ok_or(BAD_OFFSET)
+    offset.filter(|offset| *offset < OFFSET_END).ok_or(BAD_OFFSET)
+}
+
+/// Fails if the bit lies beyond the value size limit.
+pub(super) fn check_writable(exec: &Execution, at: usize) -> Result<(), Failure> {
+    let max = exec.context().largest_value();
+    if at / 8 < max {
+        return Ok(());
+    }
+    Err(format!("{BAD_OFFSET}: the largest value has {max} bytes (limits.value_bytes)").into())
+}
+
+/// Reads the bytes that hold these bits, as far as they exist.
+pub(super) fn read_bits(string: &StoredString, bits: &Range<usize>) -> Result<Vec<u8>, Stop> {
+    Ok(string.read(bits.start / 8..bits.end.div_ceil(8))?)
+}
+
+/// Like [`read_bits`], and sets the other bits of the first and the last byte to `padding`.
+fn read_padded(string: &StoredString, bits: &Range<usize>, padding: bool) -> Result<Vec<u8>, Stop> {
+    let mut bytes = read_bits(string, bits)?;
+    let start = bits.start % 8;
+    (0..start)
+        .chain(start + bits.len()..8 * bytes.len())
+        .for_each(|at| set(&mut bytes, at, padding));
+    Ok(bytes)
+}
+
+/// Converts an inclusive range of bits or bytes to bits. As in Redis, an end before the string
+/// selects its first unit.
+fn bit_range(string: &StoredString, start: i64, end: i64, is_in_bits: bool) -> Range<usize> {
+    let scale = if is_in_bits { 1 } else { 8 };
+    let units = string.length() * 8 / scale;
+    let first = -i64::try_from(units).unwrap_or(i64::MAX);
+    let range = super::index_range(start, end.max(first), units);
+    range.start * scale..range.end * scale
 }
 
 pub(super) fn bit(bytes: &[u8], at: usize) -> bool {
@@ -66,26 +105,27 @@ pub(super) fn set(bytes: &mut Vec<u8>, at: usize, on: bool) {
 
 fn setbit(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, at, on] = args else { return Err(arity_error(args).into()) };
-    let at = offset(exec, at)?;
+    let at = offset(at)?;
+    check_writable(exec, at)?;
     let on = match &on[..] {
         b"0" => false,
         b"1" => true,
         _ => return Err("ERR bit is not an integer or out of range".into()),
     };
-    let mut bytes = exec.text(key)?.map_or_else(Vec::new, |value| value.to_vec());
-    let before = bit(&bytes, at);
-    set(&mut bytes, at, on);
-    exec.set_text(key, bytes)?;
-    Ok(Frame::flag(before))
+    let old = read_bits(&exec.string(key)?.unwrap_or_default(), &(at..at + 1))?;
+    let mut new = old.clone();
+    set(&mut new, at % 8, on);
+    if new != old {
+        exec.patch(key, at / 8, &new.into())?;
+    }
+    Ok(Frame::flag(bit(&old, at % 8)))
 }
 
 fn getbit(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, at] = args else { return Err(arity_error(args).into()) };
-    let at = number::integer(at).and_then(|at| usize::try_from(at).ok()).ok_or(BAD_OFFSET)?;
-    if at >= 1 << 32 {
-        return Err(BAD_OFFSET.into());
-    }
-    Ok(Frame::flag(exec.text(key)?.is_some_and(|value| bit(&value, at))))
+    let at = offset(at)?;
+    let byte = read_bits(&exec.string(key)?.unwrap_or_default(), &(at..at + 1))?;
+    Ok(Frame::flag(bit(&byte, at % 8)))
 }
 
 /// Parses the unit of a range: true for `BIT`, false for `BYTE`.
@@ -109,20 +149,13 @@ fn bitcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
         _ => return Err(SYNTAX.into()),
     };
-    let Some(value) = exec.text(key)? else { return Ok(Frame::Int(0)) };
+    let Some(string) = exec.string(key)? else { return Ok(Frame::Int(0)) };
     let (start, end, bits) = range.unwrap_or((0, -1, false));
-    let units = if bits { value.len() * 8 } else { value.len() };
     if start < 0 && end < 0 && start > end {
         return Ok(Frame::Int(0));
     }
-    let range = super::index_range(start, end, units);
-    let count = if bits {
-        range.filter(|at| bit(&value, *at)).count()
-    } else {
-        let bytes = value.get(range).unwrap_or_default();
-        bytes.iter().map(|byte| byte.count_ones() as usize).sum()
-    };
-    Ok(Frame::length(count))
+    let bytes = read_padded(&string, &bit_range(&string, start, end, bits), false)?;
+    Ok(Frame::length(bytes.iter().map(|byte| byte.count_ones() as usize).sum()))
 }
 
 fn bitpos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -142,17 +175,25 @@ fn bitpos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         _ => return Err(SYNTAX.into()),
     };
     // A missing key counts as all zeros.
-    let Some(value) = exec.text(key)? else { return Ok(Frame::Int(if wanted { -1 } else { 0 })) };
-    let units = if bits { value.len() * 8 } else { value.len() };
-    let range = super::index_range(start, end.unwrap_or(-1), units);
-    let mut range = if bits { range } else { range.start * 8..range.end * 8 };
-    let after = range.end;
-    let is_empty = range.is_empty();
-    if let Some(at) = range.find(|at| bit(&value, *at) == wanted) {
-        return Ok(Frame::length(at));
+    let Some(string) = exec.string(key)? else {
+        return Ok(Frame::Int(if wanted { -1 } else { 0 }));
+    };
+    let mut rest = bit_range(&string, start, end.unwrap_or(-1), bits);
+    let is_empty = rest.is_empty();
+    // The window doubles, so an early match reads few pages.
+    let mut window = 8 * 1024;
+    while !rest.is_empty() {
+        let part = rest.start..rest.end.min(rest.start + window);
+        let bytes = read_padded(&string, &part, !wanted)?;
+        let mut matches = bytes.iter().map(|byte| if wanted { *byte } else { !byte }).enumerate();
+        if let Some((at, byte)) = matches.find(|(_, byte)| *byte != 0) {
+            return Ok(Frame::length(8 * (part.start / 8 + at) + byte.leading_zeros() as usize));
+        }
+        rest.start = part.end;
+        window *= 2;
     }
     // If the range has no explicit end, the string counts as padded with zeros.
-    Ok(if wanted || end.is_some() || is_empty { Frame::Int(-1) } else { Frame::length(after) })
+    Ok(if wanted || end.is_some() || is_empty { Frame::Int(-1) } else { Frame::length(rest.end) })
 }
 
 fn bitop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -167,16 +208,17 @@ fn bitop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     super::cost::check_repeats(exec, keys)?;
     let mut values = Vec::with_capacity(keys.len());
     for key in keys {
-        values.push(exec.text(key)?.unwrap_or_else(|| "".into()));
+        values.push(exec.string(key)?.unwrap_or_default());
     }
-    let length = values.iter().map(|value| value.len()).max().unwrap_or(0);
-    let mut values = values.iter();
-    let mut result = values.next().map_or_else(Vec::new, |value| value.to_vec());
+    let length = values.iter().map(StoredString::length).max().unwrap_or(0);
+    let mut values = values.into_iter();
+    let mut result = values.next().unwrap_or_default().read(0..length)?;
     result.resize(length, 0);
     if name == "NOT" {
         result.iter_mut().for_each(|byte| *byte = operation(*byte, 0));
     }
     for value in values {
+        let value = value.read_all()?;
         for (byte, other) in result.iter_mut().zip(value.iter()) {
             *byte = operation(*byte, *other);
         }

@@ -9,16 +9,17 @@
 //! to a dedicated thread, where scripts get a larger budget.
 
 use super::key_source::KeySource;
+use super::{node_queries::NodeQueries, notifications::KeyspaceEvent};
 use crate::{
     acl::ScriptUser,
     common::{args::Failure, splitmix},
     frame::Frame,
-    operation::{self, Command, Context, WRONG_TYPE},
+    operation::{self, Context, WRONG_TYPE},
     types::{
         self, Collection, KeyData, LiveKey,
         tree::{PageSource, Pager, Paging, TreeError, TreeResult},
     },
-    value::{CollectionType, Datum, Key, Value, WallMillis, database::Database, page::PageName},
+    value::{CollectionType, Datum, Key, WallMillis, database::Database, page::PageName},
 };
 use bytes::Bytes;
 use std::{
@@ -85,11 +86,12 @@ pub struct Publication {
     pub message: Bytes,
 }
 
-/// The result of a key listing, for `KEYS` and `SCAN` in scripts.
+/// The result of a key listing, for `KEYS` and `SCAN` in scripts and transactions.
 #[derive(Debug)]
 pub(crate) struct KeyListing {
     pub(crate) database: Database,
-    pub(crate) pattern: Bytes,
+    /// `None` if `packed` has only the number of keys.
+    pub(crate) pattern: Option<Bytes>,
     pub(crate) packed: Bytes,
     /// The listed keys, sorted by their `SCAN` cursors, which are hashes of the keys.
     pub(crate) sorted: OnceCell<BTreeSet<(u64, Bytes)>>,
@@ -112,6 +114,10 @@ pub struct Execution {
     bytes: usize,
     key_memory: usize,
     pub(crate) listings: Vec<Rc<KeyListing>>,
+    /// The keyspace events so far. `None` unless they are wanted.
+    pub(crate) events: Option<Vec<KeyspaceEvent>>,
+    /// `None` if the caller cannot answer a script's queries.
+    pub queries: Option<NodeQueries>,
     /// Set if the execution was aborted: this error is returned, and all effects are discarded.
     aborted: Option<Failure>,
     /// The messages to publish after the commit. `None` if the caller cannot publish.
@@ -145,6 +151,7 @@ struct KeySlot {
     written: bool,
     /// Whether a command overwrote the whole value. `WATCH` must notice even an identical value.
     replaced: bool,
+    updates: u64,
     /// The bytes that `now` contributes to [`Execution::key_memory`].
     memory: usize,
 }
@@ -183,6 +190,8 @@ impl Execution {
             bytes: OUTPUT_BYTES_MAX,
             key_memory: 0,
             listings: Vec::new(),
+            events: None,
+            queries: None,
             aborted: None,
             published: None,
             user: None,
@@ -315,6 +324,19 @@ impl Execution {
         written.map(|(key, slot)| (key, slot.now.is_some()))
     }
 
+    /// The number of keys that the execution has added to a database, minus those that it has removed.
+    pub(crate) fn added_keys(&self, database: Database) -> i64 {
+        let is_live = |datum: &Datum| datum.value().is_some() && !datum.expired(self.context.wall);
+        let added = |slot: &KeySlot| {
+            i64::from(slot.now.is_some()) - i64::from(slot.before.as_ref().is_some_and(is_live))
+        };
+        self.keys
+            .iter()
+            .filter(|(key, _)| Database::of(key).0 == database)
+            .map(|it| added(it.1))
+            .sum()
+    }
+
     /// Marks the keys that have changed so far as overwritten, so that `WATCH` notices a change
     /// even if a later command undoes it.
     pub(crate) fn mark_changed_keys(&mut self) -> Result<(), Stop> {
@@ -347,7 +369,15 @@ impl Execution {
         self.key_memory += before.as_ref().map_or(0, Datum::size);
         self.keys.insert(
             key,
-            KeySlot { version, before, now, written: false, replaced: false, memory: 0 },
+            KeySlot {
+                version,
+                before,
+                now,
+                written: false,
+                replaced: false,
+                updates: 0,
+                memory: 0,
+            },
         );
     }
 
@@ -458,33 +488,11 @@ impl Execution {
         slot.written = true;
         let next = next.filter(|live| !live.content.is_empty_collection());
         slot.replaced |= next.is_some();
+        slot.updates += 1;
         let before = std::mem::replace(&mut slot.now, next);
         let change = slot.update_memory();
         self.key_memory = self.key_memory.saturating_add_signed(change);
         Ok(before)
-    }
-
-    /// Returns the key's string. Fails if the key holds another type.
-    pub fn text(&mut self, key: &[u8]) -> Result<Option<Value>, Stop> {
-        match self.get(key)? {
-            None => Ok(None),
-            Some(LiveKey { content: KeyData::Text(value), .. }) => Ok(Some(value.clone())),
-            Some(_) => Err(WRONG_TYPE.into()),
-        }
-    }
-
-    /// Sets a string and keeps the expiry. Fails if the string is too long.
-    pub fn set_text(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), Stop> {
-        if value.len() > self.context.value_bytes_max {
-            return Err(operation::TOO_LONG.into());
-        }
-        let live = self.get(key)?;
-        if matches!(&live, Some(LiveKey { content: KeyData::Text(old), .. }) if **old == *value) {
-            return Ok(());
-        }
-        let expires_at = live.and_then(|live| live.expires_at);
-        self.put(key, Some(LiveKey { content: KeyData::Text(value.into()), expires_at }))?;
-        Ok(())
     }
 
     /// Returns the key's collection. Fails if the key holds another type.
@@ -539,39 +547,18 @@ impl Execution {
         })
     }
 
-    /// Applies a string or expiry operation. Such operations never read a collection's elements, so
-    /// they are given an empty collection of the same type.
-    pub fn apply(&mut self, key: &[u8], command: &Command) -> CommandResult {
-        let context = self.context;
+    /// Changes the expiry of a key that exists.
+    pub(super) fn set_expiry(&mut self, key: &[u8], at: Option<WallMillis>) -> Result<(), Stop> {
         let slot = self.slot(key)?;
-        let current = slot.now.as_ref().map(|LiveKey { content, expires_at }| {
-            let expires_at = *expires_at;
-            match (content, content.kind()) {
-                (_, Some(kind)) => Datum::Packed { kind, value: Value::from(""), expires_at },
-                (other, None) => other.store(expires_at),
-            }
-        });
-        let applied = operation::strings::apply(command, current.as_ref(), context);
-        match applied.next {
-            None => {}
-            Some(Datum::Tombstone { .. }) => {
-                self.put(key, None)?;
-            }
-            Some(Datum::Live { value, expires_at }) => {
-                self.put(key, Some(LiveKey { content: KeyData::Text(value), expires_at }))?;
-            }
-            Some(Datum::Locked(_)) => {}
-            Some(Datum::Packed { expires_at, .. } | Datum::Paged { expires_at, .. }) => {
-                if let Some(live) = &mut slot.now {
-                    live.expires_at = expires_at;
-                    slot.written = true;
-                }
-            }
-        }
-        match Frame::from(applied.reply) {
-            Frame::Error(text) => Err(Stop::Error(text)),
-            frame => Ok(frame),
-        }
+        slot.now.iter_mut().for_each(|live| live.expires_at = at);
+        slot.written = true;
+        slot.updates += 1;
+        Ok(())
+    }
+
+    /// How often the key was replaced or given an expiry.
+    pub(super) fn updates(&mut self, key: &[u8]) -> Result<u64, Stop> {
+        Ok(self.slot(key)?.updates)
     }
 
     /// Returns the writes of the execution. An expired key gets a tombstone even if it was only
@@ -595,7 +582,13 @@ impl Execution {
             if let Some(paging) = self.context.paging {
                 next = types::page_if_large(next, paging, max);
             }
-            check_size(&next, max)?;
+            match self.context.chunking().filter(|_| !next.is_entity()) {
+                Some(paging) => {
+                    check_size(&next, self.context.largest_value())?;
+                    next = types::chunk_if_large(next, paging)?;
+                }
+                None => check_size(&next, max)?,
+            }
             // Copies of a collection share memory until they are encoded here, so only now does
             // their total size show.
             total += next.size();
@@ -615,6 +608,8 @@ impl Execution {
 /// Fails if a value, or one element of a paged collection, has more than `max` bytes.
 fn check_size(datum: &Datum, max: usize) -> Result<(), Stop> {
     let (part, bytes) = match datum {
+        // The commands check the length.
+        Datum::Paged { kind: None, .. } => return Ok(()),
         Datum::Paged { root, .. } => ("an element of ", root.largest_element()),
         other => ("", other.size()),
     };

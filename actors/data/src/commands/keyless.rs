@@ -1,6 +1,7 @@
 //! Commands without keys that are allowed in transactions and scripts.
 
 use super::arity_error;
+use crate::operation::Context;
 use crate::{
     acl::CommandAccess,
     commands::{
@@ -31,13 +32,23 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about("pubsub", "7.0.0", "Sends a message to the subscribers of a shard channel."),
 ];
 
-/// Returns 0, because the number of subscribers is unknown before the commit.
+/// Fails if a message would fill the send queue to another node, which would drop it.
+pub fn check_message(message: &[u8], context: Context) -> Result<(), args::Failure> {
+    let (bytes, max) = (message.len(), context.value_bytes_max.max(8 << 20));
+    if bytes > max {
+        return Err(format!("ERR message of {bytes} bytes: the largest is {max} bytes").into());
+    }
+    Ok(())
+}
+
+/// Returns 0. The client's node counts the subscribers.
 fn publish(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [name, channel, message] = args else { return Err(arity_error(args).into()) };
     let is_sharded = args::is(name, "SPUBLISH");
     if !is_sharded && sentinel_channels::is_reserved(channel) {
         return Err(args::Failure::from(sentinel_channels::REFUSAL).into());
     }
+    check_message(message, exec.context())?;
     exec.publish(Publication { is_sharded, channel: channel.clone(), message: message.clone() })?;
     Ok(Frame::Int(0))
 }

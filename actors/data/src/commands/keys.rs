@@ -232,12 +232,14 @@ fn object(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 const MEMORY_HELP: &[&str] = &[
     "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "STATS",
     "USAGE <key> [SAMPLES <count>]",
 ];
 
 fn memory(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let key = match args {
         [_, subcommand] if args::is(subcommand, "HELP") => return Ok(help(MEMORY_HELP)),
+        [_, subcommand] if args::is(subcommand, "STATS") => return exec.ask_node(args, None),
         [_, subcommand, key] if args::is(subcommand, "USAGE") => key,
         [_, subcommand, key, word, count]
             if args::is(subcommand, "USAGE") && args::is(word, "SAMPLES") =>
@@ -245,7 +247,7 @@ fn memory(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             args::need_integer(count)?;
             key
         }
-        _ => return Err(no_subcommand(args, &["USAGE", "HELP"])),
+        _ => return Err(no_subcommand(args, &["USAGE", "STATS", "HELP"])),
     };
     let Some(live) = exec.get(key)? else { return Ok(Frame::Nil) };
     Ok(Frame::length(key.len() + live.content.stored_bytes()))
@@ -292,7 +294,15 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let ttl = args::need_integer(ttl)?;
     let ttl = u64::try_from(ttl).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
-    let content = rdb::restore_within(bytes, exec.value_bytes_max());
+    let mut content = rdb::restore_within(bytes, exec.value_bytes_max());
+    // A compressed payload may hold a string of the largest size.
+    let scale = exec.context().chunked_bytes_max / rdb::BUDGET_PER_BYTE;
+    if matches!(content, Err(rdb::PayloadError::TooLarge)) && scale > exec.value_bytes_max() {
+        if !exec.is_offloaded() {
+            return Err(Stop::Standalone);
+        }
+        content = rdb::restore_within(bytes, scale);
+    }
     let content = match content.map_err(|error| format!("ERR {error}"))? {
         KeyData::Hash(hash) if hash.has_expiries() => {
             KeyData::Hash(Rc::new(hashes::restorable(exec, &hash)?))

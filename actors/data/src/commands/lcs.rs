@@ -37,8 +37,8 @@ pub(super) fn lcs(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         // Access both keys first, so that `not_text` cannot turn a `Stop::Fetch` into a type error.
         exec.get(key)?;
     }
-    let a = exec.text(first).map_err(not_text)?.unwrap_or_else(|| "".into());
-    let b = exec.text(second).map_err(not_text)?.unwrap_or_else(|| "".into());
+    let a = exec.string(first).map_err(not_text)?.unwrap_or_default().read_all()?;
+    let b = exec.string(second).map_err(not_text)?.unwrap_or_default().read_all()?;
     /// The size limit of the dynamic programming table, in cells of four bytes.
     const CELLS_MAX: usize = 16 * 1024 * 1024;
     let width = b.len() + 1;

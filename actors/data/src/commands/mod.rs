@@ -2,6 +2,7 @@
 
 mod bitfield;
 pub(crate) mod bitmaps;
+mod comparisons;
 pub(crate) mod cost;
 pub(crate) mod entities;
 pub mod execution;
@@ -17,6 +18,7 @@ pub(crate) mod keyless;
 pub(crate) mod keys;
 mod lcs;
 pub(crate) mod lists;
+pub mod node_queries;
 pub mod notifications;
 mod scan;
 pub(crate) mod sets;
@@ -24,9 +26,11 @@ pub(crate) mod sort;
 pub(crate) mod sorted_sets;
 pub mod spec;
 pub(crate) mod streams;
+mod string_access;
 pub(crate) mod strings;
 
 pub use cost::may_amplify;
+pub use keyless::check_message;
 pub use sort::{SortLookup, SortOptions, WeightedElement, sort_lookup};
 pub use streams::keys_at as keys_of_streams_at;
 

@@ -4,7 +4,9 @@
 //! Each command's specification has a [`Notify`] rule. In addition, each key that the command
 //! removed gets a `del` event.
 
+use super::execution::{CommandResult, Execution, Stop};
 use super::spec::{CommandHandler, CommandSpec};
+use crate::value::Datum;
 use crate::{
     common::args,
     frame::Frame,
@@ -176,5 +178,57 @@ impl CommandSpec<CommandHandler> {
             }
         }
         call.events
+    }
+}
+
+impl Execution {
+    /// Runs a write command, and adds its events to those of the execution.
+    pub(crate) fn recording_events(
+        &mut self,
+        spec: &CommandSpec<CommandHandler>,
+        args: &[Bytes],
+        names: &[Bytes],
+        run: impl FnOnce(&mut Execution) -> CommandResult,
+    ) -> CommandResult {
+        let mut keys = Vec::new();
+        for key in super::cost::distinct(names) {
+            keys.push(KeyPresence { key: key.clone(), before: self.exists(key)?, after: false });
+        }
+        let before = self.change_marker(spec.name, args)?;
+        let reply = run(self)?;
+        if before.is_none() || before != self.change_marker(spec.name, args)? {
+            for key in &mut keys {
+                key.after = self.exists(&key.key)?;
+            }
+            spec.events(args, &reply, &keys, self.wall())
+                .into_iter()
+                .for_each(|it| self.add_event(it));
+        }
+        Ok(reply)
+    }
+
+    /// For a command whose reply does not show whether it changed its key: a value that then differs.
+    fn change_marker(
+        &mut self,
+        name: &str,
+        args: &[Bytes],
+    ) -> Result<Option<(u64, Option<Datum>)>, Stop> {
+        let Some(key) = args.get(1) else { return Ok(None) };
+        let contents = match name {
+            "set" | "getex" | "setrange" | "setbit" | "bitfield" => None,
+            "zadd" | "zincrby" | "geoadd" | "hgetex" => {
+                self.get(key)?.map(|live| live.content.store(None))
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some((self.updates(key)?, contents)))
+    }
+
+    /// Adds an event, if the execution records events.
+    pub(super) fn add_event(&mut self, event: KeyspaceEvent) {
+        let database = event.database.or(self.database().ok());
+        if let Some(events) = &mut self.events {
+            events.push(KeyspaceEvent { database, ..event });
+        }
     }
 }

@@ -1,11 +1,15 @@
 //! String commands. Most functions here only parse arguments into a [`Command`], which
 //! `operation/strings.rs` applies.
 
+use super::comparisons::{self, Comparison};
+use super::execution::Stop;
 use super::{
     arity_error,
     expiry::{self, ExpiryUnit},
     lcs::lcs,
 };
+use crate::operation::TypedCommand;
+use crate::types::{StoredString, tree::try_map};
 use crate::{
     acl::{CommandAccess, KeyAccess},
     commands::{
@@ -19,6 +23,9 @@ use crate::{
     types::{KeyData, LiveKey},
 };
 use bytes::Bytes;
+
+/// The internal command for the comparisons of `SET` that [`Condition`] lacks.
+const SET_IF: &str = "set|if";
 
 type Parsed = Result<Command, Failure>;
 
@@ -50,6 +57,15 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about("string", "6.2.0", "Returns the value of a key and sets its expiry."),
     CommandSpec::write("delifeq", 3, native(delifeq)).notify(Notify::Never)
         .about("string", "9.0.0", "Deletes a key whose value is the one given."),
+    writer("delex", -2, comparisons::delex).allowed_on_full_disk().notify(Notify::Never)
+        .access_with(|args, access| access.keys.iter_mut().for_each(|it| it.1.reads = args.len() > 2))
+        .about("string", "8.4.0", "Deletes a key if a comparison of its value or digest holds."),
+    reader("digest", 2, comparisons::digest)
+        .about("string", "8.4.0", "Returns the XXH3 hash of the value of a key."),
+    writer(SET_IF, -5, set_if).about("string", "8.4.0", "Sets a key if a comparison holds."),
+    writer("msetex", -4, msetex).keys(0, 0, 2).counted(1).flags(super::MOVABLE_WRITE)
+        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(msetex_events))
+        .about("string", "8.4.0", "Sets the values of several keys, and their expiry."),
     reader("mget", -2, mget).keys(1, -1, 1)
         .about("string", "1.0.0", "Returns the values of several keys."),
     writer("mset", -3, mset).keys(1, -1, 2).access(KeyAccess::WRITE)
@@ -102,10 +118,17 @@ struct SetOptions<'a> {
 enum SetWhen<'a> {
     Absent,
     Present,
-    Equals(&'a Bytes),
+    Compared(Comparison<'a>),
 }
 
 impl SetOptions<'_> {
+    fn expiry(&self, command: &str, context: Context) -> Result<Expiry, Failure> {
+        match self.expiry {
+            Some((unit, number)) => expiry::parse_expiry(command, unit, number, context.wall),
+            None => Ok(if self.keep { Expiry::Keep } else { Expiry::Clear }),
+        }
+    }
+
     fn parse(options: &[Bytes]) -> Result<SetOptions<'_>, Failure> {
         let mut parsed = SetOptions::default();
         let mut rest = options;
@@ -115,11 +138,11 @@ impl SetOptions<'_> {
                 Some(SetWhen::Absent)
             } else if args::is(option, "XX") {
                 Some(SetWhen::Present)
-            } else if args::is(option, "IFEQ")
-                && let [value, after @ ..] = after
+            } else if let [operand, after @ ..] = after
+                && let Some(comparison) = Comparison::parse(option, operand)
             {
                 rest = after;
-                Some(SetWhen::Equals(value))
+                Some(SetWhen::Compared(comparison))
             } else {
                 None
             };
@@ -148,19 +171,66 @@ impl SetOptions<'_> {
 
 fn set(args: &[Bytes], context: Context) -> Parsed {
     let [_, _, value, options @ ..] = args else { return Err(arity_error(args)) };
-    let SetOptions { when, keep, expiry, get } = SetOptions::parse(options)?;
-    let condition = match when {
+    let options = SetOptions::parse(options)?;
+    let expiry = options.expiry("set", context)?;
+    let condition = match options.when {
         None => Condition::Always,
         Some(SetWhen::Absent) => Condition::IfAbsent,
         Some(SetWhen::Present) => Condition::IfPresent,
-        Some(SetWhen::Equals(old)) => Condition::IfEquals(context.value(old)?),
+        Some(SetWhen::Compared(Comparison { operand, is_negated: false, is_digest: false })) => {
+            Condition::IfEquals(context.value(operand)?)
+        }
+        Some(SetWhen::Compared(_)) => {
+            let args = [&[SET_IF.into()], args.get(1..).unwrap_or_default()].concat();
+            return Ok(Command::Call(TypedCommand::new(&args, 0)));
+        }
     };
-    let expiry = match expiry {
-        Some((unit, number)) => expiry::parse_expiry("set", unit, number, context.wall)?,
-        None if keep => Expiry::Keep,
-        None => Expiry::Clear,
-    };
-    Ok(Command::Set { value: context.value(value)?, condition, expiry, get })
+    Ok(Command::Set { value: context.value(value)?, condition, expiry, get: options.get })
+}
+
+fn set_if(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, value, options @ ..] = args else { return Err(arity_error(args).into()) };
+    let options = SetOptions::parse(options)?;
+    let Some(SetWhen::Compared(comparison)) = options.when else { return Err(args::SYNTAX.into()) };
+    let set = plain_set(value, exec.context(), options.expiry("set", exec.context())?, false)?;
+    let old = exec.text(key)?;
+    let reply = if comparison.holds(old.as_deref())? { exec.apply(key, &set)? } else { Frame::Nil };
+    Ok(if options.get { old.map_or(Frame::Nil, Frame::Bulk) } else { reply })
+}
+
+/// Splits the arguments of `MSETEX` into its keys with their values, and its options.
+fn split_msetex(args: &[Bytes]) -> Result<(&[[Bytes; 2]], SetOptions<'_>), Failure> {
+    let [_, count, rest @ ..] = args else { return Err(arity_error(args)) };
+    let count = args::integer(count).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let count = count.and_then(|it| usize::try_from(it).ok()).ok_or("ERR invalid numkeys value")?;
+    let (pairs, options) =
+        rest.split_at_checked(2 * count).ok_or("ERR wrong number of key-value pairs")?;
+    match SetOptions::parse(options)? {
+        SetOptions { get: true, .. } | SetOptions { when: Some(SetWhen::Compared(_)), .. } => {
+            Err(args::SYNTAX)
+        }
+        options => Ok((pairs.as_chunks().0, options)),
+    }
+}
+
+fn msetex(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let (pairs, options) = split_msetex(args)?;
+    let expiry = options.expiry("msetex", exec.context())?;
+    let mut sets = Vec::with_capacity(pairs.len());
+    for [key, value] in pairs {
+        let refusing = if exec.exists(key)? { SetWhen::Absent } else { SetWhen::Present };
+        if options.when == Some(refusing) {
+            return Ok(Frame::Int(0));
+        }
+        sets.push((key, plain_set(value, exec.context(), expiry, false)?));
+    }
+    for (key, set) in sets {
+        // The key holds an entity, and earlier keys may have changed.
+        if let Err(Stop::Error(text)) = exec.apply(key, &set) {
+            return Err(exec.abort(text));
+        }
+    }
+    Ok(Frame::Int(1))
 }
 
 fn setnx(args: &[Bytes], context: Context) -> Parsed {
@@ -207,19 +277,19 @@ fn delifeq(args: &[Bytes], context: Context) -> Parsed {
 }
 
 fn mget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let mut values = Vec::with_capacity(args.len());
+    let mut strings = Vec::with_capacity(args.len());
     for key in args.iter().skip(1) {
-        values.push(match exec.get(key)? {
-            Some(LiveKey { content: KeyData::Text(value), .. }) => Frame::Bulk(value.clone()),
-            // As in Redis, a key of another type reads as nil.
-            Some(_) | None => Frame::Nil,
-        });
+        // As in Redis, a key of another type reads as nil.
+        strings.push(exec.get(key)?.map_or(Ok(None), |live| StoredString::of(&live.content))?);
     }
-    // The frames share the values, which are copied only when the reply is encoded.
+    let mut lengths = strings.iter().map(|it| it.as_ref().map_or(0, StoredString::length));
+    let largest = lengths.clone().max().unwrap_or(0);
     let mut budget =
-        super::cost::ReplyBudget::new(values.iter().map(Frame::size).max().unwrap_or(0));
-    values.iter().try_for_each(|value| budget.take(value.size()))?;
-    Ok(Frame::Array(values))
+        super::cost::ReplyBudget::new(largest.max(2 * exec.context().chunked_bytes_max));
+    lengths.try_for_each(|length| budget.take(length))?;
+    let read =
+        |it: Option<StoredString>| it.map_or(Ok(Frame::Nil), |it| it.read_all().map(Frame::Bulk));
+    Ok(Frame::Array(try_map(strings, read)?))
 }
 
 fn mset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -293,31 +363,34 @@ fn setrange(args: &[Bytes], context: Context) -> Parsed {
 
 const EXPIRY_OPTIONS: [&str; 4] = ["EX", "PX", "EXAT", "PXAT"];
 
-/// Whether `option` is among the arguments that follow the value of `SET`.
-fn set_has(args: &[Bytes], option: &str) -> bool {
-    args.iter().skip(3).any(|arg| args::is(arg, option))
+fn set_options(args: &[Bytes]) -> SetOptions<'_> {
+    SetOptions::parse(args.get(3..).unwrap_or_default()).unwrap_or_default()
 }
 
 fn set_access(args: &[Bytes], access: &mut CommandAccess) {
-    let reads = set_has(args, "GET") || set_has(args, "IFEQ");
+    let options = set_options(args);
+    let reads = options.get || matches!(options.when, Some(SetWhen::Compared(_)));
     access.keys.iter_mut().for_each(|(_, needs)| needs.reads = reads);
 }
 
 fn set_events(events: &mut EventBuilder<'_>) {
-    let (args, reply) = (events.args, events.reply);
-    let existed = events.keys.first().is_some_and(|key| key.before);
-    // With `GET`, the reply is the old value even if nothing was set, so evaluate the condition
-    // again.
-    let was_set = match args.iter().skip(3).skip_while(|arg| !args::is(arg, "IFEQ")).nth(1) {
-        _ if !set_has(args, "GET") => *reply == Frame::Ok,
-        Some(expected) => matches!(reply, Frame::Bulk(old) if old[..] == expected[..]),
-        None => !set_has(args, if existed { "NX" } else { "XX" }),
-    };
-    if was_set {
+    if events.any_key_exists() {
         events.emit("set", 1);
-        if EXPIRY_OPTIONS.iter().any(|option| set_has(args, option)) {
+        if set_options(events.args).expiry.is_some() {
             events.emit_generic("expire");
         }
+    }
+}
+
+fn msetex_events(events: &mut EventBuilder<'_>) {
+    let Ok((pairs, options)) = split_msetex(events.args) else { return };
+    for index in (2..).step_by(2).take(pairs.len()) {
+        if options.expiry.is_some() {
+            events.class = b'g';
+            events.emit("expire", index);
+        }
+        events.class = b'$';
+        events.emit("set", index);
     }
 }
 

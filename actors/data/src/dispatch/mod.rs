@@ -3,6 +3,7 @@
 //! `EXEC` and `EVAL` are entries of the table and also execute other entries. That recursion stays
 //! inside this module.
 
+pub mod events;
 pub(crate) mod exec;
 mod operation;
 pub mod script;
@@ -13,6 +14,7 @@ mod transaction;
 
 pub use operation::{apply, apply_with_pages};
 
+use crate::{commands::spec::CommandSpec, operation::Command};
 use crate::{
     commands::{
         execution::{CommandResult, Execution},
@@ -31,6 +33,28 @@ impl Execution {
         if !spec.takes(args.len()) {
             return Err(args::wrong_arguments(spec.name).into());
         }
+        self.call(spec, args)
+    }
+
+    /// Executes a command whose arity is checked.
+    pub(crate) fn call(
+        &mut self,
+        spec: &CommandSpec<CommandHandler>,
+        args: &[Bytes],
+    ) -> CommandResult {
+        // The commands inside a script or an internal command have the events.
+        if self.events.is_some()
+            && spec.has("write")
+            && spec.group != "scripting"
+            && !spec.name.contains('|')
+        {
+            return self
+                .recording_events(spec, args, &spec.keys_of(args), |exec| exec.run(spec, args));
+        }
+        self.run(spec, args)
+    }
+
+    fn run(&mut self, spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> CommandResult {
         match spec.run {
             CommandHandler::Function(handler) => {
                 let reply = handler(self, args)?;
@@ -39,8 +63,10 @@ impl Execution {
             }
             CommandHandler::Native(parse, shape) => {
                 let key = args.get(1).ok_or(args::SYNTAX)?;
-                let command = parse(args, self.context())?;
-                let reply = self.apply(key, &command)?;
+                let reply = match parse(args, self.context())? {
+                    Command::Call(call) => self.execute(&call.args().unwrap_or_default())?,
+                    command => self.apply(key, &command)?,
+                };
                 Ok(shape.of(reply))
             }
         }

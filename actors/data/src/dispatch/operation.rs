@@ -66,9 +66,67 @@ pub(super) fn try_apply(
         (_, Some(Datum::Locked(locked))) => {
             transaction::apply_locked(locked, command, context, pages)
         }
-        (Command::Call(call), _) => call.apply(current, context, pages),
+        (Command::Call(call), _) => to_applied(call.run(current, context, pages), current, context),
+        _ if command.may_use_chunks(current) => {
+            to_applied(run_on_chunks(command, current, context, pages), current, context)
+        }
         _ => Ok(strings::apply(command, current, context)),
     }
+}
+
+fn execution(
+    current: Option<&Datum>,
+    context: Context,
+    pages: KeyPages<'_>,
+    seed: u64,
+) -> Execution {
+    let exec = Execution::new(context, seed);
+    match (current, pages) {
+        (Some(Datum::Paged { .. }), Some((key, source))) => {
+            exec.with_pages(Rc::new(PagesOfKey(key.clone(), Rc::clone(source))))
+        }
+        _ => exec,
+    }
+}
+
+fn run_on_chunks(
+    command: &Command,
+    current: Option<&Datum>,
+    context: Context,
+    pages: KeyPages<'_>,
+) -> Result<Applied, Stop> {
+    let mut exec = execution(current, context, pages, 0);
+    exec.load(Key::from(""), current.cloned(), context.version);
+    let reply = exec.apply(b"", command)?.into();
+    Ok(Applied { next: exec.changes()?.pop().map(|(_, next)| next), reply })
+}
+
+/// Converts the result of an execution. After an error, none of its writes take effect.
+fn to_applied(
+    result: Result<Applied, Stop>,
+    current: Option<&Datum>,
+    context: Context,
+) -> Result<Applied, Vec<PageName>> {
+    Ok(match result {
+        Ok(applied) => applied,
+        Err(Stop::Pages(pages)) => return Err(pages.into_iter().map(|(_, it)| it).collect()),
+        Err(Stop::Error(text)) => {
+            let expired = current.is_some_and(|datum| datum.expired(context.wall));
+            let next = expired.then_some(Datum::Tombstone { at: context.wall });
+            Applied { next, reply: Reply::Error(text.into_owned()) }
+        }
+        Err(Stop::Unsupported) => Applied { next: None, reply: TxnReply::Unsupported.into() },
+        Err(Stop::Standalone) => Applied { next: None, reply: TxnReply::Standalone.into() },
+        Err(Stop::Fetch(keys)) => {
+            // Reporting one missing key is enough: the caller retries the command as a
+            // transaction, which fetches the rest together.
+            let other = keys.into_iter().next();
+            Applied {
+                next: None,
+                reply: other.map_or(TxnReply::Standalone, TxnReply::Needs).into(),
+            }
+        }
+    })
 }
 
 /// The pages of one key, for an execution that loads the key without its database prefix.
@@ -86,6 +144,18 @@ impl PageSource for PagesOfKey {
 }
 
 impl Command {
+    /// Whether a string operation may read or create chunks.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn may_use_chunks(&self, current: Option<&Datum>) -> bool {
+        match self {
+            Command::Append(_) | Command::SetRange { .. } => true,
+            Command::Step(_) => false,
+            _ => current.is_some_and(Datum::is_paged_string) && !strings::takes_any_type(self),
+        }
+    }
+
     /// Whether the command is read-only. A read that finds an expired value still writes a
     /// tombstone before it replies.
     #[must_use]
@@ -209,35 +279,6 @@ impl TypedCommand {
         self.spec().zip(self.args()).is_some_and(|(spec, args)| (spec.is_deterministic)(&args))
     }
 
-    /// Applies the command to its key. After an error, none of its writes take effect.
-    fn apply(
-        &self,
-        current: Option<&Datum>,
-        context: Context,
-        pages: KeyPages<'_>,
-    ) -> Result<Applied, Vec<PageName>> {
-        Ok(match self.run(current, context, pages) {
-            Ok(applied) => applied,
-            Err(Stop::Pages(pages)) => return Err(pages.into_iter().map(|(_, it)| it).collect()),
-            Err(Stop::Error(text)) => {
-                let expired = current.is_some_and(|datum| datum.expired(context.wall));
-                let next = expired.then_some(Datum::Tombstone { at: context.wall });
-                Applied { next, reply: Reply::Error(text.into_owned()) }
-            }
-            Err(Stop::Unsupported) => Applied { next: None, reply: TxnReply::Unsupported.into() },
-            Err(Stop::Standalone) => Applied { next: None, reply: TxnReply::Standalone.into() },
-            Err(Stop::Fetch(keys)) => {
-                // Reporting one missing key is enough: the caller retries the command as a
-                // transaction, which fetches the rest together.
-                let other = keys.into_iter().next();
-                Applied {
-                    next: None,
-                    reply: other.map_or(TxnReply::Standalone, TxnReply::Needs).into(),
-                }
-            }
-        })
-    }
-
     fn run(
         &self,
         current: Option<&Datum>,
@@ -246,10 +287,7 @@ impl TypedCommand {
     ) -> Result<Applied, Stop> {
         let args = self.args().ok_or("ERR the arguments cannot be read")?;
         let spec = self.spec().ok_or("ERR this node does not know the command")?;
-        let mut exec = Execution::new(context, self.seed);
-        if let (Some(Datum::Paged { .. }), Some((key, source))) = (current, pages) {
-            exec = exec.with_pages(Rc::new(PagesOfKey(key.clone(), Rc::clone(source))));
-        }
+        let mut exec = execution(current, context, pages, self.seed);
         if let Some(key) = spec.keys_of(&args).first() {
             exec.load(Key::from(&key[..]), current.cloned(), context.version);
         }

@@ -1,5 +1,6 @@
 //! The command table: lookup by name, and extraction of a command's keys.
 
+use super::events;
 use super::{exec, script};
 use crate::{
     acl::{self, Categories, CommandAccess},
@@ -31,6 +32,8 @@ const ALL: &[&[CommandSpec<CommandHandler>]] = &[
     exec::COMMANDS,
     entities::COMMANDS,
     script::COMMANDS,
+    script::listing::COMMANDS,
+    events::COMMANDS,
 ];
 
 impl<R: Copy> CommandSpec<R> {
@@ -42,6 +45,9 @@ impl<R: Copy> CommandSpec<R> {
         let mut keys: Vec<Bytes> = Vec::new();
         if self.name == exec::EXEC {
             return exec::keys(args);
+        }
+        if let Some((spec, args)) = events::inner(self.name, args) {
+            return spec.keys_of(args);
         }
         if first > 0 {
             let end = if last < 0 {
@@ -57,7 +63,9 @@ impl<R: Copy> CommandSpec<R> {
                 args.get(self.counted).and_then(|count| crate::common::number::integer(count));
             let count = usize::try_from(count.unwrap_or(0)).unwrap_or(0);
             let from = args.get(self.counted + 1..).unwrap_or_default();
-            keys.extend_from_slice(from.get(..count).unwrap_or_default());
+            let step = index(step).max(1);
+            let counted = from.get(..count.saturating_mul(step)).unwrap_or_default();
+            keys.extend(counted.iter().step_by(step).cloned());
         }
         if self.has("movablekeys") && self.keys.0 == 0 && self.counted == 0 {
             // XREAD and XREADGROUP: the first half of the arguments after STREAMS.
@@ -72,6 +80,9 @@ impl<R: Copy> CommandSpec<R> {
     pub fn stored_keys(&self, args: &[Bytes], database: Database) -> BTreeSet<Key> {
         if self.name == exec::EXEC {
             return exec::stored_keys(args, database);
+        }
+        if let Some((spec, args)) = events::inner(self.name, args) {
+            return spec.stored_keys(args, database);
         }
         self.keys_of(args).iter().map(|name| database.key(name)).collect()
     }

@@ -114,6 +114,9 @@ fn peek(current: Option<&Datum>, context: Context, with_value: bool) -> Applied 
     };
     let value = match datum {
         Some(Datum::Live { value, .. }) if with_value => Some(value.clone()),
+        Some(Datum::Paged { kind: None, .. }) if with_value => {
+            return Applied { next, reply: TxnReply::Standalone.into() };
+        }
         _ => None,
     };
     let (fingerprint, exists) = (fingerprint(datum, written), reply == Reply::Int(1));

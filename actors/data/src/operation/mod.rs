@@ -254,7 +254,7 @@ pub struct Applied {
 pub struct Context {
     /// The coordinator's wall clock.
     pub wall: WallMillis,
-    /// The size limit of a value, in bytes.
+    /// The size limit of a value that is not stored in chunks, in bytes.
     pub value_bytes_max: usize,
     /// The key's version, or 0 if it was never written.
     pub version: u64,
@@ -266,6 +266,9 @@ pub struct Context {
     /// Whether every node reads the extended encoding of entities.
     #[doc(hidden)]
     pub extends_entities: bool,
+    /// The size limit of a string or element in chunks. 0 until every node reads chunks.
+    #[doc(hidden)]
+    pub chunked_bytes_max: usize,
 }
 
 impl Context {
@@ -273,7 +276,27 @@ impl Context {
     #[must_use]
     pub const fn new(wall: WallMillis, value_bytes_max: usize) -> Context {
         let (entities, paging) = (EntityTypes::NONE, None);
-        Context { wall, value_bytes_max, version: 0, entities, paging, extends_entities: false }
+        Context {
+            wall,
+            value_bytes_max,
+            version: 0,
+            entities,
+            paging,
+            extends_entities: false,
+            chunked_bytes_max: 0,
+        }
+    }
+
+    /// The size limit of a string, and of an element of a collection.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn largest_value(self) -> usize {
+        self.value_bytes_max.max(self.chunked_bytes_max)
+    }
+
+    /// The sizes of chunks, if every node reads them.
+    pub(crate) fn chunking(self) -> Option<&'static Paging> {
+        self.paging.filter(|_| self.chunked_bytes_max > 0)
     }
 
     /// Converts an argument to a value.
@@ -281,7 +304,7 @@ impl Context {
     /// # Errors
     /// If it exceeds the size limit.
     pub fn value(self, bytes: &[u8]) -> Result<Value, Failure> {
-        let max = self.value_bytes_max;
+        let max = self.largest_value();
         if bytes.len() > max {
             let length = bytes.len();
             return Err(format!("ERR value of {length} bytes: the largest is {max} bytes").into());

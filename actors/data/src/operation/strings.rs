@@ -40,11 +40,11 @@ pub(crate) fn apply(command: &Command, current: Option<&Datum>, context: Context
         }
         Some(Datum::Paged { kind, root, expires_at }) => {
             let value = &root.header;
-            Some(Live { kind: Some(*kind), value, root: Some(root), expires_at: *expires_at })
+            Some(Live { kind: *kind, value, root: Some(root), expires_at: *expires_at })
         }
         Some(Datum::Tombstone { .. } | Datum::Locked(_)) | None => None,
     };
-    let is_text = live.is_none_or(|live| live.kind.is_none());
+    let is_text = live.is_none_or(|live| live.kind.is_none() && live.root.is_none());
     let mut applied = if is_text || takes_any_type(command) {
         let is_entity = live.is_some_and(|live| live.kind == Some(CollectionType::Entity));
         match dispatch(command, live, context) {
@@ -65,7 +65,7 @@ pub(crate) fn apply(command: &Command, current: Option<&Datum>, context: Context
 }
 
 /// Whether the command also works on collections.
-fn takes_any_type(command: &Command) -> bool {
+pub(crate) fn takes_any_type(command: &Command) -> bool {
     match command {
         Command::Set { condition, get, .. } => !get && !matches!(condition, Condition::IfEquals(_)),
         Command::Del
@@ -85,7 +85,7 @@ struct Live<'a> {
     /// `None` for a string.
     kind: Option<CollectionType>,
     value: &'a Value,
-    /// The root of a paged collection.
+    /// The root of a paged value.
     root: Option<&'a Arc<PagedRoot>>,
     expires_at: Option<WallMillis>,
 }
@@ -94,9 +94,9 @@ impl Live<'_> {
     /// Returns the same value with another expiry.
     fn until(self, expires_at: Option<WallMillis>) -> Datum {
         match (self.kind, self.root) {
-            (None, _) => Datum::Live { value: self.value.clone(), expires_at },
+            (None, None) => Datum::Live { value: self.value.clone(), expires_at },
             (Some(kind), None) => Datum::Packed { kind, value: self.value.clone(), expires_at },
-            (Some(kind), Some(root)) => Datum::Paged { kind, root: Arc::clone(root), expires_at },
+            (kind, Some(root)) => Datum::Paged { kind, root: Arc::clone(root), expires_at },
         }
     }
 }
@@ -118,10 +118,8 @@ fn dispatch(command: &Command, live: Option<Live<'_>>, context: Context) -> Appl
         Command::Exists => unchanged(Reply::Int(i64::from(live.is_some()))),
         Command::IncrBy(by) => increment(live, *by),
         Command::IncrByFloat(by) => increment_float(live, by, context),
-        Command::Append(tail) => append(live, tail, context),
         Command::StrLen => unchanged(length(live.map_or(0, |live| live.value.len()))),
         Command::GetRange { start, end } => get_range(live, *start, *end),
-        Command::SetRange { offset, value } => set_range(live, *offset, value, context),
         Command::ExpireAt { at, only } => expire_at(live, *at, *only, wall),
         Command::Persist => persist(live),
         Command::Ttl(unit) => unchanged(Reply::Int(time_to_live(live, *unit, wall))),
@@ -135,7 +133,9 @@ fn dispatch(command: &Command, live: Option<Live<'_>>, context: Context) -> Appl
             Applied { next: Some(next), reply: Reply::Ok }
         }
         // `dispatch::apply` handles these.
-        Command::Call(_) | Command::Step(_) => failed(WRONG_TYPE),
+        Command::Append(_) | Command::SetRange { .. } | Command::Call(_) | Command::Step(_) => {
+            failed(WRONG_TYPE)
+        }
     }
 }
 
@@ -259,49 +259,22 @@ fn increment_float(live: Option<Live<'_>>, by: &Value, context: Context) -> Appl
     written(value, live.and_then(|live| live.expires_at), reply)
 }
 
-fn append(live: Option<Live<'_>>, tail: &Value, context: Context) -> Applied {
-    let head: &[u8] = live.map_or(&[], |live| live.value);
-    let size = head.len().saturating_add(tail.len());
-    if size > context.value_bytes_max {
-        return failed(TOO_LONG);
-    }
-    if live.is_some() && tail.is_empty() {
-        return unchanged(length(size));
-    }
-    rewritten(live, [head, tail].concat(), length(size))
-}
-
-fn set_range(live: Option<Live<'_>>, offset: u64, patch: &Value, context: Context) -> Applied {
-    let current: &[u8] = live.map_or(&[], |live| live.value);
-    if patch.is_empty() {
-        return unchanged(length(current.len()));
-    }
-    let end = usize::try_from(offset).unwrap_or(usize::MAX).saturating_add(patch.len());
-    if end > context.value_bytes_max {
-        return failed(TOO_LONG);
-    }
-    let start = end - patch.len();
-    let mut bytes = Vec::with_capacity(end.max(current.len()));
-    bytes.extend_from_slice(current.get(..start).unwrap_or(current));
-    bytes.resize(start, 0);
-    bytes.extend_from_slice(patch);
-    bytes.extend_from_slice(current.get(end..).unwrap_or_default());
-    let size = length(bytes.len());
-    rewritten(live, bytes, size)
-}
-
-/// Executes `GETRANGE`. Negative positions count from the end, and are clamped to the value. An end
-/// before the first byte selects the first byte, unless both are negative and `start > end`. Redis
-/// keeps this quirk for compatibility (redis/redis pull request 12272).
 fn get_range(live: Option<Live<'_>>, start: i64, end: i64) -> Applied {
     let bytes: &[u8] = live.map_or(&[], |live| live.value);
-    let crossed = start < 0 && end < 0 && start > end;
-    let size = i64::try_from(bytes.len()).unwrap_or(i64::MAX);
+    unchanged(Reply::Bulk(bytes.get(substring(start, end, bytes.len())).unwrap_or_default().into()))
+}
+
+/// `GETRANGE`'s range. Negative positions count from the end, and are clamped to the value. An end
+/// before the first byte selects the first byte, unless both are negative and `start > end`. Redis
+/// keeps this quirk for compatibility (redis/redis pull request 12272).
+pub(crate) fn substring(start: i64, end: i64, length: usize) -> std::ops::Range<usize> {
+    if start < 0 && end < 0 && start > end {
+        return 0..0;
+    }
+    let size = i64::try_from(length).unwrap_or(i64::MAX);
     let resolve = |at: i64| usize::try_from(if at < 0 { at.saturating_add(size) } else { at });
-    let (start, end) = (resolve(start).unwrap_or(0), resolve(end).unwrap_or(0));
-    let end = end.saturating_add(1).min(bytes.len());
-    let part = bytes.get(start..end).filter(|_| !crossed).unwrap_or_default();
-    unchanged(Reply::Bulk(part.into()))
+    let end = resolve(end).unwrap_or(0).saturating_add(1).min(length);
+    resolve(start).unwrap_or(0).min(end)..end
 }
 
 fn bulk(live: Option<Live<'_>>) -> Reply {

@@ -18,6 +18,7 @@ mod writer;
 
 pub use file::{CATALOG_FIELD, File, FileEntry, FileItem};
 pub use functions::{dump_libraries, put_library, restore_libraries};
+pub(crate) use source::BUDGET_PER_BYTE;
 pub use unsupported::UnsupportedValue;
 pub use writer::{FileChecksum, FragmentWriter, put_auxiliary, write_key_in_chunks};
 
@@ -103,7 +104,7 @@ impl std::fmt::Display for PayloadError {
             PayloadError::Checksum => f.write_str("DUMP payload version or checksum are wrong"),
             PayloadError::Malformed => f.write_str("Bad data format"),
             PayloadError::TooLarge => f.write_str(
-                "the decoded value is too large for RESTORE (32 times limits.value_bytes): use \
+                "the decoded value is too large for RESTORE (limits.value_bytes): use \
                  `dynamo import`",
             ),
             PayloadError::Unsupported(value) => value.fmt(f),
@@ -337,9 +338,9 @@ fn write_with(
     out: &mut Vec<u8>,
     mut put_text: impl FnMut(&mut Vec<u8>, &[u8]),
 ) -> TreeResult<()> {
-    if let KeyData::Text(value) = content {
+    if let Some(string) = crate::types::StoredString::of(content)? {
         out.push(TEXT);
-        put_text(out, value);
+        put_text(out, &string.read_all()?);
     } else if let Some(list) = content.collection::<List>() {
         out.push(LIST);
         put_length(out, list.len() as u64);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 const ELEMENT_COST: usize = 16;
 /// The decoding budget granted per byte of the value size limit. It covers the worst case, a stream
 /// of empty fields, in which five stored bytes decode to seven elements and their text.
-const BUDGET_PER_BYTE: usize = 32;
+pub(crate) const BUDGET_PER_BYTE: usize = 32;
 /// The fixed part of the budget, which covers a value's headers.
 const BUDGET_BASE: usize = 64 * 1024;
 

@@ -23,6 +23,7 @@ mod set;
 pub(crate) mod sorted_set;
 pub(crate) mod span_id;
 pub mod stream;
+mod string;
 pub mod tree;
 
 pub use crate::value::packed;
@@ -35,6 +36,7 @@ pub use scan::ScanStep;
 pub use set::Set;
 pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
+pub use string::{StoredString, chunk_if_large};
 
 use crate::value::{CollectionType, Datum, Value, WallMillis, root::PagedRoot};
 use packed::{Packer, Unpacker};
@@ -108,8 +110,8 @@ pub enum KeyData {
     Text(Value),
     /// A collection that has not been decoded yet.
     Packed(CollectionType, Value),
-    /// A paged collection that has not been opened yet.
-    Paged(CollectionType, Arc<PagedRoot>, Rc<Pager>),
+    /// A paged collection that has not been opened yet, or a paged string.
+    Paged(Option<CollectionType>, Arc<PagedRoot>, Rc<Pager>),
     List(Rc<List>),
     Set(Rc<Set>),
     SortedSet(Rc<SortedSet>),
@@ -124,7 +126,8 @@ impl KeyData {
     pub fn kind(&self) -> Option<CollectionType> {
         match self {
             KeyData::Text(_) => None,
-            KeyData::Packed(kind, _) | KeyData::Paged(kind, ..) => Some(*kind),
+            KeyData::Packed(kind, _) => Some(*kind),
+            KeyData::Paged(kind, ..) => *kind,
             KeyData::List(_) => Some(CollectionType::List),
             KeyData::Set(_) => Some(CollectionType::Set),
             KeyData::SortedSet(_) => Some(CollectionType::SortedSet),
@@ -174,7 +177,7 @@ impl KeyData {
     pub fn collection<T: Collection>(&mut self) -> Option<&mut Rc<T>> {
         let decoded = match self {
             KeyData::Packed(kind, value) if *kind == T::KIND => T::read(Unpacker::new(value))?,
-            KeyData::Paged(kind, root, pager) if *kind == T::KIND => {
+            KeyData::Paged(Some(kind), root, pager) if *kind == T::KIND => {
                 T::open(Unpacker::new(&root.header), open_trees(root, pager))?
             }
             _ => return T::of(self),
@@ -257,7 +260,7 @@ fn store<T: Collection>(collection: &T, expires_at: Option<WallMillis>) -> Datum
     let copied_from = pager.is_foreign.then(|| pager.key.clone());
     let trees = trees.into_iter().map(|tree| Arc::clone(tree.root())).collect();
     Datum::Paged {
-        kind,
+        kind: Some(kind),
         root: Arc::new(PagedRoot { header: value, trees, copied_from }),
         expires_at,
     }

@@ -10,7 +10,7 @@
 //! | 0 | `\xff\0db:\x03greeting` | `\xff\0db:\0\xff\0db:\x03greeting` |
 //!
 //! The third row shows the escape that prevents collisions. No UTF-8 text starts with the marker,
-//! and a random key needs the escape with a probability of 2⁻⁴⁴.
+//! and a random key needs the escape with a probability of 2⁻⁴⁴. The empty key is escaped too.
 //!
 //! The prefix of database 0 before a name that needs no escape is therefore no client's key. These
 //! *reserved* keys hold the cluster's own state. Listings and counts leave them out.
@@ -74,7 +74,7 @@ impl Database {
     /// Converts a client's key to its storage key.
     #[must_use]
     pub fn stored(self, name: &[u8]) -> Cow<'_, [u8]> {
-        if self == Database::ZERO && split_prefix(name).is_none() {
+        if self == Database::ZERO && !needs_escape(name) {
             return Cow::Borrowed(name);
         }
         Cow::Owned([&MARKER[..], &[self.0], name].concat())
@@ -103,7 +103,12 @@ pub fn reserved_key(name: &str) -> Key {
 #[must_use]
 #[inline]
 pub fn is_reserved(stored: &[u8]) -> bool {
-    matches!(split_prefix(stored), Some((Database::ZERO, name)) if split_prefix(name).is_none())
+    matches!(split_prefix(stored), Some((Database::ZERO, name)) if !needs_escape(name))
+}
+
+/// A store takes no empty key.
+fn needs_escape(name: &[u8]) -> bool {
+    name.is_empty() || split_prefix(name).is_some()
 }
 
 fn split_prefix(stored: &[u8]) -> Option<(Database, &[u8])> {

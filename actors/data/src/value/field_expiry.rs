@@ -52,7 +52,9 @@ impl FieldExpiries {
 
     fn of(datum: &Datum) -> Option<FieldExpiries> {
         match datum {
-            Datum::Paged { kind: CollectionType::Hash, root, .. } => Self::decode(&root.header),
+            Datum::Paged { kind: Some(CollectionType::Hash), root, .. } => {
+                Self::decode(&root.header)
+            }
             Datum::Locked(locked) => FieldExpiries::of(&locked.datum),
             _ => None,
         }
@@ -62,11 +64,11 @@ impl FieldExpiries {
 /// When a paged collection with this header ceases to exist: at the key's expiry, or earlier if it
 /// is a hash whose fields all expire.
 pub(super) fn paged_expiry(
-    kind: CollectionType,
+    kind: Option<CollectionType>,
     header: &[u8],
     expires_at: Option<WallMillis>,
 ) -> Option<WallMillis> {
-    let fields = FieldExpiries::decode(header).filter(|_| kind == CollectionType::Hash);
+    let fields = FieldExpiries::decode(header).filter(|_| kind == Some(CollectionType::Hash));
     let last_field = fields.filter(|it| !it.has_persistent).map(|it| it.latest);
     expires_at.into_iter().chain(last_field).min()
 }
@@ -74,7 +76,7 @@ pub(super) fn paged_expiry(
 /// [`Datum::expires_at`] of a paged collection, from its encoded root, which is not decoded.
 #[must_use]
 pub fn encoded_root_expiry(
-    kind: CollectionType,
+    kind: Option<CollectionType>,
     root: &[u8],
     expires_at: Option<WallMillis>,
 ) -> Option<WallMillis> {

@@ -116,7 +116,7 @@ macro_rules! immutable_bytes {
 }
 
 immutable_bytes! {
-    /// A key of 1 to 65,535 arbitrary bytes; the front end checks the length. Short keys are stored
+    /// A stored key of 1 to 65,535 bytes; the front end checks the length. Short keys are stored
     /// inline, because every message carries and compares one.
     Key(KeyBytes)
 }
@@ -210,11 +210,12 @@ pub enum Datum {
     /// Any other variant, together with transaction state.
     #[serde(rename = "Held")]
     Locked(Arc<LockedKey>),
-    /// A large collection, whose elements are in pages outside the record.
+    /// A large collection or string, whose elements or chunks are in pages outside the record.
     #[doc(hidden)]
     Paged {
-        /// The data type.
-        kind: CollectionType,
+        /// The data type, or `None` for a string.
+        #[serde(with = "root::paged_kind")]
+        kind: Option<CollectionType>,
         /// The roots of the collection's trees.
         root: Arc<PagedRoot>,
         /// The expiry, if any.
@@ -399,8 +400,8 @@ impl Datum {
     #[must_use]
     pub fn kind_name(&self) -> &'static str {
         match self {
-            Datum::Live { .. } => "string",
-            Datum::Packed { kind, .. } | Datum::Paged { kind, .. } => kind.name(),
+            Datum::Live { .. } | Datum::Paged { kind: None, .. } => "string",
+            Datum::Packed { kind, .. } | Datum::Paged { kind: Some(kind), .. } => kind.name(),
             Datum::Tombstone { .. } => "none",
             Datum::Locked(locked) => locked.datum.kind_name(),
         }

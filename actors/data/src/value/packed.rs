@@ -146,9 +146,15 @@ pub fn pack<T: AsRef<[u8]>>(all: &[T]) -> Value {
 /// The inverse of [`pack`].
 #[must_use]
 pub fn unpack(value: &Value) -> Option<Vec<Bytes>> {
-    let mut from = Unpacker::new(value);
+    unpack_shared(Bytes::from_owner(value.clone()))
+}
+
+/// Like [`unpack`], for bytes that are no [`Value`].
+pub(crate) fn unpack_shared(bytes: Bytes) -> Option<Vec<Bytes>> {
+    let length = bytes.len();
+    let mut from = Unpacker(bytes);
     let (count, capacity) = from.count()?;
-    let mut all = Vec::with_capacity(capacity.min(value.len()));
+    let mut all = Vec::with_capacity(capacity.min(length));
     for _ in 0..count {
         all.push(from.bytes()?);
     }

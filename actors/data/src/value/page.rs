@@ -12,6 +12,13 @@
 //! child   = 0, round, node, version, number       (a page name)
 //!         | 1, node                               (an unsealed node; never within a page)
 //! ```
+//!
+//! A node of height 1 with an [`Overflow`] link has the number 65 in place of its height. Each of
+//! its links then has one more field before the child:
+//!
+//! ```text
+//! overflow = 0 | height of the child + 1, bytes of the key, bytes of the value
+//! ```
 
 use super::{
     Value,
@@ -30,6 +37,9 @@ const BYTES_MAX: usize = usize::MAX / 4;
 const LINK_BYTES: usize = 16;
 /// The most entries to preallocate for an untrusted count.
 const PREALLOCATE_MAX: usize = 128;
+
+/// Replaces the height 1 in a node with overflow links. Versions before data format 8 reject it.
+const OVERFLOW_PARENT: u8 = HEIGHT_MAX + 1;
 
 const NAMED: u64 = 0;
 const UNSEALED: u64 = 1;
@@ -95,6 +105,17 @@ pub struct ChildLink {
     /// A prefix of the key of the first of those elements.
     pub separator: ShortBytes,
     pub child: ChildNode,
+    pub overflow: Option<Overflow>,
+}
+
+/// Marks a link to one element that is too large for a leaf. The child is then the root of a tree
+/// of chunks, which hold the element's key followed by its value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Overflow {
+    /// The height of the child.
+    pub height: u8,
+    pub key_bytes: u32,
+    pub value_bytes: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -113,7 +134,12 @@ impl ChildLink {
     /// Whether `child` is consistent with this link of a node at `height`.
     #[must_use]
     pub fn matches(&self, height: u8, child: &TreeNode) -> bool {
-        (child.height + 1, child.count, child.bytes) == (height, self.count, self.bytes)
+        match self.overflow {
+            Some(overflow) => child.height == overflow.height && child.count > 0,
+            None => {
+                (child.height + 1, child.count, child.bytes) == (height, self.count, self.bytes)
+            }
+        }
     }
 }
 
@@ -209,7 +235,9 @@ impl TreeNode {
         let mut pages = Vec::new();
         for link in &self.links {
             match &link.child {
-                ChildNode::Page(name) => pages.push((*name, self.height - 1)),
+                ChildNode::Page(name) => {
+                    pages.push((*name, link.overflow.map_or(self.height - 1, |it| it.height)));
+                }
                 ChildNode::Unsealed(child) => pages.extend(child.pages()),
             }
         }
@@ -245,7 +273,7 @@ impl TreeNode {
     #[must_use]
     pub fn decode_page(page: &Value) -> Option<TreeNode> {
         let mut from = Unpacker::new(page);
-        let node = TreeNode::read(&mut from, HEIGHT_MAX)?;
+        let node = TreeNode::read_root(&mut from)?;
         let is_sealed = node.links.iter().all(|link| matches!(link.child, ChildNode::Page(_)));
         from.end(node).filter(|node| is_sealed && node.count > 0)
     }
@@ -256,17 +284,36 @@ impl TreeNode {
         page.first().is_some_and(|height| *height > 0)
     }
 
+    /// Whether an encoded page has overflow links.
+    #[must_use]
+    pub fn is_overflow_parent(page: &[u8]) -> bool {
+        page.first() == Some(&OVERFLOW_PARENT)
+    }
+
+    pub(super) fn has_overflow(&self) -> bool {
+        self.height == 1 && self.links.iter().any(|link| link.overflow.is_some())
+    }
+
     pub(super) fn write(&self, to: &mut Packer) {
-        to.number(self.height.into());
+        let has_overflow = self.has_overflow();
+        to.number(if has_overflow { OVERFLOW_PARENT } else { self.height }.into());
         to.number((self.elements.len() + self.links.len()) as u64);
         for Element { key, value } in &self.elements {
             to.bytes(key);
             to.bytes(value);
         }
-        for ChildLink { count, bytes, separator, child } in &self.links {
+        for ChildLink { count, bytes, separator, child, overflow } in &self.links {
             to.number(*count as u64);
             to.number(*bytes as u64);
             to.bytes(separator);
+            match *overflow {
+                Some(Overflow { height, key_bytes, value_bytes }) => {
+                    let numbers = [u32::from(height) + 1, key_bytes, value_bytes];
+                    numbers.into_iter().for_each(|number| to.number(number.into()));
+                }
+                None if has_overflow => to.number(0),
+                None => {}
+            }
             match child {
                 ChildNode::Page(PageName { stamp, number }) => {
                     let numbers = [NAMED, stamp.round, stamp.node.into(), stamp.version, *number];
@@ -281,11 +328,13 @@ impl TreeNode {
     }
 
     pub(super) fn read_root(from: &mut Unpacker) -> Option<TreeNode> {
-        TreeNode::read(from, HEIGHT_MAX)
+        TreeNode::read(from, HEIGHT_MAX, true)
     }
 
-    fn read(from: &mut Unpacker, height_max: u8) -> Option<TreeNode> {
-        let height = u8::try_from(from.number()?).ok().filter(|height| *height <= height_max)?;
+    fn read(from: &mut Unpacker, height_max: u8, may_overflow: bool) -> Option<TreeNode> {
+        let first = u8::try_from(from.number()?).ok()?;
+        let has_overflow = may_overflow && first == OVERFLOW_PARENT;
+        let height = Some(if has_overflow { 1 } else { first }).filter(|it| *it <= height_max)?;
         let (entries, capacity) = from.count()?;
         let capacity = capacity.min(PREALLOCATE_MAX);
         if height == 0 {
@@ -299,28 +348,46 @@ impl TreeNode {
         }
         let mut links = Vec::with_capacity(capacity);
         for _ in 0..entries {
-            links.push(read_link(from, height)?);
+            links.push(read_link(from, height, has_overflow, may_overflow)?);
         }
         let node = TreeNode::inner(height, links);
-        (node.count > 0 && node.bytes <= BYTES_MAX).then_some(node)
+        (node.count > 0 && node.bytes <= BYTES_MAX && node.has_overflow() == has_overflow)
+            .then_some(node)
     }
 }
 
 /// Reads a link of a node at `height`.
-fn read_link(from: &mut Unpacker, height: u8) -> Option<ChildLink> {
+fn read_link(
+    from: &mut Unpacker,
+    height: u8,
+    has_overflow: bool,
+    may_overflow: bool,
+) -> Option<ChildLink> {
     let count = usize::try_from(from.number()?).ok()?;
     let bytes = usize::try_from(from.number()?).ok()?;
     let separator = ShortBytes::from(&from.bytes()?[..]);
+    let overflow = match if has_overflow { from.number()? } else { 0 } {
+        0 => None,
+        above => Some(Overflow {
+            height: u8::try_from(above - 1).ok().filter(|it| *it <= HEIGHT_MAX && count == 1)?,
+            key_bytes: u32::try_from(from.number()?).ok()?,
+            value_bytes: u32::try_from(from.number()?).ok()?,
+        }),
+    };
     let child = match from.number()? {
         NAMED => {
             let (round, node) = (from.number()?, u32::try_from(from.number()?).ok()?);
             let stamp = PageStamp { round, node, version: from.number()? };
             ChildNode::Page(PageName { stamp, number: from.number()? })
         }
-        UNSEALED => ChildNode::Unsealed(Arc::new(TreeNode::read(from, height - 1)?)),
+        UNSEALED => {
+            let height_max = overflow.map_or(height - 1, |overflow| overflow.height);
+            let child = TreeNode::read(from, height_max, may_overflow && overflow.is_none())?;
+            ChildNode::Unsealed(Arc::new(child))
+        }
         _ => return None,
     };
-    let link = ChildLink { count, bytes, separator, child };
+    let link = ChildLink { count, bytes, separator, child, overflow };
     let is_consistent = match &link.child {
         ChildNode::Page(_) => true,
         ChildNode::Unsealed(child) => link.matches(height, child),
@@ -345,7 +412,10 @@ mod tests {
         let leaf = TreeNode::leaf(vec![element("a", "1"), element("b", "")]);
         let name = PageName { stamp: PageStamp { round: 3, node: 5554, version: 9 }, number: 1 };
         let (separator, child) = (ShortBytes::from(&b"a"[..]), ChildNode::Page(name));
-        let inner = TreeNode::inner(1, vec![ChildLink { count: 2, bytes: 7, separator, child }]);
+        let inner = TreeNode::inner(
+            1,
+            vec![ChildLink { count: 2, bytes: 7, separator, child, overflow: None }],
+        );
         assert!(inner.links()[0].matches(1, &leaf));
         for (node, golden) in [(leaf, LEAF), (inner, INNER)] {
             assert_eq!(&*node.encode(), golden);

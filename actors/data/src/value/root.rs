@@ -82,7 +82,64 @@ impl<'de> Deserialize<'de> for PagedRoot {
     }
 }
 
+/// The encoding of a paged value's type: the index of its collection type, or 64 for a string.
+pub mod paged_kind {
+    use crate::value::CollectionType;
+    use serde::{Deserialize, Deserializer, Serializer, de::IntoDeserializer};
+
+    const STRING: u32 = 64;
+
+    pub fn serialize<S: Serializer>(
+        kind: &Option<CollectionType>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        to.serialize_u32(kind.map_or(STRING, |kind| kind as u32))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<CollectionType>, D::Error> {
+        match u32::deserialize(from)? {
+            STRING => Ok(None),
+            index => CollectionType::deserialize(index.into_deserializer()).map(Some),
+        }
+    }
+}
+
 impl Datum {
+    /// Whether the committed contents are a paged string.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn is_paged_string(&self) -> bool {
+        matches!(self.committed(), Datum::Paged { kind: None, .. })
+    }
+
+    /// Like [`Datum::stored_bytes`], but counts the zeros that a paged string does not store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn logical_bytes(&self) -> usize {
+        let string = self.root().filter(|_| self.is_paged_string());
+        let length = string.and_then(|root| Unpacker::new(&root.header).number());
+        length.and_then(|it| usize::try_from(it).ok()).unwrap_or_else(|| self.stored_bytes())
+    }
+
+    /// Whether the contents or an intent have a paged string, or a root with overflow links.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_chunks(&self) -> bool {
+        match self {
+            Datum::Paged { kind, root, .. } => {
+                kind.is_none() || root.trees.iter().any(|tree| tree.has_overflow())
+            }
+            Datum::Locked(locked) => {
+                let writes = locked.intents.iter().filter_map(|intent| intent.write.as_ref());
+                writes.chain([&locked.datum]).any(Datum::has_chunks)
+            }
+            Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => false,
+        }
+    }
+
     /// The root of the committed contents, if they are paged.
     #[doc(hidden)]
     #[must_use]
@@ -188,7 +245,7 @@ mod tests {
 
     fn unsealed() -> Datum {
         let root = Arc::new(decode(UNSEALED).unwrap());
-        Datum::Paged { kind: CollectionType::Hash, root, expires_at: None }
+        Datum::Paged { kind: Some(CollectionType::Hash), root, expires_at: None }
     }
 
     #[test]

@@ -27,11 +27,13 @@ pub enum DataFormat {
     Catalog,
     /// Ring maps, and messages that are stamped with their epochs.
     Ring,
+    /// Strings and elements in chunks, and the empty key.
+    Chunks,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Ring;
+    pub const NEWEST: DataFormat = DataFormat::Chunks;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -48,6 +50,7 @@ impl DataFormat {
             Self::Supervision => DirectoryFormat(5),
             Self::Catalog => DirectoryFormat(6),
             Self::Ring => DirectoryFormat(7),
+            Self::Chunks => DirectoryFormat(8),
         }
     }
 }

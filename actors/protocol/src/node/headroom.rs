@@ -73,7 +73,7 @@ impl DiskUsage {
     /// could not drain the queue that has filled the disk.
     #[must_use]
     pub fn allows_draining(&self, record: &Record) -> bool {
-        matches!(record.datum, Datum::Packed { .. } | Datum::Paged { .. })
+        matches!(record.datum, Datum::Packed { .. } | Datum::Paged { kind: Some(_), .. })
             && !has_draft_pages(record)
             && self.free >= DiskUsage { neighbors: 0, ..*self }.reserve() / 2
     }

@@ -40,6 +40,21 @@ pub trait PageStore: Send + Sync {
         DataFormat::Pages.wire()
     }
 
+    /// See `Context::chunked_bytes_max`.
+    fn chunked_bytes_max(&self) -> usize {
+        0
+    }
+
+    /// Enables the data formats that every node can read in a command's context.
+    fn enable_formats(&self, context: Context) -> Context {
+        Context {
+            paging: self.paging(),
+            extends_entities: self.data_format() >= DataFormat::Supervision.wire(),
+            chunked_bytes_max: self.chunked_bytes_max(),
+            ..context
+        }
+    }
+
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
 
     /// Reads a page from the store, and caches it.
@@ -148,7 +163,9 @@ impl PageAccess {
         (base, current): (Stamp, Option<&Datum>),
         context: Context,
     ) -> Result<Applied, PageShortage> {
-        if let (Command::Call(_), Some(store)) = (command, &self.0) {
+        if (matches!(command, Command::Call(_)) || command.may_use_chunks(current))
+            && let Some(store) = &self.0
+        {
             return self.call(store, (key, command), current, context);
         }
         let mut applied = apply(command, current, context);
@@ -167,8 +184,7 @@ impl PageAccess {
         current: Option<&Datum>,
         context: Context,
     ) -> Result<Applied, PageShortage> {
-        let extends_entities = store.data_format() >= DataFormat::Supervision.wire();
-        let context = Context { paging: store.paging(), extends_entities, ..context };
+        let context = store.enable_formats(context);
         let applied = if current.and_then(Datum::root).is_some() {
             let reader = Rc::new(PageReader::inline(Arc::clone(store)));
             let source: Rc<dyn PageSource> = reader.clone();

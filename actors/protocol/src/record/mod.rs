@@ -56,8 +56,8 @@ impl fmt::Display for Record {
             Datum::Packed { kind, value, .. } => {
                 write!(f, "{} {} of {} B", self.stamp, kind.name(), value.len())
             }
-            Datum::Paged { kind, root, .. } => {
-                write!(f, "{} paged {} of {} B", self.stamp, kind.name(), root.bytes())
+            Datum::Paged { root, .. } => {
+                write!(f, "{} paged {} of {} B", self.stamp, self.datum.kind_name(), root.bytes())
             }
             Datum::Tombstone { .. } => write!(f, "{} deleted", self.stamp),
             Datum::Locked(locked) => {

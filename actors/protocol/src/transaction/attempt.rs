@@ -31,9 +31,11 @@ const UNCONFIRMED: Failure = Failure::Borrowed(
     "NOQUORUM - not applied: a key did not confirm in time what the transaction has read",
 );
 
+/// Without `may_retry`, an aborted attempt ends the batch.
 pub(super) async fn until_committed(
     registers: &impl Registers,
     batch: &mut TxnBatch<'_>,
+    may_retry: bool,
 ) -> Result<BatchResult, Failure> {
     let (mut tracker, mut tries, mut has_drafts) = (ConflictTracker::default(), 0, false);
     let mut blocked_itself = false;
@@ -72,6 +74,9 @@ pub(super) async fn until_committed(
             Ok(result) => return Ok(result),
             Err(aborted) => aborted?,
         };
+        if !may_retry {
+            return Err(TIMED_OUT);
+        }
         // A peek cannot delete an expired value while the key is reserved.
         let reservation = attempt.reserved.map(|(txn, _)| txn.reservation());
         blocked_itself = conflicts.iter().any(|conflict| Some(conflict.txn) == reservation);

@@ -280,7 +280,14 @@ impl<'a> TxnBatch<'a> {
         let (mut done, mut size) = (BatchExecution::default(), BatchSize::default());
         while let Some(request) = self.requests.get(done.transactions.len()).cloned() {
             let (position, is_alone) = (done.transactions.len(), self.len() == 1);
-            let work = TxnWork { request, is_alone, keys: Arc::clone(&keys), guess_limit, wall };
+            let work = TxnWork {
+                request,
+                is_alone,
+                answers: Arc::default(),
+                keys: Arc::clone(&keys),
+                guess_limit,
+                wall,
+            };
             let mut output = registers.compute(work).await;
             if output.exceeded_steps() && !is_alone {
                 self.truncate(position.max(1));

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::pages::Paging;
 use bytes::Bytes;
+use simpledynamo_data::types::tree::spill;
 use simpledynamo_data::{
     common::args::Failure,
     types::{
@@ -39,6 +40,8 @@ pub struct LoadTarget {
     /// The size limit of one element.
     pub value_bytes_max: usize,
     pub paging: &'static Paging,
+    /// Whether every node reads overflow pages.
+    pub may_overflow: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -122,7 +125,8 @@ async fn load_reserved(
         }
     };
     let root = Arc::new(draft.write(&root).await.map_err(draft_failure)?);
-    let writes = BTreeMap::from([(key.clone(), Datum::Paged { kind: *kind, root, expires_at })]);
+    let writes =
+        BTreeMap::from([(key.clone(), Datum::Paged { kind: Some(*kind), root, expires_at })]);
     let (seen, drafts) = ([(key.clone(), version)].into(), [key.clone()].into());
     match vote(registers, txn, &seen, (writes, &drafts)).await? {
         Ok(keys) => Ok(CommittedTxn::new(txn, keys.clone(), keys, false)),
@@ -185,7 +189,11 @@ impl<'a> TreeBuilder<'a> {
         let tree = self.trees.last_mut().ok_or("ERR no tree has been started")?;
         // Appending reads only the rightmost path, which stays unsealed.
         tree.splice(tree.len()..tree.len(), elements).map_err(|error| format!("ERR {error}"))?;
-        let root = draft.write_all_but_rightmost(tree.root()).await.map_err(draft_failure)?;
+        let mut root = Arc::clone(tree.root());
+        if self.target.may_overflow {
+            root = spill(&root, self.target.paging).map_err(|error| format!("ERR {error}"))?;
+        }
+        let root = draft.write_all_but_rightmost(&root).await.map_err(draft_failure)?;
         *tree = Tree::open(&root, &self.pager).with_short_separators(self.separator_bytes);
         Ok(())
     }
@@ -197,7 +205,8 @@ impl<'a> TreeBuilder<'a> {
         }
         let trees = self.trees.iter().map(|tree| Arc::clone(tree.root())).collect();
         let root = PagedRoot { header, trees, copied_from: None };
-        let mut content = KeyData::Paged(self.target.kind, Arc::new(root.clone()), self.pager);
+        let mut content =
+            KeyData::Paged(Some(self.target.kind), Arc::new(root.clone()), self.pager);
         let opens = match self.target.kind {
             CollectionType::List => content.collection::<List>().is_some(),
             CollectionType::Set => content.collection::<Set>().is_some(),

@@ -86,6 +86,10 @@ impl<'a, R: Registers> DraftWriter<'a, R> {
         node: &Arc<TreeNode>,
     ) -> Result<Arc<TreeNode>, DraftError> {
         let Some((last, others)) = node.links().split_last() else { return Ok(Arc::clone(node)) };
+        // An append does not read an overflow page.
+        if last.overflow.is_some() {
+            return self.write_children(Arc::clone(node), None).await;
+        }
         let others = Arc::new(TreeNode::inner(node.height(), others.to_vec()));
         let mut links = self.write_children(others, None).await?.links().to_vec();
         let mut last = last.clone();

@@ -37,6 +37,12 @@ impl<K: Ord + Clone> KeyQueues<K> {
         self.keys.get(&ticket).into_iter().flatten()
     }
 
+    /// Whether any request has this key.
+    #[must_use]
+    pub fn contains(&self, key: &K) -> bool {
+        self.queues.contains_key(key)
+    }
+
     /// Whether no earlier request has any of this request's keys.
     #[must_use]
     pub fn is_first(&self, ticket: QueueTicket) -> bool {

@@ -199,11 +199,23 @@ const PAUSED: Failure = Failure::Borrowed(
 /// Executes the first of these requests, and as many further ones as fit into one batch. They take
 /// effect in order.
 pub async fn execute(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
+    execute_batch(registers, requests, true).await
+}
+
+/// Like [`execute`], with only one attempt. If that is aborted, there are no results.
+pub async fn execute_once(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
+    execute_batch(registers, requests, false).await
+}
+
+async fn execute_batch(
+    registers: &impl Registers,
+    requests: &[Arc<TxnRequest>],
+    may_retry: bool,
+) -> BatchResult {
     let mut batch = TxnBatch::new(requests);
-    let result = attempt::until_committed(registers, &mut batch).await;
-    result.unwrap_or_else(|text| BatchResult {
-        results: vec![Err(text); batch.len()],
-        committed: None,
+    attempt::until_committed(registers, &mut batch, may_retry).await.unwrap_or_else(|text| {
+        let count = if may_retry || ErrorCode::Unknown.matches(&text) { batch.len() } else { 0 };
+        BatchResult { results: vec![Err(text); count], committed: None }
     })
 }
 

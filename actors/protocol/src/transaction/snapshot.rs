@@ -21,7 +21,8 @@ const VALUES_PER_ROUND: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotError {
-    /// The keys keep changing. A transaction can read them, because it can reserve them.
+    /// The keys keep changing, or a string is paged. A transaction can read them, because it can
+    /// reserve keys and fetch pages.
     Contended,
     /// The values exceed the caller's limit.
     TooLong,
@@ -96,6 +97,7 @@ async fn peek_all(
                     conflicts.push(Conflict { key: key.clone(), txn, primary });
                     left.push((key, summary));
                 }
+                KeyAnswer::Txn(TxnReply::Standalone) => return Err(SnapshotError::Contended),
                 KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
                     return Err(SnapshotError::Failed(NO_SUPPORT));
                 }

@@ -2,6 +2,8 @@
 
 use crate::pages::{PageError, PageName};
 use bytes::Bytes;
+use simpledynamo_data::commands::execution::STEPS_INLINE;
+use simpledynamo_data::commands::node_queries::{NodeAnswers, NodeQueries, OpenQueries};
 use simpledynamo_data::{
     commands::{
         execution::{Execution, Publication, Stop},
@@ -15,6 +17,9 @@ use simpledynamo_data::{
     value::{Datum, Key, Value, WallMillis, database::Database, root::PagedRoot},
 };
 use std::{rc::Rc, sync::Arc};
+
+/// Larger arguments take too long to copy on a thread that also serves other requests.
+const INLINE_ARGUMENT_BYTES: usize = 4 << 20;
 
 /// A command that must take effect atomically.
 #[derive(Clone, Debug)]
@@ -61,6 +66,11 @@ impl TxnRequest {
         self.command_group() == Some("scripting")
     }
 
+    fn argument_bytes(&self) -> usize {
+        let TxnBody::Args(args) = &self.body else { return 0 };
+        args.iter().map(Bytes::len).sum()
+    }
+
     fn command_group(&self) -> Option<&'static str> {
         let TxnBody::Args(args) = &self.body else { return None };
         Some(table::find(args.first()?)?.group)
@@ -72,6 +82,8 @@ pub struct TxnWork {
     pub request: Arc<TxnRequest>,
     /// Whether the transaction has its batch to itself. Only then may it use a dedicated thread.
     pub is_alone: bool,
+    /// The node's answers to the queries of scripts.
+    pub answers: Arc<NodeAnswers>,
     /// The keys' contents after the earlier transactions of the batch, with their fingerprints.
     pub(super) keys: Arc<KeyReads>,
     /// A script guesses no key once it has this many.
@@ -81,6 +93,8 @@ pub struct TxnWork {
 
 #[derive(Clone, Debug)]
 pub struct TxnOutput {
+    /// The caller must answer these, and compute the work again unless all guesses were right.
+    pub queries: OpenQueries,
     pub(super) reply: Result<Frame, Stop>,
     pub(super) changes: Vec<(Key, Datum)>,
     pub(super) published: Vec<Publication>,
@@ -160,7 +174,12 @@ impl TxnWork {
         if let Some(pages) = pages {
             exec = exec.with_pages(pages);
         }
+        exec.queries =
+            Some(NodeQueries { answers: Arc::clone(&self.answers), open: OpenQueries::new() });
         let reply = match body {
+            _ if self.request.argument_bytes() > INLINE_ARGUMENT_BYTES && steps == STEPS_INLINE => {
+                Err(Stop::Standalone)
+            }
             TxnBody::Args(args) => exec.execute(args),
             TxnBody::Operation(key, command) => exec.apply(Database::of(key).1, command),
             TxnBody::SetAll(values) => {
@@ -181,6 +200,7 @@ impl TxnWork {
             Err(stop) => (Err(stop), Vec::new(), Vec::new()),
         };
         let (used, guessed) = (exec.loaded_keys().cloned().collect(), exec.guessed_keys().to_vec());
-        TxnOutput { reply, changes, published, used, guessed, page_error: None }
+        let queries = exec.queries.take().unwrap_or_default().open;
+        TxnOutput { queries, reply, changes, published, used, guessed, page_error: None }
     }
 }

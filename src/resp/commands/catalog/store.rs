@@ -22,7 +22,7 @@ const UNREADABLE: Failure =
 /// The size limit of a reserved key's value. One message must hold its old and its new value.
 pub(super) fn bytes_max(shared: &Shared) -> usize {
     let limits = &shared.settings.limits;
-    limits.value_bytes.min(limits.frame_bytes.saturating_sub(ENVELOPE_BYTES) / 2)
+    limits.inline_bytes().min(limits.frame_bytes.saturating_sub(ENVELOPE_BYTES) / 2)
 }
 
 async fn execute(shared: &Shared, key: &Key, command: Command) -> Result<Reply, Failure> {

@@ -173,14 +173,17 @@ fn combine(
         Combine::Inter => sets.iter().min_by_key(|set| set.len()),
         Combine::Diff => sets.first(),
     };
-    let weighted = |score: f64, weight: f64| {
-        let score = score * weight;
-        if score.is_nan() { 0.0 } else { score }
-    };
+    // Redis combines the sets by ascending size, which decides how sums are rounded.
+    let mut weighted: Vec<_> = sets.iter().zip(&options.weights).collect();
+    if how != Combine::Diff {
+        weighted.sort_by_key(|(set, _)| set.len());
+    }
     let mut scores: HashMap<Bytes, (f64, usize)> = HashMap::new();
-    for (at, (set, weight)) in sets.iter().zip(&options.weights).enumerate() {
-        let add = |score, member: &Bytes| {
-            let score = weighted(score, *weight);
+    for (at, (set, weight)) in weighted.into_iter().enumerate() {
+        let add = |score: f64, member: &Bytes| {
+            // Infinity times 0 counts as 0, except in the later sets of an intersection.
+            let keeps_nan = how == Combine::Inter && at > 0;
+            let score = Some(score * weight).filter(|it| keeps_nan || !it.is_nan()).unwrap_or(0.0);
             match scores.get_mut(member) {
                 Some((sum, times)) if how != Combine::Diff => {
                     *sum = options.aggregate.of(*sum, score);

@@ -76,8 +76,11 @@ pub(super) fn xinfo(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 /// The number of entries not yet delivered to a group, or nil if it is unknown.
 fn lag(stream: &Stream, group: Group) -> Frame {
+    let is_before_first = |first| group.last_id < first && stream.max_deleted_id() < first;
+    if stream.first().is_none_or(is_before_first) {
+        return Frame::length(stream.len());
+    }
     let read = match group.entries_read {
-        _ if stream.entries_added() == 0 => Some(0),
         Some(read) if !stream.has_gap_after(group.last_id) => Some(read),
         _ => stream.count_up_to(group.last_id),
     };

@@ -14,16 +14,24 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// A transaction's work budget, in steps of about 1 ns per byte of the value size limit. With the
+/// A transaction's work budget, in steps of about 1 ns per byte of the inline size limit. With the
 /// default limit, the budget is about 1 s.
 const STEPS_PER_VALUE_BYTE: usize = 1_024;
-/// Bytes by which a transaction may extend strings, per byte of the value size limit.
+/// Bytes by which a transaction may extend strings, per byte of the inline size limit.
 const GROWTH_PER_VALUE_BYTE: usize = 64;
-/// A smaller value size limit counts as this one when a transaction's budget is computed.
+/// A smaller inline size limit counts as this one when a transaction's budget is computed.
 const VALUE_BYTES_MIN: usize = 1024 * 1024;
+
+/// The steps that each command may take outside the budget, so that a transaction can have any
+/// number of cheap commands.
+const FREE_STEPS: usize = 256 * 1024;
+
+/// A transaction moves to a dedicated thread once it has taken this many free steps.
+const INLINE_FREE_STEPS: usize = 128 * 1024 * 1024;
 
 pub(super) struct TransactionBudget {
     steps: usize,
+    free_steps_taken: usize,
     growth: usize,
     reply: ReplyBudget,
 }
@@ -34,7 +42,8 @@ impl TransactionBudget {
         TransactionBudget {
             steps: scale.saturating_mul(STEPS_PER_VALUE_BYTE),
             growth: scale.saturating_mul(GROWTH_PER_VALUE_BYTE),
-            reply: ReplyBudget::new(scale),
+            free_steps_taken: 0,
+            reply: ReplyBudget::new(scale.max(2 * exec.context().chunked_bytes_max)),
         }
     }
 
@@ -46,7 +55,12 @@ impl TransactionBudget {
         let spec = args.first().and_then(|name| table::find(name));
         let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
         let name = spec.map_or("", |spec| spec.name);
-        self.steps = self.steps.checked_sub(steps(exec, name, keys)?).ok_or(TOO_COSTLY)?;
+        let steps = steps(exec, name, keys)?;
+        self.steps = self.steps.checked_sub(steps.saturating_sub(FREE_STEPS)).ok_or(TOO_COSTLY)?;
+        self.free_steps_taken += steps.min(FREE_STEPS);
+        if self.free_steps_taken > INLINE_FREE_STEPS && !exec.is_offloaded() {
+            return Err(Stop::Standalone);
+        }
         // These commands make a long string from short arguments.
         let extended = match name {
             "setrange" | "setbit" | "bitfield" => args.get(1),
@@ -56,7 +70,7 @@ impl TransactionBudget {
         let length = |exec: &mut Execution| extended.map_or(Ok(0), |key| stored_bytes(exec, key));
         let before = length(exec)?;
         let reply = match exec.execute(args) {
-            Err(Stop::Error(text)) => Frame::Error(text),
+            Err(Stop::Error(text)) => exec.check_aborted().map(|()| Frame::Error(text))?,
             done => done?,
         };
         let growth = length(exec)?.saturating_sub(before);
@@ -66,12 +80,17 @@ impl TransactionBudget {
     }
 }
 
+fn logical_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
+    Ok(exec.get(key)?.map_or(0, |live| live.content.store(None).logical_bytes()))
+}
+
 /// Estimates the steps that a command spends on its keys.
 fn steps(exec: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
     let searches = name.starts_with("geo")
         || matches!(name, "hscan" | "sscan" | "zscan" | "memory" | "object")
-        || matches!(name, "xinfo" | "xautoclaim" | "xpending");
-    let size = if searches { searched_bytes } else { stored_bytes };
+        || matches!(name, "xinfo" | "xautoclaim" | "xpending")
+        || matches!(name, "append" | "setrange" | "setbit" | "bitfield" | "bitfield_ro");
+    let size = if searches { searched_bytes } else { logical_bytes };
     let mut sizes = || keys().iter().map(|key| size(exec, key)).collect::<Result<Vec<_>, _>>();
     let sum = |sizes: Vec<usize>| sizes.into_iter().sum::<usize>();
     Ok(match name {

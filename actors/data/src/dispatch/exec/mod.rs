@@ -83,7 +83,7 @@ fn parts(args: &[Bytes]) -> Option<Parts> {
     let (watched, commands) = args.get(2..)?.split_at_checked(count.checked_mul(2)?)?;
     let (pairs, _) = watched.as_chunks::<2>();
     let watched = pairs.iter().map(WatchedKey::parse).collect::<Option<Vec<_>>>()?;
-    let commands = commands.iter().map(|one| packed::unpack(&(&one[..]).into()));
+    let commands = commands.iter().cloned().map(packed::unpack_shared);
     Some((watched, commands.collect::<Option<Vec<_>>>()?))
 }
 

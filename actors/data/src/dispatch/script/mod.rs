@@ -12,7 +12,7 @@
 //! Each thread keeps one interpreter with a cache of compiled scripts. A script cannot leave state
 //! in it, because the globals and libraries are read-only.
 
-mod listing;
+pub(super) mod listing;
 #[cfg_attr(not(feature = "lua"), path = "without_lua.rs")]
 mod lua;
 mod shebang;
@@ -49,7 +49,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(EVAL_RO_AS, -5, |exec, args| eval_as(exec, args, true)).keys(0, 0, 0).counted(4)
         .flags(&["readonly", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads for a user."),
-    writer(listing::EVAL_LISTED, -7, listing::eval_listed).keys(0, 0, 0)
+    writer(listing::EVAL_LISTED, -6, listing::eval_listed).keys(0, 0, 0)
         .flags(&["write", "noscript", "no_mandatory_keys"])
         .about(GROUP, "2.6.0", "Executes a script with listings of keys."),
 ];

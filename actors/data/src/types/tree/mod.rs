@@ -13,15 +13,20 @@
 //! |---|---|
 //! | this one | lookups, ranges and scans |
 //! | `splice.rs` | the one algorithm that changes a tree, with splits and merges |
+//! | `chunks.rs`, `overflow.rs` | large strings and large elements |
 //! | `pager.rs` | the page source and the errors |
 //! | `value/page.rs`, `value/root.rs` | nodes, their encoding, and sealing |
 
+mod chunks;
+mod overflow;
 mod pager;
 mod splice;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use crate::value::page::Element;
+pub use chunks::Chunks;
+pub use overflow::spill;
 pub use pager::{
     MemoryBudget, PageSource, Pager, Paging, TreeError, TreeResult, try_count, try_each, try_map,
 };
@@ -45,6 +50,8 @@ pub struct Tree {
     root: Arc<TreeNode>,
     pager: Rc<Pager>,
     separator_bytes: usize,
+    /// A tree of chunks has no overflow links, which bounds the recursion.
+    has_chunks: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +95,7 @@ impl Tree {
     #[must_use]
     pub fn open(root: &Arc<TreeNode>, pager: &Rc<Pager>) -> Tree {
         let separator_bytes = pager.paging.separator_bytes;
-        Tree { root: Arc::clone(root), pager: Rc::clone(pager), separator_bytes }
+        Tree { root: Arc::clone(root), pager: Rc::clone(pager), separator_bytes, has_chunks: false }
     }
 
     #[must_use]
@@ -140,7 +147,15 @@ impl Tree {
                     links = rest;
                 }
             }
-            node = self.pager.child(node.height(), links.first().ok_or(TreeError::Corrupt)?)?;
+            let link = links.first().ok_or(TreeError::Corrupt)?;
+            if let Some(overflow) = link.overflow {
+                let order = self.compare_overflow(link, overflow, key)?;
+                self.pager.charge(if order.is_eq() { link.bytes } else { 0 })?;
+                let found =
+                    order.is_eq().then(|| self.read_overflow(link, overflow)).transpose()?;
+                return Ok((rank + usize::from(order.is_lt()), found.map(|element| element.value)));
+            }
+            node = self.pager.child(node.height(), link)?;
         }
         let index = node.elements().partition_point(|element| *element.key < *key);
         let found = node.elements().get(index).filter(|element| element.key == key);
@@ -153,11 +168,14 @@ impl Tree {
             return Ok(*link.separator > *key);
         }
         // The separator may be cut, so the first element decides.
-        let mut node = self.pager.child(height, link)?;
-        while let Some(first) = node.links().first() {
-            node = self.pager.child(node.height(), first)?;
+        if let Some(overflow) = link.overflow {
+            return Ok(self.compare_overflow(link, overflow, key)?.is_gt());
         }
-        Ok(node.elements().first().is_some_and(|first| *first.key > *key))
+        let node = self.pager.child(height, link)?;
+        match node.links().first() {
+            Some(first) => self.starts_after(node.height(), first, key),
+            None => Ok(node.elements().first().is_some_and(|first| *first.key > *key)),
+        }
     }
 
     /// The number of keys that are smaller than `key`.
@@ -199,7 +217,10 @@ impl Tree {
         }
         let parts = spans(node).map(|(link, span)| (link, within(&ranks, span)));
         try_each(parts.filter(|(_, ranks)| !ranks.is_empty()), |(link, ranks)| {
-            self.visit(&*self.pager.child(node.height(), link)?, ranks, visitor)
+            match link.overflow {
+                Some(overflow) => visitor(&self.read_overflow(link, overflow)?),
+                None => self.visit(&*self.pager.child(node.height(), link)?, ranks, visitor),
+            }
         })
     }
 

@@ -54,6 +54,12 @@ pub struct Paging {
     pub ordered: (usize, usize),
     /// The size of the pages that one write carries, at which a larger change is cut into pieces.
     pub piece_bytes: usize,
+    /// The size of the chunks of a large string or element.
+    pub chunk_bytes: usize,
+    /// The size above which a string or an element is stored in chunks. At least `page_bytes`.
+    pub unchunked_bytes: usize,
+    /// The same for a string of which a command changes a part.
+    pub patched_bytes: usize,
 }
 
 impl Paging {
@@ -63,6 +69,9 @@ impl Paging {
         packed_bytes: 4 * 1024,
         ordered: (512, 32 * 1024),
         piece_bytes: 512 * 1024,
+        chunk_bytes: 4 * 1024,
+        unchunked_bytes: 1024 * 1024,
+        patched_bytes: 64 * 1024,
     };
 
     /// For tests: every collection is paged, and a page has a few elements.
@@ -72,6 +81,9 @@ impl Paging {
         packed_bytes: 0,
         ordered: (0, 0),
         piece_bytes: 512,
+        chunk_bytes: 128,
+        unchunked_bytes: 2048,
+        patched_bytes: 1024,
     };
 
     /// Whether the new pages of a root are too many for one record, so that a transaction must send

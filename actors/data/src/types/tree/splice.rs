@@ -46,7 +46,7 @@ impl Tree {
         }
         let mut root = if root.count() == 0 { Arc::default() } else { Arc::new(root) };
         // An only child becomes the root, unless it is an oversized leaf: the record stays small.
-        while let [only] = root.links()
+        while let [only @ ChildLink { overflow: None, .. }] = root.links()
             && (root.height() > 1 || only.bytes <= self.page_bytes())
         {
             root = self.pager.child(root.height(), only)?;
@@ -77,6 +77,11 @@ impl Tree {
             let ranks = within(&ranks, span);
             if new.is_empty() && ranks.is_empty() {
                 links.push(link.clone());
+            } else if link.overflow.is_some() && !new.is_empty() {
+                let leaves = self.split(TreeNode::leaf(new), fill);
+                links.extend((ranks.start == 1).then(|| link.clone()));
+                links.extend(leaves.into_iter().map(|leaf| self.link(leaf)));
+                links.extend((ranks.end == 0).then(|| link.clone()));
             } else if !new.is_empty() || ranks.len() < link.count {
                 let old = self.pager.child(node.height(), link)?;
                 let child = self.splice_node(&old, ranks, new, fill)?;
@@ -104,7 +109,8 @@ impl Tree {
     fn merge(&self, height: u8, links: &mut Vec<ChildLink>, index: usize) -> TreeResult<bool> {
         let Some([left, right]) = links.get(index..index + 2) else { return Ok(false) };
         // The link to a leaf has the leaf's size, which saves the read.
-        if height == 1 && left.bytes + right.bytes > self.page_bytes() {
+        let has_overflow = left.overflow.or(right.overflow).is_some();
+        if has_overflow || (height == 1 && left.bytes + right.bytes > self.page_bytes()) {
             return Ok(false);
         }
         let (left, right) = (self.pager.child(height, left)?, self.pager.child(height, right)?);
@@ -156,7 +162,8 @@ impl Tree {
             }
         };
         let (count, bytes) = (child.count(), child.bytes());
-        ChildLink { count, bytes, separator, child: ChildNode::Unsealed(Arc::new(child)) }
+        let child = ChildNode::Unsealed(Arc::new(child));
+        ChildLink { count, bytes, separator, child, overflow: None }
     }
 
     fn page_bytes(&self) -> usize {

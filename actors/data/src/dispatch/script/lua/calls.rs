@@ -2,8 +2,9 @@
 
 use super::{
     budget::{Budget, Halt, VALUE_STEPS},
-    listing, values,
+    values,
 };
+use crate::commands::node_queries;
 use crate::{
     acl::{CommandAccess, ScriptUser},
     commands::{
@@ -25,6 +26,13 @@ const ARGUMENT_BYTES: usize = 16;
 /// A script that has guessed a key may take this many times the steps that it took before the
 /// guess. A wrong guess may have sent it into an endless loop.
 const SPECULATION_FACTOR: u64 = 4;
+
+const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
+
+/// The commands outside the command table that Redis does not allow in scripts.
+const SERVER_COMMANDS: &str = "acl auth bgsave client config discard evalsha evalsha_ro exec fcall \
+    fcall_ro function hello latency module monitor multi psubscribe punsubscribe quit reset role \
+    save script ssubscribe subscribe sunsubscribe unsubscribe unwatch watch";
 
 pub(super) struct Commands<'a> {
     exec: &'a mut Execution,
@@ -80,10 +88,12 @@ impl<'a> Commands<'a> {
     }
 
     fn execute(&mut self, spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> CommandResult {
-        let done = match spec.run {
-            CommandHandler::Function(execute) => execute(self.exec, args),
-            CommandHandler::Native(..) => self.exec.execute(args),
-        };
+        let done = self.exec.call(spec, args);
+        if done.is_ok()
+            && let ("publish" | "spublish", [_, channel, _]) = (spec.name, args)
+        {
+            return self.exec.ask_node(&[spec.name.into(), channel.clone()], Some(Frame::Int(0)));
+        }
         // A command reports only its first missing key, so request all its keys in one fetch.
         if let Err(Stop::Fetch(_)) = done {
             self.exec.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
@@ -108,9 +118,13 @@ impl<'a> Commands<'a> {
         let name = args.first();
         let name =
             name.ok_or("ERR Please specify at least one argument for this redis lib call")?;
-        let spec = find(name).ok_or("ERR Unknown Redis command called from script")?;
+        let spec = find(name).ok_or_else(|| {
+            let is_known =
+                SERVER_COMMANDS.split(' ').any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
+            if is_known { NOT_ALLOWED } else { "ERR Unknown Redis command called from script" }
+        })?;
         if spec.has("noscript") {
-            return Err("ERR This Redis command is not allowed from script".into());
+            return Err(NOT_ALLOWED.into());
         }
         if spec.name.starts_with("xread") && streams::has_block_option(args) {
             let name = spec.name;
@@ -140,9 +154,10 @@ fn writes(spec: &CommandSpec<CommandHandler>) -> bool {
 /// Looks up a command. Scripts may not call internal commands, whose names contain `|`, because
 /// those skip the ACL checks.
 fn find(name: &[u8]) -> Option<&'static CommandSpec<CommandHandler>> {
-    let listing =
-        || listing::COMMANDS.iter().find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()));
-    table::find(name).filter(|spec| !spec.name.contains('|')).or_else(listing)
+    let query = || {
+        node_queries::COMMANDS.iter().find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()))
+    };
+    table::find(name).filter(|spec| !spec.name.contains('|')).or_else(query)
 }
 
 fn arguments(input: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Bytes>, Failure>> {

@@ -36,7 +36,7 @@ fn a_listing_reflects_the_writes_of_the_script() {
         return {seen.k or 0, seen.l or 0, seen['7'] or 0}";
     let (reply, requests) = with_listings(script);
     assert_eq!(reply, Frame::Array([0, 1, 1].map(Frame::Int).to_vec()));
-    assert_eq!(requests, [ListingRequest { database: Database::ZERO, pattern: "*".into() }]);
+    assert_eq!(requests, [ListingRequest { database: Database::ZERO, pattern: Some("*".into()) }]);
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn a_scan_returns_each_key_once_from_one_listing() {
     assert_eq!(reply, Frame::Array([251, 3].map(Frame::Int).to_vec()));
     assert_eq!(
         requests,
-        [ListingRequest { database: Database::ZERO, pattern: b"\xff*"[..].into() }]
+        [ListingRequest { database: Database::ZERO, pattern: Some(b"\xff*"[..].into()) }]
     );
 }
 
@@ -85,7 +85,7 @@ proptest! {
     fn any_error_text_is_a_request_or_none(tail in "[0-9]{0,2} ?([0-9a-f]|\\PC){0,9}") {
         let reply = Frame::error(format!("{}{tail}", crate::dispatch::script::listing::REQUEST_PREFIX));
         if let Some(request) = ListingRequest::of(&reply) {
-            prop_assert_eq!(request.pattern.len() * 2, tail.split_once(' ').unwrap().1.len());
+            prop_assert_eq!(request.pattern.map_or(5, |it| it.len() * 2), tail.split_once(' ').unwrap().1.len());
         }
     }
 }

@@ -13,6 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Collections start packed and are converted later.
 const MIXED: Paging = Paging {
+    chunk_bytes: 128,
+    patched_bytes: 1024,
+    unchunked_bytes: 2048,
     page_bytes: 150,
     separator_bytes: 64,
     packed_bytes: 200,

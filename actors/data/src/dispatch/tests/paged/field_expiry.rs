@@ -260,7 +260,7 @@ fn a_hash_ends_with_its_last_field() {
     assert_eq!(datum.listed(), (Some(end), None));
     let root = datum.roots()[0].encode();
     for (own, listed) in [(None, end), (Some(end + 1), end), (Some(end - 1), end - 1)] {
-        assert_eq!(encoded_root_expiry(CollectionType::Hash, &root, own), Some(listed));
+        assert_eq!(encoded_root_expiry(Some(CollectionType::Hash), &root, own), Some(listed));
     }
     let at = |wall, command| apply(&command, Some(&datum), Context { wall, ..keys.context });
     assert_eq!(at(end - 1, Command::Ttl(TtlUnit::Millis)).reply, Reply::Int(-1));

@@ -223,12 +223,17 @@ fn a_script_cannot_catch_a_missing_page() {
 fn a_script_is_not_charged_for_the_pages_of_its_keys() {
     let name = PageName { stamp: PageStamp { round: 1, node: 1, version: 1 }, number: 0 };
     let (count, separator, child) = (1 << 30, b""[..].into(), ChildNode::Page(name));
-    let tree = TreeNode::inner(6, vec![ChildLink { count, bytes: 1 << 36, separator, child }]);
+    let tree = TreeNode::inner(
+        6,
+        vec![ChildLink { count, bytes: 1 << 36, separator, child, overflow: None }],
+    );
     let root =
         Arc::new(PagedRoot { header: "".into(), trees: vec![Arc::new(tree)], copied_from: None });
     let mut keys = Keyspace::new(None);
-    keys.keys
-        .insert("l".into(), Datum::Paged { kind: CollectionType::List, root, expires_at: None });
+    keys.keys.insert(
+        "l".into(),
+        Datum::Paged { kind: Some(CollectionType::List), root, expires_at: None },
+    );
     let reply = keys.execute(&["EVAL", "return redis.call('LLEN','l')", "0"].map(Bytes::from));
     assert_eq!(reply, Frame::length(count));
 }
@@ -301,6 +306,6 @@ fn the_layout_of_each_type_is_stable() {
         lines.split('|').for_each(|line| drop(keys.run(line)));
         assert_eq!(&*keys.datum("k").roots()[0].encode(), bytes, "{lines}");
         let root = Arc::new(PagedRoot::decode(&bytes.into()).unwrap());
-        assert_eq!(keys.datum("k"), &Datum::Paged { kind, root, expires_at: None });
+        assert_eq!(keys.datum("k"), &Datum::Paged { kind: Some(kind), root, expires_at: None });
     }
 }

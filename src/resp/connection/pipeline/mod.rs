@@ -1,25 +1,32 @@
-//! Pipelining: runs the commands of one connection concurrently, and replies in order.
+//! Pipelining: runs the commands of one connection, and replies in order.
 //!
-//! A command starts immediately unless the client could observe the reordering. A task (`MGET`,
-//! `SCAN`, …) waits for all earlier commands, and all later commands wait for it. The command that
-//! must wait is deferred, and no further command is accepted until it starts.
+//! By default, single-key commands take effect [in order](ordered). In the concurrent mode they start
+//! immediately. In both, a task (`MGET`, `SCAN`, …) waits for all earlier commands, and all later
+//! commands wait for it. The command that must wait is deferred, and no further command is accepted
+//! until it starts.
 //!
-//! `PUBLISH` also waits for all earlier commands, but not for other messages, and holds nothing up.
+//! `PUBLISH` also waits for all earlier commands, but not for other messages.
 //!
 //! Transactions are ordered like tasks, but consecutive ones are accepted while they wait. When the
 //! first of them is the oldest command, they start together as a group, which one batch can commit.
 //!
-//! A single-key command queues behind earlier commands on its key, without holding up later
-//! commands. Even reads do, because they could overtake each other. The queued commands of a key
-//! then share one operation: a [`KeyGroup`], or a [batch](read_batch) if they are all reads.
+//! A started command queues behind earlier commands on its key. Even reads do, because they could
+//! overtake each other. The queued commands of a key then share one operation: a [`KeyGroup`], or a
+//! [batch](read_batch) if they are all reads.
 //!
 //! Commands are not spawned: the connection polls their futures. It polls only the oldest, unless a
 //! deferred or queued command depends on a later one.
+
+mod batch;
+mod ordered;
+
+pub(super) use ordered::BEHIND_UNKNOWN;
 
 use super::{
     key_group::{GroupOutcome, KeyGroup},
     read_batch,
 };
+use crate::resp::state::session::PipelineMode;
 use crate::resp::{
     commands::scripting,
     execute::{self, Executor},
@@ -80,6 +87,11 @@ enum SlotState {
         command: Command,
         op: KeyOperation,
     },
+    /// A single-key command that waits for all earlier commands, or is part of the running batch.
+    Ordered {
+        command: Command,
+        op: KeyOperation,
+    },
     /// A command that waits for earlier commands on its key, or is part of a running [`KeyGroup`].
     Queued {
         command: Command,
@@ -109,6 +121,8 @@ struct KeyOperation {
     was_queued: bool,
     /// False once the command has been part of a group that was not applied.
     may_group: bool,
+    /// The same for a batch.
+    may_batch: bool,
     size: usize,
 }
 
@@ -127,6 +141,11 @@ struct DeferredCommand {
 }
 
 pub(super) struct Pipeline {
+    /// It may change only while no command is unfinished.
+    pub(super) mode: PipelineMode,
+    /// Whether the connection has input after the command that it pushes next.
+    pub(super) expects_more: bool,
+    ordered: ordered::OrderedCommands,
     executor: Executor,
     slots: VecDeque<Slot>,
     keys: BTreeMap<Key, KeyAccess>,
@@ -152,6 +171,9 @@ impl Pipeline {
     pub(super) fn new(executor: Executor) -> Pipeline {
         Pipeline {
             executor,
+            mode: PipelineMode::default(),
+            expects_more: false,
+            ordered: Default::default(),
             slots: VecDeque::new(),
             keys: BTreeMap::new(),
             ready: Vec::new(),
@@ -177,6 +199,17 @@ impl Pipeline {
 
     pub(super) fn is_empty(&self) -> bool {
         self.slots.is_empty() && self.deferred.is_none()
+    }
+
+    /// Whether a command has yet to take effect.
+    pub(super) fn has_unfinished(&self) -> bool {
+        self.runs_task || self.transactions > 0 || self.ordered.count > 0 || !self.keys.is_empty()
+    }
+
+    /// Drops the last command if it is a blocking one.
+    pub(super) fn cancel_blocking(&mut self) {
+        self.deferred.take_if(|it| matches!(it.action, Action::Wait(_)));
+        self.slots.retain(|slot| !matches!(slot.state, SlotState::Wait(..)));
     }
 
     /// Whether a blocking command is the only command in flight.
@@ -212,11 +245,11 @@ impl Pipeline {
                 let is_traced = self.executor.router.tracker.keep.get();
                 self.runs_task
                     || self.transactions > 0
-                    || (is_traced && self.keys.contains_key(key))
+                    || (is_traced
+                        && (self.keys.contains_key(key)
+                            || self.is_ordered() && !self.slots.is_empty()))
             }
-            Action::Publish { .. } | Action::Task(_) | Action::Wait(_) => {
-                self.runs_task || self.transactions > 0 || !self.keys.is_empty()
-            }
+            Action::Publish { .. } | Action::Task(_) | Action::Wait(_) => self.has_unfinished(),
         }
     }
 
@@ -251,7 +284,24 @@ impl Pipeline {
     fn start_single(&mut self, key: Key, command: Command, shape: ReplyShape) -> SlotState {
         let (read, size) = (command.is_read(), command.size());
         self.bytes += size;
-        let op = KeyOperation { key, shape, read, was_queued: false, may_group: true, size };
+        let op = KeyOperation {
+            key,
+            shape,
+            read,
+            was_queued: false,
+            may_group: true,
+            may_batch: true,
+            size,
+        };
+        let has_neighbors = self.expects_more || !self.slots.is_empty();
+        if has_neighbors && self.is_ordered() && !self.executor.router.tracker.keep.get() {
+            self.ordered.count += 1;
+            return SlotState::Ordered { command, op };
+        }
+        self.start_on_key(command, op)
+    }
+
+    fn start_on_key(&mut self, command: Command, op: KeyOperation) -> SlotState {
         match self.keys.entry(op.key.clone()) {
             Entry::Vacant(entry) => {
                 entry.insert(KeyAccess { running: 1, queued: 0 });
@@ -336,6 +386,9 @@ impl Pipeline {
             access.queued += unanswered;
         }
         self.end_running(key, *count);
+        if matches!(outcome, GroupOutcome::Unknown(_)) {
+            self.refuse_unstarted();
+        }
     }
 
     /// Passes finished replies to `reply` in order, each with its command's protocol, until `reply`
@@ -364,6 +417,9 @@ impl Pipeline {
                 if let Some(frame) = self.poll_slot(at, cx)
                     && let Some(slot) = self.slots.get_mut(at)
                 {
+                    if at == 0 {
+                        changed = Poll::Ready(());
+                    }
                     slot.state = SlotState::Done(frame);
                 }
             }
@@ -388,7 +444,13 @@ impl Pipeline {
                 self.poll_group(cx)?;
                 return self.poll_slot(at, cx);
             }
-            SlotState::Queued { .. } | SlotState::Transaction(_) => return None,
+            SlotState::Ordered { .. } if at == 0 => {
+                self.poll_ordered(cx)?;
+                return self.poll_slot(at, cx);
+            }
+            SlotState::Ordered { .. } | SlotState::Queued { .. } | SlotState::Transaction(_) => {
+                return None;
+            }
             SlotState::Publish(work, since, bytes) => {
                 let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
                 self.bytes -= *bytes;
@@ -435,6 +497,9 @@ impl Pipeline {
         if let Some(record) = self.slots.get_mut(at).and_then(|slot| slot.record.take()) {
             self.executor.shared.record_call(record, took, &frame);
         }
+        if ordered::is_unknown(&frame) {
+            self.refuse_unstarted();
+        }
         Some(frame)
     }
 
@@ -454,6 +519,7 @@ impl Pipeline {
         let (since, took) = (*since, since.elapsed());
         self.group = None;
         self.group_max = FIRST_GROUP_MAX.max(2 * replies.len());
+        let is_unknown = replies.iter().any(ordered::is_unknown);
         let mut replies = replies.into_iter();
         for slot in &mut self.slots {
             let SlotState::Transaction(command) = &slot.state else { continue };
@@ -468,6 +534,9 @@ impl Pipeline {
                 self.executor.shared.record_call(record, took, &frame);
             }
             slot.state = SlotState::Done(frame);
+        }
+        if is_unknown {
+            self.refuse_unstarted();
         }
         Some(())
     }

@@ -1,0 +1,73 @@
+//! Answers the [queries of scripts](simpledynamo_data::commands::node_queries) within an attempt.
+
+use super::{Transactions, driver::TxnDriver};
+use bytes::Bytes;
+use futures::{StreamExt, future::LocalBoxFuture, stream};
+use simpledynamo_data::frame::Frame;
+use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
+use std::sync::Arc;
+
+pub(super) type QueryHandler = Box<dyn Fn(Vec<Bytes>) -> LocalBoxFuture<'static, Frame>>;
+
+const QUERIES_IN_FLIGHT: usize = 64;
+
+/// The limits on the executions of one script, and on the memory of its queries and answers.
+const EXECUTIONS_MAX: usize = 1_024;
+const ANSWER_BYTES_MAX: usize = 16 << 20;
+const ANSWER_OVERHEAD: usize = 128;
+
+const TOO_MANY: &str = "ERR the script asks the node too much (1024 queries in sequence, or 16 MiB of answers), and had no effect";
+
+impl Transactions {
+    /// Sets the function that answers queries. Only the first call has an effect.
+    pub fn answer_queries_with(
+        &self,
+        handler: impl Fn(Vec<Bytes>) -> LocalBoxFuture<'static, Frame> + 'static,
+    ) {
+        self.0.query_handler.get_or_init(|| Box::new(handler));
+    }
+}
+
+impl TxnDriver {
+    /// Executes a transaction until it rests on no wrong guess of an answer. The transactions of a
+    /// batch were all received before its first query, so they share the answers.
+    pub(super) async fn compute_with_answers(&self, mut work: TxnWork) -> TxnOutput {
+        let mut executions = 0;
+        let mut bytes = 0;
+        work.answers = self.answers.take().unwrap_or(work.answers);
+        loop {
+            let mut output = self.compute_within_limits(work.clone()).await;
+            executions += 1;
+            let mut was_right = true;
+            if !output.queries.is_empty() {
+                let queries = stream::iter(std::mem::take(&mut output.queries));
+                let ask =
+                    async |(query, guess): (Vec<Bytes>, _)| (self.ask(&query).await, query, guess);
+                let mut answers = queries.map(&ask).buffered(QUERIES_IN_FLIGHT);
+                while let Some((answer, query, guess)) = answers.next().await {
+                    was_right &= guess.as_ref() == Some(&answer);
+                    bytes += ANSWER_OVERHEAD
+                        + answer.size()
+                        + query.iter().map(Bytes::len).sum::<usize>();
+                    if bytes > ANSWER_BYTES_MAX || executions > EXECUTIONS_MAX {
+                        return output.refused(TOO_MANY.into());
+                    }
+                    Arc::make_mut(&mut work.answers).insert(query, answer);
+                }
+            }
+            if was_right {
+                let is_small =
+                    bytes <= ANSWER_BYTES_MAX / simpledynamo_protocol::transaction::BATCH_MAX;
+                self.answers.set(is_small.then_some(work.answers));
+                return output;
+            }
+        }
+    }
+
+    async fn ask(&self, query: &[Bytes]) -> Frame {
+        match self.shared.query_handler.get() {
+            Some(handler) => handler(query.to_vec()).await,
+            None => Frame::error("ERR only the script of a Redis client can ask the node"),
+        }
+    }
+}

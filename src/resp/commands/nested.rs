@@ -1,0 +1,118 @@
+//! Server commands inside transactions and scripts. Their permissions are checked already.
+
+use super::info;
+use crate::resp::state::{Action, Call, Session, Shared, Spec, spec::Handler};
+use bytes::Bytes;
+use futures::FutureExt;
+use simpledynamo_actors::messages::errors;
+use simpledynamo_data::{
+    common::args::{self, Failure},
+    dispatch::table,
+    frame::Frame,
+};
+use std::rc::Rc;
+
+/// The commands of a transaction that run after its commit.
+pub(super) struct ServerCommands {
+    session: Session,
+    steps: Vec<Step>,
+}
+
+enum Step {
+    /// A command, and the index of its reply.
+    Run(Vec<Bytes>, usize),
+    /// The script of an `EVAL`, which `SCRIPT EXISTS` finds from then on.
+    Cache(Bytes),
+}
+
+impl ServerCommands {
+    /// Replaces each server command by a `PING`. Returns `None` if there is none.
+    pub(super) fn extract(
+        session: &Session,
+        specs: &[&Spec],
+        commands: &mut [Vec<Bytes>],
+    ) -> Option<ServerCommands> {
+        let mut steps = Vec::new();
+        for (at, (args, spec)) in commands.iter_mut().zip(specs).enumerate() {
+            match args.first().and_then(|name| table::find(name)) {
+                None => steps.push(Step::Run(std::mem::replace(args, vec!["PING".into()]), at)),
+                // The text precedes the number of keys.
+                Some(data) if matches!(spec.name, "eval" | "eval_ro") && data.counted > 0 => {
+                    steps.extend(args.get(data.counted - 1).cloned().map(Step::Cache));
+                }
+                Some(_) => {}
+            }
+        }
+        let has_any = steps.iter().any(|step| matches!(step, Step::Run(..)));
+        has_any.then(|| ServerCommands { session: session.clone(), steps })
+    }
+
+    /// Runs the commands if `reply` shows a commit, and fills in their replies.
+    pub(super) async fn run(mut self, shared: &Rc<Shared>, reply: Frame) -> Frame {
+        let Some(mut replies) = reply.clone().into_parts() else { return reply };
+        let max = shared.settings.limits.client_output_bytes;
+        let mut bytes = 0;
+        for step in self.steps {
+            let (args, at) = match step {
+                Step::Run(args, at) => (args, at),
+                Step::Cache(text) => {
+                    shared.scripts.cache_eval(&text);
+                    continue;
+                }
+            };
+            let Some(reply) = replies.get_mut(at) else { break };
+            *reply = if bytes > max {
+                crate::resp::execute::too_long(max, "split the transaction")
+            } else {
+                run(shared, &mut self.session, &args).await.unwrap_or_else(Frame::Error)
+            };
+            bytes += reply.size();
+        }
+        // The connection adopts this copy.
+        shared.clients.borrow_mut().entry(self.session.id).and_modify(|it| *it = self.session);
+        Frame::Array(replies)
+    }
+}
+
+async fn run(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> Result<Frame, Failure> {
+    const UNSUPPORTED: &str = "ERR this command is not supported inside a transaction or a script";
+    let spec = shared.table.look_up(args.first().ok_or(args::SYNTAX)?, args)?;
+    let Handler::Function(handler) = spec.run else { return Err(UNSUPPORTED.into()) };
+    if !spec.takes(args.len()) {
+        return Err(args::wrong_arguments(spec.name));
+    }
+    match handler(&mut Call { shared, session, spec, args })? {
+        Action::Reply(reply) => Ok(reply),
+        Action::Task(work) => Ok(work.await),
+        Action::Close(reply) => {
+            session.activity.is_killed.set(true);
+            Ok(reply)
+        }
+        _ => Err(UNSUPPORTED.into()),
+    }
+}
+
+/// Lets this server answer the queries of its clients' scripts.
+pub(crate) fn answer_scripts(shared: &Rc<Shared>) {
+    let weak = Rc::downgrade(shared);
+    shared.transactions.answer_queries_with(move |query| {
+        let shared = weak.upgrade().ok_or(errors::STOPPING);
+        async move { answer(&shared?, &query).await }
+            .map(|it| it.unwrap_or_else(Frame::Error))
+            .boxed_local()
+    });
+}
+
+async fn answer(shared: &Rc<Shared>, query: &[Bytes]) -> Result<Frame, Failure> {
+    match query {
+        [name, channel] if name == "publish" || name == "spublish" => {
+            let count = shared.publish_and_count(name == "spublish", channel[..].into(), None);
+            Ok(Frame::count(count.await))
+        }
+        [name, _] if args::is(name, "MEMORY") => info::memory_stats(shared).await,
+        _ => {
+            run(shared, &mut Session::internal(shared, shared.settings.users.default_user()), query)
+                .await
+        }
+    }
+}
