@@ -69,6 +69,9 @@ async fn fill_redis(address: SocketAddr, left: Left, dataset: Rc<Dataset>) -> io
     let (mut reader, mut writer) = redis::open(address).await?.into_split();
     let mut attempts = 0;
     let (mut out, mut bytes) = (BytesMut::new(), BytesMut::new());
+    // Other servers reply with an error.
+    writer.write_all(b"DYNAMO PIPELINE CONCURRENT\r\n").await?;
+    while reader.read_u8().await? != b'\n' {}
     loop {
         let Some(keys) = left.borrow_mut().pop() else { return Ok(()) };
         let mut missing = keys.end - keys.start;

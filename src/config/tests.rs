@@ -357,9 +357,9 @@ fn limits_fit_together() {
         "cluster.toml:2:13: key_bytes = \"65KiB\" is out of range: write \"1B\" to \"64KiB\""
     );
     assert_eq!(
-        head("[limits]\nvalue_bytes = \"2MiB\""),
-        "cluster.toml:2:15: frame_bytes = \"2MiB\" cannot carry a record with the largest value \
-         and key: write at least \"3MiB\" (value_bytes + key_bytes + 896KiB of results + 64KiB \
+        head("[limits]\nframe_bytes = \"1MiB\""),
+        "cluster.toml:2:15: frame_bytes = \"1MiB\" cannot carry a record with the largest value \
+         and key: write at least \"2MiB\" (value_bytes up to 1MiB + key_bytes + 896KiB of results + 64KiB \
          for the rest), or lower value_bytes"
     );
     assert_eq!(
@@ -368,7 +368,7 @@ fn limits_fit_together() {
     );
     assert_eq!(
         head("[limits]\nclient_output_bytes = \"1MiB\""),
-        "cluster.toml:2:23: client_output_bytes = \"1MiB\" must hold two of the largest values: \
+        "cluster.toml:2:23: client_output_bytes = \"1MiB\" must hold the values of two records: \
          write at least \"2MiB\""
     );
     for count in ["requests", "clients", "coordinators"] {
@@ -380,6 +380,9 @@ fn limits_fit_together() {
     let more = "[limits]\nvalue_bytes = \"2MiB\"\nframe_bytes = \"3MiB\"\nrequests = 7";
     let limits = parse(&three_nodes(more)).unwrap().limits;
     assert_eq!((limits.value_bytes, limits.frame_bytes, limits.requests), (2 << 20, 3 << 20, 7));
+    assert_eq!(limits.inline_bytes(), 2 << 20);
+    let unset = parse(&three_nodes("")).unwrap().limits;
+    assert_eq!((unset.value_bytes, unset.inline_bytes()), (64 << 20, 1 << 20));
 }
 
 #[test]

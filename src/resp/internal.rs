@@ -43,7 +43,7 @@ async fn execute(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> 
         Action::Reply(frame) | Action::Close(frame) => frame,
         Action::Task(work) | Action::Wait(work) => work.await,
         Action::Publish { start, .. } => start().await,
-        Action::Single { key, command, shape } => {
+        Action::Single { key, command, shape, .. } => {
             let router = RouterClient::new(shared, Rc::clone(&session.tracker));
             let database = session.activity.database.get();
             let executor = Executor { shared: Rc::clone(shared), router, database };

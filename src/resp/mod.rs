@@ -93,7 +93,7 @@ pub async fn serve(
 
 /// Starts the tasks that commands depend on. They run until the result is dropped.
 async fn start_services(shared: &Rc<Shared>) -> JoinSet<()> {
-    commands::nested::answer_scripts(shared);
+    shared.transactions.set_front_end(commands::nested::RespFrontEnd(Rc::downgrade(shared)));
     renewal::load_local(shared).await;
     let mut tasks = JoinSet::new();
     spawn(&mut tasks, shared, renewal::run);

@@ -172,6 +172,7 @@ fn torture(replication: &str, placement: &str, workers: &str) {
         "clients that vanished in BLPOP",
         "hostile scripts rejected",
         "large lists renamed",
+        "rounds of pipelines checked",
     ] {
         assert!(out.contains(event), "no {event}:\n{out}");
     }

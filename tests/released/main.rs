@@ -15,6 +15,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 mod catalog;
+mod chunks;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;

@@ -132,9 +132,12 @@ pub fn pages(bytes: &[u8]) {
     // At this time, some fields of a hash from `execute` have expired.
     let context =
         Context { paging: Some(&Paging::TINY), ..Context::new(1_000_015, VALUE_BYTES_MAX) };
-    for (kind, lines) in PAGE_COMMANDS {
+    let string = (None, "getrange k 5 900|setbit k 77 1|append k a|bitpos k 1 0 99");
+    for (kind, lines) in
+        PAGE_COMMANDS.map(|(kind, lines)| (Some(kind), lines)).into_iter().chain([string])
+    {
         let mut exec = Execution::new(context, 7).with_pages(source.clone());
-        let datum = Datum::Paged { kind: Some(kind), root: Arc::clone(&root), expires_at: None };
+        let datum = Datum::Paged { kind, root: Arc::clone(&root), expires_at: None };
         exec.load("k".into(), Some(datum), 1);
         for line in lines.split('|') {
             let _ = exec.execute(&line.split(' ').map(Bytes::from).collect::<Vec<_>>());

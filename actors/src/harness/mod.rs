@@ -58,6 +58,8 @@ mod node;
 mod node_faults;
 mod pages;
 mod panics;
+#[doc(hidden)]
+pub mod pipelines;
 mod placement;
 mod ring_changes;
 mod rng;

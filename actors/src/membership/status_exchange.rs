@@ -8,6 +8,7 @@ use crate::{
     settings::Settings,
 };
 use actix::{Context, Handler};
+use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     message::{
         RpcId,
@@ -23,11 +24,21 @@ pub struct StatusExchange {
     rpc: RpcId,
     peers: PeerStatuses,
     own: NodeLimits,
+    inline_bytes: u64,
     /// Rate limit, so that drifting clocks cannot fill the log.
     differences: LogLimiter,
 }
 
 impl StatusExchange {
+    /// The limits in force. Beside an older node, a value must fit into a record.
+    fn limits(&self) -> NodeLimits {
+        let has_older = self.peers.has_older(DataFormat::Chunks);
+        NodeLimits {
+            value_bytes: if has_older { self.inline_bytes } else { self.own.value_bytes },
+            ..self.own
+        }
+    }
+
     /// `rpc` is the id of the polls. The answers are stored in `peers`.
     #[must_use]
     pub fn new(
@@ -44,7 +55,14 @@ impl StatusExchange {
             tombstone_grace: u64::try_from(grace).unwrap_or(u64::MAX),
         };
         let lines = u32::try_from(2 * settings.peers.len()).unwrap_or(u32::MAX);
-        StatusExchange { clock, rpc, peers, own, differences: LogLimiter::of(lines) }
+        StatusExchange {
+            inline_bytes: settings.limits.inline_bytes() as u64,
+            clock,
+            rpc,
+            peers,
+            own,
+            differences: LogLimiter::of(lines),
+        }
     }
 
     pub(super) fn peers(&self) -> &PeerStatuses {
@@ -67,7 +85,7 @@ impl StatusExchange {
         }
         let trip = (condition.rpc.n, self.clock.steady());
         let clock = ClockOffset::measure(trip, self.clock.now().wall, condition.wall);
-        let mismatches = self.peers.note(from, condition, clock, self.own);
+        let mismatches = self.peers.note(from, condition, clock, self.limits());
         mismatches.iter().for_each(|what| self.differences.warn(|| what.to_owned()));
     }
 }
@@ -128,7 +146,8 @@ impl Membership {
 
     pub(super) fn send_status(&self, to: NodeId, poll: AskCondition) {
         let (store, incarnation) = (self.own.store, self.own.incarnation);
-        let StatusExchange { clock, own, .. } = &self.exchange;
+        let clock = &self.exchange.clock;
+        let own = self.exchange.limits();
         let disk = self.deps.space.measure();
         let condition = Condition {
             rpc: poll.rpc,

@@ -67,6 +67,11 @@ impl TxnDriver {
         // own thread and time limit, so the blocking thread only waits for it.
         let is_entity = work.request.is_for_entity();
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };
+        if let Some(front_end) = self.shared.front_end.get()
+            && work.roots().next().is_some()
+        {
+            front_end.reply_space().await;
+        }
         let (began, deps) = (Instant::now(), self.shared.deps.pages.clone());
         let alone = tokio::task::spawn_blocking(move || match deps {
             Some(deps) => pages::compute_blocking(deps, &work, steps),

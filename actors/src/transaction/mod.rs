@@ -29,7 +29,9 @@ use cleanup::CLEANUP_BATCH_DELAY;
 use compute::LONG_SCRIPTS_MAX;
 use contention::{CONTENDED_FOR, RecentKeys};
 use driver::NARROW_WINDOW;
+use futures::future::LocalBoxFuture;
 use queue::{TxnGroup, TxnQueue};
+use simpledynamo_data::frame::Frame;
 use simpledynamo_data::{
     common::{args::Failure, splitmix},
     operation::{Context, KeySummary},
@@ -95,7 +97,8 @@ struct TransactionsInner {
     declared: RefCell<RecentKeys>,
     /// The keys whose pipelined commands run one at a time.
     unbatched: RefCell<RecentKeys>,
-    query_handler: std::cell::OnceCell<node_queries::QueryHandler>,
+    last_commit: Cell<Option<tokio::time::Instant>>,
+    front_end: std::cell::OnceCell<Box<dyn FrontEnd>>,
     /// Limits the requests in flight, so that large batches wait instead of overloading the router.
     requests: Semaphore,
     long_scripts: Semaphore,
@@ -105,6 +108,15 @@ struct TransactionsInner {
     markers: RefCell<Vec<(Key, TxnId)>>,
     /// The attempts that are being recovered. The recoveries of one attempt take turns.
     recoveries: RefCell<BTreeMap<TxnId, Rc<Mutex<()>>>>,
+}
+
+/// The server of the clients whose transactions these are.
+pub trait FrontEnd {
+    /// Answers a query of a script.
+    fn answer(&self, query: Vec<Bytes>) -> LocalBoxFuture<'static, Frame>;
+
+    /// Waits until there is memory for another large reply.
+    fn reply_space(&self) -> LocalBoxFuture<'static, ()>;
 }
 
 /// A command that must take effect atomically.
@@ -176,12 +188,18 @@ impl Transactions {
             contended: RefCell::new(RecentKeys::new(CONTENDED_FOR)),
             declared: RefCell::new(RecentKeys::new(CLEANUP_BATCH_DELAY)),
             unbatched: RefCell::new(RecentKeys::new(pipeline::UNBATCHED_FOR)),
-            query_handler: Default::default(),
+            last_commit: Cell::default(),
+            front_end: Default::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),
             markers: RefCell::default(),
             recoveries: RefCell::default(),
         }))
+    }
+
+    /// Only the first call has an effect.
+    pub fn set_front_end(&self, front_end: impl FrontEnd + 'static) {
+        self.0.front_end.get_or_init(|| Box::new(front_end));
     }
 
     /// Executes a command atomically. `on_applied` is called with the changed keys once they have

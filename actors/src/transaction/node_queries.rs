@@ -7,8 +7,6 @@ use simpledynamo_data::frame::Frame;
 use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::sync::Arc;
 
-pub(super) type QueryHandler = Box<dyn Fn(Vec<Bytes>) -> LocalBoxFuture<'static, Frame>>;
-
 const QUERIES_IN_FLIGHT: usize = 64;
 
 /// The limits on the executions of one script, and on the memory of its queries and answers.
@@ -17,16 +15,6 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 const ANSWER_OVERHEAD: usize = 128;
 
 const TOO_MANY: &str = "ERR the script asks the node too much (1024 queries in sequence, or 16 MiB of answers), and had no effect";
-
-impl Transactions {
-    /// Sets the function that answers queries. Only the first call has an effect.
-    pub fn answer_queries_with(
-        &self,
-        handler: impl Fn(Vec<Bytes>) -> LocalBoxFuture<'static, Frame> + 'static,
-    ) {
-        self.0.query_handler.get_or_init(|| Box::new(handler));
-    }
-}
 
 impl TxnDriver {
     /// Executes a transaction until it rests on no wrong guess of an answer. The transactions of a
@@ -65,8 +53,8 @@ impl TxnDriver {
     }
 
     async fn ask(&self, query: &[Bytes]) -> Frame {
-        match self.shared.query_handler.get() {
-            Some(handler) => handler(query.to_vec()).await,
+        match self.shared.front_end.get() {
+            Some(front_end) => front_end.answer(query.to_vec()).await,
             None => Frame::error("ERR only the script of a Redis client can ask the node"),
         }
     }

@@ -15,6 +15,10 @@ use tokio::{sync::oneshot, time::Instant};
 /// A key stays out of batches for this long after a conflict.
 pub(super) const UNBATCHED_FOR: Duration = Duration::from_millis(500);
 
+/// `SET`s vote without a read only this soon after a batch has committed. A vote at a primary key
+/// without a quorum would leave the other keys locked, and a read finds such a key first.
+const BLIND_FOR: Duration = Duration::from_millis(20);
+
 pub(super) struct PipelinedGroup {
     /// Readers do not conflict, so their keys do not enter the queue.
     pub(super) is_read_only: bool,
@@ -51,10 +55,13 @@ impl Transactions {
         &self,
         commands: impl Iterator<Item = (&'a Key, &'a Command)>,
         context: Context,
+        has_all_peers: bool,
         unlocked: oneshot::Sender<()>,
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> futures::future::LocalBoxFuture<'static, TxnResults> {
         let context = self.0.with_paging(context);
+        let may_be_blind =
+            has_all_peers && self.0.last_commit.get().is_some_and(|at| at.elapsed() < BLIND_FOR);
         let mut is_read_only = true;
         let request = |(key, command): (&Key, &Command)| {
             is_read_only &= command.is_read();
@@ -64,7 +71,7 @@ impl Transactions {
                     condition: Condition::Always,
                     expiry: Expiry::Clear,
                     get: false,
-                } => TxnBody::SetAll(vec![value.clone()]),
+                } if may_be_blind => TxnBody::SetAll(vec![value.clone()]),
                 Command::Call(call) => TxnBody::Args(call.args().unwrap_or_default()),
                 _ => TxnBody::Operation(key.clone(), command.clone()),
             };

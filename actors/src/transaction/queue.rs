@@ -169,6 +169,7 @@ impl TransactionsInner {
         }
 
         if let Some(committed) = &mut committed {
+            self.last_commit.set(Some(Instant::now()));
             self.expedite_hot_keys(committed, &requests);
         }
         drop(requests);

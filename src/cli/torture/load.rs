@@ -136,6 +136,42 @@ impl LoadClient {
         Operation { client: self.asker.id, key, command, call, returned, outcome }
     }
 
+    /// Sends commands in one pipeline. Only the first error is counted, because it may cause others.
+    pub(super) async fn pipeline(&mut self, commands: Vec<(Key, Command)>) -> Vec<Operation> {
+        let start = (self.shared.faults.borrow().mark(), Instant::now());
+        let call = self.shared.now();
+        let limit = self.reply_timeout() + FAULT_DURATION.end;
+        let Some(connection) = &mut self.connection else { return Vec::new() };
+        let all: Vec<_> =
+            commands.iter().flat_map(|(key, command)| to_args(key, command)).collect();
+        let all = all.iter().map(|args| Vec::from_iter(args.iter().map(Vec::as_slice)));
+        let mut failure = connection.send_all(all, limit).await.err();
+        let mut operations = Vec::new();
+        let mut first_error = None;
+        for (key, command) in commands {
+            let answer = match failure.take() {
+                Some(error) => Err(error),
+                None => connection.read_reply(limit).await,
+            };
+            failure = answer.as_ref().err().map(|error| error.kind().into());
+            let (outcome, error) = classify(answer);
+            first_error = first_error.or(error.map(|error| (outcome.clone(), error)));
+            let returned = Some(self.shared.now());
+            operations.push(Operation {
+                client: self.asker.id,
+                key,
+                command,
+                call,
+                returned,
+                outcome,
+            });
+        }
+        if let Some((outcome, error)) = first_error {
+            self.handle_error(&outcome, Some(error), true, start);
+        }
+        operations
+    }
+
     fn reply_timeout(&self) -> Duration {
         self.shared.cluster.deadline + TIMEOUT_MARGIN
     }

@@ -18,6 +18,7 @@ mod faults;
 mod full_disk;
 mod large;
 mod load;
+mod pipelines;
 mod ring_changes;
 mod scripts;
 mod slices;
@@ -375,6 +376,7 @@ async fn session(
     let client =
         |number| LoadClient::new(shared.clients + 1 + bank::CLIENTS + number, shared.clone());
     others.push(spawn_local(drafts::run(client(3))));
+    others.push(spawn_local(pipelines::run([4, 5, 6].map(client))));
     if shared.kinds.contains(&FaultKind::Vanish) {
         others.push(spawn_local(waiters::run(client(0), client(1))));
     }

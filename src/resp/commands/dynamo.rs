@@ -238,7 +238,7 @@ struct MapReply {
 
 impl MapReply {
     fn new(shared: &Shared) -> MapReply {
-        MapReply { pairs: Vec::new(), bytes: 0, max: shared.settings.limits.client_output_bytes }
+        MapReply { pairs: Vec::new(), bytes: 0, max: shared.settings.limits.reply_bytes() }
     }
 
     fn push(&mut self, name: &[u8], value: Frame, length: usize) -> Result<(), Failure> {
@@ -257,8 +257,14 @@ impl MapReply {
 
 /// The stored value, or a description of a paged collection. `None` for a tombstone.
 fn shown_value(datum: &Datum) -> Option<Value> {
-    let Some(root) = datum.root() else { return datum.value().cloned() };
-    Some(format!("(a paged {} of {} bytes)", datum.kind_name(), root.bytes()).as_str().into())
+    if datum.root().is_none() {
+        return datum.value().cloned();
+    }
+    Some(
+        format!("(a paged {} of {} bytes)", datum.kind_name(), datum.logical_bytes())
+            .as_str()
+            .into(),
+    )
 }
 
 async fn all_local(shared: &Shared, database: Database) -> Result<Frame, Failure> {

@@ -4,7 +4,9 @@ use super::info;
 use crate::resp::state::{Action, Call, Session, Shared, Spec, spec::Handler};
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use simpledynamo_actors::messages::errors;
+use simpledynamo_actors::transaction::FrontEnd;
 use simpledynamo_data::{
     common::args::{self, Failure},
     dispatch::table,
@@ -92,15 +94,24 @@ async fn run(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> Resu
     }
 }
 
-/// Lets this server answer the queries of its clients' scripts.
-pub(crate) fn answer_scripts(shared: &Rc<Shared>) {
-    let weak = Rc::downgrade(shared);
-    shared.transactions.answer_queries_with(move |query| {
-        let shared = weak.upgrade().ok_or(errors::STOPPING);
-        async move { answer(&shared?, &query).await }
-            .map(|it| it.unwrap_or_else(Frame::Error))
-            .boxed_local()
-    });
+/// The server, as its transactions see it.
+pub(crate) struct RespFrontEnd(pub(crate) std::rc::Weak<Shared>);
+
+impl FrontEnd for RespFrontEnd {
+    fn answer(&self, query: Vec<Bytes>) -> LocalBoxFuture<'static, Frame> {
+        let shared = self.0.upgrade().ok_or(errors::STOPPING);
+        let answer = async move { answer(&shared?, &query).await };
+        answer.map(|it| it.unwrap_or_else(Frame::Error)).boxed_local()
+    }
+
+    fn reply_space(&self) -> LocalBoxFuture<'static, ()> {
+        let shared = self.0.upgrade();
+        Box::pin(async move {
+            if let Some(shared) = shared {
+                shared.output_budget.space_for_large_reply().await;
+            }
+        })
+    }
 }
 
 async fn answer(shared: &Rc<Shared>, query: &[Bytes]) -> Result<Frame, Failure> {
@@ -108,6 +119,10 @@ async fn answer(shared: &Rc<Shared>, query: &[Bytes]) -> Result<Frame, Failure> 
         [name, channel] if name == "publish" || name == "spublish" => {
             let count = shared.publish_and_count(name == "spublish", channel[..].into(), None);
             Ok(Frame::count(count.await))
+        }
+        // The execution may be discarded, so a query must have no effect.
+        [_, verb, ..] if args::is(verb, "RESET") => {
+            Err("ERR This Redis command is not allowed from script".into())
         }
         [name, _] if args::is(name, "MEMORY") => info::memory_stats(shared).await,
         _ => {

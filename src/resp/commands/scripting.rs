@@ -87,6 +87,8 @@ pub(super) fn queued(call: &Call<'_>) -> Vec<Bytes> {
             return resolve(call)
                 .map_or_else(|text| refused_in_exec(text.into()), |(args, _)| args);
         }
+        // A failed transaction may be above its limit on memory.
+        _ if call.session.transaction.failed.get() => {}
         ("eval" | "eval_ro", [_, text, ..]) | ("script|load", [_, _, text]) => {
             scripts.borrow_mut().added.insert(script::name_of(text), text.clone());
         }

@@ -224,7 +224,7 @@ fn cacheable_keys(spec: &'static Spec, args: &[Bytes]) -> impl Iterator<Item = B
     let reads = spec.has("readonly") || spec.group == "scripting";
     let keys = if reads { acl::touched(spec, args).keys } else { Vec::new() };
     // The command fails on any other name.
-    let is_key = |name: &Bytes| (1..=KEY_BYTES_MAX).contains(&name.len());
+    let is_key = |name: &Bytes| name.len() <= KEY_BYTES_MAX;
     keys.into_iter().map(|(name, _)| name).filter(is_key)
 }
 

@@ -11,6 +11,7 @@
 use super::nested::ServerCommands;
 use super::{Action, Call, Executor, Failure, Frame, Spec, args, owned, pubsub, scripting, spec};
 use crate::resp::execute::Location;
+use crate::resp::state::large_arguments::ArgumentMemory;
 use crate::resp::{
     execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
     state::{
@@ -94,18 +95,24 @@ pub(crate) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
         return Err("ERR Command not allowed inside a transaction".into());
     }
     if call.spec.name.starts_with("dynamo|")
-        || matches!(call.spec.name, "monitor" | "client|reply" | "swapdb")
+        || matches!(call.spec.name, "auth" | "hello" | "monitor" | "client|reply" | "swapdb")
     {
         let name = call.spec.name;
         return Err(format!("ERR '{name}' is not supported inside a transaction").into());
     }
     let (before, frame) = (transaction.bytes.get(), call.shared.settings.limits.frame_bytes);
     let overhead = if before > frame { size_of::<Bytes>() * args.len() } else { 0 };
-    let bytes = before + args.iter().map(Bytes::len).sum::<usize>() + overhead;
-    let max = frame.saturating_mul(QUEUED_FRAMES_MAX).max(call.shared.large_arguments.bytes_max);
+    let ArgumentMemory { threshold, bytes_max, .. } = call.shared.large_arguments;
+    let large: usize = args.iter().map(Bytes::len).filter(|length| *length > threshold).sum();
+    transaction.large_bytes.update(|sum| sum + large);
+    if transaction.large_bytes.get() > bytes_max.max(frame.saturating_mul(QUEUED_FRAMES_MAX)) {
+        return Err(format!("ERR the large values of the transaction exceed {bytes_max} bytes (twice limits.value_bytes)").into());
+    }
+    let bytes = before + args.iter().map(Bytes::len).sum::<usize>() - large + overhead;
+    let max = frame.saturating_mul(QUEUED_FRAMES_MAX);
     if bytes > max {
         return Err(format!(
-            "ERR the commands of the transaction exceed {max} bytes ({QUEUED_FRAMES_MAX} times limits.frame_bytes, or twice limits.value_bytes)"
+            "ERR the commands of the transaction exceed {max} bytes ({QUEUED_FRAMES_MAX} times limits.frame_bytes)"
         )
         .into());
     }
@@ -132,9 +139,8 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     let mut commands = acl::recheck_at_exec(call, queued);
     let (failed, watched) = (transaction.failed.get(), transaction.watched.take());
     let scripts = transaction.scripts.take().added;
+    let is_large = transaction.large_bytes.get() > 0;
     transaction.clear();
-    let is_large =
-        commands.iter().flatten().any(|it| it.len() > call.shared.large_arguments.threshold);
     let server_commands = ServerCommands::extract(call.session, &specs, &mut commands);
     if !failed && server_commands.is_none() {
         for text in scripts.values() {

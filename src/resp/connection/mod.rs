@@ -228,8 +228,8 @@ impl<S: ClientTransport> Client<S> {
         let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
         let messages_wait = self.messages_wait;
-        let has_large_input = self.parser.has_large_argument()
-            && (awaits_memory || self.needs_input)
+        let has_large_input = (awaits_memory
+            || (self.large_input.holds_memory() && self.needs_input))
             && !self.closing;
         let Client { shared, socket, pipeline, output, session, gate, parser, large_input, .. } =
             self;
@@ -271,9 +271,9 @@ impl<S: ClientTransport> Client<S> {
                 ready?;
                 self.read()?;
             }
-            is_alive = large_input.admit(shared, parser), if has_large_input => {
+            is_alive = large_input.admit(shared, parser, self.positions.received), if has_large_input => {
                 if !is_alive {
-                    self.close("ERR not applied: the rest of a large value did not arrive".into());
+                    self.close("ERR not applied: a large command arrives too slowly".into());
                 }
             }
         }
@@ -560,7 +560,8 @@ impl<S: ClientTransport> Client<S> {
         self.closing = true;
         self.closed_by_server = true;
         self.postponed = None;
-        // Frees the memory that a partial command has reserved or waits for.
+        // Frees the memory that an unfinished command has reserved or waits for.
+        self.session.transaction.clear();
         (self.parser, self.large_input) = (Parser::new(self.request_limits), Default::default());
         self.gate.discard_deferred();
     }

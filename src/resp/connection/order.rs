@@ -3,6 +3,7 @@
 use super::{
     Client, output::Output, parser::Request, pipeline::BEHIND_UNKNOWN, socket::ClientTransport,
 };
+use crate::resp::commands::catalog::admission::changes_catalog;
 use crate::resp::{
     commands::transactions,
     state::{Action, session::PipelineMode},
@@ -74,8 +75,10 @@ impl<S: ClientTransport> Client<S> {
             return None;
         }
         let spec = self.shared.table.look_up(args.first()?, args).ok()?;
-        let is_refused =
-            !spec.has("loading") || matches!(spec.name, "exec" | "publish" | "spublish");
+        let is_refused = match spec.name {
+            "exec" | "publish" | "spublish" => true,
+            _ => spec.group != "connection" && (!spec.has("loading") || changes_catalog(spec)),
+        };
         let error = || transactions::refused(&self.session, spec, args, BEHIND_UNKNOWN);
         is_refused.then(|| Action::Reply(Frame::Error(error())))
     }
@@ -132,10 +135,13 @@ impl<S: ClientTransport> Client<S> {
                 self.pipeline.cancel_blocking();
                 self.closing = true;
             }
-            if self.pipeline.is_empty() {
+            if !self.pipeline.is_empty() {
+                poll_fn(|cx| self.pipeline.progress(cx, |_, _| true)).await;
+            } else if self.gate.has_deferred() && !self.closing {
+                self.gate.progressed(&self.shared).await;
+            } else {
                 break;
             }
-            poll_fn(|cx| self.pipeline.progress(cx, |_, _| true)).await;
             tokio::task::yield_now().await;
         }
         self.closing = true;

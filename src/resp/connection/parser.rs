@@ -149,11 +149,6 @@ impl Parser {
         if let ParserState::Unadmitted { length, .. } = self.state { Some(length) } else { None }
     }
 
-    /// Whether the partial request has reserved memory.
-    pub(super) fn has_large_argument(&self) -> bool {
-        self.large_bytes > 0
-    }
-
     /// Lets the parser read the waiting argument. After an error, it skips the command instead.
     pub(super) fn admit(&mut self, reservation: Result<Option<Arc<MemoryReservation>>, &str>) {
         let ParserState::Unadmitted { left, length } = self.state else { return };

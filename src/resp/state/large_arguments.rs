@@ -4,6 +4,7 @@
 //! for others that wait for it, so one command or transaction at a time may overdraw the limit.
 
 use simpledynamo_actors::settings::{KEY_BYTES_MAX, Limits};
+use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -14,6 +15,8 @@ pub(crate) struct ArgumentMemory {
     pub(crate) bytes_max: usize,
     bytes: Arc<Semaphore>,
     overdraft: Arc<Semaphore>,
+    /// Each waiting connection has a clone.
+    waiters: Rc<()>,
 }
 
 #[derive(Debug)]
@@ -30,11 +33,17 @@ impl ArgumentMemory {
             bytes_max,
             bytes: Arc::new(Semaphore::new(bytes_max)),
             overdraft: Arc::new(Semaphore::new(1)),
+            waiters: Rc::default(),
         }
+    }
+
+    pub(crate) fn has_waiters(&self) -> bool {
+        Rc::strong_count(&self.waiters) > 1
     }
 
     /// Waits for memory, in order of arrival.
     pub(crate) async fn reserve(&self, bytes: usize) -> Option<Arc<MemoryReservation>> {
+        let _waiter = Rc::clone(&self.waiters);
         let bytes = u32::try_from(bytes).ok()?;
         let (permit, is_overdraft) = tokio::select! {
             biased;

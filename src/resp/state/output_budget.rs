@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use tokio::sync::Notify;
+use tokio::time::{Duration, Instant, sleep};
 
 /// The soft limit of all outputs, in multiples of `Limits::client_output_bytes`.
 pub(crate) const SOFT_LIMIT: usize = 8;
@@ -36,6 +37,26 @@ impl OutputBudget {
         self.used.set(self.used.get() - bytes);
         if !was_free && self.is_free() {
             self.freed.notify_waiters();
+        }
+    }
+
+    /// Waits until half of the soft limit is free, as long as clients keep reading. Those that do not
+    /// are disconnected at the hard limit.
+    pub(crate) async fn space_for_large_reply(&self) {
+        const POLL: Duration = Duration::from_millis(10);
+        const STALL_MAX: Duration = Duration::from_secs(2);
+        const PROGRESS_BYTES: usize = 1024 * 1024;
+        const WAIT_MAX: Duration = Duration::from_secs(10);
+        let began = Instant::now();
+        let mut progress = (Instant::now(), self.used.get());
+        while self.used.get() >= self.connection_max.saturating_mul(SOFT_LIMIT / 2)
+            && progress.0.elapsed() < STALL_MAX
+            && began.elapsed() < WAIT_MAX
+        {
+            sleep(POLL).await;
+            if self.used.get().abs_diff(progress.1) >= PROGRESS_BYTES {
+                progress = (Instant::now(), self.used.get());
+            }
         }
     }
 

@@ -22,6 +22,8 @@ pub(crate) struct QueuedCommand {
 pub(crate) struct Transaction {
     pub(crate) commands: RefCell<Vec<QueuedCommand>>,
     pub(crate) bytes: Cell<usize>,
+    /// The large arguments, which `bytes` leaves out.
+    pub(crate) large_bytes: Cell<usize>,
     pub(crate) scripts: RefCell<QueuedScripts>,
     /// Whether a command was refused inside `MULTI`.
     pub(crate) failed: Cell<bool>,
@@ -71,6 +73,7 @@ impl Transaction {
     pub(crate) fn clear(&self) {
         self.commands.take();
         self.bytes.set(0);
+        self.large_bytes.set(0);
         self.scripts.take();
         self.failed.set(false);
         self.watched.take();

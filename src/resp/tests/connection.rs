@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt;
 #[actix::test]
 async fn replies_keep_their_order_whichever_command_finishes_first() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     client.expect("MSET a 1 b 2 c 3", "+OK\r\n").await;
     server.state.borrow_mut().hold = true;
     client.send("GET a\r\nPING\r\nGET b\r\nECHO x\r\nGET c\r\n").await;
@@ -27,7 +27,7 @@ async fn replies_keep_their_order_whichever_command_finishes_first() {
 #[actix::test]
 async fn commands_on_one_key_take_effect_in_order() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     server.state.borrow_mut().hold = true;
     client.send("GET b\r\nGET a\r\nGET a\r\nSET a 1\r\nGET a\r\nGET c\r\n").await;
     let waiting = |count: usize| {
@@ -69,7 +69,7 @@ async fn a_multi_key_command_waits_for_earlier_commands() {
 #[actix::test]
 async fn a_deep_pipeline_has_a_limited_number_in_flight() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     server.state.borrow_mut().hold = true;
     let lines: String = (0..1_000).map(|i| format!("SET k{i} {i}\r\n")).collect();
     client.send(lines).await;
@@ -161,8 +161,7 @@ async fn exceeding_a_size_limit_keeps_the_connection_open() {
     let (key, long_key, value, long) = ([b'k'; 100], [b'k'; 101], [b'v'; 1_000], [b'v'; 1_001]);
     for (args, reply) in [
         (&[&b"SET"[..], &key, &value][..], "+OK\r\n"),
-        (&[b"SET", &long_key, b"v"], "-ERR key of 101 bytes: a key has 1 to 100 bytes\r\n"),
-        (&[b"SET", b"", b"v"], "-ERR key is empty: a key has 1 to 100 bytes\r\n"),
+        (&[b"SET", &long_key, b"v"], "-ERR key of 101 bytes: a key has at most 100 bytes\r\n"),
         (&[b"SET", b"k", &long], "-ERR value of 1001 bytes: the largest is 1000 bytes\r\n"),
         (&[b"MSET", b"a", &value, b"b", &value, b"c", &value], "+OK\r\n"),
         (
@@ -188,7 +187,7 @@ async fn exceeding_a_size_limit_keeps_the_connection_open() {
 #[actix::test]
 async fn pipelined_values_are_limited_in_bytes() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     server.state.borrow_mut().hold = true;
     let value = vec![b'v'; 1024 * 1024];
     let sender = tokio::task::spawn_local(async move {
@@ -310,7 +309,7 @@ async fn connections_are_limited() {
 async fn shutdown_finishes_the_commands_in_flight() {
     let server = TestServer::start(settings()).await;
     let mut idle = server.connect().await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     idle.expect("PING", "+PONG\r\n").await;
     server.state.borrow_mut().hold = true;
     client.send("SET a 1\r\nSET b 2\r\n").await;
@@ -327,7 +326,7 @@ async fn shutdown_finishes_the_commands_in_flight() {
 #[actix::test]
 async fn a_dropped_read_is_not_applied_and_a_dropped_write_is_unknown() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     server.state.borrow_mut().hold = true;
     client.send("GET a\r\nSET b 1\r\n").await;
     until(|| server.state.borrow().waiting.len() == 2).await;

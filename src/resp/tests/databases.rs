@@ -92,7 +92,7 @@ async fn the_key_limit_includes_the_database_prefix() {
     three.send(set(max)).await;
     assert_eq!(three.reply().await, "+OK\r\n");
     three.send(set(max + 1)).await;
-    let long = format!("-ERR key of {} bytes: a key has 1 to {max} bytes\r\n", max + 1);
+    let long = format!("-ERR key of {} bytes: a key has at most {max} bytes\r\n", max + 1);
     assert_eq!(three.reply().await, long);
     assert_eq!(three.names("KEYS *").await, [String::from_utf8(vec![b'k'; max]).unwrap()]);
 }

@@ -42,7 +42,7 @@ async fn fail_group(server: &TestServer, client: &mut TestClient, lines: &str, v
 #[actix::test]
 async fn waiting_commands_share_one_operation_and_keep_their_statistics() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     client.expect("SELECT 3", "+OK\r\n").await;
     let lines = ["INCR n", "INCR n", "PING", "GET n", "SETNX n 0", "DEL n", "GET n", "INCR n"];
     let (replies, operations) = pipeline(&server, &mut client, &lines).await;
@@ -76,7 +76,7 @@ const ON_ANY_TYPE: &str = "DEL k,EXISTS k,TYPE k,PERSIST k,EXPIRETIME k,PEXPIRET
 async fn random_pipelines_get_the_replies_of_separate_commands() {
     let (grouped, separate) =
         (TestServer::start(settings()).await, TestServer::start(settings()).await);
-    let (mut fast, mut slow) = (grouped.connect().await, separate.connect().await);
+    let (mut fast, mut slow) = (grouped.connect_concurrent().await, separate.connect().await);
     let mut seed = 33;
     for protocol in ["HELLO 2", "HELLO 3"] {
         fast.ask(protocol).await;
@@ -139,7 +139,7 @@ async fn the_arguments_and_replies_of_a_group_are_limited() {
 #[actix::test]
 async fn a_group_that_was_not_applied_is_sent_one_by_one() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     for verdict in [
         Verdict::DiskFull(vec![NodeId(5554)]),
         Verdict::NotApplied(Reason::NoQuorum),
@@ -156,7 +156,7 @@ async fn a_group_that_was_not_applied_is_sent_one_by_one() {
 #[actix::test]
 async fn a_group_with_an_unknown_outcome_is_not_sent_again() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     for verdict in [Verdict::Unknown, Verdict::Reply(Reply::Ok)] {
         fail_group(&server, &mut client, "SET k 0\r\nINCR k\r\nGET k\r\nINCR k\r\n", verdict).await;
         for start in ["+OK", "-UNKNOWN ", "-NOQUORUM ", "-UNKNOWN "] {
@@ -182,7 +182,7 @@ async fn a_group_on_a_locked_key_becomes_a_transaction() {
 #[actix::test]
 async fn watch_notices_a_change_that_the_group_undoes() {
     let server = TestServer::start(settings()).await;
-    let (mut watcher, mut client) = (server.connect().await, server.connect().await);
+    let (mut watcher, mut client) = (server.connect().await, server.connect_concurrent().await);
     client.expect("SADD k a", ":1\r\n").await;
     for (lines, reply) in [
         (["SCARD k", "SADD k a", "SREM k b"], "*1\r\n:1\r\n"),
@@ -209,7 +209,7 @@ async fn a_script_whose_error_has_a_code_of_the_cluster_runs_once() {
 #[actix::test]
 async fn a_script_ends_a_group() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     let script = "EVAL \"return redis.call('incr', KEYS[1])\" 1 k";
     let lines = ["INCR k", "INCR k", "INCR k", script, "INCR k", "INCR k"];
     let (replies, operations) = pipeline(&server, &mut client, &lines).await;

@@ -66,7 +66,7 @@ async fn large_and_small_messages_keep_their_order() {
 #[actix::test]
 async fn a_command_that_may_amplify_its_key_is_not_pipelined() {
     let server = TestServer::start(settings()).await;
-    let mut client = server.connect().await;
+    let mut client = server.connect_concurrent().await;
     server.state.borrow_mut().hold = true;
     client.send("SRANDMEMBER a -9\r\nHMGET b f f\r\nHMGET c f g\r\nGET d\r\n").await;
     for in_flight in [1, 1, 2] {

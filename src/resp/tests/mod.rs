@@ -10,8 +10,10 @@ mod fake_node;
 mod functions;
 mod key_groups;
 mod limits;
+mod nested;
 mod notifications;
 mod observability;
+mod order;
 mod peers;
 mod replies;
 mod sentinel;
@@ -96,6 +98,13 @@ impl TestServer {
 
     async fn connect(&self) -> TestClient {
         TestClient::connect(self.address).await
+    }
+
+    /// Connects a client whose commands on different keys start at once.
+    async fn connect_concurrent(&self) -> TestClient {
+        let mut client = self.connect().await;
+        client.expect("DYNAMO PIPELINE CONCURRENT", "+OK\r\n").await;
+        client
     }
 
     /// Delivers a message from a node.

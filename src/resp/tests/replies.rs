@@ -164,24 +164,28 @@ async fn multi_key_commands_are_atomic() {
 async fn no_command_names_a_key_that_cannot_be_stored() {
     let server = TestServer::start(settings()).await;
     let mut client = server.connect().await;
-    client.expect("MSET a 1 b 2", "+OK\r\n").await;
+    client.expect("SET a 1", "+OK\r\n").await;
     client.expect("SADD s x", ":1\r\n").await;
     let before = server.state.borrow().rows.len();
+    let long = "k".repeat(65_537);
     for line in [
-        "RENAME a ''",
-        "MSETNX c 1 '' 2",
-        "SUNIONSTORE '' s t",
-        "BLPOP '' 1",
-        "LPUSH '' 1",
-        "EVAL \"return redis.call('set','',1)\" 0",
-        "EVAL \"return redis.call('set','',1)\" 1 a",
-        "EVAL \"return redis.call('set',KEYS[1],1)\" 1 ''",
-        "EVAL \"return redis.call('set',('k'):rep(65537),1)\" 0",
+        "RENAME a ?",
+        "MSETNX c 1 ? 2",
+        "SUNIONSTORE ? s t",
+        "BLPOP ? 1",
+        "LPUSH ? 1",
+        "EVAL redis.call('set','?',1) 0",
+        "EVAL redis.call('set','?',1) 1 a",
+        "EVAL redis.call('set',KEYS[1],1) 1 ?",
+        "WATCH a ?",
     ] {
-        let reply = client.ask(line).await;
-        let reason = ["-ERR key is empty: ", "-ERR key of 65537 bytes: "];
-        assert!(reason.iter().any(|reason| reply.starts_with(reason)), "{line}: {reply}");
+        let command = line.replace('?', &long);
+        client.send(super::request(&Vec::from_iter(command.split(' ').map(str::as_bytes)))).await;
+        let reply = client.reply().await;
+        assert!(reply.starts_with("-ERR key of 65537 bytes: "), "{line}: {reply}");
     }
+    client.expect("MULTI", "+OK\r\n").await;
+    assert!(client.ask("EXEC").await.starts_with("-EXECABORT "), "the WATCH was refused");
     assert_eq!(server.state.borrow().rows.len(), before);
 }
 

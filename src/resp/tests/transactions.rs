@@ -97,7 +97,6 @@ async fn exec_after_a_failed_watch_executes_nothing() {
     let too_many: String = (0..1_025).map(|number| format!(" k{number}")).collect();
     for (keys, error, end) in [
         (" a down", "-NOQUORUM ", CONFLICT),
-        (" a \"\"", "-ERR key is empty", "-EXECABORT "),
         (&too_many, "-ERR a connection can watch", "-EXECABORT "),
     ] {
         let watch = format!("WATCH{keys}");
@@ -188,7 +187,8 @@ async fn pipelined_reads_of_a_key_never_go_back() {
         ("HINCRBY k f 1", ["HGET k f", "HVALS k", "HMGET k f", "HGET k f"]),
     ] {
         let server = TestServer::start(settings()).await;
-        let (mut reader, mut writer) = (server.connect().await, server.connect().await);
+        let (mut reader, mut writer) =
+            (server.connect_concurrent().await, server.connect_concurrent().await);
         writer.ask(write).await;
         server.state.borrow_mut().hold = true;
         let read = tokio::task::spawn_local(async move { pipeline(&mut reader, &reads).await });

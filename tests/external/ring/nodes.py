@@ -1,6 +1,7 @@
 """A cluster of real processes on loopback whose nodes come and go, and a small Redis client."""
 
 import asyncio
+import contextlib
 import itertools
 import json
 import os
@@ -176,6 +177,8 @@ class Cluster:
 
         async def work(node: int) -> None:
             connection = await Connection.open(self.ports[node]["client"])
+            with contextlib.suppress(ErrorReply):  # Older versions are always concurrent.
+                await connection.call("DYNAMO PIPELINE CONCURRENT")
             for batch in batches:
                 replies = await connection.pipeline([command(key) for key in batch])
                 if replies != [expected(key) for key in batch]:

@@ -160,6 +160,17 @@ pub enum Command {
 }
 
 impl Command {
+    /// The expiry that the command sets.
+    #[doc(hidden)]
+    pub fn expiry_mut(&mut self) -> Option<&mut WallMillis> {
+        match self {
+            Command::Set { expiry: Expiry::At(at), .. }
+            | Command::GetEx(Expiry::At(at))
+            | Command::ExpireAt { at, .. } => Some(at),
+            _ => None,
+        }
+    }
+
     /// The size of the values in the command, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {

@@ -54,7 +54,7 @@ impl StoredString {
     pub fn read_all(self) -> TreeResult<Value> {
         match self {
             StoredString::Inline(value) => Ok(value),
-            StoredString::Paged(chunks) => Ok(chunks.read(0..usize::MAX)?.into()),
+            StoredString::Paged(chunks) => chunks.read_all(),
         }
     }
 

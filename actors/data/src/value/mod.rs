@@ -125,6 +125,18 @@ immutable_bytes! {
     Value(Arc<[u8]>)
 }
 
+impl Value {
+    /// Creates a value of zeros that `fill` changes. Converting a vector would copy it.
+    pub(crate) fn filled<E>(
+        length: usize,
+        fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
+    ) -> Result<Value, E> {
+        let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, length).collect();
+        fill(Arc::make_mut(&mut bytes))?;
+        Ok(Value(bytes))
+    }
+}
+
 impl Key {
     /// The key's position on the hash ring: the first 64 bits of its SHA-1.
     #[must_use]

@@ -392,7 +392,9 @@ fn read_link(
         ChildNode::Page(_) => true,
         ChildNode::Unsealed(child) => link.matches(height, child),
     };
-    (is_consistent && (1..=bytes).contains(&count)).then_some(link)
+    let has_room =
+        overflow.is_none_or(|it| it.key_bytes as usize + (it.value_bytes as usize) < bytes);
+    (is_consistent && has_room && (1..=bytes).contains(&count)).then_some(link)
 }
 
 #[cfg(test)]

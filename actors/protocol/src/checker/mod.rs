@@ -17,7 +17,7 @@
 //! if the clock skew is known. The problem is NP-complete, so a key whose search exceeds
 //! [`STEPS_MAX`] or its memory limit is reported as undecided. Neither counts as linearizable.
 //!
-//! The [`entities`] of a simulated run have their own checker.
+//! The [`entities`] of a simulated run, and the order of [`pipelines`], have their own checkers.
 
 pub mod draw;
 pub mod entities;
@@ -25,6 +25,7 @@ pub mod entity_trace;
 pub mod expiring;
 pub mod history;
 mod needs;
+pub mod pipelines;
 mod prune;
 pub mod register;
 pub mod search;

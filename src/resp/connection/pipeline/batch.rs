@@ -79,9 +79,12 @@ pub(super) fn start(
     }
     let commands = members.iter().map(|(command, op)| (&op.key, *command));
     let transactions = &executor.shared.transactions;
+    let topology = &executor.shared.topology;
+    let has_all_peers = topology.peer_ids().all(|peer| topology.reachable(peer).is_some());
     let results = transactions.start_pipelined(
         commands,
         executor.context(),
+        has_all_peers,
         sender,
         executor.waiter_callback(),
     );

@@ -124,6 +124,22 @@ struct KeyOperation {
     /// The same for a batch.
     may_batch: bool,
     size: usize,
+    ttl_from: Option<u64>,
+}
+
+impl KeyOperation {
+    /// Lets a relative expiry count from now, so that the wait for earlier commands does not shorten it.
+    fn restart_ttl(&mut self, command: &mut Command, executor: &Executor) {
+        // `NOLOOP` has noted the expiry.
+        if let Some(from) = &mut self.ttl_from
+            && !executor.router.tracker.tracking.has_no_loop()
+            && let Some(at) = command.expiry_mut()
+        {
+            let waited = executor.shared.clock.wall().saturating_sub(*from);
+            *from += waited;
+            *at = at.saturating_add(waited).min(i64::MAX.cast_unsigned());
+        }
+    }
 }
 
 /// The commands in flight on one key. The `running` commands share one operation, and the `queued`
@@ -258,7 +274,9 @@ impl Pipeline {
         let state = match action {
             Action::Reply(frame) | Action::Close(frame) => SlotState::Done(frame),
             Action::Disconnect => return,
-            Action::Single { key, command, shape } => self.start_single(key, command, shape),
+            Action::Single { key, command, shape, ttl_from } => {
+                self.start_single(key, command, shape, ttl_from)
+            }
             Action::Transaction(command) => {
                 self.transactions += 1;
                 self.bytes += memory_of(&command);
@@ -281,11 +299,18 @@ impl Pipeline {
         self.slots.push_back(Slot { state, protocol, silent, record });
     }
 
-    fn start_single(&mut self, key: Key, command: Command, shape: ReplyShape) -> SlotState {
+    fn start_single(
+        &mut self,
+        key: Key,
+        mut command: Command,
+        shape: ReplyShape,
+        ttl_from: Option<u64>,
+    ) -> SlotState {
         let (read, size) = (command.is_read(), command.size());
         self.bytes += size;
-        let op = KeyOperation {
+        let mut op = KeyOperation {
             key,
+            ttl_from,
             shape,
             read,
             was_queued: false,
@@ -298,6 +323,7 @@ impl Pipeline {
             self.ordered.count += 1;
             return SlotState::Ordered { command, op };
         }
+        op.restart_ttl(&mut command, &self.executor);
         self.start_on_key(command, op)
     }
 

@@ -51,7 +51,8 @@ struct RunningBatch {
 /// Whether a reply reports an unknown outcome. An operation id follows the code, unlike in an error
 /// of a script such as `UNKNOWN job`.
 pub(super) fn is_unknown(reply: &Frame) -> bool {
-    let is_id = |word: &str| word.starts_with(|it: char| it == '-' || it.is_ascii_digit());
+    let is_id =
+        |word: &str| word.contains('-') && word.bytes().all(|it| it == b'-' || it.is_ascii_digit());
     matches!(reply, Frame::Error(text) if may_have_applied(text) && text.split(' ').nth(1).is_some_and(is_id))
 }
 
@@ -86,6 +87,11 @@ impl Pipeline {
         if let Some(batch) = &mut self.ordered.batch {
             let Poll::Ready(replies) = batch.replies.poll_unpin(cx) else { return None };
             return self.ordered.batch.take().map(|batch| self.finish_batch(&batch, replies));
+        }
+        for slot in &mut self.slots {
+            if let SlotState::Ordered { command, op } = &mut slot.state {
+                op.restart_ttl(command, &self.executor);
+            }
         }
         let commands = || waiting(&self.slots);
         // The locks of the connection's own batch are no sign of contention.

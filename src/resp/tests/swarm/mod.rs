@@ -5,6 +5,8 @@
 #![allow(clippy::print_stdout, reason = "a failure needs its case")]
 
 mod features;
+mod large_values;
+mod pipelines;
 mod servers;
 
 use futures::future::{FutureExt, LocalBoxFuture};
@@ -84,23 +86,36 @@ fn finish(t: &mut Sim, what: &str, task: LocalBoxFuture<'static, ()>) -> Result<
     result.map_err(|failure| Failure { text: format!("{what}: {failure}") })
 }
 
-fn play(case: &Case, t: &mut Sim, clients: &Rc<SwarmClients>) -> Result<(), Failure> {
-    let features = Rc::new(features::RedisFeatures::new(Rc::clone(clients)));
+/// The clients' tasks before, during and after the faults.
+type Workload = fn(Rc<SwarmClients>) -> [LocalBoxFuture<'static, ()>; 3];
+
+const FEATURES: Workload = |clients| {
+    let it = Rc::new(features::RedisFeatures::new(clients));
+    [it.clone().set_up().boxed_local(), it.clone().work().boxed_local(), it.check().boxed_local()]
+};
+
+fn play(
+    case: &Case,
+    t: &mut Sim,
+    clients: &Rc<SwarmClients>,
+    workload: Workload,
+) -> Result<(), Failure> {
+    let [set_up, work, check] = workload(Rc::clone(clients));
     // The nodes must learn each other's versions.
     t.advance(ms(2_000))?;
-    finish(t, "the setup", Rc::clone(&features).set_up().boxed_local())?;
+    finish(t, "the setup", set_up)?;
     case.disturb(t, |t| {
         let clients = Rc::clone(clients);
         t.after(FAULTS_TIME, move |_| clients.is_stopping.set(true));
-        finish(t, "the workload", Rc::clone(&features).work().boxed_local())
+        finish(t, "the workload", work)
     })?;
     t.advance(RECOVERY_TIME)?;
     t.heal_and_settle()?;
-    finish(t, "the final checks", features.check().boxed_local())
+    finish(t, "the final checks", check)
 }
 
 /// Returns the completed steps of each kind, and the number of entries in the message log.
-fn run(case: &Case) -> Result<(BTreeMap<&'static str, usize>, u64), Failure> {
+fn run(case: &Case, workload: Workload) -> Result<(BTreeMap<&'static str, usize>, u64), Failure> {
     let (servers, dir, mut config) =
         (SimServers::default(), tempfile::tempdir().unwrap(), case.config());
     config.keep_log = env_number("LOG") == Some(1);
@@ -115,7 +130,8 @@ fn run(case: &Case) -> Result<(BTreeMap<&'static str, usize>, u64), Failure> {
     });
     let mut t =
         config.beside(move |node, clock, of| servers.start(node, clock, of, dir.path())).start();
-    play(case, &mut t, &clients).inspect_err(|_| println!("{}", t.messages().join("\n")))?;
+    play(case, &mut t, &clients, workload)
+        .inspect_err(|_| println!("{}", t.messages().join("\n")))?;
     Ok((clients.completed.take(), t.digest().0))
 }
 
@@ -124,15 +140,37 @@ fn env_number(name: &str) -> Option<u64> {
 }
 
 fn cases() -> impl Iterator<Item = Case> {
-    (env_number("FROM").unwrap_or(0)..).map(Case::draw).filter(Case::changes_ring)
+    (env_number("FROM").unwrap_or(0)..).map(Case::draw)
 }
 
 #[test]
 fn redis_features_survive_ring_changes_and_faults() {
+    survive(cases().filter(Case::changes_ring), FEATURES);
+}
+
+#[test]
+fn pipelines_survive_ring_changes_and_faults() {
+    survive(cases(), |clients| pipelines::workload(clients, "DEFAULT"));
+}
+
+#[test]
+fn concurrent_pipelines_are_caught_out_of_order() {
+    let mut failures = cases()
+        .take(20)
+        .filter_map(|case| run(&case, |it| pipelines::workload(it, "CONCURRENT")).err());
+    assert!(failures.any(|failure| failure.text.contains("out of order")));
+}
+
+#[test]
+fn large_values_survive_ring_changes_and_faults() {
+    survive(cases().filter(|case| case.config().tiny_pages.is_some()), large_values::workload);
+}
+
+fn survive(cases: impl Iterator<Item = Case>, workload: Workload) {
     let (mut totals, mut failures) = (BTreeMap::<_, usize>::new(), 0);
-    for (case, _) in cases().zip(0..env_number("COUNT").unwrap_or(crate::seeds::scaled(12))) {
+    for (case, _) in cases.zip(0..env_number("COUNT").unwrap_or(crate::seeds::scaled(12))) {
         println!("{case}");
-        match run(&case) {
+        match run(&case, workload) {
             Ok((steps, _)) => {
                 steps.iter().for_each(|(kind, n)| *totals.entry(*kind).or_default() += n)
             }
@@ -152,6 +190,6 @@ fn redis_features_survive_ring_changes_and_faults() {
 
 #[test]
 fn a_seed_repeats_its_run() {
-    let case = cases().next().unwrap();
-    assert_eq!(run(&case).unwrap(), run(&case).unwrap());
+    let case = cases().find(Case::changes_ring).unwrap();
+    assert_eq!(run(&case, FEATURES).unwrap(), run(&case, FEATURES).unwrap());
 }

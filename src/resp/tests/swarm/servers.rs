@@ -74,8 +74,12 @@ pub(super) struct ClientPipe {
 impl ClientPipe {
     /// Sends an inline command, and returns its [reply](ClientPipe::reply).
     pub(super) async fn ask(&mut self, line: &str) -> Option<String> {
-        self.commands.unbounded_send(format!("{line}\r\n").into_bytes()).ok()?;
+        self.send(line)?;
         self.reply().await
+    }
+
+    pub(super) fn send(&self, lines: &str) -> Option<()> {
+        self.commands.unbounded_send(format!("{lines}\r\n").into_bytes()).ok()
     }
 
     /// Like [`ClientPipe::ask`], but returns `None` for an error that a fault can explain.

@@ -3,6 +3,7 @@
 //! Work is estimated from the sizes of the keys, in steps of about a nanosecond. A command that
 //! costs only the size of its arguments and of its reply needs no estimate.
 
+use crate::common::number::integer;
 use crate::{
     commands::{
         cost::{ReplyBudget, searched_bytes, stored_bytes},
@@ -24,7 +25,7 @@ const VALUE_BYTES_MIN: usize = 1024 * 1024;
 
 /// The steps that each command may take outside the budget, so that a transaction can have any
 /// number of cheap commands.
-const FREE_STEPS: usize = 256 * 1024;
+const FREE_STEPS: usize = 32 * 1024;
 
 /// A transaction moves to a dedicated thread once it has taken this many free steps.
 const INLINE_FREE_STEPS: usize = 128 * 1024 * 1024;
@@ -41,7 +42,9 @@ impl TransactionBudget {
         let scale = exec.value_bytes_max().max(VALUE_BYTES_MIN);
         TransactionBudget {
             steps: scale.saturating_mul(STEPS_PER_VALUE_BYTE),
-            growth: scale.saturating_mul(GROWTH_PER_VALUE_BYTE),
+            growth: scale
+                .saturating_mul(GROWTH_PER_VALUE_BYTE)
+                .max(2 * exec.context().chunked_bytes_max),
             free_steps_taken: 0,
             reply: ReplyBudget::new(scale.max(2 * exec.context().chunked_bytes_max)),
         }
@@ -55,7 +58,7 @@ impl TransactionBudget {
         let spec = args.first().and_then(|name| table::find(name));
         let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
         let name = spec.map_or("", |spec| spec.name);
-        let steps = steps(exec, name, keys)?;
+        let steps = steps(exec, name, keys)?.min(range_length(name, args).unwrap_or(usize::MAX));
         self.steps = self.steps.checked_sub(steps.saturating_sub(FREE_STEPS)).ok_or(TOO_COSTLY)?;
         self.free_steps_taken += steps.min(FREE_STEPS);
         if self.free_steps_taken > INLINE_FREE_STEPS && !exec.is_offloaded() {
@@ -80,6 +83,17 @@ impl TransactionBudget {
     }
 }
 
+/// The length of the range of `BITCOUNT` or `BITPOS`, if it does not depend on the string.
+fn range_length(name: &str, args: &[Bytes]) -> Option<usize> {
+    let (("bitcount", [_, _, start, end, ..]) | ("bitpos", [_, _, _, start, end, ..])) =
+        (name, args)
+    else {
+        return None;
+    };
+    let (start, end) = (integer(start)?, integer(end)?);
+    usize::try_from(end.abs_diff(start)).ok().filter(|_| (start < 0) == (end < 0))
+}
+
 fn logical_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
     Ok(exec.get(key)?.map_or(0, |live| live.content.store(None).logical_bytes()))
 }
@@ -90,6 +104,15 @@ fn steps(exec: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Res
         || matches!(name, "hscan" | "sscan" | "zscan" | "memory" | "object")
         || matches!(name, "xinfo" | "xautoclaim" | "xpending")
         || matches!(name, "append" | "setrange" | "setbit" | "bitfield" | "bitfield_ro");
+    // A copy of a string shares its memory.
+    if name == "copy"
+        && let Some(source) = keys().first()
+        && exec
+            .get(source)?
+            .is_some_and(|live| matches!(live.content, crate::types::KeyData::Text(_)))
+    {
+        return Ok(0);
+    }
     let size = if searches { searched_bytes } else { logical_bytes };
     let mut sizes = || keys().iter().map(|key| size(exec, key)).collect::<Result<Vec<_>, _>>();
     let sum = |sizes: Vec<usize>| sizes.into_iter().sum::<usize>();

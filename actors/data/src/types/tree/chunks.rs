@@ -6,6 +6,7 @@
 
 use super::{Element, Pager, Tree, TreeError, TreeResult};
 use crate::value::{
+    Value,
     packed::{Packer, Unpacker},
     page::TreeNode,
     root::PagedRoot,
@@ -84,15 +85,30 @@ impl Chunks {
     /// Returns those bytes of `range` that exist.
     pub fn read(&self, range: Range<usize>) -> TreeResult<Vec<u8>> {
         let range = range.start..range.end.min(self.length);
-        // A reply takes a copy. A caller that keeps the bytes has a limit of its own.
-        self.tree.pager.refunding(|| self.tree.pager.charge(2 * range.len()))?;
+        self.check_memory(range.len())?;
         self.read_padded(range)
+    }
+
+    pub fn read_all(&self) -> TreeResult<Value> {
+        self.check_memory(self.length)?;
+        Value::filled(self.length, |bytes| self.read_into(0, bytes))
+    }
+
+    /// A reply takes a copy. A caller that keeps the bytes has a limit of its own.
+    fn check_memory(&self, bytes: usize) -> TreeResult<()> {
+        self.tree.pager.refunding(|| self.tree.pager.charge(2 * bytes))
     }
 
     fn read_padded(&self, range: Range<usize>) -> TreeResult<Vec<u8>> {
         let mut bytes = vec![0; range.len()];
+        self.read_into(range.start, &mut bytes).map(|()| bytes)
+    }
+
+    /// `bytes` must be zeros.
+    fn read_into(&self, start: usize, bytes: &mut [u8]) -> TreeResult<()> {
+        let range = start..start + bytes.len();
         if range.is_empty() || range.start >= self.length {
-            return Ok(bytes);
+            return Ok(());
         }
         let first = self.count_up_to(range.start)?.saturating_sub(1);
         let ranks = first..self.count_up_to(range.end - 1)?;
@@ -108,7 +124,7 @@ impl Chunks {
             }
             Ok(())
         })?;
-        Ok(bytes)
+        Ok(())
     }
 
     /// The number of chunks that start at or before `offset`.

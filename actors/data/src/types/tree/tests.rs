@@ -18,7 +18,7 @@ use std::{
 #[derive(Debug, Default)]
 pub(crate) struct PageStore {
     stored: RefCell<BTreeMap<(Key, PageName), Value>>,
-    cache: RefCell<BTreeMap<(Key, PageName), Arc<TreeNode>>>,
+    pub(crate) cache: RefCell<BTreeMap<(Key, PageName), Arc<TreeNode>>>,
     version: Cell<u64>,
 }
 

@@ -65,11 +65,13 @@ fn a_script_cannot_have_itself_executed_twice() {
 }
 
 #[test]
-fn a_listing_inside_multi_aborts_the_transaction() {
+fn a_listing_inside_multi_ends_the_transaction_with_its_request() {
     let script = ["EVAL", "redis.call('publish', 'c', 'm') redis.call('keys', '*')", "0"];
     let transaction = crate::exec_arguments(&[], &[script.map(Bytes::from).to_vec()]);
     let mut exec = execution().in_database(Database::ZERO).with_steps(STEPS_OFFLOADED).publishing();
-    assert!(matches!(exec.execute(&transaction), Err(Stop::Error(text)) if text.contains("MULTI")));
+    exec.queries = Some(Default::default());
+    let Err(Stop::Error(text)) = exec.execute(&transaction) else { panic!("no request") };
+    assert!(ListingRequest::of(&Frame::Error(text)).is_some() && exec.changes().is_err());
 }
 
 #[test]

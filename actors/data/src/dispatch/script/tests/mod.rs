@@ -343,6 +343,7 @@ fn a_group_or_consumer_may_be_named_like_an_option() {
 #[test]
 fn spublish_publishes_on_a_shard_channel() {
     let mut exec = execution().publishing();
+    exec.queries = Some(Default::default());
     assert_eq!(eval_in(&mut exec, "return redis.call('spublish', 'c', 'm')", &[]).unwrap(), ":0");
     let published = exec.published();
     assert!(matches!(&published[..], [one] if one.is_sharded), "{published:?}");

@@ -1,6 +1,7 @@
 //! Commands on paged collections: a keyspace that stores pages as a node does, and the rules that
 //! only paged collections have.
 
+mod chunks;
 mod differential;
 mod field_expiry;
 mod page_counts;

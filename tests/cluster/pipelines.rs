@@ -1,0 +1,68 @@
+//! Pipelines on several keys, on real processes.
+
+use crate::support::{LocalNodes, NIL, RespConnection, until, until_some};
+
+fn pipeline(client: &mut RespConnection, commands: &[String]) -> Vec<Vec<String>> {
+    let first = client.inline(&commands.join("\r\n"));
+    [first].into_iter().chain(commands[1..].iter().map(|_| client.reply())).collect()
+}
+
+#[test]
+fn each_command_of_a_batch_has_its_own_reply() {
+    let nodes = LocalNodes::new(&["1", "2", "3"], "quorum").started();
+    let mut client = nodes.client("1");
+    until("the nodes know their versions", || client.ask("EXISTS ") == ":0");
+    let commands = "SET @a x|INCR @a|RPUSH @l 1 2|SETNX @a y|LPOP @a|LPOP @l|SETEX @b 99 5|INCR @b|GET @a|GET @b|\
+        GET @none|GET @l|GET @a|GET @b|GET @a|GET @b|GET @a|DEL @a|MOVE @b 1|EXISTS @b|LLEN @l|TYPE @a";
+    let on = |prefix| Vec::from_iter(commands.split('|').map(|it| it.replace('@', prefix)));
+    let singly: Vec<_> = on("s").iter().map(|command| client.lines(command)).collect();
+    assert_eq!(pipeline(&mut client, &on("p")), singly);
+    // A batch has one clock reading.
+    let script =
+        |key| format!("EVAL \"redis.call('incr', KEYS[1]) return redis.call('time')\" 1 {key}");
+    let times = pipeline(&mut client, &Vec::from_iter((0..16).map(script)));
+    assert!(times.iter().all(|time| time.len() == 2 && *time == times[0]), "no batch: {times:?}");
+}
+
+#[test]
+fn a_killed_node_leaves_a_prefix_of_a_pipeline() {
+    const KEYS: usize = 4_000;
+    for replication in ["quorum", "chain"] {
+        let mut nodes = LocalNodes::new(&["1", "2", "3"], replication).started();
+        let (mut writer, mut reader) = (nodes.client("1"), nodes.client("2"));
+        // The pop keeps the last key from being written, however late the kill comes.
+        let sets: String = (0..KEYS).map(|key| format!("SET {key} 1\r\n")).collect();
+        assert_eq!(writer.inline(&format!("{sets}BLPOP none 0\r\nSET {KEYS} 1")), ["+OK"]);
+        until("a part is applied", || reader.ask("GET 200") == "1");
+        nodes.kill("1");
+        let keys: String = (0..=KEYS).map(|key| format!(" {key}")).collect();
+        let values = until_some("the keys are readable", || {
+            Some(reader.lines(&format!("MGET{keys}"))).filter(|it| it.len() > 1)
+        });
+        let applied = values.iter().position(|value| value == NIL).unwrap();
+        assert!(
+            applied > 200 && values[applied..].iter().all(|it| it == NIL),
+            "a gap at {applied}"
+        );
+    }
+}
+
+#[test]
+fn a_key_without_a_quorum_locks_no_other_key_of_its_pipeline() {
+    let mut nodes = LocalNodes::new(&["1", "2", "3", "4", "5"], "quorum").started();
+    let mut client = nodes.client("1");
+    until("the nodes know their versions", || client.ask("EXISTS ") == ":0");
+    let replicas =
+        |client: &mut RespConnection, key: &str| client.lines(&format!("DYNAMO WHERE {key}"));
+    // The smallest key is the primary key of a batch.
+    let dead =
+        Vec::from_iter(replicas(&mut client, "a").into_iter().filter(|it| it != ":1").take(2));
+    let keys = (0..).map(|number| format!("k{number}"));
+    let healthy = keys.filter(|key| !dead.iter().all(|it| replicas(&mut client, key).contains(it)));
+    let commands = Vec::from_iter(
+        ["a".to_owned()].into_iter().chain(healthy.take(6)).map(|key| format!("SET {key} 1")),
+    );
+    dead.iter().for_each(|id| nodes.kill(&id[1..]));
+    let replies = pipeline(&mut client, &commands).concat();
+    assert!(replies[0].starts_with("-NOQUORUM") && replies[1..] == ["+OK"; 6], "{replies:?}");
+}
