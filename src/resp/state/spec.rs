@@ -6,7 +6,10 @@
 use super::{Action, Call};
 use bytes::Bytes;
 use simpledynamo_data::{
-    commands::spec::{CommandHandler, CommandSpec},
+    commands::{
+        check_subcommand,
+        spec::{CommandHandler, CommandSpec},
+    },
     common::args::{self, Failure},
 };
 
@@ -101,7 +104,7 @@ impl CommandTable {
                 let (raw, command) = (args::text(raw), spec.name.to_ascii_uppercase());
                 format!("ERR unknown subcommand '{raw}'. Try {command} HELP.").into()
             }),
-            _ => Ok(spec),
+            _ => check_subcommand(spec.name, args).map(|()| spec),
         }
     }
 }
@@ -117,7 +120,11 @@ fn subcommand(container: &Spec, raw: &[u8]) -> Option<&'static Spec> {
 /// Builds Redis's error for an unknown command, with the truncated name and arguments.
 fn unknown(name: &[u8], args: &[Bytes]) -> Failure {
     const SHOWN: usize = 128;
-    let cut = |bytes: &[u8], max: usize| args::text(bytes.get(..max).unwrap_or(bytes));
+    let cut = |bytes: &[u8], max: usize| {
+        // Redis formats them as C strings.
+        let end = bytes.iter().take(max).take_while(|byte| **byte != 0).count();
+        args::text(bytes.get(..end).unwrap_or(bytes))
+    };
     let mut shown = String::new();
     for arg in args.iter().skip(1) {
         if shown.len() >= SHOWN {

@@ -113,11 +113,7 @@ fn geoadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 fn coordinates_frame(point: Coordinates) -> Frame {
-    let text = |degrees: f64| {
-        let text = format!("{degrees:.17}");
-        Frame::text(text.trim_end_matches('0').trim_end_matches('.').to_owned())
-    };
-    Frame::Array(vec![text(point.longitude), text(point.latitude)])
+    Frame::Array(vec![Frame::Double(point.longitude), Frame::Double(point.latitude)])
 }
 
 fn geopos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {

@@ -215,10 +215,10 @@ fn object(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (subcommand, key) = match args {
         [_, subcommand] if args::is(subcommand, "HELP") => return Ok(help(OBJECT_HELP)),
         [_, subcommand, key] if !args::is(subcommand, "HELP") => (subcommand, key),
-        _ => return Err(no_subcommand(args, &known)),
+        _ => return Err(no_subcommand("object", args)),
     };
     let Some(subcommand) = known.into_iter().find(|name| args::is(subcommand, name)) else {
-        return Err(no_subcommand(args, &known));
+        return Err(no_subcommand("object", args));
     };
     let Some(live) = exec.get(key)? else { return Ok(Frame::Nil) };
     match subcommand {
@@ -247,7 +247,7 @@ fn memory(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             args::need_integer(count)?;
             key
         }
-        _ => return Err(no_subcommand(args, &["USAGE", "STATS", "HELP"])),
+        _ => return Err(no_subcommand("memory", args)),
     };
     let Some(live) = exec.get(key)? else { return Ok(Frame::Nil) };
     Ok(Frame::length(key.len() + live.content.stored_bytes()))

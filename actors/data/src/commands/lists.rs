@@ -189,8 +189,18 @@ fn move_element(
         return Ok(Frame::Nil);
     }
     exec.read::<List>(to.0)?;
-    let moved = exec.try_write(from.0, |list: &mut List| list.pop(from.1, 1, |element| element))?;
-    exec.try_write(to.0, |list: &mut List| list.push(to.1, &moved))?;
+    let is_rotation = from.0 == to.0;
+    let moved = exec.try_write(from.0, |list: &mut List| {
+        let moved = list.pop(from.1, 1, |element| element)?;
+        // A list that is empty between two writes would lose its expiry.
+        if is_rotation {
+            list.push(to.1, &moved)?;
+        }
+        Ok(moved)
+    })?;
+    if !is_rotation {
+        exec.try_write(to.0, |list: &mut List| list.push(to.1, &moved))?;
+    }
     Ok(Frame::bulk_or_nil(moved.first()))
 }
 
@@ -201,7 +211,7 @@ fn llen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn lindex(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, at] = args else { return Err(arity_error(args).into()) };
-    let list = exec.read_or_empty::<List>(key)?;
+    let Some(list) = exec.read::<List>(key)? else { return Ok(Frame::Nil) };
     let Some(at) = resolve_index(args::need_integer(at)?, list.len()) else {
         return Ok(Frame::Nil);
     };

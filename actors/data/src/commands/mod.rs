@@ -28,11 +28,13 @@ pub mod spec;
 pub(crate) mod streams;
 mod string_access;
 pub(crate) mod strings;
+pub(crate) mod subcommands;
 
 pub use cost::may_amplify;
 pub use keyless::check_message;
 pub use sort::{SortLookup, SortOptions, WeightedElement, sort_lookup};
 pub use streams::keys_at as keys_of_streams_at;
+pub use subcommands::check_subcommand;
 
 use crate::{
     commands::execution::{Execution, Stop},
@@ -161,15 +163,10 @@ fn help(lines: &[&'static str]) -> Frame {
     Frame::Array(lines.iter().map(|line| Frame::Status((*line).into())).collect())
 }
 
-/// Builds the error for an unknown subcommand, or for a `known` one with the wrong arity.
-fn no_subcommand(args: &[Bytes], known: &[&str]) -> Stop {
-    let [command, subcommand, ..] = args else { return arity_error(args).into() };
-    let (command, input) = (args::text(command).to_lowercase(), args::text(subcommand));
-    if known.iter().any(|name| args::is(subcommand, name)) {
-        return args::wrong_arguments(&format!("{command}|{}", input.to_lowercase())).into();
-    }
-    let command = command.to_uppercase();
-    format!("ERR unknown subcommand '{input}'. Try {command} HELP.").into()
+/// Builds the error for a call that matches no form of a subcommand of `name`.
+fn no_subcommand(name: &str, args: &[Bytes]) -> Stop {
+    let error = subcommands::check(name, args).err();
+    error.unwrap_or(subcommands::SubcommandError::WrongArity).text(args).into()
 }
 
 /// Parses the `numkeys` argument at index `at`. Returns the keys and the remaining arguments.

@@ -121,6 +121,17 @@ enum SetWhen<'a> {
     Compared(Comparison<'a>),
 }
 
+impl SetWhen<'_> {
+    fn is_same_option(self, other: Self) -> bool {
+        match (self, other) {
+            (SetWhen::Compared(a), SetWhen::Compared(b)) => {
+                a.is_negated == b.is_negated && a.is_digest == b.is_digest
+            }
+            _ => self == other,
+        }
+    }
+}
+
 impl SetOptions<'_> {
     fn expiry(&self, command: &str, context: Context) -> Result<Expiry, Failure> {
         match self.expiry {
@@ -147,7 +158,7 @@ impl SetOptions<'_> {
                 None
             };
             if let Some(when) = when {
-                if parsed.when.replace(when).is_some_and(|before| before != when) {
+                if parsed.when.replace(when).is_some_and(|before| !before.is_same_option(when)) {
                     return Err(args::SYNTAX);
                 }
             } else if args::is(option, "GET") {

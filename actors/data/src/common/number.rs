@@ -32,8 +32,8 @@ pub fn read_double(text: &[u8]) -> Option<f64> {
 /// Formats a double as Redis 7.2 does: as the shortest text that parses back to it.
 #[must_use]
 pub fn double(number: f64) -> String {
-    /// Integral values up to this limit are printed as integers.
-    const INTEGRAL_MAX: f64 = 4_503_599_627_370_495.0;
+    /// Integral values up to 2^62 are printed as integers.
+    const INTEGRAL_MAX: f64 = 4_611_686_018_427_387_904.0;
     if number.is_nan() {
         return "nan".to_owned();
     }

@@ -212,7 +212,7 @@ fn combine(
 
 /// Executes `ZUNION`, `ZINTER` or `ZDIFF`.
 pub(super) fn combined(exec: &mut Execution, args: &[Bytes], how: Combine) -> CommandResult {
-    let (keys, input) = keys(args, 1)?;
+    let (keys, input) = keys(exec, args, 1)?;
     let options = CombineOptions::parse(input, keys.len(), how, false)?;
     let set = combine(exec, keys, how, &options)?;
     Ok(range_frame(&set, 0..set.len(), ScanOrder::Ascending, options.with_scores)?)
@@ -221,7 +221,7 @@ pub(super) fn combined(exec: &mut Execution, args: &[Bytes], how: Combine) -> Co
 /// Executes `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE`.
 pub(super) fn stored(exec: &mut Execution, args: &[Bytes], how: Combine) -> CommandResult {
     let into = args.get(1).ok_or(SYNTAX)?;
-    let (keys, input) = keys(args, 2)?;
+    let (keys, input) = keys(exec, args, 2)?;
     let options = CombineOptions::parse(input, keys.len(), how, true)?;
     let set = combine(exec, keys, how, &options)?;
     let length = set.len();
@@ -229,8 +229,13 @@ pub(super) fn stored(exec: &mut Execution, args: &[Bytes], how: Combine) -> Comm
     Ok(Frame::length(length))
 }
 
-/// Like `split_numkeys`, but with the error texts of the sorted set commands.
-fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
+/// Like `split_numkeys`, but with the error texts of the sorted set commands. It also checks the
+/// types of the keys, which Redis does before it parses the options.
+fn keys<'a>(
+    exec: &mut Execution,
+    args: &'a [Bytes],
+    at: usize,
+) -> Result<(&'a [Bytes], &'a [Bytes]), Stop> {
     let count = args::need_integer(args.get(at).ok_or(SYNTAX)?)?;
     if count < 1 {
         let name = args.first().map(|name| args::text(name).to_lowercase()).unwrap_or_default();
@@ -238,12 +243,14 @@ fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
     }
     let after = args.get(at + 1..).unwrap_or_default();
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    Ok(after.split_at_checked(count).ok_or(SYNTAX)?)
+    let (keys, options) = after.split_at_checked(count).ok_or(SYNTAX)?;
+    keys.iter().try_for_each(|key| Operand::read(exec, key).map(drop))?;
+    Ok((keys, options))
 }
 
 /// Executes `ZINTERCARD`.
 pub(super) fn count(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let (keys, options) = keys(args, 1)?;
+    let (keys, options) = keys(exec, args, 1)?;
     let max = match options {
         [] => 0,
         [word, limit] if args::is(word, "LIMIT") => {

@@ -22,9 +22,6 @@ use bytes::Bytes;
 
 const NO_KEY: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.";
 
-const SUBCOMMANDS: &[&str] =
-    &["CREATE", "SETID", "DESTROY", "CREATECONSUMER", "DELCONSUMER", "HELP"];
-
 const HELP: &[&str] = &[
     "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD entries_read]",
@@ -38,10 +35,10 @@ pub(super) fn xgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     match args {
         [_, subcommand] if args::is(subcommand, "HELP") => Ok(help(HELP)),
         [_, subcommand, key, group, from, options @ ..] if args::is(subcommand, "CREATE") => {
-            create(exec, key, group, from, options)
+            create(exec, key, group, from, GroupOptions::parse(subcommand, options)?)
         }
         [_, subcommand, key, name, from, options @ ..] if args::is(subcommand, "SETID") => {
-            let entries_read = entries_read(options)?;
+            let entries_read = GroupOptions::parse(subcommand, options)?.entries_read;
             let mut group = existing(exec, key, name)?;
             group.last_id = start(from, exec.read_or_empty::<Stream>(key)?.last_id())?;
             group.entries_read = entries_read;
@@ -68,7 +65,7 @@ pub(super) fn xgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             let remove = |stream: &mut Stream| stream.remove_consumer(group, consumer);
             Ok(Frame::length(exec.try_write(key, remove)?))
         }
-        _ => Err(no_subcommand(args, SUBCOMMANDS)),
+        _ => Err(no_subcommand("xgroup", args)),
     }
 }
 
@@ -86,17 +83,40 @@ fn start(input: &Bytes, last: EntryId) -> Result<EntryId, Stop> {
     Ok(if input == "$" { last } else { bound(input, false)? })
 }
 
-fn entries_read(options: &[Bytes]) -> Result<Option<u64>, Stop> {
-    match options {
-        [] => Ok(None),
-        [word, count] if args::is(word, "ENTRIESREAD") => match args::need_integer(count)? {
-            -1 => Ok(None),
-            count => Ok(Some(
-                u64::try_from(count)
-                    .map_err(|_| "ERR value for ENTRIESREAD must be positive or -1")?,
-            )),
-        },
-        _ => Err(SYNTAX.into()),
+/// The options of `XGROUP CREATE` and `XGROUP SETID`.
+#[derive(Clone, Copy, Default)]
+struct GroupOptions {
+    mkstream: bool,
+    entries_read: Option<u64>,
+}
+
+impl GroupOptions {
+    fn parse(subcommand: &Bytes, mut rest: &[Bytes]) -> Result<GroupOptions, Stop> {
+        let mut options = GroupOptions::default();
+        loop {
+            rest = match rest {
+                [] => return Ok(options),
+                [word, after @ ..]
+                    if args::is(word, "MKSTREAM") && args::is(subcommand, "CREATE") =>
+                {
+                    options.mkstream = true;
+                    after
+                }
+                [word, count, after @ ..] if args::is(word, "ENTRIESREAD") => {
+                    let count = args::need_integer(count)?;
+                    if count < -1 {
+                        return Err("ERR value for ENTRIESREAD must be positive or -1".into());
+                    }
+                    options.entries_read = u64::try_from(count).ok();
+                    after
+                }
+                _ => {
+                    const UNKNOWN: &str = "ERR unknown subcommand or wrong number of arguments";
+                    let name = args::text(subcommand);
+                    return Err(format!("{UNKNOWN} for '{name}'. Try XGROUP HELP.").into());
+                }
+            };
+        }
     }
 }
 
@@ -105,16 +125,10 @@ fn create(
     key: &Bytes,
     name: &Bytes,
     from: &Bytes,
-    options: &[Bytes],
+    options: GroupOptions,
 ) -> CommandResult {
-    let (mkstream, options) = match options {
-        [word, rest @ ..] if args::is(word, "MKSTREAM") => (true, rest),
-        [rest @ .., word] if args::is(word, "MKSTREAM") => (true, rest),
-        rest => (false, rest),
-    };
-    let read = entries_read(options)?;
     let stream = exec.read::<Stream>(key)?;
-    if stream.is_none() && !mkstream {
+    if stream.is_none() && !options.mkstream {
         return Err(NO_KEY.into());
     }
     let stream = stream.unwrap_or_default();
@@ -123,7 +137,9 @@ fn create(
         return Err("BUSYGROUP Consumer Group name already exists".into());
     }
     drop(stream);
-    exec.try_write(key, |stream: &mut Stream| stream.create_group(name, last, read))?;
+    exec.try_write(key, |stream: &mut Stream| {
+        stream.create_group(name, last, options.entries_read)
+    })?;
     Ok(Frame::Ok)
 }
 
@@ -217,7 +233,10 @@ fn deliver_new(
     no_ack: bool,
 ) -> TreeResult<Option<Vec<Frame>>> {
     let &GroupReader { name, mut group, consumer, now } = reader;
-    let Some(from) = group.last_id.next() else { return Ok(None) };
+    let Some(from) = group.last_id.next() else {
+        stream.update_consumer(group, consumer, |consumer| consumer.seen = now)?;
+        return Ok(None);
+    };
     let mut ids = Vec::new();
     let entries = stream.map_range(from.., ScanOrder::Ascending, max, |id, fields| {
         ids.push(id);

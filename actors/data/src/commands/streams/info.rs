@@ -70,7 +70,7 @@ pub(super) fn xinfo(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             };
             Ok(Frame::Array(stream.consumers(group)?.iter().map(describe).collect()))
         }
-        _ => Err(no_subcommand(args, &["STREAM", "GROUPS", "CONSUMERS", "HELP"])),
+        _ => Err(no_subcommand("xinfo", args)),
     }
 }
 

@@ -204,9 +204,6 @@ impl IdSpec {
                 Ok(EntryId { millis: *millis, number: 0 })
             }
             IdSpec::Next(millis) if *millis == after.millis && *millis == last.millis => Ok(after),
-            IdSpec::Exactly(EntryId::FIRST) => {
-                Err("ERR The ID specified in XADD must be greater than 0-0".into())
-            }
             IdSpec::Exactly(id) if *id > last => Ok(*id),
             IdSpec::Next(_) | IdSpec::Exactly(_) => Err(SMALLER),
         }
@@ -233,6 +230,9 @@ fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let wanted = IdSpec::parse(input)?;
     if fields.is_empty() || fields.len() % 2 != 0 {
         return Err(arity_error(args).into());
+    }
+    if matches!(wanted, IdSpec::Exactly(EntryId::FIRST)) {
+        return Err("ERR The ID specified in XADD must be greater than 0-0".into());
     }
     let last = match exec.read::<Stream>(key)? {
         Some(stream) => stream.last_id(),
@@ -279,10 +279,10 @@ fn xrange(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult 
 
 fn xdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, ids @ ..] = args else { return Err(arity_error(args).into()) };
-    let ids = ids.iter().map(|input| id(input, 0)).collect::<Result<Vec<_>, _>>()?;
     if exec.read::<Stream>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
+    let ids = ids.iter().map(|input| id(input, 0)).collect::<Result<Vec<_>, _>>()?;
     let deleted =
         exec.try_write(key, |stream: &mut Stream| try_count(ids, |id| stream.delete(id)))?;
     Ok(Frame::length(deleted))
@@ -323,6 +323,11 @@ fn xsetid(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Err(SYNTAX.into());
     }
     let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
+    if last < stream.max_deleted_id() {
+        return Err(
+            "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id".into()
+        );
+    }
     let top = stream.map_range(.., ScanOrder::Descending, 1, |id, _| id)?.pop();
     if top.is_some_and(|top| last < top) {
         return Err(
@@ -333,11 +338,6 @@ fn xsetid(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Err(
             "ERR The entries_added specified in XSETID is smaller than the target stream length"
                 .into(),
-        );
-    }
-    if last < stream.max_deleted_id() && deleted.is_none() {
-        return Err(
-            "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id".into()
         );
     }
     let deleted = deleted.unwrap_or(stream.max_deleted_id());

@@ -143,6 +143,7 @@ pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Err(arity_error(args).into());
     };
     let now = exec.wall();
+    let mut group = find_group(exec, key, name)?.ok_or_else(|| no_group(key, name, ""))?;
     let mut claim = Claim {
         consumer,
         idle: idle_time(idle, "XCLAIM")?,
@@ -152,7 +153,6 @@ pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         force: false,
         ids_only: false,
     };
-    let mut group = find_group(exec, key, name)?.ok_or_else(|| no_group(key, name, ""))?;
     // The options start at the first argument that is not an id.
     let count = rest.iter().take_while(|input| id(input, 0).is_ok()).count();
     let (input, mut options) = rest.split_at(count);

@@ -2,3 +2,4 @@
 
 mod extreme_arguments;
 mod paged;
+mod redis_results;

@@ -4,7 +4,10 @@ use super::{
     budget::{Budget, Halt, VALUE_STEPS},
     values,
 };
-use crate::commands::node_queries;
+use crate::commands::{
+    node_queries,
+    subcommands::{self, SubcommandError},
+};
 use crate::{
     acl::{CommandAccess, ScriptUser},
     commands::{
@@ -27,6 +30,7 @@ const ARGUMENT_BYTES: usize = 16;
 /// guess. A wrong guess may have sent it into an endless loop.
 const SPECULATION_FACTOR: u64 = 4;
 
+const UNKNOWN: &str = "ERR Unknown Redis command called from script";
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 
 /// The commands outside the command table that Redis does not allow in scripts.
@@ -121,7 +125,7 @@ impl<'a> Commands<'a> {
         let spec = find(name).ok_or_else(|| {
             let is_known =
                 SERVER_COMMANDS.split(' ').any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
-            if is_known { NOT_ALLOWED } else { "ERR Unknown Redis command called from script" }
+            if is_known { NOT_ALLOWED } else { UNKNOWN }
         })?;
         if spec.has("noscript") {
             return Err(NOT_ALLOWED.into());
@@ -133,7 +137,11 @@ impl<'a> Commands<'a> {
             )
             .into());
         }
-        if !spec.takes(args.len()) {
+        let subcommand = subcommands::check(spec.name, args);
+        if subcommand == Err(SubcommandError::Unknown) {
+            return Err(UNKNOWN.into());
+        }
+        if !spec.takes(args.len()) || subcommand.is_err() {
             return Err("ERR Wrong number of args calling Redis command from script".into());
         }
         if let Some(user) = self.exec.user() {

@@ -293,7 +293,7 @@ impl Interpreter {
         script: &[u8],
         (ok, value, line): (bool, Value, Option<usize>),
     ) -> mlua::Result<Frame> {
-        let mut builder = ReplyBuilder::new(&self.budget);
+        let mut builder = ReplyBuilder::new(&self.budget, self.state.resp3.get());
         let reply = if ok {
             builder.frame(&value, 0)?
         } else {

@@ -8,12 +8,13 @@ const DEPTH_MAX: usize = 100;
 
 /// Formats a number as Redis does for a command argument.
 pub(super) fn format_argument(number: f64) -> String {
-    /// Integral values up to 2^62 are printed with all their digits.
-    const INTEGRAL_MAX: f64 = 4_611_686_018_427_387_904.0;
-    if number.fract() == 0.0 && number.abs() <= INTEGRAL_MAX {
-        return (number as i64).to_string();
-    }
-    number::double(number)
+    // Negative zero loses its sign.
+    number::double(if number == 0.0 { 0.0 } else { number })
+}
+
+/// Truncates a number as Redis does on x86-64, where NaN and an overflow yield `i64::MIN`.
+fn truncate(number: f64) -> i64 {
+    if number < i64::MAX as f64 { number as i64 } else { i64::MIN }
 }
 
 /// Formats a number like C's `%.{digits}g`.
@@ -119,13 +120,15 @@ pub(super) fn to_lua(
 /// string or table many times, so a reply can be far larger than the script's memory.
 pub(super) struct ReplyBuilder<'a> {
     budget: &'a Budget,
+    /// Set after `redis.setresp(3)`.
+    resp3: bool,
     /// The memory that the reply uses so far.
     pub(super) bytes: usize,
 }
 
 impl<'a> ReplyBuilder<'a> {
-    pub(super) fn new(budget: &'a Budget) -> ReplyBuilder<'a> {
-        ReplyBuilder { budget, bytes: 0 }
+    pub(super) fn new(budget: &'a Budget, resp3: bool) -> ReplyBuilder<'a> {
+        ReplyBuilder { budget, resp3, bytes: 0 }
     }
 
     fn reserve(&mut self, bytes: usize) -> mlua::Result<()> {
@@ -160,9 +163,9 @@ impl<'a> ReplyBuilder<'a> {
                 self.reserve(text.len())?;
                 Frame::Bulk(value::Value::from(&*text))
             }
-            Value::Integer(number) => Frame::Int(*number),
-            // The fraction is truncated, as in Redis.
-            Value::Number(number) => Frame::Int(*number as i64),
+            Value::Integer(number) => Frame::Int(truncate(*number as f64)),
+            Value::Number(number) => Frame::Int(truncate(*number)),
+            Value::Boolean(yes) if self.resp3 => Frame::Bool(*yes),
             Value::Boolean(true) => Frame::Int(1),
             Value::Table(table) => return self.table(table, depth),
             _ => Frame::Nil,

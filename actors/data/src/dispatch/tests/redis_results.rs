@@ -1,0 +1,88 @@
+//! Regression tests for results that once differed from those of Redis.
+
+use crate::{
+    commands::execution::{Execution, Stop},
+    frame::Frame,
+    operation::Context,
+    value::database::Database,
+};
+use bytes::Bytes;
+
+/// An execution in which the keys `a` and `b` of two databases are known to be missing.
+fn execution() -> Execution {
+    let mut exec = Execution::new(Context::new(1_000_000, 1 << 20), 0).in_database(Database::ZERO);
+    for database in [Database::ZERO, Database::parse(b"1").unwrap()] {
+        for name in [b"a", b"b"] {
+            exec.load(database.key(name), None, 0);
+        }
+    }
+    exec
+}
+
+/// Runs commands that `; ` separates. Returns the last one's reply, and keeps only its events.
+fn run(exec: &mut Execution, commands: &str) -> Frame {
+    let mut reply = Frame::Nil;
+    for line in commands.split("; ") {
+        let args: Vec<Bytes> = line.split(' ').map(|word| word.to_owned().into()).collect();
+        exec.events = Some(Vec::new());
+        reply = match exec.execute(&args) {
+            Ok(reply) => reply,
+            Err(Stop::Error(text)) => Frame::Error(text),
+            Err(stop) => panic!("{line}: {stop:?}"),
+        };
+    }
+    reply
+}
+
+/// Checks the start of each reply, in RESP3 with spaces for line ends.
+fn check_replies(cases: &[(&str, &str)]) {
+    for (commands, expected) in cases {
+        let reply = run(&mut execution(), commands).packed();
+        let reply = String::from_utf8_lossy(&reply).replace("\r\n", " ");
+        assert!(reply.starts_with(expected), "{commands}: {reply}");
+    }
+}
+
+#[test]
+fn edge_cases_have_the_results_of_redis() {
+    check_replies(&[
+        ("ZINCRBY a 1e17 m", ",100000000000000000 "),
+        ("ZINCRBY a 4e18 m", ",4000000000000000000 "),
+        ("ZINCRBY a 5e18 m", ",5e+18 "),
+        ("GEOADD a 13.361389 38.115556 m; GEOPOS a m", "*1 *2 ,13.361389338970184 ,38.11"),
+        ("RPUSH a m; EXPIRE a 9; LMOVE a a LEFT RIGHT; TTL a", ":9 "),
+        ("SET a v; SET a w IFNE x IFNE v", "_"),
+        ("SET a v; SET a w IFEQ x IFEQ v", "+OK"),
+        ("SET a w IFNE x IFEQ v", "-ERR syntax"),
+    ]);
+}
+
+#[test]
+fn arguments_and_keys_are_checked_in_the_order_of_redis() {
+    check_replies(&[
+        ("LINDEX a 1.0", "_"),
+        ("SET a v; ZDIFF 1 a junk", "-WRONGTYPE"),
+        ("SET a v; ZINTERCARD 1 a LIMIT -1", "-WRONGTYPE"),
+        ("XADD a NOMKSTREAM 0 f v", "-ERR The ID specified in XADD must be greater"),
+        ("XDEL a junk", ":0"),
+        ("XCLAIM a g c junk 1", "-NOGROUP"),
+        ("XGROUP SETID a g 0 MKSTREAM", "-ERR unknown subcommand or wrong number"),
+        ("XGROUP CREATE a g 0 MKSTREAM junk", "-ERR unknown subcommand or wrong number"),
+        (
+            "XADD a 2 f v; XADD a 3 f v; XDEL a 3; XSETID a 1",
+            "-ERR The ID specified in XSETID is smaller than current max_deleted",
+        ),
+    ]);
+}
+
+#[cfg(feature = "lua")]
+#[test]
+fn scripts_have_the_results_of_redis() {
+    check_replies(&[
+        ("EVAL redis.setresp(3)return{false,true} 0", "*2 #f #t"),
+        ("EVAL return{false,true} 0", "*2 _ :1"),
+        ("EVAL return(2^63) 0", ":-9223372036854775808"),
+        ("EVAL return(redis.pcall('xgroup','junk')) 0", "-ERR Unknown Redis command"),
+        ("EVAL_RO return(redis.pcall('xgroup','setid')) 0", "-ERR Wrong number of args"),
+    ]);
+}
