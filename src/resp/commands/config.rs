@@ -103,9 +103,9 @@ const NOTIFY: &str = "notify-keyspace-events";
 /// `CONFIG GET` returns what a client has set.
 const INERT_SETTINGS: &[(&str, &str)] = &[
     ("busy-reply-threshold", "5000"),
-    ("hash-max-listpack-entries", "128"),
+    ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),
-    ("hash-max-ziplist-entries", "128"),
+    ("hash-max-ziplist-entries", "512"),
     ("hash-max-ziplist-value", "64"),
     ("hll-sparse-max-bytes", "3000"),
     ("list-compress-depth", "0"),

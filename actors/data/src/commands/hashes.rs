@@ -263,7 +263,8 @@ fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn hscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
-    let scan = ElementScan::parse(options)?;
+    expire_fields(exec, key)?;
+    let scan = ElementScan::of::<Hash>(exec, key, options)?;
     let hash = read_hash(exec, key)?;
     let (mut matches, mut found) = (scan.filter(), Vec::new());
     let next = hash.scan(scan.step, |field, value| {

@@ -149,9 +149,11 @@ fn move_key(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 /// Returns the encoding that Redis would use for this value, for `OBJECT ENCODING`.
-fn encoding(live: &mut LiveKey) -> TreeResult<&'static str> {
+pub(super) fn encoding(live: &mut LiveKey) -> TreeResult<&'static str> {
     /// Redis's listpack limits: the number of elements, and bytes per element.
     const SMALL: (usize, usize) = (128, 64);
+    /// Redis's limit on the fields of a hash in a listpack.
+    const FIELDS_MAX: usize = 512;
     /// Redis's size limit of an intset.
     const INTEGERS_MAX: usize = 512;
     /// Redis's length limit of an `embstr`.
@@ -159,10 +161,8 @@ fn encoding(live: &mut LiveKey) -> TreeResult<&'static str> {
     /// Redis's byte limit of a list in a single listpack.
     const LISTPACK_BYTES: usize = 8 * 1024;
     /// A collection of more stored bytes exceeds all those limits, so its pages are not read.
-    const PAGED_BYTES_MAX: usize = 64 * 1024;
-    let fits = |lengths: Vec<usize>| {
-        lengths.len() <= SMALL.0 && lengths.into_iter().all(|length| length <= SMALL.1)
-    };
+    const PAGED_BYTES_MAX: usize = 128 * 1024;
+    let fits = |lengths: Vec<usize>| lengths.into_iter().all(|length| length <= SMALL.1);
     let content = &mut live.content;
     if let KeyData::Text(value) = content {
         return Ok(if number::integer(value).is_some() {
@@ -183,7 +183,7 @@ fn encoding(live: &mut LiveKey) -> TreeResult<&'static str> {
             "hashtable"
         } else if !set.map_all(|member| number::integer(member))?.contains(&None) {
             "intset"
-        } else if fits(set.map_all(Bytes::len)?) {
+        } else if set.len() <= SMALL.0 && fits(set.map_all(Bytes::len)?) {
             "listpack"
         } else {
             "hashtable"
@@ -195,7 +195,7 @@ fn encoding(live: &mut LiveKey) -> TreeResult<&'static str> {
     }
     if let Some(hash) = content.collection::<Hash>() {
         let longer = |field: &Bytes, value: &Bytes| field.len().max(value.len());
-        let is_small = !is_large && hash.len() <= SMALL.0 && fits(hash.map_all(longer)?);
+        let is_small = !is_large && hash.len() <= FIELDS_MAX && fits(hash.map_all(longer)?);
         let small = if hash.has_expiries() { "listpackex" } else { "listpack" };
         return Ok(if is_small { small } else { "hashtable" });
     }

@@ -1,13 +1,17 @@
 //! Collection scans: the options and replies of `HSCAN`, `SSCAN` and `ZSCAN`. `types::scan` defines
 //! the order and the cursors.
 
+use super::{
+    execution::{Execution, Stop},
+    keys,
+};
 use crate::{
     common::{
         args::{self, Failure},
         glob,
     },
     frame::Frame,
-    types::ScanStep,
+    types::{Collection, ScanStep},
 };
 use bytes::Bytes;
 
@@ -19,11 +23,29 @@ pub(super) struct ElementScan {
 }
 
 impl ElementScan {
-    /// Parses `CURSOR [MATCH pattern] [COUNT count]`.
-    pub(super) fn parse(input: &[Bytes]) -> Result<ElementScan, Failure> {
-        let [cursor, options @ ..] = input else { return Err(args::SYNTAX) };
+    /// Parses `CURSOR [MATCH pattern] [COUNT count]` for the collection at `key`. As in Redis, a
+    /// missing key ignores the options, and only a listpack or an intset ignores `COUNT`.
+    pub(super) fn of<T: Collection>(
+        exec: &mut Execution,
+        key: &[u8],
+        input: &[Bytes],
+    ) -> Result<ElementScan, Stop> {
+        let [cursor, options @ ..] = input else { return Err(args::SYNTAX.into()) };
         let cursor = std::str::from_utf8(cursor).ok().and_then(|cursor| cursor.parse().ok());
-        let step = ScanStep { cursor: cursor.ok_or("ERR invalid cursor")?, count: DEFAULT_COUNT };
+        let cursor = cursor.ok_or("ERR invalid cursor")?;
+        let options = if exec.read::<T>(key)?.is_some() { options } else { &[] };
+        let mut scan = ElementScan::parse(cursor, options)?;
+        if cursor == 0
+            && let Some(live) = exec.get(key)?
+            && matches!(keys::encoding(live)?, "hashtable" | "skiplist")
+        {
+            scan.step.cursor = ScanStep::FIRST_HASH;
+        }
+        Ok(scan)
+    }
+
+    fn parse(cursor: u64, options: &[Bytes]) -> Result<ElementScan, Failure> {
+        let step = ScanStep { cursor, count: DEFAULT_COUNT };
         let mut scan = ElementScan { step, pattern: None };
         let (pairs, odd) = options.as_chunks::<2>();
         for [option, given] in pairs {

@@ -170,7 +170,7 @@ fn srandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn sscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
-    let scan = ElementScan::parse(options)?;
+    let scan = ElementScan::of::<Set>(exec, key, options)?;
     let set = exec.read_or_empty::<Set>(key)?;
     let (mut matches, mut found) = (scan.filter(), Vec::new());
     let next =

@@ -16,6 +16,9 @@ pub struct ScanStep {
 }
 
 impl ScanStep {
+    /// The cursor that starts a scan in hash order, however small the collection is.
+    pub(crate) const FIRST_HASH: u64 = 1;
+
     /// Whether this step returns all of a collection with `length` elements, in its own order.
     pub(super) fn takes_all(self, length: usize) -> bool {
         self.cursor == 0 && length <= SINGLE_STEP_MAX
@@ -45,7 +48,7 @@ pub(super) fn scan_hash(name: &[u8]) -> u64 {
     let hash = name.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
-    ((hash ^ (hash >> 32)) >> 11).max(1)
+    ((hash ^ (hash >> 32)) >> 11).max(ScanStep::FIRST_HASH)
 }
 
 #[cfg(test)]

@@ -442,7 +442,7 @@ fn zrandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn zscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
-    let scan = ElementScan::parse(options)?;
+    let scan = ElementScan::of::<SortedSet>(exec, key, options)?;
     let set = exec.read_or_empty::<SortedSet>(key)?;
     let (mut matches, mut found) = (scan.filter(), Vec::new());
     let next = set.scan(scan.step, |score, member| {

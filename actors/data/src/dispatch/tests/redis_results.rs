@@ -65,6 +65,8 @@ fn arguments_and_keys_are_checked_in_the_order_of_redis() {
         ("SET a v; ZINTERCARD 1 a LIMIT -1", "-WRONGTYPE"),
         ("XADD a NOMKSTREAM 0 f v", "-ERR The ID specified in XADD must be greater"),
         ("XDEL a junk", ":0"),
+        ("SSCAN a 0 junk", "*2 $1 0 *0"),
+        ("SET a v; HSCAN a 0 junk", "-WRONGTYPE"),
         ("XCLAIM a g c junk 1", "-NOGROUP"),
         ("XGROUP SETID a g 0 MKSTREAM", "-ERR unknown subcommand or wrong number"),
         ("XGROUP CREATE a g 0 MKSTREAM junk", "-ERR unknown subcommand or wrong number"),
@@ -85,4 +87,49 @@ fn scripts_have_the_results_of_redis() {
         ("EVAL return(redis.pcall('xgroup','junk')) 0", "-ERR Unknown Redis command"),
         ("EVAL_RO return(redis.pcall('xgroup','setid')) 0", "-ERR Wrong number of args"),
     ]);
+}
+
+/// Runs `command` for the numbers below `count`, which replace its `#`.
+fn filled(command: &str, count: usize) -> Execution {
+    let mut exec = execution();
+    for number in 0..count {
+        run(&mut exec, &command.replace('#', &number.to_string()));
+    }
+    exec
+}
+
+fn scan_step(exec: &mut Execution, command: &str) -> (String, Vec<Frame>) {
+    match run(exec, command).into_parts().as_deref() {
+        Some([Frame::Text(cursor), Frame::Array(found)]) => (cursor.to_string(), found.clone()),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn only_a_listpack_or_an_intset_is_scanned_in_one_step() {
+    let long = "x".repeat(65);
+    for (add, scan, most) in [
+        ("SADD a m#", "SSCAN a 0", 128),
+        ("SADD a #", "SSCAN a 0", 512),
+        ("ZADD a 1 #", "ZSCAN a 0", 128),
+        ("HSET a # v", "HSCAN a 0", 512),
+        (&format!("HSET a {long}# v"), "HSCAN a 0 COUNT 20", 20),
+        (&format!("HSET a f# {long}"), "HSCAN a 0 COUNT 20", 20),
+    ] {
+        assert_eq!(scan_step(&mut filled(add, most), scan).0, "0", "{add}");
+        assert_ne!(scan_step(&mut filled(add, most + 1), scan).0, "0", "{add}");
+    }
+}
+
+#[test]
+fn a_scan_is_complete_if_the_encoding_changes() {
+    let mut exec = filled("SADD a m#", 129);
+    let (mut cursor, mut found) = scan_step(&mut exec, "SSCAN a 0");
+    run(&mut exec, "SREM a m128");
+    while cursor != "0" {
+        let (next, more) = scan_step(&mut exec, &format!("SSCAN a {cursor}"));
+        cursor = next;
+        found.extend(more);
+    }
+    assert!((0..128).all(|number| found.contains(&Frame::bulk(format!("m{number}").as_bytes()))));
 }
