@@ -40,6 +40,11 @@ impl KeyScope {
         Ok(Page { keys, next: next.and_then(|next| self.first_position(next)) })
     }
 
+    /// Whether a range begins at `position`.
+    pub(super) fn begins_range(&self, position: u64) -> bool {
+        self.ring.segments().iter().any(|(begins, ..)| *begins == position)
+    }
+
     /// Returns the scope's first position at or after `from`.
     fn first_position(&self, from: u64) -> Option<u64> {
         let Some(ranges) = &self.ranges else { return Some(from) };

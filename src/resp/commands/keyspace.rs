@@ -14,12 +14,18 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::{message::ClientQuery, ring::Position};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const PAGE_ROWS: u32 = 1_000;
 /// The cap on the `COUNT` of `SCAN`, which is only a hint.
 const SCAN_ROWS_MAX: u32 = 10_000;
 /// The default `COUNT`, as in Redis.
 const SCAN_ROWS: u32 = 10;
+/// The most pages of one `SCAN` step. Each range takes at least one.
+const SCAN_PAGES_MAX: u32 = 256;
+/// The time after which a `SCAN` step requests no further page.
+const SCAN_TIME_MAX: Duration = Duration::from_millis(250);
 
 const READ: &[&str] = &["readonly"];
 
@@ -143,33 +149,42 @@ pub(crate) fn scan_cursor(database: Database, name: &[u8]) -> u64 {
 
 /// Executes one `SCAN` step. Returns the next cursor (0 at the end) and the keys.
 ///
-/// Reads pages until the cursor has advanced, so that a run of positions with the same leading bits
-/// cannot stall the scan. Skips up to [`SCAN_ROWS_MAX`] keys of other databases per step.
+/// Reads pages until it has about `count` keys, or reaches a limit on rows, pages or time. The
+/// cursor always advances, so that a run of positions with the same leading bits cannot stall the
+/// scan.
 async fn scan_page(
     scope: &KeyScope,
     database: Database,
     from: u64,
-    rows: u32,
+    count: u32,
 ) -> Result<(Cursor, Vec<Key>), Failure> {
+    let deadline = Instant::now() + SCAN_TIME_MAX;
     let mut keys = Vec::new();
-    let (mut at, mut rows, mut skipped) = (from, rows, 0);
+    let mut at = from;
+    let mut rows = count;
+    let mut examined = 0;
+    let mut pages = 0;
     loop {
-        let Page { keys: mut more, next } = scope.page(at, rows).await?;
-        let all = more.len();
-        more.retain(|key| name_in(database, key).is_some());
-        skipped += all - more.len();
-        keys.extend(more);
-        let is_enough = !keys.is_empty() || skipped == 0 || skipped >= SCAN_ROWS_MAX as usize;
-        match next {
-            None => return Ok((Cursor(0), keys)),
-            Some(next) if is_enough && Cursor::of(next) > Cursor::of(from) => {
-                return Ok((Cursor::of(next), keys));
-            }
-            Some(next) => at = next,
+        let page = scope.page(at, rows).await?;
+        let listed = page.keys.len();
+        keys.extend(page.keys.into_iter().filter(|key| name_in(database, key).is_some()));
+        let Some(next) = page.next else { return Ok((Cursor(0), keys)) };
+        // The rows of a full page include tombstones. A few of them are not worth another page.
+        let is_full = !scope.begins_range(next);
+        let wanted = if is_full { count.div_ceil(2) } else { count };
+        examined += if is_full { rows as usize } else { listed };
+        pages += 1;
+        let is_done = keys.len() >= wanted as usize
+            || examined >= SCAN_ROWS_MAX as usize
+            || pages >= SCAN_PAGES_MAX
+            || Instant::now() >= deadline;
+        if is_done && Cursor::of(next) > Cursor::of(from) {
+            return Ok((Cursor::of(next), keys));
         }
-        if !is_enough {
-            rows = rows.max(PAGE_ROWS);
+        if is_full && !is_done {
+            rows = (rows * 4).min(PAGE_ROWS).max(count);
         }
+        at = next;
     }
 }
 
