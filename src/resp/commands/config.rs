@@ -277,7 +277,7 @@ fn change(shared: &Shared, name: &Bytes, value: &Bytes) -> Result<ConfigChange, 
         return Ok(ConfigChange::Pipelines(mode));
     }
     if args::is(name, NOTIFY) {
-        let reason = "Invalid event class character. Use 'Ag$lshzxeKEtd'.";
+        let reason = "Invalid event class character. Use 'Ag$lshzxeKEtdn'.";
         return Ok(ConfigChange::Notify(
             EventMask::parse(value).ok_or_else(|| refused(NOTIFY, reason))?,
         ));

@@ -57,6 +57,7 @@ fn begin(call: &Call<'_>, key: Key, rest: &[Bytes]) -> Result<Action, Failure> {
         let (max, observer) = (shared.settings.limits.inline_bytes(), Rc::clone(&shared));
         let on_applied = move |key: &Key| {
             observer.wake_waiters(key);
+            observer.publish_key_event(b'n', "new", key);
             observer.publish_key_event(b'g', "restore", key);
         };
         let load = shared.transactions.begin_load((key.clone(), kind), replace, max, on_applied);

@@ -37,7 +37,7 @@ impl Shared {
         let Notifications { mask: current, tracks_commands, expiry } = &self.notifications;
         current.set(mask);
         // Eviction (`e`) and module (`d`) events never occur.
-        tracks_commands.set(mask.has_any(b"g$lshzt"));
+        tracks_commands.set(mask.has_any(b"g$lshztn"));
         if let Some(task) = expiry.take() {
             task.abort();
         }

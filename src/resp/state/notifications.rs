@@ -4,11 +4,11 @@ use std::cell::{Cell, RefCell};
 use tokio::task::JoinHandle;
 
 /// The flags of `notify-keyspace-events`: the two channel types, then the event classes.
-const FLAGS: &[u8] = b"KEg$lshzxetd";
+const FLAGS: &[u8] = b"KEg$lshzxetdn";
 /// The bits of `K` (keyspace channels) and `E` (keyevent channels).
 const CHANNELS: u16 = 0b11;
-/// The classes that `A` stands for.
-const ALL: u16 = (1 << FLAGS.len()) - 1 - CHANNELS;
+/// The classes that `A` stands for: all but `n`, the last flag.
+const ALL: u16 = (1 << (FLAGS.len() - 1)) - 1 - CHANNELS;
 
 /// A value of `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,10 +34,12 @@ impl EventMask {
         self.0 & CHANNELS != 0 && classes.iter().any(|class| self.has(*class))
     }
 
-    /// Formats the mask for `CONFIG GET`.
+    /// Formats the mask for `CONFIG GET`. Redis omits `n` after `A`, so that a client which writes
+    /// the value back loses it.
     pub(crate) fn flags(self) -> String {
         let all = self.0 & ALL == ALL;
-        let classes = FLAGS.iter().skip(2).filter(|flag| !all && self.has(**flag));
+        let classes =
+            FLAGS.iter().skip(2).filter(|flag| (!all || **flag == b'n') && self.has(**flag));
         let channels = FLAGS.iter().take(2).filter(|flag| self.has(**flag));
         let flags = classes.chain(channels).map(|flag| char::from(*flag));
         all.then_some('A').into_iter().chain(flags).collect()

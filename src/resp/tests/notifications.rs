@@ -49,7 +49,7 @@ async fn commands_publish_their_key_events() {
         ("RPUSH l x y", ":2\r\n", "rpush l"),
         ("SORT l ALPHA STORE m", ":2\r\n", "sortstore m"),
         ("DEL m", ":1\r\n", "del m"),
-        ("LMOVE l m LEFT RIGHT", "$1\r\nx\r\n", "lpop l, rpush m"),
+        ("LMOVE l m LEFT RIGHT", "$1\r\nx\r\n", "rpush m, lpop l"),
         ("LMPOP 2 none l RIGHT", "*2\r\n$1\r\nl\r\n*1\r\n$1\r\ny\r\n", "rpop l, del l"),
         ("BLPOP m 0", "*2\r\n$1\r\nm\r\n$1\r\nx\r\n", "lpop m, del m"),
         // Keys and values that are named like options.
@@ -68,7 +68,7 @@ async fn commands_publish_their_key_events() {
         ("DEL db 3 store", ":3\r\n", "del db, del 3, del store"),
         ("SADD s x", ":1\r\n", "sadd s"),
         ("SADD s x", ":0\r\n", ""),
-        ("SMOVE s t x", ":1\r\n", "srem s, sadd t, del s"),
+        ("SMOVE s t x", ":1\r\n", "srem s, del s, sadd t"),
         ("RENAME t u", "+OK\r\n", "rename_from t, rename_to u"),
         ("SUNIONSTORE v u none", ":1\r\n", "sunionstore v"),
         ("SPOP u 9", "*1\r\n$1\r\nx\r\n", "spop u, del u"),
@@ -108,7 +108,9 @@ async fn only_enabled_events_are_published() {
     client.ask("RPUSH l x").await;
     client.ask("LPOP l").await;
     assert_eq!(notifications(&mut subscriber, &mut client).await, "l rpush, l lpop");
-    for (raw, shown) in [("AKE", "AKE"), ("glK", "glK"), ("g$lshzxetdE", "AE"), ("\"\"", "")] {
+    for (raw, shown) in
+        [("AKE", "AKE"), ("glK", "glK"), ("EnA", "AnE"), ("g$lshzxetdE", "AE"), ("\"\"", "")]
+    {
         client.expect(&format!("CONFIG SET notify-keyspace-events {raw}"), "+OK\r\n").await;
         let reply =
             format!("*2\r\n$22\r\nnotify-keyspace-events\r\n${}\r\n{shown}\r\n", shown.len());
@@ -118,7 +120,7 @@ async fn only_enabled_events_are_published() {
     client.ask("RPUSH l x").await;
     assert_eq!(server.state.borrow().operations(), before + 1);
     assert_eq!(notifications(&mut subscriber, &mut client).await, "");
-    for unknown in ["Km", "KEn", "?"] {
+    for unknown in ["Km", "?"] {
         let reply = client.ask(&format!("CONFIG SET notify-keyspace-events {unknown}")).await;
         assert!(reply.contains("Invalid event class character"), "{reply}");
     }

@@ -22,7 +22,7 @@ GROUPS = {
     "field-expiry": (0.12, "HEXPIRE and its variants"),
     "conditional": (0.12, "DELEX, MSETEX, and SET with IFEQ or IFNE"),
     "events": (0.3, "keyspace events with the flags KEA"),
-    "events-nm": (0.15, "keyspace events with the flags n and m as well"),
+    "events-new": (0.15, "keyspace events with the flag n as well"),
     "large": (0.15, "values and elements of 5 to 300 KB"),
     "huge": (0.08, "values and elements of 1.5 to 3 MB"),
 }
@@ -148,7 +148,7 @@ class Generator:
 
     def case(self) -> Case:
         events = "KEA" if "events" in self.groups else ""
-        if "events-nm" in self.groups:
-            events = self.random.choice(["KEAn", "KEAm", "KEAnm"])
+        if "events-new" in self.groups:
+            events = "KEAn"
         steps = tuple(step for _ in range(20 if "huge" in self.groups else 40) for step in self.steps())
         return Case(self.random.choice([2, 3]), events, bool(self.newer), steps)

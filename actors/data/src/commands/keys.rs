@@ -60,6 +60,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader("dump", 2, dump).flags(SLOW_READ)
         .about(GROUP, "2.6.0", "Returns a key's value in RDB format."),
     writer("restore", -4, restore).flags(SLOW_WRITE).access(KeyAccess::WRITE)
+        .notify(Notify::Custom(restore_events))
         .about(GROUP, "2.6.0", "Creates a key from a DUMP payload."),
     writer("sort", -2, sort::sort).flags(&["write", "movablekeys"]).access(KeyAccess::READ)
         .access_with(sort::access).notify(Notify::OnChangeWith(sort::events))
@@ -320,14 +321,22 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 fn rename_events(events: &mut EventBuilder<'_>) {
+    if events.args.get(1) == events.args.get(2) {
+        return;
+    }
+    events.emit_new(2);
     events.emit("rename_from", 1);
     events.emit("rename_to", 2);
     events.reports_deletions = false;
 }
 
 fn move_events(events: &mut EventBuilder<'_>) {
+    let target = events.args.get(2).and_then(|number| Database::parse(number).ok());
+    events.database = target;
+    events.emit_new(1);
+    events.database = None;
     events.emit("move_from", 1);
-    events.database = events.args.get(2).and_then(|number| Database::parse(number).ok());
+    events.database = target;
     events.emit("move_to", 1);
     events.reports_deletions = false;
 }
@@ -335,5 +344,13 @@ fn move_events(events: &mut EventBuilder<'_>) {
 fn copy_events(events: &mut EventBuilder<'_>) {
     let option = events.args.iter().rposition(|arg| args::is(arg, "DB")).filter(|at| *at > 2);
     events.database = option.and_then(|at| Database::parse(events.args.get(at + 1)?).ok());
+    events.emit_new(2);
     events.emit("copy_to", 2);
+}
+
+fn restore_events(events: &mut EventBuilder<'_>) {
+    if events.any_key_exists() {
+        events.emit_new(1);
+        events.emit("restore", 1);
+    }
 }

@@ -54,7 +54,8 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader("lrange", 4, lrange).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns a range of elements."),
     writer("ltrim", 4, ltrim).flags(SLOW_WRITE).allowed_on_full_disk().deterministic()
-        .access(KeyAccess::WRITE).about(GROUP, "1.0.0", "Keeps a range of elements only."),
+        .access(KeyAccess::WRITE).notify(Notify::Never)
+        .about(GROUP, "1.0.0", "Keeps a range of elements only."),
     reader("lpos", -3, lpos).flags(SLOW_READ).deterministic()
         .about(GROUP, "6.0.6", "Returns the indexes of an element."),
     writer("lrem", 4, lrem).flags(SLOW_WRITE).allowed_on_full_disk().deterministic()
@@ -260,6 +261,7 @@ fn ltrim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         let range = index_range(start, end, list.len());
         drop(list);
         exec.try_write(key, |list: &mut List| list.keep(&range))?;
+        exec.emit(b'l', "ltrim", key);
     }
     Ok(Frame::Ok)
 }
@@ -322,14 +324,14 @@ fn lrem(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 fn rpoplpush_events(events: &mut EventBuilder<'_>) {
-    events.emit("rpop", 1);
     events.emit("lpush", 2);
+    events.emit("rpop", 1);
 }
 
 fn lmove_events(events: &mut EventBuilder<'_>) {
     if let [_, _, _, from, to, ..] = events.args {
-        events.emit(if args::is(from, "LEFT") { "lpop" } else { "rpop" }, 1);
         events.emit(if args::is(to, "LEFT") { "lpush" } else { "rpush" }, 2);
+        events.emit(if args::is(from, "LEFT") { "lpop" } else { "rpop" }, 1);
     }
 }
 

@@ -2,18 +2,20 @@
 //! whether its keys existed before and after it.
 //!
 //! Each command's specification has a [`Notify`] rule. In addition, each key that the command
-//! removed gets a `del` event.
+//! removed gets a `del` event, and each key that it created a `new` event. A handler emits those
+//! events itself that its reply does not show.
 
 use super::execution::{CommandResult, Execution, Stop};
 use super::spec::{CommandHandler, CommandSpec};
 use crate::value::Datum;
 use crate::{
+    acl::CommandAccess,
     common::args,
     frame::Frame,
     value::{WallMillis, database::Database},
 };
 use bytes::Bytes;
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceEvent {
@@ -23,6 +25,12 @@ pub struct KeyspaceEvent {
     pub key: Bytes,
     /// `None` means the selected database.
     pub database: Option<Database>,
+}
+
+impl KeyspaceEvent {
+    fn new_key(key: Bytes, database: Option<Database>) -> KeyspaceEvent {
+        KeyspaceEvent { class: b'n', name: "new".into(), key, database }
+    }
 }
 
 /// Whether a key existed before and after a command.
@@ -92,6 +100,12 @@ impl EventBuilder<'_> {
         }
     }
 
+    /// Emits `new` even if the key existed, for a command that in Redis first deletes its target.
+    pub(super) fn emit_new(&mut self, index: usize) {
+        let key = self.args.get(index).cloned().unwrap_or_default();
+        self.events.push(KeyspaceEvent::new_key(key, self.database));
+    }
+
     /// Emits the generic `expire` or `persist` event for the first key.
     pub(super) fn emit_generic(&mut self, name: &'static str) {
         self.class = b'g';
@@ -125,6 +139,7 @@ impl EventBuilder<'_> {
             Frame::Nil | Frame::NilArray => false,
             Frame::Int(count) => *count > 0,
             Frame::Array(parts) | Frame::Set(parts) => !parts.is_empty(),
+            Frame::Pairs(pairs) => !pairs.is_empty(),
             Frame::Packed(packed) => !matches!(&packed[..], b"*0\r\n" | b"~0\r\n"),
             _ => true,
         }
@@ -190,19 +205,35 @@ impl Execution {
         names: &[Bytes],
         run: impl FnOnce(&mut Execution) -> CommandResult,
     ) -> CommandResult {
+        // Only the ACL rule knows the key of a `STORE` option.
+        let mut access = CommandAccess::default();
+        if spec.has("movablekeys") {
+            (spec.adjust_access)(args, &mut access);
+        }
+        let names: Vec<_> =
+            names.iter().cloned().chain(access.keys.into_iter().map(|(key, _)| key)).collect();
         let mut keys = Vec::new();
-        for key in super::cost::distinct(names) {
+        for key in super::cost::distinct(&names) {
             keys.push(KeyPresence { key: key.clone(), before: self.exists(key)?, after: false });
         }
         let before = self.change_marker(spec.name, args)?;
+        let first = self.events.as_ref().map_or(0, Vec::len);
         let reply = run(self)?;
         if before.is_none() || before != self.change_marker(spec.name, args)? {
             for key in &mut keys {
                 key.after = self.exists(&key.key)?;
             }
-            spec.events(args, &reply, &keys, self.wall())
-                .into_iter()
-                .for_each(|it| self.add_event(it));
+            let mut events =
+                self.events.as_mut().map(|all| all.split_off(first)).unwrap_or_default();
+            events.extend(spec.events(args, &reply, &keys, self.wall()));
+            let mut missing: BTreeSet<_> =
+                keys.iter().filter(|it| !it.before).map(|it| &it.key).collect();
+            for event in events {
+                if missing.remove(&event.key) && event.class != b'n' {
+                    self.add_event(KeyspaceEvent::new_key(event.key.clone(), event.database));
+                }
+                self.add_event(event);
+            }
         }
         Ok(reply)
     }
@@ -224,8 +255,19 @@ impl Execution {
         Ok(Some((self.updates(key)?, contents)))
     }
 
-    /// Adds an event, if the execution records events.
-    pub(super) fn add_event(&mut self, event: KeyspaceEvent) {
+    /// Adds an event in the selected database, if the execution records events.
+    pub(super) fn emit(&mut self, class: u8, name: &'static str, key: &Bytes) {
+        if self.events.is_some() {
+            self.add_event(KeyspaceEvent {
+                class,
+                name: name.into(),
+                key: key.clone(),
+                database: None,
+            });
+        }
+    }
+
+    fn add_event(&mut self, event: KeyspaceEvent) {
         let database = event.database.or(self.database().ok());
         if let Some(events) = &mut self.events {
             events.push(KeyspaceEvent { database, ..event });

@@ -8,7 +8,7 @@ use crate::{
     acl::KeyAccess,
     commands::{
         execution::{CommandResult, Execution, Stop},
-        notifications::{EventBuilder, Notify},
+        notifications::Notify,
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
@@ -35,7 +35,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "1.0.0", "Removes members from a set."),
     writer("smove", 4, smove).keys(1, 2, 1).deterministic()
         .accesses(KeyAccess::READ_WRITE, KeyAccess::WRITE)
-        .notify(Notify::OnChangeWith(smove_events))
+        .notify(Notify::Custom(|events| events.reports_deletions = false))
         .about(GROUP, "1.0.0", "Moves a member from one set to another."),
     reader("sismember", 3, sismember).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "1.0.0", "Checks whether a set has a member."),
@@ -102,7 +102,13 @@ fn smove(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     drop(source);
     if from != to {
         exec.try_write(from, |set: &mut Set| set.remove(member))?;
-        exec.try_write(to, |set: &mut Set| set.insert(member))?;
+        exec.emit(b's', "srem", from);
+        if !exec.exists(from)? {
+            exec.emit(b'g', "del", from);
+        }
+        if exec.try_write(to, |set: &mut Set| set.insert(member))? {
+            exec.emit(b's', "sadd", to);
+        }
     }
     Ok(Frame::Int(1))
 }
@@ -277,9 +283,4 @@ fn sintercard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     };
     let common = combine(exec, keys, SetOperation::Inter)?.len();
     Ok(Frame::length(if max == 0 { common } else { common.min(max) }))
-}
-
-fn smove_events(events: &mut EventBuilder<'_>) {
-    events.emit("srem", 1);
-    events.emit("sadd", 2);
 }

@@ -453,13 +453,10 @@ fn zscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(ElementScan::reply(next, found))
 }
 
-/// Emits `zadd` even for a reply of 0, because a score may have changed, unless `NX` was given.
+/// The execution calls this only if the sorted set has changed.
 pub(super) fn zadd_events(events: &mut EventBuilder<'_>) {
-    let is_option = |arg: &&Bytes| ["NX", "CH", "INCR"].iter().any(|name| args::is(arg, name));
-    let only_adds = events.args.iter().skip(2).take_while(is_option).any(|arg| args::is(arg, "NX"));
-    if !only_adds || events.changed() {
-        events.emit("zadd", 1);
-    }
+    // Only `INCR` replies with a score.
+    events.emit(if matches!(events.reply, Frame::Double(_)) { "zincr" } else { "zadd" }, 1);
 }
 
 fn zmpop_events(events: &mut EventBuilder<'_>) {

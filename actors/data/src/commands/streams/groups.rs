@@ -1,8 +1,8 @@
 //! Consumer groups: `XGROUP` and `XREADGROUP`.
 
 use super::{
-    BAD_ID, arity_error, bound, check_pending, entry_frame, find_group, id, no_group,
-    read::StreamRead,
+    BAD_ID, arity_error, bound, check_pending, emit_if_new_consumer, entry_frame, find_group, id,
+    no_group, read::StreamRead,
 };
 use crate::{
     commands::{
@@ -62,6 +62,9 @@ pub(super) fn xgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
         [_, subcommand, key, name, consumer] if args::is(subcommand, "DELCONSUMER") => {
             let group = existing(exec, key, name)?;
+            if exec.read_or_empty::<Stream>(key)?.consumer(group, consumer)?.is_some() {
+                exec.emit(b't', "xgroup-delconsumer", key);
+            }
             let remove = |stream: &mut Stream| stream.remove_consumer(group, consumer);
             Ok(Frame::length(exec.try_write(key, remove)?))
         }
@@ -166,6 +169,7 @@ pub(super) fn xreadgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
     let (now, max) = (exec.wall(), reading.max());
     let mut found = Vec::new();
     for ((key, _), after) in reading.streams.iter().zip(wanted) {
+        emit_if_new_consumer(exec, key, name, consumer)?;
         let entries = exec.try_write(key, |stream: &mut Stream| {
             // A key may be named twice, so the position is read again.
             let Some(group) = stream.group(name)? else { return Ok(None) };
@@ -272,5 +276,8 @@ pub(super) fn ids(input: &[Bytes]) -> Result<Vec<EntryId>, Stop> {
 
 pub(super) fn xgroup_events(events: &mut EventBuilder<'_>) {
     let subcommand = events.args.get(1).map(|name| args::text(name).to_lowercase());
-    events.emit(format!("xgroup-{}", subcommand.unwrap_or_default()), 2);
+    // The reply of `DELCONSUMER` does not show a change, so its handler emits the event.
+    if let Some(subcommand) = subcommand.filter(|name| name != "delconsumer") {
+        events.emit(format!("xgroup-{subcommand}"), 2);
+    }
 }

@@ -33,7 +33,7 @@ const GROUP: &str = "stream";
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("xadd", -5, xadd).deterministic_if(has_explicit_id).access(KeyAccess::WRITE)
-        .about(GROUP, "5.0.0", "Adds an entry to a stream."),
+        .notify(Notify::Never).about(GROUP, "5.0.0", "Adds an entry to a stream."),
     reader("xlen", 2, xlen).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "5.0.0", "Returns the number of entries."),
     reader("xrange", -4, |exec, args| xrange(exec, args, false)).flags(SLOW_READ).deterministic()
@@ -240,10 +240,14 @@ fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         None => return Ok(Frame::Nil),
     };
     let id = wanted.choose(last, exec.wall())?;
-    exec.try_write(key, |stream: &mut Stream| {
+    let trimmed = exec.try_write(key, |stream: &mut Stream| {
         stream.append(id, fields.to_vec())?;
         trim.map_or(Ok(0), |trim| trim.apply(stream))
     })?;
+    exec.emit(b't', "xadd", key);
+    if trimmed > 0 {
+        exec.emit(b't', "xtrim", key);
+    }
     Ok(Frame::text(id.to_string()))
 }
 
@@ -372,6 +376,22 @@ fn check_pending(exec: &Execution, consumer: &[u8], entries: usize) -> Result<()
 /// Returns the group, or `None` if it or the key does not exist.
 fn find_group(exec: &mut Execution, key: &[u8], name: &Bytes) -> Result<Option<Group>, Stop> {
     Ok(exec.read_or_empty::<Stream>(key)?.group(name)?)
+}
+
+/// Emits `xgroup-createconsumer` if the command is about to create the consumer.
+fn emit_if_new_consumer(
+    exec: &mut Execution,
+    key: &Bytes,
+    group: &Bytes,
+    consumer: &Bytes,
+) -> Result<(), Stop> {
+    if exec.events.is_some()
+        && let Some(group) = find_group(exec, key, group)?
+        && exec.read_or_empty::<Stream>(key)?.consumer(group, consumer)?.is_none()
+    {
+        exec.emit(b't', "xgroup-createconsumer", key);
+    }
+    Ok(())
 }
 
 fn no_group(key: &[u8], group: &[u8], context: &str) -> Stop {

@@ -1,7 +1,8 @@
 //! Pending entries: `XACK`, `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 
 use super::{
-    arity_error, bound, check_pending, entry_frame, find_group, groups::ids, id, no_group,
+    arity_error, bound, check_pending, emit_if_new_consumer, entry_frame, find_group, groups::ids,
+    id, no_group,
 };
 use crate::{
     commands::{
@@ -206,6 +207,7 @@ pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     drop(entries);
     drop(stream);
     group.last_id = group.last_id.max(last.unwrap_or_default());
+    emit_if_new_consumer(exec, key, name, consumer)?;
     let claimed = exec.try_write(key, |stream: &mut Stream| {
         stream.set_position(name, group)?;
         stream.update_consumer(group, consumer, |consumer| consumer.seen = now)?;
@@ -245,6 +247,7 @@ pub(super) fn xautoclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
     check_pending(exec, consumer, pending)?;
     let claim = Claim { consumer, idle, now, at: now, times: None, force: false, ids_only };
     let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
+    emit_if_new_consumer(exec, key, name, consumer)?;
     let next = exec.try_write(key, |stream: &mut Stream| {
         stream.update_consumer(group, consumer, |consumer| consumer.seen = now)?;
         let (rest, scans) = (start..=EntryId::LAST, count.saturating_mul(SCANS_PER_ENTRY));

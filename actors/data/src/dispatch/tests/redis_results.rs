@@ -133,3 +133,39 @@ fn a_scan_is_complete_if_the_encoding_changes() {
     }
     assert!((0..128).all(|number| found.contains(&Frame::bulk(format!("m{number}").as_bytes()))));
 }
+
+#[test]
+fn commands_have_the_events_of_redis() {
+    const GROUP: &str = "XGROUP CREATE a g 0 MKSTREAM";
+    for (setup, command, expected) in [
+        ("SET a v", "MSET a v b v b w", "set a, new b, set b, set b"),
+        ("SET a v", "RENAME a a", ""),
+        ("MSET a v b v", "RENAME a b", "new b, rename_from a, rename_to b"),
+        ("SET a v", "COPY a b", "new b, copy_to b"),
+        ("SET a v", "MOVE a 1", "new a, move_from a, move_to a"),
+        ("SADD a m", "SMOVE a a m", ""),
+        ("SADD a m", "SMOVE a b m", "srem a, del a, new b, sadd b"),
+        ("SADD a m n; SADD b m", "SMOVE a b m", "srem a"),
+        ("ZADD a 1 m", "ZPOPMAX a 0", ""),
+        ("ZADD a 1 m", "ZADD a INCR 1 m", "zincr a"),
+        ("RPUSH a 1", "LTRIM b 0 1", ""),
+        ("RPUSH a 1", "LTRIM a 1 0", "ltrim a, del a"),
+        ("RPUSH a 1", "LMOVE a b LEFT RIGHT", "new b, rpush b, lpop a, del a"),
+        ("RPUSH a 1", "SORT a STORE b", "new b, sortstore b"),
+        ("RPUSH a 1", "SORT b STORE a", "del a"),
+        ("XADD a 1 f v", "XADD a MAXLEN 1 2 f v", "xadd a, xtrim a"),
+        ("XADD a 1 f v", "XADD a MAXLEN 2 2 f v", "xadd a"),
+        (GROUP, "XREADGROUP GROUP g c STREAMS a >", "xgroup-createconsumer a"),
+        (GROUP, "XCLAIM a g c 0 1", "xgroup-createconsumer a"),
+        (GROUP, "XAUTOCLAIM a g c 0 0", "xgroup-createconsumer a"),
+        (GROUP, "XGROUP DELCONSUMER a g c", ""),
+        (GROUP, "XCLAIM a g c 0 1; XGROUP DELCONSUMER a g c", "xgroup-delconsumer a"),
+    ] {
+        let mut exec = execution();
+        run(&mut exec, &format!("{setup}; {command}"));
+        let events = exec.events.iter().flatten();
+        let events: Vec<_> =
+            events.map(|it| format!("{} {}", it.name, it.key.escape_ascii())).collect();
+        assert_eq!(events.join(", "), expected, "{command}");
+    }
+}
