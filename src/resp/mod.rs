@@ -100,6 +100,7 @@ async fn start_services(shared: &Rc<Shared>) -> JoinSet<()> {
     spawn(&mut tasks, shared, async |shared| shared.receive_peer_messages().await);
     spawn(&mut tasks, shared, async |shared| shared.send_filter().await);
     spawn(&mut tasks, shared, async |shared| shared.expire_tracked_keys().await);
+    spawn(&mut tasks, shared, async |shared| shared.report_expirations().await);
     spawn(&mut tasks, shared, drive);
     tasks
 }

@@ -11,7 +11,7 @@ use nix::sys::{
     time::TimeVal,
 };
 use simpledynamo_actors::messages::{AskStatus, CountKeys, Phase, Status, errors};
-use simpledynamo_protocol::register::counts::KeyCounts;
+use simpledynamo_protocol::{message::Subscription, register::counts::KeyCounts};
 use std::{fmt::Write, rc::Rc, time::Duration};
 use tokio::time::timeout;
 
@@ -102,7 +102,7 @@ fn server(shared: &Shared, status: &Status) -> String {
         "redis_version:{REDIS_VERSION}\nsimpledynamo_version:{}\n\
          os:Linux {} {}\narch_bits:{}\nmultiplexing_api:epoll\nprocess_id:{}\nrun_id:{}\n\
          server_time_usec:{}\nuptime_in_seconds:{uptime}\nuptime_in_days:{}\n\
-         node_id:{}\nincarnation:{}\nphase:{}",
+         io_threads_active:0\nnode_id:{}\nincarnation:{}\nphase:{}",
         env!("CARGO_PKG_VERSION"),
         release.trim(),
         std::env::consts::ARCH,
@@ -120,23 +120,37 @@ fn server(shared: &Shared, status: &Status) -> String {
 fn clients(shared: &Shared, _: &Status) -> String {
     format!(
         "connected_clients:{}\ncluster_connections:0\nmaxclients:{}\nblocked_clients:{}\n\
-         tracking_clients:{}\nclients_in_timeout_table:0",
+         tracking_clients:{}\nclients_in_timeout_table:0\ntotal_blocking_keys:{}",
         shared.clients.borrow().len(),
         shared.clients_max.get(),
         shared.blocked.get(),
         shared.tracking.clients.borrow().len(),
+        shared.waiters.queues.borrow().blocking_keys(),
     )
 }
 
-fn memory(_: &Shared, _: &Status) -> String {
+fn memory(shared: &Shared, _: &Status) -> String {
+    let (scripts, script_bytes) = shared.scripts.usage();
+    let catalog = shared.catalog.get();
+    let libraries = &catalog.libraries.0;
+    let library_bytes: usize = libraries.values().map(|library| library.code.len()).sum();
     let [resident, peak] = ["VmRSS:", "VmHWM:"].map(process_bytes);
     format!(
         "used_memory:{resident}\nused_memory_human:{}\nused_memory_rss:{resident}\n\
          used_memory_rss_human:{}\nused_memory_peak:{peak}\nused_memory_peak_human:{}\n\
+         used_memory_scripts_eval:{script_bytes}\nused_memory_functions:{library_bytes}\n\
+         used_memory_scripts:{}\nnumber_of_cached_scripts:{scripts}\nnumber_of_functions:{}\n\
+         number_of_libraries:{}\nmem_clients_normal:{}\nmem_clients_slaves:0\n\
+         mem_replication_backlog:0\nmem_total_replication_buffers:0\nactive_defrag_running:0\n\
+         lazyfree_pending_objects:0\nlazyfreed_objects:0\n\
          maxmemory:0\nmaxmemory_human:0B\nmaxmemory_policy:noeviction\nmem_allocator:mimalloc",
         human(resident),
         human(resident),
         human(peak),
+        script_bytes + library_bytes,
+        libraries.values().map(|library| library.functions.len()).sum::<usize>(),
+        libraries.len(),
+        client_bytes(shared),
     )
 }
 
@@ -169,13 +183,18 @@ fn human(bytes: u64) -> String {
     }
 }
 
-fn persistence(_: &Shared, status: &Status) -> String {
+fn persistence(shared: &Shared, status: &Status) -> String {
     format!(
         "loading:{}\nasync_loading:0\nrdb_changes_since_last_save:0\nrdb_bgsave_in_progress:0\n\
          rdb_last_bgsave_status:ok\naof_enabled:1\naof_rewrite_in_progress:0\n\
          aof_last_bgrewrite_status:ok\naof_last_write_status:ok\n\
+         rdb_last_save_time:{}\nrdb_saves:0\nrdb_last_bgsave_time_sec:-1\n\
+         rdb_current_bgsave_time_sec:-1\nrdb_last_cow_size:0\naof_rewrite_scheduled:0\n\
+         aof_last_rewrite_time_sec:-1\naof_current_rewrite_time_sec:-1\naof_last_cow_size:0\n\
+         module_fork_in_progress:0\nmodule_fork_last_cow_size:0\n\
          durable_commits:{}\ndurable_operations:{}",
         u8::from(status.phase == Phase::Starting),
+        super::persistence::last_save(shared),
         status.commits,
         status.committed
     )
@@ -190,6 +209,9 @@ fn stats(shared: &Shared, status: &Status) -> String {
          total_net_input_bytes:{}\ntotal_net_output_bytes:{}\nrejected_connections:{}\n\
          evicted_keys:0\nevicted_clients:0\nkeyspace_hits:{}\nkeyspace_misses:{}\n\
          total_error_replies:{errors}\npubsub_channels:{}\npubsub_patterns:{}\n\
+         pubsubshard_channels:{}\nexpired_keys:{}\nsync_full:0\nsync_partial_ok:0\n\
+         sync_partial_err:0\ntotal_net_repl_input_bytes:0\ntotal_net_repl_output_bytes:0\n\
+         latest_fork_usec:0\nmigrate_cached_sockets:0\n\
          tracking_total_keys:{}\ntracking_total_items:{}\ntracking_total_prefixes:{}\n\
          acl_access_denied_auth:{}\nacl_access_denied_cmd:{}\nacl_access_denied_key:{}\n\
          acl_access_denied_channel:{}\n\
@@ -204,8 +226,10 @@ fn stats(shared: &Shared, status: &Status) -> String {
         counters.rejected,
         shared.stats.hits.get(),
         shared.stats.misses.get(),
-        shared.pubsub.count(false),
-        shared.pubsub.count(true),
+        shared.pubsub.count(Subscription::Channel),
+        shared.pubsub.count(Subscription::Pattern),
+        shared.pubsub.count(Subscription::Shard),
+        shared.stats.expired.get(),
         tracked.keys(),
         tracked.entries,
         tracked.prefixes(),
@@ -259,6 +283,8 @@ fn replication(shared: &Shared, status: &Status) -> String {
     let ring = shared.ring();
     format!(
         "role:master\nconnected_slaves:0\nmaster_failover_state:no-failover\nmaster_replid:{}\n\
+         second_repl_offset:-1\nrepl_backlog_active:0\nrepl_backlog_size:0\n\
+         repl_backlog_first_byte_offset:0\nrepl_backlog_histlen:0\n\
          master_repl_offset:0\nring_nodes:{}\nring_replicas:{}\nwrite_quorum:{}\n\
          level:{}\nrecords_copied:{}",
         run_id(status),
@@ -272,11 +298,14 @@ fn replication(shared: &Shared, status: &Status) -> String {
 
 fn cpu(_: &Shared, _: &Status) -> String {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return String::new() };
+    let Ok(children) = getrusage(UsageWho::RUSAGE_CHILDREN) else { return String::new() };
     let seconds = |time: TimeVal| format!("{}.{:06}", time.tv_sec(), time.tv_usec());
     format!(
-        "used_cpu_sys:{}\nused_cpu_user:{}",
+        "used_cpu_sys:{}\nused_cpu_user:{}\nused_cpu_sys_children:{}\nused_cpu_user_children:{}",
         seconds(usage.system_time()),
-        seconds(usage.user_time())
+        seconds(usage.user_time()),
+        seconds(children.system_time()),
+        seconds(children.user_time())
     )
 }
 

@@ -22,7 +22,6 @@ use simpledynamo_data::{
 use simpledynamo_data::{common::args::Failure, dispatch::events};
 use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::message::Topic;
-use std::rc::Rc;
 use tokio::sync::broadcast::error::RecvError;
 
 impl Shared {
@@ -33,27 +32,23 @@ impl Shared {
     }
 
     /// Applies a new value of `notify-keyspace-events`.
-    pub(crate) fn set_event_mask(self: &Rc<Shared>, mask: EventMask) {
-        let Notifications { mask: current, tracks_commands, expiry } = &self.notifications;
+    pub(crate) fn set_event_mask(&self, mask: EventMask) {
+        let Notifications { mask: current, tracks_commands } = &self.notifications;
         current.set(mask);
         // Eviction (`e`) and module (`d`) events never occur.
         tracks_commands.set(mask.has_any(b"g$lshztn"));
-        if let Some(task) = expiry.take() {
-            task.abort();
-        }
-        if mask.has_any(b"xhg") {
-            let shared = Rc::clone(self);
-            let task = tokio::task::spawn_local(async move { shared.publish_expirations().await });
-            expiry.replace(Some(task));
-        }
     }
 
-    async fn publish_expirations(&self) {
+    /// Counts and publishes the expirations of the keys whose first replica is this node.
+    pub(crate) async fn report_expirations(&self) {
         let mut expired = self.node.expired.subscribe();
         loop {
             match expired.recv().await {
                 Ok((key, expiration)) => {
                     if self.ring().replicas_of_key(&key).first() == Some(&self.settings.me) {
+                        if matches!(expiration, Expiration::Key) {
+                            self.stats.expired.set(self.stats.expired.get() + 1);
+                        }
                         self.publish_expiration(&key, expiration);
                     }
                 }

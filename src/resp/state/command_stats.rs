@@ -108,6 +108,7 @@ pub(crate) struct CommandStats {
     errors: RefCell<BTreeMap<String, u64>>,
     pub(crate) hits: Cell<u64>,
     pub(crate) misses: Cell<u64>,
+    pub(crate) expired: Cell<u64>,
 }
 
 impl CommandStats {
@@ -132,6 +133,7 @@ impl CommandStats {
         self.errors.take();
         self.hits.set(0);
         self.misses.set(0);
+        self.expired.set(0);
     }
 
     pub(crate) fn record_rejection(&self, spec: &'static Spec) {

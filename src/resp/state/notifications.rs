@@ -1,7 +1,6 @@
 //! Keyspace notification settings: the event mask of `notify-keyspace-events`.
 
-use std::cell::{Cell, RefCell};
-use tokio::task::JoinHandle;
+use std::cell::Cell;
 
 /// The flags of `notify-keyspace-events`: the two channel types, then the event classes.
 const FLAGS: &[u8] = b"KEg$lshzxetdn";
@@ -51,7 +50,6 @@ pub(crate) struct Notifications {
     pub(crate) mask: Cell<EventMask>,
     /// Whether `mask` includes events of commands. Cached, because every command checks it.
     pub(crate) tracks_commands: Cell<bool>,
-    pub(crate) expiry: RefCell<Option<JoinHandle<()>>>,
 }
 
 impl Notifications {

@@ -137,9 +137,9 @@ impl PubSub {
         page
     }
 
-    /// Returns the number of channels, or of patterns, that have subscribers at this node.
-    pub(crate) fn count(&self, patterns: bool) -> usize {
-        self.counts.of(if patterns { Subscription::Pattern } else { Subscription::Channel }).get()
+    /// Returns the number of names of this kind that have subscribers at this node.
+    pub(crate) fn count(&self, kind: Subscription) -> usize {
+        self.counts.of(kind).get()
     }
 
     /// Refuses subscriptions that would exceed `max` bytes or the limit on patterns.
@@ -210,7 +210,11 @@ impl PubSub {
     pub(super) fn compact_log(&self) {
         let subscribers = self.subscribers.borrow();
         let names = subscribers.keys().map(|(_, name)| &name[..]);
-        self.log.borrow_mut().compact(self.count(true) > 0, subscribers.len(), names);
+        self.log.borrow_mut().compact(
+            self.count(Subscription::Pattern) > 0,
+            subscribers.len(),
+            names,
+        );
     }
 
     /// Ends all subscriptions of a connection.

@@ -145,7 +145,7 @@ async fn the_first_replica_publishes_an_expiration() {
     for key in &keys {
         expired.send((Key::from(key.as_str()), Expiration::Key)).unwrap();
     }
-    for key in published {
+    for key in &published {
         let message = subscriber.reply().await;
         assert!(
             message.ends_with(&format!("__keyevent@0__:expired\r\n${}\r\n{key}\r\n", key.len()))
@@ -153,16 +153,12 @@ async fn the_first_replica_publishes_an_expiration() {
     }
     client.expect("CONFIG SET notify-keyspace-events Ehg", "+OK\r\n").await;
     let key = Key::from(keys.iter().find(|key| is_first(key)).unwrap().as_str());
-    // The round trip lets the node replace its subscription first.
-    client.expect("PING", "+PONG\r\n").await;
     for expiration in [Expiration::Key, Expiration::Fields, Expiration::LastFields] {
         expired.send((key.clone(), expiration)).unwrap();
     }
     for event in ["hexpired", "hexpired", "del"] {
         assert!(subscriber.reply().await.contains(&format!("__keyevent@0__:{event}\r\n")));
     }
-    client.expect("CONFIG SET notify-keyspace-events x", "+OK\r\n").await;
-    while expired.receiver_count() > 0 {
-        tokio::task::yield_now().await;
-    }
+    let count = format!("\r\nexpired_keys:{}\r\n", published.len() + 1);
+    assert!(client.ask("INFO stats").await.contains(&count));
 }

@@ -248,3 +248,19 @@ async fn config_get_bind_returns_the_listening_address() {
     let mut client = TestClient::connect(address).await;
     client.expect("CONFIG GET bind", "*2\r\n$4\r\nbind\r\n$9\r\n127.0.0.2\r\n").await;
 }
+
+#[actix::test]
+async fn info_counts_scripts_shard_channels_and_blocking_keys() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    let mut subscriber = server.connect().await;
+    let mut blocked = server.connect().await;
+    client.ask("EVAL return 0").await;
+    subscriber.ask("SSUBSCRIBE news").await;
+    blocked.send("BLPOP a b 0\r\n").await;
+    while client.ask("INFO clients").await.contains("blocked_clients:0") {}
+    let info = client.ask("INFO").await;
+    for line in ["number_of_cached_scripts:1", "pubsubshard_channels:1", "total_blocking_keys:2"] {
+        assert!(info.contains(&format!("\r\n{line}\r\n")), "{line} in {info}");
+    }
+}

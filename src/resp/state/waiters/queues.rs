@@ -163,6 +163,12 @@ impl WaitQueues {
         self.queues.is_empty() && self.leases.is_empty()
     }
 
+    /// The number of keys on which clients of this node wait.
+    pub(crate) fn blocking_keys(&self) -> usize {
+        let waiting = self.queues.iter().filter(|(_, queue)| !queue.entries.is_empty());
+        waiting.map(|((key, _), _)| key).collect::<BTreeSet<_>>().len()
+    }
+
     /// Whether a new command may try to take an element at once, without overtaking a waiter.
     pub(crate) fn admit(&mut self, ids: &[QueueId]) -> bool {
         ids.iter().all(|id| match self.queues.get_mut(id) {
