@@ -22,11 +22,6 @@ ALLOWED = [
         b"GEOSEARCH",
         lambda redis, cluster: in_order(redis) == in_order(cluster),
     ),
-    Allowed(
-        "may include deleted keys while a replica lags",
-        b"DBSIZE",
-        lambda redis, cluster: redis.kind == cluster.kind == ":" and int(cluster.value) > int(redis.value),
-    ),
     Allowed("**`XADD` and `XTRIM` with `~`** trim exactly", b"XTRIM", None),
     Allowed("A command that leaves a collection exactly as it was does not count as a change", b"WATCH", None),
     Allowed("caches its script at the client's node only", b"EVAL", None),

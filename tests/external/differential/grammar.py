@@ -77,14 +77,15 @@ TYPES = {
         HMGET|HDEL hash member [member]; HGETALL|HKEYS|HVALS|HLEN hash; HINCRBY hash member integer
         HINCRBYFLOAT hash member float; HRANDFIELD hash 0|1000; HSCAN hash 0 COUNT 10000 [MATCH pattern]
     """),
-    # LSET gets no extreme index, because Redis truncates it to 32 bits in short lists.
+    # LSET gets no extreme index, because Redis truncates it to 32 bits in short lists. BY nosort has its own key,
+    # because it would expose the unspecified order of a set.
     "list": templates("""
         RPUSH list member member member; LPUSH|RPUSH|LPUSHX|RPUSHX list member [member]; LPOP|RPOP list [count]
         LLEN list; LINDEX list index; LSET list 0|1|-1|-3|100 member; LINSERT list BEFORE|AFTER member member
         LRANGE|LTRIM list index index; LPOS list member [RANK index] [COUNT count] [MAXLEN count]
         LREM list index member; LMOVE list list LEFT|RIGHT LEFT|RIGHT; RPOPLPUSH list list
         LMPOP 2 list list LEFT|RIGHT [COUNT count]; SORT list ALPHA [DESC] [LIMIT 0|1 2|-1] [STORE list]
-        SORT_RO list BY nosort [GET #] [GET s*|h*->a]
+        RPUSH queue member member; SORT_RO queue BY nosort [GET #] [GET s*|h*->a]
     """),
     "set": templates("""
         SADD set member member member; SADD|SREM|SMISMEMBER set member [member]; SMOVE set set member
