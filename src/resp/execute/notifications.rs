@@ -117,7 +117,12 @@ impl Executor {
         let location = if is_upgraded { location } else { Location::Here };
         let reply = self.try_execute(&events::wrap(args), location).await?;
         let (reply, events) = events::split(reply).ok_or(super::UNREADABLE)?;
-        events.iter().for_each(|event| self.shared.publish_event(self.database, event));
+        for event in &events {
+            match event.publication() {
+                Some(message) => self.publish_all(&[message]),
+                None => self.shared.publish_event(self.database, event),
+            }
+        }
         Ok(reply)
     }
 }

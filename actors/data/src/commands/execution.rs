@@ -262,7 +262,11 @@ impl Execution {
     /// Queues a message. Fails with [`Stop::Standalone`] if the caller cannot publish.
     pub fn publish(&mut self, publication: Publication) -> Result<(), Stop> {
         let published = self.published.as_mut().ok_or(Stop::Standalone)?;
-        published.push(publication);
+        match &mut self.events {
+            // The events are sent last, and a message must not overtake an earlier one.
+            Some(events) if !events.is_empty() => events.push(publication.into()),
+            _ => published.push(publication),
+        }
         Ok(())
     }
 

@@ -5,14 +5,14 @@
 //! removed gets a `del` event, and each key that it created a `new` event. A handler emits those
 //! events itself that its reply does not show.
 
-use super::execution::{CommandResult, Execution, Stop};
+use super::execution::{CommandResult, Execution, Publication, Stop};
 use super::spec::{CommandHandler, CommandSpec};
 use crate::value::Datum;
 use crate::{
     acl::CommandAccess,
     common::args,
     frame::Frame,
-    value::{WallMillis, database::Database},
+    value::{WallMillis, database::Database, packed},
 };
 use bytes::Bytes;
 use std::{borrow::Cow, collections::BTreeSet};
@@ -27,7 +27,28 @@ pub struct KeyspaceEvent {
     pub database: Option<Database>,
 }
 
+/// The class of an entry among the events that holds a pub/sub message instead.
+const PUBLICATION: u8 = b'P';
+
+impl From<Publication> for KeyspaceEvent {
+    fn from(Publication { is_sharded, channel, message }: Publication) -> KeyspaceEvent {
+        let name = if is_sharded { "spublish" } else { "publish" };
+        let key = Bytes::from_owner(packed::pack(&[channel, message]));
+        KeyspaceEvent { class: PUBLICATION, name: name.into(), key, database: None }
+    }
+}
+
 impl KeyspaceEvent {
+    /// Returns the pub/sub message, if this entry holds one.
+    #[must_use]
+    pub fn publication(&self) -> Option<Publication> {
+        if self.class != PUBLICATION {
+            return None;
+        }
+        let [channel, message] = packed::unpack(&self.key.as_ref().into())?.try_into().ok()?;
+        Some(Publication { is_sharded: self.name == "spublish", channel, message })
+    }
+
     fn new_key(key: Bytes, database: Option<Database>) -> KeyspaceEvent {
         KeyspaceEvent { class: b'n', name: "new".into(), key, database }
     }

@@ -169,3 +169,13 @@ fn commands_have_the_events_of_redis() {
         assert_eq!(events.join(", "), expected, "{command}");
     }
 }
+
+#[test]
+fn a_message_stays_behind_earlier_events() {
+    let mut exec = execution().publishing();
+    run(&mut exec, "SET a v");
+    exec.execute(&["PUBLISH", "news", "m"].map(Bytes::from)).unwrap();
+    assert!(exec.published().is_empty());
+    let last = exec.events.unwrap().pop().unwrap().publication().unwrap();
+    assert_eq!([last.channel, last.message], ["news", "m"]);
+}
