@@ -8,7 +8,7 @@ use super::{
     SLOW_READ, SLOW_WRITE, arity_error,
     geohash::{Coordinates, HASHES},
     sets::put,
-    sorted_sets::{ZaddOptions, zadd_events, zadd_with},
+    sorted_sets::{ZaddOptions, zadd_with},
 };
 use crate::{
     acl::{CommandAccess, KeyAccess},
@@ -37,7 +37,7 @@ const CHUNK_MEMBERS: usize = 16;
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("geoadd", -5, geoadd).flags(SLOW_WRITE).access(KeyAccess::WRITE)
-        .notify(Notify::Custom(zadd_events))
+        .notify(Notify::Never)
         .about(GROUP, "3.2.0", "Adds members with their coordinates."),
     reader("geopos", -2, geopos).flags(SLOW_READ)
         .about(GROUP, "3.2.0", "Returns the coordinates of members."),

@@ -4,7 +4,8 @@
 //! waits and retries.
 
 use super::{
-    SLOW_READ, SLOW_WRITE, arity_error, index_range, parse_count, resolve_index, split_numkeys,
+    SLOW_READ, SLOW_WRITE, arity_error, index_range, parse_count, parse_pop_count, resolve_index,
+    split_numkeys,
 };
 use crate::{
     acl::KeyAccess,
@@ -142,14 +143,7 @@ fn lmpop(exec: &mut Execution, args: &[Bytes], at: usize) -> CommandResult {
     let (keys, options) = split_numkeys(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
     let end = side(end)?;
-    let count = match options {
-        [] => 1,
-        [word, count] if args::is(word, "COUNT") => {
-            let count = number::integer(count).and_then(|count| usize::try_from(count).ok());
-            count.filter(|count| *count > 0).ok_or("ERR count should be greater than 0")?
-        }
-        _ => return Err(SYNTAX.into()),
-    };
+    let count = parse_pop_count(options)?;
     for key in keys {
         if exec.read::<List>(key)?.is_some() {
             let taken = Frame::Array(take(exec, key, end, count)?);

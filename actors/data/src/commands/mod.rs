@@ -78,6 +78,29 @@ fn parse_count(input: &[u8]) -> Result<usize, Failure> {
     number.ok_or(Failure::Borrowed("ERR value is out of range, must be positive"))
 }
 
+/// Parses the `[COUNT count]` of `LMPOP` and `ZMPOP`.
+fn parse_pop_count(options: &[Bytes]) -> Result<usize, Failure> {
+    match options {
+        [] => Ok(1),
+        [word, count, rest @ ..] if args::is(word, "COUNT") => {
+            let count = parse_count(count).ok().filter(|count| *count > 0);
+            let count = count.ok_or("ERR count should be greater than 0")?;
+            if rest.is_empty() { Ok(count) } else { Err(args::SYNTAX) }
+        }
+        _ => Err(args::SYNTAX),
+    }
+}
+
+/// Parses the `[LIMIT limit]` of `SINTERCARD` and `ZINTERCARD`. 0 means no limit.
+fn parse_limit(options: &[Bytes]) -> Result<usize, Failure> {
+    options.chunks(2).try_fold(0, |_, option| match option {
+        [word, limit] if args::is(word, "LIMIT") => {
+            parse_count(limit).map_err(|_| "ERR LIMIT can't be negative".into())
+        }
+        _ => Err(args::SYNTAX),
+    })
+}
+
 /// The count argument of `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`.
 #[derive(Clone, Copy)]
 enum RandomChoice {

@@ -268,9 +268,7 @@ impl Execution {
         let Some(key) = args.get(1) else { return Ok(None) };
         let contents = match name {
             "set" | "getex" | "setrange" | "setbit" | "bitfield" => None,
-            "zadd" | "zincrby" | "geoadd" | "hgetex" => {
-                self.get(key)?.map(|live| live.content.store(None))
-            }
+            "hgetex" => self.get(key)?.map(|live| live.content.store(None)),
             _ => return Ok(None),
         };
         Ok(Some((self.updates(key)?, contents)))

@@ -1,7 +1,7 @@
 //! Set commands.
 
 use super::{
-    MOVABLE_READ, RandomChoice, SLOW_READ, SLOW_WRITE, arity_error, cost, parse_count,
+    MOVABLE_READ, RandomChoice, SLOW_READ, SLOW_WRITE, arity_error, cost, parse_count, parse_limit,
     scan::ElementScan, split_numkeys,
 };
 use crate::{
@@ -11,10 +11,7 @@ use crate::{
         notifications::Notify,
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
-    common::{
-        args::{self, SYNTAX},
-        number,
-    },
+    common::args::{self, SYNTAX},
     frame::Frame,
     types::{
         Collection, KeyData, LiveKey, Set,
@@ -273,14 +270,7 @@ pub(super) fn put<T: Collection>(
 
 fn sintercard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (keys, options) = split_numkeys(args, 1)?;
-    let max = match options {
-        [] => 0,
-        [word, limit] if args::is(word, "LIMIT") => {
-            let limit = number::integer(limit).and_then(|limit| usize::try_from(limit).ok());
-            limit.ok_or("ERR LIMIT can't be negative")?
-        }
-        _ => return Err(SYNTAX.into()),
-    };
+    let max = parse_limit(options)?;
     let common = combine(exec, keys, SetOperation::Inter)?.len();
     Ok(Frame::length(if max == 0 { common } else { common.min(max) }))
 }

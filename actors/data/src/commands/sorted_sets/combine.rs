@@ -6,6 +6,7 @@ use crate::{
     commands::{
         cost,
         execution::{CommandResult, Execution, Stop},
+        parse_limit,
         sets::put,
     },
     common::{
@@ -251,14 +252,7 @@ fn keys<'a>(
 /// Executes `ZINTERCARD`.
 pub(super) fn count(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (keys, options) = keys(exec, args, 1)?;
-    let max = match options {
-        [] => 0,
-        [word, limit] if args::is(word, "LIMIT") => {
-            let limit = number::integer(limit).and_then(|limit| usize::try_from(limit).ok());
-            limit.ok_or("ERR LIMIT can't be negative")?
-        }
-        _ => return Err(SYNTAX.into()),
-    };
+    let max = parse_limit(options)?;
     let plain = CombineOptions::parse(&[], keys.len(), Combine::Inter, false)?;
     let common = combine(exec, keys, Combine::Inter, &plain)?.len();
     Ok(Frame::length(if max == 0 { common } else { common.min(max) }))

@@ -5,7 +5,7 @@ mod range;
 
 use super::{
     MOVABLE_READ, MOVABLE_WRITE, RandomChoice, SLOW_READ, SLOW_WRITE, arity_error, parse_count,
-    scan::ElementScan, split_numkeys,
+    parse_pop_count, scan::ElementScan, split_numkeys,
 };
 use crate::{
     acl::KeyAccess,
@@ -41,9 +41,9 @@ pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("zadd", -4, zadd).deterministic().access(KeyAccess::WRITE)
-        .notify(Notify::Custom(zadd_events))
+        .notify(Notify::Never)
         .about(GROUP, "1.2.0", "Adds members or updates their scores."),
-    writer("zincrby", 4, zincrby).deterministic().notify(Notify::Always("zincr"))
+    writer("zincrby", 4, zincrby).deterministic().notify(Notify::Never)
         .about(GROUP, "1.2.0", "Adds to a member's score."),
     writer("zrem", -3, zrem).allowed_on_full_disk().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.2.0", "Removes members."),
@@ -204,11 +204,14 @@ fn add(
 
 pub(super) fn zadd_with(
     exec: &mut Execution,
-    key: &[u8],
+    key: &Bytes,
     rules: ZaddOptions,
     pairs: &[(f64, Bytes)],
 ) -> CommandResult {
     let done = add(exec, key, rules, pairs)?;
+    if done.new + done.changed > 0 {
+        exec.emit(b'z', if rules.increment { "zincr" } else { "zadd" }, key);
+    }
     Ok(match (rules.increment, rules.count_changed) {
         (true, _) => done.score.map_or(Frame::Nil, Frame::Double),
         (false, true) => Frame::length(done.new + done.changed),
@@ -395,14 +398,7 @@ fn zmpop(exec: &mut Execution, args: &[Bytes], at: usize) -> CommandResult {
     if !lowest && !args::is(end, "MAX") {
         return Err(SYNTAX.into());
     }
-    let count = match options {
-        [] => 1,
-        [word, count] if args::is(word, "COUNT") => {
-            let count = number::integer(count).and_then(|count| usize::try_from(count).ok());
-            count.filter(|count| *count > 0).ok_or("ERR count should be greater than 0")?
-        }
-        _ => return Err(SYNTAX.into()),
-    };
+    let count = parse_pop_count(options)?;
     for key in keys {
         if exec.read::<SortedSet>(key)?.is_some() {
             let taken = take(exec, key, lowest, count)?;
@@ -451,12 +447,6 @@ fn zscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     })?;
     Ok(ElementScan::reply(next, found))
-}
-
-/// The execution calls this only if the sorted set has changed.
-pub(super) fn zadd_events(events: &mut EventBuilder<'_>) {
-    // Only `INCR` replies with a score.
-    events.emit(if matches!(events.reply, Frame::Double(_)) { "zincr" } else { "zadd" }, 1);
 }
 
 fn zmpop_events(events: &mut EventBuilder<'_>) {

@@ -38,10 +38,10 @@ pub(super) fn xgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             create(exec, key, group, from, GroupOptions::parse(subcommand, options)?)
         }
         [_, subcommand, key, name, from, options @ ..] if args::is(subcommand, "SETID") => {
-            let entries_read = GroupOptions::parse(subcommand, options)?.entries_read;
+            let options = GroupOptions::parse(subcommand, options)?;
             let mut group = existing(exec, key, name)?;
             group.last_id = start(from, exec.read_or_empty::<Stream>(key)?.last_id())?;
-            group.entries_read = entries_read;
+            group.entries_read = options.entries_read_in(&*exec.read_or_empty(key)?);
             exec.try_write(key, |stream: &mut Stream| stream.set_position(name, group))?;
             Ok(Frame::Ok)
         }
@@ -94,6 +94,11 @@ struct GroupOptions {
 }
 
 impl GroupOptions {
+    /// A group cannot have read more entries than were added.
+    fn entries_read_in(self, stream: &Stream) -> Option<u64> {
+        self.entries_read.map(|read| read.min(stream.entries_added()))
+    }
+
     fn parse(subcommand: &Bytes, mut rest: &[Bytes]) -> Result<GroupOptions, Stop> {
         let mut options = GroupOptions::default();
         loop {
@@ -139,10 +144,9 @@ fn create(
     if stream.group(name)?.is_some() {
         return Err("BUSYGROUP Consumer Group name already exists".into());
     }
+    let read = options.entries_read_in(&stream);
     drop(stream);
-    exec.try_write(key, |stream: &mut Stream| {
-        stream.create_group(name, last, options.entries_read)
-    })?;
+    exec.try_write(key, |stream: &mut Stream| stream.create_group(name, last, read))?;
     Ok(Frame::Ok)
 }
 

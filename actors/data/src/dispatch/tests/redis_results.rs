@@ -64,6 +64,8 @@ fn arguments_and_keys_are_checked_in_the_order_of_redis() {
         ("SET a v; ZDIFF 1 a junk", "-WRONGTYPE"),
         ("SET a v; ZINTERCARD 1 a LIMIT -1", "-WRONGTYPE"),
         ("XADD a NOMKSTREAM 0 f v", "-ERR The ID specified in XADD must be greater"),
+        ("LMPOP 1 a LEFT COUNT 0 junk", "-ERR count should"),
+        ("SINTERCARD 1 a LIMIT -1 junk", "-ERR LIMIT"),
         ("XDEL a junk", ":0"),
         ("SSCAN a 0 junk", "*2 $1 0 *0"),
         ("SET a v; HSCAN a 0 junk", "-WRONGTYPE"),
@@ -148,6 +150,8 @@ fn commands_have_the_events_of_redis() {
         ("SADD a m n; SADD b m", "SMOVE a b m", "srem a"),
         ("ZADD a 1 m", "ZPOPMAX a 0", ""),
         ("ZADD a 1 m", "ZADD a INCR 1 m", "zincr a"),
+        ("ZADD a 1 m", "ZADD a 1 m", ""),
+        ("ZADD a 1 m", "ZADD a 2 m 1 m", "zadd a"),
         ("RPUSH a 1", "LTRIM b 0 1", ""),
         ("RPUSH a 1", "LTRIM a 1 0", "ltrim a, del a"),
         ("RPUSH a 1", "LMOVE a b LEFT RIGHT", "new b, rpush b, lpop a, del a"),
@@ -178,4 +182,14 @@ fn a_message_stays_behind_earlier_events() {
     assert!(exec.published().is_empty());
     let last = exec.events.unwrap().pop().unwrap().publication().unwrap();
     assert_eq!([last.channel, last.message], ["news", "m"]);
+}
+
+#[test]
+fn entries_read_is_at_most_the_number_of_added_entries() {
+    let [exact, excessive] = [1, 10].map(|read| {
+        let commands =
+            format!("XADD a 5 f v; XGROUP CREATE a g 5 ENTRIESREAD {read}; XINFO GROUPS a");
+        run(&mut execution(), &commands)
+    });
+    assert_eq!(exact, excessive);
 }
