@@ -198,7 +198,11 @@ pub(super) fn bitfield_access(args: &[Bytes], access: &mut CommandAccess) {
 }
 
 pub(super) fn bitfield_events(events: &mut EventBuilder<'_>) {
-    if events.has("SET") || events.has("INCRBY") {
+    // A write that fails by overflow replies with nil, and has no event even if the string grew.
+    let writes =
+        events.args.iter().skip(2).filter(|arg| args::is(arg, "SET") || args::is(arg, "INCRBY"));
+    let Frame::Array(replies) = events.reply else { return };
+    if writes.count() > replies.iter().filter(|reply| **reply == Frame::Nil).count() {
         events.emit("setbit", 1);
     }
 }

@@ -45,7 +45,7 @@ impl KeyspaceEvent {
         if self.class != PUBLICATION {
             return None;
         }
-        let [channel, message] = packed::unpack(&self.key.as_ref().into())?.try_into().ok()?;
+        let [channel, message] = packed::unpack_shared(self.key.clone())?.try_into().ok()?;
         Some(Publication { is_sharded: self.name == "spublish", channel, message })
     }
 
@@ -254,6 +254,9 @@ impl Execution {
                     self.add_event(KeyspaceEvent::new_key(event.key.clone(), event.database));
                 }
                 self.add_event(event);
+            }
+            for created in keys.iter().filter(|it| it.after && missing.contains(&it.key)) {
+                self.emit(b'n', "new", &created.key);
             }
         }
         Ok(reply)

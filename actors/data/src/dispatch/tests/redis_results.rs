@@ -142,6 +142,7 @@ fn commands_have_the_events_of_redis() {
     for (setup, command, expected) in [
         ("SET a v", "MSET a v b v b w", "set a, new b, set b, set b"),
         ("SET a v", "RENAME a a", ""),
+        ("SET a v", "BITFIELD b OVERFLOW FAIL INCRBY u1 0 9", "new b"),
         ("MSET a v b v", "RENAME a b", "new b, rename_from a, rename_to b"),
         ("SET a v", "COPY a b", "new b, copy_to b"),
         ("SET a v", "MOVE a 1", "new a, move_from a, move_to a"),
