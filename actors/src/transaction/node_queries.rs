@@ -1,8 +1,8 @@
 //! Answers the [queries of scripts](simpledynamo_data::commands::node_queries) within an attempt.
 
-use super::{Transactions, driver::TxnDriver};
+use super::driver::TxnDriver;
 use bytes::Bytes;
-use futures::{StreamExt, future::LocalBoxFuture, stream};
+use futures::{StreamExt, stream};
 use simpledynamo_data::frame::Frame;
 use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::sync::Arc;

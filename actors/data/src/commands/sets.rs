@@ -11,7 +11,7 @@ use crate::{
         notifications::Notify,
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
-    common::args::{self, SYNTAX},
+    common::args::SYNTAX,
     frame::Frame,
     types::{
         Collection, KeyData, LiveKey, Set,
