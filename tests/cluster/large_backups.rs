@@ -184,7 +184,7 @@ fn many_small_paged_keys_need_no_request_each() {
 
 #[test]
 fn a_load_applies_all_of_a_valid_collection_or_nothing() {
-    let node = LocalNodes::single("");
+    let node = LocalNodes::single("[limits]\nvalue_bytes = \"1MiB\"");
     let mut client = node.connect("1");
     client.ok("SET k old");
     let too_large = format!("ADD {0} {0}", "x".repeat(600_000));
@@ -234,7 +234,7 @@ fn a_load_recovers_the_reservation_of_a_dead_node() {
 
 #[test]
 fn dump_and_restore_work_up_to_their_limits() {
-    let node = LocalNodes::single("");
+    let node = LocalNodes::single("[limits]\nvalue_bytes = \"1MiB\"");
     let mut client = node.connect("1");
     client.fill("SADD set", ELEMENTS, element);
     let dump = client.call(&[b"DUMP", b"set"]).remove(0);

@@ -519,6 +519,7 @@ impl Writer {
             return Ok(());
         }
         let (mut deleted, mut durability) = (0, self.durability);
+        let mut page_bytes = 0;
         let has_subscribers = self.expired.receiver_count() > 0;
         for (key, old, new) in self.batch.overlay.changes() {
             // The rows of a range that is being copied or pruned are no news for clients.
@@ -539,6 +540,7 @@ impl Writer {
             if !is_voter && new.is_none() {
                 self.full_disks.own().note_given_away();
             }
+            page_bytes += new.map_or(0, Record::new_page_bytes);
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
         #[cfg(feature = "broken-rules")]
@@ -553,6 +555,7 @@ impl Writer {
         self.feed.committed(&self.batch.overlay, is_voter);
         self.watched.committed(self.batch.overlay.changes().filter(|(key, ..)| is_voter(key)));
         self.full_disks.own().note_deleted(deleted);
+        self.full_disks.own().note_written(page_bytes);
         self.shared.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.committed.fetch_add(self.batch.operations, Ordering::Relaxed);
         self.publish();

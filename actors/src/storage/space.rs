@@ -139,6 +139,15 @@ impl DiskSpace {
         now
     }
 
+    /// Makes the next measurement a new one after a large commit. Such commits could fill the reserve
+    /// of a small disk within `MEASURE_EVERY`, and leave no space for a compaction.
+    pub(crate) fn note_written(&self, bytes: usize) {
+        const LARGE_BYTES: usize = 256 * 1024;
+        if bytes >= LARGE_BYTES {
+            self.last.lock().0 = None;
+        }
+    }
+
     /// Adds to the deleted bytes, which decide whether a compaction is worthwhile.
     pub fn note_deleted(&self, bytes: u64) {
         self.deleted.fetch_add(bytes, Ordering::Relaxed);

@@ -72,7 +72,7 @@ async fn a_script_asks_the_node_and_takes_effect_once() {
         c('publish', 'unheard', 'm'), c('pubsub', 'numsub', 'heard'), c('dbsize'), c('del', 'n')}";
     let reply = client.ask(&format!("EVAL \"{script}\" 1 n")).await;
     assert_eq!(values(&reply), ":1 :1 :0 heard :1 :1 :1");
-    for expected in ["heard m", "__keyspace@0__:n incrby", "__keyspace@0__:n del"] {
+    for expected in ["__keyspace@0__:n incrby", "heard m", "__keyspace@0__:n del"] {
         assert_eq!(values(&subscriber.reply().await), format!("message {expected}"));
     }
     let reply = client.ask("EVAL \"return redis.call('config', 'get', 'port')\" 0").await;

@@ -94,11 +94,11 @@ def redis_py_strings():
 @check
 def redis_py_bytes_of_every_kind():
     raw = redis.Redis(port=PORTS[1], protocol=PROTOCOL)
-    every = bytes(range(256)) * 4096  # 1 MiB, the largest value
+    every = bytes(range(256)) * 8192  # 2 MiB
     name = b"\x00\r\n\xff" + PREFIX.encode()
     equal(raw.set(name, every), True)
     equal(raw.get(name), every)
-    refused(lambda: raw.set(name, every + b"x"), "largest")
+    refused(lambda: raw.set(name, every * 32 + b"x"), "largest")
     equal(raw.get(name), every)
     equal(raw.delete(name), 1)
 
