@@ -10,7 +10,7 @@ pub use simpledynamo_actors::{
         net::{Net, Tcp},
     },
     common::{clock::Clock, metrics::Metrics, peer_status::PeerStatuses, shards::Shards},
-    flow::Reader,
+    flow::{Reader, delivery::observe},
     messages,
     node::{StartError, Stopper, start},
     settings,

@@ -283,6 +283,34 @@ fn log_shows_the_messages_of_a_request_by_its_id() {
     }
 }
 
+#[test]
+fn log_shows_a_failure_and_the_recovery() {
+    let ids = ["5558", "5560", "5562"];
+    for (settings, copier) in [("", "sync"), ("replication = \"chain\"\n", "replica")] {
+        let mut nodes = LocalNodes::configure(&ids, settings);
+        let start = |nodes: &mut LocalNodes, id: &str| {
+            nodes.spawn(id, nodes.command(&format!("node {id}")).env("RUST_LOG", "flow=trace"));
+        };
+        ids.iter().for_each(|id| start(&mut nodes, id));
+        nodes.wait_in_sync();
+        nodes.kill("5558");
+        until("the write succeeds", || nodes.connect("5562").ask("SET greeting hello") == "+OK");
+        for line in [
+            "5562/router → 5562/detector TimedOut (node 5558)",
+            "5562/detector → 5562/router LivenessChanged (node 5558 suspected)",
+            "5562/detector → 5562/membership LivenessChanged (node 5558 suspected)",
+            "/coordinator Retry ",
+        ] {
+            nodes.await_log("5562", line);
+        }
+        start(&mut nodes, "5558");
+        nodes.await_log("5562", "5562/membership → 5562/router Restarted (node 5558)");
+        nodes.await_log("5562", "LivenessChanged (node 5558 trusted)");
+        nodes.await_log("5558", &format!("5558/{copier} → 5558/replica Install \"greeting\""));
+        assert!(ids.iter().all(|id| !nodes.log(id).contains("client → client")));
+    }
+}
+
 /// Lists a trace's missing records, and its messages that have neither a receive nor a drop record.
 fn gaps(trace: &RequestTrace) -> Vec<String> {
     let mut gaps = trace.missing.clone();

@@ -14,11 +14,11 @@ use crate::{
     bridge::BridgeSender,
     broken::{Rule, is_broken},
     common::{context::NodeContext, metrics::RoundClassifier},
-    flow::{Cause, Recorder},
+    flow::{Actor as FlowActor, Cause, Recorder, Route, is_observed},
     messages::{Forget, FromNode, MessageBatcher, Resend, Retire, RingChanged, Wake},
     replica::ReplicaHandle,
 };
-use actix::{Actor, ActorContext, Context, Handler};
+use actix::{Actor, ActorContext, Addr, AsyncContext, Context, Handler};
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Note},
     message,
@@ -33,6 +33,8 @@ use shared::KeyQuorums;
 pub(crate) use shared::{CoordinatorShared, CoordinatorStatus};
 use trace::RequestTracker;
 
+const FROM_ROUTER: Route<'_> = Route::new(FlowActor::Router, FlowActor::Coordinator);
+
 /// The dependencies that all coordinators of a shard share.
 pub struct CoordinatorDeps {
     pub node: NodeContext,
@@ -41,6 +43,13 @@ pub struct CoordinatorDeps {
     pub bridge: BridgeSender,
     pub recorder: Recorder,
     pub pages: PageAccess,
+}
+
+impl CoordinatorDeps {
+    /// The delivery point of a message that the router handles, refuses or discards.
+    pub(crate) fn intercept(&self, to: FlowActor, delivery: &FromNode) -> bool {
+        delivery.intercept(&self.recorder, to, &self.router, MessageBatcher::put)
+    }
 }
 
 pub struct Coordinator {
@@ -224,7 +233,14 @@ impl Actor for Coordinator {
 impl Handler<FromNode> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, delivery: FromNode, _: &mut Context<Self>) {
+    fn handle(&mut self, delivery: FromNode, ctx: &mut Context<Self>) {
+        // A held message stays unread, so this coordinator keeps its key.
+        let to = FlowActor::Coordinator;
+        if is_observed()
+            && delivery.intercept(&self.deps.recorder, to, &ctx.address(), Addr::do_send)
+        {
+            return;
+        }
         self.status.unread.update(|unread| unread - 1);
         if let message::Message::Request(request) = &delivery.message {
             self.switch_to(&request.key);
@@ -276,7 +292,10 @@ impl Handler<FromNode> for Coordinator {
 impl Handler<Wake> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, _: Wake, _: &mut Context<Self>) {
+    fn handle(&mut self, message: Wake, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_ROUTER.key(&self.key), &message, ctx) {
+            return;
+        }
         let now = self.deps.node.clock.now();
         self.step(self.round_cause(), |proposer, out| proposer.wake(now, out));
     }
@@ -285,7 +304,10 @@ impl Handler<Wake> for Coordinator {
 impl Handler<RingChanged> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, _: RingChanged, _: &mut Context<Self>) {
+    fn handle(&mut self, message: RingChanged, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_ROUTER.key(&self.key), &message, ctx) {
+            return;
+        }
         self.follow_ring();
     }
 }
@@ -293,7 +315,11 @@ impl Handler<RingChanged> for Coordinator {
 impl Handler<Resend> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Resend(node): Resend, _: &mut Context<Self>) {
+    fn handle(&mut self, message: Resend, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_ROUTER.key(&self.key), &message, ctx) {
+            return;
+        }
+        let Resend(node) = message;
         self.step(self.round_cause(), |proposer, out| proposer.resend(node, out));
     }
 }
@@ -301,7 +327,9 @@ impl Handler<Resend> for Coordinator {
 impl Handler<Forget> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Forget(node): Forget, _: &mut Context<Self>) {
+    fn handle(&mut self, message: Forget, _: &mut Context<Self>) {
+        self.deps.recorder.note_call(FROM_ROUTER.key(&self.key), &message);
+        let Forget(node) = message;
         if let Some(proposer) = &mut self.proposer {
             proposer.forget(node);
         }
@@ -311,7 +339,10 @@ impl Handler<Forget> for Coordinator {
 impl Handler<Retire> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, _: Retire, ctx: &mut Context<Self>) {
+    fn handle(&mut self, message: Retire, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_ROUTER.key(&self.key), &message, ctx) {
+            return;
+        }
         self.leave_key();
         ctx.stop();
     }

@@ -14,8 +14,8 @@ use self::log_filter::LivenessLog;
 use crate::{
     bridge::BridgeSender,
     common::context::NodeContext,
-    flow::{Actor as FlowActor, Cause, Event, RecordRef, Recorder},
-    messages::{Heard, Liveness, LivenessChanged, Probed, TimedOut},
+    flow::{Actor as FlowActor, Cause, Event, RecordRef, Recorder, Route},
+    messages::{Heard, Liveness, LivenessChanged, ProbeAnswered, Probed, TimedOut},
 };
 use actix::{Actor, AsyncContext, Context, Handler, Recipient};
 use simpledynamo_protocol::{
@@ -29,6 +29,8 @@ use std::{collections::HashMap, time::Duration};
 /// How often to check for due probes, which are sent every
 /// [`PROBE_EVERY`](simpledynamo_protocol::node::suspicion::PROBE_EVERY).
 const TICK: Duration = Duration::from_millis(25);
+
+const FROM_ROUTER: Route<'_> = Route::new(FlowActor::Router, FlowActor::Detector);
 
 pub struct DetectorDeps {
     pub node: NodeContext,
@@ -68,6 +70,12 @@ impl Detector {
             for listener in &self.deps.listeners {
                 listener.do_send(LivenessChanged { node, liveness: Liveness::Trusted });
             }
+        }
+    }
+
+    fn note_answer(&mut self, node: NodeId) {
+        if let Some(change) = self.suspicion.heard(self.deps.node.clock.mono(), node) {
+            self.publish(change, None);
         }
     }
 
@@ -142,7 +150,10 @@ impl Actor for Detector {
 impl Handler<TimedOut> for Detector {
     type Result = ();
 
-    fn handle(&mut self, report: TimedOut, _: &mut Context<Self>) {
+    fn handle(&mut self, report: TimedOut, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_ROUTER, &report, ctx) {
+            return;
+        }
         // With equal times, the node's last response has caused the request that timed out.
         if report.heard.is_some_and(|heard| heard > report.sent) {
             return;
@@ -158,10 +169,19 @@ impl Handler<TimedOut> for Detector {
 impl Handler<Heard> for Detector {
     type Result = ();
 
-    fn handle(&mut self, heard: Heard, _: &mut Context<Self>) {
-        if let Some(change) = self.suspicion.heard(self.deps.node.clock.mono(), heard.node) {
-            self.publish(change, None);
+    fn handle(&mut self, heard: Heard, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_ROUTER, &heard, ctx) {
+            return;
         }
+        self.note_answer(heard.node);
+    }
+}
+
+impl Handler<ProbeAnswered> for Detector {
+    type Result = ();
+
+    fn handle(&mut self, ProbeAnswered(node): ProbeAnswered, _: &mut Context<Self>) {
+        self.note_answer(node);
     }
 }
 

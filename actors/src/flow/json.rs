@@ -15,6 +15,7 @@
 //! | `from`, `to` | `node/actor` |
 //! | `type`, `key`, `ballot`, `version` | of the message or round; `version` counts writes |
 //! | `bytes`, `queue`, `handling` | frame size; microseconds of waiting and of processing |
+//! | `peer` | the node that an internal message is about |
 //! | `reason` | the command, outcome or reason |
 
 use super::record::{Endpoint, Record, RecordId};
@@ -41,6 +42,7 @@ pub(super) fn write(record: &Record, node: u32, incarnation: u64, out: &mut Vec<
         line.key(record);
     }
     line.ballot(record.ballot);
+    line.some(",\"peer\":", record.peer.map_or(0, |peer| peer.0.into()));
     line.some(",\"version\":", record.version);
     line.some(",\"bytes\":", record.bytes.into());
     line.some(",\"queue\":", record.queue.into());

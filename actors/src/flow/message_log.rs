@@ -8,19 +8,15 @@
 //!
 //! Caveat: a replica's answer that the network loses has no line.
 
-use super::{Actor, Endpoint, Event, Record, RecordId, Span};
-use crate::common::maps::FastMap;
+use super::{
+    Actor, Endpoint, Event, Record, RecordId, RequestIndex, Span, request_index::Requests,
+};
 use log::Level;
-use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
-use smallvec::{SmallVec, smallvec};
-use std::{collections::VecDeque, fmt};
+use simpledynamo_protocol::ring::NodeId;
+use std::fmt;
 
 /// The log target of the message log, which `RUST_LOG=flow=debug` turns on.
 pub const LOG_TARGET: &str = "flow";
-/// The most records whose request ids are cached: about one second's worth under full load.
-const REMEMBERED_MAX: usize = 65_536;
-
-type Requests = SmallVec<[OpId; 1]>;
 
 pub(super) fn is_enabled() -> bool {
     log::log_enabled!(target: LOG_TARGET, Level::Debug)
@@ -30,14 +26,12 @@ pub(super) fn is_enabled() -> bool {
 pub(super) struct MessageLog {
     node: NodeId,
     incarnation: u64,
-    requests: FastMap<RecordId, Requests>,
-    /// The keys of `requests`, oldest first.
-    order: VecDeque<RecordId>,
+    requests: RequestIndex,
 }
 
 impl MessageLog {
     pub(super) fn new(node: NodeId, incarnation: u64) -> MessageLog {
-        MessageLog { node, incarnation, requests: FastMap::default(), order: VecDeque::new() }
+        MessageLog { node, incarnation, requests: RequestIndex::default() }
     }
 
     /// Logs the messages among `records` and the spans, and warns if `missed` more were dropped.
@@ -52,51 +46,17 @@ impl MessageLog {
     }
 
     fn line<'a>(&mut self, record: &'a Record) -> Option<MessageLine<'a>> {
-        let requests = self.requests_of(record);
+        let id = RecordId { node: self.node, incarnation: self.incarnation, seq: record.seq };
+        let requests = self.requests.add(id, record);
         let is_logged_here = match record.event {
-            Event::Command | Event::Reply | Event::Drop => true,
+            Event::Command | Event::Reply | Event::Retry => true,
+            // A drop has no actors if its send record was already overwritten.
+            Event::Drop => record.from != Endpoint::NONE,
             Event::Send => !is_remote_answer(record),
             Event::Receive => is_remote_answer(record),
             _ => false,
         };
         is_logged_here.then_some(MessageLine { record, requests })
-    }
-
-    /// Returns the requests that `record` belongs to, and caches them for the records that it
-    /// causes.
-    fn requests_of(&mut self, record: &Record) -> Requests {
-        let requests = if record.request.seq == 0 {
-            let inherited = self.requests.get(&record.cause).or(self.requests.get(&record.message));
-            inherited.cloned().unwrap_or_default()
-        } else {
-            smallvec![record.request]
-        };
-        match record.event {
-            Event::Join => {
-                let round = self.requests.get_mut(&record.cause);
-                round.into_iter().for_each(|round| round.push(record.request));
-            }
-            _ if requests.is_empty() => {}
-            // Later records refer to a received message by the id of its send record.
-            Event::Receive => self.remember(record.message, requests.clone()),
-            _ => {
-                let id =
-                    RecordId { node: self.node, incarnation: self.incarnation, seq: record.seq };
-                self.remember(id, requests.clone());
-            }
-        }
-        requests
-    }
-
-    fn remember(&mut self, id: RecordId, requests: Requests) {
-        if self.requests.insert(id, requests).is_none() {
-            self.order.push_back(id);
-        }
-        if self.order.len() > REMEMBERED_MAX
-            && let Some(oldest) = self.order.pop_front()
-        {
-            self.requests.remove(&oldest);
-        }
     }
 }
 
@@ -114,19 +74,21 @@ struct MessageLine<'a> {
 }
 
 impl MessageLine<'_> {
-    /// Returns `Trace` for messages without a request or key, such as the frequent status polls.
+    /// Returns `Debug` for messages about a request, a key, a failure or a recovery.
     fn level(&self) -> Level {
-        if self.requests.is_empty() && !self.record.key.is_some() {
-            Level::Trace
-        } else {
-            Level::Debug
+        match self.record.kind {
+            "LivenessChanged" | "Restarted" | "Forget" | "EnterPhase" | "RoleChange"
+            | "StartPass" | "WasDisconnected" => Level::Debug,
+            "Wake" | "Retire" | "RingChanged" => Level::Trace,
+            _ if self.requests.is_empty() && !self.record.key.is_some() => Level::Trace,
+            _ => Level::Debug,
         }
     }
 }
 
 impl fmt::Display for MessageLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Record { wall, event, from, to, kind, key, version, reason, .. } = self.record;
+        let Record { wall, event, from, to, kind, .. } = self.record;
         write!(f, "{wall} ")?;
         match self.requests.split_first() {
             None => f.write_str("-")?,
@@ -135,22 +97,62 @@ impl fmt::Display for MessageLine<'_> {
                 others.iter().try_for_each(|request| write!(f, ",{request}"))?;
             }
         }
-        let endpoint = |Endpoint { node, actor }: &Endpoint| match actor {
-            Actor::Client => "client".to_owned(),
-            actor => format!("{node}/{}", actor.name()),
+        let endpoint = |node: NodeId, actor| match actor {
+            "client" => "client".to_owned(),
+            actor => format!("{node}/{actor}"),
         };
-        let kind = if *event == Event::Reply { "Reply" } else { kind };
-        write!(f, " {} → {} {kind}", endpoint(from), endpoint(to))?;
+        let kind = match event {
+            Event::Reply => "Reply",
+            Event::Retry => "Retry",
+            _ => kind,
+        };
+        let (sender, receiver) = self.record.actor_names();
+        let details = self.record.details();
+        write!(
+            f,
+            " {} → {} {kind}{details}",
+            endpoint(from.node, sender),
+            endpoint(to.node, receiver)
+        )
+    }
+}
+
+impl Record {
+    /// The names of the sender and the receiver. The record format has the one name `client` for
+    /// all components that serve clients.
+    pub(crate) fn actor_names(&self) -> (&'static str, &'static str) {
+        match (self.from.actor, self.to.actor, self.kind) {
+            (Actor::Client, Actor::Client, "SubscribeChanges") => ("notifier", "feed"),
+            (Actor::Client, Actor::Client, "Changes") => ("feed", "frontend"),
+            (Actor::Client, Actor::Client, _) => ("notifier", "frontend"),
+            (from, to, _) => (from.name(), to.name()),
+        }
+    }
+
+    /// The text that follows the message's name: its key, its version and a remark.
+    pub(crate) fn details(&self) -> impl fmt::Display {
+        Details(self)
+    }
+}
+
+struct Details<'a>(&'a Record);
+
+impl fmt::Display for Details<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Record { event, key, version, peer, attempt, reason, .. } = self.0;
         if key.is_some() {
             write!(f, " {key:?}")?;
         }
         if *version > 0 {
             write!(f, " v{version}")?;
         }
-        match (event, *reason) {
-            (Event::Drop, why) => write!(f, " (dropped: {why})"),
-            (_, "") => Ok(()),
-            (_, detail) => write!(f, " ({detail})"),
+        match (event, peer, *reason) {
+            (Event::Drop, _, why) => write!(f, " (dropped: {why})"),
+            (Event::Retry, _, why) => write!(f, " (attempt {attempt}: {why})"),
+            (_, Some(peer), "") => write!(f, " (node {peer})"),
+            (_, Some(peer), state) => write!(f, " (node {peer} {state})"),
+            (_, None, "") => Ok(()),
+            (_, None, detail) => write!(f, " ({detail})"),
         }
     }
 }
@@ -158,6 +160,7 @@ impl fmt::Display for MessageLine<'_> {
 #[cfg(test)]
 mod tests {
     use super::{super::ShortKey, *};
+    use simpledynamo_protocol::record::dedup::OpId;
 
     fn id(node: u32, seq: u64) -> RecordId {
         RecordId { node: NodeId(node), incarnation: 1, seq }
@@ -212,14 +215,5 @@ mod tests {
         );
         let at_replica = [received(accept), accepted];
         assert_eq!(lines(&mut MessageLog::new(NodeId(2), 1), &at_replica), [""; 0]);
-    }
-
-    #[test]
-    fn memory_is_bounded() {
-        let mut log = MessageLog::new(NodeId(1), 1);
-        for seq in 1..2 * REMEMBERED_MAX as u64 {
-            log.line(&Record { seq, request: request(seq), ..Record::BLANK });
-        }
-        assert_eq!((log.requests.len(), log.order.len()), (REMEMBERED_MAX, REMEMBERED_MAX));
     }
 }

@@ -28,6 +28,7 @@
 
 mod biased_lock;
 mod client_spans;
+pub mod delivery;
 mod describe;
 pub mod files;
 mod intern;
@@ -36,6 +37,7 @@ mod message_log;
 mod packed;
 mod record;
 mod recorder;
+mod request_index;
 mod ring_buffer;
 mod span;
 mod span_log;
@@ -44,6 +46,8 @@ mod write_queue;
 
 pub use client_spans::CONTINUED;
 pub(crate) use client_spans::ClientSpans;
+pub use delivery::Delivery;
+pub(crate) use delivery::{Route, is_observed};
 pub use describe::STANDALONE;
 pub use intern::RecordRef;
 pub use json::VERSION;
@@ -53,6 +57,7 @@ pub use record::{
     Actor, Cause, Endpoint, Event, KEY_BYTES, Record, RecordId, ShortKey, request_id,
 };
 pub use recorder::{Origin, Reader, Recorder, RecorderHandle};
+pub(crate) use request_index::RequestIndex;
 pub use ring_buffer::{Counts, Filter};
 pub use span::{Span, SpanOutcome, span_id};
 pub use span_log::{SpanLog, stored_key};

@@ -16,6 +16,9 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 
+/// In `round`, marks that `ballot_node` holds a peer. No record has both a ballot and a peer.
+const HAS_PEER: u64 = u64::MAX;
+
 #[derive(Clone, Copy)]
 #[repr(align(64))]
 pub(super) struct Packed {
@@ -71,6 +74,8 @@ impl Packed {
 
     /// `offset` is wall time minus monotonic time.
     pub(super) fn unpack(&self, seq: u64, interner: &Interner, offset: u64) -> Record {
+        let peer = (self.round == HAS_PEER).then_some(self.ballot_node);
+        let ballot = Ballot { round: self.round, node: self.ballot_node };
         Record {
             seq,
             mono: self.mono,
@@ -85,7 +90,8 @@ impl Packed {
             to: Endpoint { node: self.to, actor: self.to_actor },
             kind: interner.text_at(self.kind),
             key: self.key,
-            ballot: Ballot { round: self.round, node: self.ballot_node },
+            ballot: if peer.is_some() { Ballot::ZERO } else { ballot },
+            peer,
             version: self.version,
             bytes: self.bytes,
             queue: self.queue,
@@ -162,6 +168,10 @@ impl Draft<'_> {
 
     pub fn ballot(&mut self, Ballot { round, node }: Ballot) {
         (self.packed.round, self.packed.ballot_node) = (round, node);
+    }
+
+    pub fn peer(&mut self, node: NodeId) {
+        self.ballot(Ballot { round: HAS_PEER, node });
     }
 
     pub fn stamp(&mut self, stamp: Stamp) {

@@ -279,6 +279,8 @@ pub struct Record {
     pub key: ShortKey,
     pub ballot: Ballot,
     pub version: u64,
+    /// The node that an internal message is about.
+    pub peer: Option<NodeId>,
     /// The frame size, or a count if the event is not a message.
     pub bytes: u32,
     /// Waiting time in microseconds.
@@ -305,6 +307,7 @@ impl Record {
         key: ShortKey::NONE,
         ballot: Ballot::ZERO,
         version: 0,
+        peer: None,
         bytes: 0,
         queue: 0,
         handling: 0,

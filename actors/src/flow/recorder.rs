@@ -20,11 +20,12 @@
 
 use super::{
     biased_lock::{self, BiasedLock, BufferGuard},
+    delivery::{self, Route},
     files,
     intern::RecordRef,
     message_log::{self, MessageLog},
     packed::{Draft, Packed},
-    record::{Cause, Event, Record, RecordId, ShortKey},
+    record::{Actor, Cause, Event, Record, RecordId, ShortKey},
     ring_buffer::{ANCHOR_EVERY, Counts, Filter, RecordBuffer},
     span_log::{SpanLog, SpanSampling},
     trace::{Trace, WireCause},
@@ -60,6 +61,16 @@ pub(super) struct Shared {
     buffer: BiasedLock,
     pub(super) write_queue: Arc<WriteQueue>,
     pub(super) directory: Option<PathBuf>,
+}
+
+impl Shared {
+    #[cold]
+    fn show_newest(&self, buffer: &RecordBuffer) {
+        if let Some((observer, record)) = delivery::observer().zip(buffer.newest()) {
+            let id = RecordId { node: self.node, incarnation: self.incarnation, seq: record.seq };
+            observer.recorded(id, &record);
+        }
+    }
 }
 
 /// The cause and timings of an outgoing message.
@@ -104,6 +115,7 @@ struct Common {
     shared: Option<Arc<Shared>>,
     clock: Clock,
     all: bool,
+    is_logged: bool,
     slow: u64,
     one_in: u64,
     spans: SpanLog,
@@ -136,7 +148,16 @@ impl Recorder {
     /// Span ids are still needed, because they also identify dead letters.
     fn without_records(clock: Clock, seed: u64) -> Recorder {
         let spans = SpanLog::with(seed, None, None);
-        Common { shared: None, clock, all: false, slow: u64::MAX, one_in: 0, spans }.open(false)
+        Common {
+            shared: None,
+            clock,
+            all: false,
+            is_logged: false,
+            slow: u64::MAX,
+            one_in: 0,
+            spans,
+        }
+        .open(false)
     }
 
     /// Starts the recorder and its writer thread. Without a directory, records stay in memory and
@@ -180,7 +201,8 @@ impl Recorder {
         let one_in = settings.one_in;
         let write_queue = directory.map(|_| shared.write_queue.clone());
         let spans = SpanLog::with(seed, Some(SpanSampling { all, one_in, slow }), write_queue);
-        let recorder = Common { shared: Some(shared), clock, all, slow, one_in, spans }.open(false);
+        let recorder =
+            Common { shared: Some(shared), clock, all, is_logged, slow, one_in, spans }.open(false);
         recorder.turn();
         recorder.record(|record| {
             record.event(Event::Start);
@@ -212,6 +234,23 @@ impl Recorder {
     #[must_use]
     pub fn spans(&self) -> &SpanLog {
         &self.0.common.spans
+    }
+
+    pub(super) fn is_logged(&self) -> bool {
+        self.0.common.is_logged
+    }
+
+    pub(super) fn shared(&self) -> Option<&Shared> {
+        self.0.common.shared.as_deref()
+    }
+
+    /// Fills in a record without adding it. `fill` also gets this node's id.
+    pub(super) fn preview(&self, fill: impl FnOnce(&mut Draft<'_>, NodeId)) -> Option<Record> {
+        let shared = self.shared()?;
+        let mut buffer = shared.buffer.lock();
+        let mut packed = Packed::at(self.now());
+        fill(&mut Draft { packed: &mut packed, interner: buffer.interner() }, shared.node);
+        Some(packed.unpack(0, buffer.interner(), 0))
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -250,7 +289,7 @@ impl Recorder {
         RecordRef::own(self.record_at(shared, |record, _| fill(record)))
     }
 
-    fn record_at(&self, shared: &Shared, fill: impl FnOnce(&mut Draft<'_>, u64)) -> u64 {
+    pub(super) fn record_at(&self, shared: &Shared, fill: impl FnOnce(&mut Draft<'_>, u64)) -> u64 {
         let (mut buffer, seq) = self.open(shared);
         if let Some(mut draft) = buffer.draft() {
             fill(&mut draft, seq);
@@ -277,6 +316,9 @@ impl Recorder {
     #[inline(never)]
     fn close(&self, shared: &Shared, mut buffer: BufferGuard) {
         buffer.close(self.0.common.all);
+        if delivery::is_observed() {
+            shared.show_newest(&buffer);
+        }
         shared.buffer.keep(buffer);
     }
 
@@ -396,7 +438,23 @@ impl Recorder {
             record.keep(keep);
             record.bytes(bytes as u64);
         });
+        if self.is_logged() {
+            self.record_chain_copies(from, message);
+        }
         Cause { id: name, keep, at: self.now() }
+    }
+
+    /// Names the keys that a chain's replica copies. With quorums, anti-entropy's messages do.
+    #[cold]
+    fn record_chain_copies(&self, from: NodeId, message: &Message) {
+        if let Message::Records(copied) = message
+            && message.receiver() == Actor::Replica
+        {
+            for (key, _) in &copied.records {
+                let route = Route::new(Actor::Replica, Actor::Replica).key(key);
+                self.record_local(route, "Install", |record| record.peer(from));
+            }
+        }
     }
 
     /// Whether the message's `receive` record is deferred to [`Recorder::receipt`], which may omit
@@ -499,7 +557,7 @@ impl Recorder {
         self.record(|record| {
             record.event(event);
             record.keep(true);
-            record.to(about, super::Actor::Router);
+            record.to(about, Actor::Router);
             fill(record);
         })
     }

@@ -127,6 +127,10 @@ impl RecordBuffer {
         self.staged.iter().rev().take(after).any(|record| record.cause == cause)
     }
 
+    pub(super) fn newest(&self) -> Option<Record> {
+        Some(self.staged.last()?.unpack(self.seq, &self.interner, self.offset))
+    }
+
     pub(super) fn seq(&self) -> u64 {
         self.seq
     }

@@ -30,7 +30,7 @@ use crate::{
     bridge::{BridgeHandle, PeerIdentity},
     broken::{Rule, is_broken},
     common::{context::NodeContext, peer_status::STATUS_INTERVAL, shards::Shards},
-    flow::Cause,
+    flow::{Actor as FlowActor, Cause, Recorder, Route},
     messages::{
         AskRequestStats, AskStatus, AskTable, AskTraffic, EnterPhase, Forget, FromNode, Liveness,
         LivenessChanged, Member, PeerConnected, Phase, Progress, Reconnected, RequestStats, Resend,
@@ -41,7 +41,7 @@ use crate::{
         prune::prune_all, timer_index::TimerIndex,
     },
     router::Router,
-    settings::Settings,
+    settings::{Replication, Settings},
     storage::{Identity, fatal::Fatal, space::DiskSpace},
 };
 use actix::{
@@ -65,6 +65,10 @@ const GREET_EVERY: Duration = Duration::from_millis(100);
 /// The number of greetings between two log lines about peers that have not answered.
 const MENTION_EVERY: u32 = 50;
 
+const FROM_DETECTOR: Route<'_> = Route::new(FlowActor::Detector, FlowActor::Membership);
+const FROM_REPLICA: Route<'_> = Route::new(FlowActor::Replica, FlowActor::Membership);
+const FROM_SYNC: Route<'_> = Route::new(FlowActor::Sync, FlowActor::Membership);
+
 pub struct MembershipDeps {
     pub node: NodeContext,
     pub routers: Shards<Addr<Router>>,
@@ -73,6 +77,7 @@ pub struct MembershipDeps {
     pub mover: Addr<Mover>,
     pub due: TimerIndex,
     pub bridge: BridgeHandle,
+    pub recorder: Recorder,
     /// The writer's published state.
     pub shared: Arc<Shared>,
     pub space: Arc<DiskSpace>,
@@ -412,7 +417,10 @@ impl Handler<FromNode> for Membership {
 impl Handler<LivenessChanged> for Membership {
     type Result = ();
 
-    fn handle(&mut self, changed: LivenessChanged, _: &mut Context<Self>) {
+    fn handle(&mut self, changed: LivenessChanged, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_DETECTOR, &changed, ctx) {
+            return;
+        }
         self.liveness.insert(changed.node, changed.liveness);
     }
 }
@@ -421,6 +429,13 @@ impl Handler<Progress> for Membership {
     type Result = ();
 
     fn handle(&mut self, progress: Progress, ctx: &mut Context<Self>) {
+        let route = match self.settings.replication {
+            Replication::Quorum => FROM_SYNC,
+            Replication::Chain => FROM_REPLICA,
+        };
+        if self.deps.recorder.intercept(route, &progress, ctx) {
+            return;
+        }
         self.progress = progress;
         if progress.caught_up && self.phase == Phase::Learning {
             // The role change is queued behind all copied records, so the node votes only once they

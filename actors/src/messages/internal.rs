@@ -37,17 +37,17 @@ pub struct FromNode {
 }
 
 /// Router → coordinator: the requested wake-up time has come.
-#[derive(Message, Debug)]
+#[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct Wake;
 
 /// Router → coordinator: the ring map has changed.
-#[derive(Message, Debug)]
+#[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct RingChanged;
 
 /// Router → idle coordinator: stop.
-#[derive(Message, Debug)]
+#[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct Retire;
 
@@ -117,7 +117,12 @@ pub struct TimedOut {
     pub cause: RecordRef,
 }
 
-/// Router, bridge → detector: a suspected node has answered.
+/// Bridge → detector: this peer has answered a probe.
+#[derive(Message, Clone, Copy, Debug)]
+#[rtype(result = "()")]
+pub struct ProbeAnswered(pub NodeId);
+
+/// Router → detector: a suspected node has answered.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Heard {
@@ -183,7 +188,7 @@ pub struct Prune {
 }
 
 /// Anti-entropy, mover → replica: store this chosen record.
-#[derive(Message, Debug)]
+#[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 pub struct Install {
     pub key: Key,

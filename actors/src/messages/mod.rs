@@ -10,6 +10,7 @@ pub mod errors;
 mod internal;
 #[doc(hidden)]
 mod ring;
+mod trace;
 
 pub use batch::{MessageBatch, MessageBatcher};
 pub use clients::{ClientLinks, SendToPeers};

@@ -253,6 +253,7 @@ impl Node {
             mover: self.addresses.mover.clone(),
             due: self.state.due.clone(),
             bridge: self.bridge.clone(),
+            recorder: self.recorder.clone(),
             shared: self.shared.clone(),
             space: self.state.full_disks.own().clone(),
             page_cache_bytes: Box::new(move || pages.bytes()),

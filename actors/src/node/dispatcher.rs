@@ -8,8 +8,8 @@ use crate::{
     },
     broken::{Rule, is_broken},
     common::{current_ring::CurrentRing, peer_status::PeerStatuses, shards::Shards},
-    flow::{Cause, Recorder},
-    messages::{ClientLinks, FromNode, Heard, MessageBatcher, PeerConnected, Probed},
+    flow::{Cause, Recorder, is_observed},
+    messages::{ClientLinks, FromNode, MessageBatcher, PeerConnected, ProbeAnswered, Probed},
     pages::PageCache,
     replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
@@ -22,6 +22,7 @@ use simpledynamo_protocol::{
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::broadcast;
 
+#[derive(Clone)]
 pub(super) struct Dispatcher {
     pub(super) addresses: Addresses,
     pub(super) routers: Shards<MessageBatcher>,
@@ -43,6 +44,17 @@ pub(super) struct Dispatcher {
 }
 
 impl Dispatcher {
+    /// The delivery point of peers' messages to the actors that do not have their own.
+    #[cold]
+    fn intercept(&self, from: NodeId, message: &Message, epoch: u64, cause: Cause) -> bool {
+        let to = message.receiver();
+        let delivery = FromNode { from, message: message.clone(), cause, epoch };
+        !matches!(to, Actor::Router | Actor::Coordinator | Actor::Replica)
+            && delivery.intercept(&self.recorder, to, self, |dispatcher, held| {
+                dispatcher.deliver(held.from, held.message, held.epoch, held.cause);
+            })
+    }
+
     fn for_replica(&self, delivery: FromNode) {
         match &delivery.message {
             Message::Query(query) if self.has_workers => {
@@ -82,6 +94,9 @@ impl Dispatcher {
 
 impl Inbound for Dispatcher {
     fn deliver(&self, from: NodeId, message: Message, epoch: u64, cause: Cause) {
+        if is_observed() && self.intercept(from, &message, epoch, cause) {
+            return;
+        }
         let addresses = &self.addresses;
         match message.receiver() {
             Actor::Router | Actor::Coordinator => {
@@ -92,7 +107,7 @@ impl Inbound for Dispatcher {
                 Message::Probe(probe) => {
                     addresses.detector.do_send(Probed { node: from, probe, cause });
                 }
-                _ => addresses.detector.do_send(Heard { node: from }),
+                _ => addresses.detector.do_send(ProbeAnswered(from)),
             },
             Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause, epoch }),
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause, epoch }),

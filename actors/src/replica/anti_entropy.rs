@@ -15,7 +15,7 @@
 use crate::{
     bridge::BridgeSender,
     common::{context::NodeContext, log_limit::LogLimiter, shards::Shards},
-    flow::{Actor as FlowActor, Cause, Event, Recorder},
+    flow::{Actor as FlowActor, Cause, Event, Recorder, Route},
     messages::{
         Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
         WasDisconnected,
@@ -49,6 +49,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// A transaction is recovered once its intent or commit marker has stayed in a key this long. A
 /// live transaction needs milliseconds.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
+
+const FROM_MEMBERSHIP: Route<'_> = Route::new(FlowActor::Membership, FlowActor::Sync);
 
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
@@ -403,6 +405,9 @@ impl Handler<StartPass> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, start: StartPass, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_MEMBERSHIP, &start, ctx) {
+            return;
+        }
         self.refresh_ring();
         self.entered = true;
         self.learner = start.learner && !self.chains;
@@ -415,7 +420,10 @@ impl Handler<StartPass> for AntiEntropy {
 impl Handler<WasDisconnected> for AntiEntropy {
     type Result = ();
 
-    fn handle(&mut self, _: WasDisconnected, ctx: &mut Context<Self>) {
+    fn handle(&mut self, message: WasDisconnected, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_MEMBERSHIP, &message, ctx) {
+            return;
+        }
         self.mark_out_of_sync(true);
         self.apply_effects(ctx);
     }
@@ -449,7 +457,9 @@ impl Handler<FromNode> for AntiEntropy {
 impl Handler<Forget> for AntiEntropy {
     type Result = ();
 
-    fn handle(&mut self, Forget(node): Forget, ctx: &mut Context<Self>) {
+    fn handle(&mut self, message: Forget, ctx: &mut Context<Self>) {
+        self.deps.recorder.note_call(FROM_MEMBERSHIP, &message);
+        let Forget(node) = message;
         self.catch_up.forget(self.deps.node.clock.mono(), node, &mut self.steps);
         self.apply_effects(ctx);
     }

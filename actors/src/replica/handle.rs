@@ -15,7 +15,7 @@ use crate::common::context::NodeContext;
 use crate::{
     bridge::BridgeSender,
     common::current_ring::CurrentRing,
-    flow::{Cause, Origin},
+    flow::{Cause, Origin, is_observed},
     messages::FromNode,
     storage::{Cached, CachedStore, Store, fatal::Fatal},
 };
@@ -76,7 +76,11 @@ impl ReplicaHandle {
     }
 
     /// Handles a protocol message from a coordinator, a chain, anti-entropy or a scan.
-    pub fn take(&self, FromNode { from, message, cause, epoch }: FromNode) {
+    pub fn take(&self, delivery: FromNode) {
+        if is_observed() && self.intercept(&delivery) {
+            return;
+        }
+        let FromNode { from, message, cause, epoch } = delivery;
         match message {
             Message::Query(query) => {
                 if let Some(out) = self.query(from, &query, epoch, cause) {
@@ -85,6 +89,11 @@ impl ReplicaHandle {
             }
             message => self.enqueue(Work::Message { from, message, cause, epoch }),
         }
+    }
+
+    /// The replica's delivery point.
+    pub(crate) fn intercept(&self, delivery: &FromNode) -> bool {
+        delivery.intercept(&self.0.locals.recorder, Actor::Replica, self, ReplicaHandle::take)
     }
 
     /// Requests a new ballot and this replica's promise for it. For local coordinators only.
@@ -197,8 +206,19 @@ impl ReplicaHandle {
         if *chains && chain::is_for_writer(&message) {
             return self.enqueue(Work::Message { from, message, cause, epoch });
         }
-        let receiver = message.receiver();
-        let delivery = FromNode { from, message, cause, epoch };
+        self.deliver_answer(FromNode { from, message, cause, epoch });
+    }
+
+    #[inline]
+    fn deliver_answer(&self, delivery: FromNode) {
+        let locals = &self.0.locals;
+        let receiver = delivery.message.receiver();
+        if matches!(receiver, Actor::Sync | Actor::Mover | Actor::Scan)
+            && is_observed()
+            && delivery.intercept(&locals.recorder, receiver, self, ReplicaHandle::deliver_answer)
+        {
+            return;
+        }
         match receiver {
             Actor::Sync => locals.anti_entropy.do_send(delivery),
             Actor::Mover => locals.mover.do_send(delivery),

@@ -41,7 +41,7 @@ pub use writer::{Writer, WriterDeps};
 
 use crate::{
     common::shards::{Shards, YieldCounter},
-    flow::{Origin, Recorder},
+    flow::{Actor as FlowActor, Origin, Recorder, Route},
     messages::{
         AskInventory, Forget, FromNode, Install, Inventory, LocalGet, LocalPage, LocalRows,
         MessageBatcher, Progress, Prune, Resend, RoleChange, WritePages,
@@ -53,6 +53,10 @@ use actix::{
 use simpledynamo_protocol::{message, record::Record, ring::NodeId};
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
+
+const FROM_MEMBERSHIP: Route<'_> = Route::new(FlowActor::Membership, FlowActor::Replica);
+const FROM_MOVER: Route<'_> = Route::new(FlowActor::Mover, FlowActor::Replica);
+const FROM_SYNC: Route<'_> = Route::new(FlowActor::Sync, FlowActor::Replica);
 
 /// An answer that waits for its commit.
 #[derive(Debug)]
@@ -146,7 +150,9 @@ impl Actor for Replica {
 impl Handler<Forget> for Replica {
     type Result = ResponseFuture<()>;
 
-    fn handle(&mut self, Forget(node): Forget, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, message: Forget, _: &mut Context<Self>) -> Self::Result {
+        self.handle.locals().recorder.note_call(FROM_MEMBERSHIP, &message);
+        let Forget(node) = message;
         let (done, forgotten) = oneshot::channel();
         self.enqueue_reliably(Work::Forget { node, done });
         Box::pin(async move {
@@ -159,7 +165,11 @@ impl Handler<Forget> for Replica {
 impl Handler<Resend> for Replica {
     type Result = ();
 
-    fn handle(&mut self, Resend(node): Resend, _: &mut Context<Self>) {
+    fn handle(&mut self, message: Resend, ctx: &mut Context<Self>) {
+        if self.handle.locals().recorder.intercept(FROM_MEMBERSHIP, &message, ctx) {
+            return;
+        }
+        let Resend(node) = message;
         // Only chains resend from the replica. With quorum replication, the coordinators resend.
         if self.handle.has_chains() {
             self.handle.enqueue(Work::Resend(node));
@@ -180,7 +190,12 @@ impl Handler<FromNode> for Replica {
 impl Handler<Install> for Replica {
     type Result = ();
 
-    fn handle(&mut self, Install { key, record, is_transfer }: Install, _: &mut Context<Self>) {
+    fn handle(&mut self, message: Install, ctx: &mut Context<Self>) {
+        let route = if message.is_transfer { FROM_MOVER } else { FROM_SYNC };
+        if self.handle.locals().recorder.intercept(route.key(&message.key), &message, ctx) {
+            return;
+        }
+        let Install { key, record, is_transfer } = message;
         self.enqueue_reliably(Work::Install { key, record, is_transfer });
     }
 }
@@ -189,6 +204,7 @@ impl Handler<RoleChange> for Replica {
     type Result = ResponseFuture<bool>;
 
     fn handle(&mut self, change: RoleChange, _: &mut Context<Self>) -> Self::Result {
+        self.handle.locals().recorder.note_call(FROM_MEMBERSHIP, &change);
         let (done, durable) = oneshot::channel();
         self.enqueue_reliably(Work::RoleChange { change, done });
         // `Err`: the writer exited before the change was durable.

@@ -2,7 +2,7 @@
 
 use super::Router;
 use crate::{
-    flow::Cause,
+    flow::{Actor, Cause, is_observed},
     messages::{FromNode, Phase},
     settings::Replication,
 };
@@ -70,6 +70,9 @@ impl Router {
             }
         };
         let (op, attempt) = (request.op, request.attempt);
+        if is_observed() && self.deps.intercept(Actor::Coordinator, &delivery) {
+            return;
+        }
         let message = Answer { op, attempt, outcome: Outcome::NotProposed(reason) }.into();
         if op.router == self.me {
             let cause = self.deps.recorder.local(&message, delivery.cause.into());

@@ -19,7 +19,7 @@ use crate::{
     },
     coordinator::{CoordinatorDeps, CoordinatorShared},
     detector::Detector,
-    flow::{Cause, ClientSpans},
+    flow::{Actor as FlowActor, Cause, ClientSpans, Route, is_observed},
     messages::{
         Completed, EnterPhase, Execute, Forget, FromNode, Heard, Liveness, LivenessChanged,
         MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, RingChanged, TimedOut,
@@ -64,6 +64,11 @@ const TICK: Duration = Duration::from_millis(5);
 /// A longer gap between ticks means that the process was stopped or starved of CPU. A flood of
 /// messages has the same effect, because mailboxes are drained before timers run.
 const STALL_THRESHOLD: Duration = Duration::from_millis(25);
+
+const TO_CLIENT: Route<'_> = Route::new(FlowActor::Router, FlowActor::Client);
+const FROM_CLIENT: Route<'_> = Route::new(FlowActor::Client, FlowActor::Router);
+const FROM_DETECTOR: Route<'_> = Route::new(FlowActor::Detector, FlowActor::Router);
+const FROM_MEMBERSHIP: Route<'_> = Route::new(FlowActor::Membership, FlowActor::Router);
 
 struct Client {
     reply: oneshot::Sender<Completed>,
@@ -215,6 +220,9 @@ impl Router {
 
     /// Starts a client's operation.
     fn execute(&mut self, Execute { key, command, keep, reply }: Execute) {
+        if is_observed() && self.deps.recorder.crashes_at(FROM_CLIENT.key(&key), &command) {
+            return;
+        }
         let spans = ClientSpans::of(self.deps.recorder.spans(), &command);
         if let Some(verdict) = self.rejected(&key, &command) {
             let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
@@ -224,8 +232,7 @@ impl Router {
                 self.deps.node.metrics.rejected(kind);
             }
             self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
-            let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
-            return;
+            return self.reply(reply, &key, Completed { op, verdict, took: Duration::ZERO });
         }
         let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
         let op = self.decide(|routing, now, is_suspected, out| {
@@ -338,7 +345,14 @@ impl Router {
                 }
                 verdict => verdict,
             };
-            let _ = client.reply.send(Completed { op, verdict, took });
+            self.reply(client.reply, &client.key, Completed { op, verdict, took });
+        }
+    }
+
+    #[inline(always)]
+    fn reply(&self, client: oneshot::Sender<Completed>, key: &Key, completed: Completed) {
+        if !(is_observed() && self.deps.recorder.crashes_at(TO_CLIENT.key(key), &completed)) {
+            let _ = client.send(completed);
         }
     }
 
@@ -354,6 +368,12 @@ impl Router {
     }
 
     fn take(&mut self, delivery: FromNode) {
+        if is_observed()
+            && delivery.message.receiver() != FlowActor::Coordinator
+            && self.deps.intercept(FlowActor::Router, &delivery)
+        {
+            return;
+        }
         match &delivery.message {
             message::Message::Request(_) => return self.coordinate(delivery),
             // A peer sends `Finished` and `Announce` unasked, so they do not show that it answers
@@ -435,7 +455,11 @@ impl Actor for Router {
 impl Handler<EnterPhase> for Router {
     type Result = ();
 
-    fn handle(&mut self, EnterPhase(phase): EnterPhase, _: &mut Context<Self>) {
+    fn handle(&mut self, message: EnterPhase, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_MEMBERSHIP, &message, ctx) {
+            return;
+        }
+        let EnterPhase(phase) = message;
         self.phase = phase;
     }
 }
@@ -484,7 +508,10 @@ impl Handler<MessageBatch> for Router {
 impl Handler<LivenessChanged> for Router {
     type Result = ();
 
-    fn handle(&mut self, changed: LivenessChanged, _: &mut Context<Self>) {
+    fn handle(&mut self, changed: LivenessChanged, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_DETECTOR, &changed, ctx) {
+            return;
+        }
         match changed.liveness {
             Liveness::Suspected => self.suspected.insert(changed.node),
             Liveness::Trusted | Liveness::Me => self.suspected.remove(&changed.node),
@@ -496,7 +523,11 @@ impl Handler<LivenessChanged> for Router {
 impl Handler<Restarted> for Router {
     type Result = ();
 
-    fn handle(&mut self, Restarted(node): Restarted, _: &mut Context<Self>) {
+    fn handle(&mut self, message: Restarted, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_MEMBERSHIP, &message, ctx) {
+            return;
+        }
+        let Restarted(node) = message;
         self.now = self.deps.node.clock.now();
         self.routing.restarted(self.now.mono, node);
         self.decide(|routing, now, is_suspected, out| routing.wake(now.mono, is_suspected, out));
@@ -507,7 +538,11 @@ impl Handler<Restarted> for Router {
 impl Handler<Reconnected> for Router {
     type Result = ();
 
-    fn handle(&mut self, Reconnected(node): Reconnected, _: &mut Context<Self>) {
+    fn handle(&mut self, message: Reconnected, ctx: &mut Context<Self>) {
+        if self.deps.recorder.intercept(FROM_MEMBERSHIP, &message, ctx) {
+            return;
+        }
+        let Reconnected(node) = message;
         self.now = self.deps.node.clock.now();
         self.decide(|routing, now, _, out| routing.reconnected(now.mono, node, out));
         self.apply_effects(Cause::NONE);
@@ -520,6 +555,7 @@ impl Handler<Forget> for Router {
     type Result = ResponseFuture<()>;
 
     fn handle(&mut self, forget: Forget, _: &mut Context<Self>) -> Self::Result {
+        self.deps.recorder.note_call(FROM_MEMBERSHIP, &forget);
         self.routing.forget(self.deps.node.clock.mono(), forget.0);
         let forgotten: Vec<_> =
             self.pool.busy().map(|coordinator| coordinator.send(forget)).collect();

@@ -8,6 +8,7 @@
 use crate::{
     common::maps::FastMap,
     coordinator::{Coordinator, CoordinatorDeps, CoordinatorShared, CoordinatorStatus},
+    flow::{Actor as FlowActor, is_observed},
     messages::{FromNode, Retire, Wake},
 };
 use actix::{Actor, Addr};
@@ -106,6 +107,7 @@ impl CoordinatorPool {
         let is_vote = matches!(answer.message, Message::Accepted(_));
         match entry.filter(|entry| !(is_vote && entry.status.is_idle())) {
             Some(entry) => entry.send(answer),
+            None if is_observed() && self.deps.intercept(FlowActor::Coordinator, &answer) => {}
             None => self.deps.recorder.record_receipt(answer.from, &answer.message, answer.cause),
         }
     }

@@ -2,7 +2,10 @@
 //! [`Routing`](simpledynamo_protocol::routing::Routing) allows it.
 
 use super::Router;
-use crate::flow::Cause;
+use crate::{
+    flow::{Actor, Cause, is_observed},
+    messages::FromNode,
+};
 use simpledynamo_protocol::{
     message::{Message, Query},
     record::dedup::OpId,
@@ -20,6 +23,11 @@ impl Router {
         let message = query.into();
         if to == self.me {
             let cause = self.deps.recorder.local_request(&message, cause.into());
+            let delivery =
+                || FromNode { from: to, message: Message::clone(&message), cause, epoch };
+            if is_observed() && self.deps.replica.intercept(&delivery()) {
+                return;
+            }
             // The local answer is queued, so that the queries to peers are sent first.
             if let Message::Query(query) = &message {
                 self.local_answers.extend(self.deps.replica.query_local(query, epoch, cause));
@@ -33,6 +41,10 @@ impl Router {
     /// recursion, because thousands of reads may turn to the local replica together.
     pub(super) fn take_local_answers(&mut self) {
         while let Some((message, cause)) = self.local_answers.pop() {
+            let delivery = || FromNode { from: self.me, message: message.clone(), cause, epoch: 0 };
+            if is_observed() && self.deps.intercept(Actor::Router, &delivery()) {
+                continue;
+            }
             self.decide_answer(self.me, message);
             self.apply_steps(cause);
         }

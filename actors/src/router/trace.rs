@@ -104,6 +104,7 @@ impl Router {
         let id = self.deps.recorder.record(|record| {
             self.about(record, (op, attempt), to);
             record.event(event);
+            record.key(&request.key);
             record.reason(reason);
             record.keep(keep);
             record.cause(if because.id.is_some() { because.id } else { begun.id });

@@ -96,6 +96,14 @@ macro_rules! messages {
                 }
             }
 
+            /// The message's struct, for a downcast.
+            #[must_use]
+            pub fn body(&self) -> &dyn std::any::Any {
+                match self {
+                    $(Message::$name(body) => body,)+
+                }
+            }
+
             /// The actor that sends the message.
             #[must_use]
             #[inline]
