@@ -101,6 +101,11 @@ pub mod users;
 #[doc = include_str!("../docs/actors.md")]
 struct ActorsGuide;
 
+/// Compiles and runs the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
+
 pub use api::{
     EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, JobCx, JoinError,
     Joining, RetryPolicy, Ring,

@@ -20,7 +20,7 @@ fn coordinator_dies_and_a_disk_is_lost(t: &mut impl Cluster) -> Result<(), Failu
 
 #[test]
 fn simulated() -> Result<(), Failure> {
-    play(sim(7), coordinator_dies_and_a_disk_is_lost)
+    play(sim(7).strict(), coordinator_dies_and_a_disk_is_lost)
 }
 
 #[test]

@@ -232,7 +232,7 @@ fn entities_with_doubled_or_denied_messages() {
     // One lost answer causes a retry. If all are lost, the outcome is unknown.
     for (rule, lost_answers) in [(Rule::ExactlyOnce, 1), (Rule::HonestUnknown, 1_000)] {
         let is_wrong = |broken| {
-            let mut t = Config { broken, ..Config::new(1) }.with::<Counter>().start();
+            let mut t = Config { broken, ..Config::new(1) }.with::<Counter>().start().strict();
             let holders = t.holders("counter/a").unwrap();
             for router in t.ids().into_iter().filter(|node| !holders.contains(node)) {
                 for holder in &holders {

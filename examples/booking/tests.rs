@@ -65,7 +65,7 @@ fn bookings_stay_consistent_despite_faults() -> Result<(), Failure> {
 
 #[test]
 fn a_late_payment_loses_the_seat_despite_a_crash() -> Result<(), Box<dyn std::error::Error>> {
-    let mut t = box_office::<Seat>().start(1)?;
+    let mut t = box_office::<Seat>().start(1)?.strict();
     let ring = t.ring("5554");
     t.after(HOLD / 2, |t| t.crash("5558"));
     assert!(!t.block_on(book(&ring, "bob", "A1"))??);

@@ -44,6 +44,13 @@ impl Scenario {
         Scenario { sim, relay, checks, time_limit, schedule_start: Duration::ZERO }
     }
 
+    /// Turns on [strict mode](Sim::strict).
+    #[must_use]
+    pub fn strict(mut self) -> Scenario {
+        self.sim.set_strict();
+        self
+    }
+
     /// Returns a client of this node. If the node crashes, the client's requests and watches there
     /// fail, and it continues at another node.
     pub fn ring(&mut self, node: impl Id) -> Ring {

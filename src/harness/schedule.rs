@@ -163,13 +163,13 @@ impl PlannedFault {
     /// Schedules the fault and its end.
     pub(super) fn inject(self, world: &mut World) {
         let PlannedFault { start, length, node, kind } = self;
-        world.after(start, move |world| match kind {
+        world.schedule(start, move |world| match kind {
             PlannedFaultKind::Crash => world.crash(node),
             PlannedFaultKind::Pause => world.suspend(node),
             PlannedFaultKind::Partition => drop(Faults::partition(world, &[node])),
             PlannedFaultKind::OneWayPartition => Faults::partition(world, &[node]).one_way(),
         });
-        world.after(start + length, move |world| match kind {
+        world.schedule(start + length, move |world| match kind {
             PlannedFaultKind::Crash if world.is_running(node) => {}
             PlannedFaultKind::Crash => world.restart(node).keep_disk(),
             PlannedFaultKind::Pause => world.resume(node),

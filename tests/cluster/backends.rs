@@ -18,7 +18,7 @@ macro_rules! on_both_backends {
         mod simulated {
             $(#[test]
             fn $body() -> Result<(), super::Failure> {
-                super::play(super::sim(3), super::$body)
+                super::play(super::sim(3).strict(), super::$body)
             })*
         }
 

@@ -91,7 +91,7 @@ fn assert_contains(text: &str, fragments: &[&str]) {
 #[test]
 fn replies_may_depend_on_sends_timers_the_clock_ids_and_hash_order() -> Result<(), Failure> {
     for seed in 1..=6 {
-        let mut t = Config::new(seed).with::<Tally>().start();
+        let mut t = Config::new(seed).with::<Tally>().start().strict();
         let first = t.holders("tally/b")?[0];
         t.after(ms(20 * seed), move |t| t.crash(first));
         t.after(ms(400), move |t| t.restart(first).keep_disk());
@@ -106,7 +106,8 @@ fn replies_may_depend_on_sends_timers_the_clock_ids_and_hash_order() -> Result<(
 #[test]
 fn a_history_without_a_handled_message_does_not_pass() -> Result<(), Failure> {
     let report = |config: Config, asking| {
-        let history = config.start().clients(2).run(Mix::default().asking(asking)).operations(6)?;
+        let history =
+            config.start().strict().clients(2).run(Mix::default().asking(asking)).operations(6)?;
         Ok::<_, Failure>(history.assert_linearizable().unwrap_err().to_string())
     };
     let unknown = report(Config::new(1), |_, n, _| entity::ask::<Tally, _>("a", &Add(n)).unwrap())?;
@@ -120,7 +121,7 @@ fn a_history_without_a_handled_message_does_not_pass() -> Result<(), Failure> {
 #[test]
 fn a_nondeterministic_handler_is_named() -> Result<(), Failure> {
     let visit = |_, _, _: &mut Rng| entity::ask::<Tally, _>("a", &Visit).unwrap();
-    let mut t = Config::new(1).with::<Tally>().start();
+    let mut t = Config::new(1).with::<Tally>().start().strict();
     let history = t.clients(1).run(Mix::default().asking(visit)).operations(1)?;
     let report = history.assert_linearizable().unwrap_err().to_string();
     assert_contains(&report, &["the handler of Visit is not deterministic", "SEED=1 "]);
@@ -145,7 +146,7 @@ fn tamper(t: &mut Sim, key: &str, command: Command) -> Result<(), Failure> {
 
 /// Returns a cluster in which `tally/a` has sent `Add(5)` to `tally/b`, and that message's span.
 fn after_a_delivery() -> Result<(Sim, SpanId), Failure> {
-    let mut t = Config::new(2).with::<Tally>().start();
+    let mut t = Config::new(2).with::<Tally>().start().strict();
     ask(&mut t, entity::ask::<Tally, _>("a", &Forward(5)).unwrap())?;
     t.advance(ms(500))?;
     let history = t.history();
@@ -198,7 +199,7 @@ fn a_message_that_vanishes_from_an_outbox_is_found() -> Result<(), Failure> {
 
 #[test]
 fn an_id_that_is_handled_twice_is_found() -> Result<(), Failure> {
-    let mut t = Config::new(2).with::<Tally>().start();
+    let mut t = Config::new(2).with::<Tally>().start().strict();
     let once = |id| entity::ask_once::<Tally, _>("a", &Add(1), id).unwrap();
     ask(&mut t, once("one"))?;
     ask(&mut t, once("two"))?;
@@ -301,7 +302,7 @@ fn shrinking_keeps_the_fault_that_a_failure_needs() {
 
 #[test]
 fn a_watch_dies_with_its_node_and_the_client_continues() -> Result<(), Box<dyn std::error::Error>> {
-    let mut t = Simulation::new().with::<Tally>().start(1)?;
+    let mut t = Simulation::new().with::<Tally>().start(1)?.strict();
     let tally = t.ring("5556").get::<Tally>("a");
     let mut watch = tally.watch();
     assert_eq!(t.block_on(watch.changed())??.count, 0);

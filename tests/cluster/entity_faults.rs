@@ -236,7 +236,7 @@ fn run_jobs(case: &Case) -> Result<(), Failure> {
 fn a_refused_send_becomes_one_dead_letter_and_blocks_nothing()
 -> Result<(), Box<dyn std::error::Error>> {
     for seed in 1..=6 {
-        let mut t = Simulation::new().with::<Account>().allow_dead_letters().start(seed)?;
+        let mut t = Simulation::new().with::<Account>().allow_dead_letters().start(seed)?.strict();
         let sender = t.ring("5554").get::<Account>("sender");
         for _ in 0..3 {
             t.block_on(sender.ask(Poison("receiver".to_owned())))??;

@@ -70,7 +70,7 @@ fn simulated(phase: Phase<Sim>) -> Result<(), Failure> {
     let _core = Cores::take(1);
     for seed in 0..seeds::scaled(SEEDS) {
         for replication in [Replication::Quorum, Replication::Chain] {
-            play(Config { replication, ..Config::new(seed_or(seed)) }.start(), phase)?;
+            play(Config { replication, ..Config::new(seed_or(seed)) }.start().strict(), phase)?;
         }
     }
     Ok(())

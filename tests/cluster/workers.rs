@@ -53,13 +53,13 @@ macro_rules! with_workers {
             use super::*;
 
             fn sim(replication: Replication) -> harness::Sim {
-                harness::Config { workers: 3, replication, ..harness::Config::new(11) }.start()
+                harness::Config { workers: 3, replication, ..harness::Config::new(11) }.start().strict()
             }
 
             $(#[test]
             fn $body() -> Result<(), Failure> {
-                play(sim(Replication::Quorum), super::$body)?;
-                play(sim(Replication::Chain), super::$body)
+                play(sim(Replication::Quorum).strict(), super::$body)?;
+                play(sim(Replication::Chain).strict(), super::$body)
             })*
         }
 
@@ -87,7 +87,7 @@ fn three_replicas(holders: Vec<NodeId>) -> [NodeId; 3] {
 #[test]
 fn every_shard_forgets_the_votes_of_a_former_incarnation() -> Result<(), Failure> {
     for key in (0..9).map(|number| format!("key-{number}")) {
-        let mut t = harness::Config { workers: 3, ..harness::Config::new(3) }.start();
+        let mut t = harness::Config { workers: 3, ..harness::Config::new(3) }.start().strict();
         let [first, second, third] = three_replicas(t.holders(&key)?);
         t.client(first).set(&key, "before")?;
         t.heal_and_settle()?;

@@ -38,6 +38,21 @@ impl Sim {
         Cluster::client(self, node)
     }
 
+    /// Sends one operation without waiting for its outcome, which [`Cluster::finish`] collects.
+    ///
+    /// # Panics
+    /// If the node is unknown or down.
+    pub fn submit(&mut self, node: impl Id, key: &str, command: Command) {
+        let id = self.checked_id(node);
+        let now = self.now();
+        let World { nodes, clients, .. } = &mut self.world;
+        let Some(node) = nodes.get(&id).filter(|node| node.serves()) else {
+            panic!("{id} is down")
+        };
+        let number = clients.add_client();
+        clients.submit(number, node, key.into(), command, now);
+    }
+
     /// Returns the status of each running node, except those that are starting or paused.
     ///
     /// # Errors
@@ -97,7 +112,9 @@ impl Sim {
         let (reply, mut end) = oneshot::channel();
         node.execute(Execute { key, command, keep: false, reply });
         let mut outcome = None;
-        self.run(CLIENT_TIMEOUT, |_| {
+        let node = node.id();
+        let until = self.elapsed() + self.config.deadline;
+        self.run(CLIENT_TIMEOUT, |world| {
             outcome = match end.try_recv() {
                 Ok(Completed { verdict: Verdict::Reply(reply), .. }) if reply.is_unsupported() => {
                     Some(Outcome::NotApplied)
@@ -108,7 +125,9 @@ impl Sim {
                 }) => Some(Outcome::NotApplied),
                 Ok(Completed { verdict: Verdict::Unknown, .. })
                 | Err(oneshot::error::TryRecvError::Closed) => Some(Outcome::Unknown),
-                Err(oneshot::error::TryRecvError::Empty) => None,
+                Err(oneshot::error::TryRecvError::Empty) => (world.elapsed() >= until
+                    && world.stays_paused(node))
+                .then_some(Outcome::Unknown),
             };
             outcome.is_some()
         })?;
@@ -188,6 +207,7 @@ impl Cluster for Sim {
         Sim::seed(self)
     }
 
+    #[track_caller]
     fn after(&mut self, span: Duration, what: impl FnOnce(&mut World) + 'static) {
         self.world.after(span, what);
     }
@@ -221,7 +241,9 @@ impl Cluster for Sim {
 
     fn finish(&mut self) -> Result<History, Failure> {
         self.world.clients.stop();
-        if self.run(CLIENT_TIMEOUT, |world| world.clients.done())? {
+        if self.run(CLIENT_TIMEOUT, |world| {
+            world.clients.awaited().all(|node| world.stays_paused(node))
+        })? {
             Ok(Cluster::history(self))
         } else {
             Err(self.failure("an operation never ends"))

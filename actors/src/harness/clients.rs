@@ -3,6 +3,9 @@
 //!
 //! A client sends its operation directly to the node's router, as a front end does. It may pick a
 //! paused or partitioned node. If the node crashes, the outcome is unknown.
+//!
+//! At a paused node, a client times out and continues at the other nodes. A late reply still enters
+//! the history, so that the checker sees a stale answer of a node that has resumed.
 
 use super::{WALL_START, collections, message_faults::micros_of, ms, node::SimNode, rng::Rng};
 use crate::broken::{Rule, is_broken};
@@ -312,6 +315,8 @@ struct Client {
     next: u64,
     /// Whether the client sends only one pipelined request, outside the run's operation count.
     one_shot: bool,
+    /// The nodes at which the client has timed out, and which are still paused.
+    avoided: Vec<NodeId>,
 }
 
 const REFUSED_MAX: usize = 20;
@@ -334,6 +339,9 @@ pub(super) struct Clients {
     pub(super) dropped: BTreeSet<usize>,
     /// The state of the generator of span ids.
     messages: u64,
+    /// Microseconds after which a client leaves a paused node. The swarm has none, because its pauses
+    /// always end.
+    pub(super) timeout: Option<u64>,
 }
 
 /// Gives a message to an entity its span id, as a front end does. Other commands stay as they are.
@@ -352,7 +360,13 @@ impl Clients {
         for number in 0..count {
             let next = now + rng.within(&micros_of(&mix.think));
             let asker = Asker::new(self.first + number);
-            self.clients.push(Client { asker, in_flight: None, next, one_shot: false });
+            self.clients.push(Client {
+                asker,
+                in_flight: None,
+                next,
+                one_shot: false,
+                avoided: Vec::new(),
+            });
         }
         (self.left, self.mix) = (operations, mix);
     }
@@ -365,8 +379,45 @@ impl Clients {
         self.left = 0;
     }
 
-    pub(super) fn done(&self) -> bool {
-        self.left == 0 && self.clients.iter().all(|client| client.in_flight.is_none())
+    /// The nodes from which replies are outstanding.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = NodeId> {
+        self.clients.iter().filter_map(|client| Some(client.in_flight.as_ref()?.node))
+    }
+
+    fn timeout_of(&self, client: &Client, nodes: &BTreeMap<NodeId, SimNode>) -> Option<u64> {
+        let timeout = self.timeout.filter(|_| !client.one_shot)?;
+        let in_flight = client.in_flight.as_ref()?;
+        let call = self.operations.get(in_flight.index)?.call;
+        nodes.get(&in_flight.node)?.paused.then_some(call.saturating_add(timeout))
+    }
+
+    pub(super) fn next_timeout(&self, nodes: &BTreeMap<NodeId, SimNode>) -> Option<u64> {
+        self.clients.iter().filter_map(|client| self.timeout_of(client, nodes)).min()
+    }
+
+    /// Frees a client whose time is up. A new client awaits the late reply.
+    fn time_out(&mut self, number: usize, now: u64, nodes: &BTreeMap<NodeId, SimNode>) -> bool {
+        let due = self.clients.get(number).and_then(|client| self.timeout_of(client, nodes));
+        let client = self.clients.get_mut(number).filter(|_| due.is_some_and(|due| due <= now));
+        let Some(client) = client else { return false };
+        let in_flight = client.in_flight.take();
+        client.avoided.extend(in_flight.as_ref().map(|it| it.node));
+        self.ended += 1;
+        self.add_one_shot(in_flight);
+        true
+    }
+
+    /// Adds a client for one request, and returns its number.
+    pub(super) fn add_client(&mut self) -> usize {
+        self.add_one_shot(None)
+    }
+
+    fn add_one_shot(&mut self, in_flight: Option<InFlight>) -> usize {
+        let number = self.clients.len();
+        let asker = Asker::new(self.first + u32::try_from(number).unwrap_or(0));
+        let avoided = Vec::new();
+        self.clients.push(Client { asker, in_flight, next: u64::MAX, one_shot: true, avoided });
+        number
     }
 
     /// Returns the time at which the next operation starts.
@@ -384,7 +435,9 @@ impl Clients {
     ) -> bool {
         let mut progressed = false;
         for number in 0..self.clients.len() {
-            progressed |= self.finish(number, now, rng) | self.start_next(number, now, nodes, rng);
+            progressed |= self.finish(number, now, rng)
+                | self.time_out(number, now, nodes)
+                | self.start_next(number, now, nodes, rng);
         }
         progressed
     }
@@ -450,7 +503,10 @@ impl Clients {
         if client.in_flight.is_some() || client.next > now || self.left == 0 {
             return false;
         }
-        let up: Vec<&SimNode> = nodes.values().filter(|node| node.takes_clients()).collect();
+        client.avoided.retain(|id| nodes.get(id).is_some_and(|node| node.paused));
+        let is_usable =
+            |node: &&SimNode| node.takes_clients() && !client.avoided.contains(&node.id());
+        let up: Vec<&SimNode> = nodes.values().filter(is_usable).collect();
         let Some(node) = rng.pick(&up) else {
             client.next = now + 5_000;
             return false;
@@ -462,9 +518,8 @@ impl Clients {
 
     /// Sends `count` requests to a node without waiting for their replies.
     pub(super) fn pipeline(&mut self, count: usize, node: &SimNode, now: u64, rng: &mut Rng) {
-        for number in self.clients.len()..self.clients.len() + count {
-            let asker = Asker::new(self.first + u32::try_from(number).unwrap_or(0));
-            self.clients.push(Client { asker, in_flight: None, next: u64::MAX, one_shot: true });
+        for _ in 0..count {
+            let number = self.add_client();
             self.send(number, node, now, rng);
         }
     }
@@ -486,6 +541,18 @@ impl Clients {
     fn send(&mut self, number: usize, node: &SimNode, now: u64, rng: &mut Rng) {
         let Some(client) = self.clients.get_mut(number).filter(|_| node.serves()) else { return };
         let (key, command) = client.asker.next(&self.mix, WALL_START + now / 1_000, rng);
+        self.submit(number, node, key, command, now);
+    }
+
+    pub(super) fn submit(
+        &mut self,
+        number: usize,
+        node: &SimNode,
+        key: Key,
+        command: Command,
+        now: u64,
+    ) {
+        let Some(client) = self.clients.get_mut(number) else { return };
         let command = traced(&mut self.messages, command);
         let (reply, end) = oneshot::channel();
         node.execute(Execute { key: key.clone(), command: command.clone(), keep: false, reply });

@@ -23,7 +23,7 @@
 //! }
 //!
 //! fn main() -> Result<(), Failure> {
-//!     play(sim(7), node_dies_under_load)
+//!     play(sim(7).strict(), node_dies_under_load)
 //! }
 //! ```
 //!

@@ -18,8 +18,10 @@ impl Sim {
     ///
     /// # Errors
     /// That takes more than two simulated minutes, an actor has panicked, or an invariant was
-    /// violated.
+    /// violated. In [strict mode](Sim::strict), also if a fault has not fired.
     pub fn heal_and_settle(&mut self) -> Result<(), Failure> {
+        self.check_faults()?;
+        self.event_log.borrow_mut().end_faults();
         self.world.wire.borrow_mut().triggers.clear();
         self.heal();
         for id in self.ids() {

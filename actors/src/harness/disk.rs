@@ -13,7 +13,7 @@
 //! - While the node is down, the disk loses its last commits but keeps the end mark.
 //! - The disk reports that it is nearly full, also across restarts. Commits still succeed.
 
-use super::rng::Rng;
+use super::{planned_faults::Fired, rng::Rng};
 use crate::{
     settings::Durability,
     storage::{ListedRow, MarkState, Meta, Store, StoreError, StoreSnapshot, VolatileStore},
@@ -58,6 +58,7 @@ struct DiskState {
     /// Whether a commit has failed. All later commits then fail too.
     failed: bool,
     fault: Option<DiskFault>,
+    fired: Fired,
     /// The batch of the sync in progress.
     syncing: Vec<Write>,
     /// The batch of a torn commit.
@@ -203,6 +204,10 @@ impl SimDisk {
         self.state().fault = Some(fault);
     }
 
+    pub(super) fn report_fault_to(&self, fired: Fired) {
+        self.state().fired = fired;
+    }
+
     /// Clears a pending fault and restores the free space.
     pub(super) fn repair(&self) {
         self.state().fault = None;
@@ -333,6 +338,9 @@ impl Store for SimDisk {
             let mut state = self.state();
             state.syncing.clear();
             let fault = if batch.is_empty() { None } else { state.fault.take() };
+            if fault.is_some() {
+                state.fired.set();
+            }
             match fault {
                 Some(DiskFault::Torn) => state.torn = batch.to_vec(),
                 Some(DiskFault::Forgotten) => state.forgotten = batch.to_vec(),

@@ -31,9 +31,12 @@ impl World {
     /// Returns the observer that records the runs of handlers on this thread.
     pub(super) fn handler_observer(&self) -> ExecutionObserver {
         let (runs, origin) = (self.handler_runs.clone(), self.origin);
+        let event_log = self.event_log.clone();
         Rc::new(move |type_name, handling, result| {
             let at = micros(origin.elapsed());
-            runs.borrow_mut().extend(HandlerRun::new(type_name, handling, result, at));
+            let Some(run) = HandlerRun::new(type_name, handling, result, at) else { return };
+            event_log.borrow_mut().note_handler(type_name, handling.name, &run);
+            runs.borrow_mut().push(run);
         })
     }
 

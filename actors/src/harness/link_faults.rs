@@ -2,7 +2,7 @@
 
 use super::{
     Faults, Id, Partition,
-    message_faults::{LinkAction, LinkRule, micros_of},
+    message_faults::{LinkAction, LinkRule, message_name, micros_of},
     world::World,
 };
 use simpledynamo_protocol::{message::MessageKind, ring::NodeId};
@@ -14,6 +14,9 @@ pub struct LinkFaults<'a> {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
     pub(super) tag: Option<u16>,
+    is_optional: bool,
+    /// In [`World::every_link`], the number of planned faults before that call.
+    group: Option<usize>,
 }
 
 impl LinkFaults<'_> {
@@ -24,34 +27,65 @@ impl LinkFaults<'_> {
         self
     }
 
+    /// Exempts the following faults from [strict mode](super::Sim::strict). Use it to block a path
+    /// that the cluster may or may not take.
+    #[must_use]
+    pub fn optional(mut self) -> Self {
+        self.is_optional = true;
+        self
+    }
+
     /// Drops the next `n` messages.
+    #[track_caller]
     pub fn drop_first(self, n: u64) -> Self {
         self.rule(LinkAction::DropFirst(n))
     }
 
     /// Drops each message with probability `part`, from 0 to 1.
+    #[track_caller]
     pub fn drop(self, part: f64) -> Self {
         self.rule(LinkAction::Drop(per_mille(part)))
     }
 
     /// Adds a delay to each message. Later messages on the connection wait behind it, as with TCP.
+    #[track_caller]
     pub fn delay(self, range: Range<Duration>) -> Self {
         self.rule(LinkAction::Delay(micros_of(&range)))
     }
 
     /// Duplicates each message of the register protocol with probability `part`, from 0 to 1.
+    #[track_caller]
     pub fn duplicate(self, part: f64) -> Self {
         self.rule(LinkAction::Duplicate(per_mille(part)))
     }
 
     /// Lets half of the register protocol's messages overtake earlier ones.
+    #[track_caller]
     pub fn reorder(self) -> Self {
         self.rule(LinkAction::Reorder(500))
     }
 
+    #[track_caller]
     fn rule(self, action: LinkAction) -> Self {
         let LinkFaults { from, to, tag, .. } = self;
-        self.world.wire.borrow_mut().rules.push(LinkRule { from, to, tag, action, rule_id: 0 });
+        let name = tag.map_or("message", message_name);
+        let planned = &mut self.world.planned;
+        let fired = match self.group {
+            _ if self.is_optional || action == LinkAction::DropFirst(0) => None,
+            None => Some(planned.add(|| format!("it applied to no {name} from {from} to {to}"))),
+            Some(count) => match planned.added_since(count) {
+                None => Some(planned.add(|| format!("it applied to no {name} on any link"))),
+                shared => shared,
+            },
+        };
+        self.world.wire.borrow_mut().rules.push(LinkRule {
+            from,
+            to,
+            tag,
+            action,
+            rule_id: 0,
+            fired,
+        });
         self
     }
 }
@@ -70,14 +104,15 @@ impl World {
     /// Returns the fault injector of the link from `from` to `to`.
     pub fn link(&mut self, from: impl Id, to: impl Id) -> LinkFaults<'_> {
         let (from, to) = (self.checked_id(from), self.checked_id(to));
-        LinkFaults { world: self, from, to, tag: None }
+        LinkFaults { world: self, from, to, tag: None, is_optional: false, group: None }
     }
 
-    /// Applies `fault` to both directions of every link.
+    /// Applies `fault` to both directions of every link. The fault must fire on at least one.
     pub fn every_link(&mut self, mut fault: impl FnMut(LinkFaults<'_>)) {
+        let group = Some(self.planned.count());
         for from in self.ids() {
             for to in self.ids().into_iter().filter(|to| *to != from) {
-                fault(LinkFaults { world: self, from, to, tag: None });
+                fault(LinkFaults { world: self, from, to, tag: None, is_optional: false, group });
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Message faults: link rules that drop, delay, duplicate or reorder messages, and triggers that
 //! crash a node at a message.
 
-use super::{Id, ms, rng::Rng};
+use super::{Id, ms, planned_faults::Fired, rng::Rng};
 use simpledynamo_protocol::{
     message::{Accept, Message, MessageKind},
     ring::NodeId,
@@ -29,6 +29,8 @@ pub(super) struct LinkRule {
     pub(super) action: LinkAction,
     /// The id by which the rule is removed, or 0 if it is only removed with all others.
     pub(super) rule_id: u64,
+    /// Is set when the rule applies to a message, whatever its probability.
+    pub(super) fired: Option<Fired>,
 }
 
 /// The combined effect of all rules on one message.
@@ -45,6 +47,10 @@ fn is_of_kind(message: &Message, tag: u16) -> bool {
     message.tag() == tag || (tag == Accept::TAG && message.proposal().is_some())
 }
 
+pub(super) fn message_name(tag: u16) -> &'static str {
+    Message::TAGS.iter().find(|(of, _)| *of == tag).map_or("message", |(_, name)| name)
+}
+
 pub(super) fn delivery(
     rules: &mut [LinkRule],
     rng: &mut Rng,
@@ -56,6 +62,10 @@ pub(super) fn delivery(
     for rule in rules.iter_mut().filter(|rule| (rule.from, rule.to) == (from, to)) {
         if rule.tag.is_some_and(|tag| !is_of_kind(message, tag)) {
             continue;
+        }
+        let reorders = matches!(rule.action, LinkAction::Duplicate(_) | LinkAction::Reorder(_));
+        if !reorders || message.tolerates_reordering() {
+            rule.fired.iter().for_each(Fired::set);
         }
         match &mut rule.action {
             LinkAction::DropFirst(0) => {}
@@ -134,6 +144,17 @@ impl Trigger {
     pub fn nth(mut self, n: u64) -> Trigger {
         self.left = n;
         self
+    }
+
+    /// The report in case the trigger never fires.
+    pub(super) fn describe_unfired(&self, nodes: &[NodeId]) -> String {
+        if let Some(node) = self.at.iter().chain(&self.peer).find(|node| !nodes.contains(node)) {
+            return format!("{node} is not a node of this cluster");
+        }
+        let verb = if self.step == Step::Sent { "sent" } else { "received" };
+        let at = self.at.map(|node| format!(" at {node}")).unwrap_or_default();
+        let peer = self.peer.map(|node| format!(" with the peer {node}")).unwrap_or_default();
+        format!("{} number {} was not {verb}{at}{peer}", message_name(self.tag), self.left)
     }
 
     /// Counts a message, and returns whether the trigger fires.

@@ -9,11 +9,11 @@
 //! use simpledynamo_protocol::message::{Accept, Accepted};
 //!
 //! fn main() -> Result<(), Failure> {
-//!     let mut t = sim(7);
-//!     t.link("5554", "5558").only::<Accept>().drop_first(2);
-//!     t.crash_when(|e| e.received::<Accepted>().at("5556").nth(2));
+//!     let mut t = sim(7).strict();
+//!     t.link("5558", "5560").only::<Accept>().drop_first(2);
+//!     t.crash_when(|e| e.received::<Accepted>().at("5558").nth(20));
 //!     t.after(ms(60), |t| t.pause("5560", ms(400)));
-//!     t.after(ms(300), |t| t.restart("5556").keep_disk());
+//!     t.after(ms(200), |t| t.restart("5558").keep_disk());
 //!     let history = t.clients(5).run(Mix::default()).operations(200)?;
 //!     t.heal_and_settle()?;
 //!     history.assert_linearizable()?;
@@ -49,6 +49,7 @@ pub mod collections;
 mod convergence;
 mod disk;
 mod entities;
+pub mod events;
 mod front_end;
 mod invariants;
 mod link_faults;
@@ -61,6 +62,7 @@ mod panics;
 #[doc(hidden)]
 pub mod pipelines;
 mod placement;
+mod planned_faults;
 mod ring_changes;
 mod rng;
 mod sim;

@@ -16,6 +16,7 @@ use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 pub struct DiskFaults<'a> {
     world: &'a mut World,
     node: NodeId,
+    is_optional: bool,
 }
 
 /// The wall clocks of all nodes. See [`World::clock`].
@@ -34,17 +35,25 @@ impl Clocks<'_> {
 }
 
 impl DiskFaults<'_> {
+    /// Exempts a generated fault from the report of faults that never fire.
+    pub(super) fn optional(self) -> Self {
+        DiskFaults { is_optional: true, ..self }
+    }
+
     /// Makes the next commit fail and lose its writes.
+    #[track_caller]
     pub fn fail_sync(self) {
         self.fail(DiskFault::Lost);
     }
 
     /// Makes the next commit fail. A nonempty prefix of its writes survives the restart.
+    #[track_caller]
     pub fn torn_write(self) {
         self.fail(DiskFault::Torn);
     }
 
     /// Makes all commits fail for lack of space, until the node restarts.
+    #[track_caller]
     pub fn full(self) {
         self.fail(DiskFault::Full);
     }
@@ -60,14 +69,14 @@ impl DiskFaults<'_> {
     }
 
     fn with_headroom(self, headroom: Headroom, span: Duration) {
-        let DiskFaults { world, node } = self;
+        let DiskFaults { world, node, .. } = self;
         let set = move |world: &World, headroom| {
             if let Some(node) = world.nodes.get(&node) {
                 node.disk.set_headroom(headroom);
             }
         };
         set(world, headroom);
-        world.after(span, move |world| set(world, Headroom::Ample));
+        world.schedule(span, move |world| set(world, Headroom::Ample));
     }
 
     /// Sets the duration of each sync, also for later incarnations.
@@ -77,9 +86,14 @@ impl DiskFaults<'_> {
         }
     }
 
+    #[track_caller]
     fn fail(self, fault: DiskFault) {
         if let Some(node) = self.world.nodes.get(&self.node) {
+            let what = || format!("it failed no commit of {}", self.node);
             node.disk.fail_next(fault);
+            if !self.is_optional {
+                node.disk.report_fault_to(self.world.planned.add(what));
+            }
         }
     }
 }
@@ -135,8 +149,12 @@ impl World {
     }
 
     /// Crashes a node when it has sent, or is about to handle, a certain message.
+    #[track_caller]
     pub fn crash_when(&mut self, at: impl FnOnce(When) -> Trigger) {
-        self.wire.borrow_mut().triggers.push(at(When));
+        let trigger = at(When);
+        let nodes = Vec::from_iter(self.nodes.keys().copied());
+        let fired = self.planned.add(|| trigger.describe_unfired(&nodes));
+        self.wire.borrow_mut().triggers.push((trigger, fired));
     }
 
     /// Restarts a node. A running node crashes first.
@@ -167,7 +185,7 @@ impl World {
     pub fn pause(&mut self, node: impl Id, span: Duration) {
         let node = self.checked_id(node);
         self.set_paused(node, true);
-        self.after(span, move |world| world.set_paused(node, false));
+        self.schedule(span, move |world| world.set_paused(node, false));
     }
 
     /// Returns the wall clocks of all nodes.
@@ -178,7 +196,7 @@ impl World {
     /// Returns the fault injector of a node's disk.
     pub fn disk(&mut self, node: impl Id) -> DiskFaults<'_> {
         let node = self.checked_id(node);
-        DiskFaults { world: self, node }
+        DiskFaults { world: self, node, is_optional: false }
     }
 
     /// Sets the offset of a node's wall clock from the true time, in milliseconds.

@@ -91,7 +91,7 @@ impl World {
 
     fn keep_requesting(&mut self, mut request: ChangeRequest) {
         match request.poll(self) {
-            None => self.after(RETRY_AFTER, |world| world.keep_requesting(request)),
+            None => self.schedule(RETRY_AFTER, |world| world.keep_requesting(request)),
             Some(Ok(())) => {}
             Some(Err(why)) => {
                 let is_removed =

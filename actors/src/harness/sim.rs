@@ -3,6 +3,7 @@
 use super::{
     Failure,
     beside::Beside,
+    events::Pattern,
     invariants::PageInvariants,
     message_faults::micros,
     message_log::MessageLog,
@@ -10,6 +11,7 @@ use super::{
     node::{SimNode, default_sync},
     panics,
     placement::has_slots,
+    planned_faults::Strictness,
     rng::Rng,
     tasks::ClientTasks,
     wire::{Traffic, Wire},
@@ -32,7 +34,7 @@ use simpledynamo_protocol::{
     routing::request_lifetime,
 };
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::BTreeMap,
     future::poll_fn,
     net::SocketAddr,
@@ -250,7 +252,11 @@ impl Config {
     #[must_use]
     pub fn start(self) -> Sim {
         match Sim::start(self) {
-            Ok(sim) => sim,
+            Ok(mut sim) => {
+                sim.planned.strictness = Strictness::Warn;
+                sim.world.clients.timeout = Some(micros(sim.config.deadline));
+                sim
+            }
             Err(failure) => panic!("{failure}"),
         }
     }
@@ -279,6 +285,8 @@ pub struct Sim {
     pub(super) runtime: Runtime,
     /// Whether the scenario has received the fatal error. If not, `drop` panics with that error.
     pub(super) reported: bool,
+    /// Whether the scenario has received any failure, which a report of unfired faults would hide.
+    has_failed: Cell<bool>,
 }
 
 impl Sim {
@@ -316,7 +324,7 @@ impl Sim {
             world.boot(id, false);
         }
         drop(entered);
-        let mut sim = Sim { world, runtime, reported: false };
+        let mut sim = Sim { world, runtime, reported: false, has_failed: Cell::new(false) };
         sim.until_serving()?;
         Ok(sim)
     }
@@ -377,7 +385,13 @@ impl Sim {
     }
 
     pub(super) fn failure(&self, what: &str) -> Failure {
-        Failure { text: format!("{what}\n{}", self.replay()) }
+        self.failure_at(what, &[])
+    }
+
+    /// A failure with the diagram of the events that concern `patterns`.
+    pub(super) fn failure_at(&self, what: &str, patterns: &[Pattern]) -> Failure {
+        self.has_failed.set(true);
+        Failure { text: format!("{what}\n{}{}", self.draw_events(patterns), self.replay()) }
     }
 
     pub(super) fn replay(&self) -> String {
@@ -435,6 +449,8 @@ impl DerefMut for Sim {
 
 impl Drop for Sim {
     fn drop(&mut self) {
+        let has_failed = self.has_failed.get() || std::thread::panicking();
+        let unfired = if has_failed { Ok(()) } else { self.check_faults() };
         // Dropping a timer needs its runtime.
         let _entered = self.runtime.enter();
         self.world.tasks = ClientTasks::default();
@@ -444,6 +460,9 @@ impl Drop for Sim {
         let died = self.world.died.take().filter(|_| !self.reported && !std::thread::panicking());
         if let Some(died) = died {
             panic!("{died}\n{}", self.replay());
+        }
+        if let Err(failure) = unfired {
+            panic!("{failure}");
         }
     }
 }

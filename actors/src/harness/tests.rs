@@ -39,7 +39,7 @@ fn a_learner_whose_first_commit_fails_starts_over() -> Result<(), Failure> {
     for seed in 0..6 {
         let nodes = vec![5554, 5556, 5558];
         let config = Config { replication: Replication::Chain, nodes, ..Config::new(seed) };
-        let mut t = with_an_older_directory(config.start())?;
+        let mut t = with_an_older_directory(config.start().strict())?;
         t.boot(OLDER, false);
         t.disk(OLDER).fail_sync();
         while t.ended(OLDER).is_none() {
@@ -59,7 +59,7 @@ fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<()
         let nodes = vec![5554, 5556, 5558];
         let config =
             Config { replication, nodes, tombstone_grace: ms(1_000), ..Config::new(seed_or(1)) };
-        let mut t = config.start();
+        let mut t = config.start().strict();
         assert_eq!(t.client(5554).set("x", "old")?, Answered(Reply::Ok));
         t.crash(OLDER);
         let copy = t.copy_directory(OLDER).expect("the node has a directory");
@@ -89,7 +89,7 @@ fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<()
 fn a_rolled_back_head_decides_nothing_while_partitioned() -> Result<(), Failure> {
     let nodes = vec![5554, 5556, 5558];
     let config = Config { replication: Replication::Chain, nodes, ..Config::new(seed_or(1)) };
-    let mut t = config.start();
+    let mut t = config.start().strict();
     let mut keys = (0..).map(|number| format!("key {number}"));
     let key = loop {
         let key = keys.next().expect("the range is endless");
@@ -122,7 +122,7 @@ fn a_rolled_back_head_decides_nothing_while_partitioned() -> Result<(), Failure>
 #[test]
 fn deduplication_entries_stay_while_a_peer_has_an_older_version() -> Result<(), Failure> {
     for (data_format, stay) in [(FORMAT_RING - 1, true), (FORMAT_RING, false)] {
-        let mut t = Config { tombstone_grace: ms(8_000), ..Config::new(1) }.start();
+        let mut t = Config { tombstone_grace: ms(8_000), ..Config::new(1) }.start().strict();
         for node in t.ids() {
             t.client(node).incr("n")?;
         }
@@ -153,7 +153,8 @@ fn deduplication_entries_stay_while_a_peer_has_an_older_version() -> Result<(), 
 
 #[test]
 fn a_failed_read_of_a_reserved_key_does_not_count_as_refused() -> Result<(), Failure> {
-    let (mut t, node) = (Config { nodes: vec![1, 2, 3], ..Config::new(1) }.start(), NodeId(1));
+    let (mut t, node) =
+        (Config { nodes: vec![1, 2, 3], ..Config::new(1) }.start().strict(), NodeId(1));
     t.crash(2);
     t.crash(3);
     for (key, refused) in [(map::key(), 0), ("x".into(), 1)] {
@@ -166,7 +167,7 @@ fn a_failed_read_of_a_reserved_key_does_not_count_as_refused() -> Result<(), Fai
 #[test]
 fn the_status_names_a_dead_keeper_only_if_the_write_quorum_needs_it() -> Result<(), Failure> {
     for write_quorum in [2, 3] {
-        let mut t = Config::new(seed_or(1)).start();
+        let mut t = Config::new(seed_or(1)).start().strict();
         for id in t.ids() {
             t.nodes.get_mut(&id).unwrap().settings.write_quorum = write_quorum;
             t.boot(id, false);

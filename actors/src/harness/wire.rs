@@ -21,6 +21,7 @@ use super::{
     invariants::Invariants,
     message_faults::{self, Delivery, LinkRule, Step, Trigger, default_delay},
     message_log::MessageLog,
+    planned_faults::Fired,
     rng::Rng,
 };
 use crate::{
@@ -147,7 +148,7 @@ pub(super) struct Wire {
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     pub(super) delays: BTreeMap<(NodeId, NodeId), Range<u64>>,
     pub(super) rules: Vec<LinkRule>,
-    pub(super) triggers: Vec<Trigger>,
+    pub(super) triggers: Vec<(Trigger, Fired)>,
     /// Nodes that have crashed and whose tasks are not yet dropped.
     pub(super) crashed: BTreeSet<NodeId>,
     pub(super) disks: BTreeMap<NodeId, SimDisk>,
@@ -376,9 +377,12 @@ impl Wire {
     /// crashed.
     fn trigger(&mut self, step: Step, at: NodeId, peer: NodeId, message: &Message) -> bool {
         let mut fired = false;
-        self.triggers.retain_mut(|trigger| {
+        self.triggers.retain_mut(|(trigger, planned)| {
             let fires = trigger.fires(step, at, peer, message);
             fired |= fires;
+            if fires {
+                planned.set();
+            }
             !fires
         });
         if fired {

@@ -5,8 +5,8 @@
 //! have millisecond resolution; messages, syncs and clients have microseconds.
 
 use super::{
-    Config, Id, clients::Clients, disk::SimDisk, message_faults::micros, node::SimNode, panics,
-    rng::Rng, tasks::ClientTasks, wire::Wire,
+    Config, Id, clients::Clients, disk::SimDisk, events::EventLog, message_faults::micros,
+    node::SimNode, panics, planned_faults::PlannedFaults, rng::Rng, tasks::ClientTasks, wire::Wire,
 };
 use crate::storage::MemoryIdentity;
 use simpledynamo_protocol::{checker::entity_trace::HandlerRun, ring::NodeId};
@@ -47,6 +47,8 @@ pub struct World {
     pub(super) tasks: ClientTasks,
     pub(super) handler_runs: Rc<RefCell<Vec<HandlerRun>>>,
     pub(super) died: Option<String>,
+    pub(super) event_log: Rc<RefCell<EventLog>>,
+    pub(super) planned: PlannedFaults,
     scheduled: BTreeMap<(u64, u64), Action>,
     count: u64,
     /// The current instant, and the number of steps at it.
@@ -65,6 +67,8 @@ impl World {
             origin,
             rng: Rng::new(config.seed, 2),
             config,
+            event_log: Rc::new(RefCell::new(EventLog::new(wire.clone()))),
+            planned: PlannedFaults::default(),
             wire,
             nodes,
             clients: Clients::default(),
@@ -83,7 +87,24 @@ impl World {
     }
 
     /// Schedules an action. It runs after `span`, while the scenario lets time pass.
+    /// An action that is still waiting at the end [is reported](super::Sim::strict).
+    #[track_caller]
     pub fn after(&mut self, span: Duration, what: impl FnOnce(&mut World) + 'static) {
+        let fired = self.planned.add(|| format!("the action after {span:?} comes too late"));
+        self.schedule(span, move |world| {
+            fired.set();
+            what(world);
+        });
+    }
+
+    /// Whether the node is paused, and no scheduled action can resume it.
+    pub(super) fn stays_paused(&self, node: NodeId) -> bool {
+        self.scheduled.is_empty() && self.nodes.get(&node).is_some_and(|node| node.paused)
+    }
+
+    /// Like [`World::after`], for an action that need not run.
+    #[doc(hidden)]
+    pub fn schedule(&mut self, span: Duration, what: impl FnOnce(&mut World) + 'static) {
         self.count += 1;
         let at = self.now().saturating_add(micros(span));
         self.scheduled.insert((at, self.count), Box::new(what));
@@ -190,7 +211,12 @@ impl World {
 
     fn next_due(&self) -> u64 {
         let scheduled = self.scheduled.first_key_value().map(|((at, _), _)| *at);
-        let due = [scheduled, self.wire.borrow().next_due(), self.clients.next_due()];
+        let due = [
+            scheduled,
+            self.wire.borrow().next_due(),
+            self.clients.next_due(),
+            self.clients.next_timeout(&self.nodes),
+        ];
         due.into_iter().flatten().min().unwrap_or(u64::MAX)
     }
 
@@ -205,7 +231,7 @@ impl World {
         progressed |= self.wire.borrow_mut().step();
         self.reap();
         for node in self.nodes.values_mut() {
-            progressed |= node.poll();
+            progressed |= EventLog::poll(&self.event_log, node);
         }
         self.reap();
         if progressed {
@@ -222,7 +248,7 @@ impl World {
         }
         let broken = self.wire.borrow().invariants.violation().map(str::to_owned);
         if self.died.is_none() {
-            self.died = broken;
+            self.died = broken.or_else(|| self.event_log.borrow_mut().error.take());
         }
         progressed
     }
@@ -246,6 +272,9 @@ impl World {
     pub fn crash(&mut self, id: impl Id) {
         let id = self.checked_id(id);
         let now = self.now();
+        if self.is_running(id) {
+            self.event_log.borrow_mut().note_crash(id);
+        }
         self.wire.borrow_mut().disconnect(id);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.end();

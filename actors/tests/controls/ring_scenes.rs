@@ -68,7 +68,7 @@ fn three_nodes() -> Config {
 
 /// Starts a cluster with the key `x`. Returns its replicas, too.
 fn with_a_key(config: Config) -> Result<(Sim, [NodeId; 3]), Failure> {
-    let mut t = config.start();
+    let mut t = config.start().strict();
     t.client(5554).set("x", "old")?;
     let replicas = t.holders("x")?.try_into();
     Ok((t, replicas.map_err(|_| Failure { text: "x must have three replicas".to_owned() })?))
@@ -138,10 +138,11 @@ fn a_key_is_deleted_while_it_is_copied(config: Config) -> Result<(), Failure> {
     t.replace(c, NEWCOMER)?;
     t.until_map(|ring| ring.locate(&Key::from("x")).phase() == Some(MovePhase::Copying))?;
     for driver in [a, b, c] {
-        t.link(NEWCOMER, driver).only::<RingReport>().drop(1.0);
+        t.link(NEWCOMER, driver).only::<RingReport>().optional().drop(1.0);
     }
     t.advance(ms(500))?;
     assert!(t.stored(NEWCOMER, "x").is_some());
+    assert!(t.traffic().lost > 0, "no report was dropped");
     t.client(a).del("x")?;
     t.advance(COLLECTION)?;
     t.heal();
@@ -152,7 +153,7 @@ fn a_key_is_deleted_while_it_is_copied(config: Config) -> Result<(), Failure> {
 /// The receiver has collected a tombstone with a higher ballot, in another range. The replicas that
 /// stay have the moving tombstone, so no read shows its loss.
 fn a_tombstone_moves_to_a_node_with_a_high_floor(config: Config) -> Result<(), Failure> {
-    let mut t = Config { nodes: vec![5554, 5556, 5558, NEWCOMER.0], ..config }.start();
+    let mut t = Config { nodes: vec![5554, 5556, 5558, NEWCOMER.0], ..config }.start().strict();
     let ring = t.ring();
     let key_with = |has: fn(&[NodeId]) -> bool| {
         let mut keys = (0..).map(|number| format!("k{number}"));
@@ -184,7 +185,7 @@ fn a_wiped_node_has_only_new_peers(config: Config) -> Result<(), Failure> {
         t.every_link(|link| _ = link.only::<KnownIncarnations>().drop(1.0));
         t.change_ring(RingChange::Replace { old, new, is_forced: false })?;
         t.until_ring_rests()?;
-        t.link(new, a).only::<Records>().drop(1.0);
+        t.link(new, a).only::<Records>().optional().drop(1.0);
     }
     t.restart(a).wipe_disk();
     expect_phase(&mut t, a, Phase::Learning)
@@ -215,7 +216,8 @@ fn a_wiped_node_lacks_the_map(config: Config) -> Result<(), Failure> {
     let (mut t, [a, b, c]) = with_a_key(config)?;
     t.add(NEWCOMER)?;
     t.until_ring_rests()?;
-    for peer in [b, c, NEWCOMER] {
+    t.link(NEWCOMER, a).only::<NewRing>().optional().drop(1.0);
+    for peer in [b, c] {
         t.link(peer, a).only::<NewRing>().drop(1.0);
     }
     t.restart(a).wipe_disk();
@@ -280,7 +282,7 @@ fn the_quorums_change_while_a_ballot_is_allocated(config: Config) -> Result<(), 
         t.advance(ms(2_000))?;
         t.disk(a).slow(ms(30)..ms(31));
         for other in [b, c] {
-            t.link(a, other).only::<Request>().drop(1.0);
+            t.link(a, other).only::<Request>().optional().drop(1.0);
         }
         let mut map = t.ring().map().successor();
         map.ranges.iter_mut().for_each(|range| range.since = map.epoch);
@@ -298,7 +300,7 @@ fn the_quorums_change_while_a_ballot_is_allocated(config: Config) -> Result<(), 
 /// The leaver is no keeper, so no vote for a map syncs the newcomer's disk.
 fn the_newcomer_loses_power_after_a_move(config: Config) -> Result<(), Failure> {
     let nodes = (0..7).map(|at| 5554 + 2 * at).collect();
-    let mut t = Config { nodes, durability: Durability::Os, ..config }.start();
+    let mut t = Config { nodes, durability: Durability::Os, ..config }.start().strict();
     // The first change chooses the keepers.
     t.rebalance()?;
     t.until_ring_rests()?;
@@ -350,17 +352,17 @@ fn offer_after_a_lost_disk(t: &mut Sim, first: Vec<u8>) -> Result<(), Failure> {
 }
 
 fn a_map_names_the_stores_of_another_cluster(config: Config) -> Result<(), Failure> {
-    let foreign = first_map(&mut Config { seed: 2, ..config.clone() }.start())?;
-    let mut t = config.start();
+    let foreign = first_map(&mut Config { seed: 2, ..config.clone() }.start().strict())?;
+    let mut t = config.start().strict();
     offer_after_a_lost_disk(&mut t, foreign)?;
     ensure(t.ring().epoch() == 0, "a node has adopted the map")
 }
 
 fn a_later_map_is_of_another_founding(config: Config) -> Result<(), Failure> {
-    let mut other = Config { seed: 2, ..config.clone() }.start();
+    let mut other = Config { seed: 2, ..config.clone() }.start().strict();
     other.add(NEWCOMER)?;
     other.until_ring_rests()?;
-    let mut t = config.start();
+    let mut t = config.start().strict();
     t.join(NEWCOMER)?;
     t.advance(ms(1_000))?;
     let epoch = t.ring().epoch();
@@ -374,7 +376,7 @@ fn a_later_map_is_of_another_founding(config: Config) -> Result<(), Failure> {
 }
 
 fn a_disk_is_replaced_before_the_first_map_is_decided(config: Config) -> Result<(), Failure> {
-    let mut t = config.start();
+    let mut t = config.start().strict();
     let proposed = first_map(&mut t)?;
     offer_after_a_lost_disk(&mut t, proposed)?;
     assert_eq!(t.ring().epoch(), 1);

@@ -42,7 +42,7 @@ fn read<F>(seed: u64, page_of: PageOf<F>) -> Result<(History, usize), Failure>
 where
     F: Future<Output = Option<ExportPage>> + 'static,
 {
-    let mut t = Config::new(seed).start();
+    let mut t = Config::new(seed).start().strict();
     t.every_link(|link| {
         link.only::<Accept>().drop(0.2);
     });

@@ -16,7 +16,7 @@ fn config(seed: u64) -> Config {
 }
 
 fn chains(seed: u64) -> Sim {
-    config(seed).start()
+    config(seed).start().strict()
 }
 
 fn value(text: &str) -> Outcome {
@@ -37,7 +37,9 @@ fn any_node_may_die_and_come_back() -> Result<(), Failure> {
         let mut t = chains(seed as u64);
         t.after(ms(100), move |t| t.crash(node));
         t.after(ms(1_500), move |t| t.restart(node).keep_disk());
-        let history = t.clients(8).run(Mix::default()).operations(600)?;
+        t.clients(8).run(Mix::default().think(ms(0)..ms(30))).start();
+        t.advance(ms(2_000))?;
+        let history = t.finish()?;
         t.heal_and_settle()?;
         history.assert_linearizable()?;
     }
@@ -78,12 +80,14 @@ fn tail_paused_for_ten_seconds_never_answers_stale() -> Result<(), Failure> {
     let from = number("FROM", 0_u64);
     for seed in from..from + number("COUNT", crate::seeds::scaled(10)) {
         let mut t = chains(seed);
-        for (after, node) in [(100, "5554"), (11_000, "5560"), (22_000, "5558")] {
-            t.after(ms(after), move |t| t.pause(node, ms(10_000)));
+        for node in ["5554", "5560", "5558"] {
+            t.after(ms(300), move |t| t.pause(node, ms(10_000)));
+            // The call also waits for the node's late replies.
+            t.clients(8).run(Mix::default().keys(6)).operations(1_000)?;
+            t.until_serving()?;
         }
-        let history = t.clients(8).run(Mix::default().keys(6)).operations(3_000)?;
         t.heal_and_settle()?;
-        history.assert_linearizable()?;
+        t.history().assert_linearizable()?;
     }
     Ok(())
 }
@@ -186,7 +190,9 @@ fn partitioned_node_rejoins() -> Result<(), Failure> {
             t.partition(&["5560"]);
         });
         t.after(ms(3_000), |t| t.heal());
-        let history = t.clients(6).run(Mix::default()).operations(600)?;
+        t.clients(6).run(Mix::default().think(ms(0)..ms(30))).start();
+        t.advance(ms(3_500))?;
+        let history = t.finish()?;
         t.heal_and_settle()?;
         history.assert_linearizable()?;
     }
@@ -263,7 +269,7 @@ fn lost_messages_are_resent_on_reconnect() -> Result<(), Failure> {
 fn reconnecting_node_rarely_removes_other_members() -> Result<(), Failure> {
     let mut removals = 0;
     for seed in 0..30 {
-        let mut t = Config { keep_log: true, ..config(seed) }.start();
+        let mut t = Config { keep_log: true, ..config(seed) }.start().strict();
         t.clients(20).run(Mix::default().keys(100)).start();
         t.advance(ms(100))?;
         for at in 0..200 + 5 * seed {
@@ -320,7 +326,7 @@ fn sent(t: &Sim, name: &str) -> usize {
 #[test]
 fn writes_and_reads_send_the_expected_messages() -> Result<(), Failure> {
     const EACH: usize = 60;
-    let mut t = Config { keep_log: true, ..config(10) }.start();
+    let mut t = Config { keep_log: true, ..config(10) }.start().strict();
     t.advance(ms(1_000))?;
     for n in 0..EACH {
         t.client("5554").set(&format!("k{n}"), "v")?;
@@ -340,7 +346,7 @@ fn writes_and_reads_send_the_expected_messages() -> Result<(), Failure> {
 
 #[test]
 fn reads_share_confirmations() -> Result<(), Failure> {
-    let mut t = Config { keep_log: true, ..config(11) }.start();
+    let mut t = Config { keep_log: true, ..config(11) }.start().strict();
     let history = t.clients(40).run(Mix::default().keys(1)).operations(2_000)?;
     let reads = history.operations.iter().filter(|it| it.command.is_read()).count();
     let confirmations = sent(&t, "Confirm");
@@ -373,7 +379,7 @@ fn partitioned_node_does_not_spin() -> Result<(), Failure> {
 /// the empty ranges immediately.
 #[test]
 fn node_that_cannot_copy_one_range_answers_for_the_others() -> Result<(), Failure> {
-    let mut t = Config { nodes: vec![5554, 5556, 5558], ..config(16) }.start();
+    let mut t = Config { nodes: vec![5554, 5556, 5558], ..config(16) }.start().strict();
     assert_eq!(t.client("5554").set("kept", "v")?, Outcome::Reply(Reply::Ok));
     t.disk("5558").low(ms(60_000));
     // Delay the messages to 5558, so that it notices its full disk before it starts to copy.

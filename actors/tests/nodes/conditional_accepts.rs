@@ -8,7 +8,7 @@ const KEY: &str = "greeting";
 /// Starts a cluster in which all nodes have recently answered each other. Also returns the first
 /// replica of [`KEY`], and a node that is no replica of it.
 fn busy_cluster() -> Result<(Sim, NodeId, NodeId), Failure> {
-    let mut t = sim(1);
+    let mut t = sim(1).strict();
     t.advance(ms(2_000))?;
     for node in t.ids() {
         for number in 0..10 {

@@ -6,7 +6,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use simpledynamo_actors::{
     entity::{self, Cx, Entity, EntityTypes, Handle, Look},
-    harness::{Cluster, Config, Failure, Faults, Mix, Rng, Sim, ms},
+    harness::{
+        Cluster, Config, Failure, Faults, Mix, Rng, Sim,
+        events::{Crashed, EntityMessage, any, on},
+        ms,
+    },
     settings::Replication,
 };
 use simpledynamo_data::{
@@ -191,10 +195,23 @@ fn ask(t: &mut Sim, node: &str, (key, command): (Key, Command)) -> Result<Outcom
 }
 
 #[test]
+fn messages_between_entities_are_events() -> Result<(), Failure> {
+    let mut t = Config::new(1).with::<Order>().with::<Stock>().start().strict();
+    let reserve = || any().from("order/7").to("stock/shelf").named("Reserve");
+    let first = t.holders("stock/shelf")?[0];
+    t.crash_after(first, reserve());
+    ask(&mut t, "5554", entity::ask::<Order, _>("7", &Place(3)).unwrap())?;
+    let event = t.until_event(reserve())?;
+    assert_eq!(event.message::<EntityMessage>().unwrap().decode::<Reserve>().unwrap().n, 3);
+    t.until_event(any().named("Reserved"))?;
+    t.assert_order([any().from("client").to("order/7"), reserve(), on::<Crashed>().to(first)])
+}
+
+#[test]
 fn timer_fires_once_despite_crashes() -> Result<(), Failure> {
     for seed in 1..=8 {
         let replication = if seed % 4 == 0 { Replication::Chain } else { Replication::Quorum };
-        let mut t = Config { replication, ..Config::new(seed) }.with::<Session>().start();
+        let mut t = Config { replication, ..Config::new(seed) }.with::<Session>().start().strict();
         let touch = || entity::ask::<Session, _>("s", &Touch).unwrap();
         let closed = || entity::look::<Session, _>("s", &Closed).unwrap();
         ask(&mut t, "5554", touch())?;
@@ -223,7 +240,7 @@ fn timer_fires_once_despite_crashes() -> Result<(), Failure> {
 #[test]
 fn outgoing_messages_arrive_once_despite_crashes() -> Result<(), Failure> {
     for seed in 1..=6 {
-        let mut t = Config::new(seed).with::<Order>().with::<Stock>().start();
+        let mut t = Config::new(seed).with::<Order>().with::<Stock>().start().strict();
         ask(&mut t, "5554", entity::ask::<Stock, _>("shelf", &Fill(100)).unwrap())?;
         let (first, second) = (t.holders("stock/shelf")?[0], t.holders("stock/shelf")?[1]);
         t.after(ms(30), move |t| t.crash(first));
@@ -256,7 +273,7 @@ fn messages_and_timers_survive_the_replacement_of_all_nodes() -> Result<(), Fail
     for seed in 1..=seeds {
         let (nodes, workers) = (vec![5554, 5556, 5558], if seed % 3 == 0 { 2 } else { 0 });
         let config = Config { nodes, workers, slot_bits: 3, ..Config::new(seed) };
-        let mut t = config.with::<Order>().with::<Stock>().with::<Session>().start();
+        let mut t = config.with::<Order>().with::<Stock>().with::<Session>().start().strict();
         let mut rng = Rng::new(seed, 0);
         ask(&mut t, "5554", entity::ask::<Stock, _>("shelf", &Fill(100)).unwrap())?;
         for session in ["early", "late"] {
@@ -301,7 +318,7 @@ fn messages_and_timers_survive_the_replacement_of_all_nodes() -> Result<(), Fail
 fn counter_stays_linearizable_despite_crashes() -> Result<(), Failure> {
     for seed in 1..=12 {
         let replication = if seed % 3 == 0 { Replication::Chain } else { Replication::Quorum };
-        let mut t = Config { replication, ..Config::new(seed) }.with::<Counter>().start();
+        let mut t = Config { replication, ..Config::new(seed) }.with::<Counter>().start().strict();
         let first = t.holders("counter/a")?[0];
         if replication == Replication::Quorum {
             t.crash_when(move |e| e.received::<Accepted>().at(first).nth(20));
@@ -309,7 +326,9 @@ fn counter_stays_linearizable_despite_crashes() -> Result<(), Failure> {
             t.after(ms(200), move |t| t.crash(first));
         }
         t.after(ms(600), move |t| t.restart(first).keep_disk());
-        let history = t.clients(5).run(Mix::default().asking(count)).operations(300)?;
+        t.clients(5).run(Mix::default().asking(count)).start();
+        t.advance(ms(1_000))?;
+        let history = t.finish()?;
         t.heal_and_settle()?;
         assert!(history.outcomes().0 > 250, "{:?}", history.outcomes());
         history.assert_linearizable()?;
@@ -319,7 +338,7 @@ fn counter_stays_linearizable_despite_crashes() -> Result<(), Failure> {
 
 #[test]
 fn panicking_handler_changes_no_state_and_stops_no_node() -> Result<(), Failure> {
-    let mut t = Config::new(3).with::<Counter>().start();
+    let mut t = Config::new(3).with::<Counter>().start().strict();
     let (key, add) = entity::ask::<Counter, _>("a", &Add(2)).unwrap();
     let (_, broken) = entity::ask::<Counter, _>("a", &Break).unwrap();
     let key = std::str::from_utf8(&key).unwrap();
@@ -339,7 +358,7 @@ fn panicking_handler_changes_no_state_and_stops_no_node() -> Result<(), Failure>
 
 #[test]
 fn message_with_an_id_is_applied_once() -> Result<(), Failure> {
-    let mut t = Config::new(5).with::<Counter>().start();
+    let mut t = Config::new(5).with::<Counter>().start().strict();
     let pay = |id| entity::ask_once::<Counter, _>("a", &Add(1), id).unwrap();
     for node in ["5554", "5558", "5562"] {
         assert_eq!(number(ask(&mut t, node, pay("one"))?), 1);
@@ -351,7 +370,7 @@ fn message_with_an_id_is_applied_once() -> Result<(), Failure> {
 
 #[test]
 fn message_of_an_unknown_type_is_not_applied() -> Result<(), Failure> {
-    let mut t = Config::new(4).start();
+    let mut t = Config::new(4).start().strict();
     let (key, add) = entity::ask::<Counter, _>("a", &Add(2)).unwrap();
     let key = std::str::from_utf8(&key).unwrap();
     assert_eq!(t.client("5554").ask(key, add)?, Outcome::NotApplied);
@@ -439,7 +458,7 @@ fn two_types_of_one_name_are_refused() {
 
 #[test]
 fn a_busy_entity_delivers_its_messages_without_its_first_replica() -> Result<(), Failure> {
-    let mut t = Config::new(9).with::<Order>().with::<Stock>().start();
+    let mut t = Config::new(9).with::<Order>().with::<Stock>().start().strict();
     let holders = t.holders("stock/shelf")?;
     t.crash(holders[0]);
     let node = holders[1].to_string();

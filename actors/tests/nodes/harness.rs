@@ -7,7 +7,7 @@ use simpledynamo_actors::{
         Cluster, Config, Failure, Faults, Mix, Sim, WALL_START, ms, sim,
         swarm::{Case, Figures, swarm},
     },
-    messages::{Execute, NodeHandle, Verdict},
+    messages::{Execute, NodeHandle, Phase, Verdict},
     settings::Replication,
 };
 use simpledynamo_protocol::{
@@ -33,7 +33,7 @@ fn value(text: &str) -> Outcome {
 
 #[test]
 fn a_write_at_one_node_is_read_at_another() -> Result<(), Failure> {
-    let mut t = sim(1);
+    let mut t = sim(1).strict();
     assert_eq!(t.client("5554").set("greeting", "hello")?, ok());
     assert_eq!(t.client("5562").get("greeting")?, value("hello"));
     t.heal_and_settle()
@@ -42,10 +42,12 @@ fn a_write_at_one_node_is_read_at_another() -> Result<(), Failure> {
 #[test]
 fn same_seed_same_messages() -> Result<(), Failure> {
     let run = |seed| {
-        let mut t = Config { keep_log: true, ..Config::new(seed) }.start();
+        let mut t = Config { keep_log: true, ..Config::new(seed) }.start().strict();
         t.after(ms(100), |t| t.crash("5558"));
         t.after(ms(700), |t| t.restart("5558").keep_disk());
-        let history = t.clients(5).run(Mix::default()).operations(300)?;
+        t.clients(5).run(Mix::default()).start();
+        t.advance(ms(800))?;
+        let history = t.finish()?;
         Ok::<_, Failure>((t.messages(), t.digest(), history))
     };
     let (first, second, other) = (run(5)?, run(5)?, run(6)?);
@@ -59,21 +61,23 @@ fn same_seed_same_messages() -> Result<(), Failure> {
 
 #[test]
 fn coordinator_crash_loses_no_acknowledged_write() -> Result<(), Failure> {
-    let mut t = sim(2);
-    t.crash_when(|e| e.sent::<Accept>().at("5556").nth(5));
-    t.after(ms(900), |t| t.restart("5556").keep_disk());
-    let history = t.clients(6).run(Mix::default()).operations(400)?;
+    let mut t = sim(2).strict();
+    t.crash_when(|e| e.sent::<Accept>().at("5558").nth(5));
+    t.after(ms(900), |t| t.restart("5558").keep_disk());
+    t.clients(6).run(Mix::default()).start();
+    t.advance(ms(1_100))?;
+    let history = t.finish()?;
     t.heal_and_settle()?;
     Ok(history.assert_linearizable()?)
 }
 
 #[test]
 fn lost_accepts_are_retried() -> Result<(), Failure> {
-    let mut t = sim(3);
+    let mut t = sim(3).strict();
     t.every_link(|link| {
         link.only::<Accept>().drop_first(2);
     });
-    t.crash_when(|e| e.received::<Accepted>().at("5554").nth(2));
+    t.crash_when(|e| e.received::<Accepted>().nth(2));
     let history = t.clients(5).run(Mix::default().keys(2)).operations(300)?;
     t.heal_and_settle()?;
     Ok(history.assert_linearizable()?)
@@ -82,7 +86,7 @@ fn lost_accepts_are_retried() -> Result<(), Failure> {
 #[test]
 fn lost_requests_are_resent_on_reconnect() -> Result<(), Failure> {
     for seed in 30..36 {
-        let mut t = sim(seed);
+        let mut t = sim(seed).strict();
         // 5558 coordinates half of the keys, with 5560 and 5562 as replicas; 5554 routes to it.
         for at in (1..40).map(|n| ms(10 * n)) {
             t.after(at, |t| {
@@ -106,7 +110,7 @@ fn lost_requests_are_resent_on_reconnect() -> Result<(), Failure> {
 #[test]
 fn nodes_reconnect_promptly_after_repeated_resets() -> Result<(), Failure> {
     for seed in 0..12 {
-        let mut t = Config { nodes: vec![5554, 5556, 5558], ..Config::new(seed) }.start();
+        let mut t = Config { nodes: vec![5554, 5556, 5558], ..Config::new(seed) }.start().strict();
         t.crash(5558);
         for at in 0..1_500 + 10 * seed {
             t.after(ms(at), |t| t.reset(5554, 5556));
@@ -169,7 +173,7 @@ fn swarm_of_seeds_that_once_failed_finds_nothing() {
 #[test]
 fn swarm_of_either_placement_starts_with_its_ring() {
     for replication in [Replication::Quorum, Replication::Chain] {
-        let ring = Case::draw(0).replicated(replication).config().start().ring();
+        let ring = Case::draw(0).replicated(replication).config().start().strict().ring();
         assert_eq!(ring.is_classic(), !seeds::has_slots());
         assert_eq!(ring.is_split(), seeds::has_slots() && replication == Replication::Quorum);
     }
@@ -182,7 +186,7 @@ fn swarm_with_slots_finds_nothing() {
 
 #[test]
 fn failed_sync_stops_the_node_and_loses_no_write() -> Result<(), Failure> {
-    let mut t = sim(4);
+    let mut t = sim(4).strict();
     t.disk("5556").fail_sync();
     let history = t.clients(4).run(Mix::default()).operations(200)?;
     assert!(t.ended("5556").is_some());
@@ -192,7 +196,7 @@ fn failed_sync_stops_the_node_and_loses_no_write() -> Result<(), Failure> {
 
 #[test]
 fn wiped_node_copies_everything_back() -> Result<(), Failure> {
-    let mut t = sim(8);
+    let mut t = sim(8).strict();
     t.clients(4).run(Mix::default()).operations(200)?;
     t.restart("5554").wipe_disk();
     let history = t.clients(4).run(Mix::default()).operations(200)?;
@@ -202,7 +206,7 @@ fn wiped_node_copies_everything_back() -> Result<(), Failure> {
 
 #[test]
 fn history_stays_linearizable_with_a_paused_coordinator() -> Result<(), Failure> {
-    let mut t = sim(21);
+    let mut t = sim(21).strict();
     t.after(ms(60), |t| t.pause("5558", ms(900)));
     let history = t.clients(6).run(Mix::default()).operations(400)?;
     t.heal_and_settle()?;
@@ -211,7 +215,7 @@ fn history_stays_linearizable_with_a_paused_coordinator() -> Result<(), Failure>
 
 #[test]
 fn minority_side_acknowledges_nothing_and_catches_up() -> Result<(), Failure> {
-    let mut t = sim(22);
+    let mut t = sim(22).strict();
     let owner = "5554";
     assert_eq!(t.client(owner).set("greeting", "hello")?, ok());
     t.partition(&[owner, "5556"]);
@@ -237,7 +241,7 @@ fn minority_side_acknowledges_nothing_and_catches_up() -> Result<(), Failure> {
 
 #[test]
 fn skewed_and_jumping_clocks_bring_no_expired_value_back() -> Result<(), Failure> {
-    let mut t = sim(23);
+    let mut t = sim(23).strict();
     t.skew("5562", -3_000);
     t.skew("5558", 3_000);
     let expiry = Expiry::At(WALL_START + 30_000);
@@ -260,7 +264,7 @@ fn skewed_and_jumping_clocks_bring_no_expired_value_back() -> Result<(), Failure
 
 #[test]
 fn full_disk_stops_the_node_until_space_is_freed() -> Result<(), Failure> {
-    let mut t = sim(24);
+    let mut t = sim(24).strict();
     t.disk("5560").full();
     let history = t.clients(4).run(Mix::default()).operations(200)?;
     assert!(t.ended("5560").is_some());
@@ -274,13 +278,15 @@ fn full_disk_stops_the_node_until_space_is_freed() -> Result<(), Failure> {
 #[test]
 fn torn_write_applies_nothing_twice() -> Result<(), Failure> {
     for seed in 25..30 {
-        let mut t = Config::new(seed).start();
+        let mut t = Config::new(seed).start().strict();
         for at in [100, 700, 1_300] {
             t.after(ms(at), |t| t.disk("5558").torn_write());
             t.after(ms(at + 300), |t| t.restart("5558").keep_disk());
         }
         let mix = Mix::default().keys(2).think(ms(0)..ms(30));
-        let history = t.clients(8).run(mix).operations(400)?;
+        t.clients(8).run(mix).start();
+        t.advance(ms(1_800))?;
+        let history = t.finish()?;
         t.heal_and_settle()?;
         history.assert_linearizable()?;
     }
@@ -290,7 +296,7 @@ fn torn_write_applies_nothing_twice() -> Result<(), Failure> {
 /// Without the harness's panic hook, actix would swallow the panic.
 #[test]
 fn actor_that_dies_fails_the_run() {
-    let mut t = Config::new(31).start();
+    let mut t = Config::new(31).start().strict();
     t.after(ms(20), |t| t.break_actor("5556"));
     let ended = t.clients(3).run(Mix::default()).operations(100);
     let failure = ended.expect_err("the run ignored a panic");
@@ -309,7 +315,7 @@ fn livelock_fails_the_run() -> Result<(), Failure> {
             }
         });
     });
-    let mut t = config.start();
+    let mut t = config.start().strict();
     t.advance(ms(100))?;
     let failure = t.advance(ms(2_000)).expect_err("the livelock was not detected");
     assert!(failure.to_string().contains("livelock"), "{failure}");
@@ -322,18 +328,17 @@ fn livelock_fails_the_run() -> Result<(), Failure> {
 #[test]
 fn learner_answers_no_query() -> Result<(), Failure> {
     for (key, workers) in (0..6).map(|number| (format!("key-{number}"), number % 2 * 3)) {
-        let mut t = Config { workers, ..Config::new(4) }.start();
+        let mut t = Config { workers, ..Config::new(4) }.start().strict();
         let holders = t.holders(&key)?;
         let &[first, second, third] = holders.as_slice() else { panic!("{holders:?}") };
-        t.partition(&[third]);
+        t.link(first, third).only::<Accept>().drop(1.0);
+        t.link(first, third).only::<Digests>().optional().drop(1.0);
         assert_eq!(t.client(first).set(&key, "v")?, ok());
         t.link(first, second).only::<Digests>().drop(1.0);
         t.restart(second).wipe_disk();
-        t.rejoin(third);
-        // Waits until the node serves clients. It does not vote yet.
-        while t.client(second).get("another")? == Outcome::NotApplied {
-            t.advance(ms(20))?;
-        }
+        t.advance(ms(500))?;
+        assert_eq!(t.statuses()?[&second].phase, Phase::Learning);
+        assert_eq!(t.stored(third, &key), None);
         t.partition(&[first]);
         let read = t.client(third).get(&key)?;
         assert_ne!(read, Outcome::Reply(Reply::Nil), "{key}, workers = {workers}");
@@ -381,9 +386,9 @@ impl Actor for OneRequest {
 #[test]
 fn router_discards_answers_of_an_earlier_incarnation() -> Result<(), Failure> {
     let key = "greeting";
-    let holders = Config::new(5).start().holders(key)?;
+    let holders = Config::new(5).start().strict().holders(key)?;
     let &[first, second, third] = holders.as_slice() else { panic!("{holders:?}") };
-    let all = Config::new(5).start().ids();
+    let all = Config::new(5).start().strict().ids();
     let reader = all.into_iter().find(|node| !holders.contains(node)).unwrap();
     let (writes, reads) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let shown = Arc::new(Mutex::new(None));
@@ -401,7 +406,7 @@ fn router_discards_answers_of_an_earlier_incarnation() -> Result<(), Failure> {
         };
         OneRequest { node, key, command, go, end }.start();
     });
-    let mut t = config.start();
+    let mut t = config.start().strict();
     assert_eq!(t.client(first).set(key, "before")?, ok());
     t.heal_and_settle()?;
     t.cut(first, third, true);
@@ -443,7 +448,7 @@ fn is_refused_immediately(t: &mut Sim, key: &str) -> Result<bool, Failure> {
 #[test]
 fn one_nearly_full_disk_fails_no_write() -> Result<(), Failure> {
     for spent in [false, true] {
-        let mut t = sim(60);
+        let mut t = sim(60).strict();
         let disk = t.disk("5558");
         if spent {
             disk.spent(ms(60_000))
@@ -470,8 +475,9 @@ fn nearly_full_disks_refuse_writes_but_allow_reads_and_deletes() -> Result<(), F
     for (replication, full) in
         [(Replication::Quorum, &["5558", "5560"][..]), (Replication::Chain, &["5560"][..])]
     {
-        let mut t =
-            Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(61) }.start();
+        let mut t = Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(61) }
+            .start()
+            .strict();
         assert_eq!(t.client("5554").set("old", "a")?, ok());
         assert_eq!(t.client("5554").set("older", "b")?, ok());
         for node in full {
@@ -497,8 +503,9 @@ fn consumers_drain_a_stream_on_nearly_full_disks() -> Result<(), Failure> {
     for replication in [Replication::Quorum, Replication::Chain] {
         // The short stream is packed, and the long one is paged.
         for entries in [3, 100] {
-            let mut t =
-                Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(63) }.start();
+            let mut t = Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(63) }
+                .start()
+                .strict();
             let call = |t: &mut Sim, line: &str| {
                 let words: Vec<&str> = line.split(' ').collect();
                 t.client("5554").ask("events", Command::Call(TypedCommand::new(&words, 0)))
@@ -533,8 +540,9 @@ fn consumers_drain_a_stream_on_nearly_full_disks() -> Result<(), Failure> {
 fn disks_that_stay_nearly_full_across_restarts_lose_no_key() -> Result<(), Failure> {
     const NODES: [&str; 3] = ["5554", "5558", "5560"];
     for replication in [Replication::Quorum, Replication::Chain] {
-        let mut t =
-            Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(62) }.start();
+        let mut t = Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(62) }
+            .start()
+            .strict();
         assert_eq!(t.client("5554").set("old", "a")?, ok());
         NODES.into_iter().for_each(|node| t.disk(node).low(ms(20_000)));
         for _ in 0..2 {
@@ -556,7 +564,7 @@ fn disks_that_stay_nearly_full_across_restarts_lose_no_key() -> Result<(), Failu
 /// The node must restart with a higher number, as a real process does.
 #[test]
 fn node_that_loses_its_disk_while_its_clock_is_behind_comes_back() -> Result<(), Failure> {
-    let mut t = sim(3);
+    let mut t = sim(3).strict();
     t.client("5554").set("k", "v")?;
     t.skew("5554", -3_600_000);
     t.restart("5554").wipe_disk();
@@ -566,7 +574,7 @@ fn node_that_loses_its_disk_while_its_clock_is_behind_comes_back() -> Result<(),
 #[test]
 fn the_next_write_drops_the_results_that_other_routers_have_finished_with() -> Result<(), Failure> {
     for workers in [0, 3] {
-        let mut t = Config { workers, ..Config::new(1) }.start();
+        let mut t = Config { workers, ..Config::new(1) }.start().strict();
         for node in ["5554", "5556", "5558", "5560"] {
             t.client(node).incr("greeting")?;
         }
@@ -580,7 +588,7 @@ fn the_next_write_drops_the_results_that_other_routers_have_finished_with() -> R
 
 #[test]
 fn few_coordinators_serve_many_keys_and_stop_when_idle() -> Result<(), Failure> {
-    let mut t = Config { coordinators: 2, ..Config::new(1) }.start();
+    let mut t = Config { coordinators: 2, ..Config::new(1) }.start().strict();
     let most =
         |t: &mut Sim| t.statuses().map(|all| all.values().map(|it| it.requests.coordinators).max());
     for count in 1..=3 {
@@ -601,7 +609,7 @@ fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
     const LATE: NodeId = NodeId(5558);
     let passes =
         |t: &mut Sim| t.inside(LATE, |node| async move { Some(node.metrics.passes.get()) });
-    let mut t = sim(3);
+    let mut t = sim(3).strict();
     t.crash(LATE);
     for key in 0..600 {
         t.client("5554").set(&key.to_string(), "v")?;

@@ -13,6 +13,7 @@ mod chain;
 mod conditional_accepts;
 mod entities;
 mod entity_commands;
+mod events;
 mod harness;
 mod operator;
 mod pages;

@@ -55,7 +55,8 @@ fn call(t: &mut Sim, node: u32, words: &[&str]) -> Result<Reply, Failure> {
 
 /// Starts a cluster in which `jobs` is a paged list of 30 elements.
 fn with_a_list(replication: Replication) -> Result<Sim, Failure> {
-    let mut t = Config { replication, tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
+    let mut t =
+        Config { replication, tiny_pages: Some(ms(100)), ..Config::new(1) }.start().strict();
     // The nodes must learn that all of them can read pages.
     t.advance(ms(2_000))?;
     let push = [&["RPUSH", "jobs"][..], &["an element"; 15]].concat();
@@ -101,15 +102,15 @@ fn garbage_collection_ignores_a_record_that_is_not_chosen() -> Result<(), Failur
 /// Only one replica stores the key's first write, and the reads of its walks reach the other two.
 #[test]
 fn garbage_collection_removes_nothing_without_a_chosen_record() -> Result<(), Failure> {
-    let mut t = Config { tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
+    let mut t = Config { tiny_pages: Some(ms(100)), ..Config::new(1) }.start().strict();
     let [owner, second, third] = t.holders("jobs")?[..] else { panic!("not three replicas") };
     let isolate = |t: &mut Sim| {
         t.disk(owner).low(ms(60_000));
         t.link(second, third).drop(1.0);
         t.link(third, second).drop(1.0);
         t.link(owner, second).only::<Accept>().drop(1.0);
-        t.link(owner, second).only::<Request>().drop(1.0);
-        t.link(owner, third).only::<Request>().drop(1.0);
+        t.link(owner, second).only::<Request>().optional().drop(1.0);
+        t.link(owner, third).only::<Request>().optional().drop(1.0);
         t.link(owner, third).only::<Promise>().drop(1.0);
         t.link(third, owner).only::<Promise>().drop(1.0);
     };

@@ -87,7 +87,7 @@ fn chains(seed: u64) -> Config {
 
 /// Starts a cluster with idle keys, and with clients that work on other keys.
 fn under_load(config: Config) -> Result<Sim, Failure> {
-    let mut t = config.start();
+    let mut t = config.start().strict();
     for number in 0..IDLE_KEYS {
         t.client(5554).set(&format!("idle{number}"), "v")?;
     }
@@ -299,7 +299,7 @@ fn a_change_is_paused_aborted_and_overtaken() -> Result<(), Failure> {
 
 #[test]
 fn a_verified_count_omits_the_deleted_keys_of_a_lagging_replica() -> Result<(), Failure> {
-    let mut t = Config::new(8).start();
+    let mut t = Config::new(8).start().strict();
     for number in 0..30 {
         t.client(5554).set(&format!("k{number}"), "v")?;
     }
@@ -324,7 +324,7 @@ fn a_verified_count_omits_the_deleted_keys_of_a_lagging_replica() -> Result<(), 
 
 #[test]
 fn scans_and_counts_are_exact_during_a_split_and_a_move() -> Result<(), Failure> {
-    let mut t = small_ring(8).start();
+    let mut t = small_ring(8).start().strict();
     for number in 0..100 {
         t.client(5554).set(&format!("k{number}"), "v")?;
     }
@@ -352,7 +352,7 @@ fn scans_and_counts_are_exact_during_a_split_and_a_move() -> Result<(), Failure>
 
 #[test]
 fn a_record_forgets_the_nodes_that_no_longer_write_it() -> Result<(), Failure> {
-    let mut t = Config { tombstone_grace: ms(8_000), ..small_ring(11) }.start();
+    let mut t = Config { tombstone_grace: ms(8_000), ..small_ring(11) }.start().strict();
     let table_bytes = |t: &mut Sim| {
         t.client(5554).incr("n")?;
         t.advance(ms(100))?;
@@ -405,7 +405,7 @@ fn cost(t: &mut Sim, keys: u64, operations: u64) -> Result<(f64, f64), Failure> 
 fn costs(nodes: u32) -> Result<[(f64, f64); 2], Failure> {
     let ids = (0..nodes).map(|at| 5554 + 2 * at).collect();
     let slot_bits = env_number("SLOT_BITS").unwrap_or(6);
-    let mut t = Config { nodes: ids, slot_bits, ..Config::new(1) }.start();
+    let mut t = Config { nodes: ids, slot_bits, ..Config::new(1) }.start().strict();
     t.rebalance()?;
     t.until_ring_rests()?;
     println!("{nodes} nodes: the map has {} bytes", t.ring().encode().len());

@@ -91,7 +91,7 @@ fn slow_down(t: &mut Sim) {
 }
 
 fn contend(config: Config) -> Result<(Sim, Rc<Replies>), Failure> {
-    let (mut t, replies) = (config.start(), Rc::default());
+    let (mut t, replies) = (config.start().strict(), Rc::default());
     slow_down(&mut t);
     for node in NODES {
         start_clients(&mut t, (node, Initiator::Clients), 8, &replies, |transactions| {
@@ -137,7 +137,8 @@ fn a_crash_of_the_manager_or_of_a_holder_refuses_no_transaction() -> Result<(), 
 
 #[test]
 fn overlapping_readers_do_not_starve_a_writer() -> Result<(), Failure> {
-    let (mut t, reads, writes) = (Config::new(1).start(), Rc::default(), Rc::<Replies>::default());
+    let (mut t, reads, writes) =
+        (Config::new(1).start().strict(), Rc::default(), Rc::<Replies>::default());
     slow_down(&mut t);
     for node in NODES {
         start_clients(
@@ -167,7 +168,7 @@ fn overlapping_readers_do_not_starve_a_writer() -> Result<(), Failure> {
 /// Four clients at each node transfer between the accounts of a few banks, or read them all. Returns
 /// the longest wait of a client at another node than `victim`, which crashes and restarts.
 fn longest_wait(seed: u64, victim: u32) -> Result<Duration, Failure> {
-    let (mut t, longest) = (Config::new(seed).start(), Rc::new(Cell::new(Duration::ZERO)));
+    let (mut t, longest) = (Config::new(seed).start().strict(), Rc::new(Cell::new(Duration::ZERO)));
     for node in NODES {
         let longest = if node == victim { Rc::default() } else { Rc::clone(&longest) };
         t.inside(NodeId(node), move |handle| async move {

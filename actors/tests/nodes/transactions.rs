@@ -20,7 +20,7 @@ use std::time::Duration;
 const NODE: u32 = 5554;
 
 fn three_nodes(replication: Replication) -> Sim {
-    Config { replication, nodes: vec![5554, 5556, 5558], ..Config::new(1) }.start()
+    Config { replication, nodes: vec![5554, 5556, 5558], ..Config::new(1) }.start().strict()
 }
 
 /// Sends a transaction step directly. The harness's client would retry until an ordinary reply.

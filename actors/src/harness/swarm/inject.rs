@@ -107,11 +107,12 @@ impl Injector {
     pub(super) fn begin(case: &Case, world: &mut World) -> Injector {
         let injector =
             Injector { case: Rc::new(case.clone()), state: Rc::default(), finished: Rc::default() };
+        world.clients.timeout = None;
         injector.record_clocks(world);
         for (number, scheduled) in case.selected() {
             let injector = injector.clone();
             let rule_id = 1 + number as u64;
-            world.after(scheduled.at, move |world| {
+            world.schedule(scheduled.at, move |world| {
                 if !injector.finished.get() && injector.inject(&scheduled, rule_id, world) {
                     let mut state = injector.state.borrow_mut();
                     *state.faults.entry(scheduled.fault.kind()).or_default() += 1;
@@ -130,7 +131,7 @@ impl Injector {
     }
 
     fn schedule_poll(self, world: &mut World) {
-        world.after(POLL_INTERVAL, move |world| {
+        world.schedule(POLL_INTERVAL, move |world| {
             self.poll(world);
             if !self.finished.get() {
                 self.schedule_poll(world);
@@ -208,7 +209,7 @@ impl Injector {
         if self.state.borrow().pipelines > 0 {
             self.state.borrow_mut().pipelines -= 1;
             let injector = self.clone();
-            world.after(Duration::ZERO, move |world| {
+            world.schedule(Duration::ZERO, move |world| {
                 injector.pipeline(node, PIPELINE_PAUSES, world)
             });
         }
@@ -240,11 +241,13 @@ impl Injector {
         };
         if !node.serves() {
             let retry = Duration::from_micros(100);
-            return world.after(retry, move |world| self.pipeline(id, pauses, world));
+            return world.schedule(retry, move |world| self.pipeline(id, pauses, world));
         }
         world.clients.pipeline(PIPELINE_DEPTH, node, now, &mut world.rng);
         match pauses.split_first() {
-            Some((pause, rest)) => world.after(*pause, move |world| self.pipeline(id, rest, world)),
+            Some((pause, rest)) => {
+                world.schedule(*pause, move |world| self.pipeline(id, rest, world))
+            }
             None => *self.state.borrow_mut().faults.entry(Fault::Pipeline.kind()).or_default() += 1,
         }
     }
@@ -260,7 +263,7 @@ impl Injector {
         let Some(copy) = world.copy_directory(node) else { return };
         self.state.borrow_mut().copies.insert(node, copy);
         let injector = self.clone();
-        world.after(duration, move |world| {
+        world.schedule(duration, move |world| {
             if injector.finished.get()
                 || !injector.may_lose(world)
                 || !world.peers_know_incarnation(node)
@@ -331,13 +334,14 @@ impl Injector {
             Fault::CrashAt { node, sent, tag, nth } => {
                 self.state.borrow_mut().downtime.insert(*node, micros(duration));
                 let step = if *sent { Step::Sent } else { Step::Received };
-                world.wire.borrow_mut().triggers.push(Trigger::of(step, *tag, *node, *nth));
+                let trigger = Trigger::of(step, *tag, *node, *nth);
+                world.wire.borrow_mut().triggers.push((trigger, Default::default()));
             }
             Fault::Pause { node } => world.pause(*node, duration),
             Fault::Cut { from, to } => {
                 let (from, to) = (*from, *to);
                 world.cut(from, to, true);
-                world.after(duration, move |world| world.cut(from, to, false));
+                world.schedule(duration, move |world| world.cut(from, to, false));
             }
             Fault::Reset { one, other } => world.wire.borrow_mut().reset(*one, *other),
             Fault::Partition { group, outward } => {
@@ -347,7 +351,7 @@ impl Injector {
                 if *outward {
                     partition.one_way();
                 }
-                world.after(duration, move |world| {
+                world.schedule(duration, move |world| {
                     for node in group {
                         world.rejoin(node);
                     }
@@ -361,14 +365,14 @@ impl Injector {
             }
             Fault::NearlyFull { node, spent } => {
                 self.state.borrow_mut().nearly_full.record(*node, now, end);
-                let disk = world.disk(*node);
+                let disk = world.disk(*node).optional();
                 if *spent { disk.spent(duration) } else { disk.low(duration) }
             }
             Fault::SlowDisk { node, max } => {
                 self.state.borrow_mut().slow.insert(*node, end);
                 let (node, usual) = (*node, self.case.config.sync.clone());
                 world.disk(node).slow(*max / 10..*max);
-                world.after(duration, move |world| world.disk(node).slow(usual));
+                world.schedule(duration, move |world| world.disk(node).slow(usual));
             }
             Fault::Clock { node, millis } => {
                 if let Some(node) = world.nodes.get(node) {
@@ -402,12 +406,19 @@ impl Injector {
         let nodes = self.case.possible_nodes();
         for a in nodes.iter().copied().filter(|node| is(from, *node)) {
             for b in nodes.iter().copied().filter(|node| is(to, *node) && *node != a) {
-                let rule = LinkRule { from: a, to: b, tag: *tag, action: action.clone(), rule_id };
+                let rule = LinkRule {
+                    from: a,
+                    to: b,
+                    tag: *tag,
+                    action: action.clone(),
+                    rule_id,
+                    fired: None,
+                };
                 world.wire.borrow_mut().rules.push(rule);
             }
         }
         if let Some(duration) = scheduled.duration {
-            world.after(duration, move |world| {
+            world.schedule(duration, move |world| {
                 world.wire.borrow_mut().rules.retain(|rule| rule.rule_id != rule_id);
             });
         }

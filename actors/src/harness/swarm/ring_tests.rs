@@ -66,8 +66,8 @@ fn move_node(world: &mut World, id: NodeId) {
     drop(wire);
     world.boot(id, false);
     announce(world, ChangeRequest::new(RingChange::Join(entry.clone())), entry);
-    world.after(ms(30_000), move |world| look_up_map(world, id));
-    world.after(ms(30_000), move |world| edit_files_if_blocked(world, id));
+    world.schedule(ms(30_000), move |world| look_up_map(world, id));
+    world.schedule(ms(30_000), move |world| edit_files_if_blocked(world, id));
 }
 
 /// The map cannot change while the moved node is the only member in sync of the map's chain. The
@@ -103,7 +103,7 @@ fn look_up_map(world: &mut World, id: NodeId) {
 fn announce(world: &mut World, mut request: ChangeRequest, entry: RingNode) {
     if world.ring().node(entry.id).is_some_and(|known| known.addresses != entry.addresses) {
         request.poll(world);
-        world.after(ms(200), |world| announce(world, request, entry));
+        world.schedule(ms(200), |world| announce(world, request, entry));
     }
 }
 

@@ -146,7 +146,7 @@ fn loaded_cluster(config: Config) -> Result<(Sim, Acknowledged), Failure> {
     let shared = Arc::clone(&acknowledged);
     let config = Config { tiny_pages: Some(ms(20)), ..config };
     let start = move |node, clock, settings: &Settings| start_load(&node, clock, settings, &shared);
-    let mut t = config.with::<Sender>().with::<Counter>().beside(start).start();
+    let mut t = config.with::<Sender>().with::<Counter>().beside(start).start().strict();
     // The nodes must learn that all of them can read pages.
     t.advance(ms(2_000))?;
     let push = [vec!["RPUSH".to_owned(), "list0".to_owned()], all_elements()].concat();
@@ -215,11 +215,9 @@ fn run(
     let ((mut t, acknowledged), mut rng) = (loaded_cluster(config)?, Rng::new(seed, 9));
     let (nodes, mut read) = (t.ids(), 0);
     for round in 0..BACKUPS {
-        t.every_link(|link| {
-            link.only::<Accept>().drop(0.05);
-        });
-        t.every_link(|link| {
-            link.only::<Forward>().delay(ms(0)..ms(3));
+        t.every_link(|link| match replication {
+            Replication::Quorum => _ = link.only::<Accept>().drop(0.05),
+            Replication::Chain => _ = link.only::<Forward>().delay(ms(0)..ms(3)),
         });
         let (node, fault) = (*rng.pick(&nodes).unwrap(), rng.below(6));
         match fault {
@@ -239,6 +237,8 @@ fn run(
         backup.release();
         read += usize::from(contents.is_ok());
         if let Some(what) = violation(contents, &before, &nodes) {
+            // The round's crash may still be due.
+            t.advance(ms(200))?;
             return Ok(Err(format!("{replication:?}, seed {seed}, backup {round}: {what}")));
         }
         t.heal();

@@ -25,7 +25,8 @@ const NODES: [NodeId; 3] = [NodeId(5554), NodeId(5556), NodeId(5558)];
 
 fn three_nodes(replication: Replication) -> Result<Sim, Failure> {
     let nodes = NODES.map(|node| node.0).into();
-    let mut t = Config { replication, nodes, tiny_pages: Some(ms(100)), ..Config::new(1) }.start();
+    let mut t =
+        Config { replication, nodes, tiny_pages: Some(ms(100)), ..Config::new(1) }.start().strict();
     // The nodes must learn that all of them can read pages.
     t.advance(ms(2_000))?;
     Ok(t)
@@ -48,11 +49,10 @@ fn has_snapshot(t: &mut Sim, node: NodeId, cut: &Cut) -> bool {
 fn write_without_the_third(t: &mut Sim) -> Result<Vec<NodeId>, Failure> {
     let replicas = t.holders("k")?;
     t.every_link(|link| {
-        link.only::<Listed>().drop(1.0);
+        link.only::<Listed>().optional().drop(1.0);
     });
-    for from in &replicas[..2] {
-        t.link(*from, replicas[2]).only::<Accept>().drop(1.0);
-    }
+    t.link(replicas[0], replicas[2]).only::<Accept>().drop(1.0);
+    t.link(replicas[1], replicas[2]).only::<Accept>().optional().drop(1.0);
     t.client(replicas[0]).set("k", "v")?;
     assert!(t.stored(replicas[2], "k").is_none());
     Ok(replicas)
@@ -75,7 +75,7 @@ fn a_key_is_read_from_a_quorum_of_snapshots() -> Result<(), Failure> {
 fn the_snapshot_of_a_learner_does_not_count() -> Result<(), Failure> {
     let mut t = three_nodes(Replication::Quorum)?;
     let replicas = write_without_the_third(&mut t)?;
-    t.link(replicas[0], replicas[1]).only::<Accept>().drop(1.0);
+    t.link(replicas[0], replicas[1]).only::<Accept>().optional().drop(1.0);
     t.restart(replicas[1]).wipe_disk();
     t.advance(ms(500))?;
     assert_eq!(text(&contents(&mut t, None)?, "k").as_deref(), Some("v"));
@@ -154,7 +154,7 @@ fn pages_outlast_garbage_collection_and_come_from_any_snapshot() -> Result<(), F
         for missing in [replicas[1], replicas[2]] {
             t.heal();
             t.every_link(|link| {
-                link.only::<Pages>().drop(1.0);
+                link.only::<Pages>().optional().drop(1.0);
             });
             t.link(replicas[0], missing).only::<Accept>().drop(1.0);
             call(&mut t, replicas[0], &[&["RPUSH", "list"][..], &["an element"; 15]].concat())?;

@@ -128,8 +128,10 @@ fn run(case: &Case, workload: Workload) -> Result<(BTreeMap<&'static str, usize>
         is_stopping,
         completed,
     });
-    let mut t =
-        config.beside(move |node, clock, of| servers.start(node, clock, of, dir.path())).start();
+    let mut t = config
+        .beside(move |node, clock, of| servers.start(node, clock, of, dir.path()))
+        .start()
+        .strict();
     play(case, &mut t, &clients, workload)
         .inspect_err(|_| println!("{}", t.messages().join("\n")))?;
     Ok((clients.completed.take(), t.digest().0))

@@ -19,11 +19,13 @@ fn count(_client: u32, n: u64, rng: &mut Rng) -> (Key, Command) {
 #[test]
 fn a_counter_stays_linearizable_while_nodes_die() -> Result<(), Failure> {
     for seed in 1..=20 {
-        let mut t = Config::new(seed).with::<Counter>().start();
+        let mut t = Config::new(seed).with::<Counter>().start().strict();
         let first = t.holders("counter/a")?[0];
         t.crash_when(move |e| e.received::<Accepted>().at(first).nth(seed));
         t.after(ms(400), move |t| t.restart(first).keep_disk());
-        let history = t.clients(5).run(Mix::default().asking(count)).operations(400)?;
+        t.clients(5).run(Mix::default().asking(count)).start();
+        t.advance(ms(800))?;
+        let history = t.finish()?;
         t.heal_and_settle()?;
         history.assert_linearizable()?;
     }
@@ -68,7 +70,7 @@ fn visit(_client: u32, _n: u64, _: &mut Rng) -> (Key, Command) {
 #[test]
 #[ignore = "must fail: `cargo test -- --ignored` shows the report"]
 fn a_planted_bug() -> Result<(), Failure> {
-    let mut t = Config::new(1).with::<Careless>().start();
+    let mut t = Config::new(1).with::<Careless>().start().strict();
     let first = t.holders("careless/a")?[0];
     t.after(ms(50), move |t| t.crash(first));
     let history = t.clients(3).run(Mix::default().asking(visit)).operations(60)?;

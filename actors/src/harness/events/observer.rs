@@ -1,0 +1,267 @@
+//! Event log: turns the nodes' flow records and deliveries into events, and injects faults at them.
+
+use super::{Accept, ActorEvent, ActorName, Crashed, EntityMessage, Prepare, pattern::Matcher};
+use crate::{
+    flow::{
+        Actor, Delivery, Endpoint, Event, Record, RecordId, RequestIndex,
+        delivery::{Observer, Release, set_observer},
+    },
+    harness::{node::SimNode, planned_faults::Fired, wire::Wire},
+};
+use simpledynamo_data::entity::SpanId;
+use simpledynamo_protocol::{
+    checker::entity_trace::HandlerRun,
+    record::{Key, dedup::OpId},
+    ring::NodeId,
+};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+use tokio::sync::oneshot;
+
+/// This many events take a few hundred megabytes.
+const EVENTS_MAX: usize = 500_000;
+/// Bounds the wait for a crashing node to become idle.
+const FLUSH_POLLS_MAX: usize = 1_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Moment {
+    Before,
+    After,
+    /// The message has matched, and this replica has yet to answer it.
+    AtAnswer {
+        replica: NodeId,
+        cause: RecordId,
+    },
+    /// The message is being handled. The node takes no further messages, and crashes once it has
+    /// written its output to the network.
+    WhenIdle,
+}
+
+pub(super) struct CrashRule {
+    pub(super) node: NodeId,
+    pub(super) moment: Moment,
+    pub(super) matcher: Matcher,
+    pub(super) fired: Fired,
+}
+
+pub(super) struct HoldRule {
+    pub(super) matcher: Matcher,
+    pub(super) fired: Fired,
+    pub(super) held: Vec<oneshot::Sender<()>>,
+}
+
+impl HoldRule {
+    pub(super) fn release(self) {
+        for message in self.held {
+            // An error means that the receiver's node has crashed.
+            let _ = message.send(());
+        }
+    }
+}
+
+pub(in crate::harness) struct EventLog {
+    pub(super) is_on: bool,
+    pub(super) events: Vec<ActorEvent>,
+    pub(super) crashes: Vec<CrashRule>,
+    /// A released hold leaves `None`, so that the indexes stay valid.
+    pub(super) holds: Vec<Option<HoldRule>>,
+    pub(in crate::harness) error: Option<String>,
+    wire: Rc<RefCell<Wire>>,
+    /// The node that is being polled.
+    running: Option<NodeId>,
+    /// The nodes whose crash has an event, and whose tasks are not yet dropped.
+    noted: BTreeSet<NodeId>,
+    requests: RequestIndex,
+    /// The keys of the requests, for messages that carry only a request id.
+    keys: BTreeMap<OpId, Key>,
+    /// The entity that has sent each message.
+    senders: BTreeMap<SpanId, ActorName>,
+}
+
+impl EventLog {
+    pub(in crate::harness) fn new(wire: Rc<RefCell<Wire>>) -> EventLog {
+        EventLog {
+            is_on: false,
+            events: Vec::new(),
+            crashes: Vec::new(),
+            holds: Vec::new(),
+            error: None,
+            wire,
+            running: None,
+            noted: BTreeSet::new(),
+            requests: RequestIndex::default(),
+            keys: BTreeMap::new(),
+            senders: BTreeMap::new(),
+        }
+    }
+
+    /// Runs the node's ready tasks under observation. Returns whether there were any.
+    pub(in crate::harness) fn poll(log: &Rc<RefCell<EventLog>>, node: &mut SimNode) -> bool {
+        if !log.borrow().is_on {
+            return node.poll();
+        }
+        log.borrow_mut().running = Some(node.id());
+        set_observer(Some(log.clone()));
+        let progressed = node.poll();
+        for _ in 0..FLUSH_POLLS_MAX {
+            if !(log.borrow().is_ending(node.id()) && node.poll()) {
+                break;
+            }
+        }
+        set_observer(None);
+        let mut log = log.borrow_mut();
+        log.running = None;
+        log.crash_if(|rule| rule.moment == Moment::WhenIdle);
+        progressed
+    }
+
+    pub(in crate::harness) fn end_faults(&mut self) {
+        self.crashes.clear();
+        self.holds.iter_mut().filter_map(Option::take).for_each(HoldRule::release);
+    }
+
+    pub(in crate::harness) fn note_crash(&mut self, node: NodeId) {
+        // A crash at an event is noted when it fires, before the node's tasks are dropped.
+        if self.is_on && !self.noted.remove(&node) {
+            let delivery = Delivery {
+                record: Record { kind: "Crashed", ..Record::BLANK },
+                sender: "node",
+                receiver: "node",
+                key: None,
+                message: Rc::new(Crashed),
+                can_hold: false,
+            };
+            let event = self.event(node, delivery);
+            self.events.push(event);
+        }
+    }
+
+    /// A handler has no effects before its commit, so a crash here equals one before its run.
+    pub(in crate::harness) fn note_handler(
+        &mut self,
+        type_name: &str,
+        name: &str,
+        run: &HandlerRun,
+    ) {
+        let Some(node) = self.running else { return };
+        let entity = ActorName { node, actor: format!("{type_name}/{name}") };
+        let client = || ActorName { node, actor: "client".to_owned() };
+        let sender = self.senders.get(&run.span).cloned().unwrap_or_else(client);
+        let spans = run.caused.iter().map(|it| it.span).filter(|span| *span != SpanId::NONE);
+        self.senders.extend(spans.map(|span| (span, entity.clone())));
+        let from = Endpoint { node: sender.node, ..Endpoint::NONE };
+        self.deliver(Delivery {
+            record: Record { kind: run.message, from, ..Record::BLANK },
+            sender: &sender.actor,
+            receiver: &entity.actor,
+            key: Some(&run.key),
+            message: Rc::new(EntityMessage { body: run.body.clone(), form: run.form }),
+            can_hold: false,
+        });
+    }
+
+    fn event(&mut self, node: NodeId, delivery: Delivery<'_>) -> ActorEvent {
+        let requests = self.requests.requests_of(&delivery.record).to_vec();
+        let at = Duration::from_micros(self.wire.borrow().now());
+        let mut event = ActorEvent::new(at, node, delivery);
+        match &event.key {
+            Some(key) => self.keys.extend(requests.iter().map(|id| (*id, key.clone()))),
+            None => event.key = requests.first().and_then(|id| self.keys.get(id)).cloned(),
+        }
+        event.requests = requests;
+        event
+    }
+
+    fn deliver(&mut self, delivery: Delivery<'_>) -> Option<Release> {
+        let node = self.running?;
+        let Delivery { can_hold, record: Record { cause, .. }, .. } = delivery;
+        let lost = || Some(oneshot::channel().1);
+        if self.has_crashed(node) || (self.is_ending(node) && can_hold) {
+            return lost();
+        }
+        let event = self.event(node, delivery);
+        if let Some(release) = self.hold(&event, can_hold) {
+            return Some(release);
+        }
+        self.crash_if(|rule| rule.moment == Moment::Before && rule.matcher.accepts(&event));
+        if self.has_crashed(node) {
+            return lost();
+        }
+        for rule in &mut self.crashes {
+            if rule.moment == Moment::After && rule.matcher.accepts(&event) {
+                let is_stored = event.is::<Accept>() || event.is::<Prepare>();
+                rule.moment = if is_stored {
+                    Moment::AtAnswer { replica: node, cause }
+                } else {
+                    Moment::WhenIdle
+                };
+            }
+        }
+        self.events.push(event);
+        if self.events.len() > EVENTS_MAX {
+            self.error = Some(format!("more than {EVENTS_MAX} events: start the recording later"));
+        }
+        None
+    }
+
+    fn hold(&mut self, event: &ActorEvent, can_hold: bool) -> Option<Release> {
+        let rules = self.holds.iter_mut().flatten();
+        // Every rule counts the message, and the oldest one holds it.
+        let matching = rules.filter_map(|rule| rule.matcher.accepts(event).then_some(rule));
+        let rule = matching.reduce(|oldest, _| oldest)?;
+        if !can_hold {
+            self.error = Some(format!("this message is a call, and cannot be held: {event}"));
+            return None;
+        }
+        let (sender, release) = oneshot::channel();
+        rule.fired.set();
+        rule.held.push(sender);
+        Some(release)
+    }
+
+    fn is_ending(&self, node: NodeId) -> bool {
+        self.crashes.iter().any(|rule| rule.node == node && rule.moment == Moment::WhenIdle)
+    }
+
+    fn has_crashed(&self, node: NodeId) -> bool {
+        self.wire.borrow().crashed.contains(&node)
+    }
+
+    /// A rule whose node is already down ends without firing.
+    fn crash_if(&mut self, is_due: impl FnMut(&mut CrashRule) -> bool) {
+        for rule in Vec::from_iter(self.crashes.extract_if(.., is_due)) {
+            let had_crashed = self.has_crashed(rule.node);
+            self.wire.borrow_mut().disconnect(rule.node);
+            if !had_crashed && self.has_crashed(rule.node) {
+                rule.fired.set();
+                self.note_crash(rule.node);
+                self.noted.insert(rule.node);
+            }
+        }
+    }
+}
+
+impl Observer for RefCell<EventLog> {
+    fn recorded(&self, id: RecordId, record: &Record) {
+        let mut log = self.borrow_mut();
+        // One index serves all nodes, so it already has the message's send record.
+        if record.event == Event::Receive {
+            return;
+        }
+        log.requests.add(id, record);
+        if record.from.actor == Actor::Replica {
+            let answered = Moment::AtAnswer { replica: id.node, cause: record.cause };
+            for rule in log.crashes.iter_mut().filter(|rule| rule.moment == answered) {
+                rule.moment = Moment::WhenIdle;
+            }
+        }
+    }
+
+    fn delivering(&self, delivery: Delivery<'_>) -> Option<Release> {
+        self.borrow_mut().deliver(delivery)
+    }
+}
