@@ -42,19 +42,21 @@ dynamo() {
     "$DYNAMO" "$@"
 }
 
-# swarm FIRST COUNT: simulates the seeds, the second half with slots. About 1 % of all seeds have a key whose
-# linearizability is undecided; more than 3 % fail the part.
+# swarm FIRST COUNT: simulates the seeds, the second half with slots, and the last fifth of each half with
+# coordinator reads. About 1 % of all seeds have a key whose linearizability is undecided; more than 3 % fail
+# the part.
 swarm() {
-    local first=$1 half=$(($2 / 2)) undecided=0 placement output
-    for placement in sha1 slots; do
-        output=$(dynamo simulate --from "$first" --seeds "$half" --placement "$placement") || {
+    local first=$1 half=$(($2 / 2)) undecided=0 run placement reads count output
+    for run in {sha1,slots}" "{"router $((half - half / 5))","coordinator $((half / 5))"}; do
+        read -r placement reads count <<<"$run"
+        output=$(dynamo simulate --from "$first" --seeds "$count" --placement "$placement" --reads "$reads") || {
             echo "$output"
             return 1
         }
         echo "$output"
         [[ $output =~ "undecided in "([0-9]+)" seed"|"all checks passed" ]]
         undecided=$((undecided + ${BASH_REMATCH[1]:-0}))
-        first=$((first + half))
+        first=$((first + count))
     done
     echo "$undecided of $2 seeds have an undecided key; 3 % are allowed"
     ((undecided * 100 <= $2 * 3))

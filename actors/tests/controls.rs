@@ -26,7 +26,7 @@ use simpledynamo_actors::harness::{
         operator::{self, scenes},
     },
 };
-use simpledynamo_actors::settings::Replication;
+use simpledynamo_actors::settings::{ReadMode, Replication};
 use std::str::FromStr;
 
 /// The number of relevant seeds to search. The rarest bug shows in 6 of 1,000 seeds, so it should
@@ -180,6 +180,20 @@ controls! {
     ring_chain_moves_that_end_too_early: SettleInSync Chain 200,
     ring_moves_that_copy_unchosen_records: TransferChosen Quorum 86,
     a_conditional_accept_on_any_record: SameBase Quorum 4,
+}
+
+/// Dynamo returns the newest of a quorum's versions without a write-back, which is not linearizable.
+#[test]
+fn a_coordinator_read_without_write_back() {
+    let draw =
+        |seed| Case::draw(seed).replicated(Replication::Quorum).with_reads(ReadMode::Coordinator);
+    let detects = |seed: &u64| {
+        let outcome = draw(*seed).without(Rule::WriteBack).run();
+        matches!(outcome.broke, Some(Broke::Invariant | Broke::History))
+    };
+    let seed = (0..).take(SEEDS).find(detects);
+    println!("WriteBack, coordinator reads: seed {seed:?}");
+    assert_eq!(seed.map(|seed| draw(seed).run().verdict), Some(Ok(())));
 }
 
 /// The controls of the swarm's operator, each with the seed at which its search begins.

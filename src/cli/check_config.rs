@@ -10,7 +10,7 @@ use crate::{
     config::{Cluster, Node, size, time},
     tls,
 };
-use simpledynamo_actors::settings::{Durability, Replication};
+use simpledynamo_actors::settings::{Durability, ReadMode, Replication};
 use simpledynamo_protocol::ring::{
     map::{RingNode, WEIGHT_DEFAULT},
     progress,
@@ -24,6 +24,9 @@ pub(super) fn run(current: &Cluster, paths: &ClusterPaths) -> Result<(), Failure
     let warnings = cluster.tls.as_ref().map(|files| tls::check_files(files, &hosts));
     let warnings = warnings.transpose().map_err(Failure::usage)?;
     let strategy = match cluster.replication {
+        Replication::Quorum if cluster.reads == ReadMode::Coordinator => format!(
+            "reads go through the coordinator and wait for {read_quorum}, writes for {write_quorum}"
+        ),
         Replication::Quorum => format!("reads wait for {read_quorum}, writes for {write_quorum}"),
         Replication::Chain => "chain replication (quorum sizes are ignored)".to_owned(),
     };

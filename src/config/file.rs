@@ -27,6 +27,8 @@ pub(super) struct ClusterFile {
     pub(super) read_quorum: Setting<u32>,
     #[serde(default, deserialize_with = "count")]
     pub(super) write_quorum: Setting<u32>,
+    #[serde(default, deserialize_with = "choice")]
+    pub(super) reads: Setting<String>,
     pub(super) request_timeout: Setting<TimeText>,
     pub(super) hedge_after: Setting<TimeText>,
     pub(super) deadline: Setting<TimeText>,

@@ -26,7 +26,7 @@ pub(crate) use validate::VALUE_BYTES_MAX;
 pub use crate::tls::TlsFiles;
 use crate::{tls::Dialer, users::Users};
 use log::LevelFilter;
-pub use simpledynamo_actors::settings::{Replication, address::Address, secret::Secret};
+pub use simpledynamo_actors::settings::{ReadMode, Replication, address::Address, secret::Secret};
 pub use simpledynamo_data::value::placement::Placement;
 
 use simpledynamo_actors::settings::{
@@ -122,6 +122,7 @@ pub struct Cluster {
     /// The node that this process runs under a map. It is in `nodes` even before it has joined.
     own: Option<NodeId>,
     pub replication: Replication,
+    pub reads: ReadMode,
     pub placement: Placement,
     /// Replicas per key: 1, 3 or 5, and at most the number of nodes.
     pub replicas: u32,
@@ -369,6 +370,7 @@ impl Cluster {
             nodes: self.tables.clone(),
             seed_ring: None,
             replication: self.replication,
+            reads: self.reads,
             read_quorum: count(self.read_quorum),
             write_quorum: count(self.write_quorum),
             request_timeout: self.request_timeout,

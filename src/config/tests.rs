@@ -65,6 +65,7 @@ fn shipped_file_is_the_defaults() {
         map: None,
         own: None,
         replication: Replication::Quorum,
+        reads: ReadMode::Router,
         placement: Placement::Sha1,
         replicas: 3,
         read_quorum: 2,
@@ -578,4 +579,19 @@ fn file_that_cannot_be_read_is_named() {
     assert_eq!(load(), format!("{}: the file is not text: save it as UTF-8", path.display()));
     std::fs::write(&path, "#".repeat(1024 * 1024 + 1)).unwrap();
     assert!(load().contains("is longer than 1048576 bytes"), "{}", load());
+}
+
+#[test]
+fn coordinator_reads_need_quorums_and_keep_the_cluster_identity() {
+    let cluster = parse(&three_nodes("reads = \"coordinator\"")).unwrap();
+    let settings = cluster.settings(cluster.nodes[0].id, "".as_ref()).unwrap();
+    assert_eq!(settings.reads, ReadMode::Coordinator);
+    assert_eq!(cluster.cluster_id(), parse(&three_nodes("")).unwrap().cluster_id());
+    for (text, expected) in [
+        ("reads = \"any\"", "1:9: reads \"any\" is unknown"),
+        ("reads = \"coordinator\"\nreplication = \"chain\"", "needs quorums"),
+    ] {
+        let error = parse(&three_nodes(text)).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
 }

@@ -1,7 +1,7 @@
 //! Validation: turns the parsed file into a [`Cluster`], with one function per group of settings.
 
 use super::{
-    Cluster, Environment, Node, NodeFields, Placement, Replication, Secret, TlsFiles,
+    Cluster, Environment, Node, NodeFields, Placement, ReadMode, Replication, Secret, TlsFiles,
     error::Finding,
     file::{ClusterFile, LimitsFile, LoggingFile, NodeFile, Setting, TlsFile},
     units::{SizeText, TimeText, size, time},
@@ -114,6 +114,7 @@ pub(super) fn cluster(
         map: None,
         own: None,
         replication,
+        reads: reads(&raw.reads, replication)?,
         placement,
         replicas,
         read_quorum,
@@ -190,6 +191,22 @@ fn replication(raw: &Setting<String>) -> Checked<Replication> {
         other => fail(
             span_of(raw),
             format!("replication \"{other}\" is unknown: write \"quorum\" or \"chain\""),
+        ),
+    }
+}
+
+fn reads(raw: &Setting<String>, replication: Replication) -> Checked<ReadMode> {
+    match (or(raw, "router".to_owned()).as_str(), replication) {
+        ("router", _) => Ok(ReadMode::Router),
+        ("coordinator", Replication::Quorum) => Ok(ReadMode::Coordinator),
+        ("coordinator", Replication::Chain) => fail(
+            span_of(raw),
+            "reads = \"coordinator\" needs quorums, because a chain reads at its tail: remove it"
+                .to_owned(),
+        ),
+        (other, _) => fail(
+            span_of(raw),
+            format!("reads \"{other}\" is unknown: write \"router\" or \"coordinator\""),
         ),
     }
 }

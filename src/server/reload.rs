@@ -129,6 +129,7 @@ impl Reload {
             ("this node's own addresses", own(now) != own(next)),
             ("zones and weights", now.map.is_none() && placement(now) != placement(next)),
             ("name", now.name != next.name),
+            ("reads", now.reads != next.reads),
             ("request_timeout", now.request_timeout != next.request_timeout),
             ("hedge_after", now.hedge_after != next.hedge_after),
             ("deadline", now.deadline != next.deadline),

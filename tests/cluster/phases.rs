@@ -1,5 +1,6 @@
 //! Acceptance scenarios: six phases of increasing difficulty, plus full crashes and pauses. Each
-//! runs in the simulator and on five real processes, with both strategies and both placements.
+//! runs in the simulator and on five real processes, with both strategies, placements and read
+//! modes.
 //!
 //! The clients' history is checked for linearizability. No operation may fail, except that one in
 //! flight at a killed node has an unknown outcome. On processes, a timeout during a measured stall
@@ -12,7 +13,7 @@ use simpledynamo::{
 };
 use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Mix, Pairs, Sim, ms, play, seed_or},
-    settings::Replication,
+    settings::{ReadMode, Replication},
 };
 use simpledynamo_protocol::{
     checker::history::Outcome,
@@ -72,6 +73,7 @@ fn simulated(phase: Phase<Sim>) -> Result<(), Failure> {
         for replication in [Replication::Quorum, Replication::Chain] {
             play(Config { replication, ..Config::new(seed_or(seed)) }.start().strict(), phase)?;
         }
+        play(Config::new(seed_or(seed)).with_reads(ReadMode::Coordinator).start(), phase)?;
     }
     Ok(())
 }
@@ -95,6 +97,21 @@ fn on_processes(
         play_unless_stalled(1, &settings, phase)?;
     }
     Ok(())
+}
+
+/// Runs the last of the six phases, and at full scale all of them.
+#[test]
+fn coordinator_reads_on_processes() -> Result<(), Failure> {
+    let phases: [Phase<Processes>; 6] = [
+        phase_1_basic_operations_and_key_placement,
+        phase_2_concurrent_operations_on_different_keys,
+        phase_3_concurrent_operations_on_the_same_keys,
+        phase_4_every_operation_with_each_node_dead,
+        phase_5_crash_and_recovery_in_the_middle,
+        phase_6_one_node_after_another_crashes_and_recovers,
+    ];
+    let mut phases = phases.into_iter().skip(seeds::by_scale(5, 0));
+    phases.try_for_each(|phase| play_unless_stalled(1, "reads = \"coordinator\"", phase))
 }
 
 /// A cluster whose configuration tells where each key belongs.

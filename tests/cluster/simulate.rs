@@ -58,3 +58,14 @@ fn slot_placement_reaches_the_replay_command_and_the_second_process() {
         text(&simulate("--seed 3 --operations 20 --faults none --placement slots --log").stdout);
     assert!(log.contains(" with slots, ") && log.contains("{tag}"), "{log}");
 }
+
+#[test]
+fn coordinator_reads_reach_the_replay_command_and_the_second_process() {
+    let out = simulate("--from 0 --seeds 1 --reads coordinator --check-determinism");
+    let stdout = text(&out.stdout);
+    assert!(out.status.success(), "{stdout}{}", text(&out.stderr));
+    assert!(stdout.contains("--replication quorum --reads coordinator\n"), "{stdout}");
+    let out = simulate("--seed 3 --operations 20 --reads coordinator --check-determinism");
+    assert!(out.status.success() && text(&out.stdout).contains(", coordinator reads, "));
+    assert_eq!(simulate("--reads coordinator --replication chain").status.code(), Some(2));
+}

@@ -254,7 +254,7 @@ impl Handler<FromNode> for Coordinator {
         let Some(proposer) = self.proposer.as_mut().filter(|_| !is_outdated) else {
             return self.deps.recorder.finish_receipt(receipt);
         };
-        proposer.set_thrifty(self.shared.trusts_all(proposer.voters()));
+        proposer.set_thrifty(self.shared.is_thrifty(proposer.voters()));
         if matches!(delivery.message, message::Message::Request(_)) {
             proposer.set_watermarks(self.shared.watermarks.borrow().clone());
         }

@@ -1,6 +1,10 @@
 //! State that a router shares with its coordinators.
 
-use crate::{common::shards::ShardIndex, coordinator::cache::ProposerCache, settings::Settings};
+use crate::{
+    common::shards::ShardIndex,
+    coordinator::cache::ProposerCache,
+    settings::{ReadMode, Settings},
+};
 use simpledynamo_protocol::{
     message::{RpcId, callers},
     record::{Key, dedup::Watermarks},
@@ -32,6 +36,7 @@ pub(crate) struct CoordinatorShared {
     config: Config,
     /// The next unused query id.
     next_rpc: Cell<RpcId>,
+    reads: ReadMode,
     routers: u64,
     pub(crate) cache: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
@@ -65,6 +70,7 @@ impl CoordinatorShared {
             configured_for: settings.ring.replicas(),
             config,
             next_rpc: Cell::new(RpcId { incarnation, caller, n: 0 }),
+            reads: settings.reads,
             routers: shard_index.of as u64,
             cache: RefCell::new(ProposerCache::one_of(shard_index.of)),
             watermarks: RefCell::default(),
@@ -74,9 +80,11 @@ impl CoordinatorShared {
         }
     }
 
-    pub(super) fn trusts_all(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
+    /// Whether a query goes to only a quorum of these voters at first.
+    pub(super) fn is_thrifty(&self, mut voters: impl Iterator<Item = NodeId>) -> bool {
         let silent = self.silent.borrow();
-        silent.is_empty() || !nodes.any(|node| silent.contains(&node))
+        self.reads == ReadMode::Router
+            && (silent.is_empty() || !voters.any(|node| silent.contains(&node)))
     }
 
     /// Returns a key's quorums under the router's map.

@@ -22,7 +22,7 @@ use crate::{
     common::clock::Clock,
     entity::{Entity, EntityTypes, observe_executions},
     messages::{NodeHandle, Phase, Status},
-    settings::{Durability, Flow, Limits, Peer, Replication, Settings, SyncMethod},
+    settings::{Durability, Flow, Limits, Peer, ReadMode, Replication, Settings, SyncMethod},
 };
 use simpledynamo_data::value::placement::Placement;
 use simpledynamo_protocol::{
@@ -72,6 +72,9 @@ pub struct Config {
     pub coordinators: usize,
     /// The replication strategy.
     pub replication: Replication,
+    /// See [`Config::with_reads`].
+    #[doc(hidden)]
+    pub reads: ReadMode,
     /// The duration of a sync.
     pub sync: Range<Duration>,
     /// The age at which a tombstone that all replicas hold may be collected.
@@ -115,6 +118,7 @@ impl Config {
             deadline: ms(2_000),
             coordinators: Limits::default().coordinators,
             replication: Replication::Quorum,
+            reads: ReadMode::Router,
             sync: Duration::from_micros(sync.start)..Duration::from_micros(sync.end),
             tombstone_grace: Duration::from_secs(3_600),
             uneven_limits: false,
@@ -128,6 +132,12 @@ impl Config {
             #[cfg(feature = "broken-rules")]
             durability: Durability::Sync,
         }
+    }
+
+    /// Sets the read mode, like `reads` in `cluster.toml`. It has no effect on chains.
+    #[must_use]
+    pub fn with_reads(self, reads: ReadMode) -> Config {
+        Config { reads, ..self }
     }
 
     /// Registers an entity type on all nodes.
@@ -206,6 +216,7 @@ impl Config {
             tombstone_grace: self.tombstone_grace,
             workers: self.workers,
             replication: self.replication,
+            reads: self.reads,
             strategy,
             #[cfg(feature = "broken-rules")]
             durability: self.durability,

@@ -25,7 +25,7 @@ use crate::{
         MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, RingChanged, TimedOut,
         Verdict,
     },
-    settings::{Replication, Settings},
+    settings::{ReadMode, Replication, Settings},
     storage::space::FullDisks,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
@@ -133,9 +133,9 @@ impl Router {
             deadline: settings.deadline,
             hedge: settings.hedge_after,
             lifetime: settings.request_lifetime(),
-            reads: match settings.replication {
-                Replication::Quorum => Some(settings.write_quorum),
-                Replication::Chain => None,
+            reads: match (settings.replication, settings.reads) {
+                (Replication::Quorum, ReadMode::Router) => Some(settings.write_quorum),
+                (Replication::Chain, _) | (_, ReadMode::Coordinator) => None,
             },
             chains: settings.replication == Replication::Chain,
         };

@@ -35,6 +35,17 @@ pub enum SyncMethod {
     Fdatasync,
 }
 
+/// The actor that queries the replicas for a read, with quorum replication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReadMode {
+    /// The router of the client's node queries a quorum, and further replicas only if needed.
+    #[default]
+    Router,
+    /// The key's coordinator queries all replicas, as in Dynamo.
+    Coordinator,
+}
+
 /// Limits on memory and work. The defaults suit a laptop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -191,6 +202,8 @@ pub struct Settings {
     pub seed_ring: Option<Ring>,
     /// The replication strategy.
     pub replication: Replication,
+    #[doc(hidden)]
+    pub reads: ReadMode,
     /// Answers that a read needs.
     pub read_quorum: usize,
     /// Acknowledgments that a write needs.

@@ -11,6 +11,7 @@ mod seeds;
 mod backup;
 mod chain;
 mod conditional_accepts;
+mod coordinator_reads;
 mod entities;
 mod entity_commands;
 mod events;

@@ -146,6 +146,7 @@ fn a_damaged_table_fails_one_start_and_is_then_set_aside() {
         read_quorum: 1,
         write_quorum: 1,
         request_timeout: second,
+        reads: Default::default(),
         hedge_after: second,
         deadline: second,
         tombstone_grace: second,

@@ -7,11 +7,14 @@
 mod report;
 
 use super::{Failure, PlacementOption, Strategy, out};
-use crate::{common::plural::plural, config::Placement};
-use clap::Args;
+use crate::{
+    common::plural::plural,
+    config::{Placement, ReadMode, Replication},
+};
+use clap::{Args, ValueEnum};
 use report::{FailureKind, SeedRun, UndecidedKeys, failure_report};
 use simpledynamo_actors::harness::swarm::{
-    Case, Figures, Outcome, Selection, arguments, replicated, shrink,
+    Case, Figures, Outcome, Selection, arguments, reads_argument, replicated, shrink,
 };
 use std::{
     cell::RefCell,
@@ -40,6 +43,7 @@ Examples:
   dynamo simulate --seed 1017 --shrink     the fewest faults with which it still fails
   dynamo simulate --replication chain      chains only; by default each seed picks a strategy
   dynamo simulate --placement slots        with the placement that `init` writes
+  dynamo simulate --reads coordinator      quorums only, with reads through the coordinator
   dynamo simulate --seeds 50 --check-determinism
 
 Exit codes: 0 no check failed, 1 a check failed, 2 usage error. The verdict names the keys whose
@@ -76,6 +80,9 @@ pub(super) struct SimulateArguments {
     /// The placement of keys on the ring.
     #[arg(long, value_enum, default_value = "sha1")]
     placement: PlacementOption,
+    /// The actor that queries the replicas for a read.
+    #[arg(long, value_enum, default_value = "router")]
+    reads: ReadsOption,
     /// With --seed: print the schedule and every message, when sent and (indented) when received.
     #[arg(long, requires = "seed")]
     log: bool,
@@ -96,7 +103,39 @@ pub(super) struct SimulateArguments {
 impl SimulateArguments {
     /// Returns the command-line overrides that apply to every seed of a range.
     fn selection_per_seed(&self) -> Selection {
-        Selection { replication: self.replication.map(Into::into), ..Selection::default() }
+        Selection { replication: self.replication(), ..Selection::default() }
+    }
+
+    fn replication(&self) -> Option<Replication> {
+        let implied = (self.reads == ReadsOption::Coordinator).then_some(Replication::Quorum);
+        self.replication.map(Into::into).or(implied)
+    }
+
+    fn case(&self, seed: u64, selection: &Selection) -> Case {
+        Case::draw(seed).select(selection.clone()).with_reads(self.reads.into())
+    }
+
+    /// Returns the arguments that run [`Self::case`].
+    fn replay(&self, seed: u64, selection: &Selection) -> String {
+        arguments(seed, selection) + reads_argument(self.reads.into())
+    }
+}
+
+/// The values of `--reads`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum ReadsOption {
+    /// The client's node asks a quorum.
+    Router,
+    /// The key's coordinator asks all replicas. Implies --replication quorum.
+    Coordinator,
+}
+
+impl From<ReadsOption> for ReadMode {
+    fn from(option: ReadsOption) -> ReadMode {
+        match option {
+            ReadsOption::Router => ReadMode::Router,
+            ReadsOption::Coordinator => ReadMode::Coordinator,
+        }
     }
 }
 
@@ -114,8 +153,12 @@ fn numbers(text: &str) -> Result<FaultIndexes, String> {
 }
 
 pub(super) fn run(arguments: &SimulateArguments) -> Result<(), Failure> {
+    if arguments.reads == ReadsOption::Coordinator && arguments.replication == Some(Strategy::Chain)
+    {
+        return Err(Failure::usage("--reads coordinator needs --replication quorum"));
+    }
     Placement::from(arguments.placement).activate().map_err(Failure::new)?;
-    install_panic_hook();
+    install_panic_hook(arguments.clone());
     match arguments.seed {
         Some(seed) => run_one(seed, arguments),
         None => run_many(arguments),
@@ -123,14 +166,14 @@ pub(super) fn run(arguments: &SimulateArguments) -> Result<(), Failure> {
 }
 
 /// Installs a panic hook that prints the seed and the command to replay it.
-fn install_panic_hook() {
+fn install_panic_hook(arguments: SimulateArguments) {
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         before(info);
         let running = RUNNING.with_borrow(Option::clone);
         if let Some((seed, selection)) = running {
             out::error(format!("seed {seed}: an actor panicked, see above"));
-            out::note(format!("replay: {}", command(&arguments(seed, &selection))));
+            out::note(format!("replay: {}", command(&arguments.replay(seed, &selection))));
             if cfg!(panic = "abort") {
                 std::process::exit(1);
             }
@@ -158,9 +201,9 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
         faults: arguments.faults.clone().map(|numbers| numbers.0),
         operations: arguments.operations,
         clients: arguments.clients,
-        replication: arguments.replication.map(Into::into),
+        replication: arguments.replication(),
     };
-    let case = Case::draw(seed).select(selection.clone());
+    let case = arguments.case(seed, &selection);
     if let Some(wrong) = selection.faults.iter().flatten().find(|number| **number >= case.faults())
     {
         return Err(Failure::usage(format!(
@@ -169,7 +212,7 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
         )));
     }
     if arguments.shrink {
-        return shrink_seed(&case, seed);
+        return shrink_seed(&case, seed, arguments);
     }
     let case = if arguments.log { case.keep_log() } else { case };
     if !arguments.terse {
@@ -186,7 +229,7 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     stats.add(&outcome);
     if arguments.check_determinism {
         let run = SeedRun::of(&outcome);
-        compare(&[run], &terse_arguments(seed, &selection))?;
+        compare(&[run], &terse_arguments(&arguments.replay(seed, &selection)))?;
     }
     match &outcome.verdict {
         Ok(()) => {
@@ -196,7 +239,7 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
             Ok(out::line(format!("seed {seed}: {}", undecided.verdict()))?)
         }
         Err(_) => {
-            out::line(failure_report(&outcome, &command(&self::arguments(seed, &selection))))?;
+            out::line(failure_report(&outcome, &command(&arguments.replay(seed, &selection))))?;
             Err(Failure::new(format!("seed {seed} failed")))
         }
     }
@@ -210,8 +253,8 @@ fn describe(case: &Case) -> Result<(), Failure> {
     Ok(())
 }
 
-fn terse_arguments(seed: u64, selection: &Selection) -> Vec<String> {
-    let text = format!("{} --terse", arguments(seed, selection));
+fn terse_arguments(replay: &str) -> Vec<String> {
+    let text = format!("{replay} --terse");
     text.split(' ').map(str::to_owned).collect()
 }
 
@@ -229,9 +272,9 @@ fn run_in_child(arguments: &[String]) -> Result<Vec<SeedRun>, Failure> {
 }
 
 /// Shrinks a case to the fewest faults that cause the same kind of failure.
-fn shrink_seed(case: &Case, seed: u64) -> Result<(), Failure> {
+fn shrink_seed(case: &Case, seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     let verdict = |selection: &Selection| {
-        let runs = run_in_child(&terse_arguments(seed, selection))?;
+        let runs = run_in_child(&terse_arguments(&arguments.replay(seed, selection)))?;
         // No output means that the child has panicked.
         Ok::<_, Failure>(runs.into_iter().next().map_or(FailureKind::Panic, |run| run.kind))
     };
@@ -260,9 +303,9 @@ fn shrink_seed(case: &Case, seed: u64) -> Result<(), Failure> {
     if let Some(failure) = broken {
         return Err(failure);
     }
-    let case = Case::draw(seed).select(small.clone());
+    let case = arguments.case(seed, &small);
     describe(&case)?;
-    let replay = command(&arguments(seed, &small));
+    let replay = command(&arguments.replay(seed, &small));
     if kind == FailureKind::Panic {
         out::line(format!("an actor panicked\nreplay: {replay}"))?;
     } else {
@@ -280,7 +323,7 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, NonZero::get) as u64);
     let selection = arguments.selection_per_seed();
     let again = format!("simulate --from {from} --seeds {}", arguments.seeds);
-    let again = again + &replicated(&selection);
+    let again = again + &replicated(&selection) + reads_argument(arguments.reads.into());
     if !arguments.terse {
         out::line(format!(
             "seeds {from} to {}; repeat with: {}",
@@ -306,7 +349,7 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
     }
     if arguments.shrink {
         for seed in &totals.failed {
-            let _ = shrink_seed(&Case::draw(*seed).select(selection.clone()), *seed);
+            let _ = shrink_seed(&arguments.case(*seed, &selection), *seed, arguments);
         }
     }
     match totals.failed.as_slice() {
@@ -344,7 +387,7 @@ fn run_all(from: u64, jobs: u64, arguments: &SimulateArguments) -> Result<Totals
                         return;
                     }
                     let selection = arguments.selection_per_seed();
-                    let case = Case::draw(seed).select(selection.clone());
+                    let case = arguments.case(seed, &selection);
                     let outcome = run_case(&case, seed, &selection);
                     if sender.send(outcome).is_err() {
                         return;
@@ -379,7 +422,7 @@ fn collect(
         }
         if outcome.verdict.is_err() {
             out::progress("");
-            let replay = command(&self::arguments(outcome.seed, &outcome.selection));
+            let replay = command(&arguments.replay(outcome.seed, &outcome.selection));
             out::line(failure_report(&outcome, &replay))?;
             totals.failed.push(outcome.seed);
             if totals.failed.len() >= FAILURES_MAX {

@@ -27,7 +27,7 @@ use crate::{
         ms,
         placement::has_slots,
     },
-    settings::Replication,
+    settings::{ReadMode, Replication},
 };
 use simpledynamo_protocol::{
     message::{
@@ -210,6 +210,13 @@ impl Case {
     pub fn replicated(self, replication: Replication) -> Case {
         let selection = Selection { replication: Some(replication), ..self.selection.clone() };
         self.select(selection)
+    }
+
+    /// Sets the read mode, which no seed draws. It has no effect on chains.
+    #[must_use]
+    pub fn with_reads(mut self, reads: ReadMode) -> Case {
+        self.config.reads = reads;
+        self
     }
 
     /// Keeps the text of the message log.
@@ -665,10 +672,12 @@ impl std::fmt::Display for Case {
         });
         let ring = if self.changes_ring() { ", ring changes" } else { "" };
         let slots = if has_slots() { " with slots" } else { "" };
+        let reads =
+            if self.config.reads == ReadMode::Coordinator { ", coordinator reads" } else { "" };
         let entities = if self.has_entities() { ", entities" } else { "" };
         write!(
             f,
-            "seed {seed}: {}{slots}, {} nodes{shards}{pages}{entities}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
+            "seed {seed}: {}{slots}{reads}, {} nodes{shards}{pages}{entities}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
              deadline {} ms; {intensity}; {} of {} faults",
             replication.name(),
             nodes.len(),

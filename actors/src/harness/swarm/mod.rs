@@ -35,7 +35,7 @@ pub use case::{Case, OPERATIONS_MIN, Selection};
 pub use shrink::shrink;
 pub use stats::Figures;
 
-use crate::settings::Replication;
+use crate::settings::{ReadMode, Replication};
 
 use super::{
     Cluster, Config, Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START,
@@ -91,6 +91,8 @@ pub struct Outcome {
     pub selection: Selection,
     /// The replication strategy.
     pub replication: Replication,
+    #[doc(hidden)]
+    pub reads: ReadMode,
     /// The numbers of client operations: total, replied, not applied, unknown.
     pub operations: (usize, usize, usize, usize),
     /// The number of operations that the availability check required to succeed.
@@ -148,7 +150,7 @@ impl fmt::Display for Outcome {
         match &self.verdict {
             Ok(()) => Ok(()),
             Err(failure) => {
-                let arguments = arguments(self.seed, &self.selection);
+                let arguments = arguments(self.seed, &self.selection) + reads_argument(self.reads);
                 write!(f, "\n{failure}\nreplay: cargo run --release -- {arguments}")
             }
         }
@@ -182,6 +184,16 @@ pub fn replicated(selection: &Selection) -> String {
     selection.replication.map(option).unwrap_or_default() + placement
 }
 
+/// Returns the argument `--reads` with a leading space, unless it has its default.
+#[doc(hidden)]
+#[must_use]
+pub fn reads_argument(reads: ReadMode) -> &'static str {
+    match reads {
+        ReadMode::Router => "",
+        ReadMode::Coordinator => " --reads coordinator",
+    }
+}
+
 /// Runs the case of a seed.
 #[must_use]
 pub fn swarm(seed: u64) -> Outcome {
@@ -196,6 +208,7 @@ impl Case {
             seed: self.config.seed,
             selection: self.selection.clone(),
             replication: self.config.replication,
+            reads: self.config.reads,
             operations: (0, 0, 0, 0),
             owed: 0,
             faults: BTreeMap::new(),
