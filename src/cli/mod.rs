@@ -20,6 +20,7 @@ mod import;
 mod init;
 mod join;
 mod keys;
+mod logs;
 mod manual;
 mod missing_types;
 mod node;
@@ -93,6 +94,7 @@ Examples:
   dynamo get greeting
   dynamo status                      healthy, degraded or unavailable, and the next step
   dynamo flow                        the newest requests; --key, --slow, --failed draw diagrams
+  dynamo logs --follow               the logs of all nodes, merged by time
   dynamo kill 5558                   simulate a crash; every key stays readable and writable
   dynamo start 5558                  restart it; it copies what it missed
   dynamo ring status                 the nodes' shares; `ring add` and `ring remove` change them
@@ -210,6 +212,9 @@ enum Command {
     /// Show what happened to a request: every message and decision, as a sequence diagram.
     #[command(after_help = flow::EXAMPLES)]
     Flow(flow::FlowArguments),
+    /// Print the logs of the nodes on this host, merged by time.
+    #[command(after_help = logs::EXAMPLES)]
+    Logs(logs::LogsArguments),
     /// Check whether a recorded history is linearizable.
     #[command(after_help = check::FORMAT)]
     Check(check::CheckArguments),
@@ -382,6 +387,7 @@ fn with_cluster(
         Command::Backup(arguments) => in_runtime(backup::back_up(cluster, &arguments)),
         Command::Restore(arguments) => in_runtime(backup::restore(cluster, paths, &arguments)),
         Command::Flow(arguments) => in_runtime(flow::run(cluster, paths, &arguments)),
+        Command::Logs(arguments) => logs::run(cluster, paths, &arguments),
         Command::Call(arguments) => in_runtime(keys::call(cluster, &arguments)),
         Command::Entities(arguments) => in_runtime(entities::run(cluster, paths, &arguments)),
         Command::DeadLetters(arguments) => in_runtime(dead_letters::run(cluster, &arguments)),

@@ -53,8 +53,14 @@ pub(super) async fn run(
             false => safe_to_stop::objection(cluster, polled, &[*id]),
         };
         wait(cluster, paths, arguments.wait, objection).await?;
+        let log_filter = paths.inherited_log_filter(*id);
         stop::run(cluster, paths, &StopArguments { ids: vec![*id] }).await?;
-        let start = StartArguments { id: *id, guard: arguments.guard, ..StartArguments::default() };
+        let start = StartArguments {
+            id: *id,
+            guard: arguments.guard,
+            log_filter,
+            ..StartArguments::default()
+        };
         start::run(cluster, paths, entities, &start).await?;
     }
     wait(cluster, paths, arguments.wait, |_, it| safe_to_stop::first_out_of_sync(it, &[])).await?;

@@ -3,7 +3,7 @@
 use super::{
     ClusterPaths, Failure, file_edits,
     join::JoinArguments,
-    launch::{ProcessLifetime, check_startable, describe, launch, wait_until_serving},
+    launch::{ProcessLifetime, check_startable, describe, launch_program, wait_until_serving},
     missing_types::TypeGuard,
     out,
 };
@@ -42,6 +42,9 @@ pub(super) struct StartArguments {
     pub(super) guard: TypeGuard,
     #[command(flatten)]
     pub(super) join: JoinArguments,
+    /// The `RUST_LOG` of the process that `restart` has stopped.
+    #[arg(skip)]
+    pub(super) log_filter: Option<String>,
 }
 
 /// Starts the node and returns once it answers.
@@ -77,7 +80,20 @@ pub(super) async fn start(
     check_startable(paths, &node)?;
     arguments.guard.check(paths, id, entities, &format!("start {id}"))?;
     let mut ended = signal(SignalKind::child())?;
-    let mut launched = launch(paths, &node, ProcessLifetime::Detached, &arguments.join.words())?;
+    let filter = arguments.log_filter.clone().or_else(|| paths.inherited_log_filter(id));
+    if let Some(filter) = &filter {
+        out::note(format!("node {id} inherits RUST_LOG={}", printable(filter)));
+    }
+    let program = std::env::current_exe()?;
+    let options = arguments.join.words();
+    let mut launched = launch_program(
+        &program,
+        paths,
+        &node,
+        ProcessLifetime::Detached,
+        &options,
+        filter.as_deref(),
+    )?;
     let wait = timeout(START_TIMEOUT, async {
         match arguments.no_wait {
             true => wait_until_running(&node).await,

@@ -79,8 +79,7 @@ pub(super) async fn run(
              its settings, run `dynamo init` and edit the file",
         );
     }
-    let logs = cluster.nodes.iter().map(|node| paths.log(node.id));
-    let _merged = logger::is_set_by_environment().then(|| MergedLog::follow(logs)).transpose()?;
+    let _merged = logger::is_set_by_environment().then(|| MergedLog::follow(paths)).transpose()?;
     let mut signals = SupervisorSignals::new()?;
     let mut supervisor = Supervisor {
         cluster,

@@ -131,11 +131,6 @@ fn split_time(text: &str) -> Option<(String, &str)> {
     Some((utc(micros.parse().ok()?).replace(" UTC", "Z").replace(' ', "T"), rest))
 }
 
-/// Whether a log line describes a message between actors, as `RUST_LOG=flow=debug` enables.
-pub(crate) fn is_message_line(line: &str) -> bool {
-    line.split_whitespace().nth(3).and_then(|target| target.strip_suffix(':')) == Some(LOG_TARGET)
-}
-
 pub(crate) fn is_set_by_environment() -> bool {
     std::env::var_os("RUST_LOG").is_some()
 }

@@ -2,6 +2,7 @@
 
 pub mod date;
 pub mod log_file;
+pub(crate) mod log_line;
 pub mod logger;
 pub(crate) mod out;
 pub mod permissions;

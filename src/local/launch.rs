@@ -63,15 +63,17 @@ pub(crate) fn launch(
     lifetime: ProcessLifetime,
     options: &[String],
 ) -> Result<NodeProcess, Failure> {
-    launch_program(&std::env::current_exe()?, paths, node, lifetime, options)
+    launch_program(&std::env::current_exe()?, paths, node, lifetime, options, None)
 }
 
+/// `log_filter` replaces this process's `RUST_LOG`.
 pub(crate) fn launch_program(
     program: &Path,
     paths: &ClusterPaths,
     node: &Node,
     lifetime: ProcessLifetime,
     options: &[String],
+    log_filter: Option<&str>,
 ) -> Result<NodeProcess, Failure> {
     let dir = paths.node_dir(node.id);
     let named = |path: PathBuf| {
@@ -87,6 +89,7 @@ pub(crate) fn launch_program(
     let mut command = Command::new(program);
     command.arg("node").arg(node.id.to_string()).args(options);
     command.arg("--config").arg(&paths.config).arg("--data-dir").arg(&paths.data_dir);
+    command.envs(log_filter.map(|filter| ("RUST_LOG", filter)));
     match lifetime {
         ProcessLifetime::Owned => {
             command.arg("--owner").arg(std::process::id().to_string()).process_group(0)

@@ -5,6 +5,8 @@
 mod data_dir;
 pub(crate) mod failure;
 pub(crate) mod launch;
+mod log_filter;
+mod log_tail;
 pub(crate) mod merged_log;
 
 pub(crate) use crate::client;

@@ -132,7 +132,7 @@ impl Fleet {
         let config = self.dir.join(format!("{}.toml", node_config.id));
         let paths = ClusterPaths { config, data_dir };
         let launched =
-            launch_program(&self.program, &paths, node_config, ProcessLifetime::Owned, &[])?;
+            launch_program(&self.program, &paths, node_config, ProcessLifetime::Owned, &[], None)?;
         foreign_load::add_node(launched.child.id());
         *slot = Some(launched);
         Ok(())

@@ -28,6 +28,7 @@ mod large_backups;
 mod large_collections;
 mod large_ring;
 mod large_values;
+mod logs;
 mod mistakes;
 mod open_files;
 mod phases;
