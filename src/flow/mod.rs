@@ -6,6 +6,7 @@
 //! | [`mod@line`] | parses a record |
 //! | [`trace_index`] | indexes records, and builds summaries and traces |
 //! | `infer` | restores records that other records imply |
+//! | [`critical_path`] | finds the longest wait of a request |
 //! | [`mod@diagram`] | lays a trace out as columns and rows |
 //! | [`stories`] | indexes spans, and groups them by cause |
 //! | [`entities`], [`lanes`] | lay the spans of messages to entities out in the same way |
@@ -13,6 +14,7 @@
 //!
 //! `simpledynamo_actors::flow` describes how records are produced and which are kept.
 
+pub mod critical_path;
 pub mod diagram;
 pub mod entities;
 pub mod export;

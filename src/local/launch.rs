@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// sent before the other nodes are up would wait for the whole deadline.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The key that the readiness probe reads. It need not exist.
-const PROBE_KEY: &[u8] = b"dynamo:ready";
+pub(crate) const PROBE_KEY: &[u8] = b"dynamo:ready";
 
 /// A node process started by this process.
 pub(crate) struct NodeProcess {

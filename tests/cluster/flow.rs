@@ -311,6 +311,24 @@ fn log_shows_a_failure_and_the_recovery() {
     }
 }
 
+#[test]
+fn internal_keys_are_hidden_and_a_slow_request_names_the_silent_node() {
+    let nodes = up("request_timeout = \"1s\"\nhedge_after = \"1s\"\n", None);
+    nodes.wait_in_sync();
+    assert_eq!(nodes.connect("5554").ask("ACL SETUSER alice"), "+OK");
+    nodes.run("kill 5558").unwrap();
+    assert_eq!(nodes.connect("5554").ask("SET greeting hello"), "+OK");
+    let wait = " for an answer from 5558";
+    let drawn = nodes.until("flow --key greeting", |text| text.contains("\nslow: waited "));
+    assert!(drawn.contains(wait), "{drawn}");
+    let list = nodes.until("flow --list", |text| text.contains(wait));
+    for key in ["dynamo:ready", r"\xff\x00db:\x00"] {
+        assert!(!list.contains(key), "{list}");
+        nodes.until("flow --list --internal", |text| text.contains(key));
+    }
+    nodes.until("flow --key dynamo:ready", |text| text.contains("GET dynamo:ready"));
+}
+
 /// Lists a trace's missing records, and its messages that have neither a receive nor a drop record.
 fn gaps(trace: &RequestTrace) -> Vec<String> {
     let mut gaps = trace.missing.clone();

@@ -35,6 +35,7 @@ pub(super) async fn run(cluster: &Cluster, arguments: &FlowArguments) -> Result<
     let wanted = gather::RecordFilter { request: None, key, since: now(), until: 0 };
     let (mut index, mut shown) = (TraceIndex::default(), BTreeSet::new());
     let mut shown_tries = BTreeSet::new();
+    let slow = arguments.slow_threshold(cluster);
     loop {
         let polled_at = now();
         let silent = gather::fetch_new(cluster, &wanted, &mut index).await;
@@ -49,12 +50,12 @@ pub(super) async fn run(cluster: &Cluster, arguments: &FlowArguments) -> Result<
                 continue;
             }
             if arguments.list {
-                out::line(FlowEntry::Story(part).line())?;
+                out::line(FlowEntry::Story(part).line(&index, slow))?;
             } else {
                 let requests = arguments.shows_steps().then(|| requests_of(&part, &summaries));
                 let requests = requests.into_iter().flatten().filter(|it| shown.insert(*it));
                 let traces: Vec<_> = requests.filter_map(|it| index.trace(it)).collect();
-                write(&[part], &traces, arguments.format)?;
+                write(&[part], &traces, arguments.format, slow)?;
             }
             if arguments.request.is_some() {
                 return Ok(());
@@ -63,7 +64,8 @@ pub(super) async fn run(cluster: &Cluster, arguments: &FlowArguments) -> Result<
         for summary in summaries {
             let ended = summary.took.map(|took| summary.began + took);
             let over = ended.is_some_and(|ended| ended + SETTLE_MICROS < polled_at);
-            let is_hidden = !arguments.steps && steps.is_step(&summary);
+            let is_hidden =
+                arguments.hides(&summary) || !arguments.steps && steps.is_step(&summary);
             if !over || is_hidden || !arguments.matches(&summary, now()) {
                 continue;
             }
@@ -71,8 +73,8 @@ pub(super) async fn run(cluster: &Cluster, arguments: &FlowArguments) -> Result<
                 continue;
             }
             match index.trace(summary.request) {
-                Some(trace) if !arguments.list => write(&[], &[trace], arguments.format)?,
-                _ => out::line(FlowEntry::Request(summary).line())?,
+                Some(trace) if !arguments.list => write(&[], &[trace], arguments.format, slow)?,
+                _ => out::line(FlowEntry::Request(summary).line(&index, slow))?,
             }
             if arguments.request.is_some() {
                 return Ok(());

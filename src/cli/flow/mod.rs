@@ -8,7 +8,7 @@ mod follow;
 mod output;
 mod steps;
 
-use super::{ClusterPaths, Failure, keys::InDatabase, out};
+use super::{ClusterPaths, Failure, keys::InDatabase, launch::PROBE_KEY, out};
 use crate::{
     common::plural::plural,
     config::{Cluster, parse_time},
@@ -20,7 +20,10 @@ use crate::{
 use clap::{Args, ValueEnum};
 use output::{FlowEntry, list, write};
 use simpledynamo_actors::flow::{ShortKey, Span, request_id, span_id, stored_key};
-use simpledynamo_data::entity::{DeliveryKind, SpanId};
+use simpledynamo_data::{
+    entity::{DeliveryKind, SpanId},
+    value::database::is_reserved,
+};
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{
     collections::BTreeSet,
@@ -86,6 +89,9 @@ pub(super) struct FlowArguments {
     /// Also show the protocol steps that carried messages to entities.
     #[arg(long)]
     steps: bool,
+    /// Also show requests on the cluster's own keys: the catalog and the readiness probe.
+    #[arg(long)]
+    internal: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,9 +161,14 @@ pub(super) async fn run(
     let requests = index.summaries().into_iter().filter(|summary| {
         arguments.matches(summary, collected_at) && (lists_steps || !steps.is_step(summary))
     });
+    let (hidden, requests): (Vec<_>, Vec<_>) = requests.partition(|it| arguments.hides(it));
     let stories = stories.filter(|story| arguments.matches_story(story)).map(FlowEntry::Story);
-    let mut chosen: Vec<_> = requests.map(FlowEntry::Request).chain(stories).collect();
+    let mut chosen: Vec<_> = requests.into_iter().map(FlowEntry::Request).chain(stories).collect();
     chosen.sort_by_key(FlowEntry::time);
+    if chosen.is_empty() && !hidden.is_empty() {
+        out::note("all matching requests are on internal keys: --internal shows them");
+        return Ok(());
+    }
     if chosen.is_empty() && arguments.failed {
         let among = plural(index.len(), "record");
         out::note(format!("no matching request among {among} has failed"));
@@ -172,7 +183,8 @@ pub(super) async fn run(
     }
     if arguments.list || !arguments.filters() {
         let limit = if arguments.list { usize::MAX } else { LIST_LENGTH };
-        return list(chosen.split_off(chosen.len().saturating_sub(limit)).as_slice());
+        let newest = chosen.split_off(chosen.len().saturating_sub(limit));
+        return list(&newest, &index, arguments.slow_threshold(cluster));
     }
     let older = chosen.len().saturating_sub(arguments.limit);
     let (mut stories, mut requests) = (Vec::new(), Vec::new());
@@ -223,7 +235,7 @@ async fn draw(
         fill_gaps(cluster, paths, index, request).await?;
         traces.extend(index.trace(request));
     }
-    write(&stories, &traces, arguments.format)
+    write(&stories, &traces, arguments.format, arguments.slow_threshold(cluster))
 }
 
 fn unknown(id: FlowId) -> Failure {
@@ -256,6 +268,18 @@ impl FlowArguments {
             && (!self.failed || summary.failed())
             && self.node.is_none_or(|node| summary.nodes.contains(&node.0))
             && u128::from(age) <= self.since.as_micros()
+    }
+
+    /// Whether a request is on an internal key for which no option asks.
+    fn hides(&self, summary: &RequestSummary) -> bool {
+        let is_internal = |key: ShortKey| is_reserved(key.start()) || key.start() == PROBE_KEY;
+        let is_wanted = self.internal || self.key.is_some() || self.request.is_some();
+        !is_wanted && summary.key.parse().is_ok_and(is_internal)
+    }
+
+    /// The duration from which a request's longest wait is shown.
+    fn slow_threshold(&self, cluster: &Cluster) -> Duration {
+        self.slow.unwrap_or(cluster.flow.slow)
     }
 
     /// Whether a story has the message of `--request` and the entity of `--key`.

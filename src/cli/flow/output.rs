@@ -10,11 +10,13 @@ use super::{
 use crate::{
     common::{date::utc, plural::plural},
     flow::{
-        RequestSummary, RequestTrace, diagram, display_key, entities, export, html,
-        lanes::participant, otlp, stories::Story, text, wrap::cut,
+        RequestSummary, RequestTrace, TraceIndex, critical_path::longest_wait, diagram,
+        display_key, entities, export, html, lanes::participant, otlp, stories::Story, text,
+        wrap::cut,
     },
 };
 use simpledynamo_actors::flow::{Span, SpanOutcome};
+use std::time::Duration;
 
 /// The width of a reason in the list.
 const REASON_COLUMNS: usize = 120;
@@ -34,20 +36,32 @@ impl FlowEntry {
         }
     }
 
-    pub(super) fn line(&self) -> String {
+    pub(super) fn line(&self, index: &TraceIndex, slow: Duration) -> String {
         match self {
-            FlowEntry::Request(summary) => request_line(summary),
+            FlowEntry::Request(summary) => {
+                let trace = is_slow(summary.took, slow).then(|| index.trace(summary.request));
+                let wait = trace.flatten().as_ref().and_then(longest_wait);
+                request_line(summary) + &wait.map(|wait| format!(", {wait}")).unwrap_or_default()
+            }
             FlowEntry::Story(story) => story_line(story),
         }
     }
 }
 
-pub(super) fn list(entries: &[FlowEntry]) -> Result<(), Failure> {
+fn is_slow(micros: Option<u64>, threshold: Duration) -> bool {
+    micros.is_some_and(|micros| Duration::from_micros(micros) >= threshold)
+}
+
+pub(super) fn list(
+    entries: &[FlowEntry],
+    index: &TraceIndex,
+    slow: Duration,
+) -> Result<(), Failure> {
     out::line(format!(
         "{BOLD}{:<28} {:<26} {:<12} {:<20} {:>9}  {}{PLAIN}",
         "began", "request", "command", "key", "took", "end"
     ))?;
-    Ok(entries.iter().try_for_each(|entry| out::line(entry.line()))?)
+    Ok(entries.iter().try_for_each(|entry| out::line(entry.line(index, slow)))?)
 }
 
 fn row(began: u64, [id, command, key, took]: [&str; 4], end: &str) -> String {
@@ -95,10 +109,17 @@ fn story_line(story: &Story) -> String {
     row(story.began(), [&id, &message, &participant(&first.to), &took], &end)
 }
 
+fn request_text(trace: &RequestTrace, slow: Duration) -> String {
+    let diagram = diagram::diagram(trace);
+    let wait = is_slow(diagram.took, slow).then(|| longest_wait(trace)).flatten();
+    text::draw(&diagram) + &wait.map(|wait| format!("slow: {wait}\n")).unwrap_or_default()
+}
+
 pub(super) fn write(
     stories: &[Story],
     traces: &[RequestTrace],
     format: Format,
+    slow: Duration,
 ) -> Result<(), Failure> {
     let diagrams = || {
         let stories = stories.iter().map(|story| entities::diagram(&story.spans));
@@ -106,7 +127,10 @@ pub(super) fn write(
     };
     let joined = |each: Vec<String>| each.join("\n");
     let written = match format {
-        Format::Text => joined(diagrams().map(|diagram| text::draw(&diagram)).collect()),
+        Format::Text => {
+            let stories = stories.iter().map(|story| text::draw(&entities::diagram(&story.spans)));
+            joined(stories.chain(traces.iter().map(|trace| request_text(trace, slow))).collect())
+        }
         Format::Mermaid => joined(diagrams().map(|diagram| export::mermaid(&diagram)).collect()),
         Format::Html => html::page(&diagrams().collect::<Vec<_>>()),
         Format::Otlp => otlp::export(stories, traces).to_string(),
