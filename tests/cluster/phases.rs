@@ -73,7 +73,7 @@ fn simulated(phase: Phase<Sim>) -> Result<(), Failure> {
         for replication in [Replication::Quorum, Replication::Chain] {
             play(Config { replication, ..Config::new(seed_or(seed)) }.start().strict(), phase)?;
         }
-        play(Config::new(seed_or(seed)).with_reads(ReadMode::Coordinator).start(), phase)?;
+        play(Config::new(seed_or(seed)).with_reads(ReadMode::Coordinator).start().strict(), phase)?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ const KEY: &str = "greeting";
 
 /// Starts a cluster in which [`KEY`] is `old`. Also returns its replicas, the coordinator first.
 fn cluster(reads: ReadMode) -> Result<(Sim, [NodeId; 3]), Failure> {
-    let mut t = Config { keep_log: true, ..Config::new(1) }.with_reads(reads).start();
+    let mut t = Config { keep_log: true, ..Config::new(1) }.with_reads(reads).start().strict();
     let replicas: [NodeId; 3] = t.holders(KEY)?.try_into().unwrap();
     t.client(replicas[0]).set(KEY, "old")?;
     t.heal_and_settle()?;
