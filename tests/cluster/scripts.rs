@@ -48,7 +48,7 @@ fn a_script_publishes_to_a_shard_channel() {
     assert_eq!(subscriber.ask("SSUBSCRIBE news"), "ssubscribe news :1");
     let script =
         "redis.call('publish', 'news', 'plain') return redis.call('spublish', 'news', 'sharded')";
-    assert_eq!(ask(&node, &["EVAL", script, "0"]), ":0");
+    assert_eq!(ask(&node, &["EVAL", script, "0"]), ":1");
     assert_eq!(subscriber.reply(), ["smessage", "news", "sharded"]);
 }
 

@@ -55,25 +55,29 @@ impl LargeValues {
     }
 
     async fn change_string(&self, number: u64) -> Option<()> {
-        let read = format!("GET s{number}");
+        let read = format!("GET string:{number}");
         let mut value = self.text(2_200);
-        self.write(&format!("APPEND s{number} {value}"), &read, &value).await?;
+        self.write(&format!("APPEND string:{number} {value}"), &read, &value).await?;
         let patch = self.text(200);
         value.replace_range(900..1_100, &patch);
-        self.write(&format!("SETRANGE s{number} 900 {patch}"), &read, &value).await?;
-        self.write(&format!("COPY s{number} c{number}"), &format!("MGET c{number} none"), &value)
-            .await
+        self.write(&format!("SETRANGE string:{number} 900 {patch}"), &read, &value).await?;
+        self.write(
+            &format!("COPY string:{number} copy:{number}"),
+            &format!("MGET copy:{number} none"),
+            &value,
+        )
+        .await
     }
 
     async fn change_list(&self, number: u64) -> Option<()> {
-        let read = format!("LRANGE l{number} 0 -1");
+        let read = format!("LRANGE list:{number} 0 -1");
         let [first, second] = [2_200, 2_300].map(|bytes| self.text(bytes));
         self.write(
-            &format!("RPUSH l{number} {first} {second}"),
+            &format!("RPUSH list:{number} {first} {second}"),
             &read,
             &format!("{first} {second}"),
         )
         .await?;
-        self.write(&format!("LSET l{number} 0 small"), &read, &format!("small {second}")).await
+        self.write(&format!("LSET list:{number} 0 small"), &read, &format!("small {second}")).await
     }
 }
