@@ -1,13 +1,16 @@
-//! Pipeline batches: consecutive commands on several keys take effect at one moment, which keeps
-//! their order. Reads share a snapshot, and other commands share a transaction attempt.
+//! Pipeline batches: consecutive commands on several keys share a snapshot or a transaction attempt,
+//! which keeps their order.
 
 use super::KeyOperation;
 use crate::resp::execute::Executor;
 use futures::future::LocalBoxFuture;
+use simpledynamo_actors::messages::{Completed, Verdict};
 use simpledynamo_data::{
     frame::Frame,
-    operation::{Command, KeySummary},
+    operation::{Command, KeySummary, Reply, TxnReply, TxnStep},
+    value::Key,
 };
+use simpledynamo_protocol::transaction::READ_AGE_MAX;
 use tokio::{sync::oneshot, time::Instant};
 
 /// Fewer commands take fewer round trips one by one.
@@ -19,8 +22,6 @@ const SEPARATE_READS: usize = 8;
 
 /// A batch writes each value twice, which for a larger one costs more than a round trip.
 const COMMAND_BYTES_MAX: usize = 16 * 1024;
-
-const SNAPSHOT_BYTES_MAX: usize = 8 << 20;
 
 type Member<'a> = (&'a Command, &'a KeyOperation);
 
@@ -63,15 +64,7 @@ pub(super) fn start(
     let executor = executor.clone();
     if members.iter().all(|(command, _)| matches!(command, Command::Get)) {
         let keys: Vec<_> = members.iter().map(|(_, op)| op.key.clone()).collect();
-        return Box::pin(async move {
-            let found =
-                executor.shared.transactions.snapshot(&keys, Some(SNAPSHOT_BYTES_MAX), false);
-            // The command on a key of another type gets its error alone.
-            let reply = |KeySummary { exists, value, .. }| {
-                value.map(Frame::Bulk).or((!exists).then_some(Frame::Nil))
-            };
-            found.await.into_iter().flatten().map_while(reply).collect()
-        });
+        return Box::pin(async move { get_in_order(&executor, &keys).await });
     }
     let (sender, receiver) = oneshot::channel();
     if members.iter().any(|(_, op)| !op.read) {
@@ -92,4 +85,52 @@ pub(super) fn start(
         let results = results.await.into_iter();
         results.map(|result| result.map_or_else(Frame::Error, |it| executor.publish(it))).collect()
     })
+}
+
+/// Executes `GET`s in two rounds: the first key in the first, and the last key in the second. The
+/// keys between are read in both, and if unchanged are a snapshot of the moment between the rounds.
+/// The replies end before the first key that has changed, is locked, or needs a command of its own.
+async fn get_in_order(executor: &Executor, keys: &[Key]) -> Vec<Frame> {
+    let [first, middle @ .., last] = keys else { return Vec::new() };
+    let now = || executor.shared.clock.now().steady;
+    let began = now();
+    let mut found = peek(executor, [first].into_iter().chain(middle).map(|key| (key, true))).await;
+    let checks = middle.iter().take(found.len().saturating_sub(1)).map(|key| (key, false));
+    let last = (found.len() > middle.len()).then_some((last, true));
+    let again = peek(executor, checks.chain(last)).await;
+    let pairs = found.iter().skip(1).zip(&again);
+    let unchanged = pairs.take_while(|(old, new)| old.fingerprint == new.fingerprint).count();
+    found.truncate(1 + unchanged);
+    if unchanged == middle.len() {
+        found.extend(again.into_iter().nth(unchanged));
+    }
+    // After a longer time, a key may have the same version again.
+    if u128::from(now().saturating_sub(began)) >= READ_AGE_MAX.as_millis() {
+        return Vec::new();
+    }
+    let reply = |KeySummary { exists, value, .. }| {
+        value.map(Frame::Bulk).or((!exists).then_some(Frame::Nil))
+    };
+    let replies: Vec<_> = found.into_iter().map_while(reply).collect();
+    if let Some(rest @ [_, ..]) = keys.get(replies.len()..) {
+        executor.shared.transactions.note_conflict(rest);
+    }
+    replies
+}
+
+/// Reads keys concurrently, each with or without its value. The result ends at the first failure.
+async fn peek(executor: &Executor, keys: impl Iterator<Item = (&Key, bool)>) -> Vec<KeySummary> {
+    let start = |(key, value): (&Key, bool)| {
+        executor.router.start(key.clone(), TxnStep::Peek { value }.into())
+    };
+    let requests: Vec<_> = keys.map(start).collect();
+    let mut found = Vec::with_capacity(requests.len() + 1);
+    for request in requests {
+        let Ok(Completed { verdict: Verdict::Reply(Reply::Txn(reply)), .. }) = request.await else {
+            break;
+        };
+        let TxnReply::Peeked(summary) = *reply else { break };
+        found.push(summary);
+    }
+    found
 }

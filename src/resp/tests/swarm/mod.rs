@@ -155,6 +155,12 @@ fn pipelines_survive_ring_changes_and_faults() {
     survive(cases(), |clients| pipelines::workload(clients, "DEFAULT"));
 }
 
+/// These seeds fail if a run of `GET`s ignores the fingerprints of its second round.
+#[test]
+fn pipelined_reads_notice_a_write_between_their_rounds() {
+    survive([16, 23, 29].into_iter().map(Case::draw), |it| pipelines::workload(it, "DEFAULT"));
+}
+
 #[test]
 fn concurrent_pipelines_are_caught_out_of_order() {
     let mut failures = cases()
