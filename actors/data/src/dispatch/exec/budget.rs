@@ -4,6 +4,7 @@
 //! costs only the size of its arguments and of its reply needs no estimate.
 
 use crate::common::number::integer;
+use crate::types::KeyData;
 use crate::{
     commands::{
         cost::{ReplyBudget, searched_bytes, stored_bytes},
@@ -58,7 +59,13 @@ impl TransactionBudget {
         let spec = args.first().and_then(|name| table::find(name));
         let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
         let name = spec.map_or("", |spec| spec.name);
-        let steps = steps(exec, name, keys)?.min(range_length(name, args).unwrap_or(usize::MAX));
+        let mut steps = steps(exec, name, keys)?;
+        if reads_whole_strings(name, args) {
+            for key in keys() {
+                steps = steps.saturating_add(paged_string_bytes(exec, &key)?);
+            }
+        }
+        let steps = steps.min(range_length(name, args).unwrap_or(usize::MAX));
         self.steps = self.steps.checked_sub(steps.saturating_sub(FREE_STEPS)).ok_or(TOO_COSTLY)?;
         self.free_steps_taken += steps.min(FREE_STEPS);
         if self.free_steps_taken > INLINE_FREE_STEPS && !exec.is_offloaded() {
@@ -94,6 +101,24 @@ fn range_length(name: &str, args: &[Bytes]) -> Option<usize> {
     usize::try_from(end.abs_diff(start)).ok().filter(|_| (start < 0) == (end < 0))
 }
 
+/// Whether a command reads whole strings although its reply is short.
+fn reads_whole_strings(name: &str, args: &[Bytes]) -> bool {
+    let is_comparison = |arg: &Bytes| arg.get(..2).is_some_and(|it| it.eq_ignore_ascii_case(b"IF"));
+    match name {
+        "incr" | "decr" | "incrby" | "decrby" | "incrbyfloat" | "digest" | "delifeq" | "delex"
+        | "lcs" | "bitcount" | "bitpos" | "bitop" | "pfadd" | "pfcount" | "pfmerge" => true,
+        "set" => args.iter().skip(3).any(is_comparison),
+        _ => false,
+    }
+}
+
+/// Each read assembles a paged string anew, at about one step per byte.
+fn paged_string_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
+    let is_paged =
+        exec.get(key)?.is_some_and(|live| matches!(live.content, KeyData::Paged(None, ..)));
+    if is_paged { logical_bytes(exec, key) } else { Ok(0) }
+}
+
 fn logical_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
     Ok(exec.get(key)?.map_or(0, |live| live.content.store(None).logical_bytes()))
 }
@@ -107,9 +132,7 @@ fn steps(exec: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Res
     // A copy of a string shares its memory.
     if name == "copy"
         && let Some(source) = keys().first()
-        && exec
-            .get(source)?
-            .is_some_and(|live| matches!(live.content, crate::types::KeyData::Text(_)))
+        && exec.get(source)?.is_some_and(|live| matches!(live.content, KeyData::Text(_)))
     {
         return Ok(0);
     }

@@ -104,6 +104,15 @@ fn a_write_above_the_limit_names_it_and_changes_nothing() {
 }
 
 #[test]
+fn a_transaction_pays_for_each_whole_read_of_a_sparse_string() {
+    let mut keys = chunked(&Paging::DEFAULT);
+    let count = format!("PFCOUNT{}", " a".repeat(20));
+    let commands = ["SETBIT a 500000000 1", &count].map(super::words);
+    let reply = keys.execute(&crate::exec_arguments(&[], &commands));
+    assert!(matches!(&reply, Frame::Error(text) if text.contains("too much data")), "{reply:?}");
+}
+
+#[test]
 fn the_stored_encoding_is_stable() {
     let mut keys = chunked(&Paging::TINY);
     keys.run("SETRANGE a 2049 x");
