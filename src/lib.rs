@@ -51,6 +51,7 @@
 //! | test with faults in simulated time | [`harness`] |
 //! | run the same tests on real processes | [`processes`] |
 //! | name the commands, replies and histories of these tests | [`types`] |
+//! | reach actix actors on other nodes | [`remote`] |
 //! | run an actix actor beside a node | [`node`] |
 //!
 //! The package also builds the `dynamo` command, which runs nodes and serves Redis clients.
@@ -82,6 +83,7 @@ pub mod http;
 mod local;
 pub mod node;
 pub mod processes;
+pub mod remote;
 #[doc(hidden)]
 pub mod resp;
 #[cfg(test)]

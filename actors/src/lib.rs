@@ -42,6 +42,7 @@ pub mod node;
 mod notifier;
 #[doc(hidden)]
 pub mod pages;
+mod remote;
 #[doc(hidden)]
 pub mod replica;
 #[doc(hidden)]

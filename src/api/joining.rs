@@ -4,6 +4,7 @@ use super::{
     JobCx, JoinError, RetryPolicy, Ring, client,
     jobs::JobFunctions,
     node::{self, ApiSettings},
+    remote::{ActorRegistry, RemoteActor},
 };
 use crate::{
     config::{Cluster, Login, Secret},
@@ -42,6 +43,7 @@ pub struct Joining {
     paths: ClusterPaths,
     types: Vec<EntityType>,
     jobs: JobFunctions,
+    actors: ActorRegistry,
     is_new_node: bool,
     login: Option<Login>,
 }
@@ -63,6 +65,7 @@ impl Ring {
 pub(crate) struct Registrations {
     pub(crate) entities: EntityTypes,
     jobs: JobFunctions,
+    actors: ActorRegistry,
 }
 
 impl Registrations {
@@ -73,7 +76,7 @@ impl Registrations {
         cluster: &Cluster,
         me: NodeId,
     ) -> Result<Ring, JoinError> {
-        let Registrations { entities, jobs } = self;
+        let Registrations { entities, jobs, actors } = self;
         let (clock, value_bytes_max) = (Clock::system(), cluster.limits.inline_bytes());
         let settings = ApiSettings {
             me,
@@ -83,7 +86,7 @@ impl Registrations {
             has_job_thread: true,
             recorder: None,
         };
-        node::serve(node.clone(), settings, jobs)
+        node::serve(node.clone(), settings, jobs, actors)
     }
 }
 
@@ -93,20 +96,22 @@ impl Joining {
             paths,
             types: Vec::new(),
             jobs: JobFunctions::default(),
+            actors: ActorRegistry::default(),
             is_new_node: false,
             login: None,
         }
     }
 
     pub(crate) fn validate(self) -> Result<(ClusterPaths, Registrations), JoinError> {
-        let Joining { paths, types, jobs, .. } = self;
+        let Joining { paths, types, jobs, actors, .. } = self;
         let entities = if types.is_empty() {
             EntityTypes::NONE
         } else {
             EntityTypes::new(types).map_err(JoinError)?.bounded()
         };
         jobs.check()?;
-        Ok((paths, Registrations { entities, jobs }))
+        actors.check()?;
+        Ok((paths, Registrations { entities, jobs, actors }))
     }
 
     /// Registers an entity type.
@@ -152,6 +157,20 @@ impl Joining {
     #[must_use]
     pub fn retry(mut self, name: &str, policy: RetryPolicy) -> Joining {
         self.jobs.set_policy(name, policy);
+        self
+    }
+
+    /// Registers a [remote actor](crate::remote) under `name`. It runs on its own thread.
+    ///
+    /// `create` gets a handle to the cluster and the node's id. It is called when the node starts,
+    /// and again after the actor has panicked or stopped.
+    #[must_use]
+    pub fn actor<A: RemoteActor>(
+        mut self,
+        name: &str,
+        create: impl Fn(Ring, u32) -> A + Send + Sync + 'static,
+    ) -> Joining {
+        self.actors.add(name, create);
         self
     }
 
@@ -235,11 +254,16 @@ impl Joining {
     ///
     /// # Errors
     /// The configuration is invalid, a thread cannot be started, or job functions were registered.
-    /// Only nodes can run jobs.
+    /// Only nodes can run jobs and remote actors.
     pub fn visit(self) -> Result<Ring, JoinError> {
         if !self.jobs.is_empty() {
             return Err(JoinError(
                 "a client cannot run jobs: use `join` instead of `visit`".to_owned(),
+            ));
+        }
+        if !self.actors.is_empty() {
+            return Err(JoinError(
+                "a client cannot run remote actors: use `join` instead of `visit`".to_owned(),
             ));
         }
         let mut cluster = self.paths.cluster()?;

@@ -10,6 +10,7 @@ mod joining;
 mod list;
 pub(crate) mod node;
 mod recorder;
+pub(crate) mod remote;
 pub(crate) mod requests;
 mod ring;
 mod tells;

@@ -4,6 +4,7 @@ use super::{
     CommandRecorder, JoinError, Ring,
     executor::KeyExecutor,
     jobs::{self, JobFunctions},
+    remote::ActorRegistry,
     requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
     ring::EmbeddedNode,
     watch,
@@ -47,7 +48,7 @@ pub(crate) struct ApiSettings {
     pub(crate) clock: Clock,
     pub(crate) entities: EntityTypes,
     pub(crate) value_bytes_max: usize,
-    /// Whether job functions run on a thread of their own. False in a simulation.
+    /// Whether job functions and remote actors have their own threads. False in a simulation.
     pub(crate) has_job_thread: bool,
     /// Records the commands of the returned handle and of jobs, in a simulation.
     pub(crate) recorder: Option<Arc<dyn CommandRecorder>>,
@@ -59,6 +60,7 @@ pub(crate) fn serve(
     node: NodeHandle,
     settings: ApiSettings,
     functions: JobFunctions,
+    actors: ActorRegistry,
 ) -> Result<Ring, JoinError> {
     let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread, recorder } = settings;
     let deps = node.transactions.clone();
@@ -66,10 +68,15 @@ pub(crate) fn serve(
     let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Program);
     let executor = KeyExecutor { me, transactions, clock, entities, value_bytes_max };
     let (requests, incoming) = mpsc::unbounded_channel();
-    let embedded =
-        EmbeddedNode { execute: node.execute.clone(), spans, has_served: has_served.clone() };
+    let embedded = EmbeddedNode {
+        execute: node.execute.clone(),
+        remote: node.remote.requests.clone(),
+        spans,
+        has_served: has_served.clone(),
+    };
     let ring = Ring { recorder, ..Ring::new(requests, runtime::Handle::current(), Some(embedded)) };
     jobs::start(functions, executor.clone(), &node, &ring, has_job_thread)?;
+    actors.start(&node.remote, &ring, me, has_job_thread)?;
     spawn_local(Rc::new(RequestServer { node, executor, has_served }).run(incoming));
     Ok(ring)
 }
@@ -97,6 +104,7 @@ impl RequestServer {
             ApiRequest::Scan(ScanRequest { prefix, cursor, reply }) => {
                 let _ = reply.send(self.once_started(|| self.scan(&prefix, cursor)).await);
             }
+            ApiRequest::Remote(request) => drop(self.node.remote.requests.send(request)),
             ApiRequest::Watch(key, sender) => {
                 watch::watch(self.node.clone(), self.executor.clone(), key, sender).await;
             }

@@ -1,6 +1,7 @@
 //! Requests from a [`Ring`](super::Ring) to the thread of its node or client.
 
 use super::watch::WatchSender;
+use simpledynamo_actors::messages::RemoteRequest;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -13,6 +14,8 @@ pub(crate) enum ApiRequest {
     /// Asks for the entity's states until the watch is dropped.
     Watch(Key, WatchSender),
     Scan(ScanRequest),
+    /// Only from a simulated client, which sends as its node.
+    Remote(RemoteRequest),
 }
 
 /// A command to execute after any transactions that lock its key.

@@ -10,7 +10,7 @@ use simpledynamo_actors::{
     common::shards::Shards,
     entity::Entity,
     flow::SpanLog,
-    messages::{Execute, errors},
+    messages::{Execute, QueueCapacity, RemoteRequest, errors},
 };
 use simpledynamo_data::{
     common::args::Failure,
@@ -55,12 +55,15 @@ pub(super) struct RingLink {
     /// The background thread's runtime. It provides the timers, so callers need no Tokio runtime.
     pub(super) runtime: runtime::Handle,
     pub(super) tells: Arc<TellQueues>,
+    /// Limits the messages to remote actors that are unsent or await a reply.
+    pub(super) remote_capacity: QueueCapacity,
 }
 
 /// The node that runs inside this program.
 pub(crate) struct EmbeddedNode {
     pub(super) execute: Shards<actix::Recipient<Execute>>,
     pub(super) spans: SpanLog,
+    pub(super) remote: mpsc::UnboundedSender<RemoteRequest>,
     /// Whether any message has succeeded yet. Until then, the node retries failed ones.
     pub(super) has_served: Arc<AtomicBool>,
 }
@@ -78,7 +81,8 @@ impl Ring {
         runtime: runtime::Handle,
         embedded: Option<EmbeddedNode>,
     ) -> Ring {
-        let link = RingLink { embedded, requests, runtime, tells: Arc::default() };
+        let remote_capacity = QueueCapacity::default();
+        let link = RingLink { embedded, requests, runtime, tells: Arc::default(), remote_capacity };
         Ring { link: Arc::new(link), _thread: None, job: None, recorder: None }
     }
 
@@ -89,6 +93,16 @@ impl Ring {
     /// The channel to the node or client, which closes when that stops.
     pub(crate) fn requests(&self) -> &mpsc::UnboundedSender<ApiRequest> {
         &self.link.requests
+    }
+
+    /// Passes a request to the node's remote service. Returns false if there is no running node.
+    pub(super) fn request_remote(&self, request: RemoteRequest) -> bool {
+        match &self.link.embedded {
+            Some(node) => node.remote.send(request).is_ok(),
+            // A real client has a thread, and a simulated one has none.
+            None if self._thread.is_some() => false,
+            None => self.link.requests.send(ApiRequest::Remote(request)).is_ok(),
+        }
     }
 
     /// Makes the last clone of this handle wait for its tells, set `stop` and join `thread`.

@@ -6,6 +6,7 @@ use crate::{
     api::{
         CommandRecorder, JobFunctions,
         node::{self, ApiSettings},
+        remote::ActorRegistry,
         requests::{ApiRequest, CommandRequest},
     },
 };
@@ -50,7 +51,7 @@ struct ClientRecorder {
 
 impl Relay {
     /// Starts a cluster whose nodes serve requests and run jobs.
-    pub(super) fn start(config: Config, jobs: JobFunctions) -> (Sim, Relay) {
+    pub(super) fn start(config: Config, jobs: JobFunctions, actors: ActorRegistry) -> (Sim, Relay) {
         let relay = Relay::default();
         let shared = relay.clone();
         let config = config.beside(move |node, clock, settings| {
@@ -62,7 +63,8 @@ impl Relay {
                 has_job_thread: false,
                 recorder: Some(shared.recorder(Operation::JOB_CLIENT)),
             };
-            let ring = node::serve(node, api, jobs.clone()).unwrap_or_else(|why| panic!("{why}"));
+            let ring = node::serve(node, api, jobs.clone(), actors.clone())
+                .unwrap_or_else(|why| panic!("{why}"));
             shared.0.lock().nodes.insert(settings.me, ring);
         });
         let sim = config.start();

@@ -6,7 +6,10 @@ use super::{
     relay::Relay,
     report,
 };
-use crate::{Ring, api::JobFunctions};
+use crate::{
+    Ring,
+    api::{JobFunctions, remote::ActorRegistry},
+};
 use simpledynamo_protocol::{
     checker::{
         entities::{emptiness, serialize},
@@ -37,10 +40,11 @@ impl Scenario {
     pub(super) fn start(
         config: Config,
         jobs: JobFunctions,
+        actors: ActorRegistry,
         checks: Checks,
         time_limit: Duration,
     ) -> Scenario {
-        let (sim, relay) = Relay::start(config, jobs);
+        let (sim, relay) = Relay::start(config, jobs, actors);
         Scenario { sim, relay, checks, time_limit, schedule_start: Duration::ZERO }
     }
 

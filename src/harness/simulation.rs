@@ -7,7 +7,13 @@ use super::{
     schedule::RunSchedule,
     sleep,
 };
-use crate::{Failed, JobCx, RetryPolicy, Ring, api::JobFunctions};
+use crate::{
+    Failed, JobCx, RetryPolicy, Ring,
+    api::{
+        JobFunctions,
+        remote::{ActorRegistry, RemoteActor},
+    },
+};
 use futures::future::{FutureExt, LocalBoxFuture, TryFutureExt, select};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::{entity::Entity, harness::quietly};
@@ -28,6 +34,7 @@ type Workload = Rc<dyn Fn(Ring, Rng) -> LocalBoxFuture<'static, Result<(), Faile
 pub struct Simulation {
     config: Config,
     jobs: JobFunctions,
+    actors: ActorRegistry,
     checks: Checks,
     setup: Option<Workload>,
     /// The workload of each session.
@@ -49,6 +56,7 @@ impl Simulation {
         Simulation {
             config: Config::new(0),
             jobs: JobFunctions::default(),
+            actors: ActorRegistry::default(),
             checks: Checks::default(),
             setup: None,
             sessions: Vec::new(),
@@ -85,6 +93,17 @@ impl Simulation {
     /// Sets a job's retry policy, like [`Joining::retry`](crate::Joining::retry).
     pub fn retry(mut self, name: &str, policy: RetryPolicy) -> Simulation {
         self.jobs.set_policy(name, policy);
+        self
+    }
+
+    /// Registers a remote actor on all nodes, like [`Joining::actor`](crate::Joining::actor). It
+    /// runs in simulated time, and pauses and crashes with its node.
+    pub fn actor<A: RemoteActor>(
+        mut self,
+        name: &str,
+        create: impl Fn(Ring, u32) -> A + Send + Sync + 'static,
+    ) -> Simulation {
+        self.actors.add(name, create);
         self
     }
 
@@ -136,6 +155,7 @@ impl Simulation {
     /// Lets handlers panic without failing the test.
     pub fn allow_panics(mut self) -> Simulation {
         self.checks.allows_panics = true;
+        self.actors.hides_panics = true;
         self
     }
 
@@ -178,7 +198,7 @@ impl Simulation {
     /// Like [`Simulation::start`], for another cluster than the default one.
     #[doc(hidden)]
     pub fn start_cluster(&self, config: Config) -> Result<Scenario, Failure> {
-        self.check_jobs()?;
+        self.check_registrations()?;
         let mut scenario = self.scenario(Config { entities: self.config.entities, ..config });
         self.set_up(&mut scenario).map_err(|finding| report::scripted(&scenario, &finding))?;
         Ok(scenario)
@@ -190,12 +210,14 @@ impl Simulation {
     /// The report of the first failing seed, after shrinking. It is also an error if no run has
     /// handled any message.
     pub fn run(&self) -> Result<(), Failure> {
-        self.check_jobs()?;
+        self.check_registrations()?;
         let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
         let seeds = number("SEED").map(|seed| seed..=seed);
         let seeds = seeds.or(number("SEEDS").map(|last| 1..=last)).unwrap_or(self.seeds.clone());
         let sessions = self.sessions.len();
         let mut empty = Some("no session has sent a message to an entity".to_owned());
+        let mut has_entity_messages = false;
+        let mut has_remote_messages = false;
         for seed in seeds {
             let schedule = RunSchedule::draw(seed, &self.config.nodes, sessions, self.window);
             let (scenario, result) = self.play(&schedule);
@@ -208,13 +230,19 @@ impl Simulation {
                 .retain(|it| schedule.sessions.iter().any(|session| session.number == it.client));
             if empty.is_some() && has_messages(&history) {
                 empty = emptiness(&history).map(|why| format!("{why}\n{}", history.replay));
+                has_entity_messages = true;
             }
+            has_remote_messages |= self.actors.take_handled();
         }
+        let empty = empty.filter(|_| has_entity_messages || !has_remote_messages);
         empty.map_or(Ok(()), |why| Err(Failure { text: format!("the test proves nothing: {why}") }))
     }
 
-    fn check_jobs(&self) -> Result<(), Failure> {
-        self.jobs.check().map_err(|error| Failure { text: error.to_string() })
+    fn check_registrations(&self) -> Result<(), Failure> {
+        self.jobs
+            .check()
+            .and(self.actors.check())
+            .map_err(|error| Failure { text: error.to_string() })
     }
 
     fn shrink(&self, schedule: &RunSchedule, scenario: Scenario, finding: RunFinding) -> Failure {
@@ -234,7 +262,13 @@ impl Simulation {
     }
 
     fn scenario(&self, config: Config) -> Scenario {
-        Scenario::start(config, self.jobs.clone(), self.checks.clone(), self.time_limit)
+        Scenario::start(
+            config,
+            self.jobs.clone(),
+            self.actors.clone(),
+            self.checks.clone(),
+            self.time_limit,
+        )
     }
 
     fn set_up(&self, scenario: &mut Scenario) -> Result<(), RunFinding> {
@@ -245,6 +279,8 @@ impl Simulation {
             result.map_err(|failed| RunFinding::new("the setup has failed", failed))?;
         }
         scenario.end_setup();
+        // The messages of the setup prove nothing.
+        self.actors.take_handled();
         Ok(())
     }
 

@@ -30,6 +30,7 @@ mod fixtures;
 mod inspection;
 mod large_ring;
 mod references;
+mod remote_actors;
 mod ring_changes;
 mod supervision;
 #[path = "../support/mod.rs"]

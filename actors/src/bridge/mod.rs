@@ -353,6 +353,11 @@ impl BridgeSender {
         self.links.0.read().get(&peer).is_some_and(Link::supports_conditional_accepts)
     }
 
+    /// The bytes that are queued for `peer` or being written.
+    pub(crate) fn waiting(&self, peer: NodeId) -> usize {
+        self.links.0.read().get(&peer).map_or(0, Link::waiting)
+    }
+
     #[must_use]
     pub fn links(&self) -> Links {
         self.links.clone()
@@ -469,7 +474,7 @@ impl BridgeHandle {
 
     #[must_use]
     pub fn waiting(&self, peer: NodeId) -> usize {
-        self.links_by_peer().get(&peer).map_or(0, Link::waiting)
+        self.0.sender.waiting(peer)
     }
 
     #[must_use]

@@ -9,6 +9,7 @@
 //! cannot otherwise know that it missed messages.
 
 mod log_filter;
+mod subscribers;
 
 use self::log_filter::LivenessLog;
 use crate::{
@@ -47,6 +48,7 @@ pub struct Detector {
     suspicion: Suspicion,
     rpc: RpcId,
     logs: HashMap<NodeId, LivenessLog>,
+    subscribers: subscribers::Subscribers,
 }
 
 impl Detector {
@@ -55,7 +57,14 @@ impl Detector {
     pub fn new(deps: DetectorDeps, rpc: RpcId) -> Detector {
         let ring = deps.node.ring.get();
         let suspicion = Suspicion::new(ring.nodes().filter(|node| *node != deps.node.me));
-        Detector { deps, ring, suspicion, rpc, logs: HashMap::new() }
+        Detector {
+            deps,
+            ring,
+            suspicion,
+            rpc,
+            logs: HashMap::new(),
+            subscribers: Default::default(),
+        }
     }
 
     /// Follows the nodes of the ring map. A removed node is no longer suspected.
@@ -133,6 +142,7 @@ impl Actor for Detector {
         ctx.run_interval(TICK, |detector, _| {
             detector.refresh_ring();
             let now = detector.deps.node.clock.mono();
+            detector.serve_subscribers(now);
             for (node, logs) in &mut detector.logs {
                 if let Some(left_out) = logs.due(now) {
                     warn(*node, None, left_out);

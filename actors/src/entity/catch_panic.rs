@@ -25,7 +25,8 @@ pub fn is_handling() -> bool {
 }
 
 /// Runs a handler. If it panics, returns the panic message, which starts with "panicked".
-pub(super) fn catch_panic<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
+#[doc(hidden)]
+pub fn catch_panic<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {

@@ -51,6 +51,8 @@ pub(crate) mod outbox;
 pub mod supervision;
 
 pub use answer::Answer;
+#[doc(hidden)]
+pub use catch_panic::catch_panic;
 pub use catch_panic::is_handling;
 pub use context::Cx;
 pub use encoding::{check_decoding, decode, register_job};

@@ -1,6 +1,7 @@
 //! Message summaries: copies a message's type, key, ballot and request id into a flow record.
 
 use super::packed::Draft;
+use simpledynamo_protocol::message::{RemoteCall, RemoteReply};
 use simpledynamo_protocol::{
     command::{Reply, TxnReply},
     message::{Message, Outcome},
@@ -125,7 +126,14 @@ impl Draft<'_> {
             }
             Message::AskPages(m) => self.key(&m.key),
             Message::PinPages(m) => self.key(&m.key),
-            _ => {}
+            _ => {
+                if let Some(RemoteCall { target, .. }) = message.extension() {
+                    self.key(&target);
+                } else if let Some(RemoteReply { target, result, .. }) = message.extension() {
+                    self.key(&target);
+                    self.reason(result.err().map_or("", |error| error.summary()));
+                }
+            }
         }
     }
 }

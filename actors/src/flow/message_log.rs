@@ -124,6 +124,7 @@ impl Record {
         match (self.from.actor, self.to.actor, self.kind) {
             (Actor::Client, Actor::Client, "SubscribeChanges") => ("notifier", "feed"),
             (Actor::Client, Actor::Client, "Changes") => ("feed", "frontend"),
+            (Actor::Client, Actor::Client, "RemoteCall" | "RemoteReply") => ("remote", "remote"),
             (Actor::Client, Actor::Client, _) => ("notifier", "frontend"),
             (from, to, _) => (from.name(), to.name()),
         }

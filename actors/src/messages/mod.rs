@@ -9,6 +9,8 @@ pub mod errors;
 #[doc(hidden)]
 mod internal;
 #[doc(hidden)]
+mod remote;
+#[doc(hidden)]
 mod ring;
 mod trace;
 
@@ -16,6 +18,8 @@ pub use batch::{MessageBatch, MessageBatcher};
 pub use clients::{ClientLinks, SendToPeers};
 #[doc(hidden)]
 pub use internal::*;
+#[doc(hidden)]
+pub use remote::*;
 #[doc(hidden)]
 pub use ring::*;
 pub use simpledynamo_protocol::routing::Verdict;
@@ -466,6 +470,8 @@ pub struct NodeHandle {
     /// The ring map and its changes.
     #[doc(hidden)]
     pub ring: RingLinks,
+    #[doc(hidden)]
+    pub remote: RemoteLink,
     /// How long tombstones are kept.
     pub tombstone_grace: Duration,
     #[doc(hidden)]

@@ -20,6 +20,7 @@ use crate::{
     messages::{ClientLinks, PageDeps, TransactionDeps},
     notifier::Notifier,
     pages::{PageService, PageServiceDeps, WalkDeps, Walker},
+    remote::RemoteService,
     replica::{
         Mover, MoverDeps, Queue, Replica, ReplicaHandle, Shared,
         anti_entropy::{AntiEntropy, AntiEntropyDeps},
@@ -35,6 +36,7 @@ use crate::{
     settings::Settings,
     transaction::{Initiator, LeaseManager, Transactions},
 };
+use futures::future::{FutureExt, join};
 use simpledynamo_protocol::{
     clients::feed::FeedSubscribers,
     message::{RpcId, callers},
@@ -43,7 +45,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
     transaction::leases::NodeLeases,
 };
-use std::sync::Arc;
+use std::{rc::Rc, sync::Arc};
 use tokio::{sync::mpsc, task::JoinSet};
 
 /// See [`PageDeps::inline_fetches`].
@@ -58,6 +60,7 @@ pub(super) struct Node {
     pub(super) shared: Arc<Shared>,
     pub(super) bridge: BridgeHandle,
     pub(super) recorder: Recorder,
+    pub(super) remote: Rc<RemoteService>,
 }
 
 impl Node {
@@ -92,7 +95,9 @@ impl Node {
         tasks.spawn_local(outbox.run());
         tasks.spawn_local(quarantine.run());
         tasks.spawn_local(notifier.run());
-        tasks.spawn_local(prune_after_changes(self.context().ring, self.addresses.replica.clone()));
+        let prune = prune_after_changes(self.context().ring, self.addresses.replica.clone());
+        // A further task could change the schedules of recorded simulation seeds.
+        tasks.spawn_local(join(prune, self.remote.clone().run()).map(drop));
         tasks.spawn_local(self.change_feed(subscriptions).run());
         tasks.spawn_local(self.walker().run());
         tasks

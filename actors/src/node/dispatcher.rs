@@ -11,15 +11,20 @@ use crate::{
     flow::{Cause, Recorder, is_observed},
     messages::{ClientLinks, FromNode, MessageBatcher, PeerConnected, ProbeAnswered, Probed},
     pages::PageCache,
+    remote::RemoteService,
     replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
 };
+use simpledynamo_protocol::message::{MessageKind, RemoteCall, RemoteReply};
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
     node::{founding::FoundingClaim, incarnation::PeerRecollection},
     ring::{NodeId, Ring},
 };
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    rc::Rc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 use tokio::sync::broadcast;
 
 #[derive(Clone)]
@@ -41,6 +46,7 @@ pub(super) struct Dispatcher {
     pub(super) fatal: Fatal,
     pub(super) recorder: Recorder,
     pub(super) pages: Arc<PageCache>,
+    pub(super) remote: Rc<RemoteService>,
 }
 
 impl Dispatcher {
@@ -129,6 +135,9 @@ impl Inbound for Dispatcher {
                     let since = self.recorder.now().saturating_sub(u64::from(keep.ago) * 1_000);
                     self.recorder.keep(keep.op, &keep.key, since);
                 }
+            }
+            Actor::Client if matches!(message.tag(), RemoteCall::TAG | RemoteReply::TAG) => {
+                self.remote.receive(from, message, cause);
             }
             Actor::Client => self.for_clients(from, message),
         }

@@ -13,6 +13,7 @@ use crate::{
     common::context::NodeContext,
     flow::{self, Recorder},
     messages::{ClientLinks, MessageBatcher, NodeHandle, RingLinks},
+    remote::{RemoteDeps, RemoteService},
     replica::{Queue, Replica, Shared, Writer},
     storage::Store,
 };
@@ -91,7 +92,16 @@ async fn connect<N: Net>(
         inbound: broadcast::channel(NOTIFICATIONS_MAX).0,
         subscribe,
     };
+    let remote = RemoteService::new(RemoteDeps {
+        node: context.clone(),
+        bridge: bridge.sender(&recorder),
+        recorder: recorder.clone(),
+        peers: state.peers.clone(),
+        detector: addresses.detector.clone().recipient(),
+        peer_bytes: settings.limits.peer_bytes,
+    });
     let dispatcher = Dispatcher {
+        remote: remote.clone(),
         me: context.me,
         ring: context.ring.clone(),
         clients: clients.clone(),
@@ -109,7 +119,7 @@ async fn connect<N: Net>(
     };
     let ring = context.ring.get();
     let bridge = bridge.start(net, (settings, &ring), state.myself, &recorder, dispatcher).await?;
-    Ok(Node { state, clients, addresses, replica, shared, bridge, recorder })
+    Ok(Node { state, clients, addresses, replica, shared, bridge, recorder, remote })
 }
 
 fn handle(node: &Node) -> NodeHandle {
@@ -136,6 +146,7 @@ fn handle(node: &Node) -> NodeHandle {
         notify: addresses.notifier.clone().recipient(),
         add_job_worker: addresses.notifier.clone().recipient(),
         clients: node.clients.clone(),
+        remote: node.remote.link.clone(),
         ring: RingLinks {
             current: context.ring,
             change: addresses.ring.clone().recipient(),

@@ -172,6 +172,10 @@ impl FakeNode {
                 inbound,
                 subscribe: mpsc::channel(1).0,
             },
+            remote: simpledynamo_actors::messages::RemoteLink {
+                requests: mpsc::unbounded_channel().0,
+                inboxes: Arc::default(),
+            },
             ring: RingLinks {
                 current,
                 change: address.clone().recipient(),

@@ -9,6 +9,7 @@ pub mod feed;
 pub mod interests;
 pub mod invalidation;
 pub mod queries;
+pub mod remote_calls;
 pub mod subscriptions;
 
 use std::time::Duration;

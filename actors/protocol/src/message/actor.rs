@@ -63,6 +63,8 @@ pub mod callers {
     pub const RING: u64 = 10;
     /// The caller id of the transfers of moving ranges.
     pub const MOVER: u64 = 11;
+    /// The caller id of calls to remote actors.
+    pub const REMOTE: u64 = 12;
     /// The caller id of a node's first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
@@ -81,6 +83,7 @@ pub mod callers {
             PAGES => Actor::Pages,
             RING => Actor::Ring,
             MOVER => Actor::Mover,
+            REMOTE => Actor::Client,
             _ => Actor::Coordinator,
         }
     }

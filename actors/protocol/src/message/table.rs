@@ -6,9 +6,11 @@ use super::{
     anti_entropy::*,
     backup::*,
     clients::*,
+    extension,
     leases::*,
     pages::*,
     peers::*,
+    remote::*,
     request::*,
     ring::*,
     rounds::*,
@@ -22,7 +24,7 @@ use crate::{
         status::{AskCondition, Condition},
     },
     names,
-    record::{Key, Record},
+    record::{Key, Record, Value},
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -64,8 +66,22 @@ macro_rules! endpoint {
     };
 }
 
+/// The pattern of the extension with this tag.
+macro_rules! extension {
+    ($tag:literal) => {
+        Message::ClientsAnswer(ClientsAnswer {
+            id: QueryId { incarnation: extension::INCARNATION, n: $tag },
+            ..
+        })
+    };
+}
+
 macro_rules! messages {
-    ($($tag:literal $name:ident: $from:ident -> $to:ident, $class:ident, $order:ident;)+) => {
+    (
+        $($tag:literal $name:ident: $from:ident -> $to:ident, $class:ident, $order:ident;)+
+        extensions:
+        $($x_tag:literal $x_name:ident: $x_from:ident -> $x_to:ident, $x_order:ident;)+
+    ) => {
         /// Any message between nodes.
         #[derive(Clone, Debug, PartialEq, Eq, Hash)]
         pub enum Message {
@@ -77,12 +93,14 @@ macro_rules! messages {
 
         impl Message {
             /// All tags with their message names, in ascending order.
-            pub const TAGS: &'static [(u16, &'static str)] = &[$(($tag, stringify!($name)),)+];
+            pub const TAGS: &'static [(u16, &'static str)] =
+                &[$(($tag, stringify!($name)),)+ $(($x_tag, stringify!($x_name)),)+];
 
             /// The stable tag of the message's type.
             #[must_use]
             pub fn tag(&self) -> u16 {
                 match self {
+                    $(extension!($x_tag) => $x_tag,)+
                     $(Message::$name(_) => $tag,)+
                 }
             }
@@ -92,6 +110,7 @@ macro_rules! messages {
             #[inline]
             pub fn name(&self) -> &'static str {
                 match self {
+                    $(extension!($x_tag) => stringify!($x_name),)+
                     $(Message::$name(_) => stringify!($name),)+
                 }
             }
@@ -109,6 +128,7 @@ macro_rules! messages {
             #[inline]
             pub fn sender(&self) -> Actor {
                 match self {
+                    $(extension!($x_tag) => Actor::$x_from,)+
                     $(Message::$name(_) => endpoint!(self $from),)+
                 }
             }
@@ -118,6 +138,7 @@ macro_rules! messages {
             #[inline]
             pub fn receiver(&self) -> Actor {
                 match self {
+                    $(extension!($x_tag) => Actor::$x_to,)+
                     $(Message::$name(_) => endpoint!(self $to),)+
                 }
             }
@@ -135,6 +156,7 @@ macro_rules! messages {
             #[must_use]
             pub fn tolerates_reordering(&self) -> bool {
                 match self {
+                    $(extension!($x_tag) => $x_order,)+
                     $(Message::$name(_) => $order,)+
                 }
             }
@@ -145,6 +167,7 @@ macro_rules! messages {
             /// Returns the serializer's error.
             pub fn serialize_body<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 match self {
+                    $(extension!($x_tag))|+ => serializer.serialize_bytes(extension::payload(self)),
                     $(Message::$name(body) => body.serialize(serializer),)+
                 }
             }
@@ -159,7 +182,18 @@ macro_rules! messages {
             ) -> Result<Option<Message>, D::Error> {
                 match tag {
                     $($tag => $name::deserialize(deserializer).map(|body| Some(body.into())),)+
+                    $($x_tag)|+ => Ok(Some(extension::wrap(tag, Value::deserialize(deserializer)?))),
                     _ => Ok(None),
+                }
+            }
+
+            /// The struct of an [extension](Message::extension), for a downcast.
+            #[doc(hidden)]
+            #[must_use]
+            pub fn extension_body(&self) -> Option<Box<dyn std::any::Any>> {
+                match self.tag() {
+                    $($x_tag => Some(Box::new(self.extension::<$x_name>()?)),)+
+                    _ => None,
                 }
             }
         }
@@ -171,6 +205,16 @@ macro_rules! messages {
         impl From<$name> for Message {
             fn from(body: $name) -> Message {
                 Message::$name(body)
+            }
+        })+
+
+        $(impl MessageKind for $x_name {
+            const TAG: u16 = $x_tag;
+        }
+
+        impl From<$x_name> for Message {
+            fn from(body: $x_name) -> Message {
+                extension::encode(&body)
             }
         })+
     };
@@ -253,6 +297,11 @@ messages! {
     // Inherited records of incarnations.
     76 AskIncarnations:   Membership -> Membership, Other, ANY_ORDER;
     77 KnownIncarnations: Membership -> Membership, Other, ANY_ORDER;
+
+    extensions:
+    // Remote actors.
+    80 RemoteCall:  Client -> Client, IN_ORDER;
+    81 RemoteReply: Client -> Client, ANY_ORDER;
 }
 
 impl Message {

@@ -168,6 +168,13 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
             )],
         }
         .into(),
+        RemoteCall { rpc: Some(RpcId::default()), target: "a/M".into(), body: "b".into() }.into(),
+        RemoteReply {
+            rpc: RpcId::default(),
+            target: "a/M".into(),
+            result: Err(RemoteErrorKind::Interrupted),
+        }
+        .into(),
     ]
 }
 
@@ -336,6 +343,8 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (75, "RangeCounts", "100000004b003deab61a01020aac020401010103"),
     (76, "AskIncarnations", "090000004c00f04824ac01b22b"),
     (77, "KnownIncarnations", "110000004d00becacb6401b22b01ac0202ab020101"),
+    (80, "RemoteCall", "110000005000d51b8d450a0100000003612f4d0162"),
+    (81, "RemoteReply", "100000005100b97c42e40900000003612f4d0108"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

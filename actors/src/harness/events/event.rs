@@ -4,6 +4,7 @@ use crate::{entity::decode, flow::Delivery};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use simpledynamo_data::entity::BodyForm;
+use simpledynamo_protocol::message::{RemoteCall, RemoteReply};
 use simpledynamo_protocol::{
     message::{Accept, Message},
     record::{Key, dedup::OpId},
@@ -67,21 +68,21 @@ pub struct ActorEvent {
     pub requests: Vec<OpId>,
     details: String,
     message: Rc<dyn Any>,
-    /// A conditional accept also counts as an `Accept`.
-    as_accept: Option<Rc<dyn Any>>,
+    /// The message as another type: a conditional accept as an `Accept`, or a decoded extension.
+    alias: Option<Rc<dyn Any>>,
 }
 
 impl ActorEvent {
     pub(super) fn new(at: Duration, node: NodeId, delivery: Delivery<'_>) -> ActorEvent {
         let Delivery { record, sender, receiver, key, message, .. } = delivery;
         let from = if record.from.node.0 == 0 { node } else { record.from.node };
-        let as_accept: Option<Rc<dyn Any>> = match message.downcast_ref() {
+        let alias: Option<Rc<dyn Any>> = match message.downcast_ref() {
             Some(Message::AcceptIf(it)) => {
                 Some(Rc::new(Accept { key: it.key.clone(), record: it.record.clone() }))
             }
-            _ => None,
+            other => other.and_then(Message::extension_body).map(Rc::from),
         };
-        ActorEvent {
+        let mut event = ActorEvent {
             at,
             from: ActorName { node: from, actor: sender.to_owned() },
             to: ActorName { node, actor: receiver.to_owned() },
@@ -90,23 +91,42 @@ impl ActorEvent {
             requests: Vec::new(),
             details: record.details().to_string(),
             message,
-            as_accept,
+            alias,
+        };
+        if let Some(RemoteCall { target, .. }) = event.message() {
+            (event.to.actor, event.key) = (remote_actor(target), Some(target.clone()));
+        } else if let Some(RemoteReply { target, .. }) = event.message() {
+            (event.from.actor, event.key) = (remote_actor(target), Some(target.clone()));
         }
+        event
+    }
+
+    /// Decodes a message to an entity or a remote actor, or a remote actor's reply.
+    #[must_use]
+    pub fn decode<M: DeserializeOwned>(&self) -> Option<M> {
+        let body = match (self.message(), self.message()) {
+            (Some(RemoteCall { body, .. }), _)
+            | (_, Some(RemoteReply { result: Ok(body), .. })) => body,
+            _ => return self.message::<EntityMessage>()?.decode(),
+        };
+        M::deserialize(&mut rmp_serde::Deserializer::from_read_ref(body).with_human_readable()).ok()
     }
 
     /// Returns the message, if it has the type `M`.
     #[must_use]
     pub fn message<M: 'static>(&self) -> Option<&M> {
         let body = || self.message.downcast_ref::<Message>()?.body().downcast_ref();
-        self.message
-            .downcast_ref()
-            .or_else(body)
-            .or_else(|| self.as_accept.as_ref()?.downcast_ref())
+        self.message.downcast_ref().or_else(body).or_else(|| self.alias.as_ref()?.downcast_ref())
     }
 
     pub(super) fn is<M: 'static>(&self) -> bool {
         self.message::<M>().is_some()
     }
+}
+
+/// The actor's name in `actor/Message`.
+fn remote_actor(target: &Key) -> String {
+    String::from_utf8_lossy(target).split('/').next().unwrap_or_default().to_owned()
 }
 
 impl fmt::Display for ActorEvent {

@@ -1,0 +1,195 @@
+//! Typed addresses of remote actors. Messages and replies are encoded on the caller's thread.
+
+use super::{Accepts, RemoteActor, RemoteError, encoding, registry::NAME_BYTES_MAX};
+use crate::api::Ring;
+use actix::Message;
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_actors::messages::{CallReceivers, OutgoingCall, RemoteRequest, RemoteResult};
+use simpledynamo_protocol::{message::RemoteErrorKind, record::Key, ring::NodeId};
+use std::{collections::BTreeMap, marker::PhantomData, time::Duration};
+use tokio::sync::oneshot;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The address of a remote actor at one node, returned by [`Ring::actor`].
+///
+/// It is cheap to clone, needs no particular thread or runtime, and stays valid across restarts of
+/// the actor and its node.
+pub struct RemoteAddr<A> {
+    sender: CallSender,
+    node: u32,
+    actor: PhantomData<fn() -> A>,
+}
+
+/// The address of the remote actors with one name at all nodes, returned by [`Ring::multicast`].
+pub struct MulticastAddr<A> {
+    sender: CallSender,
+    actor: PhantomData<fn() -> A>,
+}
+
+/// The results of a multicast, by node id.
+pub type Replies<R> = BTreeMap<u32, Result<R, RemoteError>>;
+
+#[derive(Clone)]
+struct CallSender {
+    ring: Ring,
+    name: Key,
+    timeout: Duration,
+}
+
+impl Ring {
+    /// Returns the address of the [remote actor](crate::remote) `name` at `node`, which may be this
+    /// node. Only a message finds out whether the actor exists.
+    #[must_use]
+    pub fn actor<A: RemoteActor>(&self, name: &str, node: u32) -> RemoteAddr<A> {
+        RemoteAddr { sender: CallSender::new(self, name), node, actor: PhantomData }
+    }
+
+    /// Returns the address of the [remote actors](crate::remote) `name` at all nodes that are in
+    /// the ring when a message is sent, including this node.
+    #[must_use]
+    pub fn multicast<A: RemoteActor>(&self, name: &str) -> MulticastAddr<A> {
+        MulticastAddr { sender: CallSender::new(self, name), actor: PhantomData }
+    }
+}
+
+impl<A> RemoteAddr<A> {
+    /// Sets how long `send` waits for the reply, by default five seconds.
+    #[must_use]
+    pub fn within(mut self, timeout: Duration) -> Self {
+        self.sender.timeout = timeout;
+        self
+    }
+
+    /// Sends a message at once, and returns a future of its reply. Dropping the future does not
+    /// cancel the message.
+    ///
+    /// # Errors
+    /// See [`RemoteErrorKind`].
+    pub fn send<M>(
+        &self,
+        message: M,
+    ) -> impl Future<Output = Result<M::Result, RemoteError>> + Send + use<A, M>
+    where
+        A: Accepts<M>,
+        M: Message<Result: DeserializeOwned> + Serialize,
+    {
+        let node = self.node;
+        let (reply, result) = oneshot::channel();
+        let receivers = CallReceivers::One(NodeId(node), Some(reply));
+        let target = self.sender.send(A::MESSAGE, &message, receivers);
+        async move { await_reply(target?, node, result).await }
+    }
+
+    /// Sends a message that gets no reply. `Ok` does not mean that it arrives.
+    ///
+    /// # Errors
+    /// The message cannot be encoded, or this node cannot queue it.
+    pub fn do_send<M: Serialize>(&self, message: M) -> Result<(), RemoteError>
+    where
+        A: Accepts<M>,
+    {
+        let receivers = CallReceivers::One(NodeId(self.node), None);
+        self.sender.send(A::MESSAGE, &message, receivers).map(drop)
+    }
+}
+
+impl<A> MulticastAddr<A> {
+    /// Sets how long `send` waits for the replies, by default five seconds.
+    #[must_use]
+    pub fn within(mut self, timeout: Duration) -> Self {
+        self.sender.timeout = timeout;
+        self
+    }
+
+    /// Like [`RemoteAddr::send`], to all nodes. The future returns each node's reply or error.
+    ///
+    /// # Errors
+    /// The message cannot be encoded, or this node cannot queue it.
+    pub fn send<M>(
+        &self,
+        message: M,
+    ) -> impl Future<Output = Result<Replies<M::Result>, RemoteError>> + Send + use<A, M>
+    where
+        A: Accepts<M>,
+        M: Message<Result: DeserializeOwned + Send> + Serialize,
+    {
+        let (reply, results) = oneshot::channel();
+        let target = self.sender.send(A::MESSAGE, &message, CallReceivers::All(Some(reply)));
+        async move {
+            let target = target?;
+            let Ok(results) = results.await else {
+                return Err(RemoteError { kind: RemoteErrorKind::NoLocalNode, target, node: None });
+            };
+            let mut replies = Replies::new();
+            for (NodeId(node), result) in results {
+                replies.insert(node, await_reply(target.clone(), node, result).await);
+            }
+            Ok(replies)
+        }
+    }
+
+    /// Like [`RemoteAddr::do_send`], to all nodes.
+    ///
+    /// # Errors
+    /// The message cannot be encoded, or this node cannot queue it.
+    pub fn do_send<M: Serialize>(&self, message: M) -> Result<(), RemoteError>
+    where
+        A: Accepts<M>,
+    {
+        self.sender.send(A::MESSAGE, &message, CallReceivers::All(None)).map(drop)
+    }
+}
+
+impl<A> Clone for RemoteAddr<A> {
+    fn clone(&self) -> Self {
+        RemoteAddr { sender: self.sender.clone(), ..*self }
+    }
+}
+
+impl<A> Clone for MulticastAddr<A> {
+    fn clone(&self) -> Self {
+        MulticastAddr { sender: self.sender.clone(), ..*self }
+    }
+}
+
+impl CallSender {
+    fn new(ring: &Ring, name: &str) -> CallSender {
+        // A name that is too long stays unknown, but fits into a frame.
+        let name = name.as_bytes().get(..=NAME_BYTES_MAX).unwrap_or(name.as_bytes());
+        CallSender { ring: ring.clone(), name: name.into(), timeout: DEFAULT_TIMEOUT }
+    }
+
+    /// Returns the target of the queued call.
+    fn send(
+        &self,
+        message_name: &str,
+        message: &impl Serialize,
+        receivers: CallReceivers,
+    ) -> Result<Key, RemoteError> {
+        let target = encoding::target(&self.name, message_name);
+        let node = match receivers {
+            CallReceivers::One(NodeId(node), _) => Some(node),
+            CallReceivers::All(_) => None,
+        };
+        let fail = |kind| RemoteError { kind, target: target.clone(), node };
+        let body = encoding::encode(message).map_err(RemoteErrorKind::InvalidMessage);
+        let body = body.map_err(fail)?;
+        let permit = self.ring.link.remote_capacity.reserve(body.len()).map_err(fail)?;
+        let call = OutgoingCall { target: target.clone(), body, timeout: self.timeout, permit };
+        if !self.ring.request_remote(RemoteRequest::Send(call, receivers)) {
+            return Err(fail(RemoteErrorKind::NoLocalNode));
+        }
+        Ok(target)
+    }
+}
+
+async fn await_reply<R: DeserializeOwned>(
+    target: Key,
+    node: u32,
+    result: oneshot::Receiver<RemoteResult>,
+) -> Result<R, RemoteError> {
+    let body = result.await.unwrap_or(Err(RemoteErrorKind::Interrupted));
+    body.and_then(|body| encoding::decode(&body).map_err(RemoteErrorKind::ReplyFailed))
+        .map_err(|kind| RemoteError { kind, target, node: Some(node) })
+}

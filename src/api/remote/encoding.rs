@@ -1,0 +1,100 @@
+//! Encoding of the messages and replies of remote actors: MessagePack with field names, so that two
+//! versions of a program do not confuse the fields of a struct.
+
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_protocol::record::{Key, Value};
+use std::{cell::Cell, io};
+
+/// The largest message or reply. Every peer accepts a frame of this size.
+const BYTES_MAX: usize = 512 << 10;
+/// Deeper nesting could overflow the decoder's stack.
+const DEPTH_MAX: usize = 128;
+/// A decoder's error can quote the whole input.
+const ERROR_CHARS_MAX: usize = 200;
+
+thread_local! {
+    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+fn with_buffer<T>(fill: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+    // An actor may send while its thread ends, when the buffer is gone.
+    let mut buffer = BUFFER.try_with(Cell::take).unwrap_or_default();
+    buffer.clear();
+    let filled = fill(&mut buffer);
+    let _ = BUFFER.try_with(|kept| kept.set(buffer));
+    filled
+}
+
+struct BoundedWriter<'a>(&'a mut Vec<u8>);
+
+impl io::Write for BoundedWriter<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > BYTES_MAX {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(super) fn target(actor: &[u8], message: &str) -> Key {
+    with_buffer(|buffer| {
+        buffer.extend_from_slice(actor);
+        buffer.push(b'/');
+        buffer.extend_from_slice(message.as_bytes());
+        buffer.as_slice().into()
+    })
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Result<Value, String> {
+    with_buffer(|buffer| {
+        let output = rmp_serde::Serializer::new(BoundedWriter(buffer));
+        match value.serialize(&mut output.with_struct_map().with_human_readable()) {
+            Ok(()) => Ok(buffer.as_slice().into()),
+            Err(rmp_serde::encode::Error::InvalidValueWrite(_)) => {
+                Err(format!("its encoding exceeds {} KiB", BYTES_MAX >> 10))
+            }
+            Err(error) => Err(shortened(&error)),
+        }
+    })
+}
+
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    input.set_max_depth(DEPTH_MAX);
+    T::deserialize(&mut input).map_err(|error| shortened(&error))
+}
+
+fn shortened(error: &dyn ToString) -> String {
+    error.to_string().chars().take(ERROR_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn values_survive_and_truncated_ones_are_refused(value: (i64, Option<String>, Vec<u8>)) {
+            let bytes = encode(&value).unwrap();
+            prop_assert!(decode::<serde_json::Value>(&bytes[..bytes.len() - 1]).is_err());
+            prop_assert_eq!(decode(&bytes), Ok(value));
+        }
+
+        #[test]
+        fn garbage_never_panics(bytes: Vec<u8>) {
+            let _ = decode::<serde_json::Value>(&bytes);
+        }
+    }
+
+    #[test]
+    fn deep_nesting_is_refused() {
+        let why = decode::<serde_json::Value>(&vec![0x91; BYTES_MAX]).unwrap_err();
+        assert!(why.contains("depth"), "{why}");
+    }
+}

@@ -1,0 +1,87 @@
+//! Remote handlers: decode a call, run the actor's actix handler, and return its result.
+
+use super::{Accepts, RemoteActor, encoding};
+use actix::{Context, Handler, Message, dev::MessageResponse};
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_actors::messages::{IncomingCall, RemoteRequest, RemoteResult};
+use simpledynamo_protocol::message::RemoteErrorKind;
+use tokio::{
+    sync::{mpsc, oneshot, oneshot::error::TryRecvError},
+    task::spawn_local,
+};
+
+/// The handler of one message type, with that type erased.
+pub struct RemoteHandler<A: RemoteActor> {
+    pub(super) name: &'static str,
+    /// Returns whether the message could be decoded.
+    pub(super) handle: fn(&mut A, &mut Context<A>, Responder) -> bool,
+}
+
+impl<A: RemoteActor> RemoteHandler<A> {
+    /// Returns the handler of `M`.
+    #[must_use]
+    pub fn of<M>() -> RemoteHandler<A>
+    where
+        A: Accepts<M> + Handler<M>,
+        M: Message<Result: Serialize> + DeserializeOwned,
+    {
+        RemoteHandler { name: A::MESSAGE, handle: handle::<A, M> }
+    }
+}
+
+fn handle<A, M>(actor: &mut A, ctx: &mut Context<A>, mut responder: Responder) -> bool
+where
+    A: RemoteActor + Handler<M>,
+    M: Message<Result: Serialize> + DeserializeOwned,
+{
+    let Some(incoming) = &responder.incoming else { return false };
+    let message = match encoding::decode::<M>(&incoming.call.body) {
+        Ok(message) => message,
+        Err(why) => {
+            responder.send(Err(RemoteErrorKind::InvalidMessage(why)));
+            return false;
+        }
+    };
+    // A `do_send` has a channel too, so that an asynchronous handler counts as queued until it ends.
+    let (sender, mut result) = oneshot::channel();
+    actor.handle(message, ctx).handle(ctx, Some(sender));
+    match result.try_recv() {
+        Ok(reply) => responder.reply(&reply),
+        Err(TryRecvError::Empty) => drop(spawn_local(responder.reply_later(result))),
+        Err(TryRecvError::Closed) => {}
+    }
+    true
+}
+
+/// Answers one call. If it is dropped before, as in a panic, the caller gets an error.
+pub(super) struct Responder {
+    pub(super) incoming: Option<IncomingCall>,
+    pub(super) service: mpsc::UnboundedSender<RemoteRequest>,
+}
+
+impl Responder {
+    fn reply(mut self, reply: &impl Serialize) {
+        if self.incoming.take_if(|incoming| incoming.call.rpc.is_none()).is_none() {
+            self.send(encoding::encode(reply).map_err(RemoteErrorKind::ReplyFailed));
+        }
+    }
+
+    async fn reply_later(self, result: oneshot::Receiver<impl Serialize>) {
+        if let Ok(reply) = result.await {
+            self.reply(&reply);
+        }
+    }
+
+    fn send(&mut self, result: RemoteResult) {
+        if let Some(incoming) = self.incoming.take() {
+            // The node may have stopped.
+            let _ = self.service.send(RemoteRequest::Reply(incoming, result));
+        }
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        self.send(Err(RemoteErrorKind::Interrupted));
+    }
+}

@@ -1,0 +1,40 @@
+//! Remote actors: their declaration, addresses and supervision.
+
+mod abort;
+mod address;
+mod encoding;
+mod error;
+mod handler;
+mod liveness;
+mod registry;
+mod supervisor;
+
+pub use address::{MulticastAddr, RemoteAddr, Replies};
+pub use error::RemoteError;
+pub use handler::RemoteHandler;
+pub use liveness::LivenessEvent;
+pub(crate) use registry::ActorRegistry;
+
+use actix::{Actor, Context};
+
+/// An actix actor that other nodes can reach. Implement it with
+/// [`remote_actor!`](crate::remote_actor).
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a remote actor",
+    note = "declare it with `remote_actor!({Self}: Message, …);`"
+)]
+pub trait RemoteActor: Actor<Context = Context<Self>> {
+    #[doc(hidden)]
+    fn handlers() -> Vec<RemoteHandler<Self>>;
+}
+
+/// Declares that a remote actor accepts the message `M`. Implement it with
+/// [`remote_actor!`](crate::remote_actor).
+#[diagnostic::on_unimplemented(
+    message = "the remote actor `{Self}` does not accept the message `{M}`",
+    note = "add the message to the list in `remote_actor!({Self}: …)`"
+)]
+pub trait Accepts<M>: RemoteActor {
+    /// The message's name on the wire and in the log.
+    const MESSAGE: &'static str;
+}

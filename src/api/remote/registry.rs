@@ -1,0 +1,130 @@
+//! Actor registry: the remote actors of a program, and their start at a node.
+
+use super::{RemoteActor, supervisor::Supervisor};
+use crate::api::{JoinError, Ring};
+use futures::future::{FutureExt, LocalBoxFuture};
+use simpledynamo_actors::messages::{QueueCapacity, RemoteInbox, RemoteLink};
+use simpledynamo_protocol::ring::NodeId;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+};
+use tokio::{sync::mpsc, task::spawn_local};
+
+/// The longest name of an actor or a message type.
+pub(super) const NAME_BYTES_MAX: usize = 128;
+
+type Run = dyn Fn(Supervisor, Ring, NodeId) -> LocalBoxFuture<'static, ()> + Send + Sync;
+
+#[derive(Clone)]
+struct RegisteredActor {
+    name: String,
+    messages: Vec<&'static str>,
+    run: Arc<Run>,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct ActorRegistry {
+    actors: Vec<RegisteredActor>,
+    /// Whether panics bypass the panic hook, which would fail a simulation.
+    pub(crate) hides_panics: bool,
+    has_handled: Arc<AtomicBool>,
+}
+
+impl ActorRegistry {
+    pub(crate) fn add<A: RemoteActor>(
+        &mut self,
+        name: &str,
+        create: impl Fn(Ring, u32) -> A + Send + Sync + 'static,
+    ) {
+        let create = Arc::new(create);
+        let run = Arc::new(move |supervisor: Supervisor, ring: Ring, NodeId(me)| {
+            let create = create.clone();
+            Rc::new(supervisor).run(move || create(ring.clone(), me)).boxed_local()
+        });
+        let messages = A::handlers().iter().map(|handler| handler.name).collect();
+        self.actors.push(RegisteredActor { name: name.to_owned(), messages, run });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.actors.is_empty()
+    }
+
+    /// Whether any actor has handled a message since the last call.
+    pub(crate) fn take_handled(&self) -> bool {
+        self.has_handled.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), JoinError> {
+        check_names("remote actor", self.actors.iter().map(|actor| actor.name.as_str()))?;
+        self.actors.iter().try_for_each(|RegisteredActor { name, messages, .. }| {
+            check_names(&format!("message of {name}"), messages.iter().copied())
+        })
+    }
+
+    /// Starts each actor on its own thread, or in a simulation as a task of the node. The threads
+    /// end with the node, but are not joined: a blocked actor must not prevent a shutdown.
+    pub(crate) fn start(
+        self,
+        link: &RemoteLink,
+        ring: &Ring,
+        me: NodeId,
+        has_threads: bool,
+    ) -> Result<(), JoinError> {
+        let mut inboxes = BTreeMap::new();
+        for RegisteredActor { name, messages, run } in self.actors {
+            let (queue, inbox) = mpsc::unbounded_channel();
+            let capacity = QueueCapacity::default();
+            inboxes.insert(name.as_str().into(), RemoteInbox { messages, capacity, queue });
+            let supervisor = Supervisor {
+                name: name.clone(),
+                inbox: inbox.into(),
+                service: link.requests.clone(),
+                has_thread: has_threads,
+                hides_panics: self.hides_panics,
+                has_handled: self.has_handled.clone(),
+            };
+            let ring = ring.clone();
+            if has_threads {
+                let main = move || actix::System::new().block_on(run(supervisor, ring, me));
+                let thread = thread::Builder::new().name(format!("actor {name}"));
+                thread.spawn(log::inherit(main)).map_err(|error| {
+                    JoinError(format!("cannot start the thread of the actor {name}: {error}"))
+                })?;
+            } else {
+                spawn_local(run(supervisor, ring, me));
+            }
+        }
+        link.inboxes.get_or_init(|| inboxes);
+        Ok(())
+    }
+}
+
+fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a str>) -> Result<(), JoinError> {
+    let mut seen = BTreeSet::new();
+    for name in names {
+        let is_forbidden = |char: char| char == '/' || char.is_control();
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(is_forbidden) {
+            return Err(JoinError(format!(
+                "{name:?} cannot name a {kind}: use 1 to {NAME_BYTES_MAX} bytes, without `/` or \
+                 control characters"
+            )));
+        }
+        if !seen.insert(name) {
+            return Err(JoinError(format!("more than one {kind} is named {name:?}")));
+        }
+    }
+    Ok(())
+}
+
+impl fmt::Debug for ActorRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.actors.iter().map(|actor| &actor.name)).finish()
+    }
+}

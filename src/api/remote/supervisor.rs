@@ -1,0 +1,122 @@
+//! Supervisor of a remote actor: feeds it from its inbox, and replaces it after a panic or a stop.
+
+use super::{RemoteActor, RemoteHandler, handler::Responder};
+use actix::{ActorContext, ActorFuture, AsyncContext, Context, dev::ContextFut};
+use futures::FutureExt;
+use simpledynamo_actors::{
+    common::log_limit::LogLimiter,
+    entity::catch_panic,
+    messages::{IncomingCall, RemoteRequest},
+};
+use std::{
+    cell::RefCell,
+    future::poll_fn,
+    panic::{AssertUnwindSafe, catch_unwind},
+    pin::Pin,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{self, Poll, ready},
+    time::Duration,
+};
+use tokio::{sync::mpsc, time::sleep};
+
+/// Keeps an actor that fails at its start from spinning.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
+
+pub(super) struct Supervisor {
+    pub(super) name: String,
+    /// Outlives each instance of the actor.
+    pub(super) inbox: RefCell<mpsc::UnboundedReceiver<IncomingCall>>,
+    pub(super) service: mpsc::UnboundedSender<RemoteRequest>,
+    pub(super) has_thread: bool,
+    pub(super) hides_panics: bool,
+    pub(super) has_handled: Arc<AtomicBool>,
+}
+
+impl Supervisor {
+    /// Runs until the node stops.
+    pub(super) async fn run<A: RemoteActor>(self: Rc<Self>, create: impl Fn() -> A) {
+        if cfg!(panic = "abort") && self.has_thread {
+            super::abort::park_on_panic(self.clone());
+        }
+        let panics = LogLimiter::of(8);
+        while !self.service.is_closed() {
+            if let Err(why) = self.run_instance(&create).await {
+                panics.warn(|| format!("the remote actor {} {why}; it restarts", self.name));
+            }
+            sleep(RESTART_DELAY).await;
+        }
+    }
+
+    async fn run_instance<A: RemoteActor>(
+        self: &Rc<Self>,
+        create: impl Fn() -> A,
+    ) -> Result<(), String> {
+        let mut ctx = Context::new();
+        ctx.spawn(InboxReader { supervisor: self.clone(), handlers: A::handlers() });
+        let mut instance = Instance(ctx.into_future(self.catch(create)?));
+        let running = poll_fn(|task| self.catch(|| instance.0.poll_unpin(task))?.map(Ok));
+        let end = tokio::select! {
+            biased;
+            end = running => end,
+            () = self.service.closed() => {
+                instance.0.ctx().stop();
+                self.catch(|| _ = (&mut instance.0).now_or_never())
+            }
+        };
+        end.and(self.catch(|| drop(instance)))
+    }
+
+    /// Unwind safety: the instance is discarded after a panic.
+    fn catch<T>(&self, code: impl FnOnce() -> T) -> Result<T, String> {
+        if self.hides_panics {
+            return catch_panic(code);
+        }
+        catch_unwind(AssertUnwindSafe(code)).map_err(|panic| {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            format!("panicked: {}", text.or(panic.downcast_ref().copied()).unwrap_or("no message"))
+        })
+    }
+}
+
+struct Instance<A: RemoteActor>(ContextFut<A, Context<A>>);
+
+/// actix polls a live actor when it is dropped, which is wrong after a panic or a simulated crash.
+impl<A: RemoteActor> Drop for Instance<A> {
+    fn drop(&mut self) {
+        self.0.ctx().terminate();
+    }
+}
+
+/// Calls the handlers directly: the actix mailbox would cost allocations, and die with the actor.
+struct InboxReader<A: RemoteActor> {
+    supervisor: Rc<Supervisor>,
+    handlers: Vec<RemoteHandler<A>>,
+}
+
+impl<A: RemoteActor> ActorFuture<A> for InboxReader<A> {
+    type Output = ();
+
+    fn poll(
+        self: Pin<&mut Self>,
+        actor: &mut A,
+        ctx: &mut Context<A>,
+        task: &mut task::Context<'_>,
+    ) -> Poll<()> {
+        let Supervisor { inbox, service, has_handled, .. } = &*self.supervisor;
+        // The context polls all its futures again after a wait.
+        while !ctx.waiting() {
+            let Some(incoming) = ready!(inbox.borrow_mut().poll_recv(task)) else { break };
+            let handler = self.handlers.get(incoming.handler);
+            let responder = Responder { incoming: Some(incoming), service: service.clone() };
+            let is_handled = handler.is_some_and(|it| (it.handle)(actor, ctx, responder));
+            if is_handled && !has_handled.load(Ordering::Relaxed) {
+                has_handled.store(true, Ordering::Relaxed);
+            }
+        }
+        Poll::Pending
+    }
+}
