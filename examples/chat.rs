@@ -1,28 +1,23 @@
-//! A chat room: an entity that nodes and clients watch for new lines.
+//! A chat: a room publishes its lines to a topic, and every terminal shows them in the same order.
 //!
 //! ```console
-//! $ cargo run --example chat       # all five nodes in one process
-//! $ cargo run --example chat 5554  # or one process per node: also 5556, 5558, 5560, 5562
-//! $ cargo run --example chat ann   # in another terminal: chat as ann
+//! $ cargo run --example chat up         # five nodes
+//! $ cargo run --example chat as ann     # in another terminal, and in a third as bob
+//! $ cargo run --example chat kill 5554  # the chat continues; no line is lost or repeated
 //! ```
-//!
-//! Kill a node with `kill -9`: the chat continues, and no line is lost or repeated.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example prints its results")]
 
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Handle, Ring, entity};
-use std::{collections::VecDeque, env, error::Error, future::pending, io, thread};
+use simpledynamo::{Cx, Failed, Handle, Ring, SubscriptionError, Topic, entity};
+use std::{env, error::Error, io, process::ExitCode, thread, time::SystemTime};
 use tokio::sync::mpsc;
 
-/// The number of lines that a room keeps.
-const LINES_MAX: usize = 100;
+const CHAT: Topic<String> = Topic::new("chat").retain(1_000);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Room {
-    lines: VecDeque<String>,
-    /// The number of lines dropped from the front of `lines`.
-    forgotten: u64,
+    members: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -33,65 +28,62 @@ struct Say {
 
 impl Handle<Say> for Room {
     type Reply = ();
-    fn handle(&mut self, Say { name, text }: Say, _: &mut Cx<Self>) {
-        self.lines.push_back(format!("{name}: {text}"));
-        if self.lines.len() > LINES_MAX {
-            self.lines.pop_front();
-            self.forgotten += 1;
+    fn handle(&mut self, Say { name, text }: Say, cx: &mut Cx<Self>) {
+        let room = cx.key.clone();
+        if !self.members.contains(&name) {
+            cx.publish(CHAT, &room, format!("{name} has joined"));
+            self.members.push(name.clone());
         }
+        cx.publish(CHAT, &room, format!("{name}: {text}"));
     }
 }
 
 entity!(Room as "room": Say);
 
-/// Prints each line of the room once.
+/// Prints the room's history, and then each new line.
 async fn listen(ring: &Ring) -> Result<(), Box<dyn Error>> {
-    let mut room = ring.get::<Room>("lounge").watch();
-    let mut seen = 0;
+    let mut lines = ring.topic(CHAT, "lounge").subscribe_after(0);
     loop {
-        let Room { lines, forgotten } = room.changed().await?;
-        for (number, line) in (forgotten..).zip(lines) {
-            if number >= seen {
-                println!("{line}");
-                seen = number + 1;
-            }
+        match lines.next().await {
+            Ok((position, line)) => println!("{position} {}", line.replace(char::is_control, " ")),
+            Err(SubscriptionError::Failed(why)) => return Err(why.into()),
+            Err(why) => eprintln!("({why})"),
         }
     }
 }
 
 /// Sends each line of standard input to the room.
 async fn talk(ring: &Ring, name: &str) -> Result<(), Box<dyn Error>> {
-    let (typed, mut lines) = mpsc::unbounded_channel();
+    let (typed, mut lines) = mpsc::channel(1);
     thread::spawn(move || {
-        io::stdin().lines().map_while(Result::ok).try_for_each(|line| typed.send(line))
+        io::stdin().lines().map_while(Result::ok).try_for_each(|line| typed.blocking_send(line))
     });
     while let Some(text) = lines.recv().await {
-        let say = Say { name: name.to_owned(), text };
-        if let Err(why) = ring.get::<Room>("lounge").ask(say).await {
-            eprintln!("({why})");
+        // The id makes it safe to repeat a line whose node has died.
+        let id = format!("{name} {}", SystemTime::UNIX_EPOCH.elapsed()?.as_nanos());
+        let room = ring.get::<Room>("lounge").once(id);
+        while let Err(why) = room.ask(Say { name: name.to_owned(), text: text.clone() }).await {
+            if why != Failed::Unknown {
+                eprintln!("({why})");
+                break;
+            }
         }
     }
     Ok(())
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let args: Vec<String> = env::args().skip(1).collect();
-    let ids: Result<Vec<u32>, _> = args.iter().map(|id| id.parse()).collect();
-    let ring = || Ring::open("cluster.toml").map(|ring| ring.with::<Room>());
-    if let (Err(_), Some(name)) = (&ids, args.first()) {
-        let ring = ring()?.visit()?;
-        return tokio::select! {
-            end = listen(&ring) => end,
-            end = talk(&ring, name) => end,
-        };
+async fn chat(name: &str) -> Result<(), Box<dyn Error>> {
+    let ring = Ring::open("cluster.toml")?.visit()?;
+    tokio::select! {
+        end = listen(&ring) => end,
+        end = talk(&ring, name) => end,
     }
-    let ids = ids.ok().filter(|ids| !ids.is_empty());
-    let ids = ids.unwrap_or_else(|| vec![5554, 5556, 5558, 5560, 5562]);
-    let nodes: Vec<Ring> = ids.into_iter().map(|id| ring()?.join(id)).collect::<Result<_, _>>()?;
-    println!("the room is open: cargo run --example chat NAME");
-    match nodes.first() {
-        Some(ring) => listen(ring).await,
-        None => pending().await,
+}
+
+fn main() -> Result<ExitCode, Box<dyn Error>> {
+    match &Vec::from_iter(env::args())[..] {
+        [_, word, name] if word == "as" => chat(name).map(|()| ExitCode::SUCCESS),
+        _ => Ok(simpledynamo::program().with::<Room>().main()),
     }
 }

@@ -103,6 +103,11 @@ pub mod users;
 #[doc = include_str!("../docs/actors.md")]
 struct ActorsGuide;
 
+/// Compiles and runs the examples of `docs/topics.md`.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/topics.md")]
+struct TopicsGuide;
+
 /// Compiles and runs the example of the README.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
@@ -110,11 +115,11 @@ struct Readme;
 
 pub use api::{
     EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, JobCx, JoinError,
-    Joining, RetryPolicy, Ring,
+    Joining, RetryPolicy, Ring, Subscription, SubscriptionError, TopicRef,
 };
 #[cfg(feature = "cli")]
 pub use cli::program;
 pub use simpledynamo_actors::{
     entity,
-    entity::{Answer, Cx, Entity, Handle, Look},
+    entity::{Answer, Cx, DryRuns, Entity, Handle, Look, SelfRestart, Topic},
 };

@@ -1,8 +1,6 @@
 //! Typed references to entities.
 
-use super::{
-    EntityCall, EntityWatch, Failed, Ring, atomic::EncodedCall, requests::ApiRequest, tells::Tell,
-};
+use super::{EntityCall, EntityWatch, Failed, Ring, atomic::EncodedCall, tells::Tell};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::entity::{self, Entity, Handle, Look, Takes};
 use simpledynamo_protocol::{
@@ -105,11 +103,7 @@ impl<E: Entity> EntityRef<E> {
     /// Watches the entity, which need not exist yet. See [`EntityWatch::changed`].
     #[must_use]
     pub fn watch(&self) -> EntityWatch<E> {
-        let (watch, sender) = EntityWatch::new(self.ring.clone());
-        let key = entity::key::<E>(&self.name);
-        // If the node has stopped, the sender is dropped and `changed` reports it.
-        let _ = self.ring.link.requests.send(ApiRequest::Watch(key, sender));
-        watch
+        EntityWatch::new(self.ring.clone(), entity::key::<E>(&self.name))
     }
 
     /// Sends a message without waiting for the reply. It is handled at most once, and before this

@@ -18,7 +18,10 @@ use log::error;
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::{
     common::clock::Clock,
-    entity::{Entity, EntityType, EntityTypes, supervision::STACK_BYTES},
+    entity::{
+        Entity, EntityType, EntityTypes,
+        supervision::{DryRuns, Policy, STACK_BYTES, SelfRestart},
+    },
     messages::NodeHandle,
 };
 use simpledynamo_protocol::ring::NodeId;
@@ -44,6 +47,8 @@ pub struct Joining {
     types: Vec<EntityType>,
     jobs: JobFunctions,
     actors: ActorRegistry,
+    dry_runs: Option<DryRuns>,
+    self_restart: Option<SelfRestart>,
     is_new_node: bool,
     login: Option<Login>,
 }
@@ -97,12 +102,18 @@ impl Joining {
             types: Vec::new(),
             jobs: JobFunctions::default(),
             actors: ActorRegistry::default(),
+            dry_runs: None,
+            self_restart: None,
             is_new_node: false,
             login: None,
         }
     }
 
-    pub(crate) fn validate(self) -> Result<(ClusterPaths, Registrations), JoinError> {
+    /// Also installs the supervision policy, for which `default` has the unset parts.
+    pub(crate) fn validate(
+        self,
+        default: Policy,
+    ) -> Result<(ClusterPaths, Registrations), JoinError> {
         let Joining { paths, types, jobs, actors, .. } = self;
         let entities = if types.is_empty() {
             EntityTypes::NONE
@@ -111,6 +122,11 @@ impl Joining {
         };
         jobs.check()?;
         actors.check()?;
+        Policy {
+            dry_runs: self.dry_runs.unwrap_or(default.dry_runs),
+            self_restart: self.self_restart.unwrap_or(default.self_restart),
+        }
+        .install();
         Ok((paths, Registrations { entities, jobs, actors }))
     }
 
@@ -174,6 +190,24 @@ impl Joining {
         self
     }
 
+    /// Sets which messages are first tried in a fork of the process. The default is
+    /// [`DryRuns::Suspect`] with [`join`](Self::join), and [`DryRuns::Sampled`] with `main`. The
+    /// setting of the last node that joins applies to the whole process.
+    #[must_use]
+    pub fn dry_runs(mut self, dry_runs: DryRuns) -> Joining {
+        self.dry_runs = Some(dry_runs);
+        self
+    }
+
+    /// Sets when the process executes itself again. The default is [`SelfRestart::UnlessWaiting`]
+    /// with [`join`](Self::join), and [`SelfRestart::Always`] with `main`. The setting of the last
+    /// node that joins applies to the whole process.
+    #[must_use]
+    pub fn self_restart(mut self, self_restart: SelfRestart) -> Joining {
+        self.self_restart = Some(self_restart);
+        self
+    }
+
     /// Stores the node's data in `dir/ID` instead of `data/ID`.
     #[must_use]
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Joining {
@@ -213,7 +247,7 @@ impl Joining {
     /// The configuration is invalid, two entity types have the same name, or the node cannot start.
     pub fn join(self, id: u32) -> Result<Ring, JoinError> {
         let join = self.is_new_node.then(JoinOptions::default);
-        let (paths, registrations) = self.validate()?;
+        let (paths, registrations) = self.validate(Policy::EMBEDDED)?;
         let (me, entities) = (NodeId(id), registrations.entities);
         let cluster = paths.cluster()?;
         let (started_tx, started_rx) = std::sync::mpsc::channel();

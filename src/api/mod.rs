@@ -14,6 +14,7 @@ pub(crate) mod remote;
 pub(crate) mod requests;
 mod ring;
 mod tells;
+mod topic;
 mod watch;
 
 pub use atomic::{EntityCall, EntityCalls};
@@ -26,4 +27,5 @@ pub(crate) use joining::Registrations;
 pub use list::EntityNames;
 pub(crate) use recorder::CommandRecorder;
 pub use ring::Ring;
+pub use topic::{Subscription, SubscriptionError, TopicRef};
 pub use watch::EntityWatch;

@@ -9,6 +9,7 @@ use super::{
     ring::EmbeddedNode,
     watch,
 };
+use simpledynamo_actors::entity::supervision::awaits_quarantine;
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::EntityTypes,
@@ -16,6 +17,7 @@ use simpledynamo_actors::{
     transaction::{Initiator, Transactions},
 };
 use simpledynamo_data::common::error_code::may_have_applied;
+use simpledynamo_data::entity::topics;
 use simpledynamo_data::{common::args::Failure, entity::DISABLED};
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -40,6 +42,8 @@ use tokio::{
 
 /// How long the first messages wait until this node serves and has heard from every other node.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long they wait for the quarantine list, without which they would need a dry run.
+const QUARANTINE_WAIT: Duration = Duration::from_secs(1);
 /// The pause between attempts to send a message during startup.
 const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -77,7 +81,10 @@ pub(crate) fn serve(
     let ring = Ring { recorder, ..Ring::new(requests, runtime::Handle::current(), Some(embedded)) };
     jobs::start(functions, executor.clone(), &node, &ring, has_job_thread)?;
     actors.start(&node.remote, &ring, me, has_job_thread)?;
-    spawn_local(Rc::new(RequestServer { node, executor, has_served }).run(incoming));
+    spawn_local(
+        Rc::new(RequestServer { node, executor, has_served, first_command: Default::default() })
+            .run(incoming),
+    );
     Ok(ring)
 }
 
@@ -85,6 +92,7 @@ struct RequestServer {
     node: NodeHandle,
     executor: KeyExecutor,
     has_served: Arc<AtomicBool>,
+    first_command: std::cell::OnceCell<Instant>,
 }
 
 impl RequestServer {
@@ -132,6 +140,14 @@ impl RequestServer {
     async fn execute(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
         if !self.node.peers.all_support(DataFormat::Entities) {
             return Err(DISABLED.into());
+        }
+        if topics::is_topic(key) && !self.node.peers.all_support(DataFormat::Multicast) {
+            return Err(topics::DISABLED.into());
+        }
+        while awaits_quarantine(self.executor.entities)
+            && self.first_command.get_or_init(Instant::now).elapsed() < QUARANTINE_WAIT
+        {
+            sleep(STARTUP_RETRY_DELAY).await;
         }
         self.executor.execute(key, command).await
     }

@@ -12,6 +12,7 @@ use simpledynamo_actors::{
     flow::SpanLog,
     messages::{Execute, QueueCapacity, RemoteRequest, errors},
 };
+use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::{
     common::args::Failure,
     entity::{SpanId, traced},
@@ -200,6 +201,8 @@ impl Ring {
         let read = command.is_read();
         if let Some(EmbeddedNode { execute, has_served, .. }) = &self.link.embedded
             && has_served.load(Ordering::Relaxed)
+// The node's thread checks that topics are enabled.
+&& !is_topic(&key)
         {
             let (reply, end) = oneshot::channel();
             let (key, command) = (key.clone(), command.clone());

@@ -4,6 +4,7 @@
 //! lost. The reads are linearizable and sequential, so a watcher never sees an older state after a
 //! newer one.
 
+use super::requests::ApiRequest;
 use super::{Failed, Ring, executor::KeyExecutor};
 use simpledynamo_actors::{
     entity::{self, Entity},
@@ -28,21 +29,27 @@ use tokio::{
 /// The shortest and the longest pause between reads while no write notification arrives.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
+/// The latest state of a watched key. The channel closes when the node stops.
+pub(super) type States = watch::Receiver<Option<EntitySnapshot>>;
+
+pub(super) fn start(ring: &Ring, key: Key) -> States {
+    let (states_tx, states) = watch::channel(None);
+    let _ =
+        ring.link.requests.send(ApiRequest::Watch(key, WatchSender { states_tx, version: None }));
+    states
+}
+
 /// A subscription to an entity's state, returned by [`EntityRef::watch`](super::EntityRef::watch).
 pub struct EntityWatch<E> {
-    states: watch::Receiver<Option<EntitySnapshot>>,
+    states: States,
     /// Keeps the node or client running.
     _ring: Ring,
     of: PhantomData<fn(E)>,
 }
 
 impl<E: Entity> EntityWatch<E> {
-    pub(super) fn new(ring: Ring) -> (EntityWatch<E>, WatchSender) {
-        let (states_tx, states) = watch::channel(None);
-        (
-            EntityWatch { states, _ring: ring, of: PhantomData },
-            WatchSender { states_tx, version: None },
-        )
+    pub(super) fn new(ring: Ring, key: Key) -> EntityWatch<E> {
+        EntityWatch { states: start(&ring, key), _ring: ring, of: PhantomData }
     }
 
     /// Waits until the state differs from the one returned last, and returns the latest state. The

@@ -63,6 +63,9 @@ pub(super) struct CallArguments {
     /// The message's fields as JSON; omit for a message without fields.
     #[arg(allow_hyphen_values = true)]
     fields: Option<String>,
+    /// An idempotency key: for an hour, a repetition returns the first reply and has no effect.
+    #[arg(long)]
+    id: Option<String>,
 }
 
 /// Prints the raw value and a newline. On a terminal the value is quoted and escaped, as
@@ -100,9 +103,10 @@ pub(super) async fn del(cluster: &Cluster, arguments: &DelArguments) -> Result<(
 }
 
 pub(super) async fn call(cluster: &Cluster, arguments: &CallArguments) -> Result<(), Failure> {
-    let CallArguments { key, message, fields } = arguments;
+    let CallArguments { key, message, fields, id } = arguments;
     let mut command = vec![b"DYNAMO".as_slice(), b"CALL", key.as_bytes(), message.as_bytes()];
     command.extend(fields.as_ref().map(String::as_bytes));
+    command.extend(id.iter().flat_map(|id| [b"ID", id.as_bytes()]));
     match send(cluster, InDatabase { db: Database::ZERO }, &command, false).await? {
         Reply::Bulk(Some(reply)) => Ok(out::line(String::from_utf8_lossy(&reply))?),
         other => unexpected(&other),

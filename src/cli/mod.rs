@@ -47,6 +47,7 @@ use crate::{
     local::{CONFIG, ClusterPaths, DATA_DIR, client, failure::Failure, launch, quoted},
 };
 use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
+use simpledynamo_actors::entity::supervision::Policy;
 use simpledynamo_actors::settings::Replication;
 use simpledynamo_protocol::ring::NodeId;
 use std::{ffi::OsStr, path::PathBuf, process::ExitCode};
@@ -302,7 +303,7 @@ fn leaked(path: PathBuf) -> &'static OsStr {
 
 fn run(program: Joining) -> Result<(), Failure> {
     let (defaults, registrations) =
-        program.validate().map_err(|error| Failure::usage(error.to_string()))?;
+        program.validate(Policy::STANDALONE).map_err(|error| Failure::usage(error.to_string()))?;
     let definition = help::command()
         .mut_arg("config", |option| option.default_value(leaked(defaults.config)))
         .mut_arg("data_dir", |option| option.default_value(leaked(defaults.data_dir)));

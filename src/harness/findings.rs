@@ -2,6 +2,7 @@
 
 use super::{Entities, Failure};
 use simpledynamo_actors::flow::{Span, SpanOutcome};
+use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::entity::{DeadLetter, DeliveryKind, jobs, names};
 use simpledynamo_protocol::{
     checker::{
@@ -121,6 +122,7 @@ impl Checks {
         let caused = trace.runs.iter().flat_map(|run| &run.caused).map(|message| &message.to);
         for key in caused.chain(history.operations.iter().map(|operation| &operation.key)) {
             let (title, method) = match (jobs::names(key), names(key)) {
+                _ if is_topic(key) => continue,
                 (Some((name, _)), _) if self.job_names.iter().any(|known| known == name) => {
                     continue;
                 }

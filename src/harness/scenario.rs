@@ -6,10 +6,12 @@ use super::{
     relay::Relay,
     report,
 };
+use crate::types::{Outcome, Reply};
 use crate::{
     Ring,
     api::{JobFunctions, remote::ActorRegistry},
 };
+use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_protocol::{
     checker::{
         entities::{emptiness, serialize},
@@ -77,6 +79,15 @@ impl Scenario {
         self.checks.since = u64::try_from(self.schedule_start.as_micros()).unwrap_or(u64::MAX);
     }
 
+    /// Whether a message was published directly to a topic after the setup.
+    pub(super) fn has_published(&self) -> bool {
+        self.relay.operations().iter().any(|it| {
+            is_topic(&it.key)
+                && it.call >= self.checks.since
+                && matches!(it.outcome, Outcome::Reply(Reply::Int(_)))
+        })
+    }
+
     pub(super) fn requests_of(&self, client: u32) -> usize {
         self.relay.requests_of(client)
     }
@@ -94,7 +105,8 @@ impl Scenario {
     #[must_use]
     pub fn history(&self) -> History {
         let mut history = Cluster::history(&self.sim);
-        history.extend(self.relay.operations());
+        // The model of a key would not see the publications of handlers.
+        history.extend(self.relay.operations().into_iter().filter(|it| !is_topic(&it.key)));
         history
     }
 

@@ -217,7 +217,7 @@ impl Simulation {
         let sessions = self.sessions.len();
         let mut empty = Some("no session has sent a message to an entity".to_owned());
         let mut has_entity_messages = false;
-        let mut has_remote_messages = false;
+        let mut has_other_messages = false;
         for seed in seeds {
             let schedule = RunSchedule::draw(seed, &self.config.nodes, sessions, self.window);
             let (scenario, result) = self.play(&schedule);
@@ -232,9 +232,9 @@ impl Simulation {
                 empty = emptiness(&history).map(|why| format!("{why}\n{}", history.replay));
                 has_entity_messages = true;
             }
-            has_remote_messages |= self.actors.take_handled();
+            has_other_messages |= self.actors.take_handled() || scenario.has_published();
         }
-        let empty = empty.filter(|_| has_entity_messages || !has_remote_messages);
+        let empty = empty.filter(|_| has_entity_messages || !has_other_messages);
         empty.map_or(Ok(()), |why| Err(Failure { text: format!("the test proves nothing: {why}") }))
     }
 

@@ -25,10 +25,12 @@ use std::{
 };
 use support::{LocalNodes, runtime, until};
 
+mod edited_types;
 #[path = "../../actors/tests/fixtures/entities.rs"]
 mod fixtures;
 mod inspection;
 mod large_ring;
+mod multicast;
 mod references;
 mod remote_actors;
 mod ring_changes;

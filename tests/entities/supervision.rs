@@ -6,6 +6,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Failed, Handle, JobCx, RetryPolicy, Ring, entity};
+use simpledynamo::{DryRuns, SelfRestart};
 use simpledynamo_data::entity::{DEAD_LETTERS, QUARANTINE};
 use std::{
     env, fs,
@@ -34,6 +35,8 @@ enum Do {
     MistypedJob,
     /// Waits for a thread of the node's process, as a handler with a thread pool does.
     Delegate,
+    /// On a node's own thread, waits for the file `released`.
+    Wait,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -43,6 +46,9 @@ enum Work {
     Fragile,
     Hang,
 }
+
+/// The environment variable that leaves a child process with the supervision policy of `join`.
+const DEFAULT_POLICY: &str = "ENTITY_DEFAULT_POLICY";
 
 static POOL: LazyLock<mpsc::Sender<mpsc::Sender<()>>> = LazyLock::new(|| {
     let (tasks, queue) = mpsc::channel::<mpsc::Sender<()>>();
@@ -72,6 +78,13 @@ impl Handle<Do> for Lab {
             Do::In(..) => {}
             Do::Job(work) => cx.job("work", work),
             Do::MistypedJob => cx.job("wrok", Work::Hang),
+            Do::Wait => {
+                while thread::current().name().is_some_and(|name| name != "handler")
+                    && fs::metadata("released").is_err()
+                {
+                    thread::park_timeout(Duration::from_millis(200));
+                }
+            }
             Do::Delegate => {
                 let (done, wait) = mpsc::channel();
                 POOL.send(done).unwrap();
@@ -102,7 +115,10 @@ fn node() {
     LazyLock::force(&POOL);
     let pause = Duration::from_millis(10);
     let policy = RetryPolicy::tries(2).backoff(pause, pause).timeout(Duration::from_secs(2));
-    let joining = Ring::open("cluster.toml").unwrap().with::<Lab>();
+    let mut joining = Ring::open("cluster.toml").unwrap().with::<Lab>();
+    if env::var_os(DEFAULT_POLICY).is_none() {
+        joining = joining.dry_runs(DryRuns::Sampled).self_restart(SelfRestart::Always);
+    }
     let _ring = joining.job("work", work).retry("work", policy).join(id).unwrap();
     println!("node started");
     // The test holds the other end of standard input until it ends.
@@ -116,9 +132,16 @@ struct Processes {
 
 impl Processes {
     fn start() -> Processes {
+        Processes::with_variable(None)
+    }
+
+    fn with_variable(name: Option<&str>) -> Processes {
         let mut nodes = LocalNodes::configure(&IDS, "");
         for id in IDS {
-            nodes.spawn(&id.to_string(), child("supervision::node", id).stdin(Stdio::piped()));
+            nodes.spawn(
+                &id.to_string(),
+                child("supervision::node", id).envs(name.zip(Some("1"))).stdin(Stdio::piped()),
+            );
         }
         let client = Ring::open(nodes.path("cluster.toml")).unwrap().visit().unwrap();
         let processes = Processes { nodes, client };
@@ -130,6 +153,20 @@ impl Processes {
     /// How often a node has started.
     fn starts(&self) -> usize {
         self.logs().matches("node started").count()
+    }
+
+    fn has_sandbox(&self) -> bool {
+        let threads = IDS.iter().flat_map(|id| {
+            fs::read_dir(format!("/proc/{}/task", self.nodes.pid(&id.to_string()))).unwrap()
+        });
+        let children =
+            threads.flatten().filter_map(|it| fs::read_to_string(it.path().join("children")).ok());
+        // The sandbox of a process that has restarted itself is a zombie, which has no memory.
+        let has_memory = |pid| {
+            fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains("VmRSS"))
+        };
+        let children = String::from_iter(children);
+        children.split_whitespace().any(has_memory)
     }
 
     fn logs(&self) -> String {
@@ -264,4 +301,41 @@ fn status_names_a_job_without_a_function() {
         let (_, text) = t.nodes.output("status");
         text.contains(r#"jobs named "wrok" wait"#) && text.contains(r#"["work"]"#)
     });
+}
+
+#[test]
+fn by_default_a_host_forks_only_for_poison_which_costs_at_most_one_node() {
+    for is_stored in [false, true] {
+        let t = Processes::with_variable(Some(DEFAULT_POLICY));
+        // On a busy host, a slow answer makes all messages suspect for a while.
+        t.until("a message causes no fork", |t| t.ask("a", Do::Add).is_ok() && !t.has_sandbox());
+        for (name, count) in ["a", "b", "c", "d"].into_iter().zip(1..) {
+            t.until("the poison is refused or stored", |t| {
+                let poison = if is_stored { Do::Send(Do::Recurse.into()) } else { Do::Recurse };
+                let end = runtime().block_on(t.client.get::<Lab>(name).once("id").ask(poison));
+                end.err().is_none_or(|why| why.to_string().contains("recursion"))
+            });
+            t.until("stored poison is dead", |t| {
+                !is_stored || t.dead_letters_with("recursion") == count
+            });
+        }
+        assert!(t.logs().matches("has overflowed its stack").count() <= 1);
+        t.until("the quarantine causes a fork", |t| t.ask("a", Do::Add).is_ok() && t.has_sandbox());
+        t.until("the idle sandboxes end", |t| !t.has_sandbox());
+    }
+}
+
+#[test]
+fn by_default_a_waiting_handler_restarts_nothing() {
+    let t = Processes::with_variable(Some(DEFAULT_POLICY));
+    let is_blocked = || t.logs().contains("has held a node's thread for 3 s");
+    t.until("a handler blocks a node's thread", |t| {
+        let entity = t.client.get::<Lab>("a").within(Duration::from_millis(500));
+        let _ =
+            runtime().block_on(futures::future::join_all((0..32).map(|_| entity.ask(Do::Wait))));
+        is_blocked()
+    });
+    fs::write(t.nodes.path("released"), "").unwrap();
+    t.until("the entity works", |t| t.ask("a", Do::Add).is_ok());
+    assert_eq!(t.starts(), IDS.len());
 }

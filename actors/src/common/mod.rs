@@ -1,5 +1,6 @@
 //! Utilities that every actor may use: clocks, metrics, shards, peer status and process limits.
 
+pub mod cgroup;
 pub mod clock;
 pub mod context;
 pub mod current_ring;

@@ -37,7 +37,7 @@ pub struct DetectorDeps {
     pub node: NodeContext,
     pub bridge: BridgeSender,
     /// Runs before the listeners hear of a suspicion.
-    pub on_suspicion: fn(),
+    pub on_suspicion: Box<dyn Fn(NodeId)>,
     pub listeners: Vec<Recipient<LivenessChanged>>,
     pub recorder: Recorder,
 }
@@ -93,7 +93,7 @@ impl Detector {
         let (node, liveness) = match change {
             LivenessChange::Suspected(node) => {
                 self.deps.node.metrics.suspicions.increment();
-                (self.deps.on_suspicion)();
+                (self.deps.on_suspicion)(node);
                 let now = self.deps.node.clock.mono();
                 if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
                     warn(node, because.map(|(op, _)| op), left_out);

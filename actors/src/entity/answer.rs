@@ -20,9 +20,9 @@ impl<'de, E: Handle<M>, M: de::DeserializeOwned> Deserialize<'de> for Answer<E, 
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Answer<E, M>, D::Error> {
         let (from, message, reply) =
             <(String, Vec<u8>, Result<Vec<u8>, String>)>::deserialize(input)?;
-        let message = encoding::decode(&message).map_err(de::Error::custom)?;
+        let message = encoding::decode_nested::<_, D::Error>(&message)?;
         let reply = match reply {
-            Ok(reply) => Ok(encoding::decode(&reply).map_err(de::Error::custom)?),
+            Ok(reply) => Ok(encoding::decode_nested::<_, D::Error>(&reply)?),
             Err(why) => Err(why),
         };
         Ok(Answer { from, message, reply })

@@ -1,13 +1,21 @@
 //! A handler's context: it collects the messages, jobs and timers that commit with the new state.
 
-use super::{Answer, Entity, Handle, Takes, Unwritable, encoding};
+use super::{Answer, Entity, Handle, Takes, Topic, Unwritable, encoding};
 use bytes::Bytes;
-use serde::Serialize;
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_data::common::splitmix;
 use simpledynamo_data::entity::{
-    self, DeliveryKind, END_TIMER, Handled, OutgoingMessage, RefusalCause, Timer, jobs,
+    self, DeliveryKind, END_TIMER, Handled, Handling, Interner, OutgoingMessage, RefusalCause,
+    SpanId, Timer, jobs, topics,
 };
 use simpledynamo_protocol::time::WallMillis;
-use std::{fmt::Display, marker::PhantomData, time::Duration};
+use std::{
+    fmt::Display,
+    marker::PhantomData,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// A handler's context: the entity's name, the time, and methods for messages, jobs and timers.
 #[derive(Debug)]
@@ -18,18 +26,41 @@ pub struct Cx<E: ?Sized> {
     /// the nodes' clocks differ.
     pub now: WallMillis,
     effects: Handled,
+    bodies: Interner,
+    /// The state of the random number generator. A read-only handler can draw numbers, too.
+    rng: AtomicU64,
     /// The first reason to refuse the message.
     refusal: Option<(String, RefusalCause)>,
     of: PhantomData<fn(&E)>,
 }
 
+/// A log line is cut to this many characters.
+const LINE_CHARS_MAX: usize = 1_000;
+
 fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
+fn stored_body<E: Takes<M>, M: Serialize>(message: &M) -> Result<Vec<u8>, Unwritable> {
+    encoding::encode_stored(message, E::CHECK_DECODING).map_err(Unwritable)
+}
+
 impl<E: Entity> Cx<E> {
-    pub(super) fn new(key: &str, now: WallMillis) -> Cx<E> {
-        Cx { key: key.to_owned(), now, effects: Handled::default(), refusal: None, of: PhantomData }
+    pub(super) fn new(&Handling { name, now, span, state, .. }: &Handling<'_>) -> Cx<E> {
+        // A span is random, and the same in all runs of a message. Only raw commands have none.
+        let seed = match state {
+            Some((_, state)) if span == SpanId::NONE => xxh3_64(state),
+            _ => span.0,
+        };
+        Cx {
+            key: name.to_owned(),
+            now,
+            effects: Handled::default(),
+            bodies: Interner::default(),
+            rng: AtomicU64::new(seed ^ xxh3_64(name.as_bytes())),
+            refusal: None,
+            of: PhantomData,
+        }
     }
 
     pub(super) fn into_effects(self) -> Result<Handled, (String, RefusalCause)> {
@@ -58,10 +89,55 @@ impl<E: Entity> Cx<E> {
         kind: DeliveryKind,
         answer: &'static str,
     ) {
-        let Some(body) = self.encoded(super::body::<T, M>(message)) else { return };
+        let Some(body) = self.encoded(stored_body::<T, M>(message)) else { return };
         let (to, message) = (entity::key(T::NAME, key).to_vec().into(), T::MESSAGE.into());
         let outgoing = OutgoingMessage { to, message, body, kind, ..OutgoingMessage::default() };
         self.effects.outbox.push(OutgoingMessage { answer: answer.into(), ..outgoing });
+    }
+
+    /// Publishes a message to the [`Topic`] with this name, if and only if the new state commits.
+    /// One entity's publications to a topic keep their order.
+    pub fn publish<M: Serialize + DeserializeOwned>(
+        &mut self,
+        topic: Topic<M>,
+        name: &str,
+        message: M,
+    ) {
+        match topic.encode(&message) {
+            Ok(json) => self.effects.outbox.push(topics::publication(
+                &topic.key(name),
+                topic.retention(),
+                &json,
+            )),
+            Err(Unwritable(why)) => self.fail(format!("a publication cannot be encoded: {why}")),
+        }
+    }
+
+    /// Logs a line at the level `info`, once, after the new state is committed. A handler may run
+    /// several times, so `println!` and the `log` macros would repeat it.
+    pub fn log(&mut self, line: impl Display) {
+        let body = String::from_iter(line.to_string().chars().take(LINE_CHARS_MAX)).into();
+        let (to, message) = (entity::LOG.into(), "Log".into());
+        self.effects.outbox.push(OutgoingMessage {
+            to,
+            message,
+            body,
+            ..OutgoingMessage::default()
+        });
+    }
+
+    /// Returns the next random number. All runs of one message get the same numbers. They are
+    /// predictable, so they are not suitable for secrets.
+    pub fn random(&self) -> u64 {
+        let mut state = self.rng.load(Relaxed);
+        let number = splitmix::next(&mut state);
+        self.rng.store(state, Relaxed);
+        number
+    }
+
+    /// Returns a [random](Cx::random) number below `end`, or 0 if `end` is 0.
+    pub fn random_below(&self, end: u64) -> u64 {
+        ((u128::from(self.random()) * u128::from(end)) >> 64) as u64
     }
 
     /// Schedules an external side effect, such as an email, after the new state is committed. A
@@ -156,7 +232,7 @@ impl<E: Entity> Cx<E> {
     where
         E: Takes<M>,
     {
-        let body = self.encoded(super::body::<E, M>(message))?;
+        let body = self.encoded(stored_body::<E, M>(message))?;
         Some(Timer {
             at: self.time_after(span),
             message: E::MESSAGE.into(),
@@ -173,7 +249,8 @@ impl<E: Entity> Cx<E> {
     fn encoded(&mut self, body: Result<Vec<u8>, Unwritable>) -> Option<Bytes> {
         let fail =
             |Unwritable(why)| self.fail(format!("an outgoing message cannot be encoded: {why}"));
-        body.map(Bytes::from).map_err(fail).ok()
+        let body = body.map_err(fail).ok()?;
+        Some(self.bodies.share(body.into()))
     }
 
     fn fail(&mut self, why: String) {

@@ -7,7 +7,7 @@
 use super::{
     Cx, Entity, Handle, Look, Takes,
     catch_panic::catch_panic,
-    encoding::{decode, encode_checked},
+    encoding::{self, DecodeError, check_decoding, decode_exactly},
     supervision::supervise,
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -88,7 +88,7 @@ fn show<T: Serialize + DeserializeOwned>(bytes: &[u8], form: BodyForm) -> Option
     match form {
         BodyForm::Json => String::from_utf8(bytes.to_vec()).ok(),
         BodyForm::Binary => {
-            catch_panic(|| serde_json::to_string(&decode::<T>(bytes).ok()?).ok()).ok()?
+            catch_panic(|| serde_json::to_string(&decode_exactly::<T>(bytes).ok()?).ok()).ok()?
         }
     }
 }
@@ -125,14 +125,25 @@ fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> H
     HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, RefusalCause::Failure))
 }
 
-/// Decodes a stored state. `None` if this version of the type cannot read it.
-pub(super) fn read<E: Entity>(stored: Option<(u64, &[u8])>) -> Option<E> {
-    match stored {
-        None => Some(E::default()),
-        Some((version, _)) if version > E::VERSION => None,
-        Some((version, bytes)) if version == E::VERSION => decode(bytes).ok(),
-        Some((version, bytes)) => E::from_older(version, bytes),
+fn undecodable<E: Entity>(handling: &Handling<'_>, error: &DecodeError) -> HandlingError {
+    let cause =
+        if error.is_unknown_name { RefusalCause::UnknownName } else { RefusalCause::Failure };
+    HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, error, cause))
+}
+
+/// Decodes a stored state.
+pub(super) fn read<E: Entity>(stored: Option<(u64, &[u8])>) -> Result<E, DecodeError> {
+    let Some((version, bytes)) = stored else { return Ok(E::default()) };
+    let failure =
+        || format!("its state of version {version} cannot be read as version {}", E::VERSION);
+    if version != E::VERSION {
+        let migrated = (version < E::VERSION).then(|| E::from_older(version, bytes)).flatten();
+        return migrated.ok_or_else(|| DecodeError::new(failure()));
     }
+    decode_exactly(bytes).map_err(|why| {
+        let advice = "undo the edit of the type, or raise its version and add a migration";
+        DecodeError { text: format!("{}: {why}; {advice}", failure()), ..why }
+    })
 }
 
 fn state<E: Entity>(handling: &Handling<'_>) -> Result<E, HandlingError> {
@@ -140,17 +151,14 @@ fn state<E: Entity>(handling: &Handling<'_>) -> Result<E, HandlingError> {
     if version > E::VERSION {
         return Err(HandlingError::Newer);
     }
-    read(handling.state.map(|(version, state)| (version, &state[..]))).ok_or_else(|| {
-        let why =
-            format!("its state of version {version} cannot be read as version {}", E::VERSION);
-        refused::<E>(handling, why)
-    })
+    read(handling.state.map(|(version, state)| (version, &state[..])))
+        .map_err(|why| undecodable::<E>(handling, &why))
 }
 
 /// Formats a stored state as JSON, for display.
 #[must_use]
 pub fn shown<E: Entity>(version: u64, state: &[u8]) -> Option<String> {
-    let read: E = catch_panic(|| read(Some((version, state)))).ok()??;
+    let read: E = catch_panic(|| read(Some((version, state))).ok()).ok()??;
     catch_panic(|| serde_json::to_string_pretty(&read)).ok()?.ok()
 }
 
@@ -158,29 +166,37 @@ fn message<E: Entity, M: DeserializeOwned>(
     handling: &Handling<'_>,
     name: &str,
 ) -> Result<M, HandlingError> {
-    let wrong = |why: String| {
-        refused::<E>(handling, format!("the message {name} cannot be decoded: {why}"))
+    let wrong = |why: DecodeError| {
+        let text = format!("the message {name} cannot be decoded: {why}");
+        undecodable::<E>(handling, &DecodeError { text, ..why })
     };
     match handling.form {
-        BodyForm::Binary => decode(handling.body).map_err(wrong),
+        BodyForm::Binary => decode_exactly(handling.body).map_err(wrong),
         BodyForm::Json => {
             // A message without fields needs no body.
             let body = if handling.body.is_empty() { b"null" } else { handling.body };
-            serde_json::from_slice(body).map_err(|error| wrong(error.to_string()))
+            serde_json::from_slice(body).map_err(|error| wrong(DecodeError::new(error)))
         }
     }
 }
 
-fn encoded<E: Entity, T: Serialize + DeserializeOwned>(
+fn unencodable<E: Entity>(handling: &Handling<'_>, what: &str, why: &str) -> HandlingError {
+    refused::<E>(handling, format!("its {what} cannot be encoded: {why}"))
+}
+
+fn encoded_reply<E: Entity, R: Serialize + DeserializeOwned>(
     handling: &Handling<'_>,
-    (what, value): (&str, &T),
-    form: BodyForm,
+    reply: &R,
 ) -> Result<Vec<u8>, HandlingError> {
-    let bytes = match form {
-        BodyForm::Binary => encode_checked(value),
-        BodyForm::Json => serde_json::to_vec(value).map_err(|error| error.to_string()),
+    let bytes = match handling.form {
+        // The reply to a stored message is stored, too, in an answer.
+        BodyForm::Binary if encoding::has_schema(handling.body) => {
+            encoding::encode_stored(reply, check_decoding::<R>)
+        }
+        BodyForm::Binary => encoding::encode(reply, check_decoding::<R>),
+        BodyForm::Json => serde_json::to_vec(reply).map_err(|error| error.to_string()),
     };
-    bytes.map_err(|why| refused::<E>(handling, format!("its {what} cannot be encoded: {why}")))
+    bytes.map_err(|why| unencodable::<E>(handling, "reply", &why))
 }
 
 /// Runs all of the user's code for one message: `Default`, the migration and serde's traits, too.
@@ -196,14 +212,15 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
 ) -> Result<Handled, HandlingError> {
     without_panic::<E, M>(handling, || {
         let mut state: E = state(handling)?;
-        let mut cx = Cx::new(handling.name, handling.now);
+        let mut cx = Cx::new(handling);
         let reply = state.handle(message::<E, M>(handling, E::MESSAGE)?, &mut cx);
         let effects = cx.into_effects().map_err(|(why, cause)| {
             HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, cause))
         })?;
+        let state = encoding::encode_stored(&state, check_decoding::<E>);
         Ok(Handled {
-            state: Some(encoded::<E, _>(handling, ("state", &state), BodyForm::Binary)?),
-            reply: encoded::<E, _>(handling, ("reply", &reply), handling.form)?,
+            state: Some(state.map_err(|why| unencodable::<E>(handling, "state", &why))?),
+            reply: encoded_reply::<E, _>(handling, &reply)?,
             ..effects
         })
     })
@@ -214,9 +231,9 @@ fn look<E: Look<M> + Takes<M>, M: DeserializeOwned>(
 ) -> Result<Handled, HandlingError> {
     without_panic::<E, M>(handling, || {
         let state: E = state(handling)?;
-        let cx = Cx::new(handling.name, handling.now);
+        let cx = Cx::new(handling);
         let reply = state.look(message::<E, M>(handling, E::MESSAGE)?, &cx);
-        let reply = encoded::<E, _>(handling, ("reply", &reply), handling.form)?;
+        let reply = encoded_reply::<E, _>(handling, &reply)?;
         Ok(Handled { reply, ..Handled::default() })
     })
 }

@@ -34,11 +34,11 @@
 //!
 //! **Handlers must be deterministic and free of side effects.** Two nodes may run a handler for the
 //! same message at the same time, and only one result is committed. Read the time from [`Cx::now`],
-//! use no random numbers, and do I/O through [`Cx::job`]. The compiler cannot check this.
+//! draw numbers from [`Cx::random`], and do I/O through [`Cx::job`]. The compiler cannot check this.
 //!
-//! States and messages are usually encoded with postcard, which identifies fields by position. If a state's
-//! fields change, give it a new version (see [`entity!`](crate::entity!)). If a message's fields
-//! change, give it a new name.
+//! States and stored messages are read by the names of their fields and variants, so a field with
+//! `#[serde(default)]` can be added. For other changes, give a state a new version (see
+//! [`entity!`](crate::entity!)), and a message a new name.
 
 mod answer;
 mod catch_panic;
@@ -49,6 +49,7 @@ mod invoke;
 pub(crate) mod outbox;
 #[doc(hidden)]
 pub mod supervision;
+mod topic;
 
 pub use answer::Answer;
 #[doc(hidden)]
@@ -62,6 +63,9 @@ pub use invoke::{
     observe_executions, shown,
 };
 pub use simpledynamo_data::entity::{EntityType, EntityTypes, MessageType};
+#[doc(inline)]
+pub use supervision::{DryRuns, SelfRestart};
+pub use topic::Topic;
 
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{self, EntitySnapshot, InvocationKind};
@@ -201,13 +205,7 @@ pub fn look<E: Look<M> + Takes<M>, M: Serialize>(
 pub fn state<E: Entity>(snapshot: &EntitySnapshot) -> Result<E, String> {
     let stored =
         (snapshot.type_version > 0).then_some((snapshot.type_version, &snapshot.state[..]));
-    invoke::read(stored).ok_or_else(|| {
-        format!(
-            "{}: the state has version {}, and this program cannot read it",
-            E::NAME,
-            snapshot.type_version
-        )
-    })
+    invoke::read(stored).map_err(|why| format!("{}: {why}", E::NAME))
 }
 
 /// Decodes the payload that a handler passed to [`Cx::job`].
@@ -215,7 +213,7 @@ pub fn state<E: Entity>(snapshot: &EntitySnapshot) -> Result<E, String> {
 /// # Errors
 /// If the bytes are not a `J`.
 pub fn job<J: DeserializeOwned>(job: &[u8]) -> Result<J, String> {
-    decode(job)
+    encoding::decode_exactly(job).map_err(|why| why.text)
 }
 
 /// Decodes the reply to a message.
@@ -231,7 +229,7 @@ pub fn reply<R: DeserializeOwned>(bytes: &Value) -> Result<R, String> {
 /// `entity!(Counter as "counter": Add, Get);` names each message after its type, and `Add as "add"`
 /// sets another name. Type and message names are stored and sent, so they must never change.
 ///
-/// When the state's fields change, raise the version and name a function that migrates older
+/// When a field is removed or retyped, raise the version and name a function that migrates older
 /// states: `entity!(Counter as "counter", version 2, from old_counter: Add, Get);` with `fn
 /// old_counter(version: u64, state: &[u8]) -> Option<Counter>`. During a rolling upgrade, nodes of
 /// the older version leave upgraded entities to the newer nodes.

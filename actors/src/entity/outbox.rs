@@ -41,8 +41,13 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 const JOB_OVERDUE_AFTER: WallMillis = 5_000;
 /// The most entities that are processed at the same time.
 const CONCURRENCY_MAX: usize = 64;
-/// After this many messages, an entity's timers and the other entities get their turn.
-const MESSAGES_PER_TURN: usize = 32;
+/// After this many batches, an entity's timers and the other entities get their turn.
+const BATCHES_PER_TURN: usize = 32;
+/// The messages in the first batch of a turn, and in the largest. A batch reads all its receivers
+/// before it knows their size and speed, so it is at most [`BATCH_GROWTH`] times the previous one.
+const BATCH_FIRST: usize = 32;
+const BATCH_MAX: usize = 512;
+const BATCH_GROWTH: usize = 4;
 /// Milliseconds after which timers that keep firing must let a due message pass.
 const STARVED_AFTER: WallMillis = 1_000;
 /// How long a message waits for a node that knows its type, before it becomes a dead letter.
@@ -75,6 +80,17 @@ struct OutboxBackoff {
     has_unknown: bool,
 }
 
+/// The circumstances of an entity's turn.
+#[derive(Clone, Copy)]
+struct Turn {
+    /// The entity's due time.
+    at: WallMillis,
+    /// Whether a message that this node does not know becomes a dead letter.
+    is_forced: bool,
+    /// Whether another replica, or this node before its start, has left the work undone.
+    is_takeover: bool,
+}
+
 /// The result of a command on an entity, from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DeliveryProgress {
@@ -90,6 +106,7 @@ impl Outbox {
         if self.entities == EntityTypes::NONE {
             return;
         }
+        let started = (Instant::now(), self.clock.now().wall);
         let outbox = Rc::new(self);
         let retries: Rc<RefCell<RetryState>> = Rc::default();
         let log_limiter = Rc::new(LogLimiter::default());
@@ -120,10 +137,12 @@ impl Outbox {
                 }
                 let has_unknown = retries.borrow_mut().begin(&key);
                 let is_forced = has_unknown && now >= waits_since + UNKNOWN_MESSAGE_WAIT;
+                let is_takeover = rank > 0 || (changed <= started.0 && at <= started.1);
+                let turn = Turn { at, is_forced, is_takeover };
                 let (outbox, retries, log_limiter) =
                     (outbox.clone(), retries.clone(), log_limiter.clone());
                 tokio::task::spawn_local(async move {
-                    let progress = outbox.process(&key, at, is_forced, &log_limiter).await;
+                    let progress = outbox.process(&key, turn, &log_limiter).await;
                     retries.borrow_mut().ended(key, progress);
                     outbox.due.wake();
                 });
@@ -141,12 +160,11 @@ impl Outbox {
         u32::try_from(rank).ok()
     }
 
-    /// Delivers some of an entity's outgoing messages, and fires its timers. `at` is its due time.
+    /// Delivers some of an entity's outgoing messages, and fires its timers.
     async fn process(
         &self,
         key: &Key,
-        at: WallMillis,
-        is_forced: bool,
+        turn @ Turn { at, .. }: Turn,
         log_limiter: &LogLimiter,
     ) -> DeliveryProgress {
         use DeliveryProgress::{Made, NothingDue};
@@ -154,17 +172,24 @@ impl Outbox {
             self.offer(key, (name, id), at, log_limiter);
             return DeliveryProgress::Delayed;
         }
-        let wake = || self.run_step(key, self.wake(key, is_forced), log_limiter);
+        let wake = async || self.run_step(key, self.wake(key, turn), log_limiter).await.0;
         // A due time of 0 is that of a message. Any other may be the end of a message's backoff.
         let mut timers = if at == 0 { None } else { Some(wake().await) };
         // If the due time was a message's, it is still due, and grows old.
         if timers == Some(Made) && self.clock.now().wall.saturating_sub(at) < STARVED_AFTER {
             return Made;
         }
-        let (mut delivered, mut last) = (0, Made);
-        while last == Made && delivered < MESSAGES_PER_TURN {
-            last = self.run_step(key, self.deliver(key, is_forced), log_limiter).await;
-            delivered += usize::from(last == Made);
+        let (mut delivered, mut last, mut limit) = (0, Made, BATCH_FIRST);
+        for _ in 0..BATCHES_PER_TURN {
+            let (progress, count) =
+                self.run_step(key, self.deliver(key, turn, limit), log_limiter).await;
+            (last, delivered) = (progress, delivered + count);
+            limit = match progress {
+                Made => (count * BATCH_GROWTH).min(BATCH_MAX),
+                // An unavailable receiver must not delay the messages before its own.
+                DeliveryProgress::Delayed if limit > 1 => 1,
+                _ => break,
+            };
         }
         if timers.is_none() && last != NothingDue {
             timers = Some(wake().await);
@@ -172,16 +197,17 @@ impl Outbox {
         if delivered > 0 || timers == Some(Made) { Made } else { last.max(timers.unwrap_or(last)) }
     }
 
-    /// Awaits a command on an entity, and records the outcomes that it reports.
+    /// Awaits a command on an entity, and records the outcomes that it reports. Also returns their
+    /// number.
     async fn run_step(
         &self,
         key: &Key,
         command: impl Future<Output = Result<Frame, Failure>>,
         log_limiter: &LogLimiter,
-    ) -> DeliveryProgress {
+    ) -> (DeliveryProgress, usize) {
         let began = self.clock.wall_micros();
         let reports = match command.await {
-            Ok(Frame::Int(0)) => return DeliveryProgress::NothingDue,
+            Ok(Frame::Int(0)) => return (DeliveryProgress::NothingDue, 0),
             Ok(Frame::Error(why)) | Err(why) => {
                 log_limiter.info(|| {
                     let why = why.escape_debug();
@@ -189,26 +215,31 @@ impl Outbox {
                 });
                 let is_unknown = ErrorCode::Refused.matches(&why);
                 return if is_unknown {
-                    DeliveryProgress::UnknownMessage
+                    (DeliveryProgress::UnknownMessage, 0)
                 } else {
-                    DeliveryProgress::Delayed
+                    (DeliveryProgress::Delayed, 0)
                 };
             }
             Ok(reply) => reply.into_parts(),
         };
         if reports.as_ref().is_some_and(Vec::is_empty) {
-            return DeliveryProgress::NothingDue;
+            return (DeliveryProgress::NothingDue, 0);
         }
+        let count = reports.as_ref().map_or(1, Vec::len);
         for report in reports.into_iter().flatten().filter_map(DeliveryReport::read) {
             self.record(report, began, log_limiter);
         }
-        DeliveryProgress::Made
+        (DeliveryProgress::Made, count)
     }
 
     fn record(&self, report: DeliveryReport, began: u64, log_limiter: &LogLimiter) {
         let id = report.letter.id();
         let DeadLetter { kind, from, to, message, reason, span, parent, .. } = report.letter;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        if Database::of(&to).1 == entity::LOG.as_bytes() {
+            let line = format!("entity {}: {reason}", text(&from));
+            return log::info!("{}", line.replace(char::is_control, " "));
+        }
         let (from, to, message) = (text(&from), text(&to), text(&message));
         let outcome = match report.outcome {
             DeliveryOutcome::Handled => SpanOutcome::Handled,
@@ -254,29 +285,39 @@ impl Outbox {
         });
     }
 
-    fn context(&self) -> Context {
-        let wall = self.clock.now().wall;
-        Context { entities: self.entities, ..Context::new(wall, self.value_bytes_max) }
+    fn context(&self, turn: Turn) -> Context {
+        let entities = if turn.is_takeover { self.entities.in_doubt() } else { self.entities };
+        Context { entities, ..Context::new(self.clock.now().wall, self.value_bytes_max) }
     }
 
-    async fn deliver(&self, key: &Key, is_forced: bool) -> Result<Frame, Failure> {
-        let args = entity::deliver(Database::of(key).1).into_iter();
-        self.transact(key, args.chain(is_forced.then_some(FORCE)).collect()).await
+    async fn deliver(&self, key: &Key, turn: Turn, limit: usize) -> Result<Frame, Failure> {
+        let args =
+            entity::deliver(Database::of(key).1).into_iter().chain([limit.to_string().into()]);
+        self.transact(key, args.collect(), turn).await
     }
 
-    async fn wake(&self, key: &Key, is_forced: bool) -> Result<Frame, Failure> {
-        let command = entity::wake(&Key::from(Database::of(key).1));
-        if let (Command::Call(call), true) = (&command, is_forced) {
-            let args = call.args().into_iter().flatten();
-            return self.transact(key, args.chain([FORCE]).collect()).await;
+    async fn wake(&self, key: &Key, turn: Turn) -> Result<Frame, Failure> {
+        let (command, context) =
+            (entity::wake(&Key::from(Database::of(key).1)), self.context(turn));
+        // The key's coordinator would not know the circumstances of the turn.
+        if let Command::Call(call) = &command
+            && (turn.is_forced || context.entities.waiter() == entity::Waiter::ThreadInDoubt)
+        {
+            return self.transact(key, call.args().unwrap_or_default(), turn).await;
         }
-        let result =
-            self.transactions.execute_on_key(key, command, (self.context(), false), |_| {});
+        let result = self.transactions.execute_on_key(key, command, (context, false), |_| {});
         result.await.map(|result| result.reply)
     }
 
-    async fn transact(&self, key: &Key, args: Vec<Bytes>) -> Result<Frame, Failure> {
-        let (database, keys, context) = (Database::of(key).0, vec![key.clone()], self.context());
+    async fn transact(
+        &self,
+        key: &Key,
+        mut args: Vec<Bytes>,
+        turn: Turn,
+    ) -> Result<Frame, Failure> {
+        args.extend(turn.is_forced.then_some(FORCE));
+        let (database, keys, context) =
+            (Database::of(key).0, vec![key.clone()], self.context(turn));
         let command = AtomicCommand { args, database, keys, context, keep: false };
         self.transactions.execute(command, |_| {}).await.map(|result| result.reply)
     }

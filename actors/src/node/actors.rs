@@ -238,11 +238,17 @@ impl Node {
         let routers = self.addresses.shards.iter().map(|shard| shard.router.clone().recipient());
         let membership = self.addresses.membership.clone().recipient();
         let notifier = self.addresses.notifier.clone().recipient();
+        let peers = self.state.peers.clone();
         let deps = DetectorDeps {
             node: self.context(),
             bridge: self.bridge.sender(),
             listeners: routers.chain([membership, notifier]).collect(),
-            on_suspicion: crate::entity::supervision::peer_suspected,
+            // A peer that has never answered has not been stopped by a message of this node.
+            on_suspicion: Box::new(move |peer| {
+                if peers.of(peer).is_some() {
+                    crate::entity::supervision::peer_suspected();
+                }
+            }),
             recorder: self.recorder.clone(),
         };
         Detector::new(deps, self.first_rpc(callers::DETECTOR))

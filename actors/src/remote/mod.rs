@@ -219,14 +219,7 @@ impl RemoteService {
     ) -> Result<(), RemoteErrorKind> {
         if to == self.deps.node.me {
             let cause = self.deps.recorder.local(&message, cause.into());
-            let local = FromNode { from: to, message, cause, epoch: 0 };
-            let receive =
-                |service: &Rc<Self>, it: FromNode| service.receive(it.from, it.message, it.cause);
-            if !(is_observed()
-                && local.intercept(&self.deps.recorder, Actor::Client, self, receive))
-            {
-                receive(self, local);
-            }
+            self.deliver_locally(FromNode { from: to, message, cause, epoch: 0 });
             return Ok(());
         }
         match self.deps.bridge.send(to, &message, cause) {
@@ -234,6 +227,14 @@ impl RemoteService {
             Sent::Full | Sent::TooLarge => Err(RemoteErrorKind::QueueFull),
             Sent::Unconnected | Sent::TooLate => Err(RemoteErrorKind::Unreachable),
             Sent::NoSuchPeer => Err(RemoteErrorKind::UnknownNode),
+        }
+    }
+
+    fn deliver_locally(self: &Rc<Self>, local: FromNode) {
+        let recorder = &self.deps.recorder;
+        if !(is_observed() && local.intercept(recorder, Actor::Client, self, Self::deliver_locally))
+        {
+            self.receive(local.from, local.message, local.cause);
         }
     }
 

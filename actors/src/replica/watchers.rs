@@ -8,6 +8,7 @@
 use crate::messages::{Broadcast, OfferJob, RouteNotification};
 use actix::Recipient;
 use parking_lot::Mutex;
+use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_protocol::{
     message::{News, Topic},
     record::{Key, Record, Value},
@@ -72,7 +73,7 @@ impl WatchedKeys {
         }
         for (key, old, new) in changes {
             let is_entity = new.or(old).is_some_and(|record| record.datum.is_entity());
-            let is_watched = is_entity && self.0.keys.lock().contains_key(key);
+            let is_watched = (is_entity || is_topic(key)) && self.0.keys.lock().contains_key(key);
             let has_changed = || old.map(|it| &it.datum) != new.map(|it| &it.datum);
             if is_watched || (self.0.awaited.lock().contains(key) && has_changed()) {
                 self.0.written.lock().insert(key.clone());
@@ -115,25 +116,26 @@ impl WatchNotifier {
         let mut expired_at = Instant::now();
         loop {
             tokio::select! {
-                // A random choice would make a simulation irreproducible.
-                biased;
-                notifications = heard.recv() => match notifications {
-                    // Only an `Awaited` notification with an empty body asks to watch an entity.
-                    // One with a body comes from a blocking command.
-                    Ok(News { topic: Topic::Awaited, name, body }) if body.is_empty() => {
-                        self.watched.watch(Key::from(&name[..]));
-                    }
-                    Ok(_) | Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => return,
-                },
-                () = self.watched.0.changed.notified() => {
-                    let written = std::mem::take(&mut *self.watched.0.written.lock());
-                    for key in &written {
-                        self.route.do_send(RouteNotification(self.notify_locally(key)));
-                    }
-                    sleep(PAUSE).await;
-                }
-            }
+                            // A random choice would make a simulation irreproducible.
+                            biased;
+                            notifications = heard.recv() => match notifications {
+                                // Only an `Awaited` notification with an empty body asks to watch an entity.
+                                // One with a body comes from a blocking command, which for a topic cannot
+            // rely on the writer's notification.
+                                Ok(News { topic: Topic::Awaited, name, body }) if body.is_empty() || is_topic(&name) => {
+                                    self.watched.watch(Key::from(&name[..]));
+                                }
+                                Ok(_) | Err(RecvError::Lagged(_)) => {}
+                                Err(RecvError::Closed) => return,
+                            },
+                            () = self.watched.0.changed.notified() => {
+                                let written = std::mem::take(&mut *self.watched.0.written.lock());
+                                for key in &written {
+                                    self.route.do_send(RouteNotification(self.notify_locally(key)));
+                                }
+                                sleep(PAUSE).await;
+                            }
+                        }
             if expired_at.elapsed() > WATCH_TTL {
                 self.watched.expire();
                 expired_at = Instant::now();

@@ -37,7 +37,9 @@ const CHECK: &str = "# check ";
 pub(crate) fn format_for(key: &[u8], record: &Record) -> DataFormat {
     let has_chunks =
         record.datum.has_chunks() || format_of_pages(record.new_pages()) == DataFormat::Chunks;
-    if has_chunks || Database::of(key).1.is_empty() {
+    if record.datum.has_compact_entity() {
+        DataFormat::Multicast
+    } else if has_chunks || Database::of(key).1.is_empty() {
         DataFormat::Chunks
     } else if is_reserved(key) {
         DataFormat::Catalog

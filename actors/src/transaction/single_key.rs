@@ -56,6 +56,8 @@ impl Transactions {
                 TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
+                // The transaction fails with the cause.
+                TxnReply::Unsupported if is_unreadable(&driver, key, context).await => break None,
                 TxnReply::Unsupported => {
                     return self.record_spans(command, Err(unknown_message(key, command, context)));
                 }
@@ -119,6 +121,7 @@ impl Transactions {
 /// gap between two commits, and this node may not know an entity's type.
 fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
     let is_known = match command {
+        Command::Call(_) if entity::topics::is_topic(key) => true,
         Command::Call(_) if is_for_entity(command) => entity::names(Database::of(key).1)
             .is_some_and(|(name, _)| context.entities.find(name).is_some()),
         Command::Call(call) => call.spec().is_some(),
@@ -126,6 +129,19 @@ fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
         _ => true,
     };
     is_known && !command.is_read()
+}
+
+/// Whether an entity's state has this program's version, but does not fit its type.
+async fn is_unreadable(registers: &impl Registers, key: &Key, context: Context) -> bool {
+    let name = Key::from(Database::of(key).1);
+    let Some(kind) = entity::names(&name).and_then(|(name, _)| context.entities.find(name)) else {
+        return false;
+    };
+    let answer = registers.execute_all(vec![(key.clone(), entity::state(&name, None))]).await.pop();
+    let Some(KeyAnswer::Reply(Reply::Bulk(stored))) = answer else { return false };
+    entity::EntitySnapshot::read(&stored).is_some_and(|it| {
+        it.type_version == kind.version && (kind.show)(kind.version, &it.state).is_none()
+    })
 }
 
 fn is_for_entity(command: &Command) -> bool {

@@ -39,10 +39,23 @@ enum Do {
     Timer(u64, Box<Do>),
     Repeat(u64, Box<Do>),
     Cancel,
+    Publish,
+    Log,
+    Pad(Padding),
     End,
     EndAfter(u64),
     Map(HashMap<u32, u32>),
     All(Vec<Do>),
+}
+
+/// Bytes that no note repeats.
+#[derive(Clone, Serialize, Deserialize)]
+struct Padding(Vec<u8>);
+
+impl std::fmt::Debug for Padding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("padding")
+    }
 }
 
 type Answered = Answer<Probe, Do>;
@@ -66,6 +79,9 @@ impl Handle<Do> for Probe {
             Do::Repeat(period, message) => cx.repeat_timer("t", ms(period), *message),
             Do::Cancel => cx.cancel_timer("t"),
             Do::End => cx.end(),
+            Do::Pad(_) => {}
+            Do::Publish => cx.publish(entity::Topic::new("t"), "a", 1),
+            Do::Log => cx.log("line"),
             Do::EndAfter(span) => cx.end_after(ms(span)),
             Do::Map(map) => self.notes.push(map.len().to_string()),
             Do::All(messages) => {
@@ -114,7 +130,12 @@ struct Keys {
 impl Keys {
     fn new() -> Keys {
         let entities = EntityTypes::new([Probe::entity_type()]).unwrap();
-        let context = Context { entities, extends_entities: true, ..Context::new(1, VALUE_BYTES) };
+        let context = Context {
+            entities,
+            extends_entities: true,
+            compacts_outboxes: true,
+            ..Context::new(1, VALUE_BYTES)
+        };
         Keys { stored: BTreeMap::new(), context, database: Database::ZERO, seed: 0 }
     }
 
@@ -164,7 +185,7 @@ impl Keys {
             };
             let name = Key::from(Database::of(key).1);
             self.context.wall = self.context.wall.max(at);
-            self.execute(&commands::deliver(&name)).unwrap();
+            self.execute(&[&commands::deliver(&name)[..], &["64".into()]].concat()).unwrap();
             self.execute(&args_of(commands::wake(&name))).unwrap();
         }
         panic!("an entity stays due");
@@ -392,11 +413,64 @@ fn no_command_replaces_an_entity_with_another_type() {
 #[test]
 fn nothing_unreadable_is_stored_or_dropped_before_all_nodes_are_upgraded() {
     let mut keys = Keys::new();
-    keys.context.extends_entities = false;
+    (keys.context.extends_entities, keys.context.compacts_outboxes) = (false, false);
     keys.once("id", Do::All(vec![Do::After(0, fragile("1").into()), send("b", fragile("2"))]))
         .unwrap();
     assert!(keys.ask("a", Do::Timer(1, Do::Fix.into())).unwrap_err().contains("disabled until"));
     assert!(!keys.stored.values().any(|(datum, _)| datum.has_extended_entity()));
     keys.run_until(HOUR);
     assert_eq!(keys.dead_letters().len(), 2);
+}
+
+#[test]
+fn a_failure_in_a_batch_delays_only_its_receiver() {
+    let mut keys = Keys::new();
+    let messages = [
+        ("b", note("1")),
+        ("b", fragile("2")),
+        ("c", note("3")),
+        ("b", note("4")),
+        ("c", note("5")),
+    ];
+    keys.ask("a", Do::All(messages.map(|(to, message)| send(to, message)).into())).unwrap();
+    keys.redis("entity|deliver probe/a 9").unwrap();
+    assert_eq!([keys.notes("b").concat(), keys.notes("c").concat()], ["1", "35"]);
+    keys.ask("b", Do::Fix).unwrap();
+    keys.run_until(HOUR);
+    assert_eq!([keys.notes("b").concat(), keys.notes("c").concat()], ["124", "35"]);
+}
+
+#[test]
+fn a_publication_to_another_data_type_is_a_dead_letter() {
+    let mut keys = Keys::new();
+    keys.redis("set @topic/t/a text").unwrap();
+    keys.ask("a", Do::Publish).unwrap();
+    keys.run_until(HOUR);
+    let [letter] = keys.dead_letters().try_into().unwrap();
+    keys.redis("del @topic/t/a").unwrap();
+    keys.retry(&letter).unwrap();
+    keys.run_until(2 * HOUR);
+    assert_eq!(keys.redis("xlen @topic/t/a"), Ok(Frame::Int(1)));
+}
+
+#[test]
+fn the_compact_encoding_waits_for_all_nodes() {
+    for is_enabled in [false, true] {
+        let mut keys = Keys::new();
+        keys.context.compacts_outboxes = is_enabled;
+        keys.ask("a", Do::All(vec![send("b", note("1")); 100])).unwrap();
+        keys.ask("c", Do::Log).unwrap();
+        assert_eq!(keys.ask("d", Do::Publish).is_ok(), is_enabled);
+        assert!(keys.stored.values().all(|(datum, _)| datum.has_compact_entity() == is_enabled));
+    }
+}
+
+#[test]
+fn every_refused_ask_of_a_multicast_is_answered() {
+    let mut keys = Keys::new();
+    let question = Do::All(vec![Do::Refuse, Do::Pad(Padding(vec![1; 4_000]))]);
+    let asks = (0..40).map(|to| Do::Ask(to.to_string(), question.clone().into()));
+    keys.ask("a", Do::All(asks.collect())).unwrap();
+    keys.run_until(HOUR);
+    assert_eq!((keys.notes("a").len(), keys.dead_letters().len()), (40, 0));
 }

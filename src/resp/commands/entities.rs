@@ -1,6 +1,7 @@
 //! The subcommands of `DYNAMO` that address entities and dead letters.
 
 use super::{Action, Call, Failure, args};
+use simpledynamo_data::entity::topics;
 use simpledynamo_data::{
     commands::spec::ReplyShape,
     entity::{self, DEAD_LETTERS, InvocationKind},
@@ -25,6 +26,9 @@ pub(super) fn ask(call: &mut Call<'_>) -> Result<Action, Failure> {
     let command = match (call.spec.name, rest) {
         ("dynamo|call", []) => entity::command(InvocationKind::Call, &key, &message, b""),
         ("dynamo|call", [fields]) => entity::command(InvocationKind::Call, &key, &message, fields),
+        ("dynamo|call", [fields @ .., word, id]) if fields.len() <= 1 && args::is(word, "ID") => {
+            entity::call_once(&key, &message, fields.first().map_or(b"null", |it| it), id)
+        }
         ("dynamo|look", [body]) => entity::command(InvocationKind::Look, &key, &message, body),
         ("dynamo|ask", [body]) => entity::command(InvocationKind::Ask, &key, &message, body),
         ("dynamo|ask", [body, id]) => entity::command_once(&key, &message, body, id),
@@ -59,4 +63,20 @@ pub(super) fn retry(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err("ERR dead letters are in database 0: select it first".into());
     }
     send(call, DEAD_LETTERS.as_bytes(), entity::retry(id))
+}
+
+/// `DYNAMO PUBLISH` and `DYNAMO MESSAGES`.
+pub(super) fn topic(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name, number, json @ ..] = call.args else { return Err(call.wrong_arguments()) };
+    let number = args::text(number).parse().map_err(|_| args::SYNTAX)?;
+    if !topics::is_topic(name) {
+        return Err("ERR a topic's key is @topic/TYPE/NAME".into());
+    } else if !call.shared.node.peers.all_support(DataFormat::Multicast) {
+        return Err(topics::DISABLED.into());
+    }
+    let command = match json.first() {
+        Some(json) => topics::publish(name, number, json),
+        None => topics::messages(name, number),
+    };
+    call.single(name, command, ReplyShape::Plain)
 }

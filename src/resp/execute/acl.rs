@@ -66,15 +66,14 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         "dynamo|all" | "dynamo|dump" => touched.reads_any = Some(WildcardRead::Command),
         "dynamo|snapshot" => touched.reads_any = Some(WildcardRead::Command),
         "dynamo|local" if key.is_empty() => touched.reads_any = Some(WildcardRead::Command),
-        "dynamo|local" | "dynamo|look" | "dynamo|watch" | "dynamo|root" | "dynamo|pages" => {
-            touched.keys = keys(key, KeyAccess::READ)
-        }
+        "dynamo|local" | "dynamo|look" | "dynamo|messages" | "dynamo|watch" | "dynamo|root"
+        | "dynamo|pages" => touched.keys = keys(key, KeyAccess::READ),
         "dynamo|atomic" => {
             let messages = args.get(2..).unwrap_or_default().as_chunks::<3>().0.iter();
             touched.keys = messages.map(|[key, ..]| (key.clone(), KeyAccess::READ_WRITE)).collect();
         }
         "dynamo|retry" => touched.keys = keys(&[DEAD_LETTERS.into()], KeyAccess::READ_WRITE),
-        "dynamo|call" | "dynamo|ask" | "dynamo|delete" | "dynamo|load" => {
+        "dynamo|call" | "dynamo|ask" | "dynamo|publish" | "dynamo|delete" | "dynamo|load" => {
             touched.keys = keys(key, KeyAccess::READ_WRITE)
         }
         // A change has a name of its own, so that `+dynamo|ring` allows only reading.

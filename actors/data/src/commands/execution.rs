@@ -352,6 +352,11 @@ impl Execution {
         Ok(())
     }
 
+    /// Makes a written key get a new version, even if it ends with its former contents.
+    pub(crate) fn mark_overwritten(&mut self, key: &[u8]) -> Result<(), Stop> {
+        self.slot(key).map(|slot| slot.replaced = true)
+    }
+
     /// Makes [`Execution::changes`] fail with `reason`, so an enclosing transaction has no effect.
     pub(crate) fn abort(&mut self, reason: Failure) -> Stop {
         Stop::Error(self.aborted.get_or_insert(reason).clone())

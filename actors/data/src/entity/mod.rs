@@ -17,11 +17,13 @@ pub(crate) mod invocation;
 pub mod jobs;
 mod report;
 mod snapshot;
+pub mod topics;
 
 pub use crate::types::{
     MessageStats,
     delivery_kind::DeliveryKind,
     entity::{OutgoingMessage, Timer},
+    interner::Interner,
     registry::{
         BodyForm, EntitySummary, EntityType, EntityTypes, Handled, Handler, HandlerRefusal,
         Handling, HandlingError, MessageType, RefusalCause, Waiter, names,
@@ -44,6 +46,9 @@ pub use self::{
 /// `TYPE/MESSAGE` to a description in JSON. `HDEL` releases a type.
 pub const QUARANTINE: &str = "@entities/quarantine";
 
+/// The receiver of a handler's log lines.
+pub const LOG: &str = "@log";
+
 /// The name of the timer that ends its entity.
 pub const END_TIMER: &str = "@end";
 
@@ -51,7 +56,7 @@ pub const END_TIMER: &str = "@end";
 pub(crate) const ASK: &str = "entity|ask";
 /// Sends an entity a read-only message. Arguments: `KEY MESSAGE BODY`.
 pub(crate) const LOOK: &str = "entity|look";
-/// Sends an entity a message whose body and reply are JSON. Arguments: `KEY MESSAGE BODY`.
+/// Sends an entity a message whose body and reply are JSON. Arguments: `KEY MESSAGE BODY [ID]`.
 pub(crate) const CALL: &str = "entity|call";
 /// Sends messages that all take effect, or none. Arguments: `KEY MESSAGE BODY [KEY …] [ID]`.
 pub(crate) const ATOMIC: &str = "entity|atomic";
@@ -65,7 +70,7 @@ pub(crate) const RETRY: &str = "entity|retry";
 pub(crate) const BURY: &str = "entity|bury";
 /// `KEY`: fires the due timers; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY [FORCE]`: delivers one outgoing message; see [`deliver`].
+/// `KEY [FORCE] [LIMIT]`: delivers outgoing messages, by default one; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
@@ -110,6 +115,18 @@ pub fn command(kind: InvocationKind, key: &Key, message: &str, body: &[u8]) -> C
 pub fn command_once(key: &Key, message: &str, body: &[u8], id: &[u8]) -> Command {
     let args = [ASK.as_bytes(), key, message.as_bytes(), body, id];
     Command::Call(TypedCommand::new(&args, 0))
+}
+
+/// Like [`command_once`], with a body and a reply in JSON.
+#[must_use]
+pub fn call_once(key: &Key, message: &str, body: &[u8], id: &[u8]) -> Command {
+    Command::Call(TypedCommand::new(&[CALL.as_bytes(), key, message.as_bytes(), body, id], 0))
+}
+
+/// Whether an outgoing message to this key goes to a topic or the log, and so has no handler.
+#[must_use]
+pub fn is_sink(key: &[u8]) -> bool {
+    topics::is_topic(key) || key == LOG.as_bytes()
 }
 
 /// Builds the command that fires the due timers. It replies like [`deliver`].
@@ -189,9 +206,9 @@ pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String
 /// executing node does not know.
 pub const FORCE: Bytes = Bytes::from_static(b"force");
 
-/// Builds the transaction that takes one message from the entity's outbox and runs the receiver's
-/// handler. The reply is an array of [`DeliveryReport`]s, which is empty if no message is due. Until
-/// all nodes are upgraded, it is their number.
+/// Builds the transaction that takes messages from the entity's outbox and runs the receivers'
+/// handlers. The reply is an array with a [`DeliveryReport`] for each message and a nil for each
+/// job. Until all nodes are upgraded, it is their number.
 #[must_use]
 pub fn deliver(key: &[u8]) -> [Bytes; 2] {
     [Bytes::from_static(DELIVER.as_bytes()), Bytes::copy_from_slice(key)]

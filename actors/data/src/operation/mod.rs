@@ -277,6 +277,9 @@ pub struct Context {
     /// Whether every node reads the extended encoding of entities.
     #[doc(hidden)]
     pub extends_entities: bool,
+    /// Whether every node reads the compact encoding of entities.
+    #[doc(hidden)]
+    pub compacts_outboxes: bool,
     /// The size limit of a string or element in chunks. 0 until every node reads chunks.
     #[doc(hidden)]
     pub chunked_bytes_max: usize,
@@ -294,6 +297,7 @@ impl Context {
             entities,
             paging,
             extends_entities: false,
+            compacts_outboxes: false,
             chunked_bytes_max: 0,
         }
     }

@@ -2,13 +2,18 @@
 //!
 //! An entity that uses a field of data format 5 has the *extended* encoding: a marker after the due
 //! time, and those fields at the end. Any other entity keeps the encoding that all versions read.
+//!
+//! The *compact* encoding of data format 9 is the extended one with another marker. It interns the
+//! names and bodies of messages and timers, and has each message's parent span as the XOR with
+//! the previous one.
 
+use super::interner::Interner;
 use super::{
     delivery_kind::DeliveryKind,
     packed::{Packer, Unpacker},
     span_id::SpanId,
 };
-use crate::value::{EXTENDED_ENTITY, NEVER, WallMillis};
+use crate::value::{COMPACT_ENTITY, EXTENDED_ENTITY, NEVER, WallMillis};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -78,6 +83,8 @@ pub struct StoredEntity {
     pub spilled_until: WallMillis,
     /// Whether the entity has no state. It is stored only for its outbox or its records.
     pub has_ended: bool,
+    /// Whether the entity has the compact encoding.
+    pub is_compact: bool,
 }
 
 impl DeliveryState {
@@ -137,8 +144,12 @@ impl StoredEntity {
             .chain(self.timers.iter().map(|it| it.message.len() + it.body.len() + it.name.len()))
             .chain(self.idempotency.iter().map(|it| it.id.len() + it.reply.len()))
             .chain([self.state.len()]);
-        if bound.map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>() <= max {
+        if bound.clone().map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>() <= max {
             return None;
+        }
+        // Bodies that share their memory could expand to gigabytes.
+        if let Some(bytes) = Some(bound.sum()).filter(|bytes| bytes / 2 > max && !self.is_compact) {
+            return Some(bytes);
         }
         let mut to = Packer::default();
         self.write_to(&mut to);
@@ -153,6 +164,7 @@ impl StoredEntity {
         let is_plain_timer =
             |it: &Timer| it.name.is_empty() && it.period == 0 && it.delivery == untraced;
         self.has_ended
+            || self.is_compact
             || self.spilled_until != 0
             || !self.outbox.iter().all(is_plain_message)
             || !self.timers.iter().all(is_plain_timer)
@@ -163,18 +175,23 @@ impl StoredEntity {
         let is_extended = self.is_extended();
         to.fixed64(self.due());
         if is_extended {
-            to.raw(&EXTENDED_ENTITY);
+            to.raw(if self.is_compact { &COMPACT_ENTITY } else { &EXTENDED_ENTITY });
         }
         to.number(self.version);
         to.bytes(&self.state);
         to.number(self.outbox.len() as u64);
+        let mut strings = Interner::default();
+        let mut write = |to: &mut Packer, part: &Bytes| {
+            if self.is_compact { strings.write(to, part) } else { to.bytes(part) }
+        };
         for OutgoingMessage { to: key, message, body, .. } in &self.outbox {
-            [key, message, body].into_iter().for_each(|part| to.bytes(part));
+            to.bytes(key);
+            [message, body].into_iter().for_each(|part| write(to, part));
         }
         to.number(self.timers.len() as u64);
         for Timer { at, message, body, .. } in &self.timers {
             to.fixed64(*at);
-            [message, body].into_iter().for_each(|part| to.bytes(part));
+            [message, body].into_iter().for_each(|part| write(to, part));
         }
         to.number(self.idempotency.len() as u64);
         for IdempotencyRecord { id, at, reply, .. } in &self.idempotency {
@@ -189,11 +206,14 @@ impl StoredEntity {
     fn write_extension(&self, to: &mut Packer) {
         to.number(self.has_ended.into());
         to.number(self.spilled_until);
+        let mut previous = 0;
         for OutgoingMessage { kind, answer, not_before, delivery, .. } in &self.outbox {
             to.number(*kind as u64);
             to.bytes(answer);
             to.number(*not_before);
-            delivery.write_to(to);
+            DeliveryState { parent: SpanId(delivery.parent.0 ^ previous), ..*delivery }
+                .write_to(to);
+            previous = if self.is_compact { delivery.parent.0 } else { 0 };
         }
         for Timer { name, period, delivery, .. } in &self.timers {
             to.bytes(name);
@@ -205,15 +225,19 @@ impl StoredEntity {
 
     pub(super) fn read_from(mut from: Unpacker) -> Option<StoredEntity> {
         let due = from.fixed64()?;
-        let is_extended = from.skip(&EXTENDED_ENTITY);
+        let is_compact = from.skip(&COMPACT_ENTITY);
+        let is_extended = is_compact || from.skip(&EXTENDED_ENTITY);
         let (version, state) = (from.number()?, from.bytes()?);
-        let mut entity = StoredEntity { version, state, ..StoredEntity::default() };
+        let mut entity = StoredEntity { version, state, is_compact, ..StoredEntity::default() };
+        let mut strings = Interner::default();
+        let mut read =
+            |from: &mut Unpacker| if is_compact { strings.read(from) } else { from.bytes() };
         for _ in 0..from.number()? {
-            let (to, message, body) = (from.bytes()?, from.bytes()?, from.bytes()?);
+            let (to, message, body) = (from.bytes()?, read(&mut from)?, read(&mut from)?);
             entity.outbox.push_back(OutgoingMessage { to, message, body, ..Default::default() });
         }
         for _ in 0..from.number()? {
-            let (at, message, body) = (from.fixed64()?, from.bytes()?, from.bytes()?);
+            let (at, message, body) = (from.fixed64()?, read(&mut from)?, read(&mut from)?);
             entity.timers.push(Timer { at, message, body, ..Timer::default() });
         }
         for _ in 0..from.number()? {
@@ -229,9 +253,12 @@ impl StoredEntity {
     fn read_extension(&mut self, from: &mut Unpacker) -> Option<()> {
         self.has_ended = from.number().filter(|flag| *flag <= 1)? == 1;
         self.spilled_until = from.number()?;
+        let mut previous = 0;
         for it in &mut self.outbox {
             (it.kind, it.answer) = (DeliveryKind::read_from(from)?, from.bytes()?);
             (it.not_before, it.delivery) = (from.number()?, DeliveryState::read_from(from)?);
+            it.delivery.parent.0 ^= previous;
+            previous = if self.is_compact { it.delivery.parent.0 } else { 0 };
         }
         for it in &mut self.timers {
             (it.name, it.period) = (from.bytes()?, from.number()?);
@@ -309,6 +336,31 @@ mod tests {
         let stored = bytes(&entity);
         assert!(stored.starts_with(b"\x09\0\0\0\0\0\0\0\x80\0\0\0\x01\x03k/n"));
         assert!(stored.ends_with(b"\x01\x06\0\x01A\x09\x04\x02\x01\x01t\x07\x04\x02\x01\x05"));
+        check_round_trip(entity);
+    }
+
+    #[test]
+    fn compact_form_never_changes() {
+        let delivery = DeliveryState { span: SpanId(4), parent: SpanId(6), failures: 0 };
+        let outbox = [("x", "a"), ("y", "ba"), ("z", "a")].map(|(to, body)| OutgoingMessage {
+            to: to.into(),
+            message: "M".into(),
+            body: body.into(),
+            delivery,
+            ..Default::default()
+        });
+        let entity = StoredEntity { outbox: outbox.into(), is_compact: true, ..Default::default() };
+        let stored = bytes(&entity);
+        assert!(
+            stored[8..]
+                .starts_with(b"\x81\0\0\0\x03\x01x\0\x01M\0\x01a\x01y\x01\x02\x01b\x01z\x01\x03")
+        );
+        assert!(stored.ends_with(b"\x04\x06\0\x02\0\0\x04\0\0\x02\0\0\x04\0\0"));
+        check_round_trip(entity);
+    }
+
+    fn check_round_trip(entity: StoredEntity) {
+        let stored = bytes(&entity);
         for (at, byte) in (0..stored.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut damaged = stored.to_vec();
             damaged[at] = byte;

@@ -18,6 +18,8 @@ pub struct MessageStats {
     pub variants: VariantRecords,
     /// Whether this node knows that the message type is not in quarantine.
     pub is_trusted: AtomicBool,
+    /// Whether `is_trusted` is set from the cluster's quarantine list, or from an alarm.
+    pub is_trust_known: AtomicBool,
     /// Whether the other nodes must be told to distrust the message type.
     pub has_unsent_alarm: AtomicBool,
     /// The entity's key and the reason of a crash or hang that the cluster does not know yet.

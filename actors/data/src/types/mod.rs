@@ -13,6 +13,7 @@
 pub(crate) mod delivery_kind;
 pub mod entity;
 mod hash;
+pub(crate) mod interner;
 mod list;
 mod message_stats;
 mod name_tree;

@@ -18,6 +18,8 @@ use std::{
 
 /// The type name in the keys of jobs (deferred side effects). No entity type may use it.
 pub(crate) const JOB_TYPE: &str = "@job";
+/// The same for the streams of topics.
+pub(crate) const TOPIC_TYPE: &str = "@topic";
 
 /// A message type that an entity type accepts.
 #[derive(Clone, Debug)]
@@ -76,6 +78,8 @@ pub struct Handling<'a> {
     pub form: BodyForm,
     pub message: &'a MessageType,
     pub waiter: Waiter,
+    /// Whether the message may have stopped another node, or an earlier process of this one.
+    pub is_suspect: bool,
     pub span: SpanId,
 }
 
@@ -130,6 +134,8 @@ pub enum RefusalCause {
     Failure,
     /// Further tries are futile or dangerous.
     Permanent,
+    /// A stored value has a field or variant that this program lacks. A newer one may have it.
+    UnknownName,
 }
 
 impl HandlerRefusal {
@@ -196,7 +202,7 @@ impl EntityTypes {
         let mut table = BTreeMap::new();
         for entity in types {
             let name = entity.name;
-            if name.is_empty() || name.contains('/') || name == JOB_TYPE {
+            if name.is_empty() || name.contains('/') || [JOB_TYPE, TOPIC_TYPE].contains(&name) {
                 return Err(format!(
                     "\"{name}\" is not a valid entity type name: use a word without a slash"
                 ));

@@ -170,6 +170,8 @@ pub fn entity_due(stored: &[u8]) -> Option<WallMillis> {
 /// Follows the due time of an entity in the extended encoding. It is an invalid varint, so versions
 /// before data format 5 cannot misread the entity.
 pub(crate) const EXTENDED_ENTITY: [u8; 2] = [0x80, 0];
+/// Like [`EXTENDED_ENTITY`], for the compact encoding of data format 9.
+pub(crate) const COMPACT_ENTITY: [u8; 2] = [0x81, 0];
 
 /// The inverse of `escape_ascii`. `None` if `text` is malformed.
 fn unescape(text: &[u8]) -> Option<Vec<u8>> {
@@ -325,13 +327,25 @@ impl Datum {
     #[doc(hidden)]
     #[must_use]
     pub fn has_extended_entity(&self) -> bool {
+        self.has_entity_marker(EXTENDED_ENTITY)
+    }
+
+    /// Whether the contents or an intent hold an entity in the compact encoding.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn has_compact_entity(&self) -> bool {
+        self.has_entity_marker(COMPACT_ENTITY)
+    }
+
+    fn has_entity_marker(&self, marker: [u8; 2]) -> bool {
         match self {
             Datum::Packed { kind: CollectionType::Entity, value, .. } => {
-                value.get(8..10) == Some(&EXTENDED_ENTITY)
+                value.get(8..10) == Some(&marker)
             }
             Datum::Locked(locked) => {
                 let writes = locked.intents.iter().filter_map(|intent| intent.write.as_ref());
-                writes.chain([&locked.datum]).any(Datum::has_extended_entity)
+                writes.chain([&locked.datum]).any(|datum| datum.has_entity_marker(marker))
             }
             Datum::Live { .. }
             | Datum::Packed { .. }

@@ -134,6 +134,7 @@ impl HandlerRun {
             form: self.form,
             message,
             waiter: Waiter::Unlimited,
+            is_suspect: false,
             span: self.span,
         };
         HandlerRun::new(entity.name, &handling, &(message.handle)(&handling), self.at)

@@ -29,11 +29,13 @@ pub enum DataFormat {
     Ring,
     /// Strings and elements in chunks, and the empty key.
     Chunks,
+    /// Outboxes with shared bodies, publications to topics, and log lines.
+    Multicast,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Chunks;
+    pub const NEWEST: DataFormat = DataFormat::Multicast;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -51,6 +53,7 @@ impl DataFormat {
             Self::Catalog => DirectoryFormat(6),
             Self::Ring => DirectoryFormat(7),
             Self::Chunks => DirectoryFormat(8),
+            Self::Multicast => DirectoryFormat(9),
         }
     }
 }
@@ -97,9 +100,10 @@ mod tests {
 
     #[test]
     fn the_numbers_never_change() {
-        let formats = [Strings, Collections, Entities, Pages, Supervision, Catalog, Ring];
-        assert_eq!(formats.map(|it| it.wire()), [0, 1, 2, 3, 4, 5, 6]);
-        assert_eq!(formats.map(|it| it.directory().0), [1, 1, 1, 4, 5, 6, 7]);
+        let formats =
+            [Strings, Collections, Entities, Pages, Supervision, Catalog, Ring, Chunks, Multicast];
+        assert_eq!(formats.map(|it| it.wire()), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(formats.map(|it| it.directory().0), [1, 1, 1, 4, 5, 6, 7, 8, 9]);
         assert_eq!(super::DirectoryFormat::RUNNING.0, 3);
     }
 }

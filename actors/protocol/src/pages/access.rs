@@ -50,6 +50,7 @@ pub trait PageStore: Send + Sync {
         Context {
             paging: self.paging(),
             extends_entities: self.data_format() >= DataFormat::Supervision.wire(),
+            compacts_outboxes: self.data_format() >= DataFormat::Multicast.wire(),
             chunked_bytes_max: self.chunked_bytes_max(),
             ..context
         }

@@ -3,12 +3,23 @@
 //! postcard is compact, but identifies fields only by position. It cannot read a value that skips a
 //! field, or a type that inspects its input (`tag`, `untagged`, `flatten`, `serde_json::Value`).
 //! Such a value is encoded as MessagePack with field names, behind a marker.
+//!
+//! A value that is stored outlives its type, so it is followed by its [`schema`], and is read by
+//! names. Older versions, and migrations that call postcard, ignore those trailing bytes.
 
+mod error;
+mod reader;
+mod schema;
 mod skipped_fields;
+#[cfg(test)]
+mod tests;
+mod tracer;
+
+pub(super) use error::DecodeError;
 
 use parking_lot::RwLock;
 use serde::{Serialize, de::DeserializeOwned};
-use std::collections::BTreeMap;
+use std::{cell::Cell, collections::BTreeMap};
 
 /// Starts a MessagePack value. It is an invalid varint, so that older versions fail to decode it.
 const MARKER: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffMP1";
@@ -18,27 +29,105 @@ pub(super) type DecodeCheck = fn(&[u8]) -> Result<bool, String>;
 
 /// Decodes a state, a message or a reply. A function that migrates older states needs it.
 ///
+/// Fields are matched by name if `T` has all the stored names, and otherwise by position, unless a
+/// field has moved.
+///
 /// # Errors
 /// If the bytes are not a `T`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    decode_exactly(bytes).or_else(|why| {
+        match schema::split(bytes)
+            .filter(|(value, _)| !why.would_misread || value.starts_with(MARKER))
+        {
+            Some((value, _)) => {
+                take_without_schema(value).map(|(value, _)| value).map_err(|_| why.text)
+            }
+            None => Err(why.text),
+        }
+    })
+}
+
+/// Like [`decode`], but a value with a schema must match it.
+pub(super) fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     take(bytes).map(|(value, _)| value)
+}
+
+thread_local! {
+    /// The cause of the failure of [`decode_nested`]. postcard's error has no text.
+    static NESTED_ERROR: Cell<Option<DecodeError>> = const { Cell::new(None) };
+}
+
+/// Decodes a value that is embedded in another one.
+pub(super) fn decode_nested<T: DeserializeOwned, E: serde::de::Error>(
+    bytes: &[u8],
+) -> Result<T, E> {
+    decode_exactly(bytes).map_err(|why| {
+        let error = E::custom(&why);
+        NESTED_ERROR.set(Some(why));
+        error
+    })
 }
 
 #[doc(hidden)]
 pub fn check_decoding<T: DeserializeOwned>(bytes: &[u8]) -> Result<bool, String> {
-    take::<T>(bytes).map(|(_, is_all)| is_all)
+    take::<T>(bytes).map(|(_, is_all)| is_all).map_err(|why| why.text)
 }
 
-fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, bool), String> {
+pub(super) fn has_schema(bytes: &[u8]) -> bool {
+    schema::split(bytes).is_some()
+}
+
+fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, bool), DecodeError> {
+    let Some((value, schema)) = schema::split(bytes) else { return take_without_schema(bytes) };
+    let Some(named) = value.strip_prefix(MARKER) else {
+        return Ok((reader::read(value, schema)?, true));
+    };
+    match read_named(named)? {
+        (_, Some(field)) => Err(DecodeError::unknown("field", &field)),
+        (value, None) => Ok((value, true)),
+    }
+}
+
+fn take_without_schema<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, bool), DecodeError> {
+    NESTED_ERROR.take();
     match bytes.strip_prefix(MARKER) {
-        Some(named) => {
-            let mut input = rmp_serde::Deserializer::from_read_ref(named).with_human_readable();
-            T::deserialize(&mut input).map(|value| (value, true)).map_err(|why| why.to_string())
-        }
+        Some(named) => read_named(named).map(|(value, _)| (value, true)),
         None => postcard::take_from_bytes(bytes)
             .map(|(value, rest)| (value, rest.is_empty()))
-            .map_err(|why| why.to_string()),
+            .map_err(|why| NESTED_ERROR.take().unwrap_or_else(|| DecodeError::new(why))),
     }
+}
+
+/// Reads MessagePack. Also returns a field that the type has ignored.
+fn read_named<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<String>), DecodeError> {
+    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    let mut ignored = None;
+    let value = serde_ignored::deserialize(&mut input, |path| ignored = Some(path.to_string()));
+    let value = value
+        .map_err(DecodeError::new)
+        .map_err(|why| DecodeError { is_unknown_name: why.text.starts_with("unknown "), ..why });
+    Ok((value?, ignored))
+}
+
+/// Encodes a value with its schema. A hand-written `Deserialize` that reads other types than were
+/// written cannot use one, and gets none.
+pub(super) fn encode_stored<T: Serialize + ?Sized>(
+    value: &T,
+    check: DecodeCheck,
+) -> Result<Vec<u8>, String> {
+    let mut bytes = encode(value, check)?;
+    let length = bytes.len();
+    // MessagePack has the names already.
+    let schema = if bytes.starts_with(MARKER) { Some(Vec::new()) } else { tracer::trace(value) };
+    if schema.and_then(|schema| schema::append(&mut bytes, &schema)).is_none()
+        || check(&bytes).is_err()
+    {
+        bytes.truncate(length);
+        static WARNING: std::sync::Once = std::sync::Once::new();
+        let name = std::any::type_name::<T>();
+        WARNING.call_once(|| log::warn!("{name} does not read the names that it writes, so any edit of it needs a new version"));
+    }
+    Ok(bytes)
 }
 
 /// Encodes a value in a form that passes `check`.
@@ -46,9 +135,9 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     value: &T,
     check: DecodeCheck,
 ) -> Result<Vec<u8>, String> {
-    let positional = postcard::to_stdvec(value)
-        .ok()
-        .filter(|bytes| !bytes.starts_with(MARKER) && !skipped_fields::any_in(value));
+    let positional = postcard::to_stdvec(value).ok().filter(|bytes| {
+        !bytes.starts_with(MARKER) && !has_schema(bytes) && !skipped_fields::any_in(value)
+    });
     let readable = match positional.map(|bytes| (check(&bytes), bytes)) {
         Some((Ok(true), bytes)) => return Ok(bytes),
         Some((Ok(false), bytes)) => Some(bytes),
@@ -57,6 +146,10 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     let mut named = MARKER.to_vec();
     let mut output = rmp_serde::Serializer::new(&mut named).with_struct_map().with_human_readable();
     let written = value.serialize(&mut output).map_err(|why| why.to_string());
+    if has_schema(&named) {
+        // The value's own bytes end like a schema.
+        named.push(0);
+    }
     let checked = written
         .and_then(|()| check(&named).map_err(|why| format!("it cannot be read back: {why}")));
     match checked {
@@ -75,95 +168,10 @@ pub fn register_job<J: DeserializeOwned>(name: &str) {
 }
 
 /// Encodes a job for this program's function, if it has one that takes the job. Another program
-/// may have a newer one.
+/// may have a newer one, whose type need only match by position.
 pub(super) fn encode_job(name: &str, job: &impl Serialize) -> Result<Vec<u8>, String> {
     let check = JOB_CHECKS.read().get(name).copied();
-    check.and_then(|check| encode(job, check).ok()).map_or_else(|| encode(job, |_| Ok(true)), Ok)
-}
-
-/// Encodes a value that is decoded as the same type.
-pub(super) fn encode_checked<T: Serialize + DeserializeOwned>(
-    value: &T,
-) -> Result<Vec<u8>, String> {
-    encode(value, check_decoding::<T>)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde::Deserialize;
-    use std::{fmt::Debug, net::Ipv4Addr};
-
-    /// Returns whether the value needed field names.
-    fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T) -> bool {
-        let bytes = encode_checked(&value).unwrap();
-        assert_eq!(decode::<T>(&bytes).unwrap(), value);
-        bytes.starts_with(MARKER)
-    }
-
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Sparse {
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        first: Vec<u8>,
-        second: u8,
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        third: Vec<u8>,
-    }
-
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    #[serde(tag = "kind")]
-    enum Tagged {
-        New,
-        Seen { from: Ipv4Addr, visits: u64 },
-    }
-
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Flat {
-        id: u32,
-        #[serde(flatten)]
-        rest: BTreeMap<String, i64>,
-    }
-
-    #[test]
-    fn plain_types_stay_postcard() {
-        let value = (7_u64, Some("a".to_owned()), BTreeMap::from([(1_u8, 2.5_f64)]));
-        assert_eq!(encode_checked(&value).unwrap(), postcard::to_stdvec(&value).unwrap());
-        assert!(!round_trip(Sparse { first: vec![1], second: 2, third: vec![3] }));
-    }
-
-    #[test]
-    fn ordinary_serde_attributes_work() {
-        assert!(round_trip(Tagged::New));
-        assert!(round_trip(vec![Tagged::Seen { from: Ipv4Addr::LOCALHOST, visits: u64::MAX }]));
-        assert!(round_trip(Flat { id: 1, rest: [("a".to_owned(), -1)].into() }));
-        assert!(round_trip(serde_json::json!({ "a": [1, null, 2.5] })));
-    }
-
-    /// postcard would decode these bytes without an error, as another value.
-    #[test]
-    fn a_skipped_field_never_shifts_the_others() {
-        assert!(round_trip(Some([Sparse { first: Vec::new(), second: 1, third: vec![7, 0] }])));
-    }
-
-    #[test]
-    fn a_job_is_encoded_for_its_function() {
-        register_job::<Tagged>("tagged");
-        assert_eq!(decode(&encode_job("tagged", &Tagged::New).unwrap()), Ok(Tagged::New));
-    }
-
-    #[test]
-    fn a_value_that_starts_like_the_marker_is_not_misread() {
-        assert!(round_trip(<[u8; 13]>::try_from(MARKER).unwrap()));
-    }
-
-    #[test]
-    fn a_value_that_cannot_be_read_back_is_refused_with_the_cause() {
-        #[derive(Serialize, Deserialize)]
-        struct Lossy {
-            #[serde(skip_serializing)]
-            _secret: String,
-        }
-        let why = encode_checked(&Lossy { _secret: String::new() }).unwrap_err();
-        assert!(why.contains("missing field `_secret`"), "{why}");
-    }
+    check
+        .and_then(|check| encode_stored(job, check).ok())
+        .map_or_else(|| encode(job, |_| Ok(true)), Ok)
 }

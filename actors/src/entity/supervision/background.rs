@@ -2,6 +2,7 @@
 //!
 //! Rust cannot interrupt a function, so an abandoned thread runs until its handler returns.
 
+use super::INLINE_MAX;
 use super::{STACK_BYTES, Watched, input::HandlerInput};
 use simpledynamo_data::entity::{Handled, Handler, Handling, HandlingError};
 use std::{
@@ -20,18 +21,23 @@ pub(super) enum ThreadOutcome {
     NotBegun,
     /// The handler is still running, and its result will be discarded.
     GivenUp,
+    /// The handler has crashed, and the process is about to end.
+    Crashed,
 }
 
 enum HandlerProgress {
-    Begun,
+    /// Has the id of the thread.
+    Begun(i32),
     Ended(Result<Handled, HandlingError>),
 }
 
+/// Calls `on_slow` if the handler takes longer than [`INLINE_MAX`].
 pub(super) fn run_on_thread(
     type_name: &'static str,
     handling: &Handling<'_>,
     handler: Handler,
     most: Duration,
+    on_slow: impl FnOnce(),
 ) -> ThreadOutcome {
     let (sender, receiver) = mpsc::channel();
     // Set by the handler's thread when it finishes, and by the caller on timeout. The first wins.
@@ -41,7 +47,7 @@ pub(super) fn run_on_thread(
     let (name, message) = (handling.name.to_owned(), handling.message.name);
     let thread_main = move || {
         // Sending fails only if the caller has stopped waiting. The flag `over` reports that below.
-        let _ = sender.send(HandlerProgress::Begun);
+        let _ = sender.send(HandlerProgress::Begun(nix::unistd::gettid().as_raw()));
         let began = Instant::now();
         let watched = Watched::background(type_name, &name, message);
         let end = work.execute(handler);
@@ -61,9 +67,16 @@ pub(super) fn run_on_thread(
     let wait = || receiver.recv_timeout(most);
     let given_up = &handling.message.figures.abandoned;
     let mut progress = if begun { wait() } else { Err(RecvTimeoutError::Disconnected) };
-    let has_begun = matches!(progress, Ok(HandlerProgress::Begun));
-    if has_begun {
-        progress = wait();
+    let has_begun = matches!(progress, Ok(HandlerProgress::Begun(_)));
+    if let Ok(HandlerProgress::Begun(thread)) = progress {
+        progress = receiver.recv_timeout(INLINE_MAX);
+        if super::watchdog::crashed_thread() == Some(thread) {
+            return ThreadOutcome::Crashed;
+        }
+        if progress.is_err() {
+            on_slow();
+            progress = receiver.recv_timeout(most.saturating_sub(INLINE_MAX));
+        }
     }
     if let Err(RecvTimeoutError::Timeout) = progress {
         given_up.fetch_add(1, Relaxed);
@@ -75,6 +88,6 @@ pub(super) fn run_on_thread(
     }
     match progress {
         Ok(HandlerProgress::Ended(end)) => ThreadOutcome::Ended(end),
-        Ok(HandlerProgress::Begun) | Err(_) => ThreadOutcome::NotBegun,
+        Ok(HandlerProgress::Begun(_)) | Err(_) => ThreadOutcome::NotBegun,
     }
 }

@@ -14,6 +14,7 @@ pub(super) struct HandlerInput {
     state: Option<(u64, Value)>,
     body: Value,
     is_json: bool,
+    span: u64,
 }
 
 impl HandlerInput {
@@ -21,6 +22,7 @@ impl HandlerInput {
         HandlerInput {
             name: handling.name.to_owned(),
             now: handling.now,
+            span: handling.span.0,
             state: handling.state.map(|(version, state)| (version, state[..].into())),
             body: handling.body.into(),
             is_json: handling.form == BodyForm::Json,
@@ -28,7 +30,7 @@ impl HandlerInput {
     }
 
     pub(super) fn execute(self, handler: Handler) -> Result<Handled, HandlingError> {
-        let HandlerInput { name, now, state, body, is_json } = self;
+        let HandlerInput { name, now, state, body, is_json, span } = self;
         let state = state.map(|(version, state)| (version, Bytes::from_owner(state)));
         handler(&Handling {
             name: &name,
@@ -38,7 +40,8 @@ impl HandlerInput {
             form: if is_json { BodyForm::Json } else { BodyForm::Binary },
             message: &MessageType::new("", handler),
             waiter: Waiter::Unlimited,
-            span: SpanId::NONE,
+            is_suspect: false,
+            span: SpanId(span),
         })
     }
 }

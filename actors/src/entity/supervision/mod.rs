@@ -10,21 +10,27 @@
 //! another node always has a dry run, and so has every message shortly after a peer has fallen
 //! silent, so the same message cannot harm a second node.
 //!
+//! A fork can double the memory of a program that embeds a node. Its `policy` therefore keeps only
+//! the dry runs of suspect messages, and gives the others a thread in place of a sandbox.
+//!
 //! A node's thread serves many keys, and gives a handler only `INLINE_MAX`. After that the
 //! caller's node takes over: it runs the handler in the `background`, for up to `HANDLER_MAX`.
 
 mod background;
 mod input;
+mod policy;
 pub(crate) mod quarantine;
 mod sandbox;
 mod variants;
 mod watchdog;
 
+pub use policy::{DryRuns, Policy, SelfRestart};
 pub use watchdog::{Culprit, Watched, last_culprit};
 
 use crate::common::log_limit::LogLimiter;
 use background::{ThreadOutcome, run_on_thread};
 use sandbox::DryRun;
+use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_data::entity::{
     Handled, Handler, HandlerRefusal, Handling, HandlingError, RefusalCause, Waiter,
 };
@@ -76,6 +82,15 @@ pub(crate) fn peer_suspected() {
     WARY_UNTIL.store(millis(Instant::now() + WARY_FOR), Relaxed);
 }
 
+/// Whether a message could cause a needless fork, because the node has not read the quarantine yet.
+#[must_use]
+pub fn awaits_quarantine(entities: EntityTypes) -> bool {
+    let mut messages = entities.iter().flat_map(|kind| &kind.messages);
+    entities.waiter() != Waiter::Unlimited
+        && Policy::current().dry_runs == DryRuns::Suspect
+        && messages.any(|message| !message.figures.is_trust_known.load(Relaxed))
+}
+
 /// One message under supervision.
 struct Supervised<'a> {
     type_name: &'static str,
@@ -90,6 +105,10 @@ pub(super) fn supervise(
     handling: &Handling<'_>,
     handler: Handler,
 ) -> Result<Handled, HandlingError> {
+    while watchdog::crashed_thread().is_some() {
+        // No thread or sandbox can start until the process has restarted. The peers take over.
+        std::thread::park();
+    }
     let record = handling.message.figures.variants.of(variant_of(handling.body, handling.form));
     let message = Supervised { type_name, handling, handler, record };
     if handling.waiter == Waiter::Caller {
@@ -107,6 +126,21 @@ pub(super) fn supervise(
 }
 
 impl Supervised<'_> {
+    /// Whether the policy lets this message have a dry run.
+    fn may_fork(&self, now: Instant) -> bool {
+        let figures = &self.handling.message.figures;
+        match Policy::current().dry_runs {
+            DryRuns::Sampled => true,
+            DryRuns::Suspect => {
+                self.handling.is_suspect
+                    || !figures.is_trusted.load(Relaxed)
+                    || figures.abandoned.load(Relaxed) >= ABANDONED_MAX
+                    || WARY_UNTIL.load(Relaxed) > millis(now)
+            }
+            DryRuns::Never => false,
+        }
+    }
+
     fn inline(&self, now: Instant) -> Result<Handled, HandlingError> {
         let clean_runs = match VariantRecord::load(self.record, now) {
             VariantRecord::Fast(runs) => runs,
@@ -121,11 +155,32 @@ impl Supervised<'_> {
         if is_optional && affordable_from.is_some_and(|from| from > now) {
             return self.run_here(now);
         }
-        let dry_run = sandbox::dry_run(self.handling, self.handler, INLINE_MAX, false);
-        if is_optional {
-            let from = affordable_from.max(now.checked_sub(BUDGET_WINDOW)).unwrap_or(now);
-            AFFORDABLE_FROM.set(Some(from + now.elapsed() * BUDGET_DIVISOR));
+        let charge = || {
+            if is_optional {
+                let from = affordable_from.max(now.checked_sub(BUDGET_WINDOW)).unwrap_or(now);
+                AFFORDABLE_FROM.set(Some(from + now.elapsed() * BUDGET_DIVISOR));
+            }
+        };
+        if !self.may_fork(now) {
+            let end = self.without_sandbox();
+            charge();
+            let clean_runs = match end {
+                // One timeout of a variant that has been fast may come from a busy host.
+                Err(HandlingError::Slow) => (clean_runs > 0).then_some(0),
+                _ => Some(CLEAN.min(clean_runs + 1)),
+            };
+            clean_runs.into_iter().for_each(|runs| VariantRecord::Fast(runs).store(self.record));
+            return end;
         }
+        if Policy::current().dry_runs == DryRuns::Suspect
+            && !self.handling.is_suspect
+            && !self.handling.message.figures.is_trust_known.load(Relaxed)
+        {
+            // This node has just started. The caller's node knows the quarantine, and need not fork.
+            return Err(HandlingError::Slow);
+        }
+        let dry_run = sandbox::dry_run(self.handling, self.handler, INLINE_MAX, false);
+        charge();
         match dry_run {
             DryRun::Returned => {
                 VariantRecord::Fast(CLEAN.min(clean_runs + 1)).store(self.record);
@@ -153,6 +208,7 @@ impl Supervised<'_> {
     fn without_sandbox(&self) -> Result<Handled, HandlingError> {
         match self.on_thread(INLINE_MAX) {
             ThreadOutcome::Ended(end) => end,
+            ThreadOutcome::Crashed => Err(self.fault(watchdog::CRASH, RefusalCause::Permanent)),
             ThreadOutcome::NotBegun => Err(HandlingError::Slow),
             ThreadOutcome::GivenUp => {
                 self.slow("takes longer than 50 ms");
@@ -176,7 +232,10 @@ impl Supervised<'_> {
         if message.figures.abandoned.load(Relaxed) >= ABANDONED_MAX {
             return ThreadOutcome::GivenUp;
         }
-        run_on_thread(self.type_name, self.handling, self.handler, limit)
+        // A slow handler may yet crash, so no other node may run the message untried.
+        run_on_thread(self.type_name, self.handling, self.handler, limit, || {
+            quarantine::raise_alarm(message)
+        })
     }
 
     fn run_here(&self, began: Instant) -> Result<Handled, HandlingError> {
@@ -196,13 +255,14 @@ impl Supervised<'_> {
         const TOO_SLOW: &str = "takes longer than 1 s, so it was abandoned";
         let dry_run = match VariantRecord::load(self.record, Instant::now()) {
             VariantRecord::BypassUntil(_) => DryRun::Unavailable,
+            _ if !self.may_fork(Instant::now()) => DryRun::Unavailable,
             VariantRecord::Fast(_) | VariantRecord::SlowUntil(_) => {
                 sandbox::dry_run(self.handling, self.handler, HANDLER_MAX, true)
             }
         };
         let outcome = match dry_run {
             DryRun::Returned => {
-                run_on_thread(self.type_name, self.handling, self.handler, HANDLER_MAX)
+                run_on_thread(self.type_name, self.handling, self.handler, HANDLER_MAX, || ())
             }
             DryRun::Unavailable => self.on_thread(HANDLER_MAX),
             DryRun::Crashed(why) => return Err(self.fault(&why, RefusalCause::Permanent)),
@@ -219,6 +279,7 @@ impl Supervised<'_> {
         };
         match outcome {
             ThreadOutcome::Ended(end) => end,
+            ThreadOutcome::Crashed => Err(self.fault(watchdog::CRASH, RefusalCause::Permanent)),
             ThreadOutcome::NotBegun => {
                 Err(self.refusal("could not get a thread in time", RefusalCause::Failure))
             }

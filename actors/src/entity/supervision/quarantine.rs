@@ -44,6 +44,11 @@ fn unreported(message: &MessageType) -> MutexGuard<'_, Option<(String, String)>>
     message.figures.unreported_fault.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn set_trust(message: &MessageType, is_trusted: bool) {
+    message.figures.is_trusted.store(is_trusted, Relaxed);
+    message.figures.is_trust_known.store(true, Relaxed);
+}
+
 /// Puts a message type in quarantine: at once on this node, and shortly afterward on the others.
 pub(super) fn report(message: &MessageType, key: String, reason: String) {
     LOG.warn(|| format!("{}: {} {reason}", key.escape_debug(), message.name));
@@ -54,7 +59,7 @@ pub(super) fn report(message: &MessageType, key: String, reason: String) {
 
 /// Makes all nodes distrust a message type for [`ALARM_TTL`].
 pub(super) fn raise_alarm(message: &MessageType) {
-    message.figures.is_trusted.store(false, Relaxed);
+    set_trust(message, false);
     message.figures.has_unsent_alarm.store(true, Relaxed);
     REPORTED.notify_waiters();
 }
@@ -119,7 +124,7 @@ impl QuarantineSync {
             };
             if let Some((field, message)) = self.messages().find(|(it, _)| *alarm_name(it) == *name)
             {
-                message.figures.is_trusted.store(false, Relaxed);
+                set_trust(message, false);
                 alarms.borrow_mut().insert(field, Instant::now());
             }
         }
@@ -128,7 +133,12 @@ impl QuarantineSync {
     async fn sync_list(&self, alarms: &AlarmTimes) {
         let key = Key::from(QUARANTINE);
         loop {
-            let reported = timeout(POLL_INTERVAL, REPORTED.notified());
+            let interval = if super::awaits_quarantine(self.entities) {
+                REPORT_INTERVAL
+            } else {
+                POLL_INTERVAL
+            };
+            let reported = timeout(interval, REPORTED.notified());
             self.publish(&key).await;
             self.read(&key, alarms).await;
             let _ = tokio::join!(reported, sleep(REPORT_INTERVAL));
@@ -172,7 +182,8 @@ impl QuarantineSync {
             let is_alarmed = alarms.borrow().get(&field).is_some_and(|at| at.elapsed() < ALARM_TTL);
             // The lock keeps a concurrent report from being overwritten.
             let fault = unreported(message);
-            message.figures.is_trusted.store(!is_listed && !is_alarmed && fault.is_none(), Relaxed);
+            let is_alarmed = is_alarmed || message.figures.has_unsent_alarm.load(Relaxed);
+            set_trust(message, !is_listed && !is_alarmed && fault.is_none());
         }
     }
 }

@@ -10,7 +10,9 @@
 
 #![expect(unsafe_code, reason = "fork has no safe interface")]
 
+use super::{DryRuns, Policy};
 use super::{LOG, input::HandlerInput, watchdog};
+use crate::common::cgroup;
 use nix::{
     sys::{
         prctl,
@@ -34,8 +36,13 @@ use std::{
 const DONE: u8 = 0xff;
 /// The stack of a dry run. A shard's thread has Rust's default of 2 MiB, and uses some of it.
 const DRY_STACK_BYTES: usize = 1_792 << 10;
-/// The memory that a sandbox may add to its snapshot.
-const MEMORY_BYTES: u64 = 1 << 30;
+/// A sandbox may add half of the cgroup's free memory to its snapshot, within these bounds.
+const MEMORY_BYTES: (u64, u64) = (32 << 20, 1 << 30);
+/// How often the memory of a running handler is checked. `RLIMIT_DATA` misses the address space that
+/// an allocator has reserved before the fork.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Unless dry runs are sampled, an unused sandbox ends after this time.
+const IDLE_MAX: Duration = Duration::from_secs(1);
 /// A sandbox is replaced at this age, because its snapshot pins the pages that the node has since
 /// changed.
 const AGE_MAX: Duration = Duration::from_secs(30);
@@ -66,6 +73,10 @@ struct Sandbox {
     pid: Pid,
     socket: UnixStream,
     forked: Instant,
+    used: Instant,
+    /// The anonymous memory of the snapshot, and the limit on further memory.
+    snapshot_bytes: u64,
+    memory_bytes: u64,
 }
 
 struct SandboxPool {
@@ -105,7 +116,7 @@ pub(super) fn dry_run(
         let outcome = sandbox.run(request.as_deref().unwrap_or_default(), limit);
         let mut pool = POOL.lock();
         if matches!(outcome, DryRun::Returned) {
-            pool.idle.push(sandbox);
+            pool.idle.push(Sandbox { used: Instant::now(), ..sandbox });
         } else {
             pool.unreaped.push(sandbox.pid);
             // The next try must see the program's current memory, which may have changed.
@@ -128,7 +139,8 @@ pub(super) fn dry_run(
 /// Ends old sandboxes, and reaps those that have ended. Call it periodically.
 pub(super) fn tidy() {
     let mut pool = POOL.lock();
-    pool.retire(|sandbox| sandbox.forked.elapsed() > AGE_MAX);
+    let idle_max = if Policy::current().dry_runs == DryRuns::Sampled { AGE_MAX } else { IDLE_MAX };
+    pool.retire(|sandbox| sandbox.forked.elapsed() > AGE_MAX || sandbox.used.elapsed() > idle_max);
     let is_alive = |pid| waitpid(pid, Some(WaitPidFlag::WNOHANG)) == Ok(WaitStatus::StillAlive);
     pool.unreaped.retain(|pid| is_alive(*pid));
 }
@@ -157,14 +169,18 @@ impl Sandbox {
     fn fork() -> io::Result<Sandbox> {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_write_timeout(Some(START_TIMEOUT))?;
+        let free = cgroup::memory().map_or(u64::MAX, |memory| memory.free);
+        let memory_bytes = (free / 2).clamp(MEMORY_BYTES.0, MEMORY_BYTES.1);
         // SAFETY: the child uses only its own copy of memory, and never returns from `serve`. The C
         // library makes its allocator usable after a fork. Any other lock can only block the child.
         let pid = match unsafe { fork() }? {
-            ForkResult::Child => serve(theirs),
+            ForkResult::Child => serve(theirs, memory_bytes),
             ForkResult::Parent { child } => child,
         };
         drop(theirs);
-        let mut sandbox = Sandbox { pid, socket, forked: Instant::now() };
+        let (now, snapshot_bytes) = (Instant::now(), status_bytes(pid, "RssAnon:").unwrap_or(0));
+        let mut sandbox =
+            Sandbox { pid, socket, forked: now, used: now, snapshot_bytes, memory_bytes };
         if matches!(sandbox.response(START_TIMEOUT), DryRun::Returned) {
             return Ok(sandbox);
         }
@@ -185,9 +201,11 @@ impl Sandbox {
         let (deadline, mut output, mut buffer) = (Instant::now() + limit, Vec::new(), [0; 512]);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let timeout = self.socket.set_read_timeout(Some(left.max(Duration::from_millis(1))));
+            let timeout = self.socket.set_read_timeout(Some(
+                left.clamp(Duration::from_millis(1), MEMORY_CHECK_INTERVAL),
+            ));
             match timeout.and_then(|()| self.socket.read(&mut buffer)) {
-                Ok(0) => return DryRun::Crashed(describe_crash(&output)),
+                Ok(0) => return DryRun::Crashed(describe_crash(&output, self.memory_bytes)),
                 Ok(read) => output.extend(buffer.iter().take(read)),
                 Err(error)
                     if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => {}
@@ -201,6 +219,13 @@ impl Sandbox {
                 output = OUT_OF_MEMORY.into();
             }
             output.drain(..output.len().saturating_sub(LAST_WORDS_BYTES));
+            if status_bytes(self.pid, "RssAnon:") > Some(self.snapshot_bytes + self.memory_bytes) {
+                let _ = kill(self.pid, Signal::SIGKILL);
+                return DryRun::Crashed(describe_crash(
+                    OUT_OF_MEMORY.as_bytes(),
+                    self.memory_bytes,
+                ));
+            }
             if left.is_zero() {
                 let was_blocked = is_blocked(self.pid);
                 // The stream has not ended, so the pid is still this sandbox's.
@@ -214,18 +239,28 @@ impl Sandbox {
 /// Whether all threads of a process sleep.
 fn is_blocked(pid: Pid) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
-    threads.flatten().all(|thread| {
-        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('S'))
-    })
+    threads.flatten().all(|thread| is_sleeping(&thread.path()))
 }
 
-fn describe_crash(output: &[u8]) -> String {
+/// Whether the thread with this directory in `/proc` waits.
+pub(super) fn is_sleeping(thread: &std::path::Path) -> bool {
+    let stat = fs::read_to_string(thread.join("stat")).unwrap_or_default();
+    stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('S'))
+}
+
+/// Reads a size from the status of a process.
+fn status_bytes(pid: Pid, field: &str) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"))?;
+    Some(kib.trim().parse::<u64>().ok()? << 10)
+}
+
+fn describe_crash(output: &[u8], memory_bytes: u64) -> String {
     let output = String::from_utf8_lossy(output);
     if output.contains("stack overflow") {
         format!("overflows its stack of {} KiB: is a recursion endless?", DRY_STACK_BYTES >> 10)
     } else if output.contains(OUT_OF_MEMORY) {
-        format!("needs more than {} MiB of memory", MEMORY_BYTES >> 20)
+        format!("needs more than {} MiB of memory", memory_bytes >> 20)
     } else {
         let last_words = output.split_whitespace().collect::<Vec<_>>().join(" ");
         let colon = if last_words.is_empty() { "" } else { ": " };
@@ -234,8 +269,9 @@ fn describe_crash(output: &[u8]) -> String {
 }
 
 /// The main function of a sandbox.
-fn serve(socket: UnixStream) -> ! {
-    isolate(&socket);
+fn serve(socket: UnixStream, memory_bytes: u64) -> ! {
+    isolate(&socket, memory_bytes);
+    alarm::set(ORPHAN_SECONDS);
     let worker = thread::Builder::new().stack_size(DRY_STACK_BYTES);
     let _ = worker.spawn(move || serve_requests(socket)).map(thread::JoinHandle::join);
     // SAFETY: `_exit` runs none of the parent's exit handlers.
@@ -244,6 +280,7 @@ fn serve(socket: UnixStream) -> ! {
 
 fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
     loop {
+        alarm::cancel();
         socket.write_all(&[DONE])?;
         let mut length = 0_usize.to_ne_bytes();
         socket.read_exact(&mut length)?;
@@ -256,13 +293,12 @@ fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
         let handler = unsafe { std::mem::transmute::<usize, Handler>(address) };
         alarm::set(ORPHAN_SECONDS);
         drop(input.execute(handler));
-        alarm::cancel();
     }
 }
 
 /// Detaches a new sandbox from its parent's files and signal handlers, and limits its memory. The
 /// parent's locks on files and its listening sockets must end with the parent.
-fn isolate(socket: &UnixStream) {
+fn isolate(socket: &UnixStream, memory_bytes: u64) {
     let own = socket.as_raw_fd();
     let null = fs::File::options().read(true).write(true).open("/dev/null");
     let null = null.map_or(own, std::os::fd::IntoRawFd::into_raw_fd);
@@ -288,10 +324,8 @@ fn isolate(socket: &UnixStream) {
     // These settings are not essential, so their errors are ignored.
     let _ = prctl::set_name(c"sandbox");
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let data = status.lines().find_map(|line| line.strip_prefix("VmData:")?.strip_suffix("kB"));
-    if let Some(kib) = data.and_then(|kib| kib.trim().parse::<u64>().ok()) {
-        let limit = (kib << 10) + MEMORY_BYTES;
+    if let Some(data) = status_bytes(Pid::this(), "VmData:") {
+        let limit = data + memory_bytes;
         let _ = setrlimit(Resource::RLIMIT_DATA, limit, limit);
     }
     // A core dump would hold the node's keys and take seconds.

@@ -7,6 +7,7 @@
 #![expect(unsafe_code, reason = "a signal handler has no safe interface")]
 
 use super::sandbox;
+use super::{Policy, SelfRestart};
 use nix::{
     sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction},
     unistd::{self, alarm},
@@ -28,6 +29,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+pub(super) const CRASH: &str = "crashed a node, probably by an endless recursion";
 const TICK: Duration = Duration::from_millis(100);
 /// A handler counts as hanging after this many ticks. Ticks do not pass while the process is paused.
 const HANG_TICKS: u32 = 30;
@@ -72,7 +74,14 @@ struct ThreadActivity {
     /// Empty for a job.
     message: &'static str,
     /// How long the code has blocked a node's thread. `None` on other threads.
-    ticks: Option<u32>,
+    ticks: Option<Ticks>,
+}
+
+#[derive(Default)]
+struct Ticks {
+    blocked: u32,
+    /// The ticks that count toward a restart.
+    busy: u32,
 }
 
 static THREADS: Mutex<Vec<Weak<Mutex<ThreadActivity>>>> = Mutex::new(Vec::new());
@@ -90,7 +99,7 @@ pub struct Watched(());
 
 impl Watched {
     pub(super) fn handler(type_name: &str, name: &str, message: &'static str) -> Watched {
-        Watched::begin([type_name, "/", name], message, Some(0))
+        Watched::begin([type_name, "/", name], message, Some(Ticks::default()))
     }
 
     /// Watches for a crash of a handler that has its own thread.
@@ -104,7 +113,7 @@ impl Watched {
         Watched::begin([key, "", ""], "", None)
     }
 
-    fn begin(key: [&str; 3], message: &'static str, ticks: Option<u32>) -> Watched {
+    fn begin(key: [&str; 3], message: &'static str, ticks: Option<Ticks>) -> Watched {
         ACTIVITY.with(|activity| {
             let mut activity =
                 activity.get_or_init(|| (register(), SignalStack::install())).0.lock();
@@ -151,6 +160,10 @@ impl Drop for SignalStack {
         // SAFETY: a disabled stack is not accessed.
         unsafe { libc::sigaltstack(&raw const stack, ptr::null_mut()) };
     }
+}
+
+pub(super) fn crashed_thread() -> Option<i32> {
+    Some(CRASHED.load(SeqCst)).filter(|thread| *thread != 0)
 }
 
 fn register() -> Arc<Mutex<ThreadActivity>> {
@@ -213,16 +226,40 @@ fn watch() {
         thread::sleep(TICK);
         for activity in THREADS.lock().iter().filter_map(Weak::upgrade) {
             let mut activity = activity.lock();
-            activity.ticks = activity.ticks.filter(|_| activity.is_running).map(|ticks| ticks + 1);
+            let policy = Policy::current().self_restart;
             if activity.thread == CRASHED.load(SeqCst) {
                 thread::sleep(SUSPICION_DELAY);
-                restart(&activity, "crashed a node, probably by an endless recursion");
-            } else if activity.ticks >= Some(HANG_TICKS) {
+                restart(&activity, CRASH);
+            }
+            let (thread, is_running) = (activity.thread, activity.is_running);
+            let Some(Ticks { blocked, busy }) = activity.ticks.as_mut().filter(|_| is_running)
+            else {
+                continue;
+            };
+            *blocked += 1;
+            *busy += u32::from(match policy {
+                SelfRestart::Always => true,
+                SelfRestart::UnlessWaiting => {
+                    !sandbox::is_sleeping(format!("/proc/self/task/{thread}").as_ref())
+                }
+                SelfRestart::Never => false,
+            });
+            if *busy >= HANG_TICKS {
                 restart(&activity, "blocked a node for 3 s");
+            } else if *blocked == HANG_TICKS {
+                let ThreadActivity { key, message, .. } = &*activity;
+                print(&format!(
+                    "{key:?} {message} has held a node's thread for 3 s; the node serves again when it returns"
+                ));
             }
         }
         sandbox::tidy();
     }
+}
+
+/// Writes to standard error, because the stopped thread may hold the logger's lock.
+fn print(line: &str) {
+    let _ = unistd::write(io::stderr(), format!("{line}\n").as_bytes());
 }
 
 fn restart(activity: &ThreadActivity, reason: &str) -> ! {
@@ -233,9 +270,13 @@ fn restart(activity: &ThreadActivity, reason: &str) -> ! {
         pid: process::id(),
         at: SystemTime::now(),
     };
-    // The stopped thread may hold the logger's lock. The new process logs the culprit.
-    let print = |line: String| unistd::write(io::stderr(), line.as_bytes());
-    let _ = print(format!("{:?} {} {reason}: restarting\n", culprit.key, culprit.message));
+    let Culprit { key, message, .. } = &culprit;
+    if Policy::current().self_restart == SelfRestart::Never {
+        print(&format!("{key:?} {message} {reason}"));
+        process::abort();
+    }
+    // The new process logs the culprit.
+    print(&format!("{key:?} {message} {reason}: restarting"));
     // Use the executable's own path, unless the file has been replaced.
     let program = env::current_exe().ok().filter(|path| path.exists());
     let mut again = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
@@ -243,6 +284,6 @@ fn restart(activity: &ThreadActivity, reason: &str) -> ! {
     again.arg0(arguments.next().unwrap_or_default()).args(arguments);
     again.env(CULPRIT_VARIABLE, serde_json::to_string(&culprit).unwrap_or_default());
     alarm::cancel();
-    let _ = print(format!("the process cannot restart itself: {}\n", again.exec()));
+    print(&format!("the process cannot restart itself: {}", again.exec()));
     process::abort()
 }

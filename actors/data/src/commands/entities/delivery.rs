@@ -1,4 +1,4 @@
-//! Delivery of stored messages: timers and the outbox.
+//! Tries of stored messages, and the firing of timers.
 //!
 //! A failure is counted in the write that postpones the message, so the tries are bounded whichever
 //! nodes make them. A postponed message delays only later ones to the same receiver.
@@ -6,16 +6,13 @@
 use super::{
     arity_error,
     dead_letters::bury,
-    handling::{
-        HandlingResult, Incoming, answer_to, exceeded_limit, handle, is_known, load, span_of_write,
-        store,
-    },
+    handling::{HandlingResult, Incoming, handle, is_known, load, span_of_write, store},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     entity::{
         self, BodyForm, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, END_TIMER,
-        HandlerRefusal, RefusalCause, SpanId, jobs,
+        HandlerRefusal, RefusalCause, SpanId,
     },
     frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
@@ -33,7 +30,7 @@ const REASON_CHARS_MAX: usize = 1_000;
 
 /// Runs a stored message. Any error counts as its refusal. With `is_forced`, so does the lack of
 /// a handler.
-fn try_message(
+pub(super) fn try_message(
     exec: &mut Execution,
     receiver: Result<Rc<StoredEntity>, Stop>,
     incoming: &Incoming<'_>,
@@ -47,13 +44,21 @@ fn try_message(
                     .into();
             Ok(Err(HandlerRefusal { text, cause: RefusalCause::Permanent }))
         }
+        Ok(Err(refusal)) if refusal.cause == RefusalCause::UnknownName => {
+            let refusal = HandlerRefusal { cause: RefusalCause::Permanent, ..refusal };
+            if is_forced { Ok(Err(refusal)) } else { Err(Stop::Unsupported) }
+        }
         result => result,
     }
 }
 
 /// The pause before the next try of a refused message. `None` if it has none. Until all nodes are
 /// upgraded, failures cannot be counted, so the first is the last.
-fn backoff(exec: &Execution, delivery: DeliveryState, refusal: &HandlerRefusal) -> Option<u64> {
+pub(super) fn backoff(
+    exec: &Execution,
+    delivery: DeliveryState,
+    refusal: &HandlerRefusal,
+) -> Option<u64> {
     let pause = BACKOFF.get(usize::try_from(delivery.failures).ok()?)?;
     (exec.context().extends_entities && refusal.cause != RefusalCause::Permanent).then_some(*pause)
 }
@@ -63,7 +68,7 @@ pub(super) fn shortened(reason: &str) -> String {
 }
 
 /// Describes a try of a message that `key` has stored.
-fn describe(exec: &Execution, key: &[u8], outgoing: &OutgoingMessage) -> DeadLetter {
+pub(super) fn describe(exec: &Execution, key: &[u8], outgoing: &OutgoingMessage) -> DeadLetter {
     let database = exec.database().unwrap_or(Database::ZERO);
     let stored = |name: &[u8]| Bytes::from(database.stored(name).into_owned());
     DeadLetter {
@@ -82,9 +87,9 @@ fn describe(exec: &Execution, key: &[u8], outgoing: &OutgoingMessage) -> DeadLet
     }
 }
 
-fn reply(exec: &Execution, reports: Vec<DeliveryReport>) -> Frame {
+pub(super) fn reply(exec: &Execution, reports: Vec<Frame>) -> Frame {
     if exec.context().extends_entities {
-        Frame::Array(reports.into_iter().map(DeliveryReport::into_frame).collect())
+        Frame::Array(reports)
     } else {
         Frame::length(reports.len())
     }
@@ -109,9 +114,12 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             break;
         }
         let timer = entity.timers.remove(index);
-        reports.push(fire(exec, key, entity, timer, !force.is_empty())?);
+        match fire(exec, key, entity, timer, !force.is_empty()) {
+            Err(Stop::Unsupported) if !reports.is_empty() => break,
+            report => reports.push(report?),
+        }
     }
-    Ok(reply(exec, reports))
+    Ok(reply(exec, reports.into_iter().map(DeliveryReport::into_frame).collect()))
 }
 
 /// Fires a timer that has been removed from `entity`, and stores the result.
@@ -163,7 +171,10 @@ fn fire(
     give_up(exec, key, letter)
 }
 
-fn stored_message<'a>(outgoing: &'a OutgoingMessage, from: Option<&'a Bytes>) -> Incoming<'a> {
+pub(super) fn stored_message<'a>(
+    outgoing: &'a OutgoingMessage,
+    from: Option<&'a Bytes>,
+) -> Incoming<'a> {
     Incoming {
         key: &outgoing.to,
         message: &outgoing.message,
@@ -175,7 +186,7 @@ fn stored_message<'a>(outgoing: &'a OutgoingMessage, from: Option<&'a Bytes>) ->
     }
 }
 
-fn give_up(
+pub(super) fn give_up(
     exec: &mut Execution,
     key: &[u8],
     mut letter: DeadLetter,
@@ -185,86 +196,4 @@ fn give_up(
     }
     bury(exec, &letter)?;
     Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter })
-}
-
-pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let [_, key, force @ ..] = args else { return Err(arity_error(args).into()) };
-    let mut sender = Rc::unwrap_or_clone(load(exec, key)?);
-    let index = {
-        let mut due =
-            sender.outbox_heads().filter(|(_, it)| it.not_before <= exec.wall()).peekable();
-        let first = due.peek().copied();
-        let known = due.find(|(_, it)| jobs::is_job(&it.to) || is_known(exec, &it.to, &it.message));
-        known.or(first).map(|(index, _)| index)
-    };
-    let Some((index, outgoing)) = index.and_then(|at| Some((at, sender.outbox.remove(at)?))) else {
-        return Ok(reply(exec, Vec::new()));
-    };
-    if jobs::is_job(&outgoing.to) {
-        // Workers look for jobs only in database 0.
-        let job = StoredEntity::job(exec.wall(), outgoing.body, outgoing.delivery);
-        exec.within(Database::ZERO, |exec| store(exec, &outgoing.to, job))?;
-        store(exec, key, sender)?;
-        return Ok(Frame::Int(1));
-    }
-    let mut letter = describe(exec, key, &outgoing);
-    let is_own = outgoing.to == *key;
-    let receiver = if is_own { Ok(Rc::new(sender.clone())) } else { load(exec, &outgoing.to) };
-    let incoming = stored_message(&outgoing, Some(key));
-    let report = match try_message(exec, receiver, &incoming, !force.is_empty())? {
-        Ok((next, _)) => {
-            store(exec, key, sender)?;
-            next.map_or(Ok(()), |next| store(exec, &outgoing.to, next))?;
-            DeliveryReport { outcome: DeliveryOutcome::Handled, letter }
-        }
-        Err(refusal) => {
-            letter.reason = shortened(&refusal.text);
-            after_refusal(exec, (key, sender), (index, outgoing), &refusal, letter)?
-        }
-    };
-    Ok(reply(exec, vec![report]))
-}
-
-/// Stores the sender of a refused message, which has been removed from its outbox at `index`.
-fn after_refusal(
-    exec: &mut Execution,
-    (key, mut sender): (&Bytes, StoredEntity),
-    (index, outgoing): (usize, OutgoingMessage),
-    refusal: &HandlerRefusal,
-    mut letter: DeadLetter,
-) -> Result<DeliveryReport, Stop> {
-    let (delivery, max) = (outgoing.delivery, exec.value_bytes_max());
-    let is_ask = outgoing.kind == DeliveryKind::Ask;
-    let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
-    if let Some(pause) = backoff(exec, delivery, refusal).filter(|_| !is_final_answer) {
-        let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
-        let not_before = exec.wall() + pause;
-        sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
-        if sender.size_above(max).is_none() {
-            store(exec, key, sender)?;
-            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
-        }
-        sender.outbox.remove(index);
-    }
-    let mut is_answered = false;
-    if is_ask {
-        let from = entity::names(&outgoing.to).map_or("", |(_, name)| name);
-        let answer = answer_to((key, &outgoing.answer), from, &outgoing.body, Err(&letter.reason));
-        let delivery =
-            DeliveryState { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
-        sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
-        is_answered = exceeded_limit(&sender, max).is_none();
-        if is_answered {
-            // A retry would contradict the answer.
-            letter.body = None;
-        } else {
-            sender.outbox.pop_back();
-            letter.reason.push_str("; the sender is too large to take this answer");
-        }
-    }
-    store(exec, key, sender)?;
-    if is_final_answer && is_answered {
-        return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
-    }
-    give_up(exec, key, letter)
 }

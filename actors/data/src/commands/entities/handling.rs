@@ -1,6 +1,7 @@
 //! Message handling: runs a handler, and computes the entity that results.
 
 use super::idempotency;
+use crate::entity::topics;
 use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
@@ -19,6 +20,9 @@ use std::rc::Rc;
 
 /// The most outgoing messages and timers that one entity may hold in total. Stops message loops.
 const PENDING_MAX: usize = 10_000;
+/// A smaller outbox keeps an encoding that older versions read.
+const COMPACT_BYTES_MIN: usize = 512;
+const COMPACT_TIMERS_MIN: usize = 64;
 /// The longest key of a receiver. It leaves room for a database prefix.
 const RECEIVER_BYTES_MAX: usize = 65_000;
 
@@ -44,7 +48,12 @@ pub(super) fn load(exec: &mut Execution, key: &[u8]) -> Result<Rc<StoredEntity>,
 }
 
 /// Writes an entity. One that has ended stays only while it has messages or idempotency records.
-pub(super) fn store(exec: &mut Execution, key: &[u8], entity: StoredEntity) -> Result<(), Stop> {
+pub(super) fn store(
+    exec: &mut Execution,
+    key: &[u8],
+    mut entity: StoredEntity,
+) -> Result<(), Stop> {
+    entity.is_compact &= !(entity.outbox.is_empty() && entity.timers.is_empty());
     let is_finished = entity.has_ended && entity.outbox.is_empty() && entity.timers.is_empty();
     let expires_at = is_finished.then(|| idempotency::needed_until(&entity));
     if expires_at.is_some_and(|at| at <= exec.wall()) {
@@ -97,7 +106,9 @@ pub(super) fn handle(
         waiter => waiter,
     };
     let state = (!entity.has_ended).then_some((entity.version, &entity.state));
-    let handling = Handling { name, now: exec.wall(), state, body, form, message, waiter, span };
+    let is_suspect = entities.waiter() == Waiter::ThreadInDoubt;
+    let handling =
+        Handling { name, now: exec.wall(), state, body, form, message, waiter, is_suspect, span };
     let mut handled = match (message.handle)(&handling) {
         Ok(handled) => handled,
         Err(HandlingError::Newer) => return Err(Stop::Unsupported),
@@ -182,8 +193,30 @@ fn add_effects(
             entity.timers.push(timer);
         }
     }
+    choose_encoding(exec, entity)?;
     if ends {
         entity.end();
+    }
+    Ok(())
+}
+
+/// Gives an entity the compact encoding if its outbox needs it or gains from it.
+pub(super) fn choose_encoding(exec: &Execution, entity: &mut StoredEntity) -> Result<(), Stop> {
+    let outbox = &mut entity.outbox;
+    if entity.is_compact {
+        return Ok(());
+    } else if exec.context().compacts_outboxes {
+        let bytes = outbox.iter().skip(1).map(|it| it.to.len() + it.body.len()).sum::<usize>();
+        entity.is_compact = bytes >= COMPACT_BYTES_MIN
+            || entity.timers.len() >= COMPACT_TIMERS_MIN
+            || outbox.iter().any(|it| entity::is_sink(&it.to));
+    } else if outbox.iter().any(|it| entity::is_sink(&it.to)) {
+        // The caller's node may know more about the cluster than the key's coordinator.
+        exec.database()?;
+        if outbox.iter().any(|it| topics::is_topic(&it.to)) {
+            return Err(topics::DISABLED.into());
+        }
+        outbox.retain(|it| it.to != entity::LOG);
     }
     Ok(())
 }
@@ -195,7 +228,11 @@ pub(super) fn exceeded_limit(entity: &StoredEntity, bytes_max: usize) -> Option<
     if entity.outbox.iter().any(|outgoing| outgoing.to.len() > RECEIVER_BYTES_MAX) {
         return Some(format!("a receiver's key would have more than {RECEIVER_BYTES_MAX} bytes"));
     }
-    entity.size_above(bytes_max).map(|bytes| {
+    // A delivery can renumber the interned strings, which must not make the entity too large.
+    let reserve =
+        if entity.is_compact { 4 * (entity.outbox.len() + entity.timers.len()) } else { 0 };
+    entity.size_above(bytes_max.saturating_sub(reserve)).map(|bytes| {
+        let bytes = bytes + reserve;
         format!(
             "the entity would have {bytes} bytes: the largest value has {bytes_max} \
              (limits.value_bytes)"

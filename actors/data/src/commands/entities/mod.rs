@@ -5,8 +5,14 @@ mod dead_letters;
 mod delivery;
 mod handling;
 mod idempotency;
+mod outbox;
+mod topics;
 
 use super::arity_error;
+use crate::commands::execution::Stop;
+use crate::entity::RefusalCause;
+use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
+use crate::types::stream::Stream;
 use crate::{
     commands::{
         execution::{CommandResult, Execution},
@@ -37,15 +43,17 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer(ASK, -4, ask).deterministic().about(GROUP, "-", "Sends a message to an entity."),
     reader(LOOK, 4, ask).deterministic()
         .about(GROUP, "-", "Sends a read-only message to an entity."),
-    writer(CALL, 4, ask).deterministic().about(GROUP, "-", "Sends a JSON message to an entity."),
+    writer(CALL, -4, ask).deterministic().about(GROUP, "-", "Sends a JSON message to an entity."),
     writer(ATOMIC, -4, ask).about(GROUP, "-", "Sends several messages atomically."),
     writer(DELETE, 2, delete).allowed_on_full_disk().about(GROUP, "-", "Ends an entity."),
     reader(EXISTS, 2, exists).about(GROUP, "-", "Tells whether an entity exists."),
     writer(WAKE, -2, delivery::wake).about(GROUP, "-", "Fires an entity's due timers."),
     reader(STATE, -2, state).deterministic().about(GROUP, "-", "Returns an entity's stored state."),
     writer(POSTPONE, 4, postpone).about(GROUP, "-", "Takes or renews a job's lease."),
-    writer(DELIVER, -2, delivery::deliver).flags(&["write", "movablekeys"])
-        .about(GROUP, "-", "Delivers an outgoing message."),
+    writer(DELIVER, -2, outbox::deliver).flags(&["write", "movablekeys"])
+        .about(GROUP, "-", "Delivers outgoing messages."),
+    writer(PUBLISH, 4, topics::publish).about(GROUP, "-", "Appends a message to a topic."),
+    reader(MESSAGES, 3, topics::messages).about(GROUP, "-", "Returns a topic's next messages."),
     writer(BURY, 4, dead_letters::bury_job).about(GROUP, "-", "Makes a dead letter of a job."),
     writer(RETRY, 3, dead_letters::retry).about(GROUP, "-", "Retries a dead letter."),
 ];
@@ -74,7 +82,12 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             asker: None,
         };
         let entity = load(exec, key)?;
-        let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|refusal| refusal.text)?;
+        let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|refusal| {
+            // A coordinator passes the message on. The caller's node reports the cause.
+            let is_passed_on =
+                refusal.cause == RefusalCause::UnknownName && exec.database().is_err();
+            if is_passed_on { Stop::Unsupported } else { refusal.text.into() }
+        })?;
         drop(entity);
         if let Some(next) = next {
             store(exec, key, next)?;
@@ -112,7 +125,13 @@ fn state(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if seen.first().is_some_and(|seen| *seen == version.to_string()) {
         return Ok(Frame::Nil);
     }
-    let stored: Rc<StoredEntity> = exec.read_or_empty(key)?;
+    let stored: Rc<StoredEntity> = if is_topic(key) {
+        // Subscribers watch a topic like an entity whose state is the last id.
+        let state = exec.read_or_empty::<Stream>(key)?.last_id().to_string().into();
+        Rc::new(StoredEntity { state, ..StoredEntity::default() })
+    } else {
+        exec.read_or_empty(key)?
+    };
     Ok(Frame::Bulk(EntitySnapshot::of(version, &stored).pack()))
 }
 

@@ -9,6 +9,7 @@ pub(crate) use read::has_block_option;
 pub use read::keys_at;
 
 use super::{SLOW_READ, SLOW_WRITE, arity_error};
+use crate::entity::topics::is_topic;
 use crate::{
     acl::KeyAccess,
     commands::{
@@ -240,6 +241,9 @@ fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         None => return Ok(Frame::Nil),
     };
     let id = wanted.choose(last, exec.wall())?;
+    if id.millis > 0 && last.millis == 0 && is_topic(key) {
+        return Err("ERR the ids of a topic are its positions: use 0-*".into());
+    }
     let trimmed = exec.try_write(key, |stream: &mut Stream| {
         stream.append(id, fields.to_vec())?;
         trim.map_or(Ok(0), |trim| trim.apply(stream))

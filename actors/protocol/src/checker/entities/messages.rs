@@ -184,6 +184,7 @@ impl EntityMessages {
             {
                 if matches!(message.kind, DeliveryKind::Send | DeliveryKind::Ask)
                     && runs.iter().all(|run| run.caused.contains(message))
+                    && !entity::is_sink(&message.to)
                     && !trace.failed.contains(&message.span)
                     && !untraced.contains(&message.to)
                 {

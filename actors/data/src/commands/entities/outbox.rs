@@ -1,0 +1,284 @@
+//! Outbox delivery: one transaction hands a batch of messages to their receivers, in order.
+//!
+//! Each transaction rewrites the sender's whole outbox, so a multicast needs large batches.
+
+use super::{
+    arity_error,
+    handling::{answer_to, exceeded_limit, is_known, load, store},
+};
+use super::{
+    delivery::{backoff, describe, give_up, reply, shortened, stored_message, try_message},
+    topics::append,
+};
+use crate::{
+    commands::execution::{CommandResult, Execution, Stop},
+    entity::{
+        self, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, HandlerRefusal,
+        RefusalCause, SpanId, jobs,
+    },
+    frame::Frame,
+    types::entity::{DeliveryState, OutgoingMessage, StoredEntity},
+    value::database::Database,
+};
+use crate::{
+    common::number::integer,
+    entity::{Waiter, topics},
+};
+use bytes::Bytes;
+use std::rc::Rc;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+/// The total length of a batch's keys, which the transaction's primary key stores.
+const KEY_BYTES_MAX: usize = 32 * 1024;
+/// A batch ends once its messages and the states of their receivers have this many bytes.
+const BYTES_MAX: usize = 2 * 1024 * 1024;
+/// A batch ends after this time, well before the next replica takes over.
+const TIME_MAX: Duration = Duration::from_millis(80);
+/// Receivers are read in groups of this many, until they have [`BYTES_MAX`].
+const READ_GROUP: usize = 64;
+/// How many batches are tried while their receivers need a newer program.
+const SELECTIONS_MAX: usize = 4;
+/// Milliseconds after which a refused ask is repeated if its sender has no space for the answer.
+const ANSWER_PAUSE: u64 = 200;
+
+pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
+    let limit = options.iter().find_map(|it| usize::try_from(integer(it)?).ok()).unwrap_or(1);
+    let mut blocked = BTreeSet::new();
+    let mut tries = (0..SELECTIONS_MAX)
+        .map(|_| deliver_batch(exec, key, limit, options.contains(&entity::FORCE), &mut blocked));
+    tries.find(|result| *result != Err(Stop::Unsupported)).unwrap_or(Err(Stop::Unsupported))
+}
+
+/// Loads the receivers of the messages at `positions`, and returns for how many it did.
+fn read_receivers(
+    exec: &mut Execution,
+    sender: &StoredEntity,
+    positions: &[usize],
+) -> Result<usize, Stop> {
+    let (before, mut count) = (exec.key_memory(), 0);
+    for group in positions.chunks(READ_GROUP) {
+        let keys = group.iter().filter_map(|at| Some(sender.outbox.get(*at)?.to.to_vec()));
+        let (global, entities): (Vec<_>, Vec<_>) = keys
+            .filter(|to| to != entity::LOG.as_bytes())
+            .partition(|to| jobs::is_job(to) || topics::is_topic(to));
+        exec.need(entities)?;
+        exec.within(Database::ZERO, |exec| exec.need(global))?;
+        count += group.len();
+        if exec.key_memory() >= before + BYTES_MAX {
+            break;
+        }
+    }
+    Ok(count)
+}
+
+/// `blocked` collects the receivers for which a message stays in the outbox.
+fn deliver_batch(
+    exec: &mut Execution,
+    key: &Bytes,
+    limit: usize,
+    is_forced: bool,
+    blocked: &mut BTreeSet<Bytes>,
+) -> CommandResult {
+    let sender = Rc::unwrap_or_clone(load(exec, key)?);
+    let mut positions = select(exec, key, &sender, limit, blocked);
+    positions.truncate(read_receivers(exec, &sender, &positions)?);
+    let mut batch = Batch { key, sender, is_forced, served: BTreeSet::new(), bytes: 0 };
+    let began = (exec.context().entities.waiter() != Waiter::Unlimited).then(Instant::now);
+    let (mut reports, mut removed) = (Vec::new(), 0);
+    for position in positions {
+        let index = position - removed;
+        let to = batch.sender.outbox.get(index).map(|it| it.to.clone());
+        let Some(to) = to.filter(|to| !blocked.contains(to)) else { continue };
+        let stays = match batch.deliver(exec, index) {
+            Ok(report) => {
+                let stays = report.as_ref().is_some_and(|it| it.outcome == DeliveryOutcome::Failed);
+                reports.push(report.map_or(Frame::Nil, DeliveryReport::into_frame));
+                stays
+            }
+            Err(Stop::Unsupported) => true,
+            Err(stop) => return Err(stop),
+        };
+        removed += usize::from(!stays);
+        blocked.extend(stays.then_some(to));
+        if batch.bytes >= BYTES_MAX || began.is_some_and(|began| began.elapsed() >= TIME_MAX) {
+            break;
+        }
+    }
+    if !reports.is_empty() {
+        store(exec, key, batch.sender)?;
+    } else if !blocked.is_empty() {
+        return Err(Stop::Unsupported);
+    }
+    Ok(reply(exec, reports))
+}
+
+/// Returns the positions of a batch's messages. A message that this node does not know is tried
+/// only if no other is due.
+fn select(
+    exec: &Execution,
+    key: &Bytes,
+    sender: &StoredEntity,
+    limit: usize,
+    blocked: &BTreeSet<Bytes>,
+) -> Vec<usize> {
+    let (mut positions, mut blocked, mut key_bytes) = (Vec::new(), BTreeSet::from_iter(blocked), 0);
+    for (position, OutgoingMessage { to, message, not_before, delivery, .. }) in
+        sender.outbox.iter().enumerate()
+    {
+        let is_known = jobs::is_job(to) || entity::is_sink(to) || is_known(exec, to, message);
+        if !is_known || *not_before > exec.wall() || blocked.contains(to) {
+            blocked.insert(to);
+            continue;
+        }
+        positions.push(position);
+        key_bytes += to.len();
+        // The ids of the sender's jobs and of untraced dead letters come from the key's version,
+        // which a batch advances only once.
+        let is_last = to == key || delivery.span == SpanId::NONE;
+        if is_last || positions.len() >= limit || key_bytes >= KEY_BYTES_MAX {
+            break;
+        }
+    }
+    if positions.is_empty() {
+        let due = sender.outbox_heads().find(|(_, it)| it.not_before <= exec.wall());
+        positions.extend(due.map(|(position, _)| position));
+    }
+    positions
+}
+
+struct Batch<'a> {
+    key: &'a Bytes,
+    sender: StoredEntity,
+    is_forced: bool,
+    /// The entities that have handled a message.
+    served: BTreeSet<Bytes>,
+    bytes: usize,
+}
+
+impl Batch<'_> {
+    /// Tries the message at `index`, which stays there if it is unsupported or will be retried. A
+    /// job has no report.
+    fn deliver(
+        &mut self,
+        exec: &mut Execution,
+        index: usize,
+    ) -> Result<Option<DeliveryReport>, Stop> {
+        let Some(outgoing) = self.sender.outbox.remove(index) else { return Ok(None) };
+        self.bytes += outgoing.body.len();
+        if jobs::is_job(&outgoing.to) {
+            // Workers look for jobs only in database 0.
+            let job = StoredEntity::job(exec.wall(), outgoing.body, outgoing.delivery);
+            return exec
+                .within(Database::ZERO, |exec| store(exec, &outgoing.to, job))
+                .map(|()| None);
+        }
+        let mut letter = describe(exec, self.key, &outgoing);
+        let refusal = if outgoing.to == entity::LOG {
+            letter.reason = String::from_utf8_lossy(&outgoing.body).into_owned();
+            None
+        } else if topics::is_topic(&outgoing.to) {
+            publish(exec, &outgoing)?
+        } else {
+            self.handle(exec, &outgoing)
+                .inspect_err(|_| self.sender.outbox.insert(index, outgoing.clone()))?
+        };
+        let Some(refusal) = refusal else {
+            return Ok(Some(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }));
+        };
+        letter.reason = shortened(&refusal.text);
+        after_refusal(exec, (self.key, &mut self.sender), (index, outgoing), &refusal, letter)
+            .map(Some)
+    }
+
+    fn handle(
+        &mut self,
+        exec: &mut Execution,
+        outgoing: &OutgoingMessage,
+    ) -> Result<Option<HandlerRefusal>, Stop> {
+        let to = &outgoing.to;
+        let receiver =
+            if to == self.key { Ok(Rc::new(self.sender.clone())) } else { load(exec, to) };
+        self.bytes += receiver.as_ref().map_or(0, |it| it.state.len());
+        let incoming = stored_message(outgoing, Some(self.key));
+        match try_message(exec, receiver, &incoming, self.is_forced)? {
+            Err(refusal) => return Ok(Some(refusal)),
+            Ok((None, _)) => {}
+            Ok((Some(next), _)) if to == self.key => self.sender = next,
+            Ok((Some(next), _)) => {
+                if !self.served.insert(to.clone()) {
+                    // Two messages that undo each other are a write, as they are in two batches.
+                    exec.mark_overwritten(to)?;
+                }
+                store(exec, to, next)?;
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn publish(
+    exec: &mut Execution,
+    outgoing: &OutgoingMessage,
+) -> Result<Option<HandlerRefusal>, Stop> {
+    let (retention, json) = topics::retention_and_json(&outgoing.body).unwrap_or_default();
+    match exec.within(Database::ZERO, |exec| append(exec, &outgoing.to, &retention, json)) {
+        Err(Stop::Error(text)) => Ok(Some(HandlerRefusal { text, cause: RefusalCause::Failure })),
+        result => result.map(|_| None),
+    }
+}
+
+/// Updates the sender of a refused message, which has been removed from its outbox at `index`.
+fn after_refusal(
+    exec: &mut Execution,
+    (key, sender): (&Bytes, &mut StoredEntity),
+    (index, outgoing): (usize, OutgoingMessage),
+    refusal: &HandlerRefusal,
+    mut letter: DeadLetter,
+) -> Result<DeliveryReport, Stop> {
+    let (delivery, max) = (outgoing.delivery, exec.value_bytes_max());
+    let is_ask = outgoing.kind == DeliveryKind::Ask;
+    let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
+    if let Some(pause) = backoff(exec, delivery, refusal).filter(|_| !is_final_answer) {
+        let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
+        let not_before = exec.wall() + pause;
+        sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
+        if sender.size_above(max).is_none() {
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+        }
+        sender.outbox.remove(index);
+    }
+    let mut is_answered = false;
+    if is_ask {
+        let from = entity::names(&outgoing.to).map_or("", |(_, name)| name);
+        let answer = answer_to((key, &outgoing.answer), from, &outgoing.body, Err(&letter.reason));
+        let delivery =
+            DeliveryState { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
+        sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
+        // Each ask that is postponed below needs space for its time.
+        let reserve = if sender.is_compact { 8 * sender.outbox.len() } else { 0 };
+        is_answered = exceeded_limit(sender, max.saturating_sub(reserve)).is_none();
+        if is_answered {
+            // A retry would contradict the answer.
+            letter.body = None;
+        } else {
+            sender.outbox.pop_back();
+            if sender.is_compact
+                && sender.outbox.iter().any(|it| it.kind == DeliveryKind::Answer && it.to == *key)
+            {
+                // The earlier answers of a multicast leave first, and free the space.
+                let not_before = exec.wall() + ANSWER_PAUSE;
+                sender.outbox.insert(index, OutgoingMessage { not_before, ..outgoing });
+                return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+            }
+            letter.reason.push_str("; the sender is too large to take this answer");
+        }
+    }
+    if is_final_answer && is_answered {
+        return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
+    }
+    give_up(exec, key, letter)
+}

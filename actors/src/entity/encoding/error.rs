@@ -1,0 +1,60 @@
+//! The error of decoding a state or a message.
+
+use serde::de;
+use std::fmt;
+
+#[derive(Debug)]
+pub(in crate::entity) struct DecodeError {
+    pub(in crate::entity) text: String,
+    /// Whether the value has a field or a variant that the type lacks.
+    pub(in crate::entity) is_unknown_name: bool,
+    /// Whether a read by position is known to give a wrong value.
+    pub(in crate::entity) would_misread: bool,
+}
+
+impl DecodeError {
+    pub(in crate::entity) fn new(text: impl fmt::Display) -> DecodeError {
+        DecodeError { text: text.to_string(), is_unknown_name: false, would_misread: false }
+    }
+
+    pub(super) fn unknown(what: &str, name: &str) -> DecodeError {
+        DecodeError {
+            text: format!("the type lacks the stored {what} `{name}`"),
+            is_unknown_name: true,
+            would_misread: false,
+        }
+    }
+}
+
+impl de::Error for DecodeError {
+    fn custom<T: fmt::Display>(text: T) -> DecodeError {
+        DecodeError::new(text)
+    }
+
+    fn unknown_field(name: &str, _: &[&str]) -> DecodeError {
+        DecodeError::unknown("field", name)
+    }
+
+    fn unknown_variant(name: &str, _: &[&str]) -> DecodeError {
+        DecodeError::unknown("variant", name)
+    }
+
+    fn invalid_value(stored: de::Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
+        DecodeError {
+            would_misread: true,
+            ..DecodeError::new(format!("invalid value: {stored}, expected {wanted}"))
+        }
+    }
+
+    fn missing_field(name: &str) -> DecodeError {
+        DecodeError::new(format!("the field `{name}` is not stored, and has no #[serde(default)]"))
+    }
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for DecodeError {}

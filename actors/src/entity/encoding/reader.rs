@@ -1,0 +1,289 @@
+//! Schema reader: decodes postcard by its stored schema, and hands it to a type by names.
+//!
+//! No part of the value is dropped or reinterpreted. serde itself checks the range of an integer.
+
+use super::{
+    DecodeError,
+    schema::{Kind, Shape},
+};
+use serde::{
+    Deserialize, Deserializer,
+    de::{
+        DeserializeOwned, DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess,
+        Visitor, value::BorrowedStrDeserializer,
+    },
+    forward_to_deserialize_any,
+};
+
+/// A schema may be cyclic, and its values may be empty, so their depth and number are limited.
+const DEPTH_MAX: usize = 256;
+const VALUES_PER_BYTE_MAX: usize = 64;
+
+type Decoded<T> = Result<T, DecodeError>;
+
+pub(super) fn read<T: DeserializeOwned>(value: &[u8], schema: &[u8]) -> Decoded<T> {
+    let shapes: Vec<Shape<'_>> = postcard::from_bytes(schema).map_err(|_| malformed())?;
+    let budget = (value.len() + schema.len()).saturating_mul(VALUES_PER_BYTE_MAX);
+    let mut input = Input { shapes: &shapes, rest: value, budget };
+    let shape = shapes.first().ok_or_else(malformed)?;
+    let value = T::deserialize(Reader { input: &mut input, shape, name: "", depth: 0 })?;
+    if input.rest.is_empty() { Ok(value) } else { Err(malformed()) }
+}
+
+#[cold]
+fn malformed() -> DecodeError {
+    DecodeError::new("the value does not match its schema")
+}
+
+struct Input<'de> {
+    shapes: &'de [Shape<'de>],
+    rest: &'de [u8],
+    budget: usize,
+}
+
+struct Reader<'a, 'de> {
+    input: &'a mut Input<'de>,
+    shape: &'de Shape<'de>,
+    /// The name of the field or variant.
+    name: &'de str,
+    depth: usize,
+}
+
+impl<'a, 'de> Reader<'a, 'de> {
+    fn take<T: Deserialize<'de>>(&mut self) -> Decoded<T> {
+        let (value, rest) = postcard::take_from_bytes(self.input.rest).map_err(|_| malformed())?;
+        self.input.rest = rest;
+        Ok(value)
+    }
+
+    #[inline]
+    fn into_part(self, index: usize) -> Decoded<Self> {
+        let part =
+            self.shape.part(index).filter(|_| self.depth < DEPTH_MAX).ok_or_else(malformed)?;
+        let shape = self.input.shapes.get(part.shape).ok_or_else(malformed)?;
+        self.input.budget = self.input.budget.checked_sub(1).ok_or_else(malformed)?;
+        Ok(Reader { input: self.input, shape, name: part.name, depth: self.depth + 1 })
+    }
+
+    fn read_part<S: DeserializeSeed<'de>>(&mut self, index: usize, seed: S) -> Decoded<S::Value> {
+        let part = Reader { input: &mut *self.input, ..*self }.into_part(index)?;
+        let name = part.name;
+        seed.deserialize(part).map_err(|why| match name.is_empty() || why.is_unknown_name {
+            true => why,
+            false => DecodeError { text: format!("in `{name}`: {why}"), ..why },
+        })
+    }
+
+    /// Lets `visit` read the elements, entries or fields. It must read all of them.
+    fn visit_parts<T>(
+        mut self,
+        visit: impl FnOnce(&mut Parts<'a, 'de>) -> Decoded<T>,
+    ) -> Decoded<T> {
+        let has_length = matches!(self.shape.kind, Kind::Seq | Kind::Map);
+        let length = if has_length { self.take()? } else { self.shape.parts.len() };
+        let mut parts = Parts { reader: self, next: 0, length };
+        let value = visit(&mut parts)?;
+        if parts.next < length {
+            return Err(DecodeError::unknown("element", &parts.next.to_string()));
+        }
+        Ok(value)
+    }
+
+    #[cold]
+    fn mismatch(&self, wanted: &str) -> DecodeError {
+        let stored = format!("{:?}", self.shape.kind).to_lowercase();
+        DecodeError::new(format!("the stored {stored} cannot become {wanted}"))
+    }
+}
+
+impl<'de> Deserializer<'de> for Reader<'_, 'de> {
+    type Error = DecodeError;
+
+    fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Decoded<V::Value> {
+        match self.shape.kind {
+            Kind::Unit => visitor.visit_unit(),
+            Kind::Bool => visitor.visit_bool(self.take()?),
+            Kind::U8 => visitor.visit_u8(self.take()?),
+            Kind::U16 => visitor.visit_u16(self.take()?),
+            Kind::U32 => visitor.visit_u32(self.take()?),
+            Kind::U64 => visitor.visit_u64(self.take()?),
+            Kind::U128 => visitor.visit_u128(self.take()?),
+            Kind::I8 => visitor.visit_i8(self.take()?),
+            Kind::I16 => visitor.visit_i16(self.take()?),
+            Kind::I32 => visitor.visit_i32(self.take()?),
+            Kind::I64 => visitor.visit_i64(self.take()?),
+            Kind::I128 => visitor.visit_i128(self.take()?),
+            Kind::F32 => visitor.visit_f32(self.take()?),
+            Kind::F64 => visitor.visit_f64(self.take()?),
+            Kind::Char => visitor.visit_char(self.take()?),
+            Kind::Str => visitor.visit_borrowed_str(self.take()?),
+            Kind::Bytes => visitor.visit_borrowed_bytes(self.take()?),
+            Kind::Option => {
+                if self.take()? {
+                    visitor.visit_some(self.into_part(0)?)
+                } else {
+                    visitor.visit_none()
+                }
+            }
+            Kind::Seq | Kind::Tuple => self.visit_parts(|parts| visitor.visit_seq(parts)),
+            Kind::Map | Kind::Struct => self.visit_parts(|parts| visitor.visit_map(parts)),
+            Kind::Enum => visitor.visit_enum(self),
+        }
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        fields: &[&str],
+        visitor: V,
+    ) -> Decoded<V::Value> {
+        match self.shape.kind {
+            Kind::Struct if self.shape.parts.iter().map(|part| &part.name).eq(fields) => {
+                self.visit_parts(|parts| visitor.visit_seq(parts))
+            }
+            Kind::Struct | Kind::Unit => {
+                let mut stored = self.shape.parts.iter();
+                self.visit_parts(|parts| visitor.visit_map(parts)).map_err(|why| {
+                    let has_moved = stored.any(|it| {
+                        fields.contains(&it.name) && fields.get(it.index) != Some(&it.name)
+                    });
+                    DecodeError { would_misread: why.would_misread || has_moved, ..why }
+                })
+            }
+            _ => Err(self.mismatch("a struct")),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+        match self.shape.kind {
+            Kind::Option => self.deserialize_any(visitor),
+            _ if self.depth < DEPTH_MAX => {
+                visitor.visit_some(Reader { depth: self.depth + 1, ..self })
+            }
+            _ => Err(malformed()),
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Decoded<V::Value> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    // serde would round any number to a float.
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+        if self.shape.kind == Kind::F32 {
+            self.deserialize_any(visitor)
+        } else {
+            Err(self.mismatch("an f32"))
+        }
+    }
+
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+        if matches!(self.shape.kind, Kind::F32 | Kind::F64) {
+            self.deserialize_any(visitor)
+        } else {
+            Err(self.mismatch("an f64"))
+        }
+    }
+
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+        match self.shape.parts.first().filter(|_| self.shape.kind == Kind::Struct) {
+            Some(field) => Err(DecodeError::unknown("field", field.name)),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Decoded<V::Value> {
+        self.deserialize_unit(visitor)
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Decoded<V::Value> {
+        Err(DecodeError::unknown("field", self.name))
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    forward_to_deserialize_any! {
+        bool u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 char str string bytes byte_buf seq tuple
+        tuple_struct map enum identifier
+    }
+}
+
+struct Parts<'a, 'de> {
+    reader: Reader<'a, 'de>,
+    next: usize,
+    length: usize,
+}
+
+impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
+    type Error = DecodeError;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<Option<S::Value>> {
+        if self.next == self.length {
+            return Ok(None);
+        }
+        let index = if self.reader.shape.kind == Kind::Seq { 0 } else { self.next };
+        self.next += 1;
+        self.reader.read_part(index, seed).map(Some)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        Some((self.length - self.next).min(self.reader.input.rest.len()))
+    }
+}
+
+impl<'de> MapAccess<'de> for Parts<'_, 'de> {
+    type Error = DecodeError;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<Option<S::Value>> {
+        if self.next == self.length {
+            return Ok(None);
+        } else if self.reader.shape.kind == Kind::Map {
+            return self.reader.read_part(0, seed).map(Some);
+        }
+        let field = self.reader.shape.part(self.next).ok_or_else(malformed)?;
+        seed.deserialize(BorrowedStrDeserializer::new(field.name)).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<S::Value> {
+        let index = if self.reader.shape.kind == Kind::Map { 1 } else { self.next };
+        self.next += 1;
+        self.reader.read_part(index, seed)
+    }
+}
+
+impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
+    type Error = DecodeError;
+    type Variant = Self;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Decoded<(S::Value, Self)> {
+        let index = self.take()?;
+        let variant = self.into_part(index)?;
+        seed.deserialize(BorrowedStrDeserializer::new(variant.name)).map(|name| (name, variant))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
+    type Error = DecodeError;
+
+    fn unit_variant(self) -> Decoded<()> {
+        <()>::deserialize(self)
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Decoded<S::Value> {
+        seed.deserialize(self)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Decoded<V::Value> {
+        self.deserialize_any(visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Decoded<V::Value> {
+        self.deserialize_struct("", fields, visitor)
+    }
+}

@@ -1,0 +1,86 @@
+//! Schemas: the types and names that postcard leaves out.
+//!
+//! A stored value is followed by its length, its schema, the schema's length, and [`MAGIC`]. The
+//! lengths are little-endian `u32`s. A schema is a list of [`Shape`]s in postcard, of which the first
+//! describes the value.
+
+use serde::{Deserialize, Serialize};
+
+/// Never occurs in UTF-8.
+const MAGIC: [u8; 2] = *b"S\xff";
+
+/// A type of serde's data model. A newtype has the kind of its contents. The index is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Unit,
+    Bool,
+    U8,
+    U16,
+    U32,
+    U64,
+    U128,
+    I8,
+    I16,
+    I32,
+    I64,
+    I128,
+    F32,
+    F64,
+    Char,
+    Str,
+    Bytes,
+    Option,
+    Seq,
+    Map,
+    Tuple,
+    Struct,
+    Enum,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Shape<'a> {
+    pub(super) kind: Kind,
+    /// The fields, the variants that occur, the element, or the key and the value.
+    #[serde(borrow)]
+    pub(super) parts: Vec<Part<'a>>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Part<'a> {
+    /// The position of a field, or the index of a variant.
+    pub(super) index: usize,
+    pub(super) name: &'a str,
+    /// The position of the part's shape in the schema.
+    pub(super) shape: usize,
+}
+
+impl<'a> Shape<'a> {
+    #[inline]
+    pub(super) fn part(&self, index: usize) -> Option<Part<'a>> {
+        let has_index = |part: &&Part<'_>| part.index == index;
+        self.parts
+            .get(index)
+            .filter(has_index)
+            .or_else(|| self.parts.iter().find(has_index))
+            .copied()
+    }
+}
+
+pub(super) fn append(value: &mut Vec<u8>, schema: &[Shape<'_>]) -> Option<()> {
+    let schema = postcard::to_stdvec(schema).ok()?;
+    let length = |bytes: &[u8]| u32::try_from(bytes.len()).ok().map(u32::to_le_bytes);
+    for part in [&length(value)?[..], &schema, &length(&schema)?, &MAGIC] {
+        value.extend_from_slice(part);
+    }
+    Some(())
+}
+
+/// Returns the value and its encoded schema, if it has one. The lengths tell this from a value that
+/// merely ends with another stored value, as an answer does.
+pub(super) fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (rest, schema_length) = bytes.strip_suffix(&MAGIC)?.split_last_chunk()?;
+    let (rest, schema) =
+        rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*schema_length) as usize)?);
+    let (value, length) = rest.split_last_chunk()?;
+    (value.len() == u32::from_le_bytes(*length) as usize).then_some((value, schema))
+}

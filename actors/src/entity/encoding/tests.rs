@@ -1,0 +1,183 @@
+//! Tests of the encodings, and of stored values whose types are edited.
+
+use super::*;
+use serde::Deserialize;
+use std::{fmt::Debug, net::Ipv4Addr};
+
+/// Returns whether the value needed field names.
+fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T) -> bool {
+    let bytes = encode_checked(&value).unwrap();
+    assert_eq!(decode::<T>(&bytes).unwrap(), value);
+    bytes.starts_with(MARKER)
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Sparse {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    first: Vec<u8>,
+    second: u8,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    third: Vec<u8>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Tagged {
+    New,
+    Seen { from: Ipv4Addr, visits: u64 },
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Flat {
+    id: u32,
+    #[serde(flatten)]
+    rest: BTreeMap<String, i64>,
+}
+
+#[test]
+fn plain_types_stay_postcard() {
+    let value = (7_u64, Some("a".to_owned()), BTreeMap::from([(1_u8, 2.5_f64)]));
+    assert_eq!(encode_checked(&value).unwrap(), postcard::to_stdvec(&value).unwrap());
+    assert!(!round_trip(Sparse { first: vec![1], second: 2, third: vec![3] }));
+}
+
+#[test]
+fn ordinary_serde_attributes_work() {
+    assert!(round_trip(Tagged::New));
+    assert!(round_trip(vec![Tagged::Seen { from: Ipv4Addr::LOCALHOST, visits: u64::MAX }]));
+    assert!(round_trip(Flat { id: 1, rest: [("a".to_owned(), -1)].into() }));
+    assert!(round_trip(serde_json::json!({ "a": [1, null, 2.5] })));
+}
+
+/// postcard would decode these bytes without an error, as another value.
+#[test]
+fn a_skipped_field_never_shifts_the_others() {
+    assert!(round_trip(Some([Sparse { first: Vec::new(), second: 1, third: vec![7, 0] }])));
+}
+
+#[test]
+fn a_job_is_encoded_for_its_function() {
+    register_job::<Tagged>("tagged");
+    assert_eq!(decode(&encode_job("tagged", &Tagged::New).unwrap()), Ok(Tagged::New));
+}
+
+#[test]
+fn a_value_that_starts_like_the_marker_is_not_misread() {
+    assert!(round_trip(<[u8; 13]>::try_from(MARKER).unwrap()));
+}
+
+#[test]
+fn a_value_that_cannot_be_read_back_is_refused_with_the_cause() {
+    #[derive(Serialize, Deserialize)]
+    struct Lossy {
+        #[serde(skip_serializing)]
+        _secret: String,
+    }
+    let why = encode_checked(&Lossy { _secret: String::new() }).unwrap_err();
+    assert!(why.contains("missing field `_secret`"), "{why}");
+}
+
+fn encode_checked<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
+    encode(value, check_decoding::<T>)
+}
+
+fn stored<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {
+    let bytes = encode_stored(value, check_decoding::<T>).unwrap();
+    assert!(has_schema(&bytes));
+    bytes
+}
+
+macro_rules! types {
+    ($($item:item)+) => { $(#[derive(Debug, PartialEq, Serialize, Deserialize)] $item)+ };
+}
+
+types! {
+    enum OldRole { Guest, Banned }
+    enum Role { Guest, Moderator, Banned }
+    struct Old { role: OldRole, karma: u64, mail: Option<String> }
+    enum Tree { Leaf(Ipv4Addr, char), Fork { left: Box<Tree>, right: Option<Box<Tree>> } }
+}
+
+fn old() -> Vec<u8> {
+    stored(&Old { role: OldRole::Banned, karma: 300, mail: Some("a".to_owned()) })
+}
+
+fn tree(depth: u8) -> Tree {
+    match depth.checked_sub(1) {
+        None => Tree::Leaf(Ipv4Addr::LOCALHOST, 'é'),
+        Some(depth) => Tree::Fork { left: tree(depth).into(), right: Some(tree(depth).into()) },
+    }
+}
+
+#[test]
+fn compatible_edits_keep_every_value() {
+    types! {
+        struct New {
+            #[serde(default)] coins: u8, #[serde(alias = "mail")] address: Option<String>,
+            karma: Option<i16>, role: Role,
+        }
+    }
+    let new = New { coins: 0, address: Some("a".to_owned()), karma: Some(300), role: Role::Banned };
+    assert_eq!(decode_exactly::<New>(&old()).unwrap(), new);
+}
+
+#[test]
+fn other_edits_are_refused_with_the_cause() {
+    #[track_caller]
+    fn refused<T: DeserializeOwned + Debug>(bytes: &[u8], cause: &str) {
+        let why = decode_exactly::<T>(bytes).unwrap_err().text;
+        assert!(why.contains(cause), "{why}");
+    }
+    types! {
+        struct Renamed { role: OldRole, karma: u64, address: Option<String> }
+        struct Added { role: OldRole, karma: u64, mail: Option<String>, coins: u8 }
+        struct Retyped<K> { role: OldRole, karma: K, mail: Option<String> }
+        struct Second { second: u8 }
+    }
+    refused::<Renamed>(&old(), "lacks the stored field `mail`");
+    refused::<Added>(&old(), "`coins` is not stored");
+    refused::<Retyped<u8>>(&old(), "in `karma`: invalid value: integer `300`");
+    refused::<Retyped<f32>>(&old(), "the stored u64 cannot become an f32");
+    refused::<OldRole>(&stored(&Role::Moderator), "variant `Moderator`");
+    refused::<(u8, u8)>(&stored(&(1_u8, 2_u8, 3_u8)), "element `2`");
+    refused::<Second>(&stored(&(1_u8,)), "tuple cannot become a struct");
+    refused::<Second>(
+        &stored(&Sparse { first: vec![], second: 1, third: vec![2] }),
+        "field `third`",
+    );
+}
+
+#[test]
+fn migrations_and_older_versions_read_by_position() {
+    let fields = (1_u8, 300_u64, Some("a".to_owned()));
+    assert_eq!(postcard::from_bytes(&old()), Ok(fields.clone()));
+    assert_eq!(decode(&old()), Ok(fields));
+    types! { struct Moved { karma: u64 } }
+    assert!(decode::<Moved>(&old()).is_err() && decode::<u64>(&stored(&-3_i64)).is_err());
+}
+
+#[test]
+fn a_schema_does_not_grow_with_its_value() {
+    let length = |depth| schema::split(&stored(&vec![tree(depth), tree(0)])).unwrap().1.len();
+    assert_eq!(length(10), length(4));
+    assert_eq!(decode_exactly::<Tree>(&stored(&tree(5))).unwrap(), tree(5));
+}
+
+#[test]
+fn bytes_that_end_like_a_schema_are_not_misread() {
+    round_trip(<[u8; 14]>::try_from(stored(&7_u8)).unwrap());
+    round_trip(old());
+}
+
+#[test]
+fn damaged_values_and_schemas_never_panic() {
+    let bytes = stored(&BTreeMap::from([(1_i128, (vec![()], tree(1)))]));
+    let mut refused = 0;
+    for (at, byte) in (0..bytes.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+        let mut damaged = bytes.clone();
+        damaged[at] = byte;
+        refused +=
+            usize::from(decode_exactly::<BTreeMap<i128, (Vec<()>, Tree)>>(&damaged).is_err());
+    }
+    assert!(refused > 128 * bytes.len());
+}
