@@ -1,0 +1,38 @@
+//! Data format 9. Its cluster was killed with two lines in a topic, and in an outbox for 40 members.
+
+#[path = "f76ca40/room.rs"]
+mod room;
+
+use crate::{Cluster, support::WAIT_TIMEOUT};
+use room::{CHAT, Member, Room, Say};
+use simpledynamo::Ring;
+
+async fn check(archive: &str) {
+    let cluster = Cluster::unpack(archive);
+    let [ring, ..] = &[5554, 5556, 5558, 5560, 5562].map(|id| {
+        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap();
+        joining
+            .data_dir(cluster.nodes.path("data"))
+            .with::<Room>()
+            .with::<Member>()
+            .join(id)
+            .unwrap()
+    });
+    let room = ring.get::<Room>("a").once("three");
+    while room.ask(Say { text: "three".to_owned() }).await != Ok(3) {}
+    let (lines, mut chat) = (["one", "two", "three"], ring.topic(CHAT, "a").subscribe_after(0));
+    for line in lines {
+        assert_eq!(chat.next().await.unwrap().1, line);
+    }
+    for member in 0..40 {
+        let mut member = ring.get::<Member>(member.to_string()).watch();
+        while member.changed().await.unwrap().0 != lines {}
+    }
+}
+
+#[tokio::test]
+async fn clusters_of_f76ca40_keep_their_outboxes_and_topics() {
+    for archive in ["f76ca40/quorum.tar.gz", "f76ca40/chain.tar.gz"] {
+        tokio::time::timeout(WAIT_TIMEOUT, check(archive)).await.unwrap();
+    }
+}
