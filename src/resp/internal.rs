@@ -46,7 +46,8 @@ async fn execute(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> 
         Action::Single { key, command, shape, .. } => {
             let router = RouterClient::new(shared, Rc::clone(&session.tracker));
             let database = session.activity.database.get();
-            let executor = Executor { shared: Rc::clone(shared), router, database };
+            let executor =
+                Executor { shared: Rc::clone(shared), router, database, unblocker: None };
             executor.execute_on_key(key, command, shape).await
         }
         Action::Disconnect | Action::Transaction(_) => {

@@ -59,6 +59,7 @@ use tokio::sync::{Mutex, Semaphore, oneshot};
 
 /// A group ends once its transactions name this many keys, counting repetitions.
 const GROUP_KEYS_MAX: usize = 4 * BATCH_KEYS_MAX;
+pub const CANCELLED: Failure = Failure::Borrowed("BUSY - not applied: the connection has closed");
 const ABANDONED: Failure = Failure::Borrowed("UNKNOWN - the node abandoned the transaction");
 
 /// The results of transactions, in order. An error is the text for the client. Unless it starts
@@ -147,6 +148,14 @@ impl TransactionsInner {
         self.deps.pages.as_ref().map_or(context, |pages| pages.store.enable_formats(context))
     }
 
+    fn request(
+        &self,
+        AtomicCommand { args, database, keys, context, .. }: AtomicCommand,
+    ) -> Arc<TxnRequest> {
+        let (body, seed) = (TxnBody::Args(args), self.random());
+        Arc::new(TxnRequest { body, database, keys, context: self.with_paging(context), seed })
+    }
+
     /// Whether every node has reported data format 3.
     fn is_upgraded(&self) -> bool {
         self.deps.pages.as_ref().is_some_and(|pages| pages.store.paging().is_some())
@@ -215,6 +224,32 @@ impl Transactions {
         self.execute_group(vec![command], on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 
+    /// Like [`Transactions::execute`]. A command that has waited for other transactions fails with
+    /// [`CANCELLED`] if `is_cancelled` holds when its turn comes.
+    pub async fn execute_unless(
+        &self,
+        command: AtomicCommand,
+        is_cancelled: impl Fn() -> bool + 'static,
+        on_applied: impl FnOnce(&[Key]) + 'static,
+    ) -> Result<TxnResult, Failure> {
+        let (reply, results) = oneshot::channel();
+        self.0.enqueue(TxnGroup {
+            keep: command.keep,
+            requests: vec![self.0.request(command)],
+            reply,
+            on_applied: Box::new(on_applied),
+            is_cancelled: Some(Box::new(is_cancelled)),
+            pipelined: None,
+        });
+        results.await.ok().and_then(|mut results| results.pop()).unwrap_or(Err(ABANDONED))
+    }
+
+    /// Whether a transaction of this node is using the key, or waits for it.
+    #[must_use]
+    pub fn has_queued(&self, key: &Key) -> bool {
+        self.0.queue.borrow().contains(key)
+    }
+
     /// Executes commands in order, each like [`Transactions::execute`]. Returns the results of the
     /// first commands, at least one. The other commands were not executed.
     pub async fn execute_group(
@@ -223,11 +258,9 @@ impl Transactions {
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> TxnResults {
         let (mut requests, mut key_count, mut keep_any) = (Vec::new(), 0, false);
-        for AtomicCommand { args, database, keys, context, keep } in commands {
-            (key_count, keep_any) = (key_count + keys.len(), keep_any || keep);
-            let (body, seed) = (TxnBody::Args(args), self.0.random());
-            let context = self.0.with_paging(context);
-            requests.push(Arc::new(TxnRequest { body, database, keys, context, seed }));
+        for command in commands {
+            (key_count, keep_any) = (key_count + command.keys.len(), keep_any || command.keep);
+            requests.push(self.0.request(command));
             if key_count >= GROUP_KEYS_MAX {
                 break;
             }
@@ -284,6 +317,7 @@ impl Transactions {
             keep,
             reply,
             on_applied: Box::new(on_applied),
+            is_cancelled: None,
             pipelined: None,
         });
         results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count])

@@ -89,7 +89,14 @@ impl Transactions {
         let (reply, results) = oneshot::channel();
         let pipelined = Some(PipelinedGroup { is_read_only, _unlocked: unlocked });
         let on_applied = Box::new(on_applied);
-        self.0.enqueue(TxnGroup { requests, keep: false, reply, on_applied, pipelined });
+        self.0.enqueue(TxnGroup {
+            requests,
+            keep: false,
+            reply,
+            on_applied,
+            is_cancelled: None,
+            pipelined,
+        });
         Box::pin(async move { results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count]) })
     }
 }

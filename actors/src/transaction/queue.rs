@@ -37,6 +37,8 @@ pub(super) struct TxnGroup {
     pub(super) keep: bool,
     pub(super) reply: oneshot::Sender<TxnResults>,
     pub(super) on_applied: OnApplied,
+    /// Is asked when the group would join a batch.
+    pub(super) is_cancelled: Option<Box<dyn Fn() -> bool>>,
     /// Set for the commands of a pipeline, which get one attempt in a batch of their own.
     pub(super) pipelined: Option<PipelinedGroup>,
 }
@@ -56,11 +58,13 @@ impl TxnQueue {
     }
 
     /// Adds a group, and returns the groups that must now start a batch.
-    fn push(&mut self, group: TxnGroup) -> Vec<QueueTicket> {
+    fn push(&mut self, mut group: TxnGroup) -> Vec<QueueTicket> {
         let mut first = self.prune();
         let keys = group.requests.iter().flat_map(|request| request.keys.iter().cloned());
         let is_read_only = group.pipelined.as_ref().is_some_and(|it| it.is_read_only);
         let ticket = self.order.push(keys.filter(|_| !is_read_only).collect());
+        // A half-closed connection still gets a reply that needs no wait.
+        group.is_cancelled.take_if(|_| self.order.is_first(ticket));
         self.waiting.insert(ticket, group);
         first.extend(self.order.is_first(ticket).then_some(ticket));
         first
@@ -93,6 +97,10 @@ impl TxnQueue {
             && let Some((ticket, mut group)) =
                 tickets.next().and_then(|it| self.waiting.remove_entry(&it))
         {
+            if group.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
+                let reply = std::mem::replace(&mut group.reply, oneshot::channel().0);
+                let _ = reply.send(vec![Err(super::CANCELLED)]);
+            }
             if group.reply.is_closed() {
                 group.requests.clear();
             }

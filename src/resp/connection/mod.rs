@@ -103,6 +103,7 @@ impl<S: ClientTransport> Client<S> {
                 shared: Rc::clone(&shared),
                 router,
                 database: Database::ZERO,
+                unblocker: None,
             }),
             parser: Parser::new(request_limits),
             request_limits,

@@ -24,7 +24,13 @@ impl Executor {
         let (database, context, keep) =
             (self.database, self.context(), self.router.tracker.keep.get());
         let command = AtomicCommand { args: args.to_vec(), database, keys, context, keep };
-        let result = self.shared.transactions.execute(command, self.waiter_callback()).await;
+        let (transactions, on_applied) = (&self.shared.transactions, self.waiter_callback());
+        let result = match self.unblocker.clone() {
+            Some(it) => {
+                transactions.execute_unless(command, move || it.is_closed(), on_applied).await
+            }
+            None => transactions.execute(command, on_applied).await,
+        };
         result.map(|result| self.publish(result))
     }
 

@@ -13,6 +13,7 @@ pub(super) use router_client::RouterClient;
 
 use super::state::check_enabled;
 use super::state::{Call, Shared};
+use crate::resp::state::unblock::Unblocker;
 use bytes::Bytes;
 use simpledynamo_actors::messages::{Completed, Verdict, errors};
 use simpledynamo_data::{
@@ -51,13 +52,15 @@ pub(crate) struct Executor {
     pub(crate) shared: Rc<Shared>,
     pub(crate) router: RouterClient,
     pub(crate) database: Database,
+    /// Set for a blocking command, whose transactions end with its connection.
+    pub(crate) unblocker: Option<Rc<Unblocker>>,
 }
 
 impl Executor {
     pub(crate) fn of(call: &Call<'_>) -> Executor {
         let database = call.database();
         let router = RouterClient::new(call.shared, Rc::clone(&call.session.tracker));
-        Executor { shared: Rc::clone(call.shared), router, database }
+        Executor { shared: Rc::clone(call.shared), router, database, unblocker: None }
     }
 
     pub(crate) fn context(&self) -> Context {

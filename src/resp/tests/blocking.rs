@@ -296,3 +296,18 @@ async fn a_read_of_more_streams_than_a_transaction_is_limited_in_bytes() {
     let reply = client.ask(&format!("XREAD STREAMS {keys}{}", "0 ".repeat(1_025))).await;
     assert!(reply.starts_with("-ERR the reply would be larger than 1000 bytes"), "{reply:.99}");
 }
+
+#[actix::test]
+async fn pops_of_two_queues_share_a_batch_in_their_order() {
+    let server = TestServer::start(settings()).await;
+    let mut admin = server.connect().await;
+    let clients = block_all(&server, &mut admin, &["BLPOP high low 0"; 25]).await;
+    let before = server.state.borrow().operations();
+    let jobs = Vec::from_iter((0..25).map(|job| job.to_string()));
+    admin.expect(&format!("RPUSH low {}", jobs.join(" ")), ":25\r\n").await;
+    for (mut client, job) in clients.into_iter().zip(&jobs) {
+        assert_eq!(client.reply().await, popped("low", job));
+    }
+    let operations = server.state.borrow().operations() - before;
+    assert!(operations < 25, "{operations} operations");
+}

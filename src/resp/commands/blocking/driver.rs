@@ -60,7 +60,7 @@ async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
     let (key, demand) = &id;
     let (database, name) = Database::of(key);
     let router = RouterClient::new(shared, Rc::default());
-    let executor = Executor { shared: Rc::clone(shared), router, database };
+    let executor = Executor { shared: Rc::clone(shared), router, database, unblocker: None };
     let result = match executor
         .execute_without_events(&probe(demand, &Bytes::copy_from_slice(name)))
         .await

@@ -23,6 +23,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use plan::{WaitPlan, is_empty_reply};
+use simpledynamo_actors::transaction::CANCELLED;
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{News, Topic};
@@ -69,7 +70,10 @@ fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Fa
     let queue = |key: &Bytes| Ok((call.key(key)?, plan.demand.clone()));
     let queues = plan.keys.iter().map(queue).collect::<Result<_, Failure>>()?;
     let command = BlockingCommand {
-        executor: Executor::of(call),
+        executor: Executor {
+            unblocker: Some(Rc::clone(&call.session.unblocker)),
+            ..Executor::of(call)
+        },
         plan,
         connection: call.session.id,
         argument_bytes: args.iter().map(|arg| arg.len() + 2 * size_of::<Bytes>()).sum(),
@@ -119,10 +123,7 @@ impl BlockingCommand {
                 Some(reply) => return Ok(reply),
             }
         } else {
-            match self.with_key_lock(plan.keys.len() > 1, plan.dry_run(executor)).await {
-                None => return self.interrupted(UnblockReason::Closed),
-                Some(was_empty) => was_empty,
-            }
+            plan.dry_run(executor).await
         };
         let was_empty =
             was_empty.or_else(|text| if is_busy(&text) { Ok(false) } else { Err(text) })?;
@@ -132,37 +133,18 @@ impl BlockingCommand {
         self.block(registration, deadline, was_empty).await
     }
 
-    /// Runs `work`, under a local lock on the first key if `is_transaction`. A started transaction
-    /// cannot be canceled, so competing commands wait at this lock, where they can still give up.
-    /// Returns `None` if the connection closed during the wait.
-    async fn with_key_lock<T>(
-        &self,
-        is_transaction: bool,
-        work: impl Future<Output = T>,
-    ) -> Option<T> {
-        let Some(key) = self.plan.keys.first().filter(|_| is_transaction) else {
-            return Some(work.await);
-        };
-        let key_lock = self.executor.shared.waiters.key_lock(key);
-        let _guard = match key_lock.lock.try_lock() {
-            Ok(guard) => guard,
-            Err(_) => Some(key_lock.lock.lock().await).filter(|_| !self.unblocker.is_closed())?,
-        };
-        Some(work.await)
-    }
-
     /// Makes an attempt with the first `keys` keys. Returns `None` if the connection has closed.
     async fn attempt(&self, keys: usize) -> Option<Frame> {
-        self.with_key_lock(
-            self.plan.needs_transaction(keys),
-            self.plan.attempt(&self.executor, keys),
-        )
-        .await
+        let reply = self.plan.attempt(&self.executor, keys).await;
+        (reply != Frame::Error(CANCELLED)).then_some(reply)
     }
 
-    /// Makes the first attempt. A pop first tries its first key alone, which needs no transaction.
+    /// Makes the first attempt. A pop first tries its first key alone, which needs no transaction,
+    /// unless it would only meet the lock of a batch that it can follow.
     async fn first_attempt(&self) -> Option<Frame> {
-        if self.plan.has_choice() {
+        let Executor { shared, database, .. } = &self.executor;
+        let is_queued = |key: &Bytes| shared.transactions.has_queued(&database.key(key));
+        if self.plan.has_choice() && !self.plan.keys.first().is_some_and(is_queued) {
             let reply = self.plan.pop_from(&self.executor, 0).await;
             if !is_empty_reply(&reply) {
                 return Some(reply);

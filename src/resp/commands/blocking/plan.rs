@@ -202,14 +202,6 @@ impl WaitPlan {
         self.ids.is_empty() && self.keys.len() > 1
     }
 
-    /// Whether an [attempt](WaitPlan::attempt) with this many keys is a transaction.
-    pub(super) fn needs_transaction(&self, keys: usize) -> bool {
-        // `BLMOVE` and `BRPOPLPUSH` have a destination key after the source, so their `tail` is
-        // longer than the lone timeout of `BLPOP`.
-        let is_move = self.demand == Demand::List && !self.counted && self.tail.len() > 1;
-        is_move || if self.ids.is_empty() { keys > 1 } else { self.keys.len() > 1 }
-    }
-
     /// Pops from the key at `position` alone.
     pub(super) async fn pop_from(&self, executor: &Executor, position: usize) -> Frame {
         executor.execute(&self.command(position..position + 1)).await

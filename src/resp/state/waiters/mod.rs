@@ -10,18 +10,13 @@ mod queues;
 pub(crate) use queues::{BlockedClient, Demand, ProbeResult, QueueId};
 
 use super::Shared;
-use bytes::Bytes;
 use queues::WaitQueues;
 use simpledynamo_data::{common::args::Failure, types::stream::EntryId, value::Key};
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
-    rc::{Rc, Weak},
+    rc::Rc,
 };
-use tokio::{
-    sync::{Mutex, Notify},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 
 /// The memory of a waiter per key, in addition to the key itself, in bytes.
 const KEY_OVERHEAD: usize = 512;
@@ -31,8 +26,6 @@ pub(crate) struct Waiters {
     pub(crate) queues: RefCell<WaitQueues>,
     /// The memory of all waiters, in bytes.
     bytes: Cell<usize>,
-    /// The key locks in use, by client-visible key name.
-    key_locks: RefCell<BTreeMap<Bytes, Weak<Mutex<()>>>>,
     pub(crate) probes_due: Notify,
     pub(crate) messages_due: Notify,
 }
@@ -57,35 +50,12 @@ impl Waiters {
         self.queues.borrow_mut().admit(ids)
     }
 
-    /// Returns the lock that serializes the transactions of blocking commands with this first key.
-    pub(crate) fn key_lock(&self, key: &Bytes) -> KeyLock<'_> {
-        let mut key_locks = self.key_locks.borrow_mut();
-        let lock = key_locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
-        key_locks.insert(key.clone(), Rc::downgrade(&lock));
-        KeyLock { waiters: self, key: key.clone(), lock }
-    }
-
     pub(crate) fn wake(&self, key: &[u8]) {
         self.update(|queues| queues.wake(&Key::from(key)));
     }
 
     pub(crate) fn on_announcement(&self, key: &[u8], announcement: &[u8]) {
         self.update(|queues| queues.on_announcement(Key::from(key), announcement, Instant::now()));
-    }
-}
-
-/// A reference to a key's lock. Dropping the last reference removes the lock.
-pub(crate) struct KeyLock<'a> {
-    waiters: &'a Waiters,
-    key: Bytes,
-    pub(crate) lock: Rc<Mutex<()>>,
-}
-
-impl Drop for KeyLock<'_> {
-    fn drop(&mut self) {
-        if Rc::strong_count(&self.lock) == 1 {
-            self.waiters.key_locks.borrow_mut().remove(&self.key);
-        }
     }
 }
 
