@@ -11,7 +11,7 @@
 
 use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, end_mark::EndMark,
-    journal_rewrite, open::STORE,
+    open::STORE,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{
@@ -34,13 +34,10 @@ const LOST_ROUNDS: u64 = 1 << 40;
 pub fn accept_loss(path: &Path, plan: &LossAcceptance) -> Result<Option<String>, StoreError> {
     let dir = DataDir::open(path)?;
     let location = IdentityLocation::Disk(dir.clone());
-    let Some(file) = location.load()?.filter(|it| !it.member || it.learner.is_some()) else {
+    if location.load()?.is_none_or(|it| it.member && it.learner.is_none()) {
         return Ok(None);
-    };
-    let rows = path.join(STORE);
-    if !file.clean && rows.is_dir() {
-        journal_rewrite::rewrite_journals(&rows)?;
     }
+    let rows = path.join(STORE);
     // Every file system supports `fdatasync`.
     let store = EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.with_lock(dir);
     if let MarkState::At(number) = MarkState::read(path)? {

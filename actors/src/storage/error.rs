@@ -7,7 +7,7 @@ use std::{
 };
 
 /// Free space that a start needs for the identity and the engine's first files, not counting
-/// journal copies.
+/// the flush of the commit log.
 pub const START_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]
@@ -52,8 +52,8 @@ pub enum StoreError {
     Engine { path: PathBuf, reason: String },
     /// An earlier commit failed. The state of the disk is unknown until the next start.
     Failed { path: PathBuf },
-    /// A background flush or compaction of the engine failed, possibly on a full disk; the engine
-    /// only logs the cause. A restart repeats the work.
+    /// A background flush or compaction of the engine failed after a long uptime. The log
+    /// has the cause. A restart repeats the work.
     Background { path: PathBuf },
     /// The key is empty or too long.
     KeySize { bytes: usize },

@@ -80,7 +80,6 @@ impl Flusher {
         engine: Engine,
         spare: Option<SpareSegment>,
     ) -> Result<Flusher, StoreError> {
-        engine.measure_size();
         let work = Mutex::new(FlushWork { spare, ..FlushWork::default() });
         let (memtables, changed, failed) = Default::default();
         let shared = Arc::new(FlushState { engine, memtables, work, changed, failed });
@@ -133,10 +132,7 @@ impl FlushState {
                 created.map(|spare| work.spare = Some(spare))
             } else if self.changed.wait_until(&mut work, check_at).timed_out() {
                 check_at = Instant::now() + CHECK_EVERY;
-                MutexGuard::unlocked(&mut work, || {
-                    self.engine.measure_size();
-                    self.engine.check()
-                })
+                MutexGuard::unlocked(&mut work, || self.engine.check())
             } else {
                 continue;
             };
@@ -266,12 +262,7 @@ impl FlushState {
     pub(super) fn flush_all(&self) -> Result<(), StoreError> {
         self.wait_for_flush()?;
         let memtable = self.memtables.write().seal();
-        let flushed = if memtable.last > self.engine.checkpoint() {
-            self.flush(&memtable)
-        } else {
-            self.memtables.write().sealed = None;
-            self.engine.sync()
-        };
+        let flushed = self.flush(&memtable);
         self.failed.fetch_or(flushed.is_err(), Ordering::SeqCst);
         flushed
     }

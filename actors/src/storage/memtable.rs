@@ -8,9 +8,9 @@
 //! one key can have any number of them.
 
 use super::row::DATA_TABLE;
-use fjall::{UserKey, UserValue};
 use foldhash::quality::RandomState;
 use hashbrown::{HashTable, hash_table::Entry};
+use lsm_tree::{UserKey, UserValue};
 use std::{
     borrow::Borrow, cmp::Ordering, collections::BTreeSet, hash::BuildHasher, iter, ops::Bound,
     sync::Arc,

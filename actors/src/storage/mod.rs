@@ -35,10 +35,7 @@ mod flusher;
 mod identity;
 mod identity_file;
 mod identity_summary;
-mod journal;
-mod journal_rewrite;
 mod kept;
-mod manifest;
 mod memtable;
 mod open;
 mod page_row;
@@ -164,8 +161,8 @@ pub trait Store: Send + Sync + 'static {
     /// disk is unknown: the store refuses further commits, and the node must stop.
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError>;
 
-    /// Visits the records whose position prefix is in `from..=to`, in ring order. The scan sees one
-    /// snapshot, or several in sequence if there are many unflushed rows. The records may lack their
+    /// Visits the records whose position prefix is in `from..=to`, in ring order. Each record is
+    /// as it was at some moment of the scan. The records may lack their
     /// new pages.
     ///
     /// # Errors

@@ -5,13 +5,11 @@
 //! missing. Other errors (full disk, permissions, I/O) fail the start, because the data may be
 //! intact.
 //!
-//! After an unclean shutdown the journals are rewritten before the engine reads them
-//! (`journal_rewrite`). Before the first commit the store is compared with its end mark
-//! (`end_mark`).
+//! Before the first commit the store is compared with its end mark (`end_mark`).
 
 use super::{
     DataDir, EngineStore, ExpectedIdentity, Identity, IdentityLocation, MarkState, Store,
-    StoreError, end_mark::EndMark, journal_rewrite, kept::keep_copy, set_aside::move_aside,
+    StoreError, end_mark::EndMark, kept::keep_copy, set_aside::move_aside,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::effect::Write;
@@ -32,13 +30,14 @@ impl NodeStore {
     /// [`StoreError::InUse`], [`StoreError::Foreign`], [`StoreError::Unclaimed`], a corrupt
     /// identity, or an I/O error. A corrupt store is not an error; see [`Identity::learner`].
     pub fn open(path: &Path, expected: &ExpectedIdentity) -> Result<NodeStore, StoreError> {
-        NodeStore::open_with(path, expected, SyncMethod::default())
+        NodeStore::open_with(path, expected, (SyncMethod::default(), 32 << 20))
     }
 
+    /// The options are the sync method, and the size of the engine's block cache.
     pub(crate) fn open_with(
         path: &Path,
         expected: &ExpectedIdentity,
-        method: SyncMethod,
+        options: (SyncMethod, usize),
     ) -> Result<NodeStore, StoreError> {
         let dir = DataDir::open(path)?;
         let location = IdentityLocation::Disk(dir.clone());
@@ -60,7 +59,7 @@ impl NodeStore {
             );
         }
         identity.copy_kept()?;
-        let store = open_rows(&mut identity, &rows, method)?.with_lock(dir);
+        let store = open_rows(&mut identity, &rows, options)?.with_lock(dir);
         let store = check_end_mark(&mut identity, store, path)?;
         if expected.durability == Durability::Sync {
             // An earlier run of this node may have committed without fsync, so make its commits
@@ -75,26 +74,22 @@ impl NodeStore {
 fn open_rows(
     identity: &mut Identity,
     rows: &Path,
-    method: SyncMethod,
+    options: (SyncMethod, usize),
 ) -> Result<EngineStore, StoreError> {
     if let Some(what) = identity.damaged() {
         let what = what.to_owned();
         set_aside(identity, rows, &what)?;
     }
-    // If `rows` is not a directory, the engine reports the damage.
-    if !identity.stopped_cleanly() && rows.is_dir() {
-        journal_rewrite::rewrite_journals(rows)?;
-    }
     // A node that has lost data (a learner) and has not begun to copy it back does not depend on
     // its old commits, so its log is opened leniently.
     let lenient = identity.learner().is_some() && !identity.has_begun_learning();
-    match EngineStore::open_log(rows, lenient, method) {
+    match EngineStore::open_cached(rows, lenient, options) {
         Err(damage) if damage.is_corrupt() => {
             // Persist the damage first, so that a crash while the store is renamed cannot hide it.
             let what = damage.finding();
             identity.mark_damaged(&what)?;
             set_aside(identity, rows, &what)?;
-            EngineStore::open_log(rows, false, method)
+            EngineStore::open_cached(rows, false, options)
         }
         other => other,
     }

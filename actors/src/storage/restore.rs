@@ -14,7 +14,6 @@ use super::{
     DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError,
     identity::record_loss,
     identity_file::{IdentityFile, format_for, format_of_pages},
-    journal_rewrite,
     open::STORE,
     salvage,
 };
@@ -65,9 +64,6 @@ impl Restore {
             return Err(StoreError::corrupt(&path.join(STORE), what));
         }
         let rows = path.join(STORE);
-        if !file.clean && rows.is_dir() {
-            journal_rewrite::rewrite_journals(&rows)?;
-        }
         let lenient = file.learner.is_some() && !file.begun;
         // Every file system supports `fdatasync`.
         let store = EngineStore::open_log(&rows, lenient, SyncMethod::Fdatasync)?;

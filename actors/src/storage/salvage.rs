@@ -92,7 +92,7 @@ type VisitBytes<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError>;
 /// of the last table, and doubles the distance until a read succeeds.
 /// Returns the number of damaged parts.
 fn scan(engine: &Engine, tables: &Range<u8>, visit: VisitBytes<'_>) -> Result<u64, StoreError> {
-    let snapshot = engine.snapshot();
+    let snapshot = engine.version();
     let (mut from, end) = (vec![tables.start], vec![tables.end]);
     let (mut position, mut step, mut damaged) = (0_u64, 0_u64, 0);
     'resume: loop {

@@ -159,7 +159,7 @@ impl DiskSpace {
     }
 
     /// Starts a compaction if it may free enough space. The `deleted` counter is an underestimate:
-    /// it misses the engine's obsolete files, and deletions before the node started. A small store
+    /// it misses overwritten values, and deletions before the node started. A small store
     /// therefore also compacts whenever the disk becomes nearly full.
     fn compact(&self, DiskStatus { usage, headroom }: DiskStatus, becomes_short: bool) {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));

@@ -16,7 +16,6 @@ use simpledynamo_protocol::{
 };
 use std::{
     fs,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -87,10 +86,19 @@ struct KilledNode {
 }
 
 impl KilledNode {
-    /// Creates a directory whose commits are only in the storage engine.
+    /// Creates a directory whose commits are only in an older release's journal.
     fn new() -> KilledNode {
-        let killed = KilledNode::with(|node| node.store.settle().unwrap());
+        let killed = KilledNode { dir: tempfile::tempdir().unwrap(), copies: 0 };
         let node = killed.dir.path().join("node");
+        crate::journaled::build(&node.join("store"), COMMITS, |version| {
+            let mut node = open(&node);
+            if version == 0 {
+                node.identity.admit().unwrap()
+            } else {
+                commit(&node, version)
+            }
+            node.store.settle().unwrap();
+        });
         fs::remove_dir_all(node.join("store.log")).unwrap();
         // Trim the preallocated zeros, to keep the copies small.
         let file = journal(&node);
@@ -101,16 +109,11 @@ impl KilledNode {
 
     /// Creates a directory whose commits are only in the commit log.
     fn logged() -> KilledNode {
-        KilledNode::with(|_| ())
-    }
-
-    fn with(after_each: impl Fn(&NodeStore)) -> KilledNode {
         let dir = tempfile::tempdir().unwrap();
         let mut node = open(&dir.path().join("node"));
         node.identity.admit().unwrap();
         for version in 1..=COMMITS {
             commit(&node, version);
-            after_each(&node);
         }
         // Dropping the store leaves the same files as a kill.
         drop(node);
@@ -193,15 +196,33 @@ fn a_damaged_log_is_set_aside_with_its_store() {
 }
 
 #[test]
-fn a_flush_torn_by_a_power_cut_loses_nothing() {
+fn a_flush_that_no_manifest_lists_loses_nothing() {
     let mut killed = KilledNode::logged();
-    let from = end(&fs::read(journal(&killed.dir.path().join("node"))).unwrap());
-    // The next start flushes the log to the engine in one batch.
     let flushed = killed.after(|_| ());
     let intact = versions(&open(&flushed));
+    let table = files(&flushed.join("store/keyspaces/1/tables")).pop().unwrap();
+    let dir = killed.after(|dir| {
+        let torn = dir.join(table.strip_prefix(&flushed).unwrap());
+        assert!(!torn.exists());
+        fs::write(torn, &fs::read(&table).unwrap()[..999]).unwrap();
+    });
+    let node = open(&dir);
+    assert_eq!((node.identity.learner(), versions(&node)), (None, intact));
+}
+
+#[test]
+fn a_journal_torn_by_a_power_cut_loses_nothing() {
+    let mut killed = KilledNode::logged();
+    // An older release flushes the log to its journal in one batch.
+    let flushed = killed.after(|_| ());
+    crate::journaled::build(&flushed.join("store"), 1, |step| {
+        drop((step == 1).then(|| open(&flushed)))
+    });
+    let mut batch = fs::read(journal(&flushed)).unwrap();
+    batch.truncate(end(&batch));
+    let [from, to] = batches(&batch).try_into().unwrap();
+    let intact = versions(&open(&flushed));
     assert_eq!(intact.as_ref().unwrap().len() as u64, COMMITS + 1);
-    let batch = fs::read(journal(&flushed)).unwrap();
-    let to = end(&batch);
     for hole in [from, from + 30, usize::midpoint(from, to), to - 20] {
         let dir = killed.after(|dir| {
             let mut torn = batch.clone();
@@ -318,23 +339,19 @@ fn commits_that_are_missing_before_the_last_journal_are_damage() {
 }
 
 #[test]
-fn journals_are_rewritten_after_an_unclean_shutdown() {
-    let mut killed = KilledNode::new();
-    let dir = killed.after(|_| ());
-    let (before, bytes) = (fs::metadata(journal(&dir)).unwrap(), fs::read(journal(&dir)).unwrap());
-    // The leftover of a start that was killed during the rewrite.
-    fs::write(dir.join("store/0.new"), &bytes[..99]).unwrap();
-    let mut node = open(&dir);
-    let after = fs::metadata(journal(&dir)).unwrap();
-    assert_ne!(after.ino(), before.ino(), "the journal is a new file");
-    assert!(fs::read(journal(&dir)).unwrap().starts_with(&bytes));
-    assert!(!dir.join("store/0.new").exists());
-    assert_eq!(node.identity.learner(), None);
-    node.identity.stop_clean().unwrap();
-    drop(node);
-    drop(open(&dir));
-    let again = fs::metadata(journal(&dir)).unwrap();
-    assert_eq!(again.ino(), after.ino(), "no rewrite after a clean shutdown");
+fn an_interrupted_flush_of_the_journals_is_repeated() {
+    let dir = KilledNode::new().dir;
+    let dir = dir.path().join("node");
+    let bytes = fs::read(journal(&dir)).unwrap();
+    for _ in 0..2 {
+        fs::write(journal(&dir), &bytes).unwrap();
+        let node = open(&dir);
+        assert_eq!(
+            (node.identity.learner(), versions(&node).unwrap().len() as u64),
+            (None, COMMITS + 1)
+        );
+        assert!(fs::read(journal(&dir)).unwrap().is_empty());
+    }
 }
 
 pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
@@ -364,14 +381,11 @@ fn versions(node: &NodeStore) -> Option<Vec<u64>> {
 fn damage_to_any_file_is_harmless_or_detected() {
     let mut killed = KilledNode::new();
     let store = killed.dir.path().join("node/store");
-    // Move the first half of the commits into a table file.
-    let database = fjall::Database::builder(&store).open().unwrap();
-    let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
-    rows.rotate_memtable_and_wait().unwrap();
-    assert!(rows.table_count() > 0);
-    drop((rows, database));
+    // The start moves the first commits into a table file, and a flush writes a second one.
     let mut node = open(&killed.dir.path().join("node"));
-    (COMMITS + 1..=2 * COMMITS).for_each(|version| commit(&node, version));
+    commit(&node, COMMITS + 1);
+    node.store.settle().unwrap();
+    (COMMITS + 2..=2 * COMMITS).for_each(|version| commit(&node, version));
     node.identity.admit().unwrap();
     let intact = versions(&node);
     drop(node);

@@ -81,11 +81,6 @@ fn keys_of_any_length_are_found_in_table_files() {
     }
     store.settle().unwrap();
     drop(store);
-    let database = fjall::Database::builder(&path).open().unwrap();
-    let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
-    rows.rotate_memtable_and_wait().unwrap();
-    assert!(rows.table_count() > 0);
-    drop((rows, database));
     let store = EngineStore::open(&path).unwrap();
     store.commit(&[put(&keys[0], 2), Write::Remove(Key::from(&*keys[4]))], Durability::Os).unwrap();
     let versions = keys.each_ref().map(|key| version(&store, key));
@@ -227,15 +222,19 @@ impl Sample {
     fn new(location: Location) -> Sample {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sample");
-        let store = EngineStore::open(&path).unwrap();
-        for i in 1..=40 {
-            let batch = [put(&format!("key {i}"), 1), put("same", i)];
-            store.commit(&batch, Durability::Sync).unwrap();
-            if location == Location::Journal {
+        let commit = |store: &EngineStore, i| {
+            store.commit(&[put(&format!("key {i}"), 1), put("same", i)], Durability::Sync).unwrap()
+        };
+        if location == Location::Journal {
+            crate::journaled::build(&path, 39, |i| {
+                let store = EngineStore::open(&path).unwrap();
+                commit(&store, i + 1);
                 store.settle().unwrap();
-            }
+            });
+        } else {
+            let store = EngineStore::open(&path).unwrap();
+            (1..=40).for_each(|i| commit(&store, i));
         }
-        drop(store);
         let mut sample = Sample { dir, location, bytes: Vec::new(), copies: 0 };
         sample.bytes = fs::read(sample.file(&path)).unwrap();
         if location == Location::Journal {
@@ -422,10 +421,6 @@ fn compaction_frees_the_space_of_deleted_rows() {
         }
         bytes
     };
-    // Wait for the engine's background flush.
-    while store.disk_stats().files <= 8 << 20 {
-        std::thread::yield_now();
-    }
     let disk = store.disk_stats();
     assert!(disk.size > disk.free && disk.free > 0 && files() >= disk.files, "{disk:?}");
     let number = store.last_commit();

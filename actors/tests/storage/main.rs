@@ -6,6 +6,7 @@ mod conformance;
 mod damage;
 mod durable;
 mod identity;
+mod journaled;
 mod pages;
 mod restore;
 mod volatile;

@@ -117,14 +117,6 @@ fn flush_to_table(dir: &Path) {
     let batch: Vec<_> = (0..KEYS).map(|key| put(key, 1)).collect();
     node.store.commit(&batch, Durability::Sync).unwrap();
     node.store.settle().unwrap();
-    drop(node);
-    let store = dir.join("store");
-    let database = fjall::Database::builder(&store).open().unwrap();
-    let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
-    rows.rotate_memtable_and_wait().unwrap();
-    drop((rows, database));
-    // Simulate a journal rotation, so that only the table file has the rows.
-    fs::write(store.join("0.jnl"), []).unwrap();
 }
 
 /// The store opens; the node finds the damage when it first scans its records.
@@ -132,7 +124,9 @@ fn flush_to_table(dir: &Path) {
 fn a_damaged_table_fails_one_start_and_is_then_set_aside() {
     let dir = tempfile::tempdir().unwrap();
     flush_to_table(dir.path());
-    edit(&files(&dir.path().join("store/keyspaces/1/tables"))[0], |bytes| bytes[10_000] ^= 1);
+    edit(&files(&dir.path().join("store/keyspaces/1/tables")).pop().unwrap(), |bytes| {
+        bytes[10_000] ^= 1
+    });
     assert_eq!(open(dir.path()).identity.learner(), None);
 
     let (me, second) = (NodeId(5554), Duration::from_secs(1));
@@ -203,13 +197,15 @@ fn a_crash_between_the_two_renames_keeps_the_log_with_its_store() {
 fn a_damaged_header_or_journal_is_counted() {
     for (file, byte, copied) in [("store.log", 3, 3), ("store.log", 10, 2), ("store", 120, 1)] {
         let dir = tempfile::tempdir().unwrap();
-        let node = member(dir.path());
-        for key in 0..2 {
-            node.store.commit(&[put(key, 1)], Durability::Sync).unwrap();
-            node.store.settle().unwrap();
-        }
-        node.store.commit(&[put(2, 1)], Durability::Sync).unwrap();
-        drop(node);
+        crate::journaled::build(&dir.path().join("store"), 3, |step| {
+            let node = member(dir.path());
+            if let Some(key) = step.checked_sub(1) {
+                node.store.commit(&[put(key, 1)], Durability::Sync).unwrap();
+            }
+            if step < 3 {
+                node.store.settle().unwrap();
+            }
+        });
         let log = files(&dir.path().join("store.log")).remove(0);
         // Damage the journal after the move, because a start would truncate it.
         if file == "store" {

@@ -9,6 +9,7 @@
 
 mod snapshot;
 
+use super::engine::CACHE_BYTES_MIN;
 use super::{
     DataDir, FailureListener, ListedRow, Meta, Store, StoreError, StoreSnapshot, chain_row,
     commit_log::{self, CommitLog, Frame},
@@ -73,7 +74,7 @@ impl EngineStore {
     /// directory.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`], [`StoreError::InUse`], or an I/O error.
+    /// [`StoreError::Corrupt`] or an I/O error.
     pub fn open(path: &Path) -> Result<EngineStore, StoreError> {
         EngineStore::open_log(path, false, SyncMethod::default())
     }
@@ -85,8 +86,17 @@ impl EngineStore {
         lenient: bool,
         method: SyncMethod,
     ) -> Result<EngineStore, StoreError> {
+        EngineStore::open_cached(path, lenient, (method, CACHE_BYTES_MIN))
+    }
+
+    /// Like [`EngineStore::open_log`], with the size of the engine's block cache.
+    pub(super) fn open_cached(
+        path: &Path,
+        lenient: bool,
+        (method, cache_bytes): (SyncMethod, usize),
+    ) -> Result<EngineStore, StoreError> {
         let dir = log_of(path);
-        let engine = Engine::open(path, commit_log::start(&dir)?)?;
+        let engine = Engine::open(path, commit_log::start(&dir)?, cache_bytes)?;
         let mut found = Memtable::default();
         let mut add = |key: &[u8], value: Option<&[u8]>| found.set(key, value);
         let last = commit_log::read(&dir, engine.checkpoint(), lenient, &mut add)?;
@@ -97,8 +107,6 @@ impl EngineStore {
                 Some(_) => no_space(),
                 None => error,
             })?;
-        } else {
-            engine.sync()?;
         }
         let (log, spare) = CommitLog::begin(&dir, last, method)?;
         let writer = LogWriter { log, frame: Frame::default(), unsynced: false, failed: false };
@@ -172,7 +180,7 @@ impl EngineStore {
     }
 
     /// Reads a row's value from the memtables or the engine.
-    fn row(&self, row_key: &[u8]) -> Result<Option<fjall::UserValue>, StoreError> {
+    fn row(&self, row_key: &[u8]) -> Result<Option<lsm_tree::UserValue>, StoreError> {
         let newest = self.flusher.shared.memtables.read().get(row_key);
         newest.map_or_else(|| self.disk_waits.observe(|| self.engine().get(row_key)), Ok)
     }
@@ -211,8 +219,9 @@ impl EngineStore {
         loop {
             let memtables = self.flusher.shared.memtables.read();
             let (newer, rest) = memtables.range(&first, &end, SCAN_ROWS);
-            let snapshot = self.engine().snapshot();
             drop(memtables);
+            // The engine is read second, so a flush meanwhile hides no row.
+            let snapshot = self.engine().version();
             let until = rest.as_ref().map_or_else(|| end.clone(), |rest| rest.to_vec());
             for row in memtable::merge(newer, self.engine().range(&snapshot, (first, until))) {
                 let (row_key, value) = row?;

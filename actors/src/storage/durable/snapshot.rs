@@ -43,7 +43,7 @@ impl EngineSnapshot {
             Some(value) => value,
             None => {
                 let only = (row_key.to_vec(), [row_key, &[0]].concat());
-                engine.range_of(&self.version, only).next().transpose()?.map(|(_, value)| value)
+                engine.range(&self.version, only).next().transpose()?.map(|(_, value)| value)
             }
         };
         let decoded = value.map(|value| decode(row_key, &value)).transpose();
@@ -72,7 +72,7 @@ impl StoreSnapshot for EngineSnapshot {
             let (newer, rest) = self.memtables.range(&first, &end, SCAN_ROWS);
             next = rest.map(|rest| rest.to_vec());
             let until = next.clone().unwrap_or_else(|| end.clone());
-            for row in memtable::merge(newer, engine.range_of(&self.version, (first, until))) {
+            for row in memtable::merge(newer, engine.range(&self.version, (first, until))) {
                 let (row_key, value) = row?;
                 let decoded = row::decode(&row_key, &value);
                 let (key, record) = decoded.map_err(|damage| engine.damage(&row_key, damage))?;

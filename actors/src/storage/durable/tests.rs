@@ -27,16 +27,23 @@ fn keys(store: &EngineStore) -> u64 {
     keys
 }
 
+/// Writes the commit number 0 to a closed store, as older releases did for an empty memtable.
+fn zero_number(path: &Path, before: u64) {
+    let database = fjall::Database::builder(path).open().unwrap();
+    let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
+    rows.insert(row::LAST_COMMIT, row::encode_commit(0, before)).unwrap();
+    rows.rotate_memtable_and_wait().unwrap();
+}
+
 /// Runs the steps on a new store, then checks that a restart finds every commit.
 ///
 /// | step | |
 /// |---|---|
 /// | `w` | a commit |
-/// | `c` | the flushes of a compaction |
+/// | `c` | a flush and a compaction |
 /// | `s` | a clean shutdown, without the restart |
 /// | `r` | a restart |
-/// | `0` | an older release flushes an empty memtable |
-/// | `j` | the engine rotates its journal and deletes the old one |
+/// | `0` | an older release flushes an empty memtable, and this one starts |
 fn survives(steps: &str) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store");
@@ -48,17 +55,12 @@ fn survives(steps: &str) {
                 add_key(&store, Durability::Sync);
                 commits += 1;
             }
-            'c' => store.flush().and_then(|()| store.engine().delete_obsolete_files()).unwrap(),
+            'c' => store.flush().and_then(|()| store.engine().compact_fully()).unwrap(),
             's' => store.settle().unwrap(),
             '0' => {
                 store.flush().unwrap();
-                store.engine().zero_number();
-                store.engine().delete_obsolete_files().unwrap();
-            }
-            'j' => {
-                store.engine().delete_obsolete_files().unwrap();
                 drop(store);
-                fs::write(path.join("0.jnl"), []).unwrap();
+                zero_number(&path, commits);
                 store = open();
             }
             'r' => {
@@ -93,7 +95,7 @@ fn the_engines_commit_number_never_falls() {
 
 #[test]
 fn a_commit_number_that_an_older_release_zeroed_is_repaired() {
-    for steps in ["0", "wc0", "wc0s", "wc0w", "wc00", "wc0ws", "wc0w0", "wcj0", "wcjw0ws"] {
+    for steps in ["0", "wc0", "wc0s", "wc0w", "wc00", "wc0ws", "wc0w0"] {
         survives(steps);
     }
 }
@@ -106,12 +108,12 @@ fn a_log_that_continues_from_a_zeroed_number_is_replayed() {
     let store = EngineStore::open(&path).unwrap();
     add_key(&store, Durability::Sync);
     store.settle().unwrap();
-    store.engine().zero_number();
     store.writer.lock().log.clear(0).unwrap();
     store.last_commit.store(0, Ordering::SeqCst);
     store.skip_commit_numbers(1);
     add_key(&store, Durability::Sync);
     drop(store);
+    zero_number(&path, 1);
     let store = EngineStore::open(&path).unwrap();
     assert_eq!((keys(&store), store.last_commit()), (2, 2));
 }
@@ -123,12 +125,10 @@ fn a_zeroed_number_does_not_hide_a_lost_batch() {
     let store = EngineStore::open(&path).unwrap();
     add_key(&store, Durability::Sync);
     store.settle().unwrap();
-    store.engine().zero_number();
-    let journal = fs::read(path.join("0.jnl")).unwrap();
-    add_key(&store, Durability::Sync);
-    store.settle().unwrap();
+    // The log says that the engine has a further commit.
+    store.writer.lock().log.clear(2).unwrap();
     drop(store);
-    fs::write(path.join("0.jnl"), journal).unwrap();
+    zero_number(&path, 1);
     let error = EngineStore::open(&path).err().unwrap();
     assert!(error.to_string().contains("commits 2 to 2 are missing"), "{error}");
 }
@@ -141,13 +141,12 @@ fn a_failed_background_flush_is_reported_without_a_commit_and_loses_nothing() {
     let (report, reported) = std::sync::mpsc::channel();
     store.on_failure(Box::new(move |error| report.send(error.to_string()).unwrap()));
     add_key(&store, Durability::Sync);
-    store.flush().unwrap();
     // The flush cannot create its table file.
     let (tables, away) = (path.join("keyspaces/1/tables"), dir.path().join("away"));
     fs::rename(&tables, &away).unwrap();
-    store.engine().start_flush();
+    assert!(store.flush().is_err());
     let reported = reported.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
-    assert_eq!(keys(&store), 1, "reads continue");
+    assert!(store.get(b"key 0").unwrap().is_some(), "reads continue");
     let refused = store.commit(&[Write::Ceiling(1)], Durability::Sync).unwrap_err();
     assert_eq!(refused.to_string(), reported);
     drop(store);
@@ -191,26 +190,7 @@ fn a_synced_commit_waits_for_the_flush_of_an_unsynced_segment() {
     }
 }
 
-#[test]
-fn a_background_failure_after_a_long_uptime_allows_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut engine = Engine::open(&dir.path().join("store"), None).unwrap();
-    assert!(engine.background_error_after_probation().space_needed().is_some());
-}
-
-#[test]
-fn a_background_failure_right_after_a_start_with_free_space_is_permanent() {
-    let restarts = |seconds, free| {
-        let disk = DiskUsage { size: 1 << 40, free, ..DiskUsage::default() };
-        crate::storage::engine::should_restart(std::time::Duration::from_secs(seconds), &disk)
-    };
-    assert_eq!(
-        [restarts(1, 1 << 30), restarts(1, 0), restarts(3_600, 1 << 30)],
-        [false, true, true]
-    );
-}
-
-/// The snapshot has rows in table files, in the engine's memtable and in the store's memtable.
+/// The snapshot has rows in two levels of table files, and in the memtable.
 #[test]
 fn a_snapshot_survives_later_commits_flushes_and_compactions() {
     let dir = tempfile::tempdir().unwrap();
@@ -234,7 +214,7 @@ fn a_snapshot_survives_later_commits_flushes_and_compactions() {
     };
     write(0..7_000, 1);
     store.settle().unwrap();
-    store.engine().delete_obsolete_files().unwrap();
+    store.engine().compact_fully().unwrap();
     write(1_000..7_000, 2);
     store.settle().unwrap();
     write(2_000..7_000, 3);
@@ -245,9 +225,10 @@ fn a_snapshot_survives_later_commits_flushes_and_compactions() {
         write(0..8_000, version);
         remove(0..3_000);
         store.settle().unwrap();
-        store.engine().compact_fully();
+        store.engine().compact_fully().unwrap();
     }
-    assert!(store.engine().retained_versions() < 4, "the snapshot keeps later memtables");
+    let tables = fs::read_dir(dir.path().join("store/keyspaces/1/tables")).unwrap();
+    assert_eq!(tables.count(), 3, "the snapshot keeps only its own two tables");
 
     let mut found = std::collections::BTreeMap::new();
     let mut visit = |key, record: Record| {

@@ -1,4 +1,4 @@
-//! Journal check: validates the engine's journals before fjall opens them.
+//! Journal check: validates the journals of an older release before fjall opens them.
 //!
 //! fjall treats any unreadable entry as a torn write and truncates the journal there. After a
 //! flipped bit in the middle, that would silently drop acknowledged commits. This module therefore
@@ -20,7 +20,7 @@
 //! journal. A client's value in a torn write can look like the end of a batch, which needlessly
 //! makes the node a learner.
 
-use super::row::{self, LAST_COMMIT};
+use crate::storage::row::{self, LAST_COMMIT};
 use std::{
     fs::File,
     io::{self, BufRead, BufReader, Read, Seek, SeekFrom},

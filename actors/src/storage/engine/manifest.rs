@@ -1,14 +1,14 @@
-//! Manifest check: validates the engine's manifests before fjall opens them.
+//! Manifest check: validates the engine's manifests before it opens them.
 //!
-//! A manifest lists the table files. fjall stores its checksum but does not verify it, and panics
-//! on some damage, so the node could never start again. If the file `current` is missing, fjall
+//! A manifest lists the table files. lsm-tree stores its checksum but does not verify it, and panics
+//! on some damage, so the node could never start again. If the file `current` is missing, it
 //! deletes the table files as leftovers.
 //!
-//! Format (lsm-tree 3.1, used by the pinned fjall): in each directory of `keyspaces/`, `current`
+//! Format (lsm-tree 3.1, pinned): in each directory of `keyspaces/`, `current`
 //! holds the manifest's number N (8 bytes) and the XXH3 of the file `vN` (16 bytes), both
 //! little-endian, and a zero byte.
 
-use super::StoreError;
+use crate::storage::StoreError;
 use std::{fs, io, path::Path};
 use xxhash_rust::xxh3::xxh3_128;
 

@@ -1,0 +1,138 @@
+//! Compactor: the thread that runs the tree's leveled compactions.
+
+use super::{NEWEST, disk_usage, tree_error};
+use crate::{common::threads::claim_thread, storage::StoreError};
+use lsm_tree::{AbstractTree, AnyTree, compaction::Leveled};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use simpledynamo_protocol::node::headroom::RESERVE_MAX;
+use std::{
+    path::Path,
+    sync::Arc,
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+pub(super) const TABLE_BYTES: u64 = 64 << 20;
+/// Level 0 is compacted at this many tables. Each compaction of it rewrites all of level 1.
+const LEVEL_0_TABLES: u8 = 8;
+/// A flush waits for the compactor at this many, because each read consults all of them.
+const LEVEL_0_TABLES_MAX: usize = 32;
+/// A failure this soon after a start is taken to be permanent: a start immediately repeats the work
+/// that failed before.
+const PROBATION: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct State {
+    is_woken: bool,
+    is_running: bool,
+    is_closed: bool,
+    failure: Option<StoreError>,
+}
+
+/// Dropping it waits for the running compaction, so no file is touched afterward.
+pub(super) struct Compactor {
+    shared: Arc<(Mutex<State>, Condvar)>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Compactor {
+    pub(super) fn start(path: &Path, tree: AnyTree) -> Result<Compactor, StoreError> {
+        let shared = Arc::default();
+        let (for_thread, own_path) = (Arc::clone(&shared), path.to_owned());
+        let thread = thread::Builder::new()
+            .name("compactor".to_owned())
+            .spawn(log::inherit(move || run(&own_path, &tree, &for_thread)))
+            .map_err(|e| StoreError::io(path, "start a thread for", e))?;
+        Ok(Compactor { shared, thread: Some(thread) })
+    }
+
+    pub(super) fn wake(&self) {
+        self.shared.0.lock().is_woken = true;
+        self.shared.1.notify_all();
+    }
+
+    /// Waits while level 0 is full and a compaction is running.
+    pub(super) fn await_capacity(&self, tree: &AnyTree) {
+        let (state, changed) = &*self.shared;
+        changed.wait_while(&mut state.lock(), |it| {
+            it.is_running && tree.l0_run_count() >= LEVEL_0_TABLES_MAX
+        });
+    }
+
+    pub(super) fn take_failure(&self) -> Option<StoreError> {
+        self.shared.0.lock().failure.take()
+    }
+}
+
+impl Drop for Compactor {
+    fn drop(&mut self) {
+        self.shared.0.lock().is_closed = true;
+        self.wake();
+        // The panic hook has already reported a panic.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+fn run(path: &Path, tree: &AnyTree, (state, changed): &(Mutex<State>, Condvar)) {
+    claim_thread();
+    let (started, mut state) = (Instant::now(), state.lock());
+    while !state.is_closed {
+        if !std::mem::take(&mut state.is_woken) {
+            changed.wait(&mut state);
+            continue;
+        }
+        state.is_running = true;
+        let result = MutexGuard::unlocked(&mut state, || compact(path, tree));
+        state.is_running = false;
+        changed.notify_all();
+        match result {
+            Ok(has_changed) => state.is_woken |= has_changed,
+            Err(error) => {
+                state.failure = Some(failure(path, error, started.elapsed()));
+                return;
+            }
+        }
+    }
+}
+
+/// Runs at most one compaction, and returns whether the tree has changed.
+fn compact(path: &Path, tree: &AnyTree) -> lsm_tree::Result<bool> {
+    // A compaction that fills the disk would stop the node, which can still read and delete.
+    let disk = disk_usage(path, tree.disk_space());
+    if disk.size > 0 && disk.free < disk.files.min(RESERVE_MAX / 2) {
+        return Ok(false);
+    }
+    let strategy =
+        Leveled::default().with_l0_threshold(LEVEL_0_TABLES).with_table_target_size(TABLE_BYTES);
+    let before = tree.current_version().id();
+    tree.compact(Arc::new(strategy), NEWEST)?;
+    Ok(tree.current_version().id() != before)
+}
+
+/// An I/O error after [`PROBATION`] may be transient, and lets the node restart.
+fn failure(path: &Path, error: lsm_tree::Error, uptime: Duration) -> StoreError {
+    let error = tree_error(path, "compact", error);
+    if error.is_corrupt() || uptime < PROBATION {
+        return error;
+    }
+    log::error!("{error}");
+    StoreError::Background { path: path.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::ErrorKind::{self, Other, StorageFull, UnexpectedEof};
+
+    #[test]
+    fn a_node_restarts_after_a_full_disk_or_a_late_io_error() {
+        let restarts = |(seconds, kind): (u64, ErrorKind)| {
+            let error = lsm_tree::Error::Io(kind.into());
+            failure(Path::new("store"), error, Duration::from_secs(seconds))
+                .space_needed()
+                .is_some()
+        };
+        assert_eq!([(1, StorageFull), (3_600, Other)].map(restarts), [true; 2]);
+        assert_eq!([(1, Other), (3_600, UnexpectedEof)].map(restarts), [false; 2]);
+    }
+}
