@@ -174,6 +174,15 @@ groups:
           summary: "{{ $labels.instance }} rejects client connections"
           description: "limits.clients is reached."
 
+      - alert: DynamoSweepBehind
+        expr: dynamo_sweep_expiry_backlog_seconds > 60 or dynamo_sweep_tombstone_backlog_seconds > 600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} removes expired keys or tombstones {{ $value }} s late"
+          description: "Tombstones need all replicas. If those run, raise limits.cache_bytes or add nodes."
+
       - alert: DynamoDeadLetters
         expr: max by (job) (dynamo_dead_letters) > 0
         for: 1m

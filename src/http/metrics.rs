@@ -230,6 +230,12 @@ fn store(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.counter("dynamo_catchup_repairs_total", help, metrics.repairs.get());
     let help = "Anti-entropy passes started.";
     out.counter("dynamo_catchup_passes_total", help, metrics.passes.get());
+    let help = "Rows listed for anti-entropy, moves, scans and the sweep.";
+    out.counter("dynamo_listed_rows_total", help, metrics.listed_rows.get());
+    let help = "For how long the first expired key has waited for the sweep.";
+    out.gauge("dynamo_sweep_expiry_backlog_seconds", help, metrics.expiry_lag.get());
+    let help = "For how long the first tombstone past its grace has waited for the sweep.";
+    out.gauge("dynamo_sweep_tombstone_backlog_seconds", help, metrics.tombstone_lag.get());
 }
 
 fn pages(out: &mut Exposition, inputs: &MetricInputs<'_>) {

@@ -248,6 +248,10 @@ pub struct Metrics {
     /// Bytes of the records and pages that were copied for moving ranges.
     pub moved_bytes: Counter,
     pub passes: Counter,
+    pub listed_rows: Counter,
+    /// Seconds by which the sweep is behind.
+    pub expiry_lag: Gauge,
+    pub tombstone_lag: Gauge,
     pub pages: PageMetrics,
     pub commit_operations: Histogram,
     /// Microseconds per commit.

@@ -318,6 +318,7 @@ impl Node {
         let ages = (settings.tombstone_grace, settings.longest_lifetime());
         let sweep = Sweep::new(context.me, ring.clone(), ages, self.first_rpc(callers::SWEEP));
         let deps = AntiEntropyDeps {
+            sweep_index: self.state.sweep_index.clone(),
             node: self.context(),
             routers: self.addresses.executors(),
             replica: self.addresses.replica.clone(),

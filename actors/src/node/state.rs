@@ -1,6 +1,7 @@
 //! Node state: the store and the tables that a node's threads share, and the writer on top of them.
 
 use super::{OpenedNode, StartError, first_ring};
+use crate::replica::sweep_index::SharedSweepIndex;
 use crate::{
     bridge::{BridgeSender, PeerIdentity},
     common::{
@@ -55,6 +56,7 @@ pub(super) struct NodeState {
     pub(super) pages: Arc<PageCache>,
     pub(super) walks: PendingWalks,
     pub(super) due: TimerIndex,
+    pub(super) sweep_index: SharedSweepIndex,
     pub(super) watched: WatchedKeys,
     pub(super) changes: ChangeQueue,
     pub(super) expired: broadcast::Sender<(Key, Expiration)>,
@@ -108,6 +110,7 @@ impl NodeState {
             pages: Arc::new(pages),
             walks: PendingWalks::new(WalkSchedule::new(settings.paging, has_pages)),
             due: TimerIndex::default(),
+            sweep_index: SharedSweepIndex::new(me, settings.limits.cache_bytes),
             watched: WatchedKeys::default(),
             changes: ChangeQueue::default(),
             expired: broadcast::channel(NOTIFICATIONS_MAX).0,
@@ -163,6 +166,8 @@ impl NodeState {
             full_disks: state.full_disks,
             write_quorum: (state.settings.write_quorum, state.settings.ring.replicas()),
             due: state.due,
+            sweep_index: state.sweep_index,
+            pages: state.pages,
             expired: state.expired,
             watched: state.watched,
             feed: state.changes,

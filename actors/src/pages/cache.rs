@@ -2,12 +2,14 @@
 //!
 //! A name identifies one immutable page, so an entry is never out of date.
 
+use super::uncommitted::UncommittedPages;
 use crate::settings::Settings;
 use crate::{
     common::{metrics::Metrics, peer_status::PeerStatuses},
     storage::{Store, fatal::Fatal},
 };
 use foldhash::quality::FixedState;
+use parking_lot::Mutex;
 use quick_cache::{
     OptionsBuilder, Weighter,
     sync::{Cache, DefaultLifecycle},
@@ -20,6 +22,7 @@ use simpledynamo_protocol::{
 use std::sync::{Arc, OnceLock};
 
 const SHARDS: usize = 2;
+const UNCOMMITTED_BYTES_MAX: usize = 32 << 20;
 
 /// The approximate overhead of an entry, and the limit on the overhead of its decoded form.
 const ENTRY_BYTES: usize = 256;
@@ -49,6 +52,7 @@ impl Weighter<(Key, PageName), Arc<CachedPage>> for PageWeight {
 
 pub struct PageCache {
     cache: Cache<(Key, PageName), Arc<CachedPage>, PageWeight, FixedState>,
+    uncommitted: Mutex<UncommittedPages>,
     store: Arc<dyn Store>,
     paging: &'static Paging,
     value_bytes: usize,
@@ -78,7 +82,16 @@ impl PageCache {
             Err(_) => Cache::with(items, bytes, PageWeight, hasher, lifecycle),
         };
         let value_bytes = settings.limits.value_bytes;
-        PageCache { cache, store, paging: settings.paging, value_bytes, peers, fatal, metrics }
+        PageCache {
+            cache,
+            uncommitted: Mutex::default(),
+            store,
+            paging: settings.paging,
+            value_bytes,
+            peers,
+            fatal,
+            metrics,
+        }
     }
 
     /// The approximate memory of the cached pages.
@@ -89,6 +102,12 @@ impl PageCache {
     /// Empties the cache. After all replicas of a chain have lost their data, names may repeat.
     pub(crate) fn clear(&self) {
         self.cache.clear();
+        *self.uncommitted.lock() = UncommittedPages::default();
+    }
+
+    /// Notes that the store has the new pages of a record.
+    pub(crate) fn committed(&self, key: &Key, pages: &[(PageName, Value)]) {
+        self.uncommitted.lock().remove(key, pages);
     }
 
     /// Returns an encoded page from the cache or the store, and leaves the cache unchanged.
@@ -99,6 +118,10 @@ impl PageCache {
 
     /// A failure of the store stops the node.
     fn stored(&self, key: &Key, name: PageName) -> Option<Value> {
+        // In the other order, a commit could move the page between the two reads.
+        if let Some(page) = self.uncommitted.lock().get(key, name) {
+            return Some(page);
+        }
         let page = self.store.page(key, name).map_err(|error| self.fatal.store(&error)).ok()?;
         page.inspect(|_| self.metrics.pages.read.increment())
     }
@@ -129,6 +152,11 @@ impl PageStore for PageCache {
 
     fn load(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {
         self.insert(key, name, self.stored(key, name)?).node()
+    }
+
+    fn cache_new(&self, key: &Key, pages: &[(PageName, Value)]) {
+        self.uncommitted.lock().insert(key, pages, UNCOMMITTED_BYTES_MAX);
+        self.cache(key, pages);
     }
 
     fn cache(&self, key: &Key, pages: &[(PageName, Value)]) {

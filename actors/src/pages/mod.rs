@@ -9,6 +9,7 @@
 
 mod cache;
 mod service;
+mod uncommitted;
 mod walk_io;
 mod walker;
 

@@ -12,6 +12,7 @@
 //! range without a quorum, where nodes suspect each other many times a second and are never in
 //! sync.
 
+use super::sweep_index::SharedSweepIndex;
 use crate::{
     bridge::BridgeSender,
     common::{context::NodeContext, log_limit::LogLimiter, shards::Shards},
@@ -37,6 +38,10 @@ use simpledynamo_protocol::{
     ring::{NodeId, Ring},
     time::Time,
 };
+use simpledynamo_protocol::{
+    command::Reply,
+    message::{AskDigests, AskGrid, AskRows},
+};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
@@ -59,6 +64,13 @@ struct Repaired {
     ok: bool,
 }
 
+/// The end of a read of an expired key.
+#[derive(Message, Debug)]
+#[rtype(result = "()")]
+struct Expired {
+    is_deleted: bool,
+}
+
 pub struct AntiEntropyDeps {
     pub node: NodeContext,
     pub routers: Shards<Recipient<Execute>>,
@@ -69,6 +81,7 @@ pub struct AntiEntropyDeps {
     pub space: Arc<DiskSpace>,
     pub transactions: Transactions,
     pub walks: PendingWalks,
+    pub(crate) sweep_index: SharedSweepIndex,
 }
 
 /// Rate limits for the log, because passes repeat forever in a range without a quorum.
@@ -160,7 +173,12 @@ impl AntiEntropy {
             message::Message::AskDigests(request) => self.ring.range(request.range).since,
             message::Message::AskList(request) => self.ring.range(request.range).since,
             message::Message::Collect(request) => self.ring.locate(&request.key).since,
-            _ => 0,
+            other => match (other.extension(), other.extension()) {
+                (Some(AskRows { range, .. }), _) | (_, Some(AskGrid(AskDigests { range, .. }))) => {
+                    self.ring.range(range).since
+                }
+                _ => 0,
+            },
         };
         if to == self.deps.node.me {
             self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE, epoch });
@@ -229,7 +247,10 @@ impl AntiEntropy {
                 }
                 catchup::Step::Repair { key } => {
                     self.deps.node.metrics.repairs.increment();
-                    self.execute(key, Command::Rewrite, Some(ctx.address()));
+                    let back = ctx.address();
+                    self.execute(key.clone(), Command::Rewrite, move |reply| {
+                        back.do_send(Repaired { key, ok: reply.is_some() })
+                    });
                 }
                 catchup::Step::InSync { copied, repaired } => {
                     // A learner needs only the pages of its first complete pass.
@@ -302,15 +323,15 @@ impl AntiEntropy {
         self.deps.membership.do_send(Progress { in_sync, caught_up, copied });
     }
 
-    /// Executes a command through the router. If `back` is set, it receives [`Repaired`].
-    fn execute(&self, key: Key, command: Command, back: Option<Addr<AntiEntropy>>) {
+    /// Executes a command through the router, and passes its reply to `then`.
+    fn execute(&self, key: Key, command: Command, then: impl FnOnce(Option<Reply>) + 'static) {
         let (reply, end) = oneshot::channel();
-        let execute = Execute { key: key.clone(), command, keep: false, reply };
-        self.deps.routers.do_send(execute);
-        let Some(back) = back else { return };
+        self.deps.routers.do_send(Execute { key, command, keep: false, reply });
         actix::spawn(async move {
-            let ok = matches!(end.await, Ok(Completed { verdict: Verdict::Reply(_), .. }));
-            back.do_send(Repaired { key, ok });
+            then(match end.await {
+                Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Some(reply),
+                _ => None,
+            });
         });
     }
 
@@ -351,17 +372,26 @@ impl AntiEntropy {
         self.apply_effects(ctx);
         let mut steps = Vec::new();
         if !self.learner {
-            self.sweep.wake(now, &mut steps);
+            let mut index = self.deps.sweep_index.lock();
+            self.sweep.wake(now, &mut index, &mut steps);
+            let (expiries, tombstones) = self.sweep.lag(now, &index);
+            self.deps.node.metrics.expiry_lag.set(expiries as usize / 1_000);
+            self.deps.node.metrics.tombstone_lag.set(tombstones as usize / 1_000);
         }
-        self.swept(steps);
+        self.swept(steps, ctx);
     }
 
-    fn swept(&self, steps: Vec<sweep::Step>) {
+    fn swept(&self, steps: Vec<sweep::Step>, ctx: &Context<Self>) {
         for step in steps {
             match step {
                 sweep::Step::Send { to, message } => self.send(to, message),
                 // A read that finds the value expired writes the tombstone.
-                sweep::Step::Expire { key } => self.execute(key, Command::Exists, None),
+                sweep::Step::Expire { key } => {
+                    let back = ctx.address();
+                    self.execute(key, Command::Exists, move |reply| {
+                        back.do_send(Expired { is_deleted: reply == Some(Reply::Int(0)) })
+                    });
+                }
                 sweep::Step::Recover { key } => {
                     actix::spawn(recover(
                         self.deps.replica.clone(),
@@ -439,8 +469,14 @@ impl Handler<FromNode> for AntiEntropy {
             message::Message::Missed(_) => self.mark_out_of_sync(false),
             message::Message::Listed(listed) if listed.rpc.caller == callers::SWEEP => {
                 let mut steps = Vec::new();
-                self.sweep.message(now, from, listed, &mut steps);
-                self.swept(steps);
+                self.sweep.message(
+                    now,
+                    from,
+                    listed,
+                    &mut self.deps.sweep_index.lock(),
+                    &mut steps,
+                );
+                self.swept(steps, ctx);
             }
             #[cfg(feature = "broken-rules")]
             message::Message::Listed(listed) => {
@@ -472,5 +508,15 @@ impl Handler<Repaired> for AntiEntropy {
         self.refresh_ring();
         self.catch_up.repaired(self.deps.node.clock.mono(), &key, ok, &mut self.steps);
         self.apply_effects(ctx);
+    }
+}
+
+impl Handler<Expired> for AntiEntropy {
+    type Result = ();
+
+    fn handle(&mut self, Expired { is_deleted }: Expired, ctx: &mut Context<Self>) {
+        let (now, mut steps) = (self.deps.node.clock.now(), Vec::new());
+        self.sweep.expired(now, is_deleted, &mut self.deps.sweep_index.lock(), &mut steps);
+        self.swept(steps, ctx);
     }
 }

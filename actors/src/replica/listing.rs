@@ -4,6 +4,7 @@ use crate::{
     messages::LocalRows,
     storage::{CachedStore, ListedRow, Store, StoreError},
 };
+use simpledynamo_protocol::record::Key;
 use simpledynamo_protocol::{
     message::{self, AskDigests, AskList, Fetch, Listed, Message, Records, callers},
     record::Record,
@@ -38,13 +39,13 @@ pub(super) fn digests(
 }
 
 /// Lists one page of a range's rows between two ring positions.
-pub(super) fn list<S: Store>(
-    store: &CachedStore<S>,
+pub(super) fn list(
+    store: &dyn Store,
     ring: &Ring,
     request: &AskList,
     votes: bool,
     absent_floor: u64,
-) -> Result<Message, StoreError> {
+) -> Result<Listed, StoreError> {
     let mut page = Page::new(request.rows.min(ROWS_MAX));
     store.list(request.from, request.to, &mut |ListedRow { row, .. }| {
         if ring.range_of_key(&row.key) != request.range {
@@ -54,7 +55,22 @@ pub(super) fn list<S: Store>(
         page.push(row.key.prefix(), bytes, row)
     })?;
     let Page { rows, next, .. } = page;
-    Ok(Listed { rpc: request.rpc, rows, next, votes, absent_floor }.into())
+    Ok(Listed { rpc: request.rpc, rows, next, votes, absent_floor })
+}
+
+/// Reads the rows of the keys that have one.
+pub(super) fn rows<S: Store>(
+    store: &CachedStore<S>,
+    keys: Vec<Key>,
+) -> Result<Vec<message::Row>, StoreError> {
+    let mut rows = Vec::with_capacity(keys.len());
+    for key in keys {
+        if let Some(Record { stamp, datum, .. }) = store.read(&key)? {
+            let (expires_at, deleted_at) = datum.listed();
+            rows.push(message::Row { key, stamp, expires_at, deleted_at });
+        }
+    }
+    Ok(rows)
 }
 
 /// Reads the records of the requested keys, as many as fit in one answer.

@@ -1,11 +1,8 @@
-//! Startup scan: reads the whole store to build the digests and the timer index.
+//! Startup scan: reads the whole store to build the digests and the indexes.
 //!
 //! The node serves no requests meanwhile, so a large store is read in parallel.
 
-use crate::{
-    replica::timer_index::TimerIndex,
-    storage::{ListedRow, Store, StoreError},
-};
+use crate::storage::{ListedRow, Store, StoreError};
 use parking_lot::Mutex;
 use simpledynamo_data::value::intent::{LOCKED_ABSENT, LOCKED_PRESENT};
 use simpledynamo_protocol::{message::Row, register::digest::Digests, ring::Ring};
@@ -25,18 +22,20 @@ const THREADS_MAX: usize = 8;
 /// Rows that are added to the digests under one lock.
 const GATHERED_ROWS: usize = 256;
 
-/// Returns the digests of all rows, and adds entities with pending work to `due`.
-pub(super) fn read(store: &dyn Store, ring: Ring, due: &TimerIndex) -> Result<Digests, StoreError> {
+type Visit<'a> = &'a (dyn Fn(&ListedRow) + Sync);
+
+/// Returns the digests of all rows, and shows each row to `visit`.
+pub(super) fn read(store: &dyn Store, ring: Ring, visit: Visit<'_>) -> Result<Digests, StoreError> {
     let processors = || thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
     let threads = if store.disk_bytes() < LARGE_BYTES { 1 } else { processors() };
-    read_with(threads, store, ring, due)
+    read_with(threads, store, ring, visit)
 }
 
 fn read_with(
     threads: usize,
     store: &dyn Store,
     ring: Ring,
-    due: &TimerIndex,
+    visit: Visit<'_>,
 ) -> Result<Digests, StoreError> {
     let (digests, failure, next) =
         (Mutex::new(Digests::new(ring)), Mutex::new(None), AtomicU64::new(0));
@@ -45,7 +44,7 @@ fn read_with(
         let parts = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
         for part in parts.take_while(|part| part >> bits == 0) {
             let from = part.rotate_right(bits);
-            if let Err(error) = read_part(store, (from, from | u64::MAX >> bits), &digests, due) {
+            if let Err(error) = read_part(store, (from, from | u64::MAX >> bits), &digests, visit) {
                 *failure.lock() = Some(error);
                 return;
             }
@@ -65,15 +64,16 @@ fn read_part(
     store: &dyn Store,
     (from, to): (u64, u64),
     digests: &Mutex<Digests>,
-    due: &TimerIndex,
+    visit: Visit<'_>,
 ) -> Result<(), StoreError> {
     let (mut rows, mut locked) = (Vec::with_capacity(GATHERED_ROWS), Vec::new());
     let add = |rows: &mut Vec<(Row, u64)>| {
         let mut digests = digests.lock();
         rows.drain(..).for_each(|(row, paged_bytes)| digests.add_row(&row, paged_bytes));
     };
-    store.list(from, to, &mut |ListedRow { row, due_at, paged_bytes }| {
-        due.change(&row.key, None, due_at, None);
+    store.list(from, to, &mut |listed| {
+        visit(&listed);
+        let ListedRow { row, paged_bytes, .. } = listed;
         if matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) {
             locked.push(row.key);
         } else {
@@ -115,7 +115,7 @@ mod tests {
             store.commit(&[Write::Put(key, record)], Durability::Sync).unwrap();
         }
         for threads in [1, 3] {
-            let read = read_with(threads, &store, ring.clone(), &TimerIndex::default()).unwrap();
+            let read = read_with(threads, &store, ring.clone(), &|_| ()).unwrap();
             assert!(ring.ranges().all(|range| read.of(range) == written.of(range)), "{threads}");
         }
     }

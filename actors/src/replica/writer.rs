@@ -20,6 +20,10 @@ use super::{
     queue::{Queue, QueueReceiver, Shared, Work},
     startup_scan, waited,
 };
+use super::{
+    lister::{Lister, Listing},
+    sweep_index::SharedSweepIndex,
+};
 use crate::{
     common::{
         clock::Clock, context::NodeContext, current_ring::CurrentRing, log_limit::LogLimiter,
@@ -36,9 +40,11 @@ use crate::{
         space::{DiskStatus, FullDisks},
     },
 };
+use crate::{pages::PageCache, storage::ListedRow};
 use actix::Addr;
 use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::message::DataFormat;
+use simpledynamo_protocol::record::Datum;
 use simpledynamo_protocol::{
     backup::ReplicaRole,
     effect::{Effect, Effects, PageWrite, Write},
@@ -54,6 +60,10 @@ use simpledynamo_protocol::{
         quorum::quorum_size,
     },
     time::{Now, WallMillis},
+};
+use simpledynamo_protocol::{
+    message::{AskGrid, AskRows, Listed},
+    register::sweep::Due,
 };
 use std::{
     sync::{Arc, Mutex, PoisonError, atomic::Ordering},
@@ -80,6 +90,8 @@ pub struct WriterDeps {
     /// The configured write quorum, and the number of replicas for which it is configured.
     pub write_quorum: (usize, usize),
     pub due: TimerIndex,
+    pub(crate) sweep_index: SharedSweepIndex,
+    pub(crate) pages: Arc<PageCache>,
     /// Receives the keys whose value or hash fields were deleted because they had expired.
     pub expired: broadcast::Sender<(Key, Expiration)>,
     pub(crate) watched: WatchedKeys,
@@ -112,6 +124,10 @@ pub struct Writer {
     full_disks: FullDisks,
     write_quorum: (usize, usize),
     due: TimerIndex,
+    sweep_index: SharedSweepIndex,
+    pages: Arc<PageCache>,
+    /// `None` in a simulation.
+    lister: Option<Lister>,
     expired: broadcast::Sender<(Key, Expiration)>,
     watched: WatchedKeys,
     feed: ChangeQueue,
@@ -152,7 +168,16 @@ impl Writer {
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
         let NodeContext { me, clock, ring: current, metrics, .. } = deps.node;
         let ring = current.get();
-        let digests = startup_scan::read(&*store, ring.clone(), &deps.due)?;
+        let digests =
+            startup_scan::read(&*store, ring.clone(), &|ListedRow { row, due_at, .. }| {
+                deps.due.change(&row.key, None, *due_at, None);
+                deps.sweep_index.change(
+                    &ring,
+                    &row.key,
+                    None,
+                    Due::of((row.expires_at, row.deleted_at)),
+                );
+            })?;
         let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {
@@ -176,6 +201,9 @@ impl Writer {
             full_disks: deps.full_disks,
             write_quorum: deps.write_quorum,
             due: deps.due,
+            sweep_index: deps.sweep_index,
+            pages: deps.pages,
+            lister: None,
             expired: deps.expired,
             watched: deps.watched,
             feed: deps.feed,
@@ -190,6 +218,13 @@ impl Writer {
 
     /// Spawns the thread, which runs until every [`Queue`] is dropped or a commit fails.
     pub fn spawn(mut self, replica: Addr<Replica>) -> std::io::Result<JoinHandle<()>> {
+        self.lister = Some(Lister::spawn(
+            self.store.clone(),
+            self.current.clone(),
+            self.metrics.clone(),
+            self.fatal.clone(),
+            replica.clone(),
+        )?);
         let inherit_log = log::inheritance();
         std::thread::Builder::new().name("writer".to_owned()).spawn(move || {
             claim_thread();
@@ -416,7 +451,12 @@ impl Writer {
         }
         let work = match work {
             Work::Prune(request, done) => return self.prune(request, done),
-            Work::Message { from, message: message @ Message::AskCounts(_), .. } => {
+            // The second variant carries `AskRows` and `AskGrid`.
+            Work::Message {
+                from,
+                message: message @ (Message::AskCounts(_) | Message::ClientsAnswer(_)),
+                ..
+            } => {
                 self.batch.reads.push(PendingAnswer { to: from, message, origin, epoch });
                 return Ok(());
             }
@@ -536,6 +576,7 @@ impl Writer {
                 durability = Durability::Sync;
             }
             self.digests.change(key, old, new);
+            self.sweep_index.change(&self.ring, key, sweep_due(old), sweep_due(new));
             self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
             if !is_voter && new.is_none() {
                 self.full_disks.own().note_given_away();
@@ -549,6 +590,13 @@ impl Writer {
         let began = Instant::now();
         self.store.commit(self.batch.overlay.writes(), durability)?;
         self.metrics.commit_time.record_time(began.elapsed());
+        if page_bytes > 0 {
+            for write in self.batch.overlay.writes() {
+                if let Write::Put(key, record) = write {
+                    self.pages.committed(key, record.new_pages());
+                }
+            }
+        }
         self.metrics.commit_operations.record(self.batch.operations);
         let is_voter =
             |key: &Key| self.ring.epoch() == 0 || self.ring.locate(key).is_voter(self.me);
@@ -621,11 +669,33 @@ impl Writer {
             Message::AskList(request) => {
                 let votes = self.admits_listing(from, (request.range, request.rpc), epoch)
                     && self.protocol.votes(request.range, request.rpc);
-                let floor = self.protocol.absent_floor();
-                listing::list(&self.store, &self.ring, &request, votes, floor).map(Some)
+                // The listings of chains and moves are ordered with the writer's other answers.
+                let is_unordered =
+                    [callers::CATCH_UP, callers::SWEEP].contains(&request.rpc.caller);
+                let (ring, absent_floor) = (self.ring.clone(), self.protocol.absent_floor());
+                let listing = Listing { to: from, request, ring, votes, absent_floor };
+                match self.lister.as_ref().filter(|_| is_unordered) {
+                    Some(lister) => {
+                        lister.enqueue(listing);
+                        Ok(None)
+                    }
+                    None => Ok(Some(listing.read(&*self.store, &self.metrics)?.into())),
+                }
             }
             Message::Fetch(request) => listing::fetch(&self.store, &request).map(Some),
             other => {
+                if let Some(AskRows { rpc, range, keys }) = other.extension() {
+                    let votes = self.admits_listing(from, (range, rpc), epoch)
+                        && self.protocol.votes(range, rpc);
+                    let (rows, absent_floor) =
+                        (listing::rows(&self.store, keys)?, self.protocol.absent_floor());
+                    return Ok(Some(Listed { rpc, rows, next: None, votes, absent_floor }.into()));
+                } else if let Some(AskGrid(request)) = other.extension() {
+                    let digests = self.digests_of(from, &request, epoch);
+                    return Ok(digests.map(|it| {
+                        message::Digests { buckets: self.digests.grid(it.range), ..it }.into()
+                    }));
+                }
                 log::debug!("not for a replica: {other}");
                 Ok(None)
             }
@@ -652,4 +722,12 @@ fn bytes_of(record: Option<&Record>) -> u64 {
 
 fn due_at(record: Option<&Record>) -> Option<WallMillis> {
     record.and_then(|record| record.datum.due_at())
+}
+
+#[inline]
+fn sweep_due(record: Option<&Record>) -> Option<Due> {
+    match &record?.datum {
+        Datum::Live { expires_at: None, .. } => None,
+        datum => Due::of(datum.listed()),
+    }
 }

@@ -118,6 +118,18 @@ tests:
         exp_samples:
           - { labels: '{alertname="DynamoDiskSoonFull"}', value: 1 }
 
+  - name: only a lasting backlog of the sweep raises an alert
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_sweep_expiry_backlog_seconds{job="dynamo", instance="a"}', values: '90x200' }
+      - { series: 'dynamo_sweep_expiry_backlog_seconds{job="dynamo", instance="b"}', values: '90 0x200' }
+      - { series: 'dynamo_sweep_tombstone_backlog_seconds{job="dynamo", instance="c"}', values: '900x200' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        exp_samples:
+          - { labels: '{alertname="DynamoSweepBehind"}', value: 2 }
+
   - name: entities that are well raise nothing
     interval: SCRAPE
     input_series:

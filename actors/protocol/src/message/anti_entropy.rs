@@ -118,3 +118,18 @@ pub struct Collect {
     /// The tombstone's stamp. A record with any other stamp stays.
     pub stamp: Stamp,
 }
+
+/// Requests the rows of some keys of a range. The response is a [`Listed`] in the order of the keys.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AskRows {
+    /// The RPC id.
+    pub rpc: RpcId,
+    /// The range.
+    pub range: RangeId,
+    /// The keys.
+    pub keys: Vec<Key>,
+}
+
+/// Like [`AskDigests`], for the finer buckets of the [grid](crate::register::digest).
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AskGrid(pub AskDigests);

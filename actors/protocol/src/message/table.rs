@@ -302,6 +302,9 @@ messages! {
     // Remote actors.
     80 RemoteCall:  Client -> Client, IN_ORDER;
     81 RemoteReply: Client -> Client, ANY_ORDER;
+    // Tombstone collection and anti-entropy in large stores.
+    82 AskRows: Sync -> Replica, IN_ORDER;
+    83 AskGrid: Sync -> Replica, IN_ORDER;
 }
 
 impl Message {

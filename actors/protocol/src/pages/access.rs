@@ -62,6 +62,11 @@ pub trait PageStore: Send + Sync {
     fn load(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
 
     fn cache(&self, key: &Key, pages: &[(PageName, Value)]);
+
+    /// Caches the pages of a proposal, which the local replica has yet to store.
+    fn cache_new(&self, key: &Key, pages: &[(PageName, Value)]) {
+        self.cache(key, pages);
+    }
 }
 
 /// The page source of one execution, with a limit on its work and its memory.
@@ -153,7 +158,7 @@ impl PageAccess {
     }
 
     pub(crate) fn cache(&self, key: &Key, pages: &[(PageName, Value)]) {
-        self.0.iter().for_each(|store| store.cache(key, pages));
+        self.0.iter().for_each(|store| store.cache_new(key, pages));
     }
 
     /// Applies a command to `current`, which includes the record with the stamp `base`.

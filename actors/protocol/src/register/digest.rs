@@ -8,7 +8,7 @@
 //! Digests and counts are kept per *cell*: the part of a range that lies in one of the smallest
 //! possible slots. A split never cuts a cell, so it needs no scan of the store. A split ring's
 //! buckets are a fixed grid of 65,536. Until the first split, each range has [`BUCKETS`] equal
-//! buckets instead, as nodes of older versions expect.
+//! buckets instead, as nodes of older versions expect, and uses the grid only if it is large.
 //!
 //! Caveat: different rows have equal digests with probability 2⁻⁶⁴. That only delays a copy.
 
@@ -33,6 +33,7 @@ use std::{collections::BTreeMap, ops::Bound};
 pub const BUCKETS: usize = 256;
 /// The bits of a prefix below those that select its bucket of the grid, and its slot.
 const BUCKET_SHIFT: u32 = 48;
+const GRID_BUCKETS: usize = 1 << (u64::BITS - BUCKET_SHIFT);
 const SLOT_SHIFT: u32 = u64::BITS - SLOT_BITS_MAX;
 const CELL_BUCKETS: usize = 1 << (SLOT_SHIFT - BUCKET_SHIFT);
 
@@ -169,17 +170,23 @@ impl Digests {
         if let Some(buckets) = self.unsplit.get(&range) {
             return Some(RangeDigest { buckets: buckets.clone(), live });
         }
-        let mut sums = vec![0; buckets(&self.ring, range)];
+        Some(RangeDigest { buckets: self.grid(range), live })
+    }
+
+    /// The digests of a range in the buckets of the grid.
+    #[must_use]
+    pub fn grid(&self, range: RangeId) -> Vec<u64> {
+        let mut sums = vec![0_u64; grid_buckets(&self.ring, range)];
         let first = (span(&self.ring, range).0 >> BUCKET_SHIFT) as usize;
         for (end, cell) in self.cells_of(range) {
             for (bucket, sum) in ((end >> SLOT_SHIFT) as usize * CELL_BUCKETS..).zip(cell.buckets) {
                 // The buckets of a cell outside its range are empty.
-                if let Some(place) = bucket.checked_sub(first).and_then(|at| sums.get_mut(at)) {
-                    *place = sum;
+                if let Some(place) = sums.get_mut(bucket.wrapping_sub(first) % GRID_BUCKETS) {
+                    *place = place.wrapping_add(sum);
                 }
             }
         }
-        Some(RangeDigest { buckets: sums, live })
+        sums
     }
 
     /// Counts the keys of a range that clients see at `wall`.
@@ -247,6 +254,34 @@ fn span(ring: &Ring, range: RangeId) -> (u64, u128) {
     (first, u128::from(high.wrapping_sub(first)) + 1)
 }
 
+/// The number of the grid's buckets that a range touches.
+#[must_use]
+pub fn grid_buckets(ring: &Ring, range: RangeId) -> usize {
+    let (start, width) = span(ring, range);
+    let last = (u128::from(start % (1 << BUCKET_SHIFT)) + width - 1) >> BUCKET_SHIFT;
+    GRID_BUCKETS.min(last as usize + 1)
+}
+
+/// Like [`intervals`], for buckets of the grid. The first and the last may reach beyond the range.
+#[must_use]
+pub fn grid_intervals(
+    ring: &Ring,
+    range: RangeId,
+    buckets: impl IntoIterator<Item = usize>,
+    reach: usize,
+) -> Vec<(u64, u64)> {
+    let start = span(ring, range).0 >> BUCKET_SHIFT;
+    let begins = |bucket: usize| (start + bucket as u64) << BUCKET_SHIFT;
+    let spans = merge(buckets, reach).into_iter();
+    spans
+        .flat_map(|(first, last)| unwrapped(begins(first), begins(last + 1).wrapping_sub(1)))
+        .collect()
+}
+
+fn unwrapped(low: u64, high: u64) -> Vec<(u64, u64)> {
+    if low <= high { vec![(low, high)] } else { vec![(0, high), (low, u64::MAX)] }
+}
+
 /// The number of a range's buckets.
 #[must_use]
 pub fn buckets(ring: &Ring, range: RangeId) -> usize {
@@ -278,6 +313,10 @@ pub fn intervals(
     buckets: impl IntoIterator<Item = usize>,
     reach: usize,
 ) -> Vec<(u64, u64)> {
+    merge(buckets, reach).into_iter().flat_map(|ends| bucket_span(ring, range, ends)).collect()
+}
+
+fn merge(buckets: impl IntoIterator<Item = usize>, reach: usize) -> Vec<(usize, usize)> {
     let mut spans: Vec<(usize, usize)> = Vec::new();
     for bucket in buckets {
         match spans.last_mut().filter(|(first, _)| bucket - *first < reach) {
@@ -285,7 +324,7 @@ pub fn intervals(
             None => spans.push((bucket, bucket)),
         }
     }
-    spans.into_iter().flat_map(|ends| bucket_span(ring, range, ends)).collect()
+    spans
 }
 
 fn bucket_span(ring: &Ring, range: RangeId, (first, last): (usize, usize)) -> Vec<(u64, u64)> {
@@ -297,8 +336,7 @@ fn bucket_span(ring: &Ring, range: RangeId, (first, last): (usize, usize)) -> Ve
     }
     let edge = |bucket: usize| (bucket as u128 * width).div_ceil(BUCKETS as u128);
     let at = |offset: u128| start.wrapping_add(u64::try_from(offset).unwrap_or(u64::MAX));
-    let (low, high) = (at(edge(first)), at(edge(last + 1).saturating_sub(1)));
-    if low <= high { vec![(low, high)] } else { vec![(0, high), (low, u64::MAX)] }
+    unwrapped(at(edge(first)), at(edge(last + 1).saturating_sub(1)))
 }
 
 #[cfg(test)]

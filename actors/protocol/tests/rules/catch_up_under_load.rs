@@ -5,6 +5,7 @@
 //! the buckets.
 
 use simpledynamo_data::common::splitmix;
+use simpledynamo_protocol::register::catchup::GRID_RANGE;
 use simpledynamo_protocol::{
     message::{Digests, Listed, Message},
     register::{
@@ -39,8 +40,14 @@ fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>
                     _ => u64::from(to == AHEAD && MISSING.contains(&bucket)),
                 };
                 let buckets = (0..BUCKETS).map(digest).collect();
-                Digests { rpc: request.rpc, range: request.range, buckets, votes, live: 1 << 20 }
-                    .into()
+                Digests {
+                    rpc: request.rpc,
+                    range: request.range,
+                    buckets,
+                    votes,
+                    live: GRID_RANGE - 1,
+                }
+                .into()
             }
             Message::AskList(request) => {
                 listed.push((request.range, bucket_of(&ring, request.range, request.from)));

@@ -71,14 +71,21 @@ impl Scenario {
 
     fn sweep(&mut self, now: Now) {
         let mut steps = Vec::new();
-        self.sweep.wake(now, &mut steps);
+        let first = ring().replicas_of(&key())[0];
+        self.sweep.wake(now, &mut self.stores.get_mut(&first).unwrap().index, &mut steps);
         while let Some(Step::Send { to, message }) = steps.pop() {
             let answer = self.stores.get_mut(&to).unwrap().answer(&message);
             let Some(Message::Listed(mut listed)) = answer else { continue };
             for row in listed.rows.iter_mut().filter(|_| self.waits_from_first_copy) {
                 (row.stamp, row.deleted_at) = (deletion().stamp, Some(0));
             }
-            self.sweep.message(now, to, listed, &mut steps);
+            self.sweep.message(
+                now,
+                to,
+                listed,
+                &mut self.stores.get_mut(&first).unwrap().index,
+                &mut steps,
+            );
         }
     }
 

@@ -55,22 +55,35 @@ fn sweep_while(
     let (mut out, mut expired) = (Vec::new(), Vec::new());
     let end = Time(0) + ROUND_EVERY * rounds;
     let round = u64::try_from(ROUND_EVERY.as_micros()).expect("short");
-    while sweep.next_wake() < end {
-        let mono = sweep.next_wake();
+    for mono in (0..end.0).step_by(250_000).map(Time) {
         change(mono.0 / round, stores);
         let now = Now { mono, wall: WALL, steady: WALL };
-        sweep.wake(now, &mut out);
+        sweep.wake(now, &mut stores.get_mut(&me).expect("a replica").index, &mut out);
         let mut steps = VecDeque::from(std::mem::take(&mut out));
         while let Some(step) = steps.pop_front() {
             match step {
                 Step::Send { to, message } if filter(mono.0 / round, to, &message) => {
                     let answer = stores.get_mut(&to).and_then(|to| to.answer(&message));
                     if let Some(Message::Listed(listed)) = answer {
-                        sweep.message(now, to, listed, &mut out);
+                        sweep.message(
+                            now,
+                            to,
+                            listed,
+                            &mut stores.get_mut(&me).expect("a replica").index,
+                            &mut out,
+                        );
                     }
                 }
                 Step::Send { .. } | Step::Recover { .. } => {}
-                Step::Expire { key } => expired.push(key),
+                Step::Expire { key } => {
+                    expired.push(key);
+                    sweep.expired(
+                        now,
+                        false,
+                        &mut stores.get_mut(&me).expect("a replica").index,
+                        &mut out,
+                    );
+                }
             }
             steps.extend(std::mem::take(&mut out));
         }
@@ -206,15 +219,16 @@ fn expired_keys_are_read_and_no_others() {
         ..live(1, 1)
     };
     hold(&mut stores, &[A, B, C], &key(), &expires(WALL));
-    assert_eq!(sweep(&mut stores, |_, _, _| true), vec![key(); 4], "once per round");
+    assert_eq!(sweep(&mut stores, |_, _, _| true), vec![key(); 20], "until it is deleted");
+    let mut stores = self::stores();
     hold(&mut stores, &[A, B, C], &key(), &expires(WALL + 1));
     assert!(sweep(&mut stores, |_, _, _| true).is_empty());
 }
 
 #[test]
-fn a_silent_replica_does_not_keep_the_sweep_from_later_pages() {
+fn a_silent_replica_does_not_keep_the_sweep_from_expiries() {
     let mut stores = stores();
-    stores.values_mut().for_each(|store| store.rows_max = 1);
+
     let keys = (0..30).map(|number| Key::from(format!("k{number}").as_str()));
     let mut keys: Vec<_> =
         keys.filter(|it| ring().range_of(it) == ring().range_of(&key())).collect();
@@ -234,4 +248,31 @@ fn the_shortest_grace_period_outlives_the_requests_of_a_node_with_the_longest_de
     let other = request_lifetime(DEADLINE_MAX, GRACE_MIN * 60);
     assert_eq!(request_lifetime(DEADLINE_MAX, GRACE_MIN), other, "the sweep waits for twice this");
     assert!(entry_retention(GRACE_MIN) >= other * 2);
+}
+
+#[test]
+fn only_an_index_that_has_overflowed_lists_the_store() {
+    for (count, deleted_at, lists) in [(300, OLD, false), (1_500, YOUNG, false), (1_500, OLD, true)]
+    {
+        let mut stores = stores();
+        let keys = (0..).map(|number| Key::from(format!("k{number}").as_str()));
+        let keys = Vec::from_iter(
+            keys.filter(|it| ring().range_of(it) == ring().range_of(&key())).take(count),
+        );
+        for (key, age) in keys.iter().zip((0..3).cycle()) {
+            hold(&mut stores, &[A, B, C], key, &tombstone(4, 2, deleted_at - age));
+        }
+        sweep_for(8, Duration::ZERO, &mut stores, |_, _, _| true);
+        let left = keys.iter().filter(|key| stores.values().any(|it| it.get(key).is_some()));
+        assert_eq!(left.count(), if deleted_at == OLD { 0 } else { count });
+        assert_eq!(stores.values().any(|store| store.listed > 0), lists);
+    }
+}
+
+#[test]
+fn a_tombstone_keeps_its_grace_if_its_clock_was_slightly_ahead() {
+    let mut stores = stores();
+    hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, WALL + 500));
+    sweep(&mut stores, |_, _, _| true);
+    assert_eq!(holders(&stores), [A, B, C]);
 }

@@ -175,6 +175,8 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
             result: Err(RemoteErrorKind::Interrupted),
         }
         .into(),
+        AskRows { rpc: RpcId::default(), range: Default::default(), keys: vec!["k".into()] }.into(),
+        AskGrid(AskDigests { rpc: RpcId::default(), range: Default::default() }).into(),
     ]
 }
 
@@ -345,6 +347,8 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (77, "KnownIncarnations", "110000004d00becacb6401b22b01ac0202ab020101"),
     (80, "RemoteCall", "110000005000d51b8d450a0100000003612f4d0162"),
     (81, "RemoteReply", "100000005100b97c42e40900000003612f4d0108"),
+    (82, "AskRows", "0e00000052008d90bd6f070000000001016b"),
+    (83, "AskGrid", "0b000000530042631baf0400000000"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

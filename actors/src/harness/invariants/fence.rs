@@ -3,6 +3,7 @@
 //!
 //! The lower bound is judged when the request arrives, and the upper one when the vote is sent.
 
+use simpledynamo_protocol::message::{AskDigests, AskGrid, AskRows};
 use simpledynamo_protocol::{
     message::{Message, RpcId},
     record::ballot::{Ballot, Stamp},
@@ -37,7 +38,13 @@ impl Fence {
             Message::Query(it) => (RequestId::Read(it.rpc), ring.locate(&it.key)),
             Message::AskDigests(it) => (RequestId::Read(it.rpc), ring.range(it.range)),
             Message::AskList(it) => (RequestId::Read(it.rpc), ring.range(it.range)),
-            _ => return,
+            _ => match (message.extension(), message.extension()) {
+                (Some(AskRows { rpc, range, .. }), _)
+                | (_, Some(AskGrid(AskDigests { rpc, range }))) => {
+                    (RequestId::Read(rpc), ring.range(range))
+                }
+                _ => return,
+            },
         };
         let lowest = self.0.entry((to, from, id)).or_default();
         if epoch >= range.since {

@@ -37,7 +37,7 @@ mod reconcile;
 
 use super::digest;
 use crate::{
-    message::{AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row, RpcId},
+    message::{AskDigests, AskGrid, AskList, Digests, Fetch, Listed, Message, Records, Row, RpcId},
     record::{Key, Record, ballot::Stamp},
     ring::{
         NodeId, RangeId, Ring,
@@ -58,6 +58,8 @@ pub const LIST_ROWS: u32 = 512;
 /// bucket is cheaper than fetching the digests again.
 const LARGE_RANGE: u64 = 32 * digest::BUCKETS as u64;
 
+/// From this many keys on, a range that differs is compared again in the finer buckets of the grid.
+pub const GRID_RANGE: u64 = 128 * digest::BUCKETS as u64;
 /// Differing buckets are listed once this many comparisons in a row have not reduced their number.
 const FRUITLESS_COMPARISONS: u32 = 3;
 
@@ -123,6 +125,10 @@ pub struct CatchUp {
     participants: Vec<NodeId>,
     /// Buckets whose digests differed in every comparison since this check of the range began.
     differing: Vec<usize>,
+    /// Whether those are buckets of the grid, in a ring that is not split.
+    uses_grid: bool,
+    /// Whether a request for the grid has timed out in this pass, as it does at older versions.
+    lacks_grid: bool,
     /// Consecutive comparisons that have not shrunk `differing`.
     fruitless: u32,
     comparisons: u32,
@@ -165,6 +171,8 @@ impl CatchUp {
             until: Time::default(),
             participants: Vec::new(),
             differing: Vec::new(),
+            uses_grid: false,
+            lacks_grid: false,
             fruitless: 0,
             comparisons: 0,
             intervals: VecDeque::new(),
@@ -258,6 +266,7 @@ impl CatchUp {
         self.rerun = false;
         self.complete = true;
         self.silent.clear();
+        self.lacks_grid = false;
         self.ranges = self.own_ranges().into();
         (self.copied, self.repaired) = (0, 0);
         self.start_range(now, out);
@@ -282,6 +291,10 @@ impl CatchUp {
             CatchUpStage::Idle if self.is_busy() => self.start_range(now, out),
             CatchUpStage::Idle if self.rerun => self.start(now, out),
             CatchUpStage::Idle => {}
+            CatchUpStage::Digests { .. } if self.uses_grid => {
+                self.lacks_grid = true;
+                self.start_range(now, out);
+            }
             CatchUpStage::Digests { answers, .. } if self.transfer.is_some() => {
                 if self.may_transfer(answers) {
                     self.compare(now, out);
@@ -398,7 +411,7 @@ impl CatchUp {
 
     fn start_range(&mut self, now: Time, out: &mut Vec<Step>) {
         let Some(range) = self.ranges.front().copied() else { return self.end_pass(now, out) };
-        (self.fruitless, self.comparisons) = (0, 0);
+        (self.fruitless, self.comparisons, self.uses_grid) = (0, 0, false);
         self.differing = if self.transfer.is_some() && self.checks > 0 {
             let bucket = |key: &Key| digest::bucket_of(&self.ring, range, key.prefix());
             BTreeSet::from_iter(self.missing.keys().map(bucket)).into_iter().collect()
@@ -413,7 +426,9 @@ impl CatchUp {
         self.stage =
             CatchUpStage::Digests { rpc, answers: BTreeMap::new(), learners: BTreeSet::new() };
         for to in self.compared() {
-            out.push(Step::Send { to, message: AskDigests { rpc, range }.into() });
+            let request = AskDigests { rpc, range };
+            let message = if self.uses_grid { AskGrid(request).into() } else { request.into() };
+            out.push(Step::Send { to, message });
         }
     }
 
@@ -441,6 +456,13 @@ impl CatchUp {
         // Repeat the comparison only if all replicas responded. Otherwise it could rule out a
         // bucket that differs only at the silent replica.
         let all_answered = self.transfer.is_some() || answers.len() == self.compared().count();
+        let may_refine =
+            !(self.uses_grid || self.lacks_grid || self.ring.is_split()) && self.transfer.is_none();
+        if may_refine && all_answered && mine.live >= GRID_RANGE && !self.differing.is_empty() {
+            self.uses_grid = true;
+            self.differing = (0..digest::grid_buckets(&self.ring, *range)).collect();
+            return self.ask_digests(now, *range, out);
+        }
         if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
             return self.ask_digests(now, *range, out);
         }
@@ -454,7 +476,12 @@ impl CatchUp {
             Some(_) => (buckets as u64 * u64::from(LIST_ROWS) / 8 / rows) as usize,
         };
         let differing = self.differing.iter().copied();
-        self.intervals = digest::intervals(&self.ring, *range, differing, reach).into();
+        self.intervals = VecDeque::from(if self.uses_grid {
+            let reach = mine.buckets.len() as u64 * u64::from(LIST_ROWS) / 2 / rows;
+            digest::grid_intervals(&self.ring, *range, differing, reach as usize)
+        } else {
+            digest::intervals(&self.ring, *range, differing, reach)
+        });
         self.still_missing.clear();
         self.next_interval(now, out);
     }

@@ -2,6 +2,7 @@
 //! digests, and a map ordered by ring position.
 
 use crate::fixtures::{NODES, ring, row};
+use simpledynamo_protocol::register::sweep::{Due, SweepIndex};
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
     message::{self, Listed, Message, Records},
@@ -39,6 +40,9 @@ pub struct Store {
     rows: BTreeMap<(u64, Key), Record>,
     pub acceptor: Acceptor,
     digests: Digests,
+    pub index: SweepIndex,
+    /// The rows of all listings of intervals.
+    pub listed: usize,
     /// Limits on the rows per listing, and on the records per answer to a fetch.
     pub rows_max: usize,
     pub records_max: usize,
@@ -50,6 +54,8 @@ impl Store {
             rows: BTreeMap::new(),
             acceptor: Acceptor::new(id, AcceptorState::default(), VoterState::Voter),
             digests: Digests::new(ring()),
+            index: SweepIndex::new(1 << 16),
+            listed: 0,
             rows_max: usize::MAX,
             records_max: usize::MAX,
         }
@@ -63,6 +69,10 @@ impl Store {
         let position = (Position::of(key).prefix(), key.clone());
         let old = self.rows.remove(&position);
         self.digests.change(key, old.as_ref(), new.as_ref());
+        let [before, after] = [&old, &new].map(|it| Due::of(it.as_ref()?.datum.listed()));
+        if before != after {
+            self.index.change(key, before, after);
+        }
         if let Some(new) = new {
             self.rows.insert(position, new);
         }
@@ -113,7 +123,11 @@ impl Store {
                 let buckets = digest.buckets.clone();
                 Some(message::Digests { rpc, range, buckets, votes, live }.into())
             }
-            Message::AskList(request) => Some(self.list(request).into()),
+            Message::AskList(request) => {
+                let listed = self.list(request);
+                self.listed += listed.rows.len();
+                Some(listed.into())
+            }
             Message::Fetch(request) => {
                 let entry = |key: &Key| Some((key.clone(), self.get(key)?.clone()));
                 let records =
@@ -126,7 +140,28 @@ impl Store {
                 self.persist(out);
                 None
             }
-            other => panic!("not an anti-entropy request: {other}"),
+            other => {
+                let votes = self.acceptor.voter_state() == VoterState::Voter;
+                if let Some(message::AskGrid(message::AskDigests { rpc, range })) =
+                    other.extension()
+                {
+                    let (buckets, live) = (self.digests.grid(range), self.digests.of(range)?.live);
+                    return Some(message::Digests { rpc, range, buckets, votes, live }.into());
+                }
+                let message::AskRows { rpc, keys, .. } =
+                    other.extension().expect("a known request");
+                let rows = keys.iter().filter_map(|key| Some(row(key, self.get(key)?))).collect();
+                Some(
+                    Listed {
+                        rpc,
+                        rows,
+                        next: None,
+                        votes,
+                        absent_floor: self.acceptor.absent_floor(),
+                    }
+                    .into(),
+                )
+            }
         }
     }
 }

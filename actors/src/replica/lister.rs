@@ -1,0 +1,96 @@
+//! Lister: the thread that reads the listings of anti-entropy and the sweep, which would otherwise
+//! delay commits.
+//!
+//! The writer admits a request after the preceding commits, so a listing has at least those. Its
+//! rows may be newer than its absent floor, which only makes a collected tombstone look missing.
+
+use super::{Committed, PendingAnswer, Replica, listing};
+use crate::{
+    common::{current_ring::CurrentRing, metrics::Metrics, threads::claim_thread},
+    storage::{Store, StoreError, fatal::Fatal},
+};
+use actix::Addr;
+use simpledynamo_protocol::{
+    message::{AskList, Listed},
+    ring::{NodeId, Ring},
+};
+use std::{
+    io,
+    sync::{Arc, mpsc},
+    thread,
+};
+
+/// Each peer has at most one request, unless they time out.
+const QUEUED_MAX: usize = 64;
+
+/// A request, with the writer's state when it was admitted.
+pub(super) struct Listing {
+    pub(super) to: NodeId,
+    pub(super) request: AskList,
+    pub(super) ring: Ring,
+    pub(super) votes: bool,
+    pub(super) absent_floor: u64,
+}
+
+impl Listing {
+    pub(super) fn read(&self, store: &dyn Store, metrics: &Metrics) -> Result<Listed, StoreError> {
+        let listed =
+            listing::list(store, &self.ring, &self.request, self.votes, self.absent_floor)?;
+        metrics.listed_rows.add(listed.rows.len());
+        Ok(listed)
+    }
+}
+
+/// Dropping it joins the thread, which keeps the store open.
+pub(super) struct Lister(Option<(mpsc::SyncSender<Listing>, thread::JoinHandle<()>)>);
+
+impl Lister {
+    pub(super) fn spawn(
+        store: Arc<dyn Store>,
+        current: CurrentRing,
+        metrics: Arc<Metrics>,
+        fatal: Fatal,
+        replica: Addr<Replica>,
+    ) -> io::Result<Lister> {
+        let (queue, listings) = mpsc::sync_channel::<Listing>(QUEUED_MAX);
+        let main = move || {
+            claim_thread();
+            for listing in listings {
+                let mut listed = match listing.read(&*store, &metrics) {
+                    Ok(listed) => listed,
+                    Err(error) => return fatal.store(&error),
+                };
+                // As for a query, the map is checked after the read: the range may have moved, and
+                // its rows may be deleted.
+                let range = listing.request.range;
+                listed.votes &= current.get().range(range).since == listing.ring.range(range).since;
+                let answer = PendingAnswer {
+                    to: listing.to,
+                    message: listed.into(),
+                    origin: Default::default(),
+                    epoch: 0,
+                };
+                replica.do_send(Committed { out: vec![answer], in_sync: None });
+            }
+        };
+        let thread = thread::Builder::new().name("lister".to_owned()).spawn(log::inherit(main))?;
+        Ok(Lister(Some((queue, thread))))
+    }
+
+    /// A full queue drops the request, whose sender then times out.
+    pub(super) fn enqueue(&self, listing: Listing) {
+        if let Some((queue, _)) = &self.0 {
+            let _ = queue.try_send(listing);
+        }
+    }
+}
+
+impl Drop for Lister {
+    fn drop(&mut self) {
+        if let Some((queue, thread)) = self.0.take() {
+            drop(queue);
+            // The panic hook has already reported a panic.
+            let _ = thread.join();
+        }
+    }
+}

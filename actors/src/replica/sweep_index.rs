@@ -1,0 +1,39 @@
+//! The sweep index, as the writer and the anti-entropy actor share it.
+
+use parking_lot::{Mutex, MutexGuard};
+use simpledynamo_protocol::{
+    record::Key,
+    register::sweep::{Due, SweepIndex},
+    ring::{NodeId, Ring},
+};
+use std::sync::Arc;
+
+/// Even the smallest index holds thousands of keys, or some of the longest.
+const BYTES_MIN: usize = 4 << 20;
+
+#[derive(Clone)]
+pub(crate) struct SharedSweepIndex {
+    me: NodeId,
+    index: Arc<Mutex<SweepIndex>>,
+}
+
+impl SharedSweepIndex {
+    pub(crate) fn new(me: NodeId, bytes_max: usize) -> SharedSweepIndex {
+        SharedSweepIndex {
+            me,
+            index: Arc::new(Mutex::new(SweepIndex::new(bytes_max.max(BYTES_MIN)))),
+        }
+    }
+
+    /// Notes a change of a row, if this node sweeps the key.
+    #[inline]
+    pub(super) fn change(&self, ring: &Ring, key: &Key, old: Option<Due>, new: Option<Due>) {
+        if old != new && ring.locate(key).replicas.first() == Some(&self.me) {
+            self.lock().change(key, old, new);
+        }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, SweepIndex> {
+        self.index.lock()
+    }
+}
