@@ -171,7 +171,10 @@ fn rows_after_a_damaged_block_are_restored_and_the_damaged_store_stays_unchanged
     let node = open(dir.path());
     drop(set_aside(dir.path(), node));
     let aside = dir.path().join(damaged_stores(dir.path()).pop().unwrap());
-    edit(&files(&aside.join("keyspaces/1/tables"))[0], |bytes| bytes[10_000] ^= 1);
+    let tables = files(&aside.join("keyspaces/1/tables"));
+    edit(tables.iter().max_by_key(|it| it.metadata().unwrap().len()).unwrap(), |bytes| {
+        bytes[10_000] ^= 1
+    });
     let contents = || files(&aside).iter().map(|file| fs::read(file).unwrap()).collect::<Vec<_>>();
     let before = contents();
 

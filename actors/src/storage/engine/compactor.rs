@@ -1,10 +1,13 @@
 //! Compactor: the thread that runs the tree's leveled compactions.
 
-use super::{NEWEST, disk_usage, tree_error};
+use super::{NEWEST, TreeWriter, disk_usage, tree_error};
 use crate::{common::threads::claim_thread, storage::StoreError};
-use lsm_tree::{AbstractTree, AnyTree, compaction::Leveled};
+use lsm_tree::{
+    AbstractTree, AnyTree,
+    compaction::{Choice, CompactionStrategy, Leveled},
+};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use simpledynamo_protocol::node::headroom::RESERVE_MAX;
+use simpledynamo_protocol::node::headroom::DiskUsage;
 use std::{
     path::Path,
     sync::Arc,
@@ -36,12 +39,12 @@ pub(super) struct Compactor {
 }
 
 impl Compactor {
-    pub(super) fn start(path: &Path, tree: AnyTree) -> Result<Compactor, StoreError> {
+    pub(super) fn start(path: &Path, writer: Arc<TreeWriter>) -> Result<Compactor, StoreError> {
         let shared = Arc::default();
         let (for_thread, own_path) = (Arc::clone(&shared), path.to_owned());
         let thread = thread::Builder::new()
             .name("compactor".to_owned())
-            .spawn(log::inherit(move || run(&own_path, &tree, &for_thread)))
+            .spawn(log::inherit(move || run(&own_path, &writer, &for_thread)))
             .map_err(|e| StoreError::io(path, "start a thread for", e))?;
         Ok(Compactor { shared, thread: Some(thread) })
     }
@@ -73,7 +76,7 @@ impl Drop for Compactor {
     }
 }
 
-fn run(path: &Path, tree: &AnyTree, (state, changed): &(Mutex<State>, Condvar)) {
+fn run(path: &Path, writer: &TreeWriter, (state, changed): &(Mutex<State>, Condvar)) {
     claim_thread();
     let (started, mut state) = (Instant::now(), state.lock());
     while !state.is_closed {
@@ -82,7 +85,7 @@ fn run(path: &Path, tree: &AnyTree, (state, changed): &(Mutex<State>, Condvar)) 
             continue;
         }
         state.is_running = true;
-        let result = MutexGuard::unlocked(&mut state, || compact(path, tree));
+        let result = MutexGuard::unlocked(&mut state, || compact(disk_usage(path, 0), writer));
         state.is_running = false;
         changed.notify_all();
         match result {
@@ -96,17 +99,29 @@ fn run(path: &Path, tree: &AnyTree, (state, changed): &(Mutex<State>, Condvar)) 
 }
 
 /// Runs at most one compaction, and returns whether the tree has changed.
-fn compact(path: &Path, tree: &AnyTree) -> lsm_tree::Result<bool> {
-    // A compaction that fills the disk would stop the node, which can still read and delete.
-    let disk = disk_usage(path, tree.disk_space());
-    if disk.size > 0 && disk.free < disk.files.min(RESERVE_MAX / 2) {
-        return Ok(false);
-    }
+#[expect(clippy::default_trait_access, reason = "the type of the compaction state is private")]
+fn compact(disk: DiskUsage, writer: &TreeWriter) -> lsm_tree::Result<bool> {
     let strategy =
         Leveled::default().with_l0_threshold(LEVEL_0_TABLES).with_table_target_size(TABLE_BYTES);
-    let before = tree.current_version().id();
-    tree.compact(Arc::new(strategy), NEWEST)?;
-    Ok(tree.current_version().id() != before)
+    let version = writer.tree.current_version();
+    match strategy.choose(&version, writer.tree.tree_config(), &Default::default()) {
+        Choice::DoNothing => return Ok(false),
+        // A compaction that fills the disk would stop the node, which can still read and delete.
+        Choice::Merge(input) if disk.size > 0 => {
+            let tables =
+                version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
+            let files = tables.map(|table| table.metadata.file_size).sum();
+            if !(DiskUsage { files, ..disk }).fits_compaction(0) {
+                return Ok(false);
+            }
+        }
+        _ => {}
+    }
+    let before = version.id();
+    // A version keeps its files.
+    drop(version);
+    writer.compact(|tree| tree.compact(Arc::new(strategy), NEWEST))?;
+    Ok(writer.tree.current_version().id() != before)
 }
 
 /// An I/O error after [`PROBATION`] may be transient, and lets the node restart.
@@ -123,6 +138,24 @@ fn failure(path: &Path, error: lsm_tree::Error, uptime: Duration) -> StoreError 
 mod tests {
     use super::*;
     use std::io::ErrorKind::{self, Other, StorageFull, UnexpectedEof};
+
+    #[test]
+    fn a_merge_runs_only_if_its_input_fits_the_free_space() {
+        let (dir, counter) =
+            (tempfile::tempdir().unwrap(), lsm_tree::SequenceNumberCounter::default);
+        let writer = TreeWriter::new(
+            lsm_tree::Config::new(dir.path(), counter(), counter()).open().unwrap(),
+        );
+        for _ in 0..LEVEL_0_TABLES {
+            writer.flush(vec![(b"k", Some(b"v"))]).unwrap();
+        }
+        let needed = writer.tree.disk_space() + simpledynamo_protocol::node::headroom::RESERVE_MIN;
+        let disk = |free| DiskUsage { size: 1 << 40, free, ..DiskUsage::default() };
+        assert_eq!(
+            [needed - 1, needed].map(|free| compact(disk(free), &writer).unwrap()),
+            [false, true]
+        );
+    }
 
     #[test]
     fn a_node_restarts_after_a_full_disk_or_a_late_io_error() {

@@ -38,7 +38,9 @@ pub(super) fn prepare(path: &Path, log: Option<LogStart>) -> Result<(), StoreErr
     }
     let journals = journals(path)?;
     manifest::check(path)?;
-    if journals.iter().all(|file| fs::metadata(file).is_ok_and(|it| it.len() == 0)) {
+    // fjall reports any other version marker.
+    let is_known = fs::read(path.join("version")).is_ok_and(|marker| marker == b"FJL\x03");
+    if is_known && journals.iter().all(|file| fs::metadata(file).is_ok_and(|it| it.len() == 0)) {
         return Ok(());
     }
     let mut scan = JournalScan::default();

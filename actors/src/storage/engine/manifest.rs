@@ -24,6 +24,12 @@ pub(super) fn check(store: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Reads the number of a keyspace's current manifest.
+pub(super) fn current(keyspace: &Path) -> io::Result<u64> {
+    let content = fs::read(keyspace.join("current"))?;
+    Ok(u64::from_le_bytes(*content.first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?))
+}
+
 fn check_keyspace(keyspace: &Path) -> Result<(), StoreError> {
     let read = |file: &Path| fs::read(file).map_err(|e| read_error(file, e));
     let current = keyspace.join("current");

@@ -8,6 +8,7 @@ mod compactor;
 mod database;
 mod journal;
 mod manifest;
+mod tree_writer;
 
 use super::{
     StoreError,
@@ -33,6 +34,7 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
 };
+use tree_writer::TreeWriter;
 
 /// The smallest block cache. It has up to 256 shards, each of which must hold several blocks.
 pub(super) const CACHE_BYTES_MIN: usize = 8 << 20;
@@ -56,6 +58,7 @@ pub(super) struct EngineVersion(Box<dyn Fn(RowRange) -> TreeRows + Send + Sync>)
 pub(super) struct Engine {
     compactor: Compactor,
     tree: AnyTree,
+    writer: Arc<TreeWriter>,
     path: PathBuf,
     checkpoint: AtomicU64,
     /// Serializes flushes, so that the stored checkpoint never falls.
@@ -129,8 +132,10 @@ impl Engine {
             .open()
             .map_err(|e| tree_error(path, "open", e))?;
         seqno.fetch_max(tree.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
+        let writer = Arc::new(TreeWriter::new(tree.clone()));
         Ok(Engine {
-            compactor: Compactor::start(path, tree.clone())?,
+            compactor: Compactor::start(path, writer.clone())?,
+            writer,
             size_on_disk: AtomicU64::new(tree.disk_space()),
             tree,
             path: path.into(),
@@ -181,14 +186,7 @@ impl Engine {
             rows.partition_point(|(key, _)| *key < LAST_COMMIT),
             (LAST_COMMIT, Some(&numbers)),
         );
-        let mut table = self.tree.ingestion()?;
-        for (key, value) in rows {
-            match value {
-                Some(value) => table.write(key, value)?,
-                None => table.write_tombstone(key)?,
-            }
-        }
-        table.finish()
+        self.writer.flush(rows)
     }
 
     /// Fails if a compaction has failed. Call it periodically: it also updates the size on disk, and
@@ -234,7 +232,7 @@ impl Engine {
     }
 
     pub(super) fn compact_fully(&self) -> Result<(), StoreError> {
-        let compacted = self.tree.major_compact(TABLE_BYTES, NEWEST);
+        let compacted = self.writer.compact(|tree| tree.major_compact(TABLE_BYTES, NEWEST));
         self.measure_size();
         compacted.map_err(|e| tree_error(&self.path, "compact", e))
     }
