@@ -65,6 +65,7 @@ pub(super) struct TxnDriver {
     pub(super) computed: Cell<Duration>,
     /// The time spent executing transactions since the task last yielded for that reason.
     pub(super) unyielded: Cell<Duration>,
+    pub(super) cancellations: Vec<Rc<dyn Fn() -> bool>>,
     pub(super) has_prefetched: Cell<bool>,
     pub(super) answers: Cell<Option<Arc<NodeAnswers>>>,
 }
@@ -85,6 +86,7 @@ impl TransactionsInner {
             is_throttled: false,
             computed: Cell::default(),
             unyielded: Cell::default(),
+            cancellations: Vec::new(),
             has_prefetched: Cell::default(),
             answers: Cell::default(),
         }
@@ -176,6 +178,10 @@ impl Registers for TxnDriver {
             // Otherwise a key that stays locked would keep the batch retrying forever.
             self.began.set(began);
         }
+    }
+
+    fn has_cancelled_request(&self) -> bool {
+        self.cancellations.iter().any(|is_cancelled| is_cancelled())
     }
 
     fn now(&self) -> Now {

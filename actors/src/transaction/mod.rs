@@ -238,7 +238,7 @@ impl Transactions {
             requests: vec![self.0.request(command)],
             reply,
             on_applied: Box::new(on_applied),
-            is_cancelled: Some(Box::new(is_cancelled)),
+            is_cancelled: Some(Rc::new(is_cancelled)),
             pipelined: None,
         });
         results.await.ok().and_then(|mut results| results.pop()).unwrap_or(Err(ABANDONED))

@@ -37,10 +37,23 @@ pub(super) struct TxnGroup {
     pub(super) keep: bool,
     pub(super) reply: oneshot::Sender<TxnResults>,
     pub(super) on_applied: OnApplied,
-    /// Is asked when the group would join a batch.
-    pub(super) is_cancelled: Option<Box<dyn Fn() -> bool>>,
+    /// Is asked when the group would join a batch, and before each retry.
+    pub(super) is_cancelled: Option<Rc<dyn Fn() -> bool>>,
     /// Set for the commands of a pipeline, which get one attempt in a batch of their own.
     pub(super) pipelined: Option<PipelinedGroup>,
+}
+
+impl TxnGroup {
+    /// Drops the requests if the caller has gone, so that a pop takes no element for a closed connection.
+    fn clear_if_cancelled(&mut self) {
+        if self.is_cancelled.take_if(|is_cancelled| is_cancelled()).is_some() {
+            let reply = std::mem::replace(&mut self.reply, oneshot::channel().0);
+            let _ = reply.send(vec![Err(super::CANCELLED)]);
+        }
+        if self.reply.is_closed() {
+            self.requests.clear();
+        }
+    }
 }
 
 #[derive(Default)]
@@ -88,8 +101,7 @@ impl TxnQueue {
         first
     }
 
-    /// Takes the groups for the batch that `first` starts. A group whose caller has gone loses its
-    /// requests, so that a pop takes no element for a closed connection.
+    /// Takes the groups for the batch that `first` starts.
     fn take_batch(&mut self, first: QueueTicket) -> Vec<(QueueTicket, TxnGroup)> {
         let (mut groups, mut count) = (Vec::new(), 0);
         let mut tickets = self.order.with_followers(first);
@@ -97,13 +109,7 @@ impl TxnQueue {
             && let Some((ticket, mut group)) =
                 tickets.next().and_then(|it| self.waiting.remove_entry(&it))
         {
-            if group.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
-                let reply = std::mem::replace(&mut group.reply, oneshot::channel().0);
-                let _ = reply.send(vec![Err(super::CANCELLED)]);
-            }
-            if group.reply.is_closed() {
-                group.requests.clear();
-            }
+            group.clear_if_cancelled();
             count += if group.pipelined.is_some() { BATCH_MAX } else { group.requests.len() };
             groups.push((ticket, group));
         }
@@ -152,13 +158,24 @@ impl TransactionsInner {
         let mut groups = self.queue.borrow_mut().take_batch(first);
         let pipelined = groups.first_mut().and_then(|(_, group)| group.pipelined.take());
         driver.keep = groups.iter().any(|(_, group)| group.keep);
-        let requests: Vec<_> = groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
-        if requests.iter().all(|request| request.is_blind()) {
-            driver.window = NARROW_WINDOW;
-        }
-        let BatchResult { results, mut committed } = match pipelined {
-            Some(_) => transaction::execute_once(&driver, &requests).await,
-            None => transaction::execute(&driver, &requests).await,
+        let (requests, BatchResult { results, mut committed }) = loop {
+            let requests: Vec<_> = groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
+            if requests.iter().all(|request| request.is_blind()) {
+                driver.window = NARROW_WINDOW;
+            }
+            driver.cancellations =
+                groups.iter().filter_map(|(_, it)| it.is_cancelled.clone()).collect();
+            let result = match pipelined {
+                Some(_) => transaction::execute_once(&driver, &requests).await,
+                None => transaction::execute(&driver, &requests).await,
+            };
+            if !result.results.is_empty() || requests.is_empty() || driver.cancellations.is_empty()
+            {
+                break (requests, result);
+            }
+            for (_, group) in &mut groups {
+                group.clear_if_cancelled();
+            }
         };
 
         let (mut results, mut others) = (results.into_iter(), Vec::new());

@@ -94,6 +94,9 @@ pub(super) async fn until_committed(
         if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
             return Err(refusal.unwrap_or(TIMED_OUT));
         }
+        if registers.has_cancelled_request() {
+            return Ok(BatchResult { results: Vec::new(), committed: None });
+        }
     }
 }
 

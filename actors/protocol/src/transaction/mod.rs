@@ -125,6 +125,11 @@ pub trait Registers: Sized {
         resolve(self, txn, primary, blocked)
     }
 
+    /// Whether a request's caller has gone. A batch then ends without results instead of retrying.
+    fn has_cancelled_request(&self) -> bool {
+        false
+    }
+
     fn now(&self) -> Now;
 
     /// Schedules [`forget`] for a time when the attempt's router has finished, and none of the
