@@ -105,11 +105,6 @@ impl PageCache {
         *self.uncommitted.lock() = UncommittedPages::default();
     }
 
-    /// Notes that the store has the new pages of a record.
-    pub(crate) fn committed(&self, key: &Key, pages: &[(PageName, Value)]) {
-        self.uncommitted.lock().remove(key, pages);
-    }
-
     /// Returns an encoded page from the cache or the store, and leaves the cache unchanged.
     pub(super) fn encoded(&self, key: &Key, name: PageName) -> Option<Value> {
         let cached = self.cache.peek(&(key.clone(), name));
@@ -152,6 +147,10 @@ impl PageStore for PageCache {
 
     fn load(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {
         self.insert(key, name, self.stored(key, name)?).node()
+    }
+
+    fn committed(&self, key: &Key, pages: &[(PageName, Value)]) {
+        self.uncommitted.lock().remove(key, pages);
     }
 
     fn cache_new(&self, key: &Key, pages: &[(PageName, Value)]) {

@@ -48,3 +48,21 @@ impl UncommittedPages {
         pages.get(at).map(|(_, page)| page.clone())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_data::value::page::PageStamp;
+
+    #[test]
+    fn a_page_is_found_under_its_own_key_until_its_commit() {
+        let name = |number| PageName { stamp: PageStamp::default(), number };
+        let pages = [(name(0), Value::from("x")), (name(1), Value::from("y"))];
+        let (mut uncommitted, key) = (UncommittedPages::default(), Key::from("a"));
+        uncommitted.insert(&key, &pages, 1_000);
+        assert_eq!(uncommitted.get(&key, name(1)), Some(Value::from("y")));
+        assert_eq!(uncommitted.get(&Key::from("b"), name(1)), None);
+        uncommitted.remove(&key, &pages);
+        assert_eq!((uncommitted.get(&key, name(1)), uncommitted.bytes), (None, 0));
+    }
+}

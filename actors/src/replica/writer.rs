@@ -24,6 +24,7 @@ use super::{
     lister::{Lister, Listing},
     sweep_index::SharedSweepIndex,
 };
+use crate::storage::ListedRow;
 use crate::{
     common::{
         clock::Clock, context::NodeContext, current_ring::CurrentRing, log_limit::LogLimiter,
@@ -40,10 +41,10 @@ use crate::{
         space::{DiskStatus, FullDisks},
     },
 };
-use crate::{pages::PageCache, storage::ListedRow};
 use actix::Addr;
 use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::message::DataFormat;
+use simpledynamo_protocol::pages::PageStore;
 use simpledynamo_protocol::record::Datum;
 use simpledynamo_protocol::{
     backup::ReplicaRole,
@@ -91,7 +92,7 @@ pub struct WriterDeps {
     pub write_quorum: (usize, usize),
     pub due: TimerIndex,
     pub(crate) sweep_index: SharedSweepIndex,
-    pub(crate) pages: Arc<PageCache>,
+    pub(crate) pages: Arc<dyn PageStore>,
     /// Receives the keys whose value or hash fields were deleted because they had expired.
     pub expired: broadcast::Sender<(Key, Expiration)>,
     pub(crate) watched: WatchedKeys,
@@ -125,7 +126,7 @@ pub struct Writer {
     write_quorum: (usize, usize),
     due: TimerIndex,
     sweep_index: SharedSweepIndex,
-    pages: Arc<PageCache>,
+    pages: Arc<dyn PageStore>,
     /// `None` in a simulation.
     lister: Option<Lister>,
     expired: broadcast::Sender<(Key, Expiration)>,

@@ -182,7 +182,7 @@ macro_rules! messages {
             ) -> Result<Option<Message>, D::Error> {
                 match tag {
                     $($tag => $name::deserialize(deserializer).map(|body| Some(body.into())),)+
-                    $($x_tag)|+ => Ok(Some(extension::wrap(tag, Value::deserialize(deserializer)?))),
+                    $($x_tag => Ok(Some(extension::wrap(tag, Value::deserialize(deserializer)?))),)+
                     _ => Ok(None),
                 }
             }

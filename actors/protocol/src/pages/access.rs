@@ -67,6 +67,9 @@ pub trait PageStore: Send + Sync {
     fn cache_new(&self, key: &Key, pages: &[(PageName, Value)]) {
         self.cache(key, pages);
     }
+
+    /// Notes that the local replica has stored the new pages of a record.
+    fn committed(&self, _key: &Key, _pages: &[(PageName, Value)]) {}
 }
 
 /// The page source of one execution, with a limit on its work and its memory.

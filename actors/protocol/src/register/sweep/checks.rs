@@ -8,7 +8,7 @@ use crate::{
     ring::{NodeId, RangeId, Ring},
     time::Time,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The limits of one check: its keys, and their memory.
 const KEYS_MAX: usize = 256;
@@ -44,6 +44,8 @@ pub(super) struct Checks {
     in_flight: BTreeMap<RpcId, (Time, Check)>,
     /// The nodes that have timed out, and until when no check asks them.
     silent: BTreeMap<NodeId, Time>,
+    /// The ranges whose tombstones are dropped until all their replicas answer.
+    pub(super) suspended: BTreeSet<RangeId>,
     bytes: BTreeMap<Stage, usize>,
 }
 
@@ -84,11 +86,29 @@ impl Checks {
     pub(super) fn retain(&mut self, keeps: impl Fn(RangeId) -> bool) {
         self.waiting.retain(|(_, range, _), _| keeps(*range));
         self.in_flight.retain(|_, (_, check)| keeps(check.range));
+        self.suspended.retain(|range| keeps(*range));
         self.bytes.clear();
         for check in self.waiting.values().flatten().chain(self.in_flight.values().map(|it| &it.1))
         {
             *self.bytes.entry(check.stage).or_default() += check.bytes;
         }
+    }
+
+    /// Frees the memory of the ranges that have a silent replica. Each keeps one check as a probe.
+    pub(super) fn suspend_silent_ranges(&mut self, ring: &Ring) {
+        if self.silent.is_empty() {
+            return;
+        }
+        let mut probed = BTreeSet::new();
+        for ((_, range, stage), checks) in &mut self.waiting {
+            if *stage != Stage::Local
+                && ring.range(*range).replicas.iter().any(|node| self.silent.contains_key(node))
+            {
+                checks.retain(|_| probed.insert(*range));
+            }
+        }
+        self.suspended.extend(probed);
+        self.retain(|_| true);
     }
 
     /// Postpones the checks that have timed out, and starts those that are due.
@@ -143,6 +163,7 @@ impl Checks {
         let (_, check) = self.in_flight.get_mut(&rpc)?;
         check.awaited.remove(check.awaited.iter().position(|node| *node == from)?);
         check.answers.insert(from, listed);
+        self.silent.remove(&from);
         let is_complete = check.awaited.is_empty();
         let (_, check) = is_complete.then(|| self.in_flight.remove(&rpc))??;
         *self.bytes.entry(check.stage).or_default() -= check.bytes;

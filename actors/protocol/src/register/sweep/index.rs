@@ -6,7 +6,7 @@
 
 use crate::{record::Key, time::WallMillis};
 use simpledynamo_data::value::intent::LOCKED_PRESENT;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Bound};
 
 /// The approximate memory of a key in the index or in a check.
 pub(super) fn bytes_of(key: &Key) -> usize {
@@ -44,6 +44,8 @@ pub(super) struct DueQueue {
     horizon: Option<WallMillis>,
     /// The earliest time that the running refill adds.
     refill_from: Option<WallMillis>,
+    /// The last key that the current pass has taken.
+    cursor: Option<(WallMillis, Key)>,
 }
 
 impl DueQueue {
@@ -58,9 +60,15 @@ impl DueQueue {
         }
     }
 
+    /// Takes the next key that is due by `end`, or ends the pass. A key that returns after a failure
+    /// waits for the next pass, so that it cannot starve the later keys.
     pub(super) fn pop_until(&mut self, end: WallMillis) -> Option<Key> {
-        self.keys.first().filter(|(at, _)| *at <= end)?;
-        self.keys.pop_first().map(|(_, key)| key).inspect(|key| self.bytes -= bytes_of(key))
+        let rest = (self.cursor.take().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.cursor = self.keys.range(rest).next().filter(|(at, _)| *at <= end).cloned();
+        self.keys
+            .take(self.cursor.as_ref()?)
+            .map(|(_, key)| key)
+            .inspect(|key| self.bytes -= bytes_of(key))
     }
 
     pub(super) fn pop_after(&mut self, start: WallMillis) -> Option<Key> {

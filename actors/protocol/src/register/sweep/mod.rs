@@ -219,7 +219,7 @@ impl Sweep {
             if self.checks.bytes(Stage::Unwatched) + self.checks.bytes(Stage::Watched)
                 >= index.bytes_max
             {
-                return;
+                return self.checks.suspend_silent_ranges(&self.ring);
             }
             let old = young.start().checked_sub(1).and_then(|end| queue.pop_until(end));
             let Some(key) = old.or_else(|| queue.pop_after(*young.end())) else { return };
@@ -227,11 +227,12 @@ impl Sweep {
         }
     }
 
-    /// Returns false if the key is dropped instead. A change of its range then brings it back.
+    /// Returns false if the key is dropped instead. A refill of its range brings it back.
     fn schedule(&mut self, key: &Key, stage: Stage, after: Time) -> bool {
         let range = self.ring.locate(key);
         let is_swept = range.replicas.first() == Some(&self.me)
-            && (stage == Stage::Local || range.moving.is_none());
+            && (stage == Stage::Local
+                || (range.moving.is_none() && !self.checks.suspended.contains(&range.id)));
         if is_swept {
             self.checks.add(batch_after(after), range.id, stage, (key.clone(), Stamp::default()));
         }
@@ -240,6 +241,9 @@ impl Sweep {
 
     fn decide(&mut self, now: Now, check: Check, index: &mut SweepIndex, out: &mut Vec<Step>) {
         let Check { range, stage, keys, answers, .. } = check;
+        if stage != Stage::Local && self.checks.suspended.remove(&range) {
+            self.refill.add(&self.ring, range, true);
+        }
         let rows = answers
             .iter()
             .flat_map(|(node, it)| it.rows.iter().map(|row| ((*node, &row.key), row)));
@@ -285,6 +289,53 @@ fn own_ranges(ring: &Ring, me: NodeId) -> impl Iterator<Item = &Range> {
 mod tests {
     use super::*;
     use simpledynamo_data::value::intent::{LOCKED_ABSENT, LOCKED_PRESENT};
+
+    #[test]
+    fn a_key_that_keeps_failing_does_not_starve_later_keys() {
+        let (mut index, keys) = (SweepIndex::new(1 << 20), ["a", "b"].map(Key::from));
+        index.change(&keys[1], None, Some(Due::Expiry(2)));
+        for expected in [keys.first(), keys.last(), None, keys.first()] {
+            index.change(&keys[0], None, Some(Due::Expiry(1)));
+            assert_eq!(index.expiries.pop_until(2).as_ref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_range_with_a_silent_replica_frees_its_memory_and_is_listed_again_later() {
+        let (nodes, mut index) = ([5554, 5556, 5558].map(NodeId), SweepIndex::new(1 << 18));
+        let mut sweep =
+            Sweep::new(nodes[0], Ring::new(nodes, 3), Default::default(), RpcId::default());
+        let mut out = Vec::new();
+        let at = |second: u64| Now { mono: Time(second * 1_000_000), wall: 1_000, steady: 0 };
+        for second in 0..300 {
+            for n in 0..500 {
+                index.change(
+                    &Key::from(format!("{second}:{n}").as_str()),
+                    None,
+                    Some(Due::Tombstone(5)),
+                );
+            }
+            sweep.wake(at(second), &mut index, &mut out);
+        }
+        assert!((1..index.bytes_max / 2).contains(&sweep.checks.bytes(Stage::Unwatched)));
+        assert!(sweep.refill.is_idle());
+        for second in 300..330 {
+            sweep.wake(at(second), &mut index, &mut out);
+            for n in 0..=sweep.rpc.n {
+                for node in nodes {
+                    let listed = Listed {
+                        rpc: RpcId { n, ..sweep.rpc },
+                        rows: Vec::new(),
+                        next: Some(0),
+                        votes: true,
+                        absent_floor: 0,
+                    };
+                    sweep.message(at(second), node, listed, &mut index, &mut out);
+                }
+            }
+        }
+        assert!(sweep.checks.suspended.is_empty() && !sweep.refill.is_idle());
+    }
 
     #[test]
     fn keys_with_transaction_state_are_handed_to_recovery() {
