@@ -84,6 +84,7 @@ async fn chat(name: &str) -> Result<(), Box<dyn Error>> {
 fn main() -> Result<ExitCode, Box<dyn Error>> {
     match &Vec::from_iter(env::args())[..] {
         [_, word, name] if word == "as" => chat(name).map(|()| ExitCode::SUCCESS),
+        [_, word, ..] if word == "as" => Err("usage: chat as NAME".into()),
         _ => Ok(simpledynamo::program().with::<Room>().main()),
     }
 }

@@ -69,7 +69,7 @@ impl RemoteErrorKind {
             Self::UnknownNode => "the node is not in the ring",
             Self::UnknownActor => "the node has no actor with this name",
             Self::UnknownMessage => "the actor accepts no message with this name",
-            Self::Unreachable => "the node is unreachable",
+            Self::Unreachable => "the node is unreachable, or the actor has stopped permanently",
             Self::QueueFull => "a queue is full",
             Self::InvalidMessage(_) => "the message is invalid",
             Self::NoLocalNode => "only a running node can send to remote actors",

@@ -29,7 +29,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-pub(super) const CRASH: &str = "crashed a node, probably by an endless recursion";
+pub(super) const CRASH: &str =
+    "crashed a node, probably by an aborting panic or an endless recursion";
 const TICK: Duration = Duration::from_millis(100);
 /// A handler counts as hanging after this many ticks. Ticks do not pass while the process is paused.
 const HANG_TICKS: u32 = 30;
