@@ -178,12 +178,17 @@ fn pages_outlast_garbage_collection_and_come_from_any_snapshot() -> Result<(), F
 #[test]
 fn expiry_is_judged_at_the_moment_of_the_cut() -> Result<(), Failure> {
     let mut t = three_nodes(Replication::Quorum)?;
-    for (key, millis) in [("before", "100"), ("after", "1000")] {
+    let mut names = (0..).map(|n| format!("before{n}"));
+    let before = &*names.find(|key| t.holders(key.as_str()).unwrap()[0] != NODES[0]).unwrap();
+    for (key, millis) in [(before, "100"), ("after", "1000")] {
         call(&mut t, NODES[0], &["SET", key, "v", "PX", millis])?;
     }
+    // Its sweep would delete the expired value before the cut.
+    let sweeper = t.holders(before)?[0];
+    t.crash(sweeper);
     let mut backup = Backup::take(&mut t, None)?;
     let t = backup.t.get_mut();
-    assert!(t.stored(NODES[0], "before").unwrap().datum.value().is_some());
+    assert!(t.stored(NODES[0], before).unwrap().datum.value().is_some());
     t.advance(ms(2_000))?;
     t.client(NODES[0]).get("after")?;
     let contents = backup.contents().unwrap();
