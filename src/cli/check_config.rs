@@ -62,6 +62,7 @@ pub(super) fn run(current: &Cluster, paths: &ClusterPaths) -> Result<(), Failure
     for id in ring.nodes() {
         let node = cluster.node(id)?;
         let mut more = node.cluster.map(|it| format!("  cluster {it}")).unwrap_or_default();
+        more.extend(node.sentinel.map(|it| format!("  sentinel {it}")));
         more.extend(ring.node(id).map(placement));
         out::line(format!(
             "  {id:<10} client {:<21} peer {:<21} http {:<21} {:5.1} % of the ring{more}",

@@ -204,6 +204,7 @@ fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
             address(12_108),
             address(13_108)
         ));
+        text.push_str(&format!("sentinel = \"{}\"\n", address(15_108)));
         if has_zones {
             text.push_str(&format!("zone = \"host-{}\"\n", first_on(host) + 1));
         }
@@ -282,6 +283,7 @@ mod tests {
             let text = config_for_hosts(&nodes).unwrap();
             let cluster =
                 Cluster::parse(Path::new("c.toml"), &text, &Environment::default()).unwrap();
+            assert!(cluster.nodes.iter().all(|node| node.sentinel.is_some()));
             let ring: Ring = cluster.ring();
             let even = 1.0 / f64::from(count);
             let share = |id: NodeId| ring.share(id);

@@ -114,6 +114,8 @@ pub(super) struct NodeFile {
     #[serde(default, deserialize_with = "text")]
     pub(super) cluster: Setting<String>,
     #[serde(default, deserialize_with = "text")]
+    pub(super) sentinel: Setting<String>,
+    #[serde(default, deserialize_with = "text")]
     pub(super) zone: Setting<String>,
     #[serde(default, deserialize_with = "count")]
     pub(super) weight: Setting<u32>,

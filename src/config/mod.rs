@@ -38,6 +38,7 @@ use simpledynamo_protocol::ring::{
     map::{NodeAddresses, RingNode},
 };
 use std::{
+    collections::BTreeMap,
     fs::File,
     io::{self, Read},
     path::{Path, PathBuf},
@@ -76,6 +77,8 @@ pub struct Node {
     pub http: Address,
     /// The address for Redis Cluster clients.
     pub cluster: Option<Address>,
+    /// The address for Sentinel clients.
+    pub sentinel: Option<Address>,
     pub tls: Option<&'static Dialer>,
 }
 
@@ -94,7 +97,8 @@ impl Node {
     /// Returns the addresses on which the node listens, each with its field name.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = (&'static str, Address)> + use<> {
         let required = [("client", self.client), ("peer", self.peer), ("http", self.http)];
-        required.into_iter().chain(self.cluster.map(|address| ("cluster", address)))
+        let optional = [("cluster", self.cluster), ("sentinel", self.sentinel)];
+        required.into_iter().chain(optional.into_iter().filter_map(|(name, it)| Some((name, it?))))
     }
 
     /// Returns the hosts in the node's addresses, except wildcards.
@@ -117,6 +121,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The `[[node]]` tables. Ids and addresses are distinct.
     tables: Vec<RingNode>,
+    /// The `sentinel` addresses of the tables. The stored ring map has no field for them.
+    sentinels: BTreeMap<NodeId, Address>,
     /// The ring map, if one has been [applied](Cluster::with_map).
     pub(crate) map: Option<Ring>,
     /// The node that this process runs under a map. It is in `nodes` even before it has joined.

@@ -32,6 +32,7 @@ impl Node {
             peer: Address::read(peer)?,
             http: Address::read(http)?,
             cluster: Address::read(cluster),
+            sentinel: None,
             tls,
         })
     }
@@ -101,6 +102,7 @@ impl Cluster {
         let unlisted = mapped.filter(|node| self.table(node.id).is_none());
         let unlisted = unlisted.filter_map(|it| Some(Node::of(it, tls)?.seen_from_outside()));
         self.nodes = listed.chain(unlisted).collect();
+        self.nodes.iter_mut().for_each(|it| it.sentinel = self.sentinels.get(&it.id).copied());
         self
     }
 
@@ -137,7 +139,14 @@ impl Cluster {
 
     /// Returns the cluster with the `[[node]]` tables of `other`.
     pub(crate) fn with_tables_of(self, other: &Cluster) -> Cluster {
-        Cluster { tables: other.tables.clone(), ..self }.with_nodes()
+        Cluster { tables: other.tables.clone(), sentinels: other.sentinels.clone(), ..self }
+            .with_nodes()
+    }
+
+    pub(crate) fn with_sentinel(mut self, id: NodeId, address: Option<Address>) -> Cluster {
+        self.sentinels.remove(&id);
+        self.sentinels.extend(address.map(|address| (id, address)));
+        self.with_nodes()
     }
 
     /// The ids of the tables whose nodes have never been in the ring.

@@ -53,11 +53,13 @@ fn shipped_file_is_the_defaults() {
             peer: address(12108 + step),
             http: address(13108 + step),
             cluster: None,
+            sentinel: Some(address(15108 + step)),
             tls: None,
         })
         .collect();
     let expected = Cluster {
         file: "cluster.toml".into(),
+        sentinels: nodes.iter().map(|node| (node.id, node.sentinel.unwrap())).collect(),
         name: "mymaster".to_owned(),
         tables: nodes.iter().map(Node::described).collect(),
         nodes,
@@ -113,6 +115,24 @@ fn cluster_address_is_checked_like_the_others() {
     ] {
         assert!(with(wrong).unwrap_err().to_string().contains(error), "{wrong}");
     }
+}
+
+#[test]
+fn sentinel_address_is_checked_and_stays_out_of_the_ring_map() {
+    let with = |address: &str| parse(&SHIPPED.replace("127.0.0.1:15124", address));
+    for (wrong, error) in [
+        ("127.0.0.1:13124", "for both http and sentinel"),
+        ("127.0.0.1:15108", "already the sentinel address of node 5554"),
+        ("10.0.0.1:15124", "neither secret nor password"),
+        ("15124", "is not an address"),
+    ] {
+        assert!(with(wrong).unwrap_err().to_string().contains(error), "{wrong}");
+    }
+    let ring = parse(SHIPPED).unwrap().ring();
+    let moved = with("127.0.0.1:1").unwrap();
+    assert_eq!(moved.ring().map(), ring.map());
+    let own = moved.with_map(ring).with_own(NodeId(5562), &NodeFields::default()).unwrap();
+    assert_eq!(own.nodes[4].sentinel, Some(address(1)));
 }
 
 #[test]

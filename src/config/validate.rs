@@ -109,6 +109,7 @@ pub(super) fn cluster(
         file: file.to_owned(),
         name: name(&raw.name)?,
         tables,
+        sentinels: nodes.iter().filter_map(|node| Some((node.id, node.sentinel?))).collect(),
         nodes,
         login: None,
         map: None,
@@ -560,6 +561,7 @@ pub(super) fn own_node(
         peer: text(&fields.peer, |it| &it.addresses.peer),
         http: text(&fields.http, |it| &it.addresses.http),
         cluster: text(&fields.cluster, |it| &it.addresses.cluster),
+        sentinel: cluster.sentinels.get(&id).map(|it| Spanned::new(0..0, it.to_string())),
         zone: text(&fields.zone, |it| &it.zone),
         weight: fields.weight.or(known.map(|it| it.weight)).map(|it| Spanned::new(0..0, it)),
     };
@@ -595,7 +597,8 @@ fn addresses<'a>(
     raw: &'a NodeFile,
     node: &Node,
 ) -> Vec<(&'static str, Address, &'a Setting<String>)> {
-    let sources = [&raw.client, &raw.peer, &raw.http, &raw.cluster];
+    let sources = [&raw.client, &raw.peer, &raw.http, &raw.cluster, &raw.sentinel];
+    let sources = sources.into_iter().filter(|source| source.is_some());
     node.addresses().zip(sources).map(|((purpose, address), raw)| (purpose, address, raw)).collect()
 }
 
@@ -626,6 +629,11 @@ fn node(table: &Spanned<NodeFile>) -> Checked<Node> {
         peer: read(&raw.peer, "peer", 12108)?,
         http: read(&raw.http, "http", 13108)?,
         cluster: raw.cluster.as_ref().map(|_| read(&raw.cluster, "cluster", 14108)).transpose()?,
+        sentinel: raw
+            .sentinel
+            .as_ref()
+            .map(|_| read(&raw.sentinel, "sentinel", 15108))
+            .transpose()?,
         tls: None,
     };
     // On one node, a wildcard address conflicts with any other address on the same port.

@@ -102,6 +102,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
         peer: at(me),
         http: at(http),
         cluster: None,
+        sentinel: None,
         tls: None,
     };
     let nodes = vec![node(5, me), node(6, gone), node(7, me)];

@@ -2,8 +2,11 @@
 //! its handler or queues it for `EXEC`.
 
 use super::{
-    commands::{data, monitor, pubsub, tracking, transactions},
-    state::{Action, Call, Session, Shared, Spec, increment, pause::PauseScope, spec::Handler},
+    commands::{data, monitor, pubsub, redirect, sentinel, tracking, transactions},
+    state::{
+        Action, Call, Session, Shared, Spec, increment, pause::PauseScope, session::Port,
+        spec::Handler,
+    },
 };
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -112,7 +115,11 @@ fn admit(
     if session.inbox.is_monitor.get() && (spec.has("write") || spec.has("readonly")) {
         return Err(monitor::NO_KEYS);
     }
-    Ok(())
+    match session.endpoints.port {
+        Port::Client => Ok(()),
+        Port::Cluster => redirect::check(shared, session, spec, args),
+        Port::Sentinel => sentinel::check_command(spec),
+    }
 }
 
 /// Whether `CLIENT PAUSE` holds this command back. Invalid commands are refused without delay.

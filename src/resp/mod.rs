@@ -1,5 +1,5 @@
-//! The Redis protocol server: RESP2 and RESP3 on the client port and on the optional cluster port.
-//! Any node accepts any key.
+//! The Redis protocol server: RESP2 and RESP3 on the client port and on the optional cluster and
+//! Sentinel ports. Any node accepts any key.
 //!
 //! Each module imports only the modules below it in this table.
 //!
@@ -39,7 +39,7 @@ pub use state::{ClientSettings, FailoverSettings, internal::InternalClient};
 
 use commands::{TABLE, blocking::drive, catalog::renewal};
 use simpledynamo_actors::{common::clock::Clock, messages::NodeHandle};
-use state::Shared;
+use state::{Shared, session::Port};
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -50,6 +50,12 @@ use tokio::{
 /// The pause after a failed accept, which nearly always means "too many open files".
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+#[derive(Debug, Default)]
+pub struct OptionalPorts {
+    pub cluster: Option<TcpListener>,
+    pub sentinel: Option<TcpListener>,
+}
+
 /// Serves clients until `stop` becomes true or its sender is dropped, and then finishes the
 /// commands in flight. Must run on a `LocalSet`, which every actix system provides.
 ///
@@ -57,7 +63,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// If the listener has no local address. A failed accept is logged and retried.
 pub async fn serve(
     listener: TcpListener,
-    cluster_listener: Option<TcpListener>,
+    optional: OptionalPorts,
     node: NodeHandle,
     settings: ClientSettings,
     mut stop: watch::Receiver<bool>,
@@ -70,14 +76,19 @@ pub async fn serve(
     spawn(&mut until_stop, &shared, async |shared| {
         shared.topology.watch_peers(&shared.clients, &shared.log_limits.closed).await
     });
+    if optional.sentinel.is_some() {
+        spawn(&mut until_stop, &shared, async |shared| {
+            shared.topology.publish_master_changes(&shared.clients).await
+        });
+    }
     spawn(&mut until_stop, &shared, internal::run);
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => break,
             Some(_) = connections.join_next() => {}
-            (accepted, is_cluster) = accept(&listener, cluster_listener.as_ref()) => match accepted {
-                Ok(client) => connection::accept(&shared, client, is_cluster, &mut connections),
+            (accepted, port) = accept(&listener, &optional) => match accepted {
+                Ok(client) => connection::accept(&shared, client, port, &mut connections),
                 Err(error) => {
                     shared.log_limits.accept.warn(|| format!("cannot accept a client: {error}"));
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -85,7 +96,7 @@ pub async fn serve(
             },
         }
     }
-    drop((listener, cluster_listener, until_stop));
+    drop((listener, optional, until_stop));
     shared.clients.borrow().values().for_each(|session| session.inbox.close_gracefully());
     while connections.join_next().await.is_some() {}
     Ok(())
@@ -113,14 +124,15 @@ fn spawn(
     tasks.spawn_local(task(Rc::clone(shared)));
 }
 
-/// Waits for a connection at either port. Also returns whether it came to the cluster port.
+/// Waits for a connection at any port.
 async fn accept(
     client: &TcpListener,
-    cluster: Option<&TcpListener>,
-) -> (io::Result<(TcpStream, SocketAddr)>, bool) {
-    let Some(cluster) = cluster else { return (client.accept().await, false) };
+    optional: &OptionalPorts,
+) -> (io::Result<(TcpStream, SocketAddr)>, Port) {
+    let at = async |listener: &Option<TcpListener>| Some(listener.as_ref()?.accept().await);
     tokio::select! {
-        accepted = client.accept() => (accepted, false),
-        accepted = cluster.accept() => (accepted, true),
+        accepted = client.accept() => (accepted, Port::Client),
+        Some(accepted) = at(&optional.cluster) => (accepted, Port::Cluster),
+        Some(accepted) = at(&optional.sentinel) => (accepted, Port::Sentinel),
     }
 }

@@ -164,8 +164,10 @@ async fn start_node(
         log::warn!("other users of this host may be able to read {}: {error}", dir.display());
     }
     let clients = bind(me.client.listen_address(), "client", id)?;
-    let cluster_clients =
-        me.cluster.map(|it| bind(it.listen_address(), "cluster", id)).transpose()?;
+    let optional_ports = resp::OptionalPorts {
+        cluster: me.cluster.map(|it| bind(it.listen_address(), "cluster", id)).transpose()?,
+        sentinel: me.sentinel.map(|it| bind(it.listen_address(), "sentinel", id)).transpose()?,
+    };
     let http_listener = bind(me.http.listen_address(), "http", id)?;
 
     let acceptors = cluster.tls.as_ref().map(TlsPorts::load).transpose();
@@ -215,7 +217,7 @@ async fn start_node(
     let http_deps = http::HttpDeps::from(&handle);
     front_ends.spawn_local(resp::serve(
         clients,
-        cluster_clients,
+        optional_ports,
         handle.clone(),
         client_settings,
         stopped.clone(),
@@ -236,7 +238,8 @@ async fn start_node(
     let maps = handle.ring.current.subscribe();
     tasks.spawn_local(Reload { cluster, me: id, bridge, nodes, users }.run(hangup, maps));
     let Node { client, peer, http, .. } = me;
-    let more = me.cluster.map(|it| format!(", cluster clients on {it}")).unwrap_or_default();
+    let mut more = me.cluster.map(|it| format!(", cluster clients on {it}")).unwrap_or_default();
+    more.extend(me.sentinel.map(|it| format!(", Sentinel clients on {it}")));
     log::info!("node {id} is up: clients on {client}, peers on {peer}, http on {http}{more}");
     let mut running = RunningNode {
         node: handle,

@@ -104,7 +104,9 @@ impl Reload {
         let needs_restart = self.needs_restart(&now, &next);
         // This node keeps listening on its old addresses.
         let own = now.table(self.me).cloned();
+        let sentinel = now.node(self.me).ok().and_then(|node| node.sentinel);
         now = own.into_iter().fold(now.with_tables_of(&next), Cluster::with_own_table);
+        now = now.with_sentinel(self.me, sentinel);
         let Cluster { secrets, password, old_passwords, level, .. } = next;
         (now.secrets, now.level) = (secrets, level);
         (now.password, now.old_passwords) = (password, old_passwords);

@@ -11,14 +11,14 @@ const IDS: [&str; 3] = ["1", "2", "3"];
 const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
 
 /// Connects from the address 127.0.0.`host`.
-fn connect_from(host: u8, port: u16) -> RespConnection {
+pub(crate) fn connect_from(host: u8, port: u16) -> RespConnection {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).unwrap();
     socket.connect(&SocketAddr::from(([127, 0, 0, 1], port)).into()).unwrap();
     RespConnection::over(socket.into(), WAIT_TIMEOUT).unwrap()
 }
 
-fn ask(port: u16, command: &str) -> Vec<String> {
+pub(crate) fn ask(port: u16, command: &str) -> Vec<String> {
     RespConnection::try_to(port).map(|mut client| client.inline(command)).unwrap_or_default()
 }
 

@@ -205,9 +205,14 @@ impl LocalNodes {
 
     /// Gives a node that has not started a cluster port, and returns the port.
     pub(crate) fn add_cluster_port(&self, id: &str) -> u16 {
+        self.add_port(id, "cluster")
+    }
+
+    /// The same for any optional address field.
+    pub(crate) fn add_port(&self, id: &str, field: &str) -> u16 {
         let port = free_ports(1)[0];
         let line = format!("id = {id}\n");
-        self.edit(|text| text.replace(&line, &format!("{line}cluster = \"127.0.0.1:{port}\"\n")));
+        self.edit(|text| text.replace(&line, &format!("{line}{field} = \"127.0.0.1:{port}\"\n")));
         port
     }
 

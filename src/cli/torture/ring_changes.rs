@@ -48,7 +48,7 @@ impl ExtraNode {
         let id = NodeId(last.map_or(1, |last| last.0 + 1));
         let ports = [reserve()?, reserve()?, reserve()?];
         let [client, peer, http] = ports.each_ref().map(|(_, address)| (*address).into());
-        let node = Node { id, client, peer, http, cluster: None, tls: None };
+        let node = Node { id, client, peer, http, cluster: None, sentinel: None, tls: None };
         let addresses = node.addresses().map(|(name, address)| format!("--{name}={address}"));
         let options: Vec<_> = addresses.chain(["--join".to_owned()]).collect();
         let paths =

@@ -72,8 +72,15 @@ impl Scene {
 
     fn verdict(&self) -> ClusterVerdict {
         let at = Address::read(&format!("{}:1", self.host)).unwrap();
-        let node =
-            |id| Node { id: NodeId(id), client: at, peer: at, http: at, cluster: None, tls: None };
+        let node = |id| Node {
+            id: NodeId(id),
+            client: at,
+            peer: at,
+            http: at,
+            cluster: None,
+            sentinel: None,
+            tls: None,
+        };
         let answers = self.pages.iter().map(|(id, page)| {
             (node(*id), self.absent.get(id).copied().unwrap_or(StatusAnswer::Page(page)))
         });

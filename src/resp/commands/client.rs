@@ -183,7 +183,7 @@ fn list(call: &mut Call<'_>) -> Result<Action, Failure> {
     let peers = client_control::peers_for(
         &shared,
         &filter,
-        shared.split_by_response(shared.topology.peer_ids().collect()).0,
+        shared.split_by_response(shared.topology.peers_to_list(call.session)).0,
     );
     if peers.is_empty() {
         return reply(lines(rows));

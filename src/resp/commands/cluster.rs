@@ -1,7 +1,7 @@
 //! `CLUSTER` and the other commands of Redis Cluster clients, on the cluster port.
 //!
 //! Every live node appears as a primary without replicas. Any node serves any key, so no reply is
-//! ever `MOVED`, `ASK` or `CROSSSLOT`.
+//! ever `ASK` or `CROSSSLOT`. `MOVED` only updates a stale slot map: see [`super::redirect`].
 
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
 use crate::{
@@ -66,7 +66,7 @@ struct SlotOwner {
 }
 
 fn require_cluster_port(call: &Call<'_>) -> Result<(), Failure> {
-    if call.session.endpoints.is_cluster_port { Ok(()) } else { Err(DISABLED) }
+    if call.session.endpoints.is_cluster_port() { Ok(()) } else { Err(DISABLED) }
 }
 
 fn accept(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -78,6 +78,7 @@ fn accept(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action, Failure> {
     require_cluster_port(call)?;
     let (shared, session) = (Rc::clone(call.shared), call.session.clone());
+    let has_slots = call.spec.name != "cluster|info";
     Ok(Action::Task(Box::pin(async move {
         shared.topology.probe_peers().await;
         if shared.topology.is_drained() {
@@ -85,6 +86,9 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
         } else if shared.topology.is_in_minority() {
             Frame::error(CUT_OFF)
         } else {
+            if has_slots {
+                shared.topology.note_map_read(&session);
+            }
             frame(&owners(&shared, &session))
         }
     })))

@@ -1,4 +1,7 @@
 //! `FUNCTION`: manages the cluster's function libraries. `scripting` has `FCALL`.
+//!
+//! A cluster client repeats a change at every primary, but the first one applies it for all nodes.
+//! On the cluster port, a change whose result is already in place therefore succeeds.
 
 use super::{
     Action, Call, Failure, Frame, Spec, args,
@@ -76,14 +79,20 @@ async fn compile(shared: &Shared, code: Bytes) -> Result<Library, Failure> {
     compiled.await.unwrap_or(Err(errors::STOPPING))
 }
 
+fn has_all(libraries: &Libraries, new: &[Library]) -> bool {
+    new.iter().all(|library| libraries.0.get(&library.name) == Some(library))
+}
+
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, options @ .., code] = call.args else { return Err(call.wrong_arguments()) };
     if let Some(unknown) = options.iter().find(|option| !args::is(option, "REPLACE")) {
         return Err(format!("ERR Unknown option given: {}", args::text(unknown)).into());
     }
     let replace = !options.is_empty();
+    let may_repeat = call.session.endpoints.is_cluster_port();
     edit_libraries(call, vec![code.clone()], move |libraries, new| {
         let name = new.first().map(|library| library.name.clone()).unwrap_or_default();
+        let replace = replace || (may_repeat && has_all(libraries, new));
         if !replace && libraries.0.contains_key(&name) {
             return Err(format!("ERR Library '{name}' already exists").into());
         }
@@ -94,8 +103,10 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
     let name = String::from_utf8_lossy(name).into_owned();
+    let may_repeat = call.session.endpoints.is_cluster_port();
     edit_libraries(call, Vec::new(), move |libraries, _| {
-        libraries.0.remove(&name).map(|_| Frame::Ok).ok_or("ERR Library not found".into())
+        let is_deleted = libraries.0.remove(&name).is_some() || may_repeat;
+        is_deleted.then_some(Frame::Ok).ok_or("ERR Library not found".into())
     })
 }
 
@@ -126,10 +137,12 @@ fn restore(call: &mut Call<'_>) -> Result<Action, Failure> {
         );
     }
     let codes = rdb::restore_libraries(payload, call.shared.settings.limits.inline_bytes())?;
+    let may_repeat = call.session.endpoints.is_cluster_port();
     edit_libraries(call, codes, move |libraries, new| {
         if flush {
             libraries.0.clear();
         }
+        let replace = replace || (may_repeat && has_all(libraries, new));
         libraries.add(new, replace).map(|()| Frame::Ok)
     })
 }

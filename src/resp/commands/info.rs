@@ -5,7 +5,11 @@
 //! zero. Values that are not measured are omitted.
 
 use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, spec};
-use crate::resp::state::{Shared, command_stats::CommandCounters, session::Endpoints};
+use crate::resp::state::{
+    Shared,
+    command_stats::CommandCounters,
+    session::{Endpoints, Port},
+};
 use nix::sys::{
     resource::{UsageWho, getrusage},
     time::TimeVal,
@@ -28,6 +32,8 @@ const COUNT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The sections that appear only on request, or with `all` or `everything`.
 const OPTIONAL_SECTIONS: [&str; 2] = ["Commandstats", "Latencystats"];
+
+const SENTINEL_SECTIONS: [&str; 4] = ["Server", "Clients", "Stats", "CPU"];
 
 const SECTIONS: [(&str, Section); 13] = [
     ("Server", server),
@@ -55,10 +61,12 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
         let has = |name: &str| wanted.iter().any(|wanted| wanted.eq_ignore_ascii_case(name));
         let everything = ["all", "everything"].into_iter().any(has);
         let all = everything || wanted.is_empty() || has("default");
-        let keys = if endpoints.is_cluster_port { &shared.led_keys } else { &shared.keys };
-        if (all || has("keyspace")) && status.phase != Phase::Starting {
-            let ranges =
-                endpoints.is_cluster_port.then(|| shared.topology.led_ranges(&shared.ring()));
+        let keys = if endpoints.is_cluster_port() { &shared.led_keys } else { &shared.keys };
+        let is_sentinel = endpoints.port == Port::Sentinel;
+        if (all || has("keyspace")) && !is_sentinel && status.phase != Phase::Starting {
+            let ranges = endpoints
+                .is_cluster_port()
+                .then(|| shared.topology.led_ranges(&shared.ring(), None));
             let count = shared.node.count.send(CountKeys { ranges });
             if let Ok(Ok(Ok(count))) = timeout(COUNT_TIMEOUT, count).await {
                 keys.set(count);
@@ -66,6 +74,9 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
         }
         let mut text = String::new();
         for (name, section) in SECTIONS {
+            if is_sentinel && !SENTINEL_SECTIONS.contains(&name) {
+                continue;
+            }
             if has(name) || everything || (all && !OPTIONAL_SECTIONS.contains(&name)) {
                 let gap = if text.is_empty() { "" } else { "\r\n" };
                 let _ = write!(text, "{gap}# {name}\r\n");
@@ -80,11 +91,11 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// Formats the lines of a section that differ between the client port and the cluster port.
+/// Formats the lines of a section that differ between the ports.
 fn port_lines(section: &str, endpoints: &Endpoints, keys: KeyCounts) -> String {
     match section {
         "Server" => format!("redis_mode:{}\ntcp_port:{}", endpoints.mode(), endpoints.local.port()),
-        "Cluster" => format!("cluster_enabled:{}", u8::from(endpoints.is_cluster_port)),
+        "Cluster" => format!("cluster_enabled:{}", u8::from(endpoints.is_cluster_port())),
         "Keyspace" => keyspace(keys),
         _ => String::new(),
     }

@@ -8,9 +8,10 @@ use crate::resp::state::Shared;
 use simpledynamo_actors::messages::{CountKeys, CountKeysVerified, Page, errors};
 use simpledynamo_protocol::{
     register::counts::KeyCounts,
-    ring::{RangeId, Ring},
+    ring::{NodeId, RangeId, Ring},
 };
-use std::rc::Rc;
+use std::{collections::BTreeSet, rc::Rc};
+use tokio::time::Instant;
 
 pub(super) struct KeyScope {
     shared: Rc<Shared>,
@@ -22,13 +23,31 @@ pub(super) struct KeyScope {
 
 impl KeyScope {
     pub(super) fn of(call: &Call<'_>) -> impl Future<Output = KeyScope> + use<> {
-        let (shared, is_partial) = (Rc::clone(call.shared), call.session.endpoints.is_cluster_port);
+        KeyScope::among(call, None)
+    }
+
+    /// `SCAN` may repeat keys, so it also covers for the primaries that its client may not know.
+    pub(super) fn of_scan(call: &Call<'_>, from: u64) -> impl Future<Output = KeyScope> + use<> {
+        let mut map = call.session.activity.slot_map.borrow_mut();
+        if from == 0 {
+            map.begin_scan(Instant::now());
+        }
+        KeyScope::among(call, Some(map.scanned().clone()))
+    }
+
+    fn among(
+        call: &Call<'_>,
+        asked: Option<BTreeSet<NodeId>>,
+    ) -> impl Future<Output = KeyScope> + use<> {
+        let (shared, is_partial) =
+            (Rc::clone(call.shared), call.session.endpoints.is_cluster_port());
         async move {
             if is_partial {
                 shared.topology.probe_peers().await;
             }
             let ring = shared.ring();
-            KeyScope { ranges: is_partial.then(|| shared.topology.led_ranges(&ring)), ring, shared }
+            let ranges = is_partial.then(|| shared.topology.led_ranges(&ring, asked.as_ref()));
+            KeyScope { ranges, ring, shared }
         }
     }
 

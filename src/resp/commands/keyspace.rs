@@ -211,7 +211,7 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !odd.is_empty() {
         return Err(args::SYNTAX);
     }
-    let (executor, scope) = (Executor::of(call), KeyScope::of(call));
+    let (executor, scope) = (Executor::of(call), KeyScope::of_scan(call, from));
     let step = async move {
         let database = executor.database;
         let (next, mut keys) = scan_page(&scope.await, database, from, rows).await?;

@@ -180,7 +180,7 @@ pub(super) async fn with_receivers(
     Frame::Array(replies)
 }
 
-/// Returns the names that have subscribers at any node and match the pattern. `reply` gets them.
+/// Returns the names that have subscribers and match the pattern. `reply` gets them.
 fn subscribed(
     call: &Call<'_>,
     kind: Subscription,
@@ -189,6 +189,7 @@ fn subscribed(
     reply: fn(BTreeSet<Value>) -> Frame,
 ) -> Result<Action, Failure> {
     let shared = Rc::clone(call.shared);
+    let peers = shared.topology.peers_to_list(call.session);
     let too_long =
         move || format!("ERR the reply would be larger than {max} bytes: use a narrower pattern");
     let local = shared.pubsub.list(kind, pattern.as_deref(), None, max);
@@ -205,7 +206,6 @@ fn subscribed(
             let (pattern, after) = (pattern.clone(), last.map(|(name, _)| name));
             ClientQuery::ListSubscribed { kind, pattern, after }
         };
-        let peers = shared.topology.peer_ids().collect();
         shared.list_at_peers(peers, query, |(name, _)| add(&mut names, name)).await?;
         Ok(reply(names))
     }))
@@ -230,6 +230,7 @@ fn counts(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
     let names: Vec<_> = call.args.iter().skip(2).map(|name| Value::from(&name[..])).collect();
     let local = names.iter().map(|name| (name.clone(), shared.pubsub.subscribers_of(kind, name)));
     let mut counts: BTreeMap<_, _> = local.collect();
+    let peers = shared.topology.peers_to_list(call.session);
     Ok(task(async move {
         let (distinct, mut bytes): (Vec<_>, _) = (counts.keys().cloned().collect(), 0);
         let chunks = distinct.split_inclusive(|name| {
@@ -238,7 +239,7 @@ fn counts(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
         });
         for chunk in chunks {
             let query = ClientQuery::CountSubscribers { kind, names: chunk.to_vec() };
-            let results = shared.ask_peers(shared.topology.peer_ids().collect(), query).await;
+            let results = shared.ask_peers(peers.clone(), query).await;
             for (name, more) in results.into_iter().flat_map(|result| result.rows) {
                 counts.entry(name).and_modify(|count| *count = count.saturating_add(more));
             }

@@ -1,18 +1,26 @@
 //! `SENTINEL`: the discovery commands of Redis Sentinel.
 //!
-//! Every node accepts every key, so each node names itself as the master, lists its peers as the
-//! other Sentinels, and lists no replicas. Nothing is elected: a client that loses its node asks
-//! the next Sentinel, and thereby gets a live node. A node that is starting, cut off or drained
-//! refuses.
+//! Every node accepts every key, so any live node can be a client's master, and nothing is elected.
+//! On its client port a node names itself. On the Sentinel port all nodes name the same master to
+//! one client host. A node that is starting, cut off or drained refuses.
 
-use super::{Action, Call, Failure, Frame, Spec, args, cluster, help_reply, reply, spec};
-use crate::config::{Address, Node};
+use super::{
+    Action, Call, Failure, Frame, Spec, args, cluster, dynamo::task, help_reply, reply, spec,
+};
+use crate::{
+    config::{Address, Node},
+    resp::state::{Session, session::Port, topology::Topology},
+};
+use simpledynamo_protocol::ring::NodeId;
+use std::rc::Rc;
 
 /// The group also selects the ACL category, `@connection`: applications need these commands.
 const GROUP: &str = "connection";
 
 const CUT_OFF: &str =
     "NOQUORUM this node is cut off from a majority of the nodes; use another node";
+const NO_MASTER: &str = "NOQUORUM this node is waiting for its peers; retry, or use another node";
+const UNKNOWN_NAME: &str = "ERR No such master with that name";
 const LEAVING: &str = "ERR this node is leaving the cluster; use another node";
 
 pub(super) const COMMANDS: &[Spec] = &[spec::container("sentinel", SUBCOMMANDS).about(
@@ -22,13 +30,13 @@ pub(super) const COMMANDS: &[Spec] = &[spec::container("sentinel", SUBCOMMANDS).
 )];
 
 const SUBCOMMANDS: &[Spec] = &[
-    discovery("sentinel|masters", 2, |call| answer(call, masters), "Lists this node as master."),
-    discovery("sentinel|master", 3, |call| answer(call, master), "Describes this node as master."),
+    discovery("sentinel|masters", 2, |call| answer(call, masters), "Lists the master."),
+    discovery("sentinel|master", 3, |call| answer(call, master), "Describes the master."),
     discovery(
         "sentinel|get-master-addr-by-name",
         3,
         |call| answer(call, master_address),
-        "Returns this node's address.",
+        "Returns the master's address.",
     ),
     discovery("sentinel|sentinels", 3, |call| answer(call, sentinels), "Lists the other nodes."),
     discovery("sentinel|replicas", 3, |call| answer(call, replicas), "Returns an empty list."),
@@ -46,34 +54,103 @@ const fn discovery(
     spec::keyless(name, arity, run).flags(&["noscript", "stale"]).about(GROUP, "2.8.4", summary)
 }
 
-fn answer(call: &Call<'_>, frame: fn(&Call<'_>) -> Frame) -> Result<Action, Failure> {
-    if call.shared.topology.is_cut_off() {
-        return Ok(Action::Close(Frame::error(CUT_OFF)));
+/// The commands of the Sentinel port, with all their subcommands.
+const PORT_COMMANDS: [&str; 15] = [
+    "auth",
+    "client",
+    "command",
+    "echo",
+    "hello",
+    "info",
+    "ping",
+    "psubscribe",
+    "punsubscribe",
+    "quit",
+    "reset",
+    "role",
+    "sentinel",
+    "subscribe",
+    "unsubscribe",
+];
+
+/// Refuses a command that the Sentinel port does not have.
+#[inline(never)]
+pub(crate) fn check_command(spec: &Spec) -> Result<(), Failure> {
+    let name = spec.name.split('|').next().unwrap_or_default();
+    if PORT_COMMANDS.contains(&name) {
+        return Ok(());
     }
-    if call.shared.topology.is_drained() {
-        return Ok(Action::Close(Frame::error(LEAVING)));
-    }
-    call.shared.topology.note_sentinel_client(call.session);
-    reply(frame(call))
+    Err(format!("ERR unknown command '{name}' on the Sentinel port: use a client port").into())
 }
 
-fn client_address(call: &Call<'_>, node: &Node) -> Address {
-    call.shared.settings.failover.advertised(node, node.client, call.session.endpoints.local)
+/// The master and the Sentinels, as one client sees them.
+struct Deployment<'a> {
+    topology: &'a Topology,
+    session: &'a Session,
+    name: String,
+    master: Node,
+}
+
+fn answer(call: &Call<'_>, frame: fn(&Deployment<'_>) -> Frame) -> Result<Action, Failure> {
+    let topology = &call.shared.topology;
+    if topology.is_cut_off() {
+        return Ok(Action::Close(Frame::error(CUT_OFF)));
+    }
+    if topology.is_drained() {
+        return Ok(Action::Close(Frame::error(LEAVING)));
+    }
+    let settings = &call.shared.settings.failover;
+    let name = call.args.get(2).map_or_else(|| settings.name.clone(), |it| args::text(it));
+    if call.session.endpoints.port != Port::Sentinel {
+        topology.note_sentinel_client(call.session);
+        return reply(frame(&Deployment {
+            topology,
+            session: call.session,
+            name,
+            master: settings.own,
+        }));
+    }
+    // A client with another name would ignore `+switch-master`, and never fail over.
+    if call.args.get(2).is_some_and(|name| *name != settings.name) {
+        let wants_address = call.spec.name == "sentinel|get-master-addr-by-name";
+        return if wants_address { reply(Frame::NilArray) } else { Err(UNKNOWN_NAME.into()) };
+    }
+    let shared = Rc::clone(call.shared);
+    let session = call.session.clone();
+    let name = settings.name.clone();
+    let names_master = call.spec.name.contains("master");
+    Ok(task(async move {
+        let topology = &shared.topology;
+        topology.refresh_masters().await;
+        let master = topology.master_for(&session).ok_or(NO_MASTER)?;
+        if names_master {
+            topology.note_master_named(&session, &master);
+        }
+        Ok(frame(&Deployment { topology, session: &session, name, master }))
+    }))
+}
+
+impl Deployment<'_> {
+    fn master_address(&self) -> Address {
+        self.topology.client_address(&self.master, self.session)
+    }
+
+    /// Returns the other Sentinels, each at the kind of port that the client has asked.
+    fn sentinels(&self) -> Vec<(NodeId, Address)> {
+        let is_sentinel_port = self.session.endpoints.port == Port::Sentinel;
+        let port = if is_sentinel_port { Port::Sentinel } else { Port::Client };
+        let entry = |peer: &Node| Some((peer.id, self.topology.address(peer, port, self.session)?));
+        self.topology.advertised_peers().iter().filter_map(entry).collect()
+    }
 }
 
 /// Returns the fields that masters and Sentinels have in common. All values are strings.
-fn instance(
-    call: &Call<'_>,
-    node: &Node,
-    name: String,
-    flags: &'static str,
-) -> Vec<(Frame, Frame)> {
-    let Address { host, port } = client_address(call, node);
+fn instance(id: NodeId, address: Address, name: &str, flags: &str) -> Vec<(Frame, Frame)> {
     vec![
         field("name", name),
-        field("ip", host),
-        field("port", port),
-        field("runid", cluster::long_id(node.id)),
+        field("ip", address.host),
+        field("port", address.port),
+        field("runid", cluster::long_id(id)),
         field("flags", flags),
     ]
 }
@@ -82,52 +159,49 @@ fn field(name: &'static str, value: impl ToString) -> (Frame, Frame) {
     (Frame::text(name), Frame::text(value.to_string()))
 }
 
-fn masters(call: &Call<'_>) -> Frame {
-    Frame::Array(vec![master(call)])
+fn masters(seen: &Deployment<'_>) -> Frame {
+    Frame::Array(vec![master(seen)])
 }
 
-/// Describes this node under the requested name, or else under the configured one.
-fn master(call: &Call<'_>) -> Frame {
-    let settings = &call.shared.settings;
-    let name = call.args.get(2).map_or_else(|| settings.failover.name.clone(), |it| args::text(it));
-    let nodes = call.shared.topology.advertised_peers().len() + 1;
-    let mut fields = instance(call, &settings.failover.own, name, "master");
+fn master(seen: &Deployment<'_>) -> Frame {
+    let sentinels = seen.sentinels().len() + 1;
+    let mut fields = instance(seen.master.id, seen.master_address(), &seen.name, "master");
     fields.extend([
         field("role-reported", "master"),
         field("config-epoch", 0),
         field("num-slaves", 0),
-        field("num-other-sentinels", nodes.saturating_sub(1)),
-        field("quorum", nodes / 2 + 1),
+        field("num-other-sentinels", sentinels - 1),
+        field("quorum", sentinels / 2 + 1),
     ]);
     Frame::Map(fields)
 }
 
-fn master_address(call: &Call<'_>) -> Frame {
-    let Address { host, port } = client_address(call, &call.shared.settings.failover.own);
+fn master_address(seen: &Deployment<'_>) -> Frame {
+    let Address { host, port } = seen.master_address();
     Frame::Array(vec![Frame::text(host.to_string()), Frame::text(port.to_string())])
 }
 
-fn sentinels(call: &Call<'_>) -> Frame {
-    let describe = |peer: &Node| {
-        let is_reachable = call.shared.topology.reachable(peer.id).is_some();
+fn sentinels(seen: &Deployment<'_>) -> Frame {
+    let describe = |(id, address): (NodeId, Address)| {
+        let is_reachable = seen.topology.reachable(id).is_some();
         let flags = if is_reachable { "sentinel" } else { "s_down,sentinel" };
-        Frame::Map(instance(call, peer, peer.id.to_string(), flags))
+        Frame::Map(instance(id, address, &id.to_string(), flags))
     };
-    Frame::Array(call.shared.topology.advertised_peers().iter().map(describe).collect())
+    Frame::Array(seen.sentinels().into_iter().map(describe).collect())
 }
 
-fn replicas(_: &Call<'_>) -> Frame {
+fn replicas(_: &Deployment<'_>) -> Frame {
     Frame::Array(Vec::new())
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
     let lines = [
         "GET-MASTER-ADDR-BY-NAME <name>",
-        "    Return this node's address, for any name.",
+        "    Return the master's address.",
         "MASTER <name>",
-        "    Describe this node as the master, for any name.",
+        "    Describe the master.",
         "MASTERS",
-        "    List this node as the only master, under the `name` of cluster.toml.",
+        "    List the only master, under the `name` of cluster.toml.",
         "REPLICAS <name>",
         "    Return an empty list. SLAVES is an alias.",
         "SENTINELS <name>",

@@ -1,6 +1,7 @@
 //! Server commands: `MODULE`, `ROLE`, `TIME` and `WAIT`.
 
 use super::{Action, Call, Failure, Frame, Spec, args, spec};
+use crate::resp::state::session::Port;
 
 const MODULE: &[Spec] = &[
     spec::admin("module|list", 2, |_| super::reply(Frame::Array(Vec::new()))).about(
@@ -20,7 +21,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     spec::keyless("role", 1, role).flags(&["noscript", "loading", "stale", "fast"]).about(
         "server",
         "2.8.12",
-        "Always reports a master.",
+        "Reports a master or a Sentinel.",
     ),
     spec::keyless("time", 1, time).about("server", "2.6.0", "Returns the node's clock."),
     spec::keyless("wait", 3, wait).flags(&[]).about(
@@ -32,6 +33,10 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 /// Every node accepts writes, so it reports itself as a master without replicas.
 fn role(call: &mut Call<'_>) -> Result<Action, Failure> {
+    if call.session.endpoints.port == Port::Sentinel {
+        let names = Frame::Array(vec![Frame::text(call.shared.settings.failover.name.clone())]);
+        return super::reply(Frame::Array(vec![Frame::text("sentinel"), names]));
+    }
     call.session.activity.asked_role.set(true);
     let parts = vec![Frame::text("master"), Frame::Int(0), Frame::Array(Vec::new())];
     Ok(Action::Reply(Frame::Array(parts)))

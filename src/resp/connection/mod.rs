@@ -24,8 +24,13 @@ use super::{
     dispatch,
     execute::{Executor, RouterClient},
     state::{
-        Action, READ_BYTES, Session, Shared, Spec, command_stats::CallRecord, inbox::Inbox,
-        increment, session::Endpoints, unblock::UnblockReason, waiters::Blocked,
+        Action, READ_BYTES, Session, Shared, Spec,
+        command_stats::CallRecord,
+        inbox::Inbox,
+        increment,
+        session::{Endpoints, Port},
+        unblock::UnblockReason,
+        waiters::Blocked,
     },
 };
 use bytes::BytesMut;
@@ -573,12 +578,12 @@ impl<S: ClientTransport> Client<S> {
 pub(super) fn accept(
     shared: &Rc<Shared>,
     (stream, peer): (TcpStream, SocketAddr),
-    is_cluster_port: bool,
+    port: Port,
     connections: &mut JoinSet<()>,
 ) {
     // A connection pool silently replaces a closed connection. A cluster client reloads its slot
     // map only if the new connection fails too.
-    if is_cluster_port && shared.topology.is_cut_off() {
+    if port == Port::Cluster && shared.topology.is_cut_off() {
         return;
     }
     if connections.len() >= shared.clients_max.get() {
@@ -593,7 +598,7 @@ pub(super) fn accept(
     // The output buffer already batches replies, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
     let local = stream.local_addr().unwrap_or(peer);
-    let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd(), is_cluster_port };
+    let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd(), port };
     connections.spawn_local(open(shared, Socket::plain(stream), endpoints));
 }
 
@@ -609,6 +614,7 @@ pub(super) fn open<S: ClientTransport>(
     let id = shared.client_ids.nth(shared.accepted.get(), &shared.ring(), shared.settings.me);
     let inbox = Inbox::new(id, Rc::clone(&shared.pubsub.backlog));
     let session = Session::new(id, endpoints, user, inbox);
+    shared.topology.connection_opened(&session);
     shared.update_session(&session);
     Client::new(Rc::clone(shared), socket, session).run()
 }

@@ -4,8 +4,9 @@
 //! its messages exceed the per-connection limit. When the messages of all subscribers exceed the
 //! limit of the [`Backlog`], the subscriber with the most unread bytes is disconnected.
 
+use super::session::Port;
 use bytes::Bytes;
-use simpledynamo_data::{frame::Frame, value::Value};
+use simpledynamo_data::{common::glob, frame::Frame, value::Value};
 pub(crate) use simpledynamo_protocol::message::Subscription;
 use std::{
     cell::{Cell, RefCell},
@@ -106,6 +107,7 @@ impl Drop for SharedMessage {
 #[derive(Debug)]
 pub(crate) struct Inbox {
     id: u64,
+    pub(super) port: Port,
     backlog: Rc<Backlog>,
     queue: RefCell<VecDeque<Rc<SharedMessage>>>,
     /// The total size of the messages in `queue`.
@@ -152,6 +154,7 @@ impl Inbox {
     pub(crate) fn new(id: u64, backlog: Rc<Backlog>) -> Inbox {
         Inbox {
             id,
+            port: Port::Client,
             backlog,
             queue: RefCell::default(),
             bytes: Cell::new(0),
@@ -237,6 +240,22 @@ impl Inbox {
     /// Queues a message for this connection only.
     pub(crate) fn put(self: &Rc<Self>, frame: Frame) {
         self.put_shared(&self.backlog.message(&frame));
+    }
+
+    /// Publishes to this connection only.
+    pub(crate) fn publish(self: &Rc<Self>, channel: &[u8], body: &[u8]) {
+        for (kind, name) in &*self.subscriptions.borrow() {
+            let mut parts = vec![Frame::text(push_names(*kind).2)];
+            match kind {
+                Subscription::Channel if name == channel => {}
+                Subscription::Pattern if glob::matches(name, channel, false) => {
+                    parts.push(Frame::bulk(name));
+                }
+                _ => continue,
+            }
+            parts.extend([Frame::bulk(channel), Frame::bulk(body)]);
+            self.put(Frame::Push(parts));
+        }
     }
 
     pub(crate) fn put_shared(self: &Rc<Self>, message: &Rc<SharedMessage>) {

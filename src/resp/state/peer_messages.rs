@@ -58,6 +58,9 @@ impl Shared {
     }
 
     fn receive(&self, Envelope { from, message, .. }: Envelope) {
+        if let Some(referral) = message.extension() {
+            return self.topology.note_referral(referral);
+        }
         match message {
             Message::News(news) => self.receive_news(news),
             Message::AskClients(AskClients { id, query }) => {
@@ -74,7 +77,7 @@ impl Shared {
     fn receive_news(&self, News { topic, name, body }: News) {
         match topic {
             Topic::Channel | Topic::Shard => {
-                self.pubsub.deliver(topic == Topic::Shard, &name, Some(&body));
+                self.pubsub.deliver(&self.topology, topic == Topic::Shard, &name, Some(&body));
             }
             Topic::Written => self.waiters.wake(&name),
             Topic::Awaited => self.waiters.on_announcement(&name, &body),
@@ -86,7 +89,7 @@ impl Shared {
         let count = match query {
             ClientQuery::Ping => 0,
             ClientQuery::Publish { is_sharded, channel, body } => {
-                self.pubsub.deliver(is_sharded, &channel, body.as_ref())
+                self.pubsub.deliver(&self.topology, is_sharded, &channel, body.as_ref())
             }
             ClientQuery::CountSubscribers { kind, names } => {
                 let counts = names.into_iter().map(|name| {

@@ -12,6 +12,8 @@ use super::{
     Shared,
     inbox::{Backlog, Inbox, Subscription, SubscriptionCounts, push_names},
     peer_queries::page_of,
+    session::Port,
+    topology::Topology,
 };
 use bytes::Bytes;
 use simpledynamo_actors::messages::SendToPeers;
@@ -25,7 +27,7 @@ use simpledynamo_protocol::{
     message::{ClientQuery, News, QueryResult, Topic},
 };
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, LazyCell, RefCell},
     collections::BTreeMap,
     ops::Bound,
     rc::Rc,
@@ -58,6 +60,14 @@ fn pattern_weight(kind: Subscription, name: &[u8]) -> usize {
     if kind == Subscription::Pattern { name.len() + 8 } else { 0 }
 }
 
+/// Returns the key of a keyspace notification, or `None` for another message.
+fn key_of_event<'a>(channel: &'a [u8], body: Option<&'a Value>) -> Option<&'a [u8]> {
+    if channel.starts_with(b"__keyevent@") {
+        return body.map(|key| &key[..]);
+    }
+    channel.strip_prefix(b"__keyspace@")?.splitn(2, |byte| *byte == b':').nth(1)
+}
+
 impl PubSub {
     pub(crate) fn new(backlog: Rc<Backlog>) -> PubSub {
         let (subscribers, counts, bytes, pattern_weight, log) = Default::default();
@@ -70,22 +80,37 @@ impl PubSub {
     }
 
     /// Delivers a message to this node's subscribers, if it has a body. Returns their number.
-    pub(super) fn deliver(&self, is_sharded: bool, channel: &[u8], body: Option<&Value>) -> u64 {
+    pub(super) fn deliver(
+        &self,
+        topology: &Topology,
+        is_sharded: bool,
+        channel: &[u8],
+        body: Option<&Value>,
+    ) -> u64 {
         let subscribers = self.subscribers.borrow();
         let kind = if is_sharded { Subscription::Shard } else { Subscription::Channel };
         let mut receivers = 0;
+        // Cluster clients subscribe to keyspace events at every primary.
+        let is_for_cluster = LazyCell::new(|| {
+            is_sharded || key_of_event(channel, body).is_none_or(|key| topology.is_primary_of(key))
+        });
         let mut send = |kind: Subscription, pattern: Option<&Bytes>, inboxes: &Inboxes| {
+            let inboxes = inboxes.values().filter(|inbox| match inbox.port {
+                Port::Client => true,
+                Port::Cluster => *is_for_cluster,
+                Port::Sentinel => false,
+            });
             // A message is not encoded for subscribers that are being disconnected.
             if let Some(body) = body
-                && inboxes.values().any(|inbox| !inbox.has_overflowed())
+                && inboxes.clone().any(|inbox| !inbox.has_overflowed())
             {
                 let mut parts = vec![Frame::text(push_names(kind).2)];
                 parts.extend(pattern.map(|pattern| Frame::bulk(pattern)));
                 parts.extend([Frame::bulk(channel), Frame::Bulk(body.clone())]);
                 let message = self.backlog.message(&Frame::Push(parts));
-                inboxes.values().for_each(|inbox| inbox.put_shared(&message));
+                inboxes.clone().for_each(|inbox| inbox.put_shared(&message));
             }
-            receivers += inboxes.len() as u64;
+            receivers += inboxes.count() as u64;
         };
         if let Some(inboxes) = subscribers.get(&(kind, Bytes::copy_from_slice(channel))) {
             send(kind, None, inboxes);
@@ -228,7 +253,7 @@ impl Shared {
     /// Publishes a message in the cluster, without counting its receivers.
     pub(crate) fn publish(&self, topic: Topic, channel: &[u8], body: &[u8]) {
         let body = Value::from(body);
-        self.pubsub.deliver(topic == Topic::Shard, channel, Some(&body));
+        self.pubsub.deliver(&self.topology, topic == Topic::Shard, channel, Some(&body));
         let peers = self.peers_for_channel(channel);
         let news = News { topic, name: channel.into(), body };
         self.node.clients.send.do_send(SendToPeers(peers, news.into()));
@@ -242,7 +267,7 @@ impl Shared {
         channel: Value,
         body: Option<Value>,
     ) -> impl Future<Output = u64> + use<> {
-        let local = self.pubsub.deliver(is_sharded, &channel, body.as_ref());
+        let local = self.pubsub.deliver(&self.topology, is_sharded, &channel, body.as_ref());
         let (responsive, others) = self.split_by_response(self.peers_for_channel(&channel));
         if let Some(body) = body.clone().filter(|_| !others.is_empty()) {
             // Every version reads `News`.

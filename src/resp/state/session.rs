@@ -3,11 +3,12 @@
 use super::{
     Spec,
     inbox::Inbox,
+    topology::ClientMap,
     tracking::client::{ClientTracking, TrackingMode},
     transaction::Transaction,
     unblock::Unblocker,
 };
-use crate::users::User;
+use crate::{config::Address, users::User};
 use bytes::Bytes;
 use simpledynamo_actors::transaction::BulkLoad;
 use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
@@ -17,7 +18,7 @@ use simpledynamo_protocol::{
 };
 use std::{
     cell::{Cell, RefCell},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     rc::Rc,
     sync::Arc,
     time::Duration,
@@ -79,18 +80,38 @@ impl Replies {
     }
 }
 
+/// The kind of port that has accepted a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    Client,
+    Cluster,
+    Sentinel,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Endpoints {
     pub(crate) peer: SocketAddr,
     pub(crate) local: SocketAddr,
     pub(crate) descriptor: i32,
-    pub(crate) is_cluster_port: bool,
+    pub(crate) port: Port,
 }
 
 impl Endpoints {
     /// The server's mode in `HELLO` and `INFO`.
     pub(crate) fn mode(&self) -> &'static str {
-        if self.is_cluster_port { "cluster" } else { "standalone" }
+        match self.port {
+            Port::Client => "standalone",
+            Port::Cluster => "cluster",
+            Port::Sentinel => "sentinel",
+        }
+    }
+
+    pub(crate) fn is_cluster_port(&self) -> bool {
+        self.port == Port::Cluster
+    }
+
+    pub(crate) fn client_host(&self) -> IpAddr {
+        self.peer.ip().to_canonical()
     }
 }
 
@@ -113,6 +134,10 @@ pub(crate) struct Activity {
     pub(crate) is_killed: Cell<bool>,
     /// Whether the client has sent `ROLE`, as Sentinel clients do.
     pub(crate) asked_role: Cell<bool>,
+    /// On the Sentinel port, the master that the client knows.
+    pub(crate) master: Cell<Option<Address>>,
+    /// On the cluster port, the primaries that the client knows.
+    pub(crate) slot_map: RefCell<ClientMap>,
     /// The number of commands queued since `MULTI`. `None` outside a transaction.
     pub(crate) queued: Cell<Option<u64>>,
     /// Bytes received and not yet executed.
@@ -132,6 +157,8 @@ impl Default for Activity {
             may_change: Cell::default(),
             is_killed: Cell::default(),
             asked_role: Cell::default(),
+            master: Cell::default(),
+            slot_map: RefCell::default(),
             queued: Cell::new(None),
             unread: Cell::new(0),
             unsent: Cell::new((0, 0)),
@@ -173,7 +200,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(id: u64, endpoints: Endpoints, user: Arc<User>, inbox: Inbox) -> Session {
+    pub(crate) fn new(id: u64, endpoints: Endpoints, user: Arc<User>, mut inbox: Inbox) -> Session {
+        inbox.port = endpoints.port;
         let tracker = Rc::<RequestTracker>::default();
         Session {
             id,
@@ -202,7 +230,7 @@ impl Session {
     /// Creates a session without a connection. No connection has its id, 0.
     pub(crate) fn internal(shared: &super::Shared, user: Arc<User>) -> Session {
         let at = shared.address;
-        let endpoints = Endpoints { peer: at, local: at, descriptor: -1, is_cluster_port: false };
+        let endpoints = Endpoints { peer: at, local: at, descriptor: -1, port: Port::Client };
         Session::new(0, endpoints, user, Inbox::new(0, Rc::clone(&shared.pubsub.backlog)))
     }
 

@@ -92,7 +92,8 @@ impl TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
-        let task = tokio::task::spawn_local(serve(listener, None, node, settings, stopped));
+        let task =
+            tokio::task::spawn_local(serve(listener, Default::default(), node, settings, stopped));
         TestServer { address, state, stop, task }
     }
 

@@ -244,7 +244,7 @@ async fn config_get_bind_returns_the_listening_address() {
     let address = listener.local_addr().unwrap();
     let (node, _state) = FakeNode::start(super::ring());
     let (_stop, stopped) = watch::channel(false);
-    tokio::task::spawn_local(serve(listener, None, node, settings(), stopped));
+    tokio::task::spawn_local(serve(listener, Default::default(), node, settings(), stopped));
     let mut client = TestClient::connect(address).await;
     client.expect("CONFIG GET bind", "*2\r\n$4\r\nbind\r\n$9\r\n127.0.0.2\r\n").await;
 }

@@ -105,11 +105,12 @@ class Application:
 
     def code(self, node: int) -> str:
         """The snippet, with `node` as its first address."""
+        sentinel = "sentinel" if "sentinel" in self.cluster.features else "client"
 
         def port(match: re.Match[str]) -> str:
             # go-redis takes the first answer of all its Sentinels, so it gets one and must discover the others.
             offset = 0 if self.language == "go" else (int(match[2]) - 108) // 4
-            return str(self.cluster.ports[(node + offset) % NODES]["client" if match[1] == "11" else "cluster"])
+            return str(self.cluster.ports[(node + offset) % NODES][sentinel if match[1] == "11" else "cluster"])
 
         code = "".join(snippet(heading, self.cluster.features) for heading in self.headings)
         return re.sub(r"\b(11|14)(108|112|116)\b", port, code)

@@ -43,6 +43,9 @@ class Cluster:
         free = free_ports(first_port)
         self.ports = [{name: next(free) for name in ("client", "cluster", "peer", "http")} for _ in range(NODES)]
         self.spare_ports = {name: next(free) for name in self.ports[0]}
+        if "sentinel" in features:
+            for ports in self.ports:
+                ports["sentinel"] = next(free)
         self.proxies = {pair: next(free) for pair in itertools.permutations(range(NODES), 2)}
         self.servers: list[asyncio.Server] = []
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -153,6 +156,20 @@ class Cluster:
                 return f"cluster_size:{NODES}".encode() in await reader.read()
         except OSError:
             return False
+
+    async def master(self) -> int:
+        """Waits until all Sentinel ports name the same master to this host, and returns it."""
+        async with asyncio.timeout(90):
+            while True:
+                replies = []
+                for ports in self.ports:
+                    reader, writer = await self.send(ports["sentinel"], "SENTINEL MASTER mymaster\r\nQUIT")
+                    with contextlib.closing(writer):
+                        replies.append(await reader.read())
+                for node, ports in enumerate(self.ports):
+                    if all(b"\n%d\r" % ports["client"] in reply for reply in replies):
+                        return node
+                await asyncio.sleep(0.05)
 
     async def send(self, port: int, commands: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         tls = ssl.create_default_context(cafile=self.folder / "tls/authority.pem") if "TLS" in self.features else None

@@ -3,9 +3,11 @@
 
 use crate::{
     record::{Key, Value, ballot::Stamp, dedup::OpId},
+    ring::NodeId,
     time::WallMillis,
 };
 use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
 
 /// Matches a [`ClientsAnswer`] to its [`AskClients`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -14,6 +16,15 @@ pub struct QueryId {
     pub incarnation: u64,
     /// The query's sequence number, or 0 for a ping.
     pub n: u64,
+}
+
+/// Reports to which nodes the sender has referred a client host. It is a hint, and may be lost.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Referral {
+    /// A Sentinel port has named the receiver as the host's master.
+    Master(IpAddr),
+    /// The host has read a slot map with these primaries.
+    Primaries(IpAddr, Vec<NodeId>),
 }
 
 /// Asks a node about its clients, or acts on them. It is never sent twice.

@@ -305,6 +305,8 @@ messages! {
     // Tombstone collection and anti-entropy in large stores.
     82 AskRows: Sync -> Replica, IN_ORDER;
     83 AskGrid: Sync -> Replica, IN_ORDER;
+    // Sentinel and cluster clients.
+    84 Referral: Client -> Client, IN_ORDER;
 }
 
 impl Message {

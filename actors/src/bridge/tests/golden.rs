@@ -177,6 +177,7 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         .into(),
         AskRows { rpc: RpcId::default(), range: Default::default(), keys: vec!["k".into()] }.into(),
         AskGrid(AskDigests { rpc: RpcId::default(), range: Default::default() }).into(),
+        Referral::Primaries([10, 0, 0, 1].into(), vec![NodeId(2)]).into(),
     ]
 }
 
@@ -349,6 +350,7 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (81, "RemoteReply", "100000005100b97c42e40900000003612f4d0108"),
     (82, "AskRows", "0e00000052008d90bd6f070000000001016b"),
     (83, "AskGrid", "0b000000530042631baf0400000000"),
+    (84, "Referral", "0f000000540066d5026b0801000a0000010102"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

@@ -4,14 +4,14 @@
 //! An error reply moves no client to another node; only a closed connection does. Most Sentinel
 //! clients send `SENTINEL` on one connection and their commands on others, which look like those of
 //! any client. The node therefore remembers the hosts that have sent `SENTINEL`, and closes the
-//! connections of those hosts, besides those of the cluster port. Other clients keep their
-//! connections and get errors.
+//! connections of those hosts, besides those of the cluster and Sentinel ports. Other clients keep
+//! their connections and get errors.
 
 use super::{Topology, reachability::TICK};
 use crate::config::{Address, Node};
-use crate::resp::state::{Session, Sessions};
+use crate::resp::state::{Session, Sessions, session::Port};
 use simpledynamo_actors::{common::log_limit::LogLimiter, settings::address::Host};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use tokio::sync::watch;
 
 /// The most hosts that are remembered. Beyond that, every host counts as a Sentinel client's.
@@ -20,6 +20,9 @@ const HOSTS_MAX: usize = 65_536;
 /// For how many ticks a cut-off node closes the connections of Sentinel clients' hosts. This covers
 /// a client that got the address just before. Later connections are those of other programs.
 const CLOSING_TICKS: u32 = 10;
+/// The same for the hosts that a Sentinel port has referred here. The other nodes may notice the
+/// cut one poll later, and name this node until then.
+pub(super) const REFERRED_CLOSING_TICKS: u32 = 25;
 
 #[derive(Clone, Debug)]
 pub struct FailoverSettings {
@@ -45,16 +48,38 @@ impl FailoverSettings {
 }
 
 impl Topology {
+    /// Returns the address at which the client of `session` reaches a port of `node`. Every address
+    /// that a client is told comes from here.
+    pub(crate) fn address(&self, node: &Node, port: Port, session: &Session) -> Option<Address> {
+        let address = match port {
+            Port::Client => node.client,
+            Port::Cluster => node.cluster?,
+            Port::Sentinel => node.sentinel?,
+        };
+        Some(self.settings.advertised(node, address, session.endpoints.local))
+    }
+
+    pub(crate) fn client_address(&self, node: &Node, session: &Session) -> Address {
+        self.address(node, Port::Client, session).unwrap_or(node.client)
+    }
+
     pub(crate) fn note_sentinel_client(&self, session: &Session) {
+        self.note_sentinel_host(session.endpoints.client_host(), CLOSING_TICKS);
+    }
+
+    pub(super) fn note_sentinel_host(&self, host: IpAddr, ticks: u32) {
         let mut hosts = self.sentinel_hosts.borrow_mut();
         if hosts.len() < HOSTS_MAX {
-            hosts.insert(session.endpoints.peer.ip().to_canonical());
+            hosts.entry(host).and_modify(|known| *known = ticks.max(*known)).or_insert(ticks);
         }
     }
 
-    fn is_from_sentinel_host(&self, session: &Session) -> bool {
+    fn closing_ticks(&self, session: &Session) -> u32 {
         let hosts = self.sentinel_hosts.borrow();
-        hosts.len() >= HOSTS_MAX || hosts.contains(&session.endpoints.peer.ip().to_canonical())
+        if hosts.len() >= HOSTS_MAX {
+            return REFERRED_CLOSING_TICKS;
+        }
+        hosts.get(&session.endpoints.client_host()).copied().unwrap_or(0)
     }
 
     /// Tracks the peers' reachability, and disconnects clients while this node is cut off or
@@ -71,11 +96,13 @@ impl Topology {
             }
             if !self.is_cut_off() && !self.is_drained() {
                 ticks_cut_off = Some(0);
+                self.ticks_connected.update(|ticks| ticks.saturating_add(1));
                 if self.settings.own.cluster.is_some() {
                     self.announce_moved_slots(clients).await;
                 }
             } else if let Some(ticks) = ticks_cut_off {
-                self.disconnect_failover_clients(clients, log_limit, ticks < CLOSING_TICKS);
+                self.disconnect_failover_clients(clients, log_limit, ticks);
+                self.ticks_connected.set(0);
                 ticks_cut_off = Some(ticks.saturating_add(1));
             }
         }
@@ -87,13 +114,13 @@ impl Topology {
         &self,
         clients: &Sessions,
         log_limit: &LogLimiter,
-        includes_hosts: bool,
+        ticks_cut_off: u32,
     ) {
         let mut count = 0;
         for session in clients.borrow().values() {
-            let can_fail_over = session.endpoints.is_cluster_port
+            let can_fail_over = session.endpoints.port != Port::Client
                 || session.activity.asked_role.get()
-                || (includes_hosts && self.is_from_sentinel_host(session));
+                || ticks_cut_off < self.closing_ticks(session);
             if can_fail_over && !session.inbox.is_closing_gracefully() {
                 session.inbox.close_gracefully();
                 count += 1;
@@ -128,6 +155,7 @@ mod tests {
             peer: at(peer),
             http: at("0.0.0.0:3"),
             cluster: None,
+            sentinel: None,
             tls: None,
         };
         let nodes =

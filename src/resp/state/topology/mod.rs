@@ -1,23 +1,30 @@
 //! Topology: the nodes that this node reaches, as Sentinel and cluster clients see them.
 
+mod client_map;
 mod failover;
+mod masters;
 mod primaries;
 mod reachability;
 pub(crate) mod slots;
 
+pub(crate) use client_map::ClientMap;
 pub use failover::FailoverSettings;
 
+use super::{Session, session::Port};
 use crate::config::Node;
 use reachability::Reachability;
 use simpledynamo_actors::{
     common::{clock::Clock, peer_status::PeerStatus},
-    messages::NodeHandle,
+    messages::{NodeHandle, SendToPeers},
 };
-use simpledynamo_protocol::ring::{NodeId, Ring, map::NodeState};
+use simpledynamo_protocol::{
+    message::Referral,
+    ring::{NodeId, Ring, map::NodeState},
+};
 use slots::SlotMap;
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::IpAddr,
 };
 use tokio::time::Instant;
@@ -28,7 +35,14 @@ pub(crate) struct Topology {
     settings: FailoverSettings,
     clock: Clock,
     reachability: RefCell<Reachability>,
-    sentinel_hosts: RefCell<BTreeSet<IpAddr>>,
+    /// For how many ticks a cut-off node closes the connections of each Sentinel client's host.
+    sentinel_hosts: RefCell<BTreeMap<IpAddr, u32>>,
+    /// The ticks since this node has started or was cut off.
+    ticks_connected: Cell<u32>,
+    /// The nodes that the Sentinel port may name. Empty while this node cannot judge its peers.
+    masters: RefCell<Vec<Node>>,
+    /// The primaries in the slot map that each client host has read last, at any node.
+    host_maps: RefCell<BTreeMap<IpAddr, Vec<NodeId>>>,
     /// Whether this node votes. Peers present it as a primary only then.
     votes: Cell<bool>,
     /// The peers that have missed a probe, each with the arrival time of its last report then.
@@ -52,6 +66,9 @@ impl Topology {
             clock,
             reachability,
             sentinel_hosts,
+            ticks_connected: Cell::default(),
+            masters: RefCell::default(),
+            host_maps: RefCell::default(),
             votes,
             missed,
             announced,
@@ -64,6 +81,39 @@ impl Topology {
 
     pub(crate) fn peer_ids(&self) -> impl Iterator<Item = NodeId> {
         Vec::from_iter(self.ring().nodes().filter(|id| *id != self.me)).into_iter()
+    }
+
+    /// The peers whose clients and subscriptions a listing includes. A cluster client asks each
+    /// primary, and combines the answers.
+    pub(crate) fn peers_to_list(&self, session: &Session) -> Vec<NodeId> {
+        if session.endpoints.is_cluster_port() { Vec::new() } else { self.peer_ids().collect() }
+    }
+
+    /// Notes the topology that a new client may have seen.
+    pub(crate) fn connection_opened(&self, session: &Session) {
+        match session.endpoints.port {
+            Port::Client => {}
+            Port::Cluster => *session.activity.slot_map.borrow_mut() = self.client_map(session),
+            Port::Sentinel => session.activity.master.set(self.master_address(session)),
+        }
+    }
+
+    /// Sends a referral to `nodes`, which may include this one.
+    fn refer(&self, mut nodes: Vec<NodeId>, referral: Referral) {
+        if nodes.contains(&self.me) {
+            nodes.retain(|node| *node != self.me);
+            self.note_referral(referral.clone());
+        }
+        self.node.clients.send.do_send(SendToPeers(nodes, referral.into()));
+    }
+
+    pub(super) fn note_referral(&self, referral: Referral) {
+        match referral {
+            Referral::Master(host) => {
+                self.note_sentinel_host(host, failover::REFERRED_CLOSING_TICKS)
+            }
+            Referral::Primaries(host, primaries) => self.note_host_map(host, primaries),
+        }
     }
 
     /// Whether this node is removed, or only waits for its clients to leave.

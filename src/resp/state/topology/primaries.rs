@@ -4,9 +4,9 @@
 //! Each node judges by itself which peers are live, so the nodes' answers may differ for a moment.
 //! That is harmless for commands on keys, because every node serves every key.
 
-use super::{Topology, slots::SlotMap};
+use super::{ClientMap, Topology, slots::SlotMap};
 use crate::config::Address;
-use crate::resp::state::{Session, Sessions};
+use crate::resp::state::{Session, Sessions, session::Port};
 use simpledynamo_actors::{
     common::peer_status::PeerStatus,
     messages::{AskStatus, Phase, ProbePeers},
@@ -14,10 +14,13 @@ use simpledynamo_actors::{
 use simpledynamo_data::{
     common::splitmix,
     frame::{Frame, Protocol},
-    value::placement::Placement,
+    value::placement::{Placement, hash_slot},
 };
-use simpledynamo_protocol::ring::{NodeId, RangeId, Ring};
-use std::time::Duration;
+use simpledynamo_protocol::{
+    message::Referral,
+    ring::{NodeId, RangeId, Ring},
+};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use tokio::time::Instant;
 
 /// A peer whose last report is younger than this is not probed.
@@ -28,6 +31,8 @@ const PROBE_STEP: Duration = Duration::from_millis(1);
 const PROBE_STEPS: u32 = 27;
 /// The primaries divide the ring in 2 to the power of this many parts, each of whole slots.
 const PART_BITS: u32 = 5;
+/// The most client hosts whose slot maps are remembered.
+const HOST_MAPS_MAX: usize = 4_096;
 
 impl Topology {
     /// Polls the peers, and notes those that do not answer. A client asks for the topology right
@@ -66,7 +71,7 @@ impl Topology {
         self.is_majority(|peer| self.responsive(peer).is_none())
     }
 
-    async fn refresh_votes(&self) {
+    pub(super) async fn refresh_votes(&self) {
         if !self.votes.get()
             && let Ok(status) = self.node.status.send(AskStatus).await
         {
@@ -106,18 +111,18 @@ impl Topology {
         let settings = &self.settings;
         let nodes = settings.nodes.borrow();
         let node = *[&settings.own].into_iter().chain(&*nodes).find(|node| node.id == id)?;
-        Some(settings.advertised(&node, node.cluster?, session.endpoints.local))
+        self.address(&node, Port::Cluster, session)
     }
 
     /// Returns the ranges of the ring whose keys this node lists on its cluster port. The primaries
-    /// together list each key once.
+    /// together list each key once. With `asked`, those primaries and this node do so.
     ///
     /// In a ring that has never changed, a range belongs to the first primary at or after its owner.
     /// Otherwise rendezvous hashing decides, so that a move changes no scan that is under way.
-    pub(crate) fn led_ranges(&self, ring: &Ring) -> Vec<RangeId> {
+    pub(crate) fn led_ranges(&self, ring: &Ring, asked: Option<&BTreeSet<NodeId>>) -> Vec<RangeId> {
         // Clients do not ask a primary without slots.
-        let (mut primaries, map) = (self.primaries(), self.slot_map());
-        primaries.retain(|node| map.slots_of(*node).next().is_some());
+        let mut primaries = self.slot_map().primaries();
+        primaries.retain(|node| *node == self.me || asked.is_none_or(|it| it.contains(node)));
         let leader = |range: RangeId| {
             if ring.is_classic() {
                 let mut successors = ring.nodes().chain(ring.nodes()).skip(usize::from(range.0));
@@ -131,11 +136,64 @@ impl Topology {
         ring.ranges().filter(|range| leader(*range) == Some(self.me)).collect()
     }
 
-    /// Pushes `SMIGRATED` to the clients that asked for it, if slots moved since the last call.
+    pub(crate) fn is_primary_of(&self, key: &[u8]) -> bool {
+        self.announced.borrow().primary_of(hash_slot(key)) == Some(self.me)
+    }
+
+    /// Tells the primaries which slot map a host has read: its clients may connect much later.
+    pub(crate) fn note_map_read(&self, session: &Session) {
+        let primaries = Vec::from_iter(self.slot_map().primaries());
+        let host = session.endpoints.client_host();
+        self.refer(primaries.clone(), Referral::Primaries(host, primaries));
+    }
+
+    pub(super) fn note_host_map(&self, host: IpAddr, primaries: Vec<NodeId>) {
+        let mut maps = self.host_maps.borrow_mut();
+        if maps.len() >= HOST_MAPS_MAX && !maps.contains_key(&host) {
+            maps.pop_first();
+        }
+        maps.insert(host, primaries);
+    }
+
+    /// Estimates the slot map of a client that has just connected.
+    pub(super) fn client_map(&self, session: &Session) -> ClientMap {
+        let current = self.slot_map().primaries();
+        let mut known = match self.host_maps.borrow().get(&session.endpoints.client_host()) {
+            Some(read) => read.iter().copied().collect(),
+            None => current.clone(),
+        };
+        known.insert(self.me);
+        let mut map = ClientMap::new(known);
+        map.follow(&current);
+        map
+    }
+
+    /// Returns the address of a slot's primary, if a command on the slot must go there.
+    pub(crate) fn redirection(&self, session: &Session, slot: u16) -> Option<Address> {
+        let primary = self.announced.borrow().primary_of(slot)?;
+        let peer = Some(primary).filter(|id| *id != self.me && self.responsive(*id).is_some());
+        let mut map = session.activity.slot_map.borrow_mut();
+        if peer.is_some_and(|peer| map.redirects_to(peer, session.in_transaction())) {
+            return self.cluster_address(primary, session);
+        }
+        if !session.in_transaction() {
+            map.served(slot, Instant::now());
+        }
+        None
+    }
+
+    /// If slots have moved since the last call, updates each cluster connection's [`ClientMap`], and
+    /// pushes `SMIGRATED` to the clients that asked for it.
     pub(super) async fn announce_moved_slots(&self, clients: &Sessions) {
         self.refresh_votes().await;
         let next = self.slot_map();
         let moves = self.announced.borrow().moves(&next);
+        if next != *self.announced.borrow() {
+            let primaries = next.primaries();
+            for session in clients.borrow().values().filter(|it| it.endpoints.is_cluster_port()) {
+                session.activity.slot_map.borrow_mut().follow(&primaries);
+            }
+        }
         self.announced.replace(next);
         if moves.is_empty() {
             return;

@@ -5,7 +5,7 @@
 
 use simpledynamo_data::value::placement::HASH_SLOT_BITS;
 use simpledynamo_protocol::ring::{NodeId, Ring};
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 pub(crate) const SLOTS: usize = 1 << HASH_SLOT_BITS;
 
@@ -43,6 +43,15 @@ impl SlotMap {
             }
         }
         SlotMap(runs)
+    }
+
+    pub(crate) fn primary_of(&self, slot: u16) -> Option<NodeId> {
+        let at = self.0.partition_point(|(slots, _)| slots.end <= usize::from(slot));
+        self.0.get(at).map(|(_, primary)| *primary)
+    }
+
+    pub(crate) fn primaries(&self) -> BTreeSet<NodeId> {
+        self.0.iter().map(|(_, primary)| *primary).collect()
     }
 
     pub(crate) fn slots_of(&self, node: NodeId) -> impl Iterator<Item = &Range<usize>> {

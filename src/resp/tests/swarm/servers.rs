@@ -6,7 +6,10 @@ use crate::{
         commands::TABLE,
         connection::{self, socket::ClientTransport},
         start_services,
-        state::{Shared, session::Endpoints},
+        state::{
+            Shared,
+            session::{Endpoints, Port},
+        },
         tests::{frame_length, settings},
     },
     tls::TlsPort,
@@ -44,8 +47,7 @@ impl SimServers {
         spawn_local(async move {
             let (_services, at) = (start_services(&shared).await, shared.address);
             while let Some(pipe) = pipes.next().await {
-                let ends =
-                    Endpoints { peer: at, local: at, descriptor: -1, is_cluster_port: false };
+                let ends = Endpoints { peer: at, local: at, descriptor: -1, port: Port::Client };
                 spawn_local(connection::open(&shared, pipe, ends));
             }
         });

@@ -1,0 +1,131 @@
+//! Cluster clients: commands that go to all primaries, and stale slot maps.
+
+use crate::{
+    failover::{ask, connect_from},
+    support::{LocalNodes, RespConnection, until, until_some},
+};
+use std::collections::BTreeSet;
+
+const IDS: [&str; 3] = ["1", "2", "3"];
+const KEYS: usize = 60;
+
+fn start() -> (LocalNodes, [u16; 3]) {
+    let nodes = LocalNodes::configure(&IDS, "placement = \"slots\"");
+    let ports = IDS.map(|id| nodes.add_cluster_port(id));
+    let nodes = nodes.started();
+    await_primaries(&ports);
+    (nodes, ports)
+}
+
+fn await_primaries(ports: &[u16]) {
+    let size = format!("cluster_size:{}", ports.len());
+    until(&size, || ports.iter().all(|port| ask(*port, "CLUSTER INFO").concat().contains(&size)));
+}
+
+fn fill(client: &mut RespConnection) {
+    (0..KEYS).for_each(|key| client.ok(&format!("SET k:{key} v")));
+}
+
+fn scan(clients: &mut [RespConnection]) -> Vec<String> {
+    let mut keys = Vec::new();
+    for client in clients {
+        let mut cursor = 0;
+        loop {
+            let mut page = client.lines(&format!("SCAN {cursor}"));
+            cursor = page.remove(0).parse::<u64>().unwrap();
+            keys.extend(page);
+            if cursor == 0 {
+                break;
+            }
+        }
+    }
+    keys
+}
+
+#[test]
+fn commands_to_all_primaries_have_the_outcome_of_one_server() {
+    let (nodes, ports) = start();
+    let all = |command: &str| ports.map(|port| ask(port, command).join(" "));
+    let load = r##"FUNCTION LOAD "#!lua name=shop\nredis.register_function('f', function() return 1 end)""##;
+    let mut plain = nodes.connect("1");
+    until("functions to be enabled", || all("FUNCTION FLUSH") == ["+OK"; 3]);
+    assert_eq!(all(load), ["shop"; 3]);
+    assert!(all(&load.replace('1', "2")).iter().all(|it| it.contains("already exists")));
+    assert!(plain.inline(load)[0].contains("already exists"));
+    let dump = plain.call(&[b"FUNCTION", b"DUMP"]).remove(0);
+    assert_eq!(all("FUNCTION DELETE shop"), ["+OK"; 3]);
+    assert!(plain.ask("FUNCTION DELETE shop").contains("not found"));
+    for port in ports {
+        assert_eq!(RespConnection::to(port).call(&[b"FUNCTION", b"RESTORE", &dump]), [b"+OK"]);
+    }
+    assert_eq!(plain.ask("FCALL f 0"), ":1");
+    for command in [
+        "ACL SETUSER app on",
+        "SCRIPT FLUSH",
+        "FLUSHALL",
+        "SLOWLOG RESET",
+        "CONFIG RESETSTAT",
+        "CONFIG SET notify-keyspace-events KEA",
+    ] {
+        assert_eq!(all(command), ["+OK"; 3], "{command}");
+    }
+    assert_eq!(all("ACL DELUSER app"), [":1", ":0", ":0"]);
+
+    let mut subscriber = RespConnection::to(ports[1]);
+    ["SUBSCRIBE a", "SSUBSCRIBE b", "PSUBSCRIBE c*"].into_iter().for_each(|it| subscriber.ok(it));
+    assert_eq!(all("PUBSUB NUMSUB a"), ["a :0", "a :1", "a :0"]);
+    assert_eq!(all("PUBSUB SHARDNUMSUB b"), ["b :0", "b :1", "b :0"]);
+    assert_eq!(all("PUBSUB NUMPAT"), [":0", ":1", ":0"]);
+    assert_eq!(all("PUBSUB CHANNELS"), ["", "a", ""]);
+    assert_eq!(all("PUBSUB SHARDCHANNELS"), ["", "b", ""]);
+    assert_eq!(all("CLIENT LIST TYPE pubsub").map(|it| it.lines().count()), [0, 1, 0]);
+    until("the client port to count all nodes", || plain.ask("PUBSUB NUMSUB a") == "a :1");
+
+    let mut subscribers = ports.map(RespConnection::to);
+    subscribers.iter_mut().for_each(|it| it.ok("PSUBSCRIBE *"));
+    until("both events of each key to arrive once, at the same primary", || {
+        fill(&mut plain);
+        plain.ok("PUBLISH end now");
+        let mut keys = Vec::new();
+        for subscriber in &mut subscribers {
+            let messages = std::iter::repeat_with(|| subscriber.reply());
+            let events = Vec::from_iter(messages.take_while(|it| it[2] != "end"));
+            keys.extend(events.chunks(2).map(|pair| {
+                let key = &pair.get(1)?[3];
+                (pair[0][2] == format!("__keyspace@0__:{key}")).then(|| key.clone())
+            }));
+        }
+        keys.len() == KEYS && BTreeSet::from_iter(keys.iter().flatten()).len() == KEYS
+    });
+}
+
+#[test]
+fn a_client_with_a_stale_slot_map_scans_all_keys_and_is_redirected() {
+    let (mut nodes, ports) = start();
+    fill(&mut nodes.client("1"));
+    nodes.kill("3");
+    let survivors = [ports[0], ports[1]];
+    await_primaries(&survivors);
+    let mut connected = survivors.map(RespConnection::to);
+    connect_from(2, ports[0]).ok("CLUSTER SLOTS");
+    nodes.start("3");
+    await_primaries(&ports);
+
+    let mut connected_later = survivors.map(|port| connect_from(2, port));
+    for clients in [&mut connected, &mut connected_later] {
+        assert_eq!(BTreeSet::from_iter(scan(clients)).len(), KEYS);
+        let client = &mut clients[0];
+        let key = until_some("a redirection", || {
+            (0..KEYS).find(|key| client.ask(&format!("GET k:{key}")) != "v")
+        });
+        let slot = client.ask(&format!("CLUSTER KEYSLOT k:{key}"));
+        let moved = format!("-MOVED {} 127.0.0.1:{}", &slot[1..], ports[2]);
+        for command in ["DEL KEY", "FCALL f 1 KEY", "EVAL return 1 KEY", "XREAD STREAMS KEY 0"] {
+            assert_eq!(client.ask(&command.replace("KEY", &format!("k:{key}"))), moved);
+        }
+    }
+    until("a new client to get each key once", || {
+        scan(&mut ports.map(RespConnection::to)).len() == KEYS
+    });
+    fill(&mut RespConnection::to(ports[0]));
+}

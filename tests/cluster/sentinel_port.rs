@@ -1,0 +1,96 @@
+//! The Sentinel port, with the steps of Jedis, Redisson and StackExchange.Redis.
+
+use crate::{
+    failover::{ask, connect_from},
+    support::{LocalNodes, RespConnection, until, until_some},
+};
+
+const IDS: [&str; 3] = ["1", "2", "3"];
+const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
+
+/// Returns the nodes, their Sentinel ports, and for each node a host whose master it is.
+fn start() -> (LocalNodes, [u16; 3], [u8; 3]) {
+    let nodes = LocalNodes::new(&IDS, "quorum");
+    let ports = IDS.map(|id| nodes.add_port(id, "sentinel"));
+    let nodes = nodes.started();
+    let hosts = until_some("all Sentinels to agree, and to use all nodes", || {
+        let masters = |port| Vec::from_iter((2..20).map(|host| master(host, port)));
+        let named = ports.map(masters);
+        let host_of = |id| {
+            let at = named[0].iter().position(|it| *it == Some(nodes.client_port(id)))?;
+            Some(at as u8 + 2)
+        };
+        let hosts = [host_of("1")?, host_of("2")?, host_of("3")?];
+        named.iter().all(|it| *it == named[0] && !it.contains(&None)).then_some(hosts)
+    });
+    (nodes, ports, hosts)
+}
+
+fn master(host: u8, port: u16) -> Option<u16> {
+    connect_from(host, port).inline(ASK).get(1)?.parse().ok()
+}
+
+/// Skips the events that a stall of a node may cause.
+#[track_caller]
+fn await_switch(subscriber: &mut RespConnection, from: u16, to: u16) {
+    let event = format!("mymaster 127.0.0.1 {from} 127.0.0.1 {to}");
+    until(&event, || {
+        let message = subscriber.reply();
+        assert!(message.contains(&"+switch-master".to_owned()), "{message:?}");
+        message.last() == Some(&event)
+    });
+}
+
+#[test]
+fn subscribers_learn_when_a_node_dies_and_returns() {
+    let (mut nodes, ports, hosts) = start();
+    let [first, _, third] = IDS.map(|id| nodes.client_port(id));
+    let [mut early, mut late, mut bystander] =
+        [hosts[2], hosts[2], hosts[0]].map(|host| connect_from(host, ports[0]));
+    early.ok("SUBSCRIBE +switch-master");
+    until("an answer", || late.inline(ASK).get(1) == Some(&third.to_string()));
+    bystander.ok("PSUBSCRIBE *");
+    assert_eq!(ask(first, "PUBLISH news text"), [":0"]);
+
+    nodes.kill("3");
+    let next = until_some("the survivors to agree", || {
+        let next = master(hosts[2], ports[0]).filter(|port| *port != third);
+        next.filter(|_| master(hosts[2], ports[1]) == next)
+    });
+    await_switch(&mut early, third, next);
+    await_switch(&mut bystander, third, first);
+    late.ok("SUBSCRIBE +switch-master");
+    await_switch(&mut late, third, next);
+
+    nodes.start("3");
+    await_switch(&mut early, next, third);
+}
+
+#[test]
+fn the_port_answers_as_a_sentinel_and_a_cut_off_master_disconnects_its_hosts() {
+    let (mut nodes, ports, _) = start();
+    let first = nodes.client_port("1");
+    assert!(ask(ports[0], "INFO server")[0].contains("redis_mode:sentinel"));
+    assert!(ask(first, "INFO server")[0].contains("redis_mode:standalone"));
+    assert!(!ask(ports[0], "INFO")[0].contains("role:master"));
+    assert_eq!(ask(ports[0], "ROLE"), ["sentinel", "mymaster"]);
+    for command in ["GET k", "PUBLISH news text", "MULTI", "CONFIG GET timeout"] {
+        assert!(ask(ports[0], command)[0].starts_with("-ERR unknown command"), "{command}");
+    }
+    assert_eq!(ask(ports[0], "SENTINEL GET-MASTER-ADDR-BY-NAME other"), ["*-1"]);
+    assert!(ask(ports[0], "SENTINEL MASTER other")[0].contains("No such master"));
+    let others = ask(ports[0], "SENTINEL SENTINELS mymaster");
+    assert_eq!(ports.map(|port| others.contains(&port.to_string())), [false, true, true]);
+
+    // Node 1 knows this host only from node 2's referral, which precedes the message.
+    let host = (100..200).find(|host| master(*host, ports[1]) == Some(first)).unwrap();
+    let [mut referred, mut plain] = [host, 200].map(|host| connect_from(host, first));
+    plain.ok("SUBSCRIBE news");
+    nodes.connect("2").ok("PUBLISH news text");
+    assert_eq!(plain.reply(), ["message", "news", "text"]);
+    nodes.kill("2");
+    nodes.kill("3");
+    until("the referred host to be disconnected", || referred.inline("PING").is_empty());
+    assert_eq!(plain.inline("PING"), ["pong", ""]);
+    assert_eq!(master(host, ports[0]), None);
+}
