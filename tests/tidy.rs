@@ -224,6 +224,22 @@ fn every_file_has_a_module_comment() {
     assert_no_findings("every file needs a module comment", undocumented);
 }
 
+/// A path or a weak sync compiles for macOS, so `.ci/cross-check` cannot find these.
+#[test]
+fn only_the_platform_layer_depends_on_linux() {
+    let words = ["\"/proc", "fsync(", "fdatasync(", "O_SYNC", "O_DIRECT"];
+    let mut found = Vec::new();
+    for (file, text) in rust_files() {
+        if is_test(&file) || file.starts_with("tests/") || file.contains("/platform/") {
+            continue;
+        }
+        let code = production_code(&text);
+        let used = words.iter().filter(|word| code.contains(*word));
+        found.extend(used.map(|word| format!("{file}: {word}")));
+    }
+    assert_no_findings("use actors/src/platform, and sync with the methods of `File`", found);
+}
+
 #[test]
 fn nothing_is_left_unfinished() {
     // Each forbidden word is split in two, so that the check does not flag this file.

@@ -42,6 +42,8 @@ pub mod node;
 mod notifier;
 #[doc(hidden)]
 pub mod pages;
+#[doc(hidden)]
+pub mod platform;
 mod remote;
 #[doc(hidden)]
 pub mod replica;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use simpledynamo_data::rdb::{FileChecksum, put_auxiliary};
 use std::{
     fs::File,
-    io::{self, BufReader, Read, Write},
+    io::{self, BufReader, Read, Seek, Write},
     path::Path,
 };
 
@@ -124,8 +124,12 @@ pub(crate) struct BackupReader<R> {
 
 impl BackupReader<BufReader<File>> {
     pub(crate) fn open(path: &Path) -> Result<Self, String> {
-        let file = File::open(path).map_err(|error| error.to_string())?;
+        let mut file = File::open(path).map_err(|error| error.to_string())?;
         let metadata = file.metadata().map_err(|error| error.to_string())?;
+        if metadata.is_file() {
+            // On macOS a reopened descriptor keeps its offset.
+            file.rewind().map_err(|error| error.to_string())?;
+        }
         // A pipe has no length.
         let file_bytes = if metadata.is_file() { metadata.len() } else { u64::MAX };
         BackupReader::new(BufReader::new(file), file_bytes)

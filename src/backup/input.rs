@@ -2,6 +2,7 @@
 
 use super::file::HEADER;
 use crate::{common::out, local::failure::Failure};
+use simpledynamo_actors::platform;
 use std::{
     env,
     fs::{self, File},
@@ -55,7 +56,7 @@ impl BackupInput {
                 env::temp_dir().display()
             ))
         })?;
-        let path = format!("/proc/self/fd/{}", spool.as_raw_fd()).into();
+        let path = format!("{}/{}", platform::DESCRIPTORS, spool.as_raw_fd()).into();
         Ok(BackupInput { name: input.name, path, _spool: Some(spool) })
     }
 }

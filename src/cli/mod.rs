@@ -312,6 +312,9 @@ fn run(program: Joining) -> Result<(), Failure> {
     let arguments = arguments.unwrap_or_else(|error| error.exit());
     let Arguments { paths: PathArguments { config, data_dir }, command } = arguments;
     let paths = ClusterPaths { config, data_dir };
+    if matches!(command, Command::Node(_)) {
+        simpledynamo_actors::platform::signals::exit_on_termination()?;
+    }
     match command {
         Command::Init(arguments) => init::run(&paths, &arguments),
         Command::Check(arguments) => check::run(&arguments),

@@ -12,10 +12,8 @@ use crate::{
     server::{self, ServeError, startup::Startup},
 };
 use clap::Args;
-use nix::{
-    sys::{prctl, signal::Signal},
-    unistd,
-};
+use nix::unistd;
+use simpledynamo_actors::platform;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     env, os::unix::process::CommandExt, path::Path, process::Command, thread, time::Duration,
@@ -99,7 +97,7 @@ pub(super) fn run(
     }
 }
 
-/// Blocks until `bytes` are free. Signals have their default effect meanwhile.
+/// Blocks until `bytes` are free. SIGTERM ends the process meanwhile.
 fn wait_for_space(dir: &Path, bytes: u64) {
     for check in 0_u32.. {
         let free = server::free_bytes(dir);
@@ -133,22 +131,20 @@ fn restart(bytes: Option<u64>) -> Failure {
             kept.push(argument);
         }
     }
-    // Use the executable's own path, unless the file has been replaced.
-    let program = env::current_exe().ok().filter(|path| path.exists());
-    let program = program.unwrap_or_else(|| "/proc/self/exe".into());
-    let mut again = Command::new(program);
+    let mut again = Command::new(platform::own_executable());
     again.arg0(name).args(kept);
     if let Some(bytes) = bytes {
         again.arg(AWAIT_ROOM).arg(bytes.to_string());
     }
+    platform::signals::prepare_exec();
     Failure::new(format!("the node cannot restart itself: {}", again.exec()))
 }
 
-/// Asks the kernel to send SIGTERM when the parent process `owner` exits.
+/// Makes this process get SIGTERM when the parent process `owner` exits.
 fn exit_with_parent(owner: i32) -> Result<(), Failure> {
-    prctl::set_pdeathsig(Signal::SIGTERM)
+    platform::terminate_with_parent()
         .map_err(|error| Failure::new(format!("cannot watch parent process {owner}: {error}")))?;
-    // If the parent exited before `set_pdeathsig`, the kernel will never send the signal.
+    // If the parent exited before that call, the signal never comes.
     if unistd::getppid().as_raw() != owner {
         return Err(Failure::new(format!("process {owner}, which started this node, has ended")));
     }

@@ -18,6 +18,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use simpledynamo_actors::platform;
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     ffi::OsStr,
@@ -61,10 +62,7 @@ impl PidHolder {
     fn find(paths: &ClusterPaths, node: Option<NodeId>) -> Option<PidHolder> {
         let pid_file = node.map_or_else(|| paths.up_pid_file(), |id| paths.pid_file(id));
         let pid = holder(&pid_file)?;
-        // The command line is empty once the process has begun to exit.
-        let line =
-            std::fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|it| !it.is_empty())?;
-        let arguments = line.split(|byte| *byte == 0).skip(1).map(<[u8]>::to_vec).collect();
+        let arguments = platform::command_line(pid).split_first()?.1.to_vec();
         Some(PidHolder { node, pid, pid_file, arguments })
     }
 
@@ -82,7 +80,7 @@ impl PidHolder {
             option.strip_prefix(b"--config=").or_else(|| rest.next().map(Vec::as_slice))
         });
         let file = given.map_or(Path::new(CONFIG), |given| Path::new(OsStr::from_bytes(given)));
-        Path::new(&format!("/proc/{}/cwd", self.pid)).join(file).canonicalize().ok()
+        platform::working_directory(self.pid)?.join(file).canonicalize().ok()
     }
 
     fn terminate(&self) -> Result<(), Failure> {

@@ -32,6 +32,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use simpledynamo_actors::platform::signals::hangup_ignored;
 use simpledynamo_actors::{entity::EntityTypes, settings::address::Host, storage::damaged_stores};
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
@@ -440,11 +441,4 @@ impl StopSignals {
             _ = hangup => "SIGHUP",
         }
     }
-}
-
-/// Whether the process started with SIGHUP ignored. Signal 1 is the lowest bit of `SigIgn:`.
-fn hangup_ignored() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|m| m & 1 == 1)
 }

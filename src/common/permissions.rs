@@ -16,7 +16,7 @@ const OTHERS: u32 = 0o077;
 
 /// Makes files that this process and its children create accessible only to their owner.
 pub fn set_private_umask() {
-    umask(Mode::from_bits_truncate(OTHERS));
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
 }
 
 /// Recursively removes the permissions of group and others. Does not follow symbolic links.

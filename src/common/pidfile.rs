@@ -5,10 +5,12 @@
 //! if that process has the file open, so a pid reused after `kill -9` or a reboot never gets a
 //! signal.
 //!
-//! This reads `/proc`, so it needs Linux and does not see other users' nodes. A pid could still be
+//! A reader does not see the nodes that other users of the host have started. A pid could still be
 //! reused in the microseconds between the check and the signal.
 
 use nix::unistd::Pid;
+use simpledynamo_actors::platform::holds_pid_file;
+pub use simpledynamo_actors::platform::{gone, paused};
 use std::{
     fs::{File, OpenOptions, TryLockError},
     io::{self, Read, Write},
@@ -75,35 +77,7 @@ impl Drop for PidFile {
 /// Returns the running process that has the pid file `path` open, if any.
 #[must_use]
 pub fn holder(path: &Path) -> Option<Pid> {
-    let pid = read(path)?;
-    let file = std::fs::metadata(path).ok()?;
-    let open = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
-    let same = |entry: std::fs::DirEntry| {
-        std::fs::metadata(entry.path())
-            .is_ok_and(|other| other.ino() == file.ino() && other.dev() == file.dev())
-    };
-    open.flatten().any(same).then_some(pid)
-}
-
-/// Whether a process is stopped, as by SIGSTOP.
-#[must_use]
-pub fn paused(pid: Pid) -> bool {
-    state(pid) == Some('T')
-}
-
-/// Whether a process has released its files and ports: it no longer exists, or is a zombie whose
-/// threads have all exited.
-#[must_use]
-pub fn gone(pid: Pid) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-    state(pid).is_none_or(|state| matches!(state, 'Z' | 'X') && threads <= 1)
-}
-
-/// The state letter of `/proc/PID/stat`; `None` if the process does not exist.
-fn state(pid: Pid) -> Option<char> {
-    // The format is `pid (name) T …`. The name may contain `)`, so use the last one.
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit(')').next()?.trim_start().chars().next()
+    read(path).filter(|pid| holds_pid_file(*pid, path))
 }
 
 fn read(path: &Path) -> Option<Pid> {
@@ -146,19 +120,6 @@ mod tests {
         std::fs::write(&path, format!("{}\n", std::process::id())).unwrap();
         assert_eq!(holder(&path), None);
         PidFile::claim(&path).unwrap();
-    }
-
-    #[test]
-    fn zombie_and_reaped_process_are_gone() {
-        let mut child = std::process::Command::new("true").spawn().unwrap();
-        let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
-        // Not waited for, so it stays a zombie.
-        while state(pid) != Some('Z') {
-            std::thread::yield_now();
-        }
-        assert!(gone(pid));
-        child.wait().unwrap();
-        assert!(gone(pid));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use super::ClusterPaths;
 use crate::common::{logger, pidfile::holder};
+use simpledynamo_actors::platform;
 use simpledynamo_protocol::ring::NodeId;
 use std::path::Path;
 
@@ -21,8 +22,7 @@ impl ClusterPaths {
 }
 
 fn filter_of(pid_file: &Path) -> Option<String> {
-    let environment = std::fs::read(format!("/proc/{}/environ", holder(pid_file)?)).ok()?;
-    let mut variables = environment.split(|byte| *byte == 0);
-    let filter = variables.find_map(|variable| variable.strip_prefix(b"RUST_LOG="))?;
+    let environment = platform::environment(holder(pid_file)?);
+    let filter = environment.iter().find_map(|variable| variable.strip_prefix(b"RUST_LOG="))?;
     String::from_utf8(filter.to_vec()).ok()
 }

@@ -5,9 +5,9 @@
 //! the cluster a sixth of the time it needs. This module instead subtracts the time of this process
 //! and its nodes from the time of the whole host.
 
+use simpledynamo_actors::platform::procfs;
 use std::{
     collections::BTreeMap,
-    fs,
     sync::{Mutex, PoisonError},
     thread,
     time::Duration,
@@ -65,7 +65,7 @@ impl Ticks {
         nodes.retain(|pid| own.contains_key(pid));
         drop(nodes);
 
-        let host = fs::read_to_string("/proc/stat").ok()?;
+        let host = procfs::read("stat")?;
         let mut lines = host.lines().take_while(|line| line.starts_with("cpu"));
         let columns = lines.next()?.split_whitespace().skip(1).take(8);
         let columns: Vec<u64> = columns.map_while(|ticks| ticks.parse().ok()).collect();
@@ -91,7 +91,7 @@ impl Ticks {
 
 /// Returns the CPU time and the niceness of a process.
 fn of_process(pid: u32) -> Option<(u64, i64)> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = procfs::read(&format!("{pid}/stat"))?;
     // Field 2 is the program's name and may contain anything, so parsing starts after it.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<i64>().ok();

@@ -34,10 +34,7 @@ use crate::{
     resp::{self, ClientSettings, FailoverSettings},
     tls::{self, TlsPorts},
 };
-use nix::sys::{
-    resource::{Resource, getrlimit, setrlimit},
-    statvfs::statvfs,
-};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use simpledynamo_actors::{
     bridge::net::{self, Tcp},
     common::{
@@ -48,6 +45,7 @@ use simpledynamo_actors::{
     flow::Reader,
     messages::{AskStatus, NodeHandle},
     node::{self, StartError, Stopper},
+    platform,
     settings::Settings,
     storage::START_BYTES,
 };
@@ -315,6 +313,7 @@ pub(crate) async fn run<T>(
     start_jobs: impl FnOnce(&NodeHandle) -> Result<T, ServeError>,
 ) -> Result<(), ServeError> {
     let mut signals = Signals::new().map_err(cannot_handle_signals)?;
+    platform::signals::defer_termination();
     let mut tasks = JoinSet::new();
     let mut running = tokio::select! {
         started = start_node(startup, entities, RunBy::Subcommand) => started?,
@@ -363,8 +362,7 @@ fn cannot_start(id: NodeId, error: &StartError) -> ServeError {
 
 /// Bytes available to this user on the file system of `dir`; `None` if unknown.
 pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
-    let disk = statvfs(dir).ok()?;
-    Some(disk.blocks_available().saturating_mul(disk.fragment_size()))
+    Some(platform::disk_space(dir).ok()?.free)
 }
 
 /// Raises the open file limit for `clients` connections, and returns how many clients fit within

@@ -3,17 +3,17 @@
 //! Each is a datagram to the socket in `NOTIFY_SOCKET`. Without that variable nothing is sent.
 
 use actix::Recipient;
-use simpledynamo_actors::messages::{AskStatus, Phase};
+use simpledynamo_actors::{
+    messages::{AskStatus, Phase},
+    platform::abstract_socket,
+};
 use std::{
     env,
     ffi::OsStr,
     io,
-    os::{
-        linux::net::SocketAddrExt,
-        unix::{
-            ffi::OsStrExt,
-            net::{SocketAddr, UnixDatagram},
-        },
+    os::unix::{
+        ffi::OsStrExt,
+        net::{SocketAddr, UnixDatagram},
     },
     time::Duration,
 };
@@ -46,15 +46,17 @@ fn notify(state: &str) {
 
 fn send(socket: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
+        Some(name) => abstract_socket(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
     UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(drop)
 }
 
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::linux::net::SocketAddrExt;
 
     #[test]
     fn sockets_are_files_or_abstract_names() {

@@ -3,7 +3,10 @@
 //! The type parameter is needed only to listen, dial and start a node. Other code uses
 //! [`super::BridgeHandle`].
 
-use crate::settings::address::{Address, Host};
+use crate::{
+    platform,
+    settings::address::{Address, Host},
+};
 use socket2::{SockRef, TcpKeepalive};
 use std::{future::Future, io, net::SocketAddr, time::Duration};
 use tokio::{
@@ -79,8 +82,7 @@ impl Net for Tcp {
         // The link already batches frames, so the kernel must not delay them.
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
-        #[cfg(target_os = "linux")]
-        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIME_MAX))?;
+        platform::limit_unacknowledged_time(&SockRef::from(&stream), UNACKNOWLEDGED_TIME_MAX)?;
         Ok(stream)
     }
 }

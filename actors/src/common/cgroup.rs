@@ -1,5 +1,6 @@
 //! The memory limit of this process's control group, as in a container or a systemd unit.
 
+use crate::platform::procfs;
 use std::{fs, path::Path};
 
 /// The tightest values of a group and its ancestors, in bytes.
@@ -16,7 +17,7 @@ const LIMIT_MAX: u64 = 1 << 60;
 /// Returns `None` if there is no limit.
 #[must_use]
 pub fn memory() -> Option<MemoryLimit> {
-    memory_of(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
+    memory_of(&procfs::read("self/cgroup")?, Path::new("/sys/fs/cgroup"))
 }
 
 fn memory_of(groups: &str, root: &Path) -> Option<MemoryLimit> {

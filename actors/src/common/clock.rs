@@ -1,5 +1,6 @@
 //! Node clocks: read once per message, and passed to the protocol as an argument.
 
+use crate::platform::BOOT_CLOCK;
 use simpledynamo_protocol::time::{Now, Time, WallMillis};
 use std::{
     sync::Arc,
@@ -82,16 +83,10 @@ impl Clock {
 /// Microseconds per millisecond.
 const MICROS: u64 = 1_000;
 
-/// Reads `CLOCK_BOOTTIME`, if available. Unlike Linux's monotonic clock, it includes suspensions.
+/// Reads the time since the boot, if available. Unlike Linux's monotonic clock, it includes suspensions.
 fn boot_time_millis() -> Option<u64> {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    {
-        use nix::time::{ClockId, clock_gettime};
-        let since = std::time::Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?);
-        u64::try_from(since.as_millis()).ok()
-    }
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    None
+    let since = std::time::Duration::from(BOOT_CLOCK.now().ok()?);
+    u64::try_from(since.as_millis()).ok()
 }
 
 fn system_wall() -> u64 {

@@ -3,6 +3,8 @@
 //! The store, the peers and HTTP come first: a node that cannot open a log file must exit, whereas
 //! a refused client can try another node. Clients get the remainder.
 
+use nix::sys::resource::{Resource, getrlimit};
+
 /// The most peer connections in the handshake at one time. All peers of a large cluster may dial
 /// together, some of them twice.
 pub const UNAUTHENTICATED_MAX: usize = 64;
@@ -48,10 +50,8 @@ impl FileBudget {
 /// The process's soft limit on open files, if it can be read.
 #[must_use]
 pub fn allowed() -> Option<usize> {
-    let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
-    let soft = line.split_ascii_whitespace().next()?;
-    if soft == "unlimited" { Some(usize::MAX) } else { soft.parse().ok() }
+    let (soft, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+    Some(usize::try_from(soft).unwrap_or(usize::MAX))
 }
 
 pub(crate) fn tables() -> usize {

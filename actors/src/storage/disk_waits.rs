@@ -6,7 +6,8 @@
 //! The waits fill a leaky bucket, and each read from the engine drains it by the cost of a handoff
 //! to another thread. Rare misses of the page cache therefore do not make all reads pay for handoffs.
 
-use nix::sys::resource::{UsageWho, getrusage};
+use crate::platform::USAGE_SCOPE;
+use nix::sys::resource::getrusage;
 use std::{
     cell::Cell,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -59,7 +60,7 @@ impl DiskWaits {
 
 /// Whether this thread has read from a disk since the last call.
 fn has_read_blocks() -> bool {
-    let Ok(usage) = getrusage(UsageWho::RUSAGE_THREAD) else { return false };
+    let Ok(usage) = getrusage(USAGE_SCOPE) else { return false };
     BLOCKS.replace(usage.block_reads()) != usage.block_reads()
 }
 

@@ -9,7 +9,7 @@ use crate::{
     local::client::{Client, Reply},
     processes::fleet::{Fleet, POLL_INTERVAL, WAIT_TIMEOUT, status_of},
 };
-use nix::{fcntl::posix_fallocate, sys::statvfs::statvfs};
+use simpledynamo_actors::platform::{self, procfs};
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     fs::{self, File},
@@ -37,13 +37,14 @@ pub(super) struct SmallDisk {
 impl SmallDisk {
     /// Mounts a tmpfs over `dir`, visible to the helper only. Fails without user namespaces.
     pub(super) fn mount(dir: &Path, size: u64) -> io::Result<SmallDisk> {
+        let processes = procfs::path("").ok_or(io::Error::other("a private tmpfs needs Linux"))?;
         let script = r#"mount -t tmpfs -o "size=$1" tmpfs "$0" && cd "$0" && echo && read -r _"#;
         let mut command = Command::new("unshare");
         command.args(["--mount", "--map-root-user", "sh", "-c", script]).arg(dir);
         command.arg(size.to_string()).process_group(0);
         let helper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let helper = helper.spawn()?;
-        let root = PathBuf::from(format!("/proc/{}/cwd", helper.id()));
+        let root = processes.join(format!("{}/cwd", helper.id()));
         let free_bytes = (size / 10).min(48 << 20);
         let mut disk = SmallDisk { helper, root, free_bytes, borrowed: None };
         match disk.helper.stdout.take().map(|mut out| out.read_exact(&mut [0])) {
@@ -158,12 +159,12 @@ async fn keep_full(disk: &SmallDisk) -> io::Error {
 /// Resizes the ballast so that `free_bytes` remain, whatever the node has written or freed.
 fn fill(root: &Path, free_bytes: u64) -> io::Result<()> {
     let ballast = File::options().create(true).append(true).open(root.join("ballast"))?;
-    let (disk, old) = (statvfs(root)?, ballast.metadata()?.len());
-    let new = (old + disk.blocks_available() * disk.fragment_size()).saturating_sub(free_bytes);
+    let (disk, old) = (platform::disk_space(root)?, ballast.metadata()?.len());
+    let new = (old + disk.free).saturating_sub(free_bytes);
     if new <= old {
         return ballast.set_len(new);
     }
-    Ok(posix_fallocate(&ballast, old.cast_signed(), (new - old).cast_signed())?)
+    platform::allocate(&ballast, new - old)
 }
 
 /// Returns a key that the node coordinates, or else one that it stores, or else any key. After ring

@@ -15,6 +15,7 @@ use nix::sys::{
     time::TimeVal,
 };
 use simpledynamo_actors::messages::{AskStatus, CountKeys, Phase, Status, errors};
+use simpledynamo_actors::platform::{self, OS_NAME, POLL_API};
 use simpledynamo_protocol::{message::Subscription, register::counts::KeyCounts};
 use std::{fmt::Write, rc::Rc, time::Duration};
 use tokio::time::timeout;
@@ -108,14 +109,14 @@ fn run_id(status: &Status) -> String {
 
 fn server(shared: &Shared, status: &Status) -> String {
     let uptime = shared.started.elapsed().as_secs();
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let release = platform::kernel_release().unwrap_or_default();
     format!(
         "redis_version:{REDIS_VERSION}\nsimpledynamo_version:{}\n\
-         os:Linux {} {}\narch_bits:{}\nmultiplexing_api:epoll\nprocess_id:{}\nrun_id:{}\n\
+         os:{OS_NAME} {release} {}\narch_bits:{}\nmultiplexing_api:{POLL_API}\n\
+         process_id:{}\nrun_id:{}\n\
          server_time_usec:{}\nuptime_in_seconds:{uptime}\nuptime_in_days:{}\n\
          io_threads_active:0\nnode_id:{}\nincarnation:{}\nphase:{}",
         env!("CARGO_PKG_VERSION"),
-        release.trim(),
         std::env::consts::ARCH,
         usize::BITS,
         std::process::id(),
@@ -145,7 +146,8 @@ fn memory(shared: &Shared, _: &Status) -> String {
     let catalog = shared.catalog.get();
     let libraries = &catalog.libraries.0;
     let library_bytes: usize = libraries.values().map(|library| library.code.len()).sum();
-    let [resident, peak] = ["VmRSS:", "VmHWM:"].map(process_bytes);
+    let resident = resident_bytes();
+    let peak = platform::peak_resident_bytes().unwrap_or(0);
     format!(
         "used_memory:{resident}\nused_memory_human:{}\nused_memory_rss:{resident}\n\
          used_memory_rss_human:{}\nused_memory_peak:{peak}\nused_memory_peak_human:{}\n\
@@ -169,7 +171,7 @@ fn memory(shared: &Shared, _: &Status) -> String {
 pub(super) async fn memory_stats(shared: &Shared) -> Result<Frame, Failure> {
     let status = shared.node.status.send(AskStatus).await.map_err(|_| errors::STOPPING)?;
     Ok(Frame::map([
-        ("peak.allocated", Frame::count(process_bytes("VmHWM:"))),
+        ("peak.allocated", Frame::count(platform::peak_resident_bytes().unwrap_or(0))),
         ("total.allocated", Frame::count(resident_bytes())),
         ("replication.backlog", Frame::Int(0)),
         ("clients.slaves", Frame::Int(0)),
@@ -331,15 +333,7 @@ fn keyspace(keys: KeyCounts) -> String {
 
 /// Returns the resident memory of the process, or 0 if it is unavailable. Does no disk I/O.
 pub(crate) fn resident_bytes() -> u64 {
-    process_bytes("VmRSS:")
-}
-
-/// Returns a memory field of `/proc/self/status`, in bytes.
-fn process_bytes(name: &str) -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kib.map_or(0, |kib| kib.saturating_mul(1_024))
+    platform::resident_bytes().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -2,10 +2,7 @@
 
 use super::{TestServer, field, request, settings, until};
 use crate::resp::ClientSettings;
-use nix::sys::{
-    resource::{UsageWho, getrusage},
-    time::TimeValLike,
-};
+use nix::{sys::time::TimeValLike, time::ClockId};
 use simpledynamo_actors::settings::Limits;
 use std::collections::BTreeMap;
 
@@ -126,10 +123,7 @@ async fn the_slowest_reader_is_disconnected_when_all_outputs_together_are_too_la
 /// Measures this thread's CPU time, which the load of the host does not inflate.
 #[actix::test]
 async fn subscribing_to_many_channels_takes_linear_time() {
-    let micros = || {
-        let usage = getrusage(UsageWho::RUSAGE_THREAD).unwrap();
-        (usage.user_time() + usage.system_time()).num_microseconds()
-    };
+    let micros = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap().num_microseconds();
     let cost_per_channel = async |channels: i64| {
         let server = TestServer::start(settings()).await;
         let mut client = server.connect().await;

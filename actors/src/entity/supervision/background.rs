@@ -27,7 +27,7 @@ pub(super) enum ThreadOutcome {
 
 enum HandlerProgress {
     /// Has the id of the thread.
-    Begun(i32),
+    Begun(usize),
     Ended(Result<Handled, HandlingError>),
 }
 
@@ -47,7 +47,7 @@ pub(super) fn run_on_thread(
     let (name, message) = (handling.name.to_owned(), handling.message.name);
     let thread_main = move || {
         // Sending fails only if the caller has stopped waiting. The flag `over` reports that below.
-        let _ = sender.send(HandlerProgress::Begun(nix::unistd::gettid().as_raw()));
+        let _ = sender.send(HandlerProgress::Begun(crate::platform::thread_id()));
         let began = Instant::now();
         let watched = Watched::background(type_name, &name, message);
         let end = work.execute(handler);

@@ -130,6 +130,8 @@ impl Supervised<'_> {
     fn may_fork(&self, now: Instant) -> bool {
         let figures = &self.handling.message.figures;
         match Policy::current().dry_runs {
+            // The libraries of macOS may abort in a fork, which would look like a handler's crash.
+            _ if crate::platform::IS_PORTABLE => false,
             DryRuns::Sampled => true,
             DryRuns::Suspect => {
                 self.handling.is_suspect

@@ -12,10 +12,15 @@
 
 use super::{DryRuns, Policy};
 use super::{LOG, input::HandlerInput, watchdog};
-use crate::common::cgroup;
+use crate::{
+    common::cgroup,
+    platform::{
+        self,
+        procfs::{self, status_bytes},
+    },
+};
 use nix::{
     sys::{
-        prctl,
         resource::{Resource, setrlimit},
         signal::{Signal, kill},
         wait::{WaitPidFlag, WaitStatus, waitpid},
@@ -227,32 +232,13 @@ impl Sandbox {
                 ));
             }
             if left.is_zero() {
-                let was_blocked = is_blocked(self.pid);
+                let was_blocked = procfs::is_blocked(self.pid) == Some(true);
                 // The stream has not ended, so the pid is still this sandbox's.
                 let _ = kill(self.pid, Signal::SIGKILL);
                 return DryRun::TimedOut { was_blocked };
             }
         }
     }
-}
-
-/// Whether all threads of a process sleep.
-fn is_blocked(pid: Pid) -> bool {
-    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
-    threads.flatten().all(|thread| is_sleeping(&thread.path()))
-}
-
-/// Whether the thread with this directory in `/proc` waits.
-pub(super) fn is_sleeping(thread: &std::path::Path) -> bool {
-    let stat = fs::read_to_string(thread.join("stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('S'))
-}
-
-/// Reads a size from the status of a process.
-fn status_bytes(pid: Pid, field: &str) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"))?;
-    Some(kib.trim().parse::<u64>().ok()? << 10)
 }
 
 fn describe_crash(output: &[u8], memory_bytes: u64) -> String {
@@ -302,8 +288,7 @@ fn isolate(socket: &UnixStream, memory_bytes: u64) {
     let own = socket.as_raw_fd();
     let null = fs::File::options().read(true).write(true).open("/dev/null");
     let null = null.map_or(own, std::os::fd::IntoRawFd::into_raw_fd);
-    let open = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let open: Vec<i32> = open.filter_map(|file| file.file_name().to_str()?.parse().ok()).collect();
+    let open = procfs::numbers("self/fd").unwrap_or_default();
     // SAFETY: the owners of these descriptors are on the parent's threads, or on this thread's stack
     // below `serve`, which never returns. The calls change no memory.
     unsafe {
@@ -321,13 +306,9 @@ fn isolate(socket: &UnixStream, memory_bytes: u64) {
             libc::signal(signal, libc::SIG_IGN);
         }
     }
-    // These settings are not essential, so their errors are ignored.
-    let _ = prctl::set_name(c"sandbox");
-    let _ = fs::write("/proc/self/oom_score_adj", "1000");
     if let Some(data) = status_bytes(Pid::this(), "VmData:") {
         let limit = data + memory_bytes;
         let _ = setrlimit(Resource::RLIMIT_DATA, limit, limit);
     }
-    // A core dump would hold the node's keys and take seconds.
-    let _ = prctl::set_dumpable(false);
+    platform::mark_as_sandbox();
 }

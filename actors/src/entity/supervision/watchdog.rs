@@ -8,6 +8,7 @@
 
 use super::sandbox;
 use super::{Policy, SelfRestart};
+use crate::platform::{self, procfs};
 use nix::{
     sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction},
     unistd::{self, alarm},
@@ -22,7 +23,7 @@ use std::{
     ptr,
     sync::{
         Arc, LazyLock, Once, Weak,
-        atomic::{AtomicI32, Ordering::SeqCst},
+        atomic::{AtomicUsize, Ordering::SeqCst},
         mpsc,
     },
     thread,
@@ -69,7 +70,7 @@ pub fn last_culprit() -> Option<&'static Culprit> {
 /// The user's code that one thread runs.
 #[derive(Default)]
 struct ThreadActivity {
-    thread: i32,
+    thread: usize,
     is_running: bool,
     key: String,
     /// Empty for a job.
@@ -87,7 +88,7 @@ struct Ticks {
 
 static THREADS: Mutex<Vec<Weak<Mutex<ThreadActivity>>>> = Mutex::new(Vec::new());
 /// The id of the thread that has crashed, or 0.
-static CRASHED: AtomicI32 = AtomicI32::new(0);
+static CRASHED: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     static ACTIVITY: OnceCell<(Arc<Mutex<ThreadActivity>>, SignalStack)> = const { OnceCell::new() };
@@ -163,13 +164,13 @@ impl Drop for SignalStack {
     }
 }
 
-pub(super) fn crashed_thread() -> Option<i32> {
+pub(super) fn crashed_thread() -> Option<usize> {
     Some(CRASHED.load(SeqCst)).filter(|thread| *thread != 0)
 }
 
 fn register() -> Arc<Mutex<ThreadActivity>> {
     start();
-    let thread = unistd::gettid().as_raw();
+    let thread = platform::thread_id();
     let activity = Arc::new(Mutex::new(ThreadActivity { thread, ..ThreadActivity::default() }));
     let mut threads = THREADS.lock();
     threads.retain(|other| other.strong_count() > 0);
@@ -210,7 +211,7 @@ pub(super) fn start() {
 extern "C" fn on_abort(signal: i32) {
     if IS_WATCHED.get() {
         alarm::set(RESTART_SECONDS);
-        CRASHED.store(unistd::gettid().as_raw(), SeqCst);
+        CRASHED.store(platform::thread_id(), SeqCst);
         loop {
             unistd::pause();
         }
@@ -240,9 +241,7 @@ fn watch() {
             *blocked += 1;
             *busy += u32::from(match policy {
                 SelfRestart::Always => true,
-                SelfRestart::UnlessWaiting => {
-                    !sandbox::is_sleeping(format!("/proc/self/task/{thread}").as_ref())
-                }
+                SelfRestart::UnlessWaiting => procfs::is_sleeping(thread) == Some(false),
                 SelfRestart::Never => false,
             });
             if *busy >= HANG_TICKS {
@@ -278,13 +277,12 @@ fn restart(activity: &ThreadActivity, reason: &str) -> ! {
     }
     // The new process logs the culprit.
     print(&format!("{key:?} {message} {reason}: restarting"));
-    // Use the executable's own path, unless the file has been replaced.
-    let program = env::current_exe().ok().filter(|path| path.exists());
-    let mut again = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    let mut again = Command::new(platform::own_executable());
     let mut arguments = env::args_os();
     again.arg0(arguments.next().unwrap_or_default()).args(arguments);
     again.env(CULPRIT_VARIABLE, serde_json::to_string(&culprit).unwrap_or_default());
     alarm::cancel();
+    platform::signals::prepare_exec();
     print(&format!("the process cannot restart itself: {}", again.exec()));
     process::abort()
 }

@@ -9,7 +9,7 @@ use crate::storage::{StoreError, directory};
 use std::{
     fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -34,23 +34,15 @@ impl SegmentFile {
     }
 
     /// Opens the file with `O_DIRECT | O_DSYNC`. Returns `None` if that fails or is unsupported.
-    #[cfg(target_os = "linux")]
     pub(super) fn open_direct(path: &Path) -> Option<SegmentFile> {
-        use nix::fcntl::OFlag;
-        use std::os::unix::fs::OpenOptionsExt;
-        let flags = OFlag::O_DIRECT | OFlag::O_DSYNC;
+        let flags = crate::platform::DIRECT_WRITES?;
         let file = OpenOptions::new().write(true).custom_flags(flags.bits()).open(path).ok()?;
         Some(SegmentFile {
             file,
             path: path.into(),
             #[cfg(test)]
-            direct: flags.contains(OFlag::O_DSYNC),
+            direct: flags.contains(nix::fcntl::OFlag::O_DSYNC),
         })
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    pub(super) fn open_direct(_: &Path) -> Option<SegmentFile> {
-        None
     }
 
     fn new(file: File, path: &Path) -> SegmentFile {

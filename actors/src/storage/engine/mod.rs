@@ -18,12 +18,12 @@ use super::{
     row::{self, Damage, LAST_COMMIT},
 };
 use crate::common::open_files;
+use crate::platform::{DiskSpace, disk_space};
 use compactor::{Compactor, TABLE_BYTES};
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, SeqNo, SequenceNumberCounter, UserKey,
     UserValue, config::PinningPolicy,
 };
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use simpledynamo_protocol::node::headroom::{DiskUsage, Headroom};
 use std::{
@@ -259,9 +259,7 @@ impl Engine {
 
 fn disk_usage(path: &Path, files: u64) -> DiskUsage {
     // If the directory is gone, the next write reports that.
-    let Ok(disk) = statvfs(path) else { return DiskUsage::default() };
-    let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-    let (size, free) = (bytes(disk.blocks()), bytes(disk.blocks_available()));
+    let Ok(DiskSpace { size, free }) = disk_space(path) else { return DiskUsage::default() };
     DiskUsage { size, free, files, ..DiskUsage::default() }
 }
 

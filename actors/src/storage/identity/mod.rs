@@ -28,7 +28,7 @@ use simpledynamo_protocol::{
     node::incarnation::{Incarnations, PeerIncarnations, PeerRecollection, next_incarnation},
     ring::{NodeId, Ring},
 };
-use std::{collections::BTreeMap, fs};
+use std::collections::BTreeMap;
 
 /// Inputs to [`Identity::open`] from the configuration and the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -444,6 +444,5 @@ fn check_owner(
 /// Returns the host's boot id, or "" if unavailable. Every start then counts as a reboot.
 #[must_use]
 pub fn boot_id() -> String {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    id.trim().to_owned()
+    crate::platform::boot_id().unwrap_or_default()
 }

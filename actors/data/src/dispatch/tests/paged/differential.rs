@@ -106,7 +106,7 @@ fn word(template: &str, rng: &mut TestRng, step: usize) -> String {
     };
     let score = |rng: &mut TestRng| {
         let any = (rng.below(40) as f64 / 2.0 - 5.0).to_string();
-        rng.pick(&[&any, &any, &any, &any, "0", "-0", "inf", "-inf", "1e300"]).to_owned()
+        rng.pick(&[any.as_str(), &any, &any, &any, "0", "-0", "inf", "-inf", "1e300"]).to_owned()
     };
     match rng.pick(&choices) {
         "%k" => rng.pick(&["a", "a", "b"]).to_owned(),
