@@ -15,7 +15,8 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(features bench fuzz semver actors swarm snapshots workloads damage advice torture dist ring hostile libraries)
+trials=(features cross portable image bench fuzz semver actors swarm snapshots workloads damage
+    advice torture dist ring hostile libraries)
 
 # The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
 releases=(29c86ae)
@@ -157,6 +158,16 @@ part_install() {
     with_binary tests/external/install/run
 }
 
+# Cargo accepts the files that the container image's build copies
+part_context() {
+    .ci/in-image-context cargo fetch --locked --target "$(rustc --print host-tuple)"
+}
+
+# compose.yaml with real clients, and a node's life cycle under an orchestrator, in namespaces
+part_containers() {
+    with_binary tests/external/containers/run
+}
+
 # clusters of several hosts, in network namespaces
 part_hosts() {
     with_binary tests/external/hosts/run
@@ -211,6 +222,27 @@ part_features() {
         cargo clippy --no-default-features --features "$feature" -- -D warnings
     done
     cargo test --no-default-features --test features
+}
+
+# with --all: the compiler accepts the workspace for macOS and for Linux on aarch64
+part_cross() {
+    .ci/cross-check aarch64-apple-darwin --all-targets
+    .ci/cross-check aarch64-unknown-linux-gnu
+}
+
+# with --all: the platform layer of macOS on Linux: clippy, its tests, and the README's demo
+part_portable() {
+    local portable=(--workspace --features simpledynamo-actors/portable)
+    need_component clippy clippy
+    cargo clippy "${portable[@]}" -- -D warnings
+    # tidy is the smallest test that also builds the binary.
+    cargo test "${portable[@]}" --test platform --test tidy
+    DYNAMO=$PWD/target/debug/dynamo tests/external/containers/run portable_demo
+}
+
+# with --all: the program compiles from the files that the container image's build copies
+part_image() {
+    .ci/in-image-context cargo check --locked --target-dir "$PWD/target/image"
 }
 
 # with --all: clippy and the tests of bench/

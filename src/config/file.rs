@@ -119,4 +119,8 @@ pub(super) struct NodeFile {
     pub(super) zone: Setting<String>,
     #[serde(default, deserialize_with = "count")]
     pub(super) weight: Setting<u32>,
+    #[serde(default, deserialize_with = "text")]
+    pub(super) announce_client: Setting<String>,
+    #[serde(default, deserialize_with = "text")]
+    pub(super) announce_cluster: Setting<String>,
 }

@@ -8,6 +8,7 @@
 //! Host names are not resolved here. Nodes detect mismatched files when they connect, by comparing
 //! [`Cluster::cluster_id`].
 
+mod announce;
 mod deserialize;
 mod error;
 mod file;
@@ -29,6 +30,7 @@ use log::LevelFilter;
 pub use simpledynamo_actors::settings::{ReadMode, Replication, address::Address, secret::Secret};
 pub use simpledynamo_data::value::placement::Placement;
 
+use simpledynamo_actors::common::cgroup::{self, MemoryLimit};
 use simpledynamo_actors::settings::{
     Durability, Flow, Limits, Peer, Settings, SyncMethod, address::Host,
 };
@@ -50,20 +52,26 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// The shipped `cluster.toml`: five nodes on one host.
 pub const BUILT_IN: &str = include_str!("../../cluster.toml");
 
-/// Environment variables that override the file.
+/// The environment variables that override the file, and the process's memory limit.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// `DYNAMO_SECRET`, unless empty.
     pub secret: Option<Secret>,
     /// `DYNAMO_PASSWORD`, unless empty.
     pub password: Option<Secret>,
+    /// Determines the default of `cache_bytes`.
+    pub memory: Option<MemoryLimit>,
 }
 
 impl Environment {
     #[must_use]
     pub fn of_process() -> Environment {
         let read = |name| std::env::var(name).ok().filter(|text| !text.is_empty()).map(Secret);
-        Environment { secret: read("DYNAMO_SECRET"), password: read("DYNAMO_PASSWORD") }
+        Environment {
+            secret: read("DYNAMO_SECRET"),
+            password: read("DYNAMO_PASSWORD"),
+            memory: cgroup::memory(),
+        }
     }
 }
 
@@ -125,6 +133,7 @@ pub struct Cluster {
     sentinels: BTreeMap<NodeId, Address>,
     /// The ring map, if one has been [applied](Cluster::with_map).
     pub(crate) map: Option<Ring>,
+    announced: Vec<announce::Announced>,
     /// The node that this process runs under a map. It is in `nodes` even before it has joined.
     own: Option<NodeId>,
     pub replication: Replication,

@@ -65,6 +65,7 @@ fn shipped_file_is_the_defaults() {
         nodes,
         login: None,
         map: None,
+        announced: Vec::new(),
         own: None,
         replication: Replication::Quorum,
         reads: ReadMode::Router,
@@ -92,6 +93,41 @@ fn shipped_file_is_the_defaults() {
     // A file with only the nodes gives the same result.
     let nodes_only = &SHIPPED[SHIPPED.find("\n[[node]]").unwrap()..];
     assert_eq!(parse(nodes_only).unwrap(), expected);
+}
+
+#[test]
+fn announced_addresses_are_only_for_clients() {
+    let plain = parse(&three_nodes("")).unwrap();
+    let cluster = parse(&(three_nodes("") + "announce_client = \"db:7\"")).unwrap();
+    let told = Vec::from_iter(cluster.announced_nodes().iter().map(|it| it.client.to_string()));
+    assert_eq!(told, ["127.0.0.1:1101", "127.0.0.1:1102", "db:7"]);
+    assert_eq!(cluster.nodes, plain.nodes);
+    assert_eq!(cluster.ring().map(), plain.ring().map(), "older nodes read the same map");
+}
+
+#[test]
+fn announced_addresses_are_validated() {
+    let text = three_nodes("").replacen("id = 1", "id = 1\nannounce_client = \"db:7\"", 1);
+    for (line, error) in [
+        ("announce_client = \"db\"", "is not an address"),
+        ("announce_client = \"[::]:7\"", "no client can connect to [::]:7"),
+        ("announce_client = \"db:7\"", "node 1 already announces db:7"),
+        ("announce_cluster = \"db:8\"", "node 3 has no cluster address"),
+    ] {
+        let found = finding(&format!("{text}{line}"));
+        assert!(found.contains(error), "{found}");
+    }
+}
+
+#[test]
+fn only_the_default_cache_follows_the_memory_limit() {
+    let cache_mib = |text: &str, mib: u64| {
+        let memory = Some(MemoryLimit { limit: mib << 20, free: 0 });
+        let environment = Environment { memory, ..Environment::default() };
+        Cluster::parse(Path::new(""), text, &environment).unwrap().limits.cache_bytes >> 20
+    };
+    assert_eq!([256, 1_024, 1 << 30].map(|mib| cache_mib(SHIPPED, mib)), [16, 64, 64]);
+    assert_eq!(cache_mib(&three_nodes("[limits]\ncache_bytes = \"64MiB\""), 256), 64);
 }
 
 #[test]
@@ -524,7 +560,7 @@ fn two_passwords_allow_rotation() {
 #[test]
 fn environment_overrides_the_file() {
     let secret = |text: &str| Some(Secret(text.to_owned()));
-    let environment = Environment { secret: secret("es"), password: secret("ep") };
+    let environment = Environment { secret: secret("es"), password: secret("ep"), memory: None };
     let load = |text: &str, environment: &Environment| {
         Cluster::parse(Path::new("cluster.toml"), text, environment)
     };
@@ -535,7 +571,7 @@ fn environment_overrides_the_file() {
     );
     let printed = format!("{cluster:?}");
     assert!(printed.contains("secrets: [(hidden)]"), "{printed}");
-    let broken = Environment { secret: None, password: secret("a\nb") };
+    let broken = Environment { secret: None, password: secret("a\nb"), memory: None };
     assert_eq!(
         load(&three_nodes(""), &broken).unwrap_err().to_string(),
         "cluster.toml: DYNAMO_PASSWORD in the environment has control characters: use printable \

@@ -7,6 +7,7 @@ use super::{
     units::{SizeText, TimeText, size, time},
 };
 use log::LevelFilter;
+use simpledynamo_actors::common::cgroup::fit_cache;
 use simpledynamo_actors::settings::{
     Durability, Flow, FlowMode, KEY_BYTES_MAX, Limits, SyncMethod,
     address::{Address, Host},
@@ -51,7 +52,7 @@ const SECRETS_MAX: usize = 8;
 /// Length limit of `name`, which some clients write as the host of a URL.
 const NAME_CHARS_MAX: usize = 253;
 
-type Checked<T> = Result<T, Finding>;
+pub(super) type Checked<T> = Result<T, Finding>;
 
 fn span_of<T>(raw: &Setting<T>) -> Option<Range<usize>> {
     raw.as_ref().map(Spanned::span)
@@ -107,6 +108,7 @@ pub(super) fn cluster(
     }
     Ok(Cluster {
         file: file.to_owned(),
+        announced: super::announce::validate(&raw.node, &nodes)?,
         name: name(&raw.name)?,
         tables,
         sentinels: nodes.iter().filter_map(|node| Some((node.id, node.sentinel?))).collect(),
@@ -127,7 +129,7 @@ pub(super) fn cluster(
         durability: durability(&raw.durability)?,
         sync_method: sync_method(&raw.sync_method)?,
         workers: workers(&raw.workers)?,
-        limits: limits(&raw.limits)?,
+        limits: limits(&raw.limits, environment)?,
         level: level(&raw.logging.level)?,
         flow: flow(&raw.logging)?,
         secrets,
@@ -453,7 +455,7 @@ fn count(raw: &Setting<u32>, name: &str, default: usize) -> Checked<usize> {
     }
 }
 
-fn limits(raw: &LimitsFile) -> Checked<Limits> {
+fn limits(raw: &LimitsFile, environment: &Environment) -> Checked<Limits> {
     let d = Limits::default();
     let value = bytes(&raw.value_bytes, "value_bytes", d.value_bytes, 1, VALUE_BYTES_MAX)?;
     let key = bytes(&raw.key_bytes, "key_bytes", d.key_bytes, 1, KEY_BYTES_MAX)?;
@@ -500,7 +502,7 @@ fn limits(raw: &LimitsFile) -> Checked<Limits> {
         requests: count(&raw.requests, "requests", d.requests)?,
         clients: count(&raw.clients, "clients", d.clients)?,
         client_output_bytes: output,
-        cache_bytes: or(&raw.cache_bytes, SizeText(d.cache_bytes)).0,
+        cache_bytes: or(&raw.cache_bytes, SizeText(fit_cache(d.cache_bytes, environment.memory))).0,
         coordinators: count(&raw.coordinators, "coordinators", d.coordinators)?,
     })
 }
@@ -564,6 +566,8 @@ pub(super) fn own_node(
         sentinel: cluster.sentinels.get(&id).map(|it| Spanned::new(0..0, it.to_string())),
         zone: text(&fields.zone, |it| &it.zone),
         weight: fields.weight.or(known.map(|it| it.weight)).map(|it| Spanned::new(0..0, it)),
+        announce_client: None,
+        announce_cluster: None,
     };
     if [&raw.client, &raw.peer, &raw.http].iter().any(|address| address.is_none()) {
         let what = format!(
@@ -657,7 +661,7 @@ fn node(table: &Spanned<NodeFile>) -> Checked<Node> {
     Ok(node)
 }
 
-fn address(
+pub(super) fn address(
     raw: &Setting<String>,
     purpose: &str,
     port: u16,

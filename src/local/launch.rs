@@ -18,6 +18,7 @@ use crate::{
     server::cannot_bind,
     tls,
 };
+use simpledynamo_actors::bridge::net::bind_address;
 use std::{
     fs::File,
     io::{self, Read, Seek, SeekFrom},
@@ -187,7 +188,7 @@ pub(crate) fn check_startable(paths: &ClusterPaths, node: &Node) -> Result<(), F
         }));
     }
     for (purpose, address) in node.addresses() {
-        let at = address.listen_address();
+        let at = bind_address(address);
         TcpListener::bind(at)
             .map_err(|error| Failure::new(cannot_bind(at, purpose, id, &error)))?;
     }

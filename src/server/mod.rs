@@ -29,7 +29,7 @@ use crate::{
         pidfile::{ClaimError, PidFile},
         plural::plural,
     },
-    config::{ConfigError, Node, node_dir},
+    config::{Address, ConfigError, Node, node_dir, size},
     http,
     resp::{self, ClientSettings, FailoverSettings},
     tls::{self, TlsPorts},
@@ -38,6 +38,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use simpledynamo_actors::{
     bridge::net::{self, Tcp},
     common::{
+        cgroup,
         open_files::{self, FileBudget},
         threads,
     },
@@ -56,7 +57,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use tokio::{
-    net::{TcpListener, TcpSocket},
+    net::TcpListener,
     signal::unix::{Signal, SignalKind, signal},
     sync::watch,
     task::{JoinError, JoinSet},
@@ -161,12 +162,12 @@ async fn start_node(
     if let Err(error) = permissions::make_private(&dir) {
         log::warn!("other users of this host may be able to read {}: {error}", dir.display());
     }
-    let clients = bind(me.client.listen_address(), "client", id)?;
+    let clients = bind(me.client, "client", id)?;
     let optional_ports = resp::OptionalPorts {
-        cluster: me.cluster.map(|it| bind(it.listen_address(), "cluster", id)).transpose()?,
-        sentinel: me.sentinel.map(|it| bind(it.listen_address(), "sentinel", id)).transpose()?,
+        cluster: me.cluster.map(|it| bind(it, "cluster", id)).transpose()?,
+        sentinel: me.sentinel.map(|it| bind(it, "sentinel", id)).transpose()?,
     };
-    let http_listener = bind(me.http.listen_address(), "http", id)?;
+    let http_listener = bind(me.http, "http", id)?;
 
     let acceptors = cluster.tls.as_ref().map(TlsPorts::load).transpose();
     let acceptors = acceptors.map_err(ServeError::Other)?;
@@ -181,6 +182,7 @@ async fn start_node(
     last_run::record(&dir, entities, by);
     let (stop, stopped) = watch::channel(false);
     let (nodes, nodes_rx) = watch::channel(cluster.nodes.clone());
+    let announced = watch::Sender::new(cluster.announced_nodes());
     let http_settings = http::HttpSettings {
         me: id,
         dir: dir.clone(),
@@ -194,6 +196,10 @@ async fn start_node(
     if settings.workers > 0 {
         log::info!("keys are spread over {}", plural(handle.execute.count(), "worker"));
     }
+    if let Some(memory) = cgroup::memory() {
+        let cache = size(settings.limits.cache_bytes);
+        log::info!("the memory limit is {}MiB, and cache_bytes is {cache}", memory.limit >> 20);
+    }
     abort_on_panic(handle.flow.clone());
     let client_settings = ClientSettings {
         limits: settings.limits,
@@ -204,8 +210,8 @@ async fn start_node(
         write_quorum: settings.write_quorum,
         failover: FailoverSettings {
             name: cluster.name.clone(),
-            own: me,
-            nodes: nodes.subscribe(),
+            own: cluster.announced_node(&me),
+            nodes: announced.subscribe(),
         },
         entities,
         tls: client_tls,
@@ -234,7 +240,8 @@ async fn start_node(
     };
     tasks.spawn_local(lookup.run());
     let maps = handle.ring.current.subscribe();
-    tasks.spawn_local(Reload { cluster, me: id, bridge, nodes, users }.run(hangup, maps));
+    tasks
+        .spawn_local(Reload { cluster, me: id, bridge, nodes, announced, users }.run(hangup, maps));
     let Node { client, peer, http, .. } = me;
     let mut more = me.cluster.map(|it| format!(", cluster clients on {it}")).unwrap_or_default();
     more.extend(me.sentinel.map(|it| format!(", Sentinel clients on {it}")));
@@ -446,20 +453,10 @@ fn claim(id: NodeId, dir: &Path) -> Result<PidFile, ServeError> {
     })
 }
 
-fn bind(address: SocketAddr, purpose: &str, id: NodeId) -> Result<TcpListener, ServeError> {
-    listen(address).map_err(|error| ServeError::Other(cannot_bind(address, purpose, id, &error)))
-}
-
-/// The listen backlog, capped by `net.core.somaxconn`. With the 128 of `TcpListener::bind`, a burst
-/// of a few hundred clients loses SYN packets, and those clients wait a second to retransmit.
-const BACKLOG: u32 = 4_096;
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.set_reuseaddr(true)?;
-    net::keep_alive(&socket)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
+fn bind(address: Address, purpose: &str, id: NodeId) -> Result<TcpListener, ServeError> {
+    let address = net::bind_address(address);
+    net::listen(address)
+        .map_err(|error| ServeError::Other(cannot_bind(address, purpose, id, &error)))
 }
 
 #[must_use]
@@ -513,7 +510,7 @@ mod tests {
 
     #[actix::test]
     async fn accepted_sockets_use_tcp_keepalive() {
-        let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = net::listen(([127, 0, 0, 1], 0).into()).unwrap();
         let client = tokio::net::TcpStream::connect(listener.local_addr().unwrap());
         let (client, accepted) = tokio::join!(client, listener.accept());
         let (accepted, _) = accepted.unwrap();

@@ -23,6 +23,8 @@ pub(crate) struct Reload {
     pub(crate) bridge: BridgeHandle,
     /// Publishes node addresses to the front ends.
     pub(crate) nodes: watch::Sender<Vec<Node>>,
+    /// The same nodes as Sentinel and cluster clients see them.
+    pub(crate) announced: watch::Sender<Vec<Node>>,
     pub(crate) users: Users,
 }
 
@@ -61,6 +63,7 @@ impl Reload {
         let cluster = self.cluster.borrow().clone().with_newer_map(Some(ring));
         if cluster.nodes != self.cluster.borrow().nodes {
             self.nodes.send_replace(cluster.nodes.clone());
+            self.announced.send_replace(cluster.announced_nodes());
         }
         self.cluster.send_replace(cluster);
     }
@@ -90,6 +93,10 @@ impl Reload {
             }
         };
         take(next.peers(self.me) != now.peers(self.me), "addresses");
+        let is_changed = |node: &Node| {
+            node.id != self.me && next.announced_by(node.id).ne(now.announced_by(node.id))
+        };
+        take(next.nodes.iter().any(is_changed), "announced addresses");
         take(next.secrets != now.secrets, "secrets");
         let has_passwords = next.passwords() != now.passwords();
         take(has_passwords, "passwords");
@@ -101,12 +108,15 @@ impl Reload {
         take(sets_level && next.level != now.level, "log level");
         self.bridge.renew(&next.peers(self.me), &next.secrets);
         self.nodes.send_replace(next.nodes.clone());
+
         let needs_restart = self.needs_restart(&now, &next);
         // This node keeps listening on its old addresses.
         let own = now.table(self.me).cloned();
         let sentinel = now.node(self.me).ok().and_then(|node| node.sentinel);
         now = own.into_iter().fold(now.with_tables_of(&next), Cluster::with_own_table);
         now = now.with_sentinel(self.me, sentinel);
+        now.reload_announced(&next, self.me);
+        self.announced.send_replace(now.announced_nodes());
         let Cluster { secrets, password, old_passwords, level, .. } = next;
         (now.secrets, now.level) = (secrets, level);
         (now.password, now.old_passwords) = (password, old_passwords);
@@ -122,7 +132,9 @@ impl Reload {
 
     /// The changed settings that need a restart.
     fn needs_restart(&self, now: &Cluster, next: &Cluster) -> Vec<&'static str> {
-        let own = |cluster: &Cluster| cluster.node(self.me).ok().copied();
+        let own = |cluster: &Cluster| {
+            cluster.node(self.me).ok().map(|node| (*node, cluster.announced_node(node)))
+        };
         let placement = |cluster: &Cluster| {
             let nodes = cluster.ring().map().nodes.clone();
             nodes.into_iter().map(|node| (node.zone, node.weight)).collect::<Vec<_>>()

@@ -178,8 +178,8 @@ impl Bridge {
         recorder: &Recorder,
         inbound: impl Inbound,
     ) -> io::Result<BridgeHandle> {
-        let (socket, local) = net.bind(settings.listen).await.map_err(|error| {
-            let at = settings.listen;
+        let at = net::bind_address(settings.own_address());
+        let (socket, local) = net.bind(at).await.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot listen for peers at {at}: {error}"))
         })?;
         let inbound: Rc<dyn Inbound> = Rc::new(inbound);

@@ -8,10 +8,15 @@ use crate::{
     settings::address::{Address, Host},
 };
 use socket2::{SockRef, TcpKeepalive};
-use std::{future::Future, io, net::SocketAddr, time::Duration};
+use std::{
+    future::Future,
+    io,
+    net::{Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
 };
 
 /// How long sent bytes may stay unacknowledged before the connection is closed
@@ -28,6 +33,41 @@ pub fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) -> io::Result<()> {
     const PROBES: u32 = 3;
     let often = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / PROBES);
     socket.into().set_tcp_keepalive(&often.with_retries(PROBES))
+}
+
+/// The listen backlog, capped by `net.core.somaxconn`. With the 128 of `TcpListener::bind`, a burst
+/// of a few hundred clients loses SYN packets, and those clients wait a second to retransmit.
+const BACKLOG: u32 = 4_096;
+
+/// Returns the address to [`listen`] on. A name may resolve to either IP version, so it gets a
+/// dual-stack socket unless the kernel lacks IPv6.
+#[must_use]
+pub fn bind_address(address: Address) -> SocketAddr {
+    match address.host {
+        Host::Name(_) if TcpSocket::new_v6().is_ok() => {
+            (Ipv6Addr::UNSPECIFIED, address.port).into()
+        }
+        _ => address.listen_address(),
+    }
+}
+
+/// `[::]` includes IPv4, whatever the system's default is.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if address.is_ipv6() {
+        SockRef::from(&socket).set_only_v6(false)?;
+    }
+    socket.set_reuseaddr(true)?;
+    keep_alive(&socket)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Converts an IPv4-mapped address, as a dual-stack socket reports it, to IPv4.
+#[must_use]
+pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
 }
 
 pub trait Net: Clone + 'static {
@@ -66,15 +106,14 @@ impl Net for Tcp {
     type Listener = TcpListener;
 
     async fn bind(&self, at: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
-        let listener = TcpListener::bind(at).await?;
-        keep_alive(&listener)?;
+        let listener = listen(at)?;
         let at = listener.local_addr()?;
         Ok((listener, at))
     }
 
     async fn accept(&self, listener: &mut TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
         // Nagle's algorithm stays on: the accepting side sends only handshake packets.
-        listener.accept().await
+        listener.accept().await.map(|(stream, from)| (stream, canonical(from)))
     }
 
     async fn connect(&self, to: SocketAddr, _: Host) -> io::Result<TcpStream> {

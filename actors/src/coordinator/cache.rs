@@ -13,10 +13,13 @@ use simpledynamo_protocol::{
     register::proposer::CachedState,
 };
 
-use crate::broken::{Rule, is_broken};
+use crate::{
+    broken::{Rule, is_broken},
+    common::cgroup::{MemoryLimit, fit_cache},
+};
 
 /// The approximate total size of a node's caches: about 100,000 keys of 100 bytes.
-const CACHE_BYTES: u64 = 32 * 1024 * 1024;
+const CACHE_BYTES: usize = 32 * 1024 * 1024;
 /// The approximate overhead of an entry.
 const ENTRY_BYTES: usize = 256;
 
@@ -58,10 +61,10 @@ pub(crate) struct ProposerCache(Cache<Key, Entry, ProposerWeight>);
 impl ProposerCache {
     /// Creates the cache of one of `count` shards, which divide the total capacity.
     #[must_use]
-    pub(crate) fn one_of(count: usize) -> ProposerCache {
-        let bytes = CACHE_BYTES / count.max(1) as u64;
-        let items = usize::try_from(bytes).unwrap_or(usize::MAX) / (2 * ENTRY_BYTES);
-        ProposerCache(Cache::with_weighter(items, bytes, ProposerWeight))
+    pub(crate) fn one_of(count: usize, memory: Option<MemoryLimit>) -> ProposerCache {
+        let bytes = fit_cache(CACHE_BYTES, memory) / count.max(1);
+        let items = bytes / (2 * ENTRY_BYTES);
+        ProposerCache(Cache::with_weighter(items, bytes as u64, ProposerWeight))
     }
 
     pub(crate) fn put(&mut self, key: Key, cached: CachedState, since: u64) {

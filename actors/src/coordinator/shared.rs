@@ -1,5 +1,6 @@
 //! State that a router shares with its coordinators.
 
+use crate::common::cgroup::MemoryLimit;
 use crate::{
     common::shards::ShardIndex,
     coordinator::cache::ProposerCache,
@@ -53,6 +54,7 @@ impl CoordinatorShared {
         settings: &Settings,
         incarnation: u64,
         shard_index: ShardIndex,
+        memory: Option<MemoryLimit>,
     ) -> CoordinatorShared {
         let config = Config {
             me: settings.me,
@@ -72,7 +74,7 @@ impl CoordinatorShared {
             next_rpc: Cell::new(RpcId { incarnation, caller, n: 0 }),
             reads: settings.reads,
             routers: shard_index.of as u64,
-            cache: RefCell::new(ProposerCache::one_of(shard_index.of)),
+            cache: RefCell::new(ProposerCache::one_of(shard_index.of, memory)),
             watermarks: RefCell::default(),
             silent: RefCell::default(),
             responsive: RefCell::default(),

@@ -146,7 +146,9 @@ impl Router {
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(shard_index.of);
         let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(shard_index.of));
-        let shared = CoordinatorShared::new(&settings, incarnation, shard_index);
+        // A simulation must not depend on its host.
+        let memory = deps.node.has_threads.then(crate::common::cgroup::memory).flatten();
+        let shared = CoordinatorShared::new(&settings, incarnation, shard_index, memory);
         shared.ring.replace(routing.ring().clone());
         Router {
             me: settings.me,

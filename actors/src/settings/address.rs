@@ -112,7 +112,7 @@ impl Address {
     }
 
     /// Returns the address to bind. For a DNS name that is `0.0.0.0`, so a node need not resolve
-    /// its own name.
+    /// its own name. A node then also listens on all IPv6 addresses.
     #[must_use]
     pub fn listen_address(self) -> SocketAddr {
         let ip = match self.host {

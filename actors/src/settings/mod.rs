@@ -244,6 +244,13 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// The configured peer address from which `listen` derives. It may have a name.
+    pub(crate) fn own_address(&self) -> Address {
+        let own = self.nodes.iter().find(|node| node.id == self.me);
+        let address = own.and_then(|node| Address::read(&node.addresses.peer));
+        address.filter(|it| it.listen_address() == self.listen).unwrap_or(self.listen.into())
+    }
+
     /// The answers that a read needs and the acknowledgments that a write needs, from a list of this
     /// many replicas.
     #[must_use]

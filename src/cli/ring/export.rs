@@ -49,6 +49,9 @@ pub(super) async fn run(
     for node in &remote.cluster.clone().with_map(ring.clone()).nodes {
         let Some(entry) = ring.node(node.id) else { continue };
         text.push_str(&node_table(node, entry));
+        for announced in remote.cluster.announced_by(node.id) {
+            text.push_str(&format!("announce_{} = \"{}\"\n", announced.purpose, announced.address));
+        }
         if ring.epoch() > 0 && entry.addresses.peer != node.peer.to_string() {
             out::note(format!(
                 "{}warning:{} node {} has the peer address {} in the ring map, but the export keeps \

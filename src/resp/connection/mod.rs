@@ -38,6 +38,7 @@ use catalog_gate::CatalogGate;
 use output::Output;
 use parser::{Parser, ProtocolError, Request, RequestLimits};
 use pipeline::Pipeline;
+use simpledynamo_actors::bridge::net::canonical;
 use simpledynamo_data::{frame::Frame, may_amplify, operation::Command, value::database::Database};
 use socket::{ClientTransport, Socket};
 use std::{future::poll_fn, io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
@@ -597,7 +598,8 @@ pub(super) fn accept(
     }
     // The output buffer already batches replies, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
-    let local = stream.local_addr().unwrap_or(peer);
+    let peer = canonical(peer);
+    let local = stream.local_addr().map_or(peer, canonical);
     let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd(), port };
     connections.spawn_local(open(shared, Socket::plain(stream), endpoints));
 }

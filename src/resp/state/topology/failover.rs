@@ -28,9 +28,9 @@ pub(super) const REFERRED_CLOSING_TICKS: u32 = 25;
 pub struct FailoverSettings {
     /// The master name that `SENTINEL MASTERS` lists.
     pub name: String,
-    /// This node, with the addresses on which it listens. A reload does not change them.
+    /// This node, with its announced addresses. A reload does not change them.
     pub own: Node,
-    /// All nodes, with their current addresses.
+    /// All nodes, with their current announced addresses.
     pub nodes: watch::Receiver<Vec<Node>>,
 }
 
