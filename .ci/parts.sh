@@ -16,7 +16,7 @@ export PROPTEST_RNG_SEED=$seed
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
 trials=(features cross portable image bench fuzz semver actors swarm snapshots workloads damage
-    advice torture dist ring hostile libraries)
+    lifecycle advice torture dist ring hostile libraries)
 
 # The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
 releases=(29c86ae)
@@ -163,9 +163,9 @@ part_context() {
     .ci/in-image-context cargo fetch --locked --target "$(rustc --print host-tuple)"
 }
 
-# compose.yaml with real clients, and a node's life cycle under an orchestrator, in namespaces
+# compose.yaml with real clients, signals to process 1 and the memory limit, in namespaces
 part_containers() {
-    with_binary tests/external/containers/run
+    with_binary tests/external/containers/run compose first_process memory_limit
 }
 
 # clusters of several hosts, in network namespaces
@@ -238,6 +238,11 @@ part_portable() {
     # tidy is the smallest test that also builds the binary.
     cargo test "${portable[@]}" --test platform --test tidy
     DYNAMO=$PWD/target/debug/dynamo tests/external/containers/run portable_demo
+}
+
+# with --all: rollouts, new addresses and scaling under an orchestrator, with IPv6 only
+part_lifecycle() {
+    with_binary tests/external/containers/run life_cycle
 }
 
 # with --all: the program compiles from the files that the container image's build copies
