@@ -3,7 +3,7 @@
 #   DYNAMO_SECRET=… DYNAMO_PASSWORD=… docker compose up
 #
 # Clients connect to 127.0.0.1, ports 11108, 11112 and 11116; the web page is at port 13108.
-# Cluster clients use ports 14108, 14112 and 14116.
+# Cluster clients use ports 14108, 14112 and 14116, and Sentinel clients 15108, 15112 and 15116.
 x-node: &node
   image: simpledynamo
   build:
@@ -18,17 +18,17 @@ services:
   a:
     <<: *node
     command: node 42645 --config /etc/dynamo/cluster.toml --data-dir /var/lib/dynamo
-    ports: ["127.0.0.1:11108:11108", "127.0.0.1:14108:14108", "127.0.0.1:13108:13108"]
+    ports: ["127.0.0.1:11108:11108", "127.0.0.1:14108:14108", "127.0.0.1:15108:15108", "127.0.0.1:13108:13108"]
     volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", "a:/var/lib/dynamo"]
   b:
     <<: *node
     command: node 32030 --config /etc/dynamo/cluster.toml --data-dir /var/lib/dynamo
-    ports: ["127.0.0.1:11112:11108", "127.0.0.1:14112:14108"]
+    ports: ["127.0.0.1:11112:11108", "127.0.0.1:14112:14108", "127.0.0.1:15112:15108"]
     volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", "b:/var/lib/dynamo"]
   c:
     <<: *node
     command: node 13824 --config /etc/dynamo/cluster.toml --data-dir /var/lib/dynamo
-    ports: ["127.0.0.1:11116:11108", "127.0.0.1:14116:14108"]
+    ports: ["127.0.0.1:11116:11108", "127.0.0.1:14116:14108", "127.0.0.1:15116:15108"]
     volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", "c:/var/lib/dynamo"]
 
 volumes: { a: {}, b: {}, c: {} }

@@ -22,7 +22,11 @@ pub(crate) struct Announced {
 
 /// Each field's purpose, an example port, and its text.
 fn fields(raw: &NodeFile) -> Vec<(&'static str, u16, &Setting<String>)> {
-    vec![("client", 11108, &raw.announce_client), ("cluster", 14108, &raw.announce_cluster)]
+    vec![
+        ("client", 11108, &raw.announce_client),
+        ("cluster", 14108, &raw.announce_cluster),
+        ("sentinel", 15108, &raw.announce_sentinel),
+    ]
 }
 
 pub(super) fn validate(tables: &[Spanned<NodeFile>], nodes: &[Node]) -> Checked<Vec<Announced>> {
@@ -67,6 +71,7 @@ impl Cluster {
         Node {
             client: replace("client", node.client),
             cluster: node.cluster.map(|own| replace("cluster", own)),
+            sentinel: node.sentinel.map(|own| replace("sentinel", own)),
             ..*node
         }
     }

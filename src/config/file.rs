@@ -123,4 +123,6 @@ pub(super) struct NodeFile {
     pub(super) announce_client: Setting<String>,
     #[serde(default, deserialize_with = "text")]
     pub(super) announce_cluster: Setting<String>,
+    #[serde(default, deserialize_with = "text")]
+    pub(super) announce_sentinel: Setting<String>,
 }

@@ -568,6 +568,7 @@ pub(super) fn own_node(
         weight: fields.weight.or(known.map(|it| it.weight)).map(|it| Spanned::new(0..0, it)),
         announce_client: None,
         announce_cluster: None,
+        announce_sentinel: None,
     };
     if [&raw.client, &raw.peer, &raw.http].iter().any(|address| address.is_none()) {
         let what = format!(

@@ -45,23 +45,25 @@ def compose():
         return {(it["ip"], it["port"]) for it in redis.Redis(HOST, port, **OPTIONS).sentinel_sentinels("mymaster")}
 
     assert sentinels(11108) == {(HOST, 11112), (HOST, 11116)}
-    sentinel = redis.Sentinel([(HOST, port) for port in (11108, 11112, 11116)], sentinel_kwargs=OPTIONS)
+    assert until(lambda: sentinels(15108)) == {(HOST, 15112), (HOST, 15116)}
+    sentinel = redis.Sentinel([(HOST, port) for port in (15108, 15112, 15116)], sentinel_kwargs=OPTIONS)
     master = sentinel.master_for("mymaster", **OPTIONS)
-    assert master.client_info()["addr"].startswith("10.20.0.1:")
+    assert until(master.client_info)["addr"].startswith("10.20.0.1:")
     until(lambda: len(redis.RedisCluster(HOST, 14108, **OPTIONS).get_nodes()) == 3)
     cluster = redis.RedisCluster(HOST, 14108, **OPTIONS)
     keys = [b"%d" % key for key in range(30)]
     until(lambda: all(cluster.set(key, key) for key in keys))
 
-    assert sentinel.discover_master("mymaster") == (HOST, 11108)
-    services["a"].stop(signal.SIGKILL)
+    published = {(HOST, 11108): "a", (HOST, 11112): "b", (HOST, 11116): "c"}
+    services[published.pop(sentinel.discover_master("mymaster"))].stop(signal.SIGKILL)
+    (_, port), survivor = published.popitem()
     until(lambda: [master.get(key) for key in keys] == keys)
     until(lambda: [cluster.get(key) for key in keys] == keys)
 
     config.write_text(config.read_text().replace(f"{HOST}:111", "other.test:111"))
-    os.kill(services["b"].pid(), signal.SIGHUP)
-    services["b"].logs("in force: announced addresses; needs a restart: this node's own addresses")
-    assert sentinels(11112) == {("other.test", 11108), ("other.test", 11116)}
+    os.kill(services[survivor].pid(), signal.SIGHUP)
+    services[survivor].logs("in force: announced addresses; needs a restart: this node's own addresses")
+    assert sentinels(port) == {("other.test", other) for other in {11108, 11112, 11116} - {port}}
     assert Container(network, "tool", "ring export new.toml").wait() == 0
     announced = re.compile(r"(?m)^announce_.*")
     assert announced.findall(Path("new.toml").read_text()) == announced.findall(config.read_text())
