@@ -68,6 +68,9 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Takes, reads or releases the snapshots of a backup.",
     ),
+    spec::query("dynamo|multi", 2, super::transactions::multi_with_rollback)
+        .flags(&["admin", "noscript"])
+        .about(GROUP, "1.0.0", "Begins a transaction that any error rolls back."),
     spec::query("dynamo|load", -5, load::load).flags(&["write", "admin"]).about(
         GROUP,
         "1.0.0",
@@ -147,6 +150,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "ROOT <key> <db>, PAGES <key> <db> <age> <names>: read a large collection, for backups",
             "SNAPSHOT <request> ...: takes, reads or releases a snapshot of the cluster, for backups",
             "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
+            "MULTI: begins a transaction that any error rolls back, for imports",
             "PIPELINE [ORDERED|CONCURRENT|DEFAULT]: sets or returns whether this connection's commands on different keys keep their order",
             "WHERE <key>: the ids of the key's coordinator and of its successors",
             "RING: every node in ring order: id, peer address, position, share, standing (liveness)",

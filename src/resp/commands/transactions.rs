@@ -21,7 +21,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use simpledynamo_data::value::intent;
-use simpledynamo_data::{exec_arguments, value::database::Database};
+use simpledynamo_data::{dispatch::ROLLBACK_ON_ERROR, exec_arguments, value::database::Database};
 use simpledynamo_protocol::message::DataFormat;
 use std::{rc::Rc, time::Duration};
 
@@ -127,6 +127,14 @@ fn multi(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     call.session.activity.queued.set(Some(0));
     Ok(Action::Reply(Frame::Ok))
+}
+
+/// `DYNAMO MULTI`. The reply to its `EXEC` starts with an additional `OK`.
+pub(super) fn multi_with_rollback(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let reply = multi(call)?;
+    let marker = QueuedCommand { spec: call.spec, args: vec![ROLLBACK_ON_ERROR.into()] };
+    call.session.transaction.commands.borrow_mut().push(marker);
+    Ok(reply)
 }
 
 fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {

@@ -337,3 +337,14 @@ async fn a_command_that_keeps_finding_its_key_locked_queues_as_a_transaction() {
         assert_starts(&client.ask(command).await, reply);
     }
 }
+
+#[actix::test]
+async fn an_error_rolls_back_a_transaction_of_an_import() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    for other in ["SET a x", "SET b x"] {
+        let lines = ["DYNAMO MULTI", "SET a x", "LPUSH a y", other, "EXEC"];
+        assert_starts(&pipeline(&mut client, &lines).await[4], "-WRONGTYPE");
+        client.expect("EXISTS a b", ":0\r\n").await;
+    }
+}

@@ -12,6 +12,7 @@ pub mod table;
 mod tests;
 mod transaction;
 
+pub use exec::ROLLBACK_ON_ERROR;
 pub use operation::{apply, apply_with_pages};
 
 use crate::{commands::spec::CommandSpec, operation::Command};

@@ -28,9 +28,14 @@ pub(crate) const EXEC: &str = "exec|all";
 /// no longer permitted to run.
 const REFUSED: &str = "exec|refused";
 
+/// The internal first command of a transaction that has no effect if any of its commands fails.
+pub const ROLLBACK_ON_ERROR: &str = "exec|rollback";
+
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(REFUSED, 2, refuse).keys(0, 0, 0).about(GROUP, "6.0.0", "Replies with an error."),
+    reader(ROLLBACK_ON_ERROR, 1, |_, _| Ok(Frame::Ok)).keys(0, 0, 0)
+        .about(GROUP, "1.0.0", "Makes any error fail the transaction."),
     // Only nodes of older versions send this command.
     reader("watch|look", 2, watch).about(GROUP, "2.2.0", "Returns the version of a key for WATCH."),
     writer(EXEC, -2, exec_all).keys(0, 0, 0).flags(&["write", "movablekeys"])
@@ -150,6 +155,10 @@ fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     }
     let mut budget = budget::TransactionBudget::new(exec);
-    let replies = commands.iter().map(|command| budget.execute(exec, command));
+    let rolls_back = commands.first().is_some_and(|first| *first == [ROLLBACK_ON_ERROR]);
+    let replies = commands.iter().map(|command| match budget.execute(exec, command) {
+        Ok(Frame::Error(text)) if rolls_back => Err(Stop::Error(text)),
+        other => other,
+    });
     Ok(Frame::Array(replies.collect::<Result<_, _>>()?))
 }
