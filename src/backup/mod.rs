@@ -7,9 +7,12 @@
 //! (`load`).
 
 pub(crate) mod catalog;
+pub(crate) mod compare;
 mod cut;
+mod digest;
 mod dump;
 pub(crate) mod file;
+pub(crate) mod follow;
 mod input;
 mod large_key;
 mod load;
@@ -22,6 +25,7 @@ mod scan;
 mod snapshot;
 mod spool;
 mod throttle;
+mod visit;
 
 pub(crate) use cut::{BackupScope, BackupSource, ClusterSnapshot};
 pub(crate) use dump::{BackupItem, KeysPage, page_queue, read_cluster};

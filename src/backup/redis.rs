@@ -82,7 +82,7 @@ impl<'a> RedisServer<'a> {
         }
     }
 
-    async fn query_text(&self, command: &str) -> Result<String, Failure> {
+    pub(super) async fn query_text(&self, command: &str) -> Result<String, Failure> {
         match self.query(command).await? {
             Reply::Bulk(Some(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
             _ => Err(Failure::new(format!("{self} sent an unexpected reply to {command}"))),

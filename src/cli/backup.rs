@@ -17,6 +17,7 @@ use crate::{
     common::{plural::plural, printable::printable},
     config::{Cluster, parse_size},
     http::client,
+    resp::WRITE_BACKUP,
 };
 use clap::Args;
 use futures::future::join_all;
@@ -262,16 +263,71 @@ async fn copy<'a>(
              transaction that runs meanwhile"
         ));
     }
+    let output = BackupOutput { file, spool: to.spool(), rate: arguments.rate };
+    transfer(snapshot, &source, output, counts, |error| to.failure(error)).await
+}
+
+/// Lets this process's node answer `redis-cli --rdb`, by doing the work of `backup -`.
+pub(super) fn register_for_sync(cluster: &Cluster, paths: &ClusterPaths) {
+    let at_start = cluster.clone();
+    let paths = paths.clone();
+    let write = move |file, dir: &Path| {
+        // The password and the ring may have changed since the start.
+        let cluster = paths.cluster().ok().filter(|it| it.cluster_id() == at_start.cluster_id());
+        let output = BackupOutput { file, spool: dir.join("backup.partial-key"), rate: None };
+        let copied = super::in_runtime(stream(cluster.as_ref().unwrap_or(&at_start), output));
+        copied.map_err(|failure| failure.to_string())
+    };
+    WRITE_BACKUP.get_or_init(|| Box::new(write));
+}
+
+async fn stream(cluster: &Cluster, output: BackupOutput) -> Result<(), Failure> {
+    let cluster = crate::client::ring::confirmed(cluster).await.map_err(Failure::new)?;
+    let snapshot = ClusterSnapshot::new(&cluster, BackupScope::Complete);
+    let copy = async {
+        let source = snapshot.take(false).await?;
+        // The client could not be warned.
+        if let BackupSource::Live(why) = &source {
+            return Err(Failure::new(format!("no snapshot can be taken, because {why}")));
+        }
+        match transfer(&snapshot, &source, output, &Arc::default(), Failure::from).await {
+            Ok(_) => Ok(()),
+            Err(BackupError::Other(failure)) => Err(failure),
+            Err(BackupError::SnapshotsLost(why)) => Err(Failure::new(why)),
+        }
+    };
+    let copied = tokio::select! {
+        copied = copy => copied,
+        () = snapshot.renew() => Err(Failure::new("the cluster has no nodes")),
+    };
+    snapshot.release().await;
+    copied
+}
+
+struct BackupOutput {
+    file: File,
+    /// The path for temporary files.
+    spool: PathBuf,
+    rate: Option<usize>,
+}
+
+async fn transfer(
+    snapshot: &ClusterSnapshot<'_>,
+    source: &BackupSource<'_>,
+    BackupOutput { file, spool, rate }: BackupOutput,
+    counts: &Arc<CopyCounts>,
+    write_failure: impl FnOnce(io::Error) -> Failure,
+) -> Result<u64, BackupError> {
     let ((found, items), (complete, is_complete)) = (page_queue(), oneshot::channel());
-    let (spool, throttle) = (to.spool(), Arc::new(Throttle::new(arguments.rate)));
+    let throttle = Arc::new(Throttle::new(rate));
     let read = async {
-        read_cluster(snapshot, &source, found, &spool, &throttle, counts).await?;
+        read_cluster(snapshot, source, found, &spool, &throttle, counts).await?;
         // If the writer has ended, its result says why.
         let _ = complete.send(());
         Ok::<_, BackupError>(())
     };
     let write = write_backup(file, (items, is_complete), Arc::clone(&throttle), Arc::clone(counts));
-    let write = async { Ok(write.await.map_err(|error| to.failure(error))?) };
+    let write = async { Ok(write.await.map_err(write_failure)?) };
     Ok(tokio::try_join!(read, write)?.1)
 }
 

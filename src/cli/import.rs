@@ -9,7 +9,10 @@ use crate::{
     backup::{
         CopyCounts, KeySender,
         catalog::load_libraries,
-        database, key_queue,
+        compare::compare,
+        database,
+        follow::{FollowOptions, follow, is_in_progress},
+        key_queue,
         redis::{RedisLogin, RedisServer},
         store_all,
     },
@@ -22,8 +25,10 @@ use clap::Args;
 use simpledynamo_data::rdb::{File, FileEntry, FileItem};
 use std::{
     fs,
+    num::NonZeroU32,
     path::{Path, PathBuf},
     sync::atomic::Ordering::Relaxed,
+    time::Duration,
 };
 use tokio::time::Instant;
 
@@ -57,9 +62,30 @@ pub(super) struct ImportArguments {
     /// Overwrite keys that already exist in the cluster; by default they are kept.
     #[arg(long)]
     replace: bool,
+    /// Attach as a replica, and keep applying the server's writes. Needs an empty cluster, or resumes.
+    #[arg(long, conflicts_with = "replace")]
+    follow: bool,
+    /// Switch the writers: ask to stop them, apply their last writes, and compare all keys.
+    #[arg(long, requires = "follow")]
+    finish: bool,
+    /// Expiries within this time are set while the writers pause; default: 300, plus 1 per 1,000 keys.
+    #[arg(long, value_name = "SECONDS", requires = "finish")]
+    window: Option<NonZeroU32>,
+    /// Copy nothing, and compare the server's keys with the cluster's. Exits with 1 if they differ.
+    #[arg(long, conflicts_with_all = ["replace", "follow"])]
+    compare: bool,
+}
+
+impl ImportArguments {
+    pub(super) fn reads_cluster(&self) -> bool {
+        self.follow || self.compare
+    }
 }
 
 pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
+    if arguments.reads_cluster() {
+        return migrate(cluster, arguments).await.inspect_err(|_| out::progress(""));
+    }
     let (counts, begun) = (CopyCounts::default(), Instant::now());
     let (keys, receiver) = key_queue(&cluster.limits);
     let path = Path::new(&arguments.from);
@@ -69,7 +95,7 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
         let libraries = if path.exists() {
             from_file(path, &keys, &counts).await?
         } else {
-            from_server(arguments, &keys, &counts).await?
+            server(&arguments.from, &login(arguments)?)?.fetch(&keys, &counts).await?
         };
         load_libraries(cluster, libraries, arguments.replace, &counts).await
     };
@@ -156,20 +182,37 @@ pub(super) async fn put_entry(entry: FileEntry, keys: &KeySender, counts: &CopyC
     }
 }
 
-async fn from_server(
-    arguments: &ImportArguments,
-    keys: &KeySender,
-    counts: &CopyCounts,
-) -> Result<Vec<Bytes>, Failure> {
-    let ImportArguments { from, user, password, tls, cacert, cert, key, sni, .. } = arguments;
+async fn migrate(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
+    if Path::new(&arguments.from).exists() {
+        return Err(Failure::usage("--follow and --compare need the HOST:PORT of a server"));
+    }
+    let login = login(arguments)?;
+    let server = server(&arguments.from, &login)?;
+    if arguments.follow {
+        let window = arguments.window.map(|seconds| Duration::from_secs(seconds.get().into()));
+        return follow(cluster, &server, FollowOptions { finish: arguments.finish, window }).await;
+    }
+    if is_in_progress(cluster).await? {
+        return Err(Failure::new(
+            "an import is in progress: --follow --finish ends and compares it",
+        ));
+    }
+    compare(cluster, &server, || Ok(())).await
+}
+
+fn login(arguments: &ImportArguments) -> Result<RedisLogin<'_>, Failure> {
+    let ImportArguments { user, password, tls, cacert, cert, key, sni, .. } = arguments;
     let identity = cert.as_deref().zip(key.as_deref());
     let dialer = tls.then(|| Dialer::for_other_servers(cacert.as_deref(), identity));
-    let login = RedisLogin {
+    Ok(RedisLogin {
         user: user.as_deref(),
         password: password.as_deref(),
         tls: dialer.transpose().map_err(Failure::usage)?,
         server_name: sni.as_deref(),
-    };
+    })
+}
+
+fn server<'a>(from: &str, login: &'a RedisLogin<'a>) -> Result<RedisServer<'a>, Failure> {
     // A URL may contain a password, so it is not echoed.
     if from.contains("://") {
         return Err(Failure::new(
@@ -177,8 +220,7 @@ async fn from_server(
              REDIS_PASSWORD or with --password, the user with --user, and add --tls for rediss://",
         ));
     }
-    let server = RedisServer::at(from, &login).ok_or_else(|| {
+    RedisServer::at(from, login).ok_or_else(|| {
         Failure::new(format!("{from} is neither a file nor the HOST:PORT of a server"))
-    })?;
-    server.fetch(keys, counts).await
+    })
 }

@@ -333,6 +333,9 @@ fn run(program: Joining) -> Result<(), Failure> {
                 let current = async {
                     match command {
                         Command::Backup(_) => client::ring::confirmed(&cluster).await,
+                        Command::Import(ref it) if it.reads_cluster() => {
+                            client::ring::confirmed(&cluster).await
+                        }
                         Command::Status(_) => client::ring::checked(&cluster).await,
                         _ => Ok(client::ring::current(&cluster).await),
                     }
@@ -367,7 +370,10 @@ fn with_cluster(
         | Command::Simulate(_)
         | Command::Manual(_) => Ok(()),
         Command::Up(guard) => in_runtime(up::run(cluster, paths, entities, &guard)),
-        Command::Node(arguments) => node::run(cluster, paths, &arguments, registrations),
+        Command::Node(arguments) => {
+            backup::register_for_sync(cluster, paths);
+            node::run(cluster, paths, &arguments, registrations)
+        }
         Command::Kill(node) => signal::kill(cluster, paths, node.id),
         Command::Pause(node) => signal::pause(cluster, paths, node.id),
         Command::Resume(node) => signal::resume(cluster, paths, node.id),

@@ -104,6 +104,11 @@ impl Client {
         Client { stream: BufReader::new(stream), unsent: Vec::new(), was_loading: false }
     }
 
+    /// Returns the connection, for a protocol other than request and reply.
+    pub(crate) fn into_stream(self) -> BufReader<MaybeTlsStream> {
+        self.stream
+    }
+
     /// Authenticates as the cluster's own user. Older nodes lack that user and take just the
     /// password.
     async fn log_in(&mut self, password: &[u8]) -> io::Result<()> {

@@ -35,6 +35,7 @@ mod tests;
 
 pub(crate) use commands::{blocking::WATCH_TIMEOUT, info::resident_bytes, keyspace::scan_cursor};
 pub(crate) use connection::parser::{count as requests, fuzz};
+pub(crate) use state::backup::WRITE_BACKUP;
 pub use state::{ClientSettings, FailoverSettings, internal::InternalClient};
 
 use commands::{TABLE, blocking::drive, catalog::renewal};

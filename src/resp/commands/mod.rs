@@ -29,6 +29,7 @@ pub(super) mod nested;
 mod persistence;
 pub(super) mod pubsub;
 pub(super) mod redirect;
+mod replication;
 mod ring;
 pub(super) mod scripting;
 pub(super) mod sentinel;
@@ -73,6 +74,7 @@ pub(super) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
         info::COMMANDS,
         server::COMMANDS,
         persistence::COMMANDS,
+        replication::COMMANDS,
         sentinel::COMMANDS,
         cluster::COMMANDS,
         slowlog::COMMANDS,

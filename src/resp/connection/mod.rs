@@ -9,6 +9,7 @@
 //!
 //! Every wait is cancel-safe, so a stopping node can interrupt any of them.
 
+mod backup;
 mod catalog_gate;
 mod key_group;
 mod large_input;
@@ -178,6 +179,13 @@ impl<S: ClientTransport> Client<S> {
             return log::debug!("client {}: {error}", self.session.endpoints.peer);
         }
         self.turns().await;
+        if self.closed_by_server && self.session.activity.backup.get().is_granted {
+            let peer = self.session.endpoints.peer;
+            let sent = Box::pin(backup::send(&mut self.socket, &self.shared.settings.dir)).await;
+            if let Err(error) = sent {
+                log::warn!("the backup for client {peer} failed: {error}");
+            }
+        }
     }
 
     async fn turns(&mut self) {

@@ -2,6 +2,7 @@
 //! interface between dispatch and the command handlers.
 
 pub(super) mod acl_log;
+pub(super) mod backup;
 mod call;
 pub(super) mod catalog;
 mod channel_filters;

@@ -138,6 +138,7 @@ pub(crate) struct Activity {
     pub(crate) master: Cell<Option<Address>>,
     /// On the cluster port, the primaries that the client knows.
     pub(crate) slot_map: RefCell<ClientMap>,
+    pub(crate) backup: Cell<super::backup::BackupRequest>,
     /// The number of commands queued since `MULTI`. `None` outside a transaction.
     pub(crate) queued: Cell<Option<u64>>,
     /// Bytes received and not yet executed.
@@ -159,6 +160,7 @@ impl Default for Activity {
             asked_role: Cell::default(),
             master: Cell::default(),
             slot_map: RefCell::default(),
+            backup: Cell::default(),
             queued: Cell::new(None),
             unread: Cell::new(0),
             unsent: Cell::new((0, 0)),

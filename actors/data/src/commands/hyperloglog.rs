@@ -43,6 +43,12 @@ const SPARSE_MAX: u8 = 32;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 
+/// The registers of a string that is a sketch. Equal sketches can have different encodings.
+#[must_use]
+pub fn registers(value: &[u8]) -> Option<Vec<u8>> {
+    Sketch::decode(value).ok().map(|sketch| sketch.0)
+}
+
 struct Sketch(Vec<u8>);
 
 impl Sketch {
@@ -53,6 +59,10 @@ impl Sketch {
     /// Reads a key's sketch. `None` if the key does not exist.
     fn of(exec: &mut Execution, key: &[u8]) -> Result<Option<Sketch>, Stop> {
         let Some(value) = exec.text(key)? else { return Ok(None) };
+        Sketch::decode(&value).map(Some)
+    }
+
+    fn decode(value: &[u8]) -> Result<Sketch, Stop> {
         let is_sketch = value.starts_with(b"HYLL")
             && match value.get(4) {
                 Some(&DENSE) => value.len() == HEADER_BYTES + DENSE_BYTES,
@@ -66,7 +76,7 @@ impl Sketch {
         let registers =
             if value.get(4) == Some(&DENSE) { Some(unpack(body)) } else { from_sparse(body) };
         let registers = registers.ok_or("INVALIDOBJ Corrupted HLL object detected")?;
-        Ok(Some(Sketch(registers)))
+        Ok(Sketch(registers))
     }
 
     /// Adds an element. Returns whether anything changed.

@@ -31,6 +31,7 @@ pub(crate) mod strings;
 pub(crate) mod subcommands;
 
 pub use cost::may_amplify;
+pub use hyperloglog::registers as hyperloglog_registers;
 pub use keyless::check_message;
 pub use sort::{SortLookup, SortOptions, WeightedElement, sort_lookup};
 pub use streams::keys_at as keys_of_streams_at;

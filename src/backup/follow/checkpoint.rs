@@ -1,0 +1,40 @@
+//! The checkpoint of a live import: a key of the cluster that every transaction of the importer
+//! compares and replaces.
+
+use super::expiry::Horizon;
+use serde::{Deserialize, Serialize};
+
+/// The key in database 0. Temporary keys have it as their prefix.
+pub(super) const CHECKPOINT_KEY: &[u8] = b"dynamo:import";
+
+/// A place in the source's replication stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StreamPosition {
+    pub(super) replication_id: String,
+    /// The bytes of the stream before this place.
+    pub(super) offset: u64,
+    /// The source does not repeat its last `SELECT` after a reconnect.
+    pub(super) database: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ImportPhase {
+    /// The cluster has a part of a snapshot.
+    #[default]
+    Loading,
+    Following,
+    /// All writes are applied. Keys may expire, so the stream cannot be resumed.
+    Finishing,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Checkpoint {
+    /// A random number of the importer's process. With `sequence`, it makes each value unique.
+    pub(super) owner: u64,
+    pub(super) sequence: u64,
+    pub(super) phase: ImportPhase,
+    pub(super) position: StreamPosition,
+    pub(super) horizon: Horizon,
+}

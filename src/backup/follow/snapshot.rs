@@ -1,0 +1,131 @@
+//! Loads the source's snapshot. Its writes are fenced too: a late `RESTORE` could otherwise undo a
+//! command of the stream.
+
+use super::{
+    checkpoint::{CHECKPOINT_KEY, Checkpoint},
+    expiry::{self, Horizon},
+    link::BATCH_BYTES,
+    target::{Target, TargetCommand},
+    translate::{RESERVED, load_library},
+};
+use crate::{
+    backup::{
+        CopyCounts, DumpedKey, KeyReceiver, KeySender, database, key_queue, load::store_large,
+    },
+    local::failure::Failure,
+};
+use bytes::Bytes;
+use simpledynamo_data::rdb::{File, FileEntry, FileItem};
+use std::{mem, sync::atomic::Ordering::Relaxed};
+use tokio::time::Instant;
+
+pub(super) async fn load(target: &mut Target<'_>, snapshot: Bytes) -> Result<(), Failure> {
+    let begun = Instant::now();
+    let counts = CopyCounts::default();
+    let (keys, receiver) = key_queue(&target.cluster.limits);
+    let copy = async {
+        tokio::try_join!(decode(snapshot, keys, &counts), store(target, receiver, &counts))
+    };
+    let (libraries, ()) = tokio::select! {
+        copied = copy => copied?,
+        () = counts.report_progress() => return Ok(()),
+    };
+    for code in libraries {
+        target.change_functions(load_library(code)).await?;
+    }
+    counts.conclude(begun)
+}
+
+/// Queues the keys up to the first unsupported one, and returns the function libraries.
+async fn decode(
+    snapshot: Bytes,
+    keys: KeySender,
+    counts: &CopyCounts,
+) -> Result<Vec<Bytes>, Failure> {
+    let invalid = |why| Failure::new(format!("the source's snapshot: {why}"));
+    let mut file = File::open(snapshot).map_err(invalid)?;
+    let mut libraries = Vec::new();
+    while counts.failed.load(Relaxed) == 0
+        && let Some(item) = file.next_item().map_err(invalid)?
+    {
+        match item {
+            FileItem::Key(entry) if entry.content.is_empty_collection() => {}
+            FileItem::Key(mut entry) => match defer(&mut entry).and(database(entry.database)) {
+                Ok(database) => {
+                    let FileEntry { key, expires_at, content, .. } = entry;
+                    keys.put_content((database, key), expires_at, content, counts).await;
+                }
+                Err(why) => counts.fail(&entry.key, &why),
+            },
+            FileItem::Unsupported(key, value) => counts.fail(&key, &value.to_string()),
+            FileItem::Functions(code) => libraries.push(code),
+            // A loaded module may write such data even if it is unused, so this is no failure.
+            FileItem::ModuleData(name) => {
+                crate::common::out::note(format!("the data of {name} is not copied"));
+            }
+            FileItem::KeyCount(count) => {
+                counts.expected.fetch_add(count.min(u32::MAX.into()), Relaxed);
+            }
+            FileItem::AppendOnlyBase | FileItem::ClusterNode => {}
+        }
+    }
+    Ok(libraries)
+}
+
+fn defer(entry: &mut FileEntry) -> Result<(), String> {
+    if entry.key == CHECKPOINT_KEY {
+        return Err(RESERVED.into());
+    }
+    entry.expires_at = entry.expires_at.map(|at| Horizon::DEFER_ALL.defer(at)).transpose()?;
+    expiry::defer_fields(&mut entry.content)
+}
+
+async fn store(
+    target: &mut Target<'_>,
+    receiver: KeyReceiver,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
+    let commit = async |target: &mut Target<'_>, batch: Vec<TargetCommand>| {
+        target.commit(&batch, |_| ()).await?;
+        counts.copied.fetch_add(batch.len() as u64, Relaxed);
+        Ok(())
+    };
+    let mut taken = Vec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    while receiver.take(&mut taken).await {
+        for (dumped, _permit) in taken.drain(..) {
+            if dumped.paged.is_some() {
+                store_paged(target, dumped, counts).await?;
+                continue;
+            }
+            let DumpedKey { database, key, expires_at, dump, .. } = dumped;
+            bytes += key.len() + dump.len();
+            let time = expires_at.unwrap_or(0).to_string().into();
+            let args = vec!["RESTORE".into(), key, time, dump, "ABSTTL".into()];
+            batch.push(TargetCommand { database, args });
+            if batch.len() >= target.batch_commands || bytes >= BATCH_BYTES {
+                commit(target, mem::take(&mut batch)).await?;
+                bytes = 0;
+            }
+        }
+    }
+    commit(target, batch).await
+}
+
+/// `DYNAMO LOAD` cannot be fenced, so it writes a temporary key, which a transaction renames.
+async fn store_paged(
+    target: &mut Target<'_>,
+    mut dumped: DumpedKey,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
+    let Checkpoint { owner, sequence, .. } = target.checkpoint();
+    let temporary = [CHECKPOINT_KEY, format!(":{owner:x}:{sequence}").as_bytes()].concat();
+    let key = mem::replace(&mut dumped.key, temporary.into());
+    if let Some(paged) = &dumped.paged {
+        store_large((target.cluster, 0), (&dumped, paged), counts, false).await?;
+    }
+    let rename = TargetCommand::new(dumped.database, &[b"RENAME", &dumped.key, &key]);
+    target.commit(&[rename], |_| ()).await?;
+    Ok(())
+}
