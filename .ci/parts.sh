@@ -16,7 +16,7 @@ export PROPTEST_RNG_SEED=$seed
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
 trials=(features cross portable image bench fuzz semver actors swarm snapshots workloads damage
-    lifecycle advice torture dist ring hostile libraries)
+    lifecycle migration advice torture dist ring hostile libraries)
 
 # The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
 releases=(29c86ae)
@@ -186,6 +186,17 @@ part_differential() {
 # backup and restore under load
 part_backup() {
     with_binary tests/external/backup/run
+}
+
+# `import --follow` applies each command once, and `redis-cli --rdb` gets a backup
+part_follow() {
+    with_binary tests/external/migration/run --source redis-8.8 commands unknown_outcomes way_back
+}
+
+# with --all: every case of a migration from Redis 7, Redis 8 and Valkey, and a million keys under load and kills
+part_migration() {
+    with_binary tests/external/migration/run
+    with_binary tests/external/migration/run trial --keys 1000000
 }
 
 # the exports of `dynamo flow`

@@ -1,0 +1,285 @@
+"""The rules of docs/migration.md. Each case gets a new source and a new cluster."""
+
+import json
+import signal
+import time
+
+from fixture import call
+from nodes import HOST, until
+
+WRITES = """
+SET a 1 EX 100 GET; SET b 2 EXAT 4000000000; SETEX c 9000 3; GETEX a EX 500; EXPIRE a 9000 GT; EXPIRE c 200 LT; INCR b
+SET gone 1 PXAT 5; INCRBYFLOAT float 1.1; APPEND text x; SETBIT bits 99 1; BITOP NOT not bits; MSET m 1 '' 2; GETDEL m
+SET r 1 EX 200; RENAME r renamed; COPY renamed copy DB 5 REPLACE; COPY renamed moved; MOVE moved 6
+RPUSH list 3 1 2 4; BLMOVE list other LEFT RIGHT 0; BLMPOP 0 1 list RIGHT; SORT list STORE sorted
+SADD set a b c d; SPOP set 2; ZADD z 1 a -0 b 2.5 c 9 d; ZINCRBY z 0.1 a; BZPOPMAX z 0; ZUNIONSTORE z2 1 z
+GEOADD geo 13.3 38.1 a; PFADD hll a b c; PFMERGE hll2 hll; PFCOUNT hll; HSET h a 1 b 2 c 3; HINCRBYFLOAT h a 1.5
+DEL s; XADD s 1-1 a 1; XADD s 2-1 a 1; XADD s MAXLEN ~ 2 LIMIT 10 * a 1; XADD s MINID ~ 2 * a 1; XGROUP CREATE s g 0
+XGROUP CREATE s g2 $; XREADGROUP GROUP g c COUNT 3 STREAMS s >; XREADGROUP GROUP g c STREAMS s 0; XACK s g 1-1
+XREADGROUP GROUP g d NOACK STREAMS s >; XDEL s 2-1; XAUTOCLAIM s g e 0 0; XTRIM s MAXLEN 2
+XADD trimmed * a 1; XTRIM trimmed MINID ~ 99999999999999 LIMIT 100; XGROUP DESTROY s g2
+MULTI; INCR n; SELECT 9; INCR n; PUBLISH channel text; EXEC; EVAL "redis.call('set','t',redis.call('time')[2])" 0
+"""
+NEWER_WRITES = """
+HSET f a 1 b 2 c 3 d 4; HEXPIRE f 200 FIELDS 1 a; HEXPIRE f 9000 FIELDS 1 b; HEXPIRE f 5000 GT FIELDS 3 a b c
+HINCRBYFLOAT f a 1.5; HSETEX f EX 300 FIELDS 1 e 5; HSETEX f EXAT 4000000000 FIELDS 1 g 5; HGETEX f EX 400 FIELDS 1 c
+HGETDEL f FIELDS 1 d; HPERSIST f FIELDS 1 b; COPY f f2 REPLACE; MSETEX 2 x 1 y 2 EX 200; SET x 3 IFEQ 1 KEEPTTL
+"""
+
+
+def has_field_expiry(it):
+    return it.name in ("redis-8.8", "valkey-9.1")
+
+
+def library(name):
+    return f"FUNCTION LOAD \"#!lua name={name}\nredis.register_function('{name}', function() return 7 end)\""
+
+
+def in_millis(millis):
+    return int(time.time() * 1000) + millis
+
+
+async def write_all_types(it, database):
+    text = (NEWER_WRITES if has_field_expiry(it) else "") + WRITES
+    select = f"SELECT {database}"
+    await it.source(select, *filter(None, text.replace("\n", ";").split(";")))
+    dump = await it.source(select, "DUMP f" if has_field_expiry(it) else "DUMP z")
+    await it.source(select, [b"RESTORE", b"restored", b"250000", dump, b"REPLACE"])
+
+
+async def refused(request, text):
+    try:
+        await request
+    except RuntimeError as error:
+        assert text in str(error), error
+    else:
+        raise AssertionError(f"no error with {text!r}")
+
+
+async def commands(it):
+    """Each kind of write arrives in the snapshot, in the stream, and during --finish."""
+    await write_all_types(it, 0)
+    await it.source([b"RPUSH", b"large", *(b"%01000d" % n for n in range(2500))], "EXPIRE large 9000")
+    await it.source("SETRANGE long 3000000 x", library("one"), library("two"))
+    first = await it.follow()
+    await write_all_types(it, 1)
+    await it.source("LPOP large", "MULTI", "INCR n", library("three"), "FUNCTION DELETE two", "INCR n", "EXEC")
+    await it.replicate("FUNCTION FLUSH", [b"FUNCTION", b"RESTORE", await it.source("FUNCTION DUMP")])
+    last = await it.prepare()
+    assert await it.target("EXPIRETIME b") == 4000000000, "a distant expiry is restored before the pause"
+    await write_all_types(it, 2)
+    await first.ends(1, "another importer has taken over")
+    await it.finish(last)
+    for read in ("PEXPIRETIME a", "PEXPIRETIME renamed", "XPENDING s g", "FCALL three 0"):
+        assert await it.target("SELECT 2", read) == await it.source("SELECT 2", read), read
+    await (await it.importer("--follow")).ends(1, "needs an empty cluster")
+
+
+async def expiry_under_lag(it):
+    importer = await it.follow()
+    due = in_millis(3000)
+    writes = [f"SET renewed 1 PXAT {due}", f"SET expired 1 PXAT {due}"]
+    renewals = ["INCR renewed", "EXPIRE renewed 200"]
+    if has_field_expiry(it):
+        writes.append(f"HSETEX h PXAT {due} FIELDS 2 renewed 1 expired 1")
+        renewals.append("HPERSIST h FIELDS 1 renewed")
+    await it.replicate(*writes)
+    importer.process.send_signal(signal.SIGSTOP)
+    await it.source(*renewals)
+    await it.wait_for_time(due)
+    assert await it.target("GET renewed") == b"1"
+    importer.process.send_signal(signal.SIGCONT)
+    await it.finish()
+    assert await it.target("MGET renewed expired") == [b"2", None]
+    assert not has_field_expiry(it) or await it.target("HKEYS h") == [b"renewed"]
+
+
+async def unknown_outcomes(it):
+    await it.use_proxy()
+    importer = await it.follow()
+    for fault in ("committed", "disconnected", "late", "during the retry", "killed", "killed and late"):
+        holding = it.proxy.hold(b"counter")
+        await it.source("SELECT 3", "MULTI", "INCR counter", f"RPUSH log '{fault}'", "EXEC")
+        held = await holding
+        if fault in ("committed", "disconnected", "killed"):
+            assert await held.deliver()
+        if fault.startswith("killed"):
+            await importer.kill()
+            importer = await it.follow()
+        elif fault == "disconnected":
+            held.client.close()
+        elif fault == "during the retry":
+            holding = it.proxy.hold(b"counter")
+            held.reply_unknown()
+            retry = await holding
+            assert await held.deliver() and not await retry.deliver()
+            retry.reply_unknown()
+        else:
+            held.reply_unknown()
+        await it.replicate("SELECT 3", "INCR after")
+        assert not fault.endswith("late") or not await held.deliver()
+        assert await it.target("SELECT 3", "GET counter") == await it.target("SELECT 3", "GET after"), fault
+    holding = it.proxy.hold(b"FUNCTION")
+    await it.source(library("one"))
+    held = await holding
+    assert await held.deliver()
+    held.reply_unknown()
+    await it.replicate("INCR after")
+    await it.finish()
+
+
+async def crash_during_the_snapshot(it):
+    await it.use_proxy()
+    await it.source("CONFIG SET repl-diskless-sync no", "DEBUG POPULATE 1100", "SELECT 1", "SET straggler 1")
+    holding = it.proxy.hold(b"straggler")
+    importer = await it.importer("--follow")
+    held = await holding
+    await importer.kill()
+    assert await it.target("DBSIZE") > 1
+    await it.source("FLUSHALL", "SET new 1")
+    await it.finish()
+    assert not await held.deliver()
+
+
+async def crash_during_a_flush(it):
+    await it.use_proxy()
+    await it.source("SET a 1", "SELECT 1", "SET straggler 1", "SELECT 2", "SET b 1")
+    importer = await it.follow()
+    await it.replicate("SELECT 2", "FLUSHDB")
+    assert await it.target("EXISTS a") and not await it.target("SELECT 2", "EXISTS b")
+    holding = it.proxy.hold(b"straggler")
+    await it.source("SELECT 1", "MULTI", "INCR n", "FLUSHALL", "INCR n", "INCR straggler", "EXEC")
+    held = await holding
+    await importer.kill()
+    await it.finish()
+    assert not await held.deliver()
+
+
+async def crash_at_the_end(it):
+    await it.use_proxy()
+    await it.source("SET soon 1 EX 200")
+    importer = await it.prepare()
+    holding = it.proxy.hold(b"PEXPIREAT")
+    importer.enter()
+    await holding
+    await importer.kill()
+    await (await it.importer("--follow")).ends(1, "add --finish")
+    await (await it.importer("--follow", "--finish")).ends(0, "no difference")
+
+
+async def window(it):
+    await it.source("SET key 1 EX 9000")
+    importer = await it.prepare()
+    await importer.kill()
+    assert await it.target("TTL key") <= 9000
+    await it.follow()
+    assert await it.target("TTL key") > 9000, "an abandoned switch is undone"
+    importer = await it.prepare("--window", 20)
+    await importer.expect("press Enter")
+    await importer.kill()
+    await it.wait_for_time(json.loads(await it.target("GET dynamo:import"))["horizon"]["deadline"])
+    await (await it.importer("--follow")).ends(1, "the window of --finish has passed")
+
+
+async def broken_link_and_failover(it):
+    importer = await it.follow()
+    await it.replicate("SELECT 4", "INCR n")
+    assert await it.source("SELECT 4", "INCR n", "CLIENT KILL TYPE replica") == 1
+    await it.replicate("SELECT 4", "INCR n")
+    await importer.expect("reconnecting")
+    replica = await it.start_server("--replicaof", HOST, it.source_port)
+    assert await it.source("INCR n", "WAIT 2 60000") == 2
+    await importer.kill()
+    await it.replicate("INCR n")
+    it.source_port = replica
+    await (await it.importer("--follow")).ends(1, "is not a primary")
+    await it.source("REPLICAOF NO ONE", "INCR n")
+    await it.finish()
+
+
+async def lost_backlog(it):
+    await it.source("CONFIG SET repl-backlog-size 16384")
+    await (await it.follow()).kill()
+
+    async def is_overwritten():
+        info = await it.source([b"SET", b"k", bytes(50000)], "INFO replication")
+        return int(info.split(b"first_byte_offset:")[1].split()[0]) > 1000
+
+    await until(is_overwritten, "the backlog has moved on")
+    await (await it.importer("--follow")).ends(1, "its backlog no longer has offset")
+    await it.target("FLUSHALL")
+    await it.finish()
+
+
+async def refused_commands(it):
+    importer = await it.follow()
+    await it.target("SET list foreign")
+    await it.source("MULTI", "INCR n", "RPUSH list a", "INCR n", "EXEC", "SWAPDB 0 1", "INCR n")
+    await importer.ends(1, "WRONGTYPE")
+    assert await it.target("GET n") == b"1"
+    await it.target("DEL list")
+    for _ in range(2):
+        await (await it.importer("--follow")).ends(1, "SWAPDB")
+        assert (await it.target("GET n"), await it.target("LLEN list")) == (b"2", 1)
+
+
+async def late_writer(it):
+    await it.use_proxy()
+    importer = await it.prepare()
+    writer = await it.spawn("redis-cli", "-h", HOST, "-p", it.source_port, "-r", -1, "-i", 0.01, "INCR", "n")
+    await until(lambda: it.target("EXISTS n"), "the writer runs")
+    importer.enter()
+    await importer.expect("still has writers")
+    await writer.kill()
+    holding = it.proxy.hold(b"finishing")
+    importer.enter()
+    held = await holding
+    await it.source("SET late 1", "DEL late")
+    held.reply_unknown()
+    await importer.ends(1, "a writer still uses the source")
+
+
+async def differences(it):
+    await write_all_types(it, 0)
+    await it.finish()
+    changes = ["DEL text", "SET extra 1", "INCR b", "EXPIRE a 77", "SET geo 1", "LMOVE list list LEFT RIGHT"]
+    changes += ["SADD set x", "ZINCRBY z 0.1 a", "HSET h b 9", "PFADD hll d", "XAUTOCLAIM s g thief 0 0"]
+    changes += ["HEXPIRE f 77 FIELDS 1 a"] * has_field_expiry(it)
+    await it.target(*changes, library("one"))
+    comparison = await it.importer("--compare")
+    await comparison.ends(1, f" {len(changes) + 1} differences")
+    for change in changes:
+        assert f'"{change.split()[1]}" in database 0' in comparison.output, change
+
+
+async def way_back(it):
+    await write_all_types(it, 0)
+    await it.source(library("one"), [b"RPUSH", b"large", *(b"%01000d" % n for n in range(2500))])
+    await (await it.importer()).ends(0)
+    await refused(it.target("SYNC"), "no replication stream")
+    await it.target("ACL SETUSER some on >secret ~some* +@all")
+    await refused(call(it.port, "AUTH some secret", "REPLCONF capa eof rdb-only 1", "SYNC"), "NOPERM")
+    download = ["redis-cli", "-h", HOST, "-p", it.port, "--rdb", "back.rdb"]
+    await (await it.spawn(*download)).ends(0)
+    await (await it.spawn(it.dynamo, "verify", "back.rdb")).ends(0, "is intact")
+    it.source_port = await it.start_server("--dbfilename", "back.rdb")
+    await (await it.importer("--compare")).ends(0, "no difference")
+    it.cluster.kill(1)
+    it.cluster.kill(2)
+    await (await it.spawn(*download)).ends(1, "SYNC with master failed")
+
+
+# These cases depend on the source's version.
+ON_EACH_SOURCE = [commands, expiry_under_lag, broken_link_and_failover, lost_backlog]
+CASES = [
+    *ON_EACH_SOURCE,
+    unknown_outcomes,
+    crash_during_the_snapshot,
+    crash_during_a_flush,
+    crash_at_the_end,
+    window,
+    refused_commands,
+    late_writer,
+    differences,
+    way_back,
+]

@@ -1,0 +1,172 @@
+"""The source, the cluster and the importers of a migration."""
+
+import asyncio
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from nodes import HOST, PATIENCE, Cluster, until
+from proxy import Proxy
+
+from client import Connection
+
+ROOT = Path(__file__).resolve().parents[3]
+# The conda-forge package of each source. "system" is the redis-server in PATH.
+SOURCES = {
+    "system": None,
+    "redis-7.2": "redis-server=7.2.11",
+    "redis-8.8": "redis-server=8.8.0",
+    "valkey-9.1": "valkey-server=9.1.0",
+}
+
+
+def source_binary(name):
+    variable = name.upper().replace("-", "_").replace(".", "_")
+    if not SOURCES[name]:
+        return "redis-server"
+    if variable in os.environ:
+        return Path(os.environ[variable]).absolute()
+    prefix = ROOT / "target/tools" / name
+    binary = prefix / "bin" / SOURCES[name].split("=")[0]
+    if not binary.exists():
+        if not shutil.which("micromamba"):
+            sys.exit(f"{name} is missing: install micromamba, or set {variable} to the path of its server")
+        subprocess.run(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", SOURCES[name]], check=True)
+    return binary
+
+
+def plain(reply):
+    if reply.kind == "-":
+        raise RuntimeError(reply.value.decode())
+    if reply.is_aggregate:
+        return [plain(it) for it in reply.value]
+    return int(reply.value) if reply.kind == ":" else reply.value
+
+
+async def call(port, *commands):
+    """Runs commands, each a line or a list of bytes, on a new connection. Returns the last reply."""
+    connection = await Connection.open(port)
+    try:
+        connection.send([it.encode() for it in shlex.split(one)] if isinstance(one, str) else one for one in commands)
+        return [plain(await connection.read()) for _ in commands][-1]
+    finally:
+        connection.writer.close()
+
+
+class Program:
+    def __init__(self, process):
+        self.process = process
+        self.output = ""
+        self.seen = 0
+        self.reading = asyncio.create_task(self.read())
+
+    async def read(self):
+        async for line in self.process.stdout:
+            self.output += line.decode(errors="replace")
+
+    async def expect(self, text, patience=PATIENCE):
+        """Waits for a text after the previously expected one."""
+        async with asyncio.timeout(patience):
+            while (at := self.output.find(text, self.seen)) < 0:
+                assert not self.reading.done(), f"the program has ended without {text!r}"
+                await asyncio.sleep(0.01)
+        self.seen = at + len(text)
+
+    async def ends(self, code, text="", patience=PATIENCE):
+        await self.expect(text, patience)
+        assert await asyncio.wait_for(self.process.wait(), patience) == code
+        await self.reading
+
+    def enter(self, line=""):
+        self.process.stdin.write(f"{line}\n".encode())
+
+    async def kill(self):
+        if self.process.returncode is None:
+            self.process.kill()
+        await self.process.wait()
+
+
+class Migration:
+    def __init__(self, folder, source, first_port):
+        self.folder = folder
+        self.name = source
+        self.dynamo = Path(os.environ.get("DYNAMO", ROOT / "target/release/dynamo")).resolve()
+        self.cluster = Cluster(self.dynamo, folder, first_port)
+        self.programs = []
+        self.proxy = Proxy()
+        self.config = "cluster.toml"
+
+    async def start(self, settings, nodes):
+        await self.cluster.found(settings, [""] * nodes, has_cluster_ports=False)
+        self.source_port = await self.start_server()
+        self.port = self.cluster.ports[nodes]["client"]
+
+    async def use_proxy(self):
+        text = (self.folder / self.config).read_text()
+        for ports in self.cluster.ports.values():
+            port = next(self.cluster.free)
+            await self.proxy.listen(port, ports["client"])
+            text = text.replace(f':{ports["client"]}"', f':{port}"')
+        self.config = "proxied.toml"
+        (self.folder / self.config).write_text(text)
+
+    async def start_server(self, *options):
+        port = next(self.cluster.free)
+        fixed = ["--bind", HOST, "--port", port, "--save", "", "--dbfilename", f"{port}.rdb"]
+        fixed += ["--repl-diskless-sync-delay", 0, "--repl-backlog-size", "256mb", "--enable-debug-command", "yes"]
+        server = await self.spawn(source_binary(self.name), *fixed, *options)
+        await server.expect("Ready to accept")
+        return port
+
+    async def spawn(self, *command, **variables):
+        environment = {name: it for name, it in os.environ.items() if not name.startswith(("DYNAMO_", "REDIS"))}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        words = map(str, command)
+        process = await asyncio.create_subprocess_exec(*words, cwd=self.folder, env=environment | variables, **pipes)
+        self.programs.append(Program(process))
+        return self.programs[-1]
+
+    async def importer(self, *options):
+        return await self.spawn(self.dynamo, "--config", self.config, "import", f"{HOST}:{self.source_port}", *options)
+
+    async def follow(self):
+        importer = await self.importer("--follow")
+        await importer.expect("caught up")
+        return importer
+
+    async def prepare(self, *options):
+        importer = await self.importer("--follow", "--finish", *options)
+        await importer.expect("press Enter")
+        return importer
+
+    async def finish(self, importer=None):
+        importer = importer or await self.prepare()
+        importer.enter()
+        await importer.ends(0, "no difference")
+
+    async def source(self, *commands):
+        return await call(self.source_port, *commands)
+
+    async def target(self, *commands):
+        return await call(self.port, *commands)
+
+    async def replicate(self, *commands):
+        """Runs commands at the source, and waits until the importer has acknowledged them."""
+        assert await self.source(*commands, "WAIT 1 60000") == 1
+
+    async def wait_for_time(self, millis):
+        await self.source(f"SET timer 1 PXAT {millis}")
+
+        async def has_passed():
+            return not await self.source("EXISTS timer")
+
+        await until(has_passed, "the time has passed")
+
+    async def close(self):
+        for program in self.programs:
+            await program.kill()
+        self.cluster.close()
+        await self.proxy.close()
