@@ -32,6 +32,8 @@ pub(super) fn digests(
     let (buckets, live) = if rpc.caller == callers::SCAN {
         let (live, numbers) = counts::encode_counts(&digests.count(range, wall));
         (numbers, live)
+    } else if rpc.caller == callers::CATCH_UP {
+        (digests.of(range)?.buckets, digests.rows(range))
     } else {
         digests.of(range).map(|digest| (digest.buckets, digest.live))?
     };

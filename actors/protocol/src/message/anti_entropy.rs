@@ -28,7 +28,8 @@ pub struct Digests {
     pub buckets: Vec<u64>,
     /// Whether the sender votes. If not, it may have lost data, and its rows cannot be trusted.
     pub votes: bool,
-    /// The number of live keys in the range. For a scan it excludes expired keys.
+    /// The number of live keys in the range. For a scan it excludes expired keys. For a pass of
+    /// anti-entropy it includes tombstones, which cost as much to list.
     pub live: u64,
 }
 

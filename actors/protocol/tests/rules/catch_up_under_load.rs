@@ -5,12 +5,11 @@
 //! the buckets.
 
 use simpledynamo_data::common::splitmix;
-use simpledynamo_protocol::register::catchup::GRID_RANGE;
 use simpledynamo_protocol::{
-    message::{Digests, Listed, Message},
+    message::{AskGrid, Digests, Listed, Message},
     register::{
-        catchup::{CatchUp, Step},
-        digest::{BUCKETS, bucket_of},
+        catchup::{CatchUp, GRID_RANGE, Step},
+        digest::{BUCKETS, bucket_of, grid_buckets, grid_intervals},
     },
     ring::{NodeId, RangeId, Ring},
     time::Time,
@@ -87,4 +86,41 @@ fn a_learner_lists_every_bucket_that_differs_once() {
     for buckets in listed(1, true, 0) {
         assert!(buckets.is_superset(&MISSING.into()) && buckets.len() > 40, "{buckets:?}");
     }
+}
+
+#[test]
+fn buckets_that_differ_for_a_second_are_not_listed() {
+    let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
+    let mut catch_up = CatchUp::new(ME, ring.clone(), false, Default::default());
+    let (mut steps, mut listed, mut now) = (Vec::new(), BTreeSet::new(), Time(0));
+    catch_up.start(now, &mut steps);
+    while let Some(wake) = catch_up.next_wake() {
+        let Some(Step::Send { to, message }) = steps.pop() else {
+            now = wake;
+            catch_up.wake(now, &mut steps);
+            continue;
+        };
+        let (request, buckets) = match (message.extension(), message) {
+            (Some(AskGrid(request)), _) => {
+                let buckets = grid_buckets(&ring, request.range);
+                (request, buckets)
+            }
+            (_, Message::AskDigests(request)) => (request, BUCKETS),
+            (_, Message::AskList(request)) => {
+                listed.insert((request.from, request.to));
+                let (rpc, rows) = (request.rpc, Vec::new());
+                let empty = Listed { rpc, rows, next: None, votes: true, absent_floor: 0 };
+                catch_up.message(now, to, empty.into(), &mut steps);
+                continue;
+            }
+            (_, other) => panic!("unexpected message: {other}"),
+        };
+        // Each second, tombstones are collected in another third of the buckets.
+        let differs = |bucket| bucket == 77 || bucket as u64 % 3 == now.0 / 1_000_000 % 3;
+        let buckets = (0..buckets).map(|it| u64::from(to == AHEAD && differs(it))).collect();
+        let (rpc, range) = (request.rpc, request.range);
+        let digests = Digests { rpc, range, buckets, votes: true, live: GRID_RANGE };
+        catch_up.message(now, to, digests.into(), &mut steps);
+    }
+    assert_eq!(listed, ring.ranges().flat_map(|it| grid_intervals(&ring, it, [77], 0)).collect());
 }

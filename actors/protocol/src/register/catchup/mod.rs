@@ -17,6 +17,7 @@
 //!
 //! Under load many buckets differ only because of writes in flight. So a voter compares the digests
 //! of a large range several times, and lists only the buckets that differed **every** time.
+//! Replicas collect a tombstone a second apart, so it also pauses while many buckets differ.
 //!
 //! A **learner** needs responses from both others, and repairs every key on which they differ. Both
 //! then hold everything that was chosen with its forgotten votes, so it may vote again. It also
@@ -54,14 +55,19 @@ use std::{
 /// Rows per listing: about 64 KiB per message.
 pub const LIST_ROWS: u32 = 512;
 
-/// From this many keys on, a range's digests are compared repeatedly. In a smaller range, listing a
+/// From this many rows on, a range's digests are compared repeatedly. In a smaller range, listing a
 /// bucket is cheaper than fetching the digests again.
 const LARGE_RANGE: u64 = 32 * digest::BUCKETS as u64;
 
-/// From this many keys on, a range that differs is compared again in the finer buckets of the grid.
+/// From this many rows on, a range that differs is compared again in the finer buckets of the grid.
 pub const GRID_RANGE: u64 = 128 * digest::BUCKETS as u64;
 /// Differing buckets are listed once this many comparisons in a row have not reduced their number.
 const FRUITLESS_COMPARISONS: u32 = 3;
+
+/// From this many differing buckets of the grid on, they are compared again after a pause.
+const MANY_BUCKETS: usize = 32;
+/// That pause is longer than the time between two batches of the [sweep](super::sweep).
+const COMPARISON_PAUSE: Duration = Duration::from_millis(1_200);
 
 /// Limit on digest comparisons per check of a range.
 const COMPARISONS_MAX: u32 = 32;
@@ -101,6 +107,7 @@ pub enum Step {
 enum CatchUpStage {
     Idle,
     Digests { rpc: RpcId, answers: BTreeMap<NodeId, Digests>, learners: BTreeSet<NodeId> },
+    Pausing,
     Listing { rpc: RpcId, to: u64, answers: BTreeMap<NodeId, Listed> },
     Copying { rpc: RpcId, from: Option<NodeId>, next: Option<u64>, to: u64 },
 }
@@ -132,6 +139,8 @@ pub struct CatchUp {
     /// Consecutive comparisons that have not shrunk `differing`.
     fruitless: u32,
     comparisons: u32,
+    /// The length of `differing` at the last pause. Another pause follows only if it has halved.
+    differing_at_pause: usize,
     intervals: VecDeque<(u64, u64)>,
     /// Records still to fetch, by source.
     wanted: BTreeMap<NodeId, BTreeMap<Key, Stamp>>,
@@ -175,6 +184,7 @@ impl CatchUp {
             lacks_grid: false,
             fruitless: 0,
             comparisons: 0,
+            differing_at_pause: usize::MAX,
             intervals: VecDeque::new(),
             wanted: BTreeMap::new(),
             to_repair: VecDeque::new(),
@@ -291,6 +301,7 @@ impl CatchUp {
             CatchUpStage::Idle if self.is_busy() => self.start_range(now, out),
             CatchUpStage::Idle if self.rerun => self.start(now, out),
             CatchUpStage::Idle => {}
+            CatchUpStage::Pausing => self.ask_digests(now, self.range().id, out),
             CatchUpStage::Digests { .. } if self.uses_grid => {
                 self.lacks_grid = true;
                 self.start_range(now, out);
@@ -412,6 +423,7 @@ impl CatchUp {
     fn start_range(&mut self, now: Time, out: &mut Vec<Step>) {
         let Some(range) = self.ranges.front().copied() else { return self.end_pass(now, out) };
         (self.fruitless, self.comparisons, self.uses_grid) = (0, 0, false);
+        self.differing_at_pause = usize::MAX;
         self.differing = if self.transfer.is_some() && self.checks > 0 {
             let bucket = |key: &Key| digest::bucket_of(&self.ring, range, key.prefix());
             BTreeSet::from_iter(self.missing.keys().map(bucket)).into_iter().collect()
@@ -465,6 +477,13 @@ impl CatchUp {
         }
         if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
             return self.ask_digests(now, *range, out);
+        }
+        let may_settle =
+            (MANY_BUCKETS..=self.differing_at_pause / 2).contains(&self.differing.len());
+        if may_settle && all_answered && !self.learner && self.uses_grid {
+            self.differing_at_pause = self.differing.len();
+            (self.stage, self.until) = (CatchUpStage::Pausing, now + COMPARISON_PAUSE);
+            return;
         }
         // A transfer saves requests: it merges the buckets that fit into one listing. If most
         // buckets differ, it lists the whole range.
