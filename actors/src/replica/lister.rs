@@ -39,6 +39,19 @@ impl Listing {
         metrics.listed_rows.add(listed.rows.len());
         Ok(listed)
     }
+
+    /// As for a query, the map is checked after the read: the range may have moved, and its rows may
+    /// be deleted.
+    fn read_fenced(
+        &self,
+        store: &dyn Store,
+        metrics: &Metrics,
+        current: &CurrentRing,
+    ) -> Result<Listed, StoreError> {
+        let (mut listed, range) = (self.read(store, metrics)?, self.request.range);
+        listed.votes &= current.get().range(range).since == self.ring.range(range).since;
+        Ok(listed)
+    }
 }
 
 /// Dropping it joins the thread, which keeps the store open.
@@ -56,14 +69,10 @@ impl Lister {
         let main = move || {
             claim_thread();
             for listing in listings {
-                let mut listed = match listing.read(&*store, &metrics) {
+                let listed = match listing.read_fenced(&*store, &metrics, &current) {
                     Ok(listed) => listed,
                     Err(error) => return fatal.store(&error),
                 };
-                // As for a query, the map is checked after the read: the range may have moved, and
-                // its rows may be deleted.
-                let range = listing.request.range;
-                listed.votes &= current.get().range(range).since == listing.ring.range(range).since;
                 let answer = PendingAnswer {
                     to: listing.to,
                     message: listed.into(),
@@ -92,5 +101,25 @@ impl Drop for Lister {
             // The panic hook has already reported a panic.
             let _ = thread.join();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::VolatileStore;
+    use simpledynamo_protocol::{message::RpcId, ring::RangeId};
+
+    #[test]
+    fn a_listing_is_no_vote_if_its_range_has_changed_in_the_queue() {
+        let ring = Ring::new([1, 2, 3].map(NodeId), 3);
+        let (current, mut next) = (CurrentRing::new(ring.clone()), ring.map().successor());
+        let request = AskList { rpc: RpcId::default(), range: RangeId(0), from: 0, to: 9, rows: 1 };
+        let listing = Listing { to: NodeId(1), request, ring, votes: true, absent_floor: 0 };
+        let read = || listing.read_fenced(&VolatileStore::new(), &Metrics::default(), &current);
+        assert!(read().unwrap().votes);
+        next.split(4);
+        current.publish(Ring::of(next).unwrap());
+        assert!(!read().unwrap().votes);
     }
 }

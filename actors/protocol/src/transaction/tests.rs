@@ -22,6 +22,7 @@ struct FakeKeys {
     deleted_rounds: u32,
     /// No key has a row.
     absent: bool,
+    is_cancelled: bool,
     /// The durations, in milliseconds, of a round of requests and of reserving one key.
     round_millis: u64,
     reserve_millis: u64,
@@ -48,13 +49,17 @@ impl FakeKeys {
     }
 
     fn transact(&self, args: &[Bytes]) -> Result<Frame, Failure> {
+        self.run(args).results.remove(0).map(|result| result.reply)
+    }
+
+    fn run(&self, args: &[Bytes]) -> BatchResult {
         let (keys, context) = (vec![Key::from("a"), Key::from("b")], Context::new(0, 100));
         let (body, database) = (TxnBody::Args(args.to_vec()), Database::ZERO);
         let requests = [Arc::new(TxnRequest { body, database, keys, context, seed: 0 })];
         let future = std::pin::pin!(execute(self, &requests));
         let polled = future.poll(&mut task::Context::from_waker(task::Waker::noop()));
-        let task::Poll::Ready(mut batch) = polled else { panic!("nothing here waits") };
-        batch.results.remove(0).map(|result| result.reply)
+        let task::Poll::Ready(batch) = polled else { panic!("nothing here waits") };
+        batch
     }
 }
 
@@ -76,6 +81,9 @@ impl Registers for FakeKeys {
     }
     async fn acquire_lease(&self, _: &[Key]) -> bool {
         false
+    }
+    fn has_cancelled_request(&self) -> bool {
+        self.is_cancelled
     }
     fn now(&self) -> Now {
         Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
@@ -128,5 +136,14 @@ fn watch_distinguishes_a_tombstone_from_a_value_with_the_same_version() {
         let watched = WatchedKey { database: None, key: "a".into(), version };
         let reply = keys.transact(&exec_arguments(&[watched], &[command(&["EXISTS", "b"])]));
         assert_eq!(reply == Ok(Frame::Array(vec![Frame::Int(0)])), executes, "{reply:?}");
+    }
+}
+
+#[test]
+fn a_batch_with_a_cancelled_request_is_not_retried() {
+    for is_cancelled in [false, true] {
+        let batch =
+            FakeKeys { is_cancelled, ..FakeKeys::default() }.run(&command(&["DEL", "a", "b"]));
+        assert_eq!([batch.results.is_empty(), batch.committed.is_none()], [is_cancelled; 2]);
     }
 }
