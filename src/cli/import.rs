@@ -11,7 +11,7 @@ use crate::{
         catalog::load_libraries,
         compare::compare,
         database,
-        follow::{FollowOptions, follow, is_in_progress},
+        follow::{FollowOptions, check_not_in_progress, follow},
         key_queue,
         redis::{RedisLogin, RedisServer},
         store_all,
@@ -86,6 +86,7 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     if arguments.reads_cluster() {
         return migrate(cluster, arguments).await.inspect_err(|_| out::progress(""));
     }
+    check_not_in_progress(cluster).await?;
     let (counts, begun) = (CopyCounts::default(), Instant::now());
     let (keys, receiver) = key_queue(&cluster.limits);
     let path = Path::new(&arguments.from);
@@ -192,11 +193,7 @@ async fn migrate(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), F
         let window = arguments.window.map(|seconds| Duration::from_secs(seconds.get().into()));
         return follow(cluster, &server, FollowOptions { finish: arguments.finish, window }).await;
     }
-    if is_in_progress(cluster).await? {
-        return Err(Failure::new(
-            "an import is in progress: --follow --finish ends and compares it",
-        ));
-    }
+    check_not_in_progress(cluster).await?;
     compare(cluster, &server, || Ok(())).await
 }
 

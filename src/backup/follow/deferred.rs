@@ -6,7 +6,7 @@
 
 use super::{
     expiry::{self, Horizon},
-    target::{Target, TargetCommand},
+    target::{Target, TargetCommand, scan_page},
     translate::KeyEffect,
 };
 use crate::{
@@ -16,11 +16,7 @@ use crate::{
     local::failure::Failure,
 };
 use bytes::Bytes;
-use simpledynamo_data::{
-    rdb::{self, FileItem},
-    types::Hash,
-    value::database::Database,
-};
+use simpledynamo_data::{rdb::FileItem, types::Hash, value::database::Database};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -123,12 +119,11 @@ impl DeferredKeys {
         let reads =
             keys.iter().map(|((db, key), _)| TargetCommand::new(*db, &[b"PEXPIRETIME", key]));
         let replies = target.read(&Vec::from_iter(reads)).await?;
-        let mut writes = Vec::new();
+        let hashes =
+            keys.iter().filter(|(_, has_fields)| *has_fields && horizon == Horizon::DEFER_NONE);
+        let mut writes = field_writes(target, hashes.map(|(key, _)| key).collect()).await?;
         for (((database, key), has_fields), reply) in keys.into_iter().zip(replies) {
             let Reply::Integer(stored) = reply else { return Err(unexpected(&reply)) };
-            if has_fields && horizon == Horizon::DEFER_NONE {
-                writes.extend(field_writes(target, database, &key).await?);
-            }
             let stored = u64::try_from(stored).ok();
             let wanted = stored.map(|at| horizon.adjust(at));
             if let Some(at) = wanted.filter(|_| wanted != stored).map(|at| at.to_string()) {
@@ -145,26 +140,49 @@ impl DeferredKeys {
     }
 }
 
-/// Returns the commands that restore the deferred expiries of a key's fields.
+/// Returns the commands that restore the deferred expiries of the keys' fields. The writers wait, so
+/// the keys share their round trips.
 async fn field_writes(
     target: &mut Target<'_>,
-    database: Database,
-    key: &[u8],
+    keys: Vec<&(Database, Bytes)>,
 ) -> Result<Vec<TargetCommand>, Failure> {
-    if target.read_one(database, &[b"TYPE", key]).await? != Reply::Simple("hash".into()) {
-        return Ok(Vec::new());
+    let reads = keys.iter().map(|(database, key)| TargetCommand::new(*database, &[b"TYPE", key]));
+    let types = target.read(&Vec::from_iter(reads)).await?;
+    let hashes = keys.into_iter().zip(types).filter(|(_, it)| *it == Reply::Simple("hash".into()));
+    let mut cursors = Vec::from_iter(hashes.map(|(key, _)| (key, b"0".to_vec())));
+    let mut writes = Vec::new();
+    while !cursors.is_empty() {
+        let scans = cursors.iter().map(|((database, key), cursor)| {
+            TargetCommand::new(*database, &[b"HSCAN", key, cursor, b"COUNT", b"500", b"NOVALUES"])
+        });
+        let pages = target.read(&Vec::from_iter(scans)).await?;
+        let mut reads = Vec::new();
+        for ((hash @ (database, key), _), page) in
+            std::mem::take(&mut cursors).into_iter().zip(pages)
+        {
+            let (next, fields) = scan_page(&page)?;
+            cursors.extend(next.map(|next| (hash, next)));
+            if !fields.is_empty() {
+                let count = fields.len().to_string().into();
+                let head = vec!["HPEXPIRETIME".into(), key.clone(), "FIELDS".into(), count];
+                reads.push(TargetCommand { database: *database, args: [head, fields].concat() });
+            }
+        }
+        for (read, reply) in reads.iter().zip(target.read(&reads).await?) {
+            let ([_, key, _, _, fields @ ..], Reply::Array(times)) = (&read.args[..], &reply)
+            else {
+                return Err(unexpected(&reply));
+            };
+            for (field, time) in fields.iter().zip(times) {
+                let Reply::Integer(stored) = time else { return Err(unexpected(time)) };
+                if let Some(at) = u64::try_from(*stored).ok().and_then(expiry::original_of_field) {
+                    let at = at.to_string();
+                    let args: [&[u8]; 6] =
+                        [b"HPEXPIREAT", key, at.as_bytes(), b"FIELDS", b"1", field];
+                    writes.push(TargetCommand::new(read.database, &args));
+                }
+            }
+        }
     }
-    let Reply::Bulk(Some(dump)) = target.read_one(database, &[b"DUMP", key]).await? else {
-        return Ok(Vec::new());
-    };
-    let fields = rdb::restore(&dump.into())
-        .ok()
-        .and_then(|mut content| content.collection::<Hash>()?.all_with_expiries().ok())
-        .ok_or_else(|| Failure::new("a node returned an invalid dump"))?;
-    let write = |(field, _, stored): (Bytes, Bytes, Option<u64>)| {
-        let at = expiry::original_of_field(stored?)?.to_string();
-        let args: [&[u8]; 6] = [b"HPEXPIREAT", key, at.as_bytes(), b"FIELDS", b"1", &field];
-        Some(TargetCommand::new(database, &args))
-    };
-    Ok(fields.into_iter().filter_map(write).collect())
+    Ok(writes)
 }

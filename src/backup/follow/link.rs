@@ -64,6 +64,8 @@ pub(super) struct Link<'a> {
     pub(super) applied: Cell<u64>,
     /// The offset after the last received write of a client.
     pub(super) last_write: Cell<u64>,
+    /// Whether no further command will arrive.
+    pub(super) has_ended: Cell<bool>,
     in_transaction: Cell<bool>,
     queue: RefCell<VecDeque<StreamCommand>>,
     queued_bytes: Cell<usize>,
@@ -93,6 +95,7 @@ impl<'a> Link<'a> {
             applied: Cell::new(from.offset),
             received: RefCell::new(from),
             last_write: Cell::default(),
+            has_ended: Cell::default(),
             in_transaction: Cell::default(),
             queue: RefCell::default(),
             queued_bytes: Cell::default(),

@@ -12,13 +12,14 @@ mod target;
 mod translate;
 mod wire;
 
-use super::{compare::compare, redis::RedisServer};
+use super::{Servers, compare::compare, redis::RedisServer};
 use crate::{
+    client::Reply,
     common::{out, plural::plural},
     config::Cluster,
     local::failure::Failure,
 };
-use checkpoint::ImportPhase;
+use checkpoint::{CHECKPOINT_KEY, Checkpoint, ImportPhase};
 use deferred::DeferredKeys;
 use expiry::Horizon;
 use futures::future::{Either, select};
@@ -27,7 +28,7 @@ use simpledynamo_actors::common::clock::Clock;
 use source::SourceState;
 use std::{cell::Cell, io, pin::pin, thread, time::Duration};
 use target::Target;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long the source or the cluster may be unavailable.
 const OUTAGE_MAX: Duration = Duration::from_secs(300);
@@ -37,8 +38,23 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 const QUIET_TIME: Duration = Duration::from_millis(500);
 /// A smaller backlog at the source causes a warning.
 const BACKLOG_BYTES_MIN: u64 = 64 << 20;
+const WINDOW_SECONDS_MIN: u64 = 10;
 const COMPLETE: &str = "the import is complete: start the writers on the cluster";
-const START_AGAIN: &str = "To start again, run FLUSHALL on the cluster and repeat the import";
+const SOURCE_LOST: &str = "the link to the source has ended, so late writes may be unnoticed";
+const START_AGAIN: &str =
+    "To start again, run FLUSHALL and FUNCTION FLUSH on the cluster and repeat the import";
+
+/// Repeats a read that a brief outage can fail.
+async fn retry<T>(read: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+    for seconds in [1, 2, 4] {
+        match read().await {
+            Ok(result) => return Ok(result),
+            Err(failure) => out::note(format!("trying again: {failure}")),
+        }
+        sleep(Duration::from_secs(seconds)).await;
+    }
+    read().await
+}
 
 pub(crate) struct FollowOptions {
     pub(crate) finish: bool,
@@ -51,8 +67,18 @@ fn say(text: &str) -> io::Result<()> {
     out::line(text)
 }
 
-pub(crate) async fn is_in_progress(cluster: &Cluster) -> Result<bool, Failure> {
-    Target::connect(cluster).await?.read_checkpoint().await
+/// Fails during a live import, whose resumption could delete the keys of another import. The caller's
+/// own requests report a cluster that does not answer.
+pub(crate) async fn check_not_in_progress(cluster: &Cluster) -> Result<(), Failure> {
+    if let Ok(mut client) = Servers::Cluster(cluster).connect(0).await
+        && let Ok(Reply::Integer(1)) =
+            client.call(&[b"EXISTS", CHECKPOINT_KEY], 2 * cluster.deadline).await
+    {
+        return Err(Failure::new(format!(
+            "a live import is in progress: --follow continues it. {START_AGAIN}"
+        )));
+    }
+    Ok(())
 }
 
 pub(crate) async fn follow(
@@ -71,16 +97,18 @@ pub(crate) async fn follow(
     // A change of the horizon reads all keys, and must take less than half of the window.
     let window = options.window.unwrap_or(Duration::from_secs(300 + source.keys / 1_000));
     let mut target = Target::connect(cluster).await?;
-    let was_in_progress = target.take_over().await?;
+    // A mistaken command must neither stop a running importer nor change the cluster.
+    if target.check_importable().await? {
+        check_resumable(target.checkpoint(), &source, options.finish).map_err(Failure::new)?;
+    }
+    if target.checkpoint().phase != ImportPhase::Loading {
+        target.take_over().await?;
+    }
     let link = Link::new(server, target.checkpoint().position.clone());
     let deferred = DeferredKeys::default();
-    let mut follower = Follower { server, target, link: &link, deferred: &deferred };
+    let mut follower = Follower { server, target, link: &link, deferred: &deferred, deletions: 0 };
     let (stream, snapshot) = match follower.target.checkpoint().phase {
         ImportPhase::Loading => {
-            if was_in_progress {
-                say("deleting the keys of an incomplete snapshot")?;
-                follower.target.clear_all().await?;
-            }
             say(&format!("waiting for a snapshot of {server}"))?;
             link.full_sync().await.map(|(stream, snapshot)| (stream, Some(snapshot)))?
         }
@@ -89,22 +117,24 @@ pub(crate) async fn follow(
             say(&format!("resuming at offset {}", link.applied.get()))?;
             (stream, None)
         }
-        ImportPhase::Finishing if options.finish => {
-            deferred.scan(cluster).await?;
+        ImportPhase::Finishing => {
+            retry(|| deferred.scan(cluster)).await?;
             deferred.restore_all(&mut follower.target).await?;
             follower.target.delete_checkpoint().await?;
             // Writers may have returned to the source meanwhile, so the comparison comes first.
             compare(cluster, server, || Ok(())).await?;
             return Ok(say(COMPLETE)?);
         }
-        ImportPhase::Finishing => {
-            return Err(Failure::new("the import was interrupted at its end: add --finish"));
-        }
     };
     let start = link.received.borrow().clone();
     let mut receiving = pin!(link.run(stream));
     let following = async {
         if let Some(snapshot) = snapshot {
+            if follower.target.take_over().await? {
+                say("deleting the keys of an incomplete snapshot")?;
+                follower.target.clear_all().await?;
+                follower.target.change_functions(vec!["FUNCTION".into(), "FLUSH".into()]).await?;
+            }
             snapshot::load(&mut follower.target, snapshot).await?;
             let loaded = follower.target.commit(&[], |next| {
                 next.phase = ImportPhase::Following;
@@ -115,6 +145,9 @@ pub(crate) async fn follow(
         let is_caught_up = Cell::new(false);
         let apply = async {
             if options.finish {
+                if options.window.is_some() {
+                    follower.check_window(window).await?;
+                }
                 follower.follow_to_last_write(&is_caught_up, window).await
             } else {
                 follower.follow_forever(&is_caught_up).await
@@ -129,11 +162,11 @@ pub(crate) async fn follow(
         Err(failure) = &mut receiving => return Err(failure),
         ended = following => ended?,
     }
-    const SOURCE_LOST: &str = "the link to the source has ended, so late writes may be unnoticed";
     let finished = match select(pin!(follower.finish()), &mut receiving).await {
         Either::Left((finished, _)) => finished,
         // The link's advice to start again is wrong for a cluster that has writers.
         Either::Right((_, finishing)) => {
+            link.has_ended.set(true);
             return finishing.await.and(Err(Failure::new(SOURCE_LOST)));
         }
     };
@@ -147,11 +180,31 @@ pub(crate) async fn follow(
     checked.and(finished)
 }
 
+fn check_resumable(
+    checkpoint: &Checkpoint,
+    source: &SourceState,
+    finish: bool,
+) -> Result<(), String> {
+    match checkpoint.phase {
+        ImportPhase::Loading if finish => {
+            Err("the snapshot is not loaded: add --finish once --follow has caught up".into())
+        }
+        ImportPhase::Following if !source.continues(&checkpoint.position) => Err(format!(
+            "the server lacks the stream of this import: check its address. If that is right, the \
+             server has restarted or has reached repl-backlog-ttl. {START_AGAIN}"
+        )),
+        ImportPhase::Finishing if !finish => Err("the import is at its end: add --finish".into()),
+        _ => Ok(()),
+    }
+}
+
 struct Follower<'a> {
     server: &'a RedisServer<'a>,
     target: Target<'a>,
     link: &'a Link<'a>,
     deferred: &'a DeferredKeys,
+    /// The source's [count of deletions](SourceState::deletions) when its writers stopped.
+    deletions: u64,
 }
 
 impl Follower<'_> {
@@ -186,7 +239,7 @@ impl Follower<'_> {
         self.target.commit(&[], |next| next.horizon = next.horizon.min(to)).await?;
         deferred.start_tracking(to);
         let is_scanned = Cell::new(false);
-        let scan = async { deferred.scan(cluster).await.map(|()| is_scanned.set(true)) };
+        let scan = async { retry(|| deferred.scan(cluster)).await.map(|()| is_scanned.set(true)) };
         tokio::try_join!(scan, self.follow_until(|| is_scanned.get() && !deferred.has_pending()))?;
         self.target.commit(&[], |next| next.horizon = to).await?;
         Ok(())
@@ -202,12 +255,29 @@ impl Follower<'_> {
         self.follow_until(|| false).await
     }
 
+    /// Refuses a window that could pass during the preparation, which would end the import.
+    async fn check_window(&mut self, window: Duration) -> Result<(), Failure> {
+        let begun = Instant::now();
+        self.move_horizon(Horizon::DEFER_ALL).await?;
+        let needed = WINDOW_SECONDS_MIN
+            + 3 * begun.elapsed().as_secs()
+            + self.deferred.count() as u64 / 1_000;
+        if window.as_secs() < needed {
+            return Err(Failure::new(format!("these keys need a --window of at least {needed}")));
+        }
+        Ok(())
+    }
+
     async fn follow_to_last_write(
         &mut self,
         is_caught_up: &Cell<bool>,
         window: Duration,
     ) -> Result<(), Failure> {
         self.follow_until(|| is_caught_up.get()).await?;
+        say(&format!(
+            "if this command is interrupted, repeat it within {} s",
+            window.as_secs() / 5
+        ))?;
         let mut input = None;
         loop {
             say("preparing the expiries: keep the writers running")?;
@@ -243,24 +313,27 @@ impl Follower<'_> {
     /// Applies all writes so far. Returns whether the writers seem to have stopped.
     async fn drain(&mut self) -> Result<bool, Failure> {
         let link = self.link;
-        let first = SourceState::of(self.server).await?;
+        let first = retry(|| SourceState::of(self.server)).await?;
         let begun = Instant::now();
         self.follow_until(|| begun.elapsed() >= QUIET_TIME).await?;
-        let last = SourceState::of(self.server).await?;
+        let last = retry(|| SourceState::of(self.server)).await?;
         self.follow_until(|| last.is_applied(link)).await?;
-        Ok(link.last_write.get() <= first.offset)
+        self.deletions = last.deletions;
+        Ok(link.last_write.get() <= first.offset && first.deletions == last.deletions)
     }
 
     async fn finish(&mut self) -> Result<(), Failure> {
         self.deferred.restore_all(&mut self.target).await?;
+        self.check_no_late_write().await.map_err(|why| {
+            Failure::new(format!("do not switch: {why}. Repeat --finish to list the differences"))
+        })?;
         self.target.delete_checkpoint().await?;
         compare(self.target.cluster, self.server, || say(COMPLETE)).await
     }
 
-    /// Fails if the source has had a write after the last applied one. Deletions look like
-    /// expirations, so only the comparison finds them.
+    /// Fails if the source has had a write after the last applied one.
     async fn check_no_late_write(&self) -> Result<(), Failure> {
-        let last = SourceState::of(self.server).await?;
+        let last = retry(|| SourceState::of(self.server)).await?;
         loop {
             let batch = self.link.take_batch(self.target.batch_commands);
             if let Some(command) = batch.iter().find(|it| it.is_client_write()) {
@@ -270,6 +343,14 @@ impl Follower<'_> {
                 )));
             }
             if batch.is_empty() {
+                if self.link.has_ended.get() {
+                    return Err(Failure::new(SOURCE_LOST));
+                }
+                if last.deletions != self.deletions {
+                    return Err(Failure::new(
+                        "a writer still uses the source: the cluster lacks a deletion",
+                    ));
+                }
                 if last.is_received(self.link) {
                     return Ok(());
                 }

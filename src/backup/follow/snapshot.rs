@@ -5,13 +5,14 @@ use super::{
     checkpoint::{CHECKPOINT_KEY, Checkpoint},
     expiry::{self, Horizon},
     link::BATCH_BYTES,
-    target::{Target, TargetCommand},
+    target::{Target, TargetCommand, TargetError},
     translate::{RESERVED, load_library},
 };
 use crate::{
     backup::{
         CopyCounts, DumpedKey, KeyReceiver, KeySender, database, key_queue, load::store_large,
     },
+    common::printable::quoted,
     local::failure::Failure,
 };
 use bytes::Bytes;
@@ -85,11 +86,6 @@ async fn store(
     receiver: KeyReceiver,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
-    let commit = async |target: &mut Target<'_>, batch: Vec<TargetCommand>| {
-        target.commit(&batch, |_| ()).await?;
-        counts.copied.fetch_add(batch.len() as u64, Relaxed);
-        Ok(())
-    };
     let mut taken = Vec::new();
     let mut batch = Vec::new();
     let mut bytes = 0;
@@ -105,12 +101,35 @@ async fn store(
             let args = vec!["RESTORE".into(), key, time, dump, "ABSTTL".into()];
             batch.push(TargetCommand { database, args });
             if batch.len() >= target.batch_commands || bytes >= BATCH_BYTES {
-                commit(target, mem::take(&mut batch)).await?;
+                restore(target, &mem::take(&mut batch), counts).await?;
                 bytes = 0;
             }
         }
     }
-    commit(target, batch).await
+    restore(target, &batch, counts).await
+}
+
+/// Halves a refused batch until the refused key is found.
+async fn restore(
+    target: &mut Target<'_>,
+    batch: &[TargetCommand],
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
+    let mut parts = vec![batch];
+    while let Some(part) = parts.pop() {
+        match (target.commit(part, |_| ()).await, part) {
+            (Ok(_), _) => drop(counts.copied.fetch_add(part.len() as u64, Relaxed)),
+            (Err(TargetError::Refused(why)), [TargetCommand { args, .. }]) => {
+                let key = args.get(1).map(|key| quoted(key)).unwrap_or_default();
+                return Err(Failure::new(format!("{key} is not copied: {why}")));
+            }
+            (Err(TargetError::Refused(_)), [_, ..]) => {
+                parts.extend(part.chunks(part.len().div_ceil(2)))
+            }
+            (Err(other), _) => return Err(other.into()),
+        }
+    }
+    Ok(())
 }
 
 /// `DYNAMO LOAD` cannot be fenced, so it writes a temporary key, which a transaction renames.
@@ -126,6 +145,6 @@ async fn store_paged(
         store_large((target.cluster, 0), (&dumped, paged), counts, false).await?;
     }
     let rename = TargetCommand::new(dumped.database, &[b"RENAME", &dumped.key, &key]);
-    target.commit(&[rename], |_| ()).await?;
-    Ok(())
+    let renamed = target.commit(&[rename], |_| ()).await.map(drop).map_err(Failure::from);
+    renamed.map_err(|why| Failure::new(format!("{} is not copied: {why}", quoted(&key))))
 }

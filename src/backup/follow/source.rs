@@ -1,6 +1,6 @@
 //! The state of the source, from `INFO`, and the lag behind it.
 
-use super::link::Link;
+use super::{checkpoint::StreamPosition, link::Link};
 use crate::{backup::redis::RedisServer, common::out, local::failure::Failure};
 use std::{cell::Cell, collections::VecDeque, convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -8,9 +8,14 @@ use tokio::time::{Instant, sleep};
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// The interval of the progress lines in a log.
 const LOG_EVERY: Duration = Duration::from_secs(5);
+const DELETING: [&str; 7] = ["del", "unlink", "getdel", "hdel", "hgetdel", "delex", "delifeq"];
 
 pub(super) struct SourceState {
     replication_id: String,
+    /// The id before the last failover.
+    former_id: Option<String>,
+    /// The calls of [`DELETING`] commands. In the stream, they look like expirations.
+    pub(super) deletions: u64,
     pub(super) offset: u64,
     pub(super) keys: u64,
     pub(super) backlog_bytes: u64,
@@ -19,7 +24,7 @@ pub(super) struct SourceState {
 impl SourceState {
     /// Fails for a server that cannot be followed.
     pub(super) async fn of(server: &RedisServer<'_>) -> Result<SourceState, Failure> {
-        let info = server.query_text("INFO").await?;
+        let info = server.query_text("INFO all").await?;
         SourceState::parse(&info).map_err(|why| Failure::new(format!("{server} {why}")))
     }
 
@@ -37,12 +42,22 @@ impl SourceState {
             return Err("is older than Redis 7.0, which --follow needs");
         }
         let count = |line: &str| line.split_once(":keys=")?.1.split(',').next()?.parse().ok();
+        let deletions = |line: &str| {
+            let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
+            rest.split(',').next()?.parse().ok().filter(|_| DELETING.contains(&name))
+        };
         Ok(SourceState {
+            former_id: field("master_replid2").map(str::to_owned),
+            deletions: info.lines().filter_map(deletions).fold(0, u64::saturating_add),
             replication_id: field("master_replid").ok_or(NO_STREAM)?.to_owned(),
             offset: number("master_repl_offset").ok_or(NO_STREAM)?,
             keys: info.lines().filter_map(count).fold(0, u64::saturating_add),
             backlog_bytes: number("repl_backlog_size").ok_or(NO_STREAM)?,
         })
+    }
+
+    pub(super) fn continues(&self, position: &StreamPosition) -> bool {
+        self.former_id.iter().chain([&self.replication_id]).any(|id| *id == position.replication_id)
     }
 
     /// Whether the link has received every write before this state.

@@ -75,6 +75,19 @@ fn checked(reply: Reply) -> Result<Reply, TargetError> {
     }
 }
 
+/// Splits the reply of a scan into its next cursor, if it has one, and its names.
+pub(super) fn scan_page(reply: &Reply) -> Result<(Option<Vec<u8>>, Vec<Bytes>), Failure> {
+    let Reply::Array(parts) = reply else { return Err(unexpected(reply)) };
+    let [Reply::Bulk(Some(next)), Reply::Array(names)] = &parts[..] else {
+        return Err(unexpected(reply));
+    };
+    let names = names.iter().map(|name| match name {
+        Reply::Bulk(Some(name)) => Ok(Bytes::copy_from_slice(name)),
+        other => Err(unexpected(other)),
+    });
+    Ok(((next != b"0").then(|| next.clone()), names.collect::<Result<_, _>>()?))
+}
+
 /// Pipelines commands, and returns their replies. Database 0 is selected before and afterwards.
 async fn pipeline(
     client: &mut Client,
@@ -129,7 +142,7 @@ impl<'a> Target<'a> {
     }
 
     /// Returns whether an import is in progress.
-    pub(super) async fn read_checkpoint(&mut self) -> Result<bool, Failure> {
+    async fn read_checkpoint(&mut self) -> Result<bool, Failure> {
         self.stored = match self.read_one(Database::ZERO, &[b"GET", CHECKPOINT_KEY]).await? {
             Reply::Bulk(value) => value,
             other => return Err(unexpected(&other)),
@@ -140,21 +153,34 @@ impl<'a> Target<'a> {
         Ok(self.stored.is_some())
     }
 
-    /// Fences all earlier importers, or begins an import into an empty cluster. Returns whether an
-    /// import was in progress.
+    /// Like [`Target::read_checkpoint`], but fails if the cluster has keys that no import has written.
+    pub(super) async fn check_importable(&mut self) -> Result<bool, Failure> {
+        let is_in_progress = self.read_checkpoint().await?;
+        if !is_in_progress && self.has_keys().await? {
+            return Err(Failure::new(
+                "the cluster has keys and no import is in progress: --follow needs an empty cluster",
+            ));
+        }
+        Ok(is_in_progress)
+    }
+
+    /// Fences all earlier importers, or begins an import. Returns whether one was in progress. Fails
+    /// if the phase has changed since the checkpoint was read.
     pub(super) async fn take_over(&mut self) -> Result<bool, Failure> {
+        // A busy importer could win every race. A trailing space fences it, and is valid JSON.
+        const FENCE: &[u8] =
+            b"return redis.call('exists', KEYS[1]) == 1 and redis.call('append', KEYS[1], ' ')";
+        let phase = self.checkpoint.phase;
         loop {
-            let is_in_progress = self.read_checkpoint().await?;
-            if !is_in_progress && self.has_keys().await? {
-                return Err(Failure::new(
-                    "the cluster has keys and no import is in progress: --follow needs an empty \
-                     cluster",
-                ));
+            let is_in_progress = self.check_importable().await?;
+            if self.checkpoint.phase != phase {
+                return Err(TargetError::Fenced.into());
             }
             match self.commit(&[], |_| ()).await {
                 Err(TargetError::Fenced) => {}
                 other => return Ok(other.map(|_| is_in_progress)?),
             }
+            self.read_one(Database::ZERO, &[b"EVAL", FENCE, b"1", CHECKPOINT_KEY]).await?;
         }
     }
 
@@ -210,18 +236,9 @@ impl<'a> Target<'a> {
     ) -> Result<Vec<Bytes>, Failure> {
         let from = cursor.take().unwrap_or_default();
         let reply = self.read_one(database, &[b"SCAN", &from, b"COUNT", b"500"]).await?;
-        let Reply::Array(parts) = &reply else { return Err(unexpected(&reply)) };
-        let [Reply::Bulk(Some(next)), Reply::Array(names)] = &parts[..] else {
-            return Err(unexpected(&reply));
-        };
-        *cursor = (next != b"0").then(|| next.clone());
-        let mut keys = Vec::new();
-        for name in names {
-            let Reply::Bulk(Some(name)) = name else { return Err(unexpected(name)) };
-            if database != Database::ZERO || name != CHECKPOINT_KEY {
-                keys.push(Bytes::copy_from_slice(name));
-            }
-        }
+        let (next, mut keys) = scan_page(&reply)?;
+        *cursor = next;
+        keys.retain(|name| database != Database::ZERO || name != CHECKPOINT_KEY);
         Ok(keys)
     }
 

@@ -137,6 +137,9 @@ async def crash_during_the_snapshot(it):
     await importer.kill()
     assert await it.target("DBSIZE") > 1
     await it.source("FLUSHALL", "SET new 1")
+    await (await it.importer()).ends(1, "a live import is in progress")
+    await (await it.importer("--follow", "--finish")).ends(1, "the snapshot is not loaded")
+    await it.follow()
     await it.finish()
     assert not await held.deliver()
 
@@ -174,6 +177,7 @@ async def window(it):
     assert await it.target("TTL key") <= 9000
     await it.follow()
     assert await it.target("TTL key") > 9000, "an abandoned switch is undone"
+    await (await it.importer("--follow", "--finish", "--window", 1)).ends(1, "--window of at least")
     importer = await it.prepare("--window", 20)
     await importer.expect("press Enter")
     await importer.kill()
@@ -231,12 +235,38 @@ async def late_writer(it):
     importer.enter()
     await importer.expect("still has writers")
     await writer.kill()
+    writer = await it.spawn("redis-cli", "-h", HOST, "-p", it.source_port, "-r", -1, "-i", 0.01, "GETDEL", "n")
+    await writer.expect("\n")
+    importer.enter()
+    await importer.expect("still has writers")
+    await writer.kill()
     holding = it.proxy.hold(b"finishing")
     importer.enter()
     held = await holding
     await it.source("SET late 1", "DEL late")
     held.reply_unknown()
     await importer.ends(1, "a writer still uses the source")
+    assert "start the writers" not in importer.output
+
+
+async def mistakes(it):
+    await it.source("ACL SETUSER default -psync")
+    await (await it.importer("--follow")).ends(1, "PSYNC was refused")
+    assert not await it.target("EXISTS dynamo:import")
+    long_key = "k" * 100_000
+    await it.source("ACL SETUSER default +psync", "DEBUG POPULATE 20", f"SET {long_key} 1")
+    await (await it.importer("--follow")).ends(1, '"kkkk')
+    await it.source(f"DEL {long_key}")
+    await it.follow()
+    right, it.source_port = it.source_port, await it.start_server()
+    await (await it.importer("--follow")).ends(1, "check its address")
+    it.source_port = right
+    await it.replicate("INCR n")
+
+
+async def many_expiring_fields(it):
+    await it.source(*(f"HSETEX h{n % 3} EX {9000 + n} FIELDS 1 field{n} 1" for n in range(4000)))
+    await it.finish()
 
 
 async def differences(it):
@@ -280,6 +310,8 @@ CASES = [
     window,
     refused_commands,
     late_writer,
+    mistakes,
+    many_expiring_fields,
     differences,
     way_back,
 ]
