@@ -121,7 +121,18 @@ impl Cluster {
 
     /// Returns the cluster for the process of node `id`, which need not be in the ring yet. The
     /// node is described by `fields`, or else by its table, or else by the map.
-    pub(crate) fn with_own(self, id: NodeId, fields: &NodeFields) -> Result<Cluster, ConfigError> {
+    pub(crate) fn with_own(
+        mut self,
+        id: NodeId,
+        fields: &NodeFields,
+    ) -> Result<Cluster, ConfigError> {
+        // The Sentinel port moves to another host with the client port.
+        if let Some(old) = self.table(id).and_then(|it| Address::read(&it.addresses.client))
+            && let Some(new) = fields.client.as_deref().and_then(Address::read)
+            && let Some(sentinel) = self.sentinels.get_mut(&id).filter(|it| it.host == old.host)
+        {
+            sentinel.host = new.host;
+        }
         let known = self.table(id).or_else(|| self.map.as_ref()?.node(id));
         let own = validate::own_node(&self, id, known, fields);
         let own = own.map_err(|finding| ConfigError::of_file(&self.file, finding.what))?;

@@ -108,6 +108,8 @@ fn a_client_with_a_stale_slot_map_scans_all_keys_and_is_redirected() {
     await_primaries(&survivors);
     let mut connected = survivors.map(RespConnection::to);
     connect_from(2, ports[0]).ok("CLUSTER SLOTS");
+    let mut watching = RespConnection::to(ports[0]);
+    watching.ok("WATCH k:0");
     nodes.start("3");
     await_primaries(&ports);
 
@@ -120,9 +122,13 @@ fn a_client_with_a_stale_slot_map_scans_all_keys_and_is_redirected() {
         });
         let slot = client.ask(&format!("CLUSTER KEYSLOT k:{key}"));
         let moved = format!("-MOVED {} 127.0.0.1:{}", &slot[1..], ports[2]);
-        for command in ["DEL KEY", "FCALL f 1 KEY", "EVAL return 1 KEY", "XREAD STREAMS KEY 0"] {
+        for command in
+            ["DEL KEY", "WATCH KEY", "FCALL f 1 KEY", "EVAL return 1 KEY", "XREAD STREAMS KEY 0"]
+        {
             assert_eq!(client.ask(&command.replace("KEY", &format!("k:{key}"))), moved);
         }
+        ["MULTI", "PING", "EXEC"].into_iter().for_each(|it| client.ok(it));
+        assert_eq!(watching.ask(&format!("GET k:{key}")), "v");
     }
     until("a new client to get each key once", || {
         scan(&mut ports.map(RespConnection::to)).len() == KEYS

@@ -87,7 +87,7 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
             Frame::error(CUT_OFF)
         } else {
             if has_slots {
-                shared.topology.note_map_read(&session);
+                shared.topology.note_map_read(&session, &shared.clients);
             }
             frame(&owners(&shared, &session))
         }

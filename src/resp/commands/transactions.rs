@@ -79,7 +79,8 @@ pub(crate) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: F
             let reason = failure.strip_prefix("ERR ").unwrap_or(&failure);
             return format!("EXECABORT Transaction discarded because of: {reason}").into();
         }
-        ("watch", false) if args.len() > 1 => {
+        // A redirected client continues at another node, and sends no `UNWATCH` here.
+        ("watch", false) if args.len() > 1 && !failure.starts_with("MOVED ") => {
             session.transaction.watched.borrow().refused.set(true)
         }
         _ => {}

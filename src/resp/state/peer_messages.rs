@@ -10,7 +10,7 @@ use simpledynamo_protocol::{
     clients::TICK,
     message::{
         AskClients, ClientFilter, ClientQuery, ClientsAnswer, Envelope, Message, News, QueryResult,
-        Topic,
+        Referral, Topic,
     },
     ring::NodeId,
 };
@@ -59,6 +59,9 @@ impl Shared {
 
     fn receive(&self, Envelope { from, message, .. }: Envelope) {
         if let Some(referral) = message.extension() {
+            if let Referral::Primaries(host, read) = &referral {
+                self.topology.mark_stale(&self.clients, *host, read);
+            }
             return self.topology.note_referral(referral);
         }
         match message {

@@ -37,6 +37,7 @@ impl ClientMap {
             self.known.retain(|node| primaries.contains(node));
             self.scanned.retain(|node| primaries.contains(node));
             self.current.clone_from(primaries);
+            self.has_redirected &= self.may_be_stale();
             self.slots = 0;
             self.informed = None;
         }
@@ -97,6 +98,8 @@ mod tests {
         assert!(!map.redirects_to(NodeId(3), true));
         assert!(map.redirects_to(NodeId(3), false));
         assert!(map.redirects_to(NodeId(3), true));
+        restart_node_3(&mut map);
+        assert!(!map.redirects_to(NodeId(3), true));
     }
 
     #[test]

@@ -56,6 +56,13 @@ impl Topology {
             Port::Cluster => node.cluster?,
             Port::Sentinel => node.sentinel?,
         };
+        // All Sentinels must give the same answer.
+        if session.endpoints.port == Port::Sentinel
+            && address.is_unspecified()
+            && !node.peer.is_unspecified()
+        {
+            return Some(Address { host: node.peer.host, ..address });
+        }
         Some(self.settings.advertised(node, address, session.endpoints.local))
     }
 

@@ -141,10 +141,28 @@ impl Topology {
     }
 
     /// Tells the primaries which slot map a host has read: its clients may connect much later.
-    pub(crate) fn note_map_read(&self, session: &Session) {
+    pub(crate) fn note_map_read(&self, session: &Session, clients: &Sessions) {
         let primaries = Vec::from_iter(self.slot_map().primaries());
         let host = session.endpoints.client_host();
+        self.mark_stale(clients, host, &primaries);
         self.refer(primaries.clone(), Referral::Primaries(host, primaries));
+    }
+
+    /// Marks the open connections of a host whose slot map lacks a primary. This node may not have
+    /// noticed a short absence itself.
+    pub(crate) fn mark_stale(&self, clients: &Sessions, host: IpAddr, read: &[NodeId]) {
+        let current = self.announced.borrow().primaries();
+        let read = BTreeSet::from_iter(read.iter().copied().chain([self.me]));
+        if read.is_superset(&current) {
+            return;
+        }
+        for session in clients.borrow().values() {
+            if session.endpoints.is_cluster_port() && session.endpoints.client_host() == host {
+                let mut map = session.activity.slot_map.borrow_mut();
+                map.follow(&read);
+                map.follow(&current);
+            }
+        }
     }
 
     pub(super) fn note_host_map(&self, host: IpAddr, primaries: Vec<NodeId>) {
@@ -173,13 +191,26 @@ impl Topology {
         let primary = self.announced.borrow().primary_of(slot)?;
         let peer = Some(primary).filter(|id| *id != self.me && self.responsive(*id).is_some());
         let mut map = session.activity.slot_map.borrow_mut();
-        if peer.is_some_and(|peer| map.redirects_to(peer, session.in_transaction())) {
+        // At another primary, the transaction would run without its watches.
+        let is_bound =
+            session.in_transaction() || session.transaction.watched.borrow().is_requested.get();
+        if peer
+            .is_some_and(|peer| self.is_undisputed(peer, slot) && map.redirects_to(peer, is_bound))
+        {
             return self.cluster_address(primary, session);
         }
         if !session.in_transaction() {
             map.served(slot, Instant::now());
         }
         None
+    }
+
+    /// Two nodes may divide the slots of a dead one differently, and would redirect to each other.
+    fn is_undisputed(&self, primary: NodeId, slot: u16) -> bool {
+        self.ring().map().placement == Placement::Slots || {
+            let all = self.cluster_nodes();
+            SlotMap::new(&all, &all).primary_of(slot) == Some(primary)
+        }
     }
 
     /// If slots have moved since the last call, updates each cluster connection's [`ClientMap`], and
