@@ -153,14 +153,15 @@ async fn field_writes(
     let mut writes = Vec::new();
     while !cursors.is_empty() {
         let scans = cursors.iter().map(|((database, key), cursor)| {
-            TargetCommand::new(*database, &[b"HSCAN", key, cursor, b"COUNT", b"500", b"NOVALUES"])
+            TargetCommand::new(*database, &[b"HSCAN", key, cursor, b"COUNT", b"100"])
         });
         let pages = target.read(&Vec::from_iter(scans)).await?;
         let mut reads = Vec::new();
         for ((hash @ (database, key), _), page) in
             std::mem::take(&mut cursors).into_iter().zip(pages)
         {
-            let (next, fields) = scan_page(&page)?;
+            let (next, pairs) = scan_page(&page)?;
+            let fields = Vec::from_iter(pairs.into_iter().step_by(2));
             cursors.extend(next.map(|next| (hash, next)));
             if !fields.is_empty() {
                 let count = fields.len().to_string().into();

@@ -120,7 +120,10 @@ async fn restore(
         match (target.commit(part, |_| ()).await, part) {
             (Ok(_), _) => drop(counts.copied.fetch_add(part.len() as u64, Relaxed)),
             (Err(TargetError::Refused(why)), [TargetCommand { args, .. }]) => {
-                let key = args.get(1).map(|key| quoted(key)).unwrap_or_default();
+                let key = args
+                    .get(1)
+                    .map(|key| quoted(key.get(..100).unwrap_or(key)))
+                    .unwrap_or_default();
                 return Err(Failure::new(format!("{key} is not copied: {why}")));
             }
             (Err(TargetError::Refused(_)), [_, ..]) => {
