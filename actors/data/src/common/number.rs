@@ -41,7 +41,8 @@ pub fn double(number: f64) -> String {
         return if number > 0.0 { "inf" } else { "-inf" }.to_owned();
     }
     if number.fract() == 0.0 && number.abs() <= INTEGRAL_MAX {
-        return format!("{number:.0}");
+        // Only the slower float format keeps the sign of zero.
+        return if number == 0.0 { format!("{number:.0}") } else { (number as i64).to_string() };
     }
     let scientific = format!("{:e}", number.abs());
     let (mantissa, power) = scientific.split_once('e').unwrap_or((&scientific, "0"));

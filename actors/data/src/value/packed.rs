@@ -26,7 +26,14 @@ impl Unpacker {
     }
 
     /// Reads a varint.
+    #[inline]
     pub fn number(&mut self) -> Option<u64> {
+        let Some(&byte @ ..0x80) = self.0.first() else { return self.long_number() };
+        self.0.advance(1);
+        Some(byte.into())
+    }
+
+    fn long_number(&mut self) -> Option<u64> {
         let mut number = 0;
         for (at, byte) in self.0.iter().take(10).enumerate() {
             let bits = u64::from(byte & 0x7f);
@@ -51,6 +58,14 @@ impl Unpacker {
     pub fn bytes(&mut self) -> Option<Bytes> {
         let length = usize::try_from(self.number()?).ok()?;
         (length <= self.0.len()).then(|| self.0.split_to(length))
+    }
+
+    /// Like [`Unpacker::bytes`], but converts the string instead of sharing its memory.
+    pub(crate) fn copied<T: for<'a> From<&'a [u8]>>(&mut self) -> Option<T> {
+        let length = usize::try_from(self.number()?).ok()?;
+        let copy = T::from(self.0.get(..length)?);
+        self.0.advance(length);
+        Some(copy)
     }
 
     /// Reads a little-endian `u64`.
@@ -97,6 +112,7 @@ impl Packer {
         Packer(Vec::with_capacity(bytes))
     }
 
+    #[inline]
     pub fn number(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.0.push(number.to_le_bytes()[0] | 0x80);

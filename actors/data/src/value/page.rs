@@ -41,6 +41,9 @@ const PREALLOCATE_MAX: usize = 128;
 /// Replaces the height 1 in a node with overflow links. Versions before data format 8 reject it.
 const OVERFLOW_PARENT: u8 = HEIGHT_MAX + 1;
 
+/// The most overflow links on a path: to a tree of a group's member, and to the chunks of its element.
+const OVERFLOW_DEPTH_MAX: u8 = 2;
+
 const NAMED: u64 = 0;
 const UNSEALED: u64 = 1;
 
@@ -90,7 +93,8 @@ impl Element {
     /// The encoded size.
     #[must_use]
     pub fn size(&self) -> usize {
-        let prefixed = |length: usize| length + length.max(1).ilog2() as usize / 7 + 1;
+        let prefixed =
+            |length: usize| length + if length < 128 { 1 } else { length.ilog2() as usize / 7 + 1 };
         prefixed(self.key.len()) + prefixed(self.value.len())
     }
 }
@@ -109,7 +113,8 @@ pub struct ChildLink {
 }
 
 /// Marks a link to one element that is too large for a leaf. The child is then the root of a tree
-/// of chunks, which hold the element's key followed by its value.
+/// of chunks, which hold the element's key followed by its value. A key group links to the trees of
+/// its members in the same way, with both lengths 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Overflow {
     /// The height of the child.
@@ -328,12 +333,12 @@ impl TreeNode {
     }
 
     pub(super) fn read_root(from: &mut Unpacker) -> Option<TreeNode> {
-        TreeNode::read(from, HEIGHT_MAX, true)
+        TreeNode::read(from, HEIGHT_MAX, OVERFLOW_DEPTH_MAX)
     }
 
-    fn read(from: &mut Unpacker, height_max: u8, may_overflow: bool) -> Option<TreeNode> {
+    fn read(from: &mut Unpacker, height_max: u8, overflow_depth: u8) -> Option<TreeNode> {
         let first = u8::try_from(from.number()?).ok()?;
-        let has_overflow = may_overflow && first == OVERFLOW_PARENT;
+        let has_overflow = overflow_depth > 0 && first == OVERFLOW_PARENT;
         let height = Some(if has_overflow { 1 } else { first }).filter(|it| *it <= height_max)?;
         let (entries, capacity) = from.count()?;
         let capacity = capacity.min(PREALLOCATE_MAX);
@@ -348,7 +353,7 @@ impl TreeNode {
         }
         let mut links = Vec::with_capacity(capacity);
         for _ in 0..entries {
-            links.push(read_link(from, height, has_overflow, may_overflow)?);
+            links.push(read_link(from, height, has_overflow, overflow_depth)?);
         }
         let node = TreeNode::inner(height, links);
         (node.count > 0 && node.bytes <= BYTES_MAX && node.has_overflow() == has_overflow)
@@ -361,11 +366,11 @@ fn read_link(
     from: &mut Unpacker,
     height: u8,
     has_overflow: bool,
-    may_overflow: bool,
+    overflow_depth: u8,
 ) -> Option<ChildLink> {
     let count = usize::try_from(from.number()?).ok()?;
     let bytes = usize::try_from(from.number()?).ok()?;
-    let separator = ShortBytes::from(&from.bytes()?[..]);
+    let separator = from.copied()?;
     let overflow = match if has_overflow { from.number()? } else { 0 } {
         0 => None,
         above => Some(Overflow {
@@ -382,7 +387,8 @@ fn read_link(
         }
         UNSEALED => {
             let height_max = overflow.map_or(height - 1, |overflow| overflow.height);
-            let child = TreeNode::read(from, height_max, may_overflow && overflow.is_none())?;
+            let child =
+                TreeNode::read(from, height_max, overflow_depth - u8::from(overflow.is_some()))?;
             ChildNode::Unsealed(Arc::new(child))
         }
         _ => return None,

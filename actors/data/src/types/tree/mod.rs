@@ -164,8 +164,9 @@ impl Tree {
 
     /// Whether the first key below a link of a node at `height` is greater than `key`.
     fn starts_after(&self, height: u8, link: &ChildLink, key: &[u8]) -> TreeResult<bool> {
-        if !key.starts_with(&link.separator) {
-            return Ok(*link.separator > *key);
+        let order = link.separator[..].cmp(key.get(..link.separator.len()).unwrap_or(key));
+        if order.is_ne() {
+            return Ok(order.is_gt());
         }
         // The separator may be cut, so the first element decides.
         if let Some(overflow) = link.overflow {

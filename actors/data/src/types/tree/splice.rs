@@ -66,12 +66,20 @@ impl Tree {
         fill: Fill,
     ) -> TreeResult<TreeNode> {
         if node.is_leaf() {
-            let before = node.elements().iter().take(ranks.start).cloned();
-            let after = node.elements().iter().skip(ranks.end).cloned();
-            return Ok(TreeNode::leaf(before.chain(new).chain(after).collect()));
+            let mut elements = Vec::with_capacity(node.count() + new.len() - ranks.len());
+            elements.extend_from_slice(node.elements().get(..ranks.start).unwrap_or_default());
+            elements.append(&mut new);
+            elements.extend_from_slice(node.elements().get(ranks.end..).unwrap_or_default());
+            return Ok(TreeNode::leaf(elements));
         }
         let (mut links, mut shrunk) = (Vec::with_capacity(node.links().len() + 1), Vec::new());
-        for (link, span) in spans(node) {
+        // Most links are far from the range, and are copied together.
+        let first = spans(node).take_while(|(_, span)| span.end < ranks.start).count();
+        let (before, mut after) = node.links().split_at(first);
+        links.extend_from_slice(before);
+        for (link, span) in spans(node).skip(first).take_while(|(_, span)| span.start <= ranks.end)
+        {
+            after.split_off_first();
             // The child in which the range ends gets the new elements.
             let new = if ranks.end <= span.end { mem::take(&mut new) } else { Vec::new() };
             let ranks = within(&ranks, span);
@@ -96,6 +104,7 @@ impl Tree {
                 }
             }
         }
+        links.extend_from_slice(after);
         for index in shrunk.into_iter().rev() {
             if !self.merge(node.height(), &mut links, index)? && index > 0 {
                 self.merge(node.height(), &mut links, index - 1)?;

@@ -9,7 +9,7 @@
 //! Caveat: the interpreter cannot be interrupted within [`HOOK_STEPS`] instructions. The memory
 //! limit bounds their cost.
 
-use mlua::Error;
+use mlua::{Error, Lua};
 use nix::time::{ClockId, clock_gettime};
 use std::{
     cell::Cell,
@@ -33,6 +33,9 @@ const SHORT: Duration = Duration::from_micros(200);
 /// The stack that a script may use: half of a thread's stack. The limit is in bytes and not in
 /// calls, because frame sizes depend on the build.
 const STACK_BYTES: usize = 1024 * 1024;
+
+/// The most Lua memory that one converted byte can need, as for nested empty tables.
+const EXPANSION_MAX: usize = 256;
 
 /// Why a script must end. `pcall` does not catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +115,7 @@ impl Budget {
     }
 
     /// Marks the script as halted and returns the error that unwinds it. The first reason is kept.
+    #[cold]
     pub(super) fn halt(&self, reason: Halt) -> Error {
         self.halt.set(self.halt.get().or(Some(reason)));
         Error::runtime("the script has to end")
@@ -122,6 +126,7 @@ impl Budget {
     }
 
     /// Deducts `steps` from the budget. Fails if the script must end.
+    #[inline]
     pub(super) fn spend(&self, steps: u64) -> mlua::Result<()> {
         let left = self.steps.get().saturating_sub(steps);
         self.steps.set(left);
@@ -158,6 +163,24 @@ impl Budget {
     /// Lua's stack may be due to that limit.
     pub(super) fn is_tight(&self, used: usize) -> bool {
         self.ceiling.get().saturating_sub(used) < self.memory.get() * 5 / 8
+    }
+
+    /// Runs a conversion of `bytes` between Rust and Lua, which must execute no Lua code. Under a memory
+    /// limit each allocation costs a protected call, so the limit is lifted if the result surely fits.
+    pub(super) fn convert<T>(
+        &self,
+        lua: &Lua,
+        bytes: usize,
+        work: impl FnOnce() -> mlua::Result<T>,
+    ) -> mlua::Result<T> {
+        if lua.used_memory().saturating_add(bytes.saturating_add(8).saturating_mul(EXPANSION_MAX))
+            > self.ceiling.get()
+        {
+            return work();
+        }
+        let limit = lua.set_memory_limit(0)?;
+        let result = work();
+        lua.set_memory_limit(limit).and(result)
     }
 
     /// Whether a recursive function must not go deeper.

@@ -170,23 +170,24 @@ fn find(name: &[u8]) -> Option<&'static CommandSpec<CommandHandler>> {
 
 fn arguments(input: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Bytes>, Failure>> {
     const INVALID: &str = "ERR Lua redis lib command arguments must be strings or integers";
-    let (mut args, mut bytes) = (Vec::with_capacity(input.len()), 0);
-    for value in input {
+    // The arguments share one allocation.
+    let (mut buffer, mut lengths) =
+        (Vec::with_capacity(16 * input.len()), Vec::with_capacity(input.len()));
+    for value in &input {
         budget.spend(VALUE_STEPS)?;
-        args.push(match value {
-            Value::String(text) => {
-                let text = text.as_bytes();
-                bytes += text.len();
-                budget.fit(bytes)?;
-                budget.spend_bytes(text.len())?;
-                Bytes::copy_from_slice(&text)
+        let start = buffer.len();
+        match value {
+            Value::String(text) => budget.append(&mut buffer, &text.as_bytes())?,
+            Value::Integer(number) => {
+                buffer.extend(values::format_argument(*number as f64).as_bytes())
             }
-            Value::Integer(number) => values::format_argument(number as f64).into(),
-            Value::Number(number) => values::format_argument(number).into(),
+            Value::Number(number) => buffer.extend(values::format_argument(*number).as_bytes()),
             _ => return Ok(Err(INVALID.into())),
-        });
+        }
+        lengths.push(buffer.len() - start);
     }
-    Ok(Ok(args))
+    let mut buffer = Bytes::from(buffer);
+    Ok(Ok(lengths.into_iter().map(|length| buffer.split_to(length)).collect()))
 }
 
 /// `redis.acl_check_cmd`: whether the script's user may call this command.

@@ -269,20 +269,29 @@ impl Interpreter {
         commands: &RefCell<Commands<'_>>,
     ) -> mlua::Result<(bool, Value, Option<usize>)> {
         let to_lua = |lua: &Lua, reply: &Frame| {
-            values::to_lua(lua, reply, self.state.resp3.get(), &self.budget)
+            let convert = || values::to_lua(lua, reply, self.state.resp3.get(), &self.budget);
+            match reply {
+                Frame::Int(_) | Frame::Nil => convert(),
+                _ => self.budget.convert(lua, reply.size(), convert),
+            }
         };
         self.lua.scope(|scope| {
-            let call =
-                scope.create_function(|lua, input| match commands.borrow_mut().call(input)? {
-                    Frame::Error(text) => Err(Error::external(CommandFailed(text))),
-                    reply => to_lua(lua, &reply),
+            let bytes = keys.iter().chain(values).map(|text| text.len() + 1).sum();
+            self.budget.convert(&self.lua, bytes, || {
+                let call = scope.create_function(|lua, input| {
+                    match commands.borrow_mut().call(input)? {
+                        Frame::Error(text) => Err(Error::external(CommandFailed(text))),
+                        reply => to_lua(lua, &reply),
+                    }
                 })?;
-            let pcall = scope
-                .create_function(|lua, input| to_lua(lua, &commands.borrow_mut().call(input)?))?;
-            self.redis.raw_set("call", call)?;
-            self.redis.raw_set("pcall", pcall)?;
-            self.globals.raw_set("KEYS", self.strings(keys)?)?;
-            self.globals.raw_set("ARGV", self.strings(values)?)?;
+                let pcall = scope.create_function(|lua, input| {
+                    to_lua(lua, &commands.borrow_mut().call(input)?)
+                })?;
+                self.redis.raw_set("call", call)?;
+                self.redis.raw_set("pcall", pcall)?;
+                self.globals.raw_set("KEYS", self.strings(keys)?)?;
+                self.globals.raw_set("ARGV", self.strings(values)?)
+            })?;
             self.execute.call((script, name.map(|name| self.lua.create_string(name)).transpose()?))
         })
     }
@@ -295,7 +304,7 @@ impl Interpreter {
     ) -> mlua::Result<Frame> {
         let mut builder = ReplyBuilder::new(&self.budget, self.state.resp3.get());
         let reply = if ok {
-            builder.frame(&value, 0)?
+            self.budget.convert(&self.lua, 0, || builder.frame(&value, 0))?
         } else {
             let reason = errors::caught(&self.lua, &self.budget, value, line)?;
             errors::reply(&reason, line, script, &mut builder)?

@@ -186,7 +186,7 @@ fn read_all(
                 "too many return values at once; use unpack_one or unpack_limit instead.",
             ));
         }
-        values.push(reader.value(lua, 0)?);
+        values.push(budget.convert(lua, reader.rest.len(), || reader.value(lua, 0))?);
     }
     Ok((values, text.len() - reader.rest.len()))
 }

@@ -60,7 +60,7 @@ pub(super) fn to_lua(
         lua.create_string(text).map(Value::String)
     };
     let list = |frames: &mut dyn Iterator<Item = &Frame>| -> mlua::Result<Table> {
-        let table = lua.create_table()?;
+        let table = lua.create_table_with_capacity(frames.size_hint().0, 0)?;
         for (at, frame) in frames.enumerate() {
             table.raw_seti(at + 1, to_lua(lua, frame, resp3, budget)?)?;
         }
@@ -211,13 +211,8 @@ impl<'a> ReplyBuilder<'a> {
             })?;
             return Ok(Frame::Set(members));
         }
-        let mut elements = Vec::new();
-        loop {
-            match table.raw_get::<Value>(elements.len() + 1)? {
-                // An array ends at its first nil.
-                Value::Nil => return Ok(Frame::Array(elements)),
-                value => elements.push(self.frame(&value, depth + 1)?),
-            }
-        }
+        // An array ends at its first nil.
+        let elements = table.sequence_values().map(|value| self.frame(&value?, depth + 1));
+        elements.collect::<mlua::Result<_>>().map(Frame::Array)
     }
 }
