@@ -48,6 +48,9 @@ fn is_relevant(rule: Rule, case: &Case) -> bool {
         | Rule::YoungerPagesKept
         | Rule::IntentsMarked
         | Rule::DraftKept => case.is_paged(),
+        Rule::SameGroups | Rule::GroupVoteCompares | Rule::GroupRunsOnce => {
+            !case.config().groups.is_empty()
+        }
         Rule::DurableMap => case.changes_ring() && has("crashes"),
         Rule::WritesFenced
         | Rule::ReadsFenced
@@ -166,6 +169,12 @@ controls! {
     pages_collected_from_an_intent_in_a_chain: IntentsMarked Chain 16,
     pages_collected_from_a_draft: DraftKept Quorum 16,
     pages_collected_from_a_draft_in_a_chain: DraftKept Chain 16,
+    groups_differ_between_nodes: SameGroups Quorum 16,
+    groups_differ_between_nodes_in_a_chain: SameGroups Chain 16,
+    group_votes_at_any_version: GroupVoteCompares Quorum 16,
+    group_votes_at_any_version_in_a_chain: GroupVoteCompares Chain 16,
+    group_command_runs_again: GroupRunsOnce Quorum 16,
+    group_command_runs_again_in_a_chain: GroupRunsOnce Chain 16,
     pages_missing_at_a_new_member_of_a_chain: WalkBeforeVote Chain 115,
     ring_writes_without_a_fence: WritesFenced Quorum 38,
     ring_chain_votes_without_a_fence: WritesFenced Chain 34,

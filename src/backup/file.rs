@@ -56,16 +56,18 @@ impl<W: Write> BackupWriter<W> {
         if self.part.len() >= PART_BYTES { self.close_part() } else { Ok(()) }
     }
 
-    /// Appends a large key as a part.
+    /// Appends a large key as a part, or a key group as several.
     pub(crate) fn add_large(&mut self, key: SpooledKey) -> io::Result<()> {
-        let SpooledKey { mut file, bytes: mut left, checksum } = key;
-        self.begin_part([left, checksum, 1])?;
+        let SpooledKey { mut file, parts } = key;
         let mut chunk = Vec::new();
-        while left > 0 {
-            chunk.resize(usize::try_from(left).map_or(PART_BYTES, |it| it.min(PART_BYTES)), 0);
-            file.read_exact(&mut chunk)?;
-            self.write(&chunk)?;
-            left -= chunk.len() as u64;
+        for [mut left, checksum, keys] in parts {
+            self.begin_part([left, checksum, keys])?;
+            while left > 0 {
+                chunk.resize(usize::try_from(left).map_or(PART_BYTES, |it| it.min(PART_BYTES)), 0);
+                file.read_exact(&mut chunk)?;
+                self.write(&chunk)?;
+                left -= chunk.len() as u64;
+            }
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use super::{
     spool::{PageFetch, PagesByName, Spool, SpooledKey, unreadable},
 };
 use crate::local::{client::Reply, failure::Failure};
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::value::{Key, database::Database};
 use simpledynamo_protocol::{
     pages::{PageName, TreeNode},
@@ -63,7 +64,8 @@ impl LargeKeyReader<'_, '_> {
 
     async fn call(&mut self, subcommand: &[u8], rest: &[&[u8]]) -> Result<Reply, Failure> {
         let (database, name) = Database::of(self.key);
-        let database = database.to_string();
+        let database = if is_group(self.key) { "GROUP".into() } else { database.to_string() };
+        let name = if is_group(self.key) { self.key } else { name };
         let command = [&[b"DYNAMO", subcommand, name, database.as_bytes()], rest].concat();
         self.clients.call(self.replicas, &command).await
     }

@@ -35,8 +35,8 @@ pub(crate) async fn write_backup(
                 }
                 // Its reader has applied the rate limit.
                 BackupItem::LargeKey(key, _permit) => {
+                    counts.copied.fetch_add(key.parts.iter().map(|[.., keys]| keys).sum(), Relaxed);
                     writer.add_large(key)?;
-                    counts.copied.fetch_add(1, Relaxed);
                 }
             }
         }

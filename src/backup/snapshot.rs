@@ -5,13 +5,13 @@ use super::{
     dump::{BackupItem, BackupJob, KeysPage},
     spool::{PageFetch, PagesByName, unreadable},
 };
+use crate::common::printable::quoted;
 use crate::local::failure::Failure;
+use simpledynamo_data::types::key_group::each_client_key;
+use simpledynamo_data::value::key_groups::split_register;
 use simpledynamo_data::{
     rdb::FragmentWriter,
-    types::{
-        LiveKey,
-        tree::{PageSource, Pager, Paging},
-    },
+    types::tree::{PageSource, Pager, Paging},
     value::{Datum, Key, database::Database},
 };
 use simpledynamo_protocol::{
@@ -48,7 +48,11 @@ impl KeyError {
     fn skip(self, job: &BackupJob<'_>) -> Result<Key, BackupError> {
         match self {
             KeyError::Cut(CutError::PageLost { key, .. }) if job.skips_incomplete => {
-                job.spool.counts.fail(Database::of(&key).1, "a part of it cannot be read");
+                let what = match split_register(&key) {
+                    Some((_, prefix)) => format!("the whole key group {}", quoted(prefix)),
+                    None => quoted(Database::of(&key).1),
+                };
+                job.spool.counts.leave_out(&what, "a part of it cannot be read");
                 Ok(key)
             }
             KeyError::Cut(error) => Err(error.into()),
@@ -87,7 +91,7 @@ pub(super) async fn read_slices(job: &BackupJob<'_>, cut: &Reader<'_>) -> Result
         while let Some(at) = from {
             let CutPart { keys, next } = cut.read(at, last).await?;
             let (large, small): (Vec<_>, Vec<_>) =
-                keys.into_iter().partition(|(_, datum)| paged_bytes(datum) > INLINE_BYTES);
+                keys.into_iter().partition(|(_, datum)| needs_spool(datum));
             let mut rest = small.as_slice();
             while !rest.is_empty() {
                 let mut group = Cow::from(take_group(&mut rest));
@@ -122,6 +126,11 @@ pub(super) async fn read_slices(job: &BackupJob<'_>, cut: &Reader<'_>) -> Result
     Ok(())
 }
 
+fn needs_spool(datum: &Datum) -> bool {
+    // The size of a key group omits the zeros of its sparse strings.
+    datum.group_root().is_some() || paged_bytes(datum) > INLINE_BYTES
+}
+
 fn paged_bytes(datum: &Datum) -> usize {
     datum.root().map_or(0, |_| datum.logical_bytes())
 }
@@ -143,15 +152,11 @@ async fn encode(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<KeysPage, Key
     let source: Rc<dyn PageSource> = Rc::new(load_pages(cut, keys).await?);
     let mut fragment = FragmentWriter::default();
     for (key, datum) in keys {
-        let pager = || {
-            let source = Some(Rc::clone(&source));
-            Rc::new(Pager { key: key.clone(), source, paging: Paging::DEFAULT, is_foreign: false })
-        };
-        let (database, name) = Database::of(key);
-        if let Some(mut live) = LiveKey::with_pager(datum, pager) {
-            let added = fragment.add(database, name, &mut live);
-            added.map_err(|error| unreadable(key, &error.to_string()))?;
-        }
+        let source = Some(Rc::clone(&source));
+        let pager =
+            Rc::new(Pager { key: key.clone(), source, paging: Paging::DEFAULT, is_foreign: false });
+        each_client_key(datum, &pager, |database, name, live| fragment.add(database, name, live))
+            .map_err(|error| unreadable(key, &error.to_string()))?;
     }
     let (bytes, keys) = fragment.end();
     Ok(KeysPage { bytes, keys })

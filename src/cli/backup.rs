@@ -331,7 +331,7 @@ async fn transfer(
     Ok(tokio::try_join!(read, write)?.1)
 }
 
-fn file_size(bytes: u64) -> String {
+pub(super) fn file_size(bytes: u64) -> String {
     match bytes {
         0..1_024 => format!("{bytes} B"),
         1_024..0x10_0000 => format!("{:.1} KiB", bytes as f64 / 1_024.0),

@@ -57,6 +57,9 @@ pub(super) fn run(current: &Cluster, paths: &ClusterPaths) -> Result<(), Failure
     if let Some(file) = &cluster.users_file {
         out::line(format!("{} in {}", plural(users.count(), "user"), file.display()))?;
     }
+    if !cluster.groups.is_empty() {
+        out::line(format!("key groups: {}", cluster.groups))?;
+    }
     out::line("in ring order:")?;
     let ring = cluster.ring();
     for id in ring.nodes() {

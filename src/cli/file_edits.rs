@@ -8,6 +8,7 @@ use std::fmt;
 
 const REPLICATION: &str = "replication";
 const PLACEMENT: &str = "placement";
+const GROUPS: &str = "groups";
 const QUORUMS: &str = "quorums";
 const NEW_CLUSTER: &str = "needs a new cluster, into which you restore a backup";
 
@@ -72,6 +73,7 @@ pub(super) fn between(ring: &Ring, cluster: &Cluster) -> Vec<FileEdit> {
     let mut edits =
         Vec::from_iter(fixed(REPLICATION, replication.name(), cluster.replication.name()));
     edits.extend(fixed(PLACEMENT, map.placement.name(), cluster.placement.name()));
+    edits.extend(fixed(GROUPS, &map.groups.to_string(), &cluster.groups.to_string()));
     let tables = || cluster.tables().iter().filter(|table| !map.removed.contains(&table.id));
     let is_new = |id: &NodeId| ring.node(*id).is_none_or(|node| node.state == NodeState::Joined);
     edits.extend(tables().map(|table| table.id).filter(is_new).map(FileEdit::Added));
@@ -99,13 +101,16 @@ pub(super) fn ineffective(cluster: &Cluster, paths: &ClusterPaths) -> Option<Str
         _ => true,
     });
     let refusal = if ring.epoch() == 0 { " Its nodes cannot restart with this file." } else { "" };
+    let apply = if edits.iter().any(|edit| matches!(edit, FileEdit::Fixed { .. })) {
+        String::new()
+    } else {
+        format!("`{}` changes the cluster, and ", paths.command("ring apply"))
+    };
     (!edits.is_empty()).then(|| {
         format!(
-            "{} differs from the cluster, which ignores that: {}.{refusal} `{}` changes the cluster, and \
-             `{}` writes a current file",
+            "{} differs from the cluster, which ignores that: {}.{refusal} {apply}`{}` writes a current file",
             cluster.file.display(),
             Vec::from_iter(edits.iter().map(FileEdit::to_string)).join("; "),
-            paths.command("ring apply"),
             paths.command("ring export FILE")
         )
     })
@@ -120,9 +125,12 @@ fn against_strategy(cluster: &Cluster, stored: &str) -> Vec<FileEdit> {
     let [kind, count, quorums] = parts(stored);
     let [_, _, new_quorums] = parts(&cluster.strategy());
     let count = count.split(' ').next().and_then(|number| number.parse().ok());
-    let (replication, placement) = kind.split_once(" with ").unwrap_or((&kind, "sha1"));
+    let (kind, groups) = kind.split_once(" and groups ").unwrap_or((&kind, ""));
+    let groups = format!("{:?}", Vec::from_iter(groups.split_whitespace()));
+    let (replication, placement) = kind.split_once(" with ").unwrap_or((kind, "sha1"));
     let edit = fixed(REPLICATION, replication, cluster.replication.name())
         .or_else(|| fixed(PLACEMENT, placement, cluster.placement.name()))
+        .or_else(|| fixed(GROUPS, &groups, &cluster.groups.to_string()))
         .or_else(|| replicas(cluster, count?))
         .or_else(|| fixed(QUORUMS, &quorums, &new_quorums));
     Vec::from_iter(edit)
@@ -151,7 +159,7 @@ pub(super) fn check_directories(
         let mut edits = against_strategy(cluster, &identity.strategy);
         if identity.ring.is_some() || cluster.map.is_some() {
             edits.retain(|edit| {
-                matches!(edit, FileEdit::Fixed { setting: REPLICATION | PLACEMENT, .. })
+                matches!(edit, FileEdit::Fixed { setting: REPLICATION | PLACEMENT | GROUPS, .. })
             });
             return (!edits.is_empty()).then_some((*id, edits));
         }

@@ -58,7 +58,7 @@ pub(super) fn run(
     let mut text = match nodes.is_empty() {
         // The directories of the built-in cluster must still open with the new file.
         true if has_data => BUILT_IN.to_owned(),
-        true => with_slots(BUILT_IN),
+        true => for_new_cluster(BUILT_IN),
         false => config_for_hosts(nodes).map_err(cannot)?,
     };
     if *tls {
@@ -171,14 +171,19 @@ fn create_certificates(cluster: &Cluster, dir: &Path) -> Result<(), Failure> {
     })
 }
 
-fn with_slots(text: &str) -> String {
-    text.replacen("\nplacement = \"sha1\"", "\nplacement = \"slots\"", 1)
+/// Sets the permanent fields that the built-in cluster leaves at their old defaults.
+fn for_new_cluster(text: &str) -> String {
+    text.replacen("\nplacement = \"sha1\"", "\nplacement = \"slots\"", 1).replacen(
+        "\n# groups = ",
+        "\ngroups = ",
+        1,
+    )
 }
 
 /// Builds the text of a `cluster.toml` with one node on each of these hosts.
 fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
     let (head, _) = BUILT_IN.split_once("\n[[node]]").unwrap_or((BUILT_IN, ""));
-    let mut text = with_slots(head);
+    let mut text = for_new_cluster(head);
     for name in ["secret", "password"] {
         let line = format!("{name} = \"{}\"", random()?);
         text = text.replacen(&format!("# {name} = \"\""), &line, 1);

@@ -32,7 +32,7 @@ pub(super) struct LogsArguments {
     /// Only lines of this actor, and messages from or to it: router, 5554/router or an entity.
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
-    /// Only messages that name this key, or are from or to this entity.
+    /// Only messages that name this key or its key group, or are from or to this entity.
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     #[command(flatten)]
@@ -60,7 +60,7 @@ pub(super) fn run(
         ))));
     }
     let mut merger = LogMerger::at_start(paths);
-    let mut lines = poll(&mut merger, paths, arguments)?;
+    let mut lines = poll(&mut merger, cluster, paths, arguments)?;
     lines.extend(merger.flush());
     match (lines.is_empty(), arguments.follow) {
         (true, false) => return Err(Failure::new(format!("no line matches; {MESSAGES_HINT}"))),
@@ -73,18 +73,19 @@ pub(super) fn run(
             return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
-        lines = poll(&mut merger, paths, arguments)?;
+        lines = poll(&mut merger, cluster, paths, arguments)?;
     }
 }
 
 fn poll(
     merger: &mut LogMerger,
+    cluster: &Cluster,
     paths: &ClusterPaths,
     arguments: &LogsArguments,
 ) -> Result<Vec<String>, Failure> {
     let mut failure = None;
     let lines = merger.poll(
-        |logger, line| arguments.selects(logger, line),
+        |logger, line| arguments.selects(cluster, logger, line),
         |id, error| failure = Some(format!("cannot read {}: {error}", paths.log(id).display())),
     );
     failure.map_or(Ok(lines), |text| Err(Failure::new(text)))
@@ -92,7 +93,7 @@ fn poll(
 
 impl LogsArguments {
     /// Whether a line in the log of node `logger` passes the filters.
-    fn selects(&self, logger: NodeId, line: &LogLine<'_>) -> bool {
+    fn selects(&self, cluster: &Cluster, logger: NodeId, line: &LogLine<'_>) -> bool {
         let message = line.message();
         let endpoints = || message.iter().flat_map(|message| message.endpoints);
         let has_entity = |key: &str| {
@@ -107,7 +108,8 @@ impl LogsArguments {
             has_entity(actor) || actors.any(|it| it.1 == name && (node.is_none() || it.0 == node))
         };
         let has_key = |key: &str| {
-            let logged = format!("{:?}", ShortKey::of(&self.database.db.stored(key.as_bytes())));
+            let register = cluster.groups.register_of(&self.database.db.key(key.as_bytes()));
+            let logged = format!("{:?}", ShortKey::of(&register));
             has_entity(key) || message.as_ref().is_some_and(|it| it.key == Some(&logged))
         };
         let has_request = |request: OpId| {

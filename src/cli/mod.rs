@@ -396,7 +396,10 @@ fn with_cluster(
         Command::Import(arguments) => in_runtime(import::run(cluster, &arguments)),
         Command::Backup(arguments) => in_runtime(backup::back_up(cluster, &arguments)),
         Command::Restore(arguments) => in_runtime(backup::restore(cluster, paths, &arguments)),
-        Command::Flow(arguments) => in_runtime(flow::run(cluster, paths, &arguments)),
+        Command::Flow(mut arguments) => {
+            arguments.groups = cluster.groups.clone();
+            in_runtime(flow::run(cluster, paths, &arguments))
+        }
         Command::Logs(arguments) => logs::run(cluster, paths, &arguments),
         Command::Call(arguments) => in_runtime(keys::call(cluster, &arguments)),
         Command::Entities(arguments) => in_runtime(entities::run(cluster, paths, &arguments)),

@@ -12,6 +12,10 @@ use crate::{
     config::Cluster,
 };
 use simpledynamo_actors::{node::preload::Preload, settings::Settings};
+use simpledynamo_data::types::{
+    key_group::{GroupContext, KeyGroup},
+    tree::TreeError,
+};
 use simpledynamo_data::{
     rdb::{self, FileEntry},
     types::{KeyData, chunk_if_large, page_if_large, tree::Paging},
@@ -20,6 +24,7 @@ use simpledynamo_protocol::{
     record::{Datum, Key},
     ring::{NodeId, Ring},
 };
+use std::collections::BTreeMap;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -136,6 +141,10 @@ fn read(
 ) -> Result<(), Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
     let mut reader = BackupReader::open(file).map_err(in_file)?;
+    // If a receiving thread has failed, its own result reports the error.
+    let send = |keys: PartKeys| senders.iter().all(|sender| sender.send(Arc::clone(&keys)).is_ok());
+    let invalid = |error: TreeError| in_file(error.to_string());
+    let mut groups: BTreeMap<Key, Vec<(Key, Datum)>> = BTreeMap::new();
     while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
         let rows = catalog::in_part(&bytes).map_err(in_file)?.map(|saved| saved.into_rows(ring));
         let text = |(key, value): (Key, Vec<u8>)| (key, KeyData::Text(value.into()).store(None));
@@ -149,14 +158,23 @@ fn read(
             counts.stored(expires_at);
             let paged = page_if_large(stored, &Paging::DEFAULT, value_bytes);
             let chunked = chunk_if_large(paged, &Paging::DEFAULT);
-            all.push((database.key(&key), chunked.map_err(|error| in_file(error.to_string()))?));
+            let key = database.key(&key);
+            let rows =
+                ring.groups().group_of(&key).map_or(&mut all, |it| groups.entry(it).or_default());
+            rows.push((key, chunked.map_err(invalid)?));
         }
-        let all = Arc::new(all);
-        for sender in &senders {
-            if sender.send(Arc::clone(&all)).is_err() {
-                // The receiving thread has failed, and its own result reports the error.
-                return Ok(());
-            }
+        if !send(Arc::new(all)) {
+            return Ok(());
+        }
+    }
+    for (register, members) in groups {
+        // Without a time or a seed, every host builds the same pages.
+        let mut group =
+            KeyGroup::open(&register, (None, 0), GroupContext::default()).map_err(invalid)?;
+        members.into_iter().try_for_each(|(key, datum)| group.put(&key, datum)).map_err(invalid)?;
+        if !send(Arc::new(Vec::from_iter(group.close().map_err(invalid)?.map(|it| (register, it)))))
+        {
+            break;
         }
     }
     Ok(())

@@ -6,11 +6,14 @@
 //! The exit code is 0 if at least one node answers. With `--wait`, it is 0 only if every node is
 //! serving and in sync. With `--check`, it follows the verdict.
 
+use super::backup::file_size;
 use super::{
     ClusterPaths, Failure, entity_faults, file_edits, in_runtime,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
     safe_to_stop,
 };
+use crate::common::plural::plural;
+use crate::common::printable::quoted;
 use crate::{
     client::{ring, supervision::EntityFaults},
     common::{
@@ -27,8 +30,10 @@ use clap::Args;
 use futures::future::join_all;
 use nix::unistd::Pid;
 use serde::Serialize;
+use simpledynamo_actors::common::metrics::LARGEST_GROUPS;
 use simpledynamo_actors::messages::Phase;
 use simpledynamo_protocol::ring::NodeId;
+use std::{cmp::Reverse, collections::BTreeSet};
 use std::{
     io::{self, IsTerminal},
     time::Duration,
@@ -368,6 +373,7 @@ fn print_table(verdict: &ClusterVerdict, polled: &[PolledNode]) -> io::Result<()
         "SUSPECTS"
     ))?;
     polled.iter().try_for_each(|node| out::line(row(node)))?;
+    print_groups(polled)?;
     for node in polled {
         let Some(page) = &node.status else { continue };
         for what in page.warnings().chain(&page.page_progress()) {
@@ -379,6 +385,22 @@ fn print_table(verdict: &ClusterVerdict, polled: &[PolledNode]) -> io::Result<()
         out::line(entity_faults::shown(&warning))?;
     }
     polled.iter().filter_map(|node| node.entity_faults.as_ref()).try_for_each(entity_faults::print)
+}
+
+fn print_groups(polled: &[PolledNode]) -> io::Result<()> {
+    let mut groups =
+        Vec::from_iter(polled.iter().flat_map(|node| &node.status).flat_map(|page| &page.groups));
+    groups.sort_by_key(|group| Reverse(group.bytes));
+    let mut seen = BTreeSet::new();
+    groups.retain(|group| seen.insert((group.database, &group.prefix)));
+    groups.iter().take(LARGEST_GROUPS).try_for_each(|group| {
+        let (prefix, keys) = (quoted(group.prefix.as_bytes()), plural(group.keys, "key"));
+        out::line(format!(
+            "key group {prefix} in database {}: {keys}, {}",
+            group.database,
+            file_size(group.bytes)
+        ))
+    })
 }
 
 fn row(node: &PolledNode) -> String {

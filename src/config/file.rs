@@ -21,6 +21,8 @@ pub(super) struct ClusterFile {
     pub(super) replication: Setting<String>,
     #[serde(default, deserialize_with = "choice")]
     pub(super) placement: Setting<String>,
+    #[serde(default, deserialize_with = "texts")]
+    pub(super) groups: Setting<Vec<String>>,
     #[serde(default, deserialize_with = "count")]
     pub(super) replicas: Setting<u32>,
     #[serde(default, deserialize_with = "count")]

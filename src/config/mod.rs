@@ -35,6 +35,7 @@ use simpledynamo_actors::settings::{
     Durability, Flow, Limits, Peer, Settings, SyncMethod, address::Host,
 };
 use simpledynamo_data::entity::EntityTypes;
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_protocol::ring::{
     NodeId, Position, Ring,
     map::{NodeAddresses, RingNode},
@@ -139,6 +140,8 @@ pub struct Cluster {
     pub replication: Replication,
     pub reads: ReadMode,
     pub placement: Placement,
+    /// The prefixes whose keys share a register.
+    pub groups: KeyGroups,
     /// Replicas per key: 1, 3 or 5, and at most the number of nodes.
     pub replicas: u32,
     /// More than half of `replicas`.
@@ -295,9 +298,11 @@ impl Cluster {
     fn configured_ring(&self) -> Ring {
         let replicas = usize::try_from(self.replicas).unwrap_or(usize::MAX);
         if self.has_slot_ranges() {
-            return Ring::of_slots(&self.tables, replicas);
+            return Ring::of_slots(&self.tables, replicas).with_groups(self.groups.clone());
         }
-        Ring::new(self.tables.iter().map(|table| table.id), replicas).with_placement(self.placement)
+        Ring::new(self.tables.iter().map(|table| table.id), replicas)
+            .with_placement(self.placement)
+            .with_groups(self.groups.clone())
     }
 
     /// Whether the first ring is divided by weights and zones. Chains need one range per node.
@@ -322,16 +327,20 @@ impl Cluster {
     }
 
     /// Describes the replication settings: `quorum, 3 replicas, read 2, write 2`, or
-    /// `chain with slots, 3 replicas`.
+    /// `chain with slots and groups rq:, 3 replicas`.
     #[must_use]
     pub fn strategy(&self) -> String {
         let (replicas, read, write) = (self.replicas, self.read_quorum, self.write_quorum);
         let slots = if self.placement == Placement::Slots { " with slots" } else { "" };
+        let groups = match self.groups.patterns() {
+            [] => String::new(),
+            patterns => format!(" and groups {}", patterns.join(" ")),
+        };
         match self.replication {
             Replication::Quorum => {
-                format!("quorum{slots}, {replicas} replicas, read {read}, write {write}")
+                format!("quorum{slots}{groups}, {replicas} replicas, read {read}, write {write}")
             }
-            Replication::Chain => format!("chain{slots}, {replicas} replicas"),
+            Replication::Chain => format!("chain{slots}{groups}, {replicas} replicas"),
         }
     }
 

@@ -70,6 +70,7 @@ fn shipped_file_is_the_defaults() {
         replication: Replication::Quorum,
         reads: ReadMode::Router,
         placement: Placement::Sha1,
+        groups: Default::default(),
         replicas: 3,
         read_quorum: 2,
         write_quorum: 2,
@@ -241,6 +242,8 @@ fn syntax_errors_have_a_location_and_advice() {
     assert!(text.ends_with(": correct its spelling or remove it"), "{text}");
     let text = head("[limits]\nvalue_byte = \"1MiB\"");
     assert!(text.starts_with("cluster.toml:2:1: unknown field `value_byte`"), "{text}");
+    let text = head("[limits]\ngroups = []");
+    assert!(text.ends_with(": move it above the first table"), "{text}");
     let text = head("replicas = 3\nreplicas = 3");
     assert!(text.starts_with("cluster.toml:2:1: duplicate key"), "{text}");
     assert!(text.ends_with(": keep one of the two"), "{text}");

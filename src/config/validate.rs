@@ -12,6 +12,7 @@ use simpledynamo_actors::settings::{
     Durability, Flow, FlowMode, KEY_BYTES_MAX, Limits, SyncMethod,
     address::{Address, Host},
 };
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_protocol::{
     record::dedup::RESULTS_BYTES_MAX,
     ring::{
@@ -77,11 +78,21 @@ pub(super) fn syntax(error: &toml::de::Error) -> Finding {
         };
     let advice = match message.as_str() {
         text if text.contains(": write ") => "",
+        text if names_top_level_field(text) => ": move it above the first table",
         text if text.starts_with("unknown field") => ": correct its spelling or remove it",
         text if text.starts_with("duplicate key") => ": keep one of the two",
         _ => ": see the comments in the file that `dynamo init` writes",
     };
     Finding { span: error.span(), what: format!("{message}{advice}") }
+}
+
+/// Whether a parse error is about a field that is unknown only because it stands in a table.
+fn names_top_level_field(message: &str) -> bool {
+    let field = message.strip_prefix("unknown field `").and_then(|rest| rest.split_once('`'));
+    field.is_some_and(|(name, _)| {
+        let parsed = toml::from_str::<ClusterFile>(&format!("{name:?} = 0"));
+        !parsed.is_err_and(|error| error.message().starts_with("unknown field"))
+    })
 }
 
 /// The largest `workers`, more than any host needs. Each worker costs a thread and its stack.
@@ -119,6 +130,8 @@ pub(super) fn cluster(
         replication,
         reads: reads(&raw.reads, replication)?,
         placement,
+        groups: KeyGroups::new(or(&raw.groups, Vec::new()))
+            .or_else(|why| fail(span_of(&raw.groups), format!("groups: {why}")))?,
         replicas,
         read_quorum,
         write_quorum,

@@ -4,8 +4,10 @@
 //! ([`super::TraceIndex::skipped`]).
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use simpledynamo_actors::flow::ShortKey;
 use simpledynamo_actors::flow::{Event, RecordId, VERSION, request_id};
 use simpledynamo_data::value::database::Database;
+use simpledynamo_data::value::key_groups::split_register;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{borrow::Cow, fmt, str::FromStr};
 
@@ -129,9 +131,16 @@ impl FlowLine {
     }
 }
 
-/// Formats a record's key for display. A key outside database 0 becomes `greeting (db 3)`.
+/// Formats a record's key for display. A key outside database 0 becomes `greeting (db 3)`, and a key
+/// group `bull:mail:*`.
 #[must_use]
 pub fn display_key(key: &str) -> Cow<'_, str> {
+    if let Ok(short) = key.parse::<ShortKey>()
+        && let Some((database, prefix)) = split_register(short.start())
+    {
+        let pattern = format!("{}*", database.stored(prefix).escape_ascii());
+        return display_key(&pattern).into_owned().into();
+    }
     let in_database = |database: Database| {
         let mark = database.stored(b"").escape_ascii().to_string();
         Some(format!("{} (db {database})", key.strip_prefix(&mark)?).into())

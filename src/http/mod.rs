@@ -284,6 +284,7 @@ impl HttpState {
         Some(StatusPage {
             founding: founding.map(|id| format!("{id:016x}")),
             foreign_peers: foreign.iter().map(|peer| peer.0).collect(),
+            groups: self.node.metrics.largest_groups.lock().iter().map(Into::into).collect(),
             stores_kept: ready::stores_kept(&self.settings.dir),
             has_unrestored_store: newest_unrestored(&self.settings.dir).is_some(),
             entities,

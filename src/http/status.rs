@@ -4,7 +4,9 @@
 use super::{ActorReplies, EntityStatus, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
+use simpledynamo_data::value::key_groups::split_register;
 use simpledynamo_protocol::message::MessageClass;
+use simpledynamo_protocol::register::digest::GroupSize;
 use simpledynamo_protocol::ring::{NodeId, loss::ReplicaState};
 use std::collections::BTreeMap;
 
@@ -120,6 +122,25 @@ pub struct StatusPage {
     /// Whether the node has a set-aside store that `restore-store` has not read.
     #[serde(default)]
     pub has_unrestored_store: bool,
+    /// The largest key groups that the node stores.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<GroupRow>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct GroupRow {
+    pub database: usize,
+    pub prefix: String,
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+impl From<&GroupSize> for GroupRow {
+    fn from(GroupSize { bytes, members, register }: &GroupSize) -> GroupRow {
+        let (database, prefix) = split_register(register).unwrap_or_default();
+        let prefix = String::from_utf8_lossy(prefix).into_owned();
+        GroupRow { database: database.number(), prefix, keys: *members, bytes: *bytes }
+    }
 }
 
 /// The outgoing link to one peer.
@@ -265,6 +286,7 @@ impl StatusPage {
             foreign_peers: Vec::new(),
             stores_kept: Vec::new(),
             has_unrestored_store: false,
+            groups: Vec::new(),
             links: traffic.links.iter().map(link).collect(),
         }
     }

@@ -74,6 +74,7 @@ impl Reload {
         let next = now.read_again(&Environment::of_process());
         let mut next = next.map_err(|error| error.to_string())?;
         let file = next.file.display().to_string();
+        now.groups.check_same(&next.groups)?;
         if let Some(ring) = now.map.clone() {
             // This node's addresses may have come from the command line.
             let own = next.table(self.me).or(now.table(self.me)).cloned();

@@ -268,6 +268,9 @@ async fn find_map(
     join: Option<&JoinOptions>,
 ) -> Result<Option<Ring>, ServeError> {
     let maps = RingMaps::fetch(cluster, seeds).await;
+    if let Some(Err(why)) = maps.newest().map(|ring| ring.groups().check_same(&cluster.groups)) {
+        return Err(ServeError::Other(format!("node {id} cannot start: {why}")));
+    }
     let Some(join) = join else {
         let changed = cluster.clone().with_newer_map(maps.newest()).map;
         return Ok(changed.or(maps.newest().filter(|ring| ring.node(id).is_none())));

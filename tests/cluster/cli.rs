@@ -819,7 +819,9 @@ fn built_in_configuration_is_used_without_a_file() {
     let written = fs::read(folder.path().join("cluster.toml")).unwrap();
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster.toml");
     let shipped = fs::read_to_string(shipped).unwrap();
-    let with_slots = shipped.replace("placement = \"sha1\"", "placement = \"slots\"");
+    let with_slots = shipped
+        .replace("placement = \"sha1\"", "placement = \"slots\"")
+        .replace("# groups = ", "groups = ");
     assert_eq!(written, with_slots.as_bytes());
     let (code, _, err) = ask(&["init"]);
     assert_eq!(code, 1);

@@ -19,7 +19,7 @@ fn element(number: usize) -> String {
 }
 
 /// Creates a large and a small paged collection of each type, in different databases.
-fn fill_all_types(client: &mut RespConnection) {
+pub(crate) fn fill_all_types(client: &mut RespConnection) {
     for (database, count) in [(0, ELEMENTS), (3, 100)] {
         client.ok(&format!("SELECT {database}"));
         client.fill("RPUSH list", count, element);
@@ -37,7 +37,7 @@ fn fill_all_types(client: &mut RespConnection) {
     client.ok("SET string value");
 }
 
-fn contents(port: u16) -> Vec<Vec<String>> {
+pub(crate) fn contents(port: u16) -> Vec<Vec<String>> {
     let (mut client, mut all) = (RespConnection::to(port), Vec::new());
     for database in [0, 3] {
         client.ok(&format!("SELECT {database}"));

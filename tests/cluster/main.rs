@@ -25,6 +25,7 @@ mod foundings;
 mod full_disk;
 mod import;
 mod key_browser;
+mod key_groups;
 mod large_backups;
 mod large_collections;
 mod large_ring;

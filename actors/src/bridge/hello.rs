@@ -160,7 +160,7 @@ impl fmt::Display for Refusal {
                  upgrade the older node"
             ),
             Refusal::WrongCluster => f.write_str(
-                "the clusters differ; make node ids, replication, placement, replicas, quorums and, \
+                "the clusters differ; make node ids, replication, placement, groups, replicas, quorums and, \
                  with slots, zones and weights the same in both cluster.toml files",
             ),
             Refusal::WrongNode { is } => write!(

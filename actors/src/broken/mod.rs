@@ -10,6 +10,8 @@
 #[cfg(feature = "broken-rules")]
 mod chain;
 #[cfg(feature = "broken-rules")]
+pub(crate) mod groups;
+#[cfg(feature = "broken-rules")]
 pub(crate) mod operator;
 #[cfg(feature = "broken-rules")]
 pub(crate) mod pages;
@@ -186,6 +188,12 @@ rules! {
     ForcedEpochSkips,
     /// A node refuses a map that names other stores than its own map. Disabled: it adopts the map.
     MapStoresCompared,
+    /// All nodes have the same patterns of key groups. Disabled: some routers have none.
+    SameGroups,
+    /// A vote compares a whole key group. Disabled: a group votes at any version.
+    GroupVoteCompares,
+    /// Only a command without effect is repeated as a transaction. Disabled: also one with an effect.
+    GroupRunsOnce,
 }
 
 impl Rule {
@@ -237,6 +245,9 @@ impl Rule {
             | Rule::YoungerPagesKept
             | Rule::IntentsMarked
             | Rule::DraftKept
+            | Rule::SameGroups
+            | Rule::GroupVoteCompares
+            | Rule::GroupRunsOnce
             | Rule::WritesFenced
             | Rule::SettleInSync
             | Rule::FoundingCompared

@@ -9,6 +9,7 @@
 //! a fast round when two coordinators compete for a key.
 
 use simpledynamo_data::entity::EntityTypes;
+use simpledynamo_protocol::register::digest::GroupSize;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     effect::Effect,
@@ -234,11 +235,16 @@ impl PageMetrics {
     }
 }
 
+/// The number of key groups that a status shows.
+pub const LARGEST_GROUPS: usize = 5;
+
 /// One node's metrics. Statistics that actors keep themselves are not duplicated here.
 #[derive(Debug, Default)]
 pub struct Metrics {
     /// The names of the jobs for which this node has functions.
     pub job_names: parking_lot::Mutex<Vec<String>>,
+    /// The largest key groups that this node stores.
+    pub largest_groups: parking_lot::Mutex<Vec<GroupSize>>,
     requests: [[Counter; OUTCOMES.len()]; COMMANDS.len()],
     latency: [Histogram; COMMANDS.len()],
     rounds: [Counter; ROUNDS.len()],

@@ -24,6 +24,7 @@ use crate::{
     messages::{NodeHandle, Phase, Status},
     settings::{Durability, Flow, Limits, Peer, ReadMode, Replication, Settings, SyncMethod},
 };
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::value::placement::Placement;
 use simpledynamo_protocol::{
     pages::Paging,
@@ -94,6 +95,9 @@ pub struct Config {
     /// use a simulated front end, and the invariants of pages are checked.
     #[doc(hidden)]
     pub tiny_pages: Option<Duration>,
+    /// The patterns of key groups.
+    #[doc(hidden)]
+    pub groups: KeyGroups,
     /// The protocol rule to disable, for a negative control.
     #[cfg(feature = "broken-rules")]
     pub broken: Option<crate::broken::Rule>,
@@ -127,6 +131,7 @@ impl Config {
             entities: EntityTypes::NONE,
             beside: None,
             tiny_pages: None,
+            groups: KeyGroups::default(),
             #[cfg(feature = "broken-rules")]
             broken: None,
             #[cfg(feature = "broken-rules")]
@@ -166,6 +171,10 @@ impl Config {
 
     /// The ring of epoch 0, as a node computes it from `cluster.toml`.
     pub(super) fn first_ring(&self) -> Ring {
+        self.first_ranges().with_groups(self.groups.clone())
+    }
+
+    fn first_ranges(&self) -> Ring {
         let ids = self.nodes.iter().copied().map(NodeId);
         if !has_slots() {
             return Ring::new(ids, self.replicas);

@@ -44,6 +44,7 @@ use crate::{
 };
 use actix::{Message, Recipient};
 use simpledynamo_data::value::field_expiry::Expiration;
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_protocol::{
     backup::{SnapshotReply, SnapshotRequest},
     command::Command,
@@ -115,6 +116,8 @@ pub struct PageDeps {
     pub memory_bytes: usize,
     /// The number of fetches after which an execution moves to a dedicated thread.
     pub inline_fetches: usize,
+    /// The patterns of the keys that share the pages of a group.
+    pub groups: KeyGroups,
 }
 
 /// Transactions, walker → page service: fetches pages from the key's other replicas. The result is

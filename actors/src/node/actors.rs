@@ -68,7 +68,10 @@ impl Node {
         if self.state.settings.workers == 0 {
             contexts.router.run(self.router());
         }
-        contexts.replica.run(Replica::new(self.replica.clone()));
+        contexts.replica.run(
+            Replica::new(self.replica.clone())
+                .with_groups(self.state.settings.ring.groups(), self.state.pages.clone()),
+        );
         contexts.detector.run(self.detector());
         contexts.anti_entropy.run(self.anti_entropy());
         contexts.scan.run(self.scan());
@@ -139,6 +142,7 @@ impl Node {
                 keep: self.addresses.pages.clone().recipient(),
                 memory_bytes: self.state.settings.limits.command_bytes(),
                 inline_fetches: INLINE_FETCHES_MAX,
+                groups: self.state.settings.ring.groups().clone(),
             }),
         }
     }

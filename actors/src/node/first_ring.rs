@@ -14,6 +14,11 @@ use std::io;
 pub(super) fn activate_placement(settings: &Settings) -> Result<(), StartError> {
     let refuse = |why: String| StartError::Io(io::Error::other(why));
     let placement = settings.ring.map().placement;
+    settings
+        .seed_ring
+        .iter()
+        .try_for_each(|seed| seed.groups().check_same(settings.ring.groups()))
+        .map_err(refuse)?;
     if let Some(seed) = settings.seed_ring.as_ref().map(Ring::map) {
         let wanted = if seed.placement != placement {
             Some(format!("placement = \"{}\"", seed.placement.name()))
@@ -26,6 +31,13 @@ pub(super) fn activate_placement(settings: &Settings) -> Result<(), StartError> 
         if let Some(line) = wanted {
             return Err(refuse(format!("its cluster has {line}; write that in its cluster.toml")));
         }
+    }
+    let is_grouped =
+        |name: &&str| settings.ring.groups().group_of(format!("{name}/:").as_bytes()).is_some();
+    if let Some(name) = settings.entities.iter().map(|kind| kind.name).find(is_grouped) {
+        return Err(refuse(format!(
+            "the entity type {name} matches a pattern of `groups`: rename it"
+        )));
     }
     placement.activate().map_err(|why| refuse(why.to_owned()))
 }
@@ -42,6 +54,7 @@ pub(super) fn load(settings: &Settings, identity: &mut Identity) -> Result<Ring,
         (None, Some(seed)) => store_seed(seed, identity)?,
         (None, None) => configured(settings),
     };
+    ring.groups().check_same(settings.ring.groups()).map_err(io::Error::other)?;
     if ring.map().removed.contains(&settings.me) {
         return Err(StartError::Io(io::Error::other(
             "it was removed from the ring; delete its data directory, and join with a new id",

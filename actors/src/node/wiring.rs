@@ -41,7 +41,9 @@ pub(crate) async fn wire<N: Net>(
 
     let contexts = Contexts::default();
     let workers = WaitingShards::prepare(state.settings.workers, mode).await?;
-    let addresses = contexts.addresses(workers.as_ref().map(WaitingShards::addresses));
+    let shards =
+        workers.as_ref().map(|it| it.addresses().with_groups(state.settings.ring.groups()));
+    let addresses = contexts.addresses(shards);
     let (subscribe, subscriptions) = mpsc::channel(NOTIFICATIONS_MAX);
     let node = connect(net, state, addresses, recorder, &queue, shared, subscribe).await?;
 

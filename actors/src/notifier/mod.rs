@@ -101,7 +101,7 @@ impl Notifier {
             return;
         }
         let (key, now) = (Key::from(&name[..]), self.node.clock.mono());
-        let (range, announcement) = (self.ring.locate(&key), Announcement::decode(body));
+        let (range, announcement) = (self.ring.locate_client_key(&key), Announcement::decode(body));
         let is_relayed = announcement.as_ref().is_some_and(|it| it.node != from);
         if is_relayed || !range.is_voter(self.node.me) {
             return;
@@ -181,7 +181,7 @@ impl Handler<RouteNotification> for Notifier {
             self.ring.nodes().collect()
         } else if news.topic == Topic::Awaited {
             self.note_interest(self.node.me, &news);
-            self.ring.locate(&key).voters().collect()
+            self.ring.locate_client_key(&key).voters().collect()
         } else {
             self.interests.waiting_nodes(self.node.clock.mono(), &key)
         };

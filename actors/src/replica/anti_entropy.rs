@@ -26,6 +26,7 @@ use crate::{
     transaction::Transactions,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
+use simpledynamo_data::{dispatch::key_group::GroupOperation, value::key_groups::is_group};
 use simpledynamo_protocol::{
     command::Command,
     message::{self, callers},
@@ -388,7 +389,12 @@ impl AntiEntropy {
                 // A read that finds the value expired writes the tombstone.
                 sweep::Step::Expire { key } => {
                     let back = ctx.address();
-                    self.execute(key, Command::Exists, move |reply| {
+                    let read = if is_group(&key) {
+                        GroupOperation::Sweep.command(&key, 0)
+                    } else {
+                        Command::Exists
+                    };
+                    self.execute(key, read, move |reply| {
                         back.do_send(Expired { is_deleted: reply == Some(Reply::Int(0)) })
                     });
                 }

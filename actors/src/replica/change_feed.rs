@@ -3,9 +3,12 @@
 //! The writer thread queues the changes of each commit, and a task sends them. While no node
 //! subscribes, a commit costs one read of a flag.
 
+use super::members;
 use super::overlay::Overlay;
 use crate::{bridge::BridgeSender, common::clock::Clock, flow::Cause};
 use parking_lot::Mutex;
+use simpledynamo_data::value::key_groups::is_group;
+use simpledynamo_protocol::pages::PageStore;
 use simpledynamo_protocol::{
     clients::feed::{FeedSubscribers, LEASE},
     message::{Changes, Envelope, KeyChange},
@@ -39,32 +42,47 @@ struct SharedChanges {
 struct QueuedChanges {
     changes: Vec<KeyChange>,
     bytes: usize,
-    has_overflowed: bool,
+    has_gap: bool,
 }
 
 impl ChangeQueue {
     /// Queues the changes of a batch. Reads must already see the batch: a read that follows a
     /// subscription then either sees a write, or the subscriber gets its report. The rows of a
     /// range in which this node does not vote are only copies, and are left out.
-    pub(super) fn committed(&self, batch: &Overlay, is_voter: impl Fn(&Key) -> bool) {
+    pub(super) fn committed(
+        &self,
+        batch: &Overlay,
+        pages: &Arc<dyn PageStore>,
+        is_voter: impl Fn(&Key) -> bool,
+    ) {
         if !self.0.has_subscribers.load(SeqCst) {
             return;
         }
-        let mut changes = Vec::new();
+        let (mut changes, mut has_gap) = (Vec::new(), false);
         batch.each_put(|key, old, new| {
-            if is_voter(key) {
+            if is_group(key) && is_voter(key) {
+                match members::changed(
+                    pages,
+                    key,
+                    old.map(|it| it.datum.intended()),
+                    new.datum.intended(),
+                ) {
+                    Some(members) => changes.extend(KeyChange::of_members(&members, old, new)),
+                    None => has_gap = true,
+                }
+            } else if is_voter(key) {
                 changes.extend(KeyChange::between(key, old, new));
             }
         });
-        if changes.is_empty() {
+        if changes.is_empty() && !has_gap {
             return;
         }
         let mut queued = self.0.queued.lock();
-        if queued.bytes < QUEUED_BYTES_MAX {
+        if queued.bytes < QUEUED_BYTES_MAX && !has_gap {
             queued.bytes += changes.iter().map(KeyChange::bytes).sum::<usize>();
             queued.changes.append(&mut changes);
         } else {
-            queued.has_overflowed = true;
+            queued.has_gap = true;
         }
         drop(queued);
         self.0.changed.notify_one();
@@ -100,7 +118,7 @@ impl ChangeFeed {
                     for (node, changes) in self.subscribers.report(&queued.changes) {
                         self.send(node, changes);
                     }
-                    if queued.has_overflowed {
+                    if queued.has_gap {
                         self.subscribers.skip();
                     }
                 }

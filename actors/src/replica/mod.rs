@@ -20,6 +20,7 @@ mod hold;
 mod lister;
 mod listing;
 mod loader;
+mod members;
 mod mover;
 mod overlay;
 mod protocol;
@@ -52,8 +53,11 @@ use crate::{
 use actix::{
     Actor, AsyncContext, Context, Handler, Message, MessageResult, Recipient, ResponseFuture,
 };
+use simpledynamo_data::value::key_groups::KeyGroups;
+use simpledynamo_protocol::pages::PageStore;
 use simpledynamo_protocol::{message, record::Record, ring::NodeId};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 const FROM_MEMBERSHIP: Route<'_> = Route::new(FlowActor::Membership, FlowActor::Replica);
@@ -101,6 +105,7 @@ pub struct Replica {
     in_sync: Option<bool>,
     overflow: VecDeque<Work>,
     yields: YieldCounter,
+    groups: Option<(KeyGroups, Arc<dyn PageStore>)>,
 }
 
 impl Replica {
@@ -108,7 +113,19 @@ impl Replica {
     #[must_use]
     pub fn new(handle: ReplicaHandle) -> Replica {
         let in_sync = handle.has_chains().then_some(false);
-        Replica { handle, in_sync, overflow: VecDeque::new(), yields: YieldCounter::default() }
+        Replica {
+            handle,
+            in_sync,
+            overflow: VecDeque::new(),
+            yields: YieldCounter::default(),
+            groups: None,
+        }
+    }
+
+    /// Lets [`LocalGet`] find the members of key groups.
+    #[must_use]
+    pub(crate) fn with_groups(self, groups: &KeyGroups, pages: Arc<dyn PageStore>) -> Replica {
+        Replica { groups: Some((groups.clone(), pages)), ..self }
     }
 
     /// Makes the actor yield regularly, because other threads fill its mailbox.
@@ -265,6 +282,11 @@ impl Handler<LocalGet> for Replica {
     type Result = Option<Record>;
 
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
+        if let Some((groups, pages)) = &self.groups
+            && let Some(register) = groups.group_of(&key)
+        {
+            return members::record_of(pages, (&register, self.handle.read(&register)?), &key);
+        }
         self.handle.read(&key)
     }
 }

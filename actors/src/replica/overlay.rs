@@ -120,6 +120,10 @@ impl Overlay {
         }
     }
 
+    pub(super) fn keys_written(&self) -> impl Iterator<Item = &Key> {
+        self.writes.iter().filter_map(left_by).map(|(key, _)| key)
+    }
+
     pub(super) fn clear(&mut self) {
         self.writes.clear();
         self.rows.clear();

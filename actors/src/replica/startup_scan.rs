@@ -5,6 +5,7 @@
 use crate::storage::{ListedRow, Store, StoreError};
 use parking_lot::Mutex;
 use simpledynamo_data::value::intent::{LOCKED_ABSENT, LOCKED_PRESENT};
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_protocol::{message::Row, register::digest::Digests, ring::Ring};
 use std::{
     num::NonZero,
@@ -66,7 +67,7 @@ fn read_part(
     digests: &Mutex<Digests>,
     visit: Visit<'_>,
 ) -> Result<(), StoreError> {
-    let (mut rows, mut locked) = (Vec::with_capacity(GATHERED_ROWS), Vec::new());
+    let (mut rows, mut to_read) = (Vec::with_capacity(GATHERED_ROWS), Vec::new());
     let add = |rows: &mut Vec<(Row, u64)>| {
         let mut digests = digests.lock();
         rows.drain(..).for_each(|(row, paged_bytes)| digests.add_row(&row, paged_bytes));
@@ -74,8 +75,8 @@ fn read_part(
     store.list(from, to, &mut |listed| {
         visit(&listed);
         let ListedRow { row, paged_bytes, .. } = listed;
-        if matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) {
-            locked.push(row.key);
+        if matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) || is_group(&row.key) {
+            to_read.push(row.key);
         } else {
             rows.push((row, paged_bytes));
         }
@@ -85,7 +86,7 @@ fn read_part(
         ControlFlow::Continue(())
     })?;
     add(&mut rows);
-    for key in locked {
+    for key in to_read {
         let record = store.get(&key)?;
         digests.lock().change(&key, None, record.as_ref());
     }

@@ -1,6 +1,7 @@
 //! The sweep index, as the writer and the anti-entropy actor share it.
 
 use parking_lot::{Mutex, MutexGuard};
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_protocol::{
     record::Key,
     register::sweep::{Due, SweepIndex},
@@ -28,7 +29,10 @@ impl SharedSweepIndex {
     /// Notes a change of a row, if this node sweeps the key.
     #[inline]
     pub(super) fn change(&self, ring: &Ring, key: &Key, old: Option<Due>, new: Option<Due>) {
-        if old != new && ring.locate(key).replicas.first() == Some(&self.me) {
+        // A swept group may have further members with the same expiry.
+        if (old != new || (new.is_some() && is_group(key)))
+            && ring.locate(key).replicas.first() == Some(&self.me)
+        {
             self.lock().change(key, old, new);
         }
     }

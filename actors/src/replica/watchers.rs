@@ -82,6 +82,18 @@ impl WatchedKeys {
         }
     }
 
+    pub(super) fn has_awaited(&self) -> bool {
+        self.0.any_awaited.load(Relaxed)
+    }
+
+    /// Like [`WatchedKeys::committed`], for a member of a key group.
+    pub(super) fn member_changed(&self, key: &Key) {
+        if self.0.awaited.lock().contains(key) {
+            self.0.written.lock().insert(key.clone());
+            self.0.changed.notify_one();
+        }
+    }
+
     pub(crate) fn add_awaited(&self, key: Key) {
         self.0.awaited.lock().insert(key);
         self.0.any_awaited.store(true, Relaxed);

@@ -9,6 +9,7 @@
 //! Listings and digests are answered here too, after the preceding writes are committed. Between
 //! two batches the writer may [hold](super::hold) its commits for a backup.
 
+use super::members;
 use super::{
     Committed, HoldRequest, PendingAnswer, PendingWalks, Replica, ReplicaSnapshot,
     fence::{self, Admission},
@@ -24,6 +25,7 @@ use super::{
     lister::{Lister, Listing},
     sweep_index::SharedSweepIndex,
 };
+use crate::common::metrics::LARGEST_GROUPS;
 use crate::storage::ListedRow;
 use crate::{
     common::{
@@ -42,6 +44,7 @@ use crate::{
     },
 };
 use actix::Addr;
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::pages::PageStore;
@@ -601,7 +604,16 @@ impl Writer {
         self.metrics.commit_operations.record(self.batch.operations);
         let is_voter =
             |key: &Key| self.ring.epoch() == 0 || self.ring.locate(key).is_voter(self.me);
-        self.feed.committed(&self.batch.overlay, is_voter);
+        self.feed.committed(&self.batch.overlay, &self.pages, is_voter);
+        if !self.ring.groups().is_empty()
+            && self.batch.overlay.keys_written().any(|key| is_group(key))
+        {
+            self.batch.overlay.each_put(|key, old, new| {
+                if is_group(key) && is_voter(key) {
+                    members::notify(&self.pages, (key, old, new), &self.watched, &self.expired);
+                }
+            });
+        }
         self.watched.committed(self.batch.overlay.changes().filter(|(key, ..)| is_voter(key)));
         self.full_disks.own().note_deleted(deleted);
         self.full_disks.own().note_written(page_bytes);
@@ -622,6 +634,10 @@ impl Writer {
         self.shared.last_commit.store(self.store.last_commit(), Ordering::SeqCst);
         self.shared.rows.store(rows, Ordering::Relaxed);
         self.shared.live.store(live, Ordering::Relaxed);
+        if !self.ring.groups().is_empty() {
+            *self.metrics.largest_groups.lock() =
+                self.digests.groups().take(LARGEST_GROUPS).cloned().collect();
+        }
         if self.measured_at.is_none_or(|measured_at| measured_at.elapsed() >= DISK_USAGE_EVERY) {
             self.measured_at = Some(Instant::now());
             self.shared.disk_bytes.store(self.store.disk_bytes(), Ordering::Relaxed);

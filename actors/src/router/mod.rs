@@ -9,6 +9,7 @@
 //!
 //! One interval timer drives the timeouts of all operations and coordinators.
 
+use crate::broken::{Rule, is_broken};
 use crate::{
     common::{
         current_ring::CurrentRing,
@@ -30,6 +31,7 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
 use pool::CoordinatorPool;
+use simpledynamo_data::dispatch::key_group::GroupOperation;
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     command::Command,
@@ -214,7 +216,7 @@ impl Router {
         if !(self.full_disks.is_any_full() && command.needs_space()) || is_reserved(key) {
             return None;
         }
-        let range = self.routing.ring().locate(key);
+        let range = self.routing.ring().locate_client_key(key);
         let chain = || self.routing.chain(range.id);
         let full = self.full_disks.blocking_nodes(&self.settings, &range.replicas, chain);
         (!full.is_empty()).then_some(Verdict::DiskFull(full))
@@ -236,9 +238,17 @@ impl Router {
             self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
             return self.reply(reply, &key, Completed { op, verdict, took: Duration::ZERO });
         }
-        let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
+        let (kind, name) = (CommandKind::from(&command), command.name());
+        let (key, command) = match self.settings.ring.groups().group_of(&key) {
+            None => (key, command),
+            Some(_) if is_broken(Rule::SameGroups) && self.me.0.is_multiple_of(4) => (key, command),
+            Some(register) => (
+                register.clone(),
+                GroupOperation::Member(key, command).command(&register, self.now.mono.0),
+            ),
+        };
         let op = self.decide(|routing, now, is_suspected, out| {
-            routing.submit(now, of, command, is_suspected, out)
+            routing.submit(now, key.clone(), command, is_suspected, out)
         });
         let keep = keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
         let cause = self.note_command(op, name, &key, keep);

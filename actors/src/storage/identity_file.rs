@@ -6,6 +6,7 @@
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::value::database::is_reserved;
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::value::{
     Value,
     database::Database,
@@ -37,7 +38,9 @@ const CHECK: &str = "# check ";
 pub(crate) fn format_for(key: &[u8], record: &Record) -> DataFormat {
     let has_chunks =
         record.datum.has_chunks() || format_of_pages(record.new_pages()) == DataFormat::Chunks;
-    if record.datum.has_compact_entity() {
+    if is_group(key) {
+        DataFormat::Groups
+    } else if record.datum.has_compact_entity() {
         DataFormat::Multicast
     } else if has_chunks || Database::of(key).1.is_empty() {
         DataFormat::Chunks

@@ -20,6 +20,7 @@ use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::value::{entity_due, field_expiry::encoded_root_expiry, intent::LockedKey};
 use simpledynamo_protocol::{
     codec::Encoded,
@@ -181,7 +182,7 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
     let (mut key, body) = open(row_key, value)?;
     key.cache_prefix();
     let mut rest = body;
-    if Stamp::take(&mut rest).is_some() && rest.first() == Some(&WITH_PAGES) {
+    if Stamp::take(&mut rest).is_some() && (rest.first() == Some(&WITH_PAGES) || is_group(&key)) {
         let Record { stamp, datum, .. } =
             Record::take(&mut { body }).ok_or("the record cannot be decoded")?;
         let (expires_at, deleted_at) = datum.listed();

@@ -55,6 +55,7 @@ impl Transactions {
         let context = self.0.with_paging(Context::new(0, value_bytes_max));
         let target = LoadTarget {
             key,
+            groups: self.0.groups.clone(),
             kind,
             replace,
             value_bytes_max: context.largest_value(),

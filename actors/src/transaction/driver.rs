@@ -17,6 +17,7 @@ use simpledynamo_protocol::{
     time::Now,
     transaction::{self, KeyAnswer, Registers, TxnOutput, TxnWork, limits::BATCH_KEYS_MAX},
 };
+use std::collections::BTreeSet;
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
@@ -114,6 +115,13 @@ impl Registers for TxnDriver {
             let _permit =
                 if self.is_throttled { self.shared.requests.acquire().await.ok() } else { None };
             let read = command.is_read();
+            #[cfg(feature = "broken-rules")]
+            let (command, answer) = {
+                let key = key.clone();
+                (crate::broken::groups::request(&key, command), move |end, read| {
+                    crate::broken::groups::answer(&key, answer(end, read))
+                })
+            };
             answer(self.start(key, command).await.ok(), read)
         });
         if count <= self.window {
@@ -161,6 +169,10 @@ impl Registers for TxnDriver {
 
     async fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) {
         self.has_recovered.set(true);
+        // A snapshot names members, but the intent is at their group.
+        let blocked =
+            BTreeSet::from_iter(blocked.iter().map(|key| self.shared.groups.register_of(key)));
+        let blocked = &Vec::from_iter(blocked)[..];
         // The attempt's router cannot have a lease that this batch has.
         if !self.shared.is_upgraded() || self.is_large.get() || self.has_lease_on(primary) {
             return transaction::resolve(self, txn, primary, blocked).await;

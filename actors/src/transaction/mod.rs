@@ -32,6 +32,7 @@ use driver::NARROW_WINDOW;
 use futures::future::LocalBoxFuture;
 use queue::{TxnGroup, TxnQueue};
 use simpledynamo_data::frame::Frame;
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::{
     common::{args::Failure, splitmix},
     operation::{Context, KeySummary},
@@ -40,6 +41,10 @@ use simpledynamo_data::{
         database::Database,
         intent::{LockedKey, TxnId},
     },
+};
+use simpledynamo_data::{
+    dispatch::key_group::{GroupOperation, decode_reply},
+    types::key_group::MemberPage,
 };
 use simpledynamo_protocol::{
     ring::NodeId,
@@ -85,6 +90,7 @@ pub struct Transactions(Rc<TransactionsInner>);
 struct TransactionsInner {
     me: NodeId,
     deps: TransactionDeps,
+    groups: KeyGroups,
     clock: Clock,
     initiator: Initiator,
     /// The creation time, which is part of each transaction id.
@@ -153,7 +159,14 @@ impl TransactionsInner {
         AtomicCommand { args, database, keys, context, .. }: AtomicCommand,
     ) -> Arc<TxnRequest> {
         let (body, seed) = (TxnBody::Args(args), self.random());
-        Arc::new(TxnRequest { body, database, keys, context: self.with_paging(context), seed })
+        Arc::new(TxnRequest {
+            body,
+            database,
+            keys,
+            context: self.with_paging(context),
+            seed,
+            groups: self.groups.clone(),
+        })
     }
 
     /// Whether every node has reported data format 3.
@@ -187,6 +200,7 @@ impl Transactions {
         Transactions(Rc::new(TransactionsInner {
             me,
             requests: Semaphore::new(deps.requests.div_ceil(2)),
+            groups: deps.pages.as_ref().map(|it| it.groups.clone()).unwrap_or_default(),
             deps,
             clock,
             initiator,
@@ -204,6 +218,11 @@ impl Transactions {
             markers: RefCell::default(),
             recoveries: RefCell::default(),
         }))
+    }
+
+    #[must_use]
+    pub fn groups(&self) -> &KeyGroups {
+        &self.0.groups
     }
 
     /// Only the first call has an effect.
@@ -247,7 +266,7 @@ impl Transactions {
     /// Whether a transaction of this node is using the key, or waits for it.
     #[must_use]
     pub fn has_queued(&self, key: &Key) -> bool {
-        self.0.queue.borrow().contains(key)
+        self.0.queue.borrow().contains(&self.0.groups.register_of(key))
     }
 
     /// Executes commands in order, each like [`Transactions::execute`]. Returns the results of the
@@ -285,7 +304,14 @@ impl Transactions {
     ) -> Result<TxnResult, Failure> {
         let database = keys.first().map_or(Database::ZERO, |key| Database::of(key).0);
         let context = self.0.with_paging(context);
-        let request = Arc::new(TxnRequest { body, database, keys, context, seed: 0 });
+        let request = Arc::new(TxnRequest {
+            body,
+            database,
+            keys,
+            context,
+            seed: 0,
+            groups: self.0.groups.clone(),
+        });
         self.submit(vec![request], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 
@@ -325,7 +351,30 @@ impl Transactions {
 
     /// Reads each key's value and version. The reads are not atomic together.
     pub async fn read(&self, keys: Vec<Key>, keep: bool) -> Result<KeyReads, Failure> {
-        transaction::read_keys(&self.0.driver(keep, self.0.deps.deadline), keys).await
+        transaction::read_client_keys(
+            &self.0.driver(keep, self.0.deps.deadline),
+            &self.0.groups,
+            keys,
+        )
+        .await
+    }
+
+    /// Lists about `rows` members of a key group, from a scan position on.
+    pub(crate) async fn list_members(
+        &self,
+        register: &Key,
+        from: u32,
+        rows: u32,
+    ) -> Option<MemberPage> {
+        let driver = self.0.driver(false, self.0.deps.deadline);
+        let reply =
+            transaction::read_group(&driver, register, &GroupOperation::List { from, rows }).await;
+        if let Err(error) = &reply
+            && error.starts_with("ERR")
+        {
+            log::warn!("a scan cannot list a key group: {error}");
+        }
+        decode_reply(&reply.ok()?)
     }
 
     /// Recovers the possibly abandoned transaction `txn`, which was found in `locked`, the stored

@@ -2,6 +2,8 @@
 //!
 //! Such a batch only saves round trips, so it neither queues nor retries. After a conflict, the
 //! commands on its keys run one at a time for a while, which takes no locks.
+//!
+//! A batch within a key group is one command, so it queues like any transaction of that group.
 
 use super::{ABANDONED, Transactions, TxnResults, queue::TxnGroup};
 use simpledynamo_data::{
@@ -27,7 +29,7 @@ pub(super) struct PipelinedGroup {
 }
 
 impl Transactions {
-    /// Whether a transaction of this node holds or awaits the key.
+    /// Whether a transaction of this node holds or awaits the key. Never true for a member of a key group.
     #[must_use]
     pub fn is_queued(&self, key: &Key) -> bool {
         self.0.queue.borrow().contains(key)
@@ -82,6 +84,7 @@ impl Transactions {
                 keys: vec![key.clone()],
                 context,
                 seed: self.0.random(),
+                groups: self.0.groups.clone(),
             })
         };
         let requests: Vec<_> = commands.map(request).collect();

@@ -8,6 +8,7 @@ use super::pipeline::PipelinedGroup;
 use super::{GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver::NARROW_WINDOW};
 use futures::future::{FusedFuture, FutureExt, join};
 use simpledynamo_data::value::Key;
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_protocol::transaction::{
     self, BATCH_MAX, BatchResult, CommittedTxn, MARKER_RETENTION, TxnRequest,
     key_queues::{KeyQueues, QueueTicket},
@@ -73,7 +74,7 @@ impl TxnQueue {
     /// Adds a group, and returns the groups that must now start a batch.
     fn push(&mut self, mut group: TxnGroup) -> Vec<QueueTicket> {
         let mut first = self.prune();
-        let keys = group.requests.iter().flat_map(|request| request.keys.iter().cloned());
+        let keys = group.requests.iter().flat_map(|request| request.registers());
         let is_read_only = group.pipelined.as_ref().is_some_and(|it| it.is_read_only);
         let ticket = self.order.push(keys.filter(|_| !is_read_only).collect());
         // A half-closed connection still gets a reply that needs no wait.
@@ -151,8 +152,12 @@ impl TransactionsInner {
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
         let is_contended = |key| self.contended.borrow().contains(key, Instant::now());
+        let is_one_command = matches!(&keys[..], [only] if is_group(only));
         // A longer list has a large transaction, which gets its own lease.
-        if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX && keys.iter().any(is_contended) {
+        if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX
+            && !is_one_command
+            && keys.iter().any(is_contended)
+        {
             driver.wait_for_lease(&keys).await;
         }
         let mut groups = self.queue.borrow_mut().take_batch(first);
@@ -243,7 +248,9 @@ impl TransactionsInner {
     fn expedite_hot_keys(&self, committed: &mut CommittedTxn, requests: &[Arc<TxnRequest>]) {
         let (contended, mut declared) = (self.contended.borrow(), self.declared.borrow_mut());
         let now = Instant::now();
-        committed.expedite(|key| declared.contains(key, now) || contended.contains(key, now));
+        committed.expedite(|key| {
+            is_group(key) || declared.contains(key, now) || contended.contains(key, now)
+        });
         for request in requests.iter().filter(|request| request.keys.len() <= BATCH_KEYS_MAX) {
             declared.insert(&request.keys, now);
         }

@@ -2,6 +2,7 @@
 
 use super::{ABANDONED, Transactions};
 use crate::{flow::ClientSpans, messages::errors};
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{
     common::args::Failure,
     entity,
@@ -53,7 +54,9 @@ impl Transactions {
         let other = loop {
             tries += 1;
             let conflict = match txn_reply {
-                TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
+                TxnReply::Busy { txn, primary } => {
+                    Conflict { key: self.0.groups.register_of(key), txn, primary }
+                }
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
                 // The transaction fails with the cause.
@@ -93,7 +96,8 @@ impl Transactions {
             Command::Call(call) if is_for_entity(command) => call.seed(),
             _ => self.0.random(),
         };
-        let request = TxnRequest { body, database, keys, context, seed };
+        let request =
+            TxnRequest { body, database, keys, context, seed, groups: self.0.groups.clone() };
         let result = self.submit(vec![Arc::new(request)], keep, on_applied).await.pop();
         self.record_spans(command, result.unwrap_or(Err(ABANDONED)))
     }
@@ -128,7 +132,7 @@ fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
         Command::Step(_) | Command::Rewrite => false,
         _ => true,
     };
-    is_known && !command.is_read()
+    is_known && !command.is_read() && !is_group(key)
 }
 
 /// Whether an entity's state has this program's version, but does not fit its type.

@@ -75,7 +75,14 @@ fn block_thread() -> (mpsc::Sender<()>, oneshot::Receiver<()>) {
 async fn completes(driver: &TxnDriver, script: &'static str) -> bool {
     let body = TxnBody::Args(vec!["EVAL".into(), script.into(), "0".into()]);
     let (database, context) = (Database::ZERO, Context::new(0, 1024 * 1024));
-    let request = TxnRequest { body, database, keys: Vec::new(), context, seed: 0 };
+    let request = TxnRequest {
+        body,
+        database,
+        keys: Vec::new(),
+        context,
+        seed: 0,
+        groups: Default::default(),
+    };
     let mut batch = transaction::execute(driver, &[Arc::new(request)]).await;
     batch.results.remove(0).is_ok_and(|result| result.reply == Frame::Int(1))
 }

@@ -20,6 +20,7 @@ use crate::{
 use clap::{Args, ValueEnum};
 use output::{FlowEntry, list, write};
 use simpledynamo_actors::flow::{ShortKey, Span, request_id, span_id, stored_key};
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::{
     entity::{DeliveryKind, SpanId},
     value::database::is_reserved,
@@ -57,9 +58,12 @@ pub(super) struct FlowArguments {
     /// list.
     #[arg(long, value_name = "ID", value_parser = FlowId::parse)]
     request: Option<FlowId>,
-    /// Only requests on this key, or messages from or to this entity.
+    /// Only requests on this key or its key group, or messages from or to this entity.
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
+    /// The requests on a member are those of its group.
+    #[arg(skip)]
+    pub(super) groups: KeyGroups,
     #[command(flatten)]
     database: InDatabase,
     /// Only requests that took, or have been waiting, at least this long, such as 20ms.
@@ -311,8 +315,10 @@ impl FlowArguments {
     }
 
     fn shown_key(&self) -> Option<String> {
-        let stored =
-            |key: &String| ShortKey::of(&self.database.db.stored(key.as_bytes())).to_string();
+        let stored = |key: &String| {
+            ShortKey::of(&self.groups.register_of(&self.database.db.key(key.as_bytes())))
+                .to_string()
+        };
         self.key.as_ref().map(stored)
     }
 }

@@ -11,6 +11,7 @@ use super::{Action, Call, Failure, Frame, args, dynamo::task};
 use crate::resp::{execute::KEYS_IN_FLIGHT, state::Shared};
 use bytes::Bytes;
 use simpledynamo_actors::messages::{AskSnapshot, ExportKeys, ExportPage, errors};
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{
     rdb::FragmentWriter,
     types::{LiveKey, tree::TreeError},
@@ -97,7 +98,10 @@ async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Resu
             || reads.get(key)?.0.as_ref().filter(|datum| !datum.expired(shared.clock.wall()));
         if let Some(datum) = chosen.as_ref().or_else(read) {
             let bytes = datum.root().map_or(0, |_| datum.logical_bytes());
-            if bytes <= inline_bytes && encode(shared, key, datum, &mut found).await? {
+            if bytes <= inline_bytes
+                && datum.group_root().is_none()
+                && encode(shared, key, datum, &mut found).await?
+            {
                 paged_bytes += bytes;
             } else if lists_large {
                 large.push(Frame::bulk(&key[..]));
@@ -154,8 +158,15 @@ async fn encode(
     Ok(false)
 }
 
-/// The stored key of `<key> <database>`.
-fn stored_key(name: &Bytes, database: &Bytes) -> Result<Key, Failure> {
+/// The stored key of `<key> <database>`, or of `<register> GROUP`.
+fn stored_key(call: &Call<'_>, name: &Bytes, database: &Bytes) -> Result<Key, Failure> {
+    if args::is(database, "GROUP") && is_group(name) {
+        if !call.session.user.is_unrestricted() {
+            return Err("NOPERM only a user with all permissions may read a whole key group".into());
+        }
+        let register = Key::from(&name[..]);
+        return errors::check_key(&register).map(|()| register);
+    }
     let key = Database::parse(database)?.key(name);
     errors::check_key(&key).map(|()| key)
 }
@@ -163,7 +174,7 @@ fn stored_key(name: &Bytes, database: &Bytes) -> Result<Key, Failure> {
 /// Replies with a key's committed contents in their stored encoding, or nil.
 pub(super) fn root(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, database] = call.args else { return Err(call.wrong_arguments()) };
-    let (key, shared) = (stored_key(name, database)?, Rc::clone(call.shared));
+    let (key, shared) = (stored_key(call, name, database)?, Rc::clone(call.shared));
     Ok(task(async move {
         let read = shared.transactions.read(vec![key.clone()], false).await?.remove(&key);
         let is_live =
@@ -180,7 +191,10 @@ pub(super) fn root(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// pins the pages of the client's root, which was read the given milliseconds ago.
 pub(super) fn pages(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, database, age, names] = call.args else { return Err(call.wrong_arguments()) };
-    let (key, shared) = (stored_key(name, database)?, Rc::clone(call.shared));
+    let (key, shared) = (stored_key(call, name, database)?, Rc::clone(call.shared));
+    if shared.transactions.groups().group_of(&key).is_some() {
+        return Err("ERR the pages of this key belong to its key group".into());
+    }
     let age = Duration::from_millis(number(age).ok_or(args::SYNTAX)?);
     let names = postcard::from_bytes::<Vec<PageName>>(names).ok();
     let names = names.filter(|names| names.len() <= PAGES_MAX.0).ok_or(args::SYNTAX)?;

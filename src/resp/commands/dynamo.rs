@@ -76,6 +76,9 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Stores a large collection in steps.",
     ),
+    spec::query("dynamo|delgroup", 3, super::keyspace::delete_group)
+        .flags(&["write", "admin"])
+        .about(GROUP, "1.0.0", "Deletes all keys of a key group."),
     spec::query("dynamo|catalog", -3, super::catalog::backup::catalog).flags(&["admin"]).about(
         GROUP,
         "1.0.0",
@@ -150,6 +153,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "ROOT <key> <db>, PAGES <key> <db> <age> <names>: read a large collection, for backups",
             "SNAPSHOT <request> ...: takes, reads or releases a snapshot of the cluster, for backups",
             "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
+            "DELGROUP <prefix>: deletes all keys of one key group; returns 1 if the group existed",
             "MULTI: begins a transaction that any error rolls back, for imports",
             "PIPELINE [ORDERED|CONCURRENT|DEFAULT]: sets or returns whether this connection's commands on different keys keep their order",
             "WHERE <key>: the ids of the key's coordinator and of its successors",

@@ -6,6 +6,10 @@ use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_actors::messages::{NodeHandle, Page, ScanPage, errors};
 use simpledynamo_data::{
+    commands::spec::ReplyShape,
+    value::key_groups::{is_group, member_name},
+};
+use simpledynamo_data::{
     common::glob,
     operation::Command,
     value::{
@@ -86,7 +90,7 @@ fn keys(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// Returns the client-visible name of a stored key, or `None` if it is in another database.
 pub(super) fn name_in(database: Database, stored: &Key) -> Option<&[u8]> {
     let (of, name) = Database::of(stored);
-    (of == database && !is_reserved(stored)).then_some(name)
+    (of == database && !is_reserved(stored) && !is_group(stored)).then_some(name)
 }
 
 async fn all_keys(
@@ -253,18 +257,22 @@ fn dbsize(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// Returns the first key at or after a random position. Keys after a wide gap are more likely.
+/// Returns one of the first keys at or after a random position. Keys after a wide gap are more likely.
 fn randomkey(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (node, database) = (call.shared.node.clone(), call.database());
-    let from = call.shared.random();
+    let (from, choice) = (call.shared.random(), call.shared.random() as usize);
+    // The members of a key group are too close together for a position to choose one.
+    let first_rows = if call.shared.ring().groups().is_empty() { 1 } else { PAGE_ROWS };
     Ok(Action::Task(Box::pin(async move {
         let mut tries = [from, 0].into_iter();
-        let (mut at, mut rows) = (tries.next(), 1);
+        let (mut at, mut rows) = (tries.next(), first_rows);
         while let Some(from) = at {
             match page(&node, from, rows).await {
                 Err(text) => return Frame::Error(text),
                 Ok(Page { keys, next }) => {
-                    if let Some(name) = keys.iter().find_map(|key| name_in(database, key)) {
+                    let names =
+                        Vec::from_iter(keys.iter().filter_map(|key| name_in(database, key)));
+                    if let Some(name) = names.get(choice % names.len().max(1)) {
                         return Frame::bulk(name);
                     }
                     at = next.or_else(|| tries.next());
@@ -315,6 +323,23 @@ async fn delete_all(
         from = next;
     }
     Ok(())
+}
+
+/// `DYNAMO DELGROUP <prefix>`. It reads no page, so it also works on a full disk and on a damaged group.
+pub(super) fn delete_group(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, prefix] = call.args else { return Err(call.wrong_arguments()) };
+    if !call.session.user.is_unrestricted() {
+        return Err("NOPERM only a user with all permissions may run 'dynamo|delgroup'".into());
+    }
+    let key = call.key(prefix)?;
+    let register = call.shared.ring().groups().group_of(&key);
+    let register = register
+        .filter(|it| member_name(it, &key) == Some(b""))
+        .ok_or("ERR this is not the prefix of a key group: give all of it, such as bull:mail:")?;
+    let executor = Executor::of(call);
+    Ok(Action::Task(Box::pin(async move {
+        executor.execute_on_key(register, Command::Del, ReplyShape::Plain).await
+    })))
 }
 
 /// Refuses `SWAPDB`: a swap would have to move every key of both databases, and clients of other

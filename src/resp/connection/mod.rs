@@ -11,7 +11,7 @@
 
 mod backup;
 mod catalog_gate;
-mod key_group;
+mod key_batch;
 mod large_input;
 mod order;
 mod output;

@@ -173,7 +173,11 @@ impl Executor {
         let transactions = &self.shared.transactions;
         let result =
             transactions.write_blindly(keys.to_vec(), body, options, self.waiter_callback());
-        result.await.map(|result| result.reply).map_err(|text| match total {
+        let reply = result.await.and_then(|result| match result.reply {
+            Frame::Error(text) => Err(text),
+            reply => Ok(reply),
+        });
+        reply.map_err(|text| match total {
             Some(total) => partly_applied(text, &format!("the {total} keys")),
             None => text,
         })

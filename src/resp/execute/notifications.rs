@@ -45,7 +45,9 @@ impl Shared {
         loop {
             match expired.recv().await {
                 Ok((key, expiration)) => {
-                    if self.ring().replicas_of_key(&key).first() == Some(&self.settings.me) {
+                    if self.ring().locate_client_key(&key).replicas.first()
+                        == Some(&self.settings.me)
+                    {
                         if matches!(expiration, Expiration::Key) {
                             self.stats.expired.set(self.stats.expired.get() + 1);
                         }

@@ -8,7 +8,7 @@ mod connection;
 mod databases;
 mod fake_node;
 mod functions;
-mod key_groups;
+mod key_batches;
 mod limits;
 mod nested;
 mod notifications;

@@ -18,6 +18,8 @@ ROOT = Path(__file__).resolve().parents[3]
 # The conda-forge release of each version of Redis.
 RELEASES = {"7.2": "7.2.11", "8.8": "8.8.0"}
 NEWEST = "8.8"
+# The keys of one type share a key group.
+KEY_GROUPS = 'groups = ["s", "n", "h", "l", "t", "z", "x"]'
 # A busy host must cause no time-out. No node restarts, so none needs fsync.
 SETTINGS = 'request_timeout = "10s"\ndeadline = "60s"\ndurability = "os"'
 
@@ -72,5 +74,6 @@ async def start_cluster(stack: ExitStack, replication: str, first_port: int) -> 
 
     stack.callback(cluster.close)
     stack.callback(show_crashes)
-    await cluster.found(f'replication = "{replication}"\n{SETTINGS}', [""] * 3, has_cluster_ports=False)
+    strategy = KEY_GROUPS if replication == "groups" else f'replication = "{replication}"'
+    await cluster.found(f"{strategy}\n{SETTINGS}", [""] * 3, has_cluster_ports=False)
     return [ports["client"] for ports in cluster.ports.values()]

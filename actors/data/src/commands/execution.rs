@@ -8,6 +8,7 @@
 //! An execution runs either *inline*, on a thread that also serves other requests, or *offloaded*
 //! to a dedicated thread, where scripts get a larger budget.
 
+use super::group_access::OpenGroups;
 use super::key_source::KeySource;
 use super::{node_queries::NodeQueries, notifications::KeyspaceEvent};
 use crate::{
@@ -100,7 +101,9 @@ pub(crate) struct KeyListing {
 #[derive(Debug)]
 pub struct Execution {
     keys: BTreeMap<Key, KeySlot>,
-    source: Option<KeySource>,
+    pub(super) source: Option<KeySource>,
+    /// `None` without key groups.
+    pub(super) groups: Option<Box<OpenGroups>>,
     /// The selected database. `None` when a key's coordinator executes a single-key command: it
     /// loads that key without a database prefix.
     database: Option<Database>,
@@ -110,6 +113,8 @@ pub struct Execution {
     /// The remaining step budget of scripts.
     steps: u64,
     offloaded: bool,
+    /// The estimated time of costly commands outside scripts.
+    pub(crate) work_nanos: usize,
     /// Bytes that scripts may still write, publish or return.
     bytes: usize,
     key_memory: usize,
@@ -124,7 +129,7 @@ pub struct Execution {
     published: Option<Vec<Publication>>,
     /// The ACL user of scripts. `None` allows everything.
     user: Option<Rc<ScriptUser>>,
-    pages: Option<Rc<dyn PageSource>>,
+    pub(super) pages: Option<Rc<dyn PageSource>>,
 }
 
 /// The script budget on a thread that also serves other requests, in steps: about 10 ms.
@@ -182,11 +187,13 @@ impl Execution {
         Execution {
             keys: BTreeMap::new(),
             source: None,
+            groups: None,
             database: None,
             context,
             rng: seed,
             steps: STEPS_INLINE,
             offloaded: false,
+            work_nanos: 0,
             bytes: OUTPUT_BYTES_MAX,
             key_memory: 0,
             listings: Vec::new(),
@@ -371,7 +378,8 @@ impl Execution {
         let pager = || {
             let paging = *self.context.paging.unwrap_or(&Paging::DEFAULT);
             let foreign = live.and_then(|datum| datum.root()?.copied_from.as_ref());
-            let (key, is_foreign) = (foreign.unwrap_or(&key).clone(), foreign.is_some());
+            let owner = foreign.cloned().or_else(|| self.group_of(&key));
+            let (key, is_foreign) = (owner.unwrap_or_else(|| key.clone()), foreign.is_some());
             Rc::new(Pager { key, source: self.pages.clone(), paging, is_foreign })
         };
         let now = live.and_then(|datum| LiveKey::with_pager(datum, pager));
@@ -426,17 +434,24 @@ impl Execution {
 
     fn slot(&mut self, name: &[u8]) -> Result<&mut KeySlot, Stop> {
         let key = self.stored(name);
-        self.load_from_source(&key);
+        self.load_from_source(&key)?;
         self.keys.get_mut(&*key).ok_or_else(|| Stop::Fetch(vec![Key::from(&*key)]))
     }
 
-    fn load_from_source(&mut self, key: &[u8]) {
-        if let Some(source) = &mut self.source
-            && !self.keys.contains_key(key)
-            && let Some((key, datum, version)) = source.get(key, self.keys.len())
+    fn load_from_source(&mut self, key: &[u8]) -> Result<(), Stop> {
+        if (self.source.is_none() && self.groups.is_none()) || self.keys.contains_key(key) {
+            return Ok(());
+        }
+        let loaded = self.keys.len();
+        if let Some(register) = self.group_of(key) {
+            let (datum, version) = self.open_group(register, loaded)?.get(key)?;
+            self.load(key.into(), datum, version);
+        } else if let Some((key, datum, version)) =
+            self.source.as_mut().and_then(|it| it.get(key, loaded))
         {
             self.load(key, datum, version);
         }
+        Ok(())
     }
 
     /// Stops with [`Stop::Fetch`] if any of these keys is not loaded. Requesting them together
@@ -449,7 +464,7 @@ impl Execution {
         let (mut missing, mut bytes) = (Vec::new(), 0);
         for name in names {
             let key = self.stored(&name);
-            self.load_from_source(&key);
+            self.load_from_source(&key)?;
             if self.keys.contains_key(&*key) {
                 continue;
             }
@@ -490,8 +505,12 @@ impl Execution {
             // The command may have changed other keys already.
             return Err(self.abort(operation::HOLDS_ENTITY.into()));
         }
+        if next.as_ref().is_some_and(is_entity) && self.group_of(&self.stored(key)).is_some() {
+            return Err(self.abort("ERR an entity cannot be a member of a key group".into()));
+        }
         if let Some(live) = next.as_mut().filter(|live| live.content.is_paged()) {
-            live.content.move_to(&self.stored(key))?;
+            let key = self.stored(key);
+            live.content.move_to(self.group_of(&key).as_deref().unwrap_or(&key))?;
         }
         let slot = self.slot(key)?;
         slot.written = true;

@@ -10,6 +10,7 @@ pub(crate) mod expiry;
 mod field_options;
 pub(crate) mod geo;
 mod geohash;
+mod group_access;
 pub(crate) mod hash_expiry;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;

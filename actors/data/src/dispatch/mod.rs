@@ -5,6 +5,7 @@
 
 pub mod events;
 pub(crate) mod exec;
+pub mod key_group;
 mod operation;
 pub mod script;
 pub mod table;

@@ -1,6 +1,7 @@
 //! Operation dispatch: applies a [`Command`] to a key, and answers the questions about a command
 //! that need the command table.
 
+use super::key_group;
 use super::{table, transaction};
 use crate::{
     commands::{
@@ -269,6 +270,9 @@ impl TypedCommand {
     #[must_use]
     pub fn label(&self) -> &'static str {
         let Some(spec) = self.spec() else { return "CALL" };
+        if key_group::is_for_group(spec) {
+            return table::label(packed::nth(&self.args, 1).and_then(table::find).unwrap_or(spec));
+        }
         let message = || registry::known(packed::nth(&self.args, entities::MESSAGE)?);
         let message = if spec.group == entities::GROUP { message() } else { None };
         message.unwrap_or_else(|| table::label(spec))
@@ -287,6 +291,9 @@ impl TypedCommand {
     ) -> Result<Applied, Stop> {
         let args = self.args().ok_or("ERR the arguments cannot be read")?;
         let spec = self.spec().ok_or("ERR this node does not know the command")?;
+        if key_group::is_for_group(spec) {
+            return key_group::run(self, current, context, pages);
+        }
         let mut exec = execution(current, context, pages, self.seed);
         if let Some(key) = spec.keys_of(&args).first() {
             exec.load(Key::from(&key[..]), current.cloned(), context.version);

@@ -34,6 +34,7 @@ const ALL: &[&[CommandSpec<CommandHandler>]] = &[
     script::COMMANDS,
     script::listing::COMMANDS,
     events::COMMANDS,
+    super::key_group::COMMANDS,
 ];
 
 impl<R: Copy> CommandSpec<R> {

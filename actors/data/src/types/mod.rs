@@ -14,6 +14,7 @@ pub(crate) mod delivery_kind;
 pub mod entity;
 mod hash;
 pub(crate) mod interner;
+pub mod key_group;
 mod list;
 mod message_stats;
 mod name_tree;
@@ -39,6 +40,7 @@ pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
 pub use string::{StoredString, chunk_if_large};
 
+use crate::value::key_groups::is_group;
 use crate::value::{CollectionType, Datum, Value, WallMillis, root::PagedRoot};
 use packed::{Packer, Unpacker};
 use std::{rc::Rc, sync::Arc};
@@ -235,8 +237,11 @@ impl KeyData {
         let mut root = Arc::unwrap_or_clone(root);
         let has_foreign_pages =
             *old.key != *key && root.trees.iter().any(|tree| !tree.pages().is_empty());
-        let is_foreign = has_foreign_pages && root.bytes() > old.paging.piece_bytes;
+        // The root of a group has other members too, so its commit can copy no pages.
+        let is_foreign =
+            has_foreign_pages && root.bytes() > old.paging.piece_bytes && !is_group(key);
         if has_foreign_pages && !is_foreign {
+            old.charge(if is_group(key) { root.bytes().saturating_mul(4) } else { 0 })?;
             root.trees = try_map(&trees, Tree::unsealed_root)?;
         }
         root.copied_from = is_foreign.then(|| old.key.clone());

@@ -26,6 +26,8 @@ pub const DATABASES: usize = 16;
 
 /// The start of a database prefix.
 const MARKER: [u8; 5] = *b"\xff\0db:";
+/// The start of the register of a [key group](super::key_groups), which holds clients' data.
+pub(super) const GROUP_MARKER: &[u8] = b"\xff\0db:\0group:";
 /// The length of a database prefix.
 pub const PREFIX_BYTES: usize = MARKER.len() + 1;
 
@@ -104,6 +106,7 @@ pub fn reserved_key(name: &str) -> Key {
 #[inline]
 pub fn is_reserved(stored: &[u8]) -> bool {
     matches!(split_prefix(stored), Some((Database::ZERO, name)) if !needs_escape(name))
+        && !stored.starts_with(GROUP_MARKER)
 }
 
 /// A store takes no empty key.

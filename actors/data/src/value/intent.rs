@@ -199,7 +199,7 @@ impl LockedKey {
             (None, _) => Some(LOCKED_ABSENT).filter(|_| !self.is_free()),
             (Some(_), Some(_)) => Some(LOCKED_PRESENT),
             (Some(_), None) => {
-                self.datum.expires_at().or((!self.is_free()).then_some(LOCKED_PRESENT))
+                self.datum.listed().0.or((!self.is_free()).then_some(LOCKED_PRESENT))
             }
         }
     }

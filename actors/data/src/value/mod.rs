@@ -3,8 +3,12 @@
 pub mod database;
 #[doc(hidden)]
 pub mod field_expiry;
+#[doc(hidden)]
+pub mod group_header;
 pub mod intent;
 pub(crate) mod key_bytes;
+#[doc(hidden)]
+pub mod key_groups;
 #[doc(hidden)]
 pub mod packed;
 #[doc(hidden)]
@@ -359,6 +363,7 @@ impl Datum {
     pub fn listed(&self) -> (Option<WallMillis>, Option<WallMillis>) {
         match self {
             Datum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
+            Datum::Paged { kind: group_header::GROUP_KIND, .. } => (self.group_due(), None),
             other => (other.expires_at(), other.deleted_at()),
         }
     }
@@ -427,6 +432,7 @@ impl Datum {
     pub fn kind_name(&self) -> &'static str {
         match self {
             Datum::Live { .. } | Datum::Paged { kind: None, .. } => "string",
+            Datum::Paged { kind: group_header::GROUP_KIND, .. } => "group",
             Datum::Packed { kind, .. } | Datum::Paged { kind: Some(kind), .. } => kind.name(),
             Datum::Tombstone { .. } => "none",
             Datum::Locked(locked) => locked.datum.kind_name(),

@@ -3,12 +3,14 @@
 //! A subscription is a lease, which the subscriber renews. Its messages are numbered, so that the
 //! subscriber notices a lost message, an expired lease and a restart.
 
+use crate::record::ballot::Stamp;
 use crate::{
     message::{Changes, FeedPosition, KeyChange},
     record::{Datum, Key, Record, dedup::OpId},
     ring::NodeId,
     time::Time,
 };
+use simpledynamo_data::types::key_group::MemberChange;
 use simpledynamo_data::value::intent::TxnId;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -30,6 +32,35 @@ impl KeyChange {
             (None, None) => after.is_some() && old.map(written) != Some(written(new)),
             (earlier, later) => later.is_some() && later != earlier,
         };
+        (is_written || before != after)
+            .then(|| KeyChange::of(key, [before, after], new.stamp, only_operation(old, new)))
+    }
+
+    /// Returns the changes of the members in which two records of a key group differ.
+    #[must_use]
+    pub fn of_members(
+        members: &[MemberChange],
+        old: Option<&Record>,
+        new: &Record,
+    ) -> Vec<KeyChange> {
+        let op = only_operation(old, new);
+        let change = |it: &MemberChange| {
+            KeyChange::of(
+                &it.key,
+                [it.old.as_ref(), it.new.value().map(|_| &it.new)],
+                new.stamp,
+                op,
+            )
+        };
+        members.iter().map(change).collect()
+    }
+
+    fn of(
+        key: &Key,
+        [before, after]: [Option<&Datum>; 2],
+        stamp: Stamp,
+        op: Option<OpId>,
+    ) -> KeyChange {
         // An expiry is not the client's own write, even if its command stores the deletion.
         let expiry = after.and_then(Datum::next_expiry);
         let may_be_expiry = before.is_some_and(|before| {
@@ -37,12 +68,7 @@ impl KeyChange {
             let is_of_field = first != before.expires_at();
             first.is_some() && (after.is_none() || (is_of_field && expiry != first))
         });
-        (is_written || before != after).then(|| KeyChange {
-            key: key.clone(),
-            stamp: new.stamp,
-            op: only_operation(old, new).filter(|_| !may_be_expiry),
-            expiry,
-        })
+        KeyChange { key: key.clone(), stamp, op: op.filter(|_| !may_be_expiry), expiry }
     }
 
     /// The approximate memory, in bytes.

@@ -147,7 +147,7 @@ impl Invalidator {
             self.flush(out);
         }
         for (key, reports) in &mut self.keys {
-            if ring.locate(key).since == old.locate(key).since {
+            if ring.locate_client_key(key).since == old.locate_client_key(key).since {
                 continue;
             }
             reports.stamps.clear();
@@ -184,7 +184,7 @@ impl Invalidator {
 
     fn report(&mut self, from: NodeId, change: KeyChange, out: &mut Vec<CacheStep>) {
         let key = change.key.clone();
-        let range = self.ring.locate(&key);
+        let range = self.ring.locate_client_key(&key);
         // One of the two nodes has an old map if the sender is no voter.
         if self.bytes >= REPORTS_BYTES_MAX || !range.is_voter(from) {
             return out.push(CacheStep::Invalidate(change));

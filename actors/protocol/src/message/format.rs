@@ -31,11 +31,13 @@ pub enum DataFormat {
     Chunks,
     /// Outboxes with shared bodies, publications to topics, and log lines.
     Multicast,
+    /// Key groups. Older versions cannot be part of a cluster that has them.
+    Groups,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Multicast;
+    pub const NEWEST: DataFormat = DataFormat::Groups;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -54,6 +56,7 @@ impl DataFormat {
             Self::Ring => DirectoryFormat(7),
             Self::Chunks => DirectoryFormat(8),
             Self::Multicast => DirectoryFormat(9),
+            Self::Groups => DirectoryFormat(10),
         }
     }
 }

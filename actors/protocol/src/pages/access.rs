@@ -9,6 +9,9 @@ use crate::{
     message::DataFormat,
     record::{Datum, Key, Value, ballot::Stamp},
 };
+use bytes::Bytes;
+use simpledynamo_data::value::key_groups::is_group;
+use simpledynamo_data::value::{database::reserved_key, page::Element};
 use simpledynamo_data::{
     dispatch::{apply, apply_with_pages},
     types::tree::{MemoryBudget, PageSource},
@@ -106,6 +109,11 @@ impl PageReader {
     }
 }
 
+/// A script is cached as the only page of a key that is never stored.
+fn script_key(digest: &[u8]) -> Key {
+    [&reserved_key("script:"), digest].concat().into()
+}
+
 impl PageSource for PageReader {
     fn page(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {
         self.spend(1)?;
@@ -113,6 +121,16 @@ impl PageSource for PageReader {
             self.spend(STORE_READ_ACCESSES)?;
             self.store.load(key, name)
         })
+    }
+
+    fn script(&self, digest: &[u8]) -> Option<Bytes> {
+        let page = self.store.cached(&script_key(digest), PageName::default())?;
+        Some(page.elements().first()?.value.clone())
+    }
+
+    fn cache_script(&self, digest: &[u8], text: &Bytes) {
+        let page = TreeNode::leaf(vec![Element { key: Bytes::new(), value: text.clone() }]);
+        self.store.cache(&script_key(digest), &[(PageName::default(), page.encode())]);
     }
 
     fn memory(&self) -> Option<&MemoryBudget> {
@@ -194,7 +212,7 @@ impl PageAccess {
         context: Context,
     ) -> Result<Applied, PageShortage> {
         let context = store.enable_formats(context);
-        let applied = if current.and_then(Datum::root).is_some() {
+        let applied = if current.and_then(Datum::root).is_some() || is_group(key) {
             let reader = Rc::new(PageReader::inline(Arc::clone(store)));
             let source: Rc<dyn PageSource> = reader.clone();
             let applied = apply_with_pages(command, current, context, key, &source);
@@ -206,6 +224,8 @@ impl PageAccess {
             apply(command, current, context)
         };
         match applied.next.as_ref().and_then(Datum::root) {
+            // No transaction takes over the sweep of a group, which limits its own size.
+            Some(_) if is_group(key) && command.is_read() => Ok(applied),
             Some(root) if self.paging().needs_draft(root) => Err(PageShortage::TooLarge),
             _ => Ok(applied),
         }

@@ -25,7 +25,7 @@ pub(super) struct LiveRows {
     all: u64,
     /// The number of rows for each expiry time, about 20 bytes per entry.
     expiries: BTreeMap<WallMillis, u64>,
-    /// The sum of `expiries`.
+    /// The sum of `expiries`, and the expiring members of key groups.
     expiring: u64,
 }
 
@@ -48,6 +48,11 @@ impl LiveRows {
                 rows.remove();
             }
         }
+    }
+
+    /// Counts members of a key group, whose times are not known here.
+    pub(super) fn change_expiring(&mut self, old: u64, new: u64) {
+        self.expiring = (self.expiring + new).saturating_sub(old);
     }
 
     /// Counts the keys that clients see at `wall`. The cost grows with the number of expired rows

@@ -19,6 +19,7 @@ use crate::{
     ring::{RangeId, Ring, map::SLOT_BITS_MAX},
     time::WallMillis,
 };
+use simpledynamo_data::value::key_groups::{is_group, split_register};
 use simpledynamo_data::{
     common::splitmix,
     value::{
@@ -27,7 +28,10 @@ use simpledynamo_data::{
     },
 };
 use smallvec::SmallVec;
-use std::{collections::BTreeMap, ops::Bound};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 /// Buckets per range of a ring that is not split. Their digests take 2 KiB.
 pub const BUCKETS: usize = 256;
@@ -63,6 +67,27 @@ struct RowSummary {
     live: u64,
     paged_bytes: u64,
     counted: (u64, Option<WallMillis>),
+    /// The members of a key group that have an expiry.
+    expiring_members: u64,
+}
+
+impl RowSummary {
+    fn count_members(&mut self, record: Option<&Record>) {
+        let counts = record.and_then(|record| record.datum.intended().member_counts());
+        (self.live, self.expiring_members) = counts.unwrap_or_default();
+        self.counted = (self.live, None);
+    }
+
+    fn group_size(&self, register: &Key) -> GroupSize {
+        GroupSize { bytes: self.paged_bytes, members: self.live, register: register.clone() }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GroupSize {
+    pub bytes: u64,
+    pub members: u64,
+    pub register: Key,
 }
 
 /// The digests and counts of all ranges, including those that this node does not replicate.
@@ -75,6 +100,7 @@ pub struct Digests {
     unsplit: BTreeMap<RangeId, Vec<u64>>,
     /// The number of all rows, and of live rows.
     totals: (u64, u64),
+    groups: BTreeSet<GroupSize>,
 }
 
 /// The size of the datum if it is a large collection, or else 0.
@@ -88,7 +114,7 @@ impl Digests {
     pub fn new(ring: Ring) -> Digests {
         let unsplit = ring.ranges().filter(|_| !ring.is_split());
         let unsplit = unsplit.map(|range| (range, vec![0; BUCKETS])).collect();
-        Digests { ring, cells: BTreeMap::new(), unsplit, totals: (0, 0) }
+        Digests { ring, cells: BTreeMap::new(), unsplit, totals: (0, 0), groups: BTreeSet::new() }
     }
 
     /// Switches to a newer ring map.
@@ -106,19 +132,27 @@ impl Digests {
             live: live(record),
             paged_bytes: record.map_or(0, |record| paged_bytes(&record.datum)),
             counted: counted(record),
+            expiring_members: 0,
         };
-        self.replace(key, prefix, summary(old), summary(new));
+        let (mut before, mut after) = (summary(old), summary(new));
+        if is_group(key) {
+            before.count_members(old);
+            after.count_members(new);
+            self.groups.remove(&before.group_size(key));
+            self.groups.extend((after.live > 0).then(|| after.group_size(key)));
+        }
+        self.replace(key, prefix, before, after);
     }
 
     /// Adds a row that was found at startup to the digests and counts. A row does not show its
-    /// intent, so use [`Digests::change`] to count a key with transaction state.
+    /// intent, so use [`Digests::change`] to count a key with transaction state, or a key group.
     pub fn add_row(&mut self, row: &Row, paged_bytes: u64) {
         let prefix = row.key.prefix();
         let live = u64::from(row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT));
         let expires = |at: &WallMillis| row.deleted_at.is_none() && *at > LOCKED_PRESENT;
         let (digest, counted) =
             (self::row(prefix, row.stamp), (live, row.expires_at.filter(expires)));
-        let new = RowSummary { digest, rows: 1, live, paged_bytes, counted };
+        let new = RowSummary { digest, rows: 1, live, paged_bytes, counted, expiring_members: 0 };
         self.replace(&row.key, prefix, RowSummary::default(), new);
     }
 
@@ -140,12 +174,15 @@ impl Digests {
             for live in [&mut cell.live, &mut self.totals.1] {
                 *live = (*live + new.live).saturating_sub(old.live);
             }
-            let number = Database::of(key).0.number();
+            let number = split_register(key).unwrap_or_else(|| Database::of(key)).0.number();
             if cell.databases.iter().all(|(known, _)| *known != number) {
                 cell.databases.push((number, LiveRows::default()));
             }
             let database = cell.databases.iter_mut().filter(|(known, _)| *known == number);
-            database.for_each(|(_, rows)| rows.change(old.counted, new.counted));
+            database.for_each(|(_, rows)| {
+                rows.change(old.counted, new.counted);
+                rows.change_expiring(old.expiring_members, new.expiring_members);
+            });
         }
         if cell.rows == 0 {
             self.cells.remove(&end);
@@ -218,6 +255,11 @@ impl Digests {
     #[must_use]
     pub fn first_prefix(&self, range: RangeId) -> Option<u64> {
         self.cells_of(range).next().map(|(end, _)| end >> SLOT_SHIFT << SLOT_SHIFT)
+    }
+
+    /// The key groups that have members, largest first.
+    pub fn groups(&self) -> impl Iterator<Item = &GroupSize> {
+        self.groups.iter().rev()
     }
 
     /// The number of all rows, and of live rows.

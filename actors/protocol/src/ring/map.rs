@@ -10,6 +10,7 @@
 use super::{NodeId, Position, RangeId, quorum::Quorum};
 use crate::time::WallMillis;
 use serde::{Deserialize, Serialize};
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::value::{Key, database::reserved_key, placement::Placement};
 use std::collections::BTreeSet;
 
@@ -54,6 +55,9 @@ pub struct RingMap {
     /// While this is set, no range starts to move or becomes joint.
     pub is_paused: bool,
     pub change: Option<RunningChange>,
+    /// Only a [`Ring`](super::Ring) encodes them.
+    #[serde(skip)]
+    pub groups: KeyGroups,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -322,6 +326,7 @@ impl RingMap {
             rate: RATE_DEFAULT,
             is_paused: false,
             change: None,
+            groups: KeyGroups::default(),
         }
     }
 

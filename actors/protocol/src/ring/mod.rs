@@ -19,6 +19,7 @@ pub mod availability;
 pub mod chain_config;
 pub mod change;
 pub mod driver;
+mod encoding;
 pub mod loss;
 pub mod map;
 pub mod planner;
@@ -30,8 +31,7 @@ pub mod report;
 pub use position::{NodeId, Position, RangeId};
 
 use map::{Range, RingMap, RingNode};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
-use simpledynamo_data::value::{Key, placement::Placement};
+use simpledynamo_data::value::{Key, key_groups::KeyGroups, placement::Placement};
 use std::sync::Arc;
 
 /// A valid ring map, indexed for lookups. Clones share their tables.
@@ -88,6 +88,23 @@ impl Ring {
     #[must_use]
     pub fn with_placement(&self, placement: Placement) -> Ring {
         Ring::indexed(RingMap { placement, ..self.map().clone() })
+    }
+
+    #[must_use]
+    pub fn with_groups(&self, groups: KeyGroups) -> Ring {
+        Ring::indexed(RingMap { groups, ..self.map().clone() })
+    }
+
+    #[must_use]
+    #[inline]
+    pub fn groups(&self) -> &KeyGroups {
+        &self.0.map.groups
+    }
+
+    /// Like [`Ring::locate`], for a key that may be the member of a group.
+    #[must_use]
+    pub fn locate_client_key(&self, key: &Key) -> &Range {
+        self.locate(self.groups().group_of(key).as_ref().unwrap_or(key))
     }
 
     /// Indexes a map. Fails with the reason if the map is not consistent.
@@ -226,7 +243,7 @@ impl Ring {
 
     #[must_use]
     pub fn replicas_of(&self, key: &[u8]) -> Vec<NodeId> {
-        self.preference_list(self.range_of(key))
+        self.preference_list(self.range_of(self.groups().group_of(key).as_deref().unwrap_or(key)))
     }
 
     /// Every range, in ring order.
@@ -325,18 +342,6 @@ impl Ring {
     #[must_use]
     pub fn stored_share(&self, node: NodeId) -> f64 {
         self.map().share(|range| range.replicas.contains(&node))
-    }
-}
-
-impl Serialize for Ring {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.map().serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for Ring {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Ring, D::Error> {
-        Ring::of(RingMap::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 

@@ -103,7 +103,7 @@ impl<'a> TxnBatch<'a> {
         let (mut keys, mut name_bytes, mut value_bytes) = (BTreeSet::new(), 0, 0);
         // An entity derives job ids from its key's version, which a batch advances only once.
         let fitting = requests.iter().take(BATCH_MAX).take_while(|request| {
-            let new_keys = request.keys.iter().filter(|key| keys.insert(*key));
+            let new_keys = request.registers().filter(|key| keys.insert(key.clone()));
             name_bytes += new_keys.map(|key| key.len()).sum::<usize>();
             if let TxnBody::SetAll(values) = &request.body {
                 value_bytes += values.iter().map(|value| value.len()).sum::<usize>();
@@ -137,7 +137,9 @@ impl<'a> TxnBatch<'a> {
     /// execution to tell which of them fail.
     pub(super) fn blind_requests(&self) -> Option<&'a [Arc<TxnRequest>]> {
         let first = self.requests.first().filter(|first| first.is_blind())?;
-        let is_alike = |it: &Arc<TxnRequest>| discriminant(&it.body) == discriminant(&first.body);
+        let is_alike = |it: &Arc<TxnRequest>| {
+            discriminant(&it.body) == discriminant(&first.body) && it.is_blind()
+        };
         let is_uniform = self.refusals.is_empty() && self.requests.iter().all(is_alike);
         (self.len() == 1 || is_uniform).then_some(self.requests)
     }
@@ -155,7 +157,7 @@ impl<'a> TxnBatch<'a> {
     }
 
     fn declared(&self) -> BTreeSet<Key> {
-        self.requests.iter().flat_map(|request| request.keys.iter().cloned()).collect()
+        self.requests.iter().flat_map(|request| request.registers()).collect()
     }
 
     /// The available keys that the next attempt probably needs.
@@ -305,7 +307,6 @@ impl<'a> TxnBatch<'a> {
             }
             let (used, changes) =
                 (std::mem::take(&mut output.used), std::mem::take(&mut output.changes));
-            let written = changes.iter().map(|(key, _)| key.clone()).collect();
             if failure.is_none() {
                 done.used.extend(used);
                 for (key, datum) in changes {
@@ -314,7 +315,7 @@ impl<'a> TxnBatch<'a> {
                     done.changes.insert(key, datum);
                 }
             }
-            done.transactions.push(Provisional::new(output, written, failure));
+            done.transactions.push(Provisional::new(output, failure));
             let is_full = size.bytes >= BYTES_MAX || since(registers, began) >= EXECUTION_TIME_MAX;
             if is_full || needs_listing {
                 self.truncate(position + 1);
@@ -359,8 +360,8 @@ fn lacking(output: &TxnOutput) -> &[Key] {
 }
 
 impl Provisional {
-    fn new(output: TxnOutput, written: Vec<Key>, failure: Option<Failure>) -> Provisional {
-        let TxnOutput { reply, published, guessed: mut unread, .. } = output;
+    fn new(output: TxnOutput, failure: Option<Failure>) -> Provisional {
+        let TxnOutput { reply, written, published, guessed: mut unread, .. } = output;
         if let Some(text) = failure {
             return Provisional { result: Some(Err(text)), unread };
         }

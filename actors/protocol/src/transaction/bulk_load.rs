@@ -8,6 +8,7 @@ use super::{
     CommittedTxn, ConflictTracker, DraftError, DraftWriter, Registers, TIMED_OUT, read_keys,
     release, reserve, voting::vote,
 };
+use super::{group_reads::with_pages, page_failure, read_client_keys};
 use crate::pages::Paging;
 use bytes::Bytes;
 use simpledynamo_data::types::tree::spill;
@@ -18,6 +19,13 @@ use simpledynamo_data::{
         tree::{Element, Pager, Tree},
     },
     value::{CollectionType, Datum, Key, Value, WallMillis, intent::TxnId, root::PagedRoot},
+};
+use simpledynamo_data::{
+    types::{
+        key_group::{GroupContext, KeyGroup},
+        tree::TreeError,
+    },
+    value::{intent::fingerprint, key_groups::KeyGroups},
 };
 use std::{collections::BTreeMap, rc::Rc, slice, sync::Arc};
 
@@ -34,6 +42,7 @@ const INVALID: Failure =
 #[derive(Clone, Debug)]
 pub struct LoadTarget {
     pub key: Key,
+    pub groups: KeyGroups,
     pub kind: CollectionType,
     /// Whether an existing key is overwritten.
     pub replace: bool,
@@ -64,12 +73,13 @@ pub async fn bulk_load(
     target: &LoadTarget,
     next_step: impl AsyncFnMut() -> Option<LoadStep>,
 ) -> Result<CommittedTxn, Failure> {
-    let keys = slice::from_ref(&target.key);
+    let register = target.groups.register_of(&target.key);
+    let keys = slice::from_ref(&register);
     // An import skips many existing keys, whose writers need not wait for that.
     check_key(registers, target).await?;
     // Other writers wait for the lease, instead of ending the reservation.
     registers.acquire_lease(keys).await;
-    let txn = reserve_key(registers, &target.key).await.ok_or(TIMED_OUT)?;
+    let txn = reserve_key(registers, &register).await.ok_or(TIMED_OUT)?;
     let committed = load_reserved(registers, target, txn, next_step).await;
     if committed.is_err() {
         release(registers, txn.reservation(), keys).await;
@@ -95,7 +105,7 @@ async fn reserve_key(registers: &impl Registers, key: &Key) -> Option<TxnId> {
 
 /// Returns the key's version, unless the key exists and must not be replaced.
 async fn check_key(registers: &impl Registers, target: &LoadTarget) -> Result<u64, Failure> {
-    let mut reads = read_keys(registers, vec![target.key.clone()]).await?;
+    let mut reads = read_client_keys(registers, &target.groups, vec![target.key.clone()]).await?;
     let (datum, version) = reads.remove(&target.key).ok_or(INTERRUPTED)?;
     let wall = registers.now().wall;
     let exists = datum.is_some_and(|datum| datum.value().is_some() && !datum.expired(wall));
@@ -108,7 +118,8 @@ async fn load_reserved(
     txn: TxnId,
     mut next_step: impl AsyncFnMut() -> Option<LoadStep>,
 ) -> Result<CommittedTxn, Failure> {
-    let LoadTarget { key, kind, paging, .. } = target;
+    let LoadTarget { kind, paging, .. } = target;
+    let key = &target.groups.register_of(&target.key);
     // The version cannot change during the reservation, and the vote requires the reservation. So
     // this read may be of any age.
     let version = check_key(registers, target).await?;
@@ -124,14 +135,51 @@ async fn load_reserved(
             }
         }
     };
-    let root = Arc::new(draft.write(&root).await.map_err(draft_failure)?);
-    let writes =
-        BTreeMap::from([(key.clone(), Datum::Paged { kind: Some(*kind), root, expires_at })]);
+    let loaded = Datum::Paged { kind: Some(*kind), root: Arc::new(root), expires_at };
+    let (mut datum, version) = if *key == target.key {
+        (loaded, version)
+    } else {
+        add_to_group(registers, (key, target), &loaded).await?
+    };
+    if let Datum::Paged { root, .. } = &mut datum {
+        *root = Arc::new(draft.write(root).await.map_err(draft_failure)?);
+    }
+    let writes = BTreeMap::from([(key.clone(), datum)]);
     let (seen, drafts) = ([(key.clone(), version)].into(), [key.clone()].into());
     match vote(registers, txn, &seen, (writes, &drafts)).await? {
         Ok(keys) => Ok(CommittedTxn::new(txn, keys.clone(), keys, false)),
         Err(mut aborted) => Err(aborted.refusals.pop().map_or(INTERRUPTED, |(_, text)| text)),
     }
+}
+
+/// Returns the contents of a reserved key group with the loaded member, and the version that they replace.
+async fn add_to_group(
+    registers: &impl Registers,
+    (register, target): (&Key, &LoadTarget),
+    loaded: &Datum,
+) -> Result<(Datum, u64), Failure> {
+    let (current, version) =
+        read_keys(registers, vec![register.clone()]).await?.remove(register).ok_or(INTERRUPTED)?;
+    let add = |source| {
+        let context = GroupContext {
+            paging: Some(target.paging),
+            wall: registers.now().wall,
+            ..GroupContext::reading(source)
+        };
+        let mut group = KeyGroup::open(
+            register,
+            (current.as_ref(), fingerprint(current.as_ref(), version)),
+            context,
+        )?;
+        group.put(&target.key, loaded.clone())?;
+        group.close()
+    };
+    let added = with_pages(registers, register, |source| match add(source) {
+        Err(TreeError::Missing(pages)) => Err(pages.into_iter().map(|(_, name)| name).collect()),
+        done => Ok(done),
+    });
+    let added = added.await.map_err(|error| page_failure(register, error))?;
+    Ok((added.map_err(|error| format!("ERR {error}"))?.ok_or(INTERRUPTED)?, version))
 }
 
 fn draft_failure(error: DraftError) -> Failure {

@@ -24,6 +24,8 @@ mod blind;
 mod bulk_load;
 mod completion;
 mod draft;
+mod group_batch;
+mod group_reads;
 pub mod key_queues;
 pub mod leases;
 pub mod limits;
@@ -38,6 +40,7 @@ pub use batch::BATCH_MAX;
 pub use bulk_load::{LoadStep, LoadTarget, bulk_load};
 pub use completion::{CommittedTxn, finish, finish_deferred, finish_marked, forget};
 pub use draft::{DraftError, DraftWriter};
+pub use group_reads::{read_client_keys, read_group};
 pub use recovery::{Conflict, ConflictTracker, recover, resolve};
 pub use simpledynamo_data::commands::key_source::KeyReads;
 pub use snapshot::{SnapshotError, snapshot};
@@ -50,6 +53,7 @@ use crate::{
 };
 use batch::TxnBatch;
 use simpledynamo_data::common::error_code::ErrorCode;
+use simpledynamo_data::value::key_groups::split_register;
 use simpledynamo_data::{
     commands::execution::Publication,
     common::args::Failure,
@@ -217,6 +221,12 @@ async fn execute_batch(
     requests: &[Arc<TxnRequest>],
     may_retry: bool,
 ) -> BatchResult {
+    if let Some(register) = requests.first().and_then(|first| first.only_group())
+        && let Some(results) =
+            Box::pin(group_batch::execute(registers, &register, requests, may_retry)).await
+    {
+        return BatchResult { results, committed: None };
+    }
     let mut batch = TxnBatch::new(requests);
     attempt::until_committed(registers, &mut batch, may_retry).await.unwrap_or_else(|text| {
         let count = if may_retry || ErrorCode::Unknown.matches(&text) { batch.len() } else { 0 };
@@ -227,6 +237,14 @@ async fn execute_batch(
 /// The client's error for a page of `key` that is unavailable or lost.
 #[must_use]
 pub fn page_failure(key: &Key, error: PageError) -> Failure {
+    if let (Some((_, prefix)), PageError::Absent(_)) = (split_register(key), error) {
+        let prefix = Key::from(prefix);
+        return format!(
+            "ERR a part of the key group '{prefix}' is lost at all its replicas: delete the key, \
+             or else the group with DYNAMO DELGROUP, and restore it from a backup"
+        )
+        .into();
+    }
     let name = Key::from(Database::of(key).1);
     Failure::from(match error {
         PageError::Unavailable => {

@@ -55,7 +55,14 @@ impl FakeKeys {
     fn run(&self, args: &[Bytes]) -> BatchResult {
         let (keys, context) = (vec![Key::from("a"), Key::from("b")], Context::new(0, 100));
         let (body, database) = (TxnBody::Args(args.to_vec()), Database::ZERO);
-        let requests = [Arc::new(TxnRequest { body, database, keys, context, seed: 0 })];
+        let requests = [Arc::new(TxnRequest {
+            body,
+            database,
+            keys,
+            context,
+            seed: 0,
+            groups: Default::default(),
+        })];
         let future = std::pin::pin!(execute(self, &requests));
         let polled = future.poll(&mut task::Context::from_waker(task::Waker::noop()));
         let task::Poll::Ready(batch) = polled else { panic!("nothing here waits") };

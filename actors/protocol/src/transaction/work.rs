@@ -4,6 +4,7 @@ use crate::pages::{PageError, PageName};
 use bytes::Bytes;
 use simpledynamo_data::commands::execution::STEPS_INLINE;
 use simpledynamo_data::commands::node_queries::{NodeAnswers, NodeQueries, OpenQueries};
+use simpledynamo_data::value::key_groups::{KeyGroups, member_name};
 use simpledynamo_data::{
     commands::{
         execution::{Execution, Publication, Stop},
@@ -33,6 +34,7 @@ pub struct TxnRequest {
     pub context: Context,
     /// The RNG seed, which is the same for all attempts.
     pub seed: u64,
+    pub groups: KeyGroups,
 }
 
 #[derive(Clone, Debug)]
@@ -53,6 +55,22 @@ impl TxnRequest {
     #[must_use]
     pub fn is_blind(&self) -> bool {
         matches!(self.body, TxnBody::SetAll(_) | TxnBody::DeleteAll)
+            && self.keys.iter().all(|key| self.groups.group_of(key).is_none())
+    }
+
+    /// The registers of the known keys. A register may be repeated.
+    pub fn registers(&self) -> impl Iterator<Item = Key> {
+        let only = self.only_group();
+        let keys = self.keys.iter().take(if only.is_some() { 0 } else { usize::MAX });
+        keys.map(|key| self.groups.register_of(key)).chain(only)
+    }
+
+    /// The register of the key group that has all known keys. Scripts declare the empty key in place
+    /// of one that they do not use.
+    pub(super) fn only_group(&self) -> Option<Key> {
+        let mut keys = self.keys.iter().filter(|key| !Database::of(key).1.is_empty());
+        let register = self.groups.group_of(keys.next()?)?;
+        keys.all(|key| member_name(&register, key).is_some()).then_some(register)
     }
 
     /// Whether the command addresses an entity.
@@ -96,7 +114,10 @@ pub struct TxnOutput {
     /// The caller must answer these, and compute the work again unless all guesses were right.
     pub queries: OpenQueries,
     pub(super) reply: Result<Frame, Stop>,
+    /// The new contents of registers.
     pub(super) changes: Vec<(Key, Datum)>,
+    /// The changed keys, as clients see them.
+    pub(super) written: Vec<Key>,
     pub(super) published: Vec<Publication>,
     /// The keys on which the result depends, including the guessed ones.
     pub(super) used: Vec<Key>,
@@ -117,7 +138,13 @@ impl TxnOutput {
     }
 
     fn stopped(self, stop: Stop) -> TxnOutput {
-        TxnOutput { reply: Err(stop), changes: Vec::new(), published: Vec::new(), ..self }
+        TxnOutput {
+            reply: Err(stop),
+            changes: Vec::new(),
+            written: Vec::new(),
+            published: Vec::new(),
+            ..self
+        }
     }
 
     /// Discards the effects, because the execution needs a dedicated thread.
@@ -167,13 +194,14 @@ impl TxnWork {
     /// Like [`TxnWork::compute`], with a source for the pages of large collections.
     #[must_use]
     pub fn compute_with_pages(&self, steps: u64, pages: Option<Rc<dyn PageSource>>) -> TxnOutput {
-        let TxnRequest { body, database, keys, context, seed } = &*self.request;
+        let TxnRequest { body, database, keys, context, seed, groups } = &*self.request;
         let exec = Execution::new(Context { wall: self.wall, ..*context }, *seed);
         let source = KeySource::new(Arc::clone(&self.keys), self.guess_limit);
         let mut exec = exec.reading(source).in_database(*database).with_steps(steps).publishing();
         if let Some(pages) = pages {
             exec = exec.with_pages(pages);
         }
+        exec.use_groups(groups);
         exec.queries =
             Some(NodeQueries { answers: Arc::clone(&self.answers), open: OpenQueries::new() });
         let reply = match body {
@@ -194,13 +222,18 @@ impl TxnWork {
                 counts.collect::<Result<_, _>>().map(Frame::Array)
             }
         };
+        let (used, guessed) = (exec.used_registers(), exec.guessed_keys().to_vec());
+        let done = reply.and_then(|reply| {
+            let changes = exec.changes()?;
+            let written = changes.iter().map(|(key, _)| key.clone()).collect();
+            Ok((reply, (exec.close_groups(changes)?, written, exec.published())))
+        });
         // A command that fails has no effect.
-        let (reply, changes, published) = match reply.and_then(|it| Ok((it, exec.changes()?))) {
-            Ok((reply, changes)) => (Ok(reply), changes, exec.published()),
-            Err(stop) => (Err(stop), Vec::new(), Vec::new()),
+        let (reply, (changes, written, published)) = match done {
+            Ok((reply, effects)) => (Ok(reply), effects),
+            Err(stop) => (Err(stop), Default::default()),
         };
-        let (used, guessed) = (exec.loaded_keys().cloned().collect(), exec.guessed_keys().to_vec());
         let queries = exec.queries.take().unwrap_or_default().open;
-        TxnOutput { queries, reply, changes, published, used, guessed, page_error: None }
+        TxnOutput { queries, reply, changes, written, published, used, guessed, page_error: None }
     }
 }

@@ -38,14 +38,28 @@ pub fn request(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
 /// The transaction for `MSET` or `DEL` outside `MULTI`.
 pub fn blind_request(keys: Vec<Key>, body: TxnBody) -> Arc<TxnRequest> {
     let context = Context { paging: Some(&Paging::DEFAULT), ..Context::new(0, 1 << 20) };
-    Arc::new(TxnRequest { body, database: Database::ZERO, keys, context, seed: 0 })
+    Arc::new(TxnRequest {
+        body,
+        database: Database::ZERO,
+        keys,
+        context,
+        seed: 0,
+        groups: Default::default(),
+    })
 }
 
 /// Like [`request`], in a cluster that may have nodes of an older data format.
 pub fn request_before_upgrade(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
     let (database, context) = (Database::ZERO, Context::new(0, 1 << 20));
     let keys = table::find(&args[0]).unwrap().stored_keys(&args, database).into_iter().collect();
-    Arc::new(TxnRequest { body: TxnBody::Args(args), database, keys, context, seed })
+    Arc::new(TxnRequest {
+        body: TxnBody::Args(args),
+        database,
+        keys,
+        context,
+        seed,
+        groups: Default::default(),
+    })
 }
 
 /// Executes a transaction as a node does: with the small budget first.

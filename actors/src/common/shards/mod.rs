@@ -27,6 +27,7 @@ pub(crate) use heartbeat::HEARTBEAT_INTERVAL;
 pub use heartbeat::Heartbeat;
 
 use actix::{Actor, AsyncContext, Context, fut::wrap_future};
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_protocol::{message::Message, ring::Position};
 use std::{fmt, iter, sync::Arc};
 
@@ -50,11 +51,12 @@ impl ShardIndex {
 pub struct Shards<T> {
     first: T,
     others: Arc<[T]>,
+    groups: KeyGroups,
 }
 
 impl<T> From<T> for Shards<T> {
     fn from(only: T) -> Shards<T> {
-        Shards { first: only, others: Arc::default() }
+        Shards { first: only, others: Arc::default(), groups: KeyGroups::default() }
     }
 }
 
@@ -67,7 +69,12 @@ impl<T> fmt::Debug for Shards<T> {
 impl<T> Shards<T> {
     pub(crate) fn all(each: impl IntoIterator<Item = T>) -> Option<Shards<T>> {
         let mut each = each.into_iter();
-        Some(Shards { first: each.next()?, others: each.collect() })
+        Some(Shards { first: each.next()?, others: each.collect(), groups: KeyGroups::default() })
+    }
+
+    /// Assigns each member of a key group to the shard of that group.
+    pub(crate) fn with_groups(self, groups: &KeyGroups) -> Shards<T> {
+        Shards { groups: groups.clone(), ..self }
     }
 
     #[must_use]
@@ -82,7 +89,11 @@ impl<T> Shards<T> {
     #[must_use]
     pub fn map<U>(&self, f: impl FnMut(&T) -> U + Clone) -> Shards<U> {
         let mut of_first = f.clone();
-        Shards { first: of_first(&self.first), others: self.others.iter().map(f).collect() }
+        Shards {
+            first: of_first(&self.first),
+            others: self.others.iter().map(f).collect(),
+            groups: self.groups.clone(),
+        }
     }
 
     #[must_use]
@@ -90,7 +101,10 @@ impl<T> Shards<T> {
         if self.others.is_empty() {
             return &self.first;
         }
-        self.at(Position::of(key).prefix() >> (u64::BITS - SLICE_BITS))
+        let register = self.groups.group_of(key);
+        self.at(
+            Position::of(register.as_deref().unwrap_or(key)).prefix() >> (u64::BITS - SLICE_BITS)
+        )
     }
 
     /// The shard for `number`, which is the top bits of a ring position or an operation's sequence

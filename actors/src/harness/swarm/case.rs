@@ -59,6 +59,7 @@ const CLIENT_FAULTS_STREAM: u64 = 773;
 /// The RNG stream that decides whether a case has tiny pages. With this number, the seeds that were
 /// listed anywhere before pages existed have none.
 const PAGES_STREAM: u64 = 987;
+const GROUPS_STREAM: u64 = 1_307;
 /// The share of cases with tiny pages, per mille. Each takes about six times as long as another.
 const PAGED_SHARE: u64 = 40;
 /// The further share among the cases with ring changes.
@@ -186,8 +187,16 @@ impl Case {
     pub fn select(mut self, selection: Selection) -> Case {
         if let Some(other) = selection.replication.filter(|it| *it != self.config.replication) {
             let drawn = Case::draw_for(self.config.seed, other);
-            let Config { nodes, replicas, zones, slot_bits, tombstone_grace, tiny_pages, .. } =
-                drawn.config;
+            let Config {
+                nodes,
+                replicas,
+                zones,
+                slot_bits,
+                tombstone_grace,
+                tiny_pages,
+                groups,
+                ..
+            } = drawn.config;
             let replication = other;
             let config = Config {
                 nodes,
@@ -196,6 +205,7 @@ impl Case {
                 slot_bits,
                 tombstone_grace,
                 tiny_pages,
+                groups,
                 replication,
                 ..self.config
             };
@@ -551,6 +561,7 @@ impl CaseGenerator {
     /// Gives a case tiny pages and their workload.
     fn tiny_pages(&mut self, case: &mut Case) {
         case.mix = case.mix.clone().asking(paged::next);
+        case.config.groups = paged::groups(&mut Rng::new(self.seed, GROUPS_STREAM));
         // An operation on pages costs several times as much as one on a string.
         case.operations /= 2;
         // Transactions lock the keys, so a hostile script would often not run.
@@ -670,6 +681,7 @@ impl std::fmt::Display for Case {
         let pages = self.config.tiny_pages.map_or_else(String::new, |delay| {
             format!(", tiny pages with a garbage delay of {} ms", delay.as_millis())
         });
+        let groups = if self.config.groups.is_empty() { "" } else { ", key groups" };
         let ring = if self.changes_ring() { ", ring changes" } else { "" };
         let slots = if has_slots() { " with slots" } else { "" };
         let reads =
@@ -677,7 +689,7 @@ impl std::fmt::Display for Case {
         let entities = if self.has_entities() { ", entities" } else { "" };
         write!(
             f,
-            "seed {seed}: {}{slots}{reads}, {} nodes{shards}{pages}{entities}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
+            "seed {seed}: {}{slots}{reads}, {} nodes{shards}{pages}{groups}{entities}{ring}, {clients} clients, {operations} operations, timeout {} ms, \
              deadline {} ms; {intensity}; {} of {} faults",
             replication.name(),
             nodes.len(),

@@ -7,6 +7,7 @@
 use crate::harness::{Rng, collections::LETTERS, placement::has_slots};
 use bytes::Bytes;
 use simpledynamo_data::exec_arguments;
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_protocol::{
     command::{Command, TypedCommand},
     record::Key,
@@ -111,6 +112,19 @@ fn write(key: &str, fresh: &str, rng: &mut Rng) -> Words {
         4 => grow(key, DRAFT_ELEMENTS, fresh, rng),
         _ => grow(key, 1 + rng.below(6), fresh, rng),
     }
+}
+
+/// Draws key groups for a third of the cases. A pair is in one group, in two, or half in one.
+pub(super) fn groups(rng: &mut Rng) -> KeyGroups {
+    let mut patterns = Vec::new();
+    if rng.below(3) == 0 {
+        for letter in LETTERS {
+            let ends =
+                rng.pick(&[&[""][..], &[""], &["a0", "a1"], &["a0"]]).copied().unwrap_or_default();
+            patterns.extend(ends.iter().map(|end| format!("{letter}{end}")));
+        }
+    }
+    KeyGroups::new(patterns).unwrap_or_default()
 }
 
 /// Draws a client's operation. See [`Asking`](crate::harness::Asking).

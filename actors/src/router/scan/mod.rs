@@ -12,6 +12,7 @@
 
 mod count;
 mod export;
+mod members;
 
 use crate::{
     bridge::BridgeSender,
@@ -24,6 +25,7 @@ use crate::{
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
 use simpledynamo_data::value::database::is_reserved;
+use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{frame::Frame, value::intent::LOCKED_PRESENT};
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
@@ -287,11 +289,18 @@ impl Handler<ScanPage> for Scan {
         let Some((from, to, range)) = self.segment(page.from) else {
             return Box::pin(async { Ok(Page::default()) });
         };
-        let listings = self.list(range, self.config.read_quorum, (from, to), page.rows);
+        let (first, scan) = (members::first_listed(&self.ring, from), ctx.address());
+        let listings = self.list(range, self.config.read_quorum, (first, to), page.rows);
         let (routers, wall) = (self.deps.routers.clone(), self.deps.node.clock.now().wall);
         let transactions = self.deps.transactions.clone();
-        repeated_after_move(ctx, page, async move {
-            let merged = MergedListing::of(listings.await?, wall);
+        repeated_after_move(ctx, ScanPage { from, rows: page.rows }, async move {
+            let mut merged = MergedListing::of(listings.await?, wall);
+            if first < from && merged.next.is_some_and(|next| next <= from) {
+                let rows = page.rows.max(1).checked_mul(16).ok_or(Reason::Overloaded)?;
+                return scan.send(ScanPage { rows, ..page }).await.map_err(|_| Reason::NoQuorum)?;
+            }
+            let groups =
+                Vec::from_iter(merged.needs_quorum_read.extract_if(.., |key| is_group(key)));
             let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();
             let mut needs_quorum_read = stream::iter(merged.needs_quorum_read)
                 .map(|key| exists(&routers, &transactions, key))
@@ -302,7 +311,10 @@ impl Handler<ScanPage> for Scan {
             keys.retain(|key| !is_reserved(key));
             keys.sort_by_cached_key(|key| Position::of(key));
             let next = merged.next.or_else(|| to.checked_add(1));
-            Ok(Page { keys, next })
+            if first == from && groups.is_empty() {
+                return Ok(Page { keys, next });
+            }
+            members::add(&transactions, Page { keys, next }, groups, (from, to), page.rows).await
         })
     }
 }
@@ -391,8 +403,9 @@ impl MergedListing {
     }
 }
 
-/// Whether the row holds a live value. `None` if a transaction has locked the key.
+/// Whether the row holds a live value. `None` if a transaction has locked the key, or if it is a group.
 fn is_live(row: &Row, wall: WallMillis) -> Option<bool> {
-    let known = row.deleted_at.is_some() || row.expires_at.is_none_or(|at| at > LOCKED_PRESENT);
+    let known = row.deleted_at.is_some()
+        || (row.expires_at.is_none_or(|at| at > LOCKED_PRESENT) && !is_group(&row.key));
     known.then(|| row.deleted_at.is_none() && row.expires_at.is_none_or(|at| at > wall))
 }

@@ -58,16 +58,19 @@ async fn list(state: &HttpState, user: Arc<User>, query: ListingQuery) -> Browse
     let pattern = decode("pattern", &query.pattern)?;
     let pattern = if pattern.is_empty() { b"*" } else { &pattern[..] };
     let commands = UserCommands::open(state, user, query.db.as_deref()).await?;
-    let (names, next) = scan(&commands, pattern, query.cursor).await?;
+    let has_groups = !state.node.ring.get().groups().is_empty();
+    let (names, next) = scan(&commands, pattern, query.cursor, has_groups).await?;
     let keys = try_join_all(names.iter().map(|name| with_type(&commands, name))).await?;
     Ok(ListingPage { keys, next })
 }
 
-/// Returns the names of a page, and the cursor of the next page.
+/// Returns the names of a page, and the cursor of the next page. The name of a group's member gives no
+/// cursor, so with groups a page ends only with a step of `SCAN`.
 async fn scan(
     commands: &UserCommands,
     pattern: &[u8],
     cursor: Option<String>,
+    has_groups: bool,
 ) -> Browsed<(Vec<Bytes>, Option<String>)> {
     let mut cursor = cursor.unwrap_or_else(|| "0".to_owned());
     let (mut names, mut rows) = (Vec::new(), PAGE_KEYS + 1);
@@ -75,12 +78,17 @@ async fn scan(
         let count = rows.to_string();
         let step = [b"SCAN", cursor.as_bytes(), b"MATCH", pattern, b"COUNT", count.as_bytes()];
         let [next, found] = pair(commands.call(&step).await?)?;
-        for name in array(found)? {
+        let found = array(found)?;
+        if has_groups && found.len() > PAGE_KEYS && rows > PAGE_KEYS + 1 {
+            rows = PAGE_KEYS + 1;
+            continue;
+        }
+        for name in found {
             let name = Bytes::copy_from_slice(bytes(&name)?);
             if !may_read(&commands.user, &name) {
                 continue;
             }
-            if names.len() == PAGE_KEYS {
+            if names.len() == PAGE_KEYS && !has_groups {
                 return Ok((names, Some(scan_cursor(commands.database, &name).to_string())));
             }
             names.push(name);
@@ -88,6 +96,9 @@ async fn scan(
         cursor = text(&next)?;
         if cursor == "0" {
             return Ok((names, None));
+        }
+        if has_groups && names.len() >= PAGE_KEYS {
+            break;
         }
         rows = (2 * rows).min(SCAN_ROWS_MAX);
     }

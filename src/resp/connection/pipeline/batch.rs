@@ -44,6 +44,10 @@ pub(super) fn select<'a>(
             && transactions.may_batch(&op.key, now)
     };
     let mut members: Vec<_> = commands.take_while(fits).collect();
+    // A batch that leaves a key group would lock all of it.
+    let group = |(_, op): &Member<'_>| transactions.groups().group_of(&op.key);
+    let first = group(members.first()?);
+    members.truncate(members.iter().take_while(|it| group(it) == first).count());
     let reads = members.iter().take_while(|(_, op)| op.read).count();
     if reads >= READS_MIN {
         members.truncate(reads);
@@ -62,7 +66,10 @@ pub(super) fn start(
     unlocked: &mut Option<oneshot::Receiver<()>>,
 ) -> LocalBoxFuture<'static, Vec<Frame>> {
     let executor = executor.clone();
-    if members.iter().all(|(command, _)| matches!(command, Command::Get)) {
+    if members.iter().all(|(command, op)| {
+        matches!(command, Command::Get)
+            && executor.shared.transactions.groups().group_of(&op.key).is_none()
+    }) {
         let keys: Vec<_> = members.iter().map(|(_, op)| op.key.clone()).collect();
         return Box::pin(async move { get_in_order(&executor, &keys).await });
     }

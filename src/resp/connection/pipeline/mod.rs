@@ -11,7 +11,7 @@
 //! first of them is the oldest command, they start together as a group, which one batch can commit.
 //!
 //! A started command queues behind earlier commands on its key. Even reads do, because they could
-//! overtake each other. The queued commands of a key then share one operation: a [`KeyGroup`], or a
+//! overtake each other. The queued commands of a key then share one operation: a [`KeyBatch`], or a
 //! [batch](read_batch) if they are all reads.
 //!
 //! Commands are not spawned: the connection polls their futures. It polls only the oldest, unless a
@@ -23,7 +23,7 @@ mod ordered;
 pub(super) use ordered::BEHIND_UNKNOWN;
 
 use super::{
-    key_group::{GroupOutcome, KeyGroup},
+    key_batch::{GroupOutcome, KeyBatch},
     read_batch,
 };
 use crate::resp::state::session::PipelineMode;
@@ -92,7 +92,7 @@ enum SlotState {
         command: Command,
         op: KeyOperation,
     },
-    /// A command that waits for earlier commands on its key, or is part of a running [`KeyGroup`].
+    /// A command that waits for earlier commands on its key, or is part of a running [`KeyBatch`].
     Queued {
         command: Command,
         op: KeyOperation,
@@ -168,7 +168,7 @@ pub(super) struct Pipeline {
     /// The keys that have queued commands and no running one. They start in the connection's next
     /// turn, so that the commands that it accepts first can join them.
     ready: Vec<Key>,
-    key_groups: Vec<KeyGroup>,
+    key_batches: Vec<KeyBatch>,
     /// The total size of the values in flight, in bytes.
     bytes: usize,
     /// The number of unfinished commands that were queued behind another on their key.
@@ -193,7 +193,7 @@ impl Pipeline {
             slots: VecDeque::new(),
             keys: BTreeMap::new(),
             ready: Vec::new(),
-            key_groups: Vec::new(),
+            key_batches: Vec::new(),
             bytes: 0,
             queued: 0,
             runs_task: false,
@@ -346,9 +346,9 @@ impl Pipeline {
     fn start_queued(&mut self, key: &Key) {
         let queued = self.slots.iter().filter_map(|slot| slot.queued_on(key));
         let members = queued.clone().map_while(|(command, op)| op.may_group.then_some(command));
-        let running = if let Some(group) = KeyGroup::of(&self.executor, key, members) {
+        let running = if let Some(group) = KeyBatch::of(&self.executor, key, members) {
             let count = group.count;
-            self.key_groups.push(group);
+            self.key_batches.push(group);
             count
         } else {
             let reads = queued.map_while(|(it, op)| op.read.then(|| (it.clone(), op.shape)));
@@ -379,17 +379,17 @@ impl Pipeline {
         for key in std::mem::take(&mut self.ready) {
             self.start_queued(&key);
         }
-        for mut group in std::mem::take(&mut self.key_groups) {
+        for mut group in std::mem::take(&mut self.key_batches) {
             match group.poll(cx) {
-                Poll::Ready(outcome) => self.finish_key_group(&group, outcome),
-                Poll::Pending => self.key_groups.push(group),
+                Poll::Ready(outcome) => self.finish_key_batch(&group, outcome),
+                Poll::Pending => self.key_batches.push(group),
             }
         }
     }
 
     /// Gives the commands of a group their replies, or queues them again to be sent separately.
-    fn finish_key_group(&mut self, group: &KeyGroup, mut outcome: GroupOutcome) {
-        let KeyGroup { key, count, since, .. } = group;
+    fn finish_key_batch(&mut self, group: &KeyBatch, mut outcome: GroupOutcome) {
+        let KeyBatch { key, count, since, .. } = group;
         let (shared, took, mut unanswered) = (&self.executor.shared, since.elapsed(), 0);
         let slots = self.slots.iter_mut().filter(|slot| slot.queued_on(key).is_some());
         for (at, slot) in slots.take(*count).enumerate() {

@@ -12,6 +12,7 @@ mod servers;
 use futures::future::{FutureExt, LocalBoxFuture};
 use servers::{ClientPipe, SimServers};
 use simpledynamo_actors::harness::{Failure, Rng, Sim, ms, swarm::Case};
+use simpledynamo_data::value::key_groups::KeyGroups;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -118,6 +119,10 @@ fn play(
 fn run(case: &Case, workload: Workload) -> Result<(BTreeMap<&'static str, usize>, u64), Failure> {
     let (servers, dir, mut config) =
         (SimServers::default(), tempfile::tempdir().unwrap(), case.config());
+    if config.seed % 3 == 1 {
+        // The keys with one first letter share a group.
+        config.groups = KeyGroups::new(('a'..='z').map(String::from).collect()).unwrap();
+    }
     config.keep_log = env_number("LOG") == Some(1);
     let (rng, (is_stopping, completed)) = (Rng::new(config.seed, 9).into(), Default::default());
     let has_failures = !case.to_string().contains("no node failures");

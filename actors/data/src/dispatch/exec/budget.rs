@@ -56,16 +56,7 @@ impl TransactionBudget {
     pub(super) fn execute(&mut self, exec: &mut Execution, args: &[Bytes]) -> Result<Frame, Stop> {
         const TOO_COSTLY: &str =
             "ERR the transaction would process too much data, so it had no effect: split it";
-        let spec = args.first().and_then(|name| table::find(name));
-        let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
-        let name = spec.map_or("", |spec| spec.name);
-        let mut steps = steps(exec, name, keys)?;
-        if reads_whole_strings(name, args) {
-            for key in keys() {
-                steps = steps.saturating_add(paged_string_bytes(exec, &key)?);
-            }
-        }
-        let steps = steps.min(range_length(name, args).unwrap_or(usize::MAX));
+        let (name, steps) = note_work(exec, args)?;
         self.steps = self.steps.checked_sub(steps.saturating_sub(FREE_STEPS)).ok_or(TOO_COSTLY)?;
         self.free_steps_taken += steps.min(FREE_STEPS);
         if self.free_steps_taken > INLINE_FREE_STEPS && !exec.is_offloaded() {
@@ -88,6 +79,25 @@ impl TransactionBudget {
         self.reply.take(reply.size())?;
         Ok(reply)
     }
+}
+
+/// Returns a command's name and its estimated steps, and adds these to the execution's work.
+pub(in crate::dispatch) fn note_work(
+    exec: &mut Execution,
+    args: &[Bytes],
+) -> Result<(&'static str, usize), Stop> {
+    let spec = args.first().and_then(|name| table::find(name));
+    let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
+    let name = spec.map_or("", |spec| spec.name);
+    let mut steps = steps(exec, name, keys)?;
+    if reads_whole_strings(name, args) {
+        for key in keys() {
+            steps = steps.saturating_add(paged_string_bytes(exec, &key)?);
+        }
+    }
+    let steps = steps.min(range_length(name, args).unwrap_or(usize::MAX));
+    exec.work_nanos = exec.work_nanos.saturating_add(steps);
+    Ok((name, steps))
 }
 
 /// The length of the range of `BITCOUNT` or `BITPOS`, if it does not depend on the string.

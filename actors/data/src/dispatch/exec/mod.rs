@@ -3,6 +3,8 @@
 mod budget;
 pub(crate) mod group;
 
+pub(super) use budget::note_work;
+
 use crate::{
     commands::{
         execution::{CommandResult, Execution, Stop},

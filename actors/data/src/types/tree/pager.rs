@@ -1,5 +1,7 @@
 //! Page access: the source from which trees read pages, and the errors of a read.
 
+use bytes::Bytes;
+
 use crate::value::{
     Key,
     page::{ChildLink, ChildNode, PageName, TreeNode},
@@ -15,6 +17,13 @@ const MISSING_MAX: usize = 1_024;
 pub trait PageSource: fmt::Debug {
     /// Returns a page of the key, or `None` if it is not available here.
     fn page(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
+
+    /// Returns the text of a script that was [cached](PageSource::cache_script), unless it is evicted.
+    fn script(&self, _digest: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    fn cache_script(&self, _digest: &[u8], _text: &Bytes) {}
 
     /// The limit on the memory that commands may fill from these pages, if there is one.
     fn memory(&self) -> Option<&MemoryBudget> {
@@ -141,7 +150,7 @@ impl Pager {
     }
 
     /// Deducts memory from the source's budget.
-    pub(super) fn charge(&self, bytes: usize) -> TreeResult<()> {
+    pub(in crate::types) fn charge(&self, bytes: usize) -> TreeResult<()> {
         let Some(budget) = self.budget() else { return Ok(()) };
         budget.update(|left| left?.checked_sub(bytes));
         budget.get().map(drop).ok_or(TreeError::OverBudget)
@@ -156,7 +165,11 @@ impl Pager {
     }
 
     /// Follows a link of a node at `height`.
-    pub(super) fn child(&self, height: u8, link: &ChildLink) -> TreeResult<Arc<TreeNode>> {
+    pub(in crate::types) fn child(
+        &self,
+        height: u8,
+        link: &ChildLink,
+    ) -> TreeResult<Arc<TreeNode>> {
         let name = match &link.child {
             ChildNode::Unsealed(child) => return Ok(Arc::clone(child)),
             ChildNode::Page(name) => *name,

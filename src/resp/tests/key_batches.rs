@@ -1,4 +1,4 @@
-//! Key groups: pipelined commands on one key share a request, and behave as if sent one by one.
+//! Key batches: pipelined commands on one key share a request, and behave as if sent one by one.
 
 use super::{TestClient, TestServer, settings, until};
 use crate::resp::ClientSettings;

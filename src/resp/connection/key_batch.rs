@@ -1,4 +1,4 @@
-//! Key groups: pipelined writes and reads of one key go to its coordinator as one request.
+//! Key batches: pipelined writes and reads of one key go to its coordinator as one request.
 //!
 //! The request is one operation, so it is applied atomically and exactly once. If it was certainly
 //! not applied, its commands are sent separately, and each gets its own result. That covers a write
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 /// The limit on the keys and values of a group. A message between nodes always has space for them.
 const GROUP_BYTES_MAX: usize = 128 * 1024;
 /// A group in flight.
-pub(super) struct KeyGroup {
+pub(super) struct KeyBatch {
     pub(super) key: Key,
     /// The number of commands.
     pub(super) count: usize,
@@ -41,14 +41,14 @@ pub(super) enum GroupOutcome {
     Unknown(Failure),
 }
 
-impl KeyGroup {
+impl KeyBatch {
     /// Groups the leading `commands`. Returns `None` unless at least two can be grouped, of which
     /// one is a write. The request is sent at the first poll.
     pub(super) fn of<'a>(
         executor: &Executor,
         key: &Key,
         commands: impl Iterator<Item = &'a Command> + Clone,
-    ) -> Option<KeyGroup> {
+    ) -> Option<KeyBatch> {
         let shared = &executor.shared;
         // The coordinator refuses a group that could come close to the value size limit.
         let bytes_max = GROUP_BYTES_MAX.min(shared.settings.limits.inline_bytes() / 8);
@@ -70,7 +70,7 @@ impl KeyGroup {
             Box::pin(
                 async move { executor.execute_on_key(stored, command, ReplyShape::Plain).await },
             );
-        Some(KeyGroup { key: key.clone(), count: members.len(), since: Instant::now(), work })
+        Some(KeyBatch { key: key.clone(), count: members.len(), since: Instant::now(), work })
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<GroupOutcome> {

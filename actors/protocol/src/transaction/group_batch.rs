@@ -1,0 +1,111 @@
+//! Transactions within one key group: its coordinator executes a batch as one command, without votes.
+//!
+//! A command is repeated, or replaced by two-phase commit, only after a reply that says that it had no
+//! effect. That reply is final, like any other: a retried request records it.
+
+use super::{
+    BATCH_MAX, Conflict, ConflictTracker, KeyAnswer, Registers, TxnBody, TxnRequest, TxnResult,
+    batch::is_disk_full,
+};
+use bytes::Bytes;
+use simpledynamo_data::{
+    common::args::Failure,
+    dispatch::key_group::{BatchReply, GroupOperation, GroupResult, GroupTxn, decode_reply},
+    operation::{Reply, TxnReply},
+    value::{Key, database::Database},
+};
+use std::sync::Arc;
+
+/// The size of a batch's commands. A larger transaction uses two-phase commit.
+const COMMAND_BYTES_MAX: usize = 512 * 1024;
+/// A batch that has found its group locked this often uses two-phase commit, which cannot starve.
+const TRIES_MAX: u32 = 5;
+const UNREADABLE: Failure =
+    Failure::Borrowed("UNKNOWN - the outcome is not known: a node sent an unreadable reply");
+
+fn encode(request: &TxnRequest, with_text: bool) -> Option<GroupTxn> {
+    let names = request.keys.iter().map(|key| Bytes::copy_from_slice(Database::of(key).1));
+    let call = |args: &[Bytes]| {
+        let fits = args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES_MAX;
+        fits.then(|| GroupTxn::call(request.database, args, request.seed, with_text))
+    };
+    match &request.body {
+        TxnBody::Args(args) => call(args),
+        TxnBody::Operation(key, command) => Some(GroupTxn::operation(key.clone(), command.clone())),
+        TxnBody::SetAll(values) => {
+            let pairs = names
+                .zip(values)
+                .flat_map(|(name, value)| [name, Bytes::from_owner(value.clone())]);
+            call(&Vec::from_iter(std::iter::once("MSET".into()).chain(pairs)))
+        }
+        TxnBody::DeleteAll => Some(GroupTxn::deletion(request.database, names)),
+    }
+}
+
+/// Encodes the first requests that are within the group and fit into a command.
+fn leading(register: &Key, requests: &[Arc<TxnRequest>], with_text: bool) -> Vec<GroupTxn> {
+    let within = requests.iter().take_while(|it| it.only_group().as_ref() == Some(register));
+    let mut bytes = 0;
+    let fitting = within.enumerate().map_while(|(at, request)| {
+        let txn = encode(request, with_text && at == 0)?;
+        bytes += txn.size();
+        (bytes <= COMMAND_BYTES_MAX).then_some(txn)
+    });
+    fitting.take(BATCH_MAX).collect()
+}
+
+fn result(result: GroupResult) -> TxnResult {
+    let (reply, written, published) = result.into_parts();
+    TxnResult { reply, written, published }
+}
+
+/// Returns the results of the first requests, or `None` if the first one needs two-phase commit.
+pub(super) async fn execute(
+    registers: &impl Registers,
+    register: &Key,
+    requests: &[Arc<TxnRequest>],
+    may_retry: bool,
+) -> Option<Vec<Result<TxnResult, Failure>>> {
+    let (mut tracker, mut tries, mut with_text) = (ConflictTracker::default(), 0, false);
+    let mut lacks_space = false;
+    loop {
+        let mut batch =
+            leading(register, if lacks_space { requests.get(..1)? } else { requests }, with_text);
+        let count = Some(batch.len()).filter(|count| *count > 0)?;
+        let operation = if lacks_space {
+            GroupOperation::Deletion(batch.pop()?)
+        } else {
+            GroupOperation::Batch(batch)
+        };
+        let command = operation.command(register, requests.first()?.seed);
+        let fail = |text| Some(vec![Err(text); count]);
+        match registers.execute_all(vec![(register.clone(), command)]).await.pop() {
+            Some(KeyAnswer::Reply(Reply::Error(text))) => return fail(text.into()),
+            Some(KeyAnswer::Reply(reply)) => match decode_reply(&reply) {
+                None => return fail(UNREADABLE),
+                Some(BatchReply { results, .. }) if !results.is_empty() => {
+                    return Some(results.into_iter().map(result).map(Ok).collect());
+                }
+                Some(BatchReply { lacks_script: true, .. }) if !with_text => with_text = true,
+                Some(_) => return None,
+            },
+            Some(KeyAnswer::Unknown(text)) => return fail(text),
+            None => return fail(UNREADABLE),
+            Some(_) if !may_retry => return Some(Vec::new()),
+            // The first transaction may only read or delete.
+            Some(KeyAnswer::NotApplied(text)) if is_disk_full(&text) && !lacks_space => {
+                lacks_space = true
+            }
+            Some(KeyAnswer::NotApplied(text)) => return fail(text),
+            Some(KeyAnswer::Txn(TxnReply::Busy { txn, primary })) if tries < TRIES_MAX => {
+                tries += 1;
+                let conflict = Conflict { key: register.clone(), txn, primary };
+                tracker.wait(registers, tries, vec![conflict]).await.then_some(())?;
+            }
+            Some(KeyAnswer::Txn(_)) => return None,
+        }
+        if registers.has_cancelled_request() {
+            return Some(Vec::new());
+        }
+    }
+}
