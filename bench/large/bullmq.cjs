@@ -2,13 +2,13 @@
 // The BullMQ clients of bench/large/job-queue.
 //
 //   node bullmq.cjs fill PORT JOBS
-//   node bullmq.cjs work PORT[,PORT ...] SECONDS CONCURRENCY     prints the jobs per second
+//   node bullmq.cjs work PORT[,PORT ...] SECONDS CONCURRENCY WORKLOAD     prints the jobs per second, and all completed jobs
 const { setTimeout: sleep } = require("node:timers/promises");
-const { Queue, Worker } = require("bullmq");
+const { FlowProducer, Queue, Worker } = require("bullmq");
 
 const WORKERS = 8;
 const PRODUCERS = 4;
-const [mode, portList, amount, concurrency] = process.argv.slice(2);
+const [mode, portList, amount, concurrency, workload] = process.argv.slice(2);
 const ports = portList.split(",").map(Number);
 
 /** @param {number} client */
@@ -34,26 +34,49 @@ async function fill(jobs) {
   await queue.close();
 }
 
+/** The names of the workload's queues. */
+function queueNames() {
+  if (workload === "twenty-queues") return Array.from({ length: 20 }, (_, index) => `queue-${index}`);
+  return workload === "flows" ? ["parents", "children"] : ["jobs"];
+}
+
+/**
+ * @param {string} queueName
+ * @param {number} client
+ * @returns {{add(): Promise<unknown>, close(): Promise<void>}}
+ */
+function producer(queueName, client) {
+  if (workload === "flows") {
+    const flows = new FlowProducer(options(client));
+    const children = ["first", "second"].map((name) => ({ name, queueName: "children" }));
+    return { add: () => flows.add({ name: "parent", queueName: "parents", children }), close: () => flows.close() };
+  }
+  const queue = new Queue(queueName, options(client));
+  return { add: () => queue.add("job", { client }), close: () => queue.close() };
+}
+
 /** @param {number} seconds */
 async function work(seconds) {
+  const names = queueNames();
   let completed = 0;
   let running = true;
-  const workers = Array.from({ length: WORKERS }, (_, client) =>
-    new Worker("jobs", async () => {}, { ...options(client), concurrency: Number(concurrency) })
+  const workers = Array.from({ length: Math.max(WORKERS, names.length) }, (_, client) =>
+    new Worker(names[client % names.length], async () => {}, { ...options(client), concurrency: Number(concurrency) })
       .on("completed", () => completed++)
       .on("error", fail),
   );
-  const producers = Array.from({ length: PRODUCERS }, async (_, client) => {
-    const queue = new Queue("jobs", options(client));
-    while (running) await queue.add("job", { client }).catch(fail);
-    await queue.close();
+  const producers = Array.from({ length: Math.max(PRODUCERS, names.length) }, async (_, client) => {
+    const { add, close } = producer(names[client % names.length], client);
+    while (running) await add().catch(fail);
+    await close();
   });
   await sleep(1000);
   const warm = completed;
   await sleep(seconds * 1000);
-  console.log((completed - warm) / seconds);
+  const rate = (completed - warm) / seconds;
   running = false;
   await Promise.all([...producers, ...workers.map((worker) => worker.close())]);
+  console.log(rate, completed);
 }
 
 (mode === "fill" ? fill : work)(Number(amount)).catch(fail);

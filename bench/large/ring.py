@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import urllib.request
 
 NODE_IDS = (5554, 5556, 5558, 5560, 5562)
 RELEASE_BINARY = pathlib.Path(__file__).resolve().parents[2] / "target/dist/dynamo"
@@ -20,7 +21,7 @@ def free_ports(count: int) -> list[int]:
 
 
 class Ring:
-    def __init__(self, dynamo: str, strategy: str) -> None:
+    def __init__(self, dynamo: str, strategy: str, settings: str = "") -> None:
         self.dynamo = dynamo
         self.temporary = tempfile.TemporaryDirectory()
         self.directory = pathlib.Path(self.temporary.name)
@@ -28,8 +29,9 @@ class Ring:
         self.data = self.directory / "data"
         ports = free_ports(3 * len(NODE_IDS))
         self.ports = ports[::3]
-        text = f'replication = "{strategy}"\n'
-        for node, client, peer, http in zip(NODE_IDS, self.ports, ports[1::3], ports[2::3], strict=True):
+        self.http_ports = ports[2::3]
+        text = f'replication = "{strategy}"\n{settings}\n'
+        for node, client, peer, http in zip(NODE_IDS, self.ports, ports[1::3], self.http_ports, strict=True):
             text += f'[[node]]\nid = {node}\nclient = "127.0.0.1:{client}"\n'
             text += f'peer = "127.0.0.1:{peer}"\nhttp = "127.0.0.1:{http}"\n'
         self.config.write_text(text)
@@ -48,6 +50,14 @@ class Ring:
     def run(self, *arguments: str) -> None:
         """Runs a subcommand of `dynamo` on this cluster."""
         subprocess.run([self.dynamo, *arguments, "--config", self.config], check=True, stdout=subprocess.DEVNULL)
+
+    def metric(self, name: str) -> float:
+        """The sum of a metric over all nodes and labels."""
+        total = 0.0
+        for port in self.http_ports:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as page:
+                total += sum(float(line.split()[-1]) for line in page if line.startswith(name.encode()))
+        return total
 
     def cpu_seconds(self) -> float:
         """The user and system time of all nodes."""
