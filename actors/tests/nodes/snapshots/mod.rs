@@ -12,6 +12,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_data::types::{
     List, LiveKey,
+    key_group::{GroupContext, KeyGroup},
     tree::{PageSource, Pager, Paging},
 };
 use simpledynamo_protocol::{
@@ -185,8 +186,14 @@ fn read(reader: &CutReader<&Backup<'_>>, from: u64, to: u64) -> Result<Contents,
     while let Some(from) = next {
         let part = block_on(reader.read(from, to))?;
         for (key, datum) in part.keys {
-            let elements = elements(reader, &key, &datum)?;
-            assert!(contents.insert(key.to_string(), (datum, elements)).is_none(), "{key} twice");
+            let pager = read_pages(reader, &key, &datum)?;
+            for (key, datum) in client_keys(&pager, datum) {
+                let elements = elements(&pager, &datum);
+                assert!(
+                    contents.insert(key.to_string(), (datum, elements)).is_none(),
+                    "{key} twice"
+                );
+            }
         }
         next = part.next;
     }
@@ -202,11 +209,11 @@ impl PageSource for ReadPages {
     }
 }
 
-fn elements(
+fn read_pages(
     reader: &CutReader<&Backup<'_>>,
     key: &Key,
     datum: &Datum,
-) -> Result<Vec<String>, CutError> {
+) -> Result<Rc<Pager>, CutError> {
     let mut level = datum.root().map(|root| root.trees.clone()).unwrap_or_default();
     let mut source = ReadPages::default();
     while !level.is_empty() {
@@ -217,11 +224,24 @@ fn elements(
         source.0.extend(names.into_iter().zip(level.clone()));
     }
     let source = Some(Rc::new(source) as Rc<dyn PageSource>);
-    let pager =
-        || Rc::new(Pager { key: key.clone(), source, paging: Paging::TINY, is_foreign: false });
-    let mut live = LiveKey::with_pager(datum, pager).unwrap();
-    let Some(list) = live.content.collection::<List>() else { return Ok(Vec::new()) };
-    Ok(list.map_all(|element| String::from_utf8_lossy(element).into_owned()).unwrap())
+    Ok(Rc::new(Pager { key: key.clone(), source, paging: Paging::TINY, is_foreign: false }))
+}
+
+/// The members of a key group, or else the pager's own key.
+fn client_keys(pager: &Pager, datum: Datum) -> Vec<(Key, Datum)> {
+    if datum.group_root().is_none() {
+        return vec![(pager.key.clone(), datum)];
+    }
+    let context = GroupContext::reading(pager.source.clone().unwrap());
+    let mut group = KeyGroup::open(&pager.key, (Some(&datum), 0), context).unwrap();
+    let keys = group.list(0, u32::MAX).unwrap().keys.into_iter();
+    keys.map(|(_, key)| (key.clone(), group.get(&key).unwrap().0.unwrap())).collect()
+}
+
+fn elements(pager: &Rc<Pager>, datum: &Datum) -> Vec<String> {
+    let mut live = LiveKey::with_pager(datum, || Rc::clone(pager)).unwrap();
+    let Some(list) = live.content.collection::<List>() else { return Vec::new() };
+    list.map_all(|element| String::from_utf8_lossy(element).into_owned()).unwrap()
 }
 
 fn text(contents: &Contents, key: &str) -> Option<String> {
