@@ -19,6 +19,7 @@ mod chunks;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;
+mod key_groups;
 mod multicast;
 mod paths;
 #[path = "29c86ae/programs.rs"]
