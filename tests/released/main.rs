@@ -6,7 +6,9 @@
 //! of hash fields. Format 5 (a85240e) adds the retries, answers and named timers of entities.
 //! Format 6 (5196b15) adds the catalog; its archives also have a users file and a backup. Format 7
 //! (468a27a) adds the ring map; `ring_map.rs` describes its archives. Release 0.3.0 (29c86ae) has
-//! format 7, too.
+//! format 7, too. Format 8 (9d5aa67) adds chunks and the empty key. Format 9 (f76ca40) adds compact
+//! outboxes and timers. Format 10 (034d40d) adds key groups, and is also that of release 0.4.0
+//! (34bfe47).
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -26,9 +28,12 @@ mod paths;
 mod programs_of_29c86ae;
 #[path = "2b1d859/programs.rs"]
 mod programs_of_2b1d859;
+#[path = "34bfe47/programs.rs"]
+mod programs_of_34bfe47;
 #[path = "b195911/programs.rs"]
 mod programs_of_b195911;
 mod release_0_3;
+mod release_0_4;
 mod ring_changes;
 mod ring_map;
 #[path = "../support/mod.rs"]
