@@ -1,6 +1,13 @@
 //! Pipelines on several keys, on real processes.
 
 use crate::support::{LocalNodes, NIL, RespConnection, until, until_some};
+use nix::{
+    sys::{
+        signal::Signal,
+        wait::{WaitPidFlag, WaitStatus, waitpid},
+    },
+    unistd::Pid,
+};
 
 fn pipeline(client: &mut RespConnection, commands: &[String]) -> Vec<Vec<String>> {
     let first = client.inline(&commands.join("\r\n"));
@@ -26,24 +33,38 @@ fn each_command_of_a_batch_has_its_own_reply() {
 
 #[test]
 fn a_killed_node_leaves_a_prefix_of_a_pipeline() {
-    const KEYS: usize = 4_000;
+    const FIRST_PART: usize = 4_000;
+    const KEYS: usize = FIRST_PART + 1_000;
     for replication in ["quorum", "chain"] {
         let mut nodes = LocalNodes::new(&["1", "2", "3"], replication).started();
-        let (mut writer, mut reader) = (nodes.client("1"), nodes.client("2"));
-        // The pop keeps the last key from being written, however late the kill comes.
-        let sets: String = (0..KEYS).map(|key| format!("SET {key} 1\r\n")).collect();
-        assert_eq!(writer.inline(&format!("{sets}BLPOP none 0\r\nSET {KEYS} 1")), ["+OK"]);
+        let mut writer = nodes.client("1");
+        let mut reader = nodes.client("2");
+        let sets: Vec<_> = (0..FIRST_PART).map(|key| format!("SET {key} 1")).collect();
+        assert_eq!(writer.inline(&sets.join("\r\n")), ["+OK"]);
         until("a part is applied", || reader.ask("GET 200") == "1");
+        // Node 1 completes no write without its peers. It therefore dies with unfinished writes,
+        // even if it has finished the first part.
+        for peer in ["2", "3"] {
+            nodes.signal(peer, Signal::SIGSTOP);
+            let pid = Pid::from_raw(nodes.pid(peer).try_into().unwrap());
+            let status = waitpid(pid, Some(WaitPidFlag::WUNTRACED));
+            assert_eq!(status, Ok(WaitStatus::Stopped(pid, Signal::SIGSTOP)));
+        }
+        for key in FIRST_PART..KEYS {
+            writer.send(&["SET", &key.to_string(), "1"]).unwrap();
+        }
+        until("a write is in flight", || nodes.metric("1", "dynamo_requests_in_flight") > 0);
         nodes.kill("1");
-        let keys: String = (0..=KEYS).map(|key| format!(" {key}")).collect();
+        for peer in ["2", "3"] {
+            nodes.signal(peer, Signal::SIGCONT);
+        }
+        let keys: String = (0..KEYS).map(|key| format!(" {key}")).collect();
         let values = until_some("the keys are readable", || {
-            Some(reader.lines(&format!("MGET{keys}"))).filter(|it| it.len() > 1)
+            Some(reader.lines(&format!("MGET{keys}"))).filter(|it| it.len() == KEYS)
         });
-        let applied = values.iter().position(|value| value == NIL).unwrap();
-        assert!(
-            applied > 200 && values[applied..].iter().all(|it| it == NIL),
-            "a gap at {applied}"
-        );
+        let applied = values.iter().take_while(|value| *value == "1").count();
+        assert!((201..KEYS).contains(&applied), "{replication}: {applied} writes are applied");
+        assert!(values[applied..].iter().all(|it| it == NIL), "{replication}: a gap at {applied}");
     }
 }
 
