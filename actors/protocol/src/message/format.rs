@@ -103,10 +103,35 @@ mod tests {
 
     #[test]
     fn the_numbers_never_change() {
-        let formats =
-            [Strings, Collections, Entities, Pages, Supervision, Catalog, Ring, Chunks, Multicast];
-        assert_eq!(formats.map(|it| it.wire()), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
-        assert_eq!(formats.map(|it| it.directory().0), [1, 1, 1, 4, 5, 6, 7, 8, 9]);
+        let formats = [
+            Strings,
+            Collections,
+            Entities,
+            Pages,
+            Supervision,
+            Catalog,
+            Ring,
+            Chunks,
+            Multicast,
+            Groups,
+        ];
+        // A new format does not compile until it has an arm here. Add it to `formats`, too.
+        let numbers = |format| match format {
+            Strings => (0, 1),
+            Collections => (1, 1),
+            Entities => (2, 1),
+            Pages => (3, 4),
+            Supervision => (4, 5),
+            Catalog => (5, 6),
+            Ring => (6, 7),
+            Chunks => (7, 8),
+            Multicast => (8, 9),
+            Groups => (9, 10),
+        };
+        for format in formats {
+            assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");
+        }
+        assert!(formats.map(|it| it.wire()).into_iter().eq(0..=super::DataFormat::NEWEST.wire()));
         assert_eq!(super::DirectoryFormat::RUNNING.0, 3);
     }
 }
