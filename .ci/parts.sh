@@ -1,8 +1,8 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154 # .ci/run sets `logs`
 # The parts of CI. A part is a function `part_NAME` below a comment of one line, which `.ci/run --list` shows.
 
 # The other workspaces and the old commits need no debug info either.
-export CARGO_PROFILE_DEV_DEBUG=false SCALE=full
+export CARGO_PROFILE_DEV_DEBUG=false
 
 # Background parts use the processor time that waiting tests leave. More tests at a time would only cause stalls, which
 # excuse time-outs.
@@ -15,11 +15,12 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(features cross portable image bench fuzz semver actors swarm snapshots workloads damage
+trials=(full controls doc release install containers hosts differential backup follow flow alerts page failover
+    features cross portable image bench fuzz semver actors swarm snapshots workloads damage
     lifecycle migration advice torture dist ring hostile libraries)
 
 # The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
-releases=(29c86ae)
+releases=(29c86ae 34bfe47)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -35,6 +36,16 @@ with_binary() {
         part_release
         local -x DYNAMO=$PWD/target/release/dynamo
         ! is_committed || DYNAMO=$PWD/target/install/bin/dynamo
+    fi
+    "$@"
+}
+
+# with_test_binary COMMAND...: the same with the binary of the tests, so that a merge compiles the program only once.
+with_test_binary() {
+    if [ -z "${DYNAMO:-}" ]; then
+        # tidy is the smallest test that also builds the binary. A merge has built it, and must not wait for Cargo's lock.
+        [ -e "$logs/build.result" ] || cargo test --workspace --test tidy --no-run
+        local -x DYNAMO=$PWD/target/debug/dynamo
     fi
     "$@"
 }
@@ -121,7 +132,7 @@ part_clippy() {
     cargo clippy --workspace --all-targets --features simpledynamo-actors/broken-rules -- -D warnings
 }
 
-# rustdoc, without warnings
+# with --all: rustdoc, without warnings
 part_doc() {
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 }
@@ -131,29 +142,34 @@ part_build() {
     cargo test --workspace --no-run
 }
 
-# the README's test command, at full scale
+# the README's test command
 part_test() {
     cargo test --workspace --no-fail-fast
 }
 
-# the swarm's negative controls
+# with --all: the same at full scale
+part_full() {
+    SCALE=full cargo test --workspace --no-fail-fast
+}
+
+# with --all: the swarm's negative controls
 part_controls() {
     cargo test --workspace --features simpledynamo-actors/broken-rules --test controls
 }
 
-# the release binary: by the README's `cargo install`, or by `cargo build` while changes are uncommitted
+# with --all: the release binary: by the README's `cargo install`, or by `cargo build` while changes are uncommitted
 part_release() {
     if is_committed; then tests/external/install/build; else cargo build --release; fi
 }
 
-# the swarm on 500 seeds of this commit, and on 20 of them twice
+# the swarm on 200 seeds of this commit, and on 10 of them twice
 part_seeds() {
-    with_binary swarm "$seed" 500
-    with_binary dynamo simulate --from "$seed" --seeds 10 --check-determinism
-    with_binary dynamo simulate --from "$((seed + 250))" --seeds 10 --check-determinism --placement slots
+    with_test_binary swarm "$seed" 200
+    with_test_binary dynamo simulate --from "$seed" --seeds 5 --check-determinism
+    with_test_binary dynamo simulate --from "$((seed + 100))" --seeds 5 --check-determinism --placement slots
 }
 
-# the installed program, the Debian package, the service and the containers' configuration
+# with --all: the installed program, the Debian package, the service and the containers' configuration
 part_install() {
     with_binary tests/external/install/run
 }
@@ -163,32 +179,32 @@ part_context() {
     .ci/in-image-context cargo fetch --locked --target "$(rustc --print host-tuple)"
 }
 
-# compose.yaml with real clients, signals to process 1 and the memory limit, in namespaces
+# with --all: compose.yaml with real clients, signals to process 1 and the memory limit, in namespaces
 part_containers() {
     with_binary tests/external/containers/run compose first_process memory_limit
 }
 
-# clusters of several hosts, in network namespaces
+# with --all: clusters of several hosts, in network namespaces
 part_hosts() {
     with_binary tests/external/hosts/run
 }
 
 # redis-cli, redis-py, ioredis and redis-benchmark
 part_clients() {
-    with_binary tests/external/clients/run
+    with_test_binary tests/external/clients/run
 }
 
-# random commands, pipelines, transactions and scripts have the same results as on Redis, with each strategy
+# with --all: random commands, pipelines, transactions and scripts have the same results as on Redis, with each strategy
 part_differential() {
     with_binary tests/external/differential/run
 }
 
-# backup and restore under load
+# with --all: backup and restore under load
 part_backup() {
     with_binary tests/external/backup/run
 }
 
-# `import --follow` applies each command once, and `redis-cli --rdb` gets a backup
+# with --all: `import --follow` applies each command once, and `redis-cli --rdb` gets a backup
 part_follow() {
     with_binary tests/external/migration/run --source redis-8.8 commands unknown_outcomes way_back
 }
@@ -199,22 +215,22 @@ part_migration() {
     with_binary tests/external/migration/run trial --keys 1000000
 }
 
-# the exports of `dynamo flow`
+# with --all: the exports of `dynamo flow`
 part_flow() {
     with_binary tests/external/flow/run
 }
 
-# the alert rules, in promtool
+# with --all: the alert rules, in promtool
 part_alerts() {
     tests/external/alerts/run
 }
 
-# the web page, in Chromium
+# with --all: the web page, in Chromium
 part_page() {
     with_binary tests/external/page/run
 }
 
-# redis-py and ioredis fail over, in Sentinel and in cluster mode
+# with --all: redis-py and ioredis fail over, in Sentinel and in cluster mode
 part_failover() {
     with_binary tests/external/failover/run --quick
 }
@@ -287,20 +303,23 @@ part_actors() {
     tests/external/actors/run
 }
 
-# with --all: the swarm on 1,500 further seeds
+# with --all: the swarm on 1,800 further seeds, on 10 of them twice, and on 200 seeds of the slow profile
 part_swarm() {
-    with_binary swarm "$((seed + 500))" 1500
+    with_binary swarm "$((seed + 200))" 1800
+    with_binary dynamo simulate --from "$((seed + 200))" --seeds 5 --check-determinism
+    with_binary dynamo simulate --from "$((seed + 1100))" --seeds 5 --check-determinism --placement slots
+    with_binary dynamo simulate --from "$seed" --seeds 200 --slow
 }
 
 # with --all: 50 backups under transactions and node kills, with quorums and with chains
 part_snapshots() {
-    BACKUPS=50 cargo test --workspace --test cluster are_of_one_moment -- --nocapture
+    SCALE=full BACKUPS=50 cargo test --workspace --test cluster are_of_one_moment -- --nocapture
 }
 
 # with --all: Redis features, jobs, backups and moved nodes in 100 of the swarm's cases with ring changes
 part_workloads() {
-    FROM=$seed COUNT=50 cargo test --workspace --tests survive_ring_changes -- --nocapture
-    FROM=$((seed + 1000)) COUNT=50 PLACEMENT=slots cargo test --workspace --tests survive_ring_changes -- --nocapture
+    SCALE=full FROM=$seed COUNT=50 cargo test --workspace --tests survive_ring_changes -- --nocapture
+    SCALE=full FROM=$((seed + 1000)) COUNT=50 PLACEMENT=slots cargo test --workspace --tests survive_ring_changes -- --nocapture
 }
 
 # with --all: 40 nodes with damaged files, under load
@@ -310,8 +329,8 @@ part_damage() {
 
 # with --all: the advice of `status` leads from 56 states to a healthy cluster, and 150 more seeds of the operator
 part_advice() {
-    cargo test --workspace --test cluster leads_from_every_state -- --ignored
-    FROM=$seed COUNT=150 cargo test --workspace --test nodes operator
+    SCALE=full cargo test --workspace --test cluster leads_from_every_state -- --ignored
+    SCALE=full FROM=$seed COUNT=150 cargo test --workspace --test nodes operator
 }
 
 # with --all: a minute of `dynamo torture`, and its ring changes, with each strategy and placement, and with workers

@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-/// Returns `full` with `SCALE=full` in the environment, as in CI, and `quick` by default.
+/// Returns `full` with `SCALE=full` in the environment, as in `.ci/run full`, and `quick` by default.
 pub(crate) fn by_scale<T>(quick: T, full: T) -> T {
     match std::env::var("SCALE").as_deref() {
         Ok("full") => full,
