@@ -16,6 +16,7 @@
 //! | `register` | the quorum register (CASPaxos), anti-entropy, tombstone collection |
 //! | `pages` | the pages of large collections: access, catch-up and garbage collection |
 //! | `clients` | queries about the clients of other nodes, invalidation of client-side caches |
+//! | `overload` | admission control, and time-outs that follow the round trip |
 //! | `checker` | linearizability checker |
 //! | `node` | incarnations, failure detection, disk headroom, mismatches between peers |
 //! | [`message`] | all messages between nodes, and their encoding |
@@ -42,6 +43,8 @@ pub mod message;
 pub mod names;
 #[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
+pub mod overload;
 #[doc(hidden)]
 pub mod pages;
 pub mod record;

@@ -31,6 +31,7 @@ mod conditional_accept;
 mod late_prepare;
 mod leases;
 mod model;
+mod overload;
 mod pages;
 mod proposer;
 mod ring_changes;

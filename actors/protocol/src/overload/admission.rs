@@ -1,0 +1,277 @@
+//! Admission control: new work waits in a queue until the [window](super::window) has room.
+//!
+//! Work that waits has no operation id and no deadline, and has sent nothing. So a busy cluster
+//! takes no slowness for a failure, and work that is refused has certainly not been applied.
+//!
+//! Admitted work holds one permit per key. Its later steps need no further permit, and neither does
+//! the work that unlocks keys, recovers transactions or keeps the cluster together.
+//!
+//! Permits expire, so that work which waits for a lock, a dead node or a stalled client cannot
+//! fill the window. For that they are counted in two generations, and no list of them is kept.
+
+use super::window::{AdmissionWindow, WINDOW_MIN};
+use crate::time::Time;
+use std::{collections::VecDeque, time::Duration};
+
+/// Work that has waited this long is refused.
+pub const WAIT_MAX: Duration = Duration::from_secs(10);
+/// The most waiters. Connections are far fewer, so only a program that does not wait for its
+/// replies reaches this limit.
+pub const WAITERS_MAX: usize = 1 << 17;
+/// The length of a generation of permits, as a multiple of the target latency.
+const GENERATION_TARGETS: u32 = 10;
+/// The fewest pieces of work that make a node [busy](AdmissionQueue::is_busy).
+const BUSY_MIN: usize = 24;
+/// While writes are throttled, the unused rate accumulates for this long.
+const BURST: Duration = Duration::from_millis(100);
+
+/// The size and the kind of a piece of new work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Demand {
+    pub keys: usize,
+    pub is_write: bool,
+}
+
+/// The permits of admitted work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Permits {
+    generation: u64,
+    count: usize,
+}
+
+impl Permits {
+    pub const NONE: Permits = Permits { generation: 0, count: 0 };
+}
+
+/// The end of a wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Decision {
+    /// `None` if the work is refused.
+    pub permits: Option<Permits>,
+    pub waited: Duration,
+}
+
+#[derive(Debug)]
+struct Waiter<T> {
+    since: Time,
+    demand: Demand,
+    item: T,
+}
+
+/// A token bucket that limits the keys written per second.
+#[derive(Clone, Copy, Debug)]
+struct WriteThrottle {
+    rate: u32,
+    /// Negative after a write of many keys.
+    tokens: f64,
+}
+
+#[derive(Debug)]
+pub struct AdmissionQueue<T> {
+    window: AdmissionWindow,
+    generation: u64,
+    generation_began: Time,
+    /// The permits of the current generation, and of the one before it.
+    held: [usize; 2],
+    /// The pieces of work that hold them.
+    holders: [usize; 2],
+    /// Reads and writes wait apart, so that throttled writes delay no read. Each is sorted by age.
+    reads: VecDeque<Waiter<T>>,
+    writes: VecDeque<Waiter<T>>,
+    throttle: Option<WriteThrottle>,
+    written: u64,
+    last_tick: Time,
+}
+
+impl<T> AdmissionQueue<T> {
+    #[must_use]
+    pub fn new(window: AdmissionWindow) -> AdmissionQueue<T> {
+        AdmissionQueue {
+            window,
+            generation: 0,
+            generation_began: Time::default(),
+            held: [0; 2],
+            holders: [0; 2],
+            reads: VecDeque::new(),
+            writes: VecDeque::new(),
+            throttle: None,
+            written: 0,
+            last_tick: Time::default(),
+        }
+    }
+
+    #[must_use]
+    pub fn window(&self) -> &AdmissionWindow {
+        &self.window
+    }
+
+    #[must_use]
+    pub fn in_use(&self) -> usize {
+        self.held[0] + self.held[1]
+    }
+
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.reads.len() + self.writes.len()
+    }
+
+    /// For how long the oldest waiter has waited.
+    #[must_use]
+    pub fn longest_wait(&self, now: Time) -> Duration {
+        let oldest = self.reads.front().into_iter().chain(self.writes.front());
+        oldest.map(|waiter| now.since(waiter.since)).max().unwrap_or_default()
+    }
+
+    /// The keys of all admitted writes.
+    #[must_use]
+    pub fn written(&self) -> u64 {
+        self.written
+    }
+
+    #[must_use]
+    pub fn write_rate(&self) -> Option<u32> {
+        self.throttle.map(|throttle| throttle.rate)
+    }
+
+    /// The most operations that one piece of work may have in flight. A large transaction thus
+    /// leaves room for other work.
+    #[must_use]
+    pub fn share(&self) -> usize {
+        (self.window.size() / 2).max(2 * WINDOW_MIN)
+    }
+
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.in_use() < self.window.size()
+    }
+
+    /// Whether so many separate pieces of work are in flight that they saturate the cluster without
+    /// any batching.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        let holders = self.holders[0] + self.holders[1];
+        holders + self.waiting() >= (self.window.size() / 8).max(BUSY_MIN)
+    }
+
+    fn may_write(&self) -> bool {
+        self.throttle.is_none_or(|throttle| throttle.tokens > 0.0)
+    }
+
+    /// Whether a write, or else a read, would be admitted without a wait.
+    #[must_use]
+    pub fn is_open(&self, is_write: bool) -> bool {
+        let is_first =
+            if is_write { self.may_write() && self.waiting() == 0 } else { self.reads.is_empty() };
+        is_first && self.has_room()
+    }
+
+    /// Admits work that need not wait.
+    pub fn try_admit(&mut self, demand: Demand) -> Option<Permits> {
+        self.is_open(demand.is_write).then(|| self.admit(demand))
+    }
+
+    fn admit(&mut self, demand: Demand) -> Permits {
+        if demand.is_write {
+            self.charge(demand.keys);
+        }
+        self.occupy(demand.keys)
+    }
+
+    /// Counts written keys toward the write rate.
+    pub fn charge(&mut self, keys: usize) {
+        self.written += keys as u64;
+        if let Some(throttle) = &mut self.throttle {
+            // Large writes delay the others by at most a second.
+            throttle.tokens = (throttle.tokens - keys as f64).max(-f64::from(throttle.rate));
+        }
+    }
+
+    /// Takes permits without a wait, for work that was admitted earlier.
+    pub fn occupy(&mut self, keys: usize) -> Permits {
+        let count = keys.min(self.window.size() / 2).max(1);
+        self.held[0] += count;
+        self.holders[0] += 1;
+        self.window.note_use(self.in_use());
+        Permits { generation: self.generation, count }
+    }
+
+    /// Queues work that has existed `since` that time, behind all older work.
+    ///
+    /// # Errors
+    /// Returns the item if the queue is full.
+    pub fn enqueue(&mut self, since: Time, demand: Demand, item: T) -> Result<(), T> {
+        if self.waiting() >= WAITERS_MAX {
+            return Err(item);
+        }
+        let lane = if demand.is_write { &mut self.writes } else { &mut self.reads };
+        let at = lane.partition_point(|waiter| waiter.since <= since);
+        lane.insert(at, Waiter { since, demand, item });
+        Ok(())
+    }
+
+    pub fn release(&mut self, Permits { generation, count }: Permits) {
+        let age = usize::try_from(self.generation - generation).unwrap_or(usize::MAX);
+        if let (Some(held), Some(holders)) = (self.held.get_mut(age), self.holders.get_mut(age)) {
+            *held -= count;
+            *holders -= usize::from(count > 0);
+        }
+    }
+
+    /// Ends all permits, because their work probably waits for keys that have lost their quorum.
+    pub fn expire_permits(&mut self) {
+        self.generation += 2;
+        self.held = [0; 2];
+        self.holders = [0; 2];
+    }
+
+    /// See [`AdmissionWindow::sample`].
+    pub fn sample(&mut self, latency: Duration) {
+        self.window.sample(latency);
+    }
+
+    /// Limits the keys written per second, or with `None` ends the limit.
+    pub fn throttle_writes(&mut self, rate: Option<u32>) {
+        let tokens = self.throttle.map_or(0.0, |throttle| throttle.tokens);
+        self.throttle = rate.map(|rate| WriteThrottle { rate: rate.max(1), tokens });
+    }
+
+    /// Advances the time. Call it every few milliseconds, with the target latency.
+    pub fn tick(&mut self, now: Time, target: Duration) {
+        let elapsed = now.since(self.last_tick);
+        self.last_tick = self.last_tick.max(now);
+        if let Some(WriteThrottle { rate, tokens }) = &mut self.throttle {
+            let rate = f64::from(*rate);
+            *tokens = (*tokens + rate * elapsed.as_secs_f64()).min(rate * BURST.as_secs_f64());
+        }
+        if now.since(self.generation_began) >= self.window.target() * GENERATION_TARGETS {
+            self.generation += 1;
+            self.generation_began = now;
+            self.held = [0, self.held[0]];
+            self.holders = [0, self.holders[0]];
+        }
+        self.window.set_target(target, self.waiting() > 0);
+        self.window.tick(now, self.in_use());
+    }
+
+    /// Admits or refuses the next waiter. Call it until it returns `None`, after each change.
+    pub fn decide_next(&mut self, now: Time) -> Option<(T, Decision)> {
+        let read = self.reads.front().map(|waiter| waiter.since);
+        let write = self.writes.front().map(|waiter| waiter.since);
+        let is_write_next =
+            write.is_some_and(|write| self.may_write() && read.is_none_or(|read| write <= read));
+        if self.has_room() && (is_write_next || read.is_some()) {
+            let lane = if is_write_next { &mut self.writes } else { &mut self.reads };
+            let Waiter { since, demand, item } = lane.pop_front()?;
+            let permits = Some(self.admit(demand));
+            return Some((item, Decision { permits, waited: now.since(since) }));
+        }
+        let is_overdue = |since: Option<Time>| since.is_some_and(|it| now.since(it) >= WAIT_MAX);
+        let lane = match (is_overdue(read), is_overdue(write)) {
+            (true, _) => &mut self.reads,
+            (false, true) => &mut self.writes,
+            (false, false) => return None,
+        };
+        let Waiter { since, item, .. } = lane.pop_front()?;
+        Some((item, Decision { permits: None, waited: now.since(since) }))
+    }
+}

@@ -1,0 +1,10 @@
+//! Overload control: the rules that keep a busy or distant cluster available.
+//!
+//! Safety depends on none of them. They decide when work starts, and how long a node waits before
+//! it takes slowness for a failure.
+
+pub mod admission;
+pub mod backlog;
+pub mod pacing;
+pub mod round_trip;
+pub mod window;

@@ -1,0 +1,139 @@
+//! Round-trip times: their estimation from probes, and the time-outs that follow from them.
+//!
+//! Each time-out is a multiple of the expected round trip, and its setting is its minimum. A dead
+//! node gives no sample, so its death is found as soon as on a cluster that measures nothing.
+
+use crate::{ring::NodeId, time::Time};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// The samples per estimate. Status polls give one a second.
+const SAMPLES: usize = 4;
+/// Longer round trips count as this long, so that a stalled peer cannot disable the time-outs.
+const SAMPLE_MAX: Duration = Duration::from_secs(1);
+/// A peer's estimate stops counting for the cluster after this long without a sample.
+const SAMPLE_LIFETIME: Duration = Duration::from_secs(5);
+
+/// An expected round-trip time. With the default, every time-out equals its setting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RoundTrip(pub Duration);
+
+impl RoundTrip {
+    /// The silence after which a peer is suspected. A probe is sent after a quarter of it, and has
+    /// two round trips for its answer.
+    #[must_use]
+    pub fn timeout(self, setting: Duration) -> Duration {
+        setting.max(3 * self.0)
+    }
+
+    /// The wait for a round or a request whose receivers answer probes. A write to a busy key takes
+    /// up to four round trips.
+    #[must_use]
+    pub fn patience(self, least: Duration) -> Duration {
+        least.max(8 * self.0)
+    }
+
+    /// The time for an operation, which allows for an attempt at each of three replicas.
+    #[must_use]
+    pub fn deadline(self, setting: Duration) -> Duration {
+        setting.max(24 * self.0)
+    }
+}
+
+/// The last few measurements of a time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Samples {
+    /// The newest is first.
+    values: [Duration; SAMPLES],
+    /// When the newest sample was added.
+    added: Option<Time>,
+}
+
+impl Samples {
+    /// Adds a measurement that ends `now`. Measurements that overlap are one sample, their minimum:
+    /// the answers that a paused peer sends at once would otherwise fill the estimate.
+    pub fn add(&mut self, now: Time, took: Duration) {
+        let value = took.min(SAMPLE_MAX);
+        if self.added.is_some_and(|added| now.since(added) < took) {
+            self.values[0] = self.values[0].min(value);
+        } else {
+            self.values.rotate_right(1);
+            self.values[0] = value;
+            self.added = Some(now);
+        }
+    }
+
+    /// The second largest sample, so that one stall does not delay a later failover.
+    #[must_use]
+    pub fn expected(&self) -> Duration {
+        let mut sorted = self.values;
+        sorted.sort_unstable();
+        sorted[SAMPLES - 2]
+    }
+
+    /// The smallest sample, which has waited least in queues.
+    #[must_use]
+    pub fn unloaded(&self) -> Duration {
+        self.values.into_iter().min().unwrap_or_default()
+    }
+}
+
+/// The round-trip times from one node to its peers.
+#[derive(Clone, Debug, Default)]
+pub struct RoundTrips {
+    samples: BTreeMap<NodeId, Samples>,
+    /// The peers that have been suspected since their last sample. No wait is extended for them.
+    suspected: BTreeSet<NodeId>,
+}
+
+impl RoundTrips {
+    pub fn add(&mut self, now: Time, peer: NodeId, took: Duration) {
+        self.samples.entry(peer).or_default().add(now, took);
+        self.suspected.remove(&peer);
+    }
+
+    pub fn suspect(&mut self, peer: NodeId) {
+        self.suspected.extend(self.samples.contains_key(&peer).then_some(peer));
+    }
+
+    /// Forgets the peers that have stopped answering. Returns whether there were any.
+    pub fn expire(&mut self, now: Time) -> bool {
+        let before = self.samples.len();
+        self.samples
+            .retain(|_, it| it.added.is_some_and(|added| now.since(added) < SAMPLE_LIFETIME));
+        self.suspected.retain(|peer| self.samples.contains_key(peer));
+        self.samples.len() < before
+    }
+
+    #[must_use]
+    pub fn of(&self, peer: NodeId) -> RoundTrip {
+        RoundTrip(self.samples.get(&peer).map(Samples::expected).unwrap_or_default())
+    }
+
+    #[must_use]
+    pub fn slowest(&self) -> RoundTrip {
+        self.slowest_of(self.samples.keys().copied())
+    }
+
+    #[must_use]
+    pub fn slowest_of(&self, peers: impl Iterator<Item = NodeId>) -> RoundTrip {
+        let trusted = peers.filter(|peer| !self.suspected.contains(peer));
+        trusted.map(|peer| self.of(peer)).max().unwrap_or_default()
+    }
+
+    /// The mean round trip without queues.
+    #[must_use]
+    pub fn unloaded(&self) -> Duration {
+        let total: Duration = self.samples.values().map(Samples::unloaded).sum();
+        total.checked_div(u32::try_from(self.samples.len()).unwrap_or(u32::MAX)).unwrap_or_default()
+    }
+}
+
+/// The latency at which the admission window aims: that of a write without queues, which takes up
+/// to four round trips and four syncs, plus half a `request_timeout` of queueing.
+#[must_use]
+pub fn target_latency(request_timeout: Duration, round_trip: Duration, sync: Duration) -> Duration {
+    request_timeout / 2 + 4 * (round_trip + sync)
+}
