@@ -25,6 +25,13 @@ pub struct Alive {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Missed {}
 
+/// Tells a node that the sender's background work is behind, so that it throttles its writers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Backlog {
+    /// Whether the backlog has grown since the last report. If not, the write rate rises slowly.
+    pub is_growing: bool,
+}
+
 /// A starting node's introduction to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Greet {

@@ -307,6 +307,8 @@ messages! {
     83 AskGrid: Sync -> Replica, IN_ORDER;
     // Sentinel and cluster clients.
     84 Referral: Client -> Client, IN_ORDER;
+    // Write throttling.
+    85 Backlog: Membership -> Membership, ANY_ORDER;
 }
 
 impl Message {

@@ -178,6 +178,7 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         AskRows { rpc: RpcId::default(), range: Default::default(), keys: vec!["k".into()] }.into(),
         AskGrid(AskDigests { rpc: RpcId::default(), range: Default::default() }).into(),
         Referral::Primaries([10, 0, 0, 1].into(), vec![NodeId(2)]).into(),
+        Backlog { is_growing: true }.into(),
     ]
 }
 
@@ -351,6 +352,7 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (82, "AskRows", "0e00000052008d90bd6f070000000001016b"),
     (83, "AskGrid", "0b000000530042631baf0400000000"),
     (84, "Referral", "0f000000540066d5026b0801000a0000010102"),
+    (85, "Backlog", "0800000055009b3a08240101"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].
