@@ -149,7 +149,8 @@ impl RangeChain {
             RegisterOp::Change(next) => compare_and_set(&self.state.config, next),
             RegisterOp::Repair(found) => compare_and_set(found, &self.state.config),
         };
-        let timeout = core.settings.request_timeout * OPERATION_TIMEOUTS;
+        self.register.proposer.set_round_trip(self.round_trip);
+        let timeout = self.round_trip.patience(core.settings.request_timeout) * OPERATION_TIMEOUTS;
         let request = Request {
             op,
             attempt: 1,

@@ -106,11 +106,11 @@ impl RangeChain {
     /// one of them to rewrite the register.
     pub(super) fn wake_learning(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         let now = io.now.mono;
-        let others = self.learning_sources(core.me);
+        let (others, timeout) = (self.learning_sources(core.me), self.timeout(core));
         let Some(learning) = self.learning.as_mut().filter(|learning| learning.until <= now) else {
             return;
         };
-        learning.until = now + core.settings.request_timeout;
+        learning.until = now + timeout;
         if learning.answers.len() == others.len() {
             learning.answers.clear();
             learning.rpc = core.next_rpc();

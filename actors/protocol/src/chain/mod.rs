@@ -51,6 +51,7 @@ use crate::{
     effect::{Effect, Effects, Write},
     message::{self, Collect, Message, RpcId, callers},
     node::headroom::Headroom,
+    overload::round_trip::{RoundTrip, RoundTrips},
     pages::PageAccess,
     record::{Key, Record, ballot::Stamp},
     register::acceptor::{Acceptor, AcceptorState, VoterState},
@@ -63,7 +64,7 @@ use crate::{
 };
 use simpledynamo_data::entity::EntityTypes;
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -71,7 +72,7 @@ use std::{
 pub struct Settings {
     pub me: NodeId,
     pub ring: Ring,
-    /// How long a node waits for a response before it suspects a failure.
+    /// The least time for which a node waits for a response before it suspects a failure.
     pub request_timeout: Duration,
     /// The largest value that a command may produce.
     pub value_bytes_max: usize,
@@ -125,6 +126,8 @@ struct Core {
     last_op: u64,
     headroom: Headroom,
     pages: PageAccess,
+    /// When each peer last answered a probe.
+    probed: BTreeMap<NodeId, Time>,
 }
 
 impl Core {
@@ -146,6 +149,7 @@ struct RangeChain {
     entry: Range,
     /// The nodes that vote on the configuration.
     replicas: Vec<NodeId>,
+    round_trip: RoundTrip,
     handover: handover::Handover,
     state: MemberState,
     register: config_register::ConfigRegister,
@@ -232,6 +236,7 @@ impl Chain {
             last_op,
             headroom,
             pages,
+            probed: BTreeMap::new(),
         };
         let held = core.settings.ring.map().ranges.iter().filter(|range| range.is_holder(me));
         let ids: Vec<_> = held.map(|range| range.id).collect();
@@ -259,6 +264,30 @@ impl Chain {
         if before.is_short() && !headroom.is_short() {
             self.ranges.values_mut().for_each(RangeChain::resume_skipped_copy);
         }
+    }
+
+    /// Sets the measured round trips. A chain's time-outs follow the slowest of its own replicas.
+    pub fn set_round_trips(&mut self, round_trips: &RoundTrips) {
+        for range in self.ranges.values_mut() {
+            range.round_trip = round_trips.slowest_of(range.replicas.iter().copied());
+        }
+    }
+
+    /// The peers that are late for a survey, and need a probe to show that they are alive.
+    #[must_use]
+    pub fn silent_peers(&self, now: Time) -> BTreeSet<NodeId> {
+        self.ranges.values().flat_map(|range| range.late_members(&self.core, now)).collect()
+    }
+
+    /// The sum of all chains' epochs.
+    #[must_use]
+    pub fn epochs(&self) -> u64 {
+        self.ranges.values().map(|range| range.state.config.epoch).sum()
+    }
+
+    /// Sets when each peer last answered a probe.
+    pub fn set_probed(&mut self, probed: BTreeMap<NodeId, Time>) {
+        self.core.probed = probed;
     }
 
     /// Whether the node votes on configurations. Only a voter serves in chains.
@@ -515,6 +544,7 @@ impl RangeChain {
             register: config_register::ConfigRegister::new(core, &entry, row),
             replicas: entry.voters().collect(),
             entry,
+            round_trip: RoundTrip::default(),
             handover: handover::Handover::default(),
             state,
             parked: VecDeque::new(),
@@ -532,6 +562,11 @@ impl RangeChain {
             copy: state_transfer::Transfer::new(now),
             learning: None,
         }
+    }
+
+    /// How long this node waits for a response before it suspects a failure.
+    fn timeout(&self, core: &Core) -> Duration {
+        self.round_trip.timeout(core.settings.request_timeout)
     }
 
     fn wake(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {

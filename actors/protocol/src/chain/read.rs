@@ -30,7 +30,7 @@ use crate::{
     ring::NodeId,
     time::Time,
 };
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 /// How long a single-member chain delays a write's answer while it waits for another replica to
 /// confirm its epoch, in request timeouts.
@@ -92,8 +92,8 @@ impl Reads {
         self.waiting.push_back(Unconfirmed::Read(read));
     }
 
-    pub(super) fn push_answer(&mut self, core: &Core, answer: Answer, now: Time) {
-        let deadline = now + core.settings.request_timeout * ANSWER_TIMEOUTS;
+    pub(super) fn push_answer(&mut self, timeout: Duration, answer: Answer, now: Time) {
+        let deadline = now + timeout * ANSWER_TIMEOUTS;
         self.waiting.push_back(Unconfirmed::Answer { answer, deadline });
     }
 
@@ -171,7 +171,7 @@ impl RangeChain {
         io: &mut ChainIo<'_>,
     ) {
         if self.serves(core) && self.state.config.tail() == Some(core.me) {
-            let deadline = io.now.mono + core.settings.request_timeout * LISTING_TIMEOUTS;
+            let deadline = io.now.mono + self.timeout(core) * LISTING_TIMEOUTS;
             self.reads.push_listing(from, request, deadline);
         } else if self.reads.is_repeated(from, rpc) {
             self.start_survey(core, io);
@@ -192,7 +192,7 @@ impl RangeChain {
             return;
         }
         if self.is_sealed() {
-            self.reads.not_before = now + core.settings.request_timeout / 2;
+            self.reads.not_before = now + self.timeout(core) / 2;
             return self.start_register_op(core, RegisterOp::Settle, io);
         }
         if self.replicas.len() == 1 {
@@ -212,8 +212,9 @@ impl RangeChain {
     }
 
     fn send_confirm(&mut self, core: &Core, io: &mut ChainIo<'_>) {
+        let timeout = self.timeout(core);
         let Some(confirmation) = &mut self.reads.confirmation else { return };
-        confirmation.until = io.now.mono + core.settings.request_timeout / RETRY_DIVISOR;
+        confirmation.until = io.now.mono + timeout / RETRY_DIVISOR;
         let (config, rpc) = (self.state.config.clone(), confirmation.rpc);
         for to in self.confirmers(core) {
             io.send(to, Confirm { range: self.id, config: config.clone(), rpc });

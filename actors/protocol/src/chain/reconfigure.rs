@@ -6,6 +6,8 @@
 //! is still current. Its accept phase *seals* the old epoch: once a majority of the replicas has
 //! durably accepted the change, no tail of the old epoch gets a confirmation.
 //!
+//! A member that is late but answers probes gets more time.
+//!
 //! A node that hears from no majority proposes nothing, because its own inbound links may be the
 //! fault, while its proposals would still arrive. The new chain keeps the order of the old one,
 //! drops members that were silent or lost their data, and starts with a member that is in sync. So
@@ -30,6 +32,10 @@ use std::{collections::BTreeMap, time::Duration};
 /// router's timeout, plus this wait, plus the rounds of the configuration register.
 const SURVEY_TIMEOUTS: u32 = 2;
 
+/// For how many further request timeouts a survey waits for a member that answers probes. The wait
+/// is limited, because such a member's disk may hang.
+const SURVEY_EXTENSIONS: u32 = 4;
+
 const SURVEY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often the head announces the chain to replicas that are not in it. A replica that was only
@@ -41,6 +47,7 @@ pub(super) enum SurveyState {
     Idle,
     Collecting {
         rpc: RpcId,
+        began: Time,
         until: Time,
         present: BTreeMap<NodeId, Fitness>,
     },
@@ -76,7 +83,7 @@ impl RangeChain {
             return self.start_register_op(core, RegisterOp::Settle, io);
         }
         let rpc = core.next_rpc();
-        let until = now + core.settings.request_timeout * SURVEY_TIMEOUTS;
+        let until = now + self.timeout(core) * SURVEY_TIMEOUTS;
         let mut present = BTreeMap::new();
         for node in &self.replicas {
             if *node == core.me {
@@ -86,7 +93,7 @@ impl RangeChain {
                 io.send(*node, crate::message::chain::Survey { range: self.id, config, rpc });
             }
         }
-        self.survey = SurveyState::Collecting { rpc, until, present };
+        self.survey = SurveyState::Collecting { rpc, began: now, until, present };
         self.check_survey(core, io);
     }
 
@@ -178,7 +185,7 @@ impl RangeChain {
         self.broken = next.members != self.state.config.members;
         if !self.broken {
             self.revoke_accepted_loss(core, io);
-            let lost = now.0.saturating_sub(core.settings.request_timeout.as_micros() as u64);
+            let lost = now.0.saturating_sub(self.timeout(core).as_micros() as u64);
             self.resend(core, Time(lost), io);
             self.release(core, io);
         } else if has_majority && !next.members.is_empty() {
@@ -227,11 +234,42 @@ impl RangeChain {
     pub(super) fn wake_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         match &self.survey {
             SurveyState::Collecting { until, .. } if *until <= io.now.mono => {
-                self.finish_survey(core, io)
+                if !self.extend_survey(core, io) {
+                    self.finish_survey(core, io);
+                }
             }
             SurveyState::Idle if self.wants_survey(core) => self.start_survey(core, io),
             SurveyState::Idle | SurveyState::Collecting { .. } | SurveyState::Changing => {}
         }
+    }
+
+    /// The members that have not answered the survey for half a request timeout.
+    pub(super) fn late_members(&self, core: &Core, now: Time) -> impl Iterator<Item = NodeId> {
+        let present = match &self.survey {
+            SurveyState::Collecting { began, present, .. } => {
+                Some(present).filter(|_| now.since(*began) >= self.timeout(core) / 2)
+            }
+            SurveyState::Idle | SurveyState::Changing => None,
+        };
+        let members = self.state.config.members.iter().map(|member| member.node);
+        members.filter(move |node| present.is_some_and(|present| !present.contains_key(node)))
+    }
+
+    /// Repeats the survey for the late members that answer probes, so that a busy member stays in
+    /// the chain. Returns whether the survey goes on.
+    fn extend_survey(&mut self, core: &Core, io: &mut ChainIo<'_>) -> bool {
+        let (now, timeout) = (io.now.mono, self.timeout(core));
+        let is_alive =
+            |node: &NodeId| core.probed.get(node).is_some_and(|at| now.since(*at) < timeout);
+        let alive: Vec<_> = self.late_members(core, now).filter(is_alive).collect();
+        let SurveyState::Collecting { began, until, .. } = &mut self.survey else { return false };
+        if alive.is_empty() || now.since(*began) >= timeout * (SURVEY_TIMEOUTS + SURVEY_EXTENSIONS)
+        {
+            return false;
+        }
+        *until = now + timeout;
+        alive.into_iter().for_each(|node| self.resend_survey(node, io));
+        true
     }
 
     fn wants_survey(&self, core: &Core) -> bool {

@@ -244,7 +244,7 @@ impl RangeChain {
         unacked.sent = now;
         let free = ANSWERS_MAX.saturating_sub(unacked.answers.len());
         unacked.answers.extend(answers.iter().take(free).cloned());
-        self.unacked_check.get_or_insert(now + core.settings.request_timeout);
+        self.unacked_check = self.unacked_check.or(Some(now + self.timeout(core)));
         let config = self.state.config.clone();
         io.send(to, Forward { range: self.id, config, key, record, answers });
     }
@@ -254,7 +254,7 @@ impl RangeChain {
     fn send_answers(&mut self, core: &Core, answers: Vec<Answer>, io: &mut ChainIo<'_>) {
         for answer in answers {
             if self.is_alone() {
-                self.reads.push_answer(core, answer, io.now.mono);
+                self.reads.push_answer(self.timeout(core), answer, io.now.mono);
             } else {
                 io.send(answer.op.router, answer);
             }
@@ -391,7 +391,7 @@ impl RangeChain {
 
     fn schedule_unacked_check(&mut self, core: &Core) {
         let oldest = self.unacked.values().map(|unacked| unacked.sent).min();
-        self.unacked_check = oldest.map(|sent| sent + core.settings.request_timeout);
+        self.unacked_check = oldest.map(|sent| sent + self.timeout(core));
     }
 
     pub(super) fn wake_writes(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
@@ -408,7 +408,7 @@ impl RangeChain {
             self.schedule_unacked_check(core);
             if self.unacked_check.is_some_and(|at| at <= now) {
                 // A later member has failed, or messages were lost.
-                self.unacked_check = Some(now + core.settings.request_timeout);
+                self.unacked_check = Some(now + self.timeout(core));
                 self.start_survey(core, io);
             }
         }

@@ -100,6 +100,9 @@ pub struct Digests {
     unsplit: BTreeMap<RangeId, Vec<u64>>,
     /// The number of all rows, and of live rows.
     totals: (u64, u64),
+    /// The number of rows and of members of key groups that have an expiry.
+    expiring: u64,
+    tombstones: u64,
     groups: BTreeSet<GroupSize>,
 }
 
@@ -114,7 +117,15 @@ impl Digests {
     pub fn new(ring: Ring) -> Digests {
         let unsplit = ring.ranges().filter(|_| !ring.is_split());
         let unsplit = unsplit.map(|range| (range, vec![0; BUCKETS])).collect();
-        Digests { ring, cells: BTreeMap::new(), unsplit, totals: (0, 0), groups: BTreeSet::new() }
+        Digests {
+            ring,
+            cells: BTreeMap::new(),
+            unsplit,
+            totals: (0, 0),
+            expiring: 0,
+            tombstones: 0,
+            groups: BTreeSet::new(),
+        }
     }
 
     /// Switches to a newer ring map.
@@ -170,6 +181,10 @@ impl Digests {
             *rows = (*rows + new.rows).saturating_sub(old.rows);
         }
         cell.paged_bytes = (cell.paged_bytes + new.paged_bytes).saturating_sub(old.paged_bytes);
+        let expiring = |row: &RowSummary| u64::from(row.counted.1.is_some()) + row.expiring_members;
+        self.expiring = (self.expiring + expiring(&new)).saturating_sub(expiring(&old));
+        let dead = |row: &RowSummary| row.rows.saturating_sub(row.live);
+        self.tombstones = (self.tombstones + dead(&new)).saturating_sub(dead(&old));
         if !is_reserved(key) {
             for live in [&mut cell.live, &mut self.totals.1] {
                 *live = (*live + new.live).saturating_sub(old.live);
@@ -260,6 +275,12 @@ impl Digests {
     /// The key groups that have members, largest first.
     pub fn groups(&self) -> impl Iterator<Item = &GroupSize> {
         self.groups.iter().rev()
+    }
+
+    /// The number of keys with an expiry, and of rows without a value.
+    #[must_use]
+    pub fn sweep_totals(&self) -> (u64, u64) {
+        (self.expiring, self.tombstones)
     }
 
     /// The number of all rows, and of live rows.

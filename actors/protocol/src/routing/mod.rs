@@ -12,6 +12,7 @@
 //! before it involves a coordinator (`quorum_read`).
 
 pub mod hedge;
+mod liveness;
 mod pending;
 mod quorum_read;
 mod step;
@@ -23,12 +24,14 @@ pub use step::{PeerRole, Step, Verdict};
 use crate::{
     command::Command,
     message::{Answer, Finished, Outcome, Reason, Request},
+    overload::round_trip::{RoundTrip, RoundTrips},
     pages::PageAccess,
     record::{Key, ballot::Stamp, dedup::OpId},
     ring::{NodeId, RangeId, Ring, chain_config::Config as Chain, map::Range},
     routing::hedge::Hedge,
     time::{Now, Time},
 };
+use liveness::Unanswered;
 use pending::{Attempt, AttemptStatus, Pending};
 use simpledynamo_data::entity::EntityTypes;
 use smallvec::SmallVec;
@@ -39,13 +42,16 @@ use std::{
 use window::Window;
 
 /// The minimum pause between attempts once every replica has been tried. It prevents a busy loop
-/// when coordinators refuse immediately.
+/// when coordinators refuse immediately, and doubles with each of the first cycles through them.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+const RETRY_DOUBLINGS_MAX: usize = 3;
 
 /// A coordinator's deadline is at least this much earlier than its router's.
 pub const ANSWER_MARGIN: Duration = Duration::from_millis(25);
 
-/// Limit on how far stalls of this node, such as a suspension, extend an operation's deadline.
+/// Limit on how far slow links and stalls of this node, such as a suspension, extend an operation's
+/// deadline.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// The largest allowed `deadline` setting. The setting may differ between nodes.
@@ -77,15 +83,11 @@ const RESENDS_MAX: usize = 8;
 /// One in this many operations does not avoid an overdue replica.
 const PROBING_OPERATIONS: u64 = 8;
 
-/// The router waits for a slow node, one that still answers other requests, for at most
-/// `deadline / SLOW_DIVISOR`.
-const SLOW_DIVISOR: u32 = 4;
-
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// How long the router waits before it tries the next coordinator.
+    /// The least silence after which the router tries the next coordinator.
     pub request_timeout: Duration,
-    /// How long an operation may take before the client gets an error.
+    /// The least time that an operation may take before the client gets an error.
     pub deadline: Duration,
     /// The minimum delay before a hedge. A value of `request_timeout` or more disables hedging.
     pub hedge: Duration,
@@ -96,13 +98,6 @@ pub struct Config {
     pub entities: EntityTypes,
     /// Whether to use chains: writes go to the head and reads to the tail. The tail answers both.
     pub chains: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Unanswered {
-    since: Time,
-    seq: u64,
-    role: PeerRole,
 }
 
 #[derive(Clone, Debug)]
@@ -124,11 +119,17 @@ pub struct Routing {
     timers: BTreeSet<(Time, u64)>,
     /// When each node last answered any request.
     heard: BTreeMap<NodeId, Time>,
+    /// When each node last completed a request as its coordinator.
+    completed: BTreeMap<NodeId, Time>,
+    /// Until when each stalled coordinator is avoided.
+    stalled: BTreeMap<NodeId, Time>,
     /// The newest known chains. They are only hints, which the members correct.
     chains: BTreeMap<RangeId, Chain>,
     /// For each node, the first request sent to it since its last answer. This detects a silent
     /// node even if a hedge finishes the operation before its timeout.
     unanswered: BTreeMap<NodeId, Unanswered>,
+    round_trips: RoundTrips,
+    slowest: RoundTrip,
     hedge: Hedge,
     /// A separate latency estimate and hedge budget for quorum reads, which are faster.
     read_hedge: Hedge,
@@ -157,8 +158,12 @@ impl Routing {
             by_key: BTreeSet::new(),
             timers: BTreeSet::new(),
             heard: BTreeMap::new(),
+            completed: BTreeMap::new(),
+            stalled: BTreeMap::new(),
             chains: BTreeMap::new(),
             unanswered: BTreeMap::new(),
+            round_trips: RoundTrips::default(),
+            slowest: RoundTrip::default(),
             hedge,
             read_hedge,
             hedges: 0,
@@ -202,7 +207,9 @@ impl Routing {
         for seq in due {
             self.reschedule(seq, now);
         }
-        self.heard.retain(|node, _| self.ring.node(*node).is_some());
+        for times in [&mut self.heard, &mut self.completed, &mut self.stalled] {
+            times.retain(|node, _| self.ring.node(*node).is_some());
+        }
     }
 
     pub fn announced(&mut self, range: RangeId, chain: &Chain) {
@@ -267,7 +274,8 @@ impl Routing {
         let lifetime = u64::try_from(self.config.lifetime.as_millis()).unwrap_or(u64::MAX);
         let expires = now.steady.saturating_add(lifetime);
         let now = now.mono;
-        let deadline = now + self.config.deadline;
+        let deadline_max = now + self.config.deadline + STALL_MAX;
+        let deadline = (now + self.slowest.deadline(self.config.deadline)).min(deadline_max);
         key.cache_prefix();
         let replicas = coordinators(self.ring.locate(&key), self.config.chains);
         self.by_key.insert((key.prefix(), seq));
@@ -279,9 +287,10 @@ impl Routing {
             replicas,
             attempts: SmallVec::new(),
             reading: None,
+            began: now,
             next: now,
             deadline,
-            deadline_max: deadline + STALL_MAX,
+            deadline_max,
             expires,
         };
         self.pending.push(seq, pending);
@@ -298,16 +307,6 @@ impl Routing {
             self.try_next_replica(now, seq, None, suspected, out);
         }
         self.op(seq)
-    }
-
-    /// The nodes that owe a response, and have been silent for longer than the delay of a hedge.
-    pub fn overdue(&self, now: Time) -> impl Iterator<Item = NodeId> {
-        self.unanswered.keys().copied().filter(move |node| self.is_overdue(now, *node))
-    }
-
-    fn is_overdue(&self, now: Time, node: NodeId) -> bool {
-        let Some(Unanswered { since, .. }) = self.unanswered.get(&node) else { return false };
-        self.hedge.after().is_some_and(|after| now.since(*since) > after)
     }
 
     /// An [overdue](Routing::overdue) replica, provided that no replica is suspected. A new operation
@@ -336,10 +335,14 @@ impl Routing {
         out: &mut Vec<Step>,
     ) {
         self.heard(now, from);
+        if matches!(answer.outcome, Outcome::Done { .. }) {
+            self.note_completion(now, from);
+        }
         let seq = answer.op.seq;
         if answer.op != self.op(seq) {
             return;
         }
+        let timeout = self.longest_timeout();
         let Some(pending) = self.pending.get_mut(seq) else { return };
         let at = usize::try_from(answer.attempt).unwrap_or(0).wrapping_sub(1);
         // In a chain, the tail answers requests that were sent to the head.
@@ -353,6 +356,7 @@ impl Routing {
             // The head has forwarded the request, so it is alive too.
             let addressee = attempt.to;
             self.heard.insert(addressee, now);
+            self.completed.insert(addressee, now);
             self.unanswered.remove(&addressee);
         }
         let read = pending.command.is_read();
@@ -372,7 +376,7 @@ impl Routing {
             return self.finish(seq, Verdict::NotApplied(Reason::Unsupported), None, out);
         }
         if let Some(after) = self.hedge.after()
-            && pending.awaits_hedge(now + after, self.config.request_timeout).is_some()
+            && pending.awaits_hedge(now + after, timeout).is_some()
         {
             return self.reschedule(seq, now + after);
         }
@@ -380,8 +384,11 @@ impl Routing {
         // one copy while it still works on another.
         let is_latest = at + pending.latest_attempts().len() >= pending.attempts.len();
         if is_latest && pending.waits_on().is_none() {
-            let has_untried = pending.distinct_attempts() < pending.replicas.len();
-            let pause = if has_untried { Duration::ZERO } else { RETRY_PAUSE };
+            let cycles = pending.distinct_attempts() / pending.replicas.len().max(1);
+            let has_untried = cycles == 0;
+            let doubled =
+                |doublings: usize| RETRY_PAUSE * (1 << doublings.min(RETRY_DOUBLINGS_MAX));
+            let pause = cycles.checked_sub(1).map_or(Duration::ZERO, doubled);
             self.reschedule(seq, now + pause);
             if has_untried {
                 self.try_next_replica(now, seq, None, suspected, out);
@@ -415,19 +422,21 @@ impl Routing {
                 continue;
             }
             // The hedge may have gone to a dead node. The first coordinator can record its reply.
-            if let Some(first) = pending.awaits_hedge(now, self.config.request_timeout) {
+            if let Some(first) = pending.awaits_hedge(now, self.longest_timeout()) {
                 let why = Some("the hedge is late, and the first reply was not recorded");
                 self.send_attempt(now, seq, (first, false), why, out);
                 continue;
             }
             if let Some(open) = pending.waits_on() {
-                if pending.deadline > now && self.is_slow(now, open) {
-                    self.reschedule(seq, now + self.config.request_timeout);
+                let (op, node, sent) = (self.op(seq), open.to, open.sent);
+                let has_time = pending.deadline > now;
+                if has_time && let Some(until) = self.wait_longer(now, node, sent) {
+                    self.reschedule(seq, until);
                     continue;
                 }
-                let (op, node, sent) = (self.op(seq), open.to, open.sent);
                 out.push(Step::TimedOut { op, node, role: PeerRole::Coordinator, sent });
             }
+            let Some(pending) = self.pending.get(seq) else { continue };
             if pending.deadline <= now {
                 let verdict = pending.verdict();
                 self.finish(seq, verdict, None, out);
@@ -437,54 +446,12 @@ impl Routing {
         }
     }
 
-    /// Marks `node` as responsive. Call this only for responses: a request from `node` proves
-    /// nothing, because the node may be able to send but not to receive.
-    pub fn heard(&mut self, now: Time, node: NodeId) {
-        self.heard.insert(node, now);
-        self.unanswered.remove(&node);
-    }
-
-    /// Marks `node` as responsive, because another router of this node got its response at `at`.
-    pub fn heard_elsewhere(&mut self, at: Time, node: NodeId) {
-        let heard = self.heard.entry(node).or_default();
-        *heard = at.max(*heard);
-        if self.unanswered.get(&node).is_some_and(|unanswered| unanswered.since < at) {
-            self.unanswered.remove(&node);
-        }
-    }
-
-    /// When `node` last responded, plus the time for which this node has been stalled since then.
-    #[must_use]
-    pub fn last_heard(&self, node: NodeId) -> Option<Time> {
-        self.heard.get(&node).copied()
-    }
-
-    /// The nodes that have responded within `span` before `now`.
-    pub fn heard_within(&self, now: Time, span: Duration) -> impl Iterator<Item = NodeId> {
-        self.heard.iter().filter(move |(_, at)| now.since(**at) < span).map(|(node, _)| *node)
-    }
-
-    /// Whether the attempt's coordinator is slow rather than dead. A retry would preempt that
-    /// coordinator's ballot, and so worsen an overload.
-    fn is_slow(&self, now: Time, open: &Attempt) -> bool {
-        // A retry at another member of a chain preempts nothing.
-        !self.config.chains && self.is_responsive(now, open.to, open.sent)
-    }
-
-    /// Whether to keep waiting for a request sent to `node` at `sent`, because the node answers
-    /// other requests. The wait is limited, because this request may have been lost.
-    fn is_responsive(&self, now: Time, node: NodeId, sent: Time) -> bool {
-        let span = self.config.request_timeout;
-        let answers = self.heard.get(&node).is_some_and(|heard| now.since(*heard) < span);
-        (node == self.me || answers) && now.since(sent) < self.config.deadline / SLOW_DIVISOR
-    }
-
     /// When the first attempt is due for a hedge, but not before `now`. `None` if it cannot be
     /// hedged, or has already timed out.
     fn hedge_at(&self, now: Time, pending: &Pending) -> Option<Time> {
         let open = pending.waits_on().filter(|_| pending.distinct_attempts() == 1)?;
-        let after = self.hedge.after()?;
-        let timeout = open.sent + self.config.request_timeout;
+        let after = self.hedge_delay_of(open.to)?;
+        let timeout = open.sent + self.timeout_of(open.to);
         if open.to == self.me || now >= timeout.min(pending.deadline) {
             return None;
         }
@@ -507,27 +474,13 @@ impl Routing {
         let free = pending.replicas.iter().copied().filter(|it| !suspected(*it) && !tried(*it));
         let is_queried = |node| pending.reading.as_ref().is_some_and(|it| it.waits_for(node));
         let to = free.min_by_key(|node| (is_queried(*node), self.is_overdue(now, *node)));
-        let sent = pending.attempts.first().map_or(now, |first| first.sent);
+        let timeout = pending.attempts.first().map_or(now, |it| it.sent + self.timeout_of(it.to));
         if let Some(to) = to.filter(|_| self.hedge.spend()) {
             self.hedges += 1;
             self.send_attempt(now, seq, (to, false), None, out);
         } else {
-            self.reschedule(seq, sent + self.config.request_timeout);
+            self.reschedule(seq, timeout);
         }
-    }
-
-    /// Emits one `TimedOut` step for each node that has been silent for the request timeout.
-    fn report_timeouts(&mut self, now: Time, out: &mut Vec<Step>) {
-        let timeout = self.config.request_timeout;
-        let (router, incarnation) = (self.me, self.incarnation);
-        self.unanswered.retain(|node, Unanswered { since, seq, role }| {
-            let due = now.since(*since) >= timeout;
-            if due {
-                let op = OpId { router, incarnation, seq: *seq };
-                out.push(Step::TimedOut { op, node: *node, role: *role, sent: *since });
-            }
-            !due
-        });
     }
 
     /// Retries the operations that wait for `node`, which has restarted and lost their requests.
@@ -540,6 +493,7 @@ impl Routing {
             .map(|(seq, _)| seq)
             .collect();
         self.heard.remove(&node);
+        self.stalled.remove(&node);
         self.unanswered.remove(&node);
         for seq in seqs {
             self.reschedule(seq, now);
@@ -595,9 +549,7 @@ impl Routing {
 
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
-        let unanswered = self.unanswered.values().map(|unanswered| unanswered.since).min();
-        let timeout = unanswered.map(|since| since + self.config.request_timeout);
-        self.timers.first().map(|(at, _)| *at).into_iter().chain(timeout).min()
+        self.timers.first().map(|(at, _)| *at).into_iter().chain(self.next_timeout()).min()
     }
 
     #[must_use]
@@ -638,7 +590,9 @@ impl Routing {
             attempts + usize::from(is_queried(node))
         };
         let candidates = self.candidates(pending).into_iter();
-        if let Some(to) = candidates.min_by_key(|node| (suspected(*node), tried(*node))) {
+        if let Some(to) = candidates
+            .min_by_key(|node| (suspected(*node), tried(*node), self.is_stalled(now, *node)))
+        {
             self.send_attempt(now, seq, (to, false), why, out);
         }
     }
@@ -652,7 +606,7 @@ impl Routing {
         why: Option<&'static str>,
         out: &mut Vec<Step>,
     ) {
-        let op = self.op(seq);
+        let (op, timeout) = (self.op(seq), self.timeout_of(to));
         let Some(pending) = self.pending.get_mut(seq) else { return };
         let done_below = oldest(&self.by_key, &pending.key);
         // The coordinator gives up a little earlier, so that its answer arrives in time.
@@ -661,7 +615,7 @@ impl Routing {
         let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
         // The timeout doubles with each cycle through the replicas, to ease an overload.
         let rounds = pending.distinct_attempts() / pending.replicas.len().max(1);
-        let pause = self.config.request_timeout * (1 << rounds.min(4));
+        let pause = timeout * (1 << rounds.min(4));
         let first = pending.attempts.is_empty();
         pending.attempts.push(Attempt { to, sent: now, status: AttemptStatus::Open, resend });
         let request = Request {
@@ -686,7 +640,7 @@ impl Routing {
             return;
         }
         self.hedge.earn();
-        let hedged = self.hedge.after().filter(|_| first && to != self.me);
+        let hedged = self.hedge_delay_of(to).filter(|_| first && to != self.me);
         self.reschedule(seq, now + hedged.unwrap_or(pause));
     }
 

@@ -40,6 +40,7 @@ pub(super) struct Pending {
     pub(super) attempts: SmallVec<[Attempt; 1]>,
     /// The quorum read that precedes any attempt.
     pub(super) reading: Option<QuorumRead>,
+    pub(super) began: Time,
     /// When the operation's timer fires.
     pub(super) next: Time,
     pub(super) deadline: Time,
@@ -70,6 +71,13 @@ impl Pending {
         latest_attempts
             .first()
             .filter(|_| latest_attempts.iter().any(|attempt| attempt.status == AttemptStatus::Open))
+    }
+
+    /// The nodes whose responses the operation waits for, each with the time of its request.
+    pub(super) fn open_requests(&self) -> impl Iterator<Item = (NodeId, Time)> {
+        let reading = self.reading.iter().filter(|_| self.is_reading());
+        let attempt = self.waits_on().map(|open| (open.to, open.sent));
+        reading.flat_map(QuorumRead::open_queries).chain(attempt)
     }
 
     /// The number of attempts, excluding resends.

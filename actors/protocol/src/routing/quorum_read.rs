@@ -20,7 +20,7 @@ use crate::{
     message::{Message, NoVote, Query, Round, RpcId, State, StoredRecord, callers},
     pages::PageShortage,
     record::{Record, ballot::Stamp, stamp_of},
-    register::proposer::LAST_REPLICA_WAIT,
+    register::proposer::last_replica_wait,
     ring::{
         NodeId,
         quorum::{Quorum, quorum_size},
@@ -107,6 +107,11 @@ impl QuorumRead {
         } else {
             Some(DISAGREEMENT)
         }
+    }
+
+    /// The replicas that have yet to respond, each with the start of the read.
+    pub(super) fn open_queries(&self) -> impl Iterator<Item = (NodeId, Time)> {
+        self.nodes(|response| response == ReadResponse::Open).map(|node| (node, self.sent))
     }
 
     pub(super) fn waits_for(&self, node: NodeId) -> bool {
@@ -323,7 +328,7 @@ impl Routing {
             let quorum = read_quorum(&pending.replicas, size, self.configured_for);
             let Some(why) = reading.failure_reason(quorum) else {
                 if reading.has_responses(quorum) {
-                    self.reschedule(seq, now + LAST_REPLICA_WAIT);
+                    self.reschedule(seq, now + last_replica_wait(self.slowest));
                 }
                 return;
             };
@@ -355,14 +360,14 @@ impl Routing {
         let differ = quorum.is_some_and(|quorum| reading.has_responses(quorum));
         reading.responses.push((to, ReadResponse::Open));
         self.query(now, seq, to, QueryKind::Later, out);
-        let wait = if differ { LAST_REPLICA_WAIT } else { self.hedge_delay() };
+        let wait = if differ { last_replica_wait(self.slowest) } else { self.hedge_delay() };
         self.reschedule(seq, now + wait);
         true
     }
 
     /// How long to wait for a response before another replica is queried.
     fn hedge_delay(&self) -> Duration {
-        self.read_hedge.after().unwrap_or(self.config.request_timeout)
+        self.read_hedge.after().unwrap_or(self.longest_timeout())
     }
 
     fn fall_back(
@@ -392,7 +397,7 @@ impl Routing {
         let Some(pending) = self.pending.get(seq) else { return };
         let (Some(reading), Some(size)) = (&pending.reading, self.config.reads) else { return };
         let quorum = read_quorum(&pending.replicas, size, self.configured_for);
-        let timeout = reading.sent + self.config.request_timeout;
+        let timeout = reading.sent + self.longest_timeout();
         if reading.failure_reason(quorum).is_some() {
             return self.check_read(now, seq, suspected, out);
         }
@@ -401,8 +406,8 @@ impl Routing {
             return self.fall_back(now, seq, DISAGREEMENT, suspected, out);
         }
         let late = now >= timeout;
-        if late && self.are_responsive(now, seq) {
-            return self.reschedule(seq, now + self.config.request_timeout);
+        if late && let Some(until) = self.all_alive_until(now, reading) {
+            return self.reschedule(seq, until);
         }
         let untried = reading.untried(&pending.replicas, &suspected).is_some();
         if untried && (late || self.read_hedge.spend()) {
@@ -417,13 +422,12 @@ impl Routing {
         }
     }
 
-    /// Whether every replica that still owes this read a response is answering other requests.
-    fn are_responsive(&self, now: Time, seq: u64) -> bool {
-        let reading = self.pending.get(seq).and_then(|pending| pending.reading.as_ref());
-        reading.is_some_and(|reading| {
-            let open =
-                reading.responses.iter().filter(|(_, response)| *response == ReadResponse::Open);
-            open.map(|(node, _)| node).all(|node| self.is_responsive(now, *node, reading.sent))
+    /// Until when to keep waiting, if every replica that owes this read a response is alive.
+    fn all_alive_until(&self, now: Time, reading: &QuorumRead) -> Option<Time> {
+        let patience_ends = Some(self.patience_ends(reading.sent)).filter(|ends| *ends > now)?;
+        let mut open = reading.open_queries();
+        open.try_fold(patience_ends, |until, (node, _)| {
+            Some(until.min(self.alive_until(now, node)?))
         })
     }
 

@@ -201,6 +201,11 @@ impl NodeLeases {
         rpc
     }
 
+    /// Changes the longest silence, and with it the time between ticks.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
     /// Replaces the list of possible managers. Requests move with the next tick.
     pub fn set_nodes(&mut self, nodes: Vec<NodeId>) {
         self.silent.retain(|node| nodes.contains(node));

@@ -5,6 +5,7 @@ use crate::fixtures::router_config;
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::{Answer, Outcome, Reason, Request},
+    overload::round_trip::RoundTrips,
     record::{Key, Value, dedup::OpId},
     ring::{NodeId, Ring},
     routing::{Config, PeerRole, RETRY_PAUSE, Routing, Step, Verdict},
@@ -394,4 +395,60 @@ fn the_first_coordinator_records_its_reply_if_the_hedge_is_late() {
     assert_eq!(verdict(&router.answer(replicas[0], op, 1, unrecorded(Reply::Nil))), None);
     let (to, request) = requests(&router.wake_at(30)).remove(0);
     assert_eq!((to, request.attempt, request.record), (replicas[0], 3, true));
+}
+
+#[test]
+fn a_coordinator_that_answers_probes_keeps_its_request() {
+    let first = Router::replicas("x")[0];
+    let mut router = Router::new();
+    router.submit("x", set_nx());
+    assert!(router.routing.silent_peers(Time(20_000)).is_empty());
+    for millis in (30..250).step_by(30) {
+        let now = Time(millis * 1_000);
+        assert_eq!(Vec::from_iter(router.routing.silent_peers(now)), [first], "at {millis} ms");
+        router.routing.heard_elsewhere(now, first);
+        assert_eq!(router.wake_at(millis), []);
+    }
+    // The request may have been lost, so the wait ends after a quarter of the deadline.
+    assert_eq!(requests(&router.wake_at(250))[0].0, Router::replicas("x")[1]);
+}
+
+#[test]
+fn retries_that_preempt_a_live_coordinator_have_a_budget() {
+    let mut router = Router::new();
+    let (first, _) = router.submit("x", set_nx());
+    (0..1_000).for_each(|_| drop(router.submit("x", set_nx())));
+    router.now = Time(240_000);
+    router.answer(Router::replicas("x")[0], first, 1, recorded(Reply::Ok));
+    let retries = requests(&router.wake_at(250)).len();
+    assert!((512..600).contains(&retries), "{retries}");
+    let rest = requests(&router.wake_at(340)).len();
+    assert_eq!(retries + rest, 1_000, "a silent coordinator is left without a budget");
+}
+
+#[test]
+fn a_coordinator_that_answers_only_probes_is_left_and_avoided_until_it_works() {
+    let (mut router, replicas) = (Router::new(), Router::replicas("x"));
+    let (first, _) = router.submit("x", set_nx());
+    (0..999).for_each(|_| drop(router.submit("x", set_nx())));
+    router.routing.heard_elsewhere(Time(240_000), replicas[0]);
+    assert_eq!(requests(&router.wake_at(250)).len(), 1_000);
+    assert_eq!(requests(&router.submit("x", set_nx()).1)[0].0, replicas[1]);
+    router.answer(replicas[0], first, 1, recorded(Reply::Ok));
+    assert_eq!(requests(&router.submit("x", set_nx()).1)[0].0, replicas[0]);
+}
+
+#[test]
+fn the_time_out_of_a_peer_follows_its_own_round_trip() {
+    let replicas = Router::replicas("x");
+    let (mut router, mut round_trips) = (Router::new(), RoundTrips::default());
+    for at in [Time(0), Time(200_000)] {
+        round_trips.add(at, replicas[0], Duration::from_millis(120));
+    }
+    router.routing.set_round_trips(round_trips);
+    let (_, steps) = router.submit("x", set_nx());
+    assert!(requests(&steps)[0].1.timeout_ms > 2_000, "the deadline is 24 round trips");
+    assert_eq!(router.wake_at(359), []);
+    assert_eq!(requests(&router.wake_at(360))[0].0, replicas[1]);
+    assert_eq!(requests(&router.wake_at(460))[0].0, replicas[2]);
 }

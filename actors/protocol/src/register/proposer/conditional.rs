@@ -5,10 +5,7 @@
 //! same record and could promise the ballot, so these two replicas have completed a prepare. Only
 //! then does the round continue as an ordinary accept.
 
-use super::{
-    LAST_REPLICA_WAIT, Proposer, QueuedRequest, batch::AppliedRequest, rounds::Phase,
-    tally::VoteTally,
-};
+use super::{Proposer, QueuedRequest, batch::AppliedRequest, rounds::Phase, tally::VoteTally};
 use crate::{
     command::{Command, TxnStep},
     effect::{Effects, RoundKind},
@@ -106,7 +103,7 @@ impl Proposer {
         }
         let (tally, differing) = (self.tally(), Vec::new());
         let round = ConditionalRound { request, served, tally, refused: false, differing };
-        self.enter(Phase::Conditional(round), now.mono + self.config.round_timeout);
+        self.enter(Phase::Conditional(round), now.mono + self.round_timeout());
         true
     }
 
@@ -134,7 +131,7 @@ impl Proposer {
         self.cache.record = Some(record.clone());
         self.cache.chosen = false;
         let phase = Phase::Accepting { record, served, refused, tally };
-        self.enter(phase, now.mono + self.config.round_timeout);
+        self.enter(phase, now.mono + self.round_timeout());
     }
 
     pub(super) fn on_differs(&mut self, now: Now, from: NodeId, body: &Differs, out: &mut Effects) {
@@ -159,7 +156,7 @@ impl Proposer {
     /// Handles `Differs` or a refusal. The remaining replicas probably decline too, so the timeout is
     /// shortened.
     pub(super) fn on_conditional_declined(&mut self, now: Now, out: &mut Effects) {
-        self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
+        self.until = self.until.min(now.mono + self.last_replica_wait());
         self.check_conditional(now, out);
     }
 

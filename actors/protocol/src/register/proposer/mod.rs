@@ -12,7 +12,7 @@
 //! Requests that change nothing (reads, failed conditions) query the replicas. If a write quorum
 //! holds the same stamp, that state is chosen, and answers them. Otherwise the state is written
 //! back first. A [thrifty](Proposer::set_thrifty) proposer queries only a write quorum at first,
-//! and the other replicas if that quorum does not agree within [`LAST_REPLICA_WAIT`].
+//! and the other replicas if that quorum does not agree within [`last_replica_wait`].
 //!
 //! ```text
 //!            reads, nothing changes          writes, owned
@@ -37,6 +37,7 @@ mod tally;
 use crate::{
     effect::{Effect, Effects, Note, RoundKind},
     message::{Answer, Message, Outcome, Reason, Request, RpcId},
+    overload::round_trip::RoundTrip,
     pages::PageAccess,
     record::{
         Key, Record,
@@ -57,14 +58,24 @@ use tally::VoteTally;
 /// Limit on waiting requests per key. A key with this many is stuck, so further ones are refused.
 pub const QUEUE_MAX: usize = 4_096;
 
-/// How long a round waits for the last replica after the others have disagreed or refused. A live
-/// replica normally responds well within this time, and a dead one should not cost a full timeout.
+/// The minimum of [`last_replica_wait`].
 pub const LAST_REPLICA_WAIT: Duration = Duration::from_millis(10);
+
+/// How long a round waits for the last replica after the others have disagreed or refused. A live
+/// replica normally responds within this time, and a dead one should not cost a full timeout.
+#[must_use]
+pub fn last_replica_wait(round_trip: RoundTrip) -> Duration {
+    LAST_REPLICA_WAIT.max(round_trip.0 * 5 / 4)
+}
 
 /// The initial limit of the random backoff. It doubles with each recent failed round.
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(2);
 
 pub const BACKOFF_MAX: Duration = Duration::from_millis(64);
+
+/// On slow links the limit is a number of round trips instead, which doubles this often. A rival
+/// needs two round trips to finish a write.
+const ROUND_TRIP_DOUBLINGS: u32 = 3;
 
 /// The count of failed rounds at which the backoff reaches its maximum.
 const FAILURES_MAX: u32 = 5;
@@ -134,6 +145,7 @@ pub struct Proposer {
     max_round: u64,
     /// Recent failed rounds. Each successful round subtracts one.
     failures: u32,
+    round_trip: RoundTrip,
     thrifty: bool,
     may_skip_prepare: bool,
     watermarks: Watermarks,
@@ -157,6 +169,7 @@ impl Proposer {
             until: Time::default(),
             max_round: 0,
             failures: 0,
+            round_trip: RoundTrip::default(),
             thrifty: false,
             may_skip_prepare: false,
             watermarks: Watermarks::default(),
@@ -252,9 +265,22 @@ impl Proposer {
     }
 
     /// Sets whether queries go to only a quorum at first. Enable this while no voter is suspected:
-    /// an unresponsive replica delays a read by [`LAST_REPLICA_WAIT`].
+    /// an unresponsive replica delays a read by [`last_replica_wait`].
     pub fn set_thrifty(&mut self, thrifty: bool) {
         self.thrifty = thrifty;
+    }
+
+    /// Sets the round trip to the slowest voter, which time-outs and backoffs follow.
+    pub fn set_round_trip(&mut self, round_trip: RoundTrip) {
+        self.round_trip = round_trip;
+    }
+
+    fn round_timeout(&self) -> Duration {
+        self.round_trip.patience(self.config.round_timeout)
+    }
+
+    fn last_replica_wait(&self) -> Duration {
+        last_replica_wait(self.round_trip)
     }
 
     /// Sets each router's watermark: the sequence number below which its operations have ended. New
@@ -394,6 +420,7 @@ impl Proposer {
         self.seed ^= self.seed << 17;
         let most =
             BACKOFF_FIRST.saturating_mul(1 << self.failures.min(FAILURES_MAX)).min(BACKOFF_MAX);
+        let most = most.max(self.round_trip.0 * (1 << self.failures.min(ROUND_TRIP_DOUBLINGS)));
         let micros = u64::try_from(most.as_micros()).unwrap_or(1).max(1);
         Duration::from_micros(1 + self.seed % micros)
     }

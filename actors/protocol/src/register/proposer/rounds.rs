@@ -1,7 +1,7 @@
 //! Proposer rounds: begin, prepare, accept and query.
 
 use super::{
-    FAILURES_MAX, LAST_REPLICA_WAIT, Proposer, QueuedRequest,
+    FAILURES_MAX, Proposer, QueuedRequest,
     batch::{AppliedRequest, BATCH_MAX},
     conditional::ConditionalRound,
     tally::VoteTally,
@@ -77,7 +77,7 @@ impl Proposer {
     /// has used, including those before a restart.
     pub(super) fn start_ballot(&mut self, now: Now, out: &mut Effects) {
         self.cache.owned = None;
-        self.enter(Phase::Beginning, now.mono + self.config.round_timeout);
+        self.enter(Phase::Beginning, now.mono + self.round_timeout());
         let batch = self.queue.iter().take(BATCH_MAX);
         Self::note_round(RoundKind::Begin, Stamp::default(), batch, out);
         out.push(Effect::Begin { key: self.key.clone(), above: self.max_round });
@@ -107,7 +107,7 @@ impl Proposer {
 
     fn start_prepare(&mut self, now: Now, ballot: Ballot, out: &mut Effects) {
         let phase = Phase::Preparing { ballot, promises: BTreeMap::new(), tally: self.tally() };
-        self.enter(phase, now.mono + self.config.round_timeout);
+        self.enter(phase, now.mono + self.round_timeout());
         let batch = self.queue.iter().take(BATCH_MAX);
         Self::note_round(RoundKind::Prepare, Stamp { ballot, version: 0 }, batch, out);
         for to in self.others() {
@@ -194,7 +194,7 @@ impl Proposer {
         self.cache.record = Some(record.clone());
         self.cache.chosen = false;
         let phase = Phase::Accepting { record, served, refused: false, tally: self.tally() };
-        self.enter(phase, now.mono + self.config.round_timeout);
+        self.enter(phase, now.mono + self.round_timeout());
     }
 
     pub(super) fn on_accepted(&mut self, now: Now, from: NodeId, stamp: Stamp, out: &mut Effects) {
@@ -238,7 +238,7 @@ impl Proposer {
         let stamp = stamp_of(cached.as_ref()).unwrap_or_default();
         Self::note_round(RoundKind::Query, stamp, batch.iter(), out);
         let mut targets: Vec<_> = self.voters().collect();
-        let (mut unqueried, mut wait) = (Vec::new(), self.config.round_timeout);
+        let (mut unqueried, mut wait) = (Vec::new(), self.round_timeout());
         if self.thrifty {
             // Prefer the local replica, which responds fastest.
             targets.sort_by_key(|node| *node != self.config.me);
@@ -247,7 +247,7 @@ impl Proposer {
         }
         // A joint quorum may need every voter. Giving up early would then only repeat the query.
         if !unqueried.is_empty() {
-            wait = LAST_REPLICA_WAIT;
+            wait = self.last_replica_wait();
         }
         for to in targets {
             let query = Query { key: self.key.clone(), rpc, cached: stamp_of(cached.as_ref()) };
@@ -261,7 +261,7 @@ impl Proposer {
     }
 
     /// Queries the remaining replicas. If a quorum has already responded and disagrees, the wait is
-    /// only [`LAST_REPLICA_WAIT`], because the rest may be dead but not yet suspected.
+    /// short, because the rest may be dead but not yet suspected.
     fn query_remaining(&mut self, now: Now, out: &mut Effects) {
         let Phase::Querying { rpc, cached, unqueried, answers, .. } = &mut self.phase else {
             return;
@@ -272,7 +272,7 @@ impl Proposer {
             self.send(to, Query { key: self.key.clone(), rpc, cached }, out);
         }
         let phase = std::mem::replace(&mut self.phase, Phase::Idle);
-        let wait = if enough { LAST_REPLICA_WAIT } else { self.config.round_timeout };
+        let wait = if enough { self.last_replica_wait() } else { self.round_timeout() };
         self.enter(phase, now.mono + wait);
     }
 
@@ -342,7 +342,7 @@ impl Proposer {
                 self.give_up(now, out);
             }
         } else if self.config.write_quorum(&self.joint).is_met_by(answers.keys().copied()) {
-            self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
+            self.until = self.until.min(now.mono + self.last_replica_wait());
         }
     }
 
@@ -429,7 +429,7 @@ impl Proposer {
     pub(super) fn on_no_vote(&mut self, now: Now, from: NodeId, body: &NoVote, out: &mut Effects) {
         // One of the two nodes is about to get a newer ring map, and the request is not resent then.
         if body.reason == Reason::NotReplica && self.is_current(body.round) {
-            self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
+            self.until = self.until.min(now.mono + self.last_replica_wait());
         }
         match (&mut self.phase, body.round) {
             (Phase::Beginning, Round::Begin) if from == self.config.me => self.give_up(now, out),
@@ -472,7 +472,7 @@ impl Proposer {
     /// Handles a refusal. The ballot is probably lost, so the other replicas get only a short time
     /// to complete the quorum.
     fn on_ballot_refused(&mut self, now: Now, out: &mut Effects) {
-        self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
+        self.until = self.until.min(now.mono + self.last_replica_wait());
         self.check_votes(now, out);
     }
 
