@@ -282,6 +282,10 @@ impl<S: Store> Store for CachedStore<S> {
         self.store.disk_bytes()
     }
 
+    fn compaction_backlog(&self) -> u64 {
+        self.store.compaction_backlog()
+    }
+
     fn disk_stats(&self) -> DiskUsage {
         self.store.disk_stats()
     }

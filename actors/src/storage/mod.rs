@@ -227,6 +227,11 @@ pub trait Store: Send + Sync + 'static {
         0
     }
 
+    /// The tables that wait for a running compaction. Never waits.
+    fn compaction_backlog(&self) -> u64 {
+        0
+    }
+
     /// Returns disk usage statistics, or zeros if unknown. Never waits for a commit.
     fn disk_stats(&self) -> DiskUsage {
         DiskUsage::default()
@@ -330,6 +335,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn disk_bytes(&self) -> u64 {
         (**self).disk_bytes()
+    }
+
+    fn compaction_backlog(&self) -> u64 {
+        (**self).compaction_backlog()
     }
 
     fn disk_stats(&self) -> DiskUsage {

@@ -103,6 +103,11 @@ impl DiskSpace {
         }
     }
 
+    /// See [`Store::compaction_backlog`].
+    pub(crate) fn compaction_backlog(&self) -> u64 {
+        self.store.compaction_backlog()
+    }
+
     /// Also reserves space for the `peers` whose directories are beside `dir` and on its disk.
     #[must_use]
     pub fn beside(self, dir: &Path, peers: impl Iterator<Item = NodeId>) -> DiskSpace {

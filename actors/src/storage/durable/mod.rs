@@ -444,6 +444,10 @@ impl Store for EngineStore {
         self.engine().disk_bytes() + commit_log::disk_bytes(&log_of(&self.path))
     }
 
+    fn compaction_backlog(&self) -> u64 {
+        self.engine().compaction_backlog()
+    }
+
     fn disk_stats(&self) -> DiskUsage {
         let mut stats = self.engine().disk_stats();
         if stats.size > 0 {

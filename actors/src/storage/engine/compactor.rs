@@ -10,7 +10,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use simpledynamo_protocol::node::headroom::DiskUsage;
 use std::{
     path::Path,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -35,6 +38,8 @@ struct State {
 /// Dropping it waits for the running compaction, so no file is touched afterward.
 pub(super) struct Compactor {
     shared: Arc<(Mutex<State>, Condvar)>,
+    /// The tables in level 0, or 0 while the compactor has nothing to do or no space.
+    backlog: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -42,11 +47,13 @@ impl Compactor {
     pub(super) fn start(path: &Path, writer: Arc<TreeWriter>) -> Result<Compactor, StoreError> {
         let shared = Arc::default();
         let (for_thread, own_path) = (Arc::clone(&shared), path.to_owned());
+        let backlog = Arc::<AtomicUsize>::default();
+        let own_backlog = Arc::clone(&backlog);
         let thread = thread::Builder::new()
             .name("compactor".to_owned())
-            .spawn(log::inherit(move || run(&own_path, &writer, &for_thread)))
+            .spawn(log::inherit(move || run(&own_path, &writer, &for_thread, &own_backlog)))
             .map_err(|e| StoreError::io(path, "start a thread for", e))?;
-        Ok(Compactor { shared, thread: Some(thread) })
+        Ok(Compactor { shared, backlog, thread: Some(thread) })
     }
 
     pub(super) fn wake(&self) {
@@ -58,8 +65,14 @@ impl Compactor {
     pub(super) fn await_capacity(&self, tree: &AnyTree) {
         let (state, changed) = &*self.shared;
         changed.wait_while(&mut state.lock(), |it| {
-            it.is_running && tree.l0_run_count() >= LEVEL_0_TABLES_MAX
+            let tables = if it.is_running { tree.l0_run_count() } else { 0 };
+            self.backlog.store(tables, Relaxed);
+            tables >= LEVEL_0_TABLES_MAX
         });
+    }
+
+    pub(super) fn backlog(&self) -> u64 {
+        self.backlog.load(Relaxed) as u64
     }
 
     pub(super) fn take_failure(&self) -> Option<StoreError> {
@@ -76,14 +89,21 @@ impl Drop for Compactor {
     }
 }
 
-fn run(path: &Path, writer: &TreeWriter, (state, changed): &(Mutex<State>, Condvar)) {
+fn run(
+    path: &Path,
+    writer: &TreeWriter,
+    (state, changed): &(Mutex<State>, Condvar),
+    backlog: &AtomicUsize,
+) {
     claim_thread();
     let (started, mut state) = (Instant::now(), state.lock());
     while !state.is_closed {
         if !std::mem::take(&mut state.is_woken) {
+            backlog.store(0, Relaxed);
             changed.wait(&mut state);
             continue;
         }
+        backlog.store(writer.tree.l0_run_count(), Relaxed);
         state.is_running = true;
         let result = MutexGuard::unlocked(&mut state, || compact(disk_usage(path, 0), writer));
         state.is_running = false;

@@ -252,6 +252,10 @@ impl Engine {
         self.size_on_disk.load(Ordering::Relaxed)
     }
 
+    pub(super) fn compaction_backlog(&self) -> u64 {
+        self.compactor.backlog()
+    }
+
     pub(super) fn disk_stats(&self) -> DiskUsage {
         disk_usage(&self.path, self.disk_bytes())
     }
