@@ -24,10 +24,24 @@ impl KeyExecutor {
         self.clock.now().wall
     }
 
+    fn context(&self) -> Context {
+        Context { entities: self.entities, ..Context::new(self.now(), self.value_bytes_max) }
+    }
+
+    /// Takes, renews or ends a job's lease, which would expire during a wait for admission. The
+    /// number of workers limits these commands.
+    pub(super) async fn execute_for_job(
+        &self,
+        key: &Key,
+        command: Command,
+    ) -> Result<Reply, Failure> {
+        let result = self.transactions.execute_admitted(key, command, self.context());
+        result.await.map(|result| result.reply.into())
+    }
+
     pub(super) async fn execute(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
-        let context = Context::new(self.now(), self.value_bytes_max);
-        let context = Context { entities: self.entities, ..context };
-        let result = self.transactions.execute_on_key(key, command, (context, false), |_| {});
+        let result =
+            self.transactions.execute_on_key(key, command, (self.context(), false), |_| {});
         result.await.map(|result| result.reply.into())
     }
 }

@@ -67,9 +67,8 @@ pub(crate) fn serve(
     actors: ActorRegistry,
 ) -> Result<Ring, JoinError> {
     let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread, recorder } = settings;
-    let deps = node.transactions.clone();
-    let (spans, has_served) = (deps.spans.clone(), Arc::new(AtomicBool::new(false)));
-    let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Program);
+    let (spans, has_served) = (node.transactions.spans.clone(), Arc::new(AtomicBool::new(false)));
+    let transactions = Transactions::new(me, (&node).into(), clock.clone(), Initiator::Program);
     let executor = KeyExecutor { me, transactions, clock, entities, value_bytes_max };
     let (requests, incoming) = mpsc::unbounded_channel();
     let embedded = EmbeddedNode {

@@ -194,6 +194,14 @@ rules! {
     GroupVoteCompares,
     /// Only a command without effect is repeated as a transaction. Disabled: also one with an effect.
     GroupRunsOnce,
+    /// New work waits until the admission window has room. Disabled: an operation starts at once.
+    WindowLimits,
+    /// The steps of an admitted transaction do not wait. Disabled: they queue behind new work.
+    StepsNeverWait,
+    /// Time-outs follow the measured round trip. Disabled: every round trip measures zero.
+    TimesFollowRoundTrip,
+    /// A late peer gets a probe before it is suspected or leaves its chains. Disabled: it gets none.
+    ProbeBeforeSuspicion,
 }
 
 impl Rule {
@@ -252,6 +260,10 @@ impl Rule {
             | Rule::SettleInSync
             | Rule::FoundingCompared
             | Rule::OutvotedStoreKept
+            | Rule::WindowLimits
+            | Rule::StepsNeverWait
+            | Rule::TimesFollowRoundTrip
+            | Rule::ProbeBeforeSuspicion
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

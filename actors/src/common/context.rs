@@ -1,6 +1,9 @@
 //! Node context: the values that every actor of a node may need. It holds no actor's address.
 
-use super::{clock::Clock, current_ring::CurrentRing, metrics::Metrics};
+use super::{
+    admission::AdmissionControl, clock::Clock, current_ring::CurrentRing, metrics::Metrics,
+    peer_times::PeerTimes,
+};
 use futures::future::{Either, FutureExt, ready};
 use simpledynamo_protocol::ring::NodeId;
 use std::sync::Arc;
@@ -12,6 +15,8 @@ pub struct NodeContext {
     pub clock: Clock,
     pub ring: CurrentRing,
     pub metrics: Arc<Metrics>,
+    pub admission: AdmissionControl,
+    pub peer_times: PeerTimes,
     /// False in a simulation.
     pub has_threads: bool,
 }

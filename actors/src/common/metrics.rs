@@ -248,6 +248,10 @@ pub struct Metrics {
     requests: [[Counter; OUTCOMES.len()]; COMMANDS.len()],
     latency: [Histogram; COMMANDS.len()],
     rounds: [Counter; ROUNDS.len()],
+    /// Microseconds for which work has waited for admission. Work without a wait is not counted.
+    pub admission_wait: Histogram,
+    /// Work that was refused, because it was not admitted in time.
+    pub admission_refusals: Counter,
     pub suspicions: Counter,
     /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
@@ -258,6 +262,10 @@ pub struct Metrics {
     /// Seconds by which the sweep is behind.
     pub expiry_lag: Gauge,
     pub tombstone_lag: Gauge,
+    /// Expired keys that the sweep could not read or delete.
+    pub sweep_failures: Counter,
+    /// The sum of the epochs of this node's chains, which each reconfiguration raises.
+    pub chain_epochs: Gauge,
     pub pages: PageMetrics,
     pub commit_operations: Histogram,
     /// Microseconds per commit.

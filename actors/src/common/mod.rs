@@ -1,5 +1,6 @@
-//! Utilities that every actor may use: clocks, metrics, shards, peer status and process limits.
+//! Utilities that every actor may use: clocks, metrics, admission, shards, peer status and limits.
 
+pub mod admission;
 pub mod cgroup;
 pub mod clock;
 pub mod context;
@@ -9,5 +10,6 @@ pub(crate) mod maps;
 pub mod metrics;
 pub mod open_files;
 pub mod peer_status;
+pub mod peer_times;
 pub mod shards;
 pub mod threads;

@@ -256,6 +256,7 @@ impl Handler<FromNode> for Coordinator {
         };
         proposer.set_thrifty(self.shared.is_thrifty(proposer.voters()));
         if matches!(delivery.message, message::Message::Request(_)) {
+            proposer.set_round_trip(self.shared.round_trips.borrow().slowest_of(proposer.voters()));
             proposer.set_watermarks(self.shared.watermarks.borrow().clone());
         }
         if is_new_ballot {

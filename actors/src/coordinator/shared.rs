@@ -8,6 +8,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{RpcId, callers},
+    overload::round_trip::RoundTrips,
     record::{Key, dedup::Watermarks},
     register::proposer::{CachedState, Config},
     ring::{NodeId, Ring, quorum::quorum_size},
@@ -45,6 +46,7 @@ pub(crate) struct CoordinatorShared {
     pub(crate) silent: RefCell<Vec<NodeId>>,
     /// The peers that can vote on conditional accepts, and have answered recently.
     pub(crate) responsive: RefCell<Vec<NodeId>>,
+    pub(crate) round_trips: RefCell<RoundTrips>,
     /// The earliest wake-up time of any coordinator.
     pub(crate) first_wake: Cell<Option<Time>>,
 }
@@ -78,6 +80,7 @@ impl CoordinatorShared {
             watermarks: RefCell::default(),
             silent: RefCell::default(),
             responsive: RefCell::default(),
+            round_trips: RefCell::default(),
             first_wake: Cell::new(None),
         }
     }

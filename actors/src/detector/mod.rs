@@ -2,8 +2,8 @@
 //! answer.
 //!
 //! This actor wraps the state machine [`Suspicion`]. Routers report timeouts, and answers from
-//! suspected nodes. The detector probes suspected nodes, and reports changes to its listeners.
-//! Connection state plays no part.
+//! suspected nodes. The detector probes suspected nodes and those that are late, and reports
+//! changes to its listeners. Connection state plays no part.
 //!
 //! A node that answers again is sent [`Missed`], so that it starts anti-entropy immediately. It
 //! cannot otherwise know that it missed messages.
@@ -14,6 +14,7 @@ mod subscribers;
 use self::log_filter::LivenessLog;
 use crate::{
     bridge::BridgeSender,
+    broken::{Rule, is_broken},
     common::context::NodeContext,
     flow::{Actor as FlowActor, Cause, Event, RecordRef, Recorder, Route},
     messages::{Heard, Liveness, LivenessChanged, ProbeAnswered, Probed, TimedOut},
@@ -24,6 +25,7 @@ use simpledynamo_protocol::{
     node::suspicion::{LivenessChange, Suspicion},
     record::dedup::OpId,
     ring::{NodeId, Ring},
+    time::Time,
 };
 use std::{collections::HashMap, time::Duration};
 
@@ -82,6 +84,12 @@ impl Detector {
         }
     }
 
+    /// Sends a probe numbered with the time, so that its answer gives the round trip.
+    fn probe(&self, now: Time, node: NodeId) {
+        let probe = Probe { rpc: RpcId { n: now.0, ..self.rpc } };
+        self.deps.bridge.send(node, &probe.into(), Cause::NONE);
+    }
+
     fn note_answer(&mut self, node: NodeId) {
         if let Some(change) = self.suspicion.heard(self.deps.node.clock.mono(), node) {
             self.publish(change, None);
@@ -93,6 +101,7 @@ impl Detector {
         let (node, liveness) = match change {
             LivenessChange::Suspected(node) => {
                 self.deps.node.metrics.suspicions.increment();
+                self.deps.node.peer_times.suspect(node);
                 (self.deps.on_suspicion)(node);
                 let now = self.deps.node.clock.mono();
                 if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
@@ -148,11 +157,14 @@ impl Actor for Detector {
                     warn(*node, None, left_out);
                 }
             }
-            for node in detector.suspicion.due(now) {
-                detector.rpc.n += 1;
-                let probe = Probe { rpc: detector.rpc };
-                detector.deps.bridge.send(node, &probe.into(), Cause::NONE);
-            }
+            let peer_times = &detector.deps.node.peer_times;
+            peer_times.expire(now, |node| detector.ring.node(node).is_some());
+            let mut due = peer_times.take_probe_requests();
+            due.retain(|node| {
+                !detector.suspicion.is_suspected(*node) && !is_broken(Rule::ProbeBeforeSuspicion)
+            });
+            due.extend(detector.suspicion.due(now));
+            due.into_iter().for_each(|node| detector.probe(now, node));
         });
     }
 }
@@ -190,7 +202,12 @@ impl Handler<Heard> for Detector {
 impl Handler<ProbeAnswered> for Detector {
     type Result = ();
 
-    fn handle(&mut self, ProbeAnswered(node): ProbeAnswered, _: &mut Context<Self>) {
+    fn handle(&mut self, ProbeAnswered(node, rpc): ProbeAnswered, _: &mut Context<Self>) {
+        if rpc.incarnation == self.rpc.incarnation {
+            let now = self.deps.node.clock.mono();
+            let sent = if is_broken(Rule::TimesFollowRoundTrip) { now } else { Time(rpc.n) };
+            self.deps.node.peer_times.probed(now, node, now.since(sent));
+        }
         self.note_answer(node);
     }
 }

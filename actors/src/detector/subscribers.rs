@@ -4,16 +4,14 @@
 //! has a subscriber. Subscribers get the latest table, so a slow one has no backlog.
 
 use super::Detector;
-use crate::{
-    flow::Cause,
-    messages::{Liveness, SubscribeLiveness},
-};
+use crate::messages::{Liveness, SubscribeLiveness};
 use actix::{Context, Handler};
-use simpledynamo_protocol::{message::Probe, ring::NodeId, time::Time};
+use simpledynamo_protocol::{ring::NodeId, time::Time};
 use std::{collections::BTreeMap, mem};
 use tokio::sync::watch;
 
-/// The detector's ticks in one round of probes, which is also their time-out: half a second.
+/// The detector's ticks in one round of probes, which is also their time-out: half a second, unless
+/// the links are slow.
 const ROUND_TICKS: u32 = 20;
 
 #[derive(Default)]
@@ -37,7 +35,8 @@ impl Detector {
         }
         let peers = Vec::from_iter(self.ring.nodes().filter(|node| *node != self.deps.node.me));
         if self.subscribers.ticks_left == 0 {
-            self.subscribers.ticks_left = ROUND_TICKS;
+            let round = self.deps.node.peer_times.slowest().timeout(super::TICK * ROUND_TICKS);
+            self.subscribers.ticks_left = round.div_duration_f64(super::TICK) as u32;
             self.start_round(now, &peers);
         }
         self.subscribers.ticks_left -= 1;
@@ -57,8 +56,7 @@ impl Detector {
             }
         }
         for node in peers {
-            self.rpc.n += 1;
-            self.deps.bridge.send(*node, &Probe { rpc: self.rpc }.into(), Cause::NONE);
+            self.probe(now, *node);
             self.subscribers.probes.push((*node, now));
         }
     }

@@ -30,8 +30,10 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// How much longer each replica of an entity waits than its predecessor in the preference list.
+/// The least time by which each replica of an entity follows its predecessor in the preference list.
 const STAGGER: Duration = Duration::from_millis(250);
+/// The most that a wait for admission adds to that, because the predecessor may be dead.
+const STAGGER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The first backoff after a failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -114,6 +116,7 @@ impl Outbox {
             let (now, wall) = (Instant::now(), outbox.clock.now().wall);
             let mut next = now + SLEEP_MAX;
             let due = outbox.due.due(wall);
+            let stagger = outbox.stagger();
             {
                 let mut retries = retries.borrow_mut();
                 let keys: BTreeSet<&Key> = due.iter().map(|(key, ..)| key).collect();
@@ -128,7 +131,7 @@ impl Outbox {
                     if retries.busy.contains(&key) || retries.busy.len() >= CONCURRENCY_MAX {
                         continue;
                     }
-                    let turn = waits_since + STAGGER * rank;
+                    let turn = waits_since + stagger * rank;
                     retries.failed.get(&key).map_or(turn, |failed| turn.max(failed.next_try))
                 };
                 if begins > now {
@@ -152,6 +155,13 @@ impl Outbox {
             }
             let _ = timeout(next.saturating_duration_since(now), outbox.due.changed()).await;
         }
+    }
+
+    /// How much longer each replica waits than its predecessor, which is probably as busy as this node.
+    fn stagger(&self) -> Duration {
+        let admission = self.transactions.admission();
+        admission.round_trip().patience(STAGGER)
+            + admission.status().longest_wait.min(STAGGER_WAIT_MAX)
     }
 
     /// This node's position among the entity's replicas, if it is one.

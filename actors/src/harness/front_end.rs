@@ -7,7 +7,7 @@ use crate::{
     common::clock::Clock,
     messages::{Completed, Execute, NodeHandle, Verdict},
     settings::Settings,
-    transaction::{AtomicCommand, Initiator, Transactions},
+    transaction::{AtomicCommand, Initiator, NodeLinks, Transactions},
 };
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::database::Database;
@@ -25,10 +25,10 @@ pub(super) struct SimFrontEnd {
 
 impl SimFrontEnd {
     pub(super) fn new(node: &NodeHandle, clock: Clock, settings: &Settings) -> SimFrontEnd {
-        let mut deps = node.transactions.clone();
+        let mut links = NodeLinks::from(node);
         // A dedicated thread cannot wait for pages in simulated time.
-        deps.pages.iter_mut().for_each(|pages| pages.inline_fetches = usize::MAX);
-        let transactions = Transactions::new(settings.me, deps, clock, Initiator::Clients);
+        links.deps.pages.iter_mut().for_each(|pages| pages.inline_fetches = usize::MAX);
+        let transactions = Transactions::new(settings.me, links, clock, Initiator::Clients);
         SimFrontEnd { transactions, context: Context::new(0, settings.limits.inline_bytes()) }
     }
 

@@ -99,6 +99,8 @@ pub(super) struct SimNode {
     pub(super) first_founding: Option<u64>,
     beside: Option<Beside>,
     tiny_pages: Option<Duration>,
+    write_time: Duration,
+    has_front_end: bool,
     slot_bits: u32,
     pub(super) woken: Arc<WakeFlag>,
     /// The span log of each incarnation.
@@ -118,6 +120,8 @@ impl SimNode {
             first_founding: None,
             beside: config.beside.clone(),
             tiny_pages: config.tiny_pages,
+            write_time: config.write_time,
+            has_front_end: config.has_front_end || config.tiny_pages.is_some(),
             slot_bits: config.slot_bits,
             woken: Arc::default(),
             span_logs: Rc::default(),
@@ -201,6 +205,8 @@ impl SimNode {
             rng: Rng::new(rng.any(), u64::from(node.0)),
             beside: self.beside.clone(),
             tiny_pages: self.tiny_pages,
+            write_time: self.write_time,
+            has_front_end: self.has_front_end,
             slot_bits: self.slot_bits,
         };
         self.state = Rc::new(RefCell::new(ProcessState::Starting));
@@ -277,6 +283,8 @@ struct Incarnation {
     rng: Rng,
     beside: Option<Beside>,
     tiny_pages: Option<Duration>,
+    write_time: Duration,
+    has_front_end: bool,
     slot_bits: u32,
 }
 
@@ -298,6 +306,8 @@ impl Incarnation {
             mut rng,
             beside,
             tiny_pages,
+            write_time,
+            has_front_end,
             slot_bits,
         } = self;
         // The clock must be created inside a poll: outside the runtime, tokio shows real time.
@@ -318,7 +328,8 @@ impl Incarnation {
         let parts = OpenedNode { settings, identity, store, clock, garbage_delay, slot_bits };
         let (handle, mut stopper) = wire(net, parts, ShardMode::Inline, |writer, replica| {
             let syncing = async move |writes: &[simpledynamo_protocol::effect::Write]| {
-                let span = rng.within(&sync.borrow());
+                let span = rng.within(&sync.borrow())
+                    + super::message_faults::micros(write_time) * writes.len() as u64;
                 if is_broken(Rule::AnswerAfterSync) {
                     let (disk, network) = (disk.clone(), network.clone());
                     tokio::task::spawn_local(async move {
@@ -335,7 +346,7 @@ impl Incarnation {
         })
         .await?;
         let front_end =
-            tiny_pages.map(|_| SimFrontEnd::new(&handle, own_clock.clone(), &own_settings));
+            has_front_end.then(|| SimFrontEnd::new(&handle, own_clock.clone(), &own_settings));
         if let Some(beside) = beside {
             beside.start(handle.clone(), own_clock, &own_settings);
         }

@@ -78,6 +78,12 @@ pub struct Config {
     pub reads: ReadMode,
     /// The duration of a sync.
     pub sync: Range<Duration>,
+    /// The time that each write adds to its sync, which limits a node's capacity.
+    #[doc(hidden)]
+    pub write_time: Duration,
+    /// Whether clients use a simulated front end, as they also do with `tiny_pages`.
+    #[doc(hidden)]
+    pub has_front_end: bool,
     /// The age at which a tombstone that all replicas hold may be collected.
     pub tombstone_grace: Duration,
     /// Gives every second node the smallest permitted limits on frames and peer buffers.
@@ -124,6 +130,8 @@ impl Config {
             replication: Replication::Quorum,
             reads: ReadMode::Router,
             sync: Duration::from_micros(sync.start)..Duration::from_micros(sync.end),
+            write_time: Duration::ZERO,
+            has_front_end: false,
             tombstone_grace: Duration::from_secs(3_600),
             uneven_limits: false,
             workers: 0,

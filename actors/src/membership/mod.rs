@@ -17,6 +17,7 @@
 //! The actor also exchanges [status reports](crate::common::peer_status) with every peer.
 
 mod availability;
+mod backlogs;
 mod founding;
 mod inheritance;
 mod ring_changes;
@@ -105,6 +106,7 @@ pub struct Membership {
     progress: Progress,
     exchange: StatusExchange,
     polls: PollTimes,
+    backlogs: backlogs::Backlogs,
 }
 
 impl Membership {
@@ -140,6 +142,7 @@ impl Membership {
             progress: Progress { in_sync: false, caught_up: false, copied: 0 },
             exchange,
             polls: PollTimes::new(),
+            backlogs: Default::default(),
         }
     }
 
@@ -358,7 +361,10 @@ impl Actor for Membership {
             self.greet(ctx)
         }
         self.await_next_map(ctx);
-        ctx.run_interval(STATUS_INTERVAL, |membership, _| membership.poll_peers());
+        ctx.run_interval(STATUS_INTERVAL, |membership, _| {
+            membership.poll_peers();
+            membership.throttle_writers();
+        });
     }
 }
 
@@ -409,7 +415,10 @@ impl Handler<FromNode> for Membership {
             message::Message::Condition(condition) => self.receive_status(from, condition),
             message::Message::AskIncarnations(request) => self.send_incarnations(from, &request),
             message::Message::KnownIncarnations(known) => self.inherit_incarnations(from, known),
-            other => log::debug!("from {from}: not for membership: {other}"),
+            other => match other.extension() {
+                Some(backlog) => self.backlogs.report(backlog),
+                None => log::debug!("from {from}: not for membership: {other}"),
+            },
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Membership;
 use crate::{
+    broken::{Rule, is_broken},
     common::{clock::Clock, log_limit::LogLimiter, peer_status::PeerStatuses},
     flow::Cause,
     messages::{Phase, ProbePeers},
@@ -17,7 +18,7 @@ use simpledynamo_protocol::{
     node::mismatch::NodeLimits,
     ring::NodeId,
 };
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 pub struct StatusExchange {
     clock: Clock,
@@ -114,6 +115,12 @@ impl Membership {
     pub(super) fn receive_status(&mut self, from: NodeId, condition: Condition) {
         self.detect_partition(from, &condition);
         let trip = self.exchange.clock.steady().saturating_sub(condition.rpc.n);
+        if condition.rpc.incarnation == self.own.incarnation
+            && !is_broken(Rule::TimesFollowRoundTrip)
+        {
+            let now = self.exchange.clock.mono();
+            self.deps.node.peer_times.polled(now, from, Duration::from_millis(trip));
+        }
         let exact = u128::from(trip) <= ROUND_TRIP_MAX.as_millis();
         let Condition { incarnation, steady, .. } = condition;
         if self.deps.bridge.update_peer_clock(from, incarnation, steady, exact) {

@@ -19,6 +19,11 @@ use simpledynamo_protocol::{
 pub const STOPPING: Failure =
     Failure::Borrowed("NOQUORUM - not applied: this node is stopping, ask another");
 
+/// The error for a command that has waited too long for admission.
+#[doc(hidden)]
+pub const NOT_ADMITTED: Failure =
+    Failure::Borrowed("BUSY - not applied: too many requests are waiting at this node, try again");
+
 /// The error for the empty key while a node would neither list it nor recover its transactions.
 #[doc(hidden)]
 pub const EMPTY_KEY_DISABLED: Failure = Failure::Borrowed(

@@ -117,10 +117,10 @@ pub struct TimedOut {
     pub cause: RecordRef,
 }
 
-/// Bridge → detector: this peer has answered a probe.
+/// Bridge → detector: this peer has answered the probe with this id.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
-pub struct ProbeAnswered(pub NodeId);
+pub struct ProbeAnswered(pub NodeId, pub message::RpcId);
 
 /// Router → detector: a suspected node has answered.
 #[derive(Message, Clone, Copy, Debug)]

@@ -12,6 +12,8 @@ mod internal;
 mod remote;
 #[doc(hidden)]
 mod ring;
+#[doc(hidden)]
+mod submission;
 mod trace;
 
 pub use batch::{MessageBatch, MessageBatcher};
@@ -23,6 +25,8 @@ pub use remote::*;
 #[doc(hidden)]
 pub use ring::*;
 pub use simpledynamo_protocol::routing::Verdict;
+#[doc(hidden)]
+pub use submission::{Entry, Routers, Submission};
 
 // The paths of release 0.2.0.
 #[doc(hidden)]
@@ -34,6 +38,7 @@ pub use self::{
 use crate::{
     bridge::{Counters, LinkStats},
     common::{
+        admission::AdmissionControl,
         metrics::{HistogramSnapshot, Metrics},
         peer_status::PeerStatuses,
         shards::Shards,
@@ -58,7 +63,7 @@ use simpledynamo_protocol::{
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{broadcast, oneshot};
 
-/// Front end → router: executes a single-key command.
+/// Front end → router: executes a single-key command. At a busy node it first waits for admission.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Execute {
@@ -156,7 +161,7 @@ pub struct Completed {
     pub op: OpId,
     /// The reply, or the kind of failure.
     pub verdict: Verdict,
-    /// The time since the operation arrived at this node.
+    /// The time since the operation arrived at this node, with its wait for admission.
     pub took: Duration,
 }
 
@@ -437,7 +442,9 @@ pub struct NodeHandle {
     pub execute: Shards<Recipient<Execute>>,
     /// Like `execute`, but the commands of one turn share a message.
     #[doc(hidden)]
-    pub commands: Shards<MessageBatcher<Execute>>,
+    pub commands: Routers,
+    #[doc(hidden)]
+    pub admission: AdmissionControl,
     /// The dependencies of a front end's transactions.
     pub transactions: TransactionDeps,
     /// Lists the cluster's keys.

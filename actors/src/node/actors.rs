@@ -34,7 +34,7 @@ use crate::{
         scan::{self, Scan, ScanDeps},
     },
     settings::Settings,
-    transaction::{Initiator, LeaseManager, Transactions},
+    transaction::{Initiator, LeaseManager, NodeLinks, Transactions},
 };
 use futures::future::{FutureExt, join};
 use simpledynamo_protocol::{
@@ -125,7 +125,14 @@ impl Node {
             recorder: self.recorder.clone(),
             pages: PageAccess::new(pages),
         };
-        let part = RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks, peers };
+        let submissions = self.addresses.shards.of(&[]).submissions.clone();
+        let part = RouterPart {
+            shard_index: ShardIndex::ALL,
+            heartbeat: None,
+            full_disks,
+            peers,
+            submissions,
+        };
         Router::new(settings, part, deps, self.addresses.detector.clone())
     }
 
@@ -148,16 +155,20 @@ impl Node {
     }
 
     fn transactions(&self, initiator: Initiator) -> Transactions {
-        let NodeContext { me, clock, .. } = self.context();
-        Transactions::new(me, self.transaction_deps(), clock, initiator)
+        let NodeContext { me, clock, admission, .. } = self.context();
+        let node = NodeLinks {
+            deps: self.transaction_deps(),
+            routers: self.addresses.submissions(),
+            admission,
+        };
+        Transactions::new(me, node, clock, initiator)
     }
 
     fn lease_manager(&self) -> LeaseManager {
         let Settings { me, ring, request_timeout, .. } = &self.state.settings;
-        // The timeout covers a round trip, and the interval until a request is repeated.
-        let (timeout, first_id) = (2 * *request_timeout, self.first_rpc(callers::LEASES));
-        let leases = NodeLeases::new(*me, ring.nodes().collect(), timeout, first_id);
-        LeaseManager::new(leases, self.context().ring, self.bridge.sender())
+        let first_id = self.first_rpc(callers::LEASES);
+        let leases = NodeLeases::new(*me, ring.nodes().collect(), *request_timeout, first_id);
+        LeaseManager::new(leases, self.context(), self.bridge.sender(), *request_timeout)
     }
 
     fn page_service(&self) -> PageService {
@@ -192,7 +203,7 @@ impl Node {
         };
         let chain_ring = self.state.has_chains().then(|| deps.node.ring.get());
         let transactions = self.transactions(Initiator::Recovery);
-        let routers = self.addresses.executors();
+        let routers = self.addresses.submissions();
         Walker::new(deps, self.state.walks.clone(), chain_ring, routers, transactions)
     }
 
@@ -291,7 +302,7 @@ impl Node {
             settings: self.state.settings.clone(),
             identity: self.state.identity.clone(),
             bridge: self.bridge.clone(),
-            routers: self.addresses.executors(),
+            routers: self.addresses.submissions(),
             replica: self.addresses.replica.clone(),
             mover: self.addresses.mover.clone(),
             peers: self.state.peers.clone(),
@@ -305,7 +316,7 @@ impl Node {
     fn mover(&self) -> Mover {
         let deps = MoverDeps {
             node: self.context(),
-            routers: self.addresses.executors(),
+            routers: self.addresses.submissions(),
             replica: self.addresses.replica.clone(),
             bridge: self.bridge.sender(),
             space: self.state.full_disks.own().clone(),
@@ -324,7 +335,7 @@ impl Node {
         let deps = AntiEntropyDeps {
             sweep_index: self.state.sweep_index.clone(),
             node: self.context(),
-            routers: self.addresses.executors(),
+            routers: self.addresses.submissions(),
             replica: self.addresses.replica.clone(),
             membership: self.addresses.membership.clone().recipient(),
             bridge: self.bridge.sender(),
@@ -339,7 +350,7 @@ impl Node {
     fn scan(&self) -> Scan {
         let deps = ScanDeps {
             node: self.context(),
-            routers: self.addresses.executors(),
+            routers: self.addresses.submissions(),
             replica: self.addresses.replica.clone(),
             bridge: self.bridge.sender(),
             transactions: self.transactions(Initiator::Recovery),

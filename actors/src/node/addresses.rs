@@ -6,7 +6,7 @@ use crate::{
     detector::Detector,
     flow::Recorder,
     membership::Membership,
-    messages::{Execute, MessageBatcher},
+    messages::{Execute, MessageBatcher, Routers, Submission},
     notifier::Notifier,
     pages::PageService,
     replica::{LocalRecipients, Mover, Replica, anti_entropy::AntiEntropy},
@@ -57,13 +57,20 @@ impl Contexts {
 pub(super) struct Shard {
     pub(super) router: Addr<Router>,
     pub(super) batcher: MessageBatcher,
+    pub(super) submissions: MessageBatcher<Submission>,
     /// The shard's replica actor, which answers queries for the shard's keys.
     pub(super) replica: Addr<Replica>,
 }
 
 impl Shard {
     pub(super) fn new(router: Addr<Router>, replica: Addr<Replica>) -> Shard {
-        Shard { batcher: MessageBatcher::new(router.clone().recipient()), router, replica }
+        let batcher = MessageBatcher::new(router.clone().recipient());
+        Shard {
+            batcher,
+            submissions: MessageBatcher::new(router.clone().recipient()),
+            router,
+            replica,
+        }
     }
 }
 
@@ -98,6 +105,10 @@ impl Addresses {
 
     pub(super) fn routers(&self) -> Shards<MessageBatcher> {
         self.shards.map(|shard| shard.batcher.clone())
+    }
+
+    pub(super) fn submissions(&self) -> Routers {
+        self.shards.map(|shard| shard.submissions.clone())
     }
 
     pub(super) fn executors(&self) -> Shards<Recipient<Execute>> {

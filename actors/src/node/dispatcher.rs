@@ -113,7 +113,8 @@ impl Inbound for Dispatcher {
                 Message::Probe(probe) => {
                     addresses.detector.do_send(Probed { node: from, probe, cause });
                 }
-                _ => addresses.detector.do_send(ProbeAnswered(from)),
+                Message::Alive(alive) => addresses.detector.do_send(ProbeAnswered(from, alive.rpc)),
+                _ => {}
             },
             Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause, epoch }),
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause, epoch }),

@@ -5,14 +5,18 @@ use crate::replica::sweep_index::SharedSweepIndex;
 use crate::{
     bridge::{BridgeSender, PeerIdentity},
     common::{
-        context::NodeContext, current_ring::CurrentRing, metrics::Metrics,
+        admission::{AdmissionControl, AdmissionSettings},
+        context::NodeContext,
+        current_ring::CurrentRing,
+        metrics::Metrics,
         peer_status::PeerStatuses,
+        peer_times::PeerTimes,
     },
     flow::Recorder,
     pages::PageCache,
     replica::{
-        Chains, LocalRecipients, PendingWalks, Queue, ReplicaHandle, ReplicaProtocol, Shared,
-        Writer, WriterDeps, change_feed::ChangeQueue, timer_index::TimerIndex,
+        ChainTimes, Chains, LocalRecipients, PendingWalks, Queue, ReplicaHandle, ReplicaProtocol,
+        Shared, Writer, WriterDeps, change_feed::ChangeQueue, timer_index::TimerIndex,
         watchers::WatchedKeys,
     },
     settings::{Replication, Settings},
@@ -104,8 +108,23 @@ impl NodeState {
             fatal.clone(),
             metrics.clone(),
         );
+        let peer_times = PeerTimes::default();
+        let Settings { request_timeout, deadline, .. } = settings;
+        let limits =
+            AdmissionSettings { requests: settings.limits.requests, request_timeout, deadline };
+        let admission =
+            AdmissionControl::new(limits, clock.clone(), peer_times.clone(), metrics.clone());
         Ok(NodeState {
-            context: NodeContext { me, incarnation, clock, ring, metrics, has_threads },
+            context: NodeContext {
+                me,
+                incarnation,
+                clock,
+                ring,
+                metrics,
+                admission,
+                peer_times,
+                has_threads,
+            },
             full_disks: FullDisks::new(me, Arc::new(space), peers.clone()),
             pages: Arc::new(pages),
             walks: PendingWalks::new(WalkSchedule::new(settings.paging, has_pages)),
@@ -152,7 +171,8 @@ impl NodeState {
         let chain =
             Chain::new(config, node.incarnation, persisted, &chains, role, node.clock.mono())
                 .with_pages(PageAccess::new(self.pages.clone()));
-        Ok(Box::new(Chains::new(chain, node.ring.get(), self.walks.clone())))
+        let times = ChainTimes::new(node.peer_times.clone(), node.metrics.clone());
+        Ok(Box::new(Chains::new(chain, node.ring.get(), self.walks.clone(), times)))
     }
 
     pub(super) fn writer(

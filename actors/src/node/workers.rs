@@ -54,7 +54,7 @@ impl ShardContexts {
 
     /// Must be called on the shard's thread.
     fn run(self, shard_index: ShardIndex, parts: ShardParts) {
-        let router = self.shard().batcher;
+        let Shard { batcher: router, submissions, .. } = self.shard();
         let recorder = parts.for_other_thread.open();
         let bridge = parts.links.sender(recorder.clone());
         let locals = parts.addresses.locals(&recorder);
@@ -63,7 +63,13 @@ impl ShardContexts {
         let NodeState { context: node, settings, full_disks, peers, pages, .. } = parts.state;
         let pages = PageAccess::new(pages);
         let deps = CoordinatorDeps { node, router, replica, bridge, recorder, pages };
-        let part = RouterPart { shard_index, heartbeat: Some(parts.heartbeat), full_disks, peers };
+        let part = RouterPart {
+            shard_index,
+            heartbeat: Some(parts.heartbeat),
+            full_disks,
+            peers,
+            submissions,
+        };
         self.router.run(Router::new(settings, part, deps, parts.addresses.detector));
     }
 }

@@ -74,22 +74,26 @@ impl PageFetcher {
         FetchPages { key, mut names, prefetch }: FetchPages,
     ) -> Option<FetchedPages> {
         let PageServiceDeps {
-            node: NodeContext { me, ring, .. }, request_timeout, deadline, ..
+            node: NodeContext { me, ring, peer_times, .. },
+            request_timeout,
+            deadline,
+            ..
         } = &self.deps;
+        let round_trip = peer_times.slowest();
         let ring = ring.get();
         let mut peers: Vec<_> = ring.locate(&key).voters().filter(|peer| peer != me).collect();
         peers.sort_by_key(|peer| self.failed.borrow().get(peer).copied());
         names.truncate(NAMES_MAX);
         let (mut peers, mut timeouts, began) = (VecDeque::from(peers), 0, Instant::now());
         while let Some(peer) = peers.pop_front() {
-            let wait = *request_timeout * (1 << (timeouts / 2).min(4));
+            let wait = round_trip.timeout(*request_timeout) * (1 << (timeouts / 2).min(4));
             match self.ask(peer, &key, (&names, prefetch), wait).await {
                 Some(Pages { pages, .. }) if !pages.is_empty() => {
                     self.deps.node.metrics.pages.fetched.add(pages.len());
                     return Some(FetchedPages { pages, absent: Vec::new() });
                 }
                 Some(Pages { absent, .. }) => names = absent,
-                None if began.elapsed() >= *deadline => return None,
+                None if began.elapsed() >= round_trip.deadline(*deadline) => return None,
                 None => {
                     timeouts += 1;
                     peers.push_back(peer);

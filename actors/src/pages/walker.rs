@@ -6,12 +6,11 @@
 
 use super::walk_io::{KeyWalk, WalkDeps};
 use crate::{
-    common::{log_limit::LogLimiter, shards::Shards},
-    messages::{Completed, Execute, Verdict, WritePages},
+    common::log_limit::LogLimiter,
+    messages::{Completed, Entry, Execute, Routers, Verdict, WritePages},
     replica::PendingWalks,
     transaction::Transactions,
 };
-use actix::Recipient;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_protocol::{
     command::{Command, Reply, TxnReply, TxnStep},
@@ -64,7 +63,7 @@ pub(crate) struct Walker {
     walks: PendingWalks,
     /// Set with chain replication.
     chain_ring: Option<Ring>,
-    routers: Shards<Recipient<Execute>>,
+    routers: Routers,
     transactions: Transactions,
     /// For each key, a chosen record all of whose pages this replica has had.
     verified: RefCell<BTreeMap<Key, PageStamp>>,
@@ -78,7 +77,7 @@ impl Walker {
         deps: WalkDeps,
         walks: PendingWalks,
         chain_ring: Option<Ring>,
-        routers: Shards<Recipient<Execute>>,
+        routers: Routers,
         transactions: Transactions,
     ) -> Walker {
         let (reads, sweeps) = (Semaphore::new(READS_MAX), Semaphore::new(SWEEPS_MAX));
@@ -152,7 +151,8 @@ impl Walker {
 
     async fn execute(&self, key: &Key, command: Command) -> Option<Reply> {
         let (reply, end) = oneshot::channel();
-        self.routers.do_send(Execute { key: key.clone(), command, keep: false, reply });
+        self.routers
+            .submit(Execute { key: key.clone(), command, keep: false, reply }, Entry::Admitted);
         match end.await {
             Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Some(reply),
             _ => None,

@@ -15,11 +15,11 @@
 use super::sweep_index::SharedSweepIndex;
 use crate::{
     bridge::BridgeSender,
-    common::{context::NodeContext, log_limit::LogLimiter, shards::Shards},
+    common::{context::NodeContext, log_limit::LogLimiter},
     flow::{Actor as FlowActor, Cause, Event, Recorder, Route},
     messages::{
-        Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
-        WasDisconnected,
+        Completed, Entry, Execute, Forget, FromNode, Install, LocalGet, Progress, Routers,
+        StartPass, Verdict, WasDisconnected,
     },
     replica::{PendingWalks, Replica},
     storage::space::DiskSpace,
@@ -30,6 +30,7 @@ use simpledynamo_data::{dispatch::key_group::GroupOperation, value::key_groups::
 use simpledynamo_protocol::{
     command::Command,
     message::{self, callers},
+    overload::pacing::Pacer,
     pages::schedule::Barrier,
     record::{Datum, Key},
     register::{
@@ -74,7 +75,7 @@ struct Expired {
 
 pub struct AntiEntropyDeps {
     pub node: NodeContext,
-    pub routers: Shards<Recipient<Execute>>,
+    pub routers: Routers,
     pub replica: Addr<Replica>,
     pub membership: Recipient<Progress>,
     pub bridge: BridgeSender,
@@ -122,6 +123,8 @@ pub struct AntiEntropy {
     reported: u64,
     last_tick: Time,
     last_pass: Time,
+    /// Paces the passes that peers request, because each false suspicion requests one.
+    requested: Pacer,
     last_report: Time,
     /// When the copied pages were last counted, and their number.
     pages_counted: (Time, u64),
@@ -159,6 +162,7 @@ impl AntiEntropy {
             reported: 0,
             last_tick: now,
             last_pass: now,
+            requested: Pacer::default(),
             last_report: now,
             pages_counted: (now, 0),
             steps: Vec::new(),
@@ -209,7 +213,7 @@ impl AntiEntropy {
         self.catch_up.start(now, &mut self.steps);
     }
 
-    /// Marks the node as out of sync and starts a pass. `was_absent` also clears `caught_up`.
+    /// Marks the node as out of sync and requests a pass. `was_absent` also clears `caught_up`.
     fn mark_out_of_sync(&mut self, was_absent: bool) {
         if self.chains || !self.entered {
             return;
@@ -220,7 +224,13 @@ impl AntiEntropy {
         if before != (self.in_sync, self.caught_up) {
             self.report_progress();
         }
-        self.start_pass();
+        let now = self.deps.node.clock.mono();
+        if !was_absent {
+            self.requested.request(now);
+        }
+        if was_absent || self.requested.take_due(now) {
+            self.start_pass();
+        }
     }
 
     /// Suspends copying while the disk is nearly full. Starts a pass when it fills or has space
@@ -310,7 +320,8 @@ impl AntiEntropy {
         });
         // The node is up to date unless its disk is nearly full or another pass is scheduled, which
         // happens if it missed something during this one.
-        let current = self.catch_up.next_wake().is_none() && !self.short;
+        let current =
+            self.catch_up.next_wake().is_none() && !self.requested.is_requested() && !self.short;
         // A learner has now compared everything, and may vote.
         self.caught_up |= current || self.learner;
         self.in_sync = current;
@@ -327,7 +338,7 @@ impl AntiEntropy {
     /// Executes a command through the router, and passes its reply to `then`.
     fn execute(&self, key: Key, command: Command, then: impl FnOnce(Option<Reply>) + 'static) {
         let (reply, end) = oneshot::channel();
-        self.deps.routers.do_send(Execute { key, command, keep: false, reply });
+        self.deps.routers.submit(Execute { key, command, keep: false, reply }, Entry::Admitted);
         actix::spawn(async move {
             then(match end.await {
                 Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Some(reply),
@@ -367,6 +378,9 @@ impl AntiEntropy {
                 self.start_pass();
             }
         }
+        if self.requested.take_due(now.mono) {
+            self.start_pass();
+        }
         if self.catch_up.next_wake().is_some_and(|at| at <= now.mono) {
             self.catch_up.wake(now.mono, &mut self.steps);
         }
@@ -394,7 +408,11 @@ impl AntiEntropy {
                     } else {
                         Command::Exists
                     };
+                    let metrics = self.deps.node.metrics.clone();
                     self.execute(key, read, move |reply| {
+                        metrics
+                            .sweep_failures
+                            .add(usize::from(matches!(reply, None | Some(Reply::Error(_)))));
                         back.do_send(Expired { is_deleted: reply == Some(Reply::Int(0)) })
                     });
                 }

@@ -19,9 +19,12 @@ use simpledynamo_protocol::{
     ring::{NodeId, RangeId, Ring},
     time::{Now, Time},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use crate::messages::RoleChange;
+use crate::{
+    common::{metrics::Metrics, peer_times::PeerTimes},
+    messages::RoleChange,
+};
 
 pub(super) const TICK: Duration = Duration::from_millis(10);
 
@@ -31,7 +34,31 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 /// Ticks after a stall during which timeouts are suspended, so that the backlog is read first.
 const UNREAD: u32 = 3;
 
+/// Gives the chains the node's measurements of its peers, and requests probes for them.
+pub struct ChainTimes {
+    peers: PeerTimes,
+    metrics: Arc<Metrics>,
+    version: u64,
+}
+
+impl ChainTimes {
+    #[must_use]
+    pub fn new(peers: PeerTimes, metrics: Arc<Metrics>) -> ChainTimes {
+        ChainTimes { peers, metrics, version: 0 }
+    }
+
+    fn exchange(&mut self, now: Time, chain: &mut Chain) {
+        if let Some(measured) = self.peers.changed(&mut self.version) {
+            chain.set_round_trips(&measured.round_trips);
+            chain.set_probed(measured.answered);
+        }
+        self.peers.request_probes(chain.silent_peers(now));
+        self.metrics.chain_epochs.set(chain.epochs() as usize);
+    }
+}
+
 pub struct Chains {
+    times: ChainTimes,
     chain: Chain,
     started: bool,
     last_tick: Time,
@@ -46,8 +73,9 @@ pub struct Chains {
 
 impl Chains {
     #[must_use]
-    pub fn new(chain: Chain, ring: Ring, walks: PendingWalks) -> Chains {
+    pub fn new(chain: Chain, ring: Ring, walks: PendingWalks, times: ChainTimes) -> Chains {
         Chains {
+            times,
             chain,
             started: false,
             last_tick: Time::default(),
@@ -146,6 +174,7 @@ impl ReplicaProtocol for Chains {
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
         self.start(now, &mut *rows, out);
+        self.times.exchange(now.mono, &mut self.chain);
         if gap > STALL_THRESHOLD {
             self.unread = UNREAD;
         } else if self.unread > 0 {
@@ -269,7 +298,8 @@ mod tests {
             let (acceptor_state, now) = (AcceptorState::default(), Time::default());
             let chain = Chain::new(settings, 2, acceptor_state, &stored, voter_state, now);
             let walks = PendingWalks::new(WalkSchedule::new(&Paging::DEFAULT, false));
-            let chains = Chains::new(chain, ring.clone(), walks);
+            let times = ChainTimes::new(PeerTimes::default(), Arc::default());
+            let chains = Chains::new(chain, ring.clone(), walks, times);
             assert!(stored.member_states.keys().all(|range| chains.votes(*range, rpc) == counts));
         }
     }

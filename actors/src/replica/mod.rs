@@ -33,7 +33,7 @@ mod walks;
 pub mod watchers;
 mod writer;
 
-pub use chain::Chains;
+pub use chain::{ChainTimes, Chains};
 pub use handle::ReplicaHandle;
 pub use hold::{HoldRequest, ReplicaSnapshot};
 pub use mover::{AskReadyRanges, Mover, MoverDeps, StartMoves};

@@ -9,14 +9,13 @@
 use super::{PendingWalks, Replica};
 use crate::{
     bridge::BridgeSender,
-    common::{context::NodeContext, shards::Shards},
+    common::context::NodeContext,
     flow::Cause,
-    messages::{Completed, Execute, Forget, FromNode, Install, Verdict},
+    messages::{Completed, Entry, Execute, Forget, FromNode, Install, Routers, Verdict},
     storage::space::DiskSpace,
 };
 use actix::{
-    Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message, MessageResult, Recipient,
-    WrapFuture,
+    Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture,
 };
 use simpledynamo_protocol::{
     command::Command,
@@ -55,7 +54,7 @@ pub struct StartMoves;
 
 pub struct MoverDeps {
     pub node: NodeContext,
-    pub routers: Shards<Recipient<Execute>>,
+    pub routers: Routers,
     pub replica: Addr<Replica>,
     pub bridge: BridgeSender,
     pub space: Arc<DiskSpace>,
@@ -220,7 +219,7 @@ impl Mover {
         let (reply, completed) = oneshot::channel();
         let execute = Execute { key: key.clone(), command: Command::Rewrite, keep: false, reply };
         self.deps.node.metrics.repairs.increment();
-        self.deps.routers.do_send(execute);
+        self.deps.routers.submit(execute, Entry::Admitted);
         ctx.spawn(completed.into_actor(self).map(move |completed, mover, ctx| {
             let ok = matches!(completed, Ok(Completed { verdict: Verdict::Reply(_), .. }));
             mover.refresh(ctx);

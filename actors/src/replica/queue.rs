@@ -130,6 +130,9 @@ pub struct Shared {
     pub ceiling: AtomicU64,
     pub rows: AtomicU64,
     pub live: AtomicU64,
+    /// Keys with an expiry.
+    pub expiring: AtomicU64,
+    pub tombstones: AtomicU64,
     /// Commits since the start.
     pub commits: AtomicU64,
     /// Operations in all commits since the start.

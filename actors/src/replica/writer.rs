@@ -29,8 +29,8 @@ use crate::common::metrics::LARGEST_GROUPS;
 use crate::storage::ListedRow;
 use crate::{
     common::{
-        clock::Clock, context::NodeContext, current_ring::CurrentRing, log_limit::LogLimiter,
-        metrics::Metrics, threads::claim_thread,
+        admission::AdmissionControl, clock::Clock, context::NodeContext, current_ring::CurrentRing,
+        log_limit::LogLimiter, metrics::Metrics, threads::claim_thread,
     },
     flow::{Cause, Origin},
     messages::{Inventory, Prune, WritePages},
@@ -122,6 +122,7 @@ pub struct Writer {
     fatal: Fatal,
     batch: Batch,
     metrics: Arc<Metrics>,
+    admission: AdmissionControl,
     measured_at: Option<Instant>,
     changes: LogLimiter,
     time_from: Option<Instant>,
@@ -170,7 +171,7 @@ impl Writer {
         fatal: Fatal,
         deps: WriterDeps,
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
-        let NodeContext { me, clock, ring: current, metrics, .. } = deps.node;
+        let NodeContext { me, clock, ring: current, metrics, admission, .. } = deps.node;
         let ring = current.get();
         let digests =
             startup_scan::read(&*store, ring.clone(), &|ListedRow { row, due_at, .. }| {
@@ -199,6 +200,7 @@ impl Writer {
             fatal,
             batch,
             metrics,
+            admission,
             measured_at: None,
             changes: LogLimiter::of(CHANGE_LOG_BURST),
             time_from: deps.time_from,
@@ -254,7 +256,9 @@ impl Writer {
                 return self.fatal.store(&error);
             }
             if !self.batch.overlay.writes().is_empty() {
+                let began = self.clock.mono();
                 sync(self.batch.overlay.writes()).await;
+                self.admission.note_sync(self.clock.mono().since(began));
             }
             if let Err(error) = self.settle(&replica) {
                 return self.fatal.store(&error);
@@ -593,7 +597,12 @@ impl Writer {
             crate::broken::ring::durability(crate::broken::Rule::MapVoteSynced, durability);
         let began = Instant::now();
         self.store.commit(self.batch.overlay.writes(), durability)?;
-        self.metrics.commit_time.record_time(began.elapsed());
+        let took = began.elapsed();
+        self.metrics.commit_time.record_time(took);
+        // A simulated writer has no lister, and its sync precedes the commit.
+        if self.lister.is_some() {
+            self.admission.note_sync(took);
+        }
         if page_bytes > 0 {
             for write in self.batch.overlay.writes() {
                 if let Write::Put(key, record) = write {
@@ -634,6 +643,9 @@ impl Writer {
         self.shared.last_commit.store(self.store.last_commit(), Ordering::SeqCst);
         self.shared.rows.store(rows, Ordering::Relaxed);
         self.shared.live.store(live, Ordering::Relaxed);
+        let (expiring, tombstones) = self.digests.sweep_totals();
+        self.shared.expiring.store(expiring, Ordering::Relaxed);
+        self.shared.tombstones.store(tombstones, Ordering::Relaxed);
         if !self.ring.groups().is_empty() {
             *self.metrics.largest_groups.lock() =
                 self.digests.groups().take(LARGEST_GROUPS).cloned().collect();

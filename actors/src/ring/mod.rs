@@ -19,16 +19,14 @@ mod requests;
 use crate::{
     bridge::BridgeHandle,
     broken::{Rule, is_broken},
-    common::{
-        context::NodeContext, log_limit::LogLimiter, peer_status::PeerStatuses, shards::Shards,
-    },
+    common::{context::NodeContext, log_limit::LogLimiter, peer_status::PeerStatuses},
     flow::Cause,
-    messages::{AdoptRing, Execute, FromNode},
+    messages::{AdoptRing, FromNode, Routers},
     replica::{Mover, Replica},
     settings::Settings,
     storage::{Identity, fatal::Fatal, space::DiskSpace},
 };
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, WrapFuture};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, WrapFuture};
 use poll::Polls;
 use simpledynamo_protocol::{
     message::{Message, NewRing, RingEpoch, RpcId},
@@ -51,7 +49,7 @@ pub struct RingDeps {
     pub settings: Settings,
     pub identity: Arc<Mutex<Identity>>,
     pub bridge: BridgeHandle,
-    pub routers: Shards<Recipient<Execute>>,
+    pub routers: Routers,
     pub replica: Addr<Replica>,
     pub mover: Addr<Mover>,
     pub peers: PeerStatuses,

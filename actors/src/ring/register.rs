@@ -4,7 +4,7 @@
 //! epoch *e* need only that these maps are unique, and a compare-and-set under them decides *e* + 1.
 
 use super::RingState;
-use crate::messages::{Completed, Execute, RingError, Verdict};
+use crate::messages::{Completed, Entry, Execute, RingError, Verdict};
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::Reason,
@@ -18,7 +18,9 @@ impl RingState {
     async fn execute(&self, command: Command) -> Result<Reply, RingError> {
         let (reply, completed) = oneshot::channel();
         let is_read = command.is_read();
-        self.deps.routers.do_send(Execute { key: map::key(), command, keep: false, reply });
+        self.deps
+            .routers
+            .submit(Execute { key: map::key(), command, keep: false, reply }, Entry::Admitted);
         let keepers = || {
             let ring = self.deps.node.ring.get();
             let keepers = ring.locate(&map::key()).voters().map(|node| node.to_string());

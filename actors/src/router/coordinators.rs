@@ -1,4 +1,4 @@
-//! Request admission: whether this node may coordinate a request, and which actor gets it.
+//! Coordinator selection: whether this node may coordinate a request, and which actor gets it.
 
 use super::Router;
 use crate::{

@@ -1,6 +1,6 @@
 //! Request router: the entry point of every client operation. A node has one per shard.
 //!
-//! The router assigns each operation its id, and performs reads itself if it can. For other
+//! A new operation first waits for `admission`. The router then assigns it its id, and performs reads itself if it can. For other
 //! operations it picks a coordinator on this or another node, and tries the next one after a
 //! timeout. The state machine [`Routing`] makes these decisions, and this actor executes them.
 //!
@@ -22,9 +22,9 @@ use crate::{
     detector::Detector,
     flow::{Actor as FlowActor, Cause, ClientSpans, Route, is_observed},
     messages::{
-        Completed, EnterPhase, Execute, Forget, FromNode, Heard, Liveness, LivenessChanged,
-        MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, RingChanged, TimedOut,
-        Verdict,
+        Completed, EnterPhase, Entry, Execute, Forget, FromNode, Heard, Liveness, LivenessChanged,
+        MessageBatch, MessageBatcher, Phase, Reconnected, RequestStats, Resend, Restarted,
+        RingChanged, Submission, TimedOut, Verdict,
     },
     settings::{ReadMode, Replication, Settings},
     storage::space::FullDisks,
@@ -36,6 +36,7 @@ use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     command::Command,
     message::{self, Reason, Request},
+    overload::admission::{Decision, Permits},
     record::{Key, ballot::Stamp, dedup::OpId},
     ring::NodeId,
     routing::{self, Routing, Step},
@@ -49,6 +50,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
+mod admission;
 mod coordinators;
 mod pool;
 mod reads;
@@ -76,7 +78,10 @@ struct Client {
     reply: oneshot::Sender<Completed>,
     key: Key,
     command: CommandKind,
+    /// When the operation was admitted.
     since: Time,
+    waited: Duration,
+    permits: Permits,
     /// The trace event of the client's command.
     cause: Cause,
     retried: bool,
@@ -96,7 +101,11 @@ pub struct Router {
     clients: FastMap<u64, Client>,
     /// Allocations to reuse for the next [`MessageBatch`].
     emptied: VecDeque<FromNode>,
-    emptied_commands: VecDeque<Execute>,
+    emptied_commands: VecDeque<Submission>,
+    submissions: MessageBatcher<Submission>,
+    /// The operations that wait for admission.
+    waiting: usize,
+    peer_times_version: u64,
     /// The last clock reading, taken after the current messages arrived.
     now: Now,
     suspected: BTreeSet<NodeId>,
@@ -123,7 +132,7 @@ impl Router {
     #[must_use]
     pub fn new(
         mut settings: Settings,
-        RouterPart { shard_index, heartbeat, full_disks, peers }: RouterPart,
+        RouterPart { shard_index, heartbeat, full_disks, peers, submissions }: RouterPart,
         deps: CoordinatorDeps,
         detector: Addr<Detector>,
     ) -> Router {
@@ -164,6 +173,9 @@ impl Router {
             clients: FastMap::default(),
             emptied: VecDeque::new(),
             emptied_commands: VecDeque::new(),
+            submissions,
+            waiting: 0,
+            peer_times_version: 0,
             now: Now::default(),
             suspected: BTreeSet::new(),
             pool: CoordinatorPool::new(deps.clone(), shared, coordinators),
@@ -205,8 +217,9 @@ impl Router {
     }
 
     /// Returns the verdict if the operation is rejected on arrival, or `None` if it is accepted.
-    fn rejected(&self, key: &Key, command: &Command) -> Option<Verdict> {
-        if self.routing.in_flight() >= self.settings.limits.requests {
+    fn rejected(&self, key: &Key, command: &Command, permits: Option<Permits>) -> Option<Verdict> {
+        let is_full = self.routing.in_flight() >= self.settings.limits.requests;
+        if permits.is_none_or(|permits| is_full && permits != Permits::NONE) {
             return Some(Verdict::NotApplied(Reason::Overloaded));
         }
         if self.phase == Phase::Starting {
@@ -222,21 +235,26 @@ impl Router {
         (!full.is_empty()).then_some(Verdict::DiskFull(full))
     }
 
-    /// Starts a client's operation.
-    fn execute(&mut self, Execute { key, command, keep, reply }: Execute) {
-        if is_observed() && self.deps.recorder.crashes_at(FROM_CLIENT.key(&key), &command) {
-            return;
-        }
+    /// The delivery point of an operation.
+    fn crashes_at(&self, Execute { key, command, .. }: &Execute) -> bool {
+        is_observed() && self.deps.recorder.crashes_at(FROM_CLIENT.key(key), command)
+    }
+
+    /// Starts an operation that has passed admission, or rejects it.
+    fn execute(&mut self, Execute { key, command, keep, reply }: Execute, decision: Decision) {
+        let waited = decision.waited;
+        let mut permits = decision.permits.unwrap_or(Permits::NONE);
         let spans = ClientSpans::of(self.deps.recorder.spans(), &command);
-        if let Some(verdict) = self.rejected(&key, &command) {
+        if let Some(verdict) = self.rejected(&key, &command, decision.permits) {
+            self.deps.node.admission.finish(permits, None);
             let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
             let kind = CommandKind::from(&command);
             if is_counted(&key, kind, &verdict) {
                 self.stats.refused += 1;
                 self.deps.node.metrics.rejected(kind);
             }
-            self.note_spans(spans.as_ref(), op, &verdict, Duration::ZERO);
-            return self.reply(reply, &key, Completed { op, verdict, took: Duration::ZERO });
+            self.note_spans(spans.as_ref(), op, &verdict, waited);
+            return self.reply(reply, &key, Completed { op, verdict, took: waited });
         }
         let (kind, name) = (CommandKind::from(&command), command.name());
         let (key, command) = match self.settings.ring.groups().group_of(&key) {
@@ -247,13 +265,26 @@ impl Router {
                 GroupOperation::Member(key, command).command(&register, self.now.mono.0),
             ),
         };
+        if self.lacks_quorum(&key) {
+            self.deps.node.admission.finish(std::mem::replace(&mut permits, Permits::NONE), None);
+        }
         let op = self.decide(|routing, now, is_suspected, out| {
             routing.submit(now, key.clone(), command, is_suspected, out)
         });
         let keep = keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
         let cause = self.note_command(op, name, &key, keep);
         let since = self.now.mono;
-        let client = Client { reply, key, command: kind, since, cause, retried: false, spans };
+        let client = Client {
+            reply,
+            key,
+            command: kind,
+            since,
+            waited,
+            permits,
+            cause,
+            retried: false,
+            spans,
+        };
         self.clients.insert(op.seq, client);
         self.apply_effects(cause);
     }
@@ -314,6 +345,7 @@ impl Router {
         cause: Cause,
     ) {
         if request.attempt > 1 {
+            self.clients.entry(request.op.seq).and_modify(|client| client.retried = true);
             // Count only retries at another coordinator. `why` is set for a resend to the same one.
             self.stats.retries += u64::from(why.is_none());
             log::debug!("{} key={} is retried at {to}", request.op, request.key);
@@ -334,8 +366,12 @@ impl Router {
         let client = self.clients.remove(&op.seq);
         let counts = client.as_ref().is_none_or(|it| is_counted(&it.key, it.command, &verdict));
         self.stats.operations += u64::from(counts);
-        let took = client.as_ref().map(|client| self.now.mono.since(client.since));
+        let took = client.as_ref().map(|client| client.waited + self.now.mono.since(client.since));
         if let (Some(client), Some(took)) = (&client, took) {
+            // A retry measures a time-out, not a queue.
+            let latency = (matches!(verdict, Verdict::Reply(_)) && !client.retried)
+                .then(|| took - client.waited);
+            self.deps.node.admission.finish(client.permits, latency);
             if counts {
                 self.deps.node.metrics.ended(client.command, &verdict, took);
             }
@@ -433,6 +469,8 @@ impl Router {
             let span = gap.saturating_sub(TICK);
             self.routing.discount_stall(span);
         }
+        self.sync_peer_times(now);
+        self.deps.node.admission.tick(now);
         self.list_responsive_peers();
         self.list_silent_peers();
         self.pool.retire(now);
@@ -483,20 +521,20 @@ impl Handler<Execute> for Router {
         self.yields.count(ctx);
         self.refresh();
         self.deps.recorder.turn_at(self.now.mono);
-        self.execute(execute);
+        self.submit(Submission { execute, entry: Entry::NEW });
     }
 }
 
-impl Handler<MessageBatch<Execute>> for Router {
+impl Handler<MessageBatch<Submission>> for Router {
     type Result = ();
 
-    fn handle(&mut self, batch: MessageBatch<Execute>, ctx: &mut Context<Self>) {
+    fn handle(&mut self, batch: MessageBatch<Submission>, ctx: &mut Context<Self>) {
         let mut commands = batch.take(std::mem::take(&mut self.emptied_commands));
         self.refresh();
         self.deps.recorder.turn_at(self.now.mono);
-        for execute in commands.drain(..) {
+        for submission in commands.drain(..) {
             self.yields.count(ctx);
-            self.execute(execute);
+            self.submit(submission);
         }
         self.emptied_commands = commands;
     }
@@ -528,6 +566,9 @@ impl Handler<LivenessChanged> for Router {
             Liveness::Suspected => self.suspected.insert(changed.node),
             Liveness::Trusted | Liveness::Me => self.suspected.remove(&changed.node),
         };
+        if changed.liveness == Liveness::Suspected {
+            self.free_window_in_outage();
+        }
         self.list_silent_peers();
     }
 }

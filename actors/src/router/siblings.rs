@@ -1,4 +1,4 @@
-//! Sibling routers: how the routers of one node's shards share liveness information.
+//! Sibling routers: how routers share liveness information with each other and with the detector.
 
 use super::{Router, STALL_THRESHOLD};
 use crate::{
@@ -6,6 +6,7 @@ use crate::{
         peer_status::PeerStatuses,
         shards::{Heartbeat, ShardIndex},
     },
+    messages::{MessageBatcher, Submission},
     storage::space::FullDisks,
 };
 use simpledynamo_protocol::{ring::NodeId, time::Time};
@@ -19,6 +20,8 @@ pub struct RouterPart {
     pub heartbeat: Option<Arc<Heartbeat>>,
     pub full_disks: FullDisks,
     pub peers: PeerStatuses,
+    /// The router's own address, for the operations whose wait for admission has ended.
+    pub submissions: MessageBatcher<Submission>,
 }
 
 impl Router {
@@ -33,6 +36,19 @@ impl Router {
             self.routing.heard_elsewhere(at, node);
         }
         true
+    }
+
+    /// Imports the measured round trips and the answers to probes, and requests new probes.
+    pub(super) fn sync_peer_times(&mut self, now: Time) {
+        let peer_times = &self.deps.node.peer_times;
+        if let Some(measured) = peer_times.changed(&mut self.peer_times_version) {
+            for (node, at) in measured.answered {
+                self.routing.heard_elsewhere(at, node);
+            }
+            self.pool.shared.round_trips.replace(measured.round_trips.clone());
+            self.routing.set_round_trips(measured.round_trips);
+        }
+        peer_times.request_probes(self.routing.silent_peers(now));
     }
 
     /// Tells the other shards that `node` has answered.

@@ -77,7 +77,7 @@ impl Router {
     /// `because` is the timeout or answer that led to a retry. `why` is any other reason for the
     /// choice.
     pub(super) fn note_choice(
-        &mut self,
+        &self,
         to: NodeId,
         request: &Request,
         why: Option<&'static str>,
@@ -87,9 +87,8 @@ impl Router {
         if !self.deps.recorder.is_on() {
             return Cause::NONE;
         }
-        let Some(client) = self.clients.get_mut(&op.seq) else { return because };
+        let Some(client) = self.clients.get(&op.seq) else { return because };
         let begun = client.cause;
-        client.retried |= attempt > 1;
         let first = || self.settings.ring.replicas_of_key(&request.key).first() == Some(&to);
         let (event, reason) = match (attempt, why) {
             (1, Some(why)) => (Event::Choose, why),

@@ -6,7 +6,8 @@ use simpledynamo_data::{
     common::args::Failure,
     value::{CollectionType, Key},
 };
-use simpledynamo_protocol::transaction::{self, LoadStep, LoadTarget, MARKER_RETENTION};
+use simpledynamo_protocol::overload::admission::Demand;
+use simpledynamo_protocol::transaction::{self, LoadStep, LoadTarget};
 use std::{rc::Rc, time::Duration};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -62,10 +63,12 @@ impl Transactions {
             paging: context.paging.ok_or(DISABLED)?,
             may_overflow: context.chunked_bytes_max > 0,
         };
+        // A load has few requests in flight, and its later steps must not wait with the key reserved.
+        let _permit = self.0.admit(Demand { keys: 1, is_write: true }).await?;
         let ((sender, mut steps), (reply, reserved)) = (mpsc::channel(1), oneshot::channel());
         let shared = Rc::clone(&self.0);
         spawn_local(async move {
-            let driver = shared.task_driver(false, shared.deps.deadline);
+            let driver = shared.driver(false, shared.deadline());
             let mut waiting: Option<StepReply> = Some(reply);
             let next_step = async || {
                 waiting.take()?.send(Ok(())).ok()?;
@@ -84,7 +87,7 @@ impl Transactions {
                 let _ = reply.send(result.as_ref().map(drop).map_err(Clone::clone));
             }
             if let Ok(committed) = result {
-                transaction::finish(&shared.task_driver(false, MARKER_RETENTION), &committed).await;
+                transaction::finish(&shared.cleanup_driver(false), &committed).await;
                 on_applied(&target.key);
             }
         });

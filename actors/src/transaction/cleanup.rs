@@ -51,7 +51,7 @@ impl TransactionsInner {
     /// Removes the stored votes of finished transactions from their keys. Unreachable keys are
     /// retried for up to [`MARKER_RETENTION`].
     async fn forget(self: Rc<Self>, markers: Vec<(Key, TxnId)>) {
-        let driver = self.task_driver(false, MARKER_RETENTION);
+        let driver = self.cleanup_driver(false);
         let (mut left, mut tries) = (markers, 0);
         while !left.is_empty() && driver.back_off(tries).await {
             left = transaction::forget(&driver, left).await;

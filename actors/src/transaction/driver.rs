@@ -1,13 +1,15 @@
 //! Transaction driver: gives the commit protocol access to keys, clocks and timers.
+//!
+//! A driver's requests never wait for admission. New work is admitted before it gets a driver.
 
 use super::{TransactionsInner, pages};
 use crate::messages::PageDeps;
-use crate::messages::{AcquireLease, Completed, Execute, Verdict, errors};
-use futures::{StreamExt, future::join_all, stream};
+use crate::messages::{AcquireLease, Completed, Entry, Execute, Verdict, errors};
+use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use simpledynamo_data::commands::node_queries::NodeAnswers;
 use simpledynamo_data::value::database::Database;
 use simpledynamo_data::{
-    operation::{Command, Reply},
+    operation::{Command, Reply, TxnStep},
     value::{Key, intent::TxnId},
 };
 use simpledynamo_protocol::message::DataFormat;
@@ -24,14 +26,19 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
 
-/// The longest mean backoff between two attempts, in milliseconds. Jitter changes it by up to half.
-const PAUSE_MAX: u64 = 16;
+/// The longest mean backoff between two attempts on fast links. Jitter changes it by up to half.
+const PAUSE_MAX: Duration = Duration::from_millis(16);
+/// The same for the repeated requests of a cleanup, for which no client waits.
+const CLEANUP_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The shortest backoff.
 const PAUSE_MIN: Duration = Duration::from_micros(500);
 /// The most that a wait for a lease takes off later backoffs: all of those before a recovery.
-const CREDIT_MAX: Duration = Duration::from_millis(3 * PAUSE_MAX);
+const CREDIT_MAX: Duration = PAUSE_MAX.saturating_mul(3);
 /// A conflict is retried this often even after the time limit, which one slow key can use up.
 const TRIES_MIN: u32 = 7;
 
@@ -59,9 +66,10 @@ pub(super) struct TxnDriver {
     /// The wait for the lease, which counts toward the next backoffs. A dead node delays both the
     /// lease and the keys, and the two delays must not add up.
     credit: Cell<Duration>,
-    /// Whether requests wait for a permit. A future that a connection polls must not hold permits,
-    /// because a client can stall it.
-    is_throttled: bool,
+    /// Whether the driver only unlocks keys or removes markers.
+    is_cleanup: bool,
+    /// Whether the requests repeat failed ones of a cleanup, and so share a budget.
+    is_repeating: Cell<bool>,
     /// The time spent executing a transaction alone, over all restarts.
     pub(super) computed: Cell<Duration>,
     /// The time spent executing transactions since the task last yielded for that reason.
@@ -84,7 +92,8 @@ impl TransactionsInner {
             is_lease_final: Cell::new(false),
             has_recovered: Cell::new(false),
             credit: Cell::default(),
-            is_throttled: false,
+            is_cleanup: false,
+            is_repeating: Cell::new(false),
             computed: Cell::default(),
             unyielded: Cell::default(),
             cancellations: Vec::new(),
@@ -93,15 +102,17 @@ impl TransactionsInner {
         }
     }
 
-    /// Creates a driver for a spawned task, which may have many requests.
-    pub(super) fn task_driver(self: &Rc<Self>, keep: bool, time_limit: Duration) -> TxnDriver {
-        TxnDriver { is_throttled: true, ..self.driver(keep, time_limit) }
+    /// Creates a driver that finishes committed attempts. Only a spawned task may use it, because a
+    /// client can stall a future that its connection polls, and with it the budget.
+    pub(super) fn cleanup_driver(self: &Rc<Self>, keep: bool) -> TxnDriver {
+        TxnDriver { is_cleanup: true, ..self.driver(keep, transaction::MARKER_RETENTION) }
     }
 }
 
 impl Registers for TxnDriver {
     async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let count = commands.len();
+        let are_votes = matches!(commands.first(), Some((_, Command::Step(step))) if matches!(**step, TxnStep::Vote { .. }));
         let ends = commands.into_iter().map(|(key, command)| async move {
             if let Err(text) = errors::check_key(&key) {
                 return KeyAnswer::NotApplied(text);
@@ -112,8 +123,11 @@ impl Registers for TxnDriver {
             {
                 return KeyAnswer::NotApplied(errors::EMPTY_KEY_DISABLED);
             }
-            let _permit =
-                if self.is_throttled { self.shared.requests.acquire().await.ok() } else { None };
+            let budget = if self.is_repeating.get() {
+                self.shared.repeats.acquire().await.ok()
+            } else {
+                None
+            };
             let read = command.is_read();
             #[cfg(feature = "broken-rules")]
             let (command, answer) = {
@@ -122,13 +136,32 @@ impl Registers for TxnDriver {
                     crate::broken::groups::answer(&key, answer(end, read))
                 })
             };
-            answer(self.start(key, command).await.ok(), read)
+            let mut end = self.start(key, command);
+            // A key without a quorum must not hold the budget until its deadline.
+            if let Some(_budget) = budget
+                && let Ok(end) = timeout(self.patience(), &mut end).await
+            {
+                return answer(end.ok(), read);
+            }
+            answer(end.await.ok(), read)
         });
-        if count <= self.window {
+        // Votes must not wait for each other, because the age of their reads has just been checked.
+        let share = || if are_votes { usize::MAX } else { self.shared.admission.share() };
+        if count <= self.window.min(share()) {
             return join_all(ends).await;
         }
-        let ends = ends.enumerate().map(|(at, end)| async move { (at, end.await) });
-        let mut ends: Vec<_> = stream::iter(ends).buffer_unordered(self.window).collect().await;
+        let mut unsent = ends.enumerate().map(|(at, end)| async move { (at, end.await) });
+        let (mut running, mut ends) = (FuturesUnordered::new(), Vec::with_capacity(count));
+        // Requests that wait for a quorum do not count toward the share.
+        let mut stuck = 0;
+        while ends.len() < count {
+            let limit = self.window.min(share().saturating_add(stuck));
+            running.extend(unsent.by_ref().take(limit.saturating_sub(running.len())));
+            match timeout(self.patience(), running.next()).await {
+                Ok(end) => ends.extend(end),
+                Err(_) => stuck = running.len(),
+            }
+        }
         ends.sort_unstable_by_key(|(at, _)| *at);
         ends.into_iter().map(|(_, answer)| answer).collect()
     }
@@ -151,8 +184,13 @@ impl Registers for TxnDriver {
     }
 
     async fn back_off(&self, tries: u32) -> bool {
-        let doublings = if self.has_recovered.take() { 0 } else { tries.min(10) };
-        let mean = (500 << doublings).min(PAUSE_MAX * 1_000);
+        let doublings = if self.has_recovered.take() { 0 } else { tries.min(11) };
+        self.is_repeating.set(self.is_cleanup && tries > 0);
+        // The backoffs before a recovery outlast the round trips of a live attempt.
+        let round_trip = self.shared.admission.round_trip().0;
+        let most = if self.is_cleanup { CLEANUP_PAUSE_MAX } else { PAUSE_MAX.max(2 * round_trip) };
+        let mean = (PAUSE_MIN.max(round_trip / 8) * (1 << doublings)).min(most);
+        let mean = u64::try_from(mean.as_micros()).unwrap_or(u64::MAX);
         let pause = Duration::from_micros(mean / 2 + self.shared.random() % mean);
         let credit = self.credit.replace(self.credit.get().saturating_sub(pause));
         tokio::time::sleep(pause.saturating_sub(credit).max(PAUSE_MIN)).await;
@@ -210,10 +248,15 @@ impl Registers for TxnDriver {
 }
 
 impl TxnDriver {
-    pub(super) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
+    /// The time after which a request probably waits for a quorum.
+    fn patience(&self) -> Duration {
+        self.shared.admission.round_trip().patience(self.shared.deps.deadline / 16)
+    }
+
+    fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, end) = oneshot::channel();
         let keep = self.keep;
-        self.shared.deps.execute.do_send(Execute { key, command, keep, reply });
+        self.shared.routers.submit(Execute { key, command, keep, reply }, Entry::Admitted);
         end
     }
 

@@ -2,7 +2,7 @@
 
 use crate::{
     bridge::BridgeSender,
-    common::current_ring::CurrentRing,
+    common::context::NodeContext,
     flow::Cause,
     messages::{AcquireLease, FromNode},
 };
@@ -12,12 +12,13 @@ use simpledynamo_protocol::{
     ring::Ring,
     transaction::leases::{LeaseEffect, NodeLeases, managers},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 use tokio::sync::oneshot;
 
 pub struct LeaseManager {
     leases: NodeLeases,
-    current: CurrentRing,
+    node: NodeContext,
+    request_timeout: Duration,
     ring: Ring,
     bridge: BridgeSender,
     /// This node's batches that wait for a lease.
@@ -27,14 +28,27 @@ pub struct LeaseManager {
 
 impl LeaseManager {
     #[must_use]
-    pub fn new(mut leases: NodeLeases, current: CurrentRing, bridge: BridgeSender) -> LeaseManager {
-        let (ring, waiting) = (current.get(), BTreeMap::new());
+    pub fn new(
+        mut leases: NodeLeases,
+        node: NodeContext,
+        bridge: BridgeSender,
+        request_timeout: Duration,
+    ) -> LeaseManager {
+        let (ring, waiting) = (node.ring.get(), BTreeMap::new());
         leases.set_nodes(managers(&ring));
-        LeaseManager { leases, current, ring, bridge, waiting, is_tick_scheduled: false }
+        LeaseManager {
+            leases,
+            node,
+            request_timeout,
+            ring,
+            bridge,
+            waiting,
+            is_tick_scheduled: false,
+        }
     }
 
     fn refresh_ring(&mut self) {
-        if self.current.refresh(&mut self.ring) {
+        if self.node.ring.refresh(&mut self.ring) {
             self.leases.set_nodes(managers(&self.ring));
         }
     }
@@ -53,6 +67,8 @@ impl LeaseManager {
                 }
             }
         }
+        // The timeout covers a round trip, and the interval until a request is repeated.
+        self.leases.set_timeout(2 * self.node.peer_times.slowest().timeout(self.request_timeout));
         if let Some(interval) = self.leases.tick_interval().filter(|_| !self.is_tick_scheduled) {
             self.is_tick_scheduled = true;
             ctx.run_later(interval, |manager, ctx| {

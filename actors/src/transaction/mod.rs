@@ -23,7 +23,13 @@ mod tests;
 pub use bulk_load::BulkLoad;
 pub use lease_manager::LeaseManager;
 
-use crate::{common::clock::Clock, messages::TransactionDeps};
+use crate::{
+    common::{
+        admission::{AdmissionControl, Permit},
+        clock::Clock,
+    },
+    messages::{NodeHandle, Routers, TransactionDeps, errors::NOT_ADMITTED},
+};
 use bytes::Bytes;
 use cleanup::CLEANUP_BATCH_DELAY;
 use compute::LONG_SCRIPTS_MAX;
@@ -47,8 +53,9 @@ use simpledynamo_data::{
     types::key_group::MemberPage,
 };
 use simpledynamo_protocol::{
+    overload::admission::Demand,
     ring::NodeId,
-    time::WallMillis,
+    time::{Time, WallMillis},
     transaction::{
         self, KeyReads, SnapshotError, TxnBody, TxnRequest, TxnResult, limits::BATCH_KEYS_MAX,
     },
@@ -64,6 +71,9 @@ use tokio::sync::{Mutex, Semaphore, oneshot};
 
 /// A group ends once its transactions name this many keys, counting repetitions.
 const GROUP_KEYS_MAX: usize = 4 * BATCH_KEYS_MAX;
+/// The most repeated cleanup requests in flight, and the most attempts that are recovered in the
+/// background at a time.
+const LEFTOVERS_MAX: usize = 128;
 pub const CANCELLED: Failure = Failure::Borrowed("BUSY - not applied: the connection has closed");
 const ABANDONED: Failure = Failure::Borrowed("UNKNOWN - the node abandoned the transaction");
 
@@ -83,6 +93,23 @@ pub enum Initiator {
     Recovery,
 }
 
+/// The parts of a node that transactions use.
+pub struct NodeLinks {
+    pub deps: TransactionDeps,
+    pub routers: Routers,
+    pub admission: AdmissionControl,
+}
+
+impl From<&NodeHandle> for NodeLinks {
+    fn from(node: &NodeHandle) -> NodeLinks {
+        NodeLinks {
+            deps: node.transactions.clone(),
+            routers: node.commands.clone(),
+            admission: node.admission.clone(),
+        }
+    }
+}
+
 /// Runs the transactions of one initiator. Cheap to clone, and confined to one thread.
 #[derive(Clone)]
 pub struct Transactions(Rc<TransactionsInner>);
@@ -90,6 +117,8 @@ pub struct Transactions(Rc<TransactionsInner>);
 struct TransactionsInner {
     me: NodeId,
     deps: TransactionDeps,
+    routers: Routers,
+    admission: AdmissionControl,
     groups: KeyGroups,
     clock: Clock,
     initiator: Initiator,
@@ -106,8 +135,8 @@ struct TransactionsInner {
     unbatched: RefCell<RecentKeys>,
     last_commit: Cell<Option<tokio::time::Instant>>,
     front_end: std::cell::OnceCell<Box<dyn FrontEnd>>,
-    /// Limits the requests in flight, so that large batches wait instead of overloading the router.
-    requests: Semaphore,
+    /// The budget for repeated cleanup requests, so that they cannot sustain an overload.
+    repeats: Semaphore,
     long_scripts: Semaphore,
     /// The stored yes votes (commit markers) and no votes (refusals) whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
@@ -177,7 +206,16 @@ impl TransactionsInner {
     /// The deadline of a transaction with this many keys.
     fn deadline_for(&self, keys: usize) -> Duration {
         let rounds = u32::try_from(keys.div_ceil(BATCH_KEYS_MAX)).unwrap_or(u32::MAX);
-        self.deps.deadline.saturating_mul(rounds.max(1))
+        self.deadline().saturating_mul(rounds.max(1))
+    }
+
+    fn deadline(&self) -> Duration {
+        self.admission.round_trip().deadline(self.deps.deadline)
+    }
+
+    /// Waits for the admission of new work.
+    async fn admit(&self, demand: Demand) -> Result<Permit, Failure> {
+        self.admission.acquire(demand, self.clock.mono()).await.ok_or(NOT_ADMITTED)
     }
 
     fn random(&self) -> u64 {
@@ -192,14 +230,16 @@ impl Transactions {
     #[must_use]
     pub fn new(
         me: NodeId,
-        deps: TransactionDeps,
+        NodeLinks { deps, routers, admission }: NodeLinks,
         clock: Clock,
         initiator: Initiator,
     ) -> Transactions {
         let began = clock.now().wall;
         Transactions(Rc::new(TransactionsInner {
             me,
-            requests: Semaphore::new(deps.requests.div_ceil(2)),
+            repeats: Semaphore::new(LEFTOVERS_MAX.min(deps.requests)),
+            routers,
+            admission,
             groups: deps.pages.as_ref().map(|it| it.groups.clone()).unwrap_or_default(),
             deps,
             clock,
@@ -225,6 +265,11 @@ impl Transactions {
         &self.0.groups
     }
 
+    #[must_use]
+    pub fn admission(&self) -> &AdmissionControl {
+        &self.0.admission
+    }
+
     /// Only the first call has an effect.
     pub fn set_front_end(&self, front_end: impl FrontEnd + 'static) {
         self.0.front_end.get_or_init(|| Box::new(front_end));
@@ -243,8 +288,8 @@ impl Transactions {
         self.execute_group(vec![command], on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 
-    /// Like [`Transactions::execute`]. A command that has waited for other transactions fails with
-    /// [`CANCELLED`] if `is_cancelled` holds when its turn comes.
+    /// Like [`Transactions::execute`], for a command that has been admitted. If it has waited for
+    /// other transactions, it fails with [`CANCELLED`] if `is_cancelled` holds when its turn comes.
     pub async fn execute_unless(
         &self,
         command: AtomicCommand,
@@ -258,6 +303,7 @@ impl Transactions {
             reply,
             on_applied: Box::new(on_applied),
             is_cancelled: Some(Rc::new(is_cancelled)),
+            unadmitted_since: None,
             pipelined: None,
         });
         results.await.ok().and_then(|mut results| results.pop()).unwrap_or(Err(ABANDONED))
@@ -284,7 +330,7 @@ impl Transactions {
                 break;
             }
         }
-        self.submit(requests, keep_any, on_applied).await
+        self.submit(requests, keep_any, Some(self.0.clock.mono()), on_applied).await
     }
 
     /// Whether every node supports [`Transactions::snapshot`] and [`Transactions::write_blindly`].
@@ -312,7 +358,8 @@ impl Transactions {
             seed: 0,
             groups: self.0.groups.clone(),
         });
-        self.submit(vec![request], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
+        let since = Some(self.0.clock.mono());
+        self.submit(vec![request], keep, since, on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 
     /// Reads keys atomically, with their string values if these have a limit, `bytes_max`.
@@ -322,6 +369,8 @@ impl Transactions {
         bytes_max: Option<usize>,
         keep: bool,
     ) -> Result<Vec<KeySummary>, SnapshotError> {
+        let demand = Demand { keys: keys.len(), is_write: false };
+        let _permit = self.0.admit(demand).await.map_err(SnapshotError::Failed)?;
         let mut driver = self.0.driver(keep, self.0.deadline_for(keys.len()));
         driver.window = NARROW_WINDOW;
         transaction::snapshot(&driver, keys, bytes_max).await
@@ -331,6 +380,7 @@ impl Transactions {
         &self,
         requests: Vec<Arc<TxnRequest>>,
         keep: bool,
+        unadmitted_since: Option<Time>,
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> TxnResults {
         let count = requests.len();
@@ -344,6 +394,7 @@ impl Transactions {
             reply,
             on_applied: Box::new(on_applied),
             is_cancelled: None,
+            unadmitted_since,
             pipelined: None,
         });
         results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count])
@@ -351,12 +402,12 @@ impl Transactions {
 
     /// Reads each key's value and version. The reads are not atomic together.
     pub async fn read(&self, keys: Vec<Key>, keep: bool) -> Result<KeyReads, Failure> {
-        transaction::read_client_keys(
-            &self.0.driver(keep, self.0.deps.deadline),
-            &self.0.groups,
-            keys,
-        )
-        .await
+        if keys.is_empty() {
+            return Ok(KeyReads::new());
+        }
+        let _permit = self.0.admit(Demand { keys: keys.len(), is_write: false }).await?;
+        transaction::read_client_keys(&self.0.driver(keep, self.0.deadline()), &self.0.groups, keys)
+            .await
     }
 
     /// Lists about `rows` members of a key group, from a scan position on.
@@ -366,7 +417,7 @@ impl Transactions {
         from: u32,
         rows: u32,
     ) -> Option<MemberPage> {
-        let driver = self.0.driver(false, self.0.deps.deadline);
+        let driver = self.0.driver(false, self.0.deadline());
         let reply =
             transaction::read_group(&driver, register, &GroupOperation::List { from, rows }).await;
         if let Err(error) = &reply
@@ -379,10 +430,10 @@ impl Transactions {
 
     /// Recovers the possibly abandoned transaction `txn`, which was found in `locked`, the stored
     /// state of `key`. Does nothing if `txn` has finished at this key and its cleanup is already
-    /// scheduled.
+    /// scheduled, or if too many recoveries are running: the caller finds the key again later.
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
         if self.0.needs_recovery(key, locked, txn) && !self.0.has_recovery_backlog(txn) {
-            let driver = self.0.driver(false, self.0.deps.deadline);
+            let driver = self.0.driver(false, self.0.deadline());
             if txn.is_reservation() && self.is_reservation_alive(key).await {
                 return;
             }

@@ -2,18 +2,21 @@
 //!
 //! The unit of the queue is a *group*: consecutive transactions of one caller. A group waits for
 //! all earlier groups that have one of its keys. When it is first, it starts a batch, and takes
-//! along the groups that wait behind it.
+//! along the groups that wait behind it. The batch first waits for admission, and keeps its permits
+//! until its keys are unlocked.
 
 use super::pipeline::PipelinedGroup;
 use super::{GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver::NARROW_WINDOW};
+use crate::{common::admission::Permit, messages::errors::NOT_ADMITTED};
 use futures::future::{FusedFuture, FutureExt, join};
-use simpledynamo_data::value::Key;
 use simpledynamo_data::value::key_groups::is_group;
+use simpledynamo_data::{dispatch::table, value::Key};
 use simpledynamo_protocol::transaction::{
-    self, BATCH_MAX, BatchResult, CommittedTxn, MARKER_RETENTION, TxnRequest,
+    self, BATCH_MAX, BatchResult, CommittedTxn, TxnBody, TxnRequest,
     key_queues::{KeyQueues, QueueTicket},
     limits::BATCH_KEYS_MAX,
 };
+use simpledynamo_protocol::{overload::admission::Demand, time::Time};
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
@@ -40,11 +43,25 @@ pub(super) struct TxnGroup {
     pub(super) on_applied: OnApplied,
     /// Is asked when the group would join a batch, and before each retry.
     pub(super) is_cancelled: Option<Rc<dyn Fn() -> bool>>,
+    /// When the group arrived, unless its command has already been admitted.
+    pub(super) unadmitted_since: Option<Time>,
     /// Set for the commands of a pipeline, which get one attempt in a batch of their own.
     pub(super) pipelined: Option<PipelinedGroup>,
 }
 
 impl TxnGroup {
+    fn demand(&self) -> Demand {
+        let keys = self.requests.iter().map(|request| request.keys.len().max(1)).sum();
+        let may_write = |request: &Arc<TxnRequest>| match &request.body {
+            TxnBody::Args(args) => {
+                args.first().and_then(|name| table::find(name)).is_none_or(|it| !it.has("readonly"))
+            }
+            TxnBody::Operation(_, command) => !command.is_read(),
+            TxnBody::SetAll(_) | TxnBody::DeleteAll => true,
+        };
+        Demand { keys, is_write: self.requests.iter().any(may_write) }
+    }
+
     /// Drops the requests if the caller has gone, so that a pop takes no element for a closed connection.
     fn clear_if_cancelled(&mut self) {
         if self.is_cancelled.take_if(|is_cancelled| is_cancelled()).is_some() {
@@ -147,8 +164,31 @@ impl TransactionsInner {
         }
     }
 
+    /// Waits for the admission of the batch that the group `first` starts.
+    async fn admit_batch(&self, first: QueueTicket) -> Option<Permit> {
+        let (demand, since) = {
+            let queue = self.queue.borrow();
+            let group = queue.waiting.get(&first)?;
+            (group.demand(), group.unadmitted_since)
+        };
+        match since {
+            Some(since) => self.admission.acquire(demand, since).await,
+            None => Some(self.admission.occupy(demand.keys)),
+        }
+    }
+
+    fn refuse(self: &Rc<Self>, ticket: QueueTicket) {
+        if let Some(group) = self.queue.borrow_mut().waiting.remove(&ticket) {
+            // The caller may have gone.
+            let _ = group.reply.send(vec![Err(NOT_ADMITTED); group.requests.len()]);
+        }
+        let first = self.queue.borrow_mut().end_batch(&[ticket]);
+        self.start_batches(first);
+    }
+
     async fn run_batch(self: Rc<Self>, first: QueueTicket) {
-        let mut driver = self.task_driver(false, self.deps.deadline);
+        let Some(permit) = self.admit_batch(first).await else { return self.refuse(first) };
+        let mut driver = self.driver(false, self.deadline());
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
         let is_contended = |key| self.contended.borrow().contains(key, Instant::now());
@@ -192,7 +232,11 @@ impl TransactionsInner {
                 continue;
             }
             let written = own.iter().flatten().flat_map(|result| result.written.iter().cloned());
-            callbacks.push((group.on_applied, Vec::from_iter(BTreeSet::from_iter(written))));
+            let written = Vec::from_iter(BTreeSet::from_iter(written));
+            // Only the first group's declared keys have counted toward the write rate.
+            let charged = if ticket == first { group.demand().keys } else { 0 };
+            self.admission.charge(written.len().saturating_sub(charged));
+            callbacks.push((group.on_applied, written));
             answered.push(ticket);
             // The caller may have gone.
             let _ = group.reply.send(own);
@@ -205,7 +249,7 @@ impl TransactionsInner {
         drop(requests);
 
         // The next batch would only meet this one's intents, so it waits until they are applied.
-        let mut finisher = self.task_driver(driver.keep, MARKER_RETENTION);
+        let mut finisher = self.cleanup_driver(driver.keep);
         finisher.window = driver.window;
         let (committed, mut driver) = (&committed, Some(driver));
         let key_count = committed.as_ref().map_or(0, CommittedTxn::key_count);
@@ -234,7 +278,7 @@ impl TransactionsInner {
             self.start_batches(first);
         };
         let _ = join(timeout(deadline, &mut finish), hand_over).await;
-        drop(driver);
+        drop((driver, permit));
         let first = self.queue.borrow_mut().end_batch(&answered);
         self.start_batches(first);
         drop(pipelined);

@@ -4,7 +4,7 @@
 //! that takes long holds a lease on its primary key, so recovery waits for that lease. It keeps the
 //! lease while it works, so the recoveries of other nodes wait too, and then find nothing to do.
 
-use super::{TransactionsInner, driver::TxnDriver};
+use super::{LEFTOVERS_MAX, TransactionsInner, driver::TxnDriver};
 use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{
@@ -21,12 +21,12 @@ use tokio::time::Instant;
 const BACKGROUND_RECOVERIES_MAX: usize = 1_024;
 
 impl TransactionsInner {
-    /// Whether a background task should leave `txn` to the recoveries that have begun.
+    /// Whether a background task should leave `txn` to the recoveries that have begun, or for later.
     pub(super) fn has_recovery_backlog(&self, txn: TxnId) -> bool {
         let recoveries = self.recoveries.borrow();
-        recoveries
-            .get(&txn)
-            .is_some_and(|mutex| Rc::strong_count(mutex) > BACKGROUND_RECOVERIES_MAX)
+        recoveries.get(&txn).map_or(recoveries.len() >= LEFTOVERS_MAX, |mutex| {
+            Rc::strong_count(mutex) > BACKGROUND_RECOVERIES_MAX
+        })
     }
 
     /// Whether `txn` has an open intent in the state `locked` of `key`, or a stored vote whose
@@ -49,7 +49,7 @@ impl TransactionsInner {
         let Some(key) = blocked.first() else { return Duration::ZERO };
         let mutex = Rc::clone(self.recoveries.borrow_mut().entry(txn).or_default());
         let guard = mutex.lock().await;
-        let driver = self.task_driver(false, self.deps.deadline);
+        let driver = self.driver(false, self.deadline());
         // The lease of a batch may have only its declared keys, and so lack the primary key.
         let keys = Vec::from_iter(BTreeSet::from([primary.clone(), key.clone()]));
         let is_finished = driver.is_finished(key, txn).await

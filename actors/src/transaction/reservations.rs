@@ -15,7 +15,7 @@ impl Transactions {
     /// A live transaction holds a lease for as long as its reservation, so this waits for the lease.
     /// A short pause can cost the transaction its lease. A key with a draft is then still written.
     pub(super) async fn is_reservation_alive(&self, key: &Key) -> bool {
-        let driver = || self.0.driver(false, self.0.deps.deadline);
+        let driver = || self.0.driver(false, self.0.deadline());
         driver().wait_for_lease(std::slice::from_ref(key)).await;
         // Older nodes know neither drafts nor this step.
         if self.0.deps.pages.as_ref().is_none_or(|pages| pages.store.paging().is_none()) {

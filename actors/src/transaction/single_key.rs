@@ -1,7 +1,10 @@
 //! Single-key commands that meet a locked key, or turn out to need a transaction.
 
 use super::{ABANDONED, Transactions};
-use crate::{flow::ClientSpans, messages::errors};
+use crate::{
+    flow::ClientSpans,
+    messages::{Entry, Execute, errors},
+};
 use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{
     common::args::Failure,
@@ -14,6 +17,7 @@ use simpledynamo_protocol::transaction::{
     Conflict, ConflictTracker, KeyAnswer, Registers, TxnBody, TxnRequest, TxnResult,
 };
 use std::sync::Arc;
+use tokio::sync::oneshot;
 
 /// A write that has found its key locked this many times queues as a transaction, which cannot
 /// starve. A transaction locks the key in turn, so queuing earlier could keep a hot key locked.
@@ -28,10 +32,33 @@ impl Transactions {
         (context, keep): (Context, bool),
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
+        self.enter_on_key(key, command, Entry::NEW, (context, keep), on_applied).await
+    }
+
+    /// Like [`Transactions::execute_on_key`], for a command that continues admitted work.
+    pub async fn execute_admitted(
+        &self,
+        key: &Key,
+        command: Command,
+        context: Context,
+    ) -> Result<TxnResult, Failure> {
+        self.enter_on_key(key, command, Entry::Admitted, (context, false), |_| {}).await
+    }
+
+    async fn enter_on_key(
+        &self,
+        key: &Key,
+        command: Command,
+        entry: Entry,
+        (context, keep): (Context, bool),
+        on_applied: impl FnOnce(&[Key]) + 'static,
+    ) -> Result<TxnResult, Failure> {
         let read = command.is_read();
-        let driver = self.0.driver(keep, self.0.deps.deadline);
-        let end = driver.start(key.clone(), command.clone()).await.ok();
-        match errors::into_reply(end, read)? {
+        let (reply, end) = oneshot::channel();
+        self.0
+            .routers
+            .submit(Execute { key: key.clone(), command: command.clone(), keep, reply }, entry);
+        match errors::into_reply(end.await.ok(), read)? {
             Reply::Txn(txn_reply) => {
                 self.resume(key, &command, *txn_reply, (context, keep), on_applied).await
             }
@@ -49,7 +76,9 @@ impl Transactions {
         (context, keep): (Context, bool),
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
-        let driver = self.0.driver(keep, self.0.deps.deadline);
+        let driver = self.0.driver(keep, self.0.deadline());
+        // The command has been admitted. It keeps a permit, so that few wait for locks at a time.
+        let permit = self.0.admission.occupy(1);
         let (mut txn_reply, mut tracker, mut tries) = (txn_reply, ConflictTracker::default(), 0);
         let other = loop {
             tries += 1;
@@ -98,7 +127,8 @@ impl Transactions {
         };
         let request =
             TxnRequest { body, database, keys, context, seed, groups: self.0.groups.clone() };
-        let result = self.submit(vec![Arc::new(request)], keep, on_applied).await.pop();
+        drop(permit);
+        let result = self.submit(vec![Arc::new(request)], keep, None, on_applied).await.pop();
         self.record_spans(command, result.unwrap_or(Err(ABANDONED)))
     }
 

@@ -1,9 +1,9 @@
 //! Tests of the limits on scripts.
 
-use super::{Initiator, Transactions, compute::COMPUTE_MAX, driver::TxnDriver};
+use super::{Initiator, NodeLinks, Transactions, compute::COMPUTE_MAX, driver::TxnDriver};
 use crate::{
-    common::clock::Clock,
-    messages::{AcquireLease, Execute, TransactionDeps},
+    common::{admission::AdmissionControl, clock::Clock},
+    messages::{AcquireLease, Execute, MessageBatch, MessageBatcher, Submission, TransactionDeps},
 };
 use actix::{Actor, AsyncContext, Handler};
 use futures::future::poll_immediate;
@@ -36,6 +36,12 @@ impl Handler<Execute> for UnusedRouter {
     fn handle(&mut self, _: Execute, _: &mut Self::Context) {}
 }
 
+impl Handler<MessageBatch<Submission>> for UnusedRouter {
+    type Result = ();
+
+    fn handle(&mut self, _: MessageBatch<Submission>, _: &mut Self::Context) {}
+}
+
 impl Handler<AcquireLease> for UnusedRouter {
     type Result = ();
 
@@ -47,6 +53,7 @@ fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().max_blocking_threads(1).build().unwrap();
     let unused = actix::Context::<UnusedRouter>::new().address();
+    let routers = MessageBatcher::new(unused.clone().recipient()).into();
     let (execute, leases) = (unused.clone().recipient().into(), unused.recipient());
     let deps = TransactionDeps {
         execute,
@@ -56,7 +63,8 @@ fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
         pages: None,
         spans: Default::default(),
     };
-    let transactions = Transactions::new(NodeId(1), deps, Clock::system(), Initiator::Clients);
+    let node = NodeLinks { deps, routers, admission: AdmissionControl::idle() };
+    let transactions = Transactions::new(NodeId(1), node, Clock::system(), Initiator::Clients);
     runtime.block_on(test(transactions));
 }
 

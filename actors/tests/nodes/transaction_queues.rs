@@ -48,7 +48,7 @@ fn start_clients<F: Future<Output = Frame>>(
     let replies = Rc::clone(replies);
     t.inside(NodeId(node), move |handle| async move {
         let clock = Clock::with_wall(|| 1_000);
-        let transactions = Transactions::new(NodeId(node), handle.transactions, clock, initiator);
+        let transactions = Transactions::new(NodeId(node), (&handle).into(), clock, initiator);
         for _ in 0..count {
             let (transactions, replies) = (transactions.clone(), Rc::clone(&replies));
             tokio::task::spawn_local(async move {
@@ -173,8 +173,7 @@ fn longest_wait(seed: u64, victim: u32) -> Result<Duration, Failure> {
         let longest = if node == victim { Rc::default() } else { Rc::clone(&longest) };
         t.inside(NodeId(node), move |handle| async move {
             let (me, clock) = (NodeId(node), Clock::with_wall(|| 1_000));
-            let transactions =
-                Transactions::new(me, handle.transactions, clock, Initiator::Clients);
+            let transactions = Transactions::new(me, (&handle).into(), clock, Initiator::Clients);
             for client in 0..4 {
                 let rng = Rng::new(seed, u64::from(node) * 4 + client);
                 tokio::task::spawn_local(use_banks(transactions.clone(), rng, Rc::clone(&longest)));

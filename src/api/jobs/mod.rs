@@ -118,7 +118,7 @@ impl JobWorker {
             (Key::from(culprit.key.as_str()), format!("the job {}", culprit.reason));
         log::error!("{}: {reason}", culprit.key.escape_debug());
         let reply = loop {
-            match self.executor.execute(&key, jobs::bury(&key, 0, &reason)).await {
+            match self.executor.execute_for_job(&key, jobs::bury(&key, 0, &reason)).await {
                 Ok(reply) => break reply,
                 Err(_) => sleep(BURY_RETRY_DELAY).await,
             }
@@ -158,11 +158,11 @@ impl JobWorker {
     async fn take(&self, key: &Key, policy: RetryPolicy) {
         let Some((name, id)) = jobs::names(key) else { return };
         let mut lease = self.time_after(LEASE);
-        let mut taken = self.executor.execute(key, jobs::postpone(key, 0, lease)).await;
+        let mut taken = self.executor.execute_for_job(key, jobs::postpone(key, 0, lease)).await;
         if taken.is_err() {
             // The failed request may still have given this worker the lease. Try to renew it to
             // find out, or the job would not run until the lease expires.
-            taken = self.executor.execute(key, jobs::postpone(key, lease, lease)).await;
+            taken = self.executor.execute_for_job(key, jobs::postpone(key, lease, lease)).await;
         }
         let Ok(Reply::Bulk(job)) = taken else { return };
         let Some(job) = EntitySnapshot::read(&job) else { return };
@@ -201,7 +201,7 @@ impl JobWorker {
             }
         };
         self.record(key, job.spans, began, (outcome, reason));
-        let why = match self.executor.execute(key, command).await {
+        let why = match self.executor.execute_for_job(key, command).await {
             Ok(Reply::Error(why)) => why.into(),
             Err(why) => why,
             Ok(_) => return,
@@ -233,7 +233,7 @@ impl JobWorker {
             }
             let next = self.time_after(LEASE);
             if let Ok(Reply::Bulk(_)) =
-                self.executor.execute(key, jobs::postpone(key, *lease, next)).await
+                self.executor.execute_for_job(key, jobs::postpone(key, *lease, next)).await
             {
                 *lease = next;
             }

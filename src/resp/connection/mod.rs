@@ -2,7 +2,8 @@
 //!
 //! Each iteration, or turn, starts the buffered commands while there is space for their replies,
 //! and sends all finished replies together. It then waits for a reply or for socket readiness. A
-//! connection is not read while its pipeline or its output is full, so TCP applies backpressure.
+//! connection is not read while its pipeline or its output is full, or while it waits for its turn
+//! at an overloaded node, so TCP applies backpressure.
 //!
 //! Commands after a blocking command wait until it ends. The socket is still read meanwhile to
 //! detect a close, because a closed connection must not pop an element.
@@ -258,6 +259,7 @@ impl<S: ClientTransport> Client<S> {
         let unsent = !output.is_empty() || socket.has_unsent();
         let awaits_budget = output.waits_for_budget(pipeline.len());
         let postponed = self.postponed.is_some();
+        let reads = self.needs_input && !self.closing && !(work && pipeline.awaits_turn());
         tokio::select! {
             biased;
             // Polled first, so that a close is seen before a blocked command tries to pop.
@@ -282,7 +284,7 @@ impl<S: ClientTransport> Client<S> {
             }
             () = session.tracking.changed(), if session.tracking.is_on() => {}
             ready = socket.writable(), if unsent => ready?,
-            ready = socket.readable(), if self.needs_input && !self.closing => {
+            ready = socket.readable(), if reads => {
                 ready?;
                 self.read()?;
             }

@@ -1,7 +1,7 @@
 //! Router client: sends single-key commands to the node's router.
 
 use crate::resp::state::{Shared, session::RequestTracker};
-use simpledynamo_actors::messages::{Completed, Execute, NodeHandle, Verdict};
+use simpledynamo_actors::messages::{Completed, Entry, Execute, NodeHandle, Verdict};
 use simpledynamo_protocol::{command::Command, record::Key};
 use std::rc::Rc;
 use tokio::sync::oneshot;
@@ -10,17 +10,34 @@ use tokio::sync::oneshot;
 pub(crate) struct RouterClient {
     node: NodeHandle,
     pub(crate) tracker: Rc<RequestTracker>,
+    /// Whether the caller obtains the admission of its commands itself.
+    is_admitted: bool,
 }
 
 impl RouterClient {
     pub(crate) fn new(shared: &Shared, tracker: Rc<RequestTracker>) -> RouterClient {
-        RouterClient { node: shared.node.clone(), tracker }
+        RouterClient { node: shared.node.clone(), tracker, is_admitted: false }
+    }
+
+    /// Returns a client whose commands do not wait for admission.
+    pub(crate) fn admitted(self) -> RouterClient {
+        RouterClient { is_admitted: true, ..self }
     }
 
     pub(crate) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
+        self.submit(key, command, Entry::NEW)
+    }
+
+    pub(crate) fn submit(
+        &self,
+        key: Key,
+        command: Command,
+        entry: Entry,
+    ) -> oneshot::Receiver<Completed> {
+        let entry = if self.is_admitted { Entry::Admitted } else { entry };
         let (reply, completion) = oneshot::channel();
         let keep = self.tracker.keep.get();
-        self.node.commands.of(&key).put(Execute { key, command, keep, reply });
+        self.node.commands.submit(Execute { key, command, keep, reply }, entry);
         completion
     }
 

@@ -192,8 +192,8 @@ impl Shared {
         table: &'static CommandTable,
         clock: Clock,
     ) -> Shared {
-        let (me, deps) = (settings.me, node.transactions.clone());
-        let transactions = Transactions::new(me, deps, clock.clone(), Initiator::Clients);
+        let me = settings.me;
+        let transactions = Transactions::new(me, (&node).into(), clock.clone(), Initiator::Clients);
         let clients_max = settings.limits.clients;
         let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
         let ring = node.ring.current.get();

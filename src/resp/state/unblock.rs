@@ -43,6 +43,10 @@ impl Unblocker {
         self.unblock(how);
     }
 
+    pub(crate) fn interruption(&self) -> Option<UnblockReason> {
+        self.interruption.get()
+    }
+
     /// Whether the client has closed the connection, or the node is stopping.
     pub(crate) fn is_closed(&self) -> bool {
         self.interruption.get() == Some(UnblockReason::Closed)

@@ -12,7 +12,7 @@ use simpledynamo_actors::{
         Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, CountKeysVerified, Execute,
         ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, MessageBatch,
         MessageBatcher, NodeHandle, Page, Phase, ProbePeers, RequestStats, RingError, RingLinks,
-        RingPlan, RouteNotification, ScanPage, SendToPeers, Status, Table, Traffic,
+        RingPlan, RouteNotification, ScanPage, SendToPeers, Status, Submission, Table, Traffic,
         TransactionDeps, Verdict,
     },
 };
@@ -146,6 +146,7 @@ impl FakeNode {
             waiting: std::sync::Arc::new(Default::default),
             execute: address.clone().recipient().into(),
             commands: MessageBatcher::new(address.clone().recipient()).into(),
+            admission: simpledynamo_actors::common::admission::AdmissionControl::idle(),
             transactions: TransactionDeps {
                 pages: None,
                 spans: Default::default(),
@@ -200,10 +201,10 @@ impl Actor for FakeNode {
     type Context = Context<FakeNode>;
 }
 
-impl Handler<MessageBatch<Execute>> for FakeNode {
+impl Handler<MessageBatch<Submission>> for FakeNode {
     type Result = ();
-    fn handle(&mut self, batch: MessageBatch<Execute>, ctx: &mut Self::Context) {
-        batch.take(Default::default()).into_iter().for_each(|execute| self.handle(execute, ctx));
+    fn handle(&mut self, batch: MessageBatch<Submission>, ctx: &mut Self::Context) {
+        batch.take(Default::default()).into_iter().for_each(|it| self.handle(it.execute, ctx));
     }
 }
 

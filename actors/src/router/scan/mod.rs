@@ -16,13 +16,13 @@ mod members;
 
 use crate::{
     bridge::BridgeSender,
-    common::{context::NodeContext, shards::Shards},
+    common::context::NodeContext,
     flow::Cause,
-    messages::{Completed, Execute, FromNode, Page, ScanPage, Verdict},
+    messages::{Completed, Entry, Execute, FromNode, Page, Routers, ScanPage, Verdict},
     replica::Replica,
     transaction::Transactions,
 };
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::value::key_groups::is_group;
@@ -60,7 +60,7 @@ const COUNTED_RANGES: usize = 128;
 
 pub struct ScanDeps {
     pub node: NodeContext,
-    pub routers: Shards<Recipient<Execute>>,
+    pub routers: Routers,
     pub replica: Addr<Replica>,
     pub bridge: BridgeSender,
     pub transactions: Transactions,
@@ -341,12 +341,15 @@ where
 
 /// Reads the key through the router, and returns it if it exists.
 async fn exists(
-    routers: &Shards<Recipient<Execute>>,
+    routers: &Routers,
     transactions: &Transactions,
     key: Key,
 ) -> Result<Option<Key>, Reason> {
     let (reply, end) = oneshot::channel();
-    routers.do_send(Execute { key: key.clone(), command: Command::Exists, keep: false, reply });
+    routers.submit(
+        Execute { key: key.clone(), command: Command::Exists, keep: false, reply },
+        Entry::Admitted,
+    );
     let exists = match end.await {
         // A transaction has locked the key. Wait for that transaction, and recover it if necessary.
         Ok(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) => {

@@ -10,7 +10,7 @@ use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Faults, Rng, Sim, ms, swarm::Case},
     messages::NodeHandle,
     settings::{Replication, Settings},
-    transaction::{AtomicCommand, Initiator, Transactions},
+    transaction::{AtomicCommand, Initiator, NodeLinks, Transactions},
 };
 use simpledynamo_data::{
     exec_arguments,
@@ -117,11 +117,11 @@ impl LoadClient {
 }
 
 fn start_load(node: &NodeHandle, clock: Clock, settings: &Settings, acknowledged: &Acknowledged) {
-    let (me, mut deps) = (settings.me, node.transactions.clone());
+    let (me, mut links) = (settings.me, NodeLinks::from(node));
     // A dedicated thread cannot wait for pages in simulated time.
-    deps.pages.iter_mut().for_each(|pages| pages.inline_fetches = usize::MAX);
+    links.deps.pages.iter_mut().for_each(|pages| pages.inline_fetches = usize::MAX);
     let seed = clock.wall_micros() + u64::from(me.0);
-    let transactions = Transactions::new(me, deps, clock, Initiator::Clients);
+    let transactions = Transactions::new(me, links, clock, Initiator::Clients);
     let context = Context { entities: settings.entities, ..Context::new(0, 1 << 20) };
     let client = LoadClient { me, transactions, context, acknowledged: Arc::clone(acknowledged) };
     for kind in 0..5 {

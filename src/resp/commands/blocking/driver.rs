@@ -59,7 +59,8 @@ async fn run_probes(shared: &Rc<Shared>) {
 async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
     let (key, demand) = &id;
     let (database, name) = Database::of(key);
-    let router = RouterClient::new(shared, Rc::default());
+    // Probes have a budget of their own, and their commands have been admitted.
+    let router = RouterClient::new(shared, Rc::default()).admitted();
     let executor = Executor { shared: Rc::clone(shared), router, database, unblocker: None };
     let result = match executor
         .execute_without_events(&probe(demand, &Bytes::copy_from_slice(name)))

@@ -24,9 +24,11 @@ use crate::resp::{
 use bytes::Bytes;
 use plan::{WaitPlan, is_empty_reply};
 use simpledynamo_actors::transaction::CANCELLED;
+use simpledynamo_actors::{common::admission::Permit, messages::errors::NOT_ADMITTED};
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{News, Topic};
+use simpledynamo_protocol::overload::admission;
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -69,10 +71,12 @@ pub(super) fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Failure> {
     let queue = |key: &Bytes| Ok((call.key(key)?, plan.demand.clone()));
     let queues = plan.keys.iter().map(queue).collect::<Result<_, Failure>>()?;
+    let executor = Executor::of(call);
     let command = BlockingCommand {
         executor: Executor {
             unblocker: Some(Rc::clone(&call.session.unblocker)),
-            ..Executor::of(call)
+            router: executor.router.admitted(),
+            ..executor
         },
         plan,
         connection: call.session.id,
@@ -102,6 +106,11 @@ impl BlockingCommand {
     async fn run(mut self, queues: Vec<QueueId>) -> Result<Frame, Failure> {
         let arrived = Instant::now();
         let deadline = self.plan.timeout.and_then(|timeout| arrived.checked_add(timeout));
+        let permit = self.admit().await?;
+        // A half-closed connection still gets a reply that needs no wait.
+        if let Some(how) = self.unblocker.interruption().filter(|_| !permit.waited.is_zero()) {
+            return self.interrupted(how);
+        }
         while let Err(text) = self.plan.resolve_ids(&self.executor).await {
             if !is_busy(&text) {
                 return Err(text);
@@ -127,10 +136,20 @@ impl BlockingCommand {
         };
         let was_empty =
             was_empty.or_else(|text| if is_busy(&text) { Ok(false) } else { Err(text) })?;
+        drop(permit);
         let waiter = BlockedClient::new((arrived, self.connection), queues);
         let after = |position| plan.after(position);
         let registration = Registration::new(&executor.shared, waiter, after, self.argument_bytes)?;
         self.block(registration, deadline, was_empty).await
+    }
+
+    /// Waits for the admission of an attempt. The command does so itself, so that it holds no permit
+    /// while it is blocked, and pops nothing if its connection closes meanwhile.
+    async fn admit(&self) -> Result<Permit, Failure> {
+        let shared = &self.executor.shared;
+        // Consumers reduce a backlog, so they are not throttled with the writers.
+        let demand = admission::Demand { keys: self.plan.keys.len(), is_write: false };
+        shared.node.admission.acquire(demand, shared.clock.mono()).await.ok_or(NOT_ADMITTED)
     }
 
     /// Makes an attempt with the first `keys` keys. Returns `None` if the connection has closed.
@@ -207,6 +226,22 @@ impl BlockingCommand {
             if pause.is_on() || !(timed_out || std::mem::take(&mut is_woken)) {
                 continue;
             }
+            let admitted = tokio::select! {
+                biased;
+                how = &mut unblocked => return self.interrupted(how.unwrap_or(UnblockReason::Closed)),
+                admitted = self.admit() => admitted,
+                () = sleep_until(deadline.unwrap_or(slept)), if deadline.is_some() && was_empty => {
+                    return Ok(Frame::NilArray);
+                }
+            };
+            let _permit = match admitted {
+                Ok(permit) if !pause.is_on() => permit,
+                Err(text) if timed_out => return Err(text),
+                Ok(_) | Err(_) => {
+                    is_woken = true;
+                    continue;
+                }
+            };
             executor.shared.catalog.confirm_users().await?;
             (self.check_permission)()?;
             let keys = registration.begin_turns()?.filter(|_| !timed_out);

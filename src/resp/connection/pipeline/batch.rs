@@ -25,7 +25,8 @@ const COMMAND_BYTES_MAX: usize = 16 * 1024;
 
 type Member<'a> = (&'a Command, &'a KeyOperation);
 
-/// Returns the leading commands, if they are worth a batch.
+/// Returns the leading commands, if they are worth a batch. Outside a key group, a batch saves round
+/// trips at the cost of more operations, so a busy node does without.
 pub(super) fn select<'a>(
     executor: &Executor,
     commands: impl Iterator<Item = Member<'a>>,
@@ -39,6 +40,7 @@ pub(super) fn select<'a>(
     let fits = |(command, op): &Member<'_>| {
         let is_for_entity = matches!(command, Command::Call(call) if call.spec().is_none_or(|it| it.group == "entity"));
         op.may_batch
+            && op.may_share(executor)
             && op.size <= COMMAND_BYTES_MAX
             && !is_for_entity
             && transactions.may_batch(&op.key, now)
@@ -47,6 +49,9 @@ pub(super) fn select<'a>(
     // A batch that leaves a key group would lock all of it.
     let group = |(_, op): &Member<'_>| transactions.groups().group_of(&op.key);
     let first = group(members.first()?);
+    if first.is_none() && executor.shared.node.admission.is_busy() {
+        return None;
+    }
     members.truncate(members.iter().take_while(|it| group(it) == first).count());
     let reads = members.iter().take_while(|(_, op)| op.read).count();
     if reads >= READS_MIN {

@@ -35,7 +35,7 @@ use crate::resp::{
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::{
-    messages::{Completed, Verdict},
+    messages::{self, Completed, Verdict},
     transaction::AtomicCommand,
 };
 use simpledynamo_data::{
@@ -128,6 +128,20 @@ struct KeyOperation {
 }
 
 impl KeyOperation {
+    fn start(&self, command: &Command, executor: &Executor) -> oneshot::Receiver<Completed> {
+        // `NOLOOP` has noted the expiry.
+        let has_relative_expiry =
+            self.ttl_from.is_some() && !executor.router.tracker.tracking.has_no_loop();
+        let entry = messages::Entry::New { has_relative_expiry };
+        executor.router.submit(self.key.clone(), command.clone(), entry)
+    }
+
+    /// Whether the command may share an operation. That fixes its expiry, which a wait for admission
+    /// would then use up.
+    fn may_share(&self, executor: &Executor) -> bool {
+        self.ttl_from.is_none() || executor.shared.node.admission.is_open()
+    }
+
     /// Lets a relative expiry count from now, so that the wait for earlier commands does not shorten it.
     fn restart_ttl(&mut self, command: &mut Command, executor: &Executor) {
         // `NOLOOP` has noted the expiry.
@@ -205,7 +219,16 @@ impl Pipeline {
     }
 
     pub(super) fn has_capacity(&self) -> bool {
-        self.deferred.is_none() && self.slots.len() < WINDOW && self.bytes < VALUE_BYTES
+        self.deferred.is_none()
+            && self.slots.len() < WINDOW
+            && self.bytes < VALUE_BYTES
+            // An ordered pipeline has only one operation in flight anyway.
+            && (self.is_ordered() || !self.awaits_turn())
+    }
+
+    /// Whether other work waits for admission while this connection has commands in flight.
+    pub(super) fn awaits_turn(&self) -> bool {
+        self.has_unfinished() && self.executor.shared.node.admission.has_waiters()
     }
 
     /// Returns the number of unanswered commands.
@@ -331,7 +354,7 @@ impl Pipeline {
         match self.keys.entry(op.key.clone()) {
             Entry::Vacant(entry) => {
                 entry.insert(KeyAccess { running: 1, queued: 0 });
-                let result = self.executor.router.start(op.key.clone(), command.clone());
+                let result = op.start(&command, &self.executor);
                 SlotState::Single { result, command, op }
             }
             Entry::Occupied(mut access) => {
@@ -344,8 +367,14 @@ impl Pipeline {
 
     /// Starts the next operation of a key that has queued commands and no running one.
     fn start_queued(&mut self, key: &Key) {
+        for slot in &mut self.slots {
+            if let SlotState::Queued { command, op } = &mut slot.state {
+                op.restart_ttl(command, &self.executor);
+            }
+        }
         let queued = self.slots.iter().filter_map(|slot| slot.queued_on(key));
-        let members = queued.clone().map_while(|(command, op)| op.may_group.then_some(command));
+        let may_group = |op: &KeyOperation| op.may_group && op.may_share(&self.executor);
+        let members = queued.clone().map_while(|(command, op)| may_group(op).then_some(command));
         let running = if let Some(group) = KeyBatch::of(&self.executor, key, members) {
             let count = group.count;
             self.key_batches.push(group);
@@ -363,7 +392,7 @@ impl Pipeline {
                 slot.state = if let Some(work) = batch.next() {
                     SlotState::Continued { work, op, since }
                 } else {
-                    let result = self.executor.router.start(key.clone(), command.clone());
+                    let result = op.start(command, &self.executor);
                     SlotState::Single { result, command: command.clone(), op }
                 };
             }
@@ -500,6 +529,7 @@ impl Pipeline {
                 if let Some(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) =
                     result
                 {
+                    op.restart_ttl(command, &self.executor);
                     let (op, command) = (op.clone(), command.clone());
                     let work =
                         self.executor.clone().resume(op.key.clone(), command, *txn_reply, op.shape);

@@ -1,0 +1,37 @@
+//! Submissions: operations for a router, with their standing in admission control.
+
+use super::{Execute, MessageBatcher};
+use crate::common::shards::Shards;
+use simpledynamo_protocol::overload::admission::Decision;
+
+/// Front end, transactions, background work → router: an operation.
+#[derive(Debug)]
+pub struct Submission {
+    pub execute: Execute,
+    pub entry: Entry,
+}
+
+/// How an operation passes admission control.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entry {
+    /// New work, which waits until the window has room. A relative expiry counts from its admission.
+    New { has_relative_expiry: bool },
+    /// A step of admitted work, or work that keeps the cluster together. It never waits.
+    Admitted,
+    /// New work whose wait has ended.
+    Decided(Decision),
+}
+
+impl Entry {
+    pub const NEW: Entry = Entry::New { has_relative_expiry: false };
+}
+
+/// The routers of a node's shards.
+pub type Routers = Shards<MessageBatcher<Submission>>;
+
+impl Routers {
+    /// Sends an operation to the router of its key.
+    pub fn submit(&self, execute: Execute, entry: Entry) {
+        self.of(&execute.key).put(Submission { execute, entry });
+    }
+}

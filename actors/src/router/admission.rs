@@ -1,0 +1,85 @@
+//! Admission of operations: a new one waits until the node's window has room.
+
+use super::Router;
+use crate::{
+    broken::{Rule, is_broken},
+    messages::{Entry, Execute, Submission},
+};
+use simpledynamo_data::value::database::is_reserved;
+use simpledynamo_protocol::{
+    overload::admission::{Decision, Demand, Permits},
+    record::Key,
+    ring::{NodeId, quorum::quorum_size},
+};
+use std::time::Duration;
+
+/// The decision for an operation that needs no permit.
+const EXEMPT: Decision = Decision { permits: Some(Permits::NONE), waited: Duration::ZERO };
+
+impl Router {
+    /// Starts an operation, refuses it, or queues it for admission.
+    pub(super) fn submit(&mut self, Submission { execute, entry }: Submission) {
+        if !matches!(entry, Entry::Decided(_)) && self.crashes_at(&execute) {
+            return;
+        }
+        let has_relative_expiry = match entry {
+            Entry::Decided(decision) => {
+                self.waiting -= 1;
+                return self.execute(execute, decision);
+            }
+            Entry::Admitted if is_broken(Rule::StepsNeverWait) => false,
+            Entry::New { .. } if is_broken(Rule::WindowLimits) => {
+                return self.execute(execute, EXEMPT);
+            }
+            Entry::Admitted => return self.execute(execute, EXEMPT),
+            // The catalog and the ring map must stay available under any load.
+            Entry::New { .. } if is_reserved(&execute.key) => return self.execute(execute, EXEMPT),
+            Entry::New { has_relative_expiry } => has_relative_expiry,
+        };
+        let demand = Demand { keys: 1, is_write: !execute.command.is_read() };
+        let admission = &self.deps.node.admission;
+        // An operation must not overtake one whose decision is on its way to this router.
+        if self.waiting == 0
+            && let permits @ Some(_) = admission.try_admit(demand)
+        {
+            return self.execute(execute, Decision { permits, waited: Duration::ZERO });
+        }
+        self.waiting += 1;
+        let router = self.submissions.clone();
+        admission.enqueue(self.now.mono, demand, move |decision| {
+            let mut execute = execute;
+            if has_relative_expiry {
+                postpone_expiry(&mut execute, decision.waited);
+            }
+            router.put(Submission { execute, entry: Entry::Decided(decision) });
+        });
+    }
+
+    /// Whether too many of a register's replicas are suspected. Its operations then wait for their
+    /// deadlines, and must not fill the window meanwhile.
+    pub(super) fn lacks_quorum(&self, register: &Key) -> bool {
+        if self.suspected.is_empty() {
+            return false;
+        }
+        let replicas = &self.routing.ring().locate(register).replicas;
+        let is_trusted = |node: &&NodeId| !self.suspected.contains(node);
+        let configured_for = self.settings.ring.replicas();
+        let quorum = quorum_size(self.settings.write_quorum, configured_for, replicas.len());
+        replicas.iter().filter(is_trusted).count() < quorum
+    }
+
+    /// Frees the window if a new suspicion may have left keys without a quorum.
+    pub(super) fn free_window_in_outage(&self) {
+        let tolerated = self.settings.ring.replicas().saturating_sub(self.settings.write_quorum);
+        if self.suspected.len() > tolerated {
+            self.deps.node.admission.expire_permits();
+        }
+    }
+}
+
+fn postpone_expiry(execute: &mut Execute, waited: Duration) {
+    let waited = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+    if let Some(at) = execute.command.expiry_mut() {
+        *at = at.saturating_add(waited).min(i64::MAX.cast_unsigned());
+    }
+}
