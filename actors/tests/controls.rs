@@ -127,6 +127,8 @@ macro_rules! controls {
             controls.extend(ring_scenes::RULES.iter().map(|rule| (*rule, Replication::Quorum)));
             controls.extend(OPERATOR_CONTROLS.map(|(rule, strategy, _)| (rule, strategy)));
             controls.extend(OPERATOR_SCENES.map(|(rule, strategy, _)| (rule, strategy)));
+            let both = |(rule, ..): (Rule, u64, &str)| STRATEGIES.map(|strategy| (rule, strategy));
+            controls.extend(SLOW_CONTROLS.into_iter().flat_map(both));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -203,6 +205,32 @@ fn a_coordinator_read_without_write_back() {
     let seed = (0..).take(SEEDS).find(detects);
     println!("WriteBack, coordinator reads: seed {seed:?}");
     assert_eq!(seed.map(|seed| draw(seed).run().verdict), Some(Ok(())));
+}
+
+const STRATEGIES: [Replication; 2] = [Replication::Quorum, Replication::Chain];
+
+/// The controls of the slow profile, each with its first seed and its symptom. Every eighth seed has
+/// the same kind of slowness.
+const SLOW_CONTROLS: [(Rule, u64, &str); 4] = [
+    (Rule::TimesFollowRoundTrip, 0, "without a fault"),
+    (Rule::ProbeBeforeSuspicion, 1, "although all nodes answer"),
+    (Rule::WindowLimits, 3, "without a fault"),
+    (Rule::StepsNeverWait, 7, "without a fault"),
+];
+
+#[test]
+fn slowness_that_is_taken_for_a_failure() {
+    for (rule, first, symptom) in SLOW_CONTROLS {
+        for strategy in STRATEGIES {
+            let draw = |seed| Case::draw_slow(seed).replicated(strategy);
+            let detects = |seed: &u64| {
+                draw(*seed).without(rule).run().verdict.is_err_and(|it| it.text.contains(symptom))
+            };
+            let seed = (first..).step_by(8).take(5).find(detects);
+            println!("{rule:?}, {}: seed {seed:?}", strategy.name());
+            assert_eq!(seed.map(|seed| draw(seed).run().verdict), Some(Ok(())), "{rule:?}");
+        }
+    }
 }
 
 /// The controls of the swarm's operator, each with the seed at which its search begins.

@@ -17,6 +17,7 @@ mod entity_commands;
 mod events;
 mod harness;
 mod operator;
+mod overload;
 mod pages;
 mod ring;
 mod snapshots;

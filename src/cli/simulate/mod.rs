@@ -14,7 +14,7 @@ use crate::{
 use clap::{Args, ValueEnum};
 use report::{FailureKind, SeedRun, UndecidedKeys, failure_report};
 use simpledynamo_actors::harness::swarm::{
-    Case, Figures, Outcome, Selection, arguments, reads_argument, replicated, shrink,
+    Case, Figures, Outcome, Selection, arguments, reads_argument, replicated, shrink, slow_argument,
 };
 use std::{
     cell::RefCell,
@@ -44,6 +44,7 @@ Examples:
   dynamo simulate --replication chain      chains only; by default each seed picks a strategy
   dynamo simulate --placement slots        with the placement that `init` writes
   dynamo simulate --reads coordinator      quorums only, with reads through the coordinator
+  dynamo simulate --slow --seeds 16        slow links and overload; every operation must succeed
   dynamo simulate --seeds 50 --check-determinism
 
 Exit codes: 0 no check failed, 1 a check failed, 2 usage error. The verdict names the keys whose
@@ -83,6 +84,9 @@ pub(super) struct SimulateArguments {
     /// The actor that queries the replicas for a read.
     #[arg(long, value_enum, default_value = "router")]
     reads: ReadsOption,
+    /// Run the slow profile: slow links, slow nodes and overload, but no fault.
+    #[arg(long)]
+    slow: bool,
     /// With --seed: print the schedule and every message, when sent and (indented) when received.
     #[arg(long, requires = "seed")]
     log: bool,
@@ -112,12 +116,13 @@ impl SimulateArguments {
     }
 
     fn case(&self, seed: u64, selection: &Selection) -> Case {
-        Case::draw(seed).select(selection.clone()).with_reads(self.reads.into())
+        let draw = if self.slow { Case::draw_slow } else { Case::draw };
+        draw(seed).select(selection.clone()).with_reads(self.reads.into())
     }
 
     /// Returns the arguments that run [`Self::case`].
     fn replay(&self, seed: u64, selection: &Selection) -> String {
-        arguments(seed, selection) + reads_argument(self.reads.into())
+        arguments(seed, selection) + reads_argument(self.reads.into()) + slow_argument(self.slow)
     }
 }
 
@@ -323,7 +328,10 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, NonZero::get) as u64);
     let selection = arguments.selection_per_seed();
     let again = format!("simulate --from {from} --seeds {}", arguments.seeds);
-    let again = again + &replicated(&selection) + reads_argument(arguments.reads.into());
+    let again = again
+        + &replicated(&selection)
+        + reads_argument(arguments.reads.into())
+        + slow_argument(arguments.slow);
     if !arguments.terse {
         out::line(format!(
             "seeds {from} to {}; repeat with: {}",

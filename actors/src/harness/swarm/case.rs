@@ -17,6 +17,7 @@ use super::{
     paged,
     ring::{self, RING_SHARE, RING_STREAM},
     scripts::HOSTILE,
+    slow::{self, Slowness},
 };
 use crate::{
     bridge::codec::PLAIN_BYTES_MAX,
@@ -77,6 +78,8 @@ pub(super) enum Intensity {
     Single,
     /// Any fault at any time.
     Wild,
+    /// The [slow profile](super::slow).
+    Slow(Slowness),
 }
 
 /// Overrides for a case. A field that is `None` keeps the value that the seed generated.
@@ -153,6 +156,10 @@ impl Case {
         self.schedule.iter().any(|scheduled| matches!(scheduled.fault, Fault::Ring(_)))
     }
 
+    pub(super) fn slowness(&self) -> Option<Slowness> {
+        if let Intensity::Slow(slowness) = self.intensity { Some(slowness) } else { None }
+    }
+
     /// The nodes that the run starts with, or may start later.
     pub(super) fn possible_nodes(&self) -> Vec<NodeId> {
         match self.changes_ring() {
@@ -186,7 +193,8 @@ impl Case {
     #[must_use]
     pub fn select(mut self, selection: Selection) -> Case {
         if let Some(other) = selection.replication.filter(|it| *it != self.config.replication) {
-            let drawn = Case::draw_for(self.config.seed, other);
+            let draw = if self.slowness().is_some() { slow::draw } else { Case::draw_for };
+            let drawn = draw(self.config.seed, other);
             let Config {
                 nodes,
                 replicas,
@@ -335,7 +343,7 @@ impl CaseGenerator {
         let skew = self.one_of(&[0, 30, 400]);
         let mut schedule = self.links(&config, intensity);
         match intensity {
-            Intensity::Quiet => {}
+            Intensity::Quiet | Intensity::Slow(_) => {}
             Intensity::Single => self.one_at_a_time(&config, &mut schedule),
             Intensity::Wild => self.wild(&config, &mut schedule),
         }
@@ -670,6 +678,7 @@ impl std::fmt::Display for Case {
             Intensity::Quiet => "no node failures or lost messages",
             Intensity::Single => "one fault at a time",
             Intensity::Wild => "any fault at any time",
+            Intensity::Slow(slowness) => &format!("no failures, but {slowness}"),
         };
         let (clients, operations) = self.load();
         let Config { seed, nodes, replication, request_timeout, deadline, workers, .. } =

@@ -29,6 +29,7 @@ mod ring;
 mod ring_tests;
 mod scripts;
 mod shrink;
+mod slow;
 mod stats;
 
 pub use case::{Case, OPERATIONS_MIN, Selection};
@@ -93,6 +94,9 @@ pub struct Outcome {
     pub replication: Replication,
     #[doc(hidden)]
     pub reads: ReadMode,
+    /// Whether the case is of the slow profile.
+    #[doc(hidden)]
+    pub is_slow: bool,
     /// The numbers of client operations: total, replied, not applied, unknown.
     pub operations: (usize, usize, usize, usize),
     /// The number of operations that the availability check required to succeed.
@@ -150,7 +154,9 @@ impl fmt::Display for Outcome {
         match &self.verdict {
             Ok(()) => Ok(()),
             Err(failure) => {
-                let arguments = arguments(self.seed, &self.selection) + reads_argument(self.reads);
+                let arguments = arguments(self.seed, &self.selection)
+                    + reads_argument(self.reads)
+                    + slow_argument(self.is_slow);
                 write!(f, "\n{failure}\nreplay: cargo run --release -- {arguments}")
             }
         }
@@ -194,6 +200,13 @@ pub fn reads_argument(reads: ReadMode) -> &'static str {
     }
 }
 
+/// Returns the argument `--slow` with a leading space, for a case of the slow profile.
+#[doc(hidden)]
+#[must_use]
+pub fn slow_argument(is_slow: bool) -> &'static str {
+    if is_slow { " --slow" } else { "" }
+}
+
 /// Runs the case of a seed.
 #[must_use]
 pub fn swarm(seed: u64) -> Outcome {
@@ -209,6 +222,7 @@ impl Case {
             selection: self.selection.clone(),
             replication: self.config.replication,
             reads: self.config.reads,
+            is_slow: self.slowness().is_some(),
             operations: (0, 0, 0, 0),
             owed: 0,
             faults: BTreeMap::new(),
@@ -278,7 +292,12 @@ impl Case {
     fn play(&self, t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
         let injector = self.begin_faults(t);
         let (clients, operations) = self.load();
+        if self.slowness().is_some() {
+            t.advance(slow::WARM_UP).map_err(|failure| (Broke::Convergence, failure))?;
+        }
+        let before = slow::alarms(t);
         let done = t.clients(clients).run(self.mix.clone()).operations(operations);
+        let alarms = [before, slow::alarms(t)];
         injector.end(t);
         outcome.faults.clone_from(&injector.state.borrow().faults);
         if let Some(pages) = &t.world.wire.borrow().invariants.pages {
@@ -303,9 +322,14 @@ impl Case {
         outcome.operations = (history.operations.len(), replies, refused, unknown);
         let targets: Vec<_> =
             t.clients.targets.iter().copied().zip(history.operations.iter().cloned()).collect();
+        if let Some(slowness) = self.slowness() {
+            slow::check(slowness, &history, alarms)
+                .map_err(|text| (Broke::Availability, Failure { text }))?;
+        }
         if self.has_entities() {
             outcome.undecided_keys = check_entities(t)?;
-        } else {
+        } else if !self.config.has_front_end {
+            // The checker judges single keys, and so not the transactions of the slow profile.
             let history = self.read_all_keys(t, history)?;
             self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
         }

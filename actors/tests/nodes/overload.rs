@@ -1,0 +1,162 @@
+//! Overload and slow links on whole nodes: admission, write throttling, and the slow profile.
+
+use crate::seeds;
+use simpledynamo_actors::{
+    common::admission::AdmissionStatus,
+    harness::{Cluster, Config, Failure, Faults, Mix, Rng, Sim, WALL_START, ms, swarm::Case},
+    messages::{Completed, Entry, Execute, Verdict},
+    settings::Replication,
+};
+use simpledynamo_protocol::{
+    checker::history::Outcome,
+    command::{Command, Condition, Expiry, Reply, TtlUnit},
+    message::Reason,
+    overload::{admission::WAIT_MAX, backlog::BacklogKind},
+    record::Key,
+    ring::NodeId,
+};
+use std::time::Duration;
+use tokio::{sync::oneshot, time::Instant};
+
+const STRATEGIES: [Replication; 2] = [Replication::Quorum, Replication::Chain];
+const NODE: NodeId = NodeId(5554);
+
+fn set(expiry: Expiry) -> Command {
+    Command::Set { value: "v".into(), condition: Condition::Always, expiry, get: false }
+}
+
+fn status(t: &mut Sim, node: NodeId) -> Result<AdmissionStatus, Failure> {
+    t.inside(node, |handle| async move { Some(handle.admission.status()) })
+}
+
+/// Keeps the window of [`NODE`] full for a time.
+fn fill_window(t: &mut Sim, span: Duration) -> Result<(), Failure> {
+    t.inside(NODE, move |handle| async move {
+        let occupy = move || [(); 3].map(|()| handle.admission.occupy(usize::MAX));
+        let (until, mut held) = (Instant::now() + span, vec![occupy()]);
+        tokio::task::spawn_local(async move {
+            while Instant::now() < until {
+                held.push(occupy());
+                tokio::time::sleep(ms(100)).await;
+            }
+        });
+        Some(())
+    })
+}
+
+fn submit(
+    t: &mut Sim,
+    key: Key,
+    command: Command,
+    entry: Entry,
+) -> Result<oneshot::Receiver<Completed>, Failure> {
+    let (reply, end) = oneshot::channel();
+    t.inside(NODE, move |handle| async move {
+        handle.commands.submit(Execute { key, command, keep: false, reply }, entry);
+        Some(())
+    })?;
+    Ok(end)
+}
+
+#[test]
+fn no_operation_of_the_slow_profile_fails() {
+    for seed in (seeds::of_commit()..).take(seeds::by_scale(8, 48)) {
+        let outcome = Case::draw_slow(seed).run();
+        assert!(outcome.verdict.is_ok(), "{outcome}");
+    }
+}
+
+#[test]
+fn a_hot_key_survives_links_that_suddenly_become_slow() -> Result<(), Failure> {
+    for replication in STRATEGIES {
+        let mut t = Config { replication, ..Config::new(1) }.start().strict();
+        for from in t.ids() {
+            for to in t.ids().into_iter().filter(|to| *to != from) {
+                t.latency(from, to, ms(60)..ms(61));
+            }
+        }
+        let increment = |_, _, _: &mut Rng| (Key::from("counter"), Command::IncrBy(1));
+        t.clients(15).run(Mix::default().asking(increment)).operations(300)?;
+        assert_eq!(t.history().outcomes(), (300, 0, 0), "{}", replication.name());
+    }
+    Ok(())
+}
+
+#[test]
+fn work_that_waits_too_long_is_refused_while_admitted_work_runs() -> Result<(), Failure> {
+    let mut t = Config::new(1).start().strict();
+    fill_window(&mut t, WAIT_MAX + ms(500))?;
+    let mut new = submit(&mut t, "new".into(), Command::IncrBy(1), Entry::NEW)?;
+    let mut step = submit(&mut t, "step".into(), Command::IncrBy(1), Entry::Admitted)?;
+    t.advance(WAIT_MAX - ms(100))?;
+    assert_eq!(step.try_recv().unwrap().verdict, Verdict::Reply(Reply::Int(1)));
+    assert_eq!(status(&mut t, NODE)?.waiting, 1);
+    t.advance(ms(2_000))?;
+    assert_eq!(new.try_recv().unwrap().verdict, Verdict::NotApplied(Reason::Overloaded));
+    assert_eq!(t.client("5554").incr("new")?, Outcome::Reply(Reply::Int(1)));
+    Ok(())
+}
+
+#[test]
+fn a_deadline_and_a_relative_expiry_begin_with_the_admission() -> Result<(), Failure> {
+    let mut t = Config::new(1).start().strict();
+    fill_window(&mut t, ms(5_000))?;
+    let expiry = Expiry::At(WALL_START + t.elapsed().as_millis() as u64 + 1_000);
+    let entry = Entry::New { has_relative_expiry: true };
+    let mut written = submit(&mut t, "lock".into(), set(expiry), entry)?;
+    t.advance(ms(5_200))?;
+    let Completed { verdict, took, .. } = written.try_recv().unwrap();
+    assert!(verdict == Verdict::Reply(Reply::Ok) && took >= ms(5_000), "{verdict:?}, {took:?}");
+    let mut ttl = submit(&mut t, "lock".into(), Command::Ttl(TtlUnit::Millis), Entry::NEW)?;
+    t.advance(ms(50))?;
+    let ttl = ttl.try_recv().unwrap().verdict;
+    assert!(matches!(ttl, Verdict::Reply(Reply::Int(700..=1_000))), "{ttl:?}");
+    Ok(())
+}
+
+#[test]
+fn keys_without_a_quorum_do_not_fill_the_window() -> Result<(), Failure> {
+    let mut t = Config::new(1).start().strict();
+    let dead = [NodeId(5558), NodeId(5560)];
+    let (mut lost, mut available) = (Vec::new(), Vec::new());
+    for key in (0..2_000).map(|number| format!("k{number}")) {
+        let dead_replicas = t.holders(&key)?.iter().filter(|node| dead.contains(node)).count();
+        if dead_replicas == 2 { &mut lost } else { &mut available }.push(Key::from(key.as_str()));
+    }
+    assert!(lost.len() > 400);
+    dead.into_iter().for_each(|node| t.crash(node));
+    for key in lost {
+        submit(&mut t, key, Command::IncrBy(1), Entry::NEW)?;
+    }
+    let mut end = submit(&mut t, available[0].clone(), Command::IncrBy(1), Entry::NEW)?;
+    t.advance(ms(480))?;
+    assert_eq!(end.try_recv().map(|it| it.verdict), Ok(Verdict::Reply(Reply::Int(1))));
+    Ok(())
+}
+
+#[test]
+fn all_nodes_throttle_their_writers_while_one_collects_tombstones_too_slowly() -> Result<(), Failure>
+{
+    let config =
+        Config { nodes: vec![5554, 5556, 5558], tombstone_grace: ms(8_000), ..Config::new(1) };
+    let mut t = config.start().strict();
+    let ring = t.inside(NODE, |handle| async move { Some(handle.ring.current.get()) })?;
+    // Few long keys fill the memory of the sweep, and only one node sweeps them.
+    let keys = (0..).map(|number| Key::from(format!("{number:01000}").as_str()));
+    let mut keys = keys.filter(|key| ring.replicas_of_key(key)[0] == NODE);
+    let mut limit = None;
+    for key in keys.by_ref().take(4_000) {
+        submit(&mut t, key, set(Expiry::At(WALL_START + 2_000)), Entry::NEW)?;
+        t.advance(ms(10))?;
+        limit = status(&mut t, NodeId(5556))?.write_rate;
+        if limit.is_some() {
+            break;
+        }
+    }
+    assert!(limit.is_some(), "{:?}", status(&mut t, NODE)?);
+    assert_eq!(status(&mut t, NODE)?.behind, [BacklogKind::Tombstones]);
+    assert_eq!(status(&mut t, NodeId(5556))?.behind, []);
+    t.advance(ms(10_000))?;
+    assert_eq!(status(&mut t, NodeId(5556))?.write_rate, None);
+    Ok(())
+}
