@@ -140,7 +140,7 @@ struct Details<'a>(&'a Record);
 
 impl fmt::Display for Details<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Record { event, key, version, peer, attempt, reason, .. } = self.0;
+        let Record { event, key, version, peer, attempt, reason, queue, .. } = self.0;
         if key.is_some() {
             write!(f, " {key:?}")?;
         }
@@ -149,6 +149,9 @@ impl fmt::Display for Details<'_> {
         }
         match (event, peer, *reason) {
             (Event::Drop, _, why) => write!(f, " (dropped: {why})"),
+            (Event::Command, ..) if *queue > 0 => {
+                write!(f, " (waited {}.{:03} ms for admission)", queue / 1_000, queue % 1_000)
+            }
             (Event::Retry, _, why) => write!(f, " (attempt {attempt}: {why})"),
             (_, Some(peer), "") => write!(f, " (node {peer})"),
             (_, Some(peer), state) => write!(f, " (node {peer} {state})"),
@@ -216,5 +219,26 @@ mod tests {
         );
         let at_replica = [received(accept), accepted];
         assert_eq!(lines(&mut MessageLog::new(NodeId(2), 1), &at_replica), [""; 0]);
+    }
+
+    #[test]
+    fn a_command_shows_its_wait_for_admission() {
+        let command = Record {
+            event: Event::Command,
+            request: request(1),
+            from: Endpoint { node: NodeId(9), actor: Actor::Client },
+            to: Endpoint { node: NodeId(9), actor: Actor::Router },
+            kind: "SET",
+            key: ShortKey::of(b"k"),
+            ..Record::BLANK
+        };
+        let records = [command, Record { queue: 1_200_050, ..command }];
+        assert_eq!(
+            lines(&mut MessageLog::new(NodeId(9), 1), &records),
+            [
+                r#"0 9-1-1 client → 9/router SET "k""#,
+                r#"0 9-1-1 client → 9/router SET "k" (waited 1200.050 ms for admission)"#,
+            ]
+        );
     }
 }

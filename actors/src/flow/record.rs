@@ -72,9 +72,10 @@ fn three(text: &str, between: char) -> Option<(u32, u64, u64)> {
 
 names! {
     Event {
-        /// A client's command arrived, which starts a request.
+        /// A client's command was admitted, which starts a request. `queue` is its wait for
+        /// admission.
         Command = "command",
-        /// The client was answered. `handling` is the request's total time.
+        /// The client was answered. `handling` is the request's time since its admission.
         Reply = "reply",
         /// A message was sent to a peer or a local actor. `queue` and `handling` are the waiting
         /// and processing times of its cause.

@@ -3,6 +3,7 @@
 use super::{Execute, MessageBatcher};
 use crate::common::shards::Shards;
 use simpledynamo_protocol::overload::admission::Decision;
+use std::time::Duration;
 
 /// Front end, transactions, background work → router: an operation.
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub enum Entry {
     New { has_relative_expiry: bool },
     /// A step of admitted work, or work that keeps the cluster together. It never waits.
     Admitted,
+    /// The first step of work that has waited this long for admission. Its trace shows the wait.
+    AdmittedAfter(Duration),
     /// New work whose wait has ended.
     Decided(Decision),
 }

@@ -27,11 +27,14 @@ impl Router {
                 self.waiting -= 1;
                 return self.execute(execute, decision);
             }
-            Entry::Admitted if is_broken(Rule::StepsNeverWait) => false,
+            Entry::Admitted | Entry::AdmittedAfter(_) if is_broken(Rule::StepsNeverWait) => false,
             Entry::New { .. } if is_broken(Rule::WindowLimits) => {
                 return self.execute(execute, EXEMPT);
             }
             Entry::Admitted => return self.execute(execute, EXEMPT),
+            Entry::AdmittedAfter(waited) => {
+                return self.execute(execute, Decision { waited, ..EXEMPT });
+            }
             // The catalog and the ring map must stay available under any load.
             Entry::New { .. } if is_reserved(&execute.key) => return self.execute(execute, EXEMPT),
             Entry::New { has_relative_expiry } => has_relative_expiry,

@@ -253,6 +253,9 @@ impl Router {
                 self.stats.refused += 1;
                 self.deps.node.metrics.rejected(kind);
             }
+            if decision.permits.is_none() {
+                self.note_refusal(command.name(), &key, waited);
+            }
             self.note_spans(spans.as_ref(), op, &verdict, waited);
             return self.reply(reply, &key, Completed { op, verdict, took: waited });
         }
@@ -272,7 +275,7 @@ impl Router {
             routing.submit(now, key.clone(), command, is_suspected, out)
         });
         let keep = keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
-        let cause = self.note_command(op, name, &key, keep);
+        let cause = self.note_command(op, name, &key, keep, waited);
         let since = self.now.mono;
         let client = Client {
             reply,

@@ -28,12 +28,14 @@ pub(super) struct Agreement {
 }
 
 impl Router {
+    /// Traces a command at its admission, for which it has `waited`.
     pub(super) fn note_command(
         &self,
         op: OpId,
         name: &'static str,
         key: &Key,
         keep: bool,
+        waited: Duration,
     ) -> Cause {
         let recorder = &self.deps.recorder;
         if !recorder.is_on() {
@@ -49,8 +51,30 @@ impl Router {
             record.kind(name);
             record.keep(keep);
             record.key(key);
+            if !waited.is_zero() {
+                record.queue(micros(waited));
+            }
         });
         Cause { id, keep, at }
+    }
+
+    /// Traces a command that is refused after a wait for admission. It has no request id, so it
+    /// gets lines in the message log but no diagram.
+    #[cold]
+    pub(super) fn note_refusal(&self, name: &'static str, key: &Key, waited: Duration) {
+        let recorder = &self.deps.recorder;
+        if waited.is_zero() || !recorder.is_on() {
+            return;
+        }
+        let command = self.note_command(OpId::default(), name, key, false, waited);
+        recorder.record(|record| {
+            record.event(Event::Reply);
+            record.from(self.me, Actor::Router);
+            record.to(self.me, Actor::Client);
+            record.cause(command.id);
+            record.reason(Reason::Overloaded.name());
+            record.key(key);
+        });
     }
 
     /// Traces the timeout of a coordinator or a queried replica.
@@ -68,7 +92,7 @@ impl Router {
             record.event(Event::TimeOut);
             record.keep(begun.keep);
             record.cause(begun.id);
-            record.handling(u64::try_from(waited.as_micros()).unwrap_or(u64::MAX));
+            record.handling(micros(waited));
         });
         Cause { id, ..Cause::NONE }
     }
@@ -167,8 +191,8 @@ impl Router {
                 record.stamp(stamp);
             }
         });
-        if (failed || client.retried || recorder.is_slow(took))
-            && recorder.keep(op, &client.key, client.cause.at)
+        let is_slow = recorder.is_slow(took.saturating_add(micros(client.waited)));
+        if (failed || client.retried || is_slow) && recorder.keep(op, &client.key, client.cause.at)
         {
             let ago = u32::try_from(took / 1_000 + 1).unwrap_or(u32::MAX);
             let keep = Keep { key: client.key.clone(), op, ago }.into();
@@ -190,7 +214,7 @@ impl Router {
     ) {
         let Some(spans) = spans else { return };
         let (log, now) = (self.deps.recorder.spans(), self.deps.node.clock.wall_micros());
-        let began = now.saturating_sub(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        let began = now.saturating_sub(micros(took));
         // A rejected operation has no id.
         let request = Some(op).filter(|op| op.seq != 0);
         let record = |error| spans.record(log, self.me, request, began..now, error);
@@ -214,4 +238,8 @@ impl Router {
         record.from(self.me, Actor::Router);
         record.to(node, Actor::Coordinator);
     }
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

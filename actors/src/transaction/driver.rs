@@ -70,6 +70,8 @@ pub(super) struct TxnDriver {
     is_cleanup: bool,
     /// Whether the requests repeat failed ones of a cleanup, and so share a budget.
     is_repeating: Cell<bool>,
+    /// The wait for admission, until the first request has reported it.
+    pub(super) admission_wait: Cell<Duration>,
     /// The time spent executing a transaction alone, over all restarts.
     pub(super) computed: Cell<Duration>,
     /// The time spent executing transactions since the task last yielded for that reason.
@@ -94,6 +96,7 @@ impl TransactionsInner {
             credit: Cell::default(),
             is_cleanup: false,
             is_repeating: Cell::new(false),
+            admission_wait: Cell::default(),
             computed: Cell::default(),
             unyielded: Cell::default(),
             cancellations: Vec::new(),
@@ -256,7 +259,9 @@ impl TxnDriver {
     fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, end) = oneshot::channel();
         let keep = self.keep;
-        self.shared.routers.submit(Execute { key, command, keep, reply }, Entry::Admitted);
+        let waited = self.admission_wait.take();
+        let entry = if waited.is_zero() { Entry::Admitted } else { Entry::AdmittedAfter(waited) };
+        self.shared.routers.submit(Execute { key, command, keep, reply }, entry);
         end
     }
 

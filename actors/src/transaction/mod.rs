@@ -370,9 +370,10 @@ impl Transactions {
         keep: bool,
     ) -> Result<Vec<KeySummary>, SnapshotError> {
         let demand = Demand { keys: keys.len(), is_write: false };
-        let _permit = self.0.admit(demand).await.map_err(SnapshotError::Failed)?;
+        let permit = self.0.admit(demand).await.map_err(SnapshotError::Failed)?;
         let mut driver = self.0.driver(keep, self.0.deadline_for(keys.len()));
         driver.window = NARROW_WINDOW;
+        driver.admission_wait.set(permit.waited);
         transaction::snapshot(&driver, keys, bytes_max).await
     }
 
@@ -405,9 +406,10 @@ impl Transactions {
         if keys.is_empty() {
             return Ok(KeyReads::new());
         }
-        let _permit = self.0.admit(Demand { keys: keys.len(), is_write: false }).await?;
-        transaction::read_client_keys(&self.0.driver(keep, self.0.deadline()), &self.0.groups, keys)
-            .await
+        let permit = self.0.admit(Demand { keys: keys.len(), is_write: false }).await?;
+        let driver = self.0.driver(keep, self.0.deadline());
+        driver.admission_wait.set(permit.waited);
+        transaction::read_client_keys(&driver, &self.0.groups, keys).await
     }
 
     /// Lists about `rows` members of a key group, from a scan position on.

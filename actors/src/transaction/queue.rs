@@ -189,6 +189,7 @@ impl TransactionsInner {
     async fn run_batch(self: Rc<Self>, first: QueueTicket) {
         let Some(permit) = self.admit_batch(first).await else { return self.refuse(first) };
         let mut driver = self.driver(false, self.deadline());
+        driver.admission_wait.set(permit.waited);
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
         let is_contended = |key| self.contended.borrow().contains(key, Instant::now());
