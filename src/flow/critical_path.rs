@@ -19,6 +19,9 @@ pub fn longest_wait(trace: &RequestTrace) -> Option<String> {
     let mut unexplained = lines.last()?.handling;
     let mut waits = BTreeMap::<String, u64>::new();
     let mut transits = BTreeMap::<String, u64>::new();
+    if let Some(delayed) = lines.get(command).filter(|line| line.admission_wait() > 0) {
+        waits.insert(format!("admission at {}", delayed.node), delayed.admission_wait());
+    }
     while lines.len() > command + 1 {
         let (line, earlier) = lines.split_last()?;
         lines = earlier.get(..=predecessor(line, earlier)?.max(command))?;

@@ -87,6 +87,7 @@ struct Drawing<'a> {
     /// The receive or drop record of each message.
     outcomes: BTreeMap<RecordId, &'a FlowLine>,
     sent: BTreeMap<RecordId, &'a FlowLine>,
+    admission_wait: u64,
 }
 
 impl<'a> Drawing<'a> {
@@ -105,14 +106,16 @@ impl<'a> Drawing<'a> {
             }
         }
         let client = Column { node: 0, label: "client".to_owned() };
+        let delayed = trace.lines.iter().find(|line| line.admission_wait() > 0);
         let diagram = Diagram {
             request: trace.request.to_string(),
-            began: trace.lines.first().map_or(0, |line| line.wall),
+            began: delayed.or(trace.lines.first()).map_or(0, FlowLine::arrival),
             columns: vec![client],
             missing: trace.missing.clone(),
             ..Diagram::default()
         };
-        Drawing { diagram, columns: BTreeMap::new(), outcomes, sent }
+        let admission_wait = delayed.map_or(0, FlowLine::admission_wait);
+        Drawing { diagram, columns: BTreeMap::new(), outcomes, sent, admission_wait }
     }
 
     fn column(&mut self, node: u32) -> usize {
@@ -129,9 +132,13 @@ impl<'a> Drawing<'a> {
                 self.diagram.title = format!("{} {}", line.kind, display_key(&line.key));
                 let label = self.diagram.title.clone();
                 self.client(line, true, label);
+                if self.admission_wait > 0 {
+                    let label = format!("waited {} for admission", micros(self.admission_wait));
+                    self.note(line, label, false);
+                }
             }
             Event::Reply => {
-                self.diagram.took = Some(line.handling);
+                self.diagram.took = Some(line.handling.saturating_add(self.admission_wait));
                 self.diagram.outcome.clone_from(&line.reason);
                 let answer = line.cause.and_then(|cause| self.sent.get(&cause));
                 if line.reason == CONTINUED || answer.is_some_and(|it| it.reason == STANDALONE) {
@@ -158,7 +165,8 @@ impl<'a> Drawing<'a> {
     }
 
     fn client(&mut self, line: &FlowLine, command: bool, label: String) {
-        let (at, column) = (self.at(line), self.column(line.node));
+        let at = line.arrival().saturating_sub(self.diagram.began);
+        let column = self.column(line.node);
         let (from, to) = if command { (0, column) } else { (column, 0) };
         let lost = String::new();
         let arrow = Arrow { at, travel: Some(0), from, to, label, lost };

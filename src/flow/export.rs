@@ -136,9 +136,10 @@ fn story_slices(stories: &[Story], events: &mut Vec<Value>) {
 fn request_slice(trace: &RequestTrace, at: usize, events: &mut Vec<Value>) {
     let of = |event| trace.lines.iter().find(|line| line.event == event);
     let (Some(command), Some(reply)) = (of(Event::Command), of(Event::Reply)) else { return };
+    let took = reply.handling.saturating_add(command.admission_wait());
     events.push(json!({
         "name": format!("{} {}", command.kind, display_key(&command.key)), "cat": "request", "ph": "X",
-        "pid": command.node, "tid": 100 + at, "ts": command.wall, "dur": reply.handling.max(1),
+        "pid": command.node, "tid": 100 + at, "ts": command.arrival(), "dur": took.max(1),
         "args": {"request": trace.request.to_string(), "outcome": reply.reason},
     }));
 }

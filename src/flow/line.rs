@@ -114,6 +114,18 @@ impl FlowLine {
         RecordId { node, incarnation, seq: self.seq }
     }
 
+    /// The microseconds for which a command has waited for admission. 0 for other records.
+    #[must_use]
+    pub fn admission_wait(&self) -> u64 {
+        if self.event == Event::Command { self.queue } else { 0 }
+    }
+
+    /// The wall time, but for a command the time before its wait for admission.
+    #[must_use]
+    pub fn arrival(&self) -> u64 {
+        self.wall.saturating_sub(self.admission_wait())
+    }
+
     /// Whether the message stays within its node.
     #[must_use]
     pub fn is_local(&self) -> bool {

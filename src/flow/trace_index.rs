@@ -48,7 +48,7 @@ pub struct RequestSummary {
     pub command: String,
     /// The key as it appears in records.
     pub key: String,
-    /// Microseconds until the reply; `None` while unanswered.
+    /// Microseconds until the reply, with the wait for admission; `None` while unanswered.
     pub took: Option<u64>,
     /// `done` or the failure reason.
     pub outcome: String,
@@ -193,16 +193,17 @@ impl TraceIndex {
         let lines: Vec<_> = ids.iter().filter_map(|id| self.lines.get(id)).collect();
         let of = |event| lines.iter().find(|line| line.event == event);
         let (command, reply) = (of(Event::Command), of(Event::Reply));
+        let waited = command.map_or(0, |line| line.admission_wait());
         let key = lines.iter().map(|line| &line.key).find(|key| !key.is_empty());
         Some(RequestSummary {
             request,
             began: command.map_or_else(
                 || lines.iter().map(|line| line.wall).min().unwrap_or(0),
-                |line| line.wall,
+                |line| line.arrival(),
             ),
             command: command.map(|line| line.kind.clone()).unwrap_or_default(),
             key: key.cloned().unwrap_or_default(),
-            took: reply.map(|line| line.handling),
+            took: reply.map(|line| line.handling.saturating_add(waited)),
             outcome: reply.map(|line| line.reason.clone()).unwrap_or_default(),
             attempts: lines.iter().map(|line| line.attempt).max().unwrap_or(0),
             nodes: lines
