@@ -174,6 +174,12 @@ impl AdmissionControl {
         }
     }
 
+    /// The time by which waits are measured. The clock of a front end has another origin.
+    #[must_use]
+    pub fn now(&self) -> Time {
+        self.0.clock.mono()
+    }
+
     /// Waits for the permits of work that has existed `since` that time. `None` means that the work
     /// is refused.
     pub async fn acquire(&self, demand: Demand, since: Time) -> Option<Permit> {

@@ -215,7 +215,7 @@ impl TransactionsInner {
 
     /// Waits for the admission of new work.
     async fn admit(&self, demand: Demand) -> Result<Permit, Failure> {
-        self.admission.acquire(demand, self.clock.mono()).await.ok_or(NOT_ADMITTED)
+        self.admission.acquire(demand, self.admission.now()).await.ok_or(NOT_ADMITTED)
     }
 
     fn random(&self) -> u64 {
@@ -330,7 +330,7 @@ impl Transactions {
                 break;
             }
         }
-        self.submit(requests, keep_any, Some(self.0.clock.mono()), on_applied).await
+        self.submit(requests, keep_any, Some(self.0.admission.now()), on_applied).await
     }
 
     /// Whether every node supports [`Transactions::snapshot`] and [`Transactions::write_blindly`].
@@ -358,7 +358,7 @@ impl Transactions {
             seed: 0,
             groups: self.0.groups.clone(),
         });
-        let since = Some(self.0.clock.mono());
+        let since = Some(self.0.admission.now());
         self.submit(vec![request], keep, since, on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 

@@ -98,7 +98,7 @@ impl Transactions {
             reply,
             on_applied,
             is_cancelled: None,
-            unadmitted_since: Some(self.0.clock.mono()),
+            unadmitted_since: Some(self.0.admission.now()),
             pipelined,
         });
         Box::pin(async move { results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count]) })

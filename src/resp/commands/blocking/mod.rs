@@ -149,7 +149,7 @@ impl BlockingCommand {
         let shared = &self.executor.shared;
         // Consumers reduce a backlog, so they are not throttled with the writers.
         let demand = admission::Demand { keys: self.plan.keys.len(), is_write: false };
-        shared.node.admission.acquire(demand, shared.clock.mono()).await.ok_or(NOT_ADMITTED)
+        shared.node.admission.acquire(demand, shared.node.admission.now()).await.ok_or(NOT_ADMITTED)
     }
 
     /// Makes an attempt with the first `keys` keys. Returns `None` if the connection has closed.
