@@ -14,6 +14,8 @@
 //!
 //! `simpledynamo_actors::flow` describes how records are produced and which are kept.
 
+#[cfg(test)]
+mod admission_tests;
 pub mod critical_path;
 pub mod diagram;
 pub mod entities;
