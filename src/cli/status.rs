@@ -66,8 +66,8 @@ pub(super) struct StatusArguments {
     /// nodes that are not and exit with 1.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "watch")]
     wait: Option<Duration>,
-    /// Print only the verdict, and exit as a monitoring plugin does: 0 healthy, 1 degraded,
-    /// 2 unavailable, 3 unknown (a wrong password or configuration).
+    /// Print only the verdict, and exit as a monitoring plugin does: 0 healthy, 1 degraded or
+    /// overloaded, 2 unavailable, 3 unknown (a wrong password or configuration).
     #[arg(long, conflicts_with_all = ["watch", "wait"])]
     pub(super) check: bool,
     /// With --check: exit with 0 only if these nodes may stop now, or without ids any one node. All
@@ -454,11 +454,14 @@ fn print_loads(polled: &[PolledNode]) -> io::Result<()> {
 pub(super) type CellFormat = fn(&StatusPage) -> String;
 
 /// Load, latency, queues and syncs of a node, for `status --watch` and `top`.
-pub(super) const LOAD_COLUMNS: [(&str, CellFormat); 11] = [
+pub(super) const LOAD_COLUMNS: [(&str, CellFormat); 12] = [
     ("OP/S", |page| format!("{:.0}", page.load.operations_per_second)),
     ("P50", |page| format_micros(page.load.p50_micros)),
     ("P99", |page| format_micros(page.load.p99_micros)),
     ("FAILED/S", |page| format!("{:.0}", page.load.failures_per_second)),
+    ("WAITING", |page| {
+        page.admission.as_ref().map_or_else(|| "-".to_owned(), |it| it.waiting.to_string())
+    }),
     ("IN FLIGHT", |page| page.in_flight.to_string()),
     ("QUEUE", |page| page.queued.to_string()),
     ("SYNC P50", |page| format_micros(page.load.sync_p50_micros)),

@@ -179,13 +179,7 @@ impl Screen {
             Constraint::Length(1),
         ];
         let [title, table, chart, below, keys] = Layout::vertical(parts).areas(frame.area());
-        let answering = self.polled.iter().filter(|node| node.status.is_some()).count();
-        let rate = self.rates.front().copied().unwrap_or(0);
-        let text = format!(
-            "SimpleDynamo: {answering} of {} nodes answer, {rate} operations per second",
-            self.polled.len()
-        );
-        frame.render_widget(Line::from(text).bold(), title);
+        frame.render_widget(Line::from(self.title()).bold(), title);
         frame.render_widget(self.table(table.width), table);
         let rates: Vec<u64> = self.rates.iter().take(chart.width.into()).copied().rev().collect();
         let peak = rates.iter().max().copied().unwrap_or(0);
@@ -211,6 +205,21 @@ impl Screen {
             Line::from("q quits; refreshes every second; values cover the last five seconds").dim(),
             keys,
         );
+    }
+
+    /// Counts the overloaded nodes too, because a short window omits the verdict.
+    fn title(&self) -> String {
+        let pages = || self.polled.iter().filter_map(|node| node.status.as_ref());
+        let overloaded = match pages().filter(|page| page.overloaded.is_some()).count() {
+            0 => String::new(),
+            count => format!(", {count} overloaded"),
+        };
+        let rate = self.rates.front().copied().unwrap_or(0);
+        format!(
+            "SimpleDynamo: {} of {} nodes answer{overloaded}, {rate} operations per second",
+            pages().count(),
+            self.polled.len()
+        )
     }
 
     fn table(&self, width: u16) -> Table<'_> {

@@ -12,21 +12,25 @@ use std::fmt::{Display, Write};
 pub(super) enum Unit {
     /// Recorded in microseconds, exported in seconds.
     Seconds,
+    /// Like `Seconds`, for longer times.
+    LongSeconds,
     Count,
 }
 
 impl Unit {
-    /// Returns the bucket bounds as exponents of two: 64 µs to 4 s, or counts of 1 to 2,047.
+    /// Returns the bucket bounds as exponents of two: 64 µs to 4 s, 1 ms to 17 s, or counts of 1 to
+    /// 2,047.
     fn bounds(self) -> std::ops::RangeInclusive<u32> {
         match self {
             Unit::Seconds => 6..=22,
+            Unit::LongSeconds => 10..=24,
             Unit::Count => 1..=11,
         }
     }
 
     fn shown(self, number: u64) -> f64 {
         match self {
-            Unit::Seconds => number as f64 / 1e6,
+            Unit::Seconds | Unit::LongSeconds => number as f64 / 1e6,
             Unit::Count => number as f64,
         }
     }
@@ -36,7 +40,7 @@ impl Unit {
     /// recorded 63 µs can be anything up to 64 µs.
     fn bound(self, limit: u64) -> f64 {
         match self {
-            Unit::Seconds => self.shown(limit),
+            Unit::Seconds | Unit::LongSeconds => self.shown(limit),
             Unit::Count => self.shown(limit - 1),
         }
     }

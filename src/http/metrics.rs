@@ -4,7 +4,7 @@
 //! command's histogram is omitted until the command is first used. Its counters are always present.
 
 use super::{
-    EntityStatus,
+    AdmissionReport, EntityStatus,
     exposition::{Exposition, Unit},
     ready,
 };
@@ -16,6 +16,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::entity::MessageType;
 use simpledynamo_protocol::{
     message::{MessageClass, status::ClockOffset},
+    overload::backlog::BacklogKind,
     ring::{NodeId, Ring, map::MovePhase},
 };
 use std::{
@@ -37,6 +38,7 @@ pub(super) struct MetricInputs<'a> {
     /// The number of stores in the node's directory that were renamed because they were damaged.
     pub(super) damaged_stores: usize,
     pub(super) metrics: &'a Metrics,
+    pub(super) admission: &'a AdmissionReport,
     pub(super) entities: &'a EntityStatus,
     pub(super) flow: Counts,
     /// The start time in Unix seconds.
@@ -51,6 +53,7 @@ pub(super) fn render(inputs: &MetricInputs<'_>) -> String {
     let mut out = Exposition::default();
     node(&mut out, inputs);
     requests(&mut out, inputs);
+    admission(&mut out, inputs);
     entities(&mut out, inputs);
     supervision(&mut out, inputs.entities);
     clients(&mut out, inputs);
@@ -137,6 +140,34 @@ fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     for (kind, count) in metrics.rounds() {
         rounds.sample(&[("kind", &kind)], count);
     }
+}
+
+fn admission(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let MetricInputs { admission, metrics, .. } = inputs;
+    let help = "1 while the node is overloaded, by cause: capacity, a write limit, or the \
+        background work that is behind.";
+    let mut overloaded = out.gauges("dynamo_overloaded", help);
+    overloaded.sample(&[("cause", &"capacity")], u8::from(admission.lacks_capacity));
+    overloaded.sample(&[("cause", &"write limit")], u8::from(admission.write_limit.is_some()));
+    for kind in BacklogKind::ALL {
+        overloaded.sample(&[("cause", &kind.name())], u8::from(admission.is_behind(*kind)));
+    }
+    let help = "Permits that admitted work may hold.";
+    out.gauge("dynamo_admission_window_permits", help, admission.window);
+    out.gauge(
+        "dynamo_admission_used_permits",
+        "Permits that admitted work holds.",
+        admission.in_use,
+    );
+    let help = "The most commands that waited for admission at once, in the last two seconds.";
+    out.gauge("dynamo_admission_waiting", help, admission.waiting);
+    let help = "Waits for admission; commands without a wait are not counted.";
+    let waits = metrics.admission_wait.read();
+    out.histograms("dynamo_admission_wait_seconds", help).histogram(&[], Unit::LongSeconds, &waits);
+    let help = "Commands refused because they were not admitted in time.";
+    out.counter("dynamo_admission_refusals_total", help, metrics.admission_refusals.get());
+    let help = "The limit on keys written per second; 0 without a limit.";
+    out.gauge("dynamo_write_limit_keys_per_second", help, admission.write_limit.unwrap_or(0));
 }
 
 fn entities(out: &mut Exposition, inputs: &MetricInputs<'_>) {
@@ -236,6 +267,8 @@ fn store(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.gauge("dynamo_sweep_expiry_backlog_seconds", help, metrics.expiry_lag.get());
     let help = "For how long the first tombstone past its grace has waited for the sweep.";
     out.gauge("dynamo_sweep_tombstone_backlog_seconds", help, metrics.tombstone_lag.get());
+    let help = "Expired keys that the sweep could not read or delete.";
+    out.counter("dynamo_sweep_failures_total", help, metrics.sweep_failures.get());
 }
 
 fn pages(out: &mut Exposition, inputs: &MetricInputs<'_>) {
@@ -266,6 +299,11 @@ fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let MetricInputs { table, traffic, metrics, .. } = inputs;
     let help = "Times a node became suspected.";
     out.counter("dynamo_suspicions_total", help, metrics.suspicions.get());
+    let help = "The expected round trip to the slowest peer.";
+    let round_trip = inputs.admission.round_trip_micros as f64 / 1e6;
+    out.gauge("dynamo_slowest_round_trip_seconds", help, round_trip);
+    let help = "The sum of the epochs of this node's chains; each reconfiguration raises it.";
+    out.gauge("dynamo_chain_epochs", help, metrics.chain_epochs.get());
     let mut suspected = out.gauges("dynamo_peer_suspected", "1 while this node suspects the peer.");
     for node in table.nodes.iter().filter(|node| node.liveness != Liveness::Me) {
         suspected.sample(&[("peer", &node.id)], u8::from(node.liveness == Liveness::Suspected));
@@ -378,6 +416,7 @@ mod tests {
         let metrics = Metrics::of(EntityTypes::new([counter]).unwrap());
         let get = CommandKind::from(&Command::Get);
         metrics.ended(get, &Verdict::Reply(Reply::Nil), Duration::from_micros(300));
+        metrics.admission_wait.record_time(Duration::from_secs(10));
         let peer = NodeId(7);
         let member = Member {
             id: peer,
@@ -398,6 +437,11 @@ mod tests {
             clocks: vec![(peer, ClockOffset { millis: -2_700_500, within: 1 })],
             certificate_end: Some(UNIX_EPOCH + Duration::from_secs(1_900_000_000)),
             metrics: &metrics,
+            admission: &AdmissionReport {
+                behind: vec!["compaction".to_owned()],
+                round_trip_micros: 120_000,
+                ..AdmissionReport::default()
+            },
             entities: &EntityStatus {
                 waiting: [("counter".to_owned(), 2)].into(),
                 ..EntityStatus::default()
@@ -461,6 +505,19 @@ mod tests {
         assert!(text.contains("dynamo_peer_suspected{peer=\"7\"} 1\n"));
         assert!(text.contains("dynamo_peer_clock_offset_seconds{peer=\"7\"} -2700.5\n"));
         assert!(text.contains("dynamo_certificate_expiry_time_seconds 1900000000\n"));
+    }
+
+    #[test]
+    fn overload_has_its_cause_and_the_longest_wait_has_a_bucket() {
+        let text = text();
+        for sample in [
+            "dynamo_overloaded{cause=\"compaction\"} 1\n",
+            "dynamo_overloaded{cause=\"capacity\"} 0\n",
+            "dynamo_admission_wait_seconds_bucket{le=\"16.777216\"} 1\n",
+            "dynamo_slowest_round_trip_seconds 0.12\n",
+        ] {
+            assert!(text.contains(sample), "{sample} is not in {text}");
+        }
     }
 
     #[test]

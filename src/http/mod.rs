@@ -23,6 +23,7 @@ mod flow;
 mod listener;
 mod load;
 mod metrics;
+mod overload;
 mod ready;
 mod ring_waits;
 mod site;
@@ -33,6 +34,7 @@ mod view;
 pub(crate) use entities::jobs_without_worker;
 pub use entities::{EntityOverview, EntityStatus};
 pub use load::{EntityLoad, Load};
+pub use overload::AdmissionReport;
 pub use status::{LinkRow, MemberRow, StatusPage};
 pub use verdict::QuorumRules;
 pub(crate) use verdict::{ClusterVerdict, Health, StatusAnswer};
@@ -49,6 +51,7 @@ use axum::{
 };
 use simpledynamo_actors::{
     common::{
+        admission::AdmissionControl,
         current_ring::CurrentRing,
         metrics::Metrics,
         peer_status::{PeerStatuses, STATUS_INTERVAL},
@@ -92,6 +95,7 @@ pub struct HttpDeps {
     pub ring: CurrentRing,
     pub progress: Recipient<AskRingProgress>,
     pub metrics: Arc<Metrics>,
+    pub admission: AdmissionControl,
     pub flow: Reader,
     pub spans: SpanLog,
     pub waiting: CountWaiting,
@@ -108,6 +112,7 @@ impl From<&NodeHandle> for HttpDeps {
             ring: node.ring.current.clone(),
             progress: node.ring.progress.clone(),
             metrics: node.metrics.clone(),
+            admission: node.admission.clone(),
             flow: node.flow.clone(),
             spans: node.transactions.spans.clone(),
             waiting: node.waiting.clone(),
@@ -136,6 +141,7 @@ struct HttpState {
     node: HttpDeps,
     settings: Arc<HttpSettings>,
     load: load::LoadHandle,
+    admission: watch::Receiver<AdmissionReport>,
     feed: view::StatusFeed,
     browser: view::BrowserSlots,
     ring_waits: ring_waits::CachedWaits,
@@ -151,10 +157,12 @@ pub async fn serve(
     settings: HttpSettings,
     mut stop: watch::Receiver<bool>,
 ) -> std::io::Result<()> {
+    let (reports, admission) = watch::channel(AdmissionReport::default());
     let state = HttpState {
         node,
         settings: Arc::new(settings),
         load: load::LoadHandle::default(),
+        admission,
         feed: view::StatusFeed::default(),
         browser: view::BrowserSlots::default(),
         ring_waits: ring_waits::CachedWaits::default(),
@@ -164,14 +172,17 @@ pub async fn serve(
     let bounded =
         listener::BoundedListener::new(listener, state.settings.tls.clone(), CONNECTIONS_MAX);
     let sampling = load::run(state.node.clone(), state.load.clone());
+    let detecting =
+        overload::run(state.node.admission.clone(), state.node.metrics.clone(), reports);
     let watching = view::run(state.clone());
     let server = axum::serve(bounded, routes(state)).into_future();
     // axum's graceful shutdown would wait for idle connections, and no request needs to finish.
     tokio::select! {
         ended = server => ended,
         _ = stop.wait_for(|stop| *stop) => Ok(()),
-        // The load sampler and the status poller never return. They are here only to be polled.
+        // The samplers and the status poller never return. They are here only to be polled.
         () = sampling => Ok(()),
+        () = detecting => Ok(()),
         () = watching => Ok(()),
     }
 }
@@ -281,7 +292,10 @@ impl HttpState {
         let users_file = self.settings.users.file_error();
         let founding = self.node.peers.foundings().own;
         let foreign = self.node.peers.foundings().with(&report.ring, PeerFounding::Foreign);
+        let admission = self.admission.borrow().clone();
         Some(StatusPage {
+            overloaded: admission.warning(),
+            admission: Some(admission),
             founding: founding.map(|id| format!("{id:016x}")),
             foreign_peers: foreign.iter().map(|peer| peer.0).collect(),
             groups: self.node.metrics.largest_groups.lock().iter().map(Into::into).collect(),
@@ -325,6 +339,7 @@ async fn metrics_text(State(state): State<HttpState>) -> Response {
         return unavailable();
     };
     let entities = EntityStatus::read(&state).await;
+    let admission = state.admission.borrow().clone();
     let text = metrics::render(&metrics::MetricInputs {
         status: &status,
         table: &table,
@@ -335,6 +350,7 @@ async fn metrics_text(State(state): State<HttpState>) -> Response {
         certificate_end: state.settings.tls.as_ref().map(|tls| tls.expiry().0),
         damaged_stores: damaged_stores(&state.settings.dir).len(),
         metrics: &state.node.metrics,
+        admission: &admission,
         entities: &entities,
         flow: state.node.flow.counts(),
         started: state.started,

@@ -1,7 +1,7 @@
 //! The JSON of `/status`. It is a stable interface: fields may only be added. Fields with
 //! `#[serde(default)]` are missing in responses of older versions.
 
-use super::{ActorReplies, EntityStatus, load::Load, ready};
+use super::{ActorReplies, AdmissionReport, EntityStatus, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
 use simpledynamo_data::value::key_groups::split_register;
@@ -125,6 +125,12 @@ pub struct StatusPage {
     /// The largest key groups that the node stores.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupRow>,
+    /// A warning that says what is short, while the node is overloaded.
+    #[serde(default)]
+    pub overloaded: Option<String>,
+    /// `None` for an older node.
+    #[serde(default)]
+    pub admission: Option<AdmissionReport>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -222,6 +228,7 @@ impl StatusPage {
             &self.learner_blocked,
             &self.store_damaged,
             &self.disk_short,
+            &self.overloaded,
             &self.certificate,
             &self.users_file,
         ];
@@ -287,6 +294,8 @@ impl StatusPage {
             stores_kept: Vec::new(),
             has_unrestored_store: false,
             groups: Vec::new(),
+            overloaded: None,
+            admission: None,
             links: traffic.links.iter().map(link).collect(),
         }
     }

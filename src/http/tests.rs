@@ -13,7 +13,7 @@ use simpledynamo_protocol::record::{
     ballot::{Ballot, Stamp},
     dedup::DedupTable,
 };
-use simpledynamo_protocol::ring::Ring;
+use simpledynamo_protocol::{overload::admission::Demand, ring::Ring};
 use std::net::SocketAddr;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -83,6 +83,7 @@ fn deps(node: &Addr<Node>) -> HttpDeps {
         traffic: node.clone().recipient(),
         local_get: node.clone().recipient(),
         metrics: Arc::default(),
+        admission: AdmissionControl::idle(),
         peers: PeerStatuses::default(),
         ring: CurrentRing::new(Ring::new([5, 6, 7].map(NodeId), 3)),
         progress: node.clone().recipient(),
@@ -133,8 +134,13 @@ async fn site_of(
     phase: Phase,
     settings: impl FnOnce(SocketAddr) -> HttpSettings,
 ) -> (SocketAddr, watch::Sender<bool>) {
-    let node = Node(phase).start();
-    let deps = deps(&node);
+    site_with(deps(&Node(phase).start()), settings).await
+}
+
+async fn site_with(
+    deps: HttpDeps,
+    settings: impl FnOnce(SocketAddr) -> HttpSettings,
+) -> (SocketAddr, watch::Sender<bool>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = watch::channel(false);
@@ -181,7 +187,8 @@ async fn a_status_of_an_older_version_is_understood() {
     let (address, _stop) = site(Phase::Serving, None).await;
     let (_, body) = fetch(address, "/status", "").await;
     let mut page: serde_json::Value = serde_json::from_str(&body).unwrap();
-    for newer in ["queued", "queued_bytes", "disk_bytes", "disk_free", "load", "links"] {
+    let added = ["queued", "queued_bytes", "disk_bytes", "disk_free", "load", "links"];
+    for newer in added.into_iter().chain(["overloaded", "admission"]) {
         page.as_object_mut().unwrap().remove(newer).unwrap();
     }
     let page: StatusPage = serde_json::from_value(page).unwrap();
@@ -447,4 +454,37 @@ async fn idle_connections_do_not_block_new_ones() {
     let mut answers = String::new();
     latest.read_to_string(&mut answers).await.unwrap();
     assert_eq!(answers.matches("ok\n").count(), 2, "{answers}");
+}
+
+#[actix::test]
+async fn an_overloaded_node_says_so_and_stays_ready() {
+    let deps = deps(&Node(Phase::Serving).start());
+    let admission = deps.admission.clone();
+    let _permits = [(); 3].map(|()| admission.occupy(usize::MAX));
+    let waiter = admission.clone();
+    let demand = Demand { keys: 1, is_write: false };
+    actix::spawn(async move { drop(waiter.acquire(demand, Default::default()).await) });
+    let (address, _stop) = site_with(deps, |address| settings(address, None)).await;
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream.write_all(b"GET /view/ring HTTP/1.0\r\n\r\n").await.unwrap();
+    let view = event(&mut stream, "node 5 is overloaded; capacity is short at node 5: 1 command ");
+    let view = timeout(Duration::from_secs(60), view).await.unwrap();
+    assert_eq!(view["verdict"]["overloaded_nodes"], serde_json::json!([5]));
+
+    let page: StatusPage = serde_json::from_str(&fetch(address, "/status", "").await.1).unwrap();
+    assert!(
+        page.warnings().any(|it| it.starts_with("overloaded: capacity is short: ")),
+        "{page:?}"
+    );
+    assert_eq!((page.state(), page.admission.as_ref().unwrap().waiting), ("serving", 1));
+    assert_eq!(fetch(address, "/ready", "").await, (200, "ready\n".into()));
+    assert_eq!(StatusPage { caught_up: Some(true), ..page }.out_of_sync(), None);
+    let (_, metrics) = fetch(address, "/metrics", "").await;
+    for sample in [
+        "dynamo_overloaded{cause=\"capacity\"} 1\n",
+        "dynamo_overloaded{cause=\"expiry\"} 0\n",
+        "dynamo_admission_waiting 1\n",
+    ] {
+        assert!(metrics.contains(sample), "{sample} is not in {metrics}");
+    }
 }

@@ -228,7 +228,8 @@ impl RemoteRing<'_> {
         progress.waits.iter().find(|wait| wait.is_blocked)?;
         let polled = status::all(&self.cluster, self.paths).await.ok()?;
         let verdict = status::verdict(&self.cluster, self.paths, &polled);
-        let step = verdict.next_step.filter(|_| verdict.health != Health::Healthy)?;
+        let has_fault = verdict.health != Health::Healthy && !verdict.is_only_overloaded;
+        let step = verdict.next_step.filter(|_| has_fault)?;
         Some(format!("Next: {step}"))
     }
 

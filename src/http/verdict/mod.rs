@@ -5,6 +5,7 @@
 //! fixed words, numbers and configured addresses, and no text that a node has sent.
 
 mod outage;
+mod overload;
 mod recovery;
 #[cfg(test)]
 mod tests;
@@ -74,7 +75,7 @@ impl<'a> StatusAnswer<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Health {
-    /// Every node votes, has caught up, hears its peers and has disk space.
+    /// Every node votes, has caught up, hears its peers, has disk space and is not overloaded.
     Healthy,
     /// Every key can be read and written, but the cluster is not healthy.
     Degraded,
@@ -103,7 +104,12 @@ pub(crate) struct ClusterVerdict {
     pub(crate) line: String,
     /// The nodes whose failure would stop commands that work now.
     critical_nodes: Vec<u32>,
+    /// An overload is no value of `health`, because its readers know only the existing values.
+    overloaded_nodes: Vec<u32>,
     pub(crate) next_step: Option<String>,
+    /// Whether the next step concerns only an overload.
+    #[serde(skip)]
+    pub(crate) is_only_overloaded: bool,
     totals: ClusterTotals,
 }
 
@@ -236,18 +242,30 @@ impl ClusterVerdict {
         if nodes.iter().all(|node| node.page.is_none()) && answers.iter().any(is_refused) {
             let (health, next) = (Health::Unknown, wording::SET_PASSWORD);
             let line = format!("{}: the nodes reject the password. Next: {next}", health.name());
-            let (critical_nodes, next_step) = (Vec::new(), Some(next.to_owned()));
-            return ClusterVerdict { health, line, critical_nodes, next_step, totals };
+            return ClusterVerdict {
+                health,
+                line,
+                critical_nodes: Vec::new(),
+                overloaded_nodes: Vec::new(),
+                next_step: Some(next.to_owned()),
+                is_only_overloaded: false,
+                totals,
+            };
         }
         let outage = Outage::of(rules, &nodes, None);
         let voters = nodes.iter().filter(|node| node.votes());
         let forecasts = voters.map(|node| (node.id, Outage::of(rules, &nodes, Some(node.id))));
         let risks: Vec<_> = forecasts.filter(|(_, after)| *after > outage).collect();
-        let faults = wording::faults(&rules.ring, &nodes, command);
+        let mut faults = wording::faults(&rules.ring, &nodes, command);
+        let failure = if faults.is_empty() { "one failure" } else { "one more failure" };
+        // An overload comes last, because the repair of another fault also adds capacity.
+        let overload = overload::fault(&nodes, command);
+        let is_only_overloaded = overload.is_some() && faults.is_empty();
+        faults.extend(overload);
         let (health, effect) = match (outage.is_none(), faults.is_empty()) {
             (false, _) => (Health::Unavailable, format!("{} fail", outage.describe())),
-            (true, false) => (Health::Degraded, wording::risk("one more failure", &risks, &totals)),
-            (true, true) => (Health::Healthy, wording::risk("one failure", &risks, &totals)),
+            (true, false) => (Health::Degraded, wording::risk(failure, &risks, &totals)),
+            (true, true) => (Health::Healthy, wording::risk(failure, &risks, &totals)),
         };
         let next_step = match faults.first() {
             Some(fault) => Some(fault.remedy.clone()),
@@ -262,6 +280,15 @@ impl ClusterVerdict {
             next_step.as_deref().unwrap_or("nothing to do")
         );
         let critical_nodes = risks.iter().map(|(id, _)| id.0).collect();
-        ClusterVerdict { health, line, critical_nodes, next_step, totals }
+        let overloaded_nodes = overload::overloaded(&nodes).iter().map(|id| id.0).collect();
+        ClusterVerdict {
+            health,
+            line,
+            critical_nodes,
+            overloaded_nodes,
+            next_step,
+            is_only_overloaded,
+            totals,
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of the verdict, on made-up status pages.
 
 use super::*;
+use crate::http::AdmissionReport;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -241,4 +242,56 @@ fn a_wrong_password_is_no_outage() {
     let scene =
         scene.without(2, StatusAnswer::WrongPassword).without(3, StatusAnswer::WrongPassword);
     scene.says("unknown: the nodes reject the password", "set the cluster's password");
+}
+
+fn lack_capacity(page: &mut StatusPage) {
+    page.admission = Some(AdmissionReport {
+        lacks_capacity: true,
+        waiting: 600,
+        longest_wait_micros: 400_000 * u64::from(page.id),
+        ..AdmissionReport::default()
+    });
+}
+
+#[test]
+fn a_lack_of_capacity_degrades_the_cluster() {
+    let scene = Scene::quorum(&[1, 2, 3]).with(2, lack_capacity);
+    scene.says(
+        "degraded: node 2 is overloaded; capacity is short at node 2: 600 commands waited up to \
+         800 ms for admission; one failure would stop nothing",
+        "spread the clients over all nodes, reduce the load, or add nodes with `dynamo ring add",
+    );
+    let scene = scene.with(1, lack_capacity).with(3, lack_capacity);
+    scene.says(
+        "degraded: all 3 nodes are overloaded; capacity is short at all 3 nodes: 1800 commands \
+         waited up to 1.20 s for admission; ",
+        "reduce the load, or add nodes",
+    );
+    assert!(scene.verdict().is_only_overloaded);
+    let scene = scene.down(3);
+    scene.says("degraded: node 3 is down; nodes 1 and 2 are overloaded; ", "run `dynamo start 3`");
+    let verdict = scene.verdict();
+    assert_eq!((verdict.overloaded_nodes, verdict.is_only_overloaded), (vec![1, 2], false));
+}
+
+#[test]
+fn a_backlog_is_named_with_its_node_and_the_write_limit() {
+    let limit = |behind: &'static [&str]| {
+        move |page: &mut StatusPage| {
+            let behind = behind.iter().map(ToString::to_string).collect();
+            let write_limit = Some(400);
+            page.admission = Some(AdmissionReport { behind, write_limit, ..Default::default() });
+        }
+    };
+    let scene = Scene::quorum(&[1, 2, 3]).with(1, limit(&[]));
+    scene.says(
+        "degraded: node 1 is overloaded; writes are limited to 400 keys/s at node 1; ",
+        "wait; the write limit rises",
+    );
+    let scene = scene.with(2, limit(&["tombstone collection", "text of a node"]));
+    scene.says(
+        "degraded: nodes 1 and 2 are overloaded; tombstone collection is behind at node 2; writes \
+         are limited to 800 keys/s in total at nodes 1 and 2; one failure",
+        "delete fewer keys, raise `limits.cache_bytes` at node 2, or add nodes",
+    );
 }

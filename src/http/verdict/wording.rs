@@ -32,12 +32,8 @@ pub(super) fn faults(
         let hit: Vec<_> = nodes.iter().filter(|node| is_hit(node)).collect();
         let Some(first) = hit.first() else { return };
         let ids: Vec<_> = hit.iter().map(|node| node.id).collect();
-        let text = match hit.len() {
-            1 => format!("node {} {one}", first.id),
-            all if all == nodes.len() => format!("all {all} nodes {several}"),
-            many if many > NAMED_MAX => format!("{many} nodes {several}"),
-            _ => format!("nodes {} {several}", list(&ids, "and")),
-        };
+        let state = if hit.len() == 1 { one } else { several };
+        let text = format!("{} {state}", name_nodes(&ids, nodes.len()));
         faults.push(ClusterFault { text, remedy: remedy(first) });
     };
     let is = |condition| move |node: &Witness<'_>| node.condition == condition;
@@ -152,6 +148,16 @@ pub(super) fn totals(totals: &ClusterTotals, health: Health) -> String {
     let size =
         if size < 1024.0 { format!("{size:.0} MiB") } else { format!("{:.1} GiB", size / 1024.0) };
     format!("{voters}, {about}{keys}, {operations_per_second:.0} op/s, {size} on disk")
+}
+
+/// Names some of `total` nodes: `node 1`, `nodes 1 and 2`, `7 nodes` or `all 9 nodes`.
+pub(super) fn name_nodes(ids: &[NodeId], total: usize) -> String {
+    match ids {
+        [id] => format!("node {id}"),
+        _ if ids.len() == total => format!("all {total} nodes"),
+        _ if ids.len() > NAMED_MAX => format!("{} nodes", ids.len()),
+        _ => format!("nodes {}", list(ids, "and")),
+    }
 }
 
 /// Formats `1`, `1 and 2` or `1, 2 and 3`.
