@@ -75,6 +75,16 @@ groups:
           summary: "p99 latency at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: "Compare dynamo_commit_duration_seconds (the disk) with dynamo_requests_in_flight (the load)."
 
+      # A node at its limit alternates between overloaded and not, so the share of the time counts.
+      - alert: DynamoOverloaded
+        expr: avg_over_time(dynamo_overloaded[5m]) > 0.5
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded: {{ $labels.cause }}"
+          description: "capacity: commands wait for admission. write limit: background work is behind at some node. Any other cause names the work that is behind at this node. `dynamo status` gives the next step. See docs/overload.md."
+
       - alert: DynamoClocksDiffer
         expr: abs(dynamo_peer_clock_offset_seconds) > 1
         for: 1m

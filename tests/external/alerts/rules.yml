@@ -130,6 +130,23 @@ tests:
         exp_samples:
           - { labels: '{alertname="DynamoSweepBehind"}', value: 2 }
 
+  - name: only a lasting overload raises an alert, which names its cause
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_overloaded{cause="capacity", instance="a"}', values: '1x200' }
+      - { series: 'dynamo_overloaded{cause="expiry", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_overloaded{cause="capacity", instance="burst"}', values: '0x9 1 1 0x190' }
+      - { series: 'dynamo_overloaded{cause="expiry", instance="with-gaps"}', values: '1x8 0 1x8 0 1x8 0 1x8 0 1x8 0 1x8 0 1x8 0 1x8 0 1x8 0' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'group by (alertname, instance, cause) (count_over_time(ALERTS{alertstate="firing"}[20m]))'
+        exp_samples:
+          - { labels: '{alertname="DynamoOverloaded", instance="a", cause="capacity"}', value: 1 }
+          - { labels: '{alertname="DynamoOverloaded", instance="with-gaps", cause="expiry"}', value: 1 }
+      - eval_time: 20m
+        expr: 'ALERTS{alertstate="pending"}'
+        exp_samples: []
+
   - name: entities that are well raise nothing
     interval: SCRAPE
     input_series:
