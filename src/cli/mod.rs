@@ -34,6 +34,7 @@ mod signal;
 mod simulate;
 mod start;
 mod status;
+mod status_timeout;
 mod stop;
 #[cfg(feature = "tui")]
 mod top;

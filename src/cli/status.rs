@@ -1,6 +1,6 @@
 //! `status`: shows the cluster's verdict and the `/status` of every node.
 //!
-//! All nodes are queried concurrently. For a node that does not answer within [`RESPONSE_TIMEOUT`],
+//! All nodes are queried concurrently. For a node that does not answer in time ([`StatusTimeout`]),
 //! the local pid file tells whether it is running, paused or down.
 //!
 //! The exit code is 0 if at least one node answers. With `--wait`, it is 0 only if every node is
@@ -11,6 +11,7 @@ use super::{
     ClusterPaths, Failure, entity_faults, file_edits, in_runtime,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
     safe_to_stop,
+    status_timeout::StatusTimeout,
 };
 use crate::common::plural::plural;
 use crate::common::printable::quoted;
@@ -38,9 +39,7 @@ use std::{
     io::{self, IsTerminal},
     time::Duration,
 };
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -305,8 +304,10 @@ pub(super) async fn all(
 ) -> Result<Vec<PolledNode>, Failure> {
     let ring = cluster.ring();
     let nodes = ring.nodes().map(|id| cluster.node(id)).collect::<Result<Vec<_>, _>>()?;
-    Ok(join_all(nodes.into_iter().map(|node| poll_node(cluster, paths, node, ring.share(node.id))))
-        .await)
+    let limit = StatusTimeout::start();
+    let polls =
+        nodes.into_iter().map(|node| poll_node(cluster, paths, node, ring.share(node.id), &limit));
+    Ok(join_all(polls).await)
 }
 
 async fn add_entity_faults(cluster: &Cluster, polled: &mut [PolledNode]) {
@@ -318,12 +319,18 @@ async fn add_entity_faults(cluster: &Cluster, polled: &mut [PolledNode]) {
     }
 }
 
-async fn poll_node(cluster: &Cluster, paths: &ClusterPaths, node: &Node, share: f64) -> PolledNode {
-    let answer = timeout(RESPONSE_TIMEOUT, client::status(node, &cluster.passwords())).await;
-    let answer = answer.unwrap_or_else(|_| {
-        let what = format!("no answer within {} ms", RESPONSE_TIMEOUT.as_millis());
-        Err(io::Error::new(io::ErrorKind::TimedOut, what))
-    });
+async fn poll_node(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    node: &Node,
+    share: f64,
+    limit: &StatusTimeout,
+) -> PolledNode {
+    let is_paused = || holder(&paths.pid_file(node.id)).is_some_and(paused);
+    let answer = limit.wait(node.id.0, is_paused, client::status(node, &cluster.passwords())).await;
+    if let Ok(page) = &answer {
+        limit.note_answer(page.heard.as_deref().unwrap_or_default());
+    }
     let pid = holder(&paths.pid_file(node.id));
     let state = match (&answer, pid) {
         (Ok(page), _) => known_state(page.state()),

@@ -78,6 +78,10 @@ use tokio::{net::TcpListener, sync::watch, time::timeout};
 const CONNECTIONS_MAX: usize = 64;
 /// Timeout for the node's actors. Only an unhealthy node takes longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time-out of a poll of `/status`, for a node that is near and not busy.
+pub(crate) const STATUS_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+/// The same for any node. It exceeds the time that the node allows its actors.
+pub(crate) const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 /// A peer's status is stale after five poll intervals.
 const PEER_STATUS_AGE_MAX: Duration = STATUS_INTERVAL.saturating_mul(5);
 /// A peer's status proves for two poll intervals that the peer votes. The verdict trusts that proof

@@ -4,11 +4,12 @@
 //! per second and publishes one JSON document. A slow browser skips to the latest document, so it
 //! costs no memory.
 //!
-//! A refused connection shows immediately, and a silent node after [`RESPONSE_TIMEOUT`]. A node
+//! A refused connection shows immediately, and a silent node after [`poll_timeout`]. A node
 //! whose HTTP address in `cluster.toml` is unreachable shows as silent even if the cluster works.
 
 use super::super::{
-    ClusterVerdict, HttpState, QuorumRules, StatusAnswer, client, status::StatusPage,
+    ClusterVerdict, HttpState, QuorumRules, STATUS_TIMEOUT_MAX, STATUS_TIMEOUT_MIN, StatusAnswer,
+    client, status::StatusPage,
 };
 use crate::{
     common::program_name,
@@ -40,9 +41,8 @@ use tokio::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The timeout of a status poll. With [`POLL_INTERVAL`] added, the page shows an unresponsive node
-/// within a second.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The round trips of a poll: one each for TCP, TLS and the request, and one to spare.
+const POLL_ROUND_TRIPS: u32 = 4;
 /// The limit on event streams: a quarter of all connections, so that other routes stay reachable.
 pub(in crate::http) const STREAMS_MAX: usize = 16;
 /// The browser's reconnect delay. It is short, so that a restarted node shows quickly.
@@ -199,9 +199,11 @@ async fn watch_ring(state: &HttpState) {
             _ = ticks.tick() => {
                 state.node.ring.refresh(&mut ring);
                 tracked = all_nodes(state, &ring, tracked);
+                let is_overloaded = tracked.iter().any(TrackedNode::is_overloaded);
+                let limit = poll_timeout(state.node.admission.round_trip().0, is_overloaded);
                 for node in tracked.iter_mut().filter(|node| !node.polling) {
                     node.polling = true;
-                    polls.push(poll(state, node.node));
+                    polls.push(poll(state, node.node, limit));
                 }
                 publish(state, &ring, &tracked);
             }
@@ -244,7 +246,16 @@ pub(super) fn ring_fraction(prefix: u64) -> f64 {
     prefix as f64 / 2_f64.powi(64)
 }
 
-async fn poll(state: &HttpState, node: Node) -> PollResult {
+/// The time-out of a status poll. The page shows an unresponsive node within a second, unless the
+/// nodes are distant or one is overloaded.
+fn poll_timeout(round_trip: Duration, is_overloaded: bool) -> Duration {
+    if is_overloaded {
+        return STATUS_TIMEOUT_MAX;
+    }
+    (STATUS_TIMEOUT_MIN + round_trip * POLL_ROUND_TRIPS).min(STATUS_TIMEOUT_MAX)
+}
+
+async fn poll(state: &HttpState, node: Node, limit: Duration) -> PollResult {
     let began = Instant::now();
     let answer = if node.id == state.settings.me {
         state
@@ -252,10 +263,9 @@ async fn poll(state: &HttpState, node: Node) -> PollResult {
             .await
             .ok_or_else(|| io::Error::other("this node's actors do not answer"))
     } else {
-        let pending =
-            timeout(RESPONSE_TIMEOUT, ask_peer(node, &state.settings.users.passwords())).await;
+        let pending = timeout(limit, ask_peer(node, &state.settings.users.passwords())).await;
         pending.unwrap_or_else(|_| {
-            let what = format!("no answer within {} ms", RESPONSE_TIMEOUT.as_millis());
+            let what = format!("no answer within {} ms", limit.as_millis());
             Err(io::Error::new(io::ErrorKind::TimedOut, what))
         })
     };
@@ -295,6 +305,10 @@ impl TrackedNode {
             self.status = Some(page);
         }
         changed
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.error.is_none() && self.status.as_ref().is_some_and(|page| page.overloaded.is_some())
     }
 
     /// The result of the last poll; `None` before the first.
@@ -361,4 +375,18 @@ fn publish(state: &HttpState, ring: &Ring, tracked: &[TrackedNode]) {
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distance_and_overload_extend_the_timeout() {
+        let millis = |round_trip, is_overloaded| {
+            poll_timeout(Duration::from_millis(round_trip), is_overloaded).as_millis()
+        };
+        assert_eq!([0, 200, 1_000].map(|it| millis(it, false)), [500, 1_300, 3_000]);
+        assert_eq!(millis(0, true), 3_000);
+    }
 }
