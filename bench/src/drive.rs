@@ -2,13 +2,15 @@
 //!
 //! In a closed loop each connection sends its next batch when the previous one is answered. In an
 //! open loop a timer issues operations at the offered rate, round-robin over the clients,
-//! regardless of outstanding replies.
+//! regardless of outstanding replies. With a [`Pool`], it uses only idle clients, and drops an
+//! arrival if there is none.
 
 use crate::{
     etcd,
     host::{Timer, processor_time, processor_times, send_signal},
     meter::{Meter, Record},
     plan::{Dataset, Fault, Plan, Protocol},
+    pool::Pool,
     redis,
 };
 use std::{
@@ -23,6 +25,12 @@ use tokio::{task::spawn_local, time::sleep};
 const SWEEP: Duration = Duration::from_millis(20);
 /// How long a run waits for its last replies, in addition to the clients' timeout.
 const GRACE: Duration = Duration::from_millis(500);
+/// The timer's shortest pause while the pool is exhausted. A wake-up for each dropped arrival would
+/// take CPU time from the servers.
+const EXHAUSTED_PAUSE: Duration = Duration::from_millis(1);
+/// Attempts to open each connection before a run. Thousands of connections can overflow a server's
+/// listen backlog, and an attempt then times out.
+const CONNECT_ATTEMPTS: u32 = 20;
 
 /// State shared by all clients of a run.
 pub struct Run {
@@ -31,6 +39,7 @@ pub struct Run {
     pub meter: RefCell<Option<Meter>>,
     /// Set at the end of the run, after which no operation may start.
     pub over: Cell<bool>,
+    pool: Option<RefCell<Pool>>,
 }
 
 impl Run {
@@ -43,6 +52,13 @@ impl Run {
     pub fn failed(&self, due: Instant, now: Instant, live: bool, why: &str) {
         if let Some(meter) = self.meter.borrow_mut().as_mut() {
             meter.failed(due, now, live, why);
+        }
+    }
+
+    /// Reports that a client has no operation in flight.
+    pub fn release(&self, client: usize) {
+        if let Some(pool) = &self.pool {
+            pool.borrow_mut().release(client);
         }
     }
 
@@ -70,7 +86,9 @@ pub async fn run(plan: Plan) -> io::Result<Record> {
     raise_open_files();
     let dataset = Dataset::new(plan.keys, plan.value_bytes, plan.workload)?;
     let dataset = Rc::new(dataset.of_round(plan.round));
-    let run = Rc::new(Run { plan, dataset, meter: RefCell::new(None), over: Cell::new(false) });
+    let pool = plan.pool.then(|| RefCell::new(Pool::new(plan.connections)));
+    let run =
+        Rc::new(Run { plan, dataset, meter: RefCell::new(None), over: Cell::new(false), pool });
     let clients: Rc<dyn Clients> = match run.plan.protocol {
         Protocol::Redis => Rc::new(redis::connect(&run).await?),
         Protocol::Etcd => Rc::new(etcd::connect(&run).await?),
@@ -124,18 +142,47 @@ async fn offer(run: Rc<Run>, clients: Rc<dyn Clients>, begin: Instant, until: In
         Ok(timer) => timer,
         Err(error) => return eprintln!("load: cannot create the timer: {error}"),
     };
+    let mut woken = begin;
     for number in 0u64.. {
         let due = begin + Duration::from_secs_f64(number as f64 / run.plan.rate);
         if due >= until {
             return;
         }
-        // Yield regularly even when behind schedule, so that replies are read.
-        let pause = due > Instant::now() || number.is_multiple_of(64);
-        if pause && let Err(error) = timer.until(due).await {
-            return eprintln!("load: the timer failed: {error}");
+        let pause_until = match &run.pool {
+            // Yield regularly even when behind schedule, so that replies are read.
+            None => (due > Instant::now() || number.is_multiple_of(64)).then_some(due),
+            // Handle all overdue arrivals at once, or they would form an unbounded queue here.
+            Some(_) if due <= woken => None,
+            Some(pool) if pool.borrow().is_exhausted() => Some(due.max(woken + EXHAUSTED_PAUSE)),
+            Some(_) => Some(due),
+        };
+        if let Some(then) = pause_until {
+            if let Err(error) = timer.until(then).await {
+                return eprintln!("load: the timer failed: {error}");
+            }
+            woken = Instant::now();
         }
-        clients.issue((number % run.plan.connections as u64) as usize, due);
+        let client = match &run.pool {
+            None => Some((number % run.plan.connections as u64) as usize),
+            Some(pool) => pool.borrow_mut().acquire(),
+        };
+        if let Some(client) = client {
+            clients.issue(client, due);
+        } else if let Some(meter) = run.meter.borrow_mut().as_mut() {
+            meter.dropped(due);
+        }
     }
+}
+
+/// Opens a connection before a run, and repeats attempts that time out.
+pub async fn connect_with_retries<T>(connect: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+    for _ in 1..CONNECT_ATTEMPTS {
+        match connect().await {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {}
+            ended => return ended,
+        }
+    }
+    connect().await
 }
 
 async fn sweep(clients: Rc<dyn Clients>) {
@@ -150,4 +197,87 @@ fn raise_open_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meter::ErrorKinds;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
+
+    const CONNECTIONS: u64 = 4;
+    const ARRIVALS: u64 = 128;
+
+    /// Offers writes for a second to a server that sends `reply` whenever it has read some bytes.
+    /// With `None`, the server closes the connection instead.
+    fn pooled_run(protocol: Protocol, reply: Option<&'static [u8]>) -> Record {
+        let record = crate::block_on(async {
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            let plan = Plan::new("test", protocol, &[listener.local_addr()?]);
+            spawn_local(async move {
+                while let Ok((mut stream, _)) = listener.accept().await {
+                    spawn_local(async move {
+                        while let (Ok(1..), Some(reply)) =
+                            (stream.read(&mut [0; 1024]).await, reply)
+                        {
+                            stream.write_all(reply).await.unwrap();
+                        }
+                    });
+                }
+            });
+            run(Plan {
+                pool: true,
+                connections: CONNECTIONS as usize,
+                rate: ARRIVALS as f64,
+                warmup: 0.0,
+                seconds: 1.0,
+                timeout: 2_000,
+                ..plan
+            })
+            .await
+        });
+        let record = record.unwrap();
+        assert_eq!(record.operations + record.errors + record.dropped, ARRIVALS, "{record:?}");
+        record
+    }
+
+    #[test]
+    fn a_silent_server_gets_one_operation_per_connection() {
+        for protocol in [Protocol::Redis, Protocol::Etcd] {
+            let record = pooled_run(protocol, Some(b""));
+            assert_eq!(record.error_kinds, ErrorKinds { other: CONNECTIONS, ..Default::default() });
+        }
+    }
+
+    #[test]
+    fn a_reply_returns_the_connection_to_the_pool() {
+        let record = pooled_run(Protocol::Redis, Some(b"-BUSY op 1\r\n"));
+        assert!(record.error_kinds.busy > CONNECTIONS, "{record:?}");
+    }
+
+    #[test]
+    fn a_broken_connection_returns_to_the_pool() {
+        for protocol in [Protocol::Redis, Protocol::Etcd] {
+            let record = pooled_run(protocol, None);
+            assert!(record.error_kinds.other > CONNECTIONS, "{record:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_timeout_repeats_an_attempt_to_connect() {
+        let attempts = |kind: io::ErrorKind| {
+            let count = Cell::new(0);
+            let fail = async || {
+                count.set(count.get() + 1);
+                io::Result::<()>::Err(kind.into())
+            };
+            assert!(crate::block_on(connect_with_retries(fail)).is_err());
+            count.get()
+        };
+        assert_eq!(attempts(io::ErrorKind::TimedOut), CONNECT_ATTEMPTS);
+        assert_eq!(attempts(io::ErrorKind::ConnectionRefused), 1);
+    }
 }

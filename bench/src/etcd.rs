@@ -5,7 +5,7 @@
 //! client does. The operation counts as failed and is not retried.
 
 use crate::{
-    drive::{Clients, Run},
+    drive::{Clients, Run, connect_with_retries},
     grpc::{
         CallError, Channel, Empty, PUT, PutRequest, RANGE, RangeRequest, RangeResponse, STATUS,
         StatusResponse,
@@ -40,6 +40,7 @@ struct Current {
 
 struct Client {
     run: Rc<Run>,
+    number: usize,
     current: RefCell<Option<Current>>,
     /// Index of the next address. Locked while a task connects.
     next: Mutex<usize>,
@@ -60,6 +61,7 @@ pub async fn connect(run: &Rc<Run>) -> io::Result<Etcd> {
     for index in 0..run.plan.connections {
         let client = Client {
             run: Rc::clone(run),
+            number: index,
             current: RefCell::new(None),
             next: Mutex::new(index),
             generator: RefCell::new(Generator::new(&run.dataset, index)),
@@ -67,7 +69,8 @@ pub async fn connect(run: &Rc<Run>) -> io::Result<Etcd> {
             due: RefCell::default(),
             numbers: Cell::new(0),
         };
-        client.connect_next(&mut *client.next.lock().await).await?;
+        connect_with_retries(async || client.connect_next(&mut *client.next.lock().await).await)
+            .await?;
         clients.push(Rc::new(client));
     }
     Ok(Etcd { clients })
@@ -131,6 +134,7 @@ impl Client {
             }
         };
         self.in_flight.set(self.in_flight.get() - 1);
+        self.run.release(self.number);
         // If the entry is gone, `give_up` has already counted this operation as failed.
         if self.due.borrow_mut().remove(&number).is_none() {
             return;

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`plan`] | parameters of a run: clients, keys, values, rate |
 //! | [`drive`] | executes one run and returns its [`meter::Record`] |
+//! | [`pool`] | the bounded connection pool of an open loop |
 //! | [`meter`] | latency, gap and error statistics |
 //! | [`redis`], [`etcd`] | protocol clients |
 //! | [`fill`] | preloading and readiness probes |
@@ -30,6 +31,7 @@ mod instructions;
 mod meter;
 mod page_cache;
 mod plan;
+mod pool;
 mod redis;
 mod report;
 mod resp;

@@ -45,11 +45,17 @@ pub struct Record {
     /// Successful operations.
     pub operations: u64,
     pub ops_per_second: f64,
+    /// Successes per second, by their completion time. Unlike `ops_per_second` in an open loop,
+    /// this excludes a backlog that completes after the run.
+    pub goodput: f64,
     pub p50_us: f64,
     pub p99_us: f64,
     pub p999_us: f64,
     pub max_us: f64,
     pub errors: u64,
+    pub error_kinds: ErrorKinds,
+    /// Arrivals that found no idle connection in the pool. They do not count as errors.
+    pub dropped: u64,
     /// The first error's text.
     pub error: Option<String>,
     /// The longest period without a success.
@@ -74,16 +80,47 @@ pub struct Record {
     pub unit: String,
 }
 
+/// Counts of failed operations, by the code of the error reply.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorKinds {
+    pub busy: u64,
+    pub unknown: u64,
+    pub no_quorum: u64,
+    /// Other replies, timeouts and broken connections.
+    pub other: u64,
+}
+
+impl ErrorKinds {
+    fn count(&mut self, why: &str) {
+        match why.split(' ').next() {
+            Some("BUSY") => self.busy += 1,
+            Some("UNKNOWN") => self.unknown += 1,
+            Some("NOQUORUM") => self.no_quorum += 1,
+            _ => self.other += 1,
+        }
+    }
+}
+
 impl Record {
     pub fn summary(&self) -> String {
         if self.workload.is_none() {
             let name = self.name.as_deref().unwrap_or_default();
             return match name.contains('\n') {
                 true => "done".to_owned(),
+                false if self.unit.is_empty() => name.to_owned(),
                 false => format!("{name}: {:.3} {}", self.value, self.unit),
             };
         }
         let mut text = format!("{:.0}/s, p99 {:.2} ms", self.ops_per_second, self.p99_us / 1e3);
+        if self.kind == "overload" && self.offered > 0.0 {
+            text = format!(
+                "{:.0}/s of {:.0}/s, p99 {:.2} ms, {} dropped",
+                self.goodput,
+                self.offered,
+                self.p99_us / 1e3,
+                self.dropped
+            );
+        }
         if self.kind == "failover" {
             let _ = write!(
                 text,
@@ -106,7 +143,11 @@ pub struct Meter {
     open: bool,
     latencies: Histogram<u64>,
     operations: u64,
+    /// Successes in `from..until`, whenever they were due.
+    completed: u64,
+    dropped: u64,
     errors: u64,
+    error_kinds: ErrorKinds,
     errors_live: u64,
     error: Option<String>,
     slowest: Duration,
@@ -126,7 +167,10 @@ impl Meter {
             open,
             latencies: latencies.map_err(io::Error::other)?,
             operations: 0,
+            completed: 0,
+            dropped: 0,
             errors: 0,
+            error_kinds: ErrorKinds::default(),
             errors_live: 0,
             error: None,
             slowest: Duration::ZERO,
@@ -146,6 +190,7 @@ impl Meter {
         if now >= self.from {
             self.gap = self.gap.max(now.min(self.until).saturating_duration_since(self.last));
             self.last = now;
+            self.completed += u64::from(now < self.until);
         }
         if self.counts(due, now) {
             let took = now.saturating_duration_since(due);
@@ -159,10 +204,16 @@ impl Meter {
     pub fn failed(&mut self, due: Instant, now: Instant, live: bool, why: &str) {
         if self.counts(due, now) {
             self.errors += 1;
+            self.error_kinds.count(why);
             self.errors_live += u64::from(live);
             self.error.get_or_insert_with(|| why.to_owned());
             self.waited(now.saturating_duration_since(due), live);
         }
+    }
+
+    /// Counts an arrival that was never sent.
+    pub fn dropped(&mut self, due: Instant) {
+        self.dropped += u64::from(self.counts(due, due));
     }
 
     fn waited(&mut self, took: Duration, live: bool) {
@@ -199,11 +250,14 @@ impl Meter {
             seconds,
             operations: self.operations,
             ops_per_second: self.operations as f64 / seconds,
+            goodput: self.completed as f64 / seconds,
             p50_us: quantile(0.5),
             p99_us: quantile(0.99),
             p999_us: quantile(0.999),
             max_us: micros(self.slowest),
             errors: self.errors,
+            error_kinds: self.error_kinds,
+            dropped: self.dropped,
             gap_us: micros(self.gap),
             gap_at_end,
             server_cpu_us: server.map(each),
@@ -271,6 +325,31 @@ mod tests {
         assert!((record.max_us - 48_000.0).abs() < 1.0, "{}", record.max_us);
         assert_eq!(record.error.as_deref(), Some("refused"));
         assert!((record.slowest_live_us - 1_000.0).abs() < 1.0);
+    }
+
+    #[test]
+    fn goodput_counts_by_completion_and_drops_by_arrival() {
+        let start = Instant::now();
+        let mut meter = Meter::new(start + 1000 * MS, start + 2000 * MS, true).unwrap();
+        for (due, now) in [(0, 900), (500, 1100), (1100, 1900), (1200, 2100), (1300, 2200)] {
+            meter.done(start + due * MS, start + now * MS, true);
+        }
+        for due in [999, 1000, 2000] {
+            meter.dropped(start + due * MS);
+        }
+        let record = meter.record(&plan(), None, None);
+        assert_eq!((record.goodput, record.ops_per_second), (2.0, 3.0));
+        assert_eq!((record.dropped, record.errors), (1, 0));
+    }
+
+    #[test]
+    fn errors_are_counted_by_their_first_word() {
+        let mut kinds = ErrorKinds::default();
+        let errors = [("BUSY op", 1), ("UNKNOWN op", 2), ("NOQUORUM op", 3), ("BUSYKEY BUSY", 4)];
+        for (why, times) in errors {
+            (0..times).for_each(|_| kinds.count(why));
+        }
+        assert_eq!(kinds, ErrorKinds { busy: 1, unknown: 2, no_quorum: 3, other: 4 });
     }
 
     #[test]

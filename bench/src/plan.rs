@@ -138,6 +138,10 @@ pub struct Plan {
     /// Open loop: total operations offered per second; 0 selects a closed loop
     #[arg(long, default_value_t = 0.0)]
     pub rate: f64,
+    /// Open loop: send one operation at a time on each connection, and drop arrivals while all
+    /// connections are busy
+    #[arg(long)]
+    pub pool: bool,
     /// Milliseconds after which a client abandons a silent connection
     #[arg(long, default_value_t = 10_000)]
     pub timeout: u64,
@@ -179,6 +183,7 @@ impl Plan {
             warmup: 0.3,
             seconds: 2.0,
             rate: 0.0,
+            pool: false,
             timeout: 10_000,
             server_pid: Vec::new(),
             fault: None,
@@ -204,6 +209,7 @@ impl Plan {
                 wrong("--seconds must be positive")
             }
             _ if self.rate.is_nan() || self.rate < 0.0 => wrong("--rate must not be negative"),
+            _ if self.pool && !self.is_open() => wrong("--pool needs a positive --rate"),
             _ if self.warmup.is_nan() || self.warmup < 0.0 => {
                 wrong("--warmup must not be negative")
             }

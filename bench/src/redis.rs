@@ -9,7 +9,7 @@
 //! Sentinels report.
 
 use crate::{
-    drive::{Clients, Run},
+    drive::{Clients, Run, connect_with_retries},
     plan::Generator,
     resp::{self, Reply},
     slots::Slots,
@@ -103,7 +103,7 @@ pub async fn connect(run: &Rc<Run>) -> io::Result<Redis> {
     let (mut clients, mut readers) = (Vec::new(), Vec::new());
     for number in 0..run.plan.connections {
         let address = run.plan.address[number % run.plan.address.len()];
-        let (reader, writer) = open(address).await?.into_split();
+        let (reader, writer) = connect_with_retries(|| open(address)).await?.into_split();
         let slots = if run.plan.cluster { Some(Slots::of(address).await?) } else { None };
         let state = State {
             writer: Some(Rc::new(writer)),
@@ -326,6 +326,7 @@ impl Client {
         }
         if state.expected.is_empty() {
             state.waiting_since = None;
+            self.run.release(self.number);
             if !self.run.plan.is_open() && !self.run.over.get() {
                 self.write(state, repeated(now, self.run.plan.pipeline));
             }
@@ -396,6 +397,7 @@ impl Client {
         state.out.clear();
         state.flushing = false;
         state.waiting_since = None;
+        self.run.release(self.number);
     }
 
     /// Shuts down a connection that has timed out, which wakes its reader.
