@@ -3,7 +3,9 @@
 //! A *cell* is a set of runs that differ only in their round. The report shows the median of each
 //! cell.
 
+mod overload;
 mod plots;
+mod section;
 mod tables;
 
 use crate::{meter::Record, plan::Workload};
@@ -86,7 +88,18 @@ pub fn best(records: &[Record], system: &str, workload: Workload) -> f64 {
 pub fn write(records: &[Record], out: &Path) -> io::Result<()> {
     let cells = cells(records);
     let plots = plots::draw(&cells, out)?;
-    fs::write(out.join("report.md"), tables::write(records, &cells, &plots))
+    fs::write(out.join("report.md"), tables::write(records, &cells, &plots))?;
+    update_overload(records, out)
+}
+
+/// Writes the plot and the section on overload, and keeps the rest of a directory's report. Without
+/// results on overload, nothing changes.
+pub fn update_overload(records: &[Record], out: &Path) -> io::Result<()> {
+    let Some(overload) = overload::section(records) else { return Ok(()) };
+    overload::draw(records, out)?;
+    let path = out.join("report.md");
+    let report = if path.exists() { fs::read_to_string(&path)? } else { tables::HEAD.to_owned() };
+    fs::write(path, section::replace(&report, &overload, tables::ERRORS))
 }
 
 #[cfg(test)]
@@ -116,6 +129,28 @@ mod tests {
         assert_eq!(median(of("etcd"), |run| run.ops_per_second), 20.0);
         assert_eq!(median(&runs[..2], |run| run.ops_per_second), 20.0);
         assert_eq!(median(&[], |run| run.ops_per_second), 0.0);
+    }
+
+    #[test]
+    fn updating_the_overload_section_keeps_the_rest_of_the_report() {
+        let out = std::env::temp_dir().join(format!("report-{}", std::process::id()));
+        fs::create_dir_all(&out).unwrap();
+        let report = || fs::read_to_string(out.join("report.md")).unwrap();
+        let other = run(1, "etcd", 2_000.0);
+        let [old, new] = [700.0, 800.0].map(|rate| overload::tests::run("etcd", 0.0, rate));
+        write(&[other.clone(), new.clone()], &out).unwrap();
+        let expected = report();
+        assert!(
+            expected.contains("| etcd | 2,000 |") && expected.contains("| 800 |"),
+            "{expected}"
+        );
+        write(&[other], &out).unwrap();
+        for records in [vec![old], vec![new], vec![]] {
+            update_overload(&records, &out).unwrap();
+        }
+        assert_eq!(report(), expected);
+        assert!(fs::read_to_string(out.join("report-overload.svg")).unwrap().contains("800/s"));
+        fs::remove_dir_all(out).unwrap();
     }
 
     #[test]

@@ -6,7 +6,7 @@ use plotters::{coord::combinators::IntoLogRange, prelude::*};
 use std::{io, path::Path};
 
 const SIZE: (u32, u32) = (900, 480);
-const FONT: (&str, i32) = ("sans-serif", 15);
+pub const FONT: (&str, i32) = ("sans-serif", 15);
 
 /// A series' name and points.
 type Line = (String, Vec<(f64, f64)>);
@@ -130,13 +130,20 @@ fn by_workload(
 }
 
 /// Returns an axis range that is slightly wider than the points.
-fn range(points: impl Iterator<Item = f64>) -> std::ops::Range<f64> {
+pub fn range(points: impl Iterator<Item = f64>) -> std::ops::Range<f64> {
     let (mut least, mut most) = (f64::MAX, f64::MIN_POSITIVE);
     for point in points.filter(|point| *point > 0.0) {
         least = least.min(point);
         most = most.max(point);
     }
     least.min(most) / 1.3..most * 1.3
+}
+
+pub fn axis_label(value: &f64) -> String {
+    match *value {
+        small if small < 10.0 => format!("{small}"),
+        large => super::tables::thousands(large),
+    }
 }
 
 fn lines(plot: &Plot, path: &Path) -> Result<(), Box<dyn std::error::Error>> {
@@ -150,16 +157,12 @@ fn lines(plot: &Plot, path: &Path) -> Result<(), Box<dyn std::error::Error>> {
         .x_label_area_size(45)
         .y_label_area_size(80)
         .build_cartesian_2d(x.log_scale(), y.log_scale())?;
-    let number = |value: &f64| match *value {
-        small if small < 10.0 => format!("{small}"),
-        large => super::tables::thousands(large),
-    };
     chart
         .configure_mesh()
         .x_desc(plot.x)
         .y_desc(plot.y)
-        .x_label_formatter(&number)
-        .y_label_formatter(&number)
+        .x_label_formatter(&axis_label)
+        .y_label_formatter(&axis_label)
         .label_style(FONT)
         .light_line_style(WHITE)
         .draw()?;

@@ -7,6 +7,7 @@
 //! The suite runs on one thread, and checks for interrupts between steps.
 
 pub mod duels;
+pub mod overload;
 mod parts;
 pub mod plan;
 pub mod servers;
@@ -34,17 +35,23 @@ const STALL_PROBE_TIME: Duration = Duration::from_secs(10);
 /// How often a run checks for an interrupt.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
+const OVERLOAD_HELP: &str = "\
+`--only overload` takes about three minutes. It measures the capacity for writes of etcd, Redis and \
+SimpleDynamo, offers 0.25 to 4 times that load, and reports goodput, p99 and errors. It writes \
+report-overload.svg and the section \"Overload\" of report.md, and keeps the rest of the report.";
+
 /// `load suite`
 #[derive(Args)]
+#[command(after_help = OVERLOAD_HELP)]
 pub struct Suite {
-    /// Fewer and shorter runs: about seven minutes
+    /// Fewer and shorter runs: about eight minutes
     #[arg(long, conflicts_with = "full")]
     quick: bool,
     /// Long runs and ten million keys: takes hours
     #[arg(long)]
     full: bool,
     /// Run only the parts whose name contains these words, such as `failover`, `ring-sync`,
-    /// `write/64/1` or `etcd`; may be repeated
+    /// `write/64/1`, `overload` or `etcd`; may be repeated
     #[arg(long, value_name = "WORDS")]
     only: Vec<String>,
     /// Repeat parts that already have results
@@ -53,7 +60,7 @@ pub struct Suite {
     /// Only write the report from the stored results
     #[arg(long)]
     report: bool,
-    /// Print the names of all parts and exit
+    /// Print the names of the selected parts and exit
     #[arg(long)]
     list: bool,
     /// Directory for report.md and its plots; the default is bench/, or bench/results/quick/ with
@@ -146,15 +153,26 @@ impl Suite {
         }
     }
 
+    /// The names of the parts that `--only` selects.
+    fn selected(&self) -> Vec<String> {
+        let parts = self.size().settings().blocks().into_iter().flat_map(|block| block.parts);
+        parts.map(|part| part.name).filter(|name| chosen(name, &self.only)).collect()
+    }
+
+    /// Whether only overload parts are selected. Their section of the report is self-contained, so
+    /// it can be replaced without the results of other parts.
+    fn is_overload_only(&self) -> bool {
+        let selected = self.selected();
+        let is_overload = |name: &String| name.split('/').next() == Some(overload::KIND);
+        !selected.is_empty() && selected.iter().all(is_overload)
+    }
+
     pub fn run(self) -> io::Result<()> {
         let size = self.size();
         let mut blocks = size.settings().blocks();
         if self.list {
             let mut out = io::stdout().lock();
-            return blocks
-                .iter()
-                .flat_map(|block| &block.parts)
-                .try_for_each(|it| writeln!(out, "{}", it.name));
+            return self.selected().iter().try_for_each(|name| writeln!(out, "{name}"));
         }
         let results = self.here.join("results");
         fs::create_dir_all(&results)?;
@@ -164,12 +182,16 @@ impl Suite {
             blocks.retain(|block| block.group.is_none_or(Group::is_installed));
             session.measure(&blocks, &self)?;
         }
-        let out = self.out.unwrap_or_else(|| match size {
+        let out = self.out.clone().unwrap_or_else(|| match size {
             Size::Quick => results.join("quick"),
             Size::Default | Size::Full => self.here.clone(),
         });
         fs::create_dir_all(&out)?;
-        report::write(&session.records, &out)?;
+        if self.is_overload_only() {
+            report::update_overload(&session.records, &out)?;
+        } else {
+            report::write(&session.records, &out)?;
+        }
         println!("written: {}", out.join("report.md").display());
         match session.failed {
             0 => Ok(()),
@@ -245,7 +267,9 @@ impl Session {
             (seconds / 60.0).max(1.0)
         ));
         self.save()?;
-        self.about(suite)?;
+        if !suite.is_overload_only() {
+            self.about(suite)?;
+        }
         for (block, (count, seconds)) in blocks.iter().zip(sizes) {
             if count > 0 {
                 self.progress(&format!("{}: {count} parts, about {seconds:.0} s", block.title));
@@ -321,11 +345,6 @@ impl Session {
     /// Stores a description of the host and the program versions, replacing the previous one.
     fn about(&mut self, suite: &Suite) -> io::Result<()> {
         self.records.retain(|record| record.kind != "about");
-        let first = |path: &str, start: &str| {
-            let text = fs::read_to_string(path).unwrap_or_default();
-            let line = text.lines().find(|line| line.starts_with(start)).unwrap_or_default();
-            line.trim_start_matches(start).trim_matches([' ', '\t', ':']).to_owned()
-        };
         let cores = std::thread::available_parallelism()?;
         let stalls = |synced: Option<&std::path::Path>| {
             let found = host::stalls(STALL_PROBE_TIME, cores.get(), synced)?;
@@ -339,10 +358,6 @@ impl Session {
             ))
         };
         let (busy, synced) = (stalls(None)?, stalls(Some(&self.file.with_extension("synced")))?);
-        let git = first_line(
-            "git",
-            &["-C", &suite.here.display().to_string(), "describe", "--always", "--dirty"],
-        );
         let lines = [
             format!(
                 "measured: `bench/run`, size `{}`, {} rounds of {} s per run",
@@ -350,10 +365,7 @@ impl Session {
                 self.settings.rounds,
                 self.settings.seconds
             ),
-            format!(
-                "processor: {}, {cores} cores shared by servers and generator",
-                first("/proc/cpuinfo", "model name")
-            ),
+            format!("processor: {}", processor()?),
             format!("memory: {}", first("/proc/meminfo", "MemTotal")),
             format!("kernel: Linux {}", first("/proc/sys/kernel/osrelease", "")),
             format!(
@@ -363,14 +375,11 @@ impl Session {
             format!("load average before: {}", first("/proc/loadavg", "")),
             format!("host before the run, with one spinning thread per processor: {busy}"),
             format!("host while one of these threads writes and syncs instead: {synced}"),
-            format!(
-                "SimpleDynamo: {}, commit {git}",
-                first_line(&self.dynamo.display().to_string(), &["--version"])
-            ),
-            format!("etcd: {}", first_line("etcd", &["--version"])),
-            format!("Redis: {}", first_line("redis-server", &["--version"])),
-            format!("Valkey: {}", first_line("valkey-server", &["--version"])),
-            format!("Kvrocks: {}", first_line("kvrocks", &["--version"])),
+            format!("SimpleDynamo: {}", self.version(Group::Dynamo { chain: false, sync: true })),
+            format!("etcd: {}", self.version(Group::Etcd)),
+            format!("Redis: {}", self.version(Group::Redis)),
+            format!("Valkey: {}", self.version(Group::Valkey)),
+            format!("Kvrocks: {}", self.version(Group::Kvrocks)),
         ];
         let record = |line: String| Record {
             kind: "about".to_owned(),
@@ -380,6 +389,30 @@ impl Session {
         self.records.extend(lines.map(record));
         self.save()
     }
+
+    /// The version of a group's program, and for SimpleDynamo also the commit of this tree.
+    fn version(&self, group: Group) -> String {
+        if !group.is_dynamo() {
+            return first_line(group.program(), &["--version"]);
+        }
+        let here = self.here.display().to_string();
+        let commit = first_line("git", &["-C", &here, "describe", "--always", "--dirty"]);
+        let version = first_line(&self.dynamo.display().to_string(), &["--version"]);
+        format!("{version}, commit {commit}")
+    }
+}
+
+fn processor() -> io::Result<String> {
+    let model = first("/proc/cpuinfo", "model name");
+    let cores = std::thread::available_parallelism()?;
+    Ok(format!("{model}, {cores} cores shared by servers and generator"))
+}
+
+/// The rest of a file's first line that begins with `start`.
+fn first(path: &str, start: &str) -> String {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let line = text.lines().find(|line| line.starts_with(start)).unwrap_or_default();
+    line.trim_start_matches(start).trim_matches([' ', '\t', ':']).to_owned()
 }
 
 fn first_line(program: &str, arguments: &[&str]) -> String {
@@ -395,4 +428,29 @@ fn build(dynamo: &std::path::Path) -> io::Result<String> {
     let mut hasher = DefaultHasher::new();
     fs::read(dynamo).map_err(named)?.hash(&mut hasher);
     Ok(format!("{:016x}", hasher.finish()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Wrapped {
+        #[command(flatten)]
+        suite: Suite,
+    }
+
+    #[test]
+    fn a_selection_is_overload_only_if_it_has_such_parts_and_no_others() {
+        let is_overload_only = |options: &str| {
+            let line = format!("load --here . --dynamo dynamo {options}");
+            Wrapped::parse_from(line.split_whitespace()).suite.is_overload_only()
+        };
+        assert!(is_overload_only("--only overload"));
+        assert!(is_overload_only("--only overload/etcd --only overload/chain-sync"));
+        for options in ["", "--only etcd", "--only overload --only micro", "--only missing"] {
+            assert!(!is_overload_only(options), "{options}");
+        }
+    }
 }

@@ -118,6 +118,7 @@ impl Session {
             }
             Task::HalfPeak { system, workload } => self.half_peak(bench, system, *workload),
             Task::Failover { fault, victim } => self.failover(bench, *fault, *victim),
+            Task::Overload { system } => self.overload(bench, system),
             Task::Memory => self.memory(bench, block.fill),
             Task::Restart => Ok(vec![self.restart(bench, block.fill)?]),
             Task::CatchUp => Ok(vec![self.catch_up(bench)?]),

@@ -9,6 +9,7 @@
 
 use super::{
     duels::{self, DUELS, Data, Duel},
+    overload::{self, CAPACITY_CLIENTS, LOADS},
     servers::{Group, IDS},
     turns::SETTLING,
 };
@@ -49,6 +50,10 @@ pub struct Settings {
     pub after_fault: f64,
     /// Indexes of the nodes that failover runs kill or stop.
     victims: &'static [usize],
+    /// Seconds of measurement per overload run.
+    pub overload_seconds: f64,
+    /// Seconds of warm-up per overload run, during which an excess load fills the pool.
+    pub overload_warmup: f64,
     /// The number of keys for the memory, restart and catch-up measurements.
     pub many_keys: u64,
     key_counts: &'static [u64],
@@ -98,6 +103,8 @@ const QUICK: Settings = Settings {
     secondary: &[Group::DynamoOfThree { sync: true }],
     after_fault: 4.0,
     victims: &[2],
+    overload_seconds: 0.5,
+    overload_warmup: 0.2,
     many_keys: 100_000,
     key_counts: &[10_000, 100_000],
     value_sizes: &[10, 1_000, 100_000, 1 << 20],
@@ -122,6 +129,8 @@ const DEFAULT: Settings = Settings {
     ],
     after_fault: 6.0,
     victims: &[0, 1, 2, 3, 4],
+    overload_seconds: 3.0,
+    overload_warmup: 1.0,
     many_keys: 1_000_000,
     key_counts: &[10_000, 100_000, 1_000_000],
     value_sizes: &[10, 100, 1_000, 10_000, 100_000, 1 << 20],
@@ -138,6 +147,8 @@ const DEFAULT: Settings = Settings {
 const FULL: Settings = Settings {
     seconds: 5.0,
     warmup: 1.0,
+    overload_seconds: 60.0,
+    overload_warmup: 5.0,
     duels: DUELS.len(),
     duel_pairs: 9,
     key_counts: &[10_000, 100_000, 1_000_000, 10_000_000],
@@ -198,6 +209,10 @@ pub enum Task {
     Failover {
         fault: Fault,
         victim: Option<usize>,
+    },
+    /// Closed loops that find the capacity, and open loops at multiples of it.
+    Overload {
+        system: &'static str,
     },
     /// Startup time on an empty directory.
     Start,
@@ -274,6 +289,7 @@ impl Settings {
         for group in [Group::Etcd, Group::RedisAof, quorum, chain] {
             blocks.push(self.at_rest(group));
         }
+        blocks.extend([Group::Etcd, Group::RedisAof, quorum, chain].map(|it| self.overload(it)));
         blocks.extend([self.sizes(quorum), self.key_counts(quorum), self.client_counts(quorum)]);
         blocks.push(self.cache(quorum));
         blocks.push(self.simulation());
@@ -376,6 +392,18 @@ impl Settings {
         });
         let title = format!("failover of {}, {word}", group.name());
         Block { title, group: Some(group), limits: "", fill: self.keys, parts: parts.collect() }
+    }
+
+    fn overload(&self, group: Group) -> Block {
+        // Redis gets `WAIT 1`, the closest that it comes to the others' guarantees.
+        let system = if group == Group::RedisAof { "redis-aof-wait" } else { group.name() };
+        let runs = (CAPACITY_CLIENTS.len() + LOADS.len()) as f64;
+        // An open loop takes another second to connect and drain its pool.
+        let seconds = runs * (self.overload_warmup + self.overload_seconds) + LOADS.len() as f64;
+        let name = format!("{}/{system}", overload::KIND);
+        let parts = vec![part(name, seconds, Task::Overload { system })];
+        let title = format!("overload of {system}");
+        Block { title, group: Some(group), limits: "", fill: self.keys, parts }
     }
 
     fn at_rest(&self, group: Group) -> Block {
@@ -506,7 +534,7 @@ mod tests {
 
     #[test]
     fn plans_fit_into_the_time_they_promise() {
-        assert!(minutes(Size::Quick) < 7.0, "{}", minutes(Size::Quick));
+        assert!(minutes(Size::Quick) < 8.0, "{}", minutes(Size::Quick));
         assert!(minutes(Size::Default) < 75.0, "{}", minutes(Size::Default));
     }
 

@@ -117,9 +117,10 @@ impl Group {
         matches!(self, Group::Valkey | Group::ValkeyAof | Group::DynamoOfThree { .. })
     }
 
-    /// The server executable of a Redis, Valkey or Kvrocks group.
-    fn program(self) -> &'static str {
+    /// The server executable of a group other than SimpleDynamo.
+    pub fn program(self) -> &'static str {
         match self {
+            Group::Etcd => "etcd",
             Group::Valkey | Group::ValkeyAof => "valkey-server",
             Group::Kvrocks => "kvrocks",
             _ => "redis-server",
@@ -246,7 +247,7 @@ impl Servers {
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let members: Vec<_> = (0..3).map(|i| format!("n{i}={}", url(self.ports[i + 3]))).collect();
         let (client, peer) = (url(self.ports[at]), url(self.ports[at + 3]));
-        let mut command = Command::new("etcd");
+        let mut command = Command::new(self.group.program());
         command.args(["--name", &format!("n{at}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.dir.join(at.to_string()));
         // Raise the size limit, because long runs exceed the default of 2 GiB.
