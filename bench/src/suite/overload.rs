@@ -1,9 +1,14 @@
 //! Overload test: measures a system's capacity for writes, and then offers multiples of it.
 //!
-//! The loads rise on one set of servers, so that a collapse cannot distort a lower load.
+//! The loads rise on one set of servers, so that a collapse cannot distort a lower load. All writes
+//! are of new keys, because preloading is itself an overload, and its repairs would lower the
+//! measured capacity.
 
 use super::{Session, parts::Bench};
-use crate::{meter::Record, plan::Plan};
+use crate::{
+    meter::Record,
+    plan::{Plan, Workload},
+};
 use std::io;
 
 /// The first word of the parts' names, and the `kind` of their results.
@@ -44,6 +49,7 @@ impl Session {
     pub(super) fn overload(&self, bench: &mut Bench, system: &str) -> io::Result<Vec<Record>> {
         let plan = Plan {
             kind: KIND.to_owned(),
+            workload: Workload::NewKeys,
             warmup: self.settings.overload_warmup,
             seconds: self.settings.overload_seconds,
             timeout: TIMEOUT_MS,

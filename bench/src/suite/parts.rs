@@ -96,6 +96,7 @@ impl Session {
             Task::Simulation(nodes) => self.simulation(*nodes),
             Task::Micro => self.micro(),
             Task::Duel(duel) => self.duel(bench, *duel),
+            Task::Overload { system } => self.overload(bench, system),
             task => {
                 let refill = if let Task::Run { refill, .. } = task { *refill } else { None };
                 self.fill(bench, refill.unwrap_or((block.fill, VALUE)))?;
@@ -118,12 +119,15 @@ impl Session {
             }
             Task::HalfPeak { system, workload } => self.half_peak(bench, system, *workload),
             Task::Failover { fault, victim } => self.failover(bench, *fault, *victim),
-            Task::Overload { system } => self.overload(bench, system),
             Task::Memory => self.memory(bench, block.fill),
             Task::Restart => Ok(vec![self.restart(bench, block.fill)?]),
             Task::CatchUp => Ok(vec![self.catch_up(bench)?]),
             Task::CacheMemory => self.cache_memory(bench),
-            Task::Start | Task::Simulation(_) | Task::Micro | Task::Duel(_) => Ok(Vec::new()),
+            Task::Start
+            | Task::Simulation(_)
+            | Task::Micro
+            | Task::Duel(_)
+            | Task::Overload { .. } => Ok(Vec::new()),
         }
     }
 

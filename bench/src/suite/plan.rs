@@ -403,7 +403,7 @@ impl Settings {
         let name = format!("{}/{system}", overload::KIND);
         let parts = vec![part(name, seconds, Task::Overload { system })];
         let title = format!("overload of {system}");
-        Block { title, group: Some(group), limits: "", fill: self.keys, parts }
+        Block { title, group: Some(group), limits: "", fill: 0, parts }
     }
 
     fn at_rest(&self, group: Group) -> Block {

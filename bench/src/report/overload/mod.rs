@@ -12,9 +12,9 @@ use std::{collections::BTreeMap, io, path::Path};
 const PLOT_FILE: &str = "report-overload.svg";
 
 const DESCRIPTION: &str = "\
-Writes of 100 B. A system's *capacity* is the best goodput of its closed loops. Open loops then
-offer rising multiples of it to the same servers, through a pool of connections that carry one write
-at a time. An arrival is *dropped* if no connection is idle. No write is retried.
+Writes of new keys. A system's *capacity* is the best goodput of its closed loops. Open loops then
+offer rising multiples of it to the same servers, through a pool of connections that each carry one
+write at a time. An arrival is *dropped* if no connection is idle. No write is retried.
 
 *Goodput* counts the writes that succeed during the run; `*` marks a run in which the generator used
 over 90 % of its processor. p99 is that of the successful writes, from their scheduled arrival.
