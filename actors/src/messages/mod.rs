@@ -176,6 +176,17 @@ pub struct ScanPage {
     pub rows: u32,
 }
 
+/// Front end → scan: like [`ScanPage`], for a part of the ring.
+#[doc(hidden)]
+#[derive(Message, Clone, Debug)]
+#[rtype(result = "Result<Page, Reason>")]
+pub struct ScanPageWithin {
+    pub page: ScanPage,
+    /// Sorted, disjoint intervals of prefixes. Each is a segment of a ring map, or
+    /// a run of segments.
+    pub scope: Vec<std::ops::RangeInclusive<u64>>,
+}
+
 /// The result of a [`ScanPage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
@@ -449,6 +460,8 @@ pub struct NodeHandle {
     pub transactions: TransactionDeps,
     /// Lists the cluster's keys.
     pub scan: Recipient<ScanPage>,
+    #[doc(hidden)]
+    pub scan_within: Recipient<ScanPageWithin>,
     /// Exports keys with their values.
     pub chosen: Recipient<ExportKeys>,
     /// Counts the cluster's keys.

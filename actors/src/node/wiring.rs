@@ -137,6 +137,7 @@ fn handle(node: &Node) -> NodeHandle {
         scan: addresses.scan.clone().recipient(),
         chosen: addresses.scan.clone().recipient(),
         count: addresses.scan.clone().recipient(),
+        scan_within: addresses.scan.clone().recipient(),
         count_verified: addresses.scan.clone().recipient(),
         snapshots: addresses.snapshots.clone().recipient(),
         local_get: addresses.replica.clone().recipient(),

@@ -20,6 +20,8 @@ const RECORDS_BYTES_MAX: usize = 512 * 1024;
 const ROWS_MAX: u32 = 4_096;
 /// Bytes of keys per answer.
 const KEYS_BYTES_MAX: usize = 512 * 1024;
+/// Bytes of keys per row that a scan requests. It asks many ranges at once, each for a few rows.
+const SCANNED_ROW_BYTES: usize = 1024;
 
 /// Returns the digests of a range, or its key counts for a scan. `None` if the range is unknown.
 pub(super) fn digests(
@@ -49,6 +51,9 @@ pub(super) fn list(
     absent_floor: u64,
 ) -> Result<Listed, StoreError> {
     let mut page = Page::new(request.rows.min(ROWS_MAX));
+    if request.rpc.caller == callers::SCAN {
+        page.bytes_max = page.bytes_max.min(page.most * SCANNED_ROW_BYTES);
+    }
     store.list(request.from, request.to, &mut |ListedRow { row, .. }| {
         if ring.range_of_key(&row.key) != request.range {
             return ControlFlow::Continue(());
@@ -110,6 +115,7 @@ struct Page<T> {
     rows: Vec<T>,
     most: usize,
     bytes: usize,
+    bytes_max: usize,
     last: Option<u64>,
     next: Option<u64>,
 }
@@ -117,11 +123,11 @@ struct Page<T> {
 impl<T> Page<T> {
     fn new(most: u32) -> Page<T> {
         let most = usize::try_from(most.max(1)).unwrap_or(1);
-        Page { rows: Vec::new(), most, bytes: 0, last: None, next: None }
+        Page { rows: Vec::new(), most, bytes: 0, bytes_max: KEYS_BYTES_MAX, last: None, next: None }
     }
 
     fn push(&mut self, prefix: u64, bytes: usize, row: T) -> ControlFlow<()> {
-        let full = self.rows.len() >= self.most || self.bytes > KEYS_BYTES_MAX;
+        let full = self.rows.len() >= self.most || self.bytes > self.bytes_max;
         if full && self.last != Some(prefix) {
             self.next = Some(prefix);
             return ControlFlow::Break(());

@@ -26,6 +26,7 @@ mod overlay;
 mod protocol;
 pub(crate) mod prune;
 mod queue;
+mod scan_batches;
 mod startup_scan;
 pub(crate) mod sweep_index;
 pub mod timer_index;

@@ -19,6 +19,7 @@ use super::{
     protocol::ReplicaProtocol,
     prune,
     queue::{Queue, QueueReceiver, Shared, Work},
+    scan_batches::ScanBatches,
     startup_scan, waited,
 };
 use super::{
@@ -66,7 +67,7 @@ use simpledynamo_protocol::{
     time::{Now, WallMillis},
 };
 use simpledynamo_protocol::{
-    message::{AskGrid, AskRows, Listed},
+    message::{AskGrid, AskLists, AskRows, Listed},
     register::sweep::Due,
 };
 use std::{
@@ -133,6 +134,7 @@ pub struct Writer {
     pages: Arc<dyn PageStore>,
     /// `None` in a simulation.
     lister: Option<Lister>,
+    scan_batches: ScanBatches,
     expired: broadcast::Sender<(Key, Expiration)>,
     watched: WatchedKeys,
     feed: ChangeQueue,
@@ -210,6 +212,7 @@ impl Writer {
             sweep_index: deps.sweep_index,
             pages: deps.pages,
             lister: None,
+            scan_batches: ScanBatches::default(),
             expired: deps.expired,
             watched: deps.watched,
             feed: deps.feed,
@@ -347,10 +350,15 @@ impl Writer {
         self.batch.overlay.clear();
         let reads = std::mem::take(&mut self.batch.reads);
         for PendingAnswer { to, message, origin, epoch } in reads {
-            if let Some(message) = self.read(to, message, epoch)? {
-                self.batch.out.push(PendingAnswer { to, message, origin, epoch });
+            match self.read(to, message, epoch)? {
+                Some(Message::Listed(listed)) if self.scan_batches.accepts(to, listed.rpc) => {
+                    self.scan_batches.push(to, listed);
+                }
+                Some(message) => self.batch.out.push(PendingAnswer { to, message, origin, epoch }),
+                None => {}
             }
         }
+        self.scan_batches.flush(&mut self.batch.out);
         // `append` keeps the batch's allocation for the next batch.
         let mut out = Vec::with_capacity(self.batch.out.len());
         out.append(&mut self.batch.out);
@@ -459,13 +467,21 @@ impl Writer {
         }
         let work = match work {
             Work::Prune(request, done) => return self.prune(request, done),
-            // The second variant carries `AskRows` and `AskGrid`.
+            // The second variant carries `AskRows`, `AskGrid` and `AskLists`.
             Work::Message {
                 from,
                 message: message @ (Message::AskCounts(_) | Message::ClientsAnswer(_)),
                 ..
             } => {
-                self.batch.reads.push(PendingAnswer { to: from, message, origin, epoch });
+                let Some(AskLists { requests }) = message.extension() else {
+                    self.batch.reads.push(PendingAnswer { to: from, message, origin, epoch });
+                    return Ok(());
+                };
+                // Each request takes the path of a single one, so a tail confirms its epoch first.
+                for (request, epoch) in requests {
+                    self.scan_batches.note_reader(from, request.rpc);
+                    self.step(Work::Message { from, message: request.into(), cause, epoch })?;
+                }
                 return Ok(());
             }
             Work::Pages { write: WritePages::Discard(key, _), done }
@@ -698,10 +714,16 @@ impl Writer {
             Message::AskList(request) => {
                 let votes = self.admits_listing(from, (request.range, request.rpc), epoch)
                     && self.protocol.votes(request.range, request.rpc);
+                let absent_floor = self.protocol.absent_floor();
+                // Most ranges of a small database have no row, and need no read of the store.
+                if request.rpc.caller == callers::SCAN && self.digests.rows(request.range) == 0 {
+                    let (rpc, rows) = (request.rpc, Vec::new());
+                    return Ok(Some(Listed { rpc, rows, next: None, votes, absent_floor }.into()));
+                }
                 // The listings of chains and moves are ordered with the writer's other answers.
                 let is_unordered =
                     [callers::CATCH_UP, callers::SWEEP].contains(&request.rpc.caller);
-                let (ring, absent_floor) = (self.ring.clone(), self.protocol.absent_floor());
+                let ring = self.ring.clone();
                 let listing = Listing { to: from, request, ring, votes, absent_floor };
                 match self.lister.as_ref().filter(|_| is_unordered) {
                     Some(lister) => {

@@ -16,6 +16,7 @@ mod entities;
 mod entity_commands;
 mod events;
 mod harness;
+mod listings;
 mod operator;
 mod overload;
 mod pages;

@@ -5,7 +5,9 @@
 
 use super::{Call, Failure, keyspace};
 use crate::resp::state::Shared;
-use simpledynamo_actors::messages::{CountKeys, CountKeysVerified, Page, errors};
+use simpledynamo_actors::messages::{
+    CountKeys, CountKeysVerified, Page, ScanPage, ScanPageWithin, errors,
+};
 use simpledynamo_protocol::{
     register::counts::KeyCounts,
     ring::{NodeId, RangeId, Ring},
@@ -53,23 +55,19 @@ impl KeyScope {
 
     /// Lists up to `rows` keys of the scope, starting at the ring position `from`.
     pub(super) async fn page(&self, from: u64, rows: u32) -> Result<Page, Failure> {
-        let Some(from) = self.first_position(from) else { return Ok(Page::default()) };
-        // A page ends with its range, so all its keys are in the scope.
-        let Page { keys, next } = keyspace::page(&self.shared.node, from, rows).await?;
-        Ok(Page { keys, next: next.and_then(|next| self.first_position(next)) })
+        let node = &self.shared.node;
+        let Some(ranges) = &self.ranges else { return keyspace::page(node, from, rows).await };
+        let segments = self.ring.segments().into_iter().filter(|(.., it)| ranges.contains(it));
+        let scope = segments.map(|(first, last, _)| first..=last).collect();
+        match node.scan_within.send(ScanPageWithin { page: ScanPage { from, rows }, scope }).await {
+            Ok(page) => page.map_err(|reason| errors::not_applied(None, reason)),
+            Err(_) => Err(errors::STOPPING),
+        }
     }
 
     /// Whether a range begins at `position`.
     pub(super) fn begins_range(&self, position: u64) -> bool {
         self.ring.segments().iter().any(|(begins, ..)| *begins == position)
-    }
-
-    /// Returns the scope's first position at or after `from`.
-    fn first_position(&self, from: u64) -> Option<u64> {
-        let Some(ranges) = &self.ranges else { return Some(from) };
-        let mut segments = self.ring.segments().into_iter();
-        let (begins, ..) = segments.find(|(_, to, range)| *to >= from && ranges.contains(range))?;
-        Some(from.max(begins))
     }
 
     pub(super) async fn count(self) -> Result<KeyCounts, Failure> {

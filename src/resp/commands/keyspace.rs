@@ -26,7 +26,7 @@ const PAGE_ROWS: u32 = 1_000;
 const SCAN_ROWS_MAX: u32 = 10_000;
 /// The default `COUNT`, as in Redis.
 const SCAN_ROWS: u32 = 10;
-/// The most pages of one `SCAN` step. Each range takes at least one.
+/// The most pages of one `SCAN` step.
 const SCAN_PAGES_MAX: u32 = 256;
 /// The time after which a `SCAN` step requests no further page.
 const SCAN_TIME_MAX: Duration = Duration::from_millis(250);
@@ -174,7 +174,8 @@ async fn scan_page(
         keys.extend(page.keys.into_iter().filter(|key| name_in(database, key).is_some()));
         let Some(next) = page.next else { return Ok((Cursor(0), keys)) };
         // The rows of a full page include tombstones. A few of them are not worth another page.
-        let is_full = !scope.begins_range(next);
+        // Only the first page may be short because it began near the end of a range.
+        let is_full = pages > 0 || !scope.begins_range(next);
         let wanted = if is_full { count.div_ceil(2) } else { count };
         examined += if is_full { rows as usize } else { listed };
         pages += 1;

@@ -12,8 +12,8 @@ use simpledynamo_actors::{
         Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, CountKeysVerified, Execute,
         ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, MessageBatch,
         MessageBatcher, NodeHandle, Page, Phase, ProbePeers, RequestStats, RingError, RingLinks,
-        RingPlan, RouteNotification, ScanPage, SendToPeers, Status, Submission, Table, Traffic,
-        TransactionDeps, Verdict,
+        RingPlan, RouteNotification, ScanPage, ScanPageWithin, SendToPeers, Status, Submission,
+        Table, Traffic, TransactionDeps, Verdict,
     },
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -158,6 +158,7 @@ impl FakeNode {
             scan: address.clone().recipient(),
             chosen: address.clone().recipient(),
             count: address.clone().recipient(),
+            scan_within: address.clone().recipient(),
             count_verified: address.clone().recipient(),
             snapshots: address.clone().recipient(),
             local_get: address.clone().recipient(),
@@ -275,6 +276,18 @@ impl Handler<ScanPage> for FakeNode {
         let state = self.state.borrow();
         let mut found = state.live(from);
         let keys = found.by_ref().take(rows as usize).map(|(_, key)| key).collect();
+        Ok(Page { keys, next: found.next().map(|(at, _)| at) })
+    }
+}
+
+impl Handler<ScanPageWithin> for FakeNode {
+    type Result = Result<Page, Reason>;
+    fn handle(&mut self, request: ScanPageWithin, _: &mut Self::Context) -> Self::Result {
+        let ScanPageWithin { page, scope } = request;
+        let state = self.state.borrow();
+        let mut found =
+            state.live(page.from).filter(|(at, _)| scope.iter().any(|it| it.contains(at)));
+        let keys = found.by_ref().take(page.rows as usize).map(|(_, key)| key).collect();
         Ok(Page { keys, next: found.next().map(|(at, _)| at) })
     }
 }

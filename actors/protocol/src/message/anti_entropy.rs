@@ -78,6 +78,20 @@ pub struct Listed {
     pub absent_floor: u64,
 }
 
+/// A scan's requests for the listings of several ranges.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AskLists {
+    /// The requests, each with the epoch that is its stamp.
+    pub requests: Vec<(AskList, u64)>,
+}
+
+/// Several responses to a scan. Only a node that has sent [`AskLists`] receives it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RangeLists {
+    /// The listings that were ready at the same time.
+    pub responses: Vec<Listed>,
+}
+
 /// A key's metadata in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Row {

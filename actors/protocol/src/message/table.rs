@@ -307,8 +307,11 @@ messages! {
     83 AskGrid: Sync -> Replica, IN_ORDER;
     // Sentinel and cluster clients.
     84 Referral: Client -> Client, IN_ORDER;
+    // Scans of many ranges.
+    85 AskLists:   Scan    -> Replica, IN_ORDER;
+    86 RangeLists: Replica -> Scan,    IN_ORDER;
     // Write throttling.
-    85 Backlog: Membership -> Membership, ANY_ORDER;
+    87 Backlog: Membership -> Membership, ANY_ORDER;
 }
 
 impl Message {

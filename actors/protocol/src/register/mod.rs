@@ -13,6 +13,7 @@
 //! | [`catchup`] | anti-entropy |
 //! | [`digest`] | checksums that locate differences between replicas |
 //! | [`counts`] | key counts per database |
+//! | [`scan_plan`] | the ranges that one page of a scan lists |
 //! | [`sweep`] | deletes expired values, and collects old tombstones |
 //!
 //! Invariants, each with a negative control:
@@ -28,4 +29,5 @@ pub mod counts;
 pub mod digest;
 pub mod promises;
 pub mod proposer;
+pub mod scan_plan;
 pub mod sweep;

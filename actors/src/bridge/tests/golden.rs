@@ -178,6 +178,20 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         AskRows { rpc: RpcId::default(), range: Default::default(), keys: vec!["k".into()] }.into(),
         AskGrid(AskDigests { rpc: RpcId::default(), range: Default::default() }).into(),
         Referral::Primaries([10, 0, 0, 1].into(), vec![NodeId(2)]).into(),
+        AskLists {
+            requests: vec![(AskList { rpc, range: RangeId(4), from: 1, to: 2, rows: 3 }, 9)],
+        }
+        .into(),
+        RangeLists {
+            responses: vec![Listed {
+                rpc,
+                rows: vec![],
+                next: Some(2),
+                votes: true,
+                absent_floor: 6,
+            }],
+        }
+        .into(),
         Backlog { is_growing: true }.into(),
     ]
 }
@@ -352,7 +366,9 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (82, "AskRows", "0e00000052008d90bd6f070000000001016b"),
     (83, "AskGrid", "0b000000530042631baf0400000000"),
     (84, "Referral", "0f000000540066d5026b0801000a0000010102"),
-    (85, "Backlog", "0800000055009b3a08240101"),
+    (85, "AskLists", "11000000550079d369b50a010207ac020401020309"),
+    (86, "RangeLists", "1100000056006466aa5f0a010207ac020001020106"),
+    (87, "Backlog", "08000000570010f2018e0101"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

@@ -3,7 +3,7 @@
 //!
 //! The lower bound is judged when the request arrives, and the upper one when the vote is sent.
 
-use simpledynamo_protocol::message::{AskDigests, AskGrid, AskRows};
+use simpledynamo_protocol::message::{AskDigests, AskGrid, AskLists, AskRows, RangeLists};
 use simpledynamo_protocol::{
     message::{Message, RpcId},
     record::ballot::{Ballot, Stamp},
@@ -31,6 +31,12 @@ impl Fence {
         (message, epoch): (&Message, u64),
         ring: &Ring,
     ) {
+        if let Some(AskLists { requests }) = message.extension() {
+            for (request, epoch) in requests {
+                self.arrived((from, to), (&request.into(), epoch), ring);
+            }
+            return;
+        }
         let (id, range) = match message {
             Message::Prepare(it) => (RequestId::Prepare(it.ballot), ring.locate(&it.key)),
             Message::Accept(it) => (RequestId::Accept(it.record.stamp), ring.locate(&it.key)),
@@ -59,6 +65,10 @@ impl Fence {
         message: &Message,
         epoch: u64,
     ) -> Result<(), &'static str> {
+        if let Some(RangeLists { responses }) = message.extension() {
+            let check = |listed| self.check((from, to), &Message::Listed(listed), epoch);
+            return responses.into_iter().try_for_each(check);
+        }
         let id = match message {
             Message::Promise(it) => RequestId::Prepare(it.ballot),
             Message::Accepted(it) => RequestId::Accept(it.stamp),

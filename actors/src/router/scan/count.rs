@@ -4,7 +4,7 @@
 //! which. Without a listing, the larger count stands.
 
 use super::{Scan, repeated_after_move};
-use crate::messages::{CountKeys, CountKeysVerified, Page, ScanPage};
+use crate::messages::{CountKeys, CountKeysVerified, Page, ScanPage, ScanPageWithin};
 use actix::{Addr, AsyncContext, Context, Handler, ResponseFuture};
 use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{
@@ -45,13 +45,17 @@ impl Scan {
     ) -> impl Future<Output = Result<KeyCounts, Reason>> + use<> {
         self.refresh_ring();
         let (needed, before) = (self.config.read_quorum, self.rpc);
+        let delays = self.resend_delays();
         let queries: Vec<_> = (self.ring.ranges())
             .filter(|range| ranges.as_ref().is_none_or(|ranges| ranges.contains(range)))
             .map(|range| {
-                (range, self.open_query(range, needed, |rpc| AskDigests { rpc, range }.into()))
+                (
+                    range,
+                    self.open_query(range, needed, delays, |rpc| AskDigests { rpc, range }.into()),
+                )
             })
             .collect();
-        self.send_all(self.queries.iter().filter(|(rpc, _)| **rpc > before).map(|(_, it)| it));
+        self.send_opened_after(before);
         let ends = Instant::now() + self.config.deadline;
         let mut recount = Recount { scan, ring: self.ring.clone(), keys_left, ends };
         async move {
@@ -91,11 +95,12 @@ impl Recount {
                 if Instant::now() >= self.ends {
                     return None;
                 }
-                let page = self.scan.send(ScanPage { from, rows: PAGE_ROWS });
+                let page = ScanPage { from, rows: PAGE_ROWS };
+                let page = self.scan.send(ScanPageWithin { page, scope: vec![first..=last] });
                 let Ok(Ok(Ok(Page { keys, next }))) = timeout_at(self.ends, page).await else {
                     return None;
                 };
-                position = next.filter(|next| *next <= last);
+                position = next;
                 if position.is_some() {
                     let tombstones = u64::from(PAGE_ROWS).saturating_sub(keys.len() as u64);
                     self.keys_left = self.keys_left.checked_sub(tombstones)?;

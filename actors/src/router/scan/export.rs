@@ -15,6 +15,7 @@ use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     message::Reason,
     record::{Key, ballot::Stamp},
+    register::scan_plan::PagePart,
     ring::Position,
 };
 use std::collections::BTreeMap;
@@ -38,7 +39,8 @@ impl Handler<ExportKeys> for Scan {
             };
             let (own, to) = (own.unwrap_or_default(), to.min(request.to));
             let to = own.next.map_or(to, |next| to.min(next.saturating_sub(1)));
-            let listings = scan.list(range, scan.config.write_quorum, (from, to), LISTED);
+            let listings =
+                scan.list(PagePart { range, from, to, rows: LISTED }, scan.config.write_quorum);
             let wall = scan.deps.node.clock.now().wall;
             let page = async move {
                 let merged = MergedListing::of(listings.await?, wall);

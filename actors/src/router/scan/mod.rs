@@ -13,41 +13,44 @@
 mod count;
 mod export;
 mod members;
+mod page;
 
 use crate::{
     bridge::BridgeSender,
-    common::context::NodeContext,
+    common::{context::NodeContext, peer_status::PeerStatuses},
     flow::Cause,
-    messages::{Completed, Entry, Execute, FromNode, Page, Routers, ScanPage, Verdict},
+    messages::{Completed, Entry, Execute, FromNode, Routers, Verdict},
     replica::Replica,
     transaction::Transactions,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
-use futures::{StreamExt, TryStreamExt, stream};
-use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{frame::Frame, value::intent::LOCKED_PRESENT};
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
-    message::{self, AskCounts, AskList, Digests, Listed, RangeCounts, Reason, Row, RpcId},
+    message::{
+        self, AskCounts, AskList, AskLists, DataFormat, Digests, Listed, RangeCounts, RangeLists,
+        Reason, Row, RpcId,
+    },
     record::{Key, ballot::Stamp},
+    register::scan_plan::{PagePart, ResendDelays, RowSpacing},
     ring::{
         NodeId, Position, RangeId, Ring,
         quorum::{Quorum, quorum_size},
     },
     time::{Time, WallMillis},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Unbounded},
+    rc::Rc,
+    time::Duration,
+};
 use tokio::sync::oneshot;
 
 /// How often queries are checked for expiry and resending.
 const TICK: Duration = Duration::from_millis(100);
-
-/// The interval for resending a query, because a frame may be lost or a chain may have changed.
-const RESEND_EVERY: Duration = Duration::from_millis(500);
-
-/// The delay before the first resend, which signals to a chain that its tail may be dead.
-const FIRST_RESEND_AFTER: Duration = Duration::from_millis(200);
 
 /// How often, and after which pause, a refused query is resent. The replica may be about to get this
 /// node's ring map.
@@ -64,6 +67,7 @@ pub struct ScanDeps {
     pub replica: Addr<Replica>,
     pub bridge: BridgeSender,
     pub transactions: Transactions,
+    pub peers: PeerStatuses,
 }
 
 pub struct Config {
@@ -83,6 +87,8 @@ struct PendingQuery {
     ends: Time,
     /// When to resend the query.
     again: Time,
+    resend_every: Duration,
+    is_resent: bool,
     quick_resends: u32,
     range: RangeId,
     message: message::Message,
@@ -96,13 +102,25 @@ pub struct Scan {
     ring: Ring,
     rpc: RpcId,
     queries: BTreeMap<RpcId, PendingQuery>,
+    /// The queries that await a quick resend, each with the replica that refused it.
+    refused: Vec<(RpcId, NodeId)>,
+    /// The estimate from the last page of any scan.
+    spacing: Rc<Cell<RowSpacing>>,
 }
 
 impl Scan {
     /// Creates the scan actor. `rpc` identifies its queries to the replicas.
     #[must_use]
     pub fn new(deps: ScanDeps, config: Config, rpc: RpcId) -> Scan {
-        Scan { ring: deps.node.ring.get(), deps, config, rpc, queries: BTreeMap::new() }
+        Scan {
+            ring: deps.node.ring.get(),
+            deps,
+            config,
+            rpc,
+            queries: BTreeMap::new(),
+            refused: Vec::new(),
+            spacing: Rc::new(Cell::new(RowSpacing::EMPTY_RING)),
+        }
     }
 
     /// Switches to the current ring map, and fails the queries whose quorums have changed.
@@ -125,18 +143,21 @@ impl Scan {
         &mut self,
         range: RangeId,
         needed: usize,
+        delays: ResendDelays,
         message: impl Fn(RpcId) -> message::Message,
     ) -> oneshot::Receiver<Result<Vec<message::Message>, Reason>> {
         self.rpc.n += 1;
         let rpc = self.rpc;
         let (back, answers) = oneshot::channel();
         let (now, message) = (self.deps.node.clock.mono(), message(rpc));
-        let (ends, again) = (now + self.config.deadline, now + FIRST_RESEND_AFTER);
+        let (ends, again) = (now + self.config.deadline, now + delays.first);
         let query = PendingQuery {
             needed,
             quick_resends: 0,
             ends,
             again,
+            resend_every: delays.later,
+            is_resent: false,
             range,
             message,
             answers: BTreeMap::new(),
@@ -154,17 +175,19 @@ impl Scan {
         Some((from.max(begins), to, range))
     }
 
-    /// Requests `needed` listings of an interval.
-    fn list(
+    fn resend_delays(&self) -> ResendDelays {
+        ResendDelays::new(self.deps.node.peer_times.slowest().0, self.config.deadline)
+    }
+
+    /// Opens a query for `needed` listings of a part, which the caller then sends.
+    fn open_listing(
         &mut self,
-        range: RangeId,
+        PagePart { range, from, to, rows }: PagePart,
         needed: usize,
-        (from, to): (u64, u64),
-        rows: u32,
+        delays: ResendDelays,
     ) -> impl Future<Output = Result<Vec<Listed>, Reason>> + use<> {
         let message = |rpc| AskList { rpc, range, from, to, rows }.into();
-        let answers = self.open_query(range, needed, message);
-        self.queries.get(&self.rpc).into_iter().for_each(|query| self.send(query));
+        let answers = self.open_query(range, needed, delays, message);
         async move {
             let answers = answers.await.map_err(|_| Reason::NoQuorum)??;
             let listings = answers.into_iter().filter_map(|answer| match answer {
@@ -173,6 +196,35 @@ impl Scan {
             });
             Ok(listings.collect())
         }
+    }
+
+    /// Requests `needed` listings of a part.
+    fn list(
+        &mut self,
+        part: PagePart,
+        needed: usize,
+    ) -> impl Future<Output = Result<Vec<Listed>, Reason>> + use<> {
+        let before = self.rpc;
+        let listings = self.open_listing(part, needed, self.resend_delays());
+        self.send_opened_after(before);
+        listings
+    }
+
+    /// Like [`Scan::list`], for several parts at once.
+    fn list_all(
+        &mut self,
+        parts: &[PagePart],
+        needed: usize,
+    ) -> Vec<impl Future<Output = Result<Vec<Listed>, Reason>> + use<>> {
+        let before = self.rpc;
+        let delays = self.resend_delays();
+        let listings = parts.iter().map(|part| self.open_listing(*part, needed, delays)).collect();
+        self.send_opened_after(before);
+        listings
+    }
+
+    fn send_opened_after(&self, rpc: RpcId) {
+        self.send_all(self.queries.range((Excluded(rpc), Unbounded)).map(|(_, query)| query));
     }
 
     /// Sends the query to the replicas that have not answered.
@@ -192,25 +244,55 @@ impl Scan {
         }
     }
 
-    /// Like [`Scan::send`]. In a split ring, one message to a node holds all its requests for counts.
+    /// Like [`Scan::send`]. The requests to a node share messages, if its version reads those.
     fn send_all<'a>(&self, queries: impl Iterator<Item = &'a PendingQuery>) {
-        let mut by_node: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
+        let mut counts: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
+        let mut lists: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
         for query in queries {
+            let range = self.ring.range(query.range);
+            let silent = range.voters().filter(|node| !query.answers.contains_key(node));
             match &query.message {
                 message::Message::AskDigests(request)
                     if self.ring.is_split() && !self.config.has_chains =>
                 {
-                    let range = self.ring.range(query.range);
-                    for node in range.voters().filter(|node| !query.answers.contains_key(node)) {
-                        by_node.entry(node).or_default().push((request.clone(), range.since));
+                    for node in silent {
+                        counts.entry(node).or_default().push((request.clone(), range.since));
+                    }
+                }
+                // A resend is not batched, because the peer may have skipped an unknown tag.
+                message::Message::AskList(request) if !query.is_resent => {
+                    for node in silent {
+                        lists.entry(node).or_default().push((request.clone(), range.since));
                     }
                 }
                 _ => self.send(query),
             }
         }
-        for (to, requests) in by_node {
+        for (to, requests) in counts {
             for some in requests.chunks(COUNTED_RANGES) {
                 self.send_to(to, AskCounts { requests: some.to_vec() }.into(), 0);
+            }
+        }
+        for (to, requests) in lists {
+            // Release 0.4.0 reports this format too, but skips the tag. It answers the resend.
+            let reads_batches =
+                to == self.deps.node.me || self.deps.peers.reads(to, DataFormat::Groups);
+            if requests.len() > 1 && reads_batches {
+                self.send_to(to, AskLists { requests }.into(), 0);
+            } else {
+                for (request, epoch) in requests {
+                    self.send_to(to, request.into(), epoch);
+                }
+            }
+        }
+    }
+
+    /// Resends the refused queries that are still open, each to the replica that refused it.
+    fn resend_refused(&mut self) {
+        self.refresh_ring();
+        for (rpc, to) in std::mem::take(&mut self.refused) {
+            if let Some(query) = self.queries.get(&rpc) {
+                self.send_to(to, query.message.clone(), self.ring.range(query.range).since);
             }
         }
     }
@@ -220,9 +302,10 @@ impl Scan {
         self.refresh_ring();
         let now = self.deps.node.clock.mono();
         self.queries.retain(|_, query| query.ends > now && !query.back.is_closed());
+        self.queries.values_mut().for_each(|query| query.is_resent |= query.again <= now);
         self.send_all(self.queries.values().filter(|query| query.again <= now));
         for query in self.queries.values_mut().filter(|query| query.again <= now) {
-            query.again = now + RESEND_EVERY;
+            query.again = now + query.resend_every;
         }
     }
 }
@@ -243,7 +326,12 @@ impl Handler<FromNode> for Scan {
             message::Message::RangeCounts(RangeCounts { responses }) => {
                 responses.into_iter().for_each(|response| self.receive(from, response.into(), ctx));
             }
-            message => self.receive(from, message, ctx),
+            message => match message.extension() {
+                Some(RangeLists { responses }) => {
+                    responses.into_iter().for_each(|listed| self.receive(from, listed.into(), ctx));
+                }
+                None => self.receive(from, message, ctx),
+            },
         }
     }
 }
@@ -260,10 +348,10 @@ impl Scan {
         if !votes {
             if self.ring.epoch() > 0 && query.quick_resends < QUICK_RESENDS.0 {
                 query.quick_resends += 1;
-                ctx.run_later(QUICK_RESENDS.1, move |scan, _| {
-                    scan.refresh_ring();
-                    scan.queries.get(&rpc).into_iter().for_each(|query| scan.send(query));
-                });
+                if self.refused.is_empty() {
+                    ctx.run_later(QUICK_RESENDS.1, |scan, _| scan.resend_refused());
+                }
+                self.refused.push((rpc, from));
             }
             return;
         }
@@ -278,44 +366,6 @@ impl Scan {
         if let Some(query) = self.queries.remove(&rpc) {
             let _ = query.back.send(Ok(query.answers.into_values().collect()));
         }
-    }
-}
-
-impl Handler<ScanPage> for Scan {
-    type Result = ResponseFuture<Result<Page, Reason>>;
-
-    fn handle(&mut self, page: ScanPage, ctx: &mut Context<Self>) -> Self::Result {
-        self.refresh_ring();
-        let Some((from, to, range)) = self.segment(page.from) else {
-            return Box::pin(async { Ok(Page::default()) });
-        };
-        let (first, scan) = (members::first_listed(&self.ring, from), ctx.address());
-        let listings = self.list(range, self.config.read_quorum, (first, to), page.rows);
-        let (routers, wall) = (self.deps.routers.clone(), self.deps.node.clock.now().wall);
-        let transactions = self.deps.transactions.clone();
-        repeated_after_move(ctx, ScanPage { from, rows: page.rows }, async move {
-            let mut merged = MergedListing::of(listings.await?, wall);
-            if first < from && merged.next.is_some_and(|next| next <= from) {
-                let rows = page.rows.max(1).checked_mul(16).ok_or(Reason::Overloaded)?;
-                return scan.send(ScanPage { rows, ..page }).await.map_err(|_| Reason::NoQuorum)?;
-            }
-            let groups =
-                Vec::from_iter(merged.needs_quorum_read.extract_if(.., |key| is_group(key)));
-            let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();
-            let mut needs_quorum_read = stream::iter(merged.needs_quorum_read)
-                .map(|key| exists(&routers, &transactions, key))
-                .buffer_unordered(DOUBTFUL_CONCURRENCY);
-            while let Some(key) = needs_quorum_read.try_next().await? {
-                keys.extend(key);
-            }
-            keys.retain(|key| !is_reserved(key));
-            keys.sort_by_cached_key(|key| Position::of(key));
-            let next = merged.next.or_else(|| to.checked_add(1));
-            if first == from && groups.is_empty() {
-                return Ok(Page { keys, next });
-            }
-            members::add(&transactions, Page { keys, next }, groups, (from, to), page.rows).await
-        })
     }
 }
 
