@@ -9,7 +9,11 @@ use super::{
     watch::WatchSender,
 };
 use crate::{
-    client::ring::{RingMaps, connect},
+    client::{
+        busy::{Backoff, is_busy},
+        failover::{Candidates, call_while_alive},
+        ring::RingMaps,
+    },
     config::{Cluster, Node},
     local::client::{Client, Reply as RespReply},
     resp::WATCH_TIMEOUT,
@@ -26,7 +30,6 @@ use simpledynamo_protocol::{
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    io,
     rc::Rc,
     sync::Arc,
     time::Duration,
@@ -40,8 +43,8 @@ use tokio::{
 const CONCURRENCY: usize = 64;
 /// The pause before a watch moves to another node.
 const FAILOVER_DELAY: Duration = Duration::from_millis(100);
-/// Time allowed beyond the deadline for the reply to arrive.
-const REPLY_GRACE: Duration = Duration::from_secs(1);
+/// How long a message is repeated while the nodes answer `-BUSY`.
+const BUSY_PATIENCE: Duration = Duration::from_secs(60);
 
 /// How often the ring map is fetched.
 const MAP_INTERVAL: Duration = Duration::from_secs(5);
@@ -106,10 +109,10 @@ impl RemoteCluster {
     async fn follow_map(self: Rc<RemoteCluster>) {
         loop {
             let (known, nodes) = (self.current.borrow().clone(), self.nodes());
-            let (first, others) = nodes.split_at(nodes.len().min(1));
+            let first = nodes.get(..1).unwrap_or_default();
             let mut newest = RingMaps::fetch(&known, first).await.newest();
             if newest.is_none() {
-                newest = RingMaps::fetch(&known, others).await.newest();
+                newest = RingMaps::fetch_patiently(&known, &nodes).await.newest();
             }
             self.current.replace(known.with_newer_map(newest));
             self.idle.borrow_mut().retain(|id, _| self.stays(*id));
@@ -158,21 +161,26 @@ impl RemoteCluster {
     }
 
     async fn call(&self, args: &[&[u8]], is_read: bool) -> Result<RespReply, Failure> {
-        let mut refusal = Failure::from("NOQUORUM - not applied: no node of the cluster answers");
-        for node in self.nodes() {
-            let mut client = match self.connection(&node).await {
-                Ok(client) => client,
-                Err(error) if error.to_string().starts_with("WRONGPASS") => {
-                    refusal = error.to_string().into();
-                    continue;
-                }
-                Err(_) => continue,
-            };
-            match client.call(args, self.cluster.deadline + REPLY_GRACE).await {
+        let mut backoff = Backoff::new(BUSY_PATIENCE);
+        loop {
+            match self.call_any_node(args, is_read).await? {
+                RespReply::Error(text) if is_busy(&text) && backoff.pause().await => {}
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    async fn call_any_node(&self, args: &[&[u8]], is_read: bool) -> Result<RespReply, Failure> {
+        let mut refusal = None;
+        let mut candidates = Candidates::new(&self.cluster, self.nodes());
+        let idle = |node: &Node| self.idle.borrow_mut().get_mut(&node.id)?.pop();
+        while let Some((node, mut client)) = candidates.next(idle).await {
+            match call_while_alive(&self.cluster, (&node, &mut client), args, Duration::ZERO).await
+            {
                 Ok(RespReply::Error(text)) if ErrorCode::Loading.matches(&text) => {}
                 // A transaction runs at the client's node, which may not know the entity's type.
                 Ok(RespReply::Error(text)) if text == UNKNOWN_AT_NODE => {
-                    refusal = text.into();
+                    refusal = Some(text);
                 }
                 Ok(answer) => {
                     self.last.set(Some(node.id));
@@ -189,14 +197,17 @@ impl RemoteCluster {
                 }
             }
         }
-        Err(refusal)
+        let unreachable = "NOQUORUM - not applied: no node of the cluster answers";
+        Err(refusal.or(candidates.denial).map_or(unreachable.into(), Failure::from))
     }
 
     /// Watches an entity over a dedicated connection, and fails over from node to node.
     async fn watch(self: Rc<RemoteCluster>, key: Key, mut sender: WatchSender) {
-        for node in std::iter::repeat_with(|| self.nodes()).flatten() {
-            let Ok(mut client) = connect(&self.cluster, &node).await else {
+        let mut candidates = Candidates::new(&self.cluster, self.nodes());
+        loop {
+            let Some((node, mut client)) = candidates.next(|_| None).await else {
                 sleep(FAILOVER_DELAY).await;
+                candidates = Candidates::new(&self.cluster, self.nodes());
                 continue;
             };
             loop {
@@ -206,7 +217,7 @@ impl RemoteCluster {
                     args.chain(version.as_ref().map(|version| version.as_bytes())).collect();
                 let answer = tokio::select! {
                     () = sender.closed() => return,
-                    answer = client.call(&args, WATCH_TIMEOUT + self.cluster.deadline + REPLY_GRACE) => answer,
+                    answer = call_while_alive(&self.cluster, (&node, &mut client), &args, WATCH_TIMEOUT) => answer,
                 };
                 match answer {
                     Ok(RespReply::Bulk(Some(found))) => sender.publish(&found.into()),
@@ -221,13 +232,6 @@ impl RemoteCluster {
             sleep(FAILOVER_DELAY).await;
         }
     }
-
-    async fn connection(&self, node: &Node) -> io::Result<Client> {
-        if let Some(client) = self.idle.borrow_mut().get_mut(&node.id).and_then(Vec::pop) {
-            return Ok(client);
-        }
-        connect(&self.cluster, node).await
-    }
 }
 
 fn to_result(answer: RespReply) -> Result<Reply, Failure> {
@@ -236,5 +240,101 @@ fn to_result(answer: RespReply) -> Result<Reply, Failure> {
         RespReply::Integer(number) => Ok(Reply::Int(number)),
         RespReply::Error(text) => Err(text.into()),
         other => Err(format!("UNKNOWN - unexpected reply {other:?}").into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fake_server::{cluster_of, serve};
+    use std::{
+        future::pending,
+        net::SocketAddr,
+        sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    };
+
+    async fn write(nodes: &[SocketAddr]) -> Result<RespReply, Failure> {
+        let cluster = cluster_of(nodes);
+        let current = RefCell::new(cluster.clone());
+        let remote =
+            RemoteCluster { cluster, current, idle: RefCell::default(), last: Cell::default() };
+        remote.call(&[b"WRITE"], false).await
+    }
+
+    /// A node that takes these times for `PING` and for other commands.
+    async fn node(ping: Duration, command: Duration) -> SocketAddr {
+        serve(move |words| async move {
+            let (delay, reply) =
+                if words[0] == "PING" { (ping, "+PONG\r\n") } else { (command, ":1\r\n") };
+            sleep(delay).await;
+            reply
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn a_distant_node_is_reached() {
+        let distant = node(Duration::from_millis(700), Duration::ZERO).await;
+        assert_eq!(write(&[distant]).await, Ok(RespReply::Integer(1)));
+    }
+
+    #[tokio::test]
+    async fn the_next_node_is_tried_while_a_silent_one_is_awaited() {
+        let is_asked = Arc::new(tokio::sync::Notify::new());
+        let awaited = is_asked.clone();
+        // The first node answers only after the second has been tried.
+        let first = serve(move |words| {
+            let awaited = awaited.clone();
+            async move {
+                if words[0] != "PING" {
+                    return ":1\r\n";
+                }
+                awaited.notified().await;
+                "+PONG\r\n"
+            }
+        });
+        let second = serve(move |_| {
+            is_asked.notify_one();
+            pending()
+        });
+        assert_eq!(write(&[first.await, second.await]).await, Ok(RespReply::Integer(1)));
+    }
+
+    #[tokio::test]
+    async fn a_message_may_wait_for_admission() {
+        let overloaded = node(Duration::ZERO, Duration::from_secs(5)).await;
+        assert_eq!(write(&[overloaded]).await, Ok(RespReply::Integer(1)));
+    }
+
+    #[tokio::test]
+    async fn a_node_that_stops_is_not_awaited_for_admission() {
+        let has_stopped = Arc::new(AtomicBool::new(false));
+        let stopping = serve(move |words| {
+            let is_silent = has_stopped.fetch_or(words[0] != "PING", Relaxed);
+            async move {
+                match words[0].as_str() {
+                    _ if is_silent => pending().await,
+                    "PING" => "+PONG\r\n",
+                    _ => {
+                        sleep(Duration::from_secs(9)).await;
+                        ":1\r\n"
+                    }
+                }
+            }
+        });
+        assert!(write(&[stopping.await]).await.is_err_and(|why| why.starts_with("UNKNOWN")));
+    }
+
+    #[tokio::test]
+    async fn a_message_is_repeated_after_busy() {
+        let writes = Arc::new(AtomicU32::new(0));
+        let busy = serve(move |words| {
+            std::future::ready(match words[0].as_str() {
+                "PING" => "+PONG\r\n",
+                _ if writes.fetch_add(1, Relaxed) < 3 => "-BUSY - not applied\r\n",
+                _ => ":1\r\n",
+            })
+        });
+        assert_eq!(write(&[busy.await]).await, Ok(RespReply::Integer(1)));
     }
 }

@@ -2,6 +2,10 @@
 //!
 //! Redis libraries add pools and automatic retries. A hidden retry could apply a write twice.
 
+pub(crate) mod busy;
+pub(crate) mod failover;
+#[cfg(test)]
+pub(crate) mod fake_server;
 pub(crate) mod http;
 pub(crate) mod ring;
 pub(crate) mod supervision;

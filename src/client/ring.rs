@@ -16,6 +16,8 @@ use tokio::time::timeout;
 
 /// How long the other nodes may take to send their maps, once one node has sent its map.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
+/// The last timeout for the maps of slow nodes. All attempts together take about twice as long.
+const FETCH_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The time that a node needs to poll its peers, and for the reply to arrive.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -47,9 +49,38 @@ impl RingMaps {
         cluster: &Cluster,
         nodes: &[Node],
     ) -> RingMaps {
+        RingMaps::fetch_within(founding, cluster, nodes, CONNECT_TIMEOUT).await
+    }
+
+    /// Like [`RingMaps::fetch`], but asks again with longer timeouts while all nodes are slow.
+    pub(crate) async fn fetch_patiently(cluster: &Cluster, nodes: &[Node]) -> RingMaps {
+        let mut limit = CONNECT_TIMEOUT;
+        loop {
+            let maps = RingMaps::fetch_within(None, cluster, nodes, limit).await;
+            if !maps.is_slow() || limit >= FETCH_TIMEOUT_MAX {
+                return maps;
+            }
+            limit *= 2;
+        }
+    }
+
+    /// Whether no node has answered, and a longer wait might help.
+    fn is_slow(&self) -> bool {
+        self.answers.is_empty()
+            && self.failures.iter().any(|(_, error)| error.kind() == io::ErrorKind::TimedOut)
+            && !self.has_other_version()
+            && !self.has_wrong_password()
+    }
+
+    async fn fetch_within(
+        founding: Option<u64>,
+        cluster: &Cluster,
+        nodes: &[Node],
+        limit: Duration,
+    ) -> RingMaps {
         let ask = |node: &Node| {
             let node = *node;
-            async move { (node, fetch_map(cluster, &node).await) }
+            async move { (node, fetch_map(cluster, &node, limit).await) }
         };
         let mut pending: FuturesUnordered<_> = nodes.iter().map(ask).collect();
         let mut maps = RingMaps::default();
@@ -175,34 +206,36 @@ pub(crate) async fn checked(cluster: &Cluster) -> Result<Cluster, String> {
 /// a wrong file, a backup would miss keys.
 #[cfg(feature = "cli")]
 pub(crate) async fn confirmed(cluster: &Cluster) -> Result<Cluster, String> {
-    const ATTEMPTS: u32 = 20;
-    for _ in 0..ATTEMPTS {
-        let maps = RingMaps::fetch(cluster, &cluster.nodes).await;
-        let kinds = || maps.failures.iter().map(|(_, error)| error.kind());
-        let is_slow = maps.answers.is_empty()
-            && kinds().any(|kind| kind == io::ErrorKind::TimedOut)
-            && !maps.has_other_version()
-            && !maps.has_wrong_password();
-        if !is_slow {
-            return maps.checked(cluster);
-        }
+    let maps = RingMaps::fetch_patiently(cluster, &cluster.nodes).await;
+    if maps.is_slow() {
+        return Err("no node answers in time; `dynamo status` shows their state".to_owned());
     }
-    Err("no node answers in time; `dynamo status` shows their state".to_owned())
+    maps.checked(cluster)
 }
 
 /// Connects with the credentials of `cluster`.
 pub(crate) async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
-    if let Some(Login { user, password }) = &cluster.login {
-        let stream = crate::tls::connect(node.tls, node.client);
-        return Client::connect_to(stream, Some(user), Some(&password.0), CONNECT_TIMEOUT).await;
-    }
-    Client::connect(node, cluster.password.as_ref().map(|password| password.0.as_str())).await
+    connect_within(cluster, node, CONNECT_TIMEOUT).await
 }
 
-async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<MapAnswer> {
+/// Like [`connect`], with another timeout.
+pub(super) async fn connect_within(
+    cluster: &Cluster,
+    node: &Node,
+    limit: Duration,
+) -> io::Result<Client> {
+    if let Some(Login { user, password }) = &cluster.login {
+        let stream = crate::tls::connect(node.tls, node.client);
+        return Client::connect_to(stream, Some(user), Some(&password.0), limit).await;
+    }
+    let password = cluster.password.as_ref().map(|password| password.0.as_str());
+    Client::connect_within(node, password, limit).await
+}
+
+async fn fetch_map(cluster: &Cluster, node: &Node, limit: Duration) -> io::Result<MapAnswer> {
     let unsupported = |why| io::Error::new(io::ErrorKind::Unsupported, why);
-    let mut client = connect(cluster, node).await?;
-    let ring = match client.call(&[b"DYNAMO", b"RING", b"MAP"], CONNECT_TIMEOUT).await? {
+    let mut client = connect_within(cluster, node, limit).await?;
+    let ring = match client.call(&[b"DYNAMO", b"RING", b"MAP"], limit).await? {
         Reply::Bulk(Some(bytes)) => Ring::decode(&bytes)
             .ok_or_else(|| unsupported("it runs a newer version; upgrade this program")),
         Reply::Error(text) if text.starts_with("ERR wrong number") => Err(unsupported(
@@ -210,7 +243,7 @@ async fn fetch_map(cluster: &Cluster, node: &Node) -> io::Result<MapAnswer> {
         )),
         other => Err(unexpected(other)),
     }?;
-    let founding = match client.call(&[b"DYNAMO", b"RING", b"FOUNDING"], CONNECT_TIMEOUT).await? {
+    let founding = match client.call(&[b"DYNAMO", b"RING", b"FOUNDING"], limit).await? {
         Reply::Bulk(Some(hex)) => u64::from_str_radix(&String::from_utf8_lossy(&hex), 16).ok(),
         // An earlier release answers with an error.
         _ => None,
