@@ -1,9 +1,11 @@
 //! Writes a collection that is too large for `RESTORE` to the cluster, with `DYNAMO LOAD`.
 
 use super::{
-    ATTEMPTS_MAX, CopyCounts, DumpedKey, REPLY_TIMEOUT, RETRY_DELAY, Servers, is_transient,
+    ATTEMPTS_MAX, BUSY_PATIENCE, CopyCounts, DumpedKey, RETRY_DELAY, Servers, is_transient,
+    reply_timeout,
 };
 use crate::{
+    client::busy::{Backoff, is_busy},
     config::Cluster,
     local::{
         client::{Client, Reply},
@@ -16,7 +18,7 @@ use simpledynamo_data::value::{
     page::{ChildNode, Element, TreeNode},
     root::PagedRoot,
 };
-use std::{io, sync::atomic::Ordering::Relaxed};
+use std::{io, sync::atomic::Ordering::Relaxed, time::Duration};
 use tokio::time::sleep;
 
 /// The size at which a command ends, unless the cluster's limits are lower.
@@ -39,10 +41,14 @@ pub(super) async fn store_large(
 ) -> Result<(), Failure> {
     let command_bytes = COMMAND_BYTES.min(cluster.limits.inline_bytes() + cluster.limits.key_bytes);
     let (mut why, mut may_have_committed) = (String::new(), false);
-    for attempt in 0..ATTEMPTS_MAX {
+    let limit = reply_timeout(cluster);
+    let mut backoff = None;
+    let mut attempt = 0;
+    while attempt < ATTEMPTS_MAX {
         // Closing the connection abandons a failed attempt.
         let client = Servers::Cluster(cluster).connect(index + attempt).await?;
-        let mut loader = KeyLoader { client, dumped, counts, command_bytes, is_committing: false };
+        let mut loader =
+            KeyLoader { client, dumped, counts, command_bytes, limit, is_committing: false };
         why = match loader.load(paged, replace).await {
             Ok(()) => {
                 counts.stored(dumped.expires_at);
@@ -52,6 +58,14 @@ pub(super) async fn store_large(
                 let count = if may_have_committed { &counts.copied } else { &counts.existing };
                 count.fetch_add(1, Relaxed);
                 return Ok(());
+            }
+            Err(LoadError::Refused(text)) if is_busy(&text) => {
+                drop(loader);
+                if backoff.get_or_insert_with(|| Backoff::new(BUSY_PATIENCE)).pause().await {
+                    continue;
+                }
+                why = text;
+                break;
             }
             Err(LoadError::Refused(text)) if is_transient(&text) => text,
             Err(LoadError::Refused(text)) if text.starts_with("ERR unknown subcommand") => {
@@ -64,6 +78,7 @@ pub(super) async fn store_large(
             }
             Err(LoadError::Broken(error)) => error.to_string(),
         };
+        attempt += 1;
         may_have_committed |= loader.is_committing;
         drop(loader);
         sleep(RETRY_DELAY).await;
@@ -77,6 +92,8 @@ struct KeyLoader<'a> {
     dumped: &'a DumpedKey,
     counts: &'a CopyCounts,
     command_bytes: usize,
+    /// The wait for each reply.
+    limit: Duration,
     is_committing: bool,
 }
 
@@ -85,7 +102,7 @@ impl KeyLoader<'_> {
         let Some(PagedRoot { header, trees, .. }) = paged.root() else {
             return Err(LoadError::Refused("it is not a collection".to_owned()));
         };
-        self.client.select(self.dumped.database, REPLY_TIMEOUT).await.map_err(LoadError::Broken)?;
+        self.client.select(self.dumped.database, self.limit).await.map_err(LoadError::Broken)?;
         let mut begin = vec![paged.kind_name().as_bytes()];
         begin.extend(replace.then_some(&b"REPLACE"[..]));
         self.step(b"BEGIN", &begin).await?;
@@ -119,7 +136,7 @@ impl KeyLoader<'_> {
 
     async fn step(&mut self, name: &[u8], args: &[&[u8]]) -> Result<(), LoadError> {
         let command = [&[&b"DYNAMO"[..], b"LOAD", &self.dumped.key, name], args].concat();
-        match self.client.call(&command, REPLY_TIMEOUT).await.map_err(LoadError::Broken)? {
+        match self.client.call(&command, self.limit).await.map_err(LoadError::Broken)? {
             Reply::Simple(_) => Ok(()),
             Reply::Error(text) => Err(LoadError::Refused(text)),
             other => Err(LoadError::Refused(format!("unexpected reply {other:?}"))),

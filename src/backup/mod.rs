@@ -38,12 +38,16 @@ pub(crate) use snapshot::BackupError;
 pub(crate) use throttle::Throttle;
 
 use crate::{
+    client::{
+        Client, Reply,
+        busy::{Backoff, is_busy, reply_time_max},
+    },
     common::{
         out,
         plural::plural,
         printable::{printable, quoted},
     },
-    config::VALUE_BYTES_MAX,
+    config::{Cluster, VALUE_BYTES_MAX},
     local::failure::Failure,
 };
 use bytes::Bytes;
@@ -59,6 +63,7 @@ use simpledynamo_data::{
     },
 };
 use std::{
+    io,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -77,6 +82,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Attempts before a copy gives up on broken connections or transient errors.
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long a copy repeats a command that gets `-BUSY`. These repeats count as no attempts.
+const BUSY_PATIENCE: Duration = Duration::from_secs(300);
 /// Keys per pipelined batch on one connection.
 const BATCH_KEYS: usize = 64;
 const PAGE_LOST: &str = "a part of it is lost at all its replicas; delete or restore the key";
@@ -295,6 +302,26 @@ impl CopyCounts {
                 "the copy is incomplete: {} could not be copied; see the messages above",
                 plural(failed, "item")
             ))),
+        }
+    }
+}
+
+/// The wait for a reply of the cluster, whose nodes may let a command wait for admission.
+pub(crate) fn reply_timeout(cluster: &Cluster) -> Duration {
+    REPLY_TIMEOUT.max(reply_time_max(cluster.deadline))
+}
+
+/// Like [`Client::call`], but repeats the command while it gets `-BUSY`.
+pub(crate) async fn call_until_admitted(
+    client: &mut Client,
+    command: &[&[u8]],
+    limit: Duration,
+) -> io::Result<Reply> {
+    let mut backoff = Backoff::new(BUSY_PATIENCE);
+    loop {
+        match client.call(command, limit).await? {
+            Reply::Error(text) if is_busy(&text) && backoff.pause().await => {}
+            reply => return Ok(reply),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Connections of one reader of a backup, with failover among the replicas of a key or a range.
 
-use super::{ATTEMPTS_MAX, REPLY_TIMEOUT, RETRY_DELAY, is_transient};
+use super::{ATTEMPTS_MAX, RETRY_DELAY, call_until_admitted, is_transient, reply_timeout};
 use crate::{
+    client::CONNECT_TIMEOUT,
     config::{Cluster, Node},
     local::{
         client::{Client, Reply},
@@ -12,6 +13,7 @@ use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     io,
+    time::Duration,
 };
 use tokio::time::sleep;
 
@@ -34,14 +36,17 @@ impl<'a> ReplicaClients<'a> {
         command: &[&[u8]],
     ) -> Result<Reply, Failure> {
         let mut why = String::new();
+        let mut connect_limit = CONNECT_TIMEOUT;
         for _ in 0..ATTEMPTS_MAX {
             if replicas.iter().all(|id| self.silent.contains(id)) {
                 self.silent.clear();
+                // All replicas may be slow rather than dead.
+                connect_limit += CONNECT_TIMEOUT;
                 sleep(RETRY_DELAY).await;
             }
             let Some(id) = replicas.iter().find(|id| !self.silent.contains(id)) else { break };
             let node = self.cluster.node(*id)?;
-            match self.query(node, command).await {
+            match self.query(node, command, connect_limit).await {
                 Ok(Reply::Error(text)) if is_transient(&text) => why = text,
                 Ok(reply) => return Ok(reply),
                 Err(error) => why = format!("{}: {error}", node.client),
@@ -52,18 +57,51 @@ impl<'a> ReplicaClients<'a> {
         Err(Failure::new(format!("a part of the ring cannot be read; {why}")))
     }
 
-    async fn query(&mut self, node: &Node, command: &[&[u8]]) -> io::Result<Reply> {
+    async fn query(
+        &mut self,
+        node: &Node,
+        command: &[&[u8]],
+        connect_limit: Duration,
+    ) -> io::Result<Reply> {
         let client = match self.clients.entry(node.id) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let password = self.cluster.password.as_ref().map(|it| it.0.as_str());
-                entry.insert(Client::connect(node, password).await?)
+                entry.insert(Client::connect_within(node, password, connect_limit).await?)
             }
         };
-        client.call(command, REPLY_TIMEOUT).await
+        call_until_admitted(client, command, reply_timeout(self.cluster)).await
     }
 }
 
 pub(super) fn unexpected(reply: &Reply) -> Failure {
     Failure::new(format!("unexpected reply from a node: {:.200}", format!("{reply:?}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fake_server::{cluster_of, serve};
+    use std::sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    };
+
+    #[tokio::test]
+    async fn a_backup_reads_from_a_distant_and_busy_replica() {
+        let reads = Arc::new(AtomicUsize::new(0));
+        let node = serve(move |words| {
+            let reads = reads.clone();
+            async move {
+                if words[0] == "PING" {
+                    sleep(CONNECT_TIMEOUT + RETRY_DELAY).await;
+                    return "+PONG\r\n";
+                }
+                if reads.fetch_add(1, Relaxed) < ATTEMPTS_MAX { "-BUSY x\r\n" } else { ":1\r\n" }
+            }
+        });
+        let cluster = cluster_of(&[node.await]);
+        let reply = ReplicaClients::new(&cluster).call(&[NodeId(1)], &[b"READ"]).await;
+        assert_eq!(reply.ok(), Some(Reply::Integer(1)));
+    }
 }

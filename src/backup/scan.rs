@@ -4,10 +4,11 @@
 //! is repeated on a new one, at another node if there is one.
 
 use super::{
-    ATTEMPTS_MAX, BATCH_KEYS, CopyCounts, DumpedKey, KeySender, REPLY_TIMEOUT, RETRY_DELAY,
-    database, redis::RedisServer,
+    ATTEMPTS_MAX, BATCH_KEYS, BUSY_PATIENCE, CopyCounts, DumpedKey, KeySender, REPLY_TIMEOUT,
+    RETRY_DELAY, call_until_admitted, database, redis::RedisServer,
 };
 use crate::{
+    client::busy::{Backoff, is_busy},
     common::plural::plural,
     config::Cluster,
     local::{
@@ -211,7 +212,7 @@ async fn list_all(
 
 /// Returns the server's non-empty databases, and adds their key counts to `counts.expected`.
 async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Database>, FetchEnd> {
-    let text = match client.call(&[b"INFO", b"keyspace"], REPLY_TIMEOUT).await? {
+    let text = match call_until_admitted(client, &[b"INFO", b"keyspace"], REPLY_TIMEOUT).await? {
         Reply::Bulk(Some(text)) => String::from_utf8_lossy(&text).into_owned(),
         other => return Err(unexpected(&other)),
     };
@@ -235,7 +236,8 @@ async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Datab
 
 /// Sends one `SCAN`, and returns the next cursor and the keys.
 async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<PendingKey>), FetchEnd> {
-    let page = client.call(&[b"SCAN", cursor, b"COUNT", b"1000"], REPLY_TIMEOUT).await?;
+    let page =
+        call_until_admitted(client, &[b"SCAN", cursor, b"COUNT", b"1000"], REPLY_TIMEOUT).await?;
     let Reply::Array(mut parts) = page else { return Err(unexpected(&page)) };
     let (Some(Reply::Array(names)), Some(Reply::Bulk(Some(next)))) = (parts.pop(), parts.pop())
     else {
@@ -269,8 +271,14 @@ async fn fetch(
                 client.select(*database, REPLY_TIMEOUT).await?;
                 selected = Some(*database);
             }
+            let mut backoff = Backoff::new(BUSY_PATIENCE);
             while !names.is_empty() {
-                fetcher.fetch_some(client, *database, names).await?;
+                let busy = fetcher.fetch_some(client, *database, names).await?;
+                if !busy.is_empty() && backoff.pause().await {
+                    names.extend(busy);
+                } else {
+                    busy.iter().for_each(|(key, _)| counts.fail(key, "the server stays busy"));
+                }
             }
             current = None;
         }
@@ -287,7 +295,8 @@ struct Fetcher<'a> {
 }
 
 impl Fetcher<'_> {
-    /// Takes one batch from the end of `names` and queues its values.
+    /// Takes one batch from the end of `names` and queues its values. Returns the keys that got
+    /// `-BUSY`.
     ///
     /// The expiry is read before and after the value. A transaction would need more permissions.
     async fn fetch_some(
@@ -295,7 +304,7 @@ impl Fetcher<'_> {
         client: &mut Client,
         database: Database,
         names: &mut Vec<PendingKey>,
-    ) -> Result<(), FetchEnd> {
+    ) -> Result<Vec<PendingKey>, FetchEnd> {
         let now = names.split_off(names.len() - batch(names));
         let expiry = self.expiry.name();
         let commands =
@@ -307,6 +316,7 @@ impl Fetcher<'_> {
             return Err(error.into());
         }
         let mut now = now.into_iter();
+        let mut busy = Vec::new();
         while let Some((key, reads)) = now.next() {
             let (before, dump, after) = match read_replies(client).await {
                 Ok([Reply::Integer(before), Reply::Bulk(dump), Reply::Integer(after)]) => {
@@ -315,13 +325,17 @@ impl Fetcher<'_> {
                 Ok(
                     [Reply::Error(why), ..] | [_, Reply::Error(why), _] | [.., Reply::Error(why)],
                 ) => {
-                    self.counts.fail(&key, &why);
+                    if is_busy(&why) {
+                        busy.push((key, reads));
+                    } else {
+                        self.counts.fail(&key, &why);
+                    }
                     continue;
                 }
                 Ok(other) => return Err(unexpected(&Reply::Array(other.into()))),
                 Err(error) => {
                     names.push((key, reads));
-                    names.extend(now);
+                    names.extend(now.chain(busy));
                     return Err(error.into());
                 }
             };
@@ -338,7 +352,7 @@ impl Fetcher<'_> {
                 }
             }
         }
-        Ok(())
+        Ok(busy)
     }
 
     /// Queues a dumped key. Returns false if the queue is closed.

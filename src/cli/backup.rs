@@ -9,9 +9,9 @@ use super::{
 use crate::{
     backup::{
         BackupError, BackupInput, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, LockFile,
-        Servers, Throttle, catalog,
+        Servers, Throttle, call_until_admitted, catalog,
         file::{BackupPart, BackupReader, HEADER},
-        key_queue, page_queue, read_cluster, store_all, write_backup,
+        key_queue, page_queue, read_cluster, reply_timeout, store_all, write_backup,
     },
     cli::client::Reply,
     common::{plural::plural, printable::printable},
@@ -456,7 +456,7 @@ async fn count_keys(cluster: &Cluster) -> Result<i64, Failure> {
     let mut count = 0;
     for database in Database::all() {
         client.select(database, COUNT_TIMEOUT).await?;
-        match client.call(&[b"DBSIZE"], COUNT_TIMEOUT).await? {
+        match call_until_admitted(&mut client, &[b"DBSIZE"], reply_timeout(cluster)).await? {
             Reply::Integer(keys) => count += keys,
             other => return Err(Failure::new(format!("unexpected reply to DBSIZE: {other:?}"))),
         }

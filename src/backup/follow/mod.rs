@@ -12,7 +12,7 @@ mod target;
 mod translate;
 mod wire;
 
-use super::{Servers, compare::compare, redis::RedisServer};
+use super::{Servers, call_until_admitted, compare::compare, redis::RedisServer, reply_timeout};
 use crate::{
     client::Reply,
     common::{out, plural::plural},
@@ -72,7 +72,8 @@ fn say(text: &str) -> io::Result<()> {
 pub(crate) async fn check_not_in_progress(cluster: &Cluster) -> Result<(), Failure> {
     if let Ok(mut client) = Servers::Cluster(cluster).connect(0).await
         && let Ok(Reply::Integer(1)) =
-            client.call(&[b"EXISTS", CHECKPOINT_KEY], 2 * cluster.deadline).await
+            call_until_admitted(&mut client, &[b"EXISTS", CHECKPOINT_KEY], reply_timeout(cluster))
+                .await
     {
         return Err(Failure::new(format!(
             "a live import is in progress: --follow continues it. {START_AGAIN}"

@@ -12,7 +12,10 @@ use crate::{
     backup::{
         RETRY_DELAY, Servers, database, is_transient, replicas::unexpected, visit::visit_cluster,
     },
-    client::{Client, Reply},
+    client::{
+        Client, Reply,
+        busy::{Backoff, is_busy, reply_time_max},
+    },
     common::out,
     config::Cluster,
     local::failure::Failure,
@@ -21,9 +24,6 @@ use bytes::Bytes;
 use simpledynamo_data::{rdb::FileItem, value::database::Database};
 use std::{collections::BTreeSet, io, time::Duration};
 use tokio::time::{Instant, sleep};
-
-/// The first wait for a reply. It doubles after each time-out, for commands on huge keys.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
 
 const BATCH_COMMANDS_MIN: usize = 32;
 const BATCH_COMMANDS_MAX: usize = 1_000;
@@ -347,7 +347,9 @@ impl<'a> Target<'a> {
         &mut self,
         mut attempt: impl AsyncFnMut(&mut Client, Duration) -> Result<T, TargetError>,
     ) -> Result<T, TargetError> {
-        let mut limit = FIRST_TIMEOUT;
+        // The limit doubles after each time-out, for commands on huge keys.
+        let mut limit = reply_time_max(self.cluster.deadline);
+        let mut backoff = Backoff::new(OUTAGE_MAX);
         let mut failing_since = None;
         loop {
             let connected = match self.client.take() {
@@ -375,8 +377,25 @@ impl<'a> Target<'a> {
             if error.kind() == io::ErrorKind::TimedOut {
                 limit *= 2;
             }
+            if is_busy(&error.to_string()) {
+                backoff.pause().await;
+            }
             self.node += 1;
             sleep(RETRY_DELAY).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fake_server::{cluster_of, serve};
+
+    #[tokio::test]
+    async fn the_first_attempt_waits_for_admission_and_the_deadline() {
+        let cluster = cluster_of(&[serve(|_| async { "+PONG\r\n" }).await]);
+        let mut target = Target::connect(&cluster).await.ok().unwrap();
+        let limit = target.with_failover(async |_, limit| Ok(limit)).await.ok().unwrap();
+        assert!(limit > Duration::from_secs(10) + cluster.deadline);
     }
 }
