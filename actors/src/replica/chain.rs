@@ -34,20 +34,32 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 /// Ticks after a stall during which timeouts are suspended, so that the backlog is read first.
 const UNREAD: u32 = 3;
 
+/// A stall extends the surveys for this long, and counts as [`STALL_MAX`] at most.
+const STALL_LIFETIME: Duration = Duration::from_secs(2);
+const STALL_MAX: Duration = Duration::from_millis(500);
+
 /// Gives the chains the node's measurements of its peers, and requests probes for them.
 pub struct ChainTimes {
     peers: PeerTimes,
     metrics: Arc<Metrics>,
     version: u64,
+    /// The end and the length of the longest recent stall.
+    stall: (Time, Duration),
 }
 
 impl ChainTimes {
     #[must_use]
     pub fn new(peers: PeerTimes, metrics: Arc<Metrics>) -> ChainTimes {
-        ChainTimes { peers, metrics, version: 0 }
+        ChainTimes { peers, metrics, version: 0, stall: Default::default() }
     }
 
-    fn exchange(&mut self, now: Time, chain: &mut Chain) {
+    /// `gap` is the time since the last call.
+    fn exchange(&mut self, now: Time, gap: Duration, chain: &mut Chain) {
+        let stall = if gap > STALL_THRESHOLD { gap.min(STALL_MAX) } else { Duration::ZERO };
+        if stall >= self.stall.1 || now.since(self.stall.0) > STALL_LIFETIME {
+            self.stall = (now, stall);
+            chain.set_stall(stall);
+        }
         if let Some(measured) = self.peers.changed(&mut self.version) {
             chain.set_round_trips(&measured.round_trips);
             chain.set_probed(measured.answered);
@@ -174,7 +186,7 @@ impl ReplicaProtocol for Chains {
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
         self.start(now, &mut *rows, out);
-        self.times.exchange(now.mono, &mut self.chain);
+        self.times.exchange(now.mono, gap, &mut self.chain);
         if gap > STALL_THRESHOLD {
             self.unread = UNREAD;
         } else if self.unread > 0 {

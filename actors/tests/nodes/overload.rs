@@ -60,7 +60,9 @@ fn submit(
 
 #[test]
 fn no_operation_of_the_slow_profile_fails() {
-    for seed in (seeds::of_commit()..).take(seeds::by_scale(8, 48)) {
+    // Each kind of slowness once. The last has chains, and commits that outlast a survey.
+    let kinds = (0..7).chain([1_871_194_815]);
+    for seed in kinds.chain((seeds::of_commit()..).take(seeds::by_scale(0, 40))) {
         let outcome = Case::draw_slow(seed).run();
         assert!(outcome.verdict.is_ok(), "{outcome}");
     }
@@ -142,7 +144,7 @@ fn all_nodes_throttle_their_writers_while_one_collects_tombstones_too_slowly() -
     let mut t = config.start().strict();
     let ring = t.inside(NODE, |handle| async move { Some(handle.ring.current.get()) })?;
     // Few long keys fill the memory of the sweep, and only one node sweeps them.
-    let keys = (0..).map(|number| Key::from(format!("{number:01000}").as_str()));
+    let keys = (0..).map(|number| Key::from(format!("{number:016000}").as_str()));
     let mut keys = keys.filter(|key| ring.replicas_of_key(key)[0] == NODE);
     let mut limit = None;
     for key in keys.by_ref().take(4_000) {

@@ -128,6 +128,8 @@ struct Core {
     pages: PageAccess,
     /// When each peer last answered a probe.
     probed: BTreeMap<NodeId, Time>,
+    /// The longest time for which this node's replica has recently stalled, as in a large commit.
+    stall: Duration,
 }
 
 impl Core {
@@ -237,6 +239,7 @@ impl Chain {
             headroom,
             pages,
             probed: BTreeMap::new(),
+            stall: Duration::ZERO,
         };
         let held = core.settings.ring.map().ranges.iter().filter(|range| range.is_holder(me));
         let ids: Vec<_> = held.map(|range| range.id).collect();
@@ -288,6 +291,12 @@ impl Chain {
     /// Sets when each peer last answered a probe.
     pub fn set_probed(&mut self, probed: BTreeMap<NodeId, Time>) {
         self.core.probed = probed;
+    }
+
+    /// Sets the longest recent stall of this node's replica. Its peers have a similar load, so a
+    /// survey allows them a longer one.
+    pub fn set_stall(&mut self, stall: Duration) {
+        self.core.stall = stall;
     }
 
     /// Whether the node votes on configurations. Only a voter serves in chains.

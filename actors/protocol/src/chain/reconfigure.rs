@@ -36,6 +36,9 @@ const SURVEY_TIMEOUTS: u32 = 2;
 /// is limited, because such a member's disk may hang.
 const SURVEY_EXTENSIONS: u32 = 4;
 
+/// That wait grows by this many of the surveying node's own stalls.
+const SURVEY_STALLS: u32 = 4;
+
 const SURVEY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often the head announces the chain to replicas that are not in it. A replica that was only
@@ -263,8 +266,8 @@ impl RangeChain {
             |node: &NodeId| core.probed.get(node).is_some_and(|at| now.since(*at) < timeout);
         let alive: Vec<_> = self.late_members(core, now).filter(is_alive).collect();
         let SurveyState::Collecting { began, until, .. } = &mut self.survey else { return false };
-        if alive.is_empty() || now.since(*began) >= timeout * (SURVEY_TIMEOUTS + SURVEY_EXTENSIONS)
-        {
+        let limit = timeout * (SURVEY_TIMEOUTS + SURVEY_EXTENSIONS) + core.stall * SURVEY_STALLS;
+        if alive.is_empty() || now.since(*began) >= limit {
             return false;
         }
         *until = now + timeout;
