@@ -415,8 +415,9 @@ fn router_discards_answers_of_an_earlier_incarnation() -> Result<(), Failure> {
     t.link(first, second).only::<Digests>().drop(1.0);
     t.link(reader, first).only::<Query>().delay(ms(400)..ms(401));
     t.link(reader, third).only::<Query>().drop(1.0);
-    for node in [first, second, third] {
-        t.link(reader, node).only::<Request>().drop(1.0);
+    t.link(reader, first).only::<Request>().drop(1.0);
+    for node in [second, third] {
+        t.link(reader, node).only::<Request>().optional().drop(1.0);
     }
     writes.store(true, Ordering::Relaxed);
     t.advance(ms(10))?;

@@ -235,7 +235,7 @@ fn a_held_call_is_overtaken() -> Result<(), Box<dyn Error>> {
 }
 
 #[test]
-fn held_votes_cause_a_suspicion() -> Result<(), Failure> {
+fn held_votes_cause_a_timeout_and_a_crash_a_suspicion() -> Result<(), Failure> {
     let mut t = sim(7).strict();
     let coordinator = t.holders("greeting")?[0];
     let votes = t.hold(on::<Accepted>().to(format!("{coordinator}/coordinator")));
@@ -244,9 +244,15 @@ fn held_votes_cause_a_suspicion() -> Result<(), Failure> {
     t.release(votes);
     t.until_event(on::<Completed>().request(request))?;
     t.assert_order([
-        on::<LivenessChanged>().filter(|it: &LivenessChanged| it.liveness == Liveness::Suspected),
+        on::<TimedOut>().to("5554/detector"),
         on::<Answer>().from(coordinator).request(request),
-    ])
+    ])?;
+
+    t.crash(coordinator);
+    t.submit("5554", "greeting", Command::IncrBy(1));
+    let is_suspected = |it: &LivenessChanged| it.liveness == Liveness::Suspected;
+    t.until_event(on::<LivenessChanged>().filter(is_suspected))?;
+    Ok(())
 }
 
 #[test]
