@@ -109,7 +109,7 @@ fn throttled_writes_keep_their_rate_and_delay_no_read() {
 /// Runs full windows against a cluster that completes `capacity` operations a second.
 fn converge(windows: &mut [AdmissionWindow], capacity: u64) -> Duration {
     let mut latency = Duration::ZERO;
-    for now in (5..20_000).step_by(5).map(at) {
+    for now in (5..60_000).step_by(5).map(at) {
         let in_flight: usize = windows.iter().map(AdmissionWindow::size).sum();
         latency = Duration::from_micros(in_flight as u64 * 1_000_000 / capacity);
         for window in &mut *windows {
@@ -143,10 +143,10 @@ fn a_window_has_limits_and_grows_only_with_evidence() {
     converge(&mut fast, 10_000_000);
     assert_eq!(fast[0].size(), 4_096);
     let [mut window] = fast;
-    window.tick(at(30_000), 0);
-    window.tick(at(31_000), WINDOW_IDLE);
+    window.tick(at(70_000), 0);
+    window.tick(at(71_000), WINDOW_IDLE);
     assert_eq!(window.size(), WINDOW_IDLE, "an unused window stays large");
-    window.tick(at(32_000), WINDOW_IDLE);
+    window.tick(at(72_000), WINDOW_IDLE);
     assert_eq!(window.size(), WINDOW_IDLE, "the window grows while nothing ends");
 }
 
