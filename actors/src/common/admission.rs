@@ -23,6 +23,9 @@ use tokio::sync::oneshot;
 /// The fastest commit within this time is one sample of the disk's latency.
 const SYNC_SAMPLE_EVERY: Duration = Duration::from_millis(250);
 
+/// So many ordered pipelines per node keep a cluster busy with one command in flight each.
+const SATURATING_PIPELINES: usize = 24;
+
 enum Waiter {
     /// A router's operation. The router releases its permits.
     Operation(Box<dyn FnOnce(Decision) + Send>),
@@ -42,6 +45,7 @@ struct Shared {
     has_waiters: AtomicBool,
     request_timeout: Duration,
     deadline: Duration,
+    has_chains: bool,
     clock: Clock,
     peers: PeerTimes,
     metrics: Arc<Metrics>,
@@ -58,6 +62,7 @@ pub struct AdmissionSettings {
     pub requests: usize,
     pub request_timeout: Duration,
     pub deadline: Duration,
+    pub has_chains: bool,
 }
 
 /// The permits of a task, which are released when this is dropped.
@@ -97,7 +102,7 @@ pub struct AdmissionStatus {
 impl AdmissionControl {
     #[must_use]
     pub fn new(
-        AdmissionSettings { requests, request_timeout, deadline }: AdmissionSettings,
+        AdmissionSettings { requests, request_timeout, deadline, has_chains }: AdmissionSettings,
         clock: Clock,
         peers: PeerTimes,
         metrics: Arc<Metrics>,
@@ -111,8 +116,16 @@ impl AdmissionControl {
             fastest_sync: None,
         });
         let has_waiters = AtomicBool::new(false);
-        let shared =
-            Shared { state, has_waiters, request_timeout, deadline, clock, peers, metrics };
+        let shared = Shared {
+            state,
+            has_waiters,
+            request_timeout,
+            deadline,
+            has_chains,
+            clock,
+            peers,
+            metrics,
+        };
         AdmissionControl(Arc::new(shared))
     }
 
@@ -120,7 +133,8 @@ impl AdmissionControl {
     #[must_use]
     pub fn idle() -> AdmissionControl {
         let (request_timeout, deadline) = (Duration::from_millis(100), Duration::from_secs(2));
-        let settings = AdmissionSettings { requests: 8_192, request_timeout, deadline };
+        let settings =
+            AdmissionSettings { requests: 8_192, request_timeout, deadline, has_chains: false };
         AdmissionControl::new(settings, Clock::system(), PeerTimes::default(), Arc::default())
     }
 
@@ -141,10 +155,13 @@ impl AdmissionControl {
         self.0.state.lock().queue.charge(keys);
     }
 
-    /// See [`AdmissionQueue::is_busy`].
+    /// Whether so many pipelines saturate the cluster without batches. With chains, a batch is twice
+    /// the work of its single writes, and pays only on slow links or disks.
     #[must_use]
-    pub fn is_busy(&self) -> bool {
-        self.0.state.lock().queue.is_busy()
+    pub fn is_saturated_by(&self, pipelines: usize) -> bool {
+        self.0.has_chains
+            && pipelines >= SATURATING_PIPELINES
+            && self.0.state.lock().queue.window().target() < self.0.request_timeout
     }
 
     /// See [`AdmissionQueue::share`].
@@ -299,5 +316,24 @@ impl AdmissionControl {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_many_pipelines_on_fast_chains_do_without_batches() {
+        let (request_timeout, deadline) = (Duration::from_millis(100), Duration::from_secs(2));
+        let settings =
+            AdmissionSettings { requests: 8_192, request_timeout, deadline, has_chains: true };
+        let peers = PeerTimes::default();
+        let chains = AdmissionControl::new(settings, Clock::system(), peers, Arc::default());
+        assert!(chains.is_saturated_by(SATURATING_PIPELINES));
+        assert!(!chains.is_saturated_by(SATURATING_PIPELINES - 1));
+        assert!(!AdmissionControl::idle().is_saturated_by(1_000));
+        chains.0.state.lock().queue.tick(Time::default(), deadline / 4);
+        assert!(!chains.is_saturated_by(1_000));
     }
 }

@@ -110,8 +110,13 @@ impl NodeState {
         );
         let peer_times = PeerTimes::default();
         let Settings { request_timeout, deadline, .. } = settings;
-        let limits =
-            AdmissionSettings { requests: settings.limits.requests, request_timeout, deadline };
+        let has_chains = settings.replication == Replication::Chain;
+        let limits = AdmissionSettings {
+            requests: settings.limits.requests,
+            request_timeout,
+            deadline,
+            has_chains,
+        };
         let admission =
             AdmissionControl::new(limits, clock.clone(), peer_times.clone(), metrics.clone());
         Ok(NodeState {

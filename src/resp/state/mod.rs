@@ -125,6 +125,8 @@ pub(crate) struct Shared {
     pub(crate) large_arguments: large_arguments::ArgumentMemory,
     /// The setting `pipelines`.
     pub(crate) pipelines: Cell<session::PipelineMode>,
+    /// Each connection with a long pipeline of writes holds a clone, so that these can be counted.
+    pub(crate) writing_pipelines: Rc<()>,
     pub(crate) output_budget: Rc<OutputBudget>,
     /// The last sample for `instantaneous_ops_per_sec`: its time, the command count, and the rate.
     rate_sample: Cell<(Instant, u64, u64)>,
@@ -212,6 +214,7 @@ impl Shared {
             )),
             large_arguments: large_arguments::ArgumentMemory::new(&settings.limits),
             pipelines: Cell::default(),
+            writing_pipelines: Rc::default(),
             rate_sample: Cell::new((Instant::now(), 0, 0)),
             keys: Cell::default(),
             led_keys: Cell::default(),

@@ -20,8 +20,6 @@ pub const WAIT_MAX: Duration = Duration::from_secs(10);
 pub const WAITERS_MAX: usize = 1 << 17;
 /// The length of a generation of permits, as a multiple of the target latency.
 const GENERATION_TARGETS: u32 = 10;
-/// The fewest pieces of work that make a node [busy](AdmissionQueue::is_busy).
-const BUSY_MIN: usize = 24;
 /// While writes are throttled, the unused rate accumulates for this long.
 const BURST: Duration = Duration::from_millis(100);
 
@@ -73,8 +71,6 @@ pub struct AdmissionQueue<T> {
     generation_began: Time,
     /// The permits of the current generation, and of the one before it.
     held: [usize; 2],
-    /// The pieces of work that hold them.
-    holders: [usize; 2],
     /// Reads and writes wait apart, so that throttled writes delay no read. Each is sorted by age.
     reads: VecDeque<Waiter<T>>,
     writes: VecDeque<Waiter<T>>,
@@ -91,7 +87,6 @@ impl<T> AdmissionQueue<T> {
             generation: 0,
             generation_began: Time::default(),
             held: [0; 2],
-            holders: [0; 2],
             reads: VecDeque::new(),
             writes: VecDeque::new(),
             throttle: None,
@@ -145,14 +140,6 @@ impl<T> AdmissionQueue<T> {
         self.in_use() < self.window.size()
     }
 
-    /// Whether so many separate pieces of work are in flight that they saturate the cluster without
-    /// any batching.
-    #[must_use]
-    pub fn is_busy(&self) -> bool {
-        let holders = self.holders[0] + self.holders[1];
-        holders + self.waiting() >= (self.window.size() / 8).max(BUSY_MIN)
-    }
-
     fn may_write(&self) -> bool {
         self.throttle.is_none_or(|throttle| throttle.tokens > 0.0)
     }
@@ -190,7 +177,6 @@ impl<T> AdmissionQueue<T> {
     pub fn occupy(&mut self, keys: usize) -> Permits {
         let count = keys.min(self.window.size() / 2).max(1);
         self.held[0] += count;
-        self.holders[0] += 1;
         self.window.note_use(self.in_use());
         Permits { generation: self.generation, count }
     }
@@ -211,9 +197,8 @@ impl<T> AdmissionQueue<T> {
 
     pub fn release(&mut self, Permits { generation, count }: Permits) {
         let age = usize::try_from(self.generation - generation).unwrap_or(usize::MAX);
-        if let (Some(held), Some(holders)) = (self.held.get_mut(age), self.holders.get_mut(age)) {
+        if let Some(held) = self.held.get_mut(age) {
             *held -= count;
-            *holders -= usize::from(count > 0);
         }
     }
 
@@ -221,7 +206,6 @@ impl<T> AdmissionQueue<T> {
     pub fn expire_permits(&mut self) {
         self.generation += 2;
         self.held = [0; 2];
-        self.holders = [0; 2];
     }
 
     /// See [`AdmissionWindow::sample`].
@@ -247,7 +231,6 @@ impl<T> AdmissionQueue<T> {
             self.generation += 1;
             self.generation_began = now;
             self.held = [0, self.held[0]];
-            self.holders = [0, self.holders[0]];
         }
         self.window.set_target(target, self.waiting() > 0);
         self.window.tick(now, self.in_use());

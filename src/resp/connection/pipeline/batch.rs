@@ -11,6 +11,7 @@ use simpledynamo_data::{
     value::Key,
 };
 use simpledynamo_protocol::transaction::READ_AGE_MAX;
+use std::rc::Rc;
 use tokio::{sync::oneshot, time::Instant};
 
 /// Fewer commands take fewer round trips one by one.
@@ -25,11 +26,12 @@ const COMMAND_BYTES_MAX: usize = 16 * 1024;
 
 type Member<'a> = (&'a Command, &'a KeyOperation);
 
-/// Returns the leading commands, if they are worth a batch. Outside a key group, a batch saves round
-/// trips at the cost of more operations, so a busy node does without.
+/// Returns the leading commands, if they are worth a batch. A batch of writes makes the connection
+/// count among the node's writing pipelines, by a clone in `counted`.
 pub(super) fn select<'a>(
     executor: &Executor,
     commands: impl Iterator<Item = Member<'a>>,
+    counted: &mut Option<Rc<()>>,
 ) -> Option<Vec<Member<'a>>> {
     let transactions = &executor.shared.transactions;
     // `NOLOOP` recognizes only the writes of single-key operations.
@@ -49,9 +51,6 @@ pub(super) fn select<'a>(
     // A batch that leaves a key group would lock all of it.
     let group = |(_, op): &Member<'_>| transactions.groups().group_of(&op.key);
     let first = group(members.first()?);
-    if first.is_none() && executor.shared.node.admission.is_busy() {
-        return None;
-    }
     members.truncate(members.iter().take_while(|it| group(it) == first).count());
     let reads = members.iter().take_while(|(_, op)| op.read).count();
     if reads >= READS_MIN {
@@ -60,7 +59,13 @@ pub(super) fn select<'a>(
     }
     let only_reads = |run: &[Member<'_>]| run.iter().all(|(_, op)| op.read);
     members.truncate(members.windows(SEPARATE_READS).position(only_reads).unwrap_or(usize::MAX));
-    (members.len() >= WRITES_MIN).then_some(members)
+    if members.len() < WRITES_MIN {
+        return None;
+    }
+    let pipelines = counted.get_or_insert_with(|| executor.shared.writing_pipelines.clone());
+    let is_saturated =
+        executor.shared.node.admission.is_saturated_by(Rc::strong_count(pipelines) - 1);
+    (first.is_some() || !is_saturated).then_some(members)
 }
 
 /// Yields the replies to the first commands, or none after a conflict. The other commands had no

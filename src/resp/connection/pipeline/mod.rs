@@ -487,6 +487,9 @@ impl Pipeline {
                 }
             }
         }
+        if self.slots.is_empty() {
+            self.ordered.counted = None;
+        }
         if self.ready.is_empty() { changed } else { Poll::Ready(()) }
     }
 

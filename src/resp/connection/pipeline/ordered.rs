@@ -40,6 +40,8 @@ pub(super) struct OrderedCommands {
     /// Ends when the last batch has unlocked its keys.
     unlocked: Option<oneshot::Receiver<()>>,
     has_unknown_outcome: bool,
+    /// See [`batch::select`].
+    pub(super) counted: Option<std::rc::Rc<()>>,
 }
 
 struct RunningBatch {
@@ -106,7 +108,9 @@ impl Pipeline {
         let on_key = commands().take_while(|(_, op)| op.key == *key).count();
         if on_key < SAME_KEY_MIN.min(self.ordered.count) {
             let commands = commands().take(FIRST_BATCH_MAX.max(2 * self.ordered.last_length));
-            if let Some(members) = batch::select(&self.executor, commands) {
+            if let Some(members) =
+                batch::select(&self.executor, commands, &mut self.ordered.counted)
+            {
                 let replies = batch::start(&self.executor, &members, &mut self.ordered.unlocked);
                 self.ordered.batch =
                     Some(RunningBatch { replies, length: members.len(), since: Instant::now() });
