@@ -22,7 +22,7 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
-    common::{metrics::Metrics, peer_times::PeerTimes},
+    common::{clock::Clock, metrics::Metrics, peer_times::PeerTimes},
     messages::RoleChange,
 };
 
@@ -42,6 +42,7 @@ const STALL_MAX: Duration = Duration::from_millis(500);
 pub struct ChainTimes {
     peers: PeerTimes,
     metrics: Arc<Metrics>,
+    clock: Clock,
     version: u64,
     /// The end and the length of the longest recent stall.
     stall: (Time, Duration),
@@ -49,13 +50,14 @@ pub struct ChainTimes {
 
 impl ChainTimes {
     #[must_use]
-    pub fn new(peers: PeerTimes, metrics: Arc<Metrics>) -> ChainTimes {
-        ChainTimes { peers, metrics, version: 0, stall: Default::default() }
+    pub fn new(peers: PeerTimes, metrics: Arc<Metrics>, clock: Clock) -> ChainTimes {
+        ChainTimes { peers, metrics, clock, version: 0, stall: Default::default() }
     }
 
-    /// `gap` is the time since the last call.
-    fn exchange(&mut self, now: Time, gap: Duration, chain: &mut Chain) {
-        let stall = if gap > STALL_THRESHOLD { gap.min(STALL_MAX) } else { Duration::ZERO };
+    /// `now` is when the tick was queued, so the time since then is the stall of the writer.
+    fn exchange(&mut self, now: Time, chain: &mut Chain) {
+        let queued = self.clock.mono().since(now);
+        let stall = if queued > STALL_THRESHOLD { queued.min(STALL_MAX) } else { Duration::ZERO };
         if stall >= self.stall.1 || now.since(self.stall.0) > STALL_LIFETIME {
             self.stall = (now, stall);
             chain.set_stall(stall);
@@ -186,7 +188,7 @@ impl ReplicaProtocol for Chains {
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
         self.start(now, &mut *rows, out);
-        self.times.exchange(now.mono, gap, &mut self.chain);
+        self.times.exchange(now.mono, &mut self.chain);
         if gap > STALL_THRESHOLD {
             self.unread = UNREAD;
         } else if self.unread > 0 {
@@ -310,7 +312,7 @@ mod tests {
             let (acceptor_state, now) = (AcceptorState::default(), Time::default());
             let chain = Chain::new(settings, 2, acceptor_state, &stored, voter_state, now);
             let walks = PendingWalks::new(WalkSchedule::new(&Paging::DEFAULT, false));
-            let times = ChainTimes::new(PeerTimes::default(), Arc::default());
+            let times = ChainTimes::new(PeerTimes::default(), Arc::default(), Clock::system());
             let chains = Chains::new(chain, ring.clone(), walks, times);
             assert!(stored.member_states.keys().all(|range| chains.votes(*range, rpc) == counts));
         }
