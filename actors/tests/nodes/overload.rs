@@ -137,8 +137,12 @@ fn keys_without_a_quorum_do_not_fill_the_window() -> Result<(), Failure> {
 }
 
 #[test]
-fn all_nodes_throttle_their_writers_while_one_collects_tombstones_too_slowly() -> Result<(), Failure>
-{
+fn all_nodes_throttle_their_writers_while_the_sweep_of_one_is_behind() -> Result<(), Failure> {
+    [BacklogKind::Expiry, BacklogKind::Tombstones].into_iter().try_for_each(outrun_sweep)
+}
+
+/// Writes keys that expire, or else deletes them, until another node throttles its writers.
+fn outrun_sweep(kind: BacklogKind) -> Result<(), Failure> {
     let config =
         Config { nodes: vec![5554, 5556, 5558], tombstone_grace: ms(8_000), ..Config::new(1) };
     let mut t = config.start().strict();
@@ -148,15 +152,19 @@ fn all_nodes_throttle_their_writers_while_one_collects_tombstones_too_slowly() -
     let mut keys = keys.filter(|key| ring.replicas_of_key(key)[0] == NODE);
     let mut limit = None;
     for key in keys.by_ref().take(4_000) {
-        submit(&mut t, key, set(Expiry::At(WALL_START + 2_000)), Entry::NEW)?;
+        let expiry = Expiry::At(WALL_START + t.elapsed().as_millis() as u64 + 200);
+        submit(&mut t, key.clone(), set(expiry), Entry::NEW)?;
         t.advance(ms(10))?;
+        if kind == BacklogKind::Tombstones {
+            submit(&mut t, key, Command::Del, Entry::NEW)?;
+        }
         limit = status(&mut t, NodeId(5556))?.write_rate;
         if limit.is_some() {
             break;
         }
     }
     assert!(limit.is_some(), "{:?}", status(&mut t, NODE)?);
-    assert_eq!(status(&mut t, NODE)?.behind, [BacklogKind::Tombstones]);
+    assert_eq!(status(&mut t, NODE)?.behind, [kind]);
     assert_eq!(status(&mut t, NodeId(5556))?.behind, []);
     t.advance(ms(10_000))?;
     assert_eq!(status(&mut t, NodeId(5556))?.write_rate, None);
