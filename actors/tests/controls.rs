@@ -211,7 +211,8 @@ const STRATEGIES: [Replication; 2] = [Replication::Quorum, Replication::Chain];
 
 /// The controls of the slow profile, each with its first seed and its symptom. Every eighth seed has
 /// the same kind of slowness.
-const SLOW_CONTROLS: [(Rule, u64, &str); 4] = [
+const SLOW_CONTROLS: [(Rule, u64, &str); 5] = [
+    (Rule::ResultsKept, 6, "without a fault"),
     (Rule::TimesFollowRoundTrip, 0, "without a fault"),
     (Rule::ProbeBeforeSuspicion, 1, "although all nodes answer"),
     (Rule::WindowLimits, 3, "without a fault"),

@@ -7,6 +7,10 @@ use simpledynamo_protocol::{
     record::Key,
     transaction::KeyAnswer,
 };
+use simpledynamo_protocol::{
+    message::{Answer, Outcome},
+    record::dedup::RESULTS_BYTES_MAX,
+};
 
 pub(crate) fn request(key: &Key, command: Command) -> Command {
     if is_broken(Rule::GroupVoteCompares)
@@ -27,4 +31,13 @@ pub(crate) fn answer(key: &Key, answer: KeyAnswer) -> KeyAnswer {
         }
         answer => answer,
     }
+}
+
+/// `ResultsKept`: the answer to a retry lacks a reply that takes a quarter of a record's results.
+pub(crate) fn without_large_result(answer: Answer) -> Answer {
+    let is_large = matches!(&answer.outcome, Outcome::Done { reply, recorded: true } if reply.size() > RESULTS_BYTES_MAX / 4);
+    if is_broken(Rule::ResultsKept) && is_large && answer.attempt > 1 {
+        return Answer { outcome: Outcome::ResultLost, ..answer };
+    }
+    answer
 }

@@ -202,6 +202,8 @@ rules! {
     TimesFollowRoundTrip,
     /// A late peer gets a probe before it is suspected or leaves its chains. Disabled: it gets none.
     ProbeBeforeSuspicion,
+    /// A command is proposed only if its record keeps the result. Disabled: a retry finds no large one.
+    ResultsKept,
 }
 
 impl Rule {
@@ -264,6 +266,7 @@ impl Rule {
             | Rule::StepsNeverWait
             | Rule::TimesFollowRoundTrip
             | Rule::ProbeBeforeSuspicion
+            | Rule::ResultsKept
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

@@ -410,6 +410,8 @@ impl Router {
     fn answered(&mut self, from: NodeId, message: message::Message, cause: Cause) {
         let receipt = self.deps.recorder.receipt(from, &message, cause);
         if let message::Message::Answer(answer) = message {
+            #[cfg(feature = "broken-rules")]
+            let answer = crate::broken::groups::without_large_result(answer);
             self.decide(|routing, now, is_suspected, out| {
                 routing.answer(now.mono, from, answer, is_suspected, out);
             });

@@ -20,6 +20,7 @@ mod listings;
 mod operator;
 mod overload;
 mod pages;
+mod queues;
 mod ring;
 mod snapshots;
 mod transaction_queues;

@@ -12,7 +12,7 @@ use crate::{
     settings::Replication,
 };
 use bytes::Bytes;
-use simpledynamo_data::operation::TypedCommand;
+use simpledynamo_data::{operation::TypedCommand, value::key_groups::KeyGroups};
 use simpledynamo_protocol::{
     checker::history::{History, Outcome},
     command::Command,
@@ -22,6 +22,7 @@ use simpledynamo_protocol::{
 use std::{fmt, time::Duration};
 
 pub(super) const WARM_UP: Duration = Duration::from_secs(5);
+const GROUP: &str = "q:";
 
 /// The cause of a run's slowness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +33,8 @@ pub(super) enum Slowness {
     SlowDisk,
     /// One node runs for a fifth of the time.
     ThrottledNode,
+    /// The same for the coordinator of a key group, whose pops have more results than a record keeps.
+    LargeResults,
     /// So many clients that each waits for longer than the deadline.
     Crowd,
     /// The same, with transactions on two keys.
@@ -46,7 +49,7 @@ impl Slowness {
         Slowness::Crowd,
         Slowness::DistantNodes,
         Slowness::SlowDisk,
-        Slowness::DistantNodes,
+        Slowness::LargeResults,
         Slowness::CrowdOfTransactions,
     ];
 }
@@ -57,6 +60,7 @@ impl fmt::Display for Slowness {
             Slowness::DistantNodes => "slow links",
             Slowness::SlowDisk => "a slow disk",
             Slowness::ThrottledNode => "a node that runs a fifth of the time",
+            Slowness::LargeResults => "large pops at a coordinator that pauses",
             Slowness::Crowd => "an overload of writes",
             Slowness::CrowdOfTransactions => "an overload of transactions",
         })
@@ -101,6 +105,18 @@ pub(super) fn draw(seed: u64, replication: Replication) -> Case {
             let starts = (0..50).map(|turn| WARM_UP + ms(100) * turn);
             starts.for_each(|at| add(at, Some(ms(80)), Fault::Pause { node }));
         }
+        Slowness::LargeResults => {
+            case.config.groups = KeyGroups::new(vec![GROUP.to_owned()]).unwrap_or_default();
+            case.config.has_front_end = true;
+            let ring = case.config.first_ring();
+            let replicas = &ring.locate_client_key(&GROUP.into()).replicas;
+            let node = replicas.first().copied().unwrap_or(node);
+            let starts = (0..20).map(|turn| WARM_UP + ms(10) + ms(165) * turn);
+            starts.for_each(|at| add(at, Some(ms(150)), Fault::Pause { node }));
+            case.mix = Mix::default().asking(push_or_pop);
+            case.clients = 8;
+            case.operations = 64;
+        }
         Slowness::Crowd | Slowness::CrowdOfTransactions => {
             let has_transactions = slowness == Slowness::CrowdOfTransactions;
             case.config.nodes.truncate(3);
@@ -116,6 +132,16 @@ pub(super) fn draw(seed: u64, replication: Replication) -> Case {
 
 fn write(client: u32, _: u64, _: &mut Rng) -> (Key, Command) {
     (Key::from(format!("n{client}").as_str()), Command::IncrBy(1))
+}
+
+fn push_or_pop(client: u32, number: u64, _: &mut Rng) -> (Key, Command) {
+    let key = Key::from(format!("{GROUP}{client}").as_str());
+    let call = if number % 2 == 1 {
+        TypedCommand::new(&[&b"RPUSH"[..], &key, &vec![b'e'; 300 << 10]], number)
+    } else {
+        TypedCommand::new(&[&b"LPOP"[..], &key], number)
+    };
+    (key, Command::Call(call))
 }
 
 fn transaction(client: u32, number: u64, _: &mut Rng) -> (Key, Command) {
@@ -147,7 +173,7 @@ pub(super) fn check(
         ));
     }
     match (after.0 - before.0, after.1.saturating_sub(before.1)) {
-        _ if slowness == Slowness::ThrottledNode => Ok(()),
+        _ if matches!(slowness, Slowness::ThrottledNode | Slowness::LargeResults) => Ok(()),
         (0, 0) => Ok(()),
         (suspicions, epochs) => Err(format!(
             "although all nodes answer, there were {suspicions} suspicions and {epochs} new epochs of chains"

@@ -1,6 +1,8 @@
 //! Decoded deduplication table: the form that a coordinator uses while it applies requests.
 
-use super::{DedupStatus, OpId, RESULT_BYTES, RESULTS_BYTES_MAX, RESULTS_MAX, Watermarks};
+use super::{
+    DedupStatus, OpId, RESULT_BYTES, RESULTS_BYTES_MAX, RESULTS_MAX, SMALL_REPLY_BYTES, Watermarks,
+};
 use crate::{
     codec::{Encoded, Sink},
     command::Reply,
@@ -101,8 +103,7 @@ impl DecodedTable {
         if self.lookup(op) != DedupStatus::New {
             return;
         }
-        let fits = self.results_bytes() + RESULT_BYTES + reply.size() <= RESULTS_BYTES_MAX;
-        let result = (op.seq, fits.then(|| reply.clone()));
+        let result = (op.seq, self.has_space(op, done_below, reply).then(|| reply.clone()));
         if let Some(entry) = self.routers.iter_mut().find(|entry| entry.router == op.router) {
             entry.results.push(result);
         }
@@ -148,15 +149,23 @@ impl DecodedTable {
         self.routers.iter().map(|entry| entry.results.len()).sum()
     }
 
-    fn results_bytes(&self) -> usize {
-        let mut bytes = 0;
+    /// Whether the table would keep this reply, once the finished results of `op`'s router are dropped.
+    pub(crate) fn has_space(&self, op: OpId, done_below: u64, reply: &Reply) -> bool {
+        if reply.size() <= SMALL_REPLY_BYTES {
+            return true;
+        }
+        let mut bytes = RESULT_BYTES + reply.size();
         // Nested loops are three times as fast here as an iterator chain.
-        for entry in self.routers.iter() {
-            for (_, reply) in &entry.results {
-                bytes += RESULT_BYTES + reply.as_ref().map_or(0, Reply::size);
+        for entry in &self.routers {
+            for (seq, reply) in &entry.results {
+                let is_finished = entry.router == op.router
+                    && (entry.incarnation, *seq) < (op.incarnation, done_below);
+                if !is_finished {
+                    bytes += RESULT_BYTES + reply.as_ref().map_or(0, Reply::size);
+                }
             }
         }
-        bytes
+        bytes <= RESULTS_BYTES_MAX
     }
 
     /// Drops the results of `op`'s router that are below `done_below` or from an older incarnation.

@@ -9,8 +9,8 @@
 //! refused as stale. So a record holds about one result per request in flight on the key, and no
 //! clock is needed. [`Watermarks`] remove the results of routers that no longer write the key.
 //!
-//! Caveat: a result that does not fit in [`RESULTS_BYTES_MAX`] is recorded as applied, but without
-//! its reply. The client of a retry then gets an unknown outcome.
+//! A coordinator does not apply a command whose reply does not fit in [`RESULTS_BYTES_MAX`]. Only
+//! the idempotent steps of transactions are recorded without their replies.
 
 mod decoded;
 mod watermarks;
@@ -36,6 +36,10 @@ pub const RESULTS_BYTES_MAX: usize = 896 * 1024;
 /// reached only while one operation hangs, which keeps the results of later ones from being
 /// dropped.
 pub const RESULTS_MAX: usize = 4_096;
+
+/// A reply of up to this size is kept even beyond [`RESULTS_BYTES_MAX`], so that a full table can
+/// record votes and refusals. [`RESULTS_MAX`] bounds their total.
+const SMALL_REPLY_BYTES: usize = 64;
 
 /// The maximum encoded size of a result, excluding its reply.
 const RESULT_BYTES: usize = 16;
@@ -310,8 +314,8 @@ mod tests {
     fn an_oversized_result_is_recorded_without_its_reply() {
         let mut table = DedupTable::default();
         table.record(op(1, 1, 1), 0, &bulk(LARGEST - RESULT_BYTES));
-        table.record(op(2, 1, 1), 0, &bulk(1));
-        table.record(op(2, 1, 2), 0, &bulk(0));
+        table.record(op(2, 1, 1), 0, &bulk(SMALL_REPLY_BYTES + 1));
+        table.record(op(2, 1, 2), 0, &bulk(SMALL_REPLY_BYTES));
         assert_eq!(
             table.lookup(op(1, 1, 1)),
             DedupStatus::Applied(Some(bulk(LARGEST - RESULT_BYTES)))
@@ -319,8 +323,8 @@ mod tests {
         assert_eq!(table.lookup(op(2, 1, 1)), DedupStatus::Applied(None));
         assert_eq!(
             table.lookup(op(2, 1, 2)),
-            DedupStatus::Applied(None),
-            "an entry without a reply uses space too"
+            DedupStatus::Applied(Some(bulk(SMALL_REPLY_BYTES))),
+            "a small reply is always kept"
         );
         let mut table = DedupTable::default();
         table.record(op(1, 1, 1), 0, &bulk(LARGEST + 1));

@@ -2,7 +2,7 @@
 
 use super::{Proposer, QueuedRequest, answer};
 use crate::{
-    command::{Command, Condition, Context, TxnStep},
+    command::{Applied, Command, Condition, Context, TxnReply, TxnStep},
     effect::Effects,
     message::{Outcome, Reason, Request},
     pages::{NewPages, PageAccess},
@@ -93,9 +93,19 @@ impl StateBuilder {
             Context { version: self.base.version + self.writes, entities, ..self.context };
         let (command, current) =
             ((&request.key, &request.command), (self.base, self.datum.as_ref()));
-        let applied = pages.apply(command, current, context).unwrap_or_else(Into::into);
+        let mut applied = pages.apply(command, current, context).unwrap_or_else(Into::into);
         if applied.reply.is_unsupported() {
             return Outcome::NotProposed(Reason::Unsupported);
+        }
+        // An earlier attempt or round may still be chosen. So even a failed condition goes into the
+        // deduplication table, or the command could succeed after it was reported as failed.
+        let record = !read && (request.record || proposed);
+        // A retry must find the reply. In a transaction, the client's node computes it instead.
+        if (record || (!read && applied.next.is_some()))
+            && !self.dedup.has_space(request.op, request.done_below, &applied.reply)
+            && !matches!(request.command, Command::Step(_))
+        {
+            applied = Applied { next: None, reply: TxnReply::Standalone.into() };
         }
         let changes = applied.next.is_some();
         if let Some(next) = applied.next {
@@ -106,9 +116,6 @@ impl StateBuilder {
                 self.draft_pages.extend_from_slice(pages);
             }
         }
-        // An earlier attempt or round may still be chosen. So even a failed condition goes into the
-        // deduplication table, or the command could succeed after it was reported as failed.
-        let record = !read && (request.record || proposed);
         if changes || record {
             self.writes += 1;
         }

@@ -1,0 +1,59 @@
+//! Job queues on whole nodes: large results, nearly full disks, and the sweep of key groups.
+
+use simpledynamo_actors::{
+    harness::{Cluster, Config, Failure, Faults, Sim, ms},
+    settings::Replication,
+};
+use simpledynamo_data::value::key_groups::KeyGroups;
+use simpledynamo_protocol::{
+    checker::history::Outcome,
+    command::{Command, Reply, TypedCommand},
+    message::Answer,
+    ring::NodeId,
+};
+
+const STRATEGIES: [Replication; 2] = [Replication::Quorum, Replication::Chain];
+
+fn groups() -> KeyGroups {
+    KeyGroups::new(vec!["q:".into()]).unwrap()
+}
+
+fn start(config: Config) -> Result<Sim, Failure> {
+    let mut t = Config { groups: groups(), has_front_end: true, ..config }.start().strict();
+    // The nodes must learn that all of them can read pages.
+    t.advance(ms(2_000))?;
+    Ok(t)
+}
+
+fn replicas(t: &mut Sim, key: &'static str) -> Result<[NodeId; 3], Failure> {
+    let ring = t.inside(NodeId(5554), |handle| async move { Some(handle.ring.current.get()) })?;
+    Ok(ring.locate_client_key(&key.into()).replicas[..].try_into().unwrap())
+}
+
+fn ask(t: &mut Sim, node: NodeId, words: &[&str]) -> Result<Outcome, Failure> {
+    t.client(node).ask(words[1], Command::Call(TypedCommand::new(words, 0)))
+}
+
+fn call(t: &mut Sim, node: NodeId, words: &[&str]) -> Result<Reply, Failure> {
+    match ask(t, node, words)? {
+        Outcome::Reply(reply) => Ok(reply),
+        other => panic!("{} {}: {other}", words[0], words[1]),
+    }
+}
+
+#[test]
+fn a_large_pop_returns_its_element_although_its_answer_is_lost() -> Result<(), Failure> {
+    let element = "e".repeat(1_000_000);
+    for (replication, key) in STRATEGIES.into_iter().flat_map(|it| [(it, "jobs"), (it, "q:jobs")]) {
+        let mut t = start(Config { replication, ..Config::new(1) })?;
+        let replicas = replicas(&mut t, key)?;
+        let client = t.ids().into_iter().find(|node| !replicas.contains(node)).unwrap();
+        call(&mut t, client, &["RPUSH", key, &element, "next"])?;
+        t.advance(ms(1_000))?;
+        let answering = replicas[if replication == Replication::Chain { 2 } else { 0 }];
+        t.link(answering, client).only::<Answer>().drop_first(1);
+        assert!(call(&mut t, client, &["LPOP", key])? == Reply::Bulk(element.as_str().into()));
+        assert_eq!(call(&mut t, client, &["LLEN", key])?, Reply::Int(1));
+    }
+    Ok(())
+}
