@@ -89,7 +89,7 @@ fn increment(t: &mut Sim) -> Result<(), Failure> {
     let (reply, _) = oneshot::channel();
     let execute = Execute { key: "k".into(), command: Command::IncrBy(1), keep: false, reply };
     t.inside(NODE, move |handle| async move {
-        handle.commands.submit(execute, Entry::NEW);
+        handle.commands.submit(execute, Entry::New);
         Some(())
     })
 }

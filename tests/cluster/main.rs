@@ -35,6 +35,7 @@ mod mistakes;
 mod open_files;
 mod phases;
 mod pipelines;
+mod queues;
 mod recovery;
 mod restart;
 mod ring_changes;

@@ -144,12 +144,6 @@ impl AdmissionControl {
         self.0.has_waiters.load(Ordering::Relaxed)
     }
 
-    /// Whether a write would be admitted without a wait.
-    #[must_use]
-    pub fn is_open(&self) -> bool {
-        self.0.state.lock().queue.is_open(true)
-    }
-
     /// See [`AdmissionQueue::charge`].
     pub(crate) fn charge(&self, keys: usize) {
         self.0.state.lock().queue.charge(keys);

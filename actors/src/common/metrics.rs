@@ -369,7 +369,14 @@ impl From<&Command> for CommandKind {
             Command::Rewrite => 17,
             Command::Step(_) => COMMANDS.len() - 1,
             Command::Call(call) => {
-                let group = call.spec().map_or("generic", |spec| spec.group);
+                let group = match call.spec().map(|spec| (spec.name, spec.group)) {
+                    // With a relative expiry, these commands travel as calls.
+                    Some(("set" | "setex" | "psetex", _)) => return CommandKind(1),
+                    Some(("getex", _)) => return CommandKind(3),
+                    Some(("expire" | "pexpire", _)) => return CommandKind(13),
+                    Some((_, group)) => group,
+                    None => "generic",
+                };
                 // The group of set commands is labeled "sets", because "set" labels the command
                 // SET.
                 let group = if group == "set" { "sets" } else { group };

@@ -15,18 +15,14 @@ pub struct Submission {
 /// How an operation passes admission control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// New work, which waits until the window has room. A relative expiry counts from its admission.
-    New { has_relative_expiry: bool },
+    /// New work, which waits until the window has room.
+    New,
     /// A step of admitted work, or work that keeps the cluster together. It never waits.
     Admitted,
     /// The first step of work that has waited this long for admission. Its trace shows the wait.
     AdmittedAfter(Duration),
     /// New work whose wait has ended.
     Decided(Decision),
-}
-
-impl Entry {
-    pub const NEW: Entry = Entry::New { has_relative_expiry: false };
 }
 
 /// The routers of a node's shards.

@@ -3,7 +3,7 @@
 use super::Router;
 use crate::{
     broken::{Rule, is_broken},
-    messages::{Entry, Execute, Submission},
+    messages::{Entry, Submission},
 };
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
@@ -22,13 +22,13 @@ impl Router {
         if !matches!(entry, Entry::Decided(_)) && self.crashes_at(&execute) {
             return;
         }
-        let has_relative_expiry = match entry {
+        match entry {
             Entry::Decided(decision) => {
                 self.waiting -= 1;
                 return self.execute(execute, decision);
             }
-            Entry::Admitted | Entry::AdmittedAfter(_) if is_broken(Rule::StepsNeverWait) => false,
-            Entry::New { .. } if is_broken(Rule::WindowLimits) => {
+            Entry::Admitted | Entry::AdmittedAfter(_) if is_broken(Rule::StepsNeverWait) => {}
+            Entry::New if is_broken(Rule::WindowLimits) => {
                 return self.execute(execute, EXEMPT);
             }
             Entry::Admitted => return self.execute(execute, EXEMPT),
@@ -36,9 +36,9 @@ impl Router {
                 return self.execute(execute, Decision { waited, ..EXEMPT });
             }
             // The catalog and the ring map must stay available under any load.
-            Entry::New { .. } if is_reserved(&execute.key) => return self.execute(execute, EXEMPT),
-            Entry::New { has_relative_expiry } => has_relative_expiry,
-        };
+            Entry::New if is_reserved(&execute.key) => return self.execute(execute, EXEMPT),
+            Entry::New => {}
+        }
         let demand = Demand { keys: 1, is_write: !execute.command.is_read() };
         let admission = &self.deps.node.admission;
         // An operation must not overtake one whose decision is on its way to this router.
@@ -50,10 +50,6 @@ impl Router {
         self.waiting += 1;
         let router = self.submissions.clone();
         admission.enqueue(self.now.mono, demand, move |decision| {
-            let mut execute = execute;
-            if has_relative_expiry {
-                postpone_expiry(&mut execute, decision.waited);
-            }
             router.put(Submission { execute, entry: Entry::Decided(decision) });
         });
     }
@@ -77,12 +73,5 @@ impl Router {
         if self.suspected.len() > tolerated {
             self.deps.node.admission.expire_permits();
         }
-    }
-}
-
-fn postpone_expiry(execute: &mut Execute, waited: Duration) {
-    let waited = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
-    if let Some(at) = execute.command.expiry_mut() {
-        *at = at.saturating_add(waited).min(i64::MAX.cast_unsigned());
     }
 }

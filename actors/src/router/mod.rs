@@ -526,7 +526,7 @@ impl Handler<Execute> for Router {
         self.yields.count(ctx);
         self.refresh();
         self.deps.recorder.turn_at(self.now.mono);
-        self.submit(Submission { execute, entry: Entry::NEW });
+        self.submit(Submission { execute, entry: Entry::New });
     }
 }
 

@@ -32,7 +32,7 @@ impl Transactions {
         (context, keep): (Context, bool),
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
-        self.enter_on_key(key, command, Entry::NEW, (context, keep), on_applied).await
+        self.enter_on_key(key, command, Entry::New, (context, keep), on_applied).await
     }
 
     /// Like [`Transactions::execute_on_key`], for a command that continues admitted work.

@@ -9,7 +9,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{
     checker::history::Outcome,
-    command::{Command, Condition, Expiry, Reply, TtlUnit},
+    command::{Command, Condition, Expiry, Reply, TtlUnit, TypedCommand},
     message::Reason,
     overload::{admission::WAIT_MAX, backlog::BacklogKind},
     record::Key,
@@ -88,7 +88,7 @@ fn a_hot_key_survives_links_that_suddenly_become_slow() -> Result<(), Failure> {
 fn work_that_waits_too_long_is_refused_while_admitted_work_runs() -> Result<(), Failure> {
     let mut t = Config::new(1).start().strict();
     fill_window(&mut t, WAIT_MAX + ms(500))?;
-    let mut new = submit(&mut t, "new".into(), Command::IncrBy(1), Entry::NEW)?;
+    let mut new = submit(&mut t, "new".into(), Command::IncrBy(1), Entry::New)?;
     let mut step = submit(&mut t, "step".into(), Command::IncrBy(1), Entry::Admitted)?;
     t.advance(WAIT_MAX - ms(100))?;
     assert_eq!(step.try_recv().unwrap().verdict, Verdict::Reply(Reply::Int(1)));
@@ -103,13 +103,12 @@ fn work_that_waits_too_long_is_refused_while_admitted_work_runs() -> Result<(), 
 fn a_deadline_and_a_relative_expiry_begin_with_the_admission() -> Result<(), Failure> {
     let mut t = Config::new(1).start().strict();
     fill_window(&mut t, ms(5_000))?;
-    let expiry = Expiry::At(WALL_START + t.elapsed().as_millis() as u64 + 1_000);
-    let entry = Entry::New { has_relative_expiry: true };
-    let mut written = submit(&mut t, "lock".into(), set(expiry), entry)?;
+    let lock = Command::Call(TypedCommand::new(&["SET", "lock", "v", "PX", "1000"], 0));
+    let mut written = submit(&mut t, "lock".into(), lock, Entry::New)?;
     t.advance(ms(5_200))?;
     let Completed { verdict, took, .. } = written.try_recv().unwrap();
     assert!(verdict == Verdict::Reply(Reply::Ok) && took >= ms(5_000), "{verdict:?}, {took:?}");
-    let mut ttl = submit(&mut t, "lock".into(), Command::Ttl(TtlUnit::Millis), Entry::NEW)?;
+    let mut ttl = submit(&mut t, "lock".into(), Command::Ttl(TtlUnit::Millis), Entry::New)?;
     t.advance(ms(50))?;
     let ttl = ttl.try_recv().unwrap().verdict;
     assert!(matches!(ttl, Verdict::Reply(Reply::Int(700..=1_000))), "{ttl:?}");
@@ -128,9 +127,9 @@ fn keys_without_a_quorum_do_not_fill_the_window() -> Result<(), Failure> {
     assert!(lost.len() > 400);
     dead.into_iter().for_each(|node| t.crash(node));
     for key in lost {
-        submit(&mut t, key, Command::IncrBy(1), Entry::NEW)?;
+        submit(&mut t, key, Command::IncrBy(1), Entry::New)?;
     }
-    let mut end = submit(&mut t, available[0].clone(), Command::IncrBy(1), Entry::NEW)?;
+    let mut end = submit(&mut t, available[0].clone(), Command::IncrBy(1), Entry::New)?;
     t.advance(ms(480))?;
     assert_eq!(end.try_recv().map(|it| it.verdict), Ok(Verdict::Reply(Reply::Int(1))));
     Ok(())
@@ -153,10 +152,10 @@ fn outrun_sweep(kind: BacklogKind) -> Result<(), Failure> {
     let mut limit = None;
     for key in keys.by_ref().take(4_000) {
         let expiry = Expiry::At(WALL_START + t.elapsed().as_millis() as u64 + 200);
-        submit(&mut t, key.clone(), set(expiry), Entry::NEW)?;
+        submit(&mut t, key.clone(), set(expiry), Entry::New)?;
         t.advance(ms(10))?;
         if kind == BacklogKind::Tombstones {
-            submit(&mut t, key, Command::Del, Entry::NEW)?;
+            submit(&mut t, key, Command::Del, Entry::New)?;
         }
         limit = status(&mut t, NodeId(5556))?.write_rate;
         if limit.is_some() {

@@ -30,15 +30,8 @@ pub(crate) fn call(
     }
     if let CommandHandler::Native(parse, shape) = spec.run {
         let key = call.args.get(1).ok_or_else(|| call.wrong_arguments())?;
-        let context = call.context();
-        let mut action = call.single(key, parse(call.args, context)?, shape)?;
-        if let Action::Single { command, ttl_from, .. } = &mut action
-            && command.expiry_mut().is_some()
-            && !has_absolute_expiry(spec.name, call.args)
-        {
-            *ttl_from = Some(context.wall);
-        }
-        return Ok(action);
+        let command = call.shared.native_command(spec.name, parse, call.args)?;
+        return call.single(key, command, shape);
     }
     if spec.has("blocking") {
         return blocking::wait(call);
@@ -68,14 +61,4 @@ fn distinct(spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> Vec<Bytes> {
     keys.sort_unstable();
     keys.dedup();
     keys
-}
-
-fn has_absolute_expiry(name: &str, args: &[Bytes]) -> bool {
-    let is_option =
-        |arg: &Bytes| arg.eq_ignore_ascii_case(b"EXAT") || arg.eq_ignore_ascii_case(b"PXAT");
-    match name {
-        "set" => args.iter().skip(3).any(is_option),
-        "getex" => args.iter().skip(2).any(is_option),
-        _ => name.ends_with("expireat"),
-    }
 }

@@ -14,10 +14,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use simpledynamo_actors::settings::KEY_BYTES_MAX;
-use simpledynamo_data::{
-    operation::{Command, Expiry},
-    value::{Value, database::Database},
-};
+use simpledynamo_data::value::{Value, database::Database};
 use simpledynamo_protocol::message::ClientQuery;
 use std::rc::Rc;
 
@@ -270,11 +267,9 @@ pub(crate) fn with_tracking(
 fn note_own_expiry(call: &Call<'_>, action: &Action) {
     if call.session.tracking.has_no_loop()
         && let Action::Single { key, command, .. } = action
-        && let Command::Set { expiry: Expiry::At(at), .. }
-        | Command::GetEx(Expiry::At(at))
-        | Command::ExpireAt { at, .. } = command
+        && let Some(at) = command.expiry()
     {
-        call.shared.expect_own_expiry(call.session, Database::of(key).1, *at);
+        call.shared.expect_own_expiry(call.session, Database::of(key).1, at);
     }
 }
 

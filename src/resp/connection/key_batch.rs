@@ -115,8 +115,7 @@ fn may_group(command: &Command) -> bool {
     }
 }
 
-/// Returns arguments that parse to `command` on the key `name`. Times stay absolute, so that a
-/// retry means the same instant.
+/// Returns arguments that parse to `command` on the key `name`.
 fn arguments(command: &Command, name: &Bytes) -> Option<Vec<Bytes>> {
     let number = |number: &dyn ToString| Bytes::from(number.to_string());
     let bytes = |value: &[u8]| Bytes::copy_from_slice(value);

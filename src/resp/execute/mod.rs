@@ -5,6 +5,7 @@ pub(super) mod acl;
 mod atomic;
 mod key_by_key;
 mod multi_key;
+mod native;
 pub(super) mod notifications;
 mod router_client;
 
@@ -92,7 +93,7 @@ impl Executor {
         if may_forward
             && let (CommandHandler::Native(parse, shape), Some(key)) = (spec.run, args.get(1))
         {
-            let command = parse(args, self.context())?;
+            let command = self.shared.native_command(spec.name, parse, args)?;
             return Ok(self.execute_on_key(self.database.key(key), command, shape).await);
         }
         if !self.shared.node.peers.all_support(DataFormat::Collections) {

@@ -25,16 +25,7 @@ impl RouterClient {
     }
 
     pub(crate) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
-        self.submit(key, command, Entry::NEW)
-    }
-
-    pub(crate) fn submit(
-        &self,
-        key: Key,
-        command: Command,
-        entry: Entry,
-    ) -> oneshot::Receiver<Completed> {
-        let entry = if self.is_admitted { Entry::Admitted } else { entry };
+        let entry = if self.is_admitted { Entry::Admitted } else { Entry::New };
         let (reply, completion) = oneshot::channel();
         let keep = self.tracker.keep.get();
         self.node.commands.submit(Execute { key, command, keep, reply }, entry);

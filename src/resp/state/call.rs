@@ -87,7 +87,7 @@ impl Call<'_> {
             return Err(text.into());
         }
         let key = if command.needs_space() { self.new_key(bytes)? } else { self.key(bytes)? };
-        Ok(Action::Single { key, command, shape, ttl_from: None })
+        Ok(Action::Single { key, command, shape })
     }
 
     /// Returns the action that executes `args` as a transaction, if the command has several keys.
@@ -119,9 +119,8 @@ pub(crate) enum Action {
     Close(Frame),
     /// Closes the connection without a reply.
     Disconnect,
-    /// A single-key command for the key's coordinator. `ttl_from` is the time from which its expiry was
-    /// computed, if that is relative.
-    Single { key: Key, command: Command, shape: ReplyShape, ttl_from: Option<u64> },
+    /// A single-key command for the key's coordinator.
+    Single { key: Key, command: Command, shape: ReplyShape },
     /// A transaction on several keys. Consecutive ones of a connection can share a batch.
     Transaction(Box<AtomicCommand>),
     /// A message of `bytes` bytes. `start` sends it once all earlier commands, except other

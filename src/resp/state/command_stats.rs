@@ -153,6 +153,9 @@ impl CommandStats {
         let found = match (command, reply) {
             (Command::Get | Command::GetDel | Command::GetEx(_), Frame::Bulk(_)) => true,
             (Command::Get | Command::GetDel | Command::GetEx(_), Frame::Nil) => false,
+            (Command::Call(call), Frame::Bulk(_) | Frame::Nil) if call.label() == "GETEX" => {
+                *reply != Frame::Nil
+            }
             (Command::Exists, Frame::Int(count)) => *count > 0,
             (Command::Ttl(_), Frame::Int(time)) => *time != -2,
             (Command::Type, Frame::Status(name)) => name != "none",

@@ -1,7 +1,4 @@
 //! Expiry commands: `EXPIRE`, `TTL`, `PERSIST` and their variants.
-//!
-//! A relative time becomes a timestamp when the command arrives, so a retry at another coordinator
-//! means the same instant.
 
 use super::strings::native;
 use crate::{
@@ -19,16 +16,16 @@ use bytes::Bytes;
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     CommandSpec::write("expire", -3, native(|args, context| expire(args, context, ExpiryUnit::Seconds)))
-        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
+        .allowed_on_full_disk().access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "1.0.0", "Sets the expiry of a key in seconds."),
     CommandSpec::write("pexpire", -3, native(|args, context| expire(args, context, ExpiryUnit::Millis)))
-        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
+        .allowed_on_full_disk().access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "2.6.0", "Sets the expiry of a key in milliseconds."),
     CommandSpec::write("expireat", -3, native(|args, context| expire(args, context, ExpiryUnit::AtSeconds)))
-        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
+        .allowed_on_full_disk().access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "1.2.0", "Sets the expiry of a key to a Unix time in seconds."),
     CommandSpec::write("pexpireat", -3, native(|args, context| expire(args, context, ExpiryUnit::AtMillis)))
-        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
+        .allowed_on_full_disk().access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "2.6.0", "Sets the expiry of a key to a Unix time in milliseconds."),
     CommandSpec::read("ttl", 2, native(|_, _| Ok(Command::Ttl(TtlUnit::Seconds))))
         .about("generic", "1.0.0", "Returns the seconds until a key expires."),
@@ -39,7 +36,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     CommandSpec::read("pexpiretime", 2, native(|_, _| Ok(Command::Ttl(TtlUnit::AtMillis))))
         .about("generic", "7.0.0", "Returns the Unix time in milliseconds at which a key expires."),
     CommandSpec::write("persist", 2, native(|_, _| Ok(Command::Persist))).access(KeyAccess::WRITE)
-        .about("generic", "2.2.0", "Removes the expiry of a key."),
+        .allowed_on_full_disk().about("generic", "2.2.0", "Removes the expiry of a key."),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

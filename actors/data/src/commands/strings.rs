@@ -54,7 +54,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     CommandSpec::write("getdel", 2, native(getdel)).allowed_on_full_disk().notify(Notify::Never)
         .about("string", "6.2.0", "Deletes a key and returns its value."),
     CommandSpec::write("getex", -2, native(getex)).notify(Notify::OnChangeWith(getex_events))
-        .about("string", "6.2.0", "Returns the value of a key and sets its expiry."),
+        .allowed_on_full_disk().about("string", "6.2.0", "Returns the value of a key and sets its expiry."),
     CommandSpec::write("delifeq", 3, native(delifeq)).notify(Notify::Never)
         .about("string", "9.0.0", "Deletes a key whose value is the one given."),
     writer("delex", -2, comparisons::delex).allowed_on_full_disk().notify(Notify::Never)

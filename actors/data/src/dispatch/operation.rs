@@ -294,6 +294,16 @@ impl TypedCommand {
         if key_group::is_for_group(spec) {
             return key_group::run(self, current, context, pages);
         }
+        // A command with an expiry has the same effect in both of its forms.
+        if let CommandHandler::Native(parse, _) = spec.run
+            && spec.takes(args.len())
+            && self.size() <= context.value_bytes_max
+            && let Ok(command) = parse(&args, context)
+            && command.expiry().is_some()
+            && !command.may_use_chunks(current)
+        {
+            return Ok(strings::apply(&command, current, context));
+        }
         let mut exec = execution(current, context, pages, self.seed);
         if let Some(key) = spec.keys_of(&args).first() {
             exec.load(Key::from(&key[..]), current.cloned(), context.version);

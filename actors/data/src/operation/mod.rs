@@ -1,9 +1,8 @@
 //! Operations: commands on one key and their replies, as nodes send them to each other.
 //!
 //! A command is a pure function of the key's contents and the time. `apply` returns the reply and
-//! the new contents, which the key's coordinator then proposes to the replicas. The front end
-//! converts relative times to timestamps before it builds a command, so a retry at another
-//! coordinator means the same instant.
+//! the new contents, which the key's coordinator then proposes to the replicas. A command with a
+//! relative expiry travels as a [`Command::Call`], so that the time counts from its execution.
 
 mod call;
 pub(crate) mod strings;
@@ -162,11 +161,12 @@ pub enum Command {
 impl Command {
     /// The expiry that the command sets.
     #[doc(hidden)]
-    pub fn expiry_mut(&mut self) -> Option<&mut WallMillis> {
+    #[must_use]
+    pub fn expiry(&self) -> Option<WallMillis> {
         match self {
             Command::Set { expiry: Expiry::At(at), .. }
             | Command::GetEx(Expiry::At(at))
-            | Command::ExpireAt { at, .. } => Some(at),
+            | Command::ExpireAt { at, .. } => Some(*at),
             _ => None,
         }
     }

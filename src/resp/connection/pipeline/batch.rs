@@ -42,7 +42,6 @@ pub(super) fn select<'a>(
     let fits = |(command, op): &Member<'_>| {
         let is_for_entity = matches!(command, Command::Call(call) if call.spec().is_none_or(|it| it.group == "entity"));
         op.may_batch
-            && op.may_share(executor)
             && op.size <= COMMAND_BYTES_MAX
             && !is_for_entity
             && transactions.may_batch(&op.key, now)

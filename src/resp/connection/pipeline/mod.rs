@@ -35,7 +35,7 @@ use crate::resp::{
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::{
-    messages::{self, Completed, Verdict},
+    messages::{Completed, Verdict},
     transaction::AtomicCommand,
 };
 use simpledynamo_data::{
@@ -124,36 +124,6 @@ struct KeyOperation {
     /// The same for a batch.
     may_batch: bool,
     size: usize,
-    ttl_from: Option<u64>,
-}
-
-impl KeyOperation {
-    fn start(&self, command: &Command, executor: &Executor) -> oneshot::Receiver<Completed> {
-        // `NOLOOP` has noted the expiry.
-        let has_relative_expiry =
-            self.ttl_from.is_some() && !executor.router.tracker.tracking.has_no_loop();
-        let entry = messages::Entry::New { has_relative_expiry };
-        executor.router.submit(self.key.clone(), command.clone(), entry)
-    }
-
-    /// Whether the command may share an operation. That fixes its expiry, which a wait for admission
-    /// would then use up.
-    fn may_share(&self, executor: &Executor) -> bool {
-        self.ttl_from.is_none() || executor.shared.node.admission.is_open()
-    }
-
-    /// Lets a relative expiry count from now, so that the wait for earlier commands does not shorten it.
-    fn restart_ttl(&mut self, command: &mut Command, executor: &Executor) {
-        // `NOLOOP` has noted the expiry.
-        if let Some(from) = &mut self.ttl_from
-            && !executor.router.tracker.tracking.has_no_loop()
-            && let Some(at) = command.expiry_mut()
-        {
-            let waited = executor.shared.clock.wall().saturating_sub(*from);
-            *from += waited;
-            *at = at.saturating_add(waited).min(i64::MAX.cast_unsigned());
-        }
-    }
 }
 
 /// The commands in flight on one key. The `running` commands share one operation, and the `queued`
@@ -297,9 +267,7 @@ impl Pipeline {
         let state = match action {
             Action::Reply(frame) | Action::Close(frame) => SlotState::Done(frame),
             Action::Disconnect => return,
-            Action::Single { key, command, shape, ttl_from } => {
-                self.start_single(key, command, shape, ttl_from)
-            }
+            Action::Single { key, command, shape } => self.start_single(key, command, shape),
             Action::Transaction(command) => {
                 self.transactions += 1;
                 self.bytes += memory_of(&command);
@@ -322,18 +290,11 @@ impl Pipeline {
         self.slots.push_back(Slot { state, protocol, silent, record });
     }
 
-    fn start_single(
-        &mut self,
-        key: Key,
-        mut command: Command,
-        shape: ReplyShape,
-        ttl_from: Option<u64>,
-    ) -> SlotState {
+    fn start_single(&mut self, key: Key, command: Command, shape: ReplyShape) -> SlotState {
         let (read, size) = (command.is_read(), command.size());
         self.bytes += size;
-        let mut op = KeyOperation {
+        let op = KeyOperation {
             key,
-            ttl_from,
             shape,
             read,
             was_queued: false,
@@ -346,7 +307,6 @@ impl Pipeline {
             self.ordered.count += 1;
             return SlotState::Ordered { command, op };
         }
-        op.restart_ttl(&mut command, &self.executor);
         self.start_on_key(command, op)
     }
 
@@ -354,7 +314,7 @@ impl Pipeline {
         match self.keys.entry(op.key.clone()) {
             Entry::Vacant(entry) => {
                 entry.insert(KeyAccess { running: 1, queued: 0 });
-                let result = op.start(&command, &self.executor);
+                let result = self.executor.router.start(op.key.clone(), command.clone());
                 SlotState::Single { result, command, op }
             }
             Entry::Occupied(mut access) => {
@@ -367,14 +327,8 @@ impl Pipeline {
 
     /// Starts the next operation of a key that has queued commands and no running one.
     fn start_queued(&mut self, key: &Key) {
-        for slot in &mut self.slots {
-            if let SlotState::Queued { command, op } = &mut slot.state {
-                op.restart_ttl(command, &self.executor);
-            }
-        }
         let queued = self.slots.iter().filter_map(|slot| slot.queued_on(key));
-        let may_group = |op: &KeyOperation| op.may_group && op.may_share(&self.executor);
-        let members = queued.clone().map_while(|(command, op)| may_group(op).then_some(command));
+        let members = queued.clone().map_while(|(command, op)| op.may_group.then_some(command));
         let running = if let Some(group) = KeyBatch::of(&self.executor, key, members) {
             let count = group.count;
             self.key_batches.push(group);
@@ -392,7 +346,7 @@ impl Pipeline {
                 slot.state = if let Some(work) = batch.next() {
                     SlotState::Continued { work, op, since }
                 } else {
-                    let result = op.start(command, &self.executor);
+                    let result = self.executor.router.start(op.key.clone(), command.clone());
                     SlotState::Single { result, command: command.clone(), op }
                 };
             }
@@ -532,7 +486,6 @@ impl Pipeline {
                 if let Some(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) =
                     result
                 {
-                    op.restart_ttl(command, &self.executor);
                     let (op, command) = (op.clone(), command.clone());
                     let work =
                         self.executor.clone().resume(op.key.clone(), command, *txn_reply, op.shape);

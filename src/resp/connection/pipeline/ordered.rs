@@ -90,11 +90,6 @@ impl Pipeline {
             let Poll::Ready(replies) = batch.replies.poll_unpin(cx) else { return None };
             return self.ordered.batch.take().map(|batch| self.finish_batch(&batch, replies));
         }
-        for slot in &mut self.slots {
-            if let SlotState::Ordered { command, op } = &mut slot.state {
-                op.restart_ttl(command, &self.executor);
-            }
-        }
         let commands = || waiting(&self.slots);
         // The locks of the connection's own batch are no sign of contention.
         self.ordered.unlocked.take_if(|unlocked| unlocked.poll_unpin(cx).is_ready());

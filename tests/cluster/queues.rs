@@ -1,0 +1,49 @@
+//! Job queues: the commands of queue libraries, at the sizes that they reach.
+
+use crate::support::{LocalNodes, NIL, RespConnection};
+use nix::sys::signal::Signal;
+use std::time::Instant;
+
+fn start() -> LocalNodes {
+    LocalNodes::configure(&["1", "2", "3"], r#"groups = ["q:"]"#).started()
+}
+
+/// Sends all commands before it reads their replies.
+fn pipeline(client: &mut RespConnection, commands: &[Vec<&str>]) -> Vec<String> {
+    commands.iter().for_each(|command| client.send(command).unwrap());
+    commands.iter().map(|_| client.reply().join(" ")).collect()
+}
+
+#[test]
+fn large_pops_in_a_group_return_their_elements_while_a_replica_is_paused() {
+    let nodes = start();
+    let element = "e".repeat(300 << 10);
+    let keys = Vec::from_iter((0..8).map(|number| format!("q:{number}")));
+    for (paused, serving) in [("1", "2"), ("2", "3"), ("3", "1")] {
+        let mut clients = Vec::from_iter(keys.iter().map(|key| (nodes.client(serving), key)));
+        clients.iter_mut().for_each(|(client, key)| client.ok(&format!("RPUSH {key} {element}")));
+        nodes.signal(paused, Signal::SIGSTOP);
+        clients.iter_mut().for_each(|(client, key)| client.send(&["LPOP", key]).unwrap());
+        for (client, key) in &mut clients {
+            let reply = client.reply().concat();
+            assert!(reply == element, "{key}: {reply:.80}");
+            nodes.signal(paused, Signal::SIGCONT);
+        }
+        nodes.wait_in_sync();
+    }
+}
+
+#[test]
+fn a_relative_expiry_counts_from_the_execution_of_its_command() {
+    let nodes = start();
+    let [mut busy, mut client] = ["1"; 2].map(|id| nodes.client(id));
+    busy.send(&["EVAL", "for i = 1, 30000000 do end", "2", "q:a", "q:b"]).unwrap();
+    client.ok("GET plain");
+    let began = Instant::now();
+    let locks = [0, 1, 2, 3, 4, 0].map(|number| format!("SET q:{number} me NX PX 900000\r\n"));
+    let mut replies = client.inline(&(locks.concat() + "PTTL q:0"));
+    let waited = began.elapsed();
+    replies.extend((0..6).flat_map(|_| client.reply()));
+    // The commands share a batch, and with it one reading of the clock.
+    assert_eq!(replies[4..], ["+OK", NIL, ":900000"], "after {waited:?}");
+}
