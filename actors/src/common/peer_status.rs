@@ -72,6 +72,11 @@ impl PeerStatuses {
         self.table.read().get(&peer).is_some_and(full)
     }
 
+    /// Whether the peer's next report is overdue by half an interval.
+    pub(crate) fn is_silent(&self, peer: NodeId) -> bool {
+        self.table.read().get(&peer).is_none_or(|it| it.heard.elapsed() >= STATUS_INTERVAL * 3 / 2)
+    }
+
     /// Whether the peer's last report says that it votes and has disk space.
     pub(crate) fn is_ready_for_writes(&self, peer: NodeId) -> bool {
         let is_ready = |it: &PeerStatus| it.status.ready && it.status.disk != Disk::Full;

@@ -19,6 +19,8 @@ pub enum Entry {
     New,
     /// A step of admitted work, or work that keeps the cluster together. It never waits.
     Admitted,
+    /// The vote of a transaction that only removes data. Nearly full disks do not refuse it.
+    Draining,
     /// The first step of work that has waited this long for admission. Its trace shows the wait.
     AdmittedAfter(Duration),
     /// New work whose wait has ended.

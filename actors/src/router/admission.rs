@@ -22,22 +22,20 @@ impl Router {
         if !matches!(entry, Entry::Decided(_)) && self.crashes_at(&execute) {
             return;
         }
-        match entry {
+        let decided = match entry {
             Entry::Decided(decision) => {
                 self.waiting -= 1;
-                return self.execute(execute, decision);
+                Some(decision)
             }
-            Entry::Admitted | Entry::AdmittedAfter(_) if is_broken(Rule::StepsNeverWait) => {}
-            Entry::New if is_broken(Rule::WindowLimits) => {
-                return self.execute(execute, EXEMPT);
-            }
-            Entry::Admitted => return self.execute(execute, EXEMPT),
-            Entry::AdmittedAfter(waited) => {
-                return self.execute(execute, Decision { waited, ..EXEMPT });
-            }
+            Entry::Admitted | Entry::AdmittedAfter(_) if is_broken(Rule::StepsNeverWait) => None,
+            Entry::New if is_broken(Rule::WindowLimits) => Some(EXEMPT),
+            Entry::Admitted | Entry::Draining => Some(EXEMPT),
+            Entry::AdmittedAfter(waited) => Some(Decision { waited, ..EXEMPT }),
             // The catalog and the ring map must stay available under any load.
-            Entry::New if is_reserved(&execute.key) => return self.execute(execute, EXEMPT),
-            Entry::New => {}
+            Entry::New => is_reserved(&execute.key).then_some(EXEMPT),
+        };
+        if let Some(decision) = decided {
+            return self.execute(execute, entry, decision);
         }
         let demand = Demand { keys: 1, is_write: !execute.command.is_read() };
         let admission = &self.deps.node.admission;
@@ -45,7 +43,7 @@ impl Router {
         if self.waiting == 0
             && let permits @ Some(_) = admission.try_admit(demand)
         {
-            return self.execute(execute, Decision { permits, waited: Duration::ZERO });
+            return self.execute(execute, entry, Decision { permits, waited: Duration::ZERO });
         }
         self.waiting += 1;
         let router = self.submissions.clone();

@@ -217,7 +217,13 @@ impl Router {
     }
 
     /// Returns the verdict if the operation is rejected on arrival, or `None` if it is accepted.
-    fn rejected(&self, key: &Key, command: &Command, permits: Option<Permits>) -> Option<Verdict> {
+    fn rejected(
+        &self,
+        key: &Key,
+        command: &Command,
+        entry: Entry,
+        permits: Option<Permits>,
+    ) -> Option<Verdict> {
         let is_full = self.routing.in_flight() >= self.settings.limits.requests;
         if permits.is_none_or(|permits| is_full && permits != Permits::NONE) {
             return Some(Verdict::NotApplied(Reason::Overloaded));
@@ -225,8 +231,9 @@ impl Router {
         if self.phase == Phase::Starting {
             return Some(Verdict::NotApplied(Reason::Learning));
         }
+        let needs_space = || entry != Entry::Draining && command.needs_space();
         // The catalog is small, and a full disk must not prevent the revocation of a user.
-        if !(self.full_disks.is_any_full() && command.needs_space()) || is_reserved(key) {
+        if !(self.full_disks.is_any_full() && needs_space()) || is_reserved(key) {
             return None;
         }
         let range = self.routing.ring().locate_client_key(key);
@@ -241,11 +248,16 @@ impl Router {
     }
 
     /// Starts an operation that has passed admission, or rejects it.
-    fn execute(&mut self, Execute { key, command, keep, reply }: Execute, decision: Decision) {
+    fn execute(
+        &mut self,
+        Execute { key, command, keep, reply }: Execute,
+        entry: Entry,
+        decision: Decision,
+    ) {
         let waited = decision.waited;
         let mut permits = decision.permits.unwrap_or(Permits::NONE);
         let spans = ClientSpans::of(self.deps.recorder.spans(), &command);
-        if let Some(verdict) = self.rejected(&key, &command, decision.permits) {
+        if let Some(verdict) = self.rejected(&key, &command, entry, decision.permits) {
             self.deps.node.admission.finish(permits, None);
             let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
             let kind = CommandKind::from(&command);

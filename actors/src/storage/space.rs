@@ -276,13 +276,17 @@ impl FullDisks {
         if node == self.me { self.space.is_short() } else { self.peers.is_full(node, ttl) }
     }
 
-    /// Returns the full nodes among `nodes` if fewer than `needed` others remain, or else none.
+    /// Returns the full nodes among `nodes` if a quorum of `needed` depends on them, or else none.
     #[must_use]
     pub fn preventing_quorum(&self, nodes: &[NodeId], needed: usize) -> Vec<NodeId> {
         let is_full = |node: &NodeId| self.is_full(*node, REPORT_TTL);
         let full: Vec<_> = nodes.iter().copied().filter(is_full).collect();
         let quorum = Quorum::new(nodes, needed);
-        if quorum.is_met_without(|node| full.contains(&node)) { Vec::new() } else { full }
+        let is_silent = |node| node != self.me && self.peers.is_silent(node);
+        // In an outage, free space would not help.
+        let is_outage = !quorum.is_met_without(is_silent);
+        let cannot_store = |node| full.contains(&node) || (!is_outage && is_silent(node));
+        if quorum.is_met_without(cannot_store) { Vec::new() } else { full }
     }
 }
 

@@ -70,6 +70,8 @@ pub(super) struct TxnDriver {
     is_cleanup: bool,
     /// Whether the requests repeat failed ones of a cleanup, and so share a budget.
     is_repeating: Cell<bool>,
+    /// Whether all commands of the batch are allowed on a nearly full disk.
+    pub(super) is_draining: bool,
     /// The wait for admission, until the first request has reported it.
     pub(super) admission_wait: Cell<Duration>,
     /// The time spent executing a transaction alone, over all restarts.
@@ -96,6 +98,7 @@ impl TransactionsInner {
             credit: Cell::default(),
             is_cleanup: false,
             is_repeating: Cell::new(false),
+            is_draining: false,
             admission_wait: Cell::default(),
             computed: Cell::default(),
             unyielded: Cell::default(),
@@ -115,7 +118,7 @@ impl TransactionsInner {
 impl Registers for TxnDriver {
     async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let count = commands.len();
-        let are_votes = matches!(commands.first(), Some((_, Command::Step(step))) if matches!(**step, TxnStep::Vote { .. }));
+        let are_votes = commands.first().is_some_and(|(_, command)| is_vote(command));
         let ends = commands.into_iter().map(|(key, command)| async move {
             if let Err(text) = errors::check_key(&key) {
                 return KeyAnswer::NotApplied(text);
@@ -260,7 +263,13 @@ impl TxnDriver {
         let (reply, end) = oneshot::channel();
         let keep = self.keep;
         let waited = self.admission_wait.take();
-        let entry = if waited.is_zero() { Entry::Admitted } else { Entry::AdmittedAfter(waited) };
+        let entry = if self.is_draining && is_vote(&command) {
+            Entry::Draining
+        } else if waited.is_zero() {
+            Entry::Admitted
+        } else {
+            Entry::AdmittedAfter(waited)
+        };
         self.shared.routers.submit(Execute { key, command, keep, reply }, entry);
         end
     }
@@ -317,6 +326,10 @@ impl TxnDriver {
         self.began.set(Instant::now());
         waited
     }
+}
+
+fn is_vote(command: &Command) -> bool {
+    matches!(command, Command::Step(step) if matches!(**step, TxnStep::Vote { .. }))
 }
 
 fn answer(end: Option<Completed>, read: bool) -> KeyAnswer {

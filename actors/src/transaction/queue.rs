@@ -209,6 +209,7 @@ impl TransactionsInner {
             if requests.iter().all(|request| request.is_blind()) {
                 driver.window = NARROW_WINDOW;
             }
+            driver.is_draining = !requests.iter().any(|request| request.needs_space());
             driver.cancellations =
                 groups.iter().filter_map(|(_, it)| it.is_cancelled.clone()).collect();
             let result = match pipelined {

@@ -57,3 +57,37 @@ fn a_large_pop_returns_its_element_although_its_answer_is_lost() -> Result<(), F
     }
     Ok(())
 }
+
+#[test]
+fn a_group_drains_beside_a_nearly_full_disk_and_a_stopped_node() -> Result<(), Failure> {
+    let mut t = start(Config::new(1))?;
+    let [healthy, stopped, full] = replicas(&mut t, "q:")?;
+    call(&mut t, healthy, &["RPUSH", "q:jobs", "a", "b"])?;
+    t.disk(full).low(ms(60_000));
+    t.advance(ms(2_000))?;
+    assert_eq!(call(&mut t, healthy, &["SET", "q:new", &"v".repeat(2_000)])?, Reply::Ok);
+    t.crash(stopped);
+    t.advance(ms(2_000))?;
+    assert_eq!(call(&mut t, healthy, &["LPOP", "q:jobs"])?, Reply::Bulk("a".into()));
+    assert_eq!(call(&mut t, full, &["EXPIRE", "q:jobs", "100"])?, Reply::Int(1));
+    assert_eq!(ask(&mut t, healthy, &["RPUSH", "q:jobs", "c"])?, Outcome::NotApplied);
+    Ok(())
+}
+
+#[test]
+fn removals_that_need_a_transaction_work_on_nearly_full_disks() -> Result<(), Failure> {
+    let element = "e".repeat(1_000_000);
+    for replication in STRATEGIES {
+        let mut t = start(Config { replication, ..Config::new(1) })?;
+        let node = t.ids()[0];
+        call(&mut t, node, &["RPUSH", "q:jobs", &element, "next"])?;
+        call(&mut t, node, &["MSET", "q:1", "v", "plain", "v"])?;
+        t.advance(ms(1_000))?;
+        t.ids().into_iter().for_each(|node| t.disk(node).low(ms(60_000)));
+        t.advance(ms(2_000))?;
+        assert!(call(&mut t, node, &["LPOP", "q:jobs"])? == Reply::Bulk(element.as_str().into()));
+        assert_eq!(call(&mut t, node, &["DEL", "q:1", "plain"])?, Reply::Int(2));
+        assert_eq!(ask(&mut t, node, &["MSET", "q:1", "v", "plain", "v"])?, Outcome::NotApplied);
+    }
+    Ok(())
+}

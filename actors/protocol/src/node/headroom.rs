@@ -71,11 +71,16 @@ impl DiskUsage {
     /// given that routers refuse to grow its key. A pop leaves a larger record if the replica has
     /// missed pushes, and a stream's delivery adds a pending entry. Without these writes, consumers
     /// could not drain the queue that has filled the disk.
+    ///
+    /// A key group drains for as long as single keys can be deleted, because its record also grows
+    /// by a member's expiry, and by the writes to other members that the replica has missed.
     #[must_use]
     pub fn allows_draining(&self, record: &Record) -> bool {
-        matches!(record.datum, Datum::Packed { .. } | Datum::Paged { kind: Some(_), .. })
+        let datum = record.datum.committed();
+        let divisor = if datum.group_root().is_some() { EXHAUSTED_DIVISOR } else { 2 };
+        matches!(datum, Datum::Packed { .. } | Datum::Paged { kind: Some(_), .. })
             && !has_draft_pages(record)
-            && self.free >= DiskUsage { neighbors: 0, ..*self }.reserve() / 2
+            && self.free >= DiskUsage { neighbors: 0, ..*self }.reserve() / divisor
     }
 
     fn min_reserve(&self) -> u64 {
@@ -198,7 +203,7 @@ fn has_draft_pages(record: &Record) -> bool {
 mod tests {
     use super::*;
     use crate::record::Value;
-    use simpledynamo_data::value::CollectionType;
+    use simpledynamo_data::value::{CollectionType, group_header::GROUP_KIND, root::PagedRoot};
 
     const MIB: u64 = 1 << 20;
 
@@ -280,6 +285,16 @@ mod tests {
         assert!(disk(1_000, 50, 36).allows_draining(&list));
         assert!(!disk(1_000, 49, 36).allows_draining(&list));
         assert!(!disk(1_000, 50, 36).allows_draining(&record(Some("a string"))));
+    }
+
+    #[test]
+    fn a_key_group_drains_until_the_disk_is_exhausted() {
+        let root = PagedRoot { header: "".into(), trees: Vec::new(), copied_from: None };
+        let datum = Datum::Paged { kind: GROUP_KIND, root: root.into(), expires_at: None };
+        let group = Record { datum, ..record(None) };
+        // The reserve is 100 MiB.
+        assert!(disk(1_000, 13, 36).allows_draining(&group));
+        assert!(!disk(1_000, 12, 36).allows_draining(&group));
     }
 
     #[test]

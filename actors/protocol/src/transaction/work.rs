@@ -58,6 +58,19 @@ impl TxnRequest {
             && self.keys.iter().all(|key| self.groups.group_of(key).is_none())
     }
 
+    /// See [`Command::needs_space`].
+    #[must_use]
+    pub fn needs_space(&self) -> bool {
+        match &self.body {
+            TxnBody::Args(args) => {
+                args.first().and_then(|name| table::find(name)).is_none_or(|it| it.needs_space())
+            }
+            TxnBody::Operation(_, command) => command.needs_space(),
+            TxnBody::SetAll(_) => true,
+            TxnBody::DeleteAll => false,
+        }
+    }
+
     /// The registers of the known keys. A register may be repeated.
     pub fn registers(&self) -> impl Iterator<Item = Key> {
         let only = self.only_group();
