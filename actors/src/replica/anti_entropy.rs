@@ -41,7 +41,7 @@ use simpledynamo_protocol::{
     time::Time,
 };
 use simpledynamo_protocol::{
-    command::Reply,
+    command::{Reply, TxnReply},
     message::{AskDigests, AskGrid, AskRows},
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -409,7 +409,15 @@ impl AntiEntropy {
                         Command::Exists
                     };
                     let metrics = self.deps.node.metrics.clone();
-                    self.execute(key, read, move |reply| {
+                    let transactions = self.deps.transactions.clone();
+                    self.execute(key.clone(), read, move |reply| {
+                        if reply == Some(TxnReply::Standalone.into()) && is_group(&key) {
+                            actix::spawn(async move {
+                                transactions.fetch_expired_members(&key).await;
+                                back.do_send(Expired { is_deleted: false });
+                            });
+                            return;
+                        }
                         metrics
                             .sweep_failures
                             .add(usize::from(matches!(reply, None | Some(Reply::Error(_)))));

@@ -33,7 +33,9 @@ impl SharedSweepIndex {
         if (old != new || (new.is_some() && is_group(key)))
             && ring.locate(key).replicas.first() == Some(&self.me)
         {
-            self.lock().change(key, old, new);
+            let mut index = self.lock();
+            index.change(key, old, new);
+            index.inspect_group(key, new);
         }
     }
 

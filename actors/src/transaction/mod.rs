@@ -430,6 +430,16 @@ impl Transactions {
         decode_reply(&reply.ok()?)
     }
 
+    /// Caches the pages that the next sweep of a key group needs. This node is the group's usual
+    /// coordinator, and stores no missing page while its disk is nearly full.
+    pub(crate) async fn fetch_expired_members(&self, register: &Key) {
+        let driver = self.0.driver(false, self.0.deadline());
+        if let Err(error) = transaction::read_group(&driver, register, &GroupOperation::Sweep).await
+        {
+            log::debug!("the sweep cannot read a key group: {error}");
+        }
+    }
+
     /// Recovers the possibly abandoned transaction `txn`, which was found in `locked`, the stored
     /// state of `key`. Does nothing if `txn` has finished at this key and its cleanup is already
     /// scheduled, or if too many recoveries are running: the caller finds the key again later.

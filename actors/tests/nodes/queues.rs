@@ -2,12 +2,17 @@
 
 use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Faults, Sim, ms},
+    messages::{Entry, Execute, Verdict},
     settings::Replication,
 };
-use simpledynamo_data::value::key_groups::KeyGroups;
+use simpledynamo_data::value::{
+    Datum,
+    intent::{Intent, TxnId},
+    key_groups::KeyGroups,
+};
 use simpledynamo_protocol::{
     checker::history::Outcome,
-    command::{Command, Reply, TypedCommand},
+    command::{Command, Reply, TxnReply, TxnStep, TypedCommand},
     message::Answer,
     ring::NodeId,
 };
@@ -89,5 +94,65 @@ fn removals_that_need_a_transaction_work_on_nearly_full_disks() -> Result<(), Fa
         assert_eq!(call(&mut t, node, &["DEL", "q:1", "plain"])?, Reply::Int(2));
         assert_eq!(ask(&mut t, node, &["MSET", "q:1", "v", "plain", "v"])?, Outcome::NotApplied);
     }
+    Ok(())
+}
+
+/// Executes a step of a transaction on the group's register.
+fn step(t: &mut Sim, step: TxnStep) -> Result<TxnReply, Failure> {
+    let key = groups().register_of(&"q:".into());
+    t.inside(NodeId(5554), |handle| async move {
+        let (reply, end) = tokio::sync::oneshot::channel();
+        let execute = Execute { key, command: step.into(), keep: false, reply };
+        handle.commands.submit(execute, Entry::Admitted);
+        let Verdict::Reply(Reply::Txn(reply)) = end.await.ok()?.verdict else { return None };
+        Some(*reply)
+    })
+}
+
+fn stored_group(t: &mut Sim) -> Result<Datum, Failure> {
+    let TxnReply::Inspected { datum, .. } = step(t, TxnStep::Inspect)? else { panic!() };
+    Ok(datum.unwrap())
+}
+
+/// Locks the group for a transaction whose node does nothing further.
+fn lock_group(t: &mut Sim) -> Result<TxnId, Failure> {
+    let TxnReply::Found { datum, version } = step(t, TxnStep::Read)? else { panic!() };
+    let txn = TxnId(1, version);
+    let primary = groups().register_of(&"q:".into());
+    let intent =
+        Intent { txn, keys: vec![primary.clone()], primary, write: datum, finished: false };
+    assert!(matches!(step(t, TxnStep::Vote { intent, seen: version })?, TxnReply::Yes { .. }));
+    Ok(txn)
+}
+
+#[test]
+fn the_sweep_removes_the_commit_markers_of_a_group_with_an_expiry() -> Result<(), Failure> {
+    let mut t = start(Config { nodes: vec![5554, 5556, 5558], ..Config::new(1) })?;
+    call(&mut t, NodeId(5554), &["SET", "q:lock", "v", "EX", "9000"])?;
+    let txn = lock_group(&mut t)?;
+    step(&mut t, TxnStep::Finish { txn, committed: true })?;
+    let has_marker = |datum| matches!(datum, Datum::Locked(it) if !it.intents.is_empty());
+    assert!(has_marker(stored_group(&mut t)?));
+    t.advance(ms(570_000))?;
+    assert!(!has_marker(stored_group(&mut t)?));
+    Ok(())
+}
+
+#[test]
+fn the_sweep_of_a_group_fetches_the_pages_that_its_coordinator_lacks() -> Result<(), Failure> {
+    let mut t = start(Config::new(1))?;
+    let [first, second, _] = replicas(&mut t, "q:")?;
+    t.disk(first).low(ms(600_000));
+    t.crash(first);
+    for number in 0..40 {
+        call(&mut t, second, &["SET", &format!("q:{number}"), &"v".repeat(300), "EX", "15"])?;
+    }
+    t.ids().into_iter().for_each(|node| t.disk(node).low(ms(600_000)));
+    t.restart(first).keep_disk();
+    t.advance(ms(3_000))?;
+    // The coordinator gets the root with this write, but none of the earlier pages.
+    assert_eq!(call(&mut t, second, &["DEL", "q:0"])?, Reply::Int(1));
+    t.advance(ms(30_000))?;
+    assert_eq!(stored_group(&mut t)?.member_counts(), Some((0, 0)));
     Ok(())
 }

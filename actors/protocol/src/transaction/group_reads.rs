@@ -40,7 +40,7 @@ pub(super) async fn with_pages<T>(
     }
 }
 
-/// Executes an operation that never writes.
+/// Executes a read. If this node has to compute it, any change is discarded.
 pub async fn read_group(
     registers: &impl Registers,
     register: &Key,

@@ -5,7 +5,7 @@
 //! when half of them are done and the others are nearly due.
 
 use crate::{record::Key, time::WallMillis};
-use simpledynamo_data::value::intent::LOCKED_PRESENT;
+use simpledynamo_data::value::{intent::LOCKED_PRESENT, key_groups::is_group};
 use std::{collections::BTreeSet, ops::Bound};
 
 /// The approximate memory of a key in the index or in a check.
@@ -116,6 +116,14 @@ impl SweepIndex {
         }
         if let Some((queue, at)) = new.map(|new| self.queue(new)) {
             queue.insert(at, key);
+        }
+    }
+
+    /// Schedules a search for commit markers in a key group with an expiry. A listing shows only the
+    /// expiry, and a busy group always has one.
+    pub fn inspect_group(&mut self, key: &Key, due: Option<Due>) {
+        if matches!(due, Some(Due::Expiry(_))) && is_group(key) {
+            self.transactions.insert(0, key);
         }
     }
 

@@ -57,7 +57,9 @@ impl Refill {
         let request = self.request.take_if(|(rpc, _)| *rpc == listed.rpc);
         let Some(interval) = request.and_then(|_| self.intervals.pop_front()) else { return };
         for row in &listed.rows {
-            match Due::of((row.expires_at, row.deleted_at)) {
+            let due = Due::of((row.expires_at, row.deleted_at));
+            index.inspect_group(&row.key, due);
+            match due {
                 Some(due) if interval.is_new => index.change(&row.key, None, Some(due)),
                 Some(due) => index.refill(&row.key, due),
                 None => {}
