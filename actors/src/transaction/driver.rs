@@ -2,7 +2,7 @@
 //!
 //! A driver's requests never wait for admission. New work is admitted before it gets a driver.
 
-use super::{TransactionsInner, pages};
+use super::{Cancellation, TransactionsInner, pages};
 use crate::messages::PageDeps;
 use crate::messages::{AcquireLease, Completed, Entry, Execute, Verdict, errors};
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
@@ -78,7 +78,9 @@ pub(super) struct TxnDriver {
     pub(super) computed: Cell<Duration>,
     /// The time spent executing transactions since the task last yielded for that reason.
     pub(super) unyielded: Cell<Duration>,
-    pub(super) cancellations: Vec<Rc<dyn Fn() -> bool>>,
+    pub(super) cancellations: Vec<Cancellation>,
+    /// Whether the batch has waited for another transaction.
+    has_waited: Cell<bool>,
     pub(super) has_prefetched: Cell<bool>,
     pub(super) answers: Cell<Option<Arc<NodeAnswers>>>,
 }
@@ -103,6 +105,7 @@ impl TransactionsInner {
             computed: Cell::default(),
             unyielded: Cell::default(),
             cancellations: Vec::new(),
+            has_waited: Cell::new(false),
             has_prefetched: Cell::default(),
             answers: Cell::default(),
         }
@@ -190,6 +193,7 @@ impl Registers for TxnDriver {
     }
 
     async fn back_off(&self, tries: u32) -> bool {
+        self.has_waited.set(true);
         let doublings = if self.has_recovered.take() { 0 } else { tries.min(11) };
         self.is_repeating.set(self.is_cleanup && tries > 0);
         // The backoffs before a recovery outlast the round trips of a live attempt.
@@ -237,7 +241,7 @@ impl Registers for TxnDriver {
     }
 
     fn has_cancelled_request(&self) -> bool {
-        self.cancellations.iter().any(|is_cancelled| is_cancelled())
+        self.has_waited.get() && self.cancellations.iter().any(|is_cancelled| is_cancelled())
     }
 
     fn now(&self) -> Now {
@@ -321,6 +325,7 @@ impl TxnDriver {
         let waited = grant.await == Ok(true);
         self.credit.set(requested.elapsed().min(CREDIT_MAX));
         if waited {
+            self.has_waited.set(true);
             self.shared.contended.borrow_mut().insert(keys, Instant::now());
         }
         self.began.set(Instant::now());

@@ -55,7 +55,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     overload::admission::Demand,
     ring::NodeId,
-    time::{Time, WallMillis},
+    time::WallMillis,
     transaction::{
         self, KeyReads, SnapshotError, TxnBody, TxnRequest, TxnResult, limits::BATCH_KEYS_MAX,
     },
@@ -80,6 +80,9 @@ const ABANDONED: Failure = Failure::Borrowed("UNKNOWN - the node abandoned the t
 /// The results of transactions, in order. An error is the text for the client. Unless it starts
 /// with `UNKNOWN`, nothing was applied.
 pub type TxnResults = Vec<Result<TxnResult, Failure>>;
+
+/// Tells whether the caller of a command has gone.
+pub type Cancellation = Rc<dyn Fn() -> bool>;
 
 /// The part of a node that starts a transaction. It is encoded in the transaction id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -296,13 +299,25 @@ impl Transactions {
         is_cancelled: impl Fn() -> bool + 'static,
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
+        let keep = command.keep;
+        let request = self.0.request(command);
+        self.submit_admitted(request, keep, Some(Rc::new(is_cancelled)), on_applied).await
+    }
+
+    async fn submit_admitted(
+        &self,
+        request: Arc<TxnRequest>,
+        keep: bool,
+        is_cancelled: Option<Cancellation>,
+        on_applied: impl FnOnce(&[Key]) + 'static,
+    ) -> Result<TxnResult, Failure> {
         let (reply, results) = oneshot::channel();
         self.0.enqueue(TxnGroup {
-            keep: command.keep,
-            requests: vec![self.0.request(command)],
+            keep,
+            requests: vec![request],
             reply,
             on_applied: Box::new(on_applied),
-            is_cancelled: Some(Rc::new(is_cancelled)),
+            is_cancelled,
             unadmitted_since: None,
             pipelined: None,
         });
@@ -330,7 +345,7 @@ impl Transactions {
                 break;
             }
         }
-        self.submit(requests, keep_any, Some(self.0.admission.now()), on_applied).await
+        self.submit(requests, keep_any, on_applied).await
     }
 
     /// Whether every node supports [`Transactions::snapshot`] and [`Transactions::write_blindly`].
@@ -358,8 +373,7 @@ impl Transactions {
             seed: 0,
             groups: self.0.groups.clone(),
         });
-        let since = Some(self.0.admission.now());
-        self.submit(vec![request], keep, since, on_applied).await.pop().unwrap_or(Err(ABANDONED))
+        self.submit(vec![request], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
     }
 
     /// Reads keys atomically, with their string values if these have a limit, `bytes_max`.
@@ -381,7 +395,6 @@ impl Transactions {
         &self,
         requests: Vec<Arc<TxnRequest>>,
         keep: bool,
-        unadmitted_since: Option<Time>,
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> TxnResults {
         let count = requests.len();
@@ -395,7 +408,7 @@ impl Transactions {
             reply,
             on_applied: Box::new(on_applied),
             is_cancelled: None,
-            unadmitted_since,
+            unadmitted_since: Some(self.0.admission.now()),
             pipelined: None,
         });
         results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count])

@@ -6,7 +6,7 @@
 //! until its keys are unlocked.
 
 use super::pipeline::PipelinedGroup;
-use super::{GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver::NARROW_WINDOW};
+use super::{Cancellation, GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver::NARROW_WINDOW};
 use crate::{common::admission::Permit, messages::errors::NOT_ADMITTED};
 use futures::future::{FusedFuture, FutureExt, join};
 use simpledynamo_data::value::key_groups::is_group;
@@ -41,8 +41,8 @@ pub(super) struct TxnGroup {
     pub(super) keep: bool,
     pub(super) reply: oneshot::Sender<TxnResults>,
     pub(super) on_applied: OnApplied,
-    /// Is asked when the group would join a batch, and before each retry.
-    pub(super) is_cancelled: Option<Rc<dyn Fn() -> bool>>,
+    /// Is asked after each wait. A half-closed connection still gets a reply that needs none.
+    pub(super) is_cancelled: Option<Cancellation>,
     /// When the group arrived, unless its command has already been admitted.
     pub(super) unadmitted_since: Option<Time>,
     /// Set for the commands of a pipeline, which get one attempt in a batch of their own.
@@ -79,6 +79,8 @@ pub(super) struct TxnQueue {
     /// The waiting groups, and those of the running batches.
     order: KeyQueues<Key>,
     waiting: BTreeMap<QueueTicket, TxnGroup>,
+    /// The groups with a cancellation that were first on arrival.
+    immediate: BTreeSet<QueueTicket>,
     /// The length at which the queue is next pruned.
     prune_at: usize,
 }
@@ -89,13 +91,14 @@ impl TxnQueue {
     }
 
     /// Adds a group, and returns the groups that must now start a batch.
-    fn push(&mut self, mut group: TxnGroup) -> Vec<QueueTicket> {
+    fn push(&mut self, group: TxnGroup) -> Vec<QueueTicket> {
         let mut first = self.prune();
         let keys = group.requests.iter().flat_map(|request| request.registers());
         let is_read_only = group.pipelined.as_ref().is_some_and(|it| it.is_read_only);
         let ticket = self.order.push(keys.filter(|_| !is_read_only).collect());
-        // A half-closed connection still gets a reply that needs no wait.
-        group.is_cancelled.take_if(|_| self.order.is_first(ticket));
+        if group.is_cancelled.is_some() && self.order.is_first(ticket) {
+            self.immediate.insert(ticket);
+        }
         self.waiting.insert(ticket, group);
         first.extend(self.order.is_first(ticket).then_some(ticket));
         first
@@ -127,7 +130,9 @@ impl TxnQueue {
             && let Some((ticket, mut group)) =
                 tickets.next().and_then(|it| self.waiting.remove_entry(&it))
         {
-            group.clear_if_cancelled();
+            if !self.immediate.remove(&ticket) {
+                group.clear_if_cancelled();
+            }
             count += if group.pipelined.is_some() { BATCH_MAX } else { group.requests.len() };
             groups.push((ticket, group));
         }

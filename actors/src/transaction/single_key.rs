@@ -1,6 +1,6 @@
 //! Single-key commands that meet a locked key, or turn out to need a transaction.
 
-use super::{ABANDONED, Transactions};
+use super::{ABANDONED, CANCELLED, Cancellation, Transactions};
 use crate::{
     flow::ClientSpans,
     messages::{Entry, Execute, errors},
@@ -73,7 +73,20 @@ impl Transactions {
         key: &Key,
         command: &Command,
         txn_reply: TxnReply,
+        options: (Context, bool),
+        on_applied: impl FnOnce(&[Key]) + 'static,
+    ) -> Result<TxnResult, Failure> {
+        self.resume_unless(key, command, txn_reply, options, None, on_applied).await
+    }
+
+    /// Like [`Transactions::resume`], with the cancellation of [`Transactions::execute_unless`].
+    pub async fn resume_unless(
+        &self,
+        key: &Key,
+        command: &Command,
+        txn_reply: TxnReply,
         (context, keep): (Context, bool),
+        is_cancelled: Option<Cancellation>,
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
         let driver = self.0.driver(keep, self.0.deadline());
@@ -103,6 +116,9 @@ impl Transactions {
                     "BUSY - not applied: transactions at this key did not end in time, try again";
                 return self.record_spans(command, Err(busy.into()));
             }
+            if is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
+                return Err(CANCELLED);
+            }
             match driver.execute_all(vec![(key.clone(), command.clone())]).await.pop() {
                 Some(KeyAnswer::Txn(next)) => txn_reply = next,
                 Some(KeyAnswer::Reply(reply)) => return Ok(without_transaction(reply)),
@@ -128,8 +144,8 @@ impl Transactions {
         let request =
             TxnRequest { body, database, keys, context, seed, groups: self.0.groups.clone() };
         drop(permit);
-        let result = self.submit(vec![Arc::new(request)], keep, None, on_applied).await.pop();
-        self.record_spans(command, result.unwrap_or(Err(ABANDONED)))
+        let result = self.submit_admitted(Arc::new(request), keep, is_cancelled, on_applied).await;
+        self.record_spans(command, result)
     }
 
     /// Records the spans of a client's messages to entities, whose outcome no router has seen.

@@ -1,9 +1,11 @@
 //! Job queues on whole nodes: large results, nearly full disks, and the sweep of key groups.
 
 use simpledynamo_actors::{
+    common::clock::Clock,
     harness::{Cluster, Config, Failure, Faults, Sim, ms},
     messages::{Entry, Execute, Verdict},
     settings::Replication,
+    transaction::{AtomicCommand, CANCELLED, Initiator, Transactions},
 };
 use simpledynamo_data::value::{
     Datum,
@@ -12,7 +14,7 @@ use simpledynamo_data::value::{
 };
 use simpledynamo_protocol::{
     checker::history::Outcome,
-    command::{Command, Reply, TxnReply, TxnStep, TypedCommand},
+    command::{Command, Context, Reply, TxnReply, TxnStep, TypedCommand},
     message::Answer,
     ring::NodeId,
 };
@@ -154,5 +156,31 @@ fn the_sweep_of_a_group_fetches_the_pages_that_its_coordinator_lacks() -> Result
     assert_eq!(call(&mut t, second, &["DEL", "q:0"])?, Reply::Int(1));
     t.advance(ms(30_000))?;
     assert_eq!(stored_group(&mut t)?.member_counts(), Some((0, 0)));
+    Ok(())
+}
+
+#[test]
+fn the_pop_of_a_closed_connection_takes_nothing_after_a_wait_for_a_lock() -> Result<(), Failure> {
+    // The first pop is a group batch, and the second needs two-phase commit.
+    for other in ["q:other", "plain"] {
+        let mut t = start(Config::new(1))?;
+        let node = t.ids()[0];
+        call(&mut t, node, &["RPUSH", "q:jobs", "job"])?;
+        lock_group(&mut t)?;
+        let result = t.inside(node, move |handle| async move {
+            let clock = Clock::with_wall(|| 1_000);
+            let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
+            let pop = AtomicCommand {
+                args: ["LMPOP", "2", "q:jobs", other, "LEFT"].map(Into::into).into(),
+                database: Default::default(),
+                keys: vec!["q:jobs".into(), other.into()],
+                context: Context::new(0, 1 << 20),
+                keep: false,
+            };
+            Some(transactions.execute_unless(pop, || true, |_| {}).await)
+        })?;
+        assert_eq!(result.err(), Some(CANCELLED), "{other}");
+        assert_eq!(call(&mut t, node, &["LLEN", "q:jobs"])?, Reply::Int(1));
+    }
     Ok(())
 }

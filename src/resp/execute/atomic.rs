@@ -13,6 +13,7 @@ use simpledynamo_data::{
     value::{Key, database::Database, intent},
 };
 use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
+use std::rc::Rc;
 
 impl Executor {
     /// Executes a data command on several keys as one transaction.
@@ -86,10 +87,11 @@ impl Executor {
         txn_reply: TxnReply,
     ) -> Result<Reply, Failure> {
         let options = (self.context(), self.router.tracker.keep.get());
+        let is_closed = self.unblocker.clone().map(|it| Rc::new(move || it.is_closed()) as _);
         let result = self
             .shared
             .transactions
-            .resume(key, &command, txn_reply, options, self.waiter_callback())
+            .resume_unless(key, &command, txn_reply, options, is_closed, self.waiter_callback())
             .await;
         result.map(|result| self.publish(result).into())
     }

@@ -60,6 +60,10 @@ pub(super) async fn until_committed(
             end.map_or_else(|text| Err(Err(text)), |end| end.map_err(Ok))
         } else {
             match batch.compute(registers).await {
+                // The reads may have waited for a lock.
+                Ok(_) if registers.has_cancelled_request() => {
+                    Ok(BatchResult { results: Vec::new(), committed: None })
+                }
                 Ok(output) => attempt.commit(batch, output).await.map_err(Ok),
                 Err(text) => Err(Err(text)),
             }
