@@ -47,3 +47,23 @@ fn a_relative_expiry_counts_from_the_execution_of_its_command() {
     // The commands share a batch, and with it one reading of the clock.
     assert_eq!(replies[4..], ["+OK", NIL, ":900000"], "after {waited:?}");
 }
+
+#[test]
+fn a_transaction_queues_the_names_of_its_scripts_and_looks_them_up_at_exec() {
+    const JOBS: usize = 1_400;
+    let nodes = start();
+    let [mut client, mut other] = ["1"; 2].map(|id| nodes.client(id));
+    let body = format!("{:26000} return redis.call('INCR', KEYS[1])", "");
+    let digest = client.try_ask(&["SCRIPT", "LOAD", &body]).unwrap();
+    let library =
+        format!("#!lua name=q\nredis.register_function('add', function(KEYS) {body} end)");
+    assert_eq!(client.try_ask(&["FUNCTION", "LOAD", &library]).unwrap(), "q");
+    for call in [["EVALSHA", &digest, "1", "q:count"], ["FCALL", "add", "1", "count"]] {
+        client.ok("MULTI");
+        assert_eq!(pipeline(&mut client, &vec![call.to_vec(); JOBS]).pop().unwrap(), "+QUEUED");
+        assert_eq!(client.lines("EXEC").pop(), Some(format!(":{JOBS}")));
+    }
+    pipeline(&mut client, &[vec!["MULTI"], vec!["EVALSHA", &digest, "1", "count"]]);
+    other.ok("SCRIPT FLUSH");
+    assert!(client.ask("EXEC").starts_with("-NOSCRIPT"));
+}

@@ -51,7 +51,7 @@ pub use commands::{
 };
 pub use dispatch::exec::{
     WatchedKey, arguments as exec_arguments, group::arguments as group_arguments,
-    refused as refused_in_exec,
+    refused as refused_in_exec, shared_arguments as shared_exec_arguments,
 };
 #[doc(hidden)]
 pub use former_paths::*;

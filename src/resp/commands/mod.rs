@@ -31,6 +31,7 @@ pub(super) mod pubsub;
 pub(super) mod redirect;
 mod replication;
 mod ring;
+mod script_lookup;
 pub(super) mod scripting;
 pub(super) mod sentinel;
 mod server;

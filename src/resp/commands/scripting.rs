@@ -6,15 +6,16 @@ use super::{
         change::{ChangeKind, change, detached},
         scripts,
     },
-    data, help_reply, keyspace, spec,
+    data, help_reply, keyspace,
+    script_lookup::ScriptLookup,
+    spec,
 };
-use crate::resp::{execute::Location, state::transaction::QueuedScripts};
+use crate::resp::execute::Location;
 use crate::{catalog::Catalog, resp::execute::acl};
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::messages::{CountKeys, CountKeysVerified, errors};
 use simpledynamo_actors::transaction::AtomicCommand;
-use simpledynamo_data::refused_in_exec;
 use simpledynamo_data::{
     commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     common::glob,
@@ -77,61 +78,14 @@ const SUBCOMMANDS: &[Spec] = &[
     spec::query("script|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
-/// Returns the arguments that `MULTI` queues for a scripting command. Later commands of the
-/// transaction see its effect on the script cache.
-pub(super) fn queued(call: &Call<'_>) -> Vec<Bytes> {
-    let scripts = &call.session.transaction.scripts;
-    let args = call.kept_args();
-    match (call.spec.name, &args[..]) {
-        ("evalsha" | "evalsha_ro" | "fcall" | "fcall_ro", _) => {
-            return resolve(call)
-                .map_or_else(|text| refused_in_exec(text.into()), |(args, _)| args);
-        }
-        // A failed transaction may be above its limit on memory.
-        _ if call.session.transaction.failed.get() => {}
-        ("eval" | "eval_ro", [_, text, ..]) | ("script|load", [_, _, text]) => {
-            scripts.borrow_mut().added.insert(script::name_of(text), text.clone());
-        }
-        ("script|flush", _) => {
-            drop(scripts.replace(QueuedScripts { is_flushed: true, ..Default::default() }))
-        }
-        _ => {}
-    }
-    args
-}
-
-/// Rewrites an `EVALSHA` or `FCALL` as an `EVAL`. Also returns whether the script may call `KEYS`
-/// or `SCAN`.
-fn resolve(call: &Call<'_>) -> Result<(Vec<Bytes>, bool), Failure> {
-    let [_, name, count, ..] = call.args else { return Err(call.wrong_arguments()) };
-    let queued = call.session.transaction.scripts.borrow();
-    let (text, may_list) = if call.spec.name.starts_with("fcall") {
-        let catalog = call.shared.catalog.get();
-        let (library, function) = catalog.libraries.find(name).ok_or("ERR Function not found")?;
-        args::integer(count).ok_or("ERR Bad number of keys provided")?;
-        (library.script_for(function), library.may_list)
-    } else if let Some(text) = queued.get(name) {
-        (text, true)
-    } else {
-        let cached = call.shared.scripts.get(name).filter(|_| !queued.is_flushed);
-        let cached = cached.ok_or("NOSCRIPT No matching script. Please use EVAL.")?;
-        (cached.text, cached.may_list)
-    };
-    let eval = if call.spec.name.ends_with("_ro") { "EVAL_RO" } else { "EVAL" };
-    let mut args = call.kept_args();
-    if let [name, script, ..] = &mut args[..] {
-        (*name, *script) = (eval.into(), text);
-    }
-    Ok((args, may_list))
-}
-
 fn eval(call: &mut Call<'_>) -> Result<Action, Failure> {
     let may_list = call.args.get(1).is_some_and(|text| call.shared.scripts.cache_eval(text));
     execute(call, call.kept_args(), may_list)
 }
 
 fn run_stored(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (args, may_list) = resolve(call)?;
+    let mut args = call.kept_args();
+    let may_list = ScriptLookup::new(call.shared).resolve(call.spec.name, &mut args)?;
     execute(call, args, may_list)
 }
 

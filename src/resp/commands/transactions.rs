@@ -8,21 +8,24 @@
 //! `WATCH` cannot fail in Redis, so programs ignore its reply. After a failed `WATCH`, `EXEC`
 //! therefore executes nothing.
 
-use super::nested::ServerCommands;
 use super::{Action, Call, Executor, Failure, Frame, Spec, args, owned, pubsub, scripting, spec};
+use super::{nested::ServerCommands, script_lookup::ScriptLookup};
 use crate::resp::execute::Location;
 use crate::resp::state::large_arguments::ArgumentMemory;
 use crate::resp::{
     execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
     state::{
-        Session,
+        Session, Shared,
         transaction::{QueuedCommand, WatchSet},
     },
 };
 use bytes::Bytes;
 use simpledynamo_data::value::intent;
-use simpledynamo_data::{dispatch::ROLLBACK_ON_ERROR, exec_arguments, value::database::Database};
-use simpledynamo_protocol::message::DataFormat;
+use simpledynamo_data::{
+    WatchedKey, dispatch::ROLLBACK_ON_ERROR, exec_arguments, shared_exec_arguments,
+    value::database::Database,
+};
+use simpledynamo_protocol::{message::DataFormat, transaction::limits::GROUP_BATCH_BYTES_MAX};
 use std::{rc::Rc, time::Duration};
 
 /// The reply to `EXEC` if a command was refused inside `MULTI`.
@@ -90,8 +93,7 @@ pub(crate) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: F
 
 pub(crate) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
     let transaction = &call.session.transaction;
-    let args =
-        if call.spec.group == "scripting" { scripting::queued(call) } else { call.kept_args() };
+    let args = call.kept_args();
     if call.spec.has("no_multi") {
         return Err("ERR Command not allowed inside a transaction".into());
     }
@@ -143,16 +145,17 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err("ERR EXEC without MULTI".into());
     }
     let transaction = Rc::clone(&call.session.transaction);
-    let queued = transaction.commands.take();
+    let mut queued = transaction.commands.take();
+    let scripts = ScriptLookup::new(call.shared).resolve_all(&mut queued);
     let specs: Vec<_> = queued.iter().map(|queued| queued.spec).collect();
     let mut commands = acl::recheck_at_exec(call, queued);
     let (failed, watched) = (transaction.failed.get(), transaction.watched.take());
-    let scripts = transaction.scripts.take().added;
     let is_large = transaction.large_bytes.get() > 0;
     transaction.clear();
+    let scripts = scripts?;
     let server_commands = ServerCommands::extract(call.session, &specs, &mut commands);
     if !failed && server_commands.is_none() {
-        for text in scripts.values() {
+        for text in &scripts {
             call.shared.scripts.cache_eval(text);
         }
     }
@@ -164,7 +167,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     let is_plain = !failed && watched.is_unused() && !changes_session && !publishes && !is_large;
     if is_plain
         && !call.shared.tracks_key_events()
-        && let Some(action) = call.on_several_keys(&exec_arguments(&[], &commands))
+        && let Some(action) = call.on_several_keys(&combine(call.shared, &[], &commands))
     {
         return Ok(action);
     }
@@ -192,6 +195,16 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
         }
         reply
     })))
+}
+
+/// Combines a transaction's commands into one.
+fn combine(shared: &Shared, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> {
+    let bytes: usize = commands.iter().flatten().map(Bytes::len).sum();
+    if bytes > shared.settings.limits.frame_bytes.max(GROUP_BATCH_BYTES_MAX) {
+        shared_exec_arguments(watched, commands)
+    } else {
+        exec_arguments(watched, commands)
+    }
 }
 
 /// Returns the selected database if the command is a valid `SELECT`.
@@ -237,7 +250,7 @@ async fn execute(
     // collected. Watching a deleted key therefore needs a full transaction.
     let has_tombstone = watched.iter().any(|it| intent::is_tombstone_fingerprint(it.version));
     let location = if has_tombstone { Location::Here } else { Location::Any };
-    let args = exec_arguments(&watched, commands);
+    let args = combine(&executor.shared, &watched, commands);
     scripting::execute_with_listings(executor.clone(), args, location)
         .await
         .unwrap_or_else(Frame::Error)

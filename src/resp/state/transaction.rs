@@ -4,7 +4,6 @@ use super::Spec;
 use bytes::Bytes;
 use simpledynamo_data::WatchedKey;
 use simpledynamo_protocol::time::WallMillis;
-use std::collections::BTreeMap;
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
@@ -14,7 +13,7 @@ use std::{
 pub(crate) struct QueuedCommand {
     /// The spec of the command that the client sent.
     pub(crate) spec: &'static Spec,
-    /// The name and arguments to execute. `EVALSHA` and `FCALL` have been rewritten as `EVAL`.
+    /// The name and arguments to execute. `EXEC` rewrites `EVALSHA` and `FCALL` as `EVAL`.
     pub(crate) args: Vec<Bytes>,
 }
 
@@ -24,29 +23,11 @@ pub(crate) struct Transaction {
     pub(crate) bytes: Cell<usize>,
     /// The large arguments, which `bytes` leaves out.
     pub(crate) large_bytes: Cell<usize>,
-    pub(crate) scripts: RefCell<QueuedScripts>,
     /// Whether a command was refused inside `MULTI`.
     pub(crate) failed: Cell<bool>,
     /// The watched keys. A command that ends the watch replaces the set as soon as it is parsed. A
     /// `WATCH` or `EXEC` that is still in the pipeline keeps the old set.
     pub(crate) watched: RefCell<Rc<WatchSet>>,
-}
-
-/// The effect of the queued commands on the script cache.
-#[derive(Debug, Default)]
-pub(crate) struct QueuedScripts {
-    pub(crate) is_flushed: bool,
-    /// The text of each digest.
-    pub(crate) added: BTreeMap<String, Bytes>,
-}
-
-impl QueuedScripts {
-    pub(crate) fn get(&self, digest: &[u8]) -> Option<Bytes> {
-        if self.added.is_empty() {
-            return None;
-        }
-        self.added.get(&String::from_utf8_lossy(digest).to_lowercase()).cloned()
-    }
 }
 
 /// The keys that `WATCH` has registered for one transaction.
@@ -74,7 +55,6 @@ impl Transaction {
         self.commands.take();
         self.bytes.set(0);
         self.large_bytes.set(0);
-        self.scripts.take();
         self.failed.set(false);
         self.watched.take();
     }

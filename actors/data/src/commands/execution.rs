@@ -113,6 +113,9 @@ pub struct Execution {
     /// The remaining step budget of scripts.
     steps: u64,
     offloaded: bool,
+    /// The interpreter that the scripts of an offloaded execution share.
+    #[cfg(feature = "lua")]
+    pub(crate) interpreter: Option<Box<dyn std::any::Any>>,
     /// The estimated time of costly commands outside scripts.
     pub(crate) work_nanos: usize,
     /// Bytes that scripts may still write, publish or return.
@@ -193,6 +196,8 @@ impl Execution {
             rng: seed,
             steps: STEPS_INLINE,
             offloaded: false,
+            #[cfg(feature = "lua")]
+            interpreter: None,
             work_nanos: 0,
             bytes: OUTPUT_BYTES_MAX,
             key_memory: 0,

@@ -5,7 +5,7 @@
 
 use super::{
     BATCH_MAX, Conflict, ConflictTracker, KeyAnswer, Registers, TxnBody, TxnRequest, TxnResult,
-    batch::is_disk_full,
+    batch::is_disk_full, limits::GROUP_BATCH_BYTES_MAX,
 };
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -16,8 +16,6 @@ use simpledynamo_data::{
 };
 use std::sync::Arc;
 
-/// The size of a batch's commands. A larger transaction uses two-phase commit.
-const COMMAND_BYTES_MAX: usize = 512 * 1024;
 /// A batch that has found its group locked this often uses two-phase commit, which cannot starve.
 const TRIES_MAX: u32 = 5;
 const UNREADABLE: Failure =
@@ -26,7 +24,7 @@ const UNREADABLE: Failure =
 fn encode(request: &TxnRequest, with_text: bool) -> Option<GroupTxn> {
     let names = request.keys.iter().map(|key| Bytes::copy_from_slice(Database::of(key).1));
     let call = |args: &[Bytes]| {
-        let fits = args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES_MAX;
+        let fits = args.iter().map(Bytes::len).sum::<usize>() <= GROUP_BATCH_BYTES_MAX;
         fits.then(|| GroupTxn::call(request.database, args, request.seed, with_text))
     };
     match &request.body {
@@ -49,7 +47,7 @@ fn leading(register: &Key, requests: &[Arc<TxnRequest>], with_text: bool) -> Vec
     let fitting = within.enumerate().map_while(|(at, request)| {
         let txn = encode(request, with_text && at == 0)?;
         bytes += txn.size();
-        (bytes <= COMMAND_BYTES_MAX).then_some(txn)
+        (bytes <= GROUP_BATCH_BYTES_MAX).then_some(txn)
     });
     fitting.take(BATCH_MAX).collect()
 }

@@ -10,6 +10,8 @@ pub const KEYS_MAX: usize = 65_536;
 pub const NAME_BYTES_MAX: usize = 4 << 20;
 /// A large transaction reads no further keys once it holds values of this many bytes.
 pub(super) const VALUE_BYTES_MAX: usize = 256 << 20;
+/// The size of a group batch's commands. A larger transaction uses two-phase commit.
+pub const GROUP_BATCH_BYTES_MAX: usize = 512 * 1024;
 
 pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 65536 keys at most");
 const BEFORE_UPGRADE: Failure =

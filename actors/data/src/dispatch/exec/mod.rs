@@ -81,17 +81,38 @@ pub fn arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> 
     args
 }
 
+/// Like [`arguments`], without a copy, so that all calls of a script share its text. Each command
+/// is an empty argument, its length and its arguments. Release 0.4.0 cannot read this form, so it is
+/// only for a transaction that is too large to leave its node.
+#[must_use]
+pub fn shared_arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> {
+    let mut args = arguments(watched, &[]);
+    for command in commands {
+        args.extend([Bytes::new(), command.len().to_string().into()]);
+        args.extend_from_slice(command);
+    }
+    args
+}
+
 /// The watched keys and the queued commands.
 type Parts = (Vec<WatchedKey>, Vec<Vec<Bytes>>);
 
 fn parts(args: &[Bytes]) -> Option<Parts> {
     let count = if group::is_group(args) { 0 } else { number::integer(args.get(1)?)? };
     let count = usize::try_from(count).ok()?;
-    let (watched, commands) = args.get(2..)?.split_at_checked(count.checked_mul(2)?)?;
+    let (watched, mut rest) = args.get(2..)?.split_at_checked(count.checked_mul(2)?)?;
     let (pairs, _) = watched.as_chunks::<2>();
     let watched = pairs.iter().map(WatchedKey::parse).collect::<Option<Vec<_>>>()?;
-    let commands = commands.iter().cloned().map(packed::unpack_shared);
-    Some((watched, commands.collect::<Option<Vec<_>>>()?))
+    let mut commands = Vec::new();
+    while let Some(first) = rest.split_off_first() {
+        commands.push(if first.is_empty() {
+            let length = usize::try_from(number::integer(rest.split_off_first()?)?).ok()?;
+            rest.split_off(..length)?.to_vec()
+        } else {
+            packed::unpack_shared(first.clone())?
+        });
+    }
+    Some((watched, commands))
 }
 
 pub(crate) fn keys(args: &[Bytes]) -> Vec<Bytes> {
@@ -163,4 +184,23 @@ fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         other => other,
     });
     Ok(Frame::Array(replies.collect::<Result<_, _>>()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{collection::vec, prelude::*};
+
+    proptest! {
+        #[test]
+        fn shared_arguments_are_read_back_and_damaged_ones_cause_no_panic(
+            commands in vec(vec("-?[0-3]{0,2}".prop_map(Bytes::from), 1..4), 0..4),
+            lost: prop::sample::Index,
+        ) {
+            let mut args = shared_arguments(&[], &commands);
+            prop_assert_eq!(parts(&args), Some((Vec::new(), commands.clone())));
+            args.remove(lost.index(args.len()));
+            prop_assert_ne!(parts(&args), Some((Vec::new(), commands)));
+        }
+    }
 }

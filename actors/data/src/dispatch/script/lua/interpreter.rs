@@ -45,23 +45,29 @@ thread_local! {
     static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
-/// Calls `work` with this thread's interpreter. An `offloaded` execution (one on a dedicated
-/// thread) gets a new interpreter, so that its memory limit is independent of earlier scripts and
+/// Calls `work` with this thread's interpreter. An offloaded execution (one on a dedicated
+/// thread) has its own interpreter, so that its memory limit is independent of earlier scripts and
 /// idle threads keep no memory.
 pub(super) fn with<T>(
-    offloaded: bool,
-    work: impl FnOnce(&mut Interpreter) -> Result<T, Stop>,
+    exec: &mut Execution,
+    work: impl FnOnce(&mut Interpreter, &mut Execution) -> Result<T, Stop>,
 ) -> Result<T, Stop> {
-    let cached = if offloaded { None } else { INTERPRETER.take() };
+    let cached = if exec.is_offloaded() {
+        exec.interpreter.take().and_then(|own| own.downcast().ok()).map(|own| *own)
+    } else {
+        INTERPRETER.take()
+    };
     let interpreter = cached.map_or_else(Interpreter::new, Ok);
     let mut interpreter =
         interpreter.map_err(|error| format!("ERR cannot start the Lua interpreter: {error}"))?;
     let before = interpreter.lua.used_memory();
-    let result = work(&mut interpreter);
+    let result = work(&mut interpreter, exec);
     // Collect now if the script left much garbage. The next script's limit is added to the memory
     // in use, so garbage would raise it.
     let is_small = interpreter.lua.used_memory() < before + INLINE_MEMORY_BYTES / 4;
-    if !offloaded && (is_small || interpreter.collect().is_ok()) {
+    if exec.is_offloaded() {
+        exec.interpreter = is_small.then(|| Box::new(interpreter) as _);
+    } else if is_small || interpreter.collect().is_ok() {
         INTERPRETER.set(Some(interpreter));
     }
     result

@@ -20,7 +20,7 @@ use crate::commands::execution::{CommandResult, Execution, Stop};
 use bytes::Bytes;
 
 pub(super) fn check(exec: &mut Execution, script: &Bytes) -> Result<(), Stop> {
-    interpreter::with(exec.is_offloaded(), |interpreter| interpreter.check(exec, script))
+    interpreter::with(exec, |interpreter, exec| interpreter.check(exec, script))
 }
 
 /// Executes a script. `arguments` are its `KEYS` and `ARGV`.
@@ -30,7 +30,5 @@ pub(super) fn run(
     arguments: (&[Bytes], &[Bytes]),
     read_only: bool,
 ) -> CommandResult {
-    interpreter::with(exec.is_offloaded(), |interpreter| {
-        interpreter.run(exec, script, arguments, read_only)
-    })
+    interpreter::with(exec, |interpreter, exec| interpreter.run(exec, script, arguments, read_only))
 }
