@@ -67,3 +67,20 @@ fn a_transaction_queues_the_names_of_its_scripts_and_looks_them_up_at_exec() {
     other.ok("SCRIPT FLUSH");
     assert!(client.ask("EXEC").starts_with("-NOSCRIPT"));
 }
+
+#[test]
+fn a_change_of_the_last_of_many_watched_keys_stops_the_transaction() {
+    let nodes = start();
+    let [mut client, mut other] = ["1", "2"].map(|id| nodes.client(id));
+    for prefix in ["q:", "plain:"] {
+        for is_changed in [false, true] {
+            client.fill("WATCH", 1_100, |number| format!("{prefix}{number}"));
+            if is_changed {
+                other.ok(&format!("SET {prefix}1099 finished"));
+            }
+            let count = format!("{prefix}count");
+            pipeline(&mut client, &[vec!["MULTI"], vec!["INCR", &count], vec!["EXEC"]]);
+            assert_eq!(client.ask(&format!("GET {count}")), "1");
+        }
+    }
+}

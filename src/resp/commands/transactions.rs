@@ -34,7 +34,8 @@ const DISCARDED: Failure =
 /// The reply to `EXEC` after a `WATCH` failure that a retry would not fix.
 const UNGUARDED: Failure =
     Failure::Borrowed("EXECABORT Transaction discarded because WATCH was refused.");
-const WATCHED_MAX: usize = 1_024;
+/// The memory of a watched key besides its name. All together may take as much as queued commands.
+const WATCHED_KEY_BYTES: usize = 128;
 /// The size of a transaction's commands, as a multiple of `limits.frame_bytes`. Beyond the first
 /// frame, the memory that each argument takes besides its bytes counts too.
 const QUEUED_FRAMES_MAX: usize = 16;
@@ -283,24 +284,20 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
 impl WatchSet {
     /// Adds the keys that are not watched yet, with their current versions.
     async fn add(&self, executor: &Executor, mut names: Vec<Bytes>) -> Result<(), Failure> {
-        let database = Some(executor.database);
-        names.sort_unstable();
-        names.dedup();
-        for known in self.keys.borrow().iter().filter(|known| known.database == database) {
-            if let Ok(at) = names.binary_search(&known.key) {
-                names.remove(at);
-            }
-        }
-        let count = self.keys.borrow().len();
-        if count + names.len() > WATCHED_MAX {
+        names.retain(|name| self.requested.borrow_mut().insert((executor.database, name.clone())));
+        let bytes: usize = names.iter().map(|name| name.len() + WATCHED_KEY_BYTES).sum();
+        self.bytes.update(|sum| sum.saturating_add(bytes));
+        let max = executor.shared.settings.limits.frame_bytes.saturating_mul(QUEUED_FRAMES_MAX);
+        if self.bytes.get() > max {
             self.refused.set(true);
-            return Err(format!("ERR a connection can watch at most {WATCHED_MAX} keys").into());
+            self.requested.take();
+            return Err(format!("ERR a connection can watch at most {max} bytes of keys ({QUEUED_FRAMES_MAX} times limits.frame_bytes)").into());
         }
         if !executor.shared.node.peers.all_support(DataFormat::Collections) {
             self.refused.set(true);
             return Err(UPGRADE_NEEDED);
         }
-        if count == 0 {
+        if self.keys.borrow().is_empty() {
             self.since.set(executor.shared.clock.now().steady);
         }
         for names in names.chunks(KEYS_IN_FLIGHT) {

@@ -2,10 +2,11 @@
 
 use super::Spec;
 use bytes::Bytes;
-use simpledynamo_data::WatchedKey;
+use simpledynamo_data::{WatchedKey, value::database::Database};
 use simpledynamo_protocol::time::WallMillis;
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     rc::Rc,
 };
 
@@ -34,6 +35,9 @@ pub(crate) struct Transaction {
 #[derive(Debug, Default)]
 pub(crate) struct WatchSet {
     pub(crate) keys: RefCell<Vec<WatchedKey>>,
+    /// The names in all `WATCH` commands, and their memory in bytes.
+    pub(crate) requested: RefCell<BTreeSet<(Database, Bytes)>>,
+    pub(crate) bytes: Cell<usize>,
     /// When the first key was read, on the node's monotonic clock.
     pub(crate) since: Cell<WallMillis>,
     /// Whether a `WATCH` was refused because of its keys, their number, or the user's permissions.

@@ -91,10 +91,12 @@ async fn a_refused_exec_ends_its_transaction() {
 
 #[actix::test]
 async fn exec_after_a_failed_watch_executes_nothing() {
-    let server = TestServer::start(settings()).await;
+    let mut settings = settings();
+    settings.limits.frame_bytes = 70_000;
+    let server = TestServer::start(settings).await;
     let mut client = server.connect().await;
     server.state.borrow_mut().verdicts.insert("down".into(), NO_QUORUM);
-    let too_many: String = (0..1_025).map(|number| format!(" k{number}")).collect();
+    let too_many: String = (0..8_500).map(|number| format!(" {number}")).collect();
     for (keys, error, end) in [
         (" a down", "-NOQUORUM ", CONFLICT),
         (&too_many, "-ERR a connection can watch", "-EXECABORT "),

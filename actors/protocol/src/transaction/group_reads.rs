@@ -78,14 +78,26 @@ pub async fn read_client_keys(
     let (members, others): (Vec<_>, _) =
         keys.into_iter().partition(|key| groups.group_of(key).is_some());
     let mut reads = read_keys(registers, others).await?;
-    for key in members {
-        let operation = GroupOperation::Member(key.clone(), TxnStep::Read.into());
-        let reply =
-            match Box::pin(read_group(registers, &groups.register_of(&key), &operation)).await? {
-                Reply::Txn(reply) => *reply,
-                Reply::Error(text) => return Err(text.into()),
-                _ => return Err(NO_SUPPORT),
-            };
+    let operation = |key: &Key| GroupOperation::Member(key.clone(), TxnStep::Read.into());
+    let command = |key| {
+        let register = groups.register_of(key);
+        let command = operation(key).command(&register, 0);
+        (register, command)
+    };
+    let answers = registers.execute_all(members.iter().map(command).collect()).await;
+    for (key, answer) in members.into_iter().zip(answers) {
+        let reply = match answer {
+            KeyAnswer::Txn(found @ TxnReply::Found { .. }) => found,
+            KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => return Err(text),
+            KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
+                let register = groups.register_of(&key);
+                match Box::pin(read_group(registers, &register, &operation(&key))).await? {
+                    Reply::Txn(reply) => *reply,
+                    Reply::Error(text) => return Err(text.into()),
+                    _ => return Err(NO_SUPPORT),
+                }
+            }
+        };
         let TxnReply::Found { datum, version } = reply else { return Err(NO_SUPPORT) };
         reads.insert(key, (datum, version));
     }
