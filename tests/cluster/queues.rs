@@ -84,3 +84,20 @@ fn a_change_of_the_last_of_many_watched_keys_stops_the_transaction() {
         }
     }
 }
+
+#[test]
+fn absent_keys_of_a_group_take_none_of_a_scripts_memory() {
+    let settings =
+        "groups = [\"q:\"]\n[limits]\nvalue_bytes = \"1MiB\"\nclient_output_bytes = \"2MiB\"";
+    let nodes = LocalNodes::configure(&["1", "2", "3"], settings).started();
+    let mut client = nodes.client("1");
+    client.fill("MSET", 9_000, |number| format!("q:{number} result"));
+    let trim = "local count = 0
+        for number = 0, 8999 do
+            local job = KEYS[1] .. number
+            count = count + redis.call('DEL', job, job .. 'a', job .. 'b', job .. 'c', job .. 'd', job .. 'e')
+        end
+        return count";
+    assert_eq!(client.try_ask(&["EVAL", trim, "1", "q:"]).unwrap(), ":9000");
+    assert_eq!(client.ask("EXISTS q:0 q:8999"), ":0");
+}

@@ -11,17 +11,35 @@ use tokio::time::Instant;
 
 /// The most long scripts that run at the same time. Each can take a core and about 250 MiB.
 pub(super) const LONG_SCRIPTS_MAX: usize = 2;
-/// The time limit for all executions of one transaction together. A script is executed again when
-/// it uses an undeclared key.
-pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
+/// The steps for all executions of one transaction, in addition to [`REPETITIONS`] times those of the
+/// longest. A script is executed again when it uses an undeclared key.
+pub(super) const RESTART_STEPS: u64 = 5 * STEPS_OFFLOADED;
+const REPETITIONS: u64 = 4;
 /// A batch lets the thread's other tasks run after computing for this long.
 const YIELD_AFTER: Duration = Duration::from_millis(2);
 
+/// The work of a transaction's executions. It counts steps, which a busy host does not prolong.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ScriptWork {
+    pub(super) total: u64,
+    pub(super) longest: u64,
+}
+
+impl ScriptWork {
+    fn with(self, steps: u64) -> ScriptWork {
+        ScriptWork { total: self.total + steps, longest: self.longest.max(steps) }
+    }
+
+    fn is_excessive(self) -> bool {
+        self.total > RESTART_STEPS + REPETITIONS * self.longest
+    }
+}
+
 impl TxnDriver {
     pub(super) async fn compute_within_limits(&self, work: TxnWork) -> TxnOutput {
-        // Past the time limit, a budget of 0 steps makes any script fail, while other commands use
+        // Past the limit, a budget of 0 steps makes any script fail, while other commands use
         // no steps and still run.
-        let is_late = self.computed.get() > COMPUTE_MAX;
+        let is_late = self.computed.get().is_excessive();
         let (inline, offloaded) = if is_late { (0, 0) } else { (STEPS_INLINE, STEPS_OFFLOADED) };
         if self.unyielded.get() >= YIELD_AFTER {
             self.unyielded.set(Duration::ZERO);
@@ -38,7 +56,7 @@ impl TxnDriver {
             let done = work.compute_with_pages(inline, source);
             self.unyielded.update(|spent| spent + began.elapsed());
             if work.is_alone {
-                self.computed.update(|spent| spent + began.elapsed());
+                self.computed.update(|spent| spent.with(done.steps));
             }
             done
         };
@@ -72,15 +90,15 @@ impl TxnDriver {
         {
             front_end.reply_space().await;
         }
-        let (began, deps) = (Instant::now(), self.shared.deps.pages.clone());
+        let deps = self.shared.deps.pages.clone();
         let alone = tokio::task::spawn_blocking(move || match deps {
             Some(deps) => pages::compute_blocking(deps, &work, steps),
             None => work.compute(steps),
         });
-        let alone = alone.await.ok();
+        let alone = alone.await.ok()?;
         if !is_entity {
-            self.computed.update(|spent| spent + began.elapsed());
+            self.computed.update(|spent| spent.with(alone.steps));
         }
-        alone
+        Some(alone)
     }
 }

@@ -1,6 +1,10 @@
 //! Tests of the limits on scripts.
 
-use super::{Initiator, NodeLinks, Transactions, compute::COMPUTE_MAX, driver::TxnDriver};
+use super::{
+    Initiator, NodeLinks, Transactions,
+    compute::{RESTART_STEPS, ScriptWork},
+    driver::TxnDriver,
+};
 use crate::{
     common::{admission::AdmissionControl, clock::Clock},
     messages::{AcquireLease, Execute, MessageBatch, MessageBatcher, Submission, TransactionDeps},
@@ -118,10 +122,12 @@ fn a_third_long_script_waits_until_one_of_two_has_ended() {
 }
 
 #[test]
-fn a_restart_fails_once_short_executions_have_used_up_the_time_limit() {
+fn a_restart_fails_once_executions_have_used_up_the_limit() {
     with_one_blocking_thread(async |transactions| {
         let driver = transactions.0.driver(false, TIMEOUT);
-        driver.computed.set(COMPUTE_MAX);
+        driver
+            .computed
+            .set(ScriptWork { total: RESTART_STEPS + 4 * RESTART_STEPS, longest: RESTART_STEPS });
         assert!(completes(&driver, SHORT_SCRIPT).await);
         assert!(!completes(&driver, SHORT_SCRIPT).await);
         let other = transactions.0.driver(false, TIMEOUT);
@@ -131,16 +137,17 @@ fn a_restart_fails_once_short_executions_have_used_up_the_time_limit() {
 
 #[cfg(feature = "harness")]
 #[test]
-fn time_on_the_blocking_thread_counts_toward_the_time_limit() {
+fn steps_on_the_blocking_thread_count_toward_the_limit_and_waits_do_not() {
     with_one_blocking_thread(async |transactions| {
         tokio::time::pause();
         let driver = transactions.0.driver(false, TIMEOUT);
         let (blocked, _) = block_thread();
         let mut script = Box::pin(completes(&driver, LONG_SCRIPT));
         assert_eq!(poll_immediate(&mut script).await, None);
-        tokio::time::advance(COMPUTE_MAX + Duration::from_secs(1)).await;
+        tokio::time::advance(Duration::from_secs(60)).await;
         drop(blocked);
         assert!(script.await);
-        assert!(!completes(&driver, SHORT_SCRIPT).await);
+        assert!(driver.computed.get().longest >= 2_500_000);
+        assert!(completes(&driver, SHORT_SCRIPT).await);
     });
 }

@@ -113,6 +113,10 @@ pub struct Execution {
     /// The remaining step budget of scripts.
     steps: u64,
     offloaded: bool,
+    /// The steps of all scripts, also those before a renewal of the budget.
+    spent: u64,
+    /// The memory of the keys and writes since the last renewal.
+    progress: usize,
     /// The interpreter that the scripts of an offloaded execution share.
     #[cfg(feature = "lua")]
     pub(crate) interpreter: Option<Box<dyn std::any::Any>>,
@@ -139,6 +143,10 @@ pub struct Execution {
 pub const STEPS_INLINE: u64 = 2_000_000;
 /// The script budget on a dedicated thread, in steps: about a second.
 pub const STEPS_OFFLOADED: u64 = 200_000_000;
+/// That budget is renewed whenever new keys and writes have taken this much memory, which has limits
+/// of its own. A key counts with its value and [`KEY_PROGRESS_BYTES`].
+const RENEWAL_BYTES: usize = 1024 * 1024;
+const KEY_PROGRESS_BYTES: usize = 512;
 /// The limits of one [`Stop::Fetch`]: the number of keys, and their total length in bytes. Both
 /// grow with the keys that are loaded, so that a command with many keys restarts only a few times.
 const FETCH_MAX: (usize, usize) = (1_024, 256 * 1024);
@@ -196,6 +204,8 @@ impl Execution {
             rng: seed,
             steps: STEPS_INLINE,
             offloaded: false,
+            spent: 0,
+            progress: 0,
             #[cfg(feature = "lua")]
             interpreter: None,
             work_nanos: 0,
@@ -302,11 +312,28 @@ impl Execution {
 
     pub fn spend(&mut self, steps: u64) {
         self.steps = self.steps.saturating_sub(steps);
+        self.spent = self.spent.saturating_add(steps);
+    }
+
+    #[must_use]
+    pub fn spent(&self) -> u64 {
+        self.spent
+    }
+
+    /// Whether the scripts have earned a new budget. Work that rests on a guess earns none.
+    pub(crate) fn is_renewal_due(&self) -> bool {
+        self.offloaded && self.progress >= RENEWAL_BYTES && self.guessed_keys().is_empty()
+    }
+
+    pub(crate) fn renew_steps(&mut self) {
+        self.progress = 0;
+        self.steps = STEPS_OFFLOADED;
     }
 
     /// Counts bytes that a script writes, publishes or returns. Returns false once the total
     /// reaches [`OUTPUT_BYTES_MAX`].
     pub(crate) fn count_output(&mut self, bytes: usize) -> bool {
+        self.progress = self.progress.saturating_add(bytes);
         self.bytes = self.bytes.saturating_sub(bytes);
         self.bytes > 0
     }
@@ -379,6 +406,25 @@ impl Execution {
     }
 
     pub fn load(&mut self, key: Key, before: Option<Datum>, version: u64) {
+        let bytes = before.as_ref().map_or(0, Datum::size);
+        self.key_memory += bytes;
+        self.progress += KEY_PROGRESS_BYTES + bytes;
+        self.add_slot(key, before, version);
+    }
+
+    /// Unloads the absent members that the last command has left absent. A queue deletes several such
+    /// keys for each job, and their group answers for them again.
+    pub(crate) fn unload_absent_members(&mut self) {
+        let Some(groups) = &mut self.groups else { return };
+        while let Some(key) = groups.absent.pop() {
+            if self.keys.get(&key).is_some_and(|slot| slot.now.is_none() && !slot.replaced) {
+                self.keys.remove(&key);
+                groups.unload(&key);
+            }
+        }
+    }
+
+    fn add_slot(&mut self, key: Key, before: Option<Datum>, version: u64) {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
         let pager = || {
             let paging = *self.context.paging.unwrap_or(&Paging::DEFAULT);
@@ -388,7 +434,6 @@ impl Execution {
             Rc::new(Pager { key, source: self.pages.clone(), paging, is_foreign })
         };
         let now = live.and_then(|datum| LiveKey::with_pager(datum, pager));
-        self.key_memory += before.as_ref().map_or(0, Datum::size);
         self.keys.insert(
             key,
             KeySlot {
@@ -450,7 +495,13 @@ impl Execution {
         let loaded = self.keys.len();
         if let Some(register) = self.group_of(key) {
             let (datum, version) = self.open_group(register, loaded)?.get(key)?;
-            self.load(key.into(), datum, version);
+            // The group has charged the member to the memory budget of its pages.
+            match (&datum, &mut self.groups) {
+                (Some(datum), _) => self.progress += KEY_PROGRESS_BYTES + datum.size(),
+                (None, Some(groups)) if self.offloaded => groups.absent.push(key.into()),
+                (None, _) => {}
+            }
+            self.add_slot(key.into(), datum, version);
         } else if let Some((key, datum, version)) =
             self.source.as_mut().and_then(|it| it.get(key, loaded))
         {

@@ -15,6 +15,16 @@ use std::collections::{BTreeMap, btree_map::Entry};
 pub(super) struct OpenGroups {
     patterns: KeyGroups,
     open: BTreeMap<Key, Box<KeyGroup>>,
+    /// The members that an offloaded execution has found absent since it last unloaded them.
+    pub(super) absent: Vec<Key>,
+}
+
+impl OpenGroups {
+    pub(super) fn unload(&mut self, member: &[u8]) {
+        if let Some(group) = self.patterns.group_of(member).and_then(|it| self.open.get_mut(&it)) {
+            group.unload_absent(member);
+        }
+    }
 }
 
 impl Execution {
@@ -35,7 +45,7 @@ impl Execution {
     }
 
     pub(super) fn group_of(&self, key: &[u8]) -> Option<Key> {
-        let OpenGroups { patterns, open } = self.groups.as_deref()?;
+        let OpenGroups { patterns, open, .. } = self.groups.as_deref()?;
         let first = open.keys().next().filter(|register| member_name(register, key).is_some());
         first.cloned().or_else(|| patterns.group_of(key))
     }

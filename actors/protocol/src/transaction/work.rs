@@ -126,6 +126,8 @@ pub struct TxnWork {
 pub struct TxnOutput {
     /// The caller must answer these, and compute the work again unless all guesses were right.
     pub queries: OpenQueries,
+    /// The steps that scripts have taken.
+    pub steps: u64,
     pub(super) reply: Result<Frame, Stop>,
     /// The new contents of registers.
     pub(super) changes: Vec<(Key, Datum)>,
@@ -247,6 +249,16 @@ impl TxnWork {
             Err(stop) => (Err(stop), Default::default()),
         };
         let queries = exec.queries.take().unwrap_or_default().open;
-        TxnOutput { queries, reply, changes, written, published, used, guessed, page_error: None }
+        TxnOutput {
+            queries,
+            steps: exec.spent(),
+            reply,
+            changes,
+            written,
+            published,
+            used,
+            guessed,
+            page_error: None,
+        }
     }
 }

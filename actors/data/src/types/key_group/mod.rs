@@ -162,6 +162,16 @@ impl KeyGroup {
         Ok((None, *removal.unwrap_or(&self.header.floor)))
     }
 
+    /// Frees the memory of a member that was only found absent.
+    pub(crate) fn unload_absent(&mut self, key: &[u8]) {
+        if let Ok(name) = self.name(key)
+            && let Some(LoadedMember { stored: None, written: None }) = self.loaded.get(name)
+        {
+            self.loaded.remove(name);
+            self.pager.refund(MEMBER_BYTES + 2 * name.len());
+        }
+    }
+
     /// Replaces a member. A tombstone removes it. A paged value must link only to the group's pages.
     pub fn put(&mut self, key: &[u8], next: Datum) -> TreeResult<()> {
         let (name, version) = (self.name(key)?, self.header.version + 1);

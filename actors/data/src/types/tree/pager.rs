@@ -156,6 +156,12 @@ impl Pager {
         budget.get().map(drop).ok_or(TreeError::OverBudget)
     }
 
+    pub(in crate::types) fn refund(&self, bytes: usize) {
+        if let Some(budget) = self.budget() {
+            budget.update(|left| Some(left?.saturating_add(bytes)));
+        }
+    }
+
     /// Runs `read`, whose result the caller frees soon, and refunds its memory.
     pub(super) fn refunding<T>(&self, read: impl FnOnce() -> TreeResult<T>) -> TreeResult<T> {
         let before = self.budget().map(|budget| (budget, budget.get()));

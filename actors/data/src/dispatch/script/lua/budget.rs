@@ -103,15 +103,20 @@ impl Budget {
     }
 
     pub(super) fn reset(&self, steps: u64, memory: usize, ceiling: usize) {
+        self.grant(steps);
+        self.memory.set(memory);
+        self.ceiling.set(ceiling);
+        self.stack.set(stack_pointer());
+        self.halt.set(None);
+    }
+
+    /// Starts a new budget of steps and CPU time.
+    pub(super) fn grant(&self, steps: u64) {
         let now = Instant::now();
         self.granted.set(steps);
         self.steps.set(steps);
-        self.memory.set(memory);
-        self.ceiling.set(ceiling);
         self.started.set((now, processor_time()));
         self.deadline.set(now + time_for(steps));
-        self.stack.set(stack_pointer());
-        self.halt.set(None);
     }
 
     /// Marks the script as halted and returns the error that unwinds it. The first reason is kept.

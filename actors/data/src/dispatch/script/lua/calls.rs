@@ -67,15 +67,24 @@ impl<'a> Commands<'a> {
             Ok(checked) => checked,
             Err(text) => return Ok(Frame::Error(text)),
         };
+        // A deletion keeps none of its arguments.
         if writes(spec)
+            && !matches!(spec.name, "del" | "unlink")
             && !self.exec.count_output(args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum())
         {
             return Err(self.budget.halt(Halt::Output));
         }
         let done = self.execute(spec, &args);
+        self.exec.unload_absent_members();
+        if self.exec.is_renewal_due() {
+            self.exec.spend(self.budget.cost());
+            self.exec.renew_steps();
+            self.budget.grant(self.exec.steps());
+        }
         if !self.has_guessed && !self.exec.guessed_keys().is_empty() {
             self.has_guessed = true;
-            self.budget.shrink_to(STEPS_INLINE.max(SPECULATION_FACTOR * self.budget.cost()));
+            let spent = self.exec.spent() + self.budget.cost();
+            self.budget.shrink_to(STEPS_INLINE.max(SPECULATION_FACTOR * spent));
         }
         // A command's own work is not counted in steps, so check the CPU time after each one.
         let in_time = self.budget.poll();

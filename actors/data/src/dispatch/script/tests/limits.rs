@@ -170,3 +170,16 @@ fn an_ordinary_heavy_script_is_within_the_limits() {
     let mut exec = execution().with_steps(STEPS_OFFLOADED);
     assert_eq!(eval_in(&mut exec, script, &[]).as_deref(), Ok(":2000"));
 }
+
+#[test]
+fn only_new_keys_and_writes_renew_the_budget() {
+    for (work, is_renewed) in
+        [("'set', 'k', s", true), ("'get', 'k'", false), ("'del', 'k'", false)]
+    {
+        let script = format!(
+            "local s = ('x'):rep(1e5) for _ = 1, 11 do redis.call({work}) end for _ = 1, 9e6 do end"
+        );
+        let reply = eval_in(&mut execution().with_steps(8_000_000), &script, &[]);
+        assert_eq!(reply.is_ok(), is_renewed, "{work}: {reply:?}");
+    }
+}
