@@ -383,8 +383,9 @@ impl Router {
         self.stats.operations += u64::from(counts);
         let took = client.as_ref().map(|client| client.waited + self.now.mono.since(client.since));
         if let (Some(client), Some(took)) = (&client, took) {
-            // A retry measures a time-out, not a queue.
-            let latency = (matches!(verdict, Verdict::Reply(_)) && !client.retried)
+            // A retry beside a silent node measures a time-out, not a queue.
+            let is_failover = client.retried && !self.suspected.is_empty();
+            let latency = (matches!(verdict, Verdict::Reply(_)) && !is_failover)
                 .then(|| took - client.waited);
             self.deps.node.admission.finish(client.permits, latency);
             if counts {

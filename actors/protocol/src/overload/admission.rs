@@ -196,6 +196,7 @@ impl<T> AdmissionQueue<T> {
     }
 
     pub fn release(&mut self, Permits { generation, count }: Permits) {
+        self.window.note_return(count);
         let age = usize::try_from(self.generation - generation).unwrap_or(usize::MAX);
         if let Some(held) = self.held.get_mut(age) {
             *held -= count;

@@ -5,6 +5,9 @@
 //! latency. A constant is added, so that the windows of all nodes converge to the same size.
 //!
 //! The mean is used instead of the median, because it also shows a queue at a single peer.
+//!
+//! Quick operations end first, so the mean is too low while a queue builds up. As in TCP's slow start,
+//! the window therefore grows by at most the permits that have returned.
 
 use crate::time::Time;
 use std::time::Duration;
@@ -35,6 +38,7 @@ struct Interval {
     longest: Duration,
     /// The most permits that were held at once.
     peak: usize,
+    returned: usize,
 }
 
 impl AdmissionWindow {
@@ -66,6 +70,10 @@ impl AdmissionWindow {
         self.interval.peak = self.interval.peak.max(permits);
     }
 
+    pub fn note_return(&mut self, permits: usize) {
+        self.interval.returned += permits;
+    }
+
     /// Adds the latency of an operation that got a reply. An operation that fails shows an outage,
     /// which a smaller window would spread to the available keys.
     pub fn sample(&mut self, latency: Duration) {
@@ -77,7 +85,7 @@ impl AdmissionWindow {
 
     /// Resizes the window if the interval has ended. `in_use` is the number of permits held now.
     pub fn tick(&mut self, now: Time, in_use: usize) {
-        let Interval { began, operations, total, longest, peak } = self.interval;
+        let Interval { began, operations, total, longest, peak, returned } = self.interval;
         let mean = total.checked_div(operations).unwrap_or_default();
         let length = now.since(began);
         // The effect of a change shows only after the operations from before it have ended.
@@ -97,7 +105,7 @@ impl AdmissionWindow {
         } else {
             let ratio = self.target.div_duration_f64(mean).clamp(0.25, 4.0);
             // The root damps the oscillation that the delay of the measurement would cause.
-            (self.size as f64 * ratio.sqrt()) as usize + INCREASE
+            ((self.size as f64 * ratio.sqrt()) as usize).min(self.size + returned) + INCREASE
         };
         self.size = size.max(WINDOW_MIN).min(self.max);
     }

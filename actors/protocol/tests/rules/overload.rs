@@ -114,6 +114,7 @@ fn converge(windows: &mut [AdmissionWindow], capacity: u64) -> Duration {
         latency = Duration::from_micros(in_flight as u64 * 1_000_000 / capacity);
         for window in &mut *windows {
             window.sample(latency);
+            window.note_return(window.size());
             window.tick(now, window.size());
         }
     }
@@ -132,6 +133,18 @@ fn windows_converge_to_the_target_latency_and_to_equal_sizes() {
         let [one, other] = windows.map(|window| window.size());
         assert!(one.abs_diff(other) <= one / 5, "{capacity}: {one}, {other}");
     }
+}
+
+#[test]
+fn quick_reads_of_unfinished_transactions_do_not_double_the_window() {
+    let (mut queue, permits) = full_queue();
+    queue.sample(ms(1));
+    queue.tick(at(50), TARGET);
+    assert!(queue.window().size() < WINDOW_IDLE * 9 / 8);
+    permits.into_iter().for_each(|permits| queue.release(permits));
+    queue.sample(ms(1));
+    queue.tick(at(100), TARGET);
+    assert!(queue.window().size() >= 2 * WINDOW_IDLE);
 }
 
 #[test]
