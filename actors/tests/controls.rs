@@ -127,8 +127,8 @@ macro_rules! controls {
             controls.extend(ring_scenes::RULES.iter().map(|rule| (*rule, Replication::Quorum)));
             controls.extend(OPERATOR_CONTROLS.map(|(rule, strategy, _)| (rule, strategy)));
             controls.extend(OPERATOR_SCENES.map(|(rule, strategy, _)| (rule, strategy)));
-            let both = |(rule, ..): (Rule, u64, &str)| STRATEGIES.map(|strategy| (rule, strategy));
-            controls.extend(SLOW_CONTROLS.into_iter().flat_map(both));
+            let each = |(rule, ..): (Rule, u64, &str)| rule.strategies().iter().map(move |it| (rule, *it));
+            controls.extend(SLOW_CONTROLS.into_iter().flat_map(each));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -207,11 +207,11 @@ fn a_coordinator_read_without_write_back() {
     assert_eq!(seed.map(|seed| draw(seed).run().verdict), Some(Ok(())));
 }
 
-const STRATEGIES: [Replication; 2] = [Replication::Quorum, Replication::Chain];
-
 /// The controls of the slow profile, each with its first seed and its symptom. Every eighth seed has
 /// the same kind of slowness.
-const SLOW_CONTROLS: [(Rule, u64, &str); 5] = [
+const SLOW_CONTROLS: [(Rule, u64, &str); 7] = [
+    (Rule::PassesPaced, 4, "passes of anti-entropy"),
+    (Rule::WritersThrottled, 5, "the backlog of the sweep"),
     (Rule::ResultsKept, 6, "without a fault"),
     (Rule::TimesFollowRoundTrip, 0, "without a fault"),
     (Rule::ProbeBeforeSuspicion, 1, "although all nodes answer"),
@@ -222,7 +222,7 @@ const SLOW_CONTROLS: [(Rule, u64, &str); 5] = [
 #[test]
 fn slowness_that_is_taken_for_a_failure() {
     for (rule, first, symptom) in SLOW_CONTROLS {
-        for strategy in STRATEGIES {
+        for &strategy in rule.strategies() {
             let draw = |seed| Case::draw_slow(seed).replicated(strategy);
             let detects = |seed: &u64| {
                 draw(*seed).without(rule).run().verdict.is_err_and(|it| it.text.contains(symptom))

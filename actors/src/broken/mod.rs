@@ -204,6 +204,10 @@ rules! {
     ProbeBeforeSuspicion,
     /// A command is proposed only if its record keeps the result. Disabled: a retry finds no large one.
     ResultsKept,
+    /// Repeated suspicions cause ever rarer anti-entropy passes. Disabled: each causes one.
+    PassesPaced,
+    /// Writers slow down while a backlog grows. Disabled: they do not.
+    WritersThrottled,
 }
 
 impl Rule {
@@ -245,6 +249,7 @@ impl Rule {
             | Rule::MoveSynced
             | Rule::MapVoteSynced
             | Rule::LossGuarded
+            | Rule::PassesPaced
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync
@@ -267,6 +272,7 @@ impl Rule {
             | Rule::TimesFollowRoundTrip
             | Rule::ProbeBeforeSuspicion
             | Rule::ResultsKept
+            | Rule::WritersThrottled
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

@@ -1,7 +1,11 @@
 //! Backlogs: measures this node's background work, and throttles its writers by all nodes' reports.
 
 use super::Membership;
-use crate::{flow::Cause, messages::Liveness};
+use crate::{
+    broken::{Rule, is_broken},
+    flow::Cause,
+    messages::Liveness,
+};
 use simpledynamo_protocol::{
     message::Backlog,
     overload::backlog::{BacklogKind, BacklogMonitor, Reading, WriteRate},
@@ -41,6 +45,7 @@ impl Membership {
         }
         let node = &self.deps.node;
         let limit = self.backlogs.rate.tick(node.clock.mono(), node.admission.status().written);
+        let limit = limit.filter(|_| !is_broken(Rule::WritersThrottled));
         node.admission.throttle_writes(limit, self.backlogs.monitor.behind().collect());
     }
 

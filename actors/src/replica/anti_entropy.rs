@@ -15,6 +15,7 @@
 use super::sweep_index::SharedSweepIndex;
 use crate::{
     bridge::BridgeSender,
+    broken::{Rule, is_broken},
     common::{context::NodeContext, log_limit::LogLimiter},
     flow::{Actor as FlowActor, Cause, Event, Recorder, Route},
     messages::{
@@ -228,7 +229,7 @@ impl AntiEntropy {
         if !was_absent {
             self.requested.request(now);
         }
-        if was_absent || self.requested.take_due(now) {
+        if was_absent || self.requested.take_due(now) || is_broken(Rule::PassesPaced) {
             self.start_pass();
         }
     }

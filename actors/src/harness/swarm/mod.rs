@@ -295,9 +295,9 @@ impl Case {
         if self.slowness().is_some() {
             t.advance(slow::WARM_UP).map_err(|failure| (Broke::Convergence, failure))?;
         }
-        let before = slow::alarms(t);
+        let before = slow::alarms(t, self.slowness());
         let done = t.clients(clients).run(self.mix.clone()).operations(operations);
-        let alarms = [before, slow::alarms(t)];
+        let alarms = [before, slow::alarms(t, self.slowness())];
         injector.end(t);
         outcome.faults.clone_from(&injector.state.borrow().faults);
         if let Some(pages) = &t.world.wire.borrow().invariants.pages {

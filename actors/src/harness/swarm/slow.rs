@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     harness::{Config, Mix, Rng, Sim, message_faults::LinkAction, ms},
+    messages::AskStatus,
     settings::Replication,
 };
 use bytes::Bytes;
@@ -23,6 +24,8 @@ use std::{fmt, time::Duration};
 
 pub(super) const WARM_UP: Duration = Duration::from_secs(5);
 const GROUP: &str = "q:";
+const STUTTERS: u32 = 20;
+const EXPIRING_KEYS: u64 = 8_000;
 
 /// The cause of a run's slowness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,9 +38,13 @@ pub(super) enum Slowness {
     ThrottledNode,
     /// The same for the coordinator of a key group, whose pops have more results than a record keeps.
     LargeResults,
+    /// One node pauses again and again for longer than the request timeout.
+    StutteringNode,
+    /// Keys expire faster than the sweep removes them.
+    ExpiringKeys,
     /// So many clients that each waits for longer than the deadline.
     Crowd,
-    /// The same, with transactions on two keys.
+    /// The same, with transactions on two keys, one of which another client uses too.
     CrowdOfTransactions,
 }
 
@@ -47,8 +54,8 @@ impl Slowness {
         Slowness::SlowDisk,
         Slowness::ThrottledNode,
         Slowness::Crowd,
-        Slowness::DistantNodes,
-        Slowness::SlowDisk,
+        Slowness::StutteringNode,
+        Slowness::ExpiringKeys,
         Slowness::LargeResults,
         Slowness::CrowdOfTransactions,
     ];
@@ -61,6 +68,8 @@ impl fmt::Display for Slowness {
             Slowness::SlowDisk => "a slow disk",
             Slowness::ThrottledNode => "a node that runs a fifth of the time",
             Slowness::LargeResults => "large pops at a coordinator that pauses",
+            Slowness::StutteringNode => "a node that keeps pausing",
+            Slowness::ExpiringKeys => "more expiries than the sweep removes",
             Slowness::Crowd => "an overload of writes",
             Slowness::CrowdOfTransactions => "an overload of transactions",
         })
@@ -105,6 +114,18 @@ pub(super) fn draw(seed: u64, replication: Replication) -> Case {
             let starts = (0..50).map(|turn| WARM_UP + ms(100) * turn);
             starts.for_each(|at| add(at, Some(ms(80)), Fault::Pause { node }));
         }
+        Slowness::StutteringNode => {
+            let starts = (0..STUTTERS).map(|turn| WARM_UP + ms(250) * turn);
+            starts.for_each(|at| add(at, Some(ms(180)), Fault::Pause { node }));
+            case.mix = case.mix.keys(40).think(ms(0)..ms(200));
+        }
+        Slowness::ExpiringKeys => {
+            case.config.nodes.truncate(3);
+            case.config.has_front_end = true;
+            case.mix = Mix::default().asking(expiring_write).think(ms(40)..ms(50));
+            case.clients = 30;
+            case.operations = EXPIRING_KEYS;
+        }
         Slowness::LargeResults => {
             case.config.groups = KeyGroups::new(vec![GROUP.to_owned()]).unwrap_or_default();
             case.config.has_front_end = true;
@@ -134,6 +155,12 @@ fn write(client: u32, _: u64, _: &mut Rng) -> (Key, Command) {
     (Key::from(format!("n{client}").as_str()), Command::IncrBy(1))
 }
 
+/// Long keys fill the memory of the sweep, which thus removes only about 70 a second at each node.
+fn expiring_write(client: u32, number: u64, _: &mut Rng) -> (Key, Command) {
+    let key = format!("{client}:{number:04000}");
+    (key.as_str().into(), Command::Call(TypedCommand::new(&["SET", &key, "v", "PX", "100"], 0)))
+}
+
 fn push_or_pop(client: u32, number: u64, _: &mut Rng) -> (Key, Command) {
     let key = Key::from(format!("{GROUP}{client}").as_str());
     let call = if number % 2 == 1 {
@@ -145,24 +172,42 @@ fn push_or_pop(client: u32, number: u64, _: &mut Rng) -> (Key, Command) {
 }
 
 fn transaction(client: u32, number: u64, _: &mut Rng) -> (Key, Command) {
-    let (first, second) = (format!("a{client}"), format!("b{client}"));
+    let (first, second) = (format!("a{client}"), format!("b{}", client / 2));
     let key = Key::from(first.as_str());
     let args = ["MSET".to_owned(), first, number.to_string(), second, number.to_string()];
     (key, Command::Call(TypedCommand::new(&args.map(Bytes::from), number)))
 }
 
-/// Counts the suspicions and the chains' epochs of all nodes.
-pub(super) fn alarms(t: &Sim) -> (u64, u64) {
-    let metrics = || t.world.nodes.values().filter_map(|node| Some(node.handle()?.metrics));
-    let suspicions = metrics().map(|metrics| metrics.suspicions.get()).sum();
-    (suspicions, metrics().map(|metrics| metrics.chain_epochs.get()).sum())
+/// The work that slowness has caused, summed over all nodes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Alarms {
+    suspicions: u64,
+    epochs: u64,
+    passes: u64,
+    /// The keys of one node that have no tombstone yet.
+    live_keys: u64,
+}
+
+pub(super) fn alarms(t: &mut Sim, slowness: Option<Slowness>) -> Alarms {
+    let mut alarms = Alarms::default();
+    for metrics in t.world.nodes.values().filter_map(|node| Some(node.handle()?.metrics)) {
+        alarms.suspicions += metrics.suspicions.get();
+        alarms.epochs += metrics.chain_epochs.get();
+        alarms.passes += metrics.passes.get();
+    }
+    if let (Some(Slowness::ExpiringKeys), Some(node)) = (slowness, t.ids().first()) {
+        let status =
+            t.inside(*node, |handle| async move { handle.status.send(AskStatus).await.ok() });
+        alarms.live_keys = status.map_or(u64::MAX, |status| status.live);
+    }
+    alarms
 }
 
 /// Checks that no slowness was taken for a failure. `before` and `after` are the [`alarms`].
 pub(super) fn check(
     slowness: Slowness,
     history: &History,
-    [before, after]: [(u64, u64); 2],
+    [before, after]: [Alarms; 2],
 ) -> Result<(), String> {
     let mut operations = history.operations.iter();
     if let Some(failed) = operations.find(|it| !matches!(it.outcome, Outcome::Reply(_))) {
@@ -172,8 +217,19 @@ pub(super) fn check(
             failed.command, failed.key
         ));
     }
-    match (after.0 - before.0, after.1.saturating_sub(before.1)) {
-        _ if matches!(slowness, Slowness::ThrottledNode | Slowness::LargeResults) => Ok(()),
+    let passes = after.passes - before.passes;
+    if slowness == Slowness::StutteringNode && passes > u64::from(STUTTERS) * 3 / 4 {
+        return Err(format!("suspicions have caused {passes} passes of anti-entropy"));
+    }
+    if after.live_keys > EXPIRING_KEYS / 2 {
+        return Err(format!("the backlog of the sweep has grown to {} keys", after.live_keys));
+    }
+    let has_pauses = matches!(
+        slowness,
+        Slowness::ThrottledNode | Slowness::StutteringNode | Slowness::LargeResults
+    );
+    match (after.suspicions - before.suspicions, after.epochs.saturating_sub(before.epochs)) {
+        _ if has_pauses => Ok(()),
         (0, 0) => Ok(()),
         (suspicions, epochs) => Err(format!(
             "although all nodes answer, there were {suspicions} suspicions and {epochs} new epochs of chains"
