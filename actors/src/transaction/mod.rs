@@ -137,6 +137,8 @@ struct TransactionsInner {
     /// The keys whose pipelined commands run one at a time.
     unbatched: RefCell<RecentKeys>,
     last_commit: Cell<Option<tokio::time::Instant>>,
+    /// When a full disk last refused a request.
+    last_disk_full: Cell<Option<tokio::time::Instant>>,
     front_end: std::cell::OnceCell<Box<dyn FrontEnd>>,
     /// The budget for repeated cleanup requests, so that they cannot sustain an overload.
     repeats: Semaphore,
@@ -255,6 +257,7 @@ impl Transactions {
             declared: RefCell::new(RecentKeys::new(CLEANUP_BATCH_DELAY)),
             unbatched: RefCell::new(RecentKeys::new(pipeline::UNBATCHED_FOR)),
             last_commit: Cell::default(),
+            last_disk_full: Cell::default(),
             front_end: Default::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),

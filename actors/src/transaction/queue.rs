@@ -10,7 +10,7 @@ use super::{Cancellation, GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver:
 use crate::{common::admission::Permit, messages::errors::NOT_ADMITTED};
 use futures::future::{FusedFuture, FutureExt, join};
 use simpledynamo_data::value::key_groups::is_group;
-use simpledynamo_data::{dispatch::table, value::Key};
+use simpledynamo_data::{common::error_code::ErrorCode, dispatch::table, value::Key};
 use simpledynamo_protocol::transaction::{
     self, BATCH_MAX, BatchResult, CommittedTxn, TxnBody, TxnRequest,
     key_queues::{KeyQueues, QueueTicket},
@@ -22,6 +22,7 @@ use std::{
     pin::pin,
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
 use tokio::{
     sync::oneshot,
@@ -31,6 +32,8 @@ use tokio::{
 
 /// Groups whose callers have gone are removed only from a queue of at least this length.
 const PRUNE_MIN: usize = 64;
+/// For this long after a full disk has refused a batch, removals share none with other commands.
+const DISK_FULL_FOR: Duration = Duration::from_secs(10);
 
 /// Called with the changed keys, once they have applied the commit.
 pub(super) type OnApplied = Box<dyn FnOnce(&[Key])>;
@@ -210,7 +213,12 @@ impl TransactionsInner {
         let pipelined = groups.first_mut().and_then(|(_, group)| group.pipelined.take());
         driver.keep = groups.iter().any(|(_, group)| group.keep);
         let (requests, BatchResult { results, mut committed }) = loop {
-            let requests: Vec<_> = groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
+            let mut requests: Vec<_> =
+                groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
+            if self.last_disk_full.get().is_some_and(|at| at.elapsed() < DISK_FULL_FOR) {
+                let alike = requests.chunk_by(|a, b| a.needs_space() == b.needs_space()).next();
+                requests.truncate(alike.map_or(0, <[_]>::len));
+            }
             if requests.iter().all(|request| request.is_blind()) {
                 driver.window = NARROW_WINDOW;
             }
@@ -230,6 +238,9 @@ impl TransactionsInner {
             }
         };
 
+        if results.iter().any(|it| it.as_ref().is_err_and(|text| ErrorCode::Oom.matches(text))) {
+            self.last_disk_full.set(Some(Instant::now()));
+        }
         let (mut results, mut others) = (results.into_iter(), Vec::new());
         let (mut answered, mut callbacks) = (Vec::new(), Vec::new());
         for (ticket, group) in groups {

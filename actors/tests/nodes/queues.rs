@@ -2,7 +2,7 @@
 
 use simpledynamo_actors::{
     common::clock::Clock,
-    harness::{Cluster, Config, Failure, Faults, Sim, ms},
+    harness::{Config, Failure, Faults, Sim, ms},
     messages::{Entry, Execute, Verdict},
     settings::Replication,
     transaction::{AtomicCommand, CANCELLED, Initiator, Transactions},
@@ -99,6 +99,34 @@ fn removals_that_need_a_transaction_work_on_nearly_full_disks() -> Result<(), Fa
     Ok(())
 }
 
+fn atomic(words: &[&'static str], keys: &[&str]) -> AtomicCommand {
+    AtomicCommand {
+        args: words.iter().copied().map(Into::into).collect(),
+        database: Default::default(),
+        keys: keys.iter().copied().map(Into::into).collect(),
+        context: Context::new(0, 1 << 20),
+        keep: false,
+    }
+}
+
+#[test]
+fn a_producer_on_a_full_disk_does_not_fail_a_pop_with_keyspace_events() -> Result<(), Failure> {
+    let mut t = start(Config::new(1))?;
+    let node = t.ids()[0];
+    call(&mut t, node, &["RPUSH", "jobs", "a", "b"])?;
+    t.ids().into_iter().for_each(|node| t.disk(node).low(ms(60_000)));
+    t.advance(ms(2_000))?;
+    let (pushed, popped) = t.inside(node, move |handle| async move {
+        let clock = Clock::with_wall(|| 1_000);
+        let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
+        let run = |words| transactions.execute(atomic(words, &["jobs"]), |_| {});
+        run(&["RPUSH", "jobs", "c"]).await.err()?;
+        Some(tokio::join!(run(&["RPUSH", "jobs", "c"]), run(&["exec|events", "LPOP", "jobs"])))
+    })?;
+    assert!(pushed.is_err() && popped.is_ok(), "{pushed:?}, {popped:?}");
+    Ok(())
+}
+
 /// Executes a step of a transaction on the group's register.
 fn step(t: &mut Sim, step: TxnStep) -> Result<TxnReply, Failure> {
     let key = groups().register_of(&"q:".into());
@@ -170,13 +198,7 @@ fn the_pop_of_a_closed_connection_takes_nothing_after_a_wait_for_a_lock() -> Res
         let result = t.inside(node, move |handle| async move {
             let clock = Clock::with_wall(|| 1_000);
             let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
-            let pop = AtomicCommand {
-                args: ["LMPOP", "2", "q:jobs", other, "LEFT"].map(Into::into).into(),
-                database: Default::default(),
-                keys: vec!["q:jobs".into(), other.into()],
-                context: Context::new(0, 1 << 20),
-                keep: false,
-            };
+            let pop = atomic(&["LMPOP", "2", "q:jobs", other, "LEFT"], &["q:jobs", other]);
             Some(transactions.execute_unless(pop, || true, |_| {}).await)
         })?;
         assert_eq!(result.err(), Some(CANCELLED), "{other}");

@@ -65,3 +65,10 @@ pub fn split(reply: Frame) -> Option<(Frame, Vec<KeyspaceEvent>)> {
     };
     Some((reply, packed::unpack(&events)?.as_chunks().0.iter().map(event).collect::<Option<_>>()?))
 }
+
+/// Whether a command needs disk space, given its first two arguments. The wrapper adds no need.
+#[must_use]
+pub fn needs_space(name: Option<&[u8]>, second: Option<&[u8]>) -> bool {
+    let name = if name == Some(NAME.as_bytes()) { second } else { name };
+    name.and_then(table::find).is_none_or(|spec| spec.needs_space())
+}

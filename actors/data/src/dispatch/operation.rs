@@ -2,7 +2,7 @@
 //! that need the command table.
 
 use super::key_group;
-use super::{table, transaction};
+use super::{events, table, transaction};
 use crate::{
     commands::{
         entities,
@@ -209,7 +209,9 @@ impl Command {
             | Command::Ttl(_)
             | Command::Type
             | Command::Rewrite => false,
-            Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
+            Command::Call(call) => {
+                events::needs_space(packed::first(&call.args), packed::nth(&call.args, 1))
+            }
             // A full disk refuses only votes, not later steps, so a transaction can always finish.
             Command::Step(step) => match &**step {
                 TxnStep::Vote { intent, .. } | TxnStep::BlindVote(intent) => {

@@ -72,12 +72,13 @@ impl DiskUsage {
     /// missed pushes, and a stream's delivery adds a pending entry. Without these writes, consumers
     /// could not drain the queue that has filled the disk.
     ///
-    /// A key group drains for as long as single keys can be deleted, because its record also grows
-    /// by a member's expiry, and by the writes to other members that the replica has missed.
+    /// A key group gets a further quarter of the reserve, because its record also grows by a member's
+    /// expiry, and by the writes to other members that the replica has missed. The rest must stay
+    /// free for deletions, even if a router lets the group grow.
     #[must_use]
     pub fn allows_draining(&self, record: &Record) -> bool {
         let datum = record.datum.committed();
-        let divisor = if datum.group_root().is_some() { EXHAUSTED_DIVISOR } else { 2 };
+        let divisor = if datum.group_root().is_some() { 4 } else { 2 };
         matches!(datum, Datum::Packed { .. } | Datum::Paged { kind: Some(_), .. })
             && !has_draft_pages(record)
             && self.free >= DiskUsage { neighbors: 0, ..*self }.reserve() / divisor
@@ -288,13 +289,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_group_drains_until_the_disk_is_exhausted() {
+    fn a_key_group_drains_down_to_a_quarter_of_the_reserve() {
         let root = PagedRoot { header: "".into(), trees: Vec::new(), copied_from: None };
         let datum = Datum::Paged { kind: GROUP_KIND, root: root.into(), expires_at: None };
         let group = Record { datum, ..record(None) };
         // The reserve is 100 MiB.
-        assert!(disk(1_000, 13, 36).allows_draining(&group));
-        assert!(!disk(1_000, 12, 36).allows_draining(&group));
+        assert!(disk(1_000, 25, 36).allows_draining(&group));
+        assert!(!disk(1_000, 24, 36).allows_draining(&group));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use simpledynamo_data::{
         key_source::{KeyReads, KeySource},
     },
     common::args::Failure,
-    dispatch::{script::ListingRequest, table},
+    dispatch::{events, script::ListingRequest, table},
     frame::Frame,
     operation::{Command, Condition, Context, Expiry},
     types::tree::PageSource,
@@ -63,7 +63,7 @@ impl TxnRequest {
     pub fn needs_space(&self) -> bool {
         match &self.body {
             TxnBody::Args(args) => {
-                args.first().and_then(|name| table::find(name)).is_none_or(|it| it.needs_space())
+                events::needs_space(args.first().map(|it| &it[..]), args.get(1).map(|it| &it[..]))
             }
             TxnBody::Operation(_, command) => command.needs_space(),
             TxnBody::SetAll(_) => true,
