@@ -4,6 +4,7 @@
 //! exceeds it leaves its batch, and restarts on a blocking thread with the full budget.
 
 use super::{driver::TxnDriver, pages};
+use nix::time::{ClockId, clock_gettime};
 use simpledynamo_data::commands::execution::{STEPS_INLINE, STEPS_OFFLOADED};
 use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::time::Duration;
@@ -11,28 +12,36 @@ use tokio::time::Instant;
 
 /// The most long scripts that run at the same time. Each can take a core and about 250 MiB.
 pub(super) const LONG_SCRIPTS_MAX: usize = 2;
-/// The steps for all executions of one transaction, in addition to [`REPETITIONS`] times those of the
-/// longest. A script is executed again when it uses an undeclared key.
-pub(super) const RESTART_STEPS: u64 = 5 * STEPS_OFFLOADED;
-const REPETITIONS: u64 = 4;
+/// The CPU time for all executions of one transaction, in addition to [`REPETITIONS`] times that of
+/// the longest. A script is executed again when it uses an undeclared key.
+pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
+const REPETITIONS: u32 = 4;
 /// A batch lets the thread's other tasks run after computing for this long.
 const YIELD_AFTER: Duration = Duration::from_millis(2);
 
-/// The work of a transaction's executions. It counts steps, which a busy host does not prolong.
+/// The CPU time of a transaction's executions. Wall time would refuse more on a busy host.
 #[derive(Clone, Copy, Default)]
-pub(super) struct ScriptWork {
-    pub(super) total: u64,
-    pub(super) longest: u64,
+pub(super) struct ComputeTime {
+    pub(super) total: Duration,
+    pub(super) longest: Duration,
 }
 
-impl ScriptWork {
-    fn with(self, steps: u64) -> ScriptWork {
-        ScriptWork { total: self.total + steps, longest: self.longest.max(steps) }
+impl ComputeTime {
+    fn with(self, took: Duration) -> ComputeTime {
+        ComputeTime { total: self.total + took, longest: self.longest.max(took) }
     }
 
     fn is_excessive(self) -> bool {
-        self.total > RESTART_STEPS + REPETITIONS * self.longest
+        self.total > COMPUTE_MAX + REPETITIONS * self.longest
     }
+}
+
+/// Runs an execution, and measures its CPU time.
+fn timed(execute: impl FnOnce() -> TxnOutput) -> (TxnOutput, Duration) {
+    let used =
+        || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from);
+    let before = used();
+    (execute(), used().saturating_sub(before))
 }
 
 impl TxnDriver {
@@ -53,11 +62,11 @@ impl TxnDriver {
         }
         let run = |source| {
             let began = Instant::now();
-            let done = work.compute_with_pages(inline, source);
+            let execute = || work.compute_with_pages(inline, source);
+            let (done, took) =
+                if work.is_alone { timed(execute) } else { (execute(), Duration::ZERO) };
+            self.computed.update(|spent| spent.with(took));
             self.unyielded.update(|spent| spent + began.elapsed());
-            if work.is_alone {
-                self.computed.update(|spent| spent.with(done.steps));
-            }
             done
         };
         let done = match &self.shared.deps.pages {
@@ -80,7 +89,32 @@ impl TxnDriver {
         alone.unwrap_or(done)
     }
 
-    async fn offload(&self, work: TxnWork, steps: u64) -> Option<TxnOutput> {
+    /// Only one execution at a time may renew its budget, so the other thread is free within seconds.
+    async fn offload(&self, mut work: TxnWork, steps: u64) -> Option<TxnOutput> {
+        let since = Instant::now();
+        if work.request.is_for_entity() {
+            return self.compute_on_thread(work, steps, since).await;
+        }
+        let _renewal = if let Ok(permit) = self.shared.renewal.try_acquire() {
+            permit
+        } else {
+            let output = self.compute_on_thread(work.clone(), steps, since).await?;
+            if !(output.exceeded_steps() && output.is_renewal_due) {
+                return Some(output);
+            }
+            drop(output);
+            self.shared.renewal.acquire().await.ok()?
+        };
+        work.may_renew = true;
+        self.compute_on_thread(work, steps, since).await
+    }
+
+    async fn compute_on_thread(
+        &self,
+        mut work: TxnWork,
+        steps: u64,
+        since: Instant,
+    ) -> Option<TxnOutput> {
         // Entity handlers do not count toward the limit on concurrent long scripts: each has its
         // own thread and time limit, so the blocking thread only waits for it.
         let is_entity = work.request.is_for_entity();
@@ -91,13 +125,15 @@ impl TxnDriver {
             front_end.reply_space().await;
         }
         let deps = self.shared.deps.pages.clone();
-        let alone = tokio::task::spawn_blocking(move || match deps {
+        // The wait must not use up a relative expiry.
+        work.wall += u64::try_from(since.elapsed().as_millis()).unwrap_or(0);
+        let execute = move || match deps {
             Some(deps) => pages::compute_blocking(deps, &work, steps),
             None => work.compute(steps),
-        });
-        let alone = alone.await.ok()?;
+        };
+        let (alone, took) = tokio::task::spawn_blocking(|| timed(execute)).await.ok()?;
         if !is_entity {
-            self.computed.update(|spent| spent.with(alone.steps));
+            self.computed.update(|spent| spent.with(took));
         }
         Some(alone)
     }

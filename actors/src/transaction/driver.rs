@@ -2,7 +2,7 @@
 //!
 //! A driver's requests never wait for admission. New work is admitted before it gets a driver.
 
-use super::{Cancellation, TransactionsInner, compute::ScriptWork, pages};
+use super::{Cancellation, TransactionsInner, compute::ComputeTime, pages};
 use crate::messages::PageDeps;
 use crate::messages::{AcquireLease, Completed, Entry, Execute, Verdict, errors};
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
@@ -74,8 +74,8 @@ pub(super) struct TxnDriver {
     pub(super) is_draining: bool,
     /// The wait for admission, until the first request has reported it.
     pub(super) admission_wait: Cell<Duration>,
-    /// The work of executing a transaction alone, over all restarts.
-    pub(super) computed: Cell<ScriptWork>,
+    /// The time spent executing a transaction alone, over all restarts.
+    pub(super) computed: Cell<ComputeTime>,
     /// The time spent executing transactions since the task last yielded for that reason.
     pub(super) unyielded: Cell<Duration>,
     pub(super) cancellations: Vec<Cancellation>,

@@ -143,6 +143,8 @@ struct TransactionsInner {
     /// The budget for repeated cleanup requests, so that they cannot sustain an overload.
     repeats: Semaphore,
     long_scripts: Semaphore,
+    /// The right of one long script to renew its budget.
+    renewal: Semaphore,
     /// The stored yes votes (commit markers) and no votes (refusals) whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
     /// The stored yes votes (commit markers) of finished transactions, batched for removal.
@@ -260,6 +262,7 @@ impl Transactions {
             last_disk_full: Cell::default(),
             front_end: Default::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
+            renewal: Semaphore::new(1),
             to_forget: RefCell::default(),
             markers: RefCell::default(),
             recoveries: RefCell::default(),

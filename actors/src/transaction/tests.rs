@@ -2,7 +2,7 @@
 
 use super::{
     Initiator, NodeLinks, Transactions,
-    compute::{RESTART_STEPS, ScriptWork},
+    compute::{COMPUTE_MAX, ComputeTime},
     driver::TxnDriver,
 };
 use crate::{
@@ -84,8 +84,8 @@ fn block_thread() -> (mpsc::Sender<()>, oneshot::Receiver<()>) {
 }
 
 /// Executes a script within the driver's limits. Returns whether it ran to its end.
-async fn completes(driver: &TxnDriver, script: &'static str) -> bool {
-    let body = TxnBody::Args(vec!["EVAL".into(), script.into(), "0".into()]);
+async fn completes(driver: &TxnDriver, script: &str) -> bool {
+    let body = TxnBody::Args(vec!["EVAL".into(), script.to_owned().into(), "0".into()]);
     let (database, context) = (Database::ZERO, Context::new(0, 1024 * 1024));
     let request = TxnRequest {
         body,
@@ -125,9 +125,7 @@ fn a_third_long_script_waits_until_one_of_two_has_ended() {
 fn a_restart_fails_once_executions_have_used_up_the_limit() {
     with_one_blocking_thread(async |transactions| {
         let driver = transactions.0.driver(false, TIMEOUT);
-        driver
-            .computed
-            .set(ScriptWork { total: RESTART_STEPS + 4 * RESTART_STEPS, longest: RESTART_STEPS });
+        driver.computed.set(ComputeTime { total: 5 * COMPUTE_MAX, longest: COMPUTE_MAX });
         assert!(completes(&driver, SHORT_SCRIPT).await);
         assert!(!completes(&driver, SHORT_SCRIPT).await);
         let other = transactions.0.driver(false, TIMEOUT);
@@ -137,7 +135,7 @@ fn a_restart_fails_once_executions_have_used_up_the_limit() {
 
 #[cfg(feature = "harness")]
 #[test]
-fn steps_on_the_blocking_thread_count_toward_the_limit_and_waits_do_not() {
+fn work_on_the_blocking_thread_counts_toward_the_limit_and_waits_do_not() {
     with_one_blocking_thread(async |transactions| {
         tokio::time::pause();
         let driver = transactions.0.driver(false, TIMEOUT);
@@ -147,7 +145,43 @@ fn steps_on_the_blocking_thread_count_toward_the_limit_and_waits_do_not() {
         tokio::time::advance(Duration::from_secs(60)).await;
         drop(blocked);
         assert!(script.await);
-        assert!(driver.computed.get().longest >= 2_500_000);
+        assert!((Duration::from_millis(1)..COMPUTE_MAX).contains(&driver.computed.get().total));
         assert!(completes(&driver, SHORT_SCRIPT).await);
+    });
+}
+
+#[cfg(feature = "harness")]
+#[test]
+fn a_long_script_gets_its_time_after_its_wait_for_a_thread() {
+    with_one_blocking_thread(async |transactions| {
+        tokio::time::pause();
+        let driver = transactions.0.driver(false, TIMEOUT);
+        let threads = transactions.0.long_scripts.try_acquire_many(2).unwrap();
+        let later = Clock::system().wall() / 1_000 + 600;
+        let text = format!("for i = 1, 2500000 do end return redis.call('TIME')[1] + 0 >= {later}");
+        let mut script = Box::pin(completes(&driver, &text));
+        assert_eq!(poll_immediate(&mut script).await, None);
+        tokio::time::advance(Duration::from_secs(600)).await;
+        drop(threads);
+        assert!(script.await);
+    });
+}
+
+#[test]
+fn a_script_renews_its_budget_only_after_another_has_stopped_doing_so() {
+    // A `PING` of this size costs 131,000 steps.
+    const RENEWING: &str = "local s = ('x'):rep(2^20)
+        for _ = 1, 8 do redis.pcall('SET', 'k', s, 'BAD') for _ = 1, 220 do redis.call('PING', s) end end
+        return 1";
+    with_one_blocking_thread(async |transactions| {
+        let drivers = [(); 2].map(|()| transactions.0.driver(false, TIMEOUT));
+        let renewal = transactions.0.renewal.try_acquire().unwrap();
+        let mut script = Box::pin(completes(&drivers[0], RENEWING));
+        assert_eq!(poll_immediate(&mut script).await, None);
+        assert!(completes(&drivers[1], LONG_SCRIPT).await);
+        assert_eq!(poll_immediate(&mut script).await, None);
+        assert_eq!(transactions.0.long_scripts.available_permits(), 2);
+        drop(renewal);
+        assert!(script.await);
     });
 }

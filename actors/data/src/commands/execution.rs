@@ -117,6 +117,8 @@ pub struct Execution {
     spent: u64,
     /// The memory of the keys and writes since the last renewal.
     progress: usize,
+    /// Whether the caller allows renewals, with which a script may keep its thread for minutes.
+    pub may_renew: bool,
     /// The interpreter that the scripts of an offloaded execution share.
     #[cfg(feature = "lua")]
     pub(crate) interpreter: Option<Box<dyn std::any::Any>>,
@@ -206,6 +208,7 @@ impl Execution {
             offloaded: false,
             spent: 0,
             progress: 0,
+            may_renew: false,
             #[cfg(feature = "lua")]
             interpreter: None,
             work_nanos: 0,
@@ -321,11 +324,12 @@ impl Execution {
     }
 
     /// Whether the scripts have earned a new budget. Work that rests on a guess earns none.
-    pub(crate) fn is_renewal_due(&self) -> bool {
+    #[must_use]
+    pub fn is_renewal_due(&self) -> bool {
         self.offloaded && self.progress >= RENEWAL_BYTES && self.guessed_keys().is_empty()
     }
 
-    pub(crate) fn renew_steps(&mut self) {
+    pub fn renew_steps(&mut self) {
         self.progress = 0;
         self.steps = STEPS_OFFLOADED;
     }
@@ -414,7 +418,7 @@ impl Execution {
 
     /// Unloads the absent members that the last command has left absent. A queue deletes several such
     /// keys for each job, and their group answers for them again.
-    pub(crate) fn unload_absent_members(&mut self) {
+    pub fn unload_absent_members(&mut self) {
         let Some(groups) = &mut self.groups else { return };
         while let Some(key) = groups.absent.pop() {
             if self.keys.get(&key).is_some_and(|slot| slot.now.is_none() && !slot.replaced) {

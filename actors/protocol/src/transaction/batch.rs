@@ -186,7 +186,7 @@ impl<'a> TxnBatch<'a> {
         let (mut executions, mut rereads, mut absent_before) = (0, 0, BTreeSet::new());
         while reads.len() <= READS_FACTOR * keys_max {
             let BatchExecution { transactions, used, changes, absent } =
-                self.execute(registers, &reads, wall).await;
+                self.execute(registers, &reads, &mut wall).await;
             // A page is lost only if a root that was read after its absence still links to it.
             if !absent.is_subset(&absent_before) {
                 if rereads == REREADS_MAX {
@@ -272,7 +272,7 @@ impl<'a> TxnBatch<'a> {
         &mut self,
         registers: &impl Registers,
         reads: &KeyReads,
-        wall: WallMillis,
+        wall: &mut WallMillis,
     ) -> BatchExecution {
         let keys = reads.iter().map(|(key, (datum, version))| {
             (key.clone(), (datum.clone(), fingerprint(datum.as_ref(), *version)))
@@ -288,9 +288,11 @@ impl<'a> TxnBatch<'a> {
                 answers: Arc::default(),
                 keys: Arc::clone(&keys),
                 guess_limit,
-                wall,
+                may_renew: false,
+                wall: *wall,
             };
             let mut output = registers.compute(work).await;
+            *wall = output.wall;
             if output.exceeded_steps() && !is_alone {
                 self.truncate(position.max(1));
                 continue;

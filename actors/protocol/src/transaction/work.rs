@@ -113,21 +113,25 @@ pub struct TxnWork {
     pub request: Arc<TxnRequest>,
     /// Whether the transaction has its batch to itself. Only then may it use a dedicated thread.
     pub is_alone: bool,
+    /// Whether progress renews the step budget of scripts.
+    pub may_renew: bool,
     /// The node's answers to the queries of scripts.
     pub answers: Arc<NodeAnswers>,
     /// The keys' contents after the earlier transactions of the batch, with their fingerprints.
     pub(super) keys: Arc<KeyReads>,
     /// A script guesses no key once it has this many.
     pub(super) guess_limit: usize,
-    pub(super) wall: WallMillis,
+    /// The time of the execution. The caller adds any wait for a thread.
+    pub wall: WallMillis,
 }
 
 #[derive(Clone, Debug)]
 pub struct TxnOutput {
     /// The caller must answer these, and compute the work again unless all guesses were right.
     pub queries: OpenQueries,
-    /// The steps that scripts have taken.
-    pub steps: u64,
+    /// Whether the scripts have earned a renewal of their budget that they did not get.
+    pub is_renewal_due: bool,
+    pub(super) wall: WallMillis,
     pub(super) reply: Result<Frame, Stop>,
     /// The new contents of registers.
     pub(super) changes: Vec<(Key, Datum)>,
@@ -217,6 +221,7 @@ impl TxnWork {
             exec = exec.with_pages(pages);
         }
         exec.use_groups(groups);
+        exec.may_renew = self.may_renew;
         exec.queries =
             Some(NodeQueries { answers: Arc::clone(&self.answers), open: OpenQueries::new() });
         let reply = match body {
@@ -251,7 +256,8 @@ impl TxnWork {
         let queries = exec.queries.take().unwrap_or_default().open;
         TxnOutput {
             queries,
-            steps: exec.spent(),
+            is_renewal_due: exec.is_renewal_due(),
+            wall: self.wall,
             reply,
             changes,
             written,

@@ -76,7 +76,7 @@ impl<'a> Commands<'a> {
         }
         let done = self.execute(spec, &args);
         self.exec.unload_absent_members();
-        if self.exec.is_renewal_due() {
+        if self.exec.may_renew && self.exec.is_renewal_due() {
             self.exec.spend(self.budget.cost());
             self.exec.renew_steps();
             self.budget.grant(self.exec.steps());

@@ -179,7 +179,9 @@ fn only_new_keys_and_writes_renew_the_budget() {
         let script = format!(
             "local s = ('x'):rep(1e5) for _ = 1, 11 do redis.call({work}) end for _ = 1, 9e6 do end"
         );
-        let reply = eval_in(&mut execution().with_steps(8_000_000), &script, &[]);
+        let mut exec = execution().with_steps(8_000_000);
+        exec.may_renew = true;
+        let reply = eval_in(&mut exec, &script, &[]);
         assert_eq!(reply.is_ok(), is_renewed, "{work}: {reply:?}");
     }
 }
