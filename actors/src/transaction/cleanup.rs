@@ -10,7 +10,7 @@ use std::{rc::Rc, time::Duration};
 pub(super) const CLEANUP_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The most stored votes (commit markers and refusals) that can be scheduled for removal. A
 /// background pass over the store finds any others later.
-const TO_FORGET_MAX: usize = 4 * KEYS_MAX;
+const TO_FORGET_MAX: usize = KEYS_MAX;
 
 impl TransactionsInner {
     pub(super) fn forget_later(self: &Rc<Self>, txn: TxnId, keys: Vec<Key>) {

@@ -34,11 +34,13 @@ const DISCARDED: Failure =
 /// The reply to `EXEC` after a `WATCH` failure that a retry would not fix.
 const UNGUARDED: Failure =
     Failure::Borrowed("EXECABORT Transaction discarded because WATCH was refused.");
-/// The memory of a watched key besides its name. All together may take as much as queued commands.
+/// The memory of a watched key besides its name.
 const WATCHED_KEY_BYTES: usize = 128;
+/// The memory of all watched keys, as a multiple of `limits.frame_bytes`.
+const WATCHED_FRAMES_MAX: usize = 16;
 /// The size of a transaction's commands, as a multiple of `limits.frame_bytes`. Beyond the first
 /// frame, the memory that each argument takes besides its bytes counts too.
-const QUEUED_FRAMES_MAX: usize = 16;
+const QUEUED_FRAMES_MAX: usize = 32;
 
 const GROUP: &str = "transactions";
 const FLAGS: &[&str] = &["noscript", "loading", "stale", "fast"];
@@ -287,11 +289,11 @@ impl WatchSet {
         names.retain(|name| self.requested.borrow_mut().insert((executor.database, name.clone())));
         let bytes: usize = names.iter().map(|name| name.len() + WATCHED_KEY_BYTES).sum();
         self.bytes.update(|sum| sum.saturating_add(bytes));
-        let max = executor.shared.settings.limits.frame_bytes.saturating_mul(QUEUED_FRAMES_MAX);
+        let max = executor.shared.settings.limits.frame_bytes.saturating_mul(WATCHED_FRAMES_MAX);
         if self.bytes.get() > max {
             self.refused.set(true);
             self.requested.take();
-            return Err(format!("ERR a connection can watch at most {max} bytes of keys ({QUEUED_FRAMES_MAX} times limits.frame_bytes)").into());
+            return Err(format!("ERR a connection can watch at most {max} bytes of keys ({WATCHED_FRAMES_MAX} times limits.frame_bytes)").into());
         }
         if !executor.shared.node.peers.all_support(DataFormat::Collections) {
             self.refused.set(true);

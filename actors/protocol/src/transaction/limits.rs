@@ -5,25 +5,28 @@ use simpledynamo_data::{common::args::Failure, value::Key};
 /// The most keys of a batch of several transactions. A transaction with more keys is *large*.
 pub const BATCH_KEYS_MAX: usize = 1_024;
 /// The most keys of one transaction.
-pub const KEYS_MAX: usize = 65_536;
+pub const KEYS_MAX: usize = 262_144;
 /// The total length of a large transaction's keys, all of which the primary key's intent lists.
-pub const NAME_BYTES_MAX: usize = 4 << 20;
+pub const NAME_BYTES_MAX: usize = 8 << 20;
+/// The keys, and the length of their names, in one chunk of a command that is split.
+const CHUNK_KEYS: usize = 65_536;
+const CHUNK_NAME_BYTES: usize = 4 << 20;
 /// A large transaction reads no further keys once it holds values of this many bytes.
 pub(super) const VALUE_BYTES_MAX: usize = 256 << 20;
 /// The size of a group batch's commands. A larger transaction uses two-phase commit.
 pub const GROUP_BATCH_BYTES_MAX: usize = 512 * 1024;
 
-pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 65536 keys at most");
+pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 262144 keys at most");
 const BEFORE_UPGRADE: Failure =
     Failure::Borrowed("ERR a transaction has 1024 keys at most until every node is upgraded");
 const NAMES_TOO_LONG: Failure =
-    Failure::Borrowed("ERR a transaction has 1024 keys at most if their names exceed 4 MiB");
+    Failure::Borrowed("ERR a transaction has 1024 keys at most if their names exceed 8 MiB");
 pub(super) const VALUES_TOO_LONG: Failure =
     Failure::Borrowed("ERR a transaction has 1024 keys at most if their values exceed 256 MiB");
 const _: () = assert!(
     BATCH_KEYS_MAX == 1_024
-        && KEYS_MAX == 65_536
-        && NAME_BYTES_MAX >> 20 == 4
+        && KEYS_MAX == 262_144
+        && NAME_BYTES_MAX >> 20 == 8
         && VALUE_BYTES_MAX >> 20 == 256,
     "the error texts state the limits"
 );
@@ -58,9 +61,9 @@ pub(super) fn check<'a>(
 pub fn chunks(mut keys: &[Key]) -> impl Iterator<Item = &[Key]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
-        let fitting = keys.iter().take(KEYS_MAX).take_while(|key| {
+        let fitting = keys.iter().take(CHUNK_KEYS).take_while(|key| {
             bytes += key.len();
-            bytes <= NAME_BYTES_MAX
+            bytes <= CHUNK_NAME_BYTES
         });
         let length = fitting.count().max(1);
         keys.split_off(..length)
@@ -74,12 +77,12 @@ mod tests {
     #[test]
     fn chunks_are_as_long_as_the_limits_allow() {
         for (length, count, expected) in
-            [(1, 0, &[][..]), (64, KEYS_MAX + 1, &[KEYS_MAX, 1]), (2_048, 3_000, &[2_048, 952])]
+            [(1, 0, &[][..]), (64, CHUNK_KEYS + 1, &[CHUNK_KEYS, 1]), (2_048, 3_000, &[2_048, 952])]
         {
             let keys = vec![Key::from(&vec![b'k'; length][..]); count];
             assert_eq!(chunks(&keys).map(<[Key]>::len).collect::<Vec<_>>(), expected);
             assert!(chunks(&keys).all(|chunk| check(chunk, true).is_ok()));
-            assert_eq!(check(&keys, true).is_err(), expected.len() > 1);
+            assert_eq!(check(keys.iter().chain(&keys), true).is_err(), expected.len() > 1);
         }
     }
 }

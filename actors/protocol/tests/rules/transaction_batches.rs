@@ -15,10 +15,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     command::{Command, Context, Reply},
     record::{Datum, Key},
-    transaction::{
-        KeyAnswer, TxnBody, TxnRequest,
-        limits::{KEYS_MAX, TOO_MANY_KEYS},
-    },
+    transaction::{KeyAnswer, TxnBody, TxnRequest, limits::TOO_MANY_KEYS},
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -265,12 +262,14 @@ fn a_large_write_locks_no_further_keys_after_a_refusal() {
 }
 
 #[test]
-fn a_script_discovers_the_most_keys_in_a_few_executions() {
+fn a_script_discovers_many_keys_in_a_few_executions() {
+    // BullMQ deletes six keys for each of 12,000 jobs.
+    const KEYS: usize = 72_000;
     let scenario = Scenario::default();
-    let text = format!("for i = 1, {KEYS_MAX} do redis.call('SET', i, i) end return 1");
+    let text = format!("for i = 1, {KEYS} do redis.call('SET', i, i) end return 1");
     assert_eq!(scenario.run_batch(&[script(&text)]), [Frame::Int(1)]);
     assert!(scenario.executions.get() < 16, "{}", scenario.executions.get());
-    assert_eq!(scenario.count("VOTE"), KEYS_MAX);
+    assert_eq!(scenario.count("VOTE"), KEYS);
 }
 
 #[test]
