@@ -26,7 +26,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const SAMPLES: usize = 8;
 /// A wait for admission of this length is noticeable to a client.
 const LONG_WAIT: Duration = Duration::from_millis(100);
-/// Capacity is short once this many samples have a long wait. A burst or a stall has fewer.
+/// Capacity is insufficient once this many samples have a long wait. A burst or a stall has fewer.
 const LONG_WAITS_MIN: usize = 4;
 /// The least time between two log lines that report the start of an overload.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ impl AdmissionReport {
     /// Says what is short. `None` unless the node is overloaded.
     pub(super) fn warning(&self) -> Option<String> {
         let waits = describe_waits(self.waiting, self.longest_wait_micros);
-        let capacity = self.lacks_capacity.then(|| format!("capacity is short: {waits}"));
+        let capacity = self.lacks_capacity.then(|| format!("insufficient capacity: {waits}"));
         let behind = self.behind.iter().map(|work| format!("{work} is behind"));
         let limit = self.write_limit.map(|rate| format!("writes are limited to {rate} keys/s"));
         let causes = Vec::from_iter(capacity.into_iter().chain(behind).chain(limit));
@@ -224,7 +224,7 @@ mod tests {
         );
         assert_eq!(
             warning(&full).unwrap(),
-            "overloaded: capacity is short: 40 commands waited up to 1.20 s for admission; expiry \
+            "overloaded: insufficient capacity: 40 commands waited up to 1.20 s for admission; expiry \
              is behind; writes are limited to 800 keys/s"
         );
         assert_eq!(warning(&waited(0)), None);

@@ -467,13 +467,14 @@ async fn an_overloaded_node_says_so_and_stays_ready() {
     let (address, _stop) = site_with(deps, |address| settings(address, None)).await;
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /view/ring HTTP/1.0\r\n\r\n").await.unwrap();
-    let view = event(&mut stream, "node 5 is overloaded; capacity is short at node 5: 1 command ");
+    let view =
+        event(&mut stream, "node 5 is overloaded; insufficient capacity at node 5: 1 command ");
     let view = timeout(Duration::from_secs(60), view).await.unwrap();
     assert_eq!(view["verdict"]["overloaded_nodes"], serde_json::json!([5]));
 
     let page: StatusPage = serde_json::from_str(&fetch(address, "/status", "").await.1).unwrap();
     assert!(
-        page.warnings().any(|it| it.starts_with("overloaded: capacity is short: ")),
+        page.warnings().any(|it| it.starts_with("overloaded: insufficient capacity: ")),
         "{page:?}"
     );
     assert_eq!((page.state(), page.admission.as_ref().unwrap().waiting), ("serving", 1));

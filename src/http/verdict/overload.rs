@@ -45,7 +45,7 @@ pub(super) fn fault(
     if let Some(longest) = reports.iter().map(|report| report.longest_wait_micros).max() {
         let waiting = reports.iter().map(|report| report.waiting).fold(0, u64::saturating_add);
         let waits = describe_waits(waiting, longest);
-        findings.push(format!("capacity is short at {}: {waits}", name(&short)));
+        findings.push(format!("insufficient capacity at {}: {waits}", name(&short)));
         let is_uneven = short.len() < nodes.iter().filter(|node| node.page.is_some()).count();
         let spread = if is_uneven { "spread the clients over all nodes, " } else { "" };
         remedy.get_or_insert_with(|| format!("{spread}reduce the load"));

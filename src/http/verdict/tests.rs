@@ -257,13 +257,13 @@ fn lack_capacity(page: &mut StatusPage) {
 fn a_lack_of_capacity_degrades_the_cluster() {
     let scene = Scene::quorum(&[1, 2, 3]).with(2, lack_capacity);
     scene.says(
-        "degraded: node 2 is overloaded; capacity is short at node 2: 600 commands waited up to \
+        "degraded: node 2 is overloaded; insufficient capacity at node 2: 600 commands waited up to \
          800 ms for admission; one failure would stop nothing",
         "spread the clients over all nodes, reduce the load, or add nodes with `dynamo ring add",
     );
     let scene = scene.with(1, lack_capacity).with(3, lack_capacity);
     scene.says(
-        "degraded: all 3 nodes are overloaded; capacity is short at all 3 nodes: 1800 commands \
+        "degraded: all 3 nodes are overloaded; insufficient capacity at all 3 nodes: 1800 commands \
          waited up to 1.20 s for admission; ",
         "reduce the load, or add nodes",
     );
