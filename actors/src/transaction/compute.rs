@@ -89,32 +89,10 @@ impl TxnDriver {
         alone.unwrap_or(done)
     }
 
-    /// Only one execution at a time may renew its budget, so the other thread is free within seconds.
     async fn offload(&self, mut work: TxnWork, steps: u64) -> Option<TxnOutput> {
         let since = Instant::now();
-        if work.request.is_for_entity() {
-            return self.compute_on_thread(work, steps, since).await;
-        }
-        let _renewal = if let Ok(permit) = self.shared.renewal.try_acquire() {
-            permit
-        } else {
-            let output = self.compute_on_thread(work.clone(), steps, since).await?;
-            if !(output.exceeded_steps() && output.is_renewal_due) {
-                return Some(output);
-            }
-            drop(output);
-            self.shared.renewal.acquire().await.ok()?
-        };
-        work.may_renew = true;
-        self.compute_on_thread(work, steps, since).await
-    }
-
-    async fn compute_on_thread(
-        &self,
-        mut work: TxnWork,
-        steps: u64,
-        since: Instant,
-    ) -> Option<TxnOutput> {
+        // Only one execution at a time may renew its budget, so the other thread is free within seconds.
+        let _renewal = if work.may_renew { self.shared.renewal.acquire().await.ok() } else { None };
         // Entity handlers do not count toward the limit on concurrent long scripts: each has its
         // own thread and time limit, so the blocking thread only waits for it.
         let is_entity = work.request.is_for_entity();

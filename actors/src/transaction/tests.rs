@@ -177,9 +177,13 @@ fn a_script_renews_its_budget_only_after_another_has_stopped_doing_so() {
         let drivers = [(); 2].map(|()| transactions.0.driver(false, TIMEOUT));
         let renewal = transactions.0.renewal.try_acquire().unwrap();
         let mut script = Box::pin(completes(&drivers[0], RENEWING));
-        assert_eq!(poll_immediate(&mut script).await, None);
-        assert!(completes(&drivers[1], LONG_SCRIPT).await);
-        assert_eq!(poll_immediate(&mut script).await, None);
+        for _ in 0..4 {
+            tokio::select! {
+                biased;
+                _ = &mut script => panic!("two scripts renew their budgets"),
+                is_done = completes(&drivers[1], LONG_SCRIPT) => assert!(is_done),
+            }
+        }
         assert_eq!(transactions.0.long_scripts.available_permits(), 2);
         drop(renewal);
         assert!(script.await);

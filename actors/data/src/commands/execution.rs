@@ -153,7 +153,7 @@ const KEY_PROGRESS_BYTES: usize = 512;
 /// grow with the keys that are loaded, so that a command with many keys restarts only a few times.
 const FETCH_MAX: (usize, usize) = (1_024, 256 * 1024);
 /// Bytes that the scripts of one execution may write, publish and return in total.
-pub(crate) const OUTPUT_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const OUTPUT_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The memory limit for the keys of a script, in bytes.
 pub(crate) const KEY_MEMORY_MAX: usize = 128 * 1024 * 1024;
 /// Estimated memory overhead of one element of a decoded collection, in bytes.

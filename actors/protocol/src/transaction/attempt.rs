@@ -48,9 +48,12 @@ pub(super) async fn until_committed(
         let read_at = registers.now().steady;
         let mut attempt =
             TxnAttempt { registers, reserved: None, read_at, drafts: BTreeSet::new() };
+        let is_long = batch.long_script.is_some();
         if (tries > OPTIMISTIC_ATTEMPTS && !blocked_itself) || has_drafts {
             // The attempt may also commit without a reservation.
             let _ = attempt.reserve(batch.keys()).await;
+        } else if is_long {
+            let _ = attempt.reserve(batch.hot_keys()).await;
         }
         let end = if let Some(requests) = blind_requests {
             if requests.iter().any(|request| request.keys.len() > BATCH_KEYS_MAX) {
@@ -63,6 +66,12 @@ pub(super) async fn until_committed(
                 // The reads may have waited for a lock.
                 Ok(_) if registers.has_cancelled_request() => {
                     Ok(BatchResult { results: Vec::new(), committed: None })
+                }
+                // A long script would lose every conflict, so it starts again with a reservation.
+                // Other writers wait for the lease, instead of ending that.
+                Ok(_) if batch.long_script.is_some() && !is_long => {
+                    registers.acquire_lease(&batch.hot_keys()).await;
+                    Err(Ok(Aborted::default()))
                 }
                 Ok(output) => attempt.commit(batch, output).await.map_err(Ok),
                 Err(text) => Err(Err(text)),
@@ -94,7 +103,9 @@ pub(super) async fn until_committed(
         };
         refusals.retain(|(_, text)| is_final(text) || tries > OPTIMISTIC_ATTEMPTS);
         batch.add_refusals(refusals);
-        let has_new_lease = refusal.is_none() && registers.acquire_brief_lease(&batch.keys()).await;
+        let has_new_lease = refusal.is_none()
+            && batch.long_script.is_none()
+            && registers.acquire_brief_lease(&batch.keys()).await;
         if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
             return Err(refusal.unwrap_or(TIMED_OUT));
         }

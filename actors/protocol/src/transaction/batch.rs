@@ -19,7 +19,7 @@ use simpledynamo_data::{
     },
     common::args::Failure,
     frame::Frame,
-    value::{Datum, Key, WallMillis, intent::fingerprint},
+    value::{Datum, Key, WallMillis, intent::fingerprint, key_groups::is_group},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,6 +68,8 @@ pub(super) struct TxnBatch<'a> {
     used: BTreeSet<Key>,
     /// The error of each key that has refused a read or a vote.
     refusals: BTreeMap<Key, Failure>,
+    /// Set once a script has needed a renewal of its budget: the keys that it had used by then.
+    pub(super) long_script: Option<Vec<Key>>,
 }
 
 /// The outcome of a batch if its keys are still unchanged.
@@ -114,7 +116,12 @@ impl<'a> TxnBatch<'a> {
             keys.len() <= BATCH_KEYS_MAX && !is_full && !request.is_for_entity()
         });
         let length = fitting.count().max(1);
-        let mut batch = TxnBatch { requests, used: BTreeSet::new(), refusals: BTreeMap::new() };
+        let mut batch = TxnBatch {
+            requests,
+            used: BTreeSet::new(),
+            refusals: BTreeMap::new(),
+            long_script: None,
+        };
         batch.truncate(length);
         batch
     }
@@ -163,6 +170,13 @@ impl<'a> TxnBatch<'a> {
     /// The available keys that the next attempt probably needs.
     pub(super) fn keys(&self) -> Vec<Key> {
         self.declared().union(&self.used).filter(|key| self.is_readable(key)).cloned().collect()
+    }
+
+    /// The keys that a long script reserves. Its further keys may be too many for that.
+    pub(super) fn hot_keys(&self) -> Vec<Key> {
+        let mut keys = self.declared();
+        keys.extend(self.long_script.iter().flatten().filter(|key| is_group(key)).cloned());
+        keys.into_iter().filter(|key| self.is_readable(key)).collect()
     }
 
     /// Makes the transactions that need these keys fail with these errors.
@@ -217,6 +231,7 @@ impl<'a> TxnBatch<'a> {
             if results.len() == self.len() {
                 reads.retain(|key, _| used.contains(key));
                 self.used = used;
+                self.used.extend(self.long_script.iter().flatten().cloned());
                 return Ok(BatchOutput { results, reads, changes });
             }
             if executions >= EXECUTIONS_MAX || self.guess_limit(&reads) == 0 {
@@ -288,7 +303,7 @@ impl<'a> TxnBatch<'a> {
                 answers: Arc::default(),
                 keys: Arc::clone(&keys),
                 guess_limit,
-                may_renew: false,
+                may_renew: self.long_script.is_some(),
                 wall: *wall,
             };
             let mut output = registers.compute(work).await;
@@ -296,6 +311,9 @@ impl<'a> TxnBatch<'a> {
             if output.exceeded_steps() && !is_alone {
                 self.truncate(position.max(1));
                 continue;
+            }
+            if output.exceeded_steps() && output.is_renewal_due {
+                self.long_script = Some(output.used.clone());
             }
             size.add(&output, &keys);
             if size.has_too_many_keys() && position > 0 {

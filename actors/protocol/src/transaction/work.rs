@@ -130,7 +130,7 @@ pub struct TxnOutput {
     /// The caller must answer these, and compute the work again unless all guesses were right.
     pub queries: OpenQueries,
     /// Whether the scripts have earned a renewal of their budget that they did not get.
-    pub is_renewal_due: bool,
+    pub(super) is_renewal_due: bool,
     pub(super) wall: WallMillis,
     pub(super) reply: Result<Frame, Stop>,
     /// The new contents of registers.

@@ -273,6 +273,19 @@ fn a_script_discovers_many_keys_in_a_few_executions() {
 }
 
 #[test]
+fn a_script_that_needs_a_renewal_starts_again_with_a_reservation() {
+    // A `PING` of this size costs 131,000 steps.
+    let text = "local s = ('x'):rep(2^20)
+        for _ = 1, 8 do redis.call('SET', 'k', s) for _ = 1, 220 do redis.call('PING', s) end end
+        return 1";
+    let scenario = Scenario::default();
+    let long = request(["EVAL", text, "1", "k"].map(Bytes::from).into(), 0);
+    assert_eq!(scenario.run_batch(&[long]), [Frame::Int(1)]);
+    let names = Vec::from_iter(scenario.requests.borrow().iter().map(|(name, _)| *name));
+    assert_eq!(names[..4], ["LOOK", "VOTE", "LOOK", "VOTE"]);
+}
+
+#[test]
 fn right_guesses_need_no_second_execution() {
     let scenario = Scenario::default();
     let add = |id| script(&format!("return redis.call('INCR', 'job:{id}')"));

@@ -95,7 +95,7 @@ fn a_script_that_needs_too_much_memory_has_no_effect() {
         format!("{MANY} pcall(cmsgpack.pack, t)"),
         format!("{MANY} pcall(struct.pack, ('s'):rep(400), unpack(t))"),
         "pcall(string.rep, s, 1e6)".to_owned(),
-        "for _ = 1, 100 do redis.pcall('set', 'k', s) end".to_owned(),
+        "for _ = 1, 140 do redis.pcall('set', 'k', s) end".to_owned(),
     ] {
         needs_too_much_memory(execution().with_steps(STEPS_OFFLOADED), &script);
     }
