@@ -107,7 +107,8 @@ impl AdmissionControl {
         peers: PeerTimes,
         metrics: Arc<Metrics>,
     ) -> AdmissionControl {
-        let target = target_latency(request_timeout, Duration::ZERO, Duration::ZERO);
+        let target =
+            target_latency(request_timeout, Duration::ZERO, RoundTrip::default(), Duration::ZERO);
         let queue = AdmissionQueue::new(AdmissionWindow::new(requests.div_ceil(2), target));
         let state = Mutex::new(State {
             queue,
@@ -153,9 +154,14 @@ impl AdmissionControl {
     /// the work of its single writes, and pays only on slow links or disks.
     #[must_use]
     pub fn is_saturated_by(&self, pipelines: usize) -> bool {
-        self.0.has_chains
-            && pipelines >= SATURATING_PIPELINES
-            && self.0.state.lock().queue.window().target() < self.0.request_timeout
+        self.0.has_chains && pipelines >= SATURATING_PIPELINES && self.is_write_quick()
+    }
+
+    fn is_write_quick(&self) -> bool {
+        let Shared { request_timeout, peers, state, .. } = &*self.0;
+        let sync = state.lock().syncs.unloaded();
+        target_latency(*request_timeout, peers.unloaded(), RoundTrip::default(), sync)
+            < *request_timeout
     }
 
     /// See [`AdmissionQueue::share`].
@@ -265,7 +271,8 @@ impl AdmissionControl {
         let Shared { request_timeout, deadline, peers, .. } = &*self.0;
         let round_trip = peers.unloaded();
         let mut state = self.0.state.lock();
-        let target = target_latency(*request_timeout, round_trip, state.syncs.unloaded());
+        let target =
+            target_latency(*request_timeout, round_trip, peers.slowest(), state.syncs.unloaded());
         // Most operations must end long before their deadlines, even on a slow disk.
         state.queue.tick(now, target.min(peers.slowest().deadline(*deadline) / 4));
         self.decide(state);
@@ -327,7 +334,20 @@ mod tests {
         assert!(chains.is_saturated_by(SATURATING_PIPELINES));
         assert!(!chains.is_saturated_by(SATURATING_PIPELINES - 1));
         assert!(!AdmissionControl::idle().is_saturated_by(1_000));
-        chains.0.state.lock().queue.tick(Time::default(), deadline / 4);
+        for second in 0..4 {
+            chains.0.state.lock().syncs.add(Time(second * 1_000_000), request_timeout);
+        }
         assert!(!chains.is_saturated_by(1_000));
+    }
+
+    #[test]
+    fn the_pauses_of_one_peer_raise_the_target_latency() {
+        let admission = AdmissionControl::idle();
+        let peer = simpledynamo_protocol::ring::NodeId(1);
+        for (second, millis) in (0..).zip([0, 40, 0, 60]) {
+            admission.0.peers.probed(Time(second * 1_000_000), peer, Duration::from_millis(millis));
+        }
+        admission.tick(Time::default());
+        assert_eq!(admission.status().target_latency, Duration::from_millis(130));
     }
 }

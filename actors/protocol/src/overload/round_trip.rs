@@ -132,8 +132,14 @@ impl RoundTrips {
 }
 
 /// The latency at which the admission window aims: that of a write without queues, which takes up
-/// to four round trips and four syncs, plus half a `request_timeout` of queueing.
+/// to four round trips and four syncs, plus half a `request_timeout` of queueing. The pauses of a peer
+/// are no queue either, so the excess of the `slowest` round trip counts twice.
 #[must_use]
-pub fn target_latency(request_timeout: Duration, round_trip: Duration, sync: Duration) -> Duration {
-    request_timeout / 2 + 4 * (round_trip + sync)
+pub fn target_latency(
+    request_timeout: Duration,
+    round_trip: Duration,
+    slowest: RoundTrip,
+    sync: Duration,
+) -> Duration {
+    request_timeout / 2 + 4 * (round_trip + sync) + 2 * slowest.0.saturating_sub(round_trip)
 }

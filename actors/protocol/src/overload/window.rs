@@ -59,9 +59,9 @@ impl AdmissionWindow {
     }
 
     /// Sets the target latency. Queues lengthen the round trips from which it is derived, so it does
-    /// not rise while the node `is_saturated`, unless even the smallest window misses it.
+    /// not rise while the node `is_saturated`, unless even an idle node's window misses it.
     pub fn set_target(&mut self, target: Duration, is_saturated: bool) {
-        if target < self.target || !is_saturated || self.size <= WINDOW_MIN {
+        if target < self.target || !is_saturated || self.size < WINDOW_IDLE {
             self.target = target;
         }
     }
