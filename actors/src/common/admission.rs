@@ -23,8 +23,10 @@ use tokio::sync::oneshot;
 /// The fastest commit within this time is one sample of the disk's latency.
 const SYNC_SAMPLE_EVERY: Duration = Duration::from_millis(250);
 
-/// So many ordered pipelines per node keep a cluster busy with one command in flight each.
-const SATURATING_PIPELINES: usize = 24;
+/// So many ordered pipelines per node keep a cluster busy with one command in flight each. Single
+/// writes overtake batches later with quorums.
+const CHAIN_PIPELINES: usize = 24;
+const QUORUM_PIPELINES: usize = 56;
 
 enum Waiter {
     /// A router's operation. The router releases its permits.
@@ -150,11 +152,12 @@ impl AdmissionControl {
         self.0.state.lock().queue.charge(keys);
     }
 
-    /// Whether so many pipelines saturate the cluster without batches. With chains, a batch is twice
+    /// Whether so many pipelines saturate the cluster without batches. A batch is twice
     /// the work of its single writes, and pays only on slow links or disks.
     #[must_use]
     pub fn is_saturated_by(&self, pipelines: usize) -> bool {
-        self.0.has_chains && pipelines >= SATURATING_PIPELINES && self.is_write_quick()
+        let enough = if self.0.has_chains { CHAIN_PIPELINES } else { QUORUM_PIPELINES };
+        pipelines >= enough && self.is_write_quick()
     }
 
     fn is_write_quick(&self) -> bool {
@@ -325,15 +328,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_many_pipelines_on_fast_chains_do_without_batches() {
+    fn only_many_pipelines_on_fast_disks_do_without_batches() {
         let (request_timeout, deadline) = (Duration::from_millis(100), Duration::from_secs(2));
         let settings =
             AdmissionSettings { requests: 8_192, request_timeout, deadline, has_chains: true };
         let peers = PeerTimes::default();
         let chains = AdmissionControl::new(settings, Clock::system(), peers, Arc::default());
-        assert!(chains.is_saturated_by(SATURATING_PIPELINES));
-        assert!(!chains.is_saturated_by(SATURATING_PIPELINES - 1));
-        assert!(!AdmissionControl::idle().is_saturated_by(1_000));
+        assert!(chains.is_saturated_by(CHAIN_PIPELINES));
+        assert!(!chains.is_saturated_by(CHAIN_PIPELINES - 1));
+        assert!(!AdmissionControl::idle().is_saturated_by(CHAIN_PIPELINES));
+        assert!(AdmissionControl::idle().is_saturated_by(QUORUM_PIPELINES));
         for second in 0..4 {
             chains.0.state.lock().syncs.add(Time(second * 1_000_000), request_timeout);
         }
