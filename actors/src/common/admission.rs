@@ -7,7 +7,7 @@ use simpledynamo_protocol::{
         admission::{AdmissionQueue, Decision, Demand, Permits},
         backlog::BacklogKind,
         round_trip::{RoundTrip, Samples, target_latency},
-        window::AdmissionWindow,
+        window::{AdmissionWindow, WINDOW_MIN},
     },
     time::Time,
 };
@@ -27,6 +27,8 @@ const SYNC_SAMPLE_EVERY: Duration = Duration::from_millis(250);
 /// writes overtake batches later with quorums.
 const CHAIN_PIPELINES: usize = 24;
 const QUORUM_PIPELINES: usize = 56;
+/// Links and disks count as slow only after this long, because batches make them seem so.
+const SLOW_AFTER: Duration = Duration::from_secs(30);
 
 enum Waiter {
     /// A router's operation. The router releases its permits.
@@ -38,6 +40,11 @@ struct State {
     queue: AdmissionQueue<Waiter>,
     behind: Vec<BacklogKind>,
     syncs: Samples,
+    /// The time of a sync without a queue.
+    sync: Duration,
+    /// When the links and the disk were last quick.
+    quick_at: Time,
+    is_quick: bool,
     /// The fastest sync since the last sample, and when that period began.
     fastest_sync: Option<(Duration, Time)>,
 }
@@ -116,6 +123,9 @@ impl AdmissionControl {
             queue,
             behind: Vec::new(),
             syncs: Samples::default(),
+            sync: Duration::ZERO,
+            quick_at: Time::default(),
+            is_quick: true,
             fastest_sync: None,
         });
         let has_waiters = AtomicBool::new(false);
@@ -157,14 +167,7 @@ impl AdmissionControl {
     #[must_use]
     pub fn is_saturated_by(&self, pipelines: usize) -> bool {
         let enough = if self.0.has_chains { CHAIN_PIPELINES } else { QUORUM_PIPELINES };
-        pipelines >= enough && self.is_write_quick()
-    }
-
-    fn is_write_quick(&self) -> bool {
-        let Shared { request_timeout, peers, state, .. } = &*self.0;
-        let sync = state.lock().syncs.unloaded();
-        target_latency(*request_timeout, peers.unloaded(), RoundTrip::default(), sync)
-            < *request_timeout
+        pipelines >= enough && self.0.state.lock().is_quick
     }
 
     /// See [`AdmissionQueue::share`].
@@ -274,8 +277,17 @@ impl AdmissionControl {
         let Shared { request_timeout, deadline, peers, .. } = &*self.0;
         let round_trip = peers.unloaded();
         let mut state = self.0.state.lock();
-        let target =
-            target_latency(*request_timeout, round_trip, peers.slowest(), state.syncs.unloaded());
+        // Commits grow with the window, so only the smallest one shows that the disk has become slower.
+        let may_rise = !state.queue.is_busy() || state.queue.window().size() <= WINDOW_MIN;
+        let sync = state.syncs.unloaded();
+        state.sync = if may_rise { sync } else { sync.min(state.sync) };
+        if target_latency(*request_timeout, round_trip, RoundTrip::default(), sync)
+            < *request_timeout
+        {
+            state.quick_at = now;
+        }
+        state.is_quick = now.since(state.quick_at) < SLOW_AFTER;
+        let target = target_latency(*request_timeout, round_trip, peers.slowest(), state.sync);
         // Most operations must end long before their deadlines, even on a slow disk.
         state.queue.tick(now, target.min(peers.slowest().deadline(*deadline) / 4));
         self.decide(state);
@@ -341,6 +353,9 @@ mod tests {
         for second in 0..4 {
             chains.0.state.lock().syncs.add(Time(second * 1_000_000), request_timeout);
         }
+        chains.tick(Time::default() + SLOW_AFTER / 2);
+        assert!(chains.is_saturated_by(1_000));
+        chains.tick(Time::default() + SLOW_AFTER);
         assert!(!chains.is_saturated_by(1_000));
     }
 

@@ -9,7 +9,7 @@
 //! Permits expire, so that work which waits for a lock, a dead node or a stalled client cannot
 //! fill the window. For that they are counted in two generations, and no list of them is kept.
 
-use super::window::{AdmissionWindow, WINDOW_MIN};
+use super::window::{AdmissionWindow, WINDOW_IDLE, WINDOW_MIN};
 use crate::time::Time;
 use std::{collections::VecDeque, time::Duration};
 
@@ -140,6 +140,12 @@ impl<T> AdmissionQueue<T> {
         self.in_use() < self.window.size()
     }
 
+    /// Whether the node has so much work that queues may lengthen the measured times.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.waiting() > 0 || self.in_use() >= WINDOW_IDLE
+    }
+
     fn may_write(&self) -> bool {
         self.throttle.is_none_or(|throttle| throttle.tokens > 0.0)
     }
@@ -233,7 +239,7 @@ impl<T> AdmissionQueue<T> {
             self.generation_began = now;
             self.held = [0, self.held[0]];
         }
-        self.window.set_target(target, self.waiting() > 0);
+        self.window.set_target(target, self.is_busy());
         self.window.tick(now, self.in_use());
     }
 

@@ -172,6 +172,9 @@ fn queues_do_not_raise_the_target_of_a_saturated_node() {
     converge(&mut windows, 50);
     windows[0].set_target(2 * TARGET, true);
     assert_eq!(windows[0].target(), 2 * TARGET);
+    let (mut without_waiters, _) = full_queue();
+    without_waiters.tick(at(5), 2 * TARGET);
+    assert_eq!(without_waiters.window().target(), TARGET);
 }
 
 #[test]
