@@ -339,7 +339,8 @@ impl Router {
                 Step::TimedOut { op, node, role, sent } => {
                     let timeout = self.note_timeout(op, node, role, sent);
                     last_timeout = Some((op, timeout));
-                    if node != self.me {
+                    // A deadline can end an attempt long before its node is late.
+                    if node != self.me && !self.routing.is_alive(self.now.mono, node) {
                         let (heard, cause) = (self.routing.last_heard(node), timeout.id);
                         self.detector.do_send(TimedOut { node, sent, heard, op, cause });
                     }

@@ -60,9 +60,9 @@ fn submit(
 
 #[test]
 fn no_operation_of_the_slow_profile_fails() {
-    // Each kind of slowness but expiry, which has a quicker test below. Seed 15 has transactions with
+    // Each kind of slowness but expiry, which has a quicker test below. Seed 135 has transactions with
     // quorums, and the last seed with chains.
-    let kinds = [0, 1, 2, 3, 4, 6, 15, 1_871_194_815].into_iter();
+    let kinds = [0, 1, 2, 3, 4, 6, 135, 1_871_194_815].into_iter();
     for seed in kinds.chain((seeds::of_commit()..).take(seeds::by_scale(0, 40))) {
         let outcome = Case::draw_slow(seed).run();
         assert!(outcome.verdict.is_ok(), "{outcome}");

@@ -104,6 +104,12 @@ impl Routing {
         open.chain(owed).filter(is_silent).map(|(node, _)| node).collect()
     }
 
+    /// Whether `node` has responded within its time-out.
+    #[must_use]
+    pub fn is_alive(&self, now: Time, node: NodeId) -> bool {
+        self.alive_until(now, node).is_some()
+    }
+
     /// Until when `node` counts as alive without a further response. `None` if it is silent.
     pub(super) fn alive_until(&self, now: Time, node: NodeId) -> Option<Time> {
         let heard = if node == self.me { now } else { self.last_heard(node)? };
