@@ -339,9 +339,12 @@ impl Router {
                 Step::TimedOut { op, node, role, sent } => {
                     let timeout = self.note_timeout(op, node, role, sent);
                     last_timeout = Some((op, timeout));
+                    let heard = self.routing.last_heard(node);
                     // A deadline can end an attempt long before its node is late.
-                    if node != self.me && !self.routing.is_alive(self.now.mono, node) {
-                        let (heard, cause) = (self.routing.last_heard(node), timeout.id);
+                    let is_early =
+                        heard <= Some(sent) && self.routing.is_alive(self.now.mono, node);
+                    if node != self.me && !is_early {
+                        let cause = timeout.id;
                         self.detector.do_send(TimedOut { node, sent, heard, op, cause });
                     }
                 }
