@@ -27,10 +27,18 @@ pub(super) struct Unanswered {
 }
 
 impl Routing {
-    /// Sets the measured round trips, which the time-outs follow.
+    /// Sets the measured round trips, which the time-outs follow. So do the deadlines of the
+    /// operations in flight, or a longer time-out would leave them no time for a retry.
     pub fn set_round_trips(&mut self, round_trips: RoundTrips) {
+        let before = self.slowest.deadline(self.config.deadline);
         self.slowest = round_trips.slowest();
         self.round_trips = round_trips;
+        let deadline = self.slowest.deadline(self.config.deadline);
+        if deadline > before {
+            for (_, it) in self.pending.iter_mut() {
+                it.deadline = (it.began + deadline).min(it.deadline_max).max(it.deadline);
+            }
+        }
     }
 
     /// The silence after which a request to `node` times out.
@@ -123,7 +131,8 @@ impl Routing {
     }
 
     /// Until when to keep waiting for a request that was `sent` to `node`, or `None` to retry now. A
-    /// retry preempts a coordinator that works, so it is late and uses the hedge budget.
+    /// retry preempts a coordinator that works, so it is late and uses the hedge budget. After
+    /// twice that wait it needs no budget, because the outcome would soon be unknown.
     pub(super) fn wait_longer(&mut self, now: Time, node: NodeId, sent: Time) -> Option<Time> {
         let alive_until = self.alive_until(now, node)?;
         let patience_ends = self.patience_ends(sent);
@@ -132,7 +141,8 @@ impl Routing {
         }
         let patience = patience_ends.since(sent);
         if self.completed.get(&node).is_some_and(|at| now.since(*at) < patience) {
-            return (!self.hedge.spend()).then_some(alive_until);
+            let latest = patience_ends + patience;
+            return (now < latest && !self.hedge.spend()).then_some(alive_until.min(latest));
         }
         // A chain removes a stalled member itself.
         if !self.config.chains {

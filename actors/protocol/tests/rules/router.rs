@@ -452,3 +452,27 @@ fn the_time_out_of_a_peer_follows_its_own_round_trip() {
     assert_eq!(requests(&router.wake_at(360))[0].0, replicas[1]);
     assert_eq!(requests(&router.wake_at(460))[0].0, replicas[2]);
 }
+
+#[test]
+fn a_spent_budget_leaves_time_for_one_retry() {
+    let (mut router, slow) = (Router::new(), Router::replicas("x")[0]);
+    let ops: Vec<_> = (0..1_000).map(|_| router.submit("x", set_nx()).0).collect();
+    let mut retried = std::collections::BTreeSet::new();
+    for (op, millis) in ops.iter().zip((50..=500).step_by(50)) {
+        router.answer(slow, *op, 1, recorded(Reply::Ok));
+        retried.extend(requests(&router.wake_at(millis)).iter().map(|(_, it)| it.op.seq));
+        assert_eq!(retried.contains(&ops[999].seq), millis == 500, "at {millis} ms");
+    }
+}
+
+#[test]
+fn the_deadline_of_an_operation_in_flight_grows_with_the_round_trip() {
+    let (mut router, mut round_trips) = (Router::new(), RoundTrips::default());
+    router.submit("x", set_nx());
+    for at in [Time(0), Time(500_000)] {
+        round_trips.add(at, Router::replicas("x")[0], Duration::from_millis(400));
+    }
+    router.routing.set_round_trips(round_trips);
+    assert_eq!(verdict(&router.wake_at(9_599)), None);
+    assert_eq!(verdict(&router.wake_at(9_600)), Some(Verdict::Unknown));
+}
