@@ -369,4 +369,18 @@ mod tests {
         admission.tick(Time::default());
         assert_eq!(admission.status().target_latency, Duration::from_millis(130));
     }
+
+    #[test]
+    fn a_queue_at_one_peer_raises_the_target_latency_by_at_most_two_timeouts() {
+        let admission = AdmissionControl::idle();
+        for second in 0..4 {
+            for (peer, millis) in (1..).zip([0, 0, 0, 900]) {
+                let (peer, took) =
+                    (simpledynamo_protocol::ring::NodeId(peer), Duration::from_millis(millis));
+                admission.0.peers.probed(Time(second * 1_000_000), peer, took);
+            }
+        }
+        admission.tick(Time::default());
+        assert_eq!(admission.status().target_latency, Duration::from_millis(250));
+    }
 }

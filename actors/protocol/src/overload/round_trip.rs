@@ -123,17 +123,19 @@ impl RoundTrips {
         trusted.map(|peer| self.of(peer)).max().unwrap_or_default()
     }
 
-    /// The mean round trip without queues.
+    /// The median round trip without queues. A peer that is always behind does not change it.
     #[must_use]
     pub fn unloaded(&self) -> Duration {
-        let total: Duration = self.samples.values().map(Samples::unloaded).sum();
-        total.checked_div(u32::try_from(self.samples.len()).unwrap_or(u32::MAX)).unwrap_or_default()
+        let mut times: Vec<_> = self.samples.values().map(Samples::unloaded).collect();
+        times.sort_unstable();
+        times.get(times.len() / 2).copied().unwrap_or_default()
     }
 }
 
 /// The latency at which the admission window aims: that of a write without queues, which takes up
 /// to four round trips and four syncs, plus half a `request_timeout` of queueing. The pauses of a peer
-/// are no queue either, so the excess of the `slowest` round trip counts twice.
+/// are no queue either, so the excess of the `slowest` round trip counts twice. An excess above
+/// `request_timeout` is probably a queue at that peer, which a larger window would lengthen.
 #[must_use]
 pub fn target_latency(
     request_timeout: Duration,
@@ -141,5 +143,6 @@ pub fn target_latency(
     slowest: RoundTrip,
     sync: Duration,
 ) -> Duration {
-    request_timeout / 2 + 4 * (round_trip + sync) + 2 * slowest.0.saturating_sub(round_trip)
+    let pause = slowest.0.saturating_sub(round_trip).min(request_timeout);
+    request_timeout / 2 + 4 * (round_trip + sync) + 2 * pause
 }
