@@ -26,6 +26,10 @@ pub const TICKS_PER_TIMEOUT: u32 = 12;
 const BRIEF: u64 = 1 << 63;
 /// The silence that ends a new brief lease, in ticks.
 const SILENT_TICKS_MIN: u32 = TICKS_PER_TIMEOUT / 4;
+/// A long lease is costly to lose, so it survives a silence of this fraction of its age.
+const AGE_DIVISOR: u32 = 8;
+/// The silence that ends any lease, in ticks.
+const SILENT_TICKS_MAX: u32 = 16 * TICKS_PER_TIMEOUT;
 /// The margin for jitter that is added to a round-trip time, in ticks.
 const JITTER_TICKS: u32 = 2;
 
@@ -57,8 +61,8 @@ pub enum LeaseEffect {
     },
 }
 
-/// The silence of the other party to a lease. For a brief lease, its limit grows with the lease's
-/// age: most of them last milliseconds and are cheap to lose.
+/// The silence of the other party to a lease. Its limit grows with the lease's age: most brief
+/// leases last milliseconds and are cheap to lose.
 #[derive(Clone, Copy, Debug, Default)]
 struct Silence {
     /// The ticks since the lease was requested.
@@ -77,7 +81,8 @@ impl Silence {
         self.age = self.age.saturating_add(1);
         let least = if lease.n & BRIEF == 0 { TICKS_PER_TIMEOUT } else { SILENT_TICKS_MIN };
         let limit = self.age_when_heard.max(expected).clamp(least, TICKS_PER_TIMEOUT);
-        self.age - self.age_when_heard > limit
+        let earned = (self.age_when_heard / AGE_DIVISOR).min(SILENT_TICKS_MAX);
+        self.age - self.age_when_heard > limit.max(earned)
     }
 }
 
@@ -136,7 +141,7 @@ pub struct NodeLeases {
     me: NodeId,
     /// All nodes, in the order of [`managers`].
     nodes: Vec<NodeId>,
-    /// The longest silence after which a manager is replaced, or a request is dropped.
+    /// The usual silence after which a manager is replaced, or a request is dropped.
     timeout: Duration,
     last_id: RpcId,
     own: BTreeMap<RpcId, OwnLease>,
@@ -201,7 +206,7 @@ impl NodeLeases {
         rpc
     }
 
-    /// Changes the longest silence, and with it the time between ticks.
+    /// Changes the timeout, and with it the time between ticks.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }

@@ -3,7 +3,7 @@
 
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    message::{LeaseState, Message, RpcId},
+    message::{AskLease, LeaseState, Message, RpcId},
     ring::{NodeId, Ring},
     transaction::leases::{LeaseEffect, NodeLeases, TICKS_PER_TIMEOUT, managers},
 };
@@ -310,4 +310,19 @@ fn the_loss_of_the_managers_zone_costs_one_timeout() {
         })
     };
     assert_eq!([0, 1].map(ticks_until_granted), [Some(12), Some(4)]);
+}
+
+#[test]
+fn a_long_lease_survives_a_longer_but_bounded_silence() {
+    for (age, expected) in [(1, 1), (40, 5), (1_000, 16)] {
+        let rpc = RpcId { incarnation: 0, caller: 0, n: 1 };
+        let mut manager =
+            NodeLeases::new(NodeId(0), vec![NodeId(0)], Duration::from_millis(TIMEOUT), rpc);
+        for _ in 0..=age * TICKS_PER_TIMEOUT {
+            manager.receive(NodeId(1), AskLease { rpc, keys: vec![7] }.into());
+            manager.tick();
+        }
+        let ticks = std::iter::from_fn(|| manager.tick_interval().map(|_| manager.tick())).count();
+        assert_eq!(ticks, expected * TICKS_PER_TIMEOUT as usize);
+    }
 }
