@@ -291,7 +291,7 @@ impl TxnDriver {
         }
         self.shared.contended.borrow_mut().insert(keys, Instant::now());
         // A lease from before the first attempt has only the keys that one group has declared.
-        if self.is_lease_final.replace(true)
+        if (self.is_lease_final.replace(true) && is_brief)
             || (self.lease.borrow().is_some() && keys.iter().all(|key| self.has_lease_on(key)))
         {
             return false;
@@ -312,7 +312,9 @@ impl TxnDriver {
 
     async fn request_lease(&self, keys: &[Key], is_brief: bool) -> bool {
         let ((release, released), (granted, grant)) = (oneshot::channel(), oneshot::channel());
-        self.lease.replace(Some((keys.to_vec(), release)));
+        let mut sorted = keys.to_vec();
+        sorted.sort_unstable();
+        self.lease.replace(Some((sorted, release)));
         let positions = keys.iter().map(|key| Position::of(key).prefix()).collect();
         self.shared.deps.leases.do_send(AcquireLease {
             keys: positions,

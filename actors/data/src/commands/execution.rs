@@ -416,16 +416,31 @@ impl Execution {
         self.add_slot(key, before, version);
     }
 
-    /// Unloads the absent members that the last command has left absent. A queue deletes several such
-    /// keys for each job, and their group answers for them again.
-    pub fn unload_absent_members(&mut self) {
-        let Some(groups) = &mut self.groups else { return };
-        while let Some(key) = groups.absent.pop() {
-            if self.keys.get(&key).is_some_and(|slot| slot.now.is_none() && !slot.replaced) {
-                self.keys.remove(&key);
-                groups.unload(&key);
+    /// Unloads the absent keys that the last command has left absent. A queue deletes several such
+    /// keys for each job, and their group or the [`KeySource`] answers for them again.
+    pub fn unload_absent_keys(&mut self) {
+        let is_absent = |slot: &KeySlot| slot.now.is_none() && !slot.replaced;
+        if let Some(groups) = &mut self.groups {
+            while let Some(key) = groups.absent.pop() {
+                if self.keys.get(&key).is_some_and(is_absent) {
+                    self.keys.remove(&key);
+                    groups.unload(&key);
+                }
             }
         }
+        if let Some(source) = &mut self.source {
+            while let Some(key) = source.unloadable.pop() {
+                if self.keys.get(&key).is_some_and(is_absent) && source.unload(&key) {
+                    self.keys.remove(&key);
+                }
+            }
+        }
+    }
+
+    /// Takes the sorted keys outside groups that were unloaded. The results depend on their absence.
+    pub fn take_unloaded_keys(&mut self) -> Vec<Key> {
+        let unloaded = self.source.as_mut().map(|source| std::mem::take(&mut source.unloaded));
+        Vec::from_iter(unloaded.unwrap_or_default())
     }
 
     fn add_slot(&mut self, key: Key, before: Option<Datum>, version: u64) {
@@ -506,6 +521,8 @@ impl Execution {
                 (None, _) => {}
             }
             self.add_slot(key.into(), datum, version);
+        } else if let Some(key) = self.source.as_mut().and_then(|it| it.reload(key)) {
+            self.add_slot(key, None, 0);
         } else if let Some((key, datum, version)) =
             self.source.as_mut().and_then(|it| it.get(key, loaded))
         {

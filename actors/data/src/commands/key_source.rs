@@ -4,9 +4,15 @@
 //! n round trips and n² commands. The script therefore continues *speculatively*, on the guess that
 //! the key does not exist. The caller then reads all guessed keys together, and must discard the
 //! execution if a guess was wrong.
+//!
+//! A queue deletes several keys per job that were never written. A large script *unloads* such keys
+//! without a record after each command, and the source keeps only their names.
 
-use crate::value::{Datum, Key};
-use std::{collections::BTreeMap, sync::Arc};
+use crate::value::{Datum, Key, intent::fingerprint};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// The contents and the version of each key that a transaction has read.
 pub type KeyReads = BTreeMap<Key, (Option<Datum>, u64)>;
@@ -16,6 +22,15 @@ pub type KeyReads = BTreeMap<Key, (Option<Datum>, u64)>;
 const GUESSES_MIN: usize = 8;
 /// The longest key that is guessed, which bounds the memory of guesses.
 const GUESSED_KEY_BYTES_MAX: usize = 1_024;
+/// The most unloaded keys for each key with a record. A loop over absent keys does no work, and so
+/// must reach the limit on loaded keys.
+const UNLOADED_PER_RECORD: usize = 7;
+/// The total length of the unloaded keys.
+const UNLOADED_BYTES_MAX: usize = 64 << 20;
+
+/// The version of a key that an earlier transaction of the batch has written. No stored key has this
+/// fingerprint, so `WATCH` sees the change.
+pub const UNCOMMITTED: u64 = 1 << 61;
 
 #[derive(Debug)]
 pub struct KeySource {
@@ -25,25 +40,83 @@ pub struct KeySource {
     /// Only scripts speculate. Other commands request their missing keys together.
     pub(super) has_script: bool,
     pub(super) guessed: Vec<Key>,
+    /// Keys are unloaded once the execution has this many.
+    unload_from: usize,
+    /// The keys without a record that the current command has loaded.
+    pub(super) unloadable: Vec<Key>,
+    pub(super) unloaded: BTreeSet<Key>,
+    unloaded_bytes: usize,
+    /// The number of loaded keys that have a record.
+    records: usize,
 }
 
 impl KeySource {
     #[must_use]
     pub fn new(reads: Arc<KeyReads>, keys_max: usize) -> KeySource {
-        KeySource { reads, keys_max, has_script: false, guessed: Vec::new() }
+        KeySource {
+            reads,
+            keys_max,
+            has_script: false,
+            guessed: Vec::new(),
+            unload_from: usize::MAX,
+            unloadable: Vec::new(),
+            unloaded: BTreeSet::new(),
+            unloaded_bytes: 0,
+            records: 0,
+        }
     }
 
-    /// Returns the key with its contents and version, as read or as guessed. `loaded` is the number
-    /// of keys that the execution has so far.
+    /// Lets scripts unload absent keys once the execution has `keys` keys.
+    #[must_use]
+    pub fn unloading_from(self, keys: usize) -> KeySource {
+        KeySource { unload_from: keys, ..self }
+    }
+
+    /// Returns the key with its contents and fingerprint, as read or as guessed. `loaded` is the
+    /// number of keys that the execution has so far.
     pub(super) fn get(&mut self, key: &[u8], loaded: usize) -> Option<(Key, Option<Datum>, u64)> {
-        if let Some((key, (datum, version))) = self.reads.get_key_value(key) {
-            return Some((key.clone(), datum.clone(), *version));
+        let (key, (datum, mut version)) = match self.reads.get_key_value(key) {
+            Some((key, read)) => (key.clone(), read.clone()),
+            None => (self.guess(key, loaded)?, (None, 0)),
+        };
+        if version != UNCOMMITTED {
+            version = fingerprint(datum.as_ref(), version);
         }
-        let guesses_max = GUESSES_MIN + 2 * loaded.saturating_sub(self.guessed.len());
-        let is_affordable = self.guessed.len() < guesses_max && key.len() <= GUESSED_KEY_BYTES_MAX;
+        if datum.is_some() {
+            self.records += 1;
+        } else if loaded >= self.unload_from {
+            self.unloadable.push(key.clone());
+        }
+        Some((key, datum, version))
+    }
+
+    fn guess(&mut self, key: &[u8], loaded: usize) -> Option<Key> {
+        let known = (loaded + self.unloaded.len()).saturating_sub(self.guessed.len());
+        let is_affordable =
+            self.guessed.len() < GUESSES_MIN + 2 * known && key.len() <= GUESSED_KEY_BYTES_MAX;
         (self.has_script && loaded < self.keys_max && is_affordable).then(|| {
-            self.guessed.push(key.into());
-            (key.into(), None, 0)
+            let key = Key::from(key);
+            self.guessed.push(key.clone());
+            key
         })
+    }
+
+    /// Notes that a key is unloaded. Returns false if the limits do not allow that.
+    pub(super) fn unload(&mut self, key: &Key) -> bool {
+        let has_room = self.unloaded.len() < UNLOADED_PER_RECORD * self.records.max(1)
+            && self.unloaded_bytes + key.len() <= UNLOADED_BYTES_MAX;
+        if has_room {
+            self.unloaded_bytes += key.len();
+            self.unloaded.insert(key.clone());
+        }
+        has_room
+    }
+
+    /// Returns the key if it was unloaded.
+    pub(super) fn reload(&mut self, key: &[u8]) -> Option<Key> {
+        let key = self.unloaded.take(key)?;
+        self.unloaded_bytes -= key.len();
+        self.unloadable.push(key.clone());
+        Some(key)
     }
 }

@@ -3,6 +3,7 @@
 use super::{
     Aborted, BatchResult, CommittedTxn, ConflictTracker, KeyReads, READ_AGE_MAX, Registers,
     TIMED_OUT, TxnResult,
+    absence::AbsentKeys,
     batch::{BatchOutput, TxnBatch, is_disk_full},
     blind,
     draft::{DraftError, DraftWriter},
@@ -129,6 +130,13 @@ fn state((datum, version): &(Option<Datum>, u64)) -> u64 {
     fingerprint(datum.as_ref(), *version)
 }
 
+/// Keeps the order of the other items.
+fn move_to_front<T>(items: &mut [T], at: usize) {
+    if let Some(items) = items.get_mut(..=at) {
+        items.rotate_right(1);
+    }
+}
+
 impl<R: Registers> TxnAttempt<'_, R> {
     async fn reserve(&mut self, keys: Vec<Key>) -> Result<(), Aborted> {
         let txn = reserve(self.registers, &keys).await;
@@ -141,9 +149,12 @@ impl<R: Registers> TxnAttempt<'_, R> {
     async fn commit(
         &mut self,
         batch: &mut TxnBatch<'_>,
-        BatchOutput { results, mut reads, mut changes }: BatchOutput,
+        BatchOutput { results, mut reads, absent, mut changes }: BatchOutput,
     ) -> Result<BatchResult, Aborted> {
-        if changes.is_empty() && reads.len() < 2 {
+        let is_read_only = changes.is_empty() && absent.is_empty();
+        let keys = absent.into_iter().map(|key| (key, 0)).collect();
+        let absent = AbsentKeys { keys, read_at: self.read_at };
+        if is_read_only && reads.len() < 2 {
             return Ok(BatchResult { results, committed: None });
         }
         let is_large =
@@ -154,13 +165,22 @@ impl<R: Registers> TxnAttempt<'_, R> {
             Box::pin(self.send_drafts(batch, &mut reads, &mut changes)).await?;
         }
         // The votes of a large attempt take long, and its lease keeps recovery away meanwhile.
-        if reads.len() > BATCH_KEYS_MAX && !changes.is_empty() {
-            self.registers.acquire_lease(&Vec::from_iter(reads.keys().cloned())).await;
+        let mut primary = 0;
+        if reads.len() + absent.keys.len() > BATCH_KEYS_MAX && !is_read_only {
+            let mut keys = Vec::from_iter(reads.keys().cloned());
+            // A long script must keep the lease that guards its reservation.
+            if batch.long_script.is_some() {
+                let leased =
+                    batch.hot_keys().into_iter().find_map(|it| keys.binary_search(&it).ok());
+                primary = leased.unwrap_or(0);
+            }
+            move_to_front(&mut keys, primary);
+            self.registers.acquire_lease(&keys).await;
         }
         if since(self.registers, self.read_at) >= READ_AGE_MAX / 2 {
             self.refresh(&mut reads).await?;
         }
-        if changes.is_empty() {
+        if is_read_only {
             let again = self.read_again(&reads).await?;
             let is_unchanged = again.values().map(state).eq(reads.values().map(state));
             let result = BatchResult { results, committed: None };
@@ -181,10 +201,13 @@ impl<R: Registers> TxnAttempt<'_, R> {
             let is_reserved = reserved.binary_search(&key).is_ok();
             (key, if is_reserved { read.1 } else { state(&read) })
         });
-        match vote(self.registers, txn, &expected.collect(), (changes, &self.drafts)).await {
+        let mut expected: Vec<_> = expected.collect();
+        move_to_front(&mut expected, primary);
+        match vote(self.registers, txn, &expected, (changes, &self.drafts), &absent).await {
             Ok(keys) => {
-                let committed = Some(CommittedTxn::new(txn, keys?, reserved, batch.is_upgraded()));
-                Ok(BatchResult { results, committed })
+                let mut committed = CommittedTxn::new(txn, keys?, reserved, batch.is_upgraded());
+                committed.is_primary_finished = !absent.keys.is_empty();
+                Ok(BatchResult { results, committed: Some(committed) })
             }
             Err(unknown) => {
                 // A transaction that writes nothing is certainly not applied.

@@ -15,11 +15,11 @@ use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     commands::{
         execution::{STEPS_OFFLOADED, Stop},
-        key_source::KeyReads,
+        key_source::{KeyReads, UNCOMMITTED},
     },
     common::args::Failure,
     frame::Frame,
-    value::{Datum, Key, WallMillis, intent::fingerprint, key_groups::is_group},
+    value::{Datum, Key, WallMillis, key_groups::is_group},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,16 +45,16 @@ const GUESSING_READS_FACTOR: usize = 3;
 /// An attempt reads at most this multiple of a transaction's key limit. A script that derives its
 /// keys from the time may need other keys in each execution.
 const READS_FACTOR: usize = EXECUTIONS_MAX + 4;
+/// A script that unloads keys is long once it has read this many, unless it has declared them.
+const LONG_SCRIPT_KEYS: usize = 8 * BATCH_KEYS_MAX;
+/// The most undeclared keys that a long script reserves.
+const RESERVED_UNDECLARED_MAX: usize = 256;
 /// How often a batch reads its keys again because a root was outdated.
 const REREADS_MAX: usize = 3;
 
 const OUTDATED: Failure = Failure::Borrowed(
     "BUSY - not applied: a large collection changed faster than this node could read it, try again",
 );
-
-/// The fingerprint of a key that an earlier transaction of the batch has written. No stored key has
-/// it, so `WATCH` sees the change.
-const UNCOMMITTED: u64 = 1 << 61;
 
 const UNSUPPORTED: Failure = Failure::Borrowed(simpledynamo_data::entity::UNKNOWN_AT_NODE);
 const STEP_LIMIT: Failure = Failure::Borrowed(
@@ -68,15 +68,20 @@ pub(super) struct TxnBatch<'a> {
     used: BTreeSet<Key>,
     /// The error of each key that has refused a read or a vote.
     refusals: BTreeMap<Key, Failure>,
-    /// Set once a script has needed a renewal of its budget: the keys that it had used by then.
+    /// Set once a script has proved long: the keys that it reserves beside its declared ones.
     pub(super) long_script: Option<Vec<Key>>,
+    /// The number of keys that the last execution has unloaded.
+    unloaded: usize,
 }
 
 /// The outcome of a batch if its keys are still unchanged.
+#[derive(Default)]
 pub(super) struct BatchOutput {
     pub(super) results: Vec<Result<TxnResult, Failure>>,
     /// The keys on which the results depend, as they were read.
     pub(super) reads: KeyReads,
+    /// Further such keys, which had no record and do not vote.
+    pub(super) absent: Vec<Key>,
     pub(super) changes: BTreeMap<Key, Datum>,
 }
 
@@ -86,6 +91,9 @@ struct BatchExecution {
     transactions: Vec<Provisional>,
     /// The keys that the successful transactions have used.
     used: BTreeSet<Key>,
+    unloaded: Vec<Key>,
+    /// Whether a script needs a renewal of its budget.
+    is_long: bool,
     changes: BTreeMap<Key, Datum>,
     /// The pages that no replica has.
     absent: BTreeSet<(Key, PageName)>,
@@ -121,6 +129,7 @@ impl<'a> TxnBatch<'a> {
             used: BTreeSet::new(),
             refusals: BTreeMap::new(),
             long_script: None,
+            unloaded: 0,
         };
         batch.truncate(length);
         batch
@@ -169,13 +178,15 @@ impl<'a> TxnBatch<'a> {
 
     /// The available keys that the next attempt probably needs.
     pub(super) fn keys(&self) -> Vec<Key> {
-        self.declared().union(&self.used).filter(|key| self.is_readable(key)).cloned().collect()
+        let mut keys = self.declared();
+        keys.extend(self.long_script.iter().flatten().cloned());
+        keys.union(&self.used).filter(|key| self.is_readable(key)).cloned().collect()
     }
 
     /// The keys that a long script reserves. Its further keys may be too many for that.
     pub(super) fn hot_keys(&self) -> Vec<Key> {
         let mut keys = self.declared();
-        keys.extend(self.long_script.iter().flatten().filter(|key| is_group(key)).cloned());
+        keys.extend(self.long_script.iter().flatten().cloned());
         keys.into_iter().filter(|key| self.is_readable(key)).collect()
     }
 
@@ -189,18 +200,28 @@ impl<'a> TxnBatch<'a> {
     }
 
     /// Reads the keys and executes the transactions, until no guess is wrong and no key is missing.
+    /// The output is empty if a script has proved long.
     pub(super) async fn compute(
         &mut self,
         registers: &impl Registers,
     ) -> Result<BatchOutput, Failure> {
         limits::check(&self.declared(), self.is_upgraded())?;
         let (keys_max, too_many_keys) = limits::keys_max(self.is_upgraded());
-        let mut reads = self.read(registers, self.keys(), &KeyReads::new()).await?;
+        let mut reads = Arc::new(self.read(registers, self.keys(), &KeyReads::new()).await?);
         let mut wall = registers.now().wall;
         let (mut executions, mut rereads, mut absent_before) = (0, 0, BTreeSet::new());
         while reads.len() <= READS_FACTOR * keys_max {
-            let BatchExecution { transactions, used, changes, absent } =
+            let BatchExecution { transactions, mut used, mut unloaded, is_long, changes, absent } =
                 self.execute(registers, &reads, &mut wall).await;
+            let is_wide = || {
+                reads.len() > LONG_SCRIPT_KEYS
+                    && self.unloaded > 0
+                    && self.declared().len() <= BATCH_KEYS_MAX
+            };
+            if self.long_script.is_none() && (is_long || is_wide()) {
+                self.long_script = Some(worth_reserving(&reads));
+                return Ok(BatchOutput::default());
+            }
             // A page is lost only if a root that was read after its absence still links to it.
             if !absent.is_subset(&absent_before) {
                 if rereads == REREADS_MAX {
@@ -208,13 +229,14 @@ impl<'a> TxnBatch<'a> {
                 }
                 rereads += 1;
                 absent_before.extend(absent);
-                reads = self.read(registers, reads.into_keys(), &KeyReads::new()).await?;
+                let keys = Arc::unwrap_or_clone(reads).into_keys();
+                reads = Arc::new(self.read(registers, keys, &KeyReads::new()).await?);
                 wall = registers.now().wall;
                 continue;
             }
             executions += 1;
             let unread = transactions.iter().flat_map(|txn| txn.unread.iter().cloned());
-            let found = self.read(registers, BTreeSet::from_iter(unread), &reads).await?;
+            let mut found = self.read(registers, BTreeSet::from_iter(unread), &reads).await?;
             let exists = |key: &Key| found.get(key).is_some_and(|(datum, _)| datum.is_some());
             let was_right = |key: &Key| !exists(key) && !self.refusals.contains_key(key);
             let results: Vec<_> = transactions
@@ -224,15 +246,21 @@ impl<'a> TxnBatch<'a> {
             // If a key was found, the next execution gets a new time, so that a script never sees a
             // time before the writes that it reads. Otherwise the time stays, or a script that
             // derives a key's name from the time would need another key in each execution.
-            if found.keys().any(exists) {
+            // The time of a long script stays too, so that the locks that it checks do not expire.
+            if self.long_script.is_none() && found.keys().any(exists) {
                 wall = registers.now().wall;
             }
-            reads.extend(found);
+            // Unlike insertions, this leaves the nodes of the tree full.
+            Arc::make_mut(&mut reads).append(&mut found);
             if results.len() == self.len() {
-                reads.retain(|key, _| used.contains(key));
+                // A read-only attempt needs no votes at all.
+                if changes.is_empty() && used.len() + unloaded.len() <= keys_max {
+                    used.extend(std::mem::take(&mut unloaded));
+                }
+                let read = |key: &Key| Some((key.clone(), reads.get(key)?.clone()));
+                let reads = used.iter().filter_map(read).collect();
                 self.used = used;
-                self.used.extend(self.long_script.iter().flatten().cloned());
-                return Ok(BatchOutput { results, reads, changes });
+                return Ok(BatchOutput { results, reads, absent: unloaded, changes });
             }
             if executions >= EXECUTIONS_MAX || self.guess_limit(&reads) == 0 {
                 self.truncate(results.len().max(1));
@@ -245,7 +273,7 @@ impl<'a> TxnBatch<'a> {
     fn guess_limit(&self, reads: &KeyReads) -> usize {
         let (keys_max, _) = limits::keys_max(self.is_upgraded() && self.len() == 1);
         let (total, per_key) = GUESSING_BYTES_MAX;
-        let is_affordable = reads.len() < GUESSING_READS_FACTOR * keys_max
+        let is_affordable = reads.len() < GUESSING_READS_FACTOR * keys_max + self.unloaded
             && value_bytes(reads) < total.max(per_key * reads.len());
         if is_affordable { keys_max } else { 0 }
     }
@@ -286,23 +314,22 @@ impl<'a> TxnBatch<'a> {
     async fn execute(
         &mut self,
         registers: &impl Registers,
-        reads: &KeyReads,
+        reads: &Arc<KeyReads>,
         wall: &mut WallMillis,
     ) -> BatchExecution {
-        let keys = reads.iter().map(|(key, (datum, version))| {
-            (key.clone(), (datum.clone(), fingerprint(datum.as_ref(), *version)))
-        });
-        let mut keys = Arc::new(keys.collect::<KeyReads>());
+        let mut keys = Arc::clone(reads);
         let (guess_limit, began) = (self.guess_limit(reads), registers.now().steady);
         let (mut done, mut size) = (BatchExecution::default(), BatchSize::default());
         while let Some(request) = self.requests.get(done.transactions.len()).cloned() {
             let (position, is_alone) = (done.transactions.len(), self.len() == 1);
+            let may_unload = is_alone && self.is_upgraded();
             let work = TxnWork {
                 request,
                 is_alone,
                 answers: Arc::default(),
                 keys: Arc::clone(&keys),
                 guess_limit,
+                unload_from: if may_unload { registers.large_script_keys() } else { usize::MAX },
                 may_renew: self.long_script.is_some(),
                 wall: *wall,
             };
@@ -312,10 +339,11 @@ impl<'a> TxnBatch<'a> {
                 self.truncate(position.max(1));
                 continue;
             }
-            if output.exceeded_steps() && output.is_renewal_due {
-                self.long_script = Some(output.used.clone());
+            done.is_long = output.exceeded_steps() && output.is_renewal_due;
+            self.unloaded = output.unloaded.len();
+            if !is_alone {
+                size.add(&output, &keys);
             }
-            size.add(&output, &keys);
             if size.has_too_many_keys() && position > 0 {
                 self.truncate(position);
                 continue;
@@ -327,7 +355,11 @@ impl<'a> TxnBatch<'a> {
             }
             let (used, changes) =
                 (std::mem::take(&mut output.used), std::mem::take(&mut output.changes));
-            if failure.is_none() {
+            if failure.is_none() && is_alone {
+                (done.used, done.changes) =
+                    (used.into_iter().collect(), changes.into_iter().collect());
+                done.unloaded = std::mem::take(&mut output.unloaded);
+            } else if failure.is_none() {
                 done.used.extend(used);
                 for (key, datum) in changes {
                     Arc::make_mut(&mut keys)
@@ -350,7 +382,7 @@ impl<'a> TxnBatch<'a> {
             let at = output.changes.binary_search_by(|(changed, _)| changed.cmp(key)).ok();
             at.and_then(|at| output.changes.get(at)?.1.value()).is_some()
         };
-        let refusal = output.used.iter().find_map(|key| {
+        let refusal = output.used.iter().chain(&output.unloaded).find_map(|key| {
             self.refusals.get(key).filter(|text| !is_disk_full(text) || stores_value(key))
         });
         let keys = output.used.iter().chain(BTreeSet::from_iter(lacking(output)));
@@ -365,6 +397,15 @@ impl<'a> TxnBatch<'a> {
 /// Whether a key has refused a vote for lack of space. It can still be read and deleted.
 pub(super) fn is_disk_full(error: &Failure) -> bool {
     ErrorCode::Oom.matches(error)
+}
+
+/// The keys that probably change while a long script runs: key groups, and the next keys to expire.
+fn worth_reserving(reads: &KeyReads) -> Vec<Key> {
+    let due = reads.iter().filter_map(|(key, (datum, _))| {
+        Some((if is_group(key) { 0 } else { datum.as_ref()?.expires_at()? }, key))
+    });
+    let due = BTreeSet::from_iter(due).into_iter().take(RESERVED_UNDECLARED_MAX);
+    due.map(|(_, key)| key.clone()).collect()
 }
 
 fn value_bytes(reads: &KeyReads) -> usize {

@@ -1,14 +1,12 @@
 //! Blind writes: a batch of `MSET`s, or of `DEL`s, votes without reading its keys.
 //!
-//! A key that `DEL` finds absent stores nothing and does not vote. The attempt confirms its absence
-//! once the other keys are locked, and then commits by a decision at the primary key. Recovery gets
-//! a no vote from the absent key, so it can only ask the primary key for an abort.
+//! A key that `DEL` finds absent stores nothing and [does not vote](super::absence).
 
 use super::{
-    Aborted, BatchResult, CommittedTxn, KeyAnswer, MARKER_RETENTION, PAUSED, PEEK_INTERVAL_MAX,
-    Registers, TxnBody, TxnRequest, TxnResult,
-    completion::decide,
-    release, since, step_all,
+    Aborted, BatchResult, CommittedTxn, KeyAnswer, MARKER_RETENTION, Registers, TxnBody,
+    TxnRequest, TxnResult,
+    absence::AbsentKeys,
+    step_all,
     voting::{request_votes, tally},
 };
 use simpledynamo_data::{
@@ -24,9 +22,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-
-const UNDECIDED: Failure =
-    Failure::Borrowed("UNKNOWN - the outcome is not known: a key did not confirm the commit");
 
 /// Makes one attempt at requests that are all `SetAll` or all `DeleteAll`. The outer error is for
 /// all their clients.
@@ -65,8 +60,9 @@ pub(super) async fn attempt(
         }
     }
     let results = results(requests, voters.iter().collect());
+    let to_confirm = |absent| AbsentKeys { keys: Vec::from_iter(absent), read_at: sent };
     if voters.is_empty() {
-        let confirmed = confirm_absence(registers, absent, sent).await;
+        let confirmed = to_confirm(absent).confirm(registers).await;
         return Ok(confirmed.map(|()| BatchResult { results, committed: None }));
     }
     // The primary key holds the key list and the decision, so it votes even if it is absent.
@@ -80,15 +76,10 @@ pub(super) async fn attempt(
         Err(aborted) => return Ok(Err(aborted)),
     };
     let needs_decision = !absent.is_empty();
-    if needs_decision {
-        let mut end = confirm_absence(registers, absent, sent).await;
-        if end.is_ok() && !commit(registers, txn, primary, sent).await? {
-            end = Err(Aborted::default());
-        }
-        if let Err(aborted) = end {
-            release(registers, txn, &voters).await;
-            return Ok(Err(aborted));
-        }
+    if needs_decision
+        && let Err(aborted) = to_confirm(absent).commit(registers, txn, &voters, sent).await?
+    {
+        return Ok(Err(aborted));
     }
     let mut committed = CommittedTxn::new(txn, voters, reserved, true);
     committed.is_primary_finished = needs_decision;
@@ -129,40 +120,4 @@ fn results(
         Ok(TxnResult { reply, written, published: Vec::new() })
     };
     requests.iter().map(result).collect()
-}
-
-/// Checks that keys still have the fingerprints that they reported after `sent`.
-async fn confirm_absence(
-    registers: &impl Registers,
-    absent: BTreeMap<Key, u64>,
-    sent: WallMillis,
-) -> Result<(), Aborted> {
-    let keys: Vec<Key> = absent.keys().cloned().collect();
-    let answers = step_all(registers, &keys, |_| TxnStep::Peek { value: false }).await;
-    let mut aborted = (since(registers, sent) >= PEEK_INTERVAL_MAX).then(Aborted::default);
-    for ((key, seen), answer) in absent.into_iter().zip(answers) {
-        if !matches!(&answer, KeyAnswer::Txn(TxnReply::Peeked(it)) if it.fingerprint == seen) {
-            aborted.get_or_insert_default().add(key, answer);
-        }
-    }
-    aborted.map_or(Ok(()), Err)
-}
-
-/// Commits at the primary key. Returns false if recovery has aborted the attempt first.
-async fn commit(
-    registers: &impl Registers,
-    txn: TxnId,
-    primary: &Key,
-    sent: WallMillis,
-) -> Result<bool, Failure> {
-    for tries in 1.. {
-        match decide(registers, txn, primary, true).await {
-            // An earlier request may have committed, and recovery may have removed the marker.
-            Some(false) if since(registers, sent) >= MARKER_RETENTION => return Err(PAUSED),
-            Some(committed) => return Ok(committed),
-            None if registers.back_off(tries).await => {}
-            None => break,
-        }
-    }
-    Err(UNDECIDED)
 }

@@ -5,8 +5,8 @@
 //! current tree in memory, and sends all other nodes ahead. One vote then commits the roots.
 
 use super::{
-    CommittedTxn, ConflictTracker, DraftError, DraftWriter, Registers, TIMED_OUT, read_keys,
-    release, reserve, voting::vote,
+    CommittedTxn, ConflictTracker, DraftError, DraftWriter, Registers, TIMED_OUT,
+    absence::AbsentKeys, read_keys, release, reserve, voting::vote,
 };
 use super::{group_reads::with_pages, page_failure, read_client_keys};
 use crate::pages::Paging;
@@ -145,8 +145,8 @@ async fn load_reserved(
         *root = Arc::new(draft.write(root).await.map_err(draft_failure)?);
     }
     let writes = BTreeMap::from([(key.clone(), datum)]);
-    let (seen, drafts) = ([(key.clone(), version)].into(), [key.clone()].into());
-    match vote(registers, txn, &seen, (writes, &drafts)).await? {
+    let (seen, drafts) = ([(key.clone(), version)], [key.clone()].into());
+    match vote(registers, txn, &seen, (writes, &drafts), &AbsentKeys::default()).await? {
         Ok(keys) => Ok(CommittedTxn::new(txn, keys.clone(), keys, false)),
         Err(mut aborted) => Err(aborted.refusals.pop().map_or(INTERRUPTED, |(_, text)| text)),
     }

@@ -24,7 +24,8 @@ pub struct CommittedTxn {
 }
 
 impl CommittedTxn {
-    /// `keys` and `reserved` are sorted. `may_defer` requires that all nodes know `TxnStep::Apply`.
+    /// `keys` has the primary key and then the others, which are sorted like `reserved`. `may_defer`
+    /// requires that all nodes know `TxnStep::Apply`.
     pub(super) fn new(txn: TxnId, keys: Vec<Key>, reserved: Vec<Key>, may_defer: bool) -> Self {
         let primary = keys.first().cloned();
         // A reserved key is contended, and the first round writes it anyway.

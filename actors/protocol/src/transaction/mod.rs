@@ -10,6 +10,7 @@
 //! coexisted between the two reads.
 //!
 //! `MGET` and `EXISTS` use such a [`snapshot()`] directly. `MSET` and `DEL` vote without a read (`blind`).
+//! The absent keys of a `DEL` or a large script are confirmed instead of voting (`absence`).
 //!
 //! One attempt commits a whole *batch* of transactions. After a conflict the batch queues for a
 //! [lease](leases) on its keys, which orders it among the batches of other nodes. After repeated
@@ -18,6 +19,7 @@
 //!
 //! The caller provides the network and the clock through [`Registers`].
 
+mod absence;
 mod attempt;
 mod batch;
 mod blind;
@@ -132,6 +134,11 @@ pub trait Registers: Sized {
     /// Whether a request's caller has gone. A batch then ends without results instead of retrying.
     fn has_cancelled_request(&self) -> bool {
         false
+    }
+
+    /// The number of keys from which a script's further absent keys do not vote. Simulations lower it.
+    fn large_script_keys(&self) -> usize {
+        limits::BATCH_KEYS_MAX
     }
 
     fn now(&self) -> Now;

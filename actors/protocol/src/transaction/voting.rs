@@ -2,7 +2,7 @@
 
 use super::{
     Aborted, KeyAnswer, MARKER_RETENTION, PAUSED, PEEK_INTERVAL_MAX, READ_AGE_MAX, Registers,
-    completion, limits::BATCH_KEYS_MAX, release, since, step_all,
+    absence::AbsentKeys, completion, limits::BATCH_KEYS_MAX, release, since, step_all,
 };
 use simpledynamo_data::{
     common::args::Failure,
@@ -37,17 +37,21 @@ impl From<&KeyAnswer> for Vote {
     }
 }
 
-/// Collects the votes, and returns the keys if all voted yes. Otherwise aborts the attempt.
+/// Collects the votes, and returns the keys if the attempt has committed. Otherwise aborts it. The
+/// first key of `seen` is the primary key.
 pub(super) async fn vote(
     registers: &impl Registers,
     txn: TxnId,
-    seen: &BTreeMap<Key, u64>,
+    seen: &[(Key, u64)],
     (mut writes, drafts): (BTreeMap<Key, Datum>, &BTreeSet<Key>),
+    absent: &AbsentKeys,
 ) -> Result<Result<Vec<Key>, Aborted>, Failure> {
-    let keys: Vec<Key> = seen.keys().cloned().collect();
+    let keys: Vec<Key> = seen.iter().map(|(key, _)| key.clone()).collect();
     let Some(primary) = keys.first().cloned() else { return Ok(Err(Aborted::default())) };
-    let to_command = |(key, version): (&Key, &u64)| {
-        let keys = if *key == primary { keys.clone() } else { Vec::new() };
+    let nonvoter = absent.keys.first().map(|(key, _)| key);
+    let to_command = |(key, version): &(Key, u64)| {
+        let listed = || keys.iter().chain(nonvoter).cloned().collect();
+        let keys = if *key == primary { listed() } else { Vec::new() };
         let write = writes.remove(key);
         let intent = Intent { txn, primary: primary.clone(), keys, write, finished: false };
         let step = if drafts.contains(key) {
@@ -62,7 +66,12 @@ pub(super) async fn vote(
     // The reads may already be as old as `READ_AGE_MAX`.
     let span = PEEK_INTERVAL_MAX.saturating_sub(READ_AGE_MAX);
     let answers = request_votes(registers, commands, span).await;
-    tally(registers, txn, (keys, answers), sent, false).await
+    match tally(registers, txn, (keys, answers), sent, nonvoter.is_some()).await? {
+        Ok(keys) if nonvoter.is_some() => {
+            Ok(Box::pin(absent.commit(registers, txn, &keys, sent)).await?.map(|()| keys))
+        }
+        end => Ok(end),
+    }
 }
 
 /// Sends vote requests in chunks, for at most `span`. Stops after a chunk in which a key did not

@@ -117,10 +117,12 @@ pub struct TxnWork {
     pub may_renew: bool,
     /// The node's answers to the queries of scripts.
     pub answers: Arc<NodeAnswers>,
-    /// The keys' contents after the earlier transactions of the batch, with their fingerprints.
+    /// The keys' contents after the earlier transactions of the batch, with their versions.
     pub(super) keys: Arc<KeyReads>,
     /// A script guesses no key once it has this many.
     pub(super) guess_limit: usize,
+    /// A script unloads absent keys once it has this many.
+    pub(super) unload_from: usize,
     /// The time of the execution. The caller adds any wait for a thread.
     pub wall: WallMillis,
 }
@@ -140,6 +142,8 @@ pub struct TxnOutput {
     pub(super) published: Vec<Publication>,
     /// The keys on which the result depends, including the guessed ones.
     pub(super) used: Vec<Key>,
+    /// Further such keys, which have no record and stay absent. They are sorted.
+    pub(super) unloaded: Vec<Key>,
     /// The keys that were not read, and that a script has assumed not to exist.
     pub(super) guessed: Vec<Key>,
     /// The key of a page that the execution could not get, and the reason.
@@ -215,7 +219,8 @@ impl TxnWork {
     pub fn compute_with_pages(&self, steps: u64, pages: Option<Rc<dyn PageSource>>) -> TxnOutput {
         let TxnRequest { body, database, keys, context, seed, groups } = &*self.request;
         let exec = Execution::new(Context { wall: self.wall, ..*context }, *seed);
-        let source = KeySource::new(Arc::clone(&self.keys), self.guess_limit);
+        let source = KeySource::new(Arc::clone(&self.keys), self.guess_limit)
+            .unloading_from(self.unload_from);
         let mut exec = exec.reading(source).in_database(*database).with_steps(steps).publishing();
         if let Some(pages) = pages {
             exec = exec.with_pages(pages);
@@ -263,6 +268,7 @@ impl TxnWork {
             written,
             published,
             used,
+            unloaded: exec.take_unloaded_keys(),
             guessed,
             page_error: None,
         }

@@ -28,6 +28,7 @@ mod chain_handover;
 mod checker;
 mod clients;
 mod conditional_accept;
+mod large_scripts;
 mod late_prepare;
 mod leases;
 mod model;

@@ -77,6 +77,10 @@ enum Broken {
     SinglePeek,
     /// A deletion does not confirm that its absent keys are still absent.
     AbsenceNotConfirmed,
+    /// A large script does not confirm that its absent keys are still absent.
+    ScriptAbsenceNotConfirmed,
+    /// The primary key's intent lists only the keys that vote.
+    NonvoterNotListed,
 }
 
 struct Rng(Cell<u64>);
@@ -105,6 +109,8 @@ struct World {
     has_pauses: Cell<bool>,
     /// Whether some of the steps after the votes are slow.
     has_slow_steps: bool,
+    /// Whether all transactions are scripts whose absent keys do not vote.
+    has_large_scripts: Cell<bool>,
     /// One request in this many fails.
     loss_interval: Cell<u64>,
     broken: Broken,
@@ -168,6 +174,9 @@ impl World {
         let reply = self.apply(key, &command);
         let Command::Step(step) = command else { return reply };
         match *step {
+            TxnStep::Peek { .. } if self.broken == Broken::ScriptAbsenceNotConfirmed => {
+                return TxnReply::Peeked(Default::default()).into();
+            }
             TxnStep::Finish { committed: false, .. }
                 if self.broken == Broken::MarkerIgnored && reply == yes(true) =>
             {
@@ -297,7 +306,14 @@ impl Registers for Node {
             let may_be_slow = world.has_slow_steps && world.faults.get() && is_late_step;
             let is_slow = may_be_slow && world.rng.one_in(4);
             Delay(1 + world.rng.next() % if is_slow { 200 } else { 4 }).await;
-            let (key, command) = commands[at].clone();
+            let (key, mut command) = commands[at].clone();
+            if world.broken == Broken::NonvoterNotListed
+                && let Command::Step(step) = &mut command
+                && let TxnStep::Vote { intent, .. } = &mut **step
+                && !intent.txn.is_reservation()
+            {
+                intent.keys.retain(|listed| commands.iter().any(|(voter, _)| voter == listed));
+            }
             let is_vote = matches!(&command, Command::Step(step) if step.name() == "VOTE");
             if world.has_pauses.get() && world.faults.get() && is_vote && world.rng.one_in(10) {
                 self.stall().await;
@@ -348,6 +364,10 @@ impl Registers for Node {
     /// Safety must not depend on leases, so these nodes go without them.
     async fn acquire_lease(&self, _: &[Key]) -> bool {
         false
+    }
+
+    fn large_script_keys(&self) -> usize {
+        if self.world.has_large_scripts.get() { 0 } else { usize::MAX }
     }
 
     fn now(&self) -> Now {
@@ -414,11 +434,15 @@ const SCRIPT: &str = "local replies = {}
     return replies";
 
 impl Workload {
-    fn random(rng: &Rng, id: u64) -> Workload {
+    fn random(rng: &Rng, id: u64, mostly_counts: bool) -> Workload {
         let mut keys: BTreeSet<Bytes> = BTreeSet::new();
         while keys.len() < 2 {
             keys.insert(key(rng.next() % KEYS));
             keys.insert(key(rng.next() % KEYS));
+        }
+        if mostly_counts && !rng.one_in(4) {
+            let counted = if rng.one_in(2) { keys.first() } else { keys.last() }.cloned();
+            return Workload { id, keys, writes: true, counted };
         }
         let writes = rng.one_in(2);
         let counted = keys.first().cloned().filter(|_| writes && rng.one_in(2));
@@ -445,11 +469,12 @@ impl Workload {
 
     fn observe(self, result: Result<TxnResult, Failure>, seen: &mut Vec<Observation>) {
         let Workload { id, mut keys, writes, counted } = self;
+        let at = keys.iter().position(|key| counted.as_ref() == Some(key)).unwrap_or(0);
         keys.retain(|key| counted.as_ref() != Some(key));
         match result {
             Ok(TxnResult { reply, .. }) => {
                 let Frame::Array(parts) = reply else { panic!("{reply:?}") };
-                if let (Some(key), Frame::Int(count)) = (counted, &parts[0]) {
+                if let (Some(key), Frame::Int(count)) = (counted, &parts[at]) {
                     seen.push(Observation::Counted(id, key, usize::try_from(*count).unwrap()));
                 }
                 seen.push(if writes {
@@ -469,13 +494,17 @@ impl Workload {
 
 async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>>>) {
     let (node, rng) = (Node::new(&world), &world.rng);
-    for operation in 0..OPERATIONS {
+    // Keys lack a record only at the beginning.
+    let is_large = world.has_large_scripts.get();
+    for operation in 0..if is_large { 1 } else { OPERATIONS } {
         let ids = number * 1_000 + operation * 10..;
         let length = if rng.one_in(3) { 2 + usize::from(rng.one_in(2)) } else { 1 };
-        let batch: Vec<_> = ids.take(length).map(|id| Workload::random(rng, id)).collect();
+        let batch: Vec<_> =
+            ids.take(length).map(|id| Workload::random(rng, id, is_large)).collect();
         // A node learns at any time that all nodes are upgraded.
         let request = if rng.one_in(4) { request_before_upgrade } else { request };
-        let requests = batch.iter().map(|it| request(it.arguments(rng.one_in(8)), it.id));
+        let requests =
+            batch.iter().map(|it| request(it.arguments(is_large || rng.one_in(8)), it.id));
         let BatchResult { results, committed } =
             execute(&node, &requests.collect::<Vec<_>>()).await;
         for (workload, result) in batch.into_iter().zip(results) {
@@ -717,6 +746,7 @@ impl World {
             late: RefCell::default(),
             faults: Cell::new(true),
             has_pauses: Cell::new(false),
+            has_large_scripts: Cell::new(false),
             loss_interval: Cell::new(12),
             has_slow_steps: seed % 8 == 1 || broken == Broken::MarkerIgnored,
             broken,
@@ -919,4 +949,29 @@ fn control_a_key_applies_without_a_marker_before_the_primary_key_has_one() {
 #[test]
 fn control_the_primary_key_forgets_before_all_keys_have_applied() {
     assert_caught(Broken::PrimaryForgetsEarly);
+}
+
+fn run_large_scripts(seed: u64, broken: Broken) -> Result<(), String> {
+    let world = World::new(seed, broken);
+    world.has_large_scripts.set(true);
+    world.has_pauses.set(seed.is_multiple_of(2));
+    run_world(world)
+}
+
+#[test]
+fn scripts_whose_absent_keys_do_not_vote_are_atomic_and_serializable() {
+    for seed in 0..crate::seeds::scaled(6_000) {
+        assert_eq!(run_large_scripts(seed, Broken::Nothing), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn controls_of_scripts_whose_absent_keys_do_not_vote() {
+    for broken in
+        [Broken::ScriptAbsenceNotConfirmed, Broken::NonvoterNotListed, Broken::AbortIgnored]
+    {
+        let is_caught =
+            |seed| run_large_scripts(seed, broken).is_err_and(|it| !it.contains(" keeps "));
+        assert!((0..6_000).any(is_caught), "{broken:?} is never caught");
+    }
 }

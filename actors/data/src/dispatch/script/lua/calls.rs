@@ -75,7 +75,7 @@ impl<'a> Commands<'a> {
             return Err(self.budget.halt(Halt::Output));
         }
         let done = self.execute(spec, &args);
-        self.exec.unload_absent_members();
+        self.exec.unload_absent_keys();
         if self.exec.may_renew && self.exec.is_renewal_due() {
             self.exec.spend(self.budget.cost());
             self.exec.renew_steps();

@@ -1,0 +1,96 @@
+//! Scripts on many keys outside a key group, as when a queue trims its history.
+
+use crate::scripted_keys::{Intercept, Scenario, request};
+use simpledynamo_data::{frame::Frame, operation::TxnStep};
+use simpledynamo_protocol::{
+    command::{Command, Reply},
+    record::{Datum, Key},
+    transaction::KeyAnswer,
+};
+
+const JOBS: i64 = 4_000;
+const TRIM: &str = "if not redis.call('GET', 'lock') then return -1 end
+    local n = 0
+    for i = 1, ARGV[1] do
+        n = n + redis.call('DEL', i, i .. ':a', i .. ':b', i .. ':c', i .. ':d', i .. ':e')
+    end
+    return n";
+
+/// Jobs with one of their six keys, and a lock that expires after 30 s.
+fn queue(latency: u64, intercept: Option<Intercept>) -> Scenario {
+    let scenario = Scenario { latency, intercept, ..Scenario::default() };
+    for job in 1..=JOBS {
+        scenario.apply(job.to_string().as_str().into(), &Command::IncrBy(1));
+    }
+    let lock = Datum::Live { value: "token".into(), expires_at: Some(30_000) };
+    scenario.rows.borrow_mut().insert("lock".into(), (Some(lock), 1));
+    scenario
+}
+
+fn trim(scenario: &Scenario) -> Frame {
+    let args = vec!["EVAL".into(), TRIM.into(), "0".into(), JOBS.to_string().into()];
+    scenario.run_batch(&[request(args, 0)]).remove(0)
+}
+
+fn peeks(scenario: &Scenario) -> usize {
+    let peek = (TxnStep::Peek { value: false }.name(), Key::from("3999:e"));
+    scenario.requests.borrow().iter().filter(|request| **request == peek).count()
+}
+
+#[test]
+fn most_absent_keys_get_no_record() {
+    let scenario = queue(0, None);
+    assert_eq!(trim(&scenario), Frame::Int(JOBS));
+    let records = scenario.rows.borrow().values().filter(|(datum, _)| datum.is_some()).count();
+    assert!(records < 5_000, "{records}");
+    assert_eq!(peeks(&scenario), 1);
+}
+
+#[test]
+fn a_lock_that_the_script_checks_does_not_expire_while_its_keys_are_read() {
+    let sweep: Intercept = |scenario, _, _| {
+        scenario.apply("lock".into(), &Command::Exists);
+        None
+    };
+    let scenario = queue(1_000, Some(sweep));
+    assert_eq!(trim(&scenario), Frame::Int(JOBS));
+    assert_eq!(scenario.apply("lock".into(), &Command::Exists), Reply::Int(0));
+}
+
+#[test]
+fn a_key_that_appears_during_the_votes_is_deleted_too() {
+    let create: Intercept = |scenario, key, command| {
+        let is_new = || scenario.rows.borrow()[&Key::from("3999:e")].0.is_none();
+        if command.name() == "VOTE" && **key == *b"7" && is_new() {
+            scenario.apply("3999:e".into(), &Command::IncrBy(1));
+        }
+        None
+    };
+    assert_eq!(trim(&queue(0, Some(create))), Frame::Int(JOBS + 1));
+}
+
+fn delay_peek(scenario: &Scenario, key: &Key, command: &Command) -> Option<KeyAnswer> {
+    if **key == *b"3999:e" && *command == (TxnStep::Peek { value: false }).into() {
+        scenario.clock.update(|now| now + 90_000);
+    }
+    None
+}
+
+#[test]
+fn an_old_read_is_replaced_by_a_further_pass() {
+    let slow_read: Intercept = |scenario, key, command| {
+        if **key == *b"3999:e" && *command == TxnStep::Read.into() {
+            scenario.clock.update(|now| now + 90_000);
+        }
+        None
+    };
+    let scenario = queue(0, Some(slow_read));
+    assert_eq!((trim(&scenario), peeks(&scenario)), (Frame::Int(JOBS), 2));
+}
+
+#[test]
+fn passes_that_a_tombstone_may_not_outlive_confirm_nothing() {
+    let scenario = queue(0, Some(delay_peek));
+    assert_eq!(trim(&scenario), Frame::Int(-1), "the next attempt finds the lock expired");
+    assert_eq!(scenario.apply("7".into(), &Command::Exists), Reply::Int(1));
+}
