@@ -91,8 +91,6 @@ impl TxnDriver {
 
     async fn offload(&self, mut work: TxnWork, steps: u64) -> Option<TxnOutput> {
         let since = Instant::now();
-        // Only one execution at a time may renew its budget, so the other thread is free within seconds.
-        let _renewal = if work.may_renew { self.shared.renewal.acquire().await.ok() } else { None };
         // Entity handlers do not count toward the limit on concurrent long scripts: each has its
         // own thread and time limit, so the blocking thread only waits for it.
         let is_entity = work.request.is_for_entity();
@@ -103,8 +101,10 @@ impl TxnDriver {
             front_end.reply_space().await;
         }
         let deps = self.shared.deps.pages.clone();
-        // The wait must not use up a relative expiry.
-        work.wall += u64::try_from(since.elapsed().as_millis()).unwrap_or(0);
+        // The wait must not use up a relative expiry. The time of a long script stands still.
+        if !work.may_renew {
+            work.wall += u64::try_from(since.elapsed().as_millis()).unwrap_or(0);
+        }
         let execute = move || match deps {
             Some(deps) => pages::compute_blocking(deps, &work, steps),
             None => work.compute(steps),

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::oneshot,
+    sync::{OwnedSemaphorePermit, oneshot},
     time::{Instant, timeout},
 };
 
@@ -55,6 +55,8 @@ pub(super) struct TxnDriver {
     pub(super) window: usize,
     /// Whether the batch is a large transaction, whose lease has only its primary key.
     is_large: Cell<bool>,
+    /// Set for a long script, whose lease guards its reservation.
+    long_script: RefCell<Option<OwnedSemaphorePermit>>,
     began: Cell<Instant>,
     /// The keys of the lease, sorted. Dropping the sender releases it.
     lease: RefCell<Option<(Vec<Key>, oneshot::Sender<()>)>>,
@@ -93,6 +95,7 @@ impl TransactionsInner {
             time_limit: Cell::new(time_limit),
             window: BATCH_KEYS_MAX,
             is_large: Cell::new(false),
+            long_script: RefCell::default(),
             began: Cell::new(Instant::now()),
             lease: RefCell::default(),
             is_lease_final: Cell::new(false),
@@ -215,14 +218,27 @@ impl Registers for TxnDriver {
         self.ensure_lease(keys, true)
     }
 
+    async fn begin_long_script(&self, keys: &[Key]) -> bool {
+        // The script that has the permit may need this batch's lease.
+        drop((self.lease.take(), self.long_script.take()));
+        let permit = Arc::clone(&self.shared.renewal).acquire_owned().await;
+        self.long_script.replace(permit.ok());
+        self.has_waited.set(true);
+        self.is_lease_final.set(false);
+        self.ensure_lease(keys, false).await
+    }
+
     async fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) {
         self.has_recovered.set(true);
         // A snapshot names members, but the intent is at their group.
         let blocked =
             BTreeSet::from_iter(blocked.iter().map(|key| self.shared.groups.register_of(key)));
         let blocked = &Vec::from_iter(blocked)[..];
+        // A reservation may be that of a long script, which has more to lose than a large attempt.
+        let keeps_lease =
+            self.long_script.borrow().is_some() || (self.is_large.get() && !txn.is_reservation());
         // The attempt's router cannot have a lease that this batch has.
-        if !self.shared.is_upgraded() || self.is_large.get() || self.has_lease_on(primary) {
+        if !self.shared.is_upgraded() || keeps_lease || self.has_lease_on(primary) {
             return transaction::resolve(self, txn, primary, blocked).await;
         }
         // A batch that kept its lease while it waits for another one could deadlock.
@@ -234,7 +250,7 @@ impl Registers for TxnDriver {
         self.began.update(|began| began + waited);
         if let Some(keys) = leased {
             let began = self.began.get();
-            self.wait_for_lease(&keys).await;
+            self.request_lease(&keys, !self.is_large.get()).await;
             // Otherwise a key that stays locked would keep the batch retrying forever.
             self.began.set(began);
         }
@@ -291,7 +307,7 @@ impl TxnDriver {
         }
         self.shared.contended.borrow_mut().insert(keys, Instant::now());
         // A lease from before the first attempt has only the keys that one group has declared.
-        if (self.is_lease_final.replace(true) && is_brief)
+        if self.is_lease_final.replace(true)
             || (self.lease.borrow().is_some() && keys.iter().all(|key| self.has_lease_on(key)))
         {
             return false;

@@ -143,8 +143,10 @@ struct TransactionsInner {
     /// The budget for repeated cleanup requests, so that they cannot sustain an overload.
     repeats: Semaphore,
     long_scripts: Semaphore,
-    /// The right of one long script to renew its budget.
-    renewal: Semaphore,
+    /// The right of one long script to renew its budget, and to hold the reads of so many keys.
+    renewal: Arc<Semaphore>,
+    /// The reservations for whose lease a background recovery waits.
+    awaited_reservations: RefCell<BTreeSet<TxnId>>,
     /// The stored yes votes (commit markers) and no votes (refusals) whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
     /// The stored yes votes (commit markers) of finished transactions, batched for removal.
@@ -262,7 +264,8 @@ impl Transactions {
             last_disk_full: Cell::default(),
             front_end: Default::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
-            renewal: Semaphore::new(1),
+            renewal: Arc::new(Semaphore::new(1)),
+            awaited_reservations: RefCell::default(),
             to_forget: RefCell::default(),
             markers: RefCell::default(),
             recoveries: RefCell::default(),
@@ -465,7 +468,7 @@ impl Transactions {
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
         if self.0.needs_recovery(key, locked, txn) && !self.0.has_recovery_backlog(txn) {
             let driver = self.0.driver(false, self.0.deadline());
-            if txn.is_reservation() && self.is_reservation_alive(key).await {
+            if txn.is_reservation() && self.is_reservation_alive(txn, key).await {
                 return;
             }
             transaction::recover(&driver, key, locked, txn).await;

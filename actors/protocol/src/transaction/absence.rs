@@ -36,12 +36,15 @@ impl AbsentKeys {
     pub(super) async fn confirm(&self, registers: &impl Registers) -> Result<(), Aborted> {
         let mut chunks: Vec<_> =
             self.keys.chunks(CHUNK_KEYS).map(|it| (it, self.read_at)).collect();
-        for _ in 0..PASSES_MAX {
+        for pass in 1..=PASSES_MAX {
             let mut is_recent = true;
             for (chunk, read_at) in &mut chunks {
                 let before = std::mem::replace(read_at, registers.now().steady);
                 compare(registers, chunk).await?;
                 is_recent &= since(registers, before) < PEEK_INTERVAL_MAX;
+                if !is_recent && pass == PASSES_MAX {
+                    break;
+                }
             }
             if is_recent {
                 return Ok(());
@@ -94,7 +97,9 @@ async fn commit_at(
     for tries in 1.. {
         match decide(registers, txn, primary, true).await {
             // An earlier request may have committed, and recovery may have removed the marker.
-            Some(false) if since(registers, sent) >= MARKER_RETENTION => return Err(PAUSED),
+            Some(false) if tries > 1 && since(registers, sent) >= MARKER_RETENTION => {
+                return Err(PAUSED);
+            }
             Some(committed) => return Ok(committed),
             None if registers.back_off(tries).await => {}
             None => break,

@@ -1,8 +1,8 @@
 //! Attempts: a batch computes its changes and has its keys vote, until it commits or gives up.
 
 use super::{
-    Aborted, BatchResult, CommittedTxn, ConflictTracker, KeyReads, READ_AGE_MAX, Registers,
-    TIMED_OUT, TxnResult,
+    Aborted, BatchResult, CommittedTxn, Conflict, ConflictTracker, KeyReads, READ_AGE_MAX,
+    Registers, TIMED_OUT, TxnResult,
     absence::AbsentKeys,
     batch::{BatchOutput, TxnBatch, is_disk_full},
     blind,
@@ -50,13 +50,22 @@ pub(super) async fn until_committed(
         let mut attempt =
             TxnAttempt { registers, reserved: None, read_at, drafts: BTreeSet::new() };
         let is_long = batch.long_script.is_some();
-        if (tries > OPTIMISTIC_ATTEMPTS && !blocked_itself) || has_drafts {
+        // A long script has spent one attempt on its restart, and all its keys are costly to reserve.
+        let optimistic = if is_long { 2 * OPTIMISTIC_ATTEMPTS } else { OPTIMISTIC_ATTEMPTS };
+        let mut blocked = None;
+        if (tries > optimistic && !blocked_itself) || has_drafts {
             // The attempt may also commit without a reservation.
             let _ = attempt.reserve(batch.keys()).await;
         } else if is_long {
-            let _ = attempt.reserve(batch.hot_keys()).await;
+            blocked = attempt.reserve(batch.hot_keys()).await.err();
         }
-        let end = if let Some(requests) = blind_requests {
+        let end = if let Some(aborted) = blocked.filter(|it| !it.conflicts.is_empty()) {
+            // This batch has the lease, so the other attempt's router is probably dead.
+            for Conflict { key, txn, primary } in &aborted.conflicts {
+                registers.recover(*txn, primary, std::slice::from_ref(key)).await;
+            }
+            Err(Ok(aborted))
+        } else if let Some(requests) = blind_requests {
             if requests.iter().any(|request| request.keys.len() > BATCH_KEYS_MAX) {
                 registers.acquire_lease(&batch.keys()).await;
             }
@@ -69,11 +78,7 @@ pub(super) async fn until_committed(
                     Ok(BatchResult { results: Vec::new(), committed: None })
                 }
                 // A long script would lose every conflict, so it starts again with a reservation.
-                // Other writers wait for the lease, instead of ending that.
-                Ok(_) if batch.long_script.is_some() && !is_long => {
-                    registers.acquire_lease(&batch.hot_keys()).await;
-                    Err(Ok(Aborted::default()))
-                }
+                Ok(_) if batch.long_script.is_some() && !is_long => Err(Ok(Aborted::default())),
                 Ok(output) => attempt.commit(batch, output).await.map_err(Ok),
                 Err(text) => Err(Err(text)),
             }
@@ -90,6 +95,11 @@ pub(super) async fn until_committed(
         };
         if !may_retry {
             return Err(TIMED_OUT);
+        }
+        if batch.long_script.is_some() && !is_long {
+            // Other writers wait for the lease, instead of ending the reservation.
+            registers.begin_long_script(&batch.hot_keys()).await;
+            tries = 1;
         }
         // A peek cannot delete an expired value while the key is reserved.
         let reservation = attempt.reserved.map(|(txn, _)| txn.reservation());
@@ -196,9 +206,10 @@ impl<R: Registers> TxnAttempt<'_, R> {
         // Each key votes on whether it is unchanged since the read. A tombstone is identified by its
         // version and deletion time (`fingerprint`), which older nodes refuse. They accept the plain
         // version, which is safe for a reserved key: reserving has just rewritten it, so its
-        // tombstone cannot be collected soon.
+        // tombstone cannot be collected soon. A long script may have lost its reservation long ago.
+        let is_fresh = batch.long_script.is_none() || !batch.is_upgraded();
         let expected = reads.into_iter().map(|(key, read)| {
-            let is_reserved = reserved.binary_search(&key).is_ok();
+            let is_reserved = is_fresh && reserved.binary_search(&key).is_ok();
             (key, if is_reserved { read.1 } else { state(&read) })
         });
         let mut expected: Vec<_> = expected.collect();

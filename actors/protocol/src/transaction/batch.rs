@@ -211,7 +211,7 @@ impl<'a> TxnBatch<'a> {
         let mut wall = registers.now().wall;
         let (mut executions, mut rereads, mut absent_before) = (0, 0, BTreeSet::new());
         while reads.len() <= READS_FACTOR * keys_max {
-            let BatchExecution { transactions, mut used, mut unloaded, is_long, changes, absent } =
+            let BatchExecution { transactions, used, mut unloaded, is_long, changes, absent } =
                 self.execute(registers, &reads, &mut wall).await;
             let is_wide = || {
                 reads.len() > LONG_SCRIPT_KEYS
@@ -231,7 +231,9 @@ impl<'a> TxnBatch<'a> {
                 absent_before.extend(absent);
                 let keys = Arc::unwrap_or_clone(reads).into_keys();
                 reads = Arc::new(self.read(registers, keys, &KeyReads::new()).await?);
-                wall = registers.now().wall;
+                if self.long_script.is_none() {
+                    wall = registers.now().wall;
+                }
                 continue;
             }
             executions += 1;
@@ -254,11 +256,10 @@ impl<'a> TxnBatch<'a> {
             Arc::make_mut(&mut reads).append(&mut found);
             if results.len() == self.len() {
                 // A read-only attempt needs no votes at all.
-                if changes.is_empty() && used.len() + unloaded.len() <= keys_max {
-                    used.extend(std::mem::take(&mut unloaded));
-                }
+                let is_read_only = changes.is_empty() && used.len() + unloaded.len() <= keys_max;
+                let reread = if is_read_only { std::mem::take(&mut unloaded) } else { Vec::new() };
                 let read = |key: &Key| Some((key.clone(), reads.get(key)?.clone()));
-                let reads = used.iter().filter_map(read).collect();
+                let reads = used.iter().chain(&reread).filter_map(read).collect();
                 self.used = used;
                 return Ok(BatchOutput { results, reads, absent: unloaded, changes });
             }

@@ -125,6 +125,11 @@ pub trait Registers: Sized {
         self.acquire_lease(keys)
     }
 
+    /// Waits until this node may run a further long script, and then for a lease on its keys.
+    fn begin_long_script(&self, keys: &[Key]) -> impl Future<Output = bool> {
+        self.acquire_lease(keys)
+    }
+
     /// Recovers an attempt that blocks keys, by [`resolve`]. An implementation may first wait for
     /// the attempt's router, and do nothing if that has finished the attempt.
     fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) -> impl Future<Output = ()> {

@@ -1,7 +1,11 @@
 //! Scripts on many keys outside a key group, as when a queue trims its history.
 
 use crate::scripted_keys::{Intercept, Scenario, request};
-use simpledynamo_data::{frame::Frame, operation::TxnStep};
+use simpledynamo_data::{
+    frame::Frame,
+    operation::TxnStep,
+    value::intent::{ANY_VERSION, Intent, TxnId, is_tombstone_fingerprint},
+};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::{Datum, Key},
@@ -10,7 +14,7 @@ use simpledynamo_protocol::{
 
 const JOBS: i64 = 4_000;
 const TRIM: &str = "if not redis.call('GET', 'lock') then return -1 end
-    local n = 0
+    local n = redis.call('EXISTS', KEYS[1])
     for i = 1, ARGV[1] do
         n = n + redis.call('DEL', i, i .. ':a', i .. ':b', i .. ':c', i .. ':d', i .. ':e')
     end
@@ -28,13 +32,17 @@ fn queue(latency: u64, intercept: Option<Intercept>) -> Scenario {
 }
 
 fn trim(scenario: &Scenario) -> Frame {
-    let args = vec!["EVAL".into(), TRIM.into(), "0".into(), JOBS.to_string().into()];
+    let args = vec!["EVAL".into(), TRIM.into(), "1".into(), "meta".into(), JOBS.to_string().into()];
     scenario.run_batch(&[request(args, 0)]).remove(0)
 }
 
+fn count(scenario: &Scenario, step: &str, key: &str) -> usize {
+    let request = (step, Key::from(key));
+    scenario.requests.borrow().iter().filter(|it| **it == request).count()
+}
+
 fn peeks(scenario: &Scenario) -> usize {
-    let peek = (TxnStep::Peek { value: false }.name(), Key::from("3999:e"));
-    scenario.requests.borrow().iter().filter(|request| **request == peek).count()
+    count(scenario, TxnStep::Peek { value: false }.name(), "3999:e")
 }
 
 #[test]
@@ -66,7 +74,9 @@ fn a_key_that_appears_during_the_votes_is_deleted_too() {
         }
         None
     };
-    assert_eq!(trim(&queue(0, Some(create))), Frame::Int(JOBS + 1));
+    let scenario = queue(0, Some(create));
+    assert_eq!(trim(&scenario), Frame::Int(JOBS + 1));
+    assert_eq!(count(&scenario, "VOTE", "7"), 2, "the retry reserves no job");
 }
 
 fn delay_peek(scenario: &Scenario, key: &Key, command: &Command) -> Option<KeyAnswer> {
@@ -93,4 +103,29 @@ fn passes_that_a_tombstone_may_not_outlive_confirm_nothing() {
     let scenario = queue(0, Some(delay_peek));
     assert_eq!(trim(&scenario), Frame::Int(-1), "the next attempt finds the lock expired");
     assert_eq!(scenario.apply("7".into(), &Command::Exists), Reply::Int(1));
+}
+
+#[test]
+fn the_reservation_of_a_dead_node_is_removed_before_the_work() {
+    let scenario = queue(0, None);
+    let (txn, primary) = (TxnId(0, 0).reservation(), Key::from("meta"));
+    let intent = Intent { txn, primary, keys: Vec::new(), write: None, finished: false };
+    scenario.apply("meta".into(), &TxnStep::Vote { intent, seen: ANY_VERSION }.into());
+    assert_eq!((trim(&scenario), count(&scenario, "VOTE", "7")), (Frame::Int(JOBS), 1));
+    assert_eq!(count(&scenario, "LOOK", "3999:e"), 1);
+}
+
+#[test]
+fn a_reserved_tombstone_votes_on_its_fingerprint() {
+    let check: Intercept = |_, key, command| {
+        if let Command::Step(step) = command
+            && let TxnStep::Vote { seen, .. } = **step
+        {
+            assert!(**key != *b"meta" || is_tombstone_fingerprint(seen));
+        }
+        None
+    };
+    let scenario = queue(0, Some(check));
+    scenario.rows.borrow_mut().insert("meta".into(), (Some(Datum::Tombstone { at: 1 }), 2));
+    assert_eq!((trim(&scenario), count(&scenario, "VOTE", "meta")), (Frame::Int(JOBS), 2));
 }
