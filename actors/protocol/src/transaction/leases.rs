@@ -30,6 +30,9 @@ const SILENT_TICKS_MIN: u32 = TICKS_PER_TIMEOUT / 4;
 const AGE_DIVISOR: u32 = 8;
 /// The silence that ends any lease, in ticks.
 const SILENT_TICKS_MAX: u32 = 16 * TICKS_PER_TIMEOUT;
+/// From this age on, a held lease is also repeated to the first [`STANDBY_MANAGERS`] nodes.
+const LONG_TICKS: u32 = 4 * TICKS_PER_TIMEOUT;
+const STANDBY_MANAGERS: usize = 5;
 /// The margin for jitter that is added to a round-trip time, in ticks.
 const JITTER_TICKS: u32 = 2;
 
@@ -126,6 +129,17 @@ struct OwnLease {
     silence: Silence,
     waited: bool,
     granted: bool,
+    /// The ticks since the grant.
+    held: u32,
+}
+
+impl OwnLease {
+    /// The nodes to which the other requests would move if the manager stalled.
+    fn standbys(&self, id: RpcId, nodes: &[NodeId]) -> Vec<NodeId> {
+        let is_long = id.n & BRIEF == 0 && self.held >= LONG_TICKS;
+        let first = nodes.iter().take(if is_long { STANDBY_MANAGERS } else { 0 });
+        first.copied().filter(|node| *node != self.manager).collect()
+    }
 }
 
 /// The manager's entry for a lease.
@@ -199,6 +213,7 @@ impl NodeLeases {
             silence: Silence::default(),
             waited: false,
             granted: false,
+            held: 0,
         };
         self.own.insert(rpc, lease);
         self.rtts.entry(manager).or_default().sent(rpc);
@@ -221,7 +236,9 @@ impl NodeLeases {
     /// Ends a lease, or withdraws the request for it.
     pub fn release(&mut self, rpc: RpcId) {
         if let Some(lease) = self.own.remove(&rpc) {
-            self.send(lease.manager, EndLease { rpc });
+            for node in lease.standbys(rpc, &self.nodes).into_iter().chain([lease.manager]) {
+                self.send(node, EndLease { rpc });
+            }
         }
     }
 
@@ -276,10 +293,16 @@ impl NodeLeases {
                 && self.silent.contains(&lease.manager)
                 && !unanswered.contains_key(&rpc);
             if lease.manager != manager && !stays {
-                messages.push((lease.manager, EndLease { rpc }.into()));
-                (lease.manager, lease.silence) = (manager, Silence::default());
+                let former = std::mem::replace(&mut lease.manager, manager);
+                lease.silence = Silence::default();
+                if !lease.standbys(rpc, &self.nodes).contains(&former) {
+                    messages.push((former, EndLease { rpc }.into()));
+                }
             }
-            messages.push((lease.manager, AskLease { rpc, keys: lease.keys.clone() }.into()));
+            lease.held = lease.held.saturating_add(lease.granted.into());
+            for node in lease.standbys(rpc, &self.nodes).into_iter().chain([lease.manager]) {
+                messages.push((node, AskLease { rpc, keys: lease.keys.clone() }.into()));
+            }
         }
         // Probe the skipped nodes, so that all nodes agree on the manager again when one is back.
         let probe = AskLease { rpc: RpcId { n: 0, ..self.last_id }, keys: Vec::new() };

@@ -326,3 +326,33 @@ fn a_long_lease_survives_a_longer_but_bounded_silence() {
         assert_eq!(ticks, expected * TICKS_PER_TIMEOUT as usize);
     }
 }
+
+#[test]
+fn a_request_that_leaves_a_stalled_manager_still_waits_for_a_long_lease() {
+    let rpc = RpcId { incarnation: 0, caller: 0, n: 0 };
+    let [mut holder, mut waiter] = [0, 1].map(|me| {
+        NodeLeases::new(NodeId(me), vec![NodeId(0), NodeId(1)], Duration::from_millis(TIMEOUT), rpc)
+    });
+    let deliver = |holder: &mut NodeLeases, waiter: &mut NodeLeases| {
+        for effect in holder.take_effects() {
+            if let LeaseEffect::Send(_, message) = effect {
+                waiter.receive(NodeId(0), message);
+            }
+        }
+    };
+    let is_granted = |waiter: &mut NodeLeases| {
+        waiter.take_effects().iter().any(|it| matches!(it, LeaseEffect::Granted { .. }))
+    };
+    let held = holder.acquire(vec![7], false);
+    for _ in 0..40 * TICKS_PER_TIMEOUT {
+        holder.tick();
+        deliver(&mut holder, &mut waiter);
+        waiter.tick();
+    }
+    waiter.acquire(vec![7], true);
+    (0..2 * TICKS_PER_TIMEOUT).for_each(|_| waiter.tick());
+    assert!(!is_granted(&mut waiter));
+    holder.release(held);
+    deliver(&mut holder, &mut waiter);
+    assert!(is_granted(&mut waiter));
+}
