@@ -44,7 +44,7 @@ const REPORT_TTL: Duration = Duration::from_secs(5);
 /// without writes the chain would not notice that the member has died.
 const CHAIN_REPORT_TTL: Duration = STATUS_INTERVAL.saturating_add(Duration::from_millis(250));
 
-/// The minimum time between two major compactions.
+/// The minimum time between two compactions of the store.
 const COMPACT_EVERY: Duration = Duration::from_secs(600);
 
 /// Replaces `COMPACT_EVERY` while the disk is nearly full, or the store is mostly deleted data.
@@ -52,6 +52,9 @@ const COMPACT_URGENTLY_EVERY: Duration = Duration::from_secs(10);
 
 /// How often a small store on a nearly full disk tries to compact, even without known deletions.
 const COMPACT_SMALL_EVERY: Duration = Duration::from_secs(60);
+
+/// On a nearly full disk, so many deleted bytes start a compaction. They may all be in one table.
+const DELETED_MIN: u64 = 1 << 20;
 
 /// The deletions after a move count as finished once they have paused for this long.
 const GIVEN_AWAY_DELAY: Duration = Duration::from_secs(5);
@@ -164,22 +167,23 @@ impl DiskSpace {
     }
 
     /// Starts a compaction if it may free enough space. The `deleted` counter is an underestimate:
-    /// it misses overwritten values, and deletions before the node started. A small store
-    /// therefore also compacts whenever the disk becomes nearly full.
+    /// it misses overwritten values, and deletions before the node started. On a nearly full disk
+    /// the store therefore also looks for deleted rows by itself.
     fn compact(&self, DiskStatus { usage, headroom }: DiskStatus, becomes_short: bool) {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));
         let mut compacted_at = self.compacted_at.lock();
         let since = |span| compacted_at.is_none_or(|compacted_at| compacted_at.elapsed() >= span);
         let is_urgent = short || usage.is_mostly_deleted(deleted);
-        let worth = usage.is_compaction_worthwhile(headroom, deleted)
+        let worth = (usage.is_compaction_worthwhile(headroom, deleted)
+            || short && deleted >= DELETED_MIN)
             && since(if is_urgent { COMPACT_URGENTLY_EVERY } else { COMPACT_EVERY });
-        let unknown = short && usage.is_small() && (becomes_short || since(COMPACT_SMALL_EVERY));
-        let fits = usage.is_small() || usage.fits_compaction(deleted);
+        let pause = if usage.is_small() { COMPACT_SMALL_EVERY } else { COMPACT_EVERY };
+        let unknown = short && (becomes_short || since(pause));
         let mut given_away_at = self.given_away_at.lock();
         // The engine measures how much is deleted, which takes a scan of a large store.
         let has_given_away = given_away_at.is_some_and(|at| at.elapsed() >= GIVEN_AWAY_DELAY)
             && since(if usage.is_small() { COMPACT_URGENTLY_EVERY } else { COMPACT_EVERY });
-        if (has_given_away || (worth || unknown) && fits) && usage.fits_flush() {
+        if (has_given_away || worth || unknown) && usage.fits_flush() {
             given_away_at.take_if(|_| has_given_away);
             *compacted_at = Some(Instant::now());
             self.deleted.fetch_sub(deleted, Ordering::Relaxed);
@@ -412,5 +416,19 @@ mod tests {
         assert_eq!(compactions(&[(800, 0), (150, 0), (150, 60)]), [0, 1, 1]);
         // Does not compact if even the memtables would not fit on the disk.
         assert_eq!(compactions(&[(10, 100), (150, 0)]), [0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_store_on_a_full_disk_compacts_after_a_start_and_after_few_deletions() {
+        let store = Arc::new(CompactionCounter::default());
+        let space = DiskSpace::new(store.clone());
+        let (size, free, files) = (102_000 * MIB, 2_000 * MIB, 100_000 * MIB);
+        for (deleted, expected) in [(0, 1), (0, 1), (MIB, 2)] {
+            space.note_deleted(deleted);
+            space
+                .update(space.last.lock(), DiskUsage { size, free, files, ..DiskUsage::default() });
+            assert_eq!(store.0.load(Ordering::Relaxed), expected);
+            tokio::time::advance(COMPACT_URGENTLY_EVERY).await;
+        }
     }
 }

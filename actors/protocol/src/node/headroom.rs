@@ -40,6 +40,9 @@ pub const SMALL_DISK_DIVISOR: u64 = 8;
 /// Allowance for the index of a flushed memtable, and for writes during the flush.
 const SLACK_BYTES: u64 = 8 << 20;
 
+/// The most free space that a better [`Headroom`] needs beyond its threshold.
+const HYSTERESIS_MAX: u64 = 128 << 20;
+
 /// Nothing is stored if the free space is below the reserve divided by this.
 const EXHAUSTED_DIVISOR: u64 = 8;
 
@@ -121,6 +124,15 @@ impl DiskUsage {
         self.memory + self.files.saturating_sub(deleted) + self.min_reserve() <= self.free
     }
 
+    /// Whether to rewrite a table of `bytes` without its `garbage`. That must be 1/16 of the table, or
+    /// 1/64 if space is scarce, and the rest must fit.
+    #[must_use]
+    pub fn is_rewrite_worthwhile(&self, bytes: u64, garbage: u64) -> bool {
+        let divisor = if self.free < 2 * self.reserve() { 64 } else { 16 };
+        let fits = DiskUsage { files: bytes, ..*self }.fits_compaction(garbage);
+        garbage >= bytes / divisor && (fits || bytes.saturating_sub(garbage) <= self.free / 4)
+    }
+
     #[must_use]
     pub fn fits_flush(&self) -> bool {
         self.memory + SLACK_BYTES <= self.free
@@ -143,7 +155,7 @@ pub enum Headroom {
 
 impl Headroom {
     /// The headroom after a new measurement. It worsens immediately, but improves only when the
-    /// free space is 25 % above the threshold. Otherwise it could flap with each compaction.
+    /// free space is 25 % or 128 MiB above the threshold. Otherwise it could flap with each rewrite.
     #[must_use]
     pub fn after(self, usage: &DiskUsage) -> Headroom {
         if usage.size == 0 {
@@ -156,7 +168,7 @@ impl Headroom {
             free if free < reserve.saturating_mul(2) => Headroom::Scarce,
             _ => Headroom::Ample,
         };
-        with(usage.free).max(with(usage.free - usage.free / 5).min(self))
+        with(usage.free).max(with(usage.free - (usage.free / 5).min(HYSTERESIS_MAX)).min(self))
     }
 
     /// Whether the replica refuses new values.
@@ -315,5 +327,15 @@ mod tests {
         }
         assert!(!disk(256, 78, 100).fits_compaction(53 * MIB));
         assert!(disk(256, 78, 100).fits_compaction(54 * MIB));
+    }
+
+    #[test]
+    fn a_large_store_needs_space_for_one_table_and_recovers_after_a_few() {
+        let is_rewritten = |free, garbage| {
+            disk(200_000, free, 100_000).is_rewrite_worthwhile(64 * MIB, garbage * MIB)
+        };
+        assert!(is_rewritten(127, 1) && is_rewritten(9_000, 4) && is_rewritten(8, 63));
+        assert!(!is_rewritten(126, 1) && !is_rewritten(9_000, 3));
+        assert_eq!(Headroom::Low.after(&disk(200_000, 2_176, 100_000)), Headroom::Scarce);
     }
 }

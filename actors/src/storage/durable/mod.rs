@@ -7,6 +7,7 @@
 //! A commit blocks while the flusher is far behind, so commits need a dedicated thread. Without
 //! syncs, a power cut may keep any subset of the last commits; the node then restarts as a learner.
 
+mod reclaimer;
 mod snapshot;
 
 use super::engine::CACHE_BYTES_MIN;
@@ -38,9 +39,8 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
-    thread,
 };
 
 /// Memtable rows that a scan copies at a time. Commits wait during the copy.
@@ -54,7 +54,7 @@ pub struct EngineStore {
     /// The next commit's number must exceed this one.
     above: AtomicU64,
     mark: Option<EndMark>,
-    compacting: AtomicBool,
+    reclaimer: Mutex<reclaimer::State>,
     disk_waits: DiskWaits,
     /// The data directory's lock, which must be dropped last.
     _dir: Option<DataDir>,
@@ -117,7 +117,7 @@ impl EngineStore {
             last_commit: AtomicU64::new(last),
             above: AtomicU64::default(),
             mark: None,
-            compacting: AtomicBool::default(),
+            reclaimer: Mutex::default(),
             disk_waits: DiskWaits::default(),
             _dir: None,
         })
@@ -465,24 +465,11 @@ impl Store for EngineStore {
     }
 
     fn compact(self: Arc<Self>) {
-        if self.compacting.swap(true, Ordering::SeqCst) {
-            return;
-        }
-        let store = self.clone();
-        let merge = move || {
-            if let Err(error) = store.flush().and_then(|()| store.engine().compact()) {
-                log::warn!("compaction failed: {error}");
-            }
-            store.compacting.store(false, Ordering::SeqCst);
-        };
-        if let Err(error) =
-            thread::Builder::new().name("merge".to_owned()).spawn(log::inherit(merge))
-        {
-            log::warn!("cannot start the compaction thread: {error}");
-            self.compacting.store(false, Ordering::SeqCst);
-        }
+        reclaimer::request(&self);
     }
 }
 
+#[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+mod fault_tests;
 #[cfg(test)]
 mod tests;

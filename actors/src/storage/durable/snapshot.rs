@@ -3,7 +3,7 @@
 use super::EngineStore;
 use crate::storage::{
     StoreError, StoreSnapshot,
-    engine::EngineVersion,
+    engine::Version,
     memtable::{self, Memtables},
     page_row::{self, KeyAddress},
     row::{self, Damage},
@@ -19,7 +19,7 @@ const SCAN_ROWS: usize = 4_096;
 
 pub(super) struct EngineSnapshot {
     memtables: Memtables,
-    version: EngineVersion,
+    version: Version,
     /// Keeps the files open and the directory locked, so it is dropped last.
     store: Arc<EngineStore>,
 }

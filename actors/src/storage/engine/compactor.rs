@@ -1,11 +1,7 @@
 //! Compactor: the thread that runs the tree's leveled compactions.
 
-use super::{NEWEST, TreeWriter, disk_usage, tree_error};
+use super::{disk_usage, tree::Tree};
 use crate::{common::threads::claim_thread, storage::StoreError};
-use lsm_tree::{
-    AbstractTree, AnyTree,
-    compaction::{Choice, CompactionStrategy, Leveled},
-};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use simpledynamo_protocol::node::headroom::DiskUsage;
 use std::{
@@ -18,10 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub(super) const TABLE_BYTES: u64 = 64 << 20;
-/// Level 0 is compacted at this many tables. Each compaction of it rewrites all of level 1.
-const LEVEL_0_TABLES: u8 = 8;
-/// A flush waits for the compactor at this many, because each read consults all of them.
+/// A flush waits for the compactor at this many runs in level 0, because each read consults them all.
 const LEVEL_0_TABLES_MAX: usize = 32;
 /// A failure this soon after a start is taken to be permanent: a start immediately repeats the work
 /// that failed before.
@@ -44,14 +37,14 @@ pub(super) struct Compactor {
 }
 
 impl Compactor {
-    pub(super) fn start(path: &Path, writer: Arc<TreeWriter>) -> Result<Compactor, StoreError> {
+    pub(super) fn start(path: &Path, tree: Arc<Tree>) -> Result<Compactor, StoreError> {
         let shared = Arc::default();
         let (for_thread, own_path) = (Arc::clone(&shared), path.to_owned());
         let backlog = Arc::<AtomicUsize>::default();
         let own_backlog = Arc::clone(&backlog);
         let thread = thread::Builder::new()
             .name("compactor".to_owned())
-            .spawn(log::inherit(move || run(&own_path, &writer, &for_thread, &own_backlog)))
+            .spawn(log::inherit(move || run(&own_path, &tree, &for_thread, &own_backlog)))
             .map_err(|e| StoreError::io(path, "start a thread for", e))?;
         Ok(Compactor { shared, backlog, thread: Some(thread) })
     }
@@ -62,10 +55,10 @@ impl Compactor {
     }
 
     /// Waits while level 0 is full and a compaction is running.
-    pub(super) fn await_capacity(&self, tree: &AnyTree) {
+    pub(super) fn await_capacity(&self, tree: &Tree) {
         let (state, changed) = &*self.shared;
         changed.wait_while(&mut state.lock(), |it| {
-            let tables = if it.is_running { tree.l0_run_count() } else { 0 };
+            let tables = if it.is_running { tree.version().level_0_runs() } else { 0 };
             self.backlog.store(tables, Relaxed);
             tables >= LEVEL_0_TABLES_MAX
         });
@@ -91,7 +84,7 @@ impl Drop for Compactor {
 
 fn run(
     path: &Path,
-    writer: &TreeWriter,
+    tree: &Tree,
     (state, changed): &(Mutex<State>, Condvar),
     backlog: &AtomicUsize,
 ) {
@@ -103,9 +96,9 @@ fn run(
             changed.wait(&mut state);
             continue;
         }
-        backlog.store(writer.tree.l0_run_count(), Relaxed);
+        backlog.store(tree.version().level_0_runs(), Relaxed);
         state.is_running = true;
-        let result = MutexGuard::unlocked(&mut state, || compact(disk_usage(path, 0), writer));
+        let result = MutexGuard::unlocked(&mut state, || compact(disk_usage(path, 0), tree));
         state.is_running = false;
         changed.notify_all();
         match result {
@@ -119,34 +112,13 @@ fn run(
 }
 
 /// Runs at most one compaction, and returns whether the tree has changed.
-#[expect(clippy::default_trait_access, reason = "the type of the compaction state is private")]
-fn compact(disk: DiskUsage, writer: &TreeWriter) -> lsm_tree::Result<bool> {
-    let strategy =
-        Leveled::default().with_l0_threshold(LEVEL_0_TABLES).with_table_target_size(TABLE_BYTES);
-    let version = writer.tree.current_version();
-    match strategy.choose(&version, writer.tree.tree_config(), &Default::default()) {
-        Choice::DoNothing => return Ok(false),
-        // A compaction that fills the disk would stop the node, which can still read and delete.
-        Choice::Merge(input) if disk.size > 0 => {
-            let tables =
-                version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
-            let files = tables.map(|table| table.metadata.file_size).sum();
-            if !(DiskUsage { files, ..disk }).fits_compaction(0) {
-                return Ok(false);
-            }
-        }
-        _ => {}
-    }
-    let before = version.id();
-    // A version keeps its files.
-    drop(version);
-    writer.compact(|tree| tree.compact(Arc::new(strategy), NEWEST))?;
-    Ok(writer.tree.current_version().id() != before)
+fn compact(disk: DiskUsage, tree: &Tree) -> Result<bool, StoreError> {
+    // A compaction that fills the disk would stop the node, which can still read and delete.
+    tree.compact(|files| disk.size == 0 || DiskUsage { files, ..disk }.fits_compaction(0))
 }
 
 /// An I/O error after [`PROBATION`] may be transient, and lets the node restart.
-fn failure(path: &Path, error: lsm_tree::Error, uptime: Duration) -> StoreError {
-    let error = tree_error(path, "compact", error);
+fn failure(path: &Path, error: StoreError, uptime: Duration) -> StoreError {
     if error.is_corrupt() || uptime < PROBATION {
         return error;
     }
@@ -161,18 +133,15 @@ mod tests {
 
     #[test]
     fn a_merge_runs_only_if_its_input_fits_the_free_space() {
-        let (dir, counter) =
-            (tempfile::tempdir().unwrap(), lsm_tree::SequenceNumberCounter::default);
-        let writer = TreeWriter::new(
-            lsm_tree::Config::new(dir.path(), counter(), counter()).open().unwrap(),
-        );
-        for _ in 0..LEVEL_0_TABLES {
-            writer.flush(vec![(b"k", Some(b"v"))]).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let tree = Tree::open(dir.path(), 1 << 20).unwrap();
+        for _ in 0..super::super::tree::LEVEL_0_TABLES {
+            tree.flush(vec![(b"k", Some(b"v"))]).unwrap();
         }
-        let needed = writer.tree.disk_space() + simpledynamo_protocol::node::headroom::RESERVE_MIN;
+        let needed = tree.version().bytes() + simpledynamo_protocol::node::headroom::RESERVE_MIN;
         let disk = |free| DiskUsage { size: 1 << 40, free, ..DiskUsage::default() };
         assert_eq!(
-            [needed - 1, needed].map(|free| compact(disk(free), &writer).unwrap()),
+            [needed - 1, needed].map(|free| compact(disk(free), &tree).unwrap()),
             [false, true]
         );
     }
@@ -180,7 +149,11 @@ mod tests {
     #[test]
     fn a_node_restarts_after_a_full_disk_or_a_late_io_error() {
         let restarts = |(seconds, kind): (u64, ErrorKind)| {
-            let error = lsm_tree::Error::Io(kind.into());
+            let error = super::super::tree_error(
+                Path::new("store"),
+                "compact",
+                lsm_tree::Error::Io(kind.into()),
+            );
             failure(Path::new("store"), error, Duration::from_secs(seconds))
                 .space_needed()
                 .is_some()

@@ -37,6 +37,9 @@ pub(super) fn prepare(path: &Path, log: Option<LogStart>) -> Result<(), StoreErr
         create(path)?;
     }
     let journals = journals(path)?;
+    if log.is_some() {
+        manifest::fall_back(&path.join(TREE))?;
+    }
     manifest::check(path)?;
     // fjall reports any other version marker.
     let is_known = fs::read(path.join("version")).is_ok_and(|marker| marker == b"FJL\x03");
@@ -62,7 +65,8 @@ pub(super) fn prepare(path: &Path, log: Option<LogStart>) -> Result<(), StoreErr
 
 /// Like [`prepare`], but truncates each journal at its first damage. Returns the number of gaps.
 pub(super) fn prepare_damaged(path: &Path) -> Result<u64, StoreError> {
-    let (mut scan, mut gaps) = (JournalScan::default(), 0);
+    let (mut scan, mut gaps) =
+        (JournalScan::default(), u64::from(manifest::fall_back(&path.join(TREE))?));
     manifest::check(path)?;
     let Ok(journals) = journals(path) else { return Ok(1) };
     for file in journals {

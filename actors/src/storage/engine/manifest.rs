@@ -1,4 +1,4 @@
-//! Manifest check: validates the engine's manifests before it opens them.
+//! Manifests: writes them, and validates them before the engine opens them.
 //!
 //! A manifest lists the table files. lsm-tree stores its checksum but does not verify it, and panics
 //! on some damage, so the node could never start again. If the file `current` is missing, it
@@ -7,10 +7,83 @@
 //! Format (lsm-tree 3.1, pinned): in each directory of `keyspaces/`, `current`
 //! holds the manifest's number N (8 bytes) and the XXH3 of the file `vN` (16 bytes), both
 //! little-endian, and a zero byte.
+//! `vN` is an archive with the sections that [`encode`] lists.
 
-use crate::storage::StoreError;
-use std::{fs, io, path::Path};
+use super::version::Version;
+use crate::storage::{StoreError, directory};
+use std::{
+    fs,
+    io::{self, Cursor, Write},
+    path::Path,
+};
 use xxhash_rust::xxh3::xxh3_128;
+
+pub(super) const LEVELS: u8 = 7;
+
+/// Makes `version` the current one, durably. No earlier call may have used `number`.
+pub(super) fn write(keyspace: &Path, number: u64, version: &Version) -> Result<(), StoreError> {
+    let file = keyspace.join(format!("v{number}"));
+    let content = encode(version).map_err(|e| StoreError::io(&file, "write", e))?;
+    directory::replace(&file, &content)?;
+    make_current(keyspace, number, &content)?;
+    // The next start removes a file that stays.
+    let _ = fs::remove_file(keyspace.join(format!("v{}", number - 1)));
+    Ok(())
+}
+
+fn make_current(keyspace: &Path, number: u64, manifest: &[u8]) -> Result<(), StoreError> {
+    let reference = [&number.to_le_bytes()[..], &xxh3_128(manifest).to_le_bytes(), &[0]].concat();
+    directory::replace(&keyspace.join("current"), &reference)
+}
+
+fn encode(version: &Version) -> io::Result<Vec<u8>> {
+    let mut tables = vec![LEVELS];
+    for level in 0..LEVELS {
+        let runs = version.runs.iter().filter(|run| run.level == level);
+        // Level 0 has so many runs only if its merge has not fitted on the disk.
+        tables.push(u8::try_from(runs.clone().count()).or(Err(io::ErrorKind::StorageFull))?);
+        for run in runs {
+            tables.extend(u32::try_from(run.tables.len()).map_err(io::Error::other)?.to_le_bytes());
+            for table in run.tables.iter() {
+                tables.extend(table.id().to_le_bytes());
+                // The checksum's type is XXH3.
+                tables.push(0);
+                tables.extend(table.checksum().into_u128().to_le_bytes());
+                tables.extend(table.global_seqno().to_le_bytes());
+            }
+        }
+    }
+    let mut archive = sfa::Writer::from_writer(Cursor::new(Vec::new()));
+    for (name, content) in [
+        ("format_version", &[3][..]),
+        ("crate_version", b"3.1.10"),
+        ("tree_type", &[0]),
+        ("level_count", &[LEVELS]),
+        ("filter_hash_type", &[0]),
+        ("tables", &tables),
+        ("blob_files", &[0; 4]),
+        ("blob_gc_stats", &[0; 4]),
+    ] {
+        archive.start(name)?;
+        archive.write_all(content)?;
+    }
+    Ok(archive.into_inner().map_err(io::Error::other)?.into_inner())
+}
+
+/// Returns to the previous manifest if the current one is damaged, and returns whether it did. Release
+/// 0.4.0 could overwrite the manifest of a failed flush, whose rows are then still in the commit log.
+/// The caller must check that they are.
+pub(super) fn fall_back(keyspace: &Path) -> Result<bool, StoreError> {
+    if !check_keyspace(keyspace).is_err_and(|error| error.is_corrupt()) {
+        return Ok(false);
+    }
+    let file = |number: u64| keyspace.join(format!("v{number}"));
+    let damaged = current(keyspace).ok().filter(|number| file(*number).exists());
+    let Some(number) = damaged.and_then(|number| number.checked_sub(1)) else { return Ok(false) };
+    let Ok(content) = fs::read(file(number)) else { return Ok(false) };
+    log::warn!("{} is damaged: using the manifest before it", file(number + 1).display());
+    make_current(keyspace, number, &content).map(|()| true)
+}
 
 pub(super) fn check(store: &Path) -> Result<(), StoreError> {
     let keyspaces = store.join("keyspaces");
@@ -25,7 +98,7 @@ pub(super) fn check(store: &Path) -> Result<(), StoreError> {
 }
 
 /// Reads the number of a keyspace's current manifest.
-pub(super) fn current(keyspace: &Path) -> io::Result<u64> {
+fn current(keyspace: &Path) -> io::Result<u64> {
     let content = fs::read(keyspace.join("current"))?;
     Ok(u64::from_le_bytes(*content.first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?))
 }

@@ -8,7 +8,11 @@ mod compactor;
 mod database;
 mod journal;
 mod manifest;
-mod tree_writer;
+mod reclaim;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod version;
 
 use super::{
     StoreError,
@@ -17,15 +21,11 @@ use super::{
     memtable::Memtable,
     row::{self, Damage, LAST_COMMIT},
 };
-use crate::common::open_files;
 use crate::platform::{DiskSpace, disk_space};
-use compactor::{Compactor, TABLE_BYTES};
-use lsm_tree::{
-    AbstractTree, AnyTree, Cache, Config, DescriptorTable, SeqNo, SequenceNumberCounter, UserKey,
-    UserValue, config::PinningPolicy,
-};
+use compactor::Compactor;
+use lsm_tree::{TableId, UserKey, UserValue};
 use parking_lot::Mutex;
-use simpledynamo_protocol::node::headroom::{DiskUsage, Headroom};
+use simpledynamo_protocol::node::headroom::DiskUsage;
 use std::{
     io,
     path::{Path, PathBuf},
@@ -34,12 +34,11 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
 };
-use tree_writer::TreeWriter;
+use tree::Tree;
+pub(super) use version::Version;
 
 /// The smallest block cache. It has up to 256 shards, each of which must hold several blocks.
 pub(super) const CACHE_BYTES_MIN: usize = 8 << 20;
-/// Reads see the newest rows of a version, and compactions keep only those.
-const NEWEST: SeqNo = SeqNo::MAX;
 
 /// Row key of the layout version. The row also shows that the store was created completely.
 const LAYOUT: &[u8] = b"\x00layout";
@@ -48,23 +47,14 @@ const LAYOUT_VERSION: u64 = 1;
 
 /// A half-open interval of row keys.
 type RowRange = (Vec<u8>, Vec<u8>);
-type TreeRows = Box<dyn Iterator<Item = lsm_tree::Result<lsm_tree::InternalValue>>>;
-
-/// The engine's rows at one moment. It keeps the table files of that moment.
-///
-/// It is a closure because the type of a tree's version cannot be named.
-pub(super) struct EngineVersion(Box<dyn Fn(RowRange) -> TreeRows + Send + Sync>);
 
 pub(super) struct Engine {
     compactor: Compactor,
-    tree: AnyTree,
-    writer: Arc<TreeWriter>,
+    tree: Arc<Tree>,
     path: PathBuf,
     checkpoint: AtomicU64,
     /// Serializes flushes, so that the stored checkpoint never falls.
     write_lock: Mutex<()>,
-    /// The size of the table files. Asking the tree could make a commit wait for a compaction's sync.
-    size_on_disk: AtomicU64,
 }
 
 impl Engine {
@@ -114,29 +104,10 @@ impl Engine {
         }
         // A killed process may have left the newest manifest visible, but not yet durable.
         directory::sync(&folder)?;
-        // The block cache has four shards per core, and keeps no block that outgrows a shard. So each
-        // filter and index is either pinned, or partitioned into small blocks. A flushed table cannot
-        // be pinned, and gets the options of level 1. Levels beyond 2 could outgrow the memory.
-        let partitioned = || PinningPolicy::new([true, true, false, true]);
-        let seqno = SequenceNumberCounter::default();
-        let tree = Config::new(folder, seqno.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::new(
-                Cache::with_capacity_bytes(cache_bytes.max(CACHE_BYTES_MIN) as u64),
-            ))
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(open_files::tables()))))
-            .filter_block_pinning_policy(PinningPolicy::all(true))
-            .index_block_pinning_policy(PinningPolicy::all(true))
-            .filter_block_partitioning_policy(partitioned())
-            .index_block_partitioning_policy(partitioned())
-            .data_block_compression_policy(lsm_tree::config::CompressionPolicy::disabled())
-            .open()
-            .map_err(|e| tree_error(path, "open", e))?;
-        seqno.fetch_max(tree.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
-        let writer = Arc::new(TreeWriter::new(tree.clone()));
+        let tree = Tree::open(&folder, cache_bytes.max(CACHE_BYTES_MIN) as u64);
+        let tree = Arc::new(tree.map_err(|e| tree_error(path, "open", e))?);
         Ok(Engine {
-            compactor: Compactor::start(path, writer.clone())?,
-            writer,
-            size_on_disk: AtomicU64::new(tree.disk_space()),
+            compactor: Compactor::start(path, Arc::clone(&tree))?,
             tree,
             path: path.into(),
             checkpoint: AtomicU64::default(),
@@ -155,7 +126,8 @@ impl Engine {
     }
 
     pub(super) fn get(&self, row_key: &[u8]) -> Result<Option<UserValue>, StoreError> {
-        self.tree.get(row_key, NEWEST).map_err(|e| tree_error(&self.path, "read", e))
+        let entry = self.version().get(row_key).map_err(|e| tree_error(&self.path, "read", e))?;
+        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value))
     }
 
     /// Returns the last commit that the engine holds durably.
@@ -171,14 +143,13 @@ impl Engine {
             return Ok(());
         }
         self.compactor.await_capacity(&self.tree);
-        self.write_table(memtable).map_err(|e| tree_error(&self.path, "write", e))?;
+        self.write_table(memtable)?;
         self.checkpoint.store(memtable.last, Ordering::SeqCst);
-        self.measure_size();
         self.compactor.wake();
         Ok(())
     }
 
-    fn write_table(&self, memtable: &Memtable) -> lsm_tree::Result<()> {
+    fn write_table(&self, memtable: &Memtable) -> Result<(), StoreError> {
         let numbers = row::encode_commit(memtable.last, self.checkpoint());
         let mut rows =
             Vec::from_iter(memtable.sorted().into_iter().map(|it| (it.key(), it.value())));
@@ -186,70 +157,51 @@ impl Engine {
             rows.partition_point(|(key, _)| *key < LAST_COMMIT),
             (LAST_COMMIT, Some(&numbers)),
         );
-        self.writer.flush(rows)
+        self.tree.flush(rows)
     }
 
-    /// Fails if a compaction has failed. Call it periodically: it also updates the size on disk, and
-    /// starts a compaction that has waited for disk space.
+    /// Fails if a compaction has failed. Call it periodically: it also starts a compaction that has
+    /// waited for disk space.
     pub(super) fn check(&self) -> Result<(), StoreError> {
-        self.measure_size();
         self.compactor.wake();
         self.compactor.take_failure().map_or(Ok(()), Err)
     }
 
-    pub(super) fn version(&self) -> EngineVersion {
-        let version = self.tree.get_version_history_lock().latest_version();
-        EngineVersion(Box::new(move |(first, end)| {
-            let range = first..end;
-            Box::new(lsm_tree::Tree::create_internal_range(version.clone(), &range, NEWEST, None))
-        }))
+    pub(super) fn version(&self) -> Version {
+        self.tree.version()
     }
 
     pub(super) fn range(
         &self,
-        version: &EngineVersion,
-        range: RowRange,
+        version: &Version,
+        (first, end): RowRange,
     ) -> impl Iterator<Item = Result<(UserKey, UserValue), StoreError>> {
-        version.0(range).map(|row| match row {
-            Ok(row) => Ok((row.key.user_key, row.value)),
-            Err(error) => Err(tree_error(&self.path, "read", error)),
+        version.range(&first, &end).filter_map(|entry| match entry {
+            Ok(entry) if entry.is_tombstone() => None,
+            Ok(entry) => Some(Ok((entry.key.user_key, entry.value))),
+            Err(error) => Some(Err(tree_error(&self.path, "read", error))),
         })
     }
 
-    /// Runs a major compaction if that frees enough space.
-    pub(super) fn compact(&self) -> Result<(), StoreError> {
-        let live = self.row_bytes()?;
-        self.measure_size();
-        let stats = self.disk_stats();
-        let deleted = stats.files.saturating_sub(live);
-        if stats.is_compaction_worthwhile(Headroom::Low, deleted) && stats.fits_compaction(deleted)
-        {
-            self.compact_fully()?;
-            let (before, after) = (stats.files >> 20, self.disk_bytes() >> 20);
-            log::info!("compaction reduced the store from {before} MiB to {after} MiB");
-        }
-        Ok(())
+    /// The tables, oldest first.
+    pub(super) fn tables(&self) -> Vec<TableId> {
+        self.version().tables().rev().map(lsm_tree::Table::id).collect()
     }
 
+    /// Rewrites a table without its deleted rows, if that frees enough space and fits on the disk.
+    pub(super) fn reclaim(&self, table: TableId) -> Result<(), StoreError> {
+        reclaim::rewrite(&self.tree, table, |bytes, garbage| {
+            self.disk_stats().is_rewrite_worthwhile(bytes, garbage)
+        })
+    }
+
+    #[cfg(test)]
     pub(super) fn compact_fully(&self) -> Result<(), StoreError> {
-        let compacted = self.writer.compact(|tree| tree.major_compact(TABLE_BYTES, NEWEST));
-        self.measure_size();
-        compacted.map_err(|e| tree_error(&self.path, "compact", e))
-    }
-
-    /// Returns the size of all live rows, which is what a major compaction would leave.
-    fn row_bytes(&self) -> Result<u64, StoreError> {
-        let version = self.version();
-        let rows = self.range(&version, (vec![0], vec![u8::MAX]));
-        rows.map(|row| row.map(|(key, value)| (key.len() + value.len()) as u64)).sum()
-    }
-
-    fn measure_size(&self) {
-        self.size_on_disk.store(self.tree.disk_space(), Ordering::Relaxed);
+        self.tree.compact_fully()
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.size_on_disk.load(Ordering::Relaxed)
+        self.version().bytes()
     }
 
     pub(super) fn compaction_backlog(&self) -> u64 {

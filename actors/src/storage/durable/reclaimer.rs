@@ -1,0 +1,59 @@
+//! Reclaimer: the thread that frees the space of deleted rows, one table at a time.
+
+use super::EngineStore;
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+    thread,
+};
+
+#[derive(Default)]
+pub(super) struct State {
+    is_running: bool,
+    /// Whether rows were deleted since the thread last flushed the memtable.
+    is_requested: bool,
+}
+
+/// Has every table visited once more, also if a pass is running.
+pub(super) fn request(store: &Arc<EngineStore>) {
+    let mut state = store.reclaimer.lock();
+    state.is_requested = true;
+    if !state.is_running {
+        let store = Arc::downgrade(store);
+        let thread = thread::Builder::new().name("reclaimer".to_owned());
+        match thread.spawn(log::inherit(move || run(&store))) {
+            Ok(_) => state.is_running = true,
+            Err(error) => log::warn!("cannot start the compaction thread: {error}"),
+        }
+    }
+}
+
+fn run(store: &Weak<EngineStore>) {
+    let (mut tables, mut before) = (VecDeque::new(), 0);
+    while let Some(store) = store.upgrade() {
+        let (engine, mut state) = (store.engine(), store.reclaimer.lock());
+        let is_requested = std::mem::take(&mut state.is_requested);
+        state.is_running = is_requested || !tables.is_empty();
+        drop(state);
+        let size = engine.disk_bytes() >> 20;
+        before = before.max(size);
+        let step = if is_requested {
+            store.flush().map(|()| {
+                let mut visited = engine.tables();
+                visited.retain(|table| !tables.contains(table));
+                tables.extend(visited);
+            })
+        } else if let Some(table) = tables.pop_front() {
+            engine.reclaim(table)
+        } else {
+            if size < before {
+                log::info!("compaction reduced the store from {before} MiB to {size} MiB");
+            }
+            return;
+        };
+        if let Err(error) = step {
+            log::warn!("compaction failed: {error}");
+            tables.clear();
+        }
+    }
+}
