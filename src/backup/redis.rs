@@ -66,7 +66,7 @@ impl<'a> RedisServer<'a> {
     }
 
     /// Sends one command on a new connection. An error reply is a failure.
-    async fn query(&self, command: &str) -> Result<Reply, Failure> {
+    pub(super) async fn query(&self, command: &str) -> Result<Reply, Failure> {
         let mut client = Servers::Redis(self).connect(0).await?;
         let args: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
         match client.call(&args, REPLY_TIMEOUT).await {

@@ -1,6 +1,6 @@
 //! The replication link: `PSYNC`, acknowledgments, reconnects, and a queue of received commands.
 
-use super::{OUTAGE_MAX, START_AGAIN, checkpoint::StreamPosition, translate::SKIPPED, wire};
+use super::{OUTAGE_MAX, START_AGAIN, checkpoint::StreamPosition, guard, translate::SKIPPED, wire};
 use crate::{
     backup::{REPLY_TIMEOUT, RETRY_DELAY, redis::RedisServer},
     client::Reply,
@@ -30,6 +30,7 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// A longer transaction of the source is split.
 const TRANSACTION_BYTES: usize = 32 << 20;
 const ACKNOWLEDGE_EVERY: Duration = Duration::from_millis(200);
+const GUARD_EVERY: Duration = Duration::from_millis(500);
 const READ_BYTES: usize = 64 * 1_024;
 
 pub(super) type SourceStream = BufReader<MaybeTlsStream>;
@@ -74,7 +75,7 @@ pub(super) struct Link<'a> {
 }
 
 /// An error that a reconnect does not fix.
-fn permanent(why: String) -> io::Error {
+pub(super) fn permanent(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
@@ -105,6 +106,7 @@ impl<'a> Link<'a> {
     }
 
     async fn psync(&self, id: &str, offset: &str) -> io::Result<(SourceStream, String)> {
+        guard::check(self.server, u64::MAX).await?;
         let mut client = self.server.connect().await?;
         let capabilities: [&[u8]; 5] = [b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"];
         if let Reply::Error(text) = client.call(&capabilities, REPLY_TIMEOUT).await? {
@@ -202,19 +204,28 @@ impl<'a> Link<'a> {
             let (reader, mut writer) = tokio::io::split(stream);
             let acknowledge = async move {
                 loop {
-                    let line = format!("REPLCONF ACK {}\r\n", self.applied.get());
-                    // The reader reports a broken connection, after its last commands.
-                    let _ = writer.write_all(line.as_bytes()).await;
+                    // With a true offset, `FAILOVER` would promote the importer, and no stream ends
+                    // at 1. The reader reports a broken connection, after its last commands.
+                    let _ = writer.write_all(b"REPLCONF ACK 1\r\n").await;
                     let _ = writer.flush().await;
                     sleep(ACKNOWLEDGE_EVERY).await;
                 }
             };
             let Err(error) = tokio::select! {
                 ended = self.receive(BufReader::with_capacity(READ_BYTES, reader)) => ended,
+                ended = self.guard() => ended,
                 never = acknowledge => never,
             };
             self.back_off(&error, &mut None).await?;
             stream = self.resume().await?;
+        }
+    }
+
+    async fn guard(&self) -> io::Result<Infallible> {
+        loop {
+            sleep(GUARD_EVERY).await;
+            let received = self.received.borrow().offset;
+            guard::check(self.server, received).await?;
         }
     }
 

@@ -5,6 +5,7 @@ mod apply;
 mod checkpoint;
 mod deferred;
 mod expiry;
+mod guard;
 mod link;
 mod snapshot;
 mod source;

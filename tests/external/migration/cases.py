@@ -192,13 +192,38 @@ async def broken_link_and_failover(it):
     await it.replicate("SELECT 4", "INCR n")
     await importer.expect("reconnecting")
     replica = await it.start_server("--replicaof", HOST, it.source_port)
-    assert await it.source("INCR n", "WAIT 2 60000") == 2
-    await importer.kill()
+    assert await it.source("INCR n", "WAIT 1 60000") == 1
     await it.replicate("INCR n")
+    await importer.kill()
+    assert await it.source("INCR n", "WAIT 1 60000") == 1
     it.source_port = replica
     await (await it.importer("--follow")).ends(1, "is not a primary")
     await it.source("REPLICAOF NO ONE", "INCR n")
     await it.finish()
+
+
+async def no_stand_in(it):
+    """The source takes the importer for a real replica in no decision."""
+    importer = await it.follow()
+    await it.replicate("INCR n")
+    assert await it.source("INCR n", "WAIT 1 1000") == 0
+    await it.source("CONFIG SET min-replicas-to-write 1")
+    await importer.ends(1, "min-replicas-to-write is 1")
+    await (await it.importer("--follow")).ends(1, "min-replicas-to-write is 1")
+    await refused(it.source("INCR n"), "NOREPLICAS")
+    await it.source("CONFIG SET min-replicas-to-write 0")
+    await it.follow()
+    replica = await it.start_server("--replicaof", HOST, it.source_port, "--shutdown-timeout", 3600)
+    server = it.programs[-1]
+    assert await it.source("INCR n", "WAIT 1 60000") == 1
+    server.process.send_signal(signal.SIGSTOP)
+    await it.replicate("CONFIG SET min-replicas-max-lag 60 min-replicas-to-write 1", "INCR n", "FAILOVER")
+    server.process.send_signal(signal.SIGCONT)
+    await server.expect("MODE enabled")
+    it.source_port = replica
+    await it.follow()
+    server.process.terminate()
+    await server.ends(0)
 
 
 async def lost_backlog(it):
@@ -300,7 +325,7 @@ async def way_back(it):
 
 
 # These cases depend on the source's version.
-ON_EACH_SOURCE = [commands, expiry_under_lag, broken_link_and_failover, lost_backlog]
+ON_EACH_SOURCE = [commands, expiry_under_lag, broken_link_and_failover, no_stand_in, lost_backlog]
 CASES = [
     *ON_EACH_SOURCE,
     unknown_outcomes,

@@ -1,6 +1,7 @@
 """The source, the cluster and the importers of a migration."""
 
 import asyncio
+import json
 import os
 import shlex
 import shutil
@@ -154,8 +155,14 @@ class Migration:
         return await call(self.port, *commands)
 
     async def replicate(self, *commands):
-        """Runs commands at the source, and waits until the importer has acknowledged them."""
-        assert await self.source(*commands, "WAIT 1 60000") == 1
+        """Runs commands at the source, and waits until the importer has applied them."""
+        info = await self.source(*commands, "INFO replication")
+        offset = int(info.split(b"master_repl_offset:")[1].split()[0])
+
+        async def is_applied():
+            return json.loads(await self.target("GET dynamo:import"))["position"]["offset"] >= offset
+
+        await until(is_applied, "the importer has applied the commands")
 
     async def wait_for_time(self, millis):
         await self.source(f"SET timer 1 PXAT {millis}")
