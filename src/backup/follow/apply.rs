@@ -4,10 +4,13 @@ use super::{
     START_AGAIN,
     deferred::DeferredKeys,
     link::StreamCommand,
-    target::{Target, TargetError},
+    split::split,
+    target::{Target, TargetCommand, TargetError},
     translate::{Translation, translate},
 };
 use crate::{common::printable::quoted, local::failure::Failure};
+
+const NOT_ALONE: &str = "the command must run alone";
 
 pub(super) async fn apply(
     target: &mut Target<'_>,
@@ -62,10 +65,24 @@ async fn apply_whole(
             Ok(Translation::Skip) => {}
             Ok(Translation::Write(command, effect)) => {
                 effects.push((command.database, effect));
-                commands.push(command);
+                let Some(parts) = split(&command.args) else {
+                    commands.push(command);
+                    continue;
+                };
+                if part.len() > 1 {
+                    return Ok(Err(NOT_ALONE.into()));
+                }
+                let applied = target.checkpoint().parts.unwrap_or(0);
+                for (count, args) in (1..).zip(parts).skip(applied) {
+                    let part = [TargetCommand { database: command.database, args }];
+                    match target.commit(&part, |next| next.parts = Some(count)).await {
+                        Err(TargetError::Refused(why)) => return Ok(Err(why)),
+                        other => other?,
+                    };
+                }
             }
             // The others are not atomic. Between two checkpoints, they can be repeated.
-            Ok(_) if part.len() > 1 => return Ok(Err("the command must run alone".into())),
+            Ok(_) if part.len() > 1 => return Ok(Err(NOT_ALONE.into())),
             Ok(Translation::Flush(Some(database))) => target.clear(database).await?,
             Ok(Translation::Flush(None)) => target.clear_all().await?,
             Ok(Translation::Functions(args)) => match target.change_functions(args).await {
@@ -74,7 +91,10 @@ async fn apply_whole(
             },
         }
     }
-    match target.commit(&commands, |next| next.position = last.end.clone()).await {
+    match target
+        .commit(&commands, |next| (next.position, next.parts) = (last.end.clone(), None))
+        .await
+    {
         Err(TargetError::Refused(why)) => return Ok(Err(why)),
         other => other?,
     };

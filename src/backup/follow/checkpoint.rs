@@ -4,7 +4,7 @@
 use super::expiry::Horizon;
 use serde::{Deserialize, Serialize};
 
-/// The key in database 0. Temporary keys have it as their prefix.
+/// The key in database 0. The names of temporary keys contain it.
 pub(super) const CHECKPOINT_KEY: &[u8] = b"dynamo:import";
 
 /// A place in the source's replication stream.
@@ -36,5 +36,8 @@ pub(super) struct Checkpoint {
     pub(super) sequence: u64,
     pub(super) phase: ImportPhase,
     pub(super) position: StreamPosition,
+    /// The applied parts of the next command, if that is [split](super::split).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) parts: Option<usize>,
     pub(super) horizon: Horizon,
 }

@@ -9,6 +9,7 @@ mod guard;
 mod link;
 mod snapshot;
 mod source;
+mod split;
 mod target;
 mod translate;
 mod wire;

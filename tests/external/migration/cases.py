@@ -289,6 +289,24 @@ async def mistakes(it):
     await it.replicate("INCR n")
 
 
+async def long_commands(it):
+    await it.use_proxy()
+    importer = await it.follow()
+    names = [b"cache:%d" % n for n in range(70_000)]
+    holding = it.proxy.hold(b"cache:20000")
+    await it.source([b"RPUSH", b"list", *names])
+    assert await (await holding).deliver()
+    await importer.kill()
+    assert 0 < await it.target("LLEN list") < len(names)
+    await it.source([b"MSETNX", *names[:20_000], *names[:2]], [b"DEL", *names[100:]])
+    await it.finish()
+
+
+async def large_member_of_a_group(it):
+    await it.source(*([b"XADD", b"bull:q:events", b"*", b"result", bytes(150_000)] for _ in range(1000)))
+    await it.finish()
+
+
 async def many_expiring_fields(it):
     await it.source(*(f"HSETEX h{n % 3} EX {9000 + n} FIELDS 1 field{n} 1" for n in range(4000)))
     await it.finish()
@@ -336,6 +354,8 @@ CASES = [
     refused_commands,
     late_writer,
     mistakes,
+    long_commands,
+    large_member_of_a_group,
     many_expiring_fields,
     differences,
     way_back,
