@@ -6,10 +6,12 @@ use super::{
     link::StreamCommand,
     split::split,
     target::{Target, TargetCommand, TargetError},
+    ties::TieCheck,
     translate::{Translation, translate},
 };
 use crate::{common::printable::quoted, local::failure::Failure};
 
+const AMBIGUOUS: &str = "the source may have chosen other elements, or another order of equal ones";
 const NOT_ALONE: &str = "the command must run alone";
 
 pub(super) async fn apply(
@@ -22,6 +24,7 @@ pub(super) async fn apply(
         match (apply_whole(target, deferred, part).await?, part) {
             (Ok(()), _) => {}
             (Err(why), [command]) => {
+                let why = why.replace("ERR syntax error", "one of its options is not supported");
                 return Err(Failure::new(format!(
                     "cannot apply {}: {why}. All earlier commands are applied, and the import \
                      resumes at this one. {START_AGAIN}",
@@ -65,6 +68,18 @@ async fn apply_whole(
             Ok(Translation::Skip) => {}
             Ok(Translation::Write(command, effect)) => {
                 effects.push((command.database, effect));
+                if let Some(check) = TieCheck::of(&command) {
+                    if !commands.is_empty() {
+                        return Ok(Err(NOT_ALONE.into()));
+                    }
+                    match target.try_read(std::slice::from_ref(&check.read)).await {
+                        Ok(replies) if replies.iter().any(|it| check.has_tie(it)) => {
+                            return Ok(Err(AMBIGUOUS.into()));
+                        }
+                        Err(TargetError::Refused(why)) => return Ok(Err(why)),
+                        other => other?,
+                    };
+                }
                 let Some(parts) = split(&command.args) else {
                     commands.push(command);
                     continue;

@@ -11,6 +11,7 @@ mod snapshot;
 mod source;
 mod split;
 mod target;
+mod ties;
 mod translate;
 mod wire;
 

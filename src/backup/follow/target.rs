@@ -243,7 +243,14 @@ impl<'a> Target<'a> {
     }
 
     pub(super) async fn read(&mut self, reads: &[TargetCommand]) -> Result<Vec<Reply>, Failure> {
-        Ok(self.with_failover(async |client, limit| pipeline(client, reads, limit).await).await?)
+        Ok(self.try_read(reads).await?)
+    }
+
+    pub(super) async fn try_read(
+        &mut self,
+        reads: &[TargetCommand],
+    ) -> Result<Vec<Reply>, TargetError> {
+        self.with_failover(async |client, limit| pipeline(client, reads, limit).await).await
     }
 
     pub(super) async fn read_one(

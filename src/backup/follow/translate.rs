@@ -96,7 +96,10 @@ pub(super) fn translate(
         }
         "move" => KeyEffect::Replaced(database_at(2)?, key()?),
         "xadd" | "xtrim" => {
-            args = without_settled_options(original)?;
+            let Some(kept) = without_settled_options(original)? else {
+                return Ok(Translation::Skip);
+            };
+            args = kept;
             KeyEffect::None
         }
         "expire" | "pexpire" | "expireat" | "setex" | "psetex" | "getex" | "hexpire"
@@ -168,13 +171,19 @@ fn restore(args: &mut [Bytes], horizon: Horizon) -> Result<(), String> {
 }
 
 /// Removes the options of `XADD` and `XTRIM` that no longer affect the entries: the source has made
-/// the threshold exact, and has dropped duplicates.
-fn without_settled_options(args: &[Bytes]) -> Result<Vec<Bytes>, String> {
-    let mut rest = args;
+/// the threshold exact. Returns `None` for a repeated `IDMP` entry, to which the source gave no id.
+fn without_settled_options(args: &[Bytes]) -> Result<Option<Vec<Bytes>>, String> {
+    let (mut rest, mut is_idempotent) = (args, false);
     let mut kept = rest.split_off(..2).ok_or(MALFORMED)?.to_vec();
     while let Some(option) = rest.first() {
-        let (count, is_kept) = match &option.to_ascii_uppercase()[..] {
-            b"MAXLEN" | b"MINID" => (2 + usize::from(arg(rest, 1)? == "="), true),
+        let option = option.to_ascii_uppercase();
+        is_idempotent |= option.starts_with(b"IDMP");
+        let (count, is_kept) = match &option[..] {
+            b"*" if is_idempotent => return Ok(None),
+            b"*" => return Err("the source has not replaced * by an id".into()),
+            b"MAXLEN" | b"MINID" => {
+                (2 + usize::from(matches!(&arg(rest, 1)?[..], b"=" | b"~")), true)
+            }
             b"NOMKSTREAM" => (1, true),
             b"KEEPREF" => (1, false),
             b"LIMIT" | b"IDMPAUTO" => (2, false),
@@ -187,7 +196,7 @@ fn without_settled_options(args: &[Bytes]) -> Result<Vec<Bytes>, String> {
             kept.extend_from_slice(words);
         }
     }
-    Ok(kept)
+    Ok(Some(kept))
 }
 
 pub(super) fn load_library(code: Bytes) -> Vec<Bytes> {
@@ -239,6 +248,14 @@ mod tests {
     fn commands_with_another_effect_here_are_refused() {
         for line in ["SET k v EX 5", "EXPIRE k 5", "EVAL x 0", "SWAPDB 0 1", "DEL dynamo:import"] {
             assert!(translated(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_repeated_idempotent_entry_is_skipped() {
+        assert_eq!(translated("XADD s IDMP p * 1-0 * v"), Ok("XADD s 1-0 * v".into()));
+        for options in ["IDMP p 1", "MAXLEN ~ 5 IDMPAUTO p"] {
+            assert_eq!(translated(&format!("XADD s {options} * f v")), Ok(String::new()));
         }
     }
 

@@ -25,6 +25,27 @@ HSET f a 1 b 2 c 3 d 4; HEXPIRE f 200 FIELDS 1 a; HEXPIRE f 9000 FIELDS 1 b; HEX
 HINCRBYFLOAT f a 1.5; HSETEX f EX 300 FIELDS 1 e 5; HSETEX f EXAT 4000000000 FIELDS 1 g 5; HGETEX f EX 400 FIELDS 1 c
 HGETDEL f FIELDS 1 d; HPERSIST f FIELDS 1 b; COPY f f2 REPLACE; MSETEX 2 x 1 y 2 EX 200; SET x 3 IFEQ 1 KEEPTTL
 """
+GEO = "GEOSEARCHSTORE near places FROMLONLAT 13 38 BYRADIUS 900 km"
+INPUTS = """GEOADD places 13.3 38.1 a 15.1 37.5 b 15.1 37.5 c 12.7 41.9 d; RPUSH ids 3 1 2 1; MSET w1 b w2 a w3 c
+ZADD z1 0.1 a 1 b 1 c; ZADD z2 0.2 a 1 b; ZADD z3 0.3 a; XADD s 1-1 a 1; XGROUP CREATE s g 0; SET bits x"""
+# For each source, the unusual writes that are applied exactly, and those that stop the import.
+EXACT = {
+    "all": f"""{GEO} COUNT 4 ANY; {GEO} COUNT 3 STOREDIST; GEORADIUSBYMEMBER places a 900 km COUNT 1 DESC STORE far
+SORT ids BY w* ALPHA STORE alpha; SORT ids BY none* DESC STORE numeric; SORT ids BY nosort BY w* ALPHA STORE twice
+ZUNIONSTORE union 3 z1 z2 z3; ZINTERSTORE inter 3 z1 z2 z3; BITFIELD field OVERFLOW SAT INCRBY i5 3 99""",
+    "redis-8.8": """XADD s IDMP p 1 * a 1; XADD s MAXLEN ~ 1 IDMP p 1 * a 1; XADD s IDMPAUTO p * a 1
+XADD s IDMPAUTO p * a 1; XREADGROUP GROUP g c CLAIM 0 STREAMS s >; INCREX n BYINT 2 EX 200; DELEX w1 IFEQ b""",
+    "valkey-9.1": "HSETEX h NX EX 200 FIELDS 1 a 1; HSETEX h XX FIELDS 1 b 1; DELIFEQ w1 b",
+}
+STOPPING = {
+    "all": f"{GEO} COUNT 3 ANY; {GEO} COUNT 2; SORT ids BY none* ALPHA STORE alpha",
+    "redis-8.8": "BITOP DIFF to bits w1; ZUNIONSTORE to 2 z1 z2 AGGREGATE COUNT; XCFGSET s IDMP-DURATION 5",
+    "valkey-9.1": "GEOSEARCHSTORE to places BYPOLYGON 3 10 30 20 30 14 50",
+}
+
+
+def lines(*texts):
+    return [line for text in texts for line in text.replace("\n", ";").split(";") if line]
 
 
 def has_field_expiry(it):
@@ -42,7 +63,7 @@ def in_millis(millis):
 async def write_all_types(it, database):
     text = (NEWER_WRITES if has_field_expiry(it) else "") + WRITES
     select = f"SELECT {database}"
-    await it.source(select, *filter(None, text.replace("\n", ";").split(";")))
+    await it.source(select, *lines(text))
     dump = await it.source(select, "DUMP f" if has_field_expiry(it) else "DUMP z")
     await it.source(select, [b"RESTORE", b"restored", b"250000", dump, b"REPLACE"])
 
@@ -252,6 +273,18 @@ async def refused_commands(it):
         assert (await it.target("GET n"), await it.target("LLEN list")) == (b"2", 1)
 
 
+async def exact_or_stopped(it):
+    await it.source(*lines(INPUTS))
+    for command in lines(STOPPING["all"], STOPPING.get(it.name, "")):
+        importer = await it.follow()
+        await it.source(command)
+        await importer.ends(1, f'cannot apply "{command.split()[0]}"')
+        await it.target("FLUSHALL")
+    await it.follow()
+    await it.source(*lines(EXACT["all"], EXACT.get(it.name, "")))
+    await it.finish()
+
+
 async def late_writer(it):
     await it.use_proxy()
     importer = await it.prepare()
@@ -343,7 +376,7 @@ async def way_back(it):
 
 
 # These cases depend on the source's version.
-ON_EACH_SOURCE = [commands, expiry_under_lag, broken_link_and_failover, no_stand_in, lost_backlog]
+ON_EACH_SOURCE = [commands, exact_or_stopped, expiry_under_lag, broken_link_and_failover, no_stand_in, lost_backlog]
 CASES = [
     *ON_EACH_SOURCE,
     unknown_outcomes,

@@ -90,7 +90,10 @@ impl SortOptions {
             } else if args::is(option, "BY")
                 && let [pattern, after @ ..] = after
             {
-                options.by = Some(pattern.clone());
+                // As in Redis, a later pattern does not enable sorting again.
+                if !options.keeps_order() {
+                    options.by = Some(pattern.clone());
+                }
                 rest = after;
             } else if args::is(option, "GET")
                 && let [pattern, after @ ..] = after
