@@ -14,14 +14,14 @@ use std::{
     path::Path,
 };
 
-/// The RDB header and an auxiliary field that marks the file as a backup. Only streams use an
-/// encoding newer than this RDB version.
+/// The RDB header and an auxiliary field that marks the file as a backup. Only field expiries use
+/// an encoding newer than this RDB version.
 pub(crate) const HEADER: &[u8] = b"REDIS0010\xfa\x0ddynamo-backup\x011";
 /// Name of the auxiliary field before each part.
 const PART: &[u8] = b"dynamo-part";
 /// Length of the `PART` field: opcode, name length, name, value length and three 8-byte numbers.
 const PART_FIELD: usize = 1 + 1 + PART.len() + 1 + 3 * 8;
-const END: u8 = 0xff;
+pub(crate) const END: u8 = 0xff;
 /// A part is closed when it reaches this size.
 const PART_BYTES: usize = 1024 * 1024;
 /// The limit for a part with several keys.

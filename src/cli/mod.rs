@@ -10,6 +10,7 @@ mod accept_loss;
 mod backup;
 mod check;
 mod check_config;
+mod convert;
 mod dead_letters;
 mod entities;
 mod entity_faults;
@@ -209,6 +210,8 @@ enum Command {
     Restore(backup::RestoreArguments),
     /// Verify a backup file, and report the first damaged part.
     Verify(backup::VerifyArguments),
+    /// Rewrite a backup as an RDB file for one release of Redis or Valkey.
+    Convert(convert::ConvertArguments),
     /// Copy the keys of Redis or Valkey into the cluster, from a running server or an RDB file.
     Import(import::ImportArguments),
     /// Show what happened to a request: every message and decision, as a sequence diagram.
@@ -320,6 +323,7 @@ fn run(program: Joining) -> Result<(), Failure> {
         Command::Init(arguments) => init::run(&paths, &arguments),
         Command::Check(arguments) => check::run(&arguments),
         Command::Verify(arguments) => backup::verify(&arguments),
+        Command::Convert(arguments) => convert::run(&arguments),
         // Their workloads include scripts.
         Command::Torture(_) | Command::Simulate(_) if !cfg!(feature = "lua") => {
             Err(needs_feature("lua"))
@@ -367,6 +371,7 @@ fn with_cluster(
         Command::Init(_)
         | Command::Check(_)
         | Command::Verify(_)
+        | Command::Convert(_)
         | Command::Torture(_)
         | Command::Simulate(_)
         | Command::Manual(_) => Ok(()),

@@ -368,15 +368,28 @@ async def way_back(it):
     download = ["redis-cli", "-h", HOST, "-p", it.port, "--rdb", "back.rdb"]
     await (await it.spawn(*download)).ends(0)
     await (await it.spawn(it.dynamo, "verify", "back.rdb")).ends(0, "is intact")
-    it.source_port = await it.start_server("--dbfilename", "back.rdb")
-    await (await it.importer("--compare")).ends(0, "no difference")
+    await (await it.spawn(it.dynamo, "convert", "back.rdb", "-", "--for", "redis-8")).ends(2, "name a file")
+    convert = [it.dynamo, "convert", "back.rdb", "converted.rdb", "--for"]
+    await (await it.spawn(*convert, "redis-4")).ends(1, "add --lossy")
+    await (await it.spawn(*convert, it.name.replace("system", "redis-7.0"))).ends(0)
+    for file in ["converted.rdb"] + ["back.rdb"] * (it.name != "valkey-9.1"):
+        it.source_port = await it.start_server("--dbfilename", file)
+        await (await it.importer("--compare")).ends(0, "no difference")
     it.cluster.kill(1)
     it.cluster.kill(2)
     await (await it.spawn(*download)).ends(1, "SYNC with master failed")
 
 
 # These cases depend on the source's version.
-ON_EACH_SOURCE = [commands, exact_or_stopped, expiry_under_lag, broken_link_and_failover, no_stand_in, lost_backlog]
+ON_EACH_SOURCE = [
+    commands,
+    exact_or_stopped,
+    expiry_under_lag,
+    broken_link_and_failover,
+    no_stand_in,
+    lost_backlog,
+    way_back,
+]
 CASES = [
     *ON_EACH_SOURCE,
     unknown_outcomes,
@@ -391,5 +404,4 @@ CASES = [
     large_member_of_a_group,
     many_expiring_fields,
     differences,
-    way_back,
 ]

@@ -1,6 +1,6 @@
 //! Hashes with field expiries, in the encodings of Redis 7.4 and Valkey 9.0.
 
-use super::{Source, encodings, put_length, put_text};
+use super::{FIRST_VALKEY_VERSION, Source, encodings, put_length, put_text};
 use crate::{
     common::number,
     types::{Hash, KeyData, tree::TreeResult},
@@ -53,8 +53,18 @@ pub(super) fn read(kind: u8, from: &mut Source) -> Option<KeyData> {
 }
 
 /// Appends the type and the value of a hash that has a field with an expiry.
-pub(super) fn write(hash: &Hash, out: &mut Vec<u8>) -> TreeResult<()> {
+pub(super) fn write(hash: &Hash, version: u16, out: &mut Vec<u8>) -> TreeResult<()> {
     let fields = hash.all_with_expiries()?;
+    if version >= FIRST_VALKEY_VERSION {
+        out.push(VALKEY_HASH);
+        put_length(out, fields.len() as u64);
+        for (field, value, at) in &fields {
+            put_text(out, field);
+            put_text(out, value);
+            out.extend(at.unwrap_or(u64::MAX).to_le_bytes());
+        }
+        return Ok(());
+    }
     let earliest = fields.iter().filter_map(|(_, _, at)| *at).min().unwrap_or(0);
     out.push(REDIS_HASH);
     out.extend(earliest.to_le_bytes());

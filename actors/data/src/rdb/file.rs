@@ -2,11 +2,12 @@
 //! records.
 
 use super::{
-    CHECKSUM, Dialect, ENTITY, Source, UnsupportedValue, read, read_supported,
+    CHECKSUM, Dialect, ENTITY, Source, UnsupportedValue, read, read_supported, stream,
     unsupported::{module_name, skip_module},
 };
 use crate::types::KeyData;
 use bytes::Bytes;
+use std::rc::Rc;
 
 #[derive(Clone, Debug)]
 pub struct FileEntry {
@@ -56,6 +57,8 @@ const IDLE: u8 = 248;
 const FREQUENCY: u8 = 249;
 /// The auxiliary field that holds an entity. Redis skips unknown fields.
 pub(super) const ENTITY_FIELD: &[u8] = b"dynamo-entity";
+/// The auxiliary field before a stream that holds its consumers' active times.
+pub(super) const ACTIVE_FIELD: &[u8] = b"dynamo-active";
 /// The auxiliary field of a backup that holds the cluster's users, settings and scripts.
 pub const CATALOG_FIELD: &[u8] = b"dynamo-catalog";
 
@@ -124,7 +127,7 @@ impl File {
     }
 
     fn item(&mut self) -> Option<Option<FileItem>> {
-        let mut expires_at = None;
+        let (mut expires_at, mut active_times) = (None, None);
         let item = loop {
             let input = &mut self.input;
             if self.is_fragment && input.is_empty() {
@@ -139,6 +142,7 @@ impl File {
                     let (name, value) = (input.text()?, input.text()?);
                     match &name[..] {
                         ENTITY_FIELD => break FileItem::Key(self.entity(Source::new(value))?),
+                        ACTIVE_FIELD => active_times = Some(Source::new(value)),
                         b"aof-base" if value == "1" => break FileItem::AppendOnlyBase,
                         b"slot-info" => break FileItem::ClusterNode,
                         _ => {}
@@ -156,7 +160,11 @@ impl File {
                 kind => {
                     let (database, key) = (self.database, input.text()?);
                     break match read(kind, self.dialect, input)? {
-                        Ok(content) => {
+                        Ok(mut content) => {
+                            if let (KeyData::Stream(it), Some(times)) = (&mut content, active_times)
+                            {
+                                stream::restore_active_times(Rc::make_mut(it), times)?;
+                            }
                             FileItem::Key(FileEntry { database, key, expires_at, content })
                         }
                         Err(value) => FileItem::Unsupported(key, value),
@@ -193,7 +201,6 @@ mod tests {
         types::{LiveKey, StoredEntity},
         value::database::Database,
     };
-    use std::rc::Rc;
 
     #[test]
     fn a_fragment_survives_a_round_trip() {
@@ -240,5 +247,24 @@ mod tests {
         while let Ok(Some(_)) = cut.next_entry() {}
         assert!(cut.next_entry().is_err());
         assert!(File::open("REDISx".into()).is_err());
+    }
+
+    #[test]
+    fn a_stream_has_the_encoding_of_redis_7_0_and_keeps_its_active_times() {
+        let mut stream = crate::types::Stream::default();
+        let group = stream.create_group(&"g".into(), Default::default(), None).unwrap();
+        for (name, active) in [("a", None), ("b", Some(3))] {
+            stream
+                .update_consumer(group, &name.into(), |it| (it.seen, it.active) = (7, active))
+                .unwrap();
+        }
+        let mut live = LiveKey { content: KeyData::Stream(Rc::new(stream)), expires_at: None };
+        let (mut whole, mut chunks) = (FragmentWriter::default(), Vec::new());
+        whole.add(Database::ZERO, b"k", &mut live).unwrap();
+        rdb::write_key_in_chunks(Database::ZERO, b"k", &mut live, |it| chunks.extend(it)).unwrap();
+        assert_eq!(whole.end().0, chunks);
+        assert!(chunks.windows(3).any(|it| it == [rdb::STREAM_2, 1, b'k']));
+        let mut read = File::part(chunks.into()).next_entry().unwrap().unwrap();
+        assert_eq!(rdb::dump(&mut read.content), rdb::dump(&mut live.content));
     }
 }

@@ -7,6 +7,7 @@
 //! Source: `rdb.c`, `listpack.c`, `ziplist.c`, `intset.c`, `zipmap.c` and `t_stream.c` of Redis
 //! 7.2, and the output of later servers.
 
+mod convert;
 mod encodings;
 mod field_expiry;
 mod file;
@@ -16,6 +17,7 @@ mod stream;
 mod unsupported;
 mod writer;
 
+pub use convert::{FileVersion, Omission};
 pub use file::{CATALOG_FIELD, File, FileEntry, FileItem};
 pub use functions::{dump_libraries, put_library, restore_libraries};
 pub(crate) use source::BUDGET_PER_BYTE;
@@ -32,8 +34,10 @@ use crc::{CRC_64_REDIS, Crc};
 use source::Source;
 use std::rc::Rc;
 
-/// The format version that is written: that of Redis 7.2. Only field expiries need a later one.
+/// The format version of `DUMP`: that of Redis 7.2. Only field expiries need a later one.
 const VERSION: u16 = 11;
+/// The format version of files: that of Redis 7.0.
+const FILE_VERSION: u16 = 10;
 /// Valkey's own format versions begin here. Redis keeps the lower numbers.
 const FIRST_VALKEY_VERSION: u16 = 80;
 /// The most bytes by which a `DUMP` payload is longer than the string or stored form inside it.
@@ -115,7 +119,7 @@ impl std::fmt::Display for PayloadError {
 /// Builds a `DUMP` payload. It can fail only for a paged collection.
 pub fn dump(content: &mut KeyData) -> TreeResult<Vec<u8>> {
     let mut out = Vec::new();
-    write(content, &mut out)?;
+    write(content, VERSION, &mut out)?;
     Ok(with_footer(out))
 }
 
@@ -327,14 +331,15 @@ fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(text);
 }
 
-/// Appends the type and the value.
-fn write(content: &mut KeyData, out: &mut Vec<u8>) -> TreeResult<()> {
-    write_with(content, out, put_text)
+/// Appends the type and the value, for a server that reads the format `version`.
+fn write(content: &mut KeyData, version: u16, out: &mut Vec<u8>) -> TreeResult<()> {
+    write_with(content, version, out, put_text)
 }
 
 /// Like [`write()`]. `put_text` appends the strings of most types, and may drain `out` meanwhile.
 fn write_with(
     content: &mut KeyData,
+    version: u16,
     out: &mut Vec<u8>,
     mut put_text: impl FnMut(&mut Vec<u8>, &[u8]),
 ) -> TreeResult<()> {
@@ -351,7 +356,7 @@ fn write_with(
         set.map_all(|member| put_text(out, member))?;
     } else if let Some(hash) = content.collection::<Hash>() {
         if hash.has_expiries() {
-            return field_expiry::write(hash, out);
+            return field_expiry::write(hash, version, out);
         }
         out.push(HASH);
         put_length(out, hash.len() as u64);
@@ -360,15 +365,25 @@ fn write_with(
             put_text(out, value);
         })?;
     } else if let Some(set) = content.collection::<SortedSet>() {
-        out.push(SORTED_SET);
+        let is_binary = version >= 8;
+        out.push(if is_binary { SORTED_SET } else { SORTED_SET_TEXT });
         put_length(out, set.len() as u64);
         set.map_all(|score, member| {
             put_text(out, member);
-            out.extend(score.to_le_bytes());
+            if is_binary {
+                out.extend(score.to_le_bytes());
+            } else {
+                put_text(out, format!("{score:e}").as_bytes());
+            }
         })?;
     } else if let Some(stream) = content.collection::<Stream>() {
-        out.push(STREAM_3);
-        stream::write(stream, out)?;
+        let (kind, encoding) = match version {
+            ..FILE_VERSION => (STREAM, 1),
+            FILE_VERSION => (STREAM_2, 2),
+            _ => (STREAM_3, 3),
+        };
+        out.push(kind);
+        stream::write(stream, encoding, out)?;
     } else if content.collection::<StoredEntity>().is_some() {
         out.push(ENTITY);
         put_text(out, content.store(None).value().map_or(&[], |value| &value[..]));

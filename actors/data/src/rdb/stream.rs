@@ -148,7 +148,29 @@ fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Sour
     parts.next().is_none().then_some(())
 }
 
-pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) -> TreeResult<()> {
+/// Encodes when each consumer was last active, which encodings before version 3 lack.
+pub(super) fn active_times(stream: &Stream) -> TreeResult<Vec<u8>> {
+    let mut out = Vec::new();
+    for (_, group) in stream.groups()? {
+        for (_, consumer) in stream.consumers(group)? {
+            out.extend(consumer.active.unwrap_or(u64::MAX).to_le_bytes());
+        }
+    }
+    Ok(out)
+}
+
+pub(super) fn restore_active_times(stream: &mut Stream, mut from: Source) -> Option<()> {
+    for (_, group) in stream.groups().ok()? {
+        for (name, _) in stream.consumers(group).ok()? {
+            let active = Some(from.millis()?).filter(|at| *at != u64::MAX);
+            stream.update_consumer(group, &name, |consumer| consumer.active = active).ok()?;
+        }
+    }
+    Some(())
+}
+
+/// Writes a stream in encoding `version`, from 1 to 3.
+pub(super) fn write(stream: &Stream, version: u8, out: &mut Vec<u8>) -> TreeResult<()> {
     // `SAME_FIELDS` is never used, so the master entry needs no field names.
     let mut packs: Vec<(EntryId, u64, Listpack)> = Vec::new();
     stream.map_all(|id, fields| {
@@ -176,17 +198,22 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) -> TreeResult<()> {
         put_text(out, &pack.finish_after(&[count, 0, 0, 0]));
     }
     put_length(out, stream.len() as u64);
-    for id in [stream.last_id(), stream.first().unwrap_or_default(), stream.max_deleted_id()] {
+    let ids = [stream.last_id(), stream.first().unwrap_or_default(), stream.max_deleted_id()];
+    for id in ids.iter().take(if version >= 2 { ids.len() } else { 1 }) {
         put_length(out, id.millis);
         put_length(out, id.number);
     }
-    put_length(out, stream.entries_added());
+    if version >= 2 {
+        put_length(out, stream.entries_added());
+    }
     put_length(out, stream.group_count() as u64);
     for (name, group) in stream.groups()? {
         put_text(out, &name);
         put_length(out, group.last_id.millis);
         put_length(out, group.last_id.number);
-        put_length(out, group.entries_read.unwrap_or(u64::MAX));
+        if version >= 2 {
+            put_length(out, group.entries_read.unwrap_or(u64::MAX));
+        }
         put_length(out, stream.pending_count(group, usize::MAX)? as u64);
         let consumers = stream.consumers(group)?;
         let mut owned: BTreeMap<_, _> = consumers.iter().map(|(name, _)| (name, vec![])).collect();
@@ -208,7 +235,9 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) -> TreeResult<()> {
         for ((name, consumer), ids) in consumers.iter().zip(owned.into_values()) {
             put_text(out, name);
             out.extend(consumer.seen.to_le_bytes());
-            out.extend(consumer.active.unwrap_or(u64::MAX).to_le_bytes());
+            if version >= 3 {
+                out.extend(consumer.active.unwrap_or(u64::MAX).to_le_bytes());
+            }
             put_length(out, ids.len() as u64);
             ids.into_iter().for_each(|id| put_raw_id(out, id));
         }

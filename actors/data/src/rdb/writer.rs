@@ -1,12 +1,12 @@
 //! Writing RDB files: key fragments, auxiliary fields and the checksum.
 
 use super::{
-    CHECKSUM, ENTITY,
-    file::{AUXILIARY, DATABASE, ENTITY_FIELD, MILLISECONDS},
-    put_length, put_text, write, write_with,
+    CHECKSUM, ENTITY, FILE_VERSION,
+    file::{ACTIVE_FIELD, AUXILIARY, DATABASE, ENTITY_FIELD, MILLISECONDS},
+    put_length, put_text, stream, write, write_with,
 };
 use crate::{
-    types::{LiveKey, tree::TreeResult},
+    types::{LiveKey, Stream, tree::TreeResult},
     value::database::Database,
 };
 use crc::Digest;
@@ -33,7 +33,8 @@ impl FragmentWriter {
     pub fn add(&mut self, database: Database, name: &[u8], live: &mut LiveKey) -> TreeResult<()> {
         let mut body = std::mem::take(&mut self.body);
         body.clear();
-        write(&mut live.content, &mut body)?;
+        write(&mut live.content, FILE_VERSION, &mut body)?;
+        self.put_active_times(live)?;
         self.put(database, name, live.expires_at, &body);
         self.body = body;
         Ok(())
@@ -51,7 +52,21 @@ impl FragmentWriter {
         body.is_some_and(|body| self.put(database, name, expires_at, body))
     }
 
-    fn put(&mut self, of: Database, name: &[u8], expires_at: Option<u64>, body: &[u8]) -> bool {
+    fn put_active_times(&mut self, live: &mut LiveKey) -> TreeResult<()> {
+        if let Some(stream) = live.content.collection::<Stream>().filter(|it| it.group_count() > 0)
+        {
+            put_auxiliary(&mut self.bytes, ACTIVE_FIELD, &stream::active_times(stream)?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn put(
+        &mut self,
+        of: Database,
+        name: &[u8],
+        expires_at: Option<u64>,
+        body: &[u8],
+    ) -> bool {
         let Some((kind, value)) = body.split_first() else { return false };
         let out = &mut self.bytes;
         if self.database != Some(of) {
@@ -93,7 +108,9 @@ pub fn write_key_in_chunks(
     mut emit: impl FnMut(Vec<u8>),
 ) -> TreeResult<()> {
     const CHUNK_BYTES: usize = 256 * 1024;
-    let (mut head, expires_at) = (Some(FragmentWriter::default()), live.expires_at);
+    let mut head = FragmentWriter::default();
+    head.put_active_times(live)?;
+    let (mut head, expires_at) = (Some(head), live.expires_at);
     let mut flush = |chunk: Vec<u8>| match head.take() {
         Some(mut head) => {
             head.put(database, name, expires_at, &chunk);
@@ -102,7 +119,7 @@ pub fn write_key_in_chunks(
         None => emit(chunk),
     };
     let mut out = Vec::new();
-    write_with(&mut live.content, &mut out, |out, text| {
+    write_with(&mut live.content, FILE_VERSION, &mut out, |out, text| {
         if out.len() >= CHUNK_BYTES {
             flush(std::mem::take(out));
         }
