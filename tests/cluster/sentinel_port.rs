@@ -81,6 +81,15 @@ fn the_port_answers_as_a_sentinel_and_a_cut_off_master_disconnects_its_hosts() {
     assert!(ask(ports[0], "SENTINEL MASTER other")[0].contains("No such master"));
     let others = ask(ports[0], "SENTINEL SENTINELS mymaster");
     assert_eq!(ports.map(|port| others.contains(&port.to_string())), [false, true, true]);
+    assert!(others.contains(&ask(ports[1], "SENTINEL MYID")[0]));
+    until("a quorum", || {
+        ask(ports[0], "SENTINEL CKQUORUM mymaster")[0].starts_with("+OK 3 usable")
+    });
+    until("INFO to name the master", || {
+        let port = master(1, ports[0]).unwrap_or(0);
+        let line = format!("name=mymaster,status=ok,address=127.0.0.1:{port},slaves=0,sentinels=3");
+        ask(ports[0], "INFO sentinel")[0].contains(&line)
+    });
 
     // Node 1 knows this host only from node 2's referral, which precedes the message.
     let host = (100..200).find(|host| master(*host, ports[1]) == Some(first)).unwrap();

@@ -55,6 +55,7 @@ const SECTIONS: [(&str, Section); 13] = [
 fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
     let wanted: Vec<_> = call.args.iter().skip(1).map(|name| args::text(name)).collect();
     let (shared, endpoints) = (Rc::clone(call.shared), call.session.endpoints);
+    let session = call.session.clone();
     Ok(Action::Task(Box::pin(async move {
         let Ok(status) = shared.node.status.send(AskStatus).await else {
             return Frame::Error(errors::STOPPING);
@@ -87,6 +88,11 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
                     text.push_str("\r\n");
                 }
             }
+        }
+        if has("sentinel") || (all && is_sentinel) {
+            let gap = if text.is_empty() { "" } else { "\r\n" };
+            let lines = super::sentinel::info(&shared, &session).replace('\n', "\r\n");
+            let _ = write!(text, "{gap}# Sentinel\r\n{lines}\r\n");
         }
         Frame::Verbatim(text)
     })))

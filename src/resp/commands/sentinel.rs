@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     config::{Address, Node},
-    resp::state::{Session, session::Port, topology::Topology},
+    resp::state::{Session, Shared, session::Port, topology::Topology},
 };
 use simpledynamo_protocol::ring::NodeId;
 use std::rc::Rc;
@@ -41,6 +41,13 @@ const SUBCOMMANDS: &[Spec] = &[
     discovery("sentinel|sentinels", 3, |call| answer(call, sentinels), "Lists the other nodes."),
     discovery("sentinel|replicas", 3, |call| answer(call, replicas), "Returns an empty list."),
     discovery("sentinel|slaves", 3, |call| answer(call, replicas), "Returns an empty list."),
+    discovery(
+        "sentinel|ckquorum",
+        3,
+        |call| answer(call, check_quorum),
+        "Counts the usable Sentinels.",
+    ),
+    spec::noscript("sentinel|myid", 2, my_id).about(GROUP, "6.2.0", "Returns this node's id."),
     spec::query("sentinel|help", 2, help).about(GROUP, "6.2.0", "Lists the subcommands."),
 ];
 
@@ -190,18 +197,62 @@ fn sentinels(seen: &Deployment<'_>) -> Frame {
     Frame::Array(seen.sentinels().into_iter().map(describe).collect())
 }
 
+fn check_quorum(seen: &Deployment<'_>) -> Frame {
+    let others = seen.sentinels();
+    let usable = 1 + others.iter().filter(|(id, _)| seen.topology.reachable(*id).is_some()).count();
+    if 2 * usable <= others.len() + 1 {
+        return Frame::error(format!(
+            "NOQUORUM {usable} usable Sentinels. Not enough available Sentinels to reach the specified \
+             quorum for this master"
+        ));
+    }
+    Frame::Status(
+        format!("OK {usable} usable Sentinels. Quorum and failover authorization can be reached")
+            .into(),
+    )
+}
+
+fn my_id(call: &mut Call<'_>) -> Result<Action, Failure> {
+    reply(Frame::text(cluster::long_id(call.shared.settings.me)))
+}
+
+/// The lines of `INFO sentinel`. A node that can name no master reports itself as down.
+pub(super) fn info(shared: &Shared, session: &Session) -> String {
+    let (topology, settings) = (&shared.topology, &shared.settings.failover);
+    let master = match session.endpoints.port {
+        _ if topology.is_cut_off() || topology.is_drained() => None,
+        Port::Sentinel => topology.master_for(session),
+        Port::Client | Port::Cluster => Some(settings.own),
+    };
+    let status = if master.is_some() { "ok" } else { "sdown" };
+    let (name, master) = (settings.name.clone(), master.unwrap_or(settings.own));
+    let seen = Deployment { topology, session, name, master };
+    let Address { host, port } = seen.master_address();
+    format!(
+        "sentinel_masters:1\nsentinel_tilt:0\nsentinel_running_scripts:0\n\
+         sentinel_scripts_queue_length:0\n\
+         master0:name={},status={status},address={host}:{port},slaves=0,sentinels={}",
+        seen.name,
+        seen.sentinels().len() + 1
+    )
+}
+
 fn replicas(_: &Deployment<'_>) -> Frame {
     Frame::Array(Vec::new())
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
     let lines = [
+        "CKQUORUM <name>",
+        "    Check that a majority of the Sentinels is reachable.",
         "GET-MASTER-ADDR-BY-NAME <name>",
         "    Return the master's address.",
         "MASTER <name>",
         "    Describe the master.",
         "MASTERS",
         "    List the only master, under the `name` of cluster.toml.",
+        "MYID",
+        "    Return this node's id.",
         "REPLICAS <name>",
         "    Return an empty list. SLAVES is an alias.",
         "SENTINELS <name>",

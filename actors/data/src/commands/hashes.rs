@@ -269,7 +269,8 @@ fn hscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (mut matches, mut found) = (scan.filter(), Vec::new());
     let next = hash.scan(scan.step, |field, value| {
         if matches(field) {
-            found.extend([Frame::bulk(field), Frame::bulk(value)]);
+            found.push(Frame::bulk(field));
+            found.extend(scan.has_values.then(|| Frame::bulk(value)));
         }
     })?;
     Ok(ElementScan::reply(next, found))

@@ -20,11 +20,13 @@ const DEFAULT_COUNT: usize = 10;
 pub(super) struct ElementScan {
     pub(super) step: ScanStep,
     pattern: Option<Bytes>,
+    /// Cleared by `NOVALUES`.
+    pub(super) has_values: bool,
 }
 
 impl ElementScan {
-    /// Parses `CURSOR [MATCH pattern] [COUNT count]` for the collection at `key`. As in Redis, a
-    /// missing key ignores the options, and only a listpack or an intset ignores `COUNT`.
+    /// Parses `CURSOR [MATCH pattern] [COUNT count] [NOVALUES]` for the collection at `key`. As in
+    /// Redis, a missing key ignores the options, and only a listpack or an intset ignores `COUNT`.
     pub(super) fn of<T: Collection>(
         exec: &mut Execution,
         key: &[u8],
@@ -35,6 +37,9 @@ impl ElementScan {
         let cursor = cursor.ok_or("ERR invalid cursor")?;
         let options = if exec.read::<T>(key)?.is_some() { options } else { &[] };
         let mut scan = ElementScan::parse(cursor, options)?;
+        if !scan.has_values && exec.read::<crate::types::Hash>(key).is_err() {
+            return Err("ERR NOVALUES option can only be used in HSCAN".into());
+        }
         if cursor == 0
             && let Some(live) = exec.get(key)?
             && matches!(keys::encoding(live)?, "hashtable" | "skiplist")
@@ -46,9 +51,14 @@ impl ElementScan {
 
     fn parse(cursor: u64, options: &[Bytes]) -> Result<ElementScan, Failure> {
         let step = ScanStep { cursor, count: DEFAULT_COUNT };
-        let mut scan = ElementScan { step, pattern: None };
-        let (pairs, odd) = options.as_chunks::<2>();
-        for [option, given] in pairs {
+        let mut scan = ElementScan { step, pattern: None, has_values: true };
+        let mut options = options.iter();
+        while let Some(option) = options.next() {
+            if args::is(option, "NOVALUES") {
+                scan.has_values = false;
+                continue;
+            }
+            let given = options.next().ok_or(args::SYNTAX)?;
             if args::is(option, "COUNT") {
                 let count = args::need_integer(given)?;
                 scan.step.count =
@@ -60,7 +70,7 @@ impl ElementScan {
                 return Err(args::SYNTAX);
             }
         }
-        if odd.is_empty() { Ok(scan) } else { Err(args::SYNTAX) }
+        Ok(scan)
     }
 
     /// Returns a predicate for the names that match the pattern.

@@ -69,6 +69,8 @@ fn arguments_and_keys_are_checked_in_the_order_of_redis() {
         ("XDEL a junk", ":0"),
         ("SSCAN a 0 junk", "*2 $1 0 *0"),
         ("SET a v; HSCAN a 0 junk", "-WRONGTYPE"),
+        ("HSET a f 1 g 2; HSCAN a 0 NOVALUES MATCH f", "*2 $1 0 *1 $1 f"),
+        ("SADD a f; SSCAN a 0 NOVALUES", "-ERR NOVALUES option"),
         ("XCLAIM a g c junk 1", "-NOGROUP"),
         ("XGROUP SETID a g 0 MKSTREAM", "-ERR unknown subcommand or wrong number"),
         ("XGROUP CREATE a g 0 MKSTREAM junk", "-ERR unknown subcommand or wrong number"),
