@@ -235,8 +235,9 @@ part_failover() {
     with_binary tests/external/failover/run --quick
 }
 
-# with --all: every snippet of docs/clients.md fails over, at each node
+# with --all: every snippet of docs/clients.md fails over, at each node, and phpredis survives a stale slot map
 part_libraries() {
+    with_binary tests/external/failover/phpredis
     with_binary tests/external/failover/run
 }
 

@@ -107,7 +107,10 @@ fn a_client_with_a_stale_slot_map_scans_all_keys_and_is_redirected() {
     let survivors = [ports[0], ports[1]];
     await_primaries(&survivors);
     let mut connected = survivors.map(RespConnection::to);
-    connect_from(2, ports[0]).ok("CLUSTER SLOTS");
+    let slots = connect_from(2, ports[0]).inline("CLUSTER SLOTS");
+    assert_eq!(slots[2..5], slots[5..8], "phpredis needs a replica");
+    let listed = connect_from(2, ports[0]).ask("CLUSTER NODES");
+    assert!(listed.contains(&format!(":{}@0 master,fail", ports[2])), "{listed}");
     let mut watching = RespConnection::to(ports[0]);
     watching.ok("WATCH k:0");
     nodes.start("3");
@@ -134,4 +137,28 @@ fn a_client_with_a_stale_slot_map_scans_all_keys_and_is_redirected() {
         scan(&mut ports.map(RespConnection::to)).len() == KEYS
     });
     fill(&mut RespConnection::to(ports[0]));
+}
+
+/// The keys for which the client is redirected.
+fn redirected(client: &mut RespConnection) -> BTreeSet<usize> {
+    (0..KEYS).filter(|key| client.ask(&format!("GET k:{key}")).starts_with("-MOVED")).collect()
+}
+
+#[test]
+fn only_clients_that_can_follow_are_redirected_to_a_new_node() {
+    let (mut nodes, ports) = start();
+    let [mut unnamed, mut lettuce, mut python] = [ports[0]; 3].map(RespConnection::to);
+    unnamed.ok("PING");
+    lettuce.ok("CLIENT SETINFO LIB-NAME Lettuce");
+    python.ok("CLIENT SETINFO LIB-NAME redis-py");
+    nodes.add_table("4");
+    let moved = format!("127.0.0.1:{}", nodes.add_cluster_port("4"));
+    nodes.start_with("4", "--join");
+    nodes.client("4");
+    crate::ring_changes::change(&nodes, "add 4");
+    let is_sent_there = |client: &mut RespConnection| {
+        (0..KEYS).any(|key| client.ask(&format!("GET k:{key}")).ends_with(&moved))
+    };
+    until("a redirection", || is_sent_there(&mut python));
+    assert!(!is_sent_there(&mut unnamed) && !is_sent_there(&mut lettuce));
 }

@@ -82,7 +82,9 @@ fn cluster_port_divides_slots_and_listings_among_the_live_nodes() {
     IDS.into_iter().for_each(|id| nodes.start(id));
     let named = || {
         let slots = ask(ports[0], "CLUSTER SLOTS");
-        ports.map(|port| slots.chunks(5).any(|run| run.get(3) == Some(&format!(":{port}"))))
+        ports.map(|port| {
+            slots.windows(2).any(|it| it[0] == "127.0.0.1" && it[1] == format!(":{port}"))
+        })
     };
     until("three primaries", || named() == [true; 3]);
     let client_port = nodes.client_port("1");

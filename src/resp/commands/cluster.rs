@@ -1,12 +1,15 @@
 //! `CLUSTER` and the other commands of Redis Cluster clients, on the cluster port.
 //!
-//! Every live node appears as a primary without replicas. Any node serves any key, so no reply is
+//! Every node appears as a primary without replicas. Any node serves any key, so no reply is
 //! ever `ASK` or `CROSSSLOT`. `MOVED` only updates a stale slot map: see [`super::redirect`].
 
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
 use crate::{
     config::Address,
-    resp::state::{Session, Shared, topology::slots::SLOTS},
+    resp::state::{
+        Session, Shared,
+        topology::{needs_listed_nodes, slots::SLOTS},
+    },
 };
 use simpledynamo_data::frame::Protocol;
 use simpledynamo_data::value::placement::hash_slot;
@@ -32,7 +35,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 ];
 
 const SUBCOMMANDS: &[Spec] = &[
-    spec::keyless("cluster|slots", 2, |call| describe(call, slots)).flags(FLAGS).about(
+    spec::keyless("cluster|slots", 2, describe_slots).flags(FLAGS).about(
         GROUP,
         "3.0.0",
         "Lists the slots with their nodes.",
@@ -61,6 +64,7 @@ const SUBCOMMANDS: &[Spec] = &[
 struct SlotOwner {
     id: NodeId,
     is_me: bool,
+    is_live: bool,
     address: Address,
     slots: Vec<Range<usize>>,
 }
@@ -72,6 +76,17 @@ fn require_cluster_port(call: &Call<'_>) -> Result<(), Failure> {
 fn accept(call: &mut Call<'_>) -> Result<Action, Failure> {
     require_cluster_port(call)?;
     reply(Frame::Ok)
+}
+
+/// `CLUSTER SLOTS` cannot list a node without slots. A later redirection to that node crashes phpredis
+/// unless the slot has a replica, so each primary is then also listed as its own replica.
+fn describe_slots(call: &mut Call<'_>) -> Result<Action, Failure> {
+    if !needs_listed_nodes(&call.session.lib_name) {
+        return describe(call, |owners| slots(owners, 1));
+    }
+    describe(call, |owners| {
+        slots(owners, 1 + usize::from(owners.iter().any(|it| it.slots.is_empty())))
+    })
 }
 
 /// Replies with a description of the current primaries.
@@ -94,19 +109,15 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
     })))
 }
 
-/// Returns the primaries. This node is always included, if need be without slots, because clients
-/// look for `myself` in `CLUSTER NODES`.
+/// Returns all nodes. One that is down has no slots, but clients must know it to be redirected to it.
 fn owners(shared: &Shared, session: &Session) -> Vec<SlotOwner> {
-    let (map, me, mut ids) =
-        (shared.topology.slot_map(), shared.settings.me, shared.topology.primaries());
-    if !ids.contains(&me) {
-        ids.push(me);
-    }
+    let (map, live) = (shared.topology.slot_map(), shared.topology.primaries());
     let owner = |id| {
         let address = shared.topology.cluster_address(id, session)?;
-        Some(SlotOwner { id, is_me: id == me, address, slots: map.slots_of(id).cloned().collect() })
+        let (is_me, slots) = (id == shared.settings.me, map.slots_of(id).cloned().collect());
+        Some(SlotOwner { id, is_me, is_live: is_me || live.contains(&id), address, slots })
     };
-    ids.into_iter().filter_map(owner).collect()
+    shared.topology.cluster_nodes().into_iter().filter_map(owner).collect()
 }
 
 /// Formats a node's id with the 40 characters that Redis's ids have.
@@ -118,7 +129,7 @@ fn bounds(slots: &Range<usize>) -> [Frame; 2] {
     [slots.start, slots.end - 1].map(Frame::length)
 }
 
-fn slots(owners: &[SlotOwner]) -> Frame {
+fn slots(owners: &[SlotOwner], copies: usize) -> Frame {
     let mut runs: Vec<_> =
         owners.iter().flat_map(|owner| owner.slots.iter().map(move |run| (run, owner))).collect();
     runs.sort_by_key(|(run, _)| run.start);
@@ -129,7 +140,7 @@ fn slots(owners: &[SlotOwner]) -> Frame {
             Frame::text(long_id(owner.id)),
             Frame::Map(Vec::new()),
         ]);
-        Frame::Array(bounds(run).into_iter().chain([node]).collect())
+        Frame::Array(bounds(run).into_iter().chain(vec![node; copies]).collect())
     };
     Frame::Array(runs.into_iter().map(entry).collect())
 }
@@ -144,7 +155,7 @@ fn shards(owners: &[SlotOwner]) -> Frame {
             ("endpoint", host),
             ("role", Frame::text("master")),
             ("replication-offset", Frame::Int(0)),
-            ("health", Frame::text("online")),
+            ("health", Frame::text(if owner.is_live { "online" } else { "fail" })),
         ]);
         let slots = Frame::Array(owner.slots.iter().flat_map(bounds).collect());
         Frame::map([("slots", slots), ("nodes", Frame::Array(vec![node]))])
@@ -155,9 +166,13 @@ fn shards(owners: &[SlotOwner]) -> Frame {
 fn nodes(owners: &[SlotOwner]) -> Frame {
     let line = |owner: &SlotOwner| {
         let (id, Address { host, port }) = (long_id(owner.id), owner.address);
-        let flags = if owner.is_me { "myself,master" } else { "master" };
+        let (flags, link) = match (owner.is_me, owner.is_live) {
+            (true, _) => ("myself,master", "connected"),
+            (false, true) => ("master", "connected"),
+            (false, false) => ("master,fail", "disconnected"),
+        };
         let runs = owner.slots.iter().map(|run| format!(" {}-{}", run.start, run.end - 1));
-        format!("{id} {host}:{port}@0 {flags} - 0 0 0 connected{}\n", runs.collect::<String>())
+        format!("{id} {host}:{port}@0 {flags} - 0 0 0 {link}{}\n", runs.collect::<String>())
     };
     Frame::Verbatim(owners.iter().map(line).collect())
 }
@@ -209,7 +224,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
         "MYID",
         "    Return this node's id.",
         "NODES | SHARDS | SLOTS",
-        "    List the live nodes and their slots. Every node serves every slot.",
+        "    List the nodes and their slots. Every node serves every slot.",
         "HELP",
         "    Print this help. The other subcommands need the node's `cluster` port.",
     ];

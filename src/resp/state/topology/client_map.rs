@@ -14,11 +14,19 @@ const INFORMED_SLOTS: u32 = 32;
 /// How long an informed client may still be scanning the primaries of its former map.
 const SCAN_GRACE: Duration = Duration::from_secs(600);
 
+/// Whether a client library may fail on a redirection to a node that its map has not listed. Lettuce
+/// refuses it, and phpredis, which sends no name, can crash.
+pub(crate) fn needs_listed_nodes(library: &[u8]) -> bool {
+    library.is_empty() || library.starts_with(b"Lettuce") || library.starts_with(b"phpredis")
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct ClientMap {
     current: BTreeSet<NodeId>,
     /// The primaries that are in every map which the client may have read.
     known: BTreeSet<NodeId>,
+    /// The nodes that the client's map has listed, including those that were down.
+    pub(super) listed: BTreeSet<NodeId>,
     /// The primaries to which the client sends `SCAN`, at least.
     scanned: BTreeSet<NodeId>,
     /// The slots served since the primaries have changed, modulo 64, as bits.
@@ -45,6 +53,10 @@ impl ClientMap {
 
     pub(crate) fn may_be_stale(&self) -> bool {
         self.known.len() < self.current.len()
+    }
+
+    pub(super) fn has_unlisted_primary(&self) -> bool {
+        !self.current.is_subset(&self.listed)
     }
 
     /// Decides on a command for another primary. Redirections never end, because a served command

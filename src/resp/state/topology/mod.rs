@@ -7,7 +7,7 @@ mod primaries;
 mod reachability;
 pub(crate) mod slots;
 
-pub(crate) use client_map::ClientMap;
+pub(crate) use client_map::{ClientMap, needs_listed_nodes};
 pub use failover::FailoverSettings;
 
 use super::{Session, session::Port};
@@ -41,8 +41,8 @@ pub(crate) struct Topology {
     ticks_connected: Cell<u32>,
     /// The nodes that the Sentinel port may name. Empty while this node cannot judge its peers.
     masters: RefCell<Vec<Node>>,
-    /// The primaries in the slot map that each client host has read last, at any node.
-    host_maps: RefCell<BTreeMap<IpAddr, Vec<NodeId>>>,
+    /// The primaries and all nodes of the slot map that each client host has read last, at any node.
+    host_maps: RefCell<BTreeMap<IpAddr, [Vec<NodeId>; 2]>>,
     /// Whether this node votes. Peers present it as a primary only then.
     votes: Cell<bool>,
     /// The peers that have missed a probe, each with the arrival time of its last report then.

@@ -4,7 +4,7 @@
 //! Each node judges by itself which peers are live, so the nodes' answers may differ for a moment.
 //! That is harmless for commands on keys, because every node serves every key.
 
-use super::{ClientMap, Topology, slots::SlotMap};
+use super::{ClientMap, Topology, needs_listed_nodes, slots::SlotMap};
 use crate::config::Address;
 use crate::resp::state::{Session, Sessions, session::Port};
 use simpledynamo_actors::{
@@ -80,7 +80,7 @@ impl Topology {
     }
 
     /// Returns the nodes that have a cluster port, sorted by id.
-    fn cluster_nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn cluster_nodes(&self) -> Vec<NodeId> {
         let nodes = self.advertised_peers().into_iter().chain([self.settings.own]);
         let mut ids: Vec<_> = nodes.filter(|it| it.cluster.is_some()).map(|it| it.id).collect();
         ids.sort();
@@ -170,18 +170,17 @@ impl Topology {
         if maps.len() >= HOST_MAPS_MAX && !maps.contains_key(&host) {
             maps.pop_first();
         }
-        maps.insert(host, primaries);
+        maps.insert(host, [primaries, self.cluster_nodes()]);
     }
 
     /// Estimates the slot map of a client that has just connected.
     pub(super) fn client_map(&self, session: &Session) -> ClientMap {
         let current = self.slot_map().primaries();
-        let mut known = match self.host_maps.borrow().get(&session.endpoints.client_host()) {
-            Some(read) => read.iter().copied().collect(),
-            None => current.clone(),
-        };
-        known.insert(self.me);
-        let mut map = ClientMap::new(known);
+        let read = self.host_maps.borrow().get(&session.endpoints.client_host()).cloned();
+        let [known, listed] =
+            read.unwrap_or_else(|| [Vec::from_iter(current.clone()), self.cluster_nodes()]);
+        let mut map = ClientMap::new(known.into_iter().chain([self.me]).collect());
+        map.listed.extend(listed);
         map.follow(&current);
         map
     }
@@ -191,6 +190,8 @@ impl Topology {
         let primary = self.announced.borrow().primary_of(slot)?;
         let peer = Some(primary).filter(|id| *id != self.me && self.responsive(*id).is_some());
         let mut map = session.activity.slot_map.borrow_mut();
+        let stays_stale = needs_listed_nodes(&session.lib_name) && map.has_unlisted_primary();
+        let peer = peer.filter(|peer| !stays_stale || map.listed.contains(peer));
         // At another primary, the transaction would run without its watches.
         let is_bound =
             session.in_transaction() || session.transaction.watched.borrow().is_requested.get();
@@ -199,7 +200,7 @@ impl Topology {
         {
             return self.cluster_address(primary, session);
         }
-        if !session.in_transaction() {
+        if !session.in_transaction() && !stays_stale {
             map.served(slot, Instant::now());
         }
         None
