@@ -654,3 +654,11 @@ fn coordinator_reads_need_quorums_and_keep_the_cluster_identity() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn the_sentinel_port_moves_with_the_client_port() {
+    let cluster = parse(&(three_nodes("") + "sentinel = \"127.0.0.1:1503\"\n")).unwrap();
+    let fields = NodeFields { client: Some("127.0.0.9:1103".into()), ..NodeFields::default() };
+    let moved = cluster.with_own(NodeId(3), &fields).unwrap();
+    assert_eq!(moved.node(NodeId(3)).unwrap().sentinel, Address::read("127.0.0.9:1503"));
+}

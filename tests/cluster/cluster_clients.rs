@@ -162,3 +162,47 @@ fn only_clients_that_can_follow_are_redirected_to_a_new_node() {
     until("a redirection", || is_sent_there(&mut python));
     assert!(!is_sent_there(&mut unnamed) && !is_sent_there(&mut lettuce));
 }
+
+#[test]
+fn the_slots_of_a_dead_node_cause_no_redirection_with_sha1_placement() {
+    let ids = ["1", "2", "3", "4", "5"];
+    let nodes = LocalNodes::new(&ids, "quorum");
+    let ports = ids.map(|id| nodes.add_cluster_port(id));
+    let mut nodes = nodes.started();
+    nodes.kill("4");
+    nodes.kill("5");
+    await_primaries(&ports[..3]);
+    let mut client = RespConnection::to(ports[0]);
+    client.ok("PING");
+    nodes.start("4");
+    await_primaries(&ports[..4]);
+    let keys = until_some("a redirection", || {
+        (!redirected(&mut client).is_empty()).then(|| redirected(&mut client))
+    });
+    for key in keys {
+        let slot: usize = client.ask(&format!("CLUSTER KEYSLOT k:{key}"))[1..].parse().unwrap();
+        assert!(slot < 16_384 * 4 / 5, "two nodes may give slot {slot} to each other");
+    }
+}
+
+#[test]
+fn open_connections_become_stale_by_a_map_of_another_node() {
+    let mut nodes = LocalNodes::configure(&IDS, "placement = \"slots\"");
+    let [first, second] = ["1", "2"].map(|id| nodes.add_cluster_port(id));
+    // Only node 2 does not count node 3 as a primary.
+    std::fs::copy(nodes.path("cluster.toml"), nodes.path("second.toml")).unwrap();
+    nodes.add_cluster_port("3");
+    nodes.start("1");
+    nodes.start_with("2", "--config second.toml");
+    nodes.start("3");
+    nodes.wait_in_sync();
+    let mut client = until_some("a connection with a current map", || {
+        let mut client = RespConnection::to(first);
+        let is_whole = client.ask("CLUSTER INFO").contains("cluster_size:3");
+        (is_whole && redirected(&mut client).is_empty()).then_some(client)
+    });
+    until("a redirection", || {
+        ask(second, "CLUSTER SLOTS");
+        !redirected(&mut client).is_empty()
+    });
+}

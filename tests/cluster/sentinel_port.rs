@@ -103,3 +103,23 @@ fn the_port_answers_as_a_sentinel_and_a_cut_off_master_disconnects_its_hosts() {
     assert_eq!(plain.inline("PING"), ["pong", ""]);
     assert_eq!(master(host, ports[0]), None);
 }
+
+#[test]
+fn a_wildcard_becomes_the_peer_host_at_whichever_address_the_sentinel_is_asked() {
+    let mut nodes = LocalNodes::configure(
+        &["1"],
+        "replicas = 1\nsecret = \"a long enough secret\"\npassword = \"p\"",
+    );
+    let (sentinel, client) = (nodes.add_port("1", "sentinel"), nodes.client_port("1"));
+    nodes.edit(|text| {
+        let text = text.replace(&format!("127.0.0.1:{client}"), &format!("0.0.0.0:{client}"));
+        text.replace("peer = \"127.0.0.1", "peer = \"127.0.0.2")
+    });
+    nodes.start("1");
+    let address = until_some("a master", || {
+        let mut client = RespConnection::try_to(sentinel).ok()?;
+        client.inline("AUTH p");
+        Some(client.inline(ASK)).filter(|reply| reply.len() == 2)
+    });
+    assert_eq!(address, ["127.0.0.2", &client.to_string()]);
+}
