@@ -6,10 +6,10 @@
 # Cluster clients use ports 14108, 14112 and 14116, and Sentinel clients 15108, 15112 and 15116.
 x-node: &node
   image: simpledynamo
-  build:
-    context: ..
-    dockerfile: packaging/Containerfile
+  pull_policy: never
   environment:
+    DYNAMO_CONFIG: /etc/dynamo/cluster.toml
+    DYNAMO_DATA_DIR: /var/lib/dynamo
     DYNAMO_SECRET: ${DYNAMO_SECRET:?the secret that authenticates nodes to each other}
     DYNAMO_PASSWORD: ${DYNAMO_PASSWORD:?the password for clients}
   restart: unless-stopped
@@ -17,6 +17,10 @@ x-node: &node
 services:
   a:
     <<: *node
+    # Several services that build one image would collide at its tag.
+    build:
+      context: ..
+      dockerfile: packaging/Containerfile
     command: node 42645 --config /etc/dynamo/cluster.toml --data-dir /var/lib/dynamo
     ports: ["127.0.0.1:11108:11108", "127.0.0.1:14108:14108", "127.0.0.1:15108:15108", "127.0.0.1:13108:13108"]
     volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", "a:/var/lib/dynamo"]

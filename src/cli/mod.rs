@@ -16,6 +16,7 @@ mod entities;
 mod entity_faults;
 mod file_edits;
 mod flow;
+mod foreign;
 mod help;
 mod import;
 mod init;
@@ -124,10 +125,10 @@ struct Arguments {
 #[derive(Args, Clone, Debug)]
 struct PathArguments {
     /// Configuration file. Without a cluster.toml, a built-in five-node cluster is used.
-    #[arg(long, global = true, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, global = true, value_name = "FILE", env = "DYNAMO_CONFIG", default_value = CONFIG)]
     config: PathBuf,
     /// Data directory. Each node uses DIR/ID.
-    #[arg(long, global = true, value_name = "DIR", default_value = DATA_DIR)]
+    #[arg(long, global = true, value_name = "DIR", env = "DYNAMO_DATA_DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
 }
 
@@ -257,6 +258,15 @@ impl Command {
                 | Command::Flow(_)
         )
     }
+
+    fn needs_one_node(&self) -> bool {
+        matches!(self, Command::Call(_) | Command::Del(_) | Command::Get(_) | Command::Set(_))
+    }
+
+    /// Whether the subcommand checks the identity of each node that it asks.
+    fn ignores_foreign_nodes(&self) -> bool {
+        matches!(self, Command::Restart(_) | Command::Ring(_) | Command::Status(_) | Command::Top)
+    }
 }
 
 #[derive(Args, Debug)]
@@ -334,7 +344,8 @@ fn run(program: Joining) -> Result<(), Failure> {
         Command::Status(arguments) if arguments.check => status::check(&paths, &arguments),
         command => {
             let mut cluster = paths.cluster()?;
-            if command.needs_all_nodes() {
+            let tolerates_some = command.needs_one_node() || command.ignores_foreign_nodes();
+            if tolerates_some || command.needs_all_nodes() {
                 let current = async {
                     match command {
                         Command::Backup(_) => client::ring::confirmed(&cluster).await,
@@ -342,10 +353,17 @@ fn run(program: Joining) -> Result<(), Failure> {
                             client::ring::confirmed(&cluster).await
                         }
                         Command::Status(_) => client::ring::checked(&cluster).await,
-                        _ => Ok(client::ring::current(&cluster).await),
+                        _ if command.needs_all_nodes() => Ok(client::ring::current(&cluster).await),
+                        _ => Ok(cluster.clone()),
                     }
                 };
-                cluster = in_runtime(async { current.await.map_err(Failure::new) })?;
+                let own = foreign::check(&cluster, &paths, tolerates_some);
+                let (own, current) = in_runtime(async { Ok(tokio::join!(own, current)) })?;
+                let own = own?;
+                cluster = current.map_err(Failure::new)?;
+                if command.needs_one_node() {
+                    cluster.nodes = own;
+                }
             }
             with_cluster(&cluster, &paths, command, registrations)
         }

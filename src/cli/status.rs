@@ -8,7 +8,7 @@
 
 use super::backup::file_size;
 use super::{
-    ClusterPaths, Failure, entity_faults, file_edits, in_runtime,
+    ClusterPaths, Failure, entity_faults, file_edits, foreign, in_runtime,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
     safe_to_stop,
     status_timeout::StatusTimeout,
@@ -142,7 +142,10 @@ pub(super) async fn run(
 pub(super) fn check(paths: &ClusterPaths, arguments: &StatusArguments) -> Result<(), Failure> {
     let mut health = Health::Unknown;
     let checked = in_runtime(async {
-        let cluster = ring::checked(&paths.cluster()?).await.map_err(Failure::new)?;
+        let file = paths.cluster()?;
+        let (is_own, cluster) =
+            tokio::join!(foreign::check(&file, paths, true), ring::checked(&file));
+        let cluster = is_own.and(cluster.map_err(Failure::new))?;
         let polled = all(&cluster, paths).await?;
         let verdict = verdict(&cluster, paths, &polled);
         health = verdict.health;

@@ -79,7 +79,9 @@ impl PidHolder {
         let given = rest.next().and_then(|option| {
             option.strip_prefix(b"--config=").or_else(|| rest.next().map(Vec::as_slice))
         });
-        let file = given.map_or(Path::new(CONFIG), |given| Path::new(OsStr::from_bytes(given)));
+        // The process is taken to have the same environment.
+        let default = std::env::var_os("DYNAMO_CONFIG").unwrap_or_else(|| CONFIG.into());
+        let file = given.map_or(Path::new(&default), |given| Path::new(OsStr::from_bytes(given)));
         platform::working_directory(self.pid)?.join(file).canonicalize().ok()
     }
 

@@ -28,6 +28,16 @@ pub(crate) struct RingMaps {
     pub(crate) failures: Vec<(Node, io::Error)>,
     /// The nodes in `answers` that are starting, and refuse changes.
     starting: Vec<NodeId>,
+    /// Includes the nodes of other foundings.
+    pub(crate) identities: Vec<NodeIdentity>,
+}
+
+/// The cluster to which the process at a node's address belongs.
+#[cfg_attr(not(feature = "cli"), expect(dead_code))]
+pub(crate) struct NodeIdentity {
+    pub(crate) node: Node,
+    pub(crate) ring: Ring,
+    pub(crate) founding: Option<u64>,
 }
 
 struct MapAnswer {
@@ -103,6 +113,13 @@ impl RingMaps {
             }
         };
         let _ = timeout(STRAGGLER_TIMEOUT, rest).await;
+        for (node, MapAnswer { ring, founding, .. }) in &answers {
+            maps.identities.push(NodeIdentity {
+                node: *node,
+                ring: ring.clone(),
+                founding: *founding,
+            });
+        }
         retain_one_founding(&mut answers, |(_, answer)| answer.founding);
         for (node, MapAnswer { ring, is_starting, .. }) in answers {
             maps.starting.extend(is_starting.then_some(node.id));

@@ -47,3 +47,31 @@ fn an_emptied_node_may_start_before_its_peers() {
     nodes.kill("2");
     check_keys(&nodes, "1", 0);
 }
+
+#[test]
+fn commands_refuse_the_node_of_another_cluster() {
+    use crate::ring_changes::{refused, started};
+    let mut nodes = started(&["1"], "replicas = 1");
+    let is_founded =
+        |nodes: &crate::support::LocalNodes| nodes.get("1", "/status").contains("\"founding\":\"");
+    until("the founding", || is_founded(&nodes));
+    let other = nodes.read("cluster.toml").replace("id = 1", "id = 7");
+    std::fs::write(nodes.path("other.toml"), other).unwrap();
+    nodes.kill("1");
+    nodes.start_with("1", "--data-dir second");
+    nodes.client("1");
+    until("the second founding", || is_founded(&nodes));
+    for command in ["status", "status --check", "set k v", "backup b.rdb", "ring status"] {
+        refused(&nodes, &format!("{command} --config other.toml"), "name its file with --config");
+        refused(&nodes, command, "name its directory with --data-dir");
+    }
+    assert!(
+        nodes
+            .command("set k v")
+            .env("DYNAMO_DATA_DIR", "second")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+}

@@ -277,12 +277,7 @@ async fn ask_peer(node: Node, passwords: &[Secret]) -> io::Result<StatusPage> {
         let what = "its http address in this node's cluster.toml is a wildcard address";
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, what));
     }
-    let page = client::status(&node, passwords).await?;
-    if page.id != node.id.0 {
-        let what = format!("node {} answers at the http address of node {}", page.id, node.id);
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
-    }
-    Ok(page)
+    client::status(&node, passwords).await
 }
 
 impl TrackedNode {
