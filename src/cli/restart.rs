@@ -4,7 +4,7 @@
 use super::{
     ClusterPaths, Failure, file_edits,
     missing_types::TypeGuard,
-    out, safe_to_stop,
+    out, pending_settings, safe_to_stop,
     start::{self, StartArguments},
     status::{self, PolledNode, WRONG_PASSWORD},
     stop::{self, StopArguments},
@@ -59,6 +59,7 @@ pub(super) async fn run(
             id: *id,
             guard: arguments.guard,
             log_filter,
+            wait: Some(arguments.wait),
             ..StartArguments::default()
         };
         start::run(cluster, paths, entities, &start).await?;
@@ -89,6 +90,9 @@ fn restartable_nodes(
     }
     cluster.users()?;
     file_edits::check_directories(cluster, paths, &ids)?;
+    if let Some(why) = pending_settings::unknown_secret(cluster, paths) {
+        return Err(Failure::new(why));
+    }
     for id in &ids {
         cluster.settings(*id, &paths.data_dir)?;
         arguments.guard.check(paths, *id, entities, "restart")?;

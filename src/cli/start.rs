@@ -45,6 +45,9 @@ pub(super) struct StartArguments {
     /// The `RUST_LOG` of the process that `restart` has stopped.
     #[arg(skip)]
     pub(super) log_filter: Option<String>,
+    /// The `--wait` of `restart`.
+    #[arg(skip)]
+    pub(super) wait: Option<Duration>,
 }
 
 /// Starts the node and returns once it answers.
@@ -94,7 +97,8 @@ pub(super) async fn start(
         &options,
         filter.as_deref(),
     )?;
-    let wait = timeout(START_TIMEOUT, async {
+    let limit = arguments.wait.unwrap_or(START_TIMEOUT);
+    let wait = timeout(limit, async {
         match arguments.no_wait {
             true => wait_until_running(&node).await,
             false => wait_until_serving(cluster, &node).await,
@@ -111,7 +115,7 @@ pub(super) async fn start(
                 out::note(format!(
                     "node {id} is running but is not ready yet{why}. Waiting up to {} s. The end \
                      of its log:{}",
-                    START_TIMEOUT.as_secs(),
+                    limit.as_secs(),
                     launched.tail()
                 ));
             }
@@ -124,7 +128,7 @@ pub(super) async fn start(
                 let why = why_not_ready(cluster, &node).await;
                 return Err(Failure::new(format!(
                     "node {id} is running but is not ready after {} s{why}. The end of its log:{}",
-                    START_TIMEOUT.as_secs(),
+                    limit.as_secs(),
                     launched.tail()
                 )));
             }

@@ -10,7 +10,7 @@ use super::backup::file_size;
 use super::{
     ClusterPaths, Failure, entity_faults, file_edits, foreign, in_runtime,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
-    safe_to_stop,
+    pending_settings, safe_to_stop,
     status_timeout::StatusTimeout,
 };
 use crate::common::plural::plural;
@@ -21,11 +21,12 @@ use crate::{
         pidfile::{holder, paused},
         printable::printable,
     },
-    config::{Cluster, Node, parse_time, time},
+    config::{Address, Cluster, Node, parse_time, time},
     http::{
         ClusterVerdict, EntityOverview, Health, StatusAnswer, StatusPage, client,
         jobs_without_worker,
     },
+    server::process_record::ProcessRecord,
 };
 use clap::Args;
 use futures::future::join_all;
@@ -85,7 +86,7 @@ pub(super) struct PolledNode {
     pid: Option<i32>,
     client: String,
     peer: String,
-    http: String,
+    pub(super) http: String,
     /// The fraction of the ring that the node coordinates, 0 to 1.
     share: f64,
     /// Why the node did not answer.
@@ -209,6 +210,10 @@ async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(),
     add_entity_faults(cluster, &mut polled).await;
     show(&verdict(cluster, paths, &polled), &polled, json)?;
     file_edits::ineffective(cluster, paths).into_iter().for_each(out::note);
+    pending_settings::describe(cluster, &polled).into_iter().for_each(out::note);
+    if !cluster.secrets.is_empty() {
+        pending_settings::unknown_secret(cluster, paths).into_iter().for_each(out::note);
+    }
     if polled.iter().all(|node| node.status.is_none()) {
         if polled.iter().any(PolledNode::rejects_password) {
             return Err(Failure::new(WRONG_PASSWORD));
@@ -329,6 +334,15 @@ async fn poll_node(
     share: f64,
     limit: &StatusTimeout,
 ) -> PolledNode {
+    // The process keeps its address after an edit of the file.
+    let running =
+        ProcessRecord::read(&paths.node_dir(node.id)).and_then(|it| Address::read(&it.http));
+    let node = &match running {
+        Some(http) if http.is_unspecified() => {
+            Node { http: Address { port: http.port, ..node.http }, ..*node }
+        }
+        http => Node { http: http.unwrap_or(node.http), ..*node },
+    };
     let is_paused = || holder(&paths.pid_file(node.id)).is_some_and(paused);
     let answer = limit.wait(node.id.0, is_paused, client::status(node, &cluster.passwords())).await;
     if let Ok(page) = &answer {

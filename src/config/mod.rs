@@ -13,6 +13,7 @@ mod deserialize;
 mod error;
 mod file;
 mod ring_map;
+mod start_settings;
 mod units;
 mod validate;
 

@@ -138,6 +138,8 @@ pub struct HttpSettings {
     pub users: Users,
     pub entities: EntityTypes,
     pub tls: Option<TlsPort>,
+    /// See [`StatusPage::settings`].
+    pub start_settings: std::collections::BTreeMap<String, String>,
 }
 
 #[derive(Clone)]
@@ -298,6 +300,7 @@ impl HttpState {
         let foreign = self.node.peers.foundings().with(&report.ring, PeerFounding::Foreign);
         let admission = self.admission.borrow().clone();
         Some(StatusPage {
+            settings: self.settings.start_settings.clone(),
             overloaded: admission.warning(),
             admission: Some(admission),
             founding: founding.map(|id| format!("{id:016x}")),

@@ -131,6 +131,9 @@ pub struct StatusPage {
     /// `None` for an older node.
     #[serde(default)]
     pub admission: Option<AdmissionReport>,
+    /// The values in force of the settings that need a restart.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -296,6 +299,7 @@ impl StatusPage {
             groups: Vec::new(),
             overloaded: None,
             admission: None,
+            settings: BTreeMap::new(),
             links: traffic.links.iter().map(link).collect(),
         }
     }

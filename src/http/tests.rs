@@ -108,6 +108,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
     };
     let nodes = vec![node(5, me), node(6, gone), node(7, me)];
     HttpSettings {
+        start_settings: Default::default(),
         me: NodeId(5),
         dir: std::path::PathBuf::new(),
         quorums: QuorumRules {

@@ -14,6 +14,7 @@
 
 pub(crate) mod last_run;
 mod map_lookup;
+pub(crate) mod process_record;
 pub(crate) mod reload;
 pub(crate) mod startup;
 pub(crate) mod systemd;
@@ -192,6 +193,7 @@ async fn start_node(
         users: users.clone(),
         entities,
         tls: http_tls,
+        start_settings: cluster.start_settings(),
     };
     if settings.workers > 0 {
         log::info!("keys are spread over {}", plural(handle.execute.count(), "worker"));
@@ -240,8 +242,10 @@ async fn start_node(
     };
     tasks.spawn_local(lookup.run());
     let maps = handle.ring.current.subscribe();
-    tasks
-        .spawn_local(Reload { cluster, me: id, bridge, nodes, announced, users }.run(hangup, maps));
+    tasks.spawn_local(
+        Reload { cluster, me: id, dir: dir.clone(), bridge, nodes, announced, users }
+            .run(hangup, maps),
+    );
     let Node { client, peer, http, .. } = me;
     let mut more = me.cluster.map(|it| format!(", cluster clients on {it}")).unwrap_or_default();
     more.extend(me.sentinel.map(|it| format!(", Sentinel clients on {it}")));

@@ -4,6 +4,7 @@
 //! connections stay open. Other changes are logged as needing a restart. An invalid file changes
 //! nothing. The nodes of the configuration also follow the ring map.
 
+use super::process_record::ProcessRecord;
 use crate::{
     common::logger,
     config::{Cluster, Environment, Node},
@@ -11,6 +12,7 @@ use crate::{
 };
 use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::LogLimiter};
 use simpledynamo_protocol::ring::{NodeId, Ring};
+use std::path::PathBuf;
 use tokio::{signal::unix::Signal, sync::watch};
 
 /// The number of reloads that are logged in a burst before the rate limit applies.
@@ -20,6 +22,7 @@ pub(crate) struct Reload {
     /// The configuration in effect.
     pub(crate) cluster: watch::Sender<Cluster>,
     pub(crate) me: NodeId,
+    pub(crate) dir: PathBuf,
     pub(crate) bridge: BridgeHandle,
     /// Publishes node addresses to the front ends.
     pub(crate) nodes: watch::Sender<Vec<Node>>,
@@ -31,6 +34,7 @@ pub(crate) struct Reload {
 impl Reload {
     pub(crate) async fn run(self, mut hangup: Signal, mut maps: watch::Receiver<Ring>) {
         let (lines, logs) = (LogLimiter::of(LOG_BURST), LogLimiter::of(LOG_BURST));
+        self.record();
         maps.mark_changed();
         loop {
             tokio::select! {
@@ -48,6 +52,7 @@ impl Reload {
             }
             match self.read_again() {
                 Ok(changes) => {
+                    self.record();
                     lines.info(|| changes);
                     logger::set_level(self.cluster.borrow().level);
                 }
@@ -56,6 +61,12 @@ impl Reload {
                     lines.warn(|| format!("SIGHUP: the configuration was not reloaded: {why}"));
                 }
             }
+        }
+    }
+
+    fn record(&self) {
+        if let Err(error) = ProcessRecord::write(&self.dir, &self.cluster.borrow(), self.me) {
+            log::warn!("cannot record this process in {}: {error}", self.dir.display());
         }
     }
 

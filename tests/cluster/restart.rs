@@ -47,3 +47,36 @@ fn a_node_stops_only_while_the_others_are_in_sync() {
     assert!(pids().iter().all(|pid| !before.contains(pid)));
     check_keys(&nodes, "3", 0);
 }
+
+#[test]
+fn edited_settings_are_reported_and_applied() {
+    let ids = ["1", "2", "3"];
+    let mut nodes = started(&ids, "name = \"before\"");
+    for id in ids {
+        nodes.kill(id);
+        nodes.run(&format!("start {id}")).unwrap();
+    }
+    let (old, new) = (nodes.http_port("2"), crate::support::free_ports(1)[0]);
+    nodes.edit(|text| {
+        let text = text.replace("before", "after").replace(&format!(":{old}"), &format!(":{new}"));
+        format!("secret = \"a long enough secret\"\n{text}")
+    });
+    for edit in ["name: before -> after", &format!(":{new} in cluster.toml needs a restart of 2")] {
+        until(edit, || nodes.output("status").1.contains(edit));
+    }
+    let pids =
+        || ids.map(|id| nodes.read(&format!("data/{id}/pid")).trim().parse::<u32>().unwrap());
+    let before = pids();
+    refused(&nodes, "restart --wait 20s", "another `secret`");
+    assert_eq!(pids(), before);
+    before.into_iter().for_each(|pid| crate::support::send_signal(pid, Signal::SIGHUP));
+    until("the reloads", || !nodes.output("status").1.contains("`secret`"));
+    nodes.run("restart --wait 60s").unwrap();
+    assert!(!nodes.output("status").1.contains("needs a restart"));
+
+    // Peers on other hosts have no record here.
+    ids.iter()
+        .for_each(|id| fs::remove_file(nodes.path(&format!("data/{id}/process.json"))).unwrap());
+    nodes.edit(|text| text.replace("long enough", "quite different"));
+    refused(&nodes, "restart 1 --wait 5s", "after 5");
+}
