@@ -28,6 +28,7 @@ mod chain_handover;
 mod checker;
 mod clients;
 mod conditional_accept;
+mod key_groups;
 mod large_scripts;
 mod late_prepare;
 mod leases;
