@@ -18,6 +18,7 @@ use simpledynamo_protocol::{
     message::Answer,
     ring::NodeId,
 };
+use std::rc::Rc;
 
 const STRATEGIES: [Replication; 2] = [Replication::Quorum, Replication::Chain];
 
@@ -205,4 +206,38 @@ fn the_pop_of_a_closed_connection_takes_nothing_after_a_wait_for_a_lock() -> Res
         assert_eq!(call(&mut t, node, &["LLEN", "q:jobs"])?, Reply::Int(1));
     }
     Ok(())
+}
+
+/// Resumes a closed connection's `LPOP` on a locked group, after this reply of its coordinator.
+fn check_cancelled_pop(reply: fn(TxnId) -> TxnReply) -> Result<(), Failure> {
+    let mut t = start(Config::new(1))?;
+    let node = t.ids()[0];
+    call(&mut t, node, &["RPUSH", "q:jobs", "job"])?;
+    let txn = lock_group(&mut t)?;
+    let reply = reply(txn);
+    if matches!(reply, TxnReply::Busy { .. }) {
+        // The first retry would take the element.
+        step(&mut t, TxnStep::Finish { txn, committed: false })?;
+    }
+    let result = t.inside(node, move |handle| async move {
+        let clock = Clock::with_wall(|| 1_000);
+        let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
+        let pop = Command::Call(TypedCommand::new(&["LPOP", "q:jobs"], 0));
+        let (key, options) = ("q:jobs".into(), (Context::new(0, 1 << 20), false));
+        let is_closed = Rc::new(|| true);
+        Some(transactions.resume_unless(&key, &pop, reply, options, Some(is_closed), |_| {}).await)
+    })?;
+    assert_eq!(result.err(), Some(CANCELLED));
+    assert_eq!(call(&mut t, node, &["LLEN", "q:jobs"])?, Reply::Int(1));
+    Ok(())
+}
+
+#[test]
+fn a_closed_connections_single_key_pop_takes_nothing_after_a_lock() -> Result<(), Failure> {
+    check_cancelled_pop(|txn| TxnReply::Busy { txn, primary: groups().register_of(&"q:".into()) })
+}
+
+#[test]
+fn a_closed_connections_single_key_pop_takes_nothing_as_a_transaction() -> Result<(), Failure> {
+    check_cancelled_pop(|_| TxnReply::Standalone)
 }
