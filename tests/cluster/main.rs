@@ -23,6 +23,7 @@ mod fixture;
 mod flow;
 mod foundings;
 mod full_disk;
+mod group_commands;
 mod import;
 mod key_browser;
 mod key_groups;
