@@ -5,7 +5,11 @@ use std::{
     collections::VecDeque,
     sync::{Arc, Weak},
     thread,
+    time::Duration,
 };
+
+/// How often the thread checks whether a snapshot has ended.
+const PINNED_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 pub(super) struct State {
@@ -30,6 +34,7 @@ pub(super) fn request(store: &Arc<EngineStore>) {
 
 fn run(store: &Weak<EngineStore>) {
     let (mut tables, mut before) = (VecDeque::new(), 0);
+    let mut may_repeat = true;
     while let Some(store) = store.upgrade() {
         let (engine, mut state) = (store.engine(), store.reclaimer.lock());
         let is_requested = std::mem::take(&mut state.is_requested);
@@ -44,6 +49,17 @@ fn run(store: &Weak<EngineStore>) {
                 tables.extend(visited);
             })
         } else if let Some(table) = tables.pop_front() {
+            if engine.is_pinned(table) {
+                // Its rewrite would take space, and free none.
+                tables.push_front(table);
+                drop(store);
+                thread::sleep(PINNED_PAUSE);
+                continue;
+            }
+            // A merge has moved the table's garbage into tables that are not queued.
+            if !engine.tables().contains(&table) && std::mem::take(&mut may_repeat) {
+                store.reclaimer.lock().is_requested = true;
+            }
             engine.reclaim(table)
         } else {
             if size < before {
@@ -53,7 +69,10 @@ fn run(store: &Weak<EngineStore>) {
         };
         if let Err(error) = step {
             log::warn!("compaction failed: {error}");
-            tables.clear();
+            // Damage concerns only one table.
+            if !error.is_corrupt() {
+                tables.clear();
+            }
         }
     }
 }

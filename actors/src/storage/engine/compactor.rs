@@ -112,7 +112,7 @@ fn run(
 }
 
 /// Runs at most one compaction, and returns whether the tree has changed.
-fn compact(disk: DiskUsage, tree: &Tree) -> Result<bool, StoreError> {
+pub(super) fn compact(disk: DiskUsage, tree: &Tree) -> Result<bool, StoreError> {
     // A compaction that fills the disk would stop the node, which can still read and delete.
     tree.compact(|files| disk.size == 0 || DiskUsage { files, ..disk }.fits_compaction(0))
 }

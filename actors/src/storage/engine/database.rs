@@ -37,8 +37,8 @@ pub(super) fn prepare(path: &Path, log: Option<LogStart>) -> Result<(), StoreErr
         create(path)?;
     }
     let journals = journals(path)?;
-    if log.is_some() {
-        manifest::fall_back(&path.join(TREE))?;
+    if let Some(log) = log {
+        manifest::fall_back(&path.join(TREE), log.checkpoint)?;
     }
     manifest::check(path)?;
     // fjall reports any other version marker.
@@ -66,7 +66,7 @@ pub(super) fn prepare(path: &Path, log: Option<LogStart>) -> Result<(), StoreErr
 /// Like [`prepare`], but truncates each journal at its first damage. Returns the number of gaps.
 pub(super) fn prepare_damaged(path: &Path) -> Result<u64, StoreError> {
     let (mut scan, mut gaps) =
-        (JournalScan::default(), u64::from(manifest::fall_back(&path.join(TREE))?));
+        (JournalScan::default(), u64::from(manifest::fall_back(&path.join(TREE), 0)?));
     manifest::check(path)?;
     let Ok(journals) = journals(path) else { return Ok(1) };
     for file in journals {

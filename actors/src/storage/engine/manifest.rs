@@ -9,8 +9,9 @@
 //! little-endian, and a zero byte.
 //! `vN` is an archive with the sections that [`encode`] lists.
 
-use super::version::Version;
-use crate::storage::{StoreError, directory};
+use super::{CACHE_BYTES_MIN, commit_number, tree::Tree, tree_error, version::Version};
+use crate::storage::{StoreError, directory, row::LAST_COMMIT};
+use lsm_tree::file::TABLES_FOLDER;
 use std::{
     fs,
     io::{self, Cursor, Write},
@@ -72,8 +73,8 @@ fn encode(version: &Version) -> io::Result<Vec<u8>> {
 
 /// Returns to the previous manifest if the current one is damaged, and returns whether it did. Release
 /// 0.4.0 could overwrite the manifest of a failed flush, whose rows are then still in the commit log.
-/// The caller must check that they are.
-pub(super) fn fall_back(keyspace: &Path) -> Result<bool, StoreError> {
+/// The previous manifest must have all commits up to the log's `checkpoint`.
+pub(super) fn fall_back(keyspace: &Path, checkpoint: u64) -> Result<bool, StoreError> {
     if !check_keyspace(keyspace).is_err_and(|error| error.is_corrupt()) {
         return Ok(false);
     }
@@ -81,8 +82,40 @@ pub(super) fn fall_back(keyspace: &Path) -> Result<bool, StoreError> {
     let damaged = current(keyspace).ok().filter(|number| file(*number).exists());
     let Some(number) = damaged.and_then(|number| number.checked_sub(1)) else { return Ok(false) };
     let Ok(content) = fs::read(file(number)) else { return Ok(false) };
+    // Opening deletes the tables that a manifest does not list, so it is tried on a copy.
+    let copy = keyspace.join("trial");
+    let _ = fs::remove_dir_all(&copy);
+    let found = checkpoint_of(keyspace, &copy, number, &content);
+    let _ = fs::remove_dir_all(&copy);
+    match found {
+        Ok(found) if found >= checkpoint => {}
+        Err(error) if !error.is_corrupt() => return Err(error),
+        Ok(_) | Err(_) => return Ok(false),
+    }
     log::warn!("{} is damaged: using the manifest before it", file(number + 1).display());
     make_current(keyspace, number, &content).map(|()| true)
+}
+
+/// Links the tables into the directory `copy`, and returns the last commit of a manifest.
+fn checkpoint_of(
+    keyspace: &Path,
+    copy: &Path,
+    number: u64,
+    manifest: &[u8],
+) -> Result<u64, StoreError> {
+    let link = || {
+        fs::create_dir_all(copy.join(TABLES_FOLDER))?;
+        for table in fs::read_dir(keyspace.join(TABLES_FOLDER))? {
+            let table = table?;
+            fs::hard_link(table.path(), copy.join(TABLES_FOLDER).join(table.file_name()))?;
+        }
+        fs::write(copy.join(format!("v{number}")), manifest)
+    };
+    link().map_err(|e| tree_error(copy, "write", e.into()))?;
+    make_current(copy, number, manifest)?;
+    let row =
+        Tree::open(copy, CACHE_BYTES_MIN as u64).and_then(|tree| tree.version().get(LAST_COMMIT));
+    commit_number(copy, row.map_err(|e| tree_error(copy, "open", e))?.map(|row| row.value))
 }
 
 pub(super) fn check(store: &Path) -> Result<(), StoreError> {

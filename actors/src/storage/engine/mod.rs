@@ -143,6 +143,10 @@ impl Engine {
             return Ok(());
         }
         self.compactor.await_capacity(&self.tree);
+        // At a start, the compactor has not run yet.
+        while self.version().level_0_runs() >= u8::MAX.into()
+            && compactor::compact(self.disk_stats(), &self.tree)?
+        {}
         self.write_table(memtable)?;
         self.checkpoint.store(memtable.last, Ordering::SeqCst);
         self.compactor.wake();
@@ -161,8 +165,9 @@ impl Engine {
     }
 
     /// Fails if a compaction has failed. Call it periodically: it also starts a compaction that has
-    /// waited for disk space.
+    /// waited for disk space, and deletes the tables that the last reader has left.
     pub(super) fn check(&self) -> Result<(), StoreError> {
+        self.tree.release();
         self.compactor.wake();
         self.compactor.take_failure().map_or(Ok(()), Err)
     }
@@ -186,6 +191,11 @@ impl Engine {
     /// The tables, oldest first.
     pub(super) fn tables(&self) -> Vec<TableId> {
         self.version().tables().rev().map(lsm_tree::Table::id).collect()
+    }
+
+    /// See [`Tree::is_pinned`].
+    pub(super) fn is_pinned(&self, table: TableId) -> bool {
+        self.tree.is_pinned(table)
     }
 
     /// Rewrites a table without its deleted rows, if that frees enough space and fits on the disk.

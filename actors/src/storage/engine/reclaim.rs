@@ -31,6 +31,7 @@ pub(super) fn rewrite(
     }
     let live = classify(&version, table).filter(|it| !matches!(it, Ok((_, true))));
     let new = tree.write(live.map(|it| it.map(|(entry, _)| entry)), 0, "compact")?;
+    drop(version);
     tree.commit(|version| {
         version.replace(|it| if it.id() == id { new.clone() } else { vec![it.clone()] })
     })

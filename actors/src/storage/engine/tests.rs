@@ -41,7 +41,7 @@ fn flushes_merges_rewrites_and_restarts_keep_the_rows() {
                     model.insert(key, step);
                     tree = open(dir.path());
                 }
-                1..4 => drop(tree.compact(|_| true).unwrap()),
+                1..4 => drop(tree.compact(|_| step % 100 < 40).unwrap()),
                 4..7 => {
                     let id = tree.version().tables().map(Table::id).nth(below(8).into());
                     reclaim::rewrite(&tree, id.unwrap_or(0), |_, _| true).unwrap();
@@ -108,8 +108,47 @@ fn an_overwritten_manifest_is_replaced_by_the_one_before_it() {
     let before = fs::read(dir.path().join("v1")).unwrap();
     tree.flush(vec![(&[2], Some(&[2]))]).unwrap();
     fs::write(dir.path().join("v1"), before).unwrap();
-    assert!(!manifest::fall_back(dir.path()).unwrap());
+    assert!(!manifest::fall_back(dir.path(), 0).unwrap());
     fs::write(dir.path().join("v2"), "").unwrap();
-    assert!(manifest::fall_back(dir.path()).unwrap());
+    assert!(!manifest::fall_back(dir.path(), 1).unwrap(), "the log lacks a commit");
+    assert_eq!(table_files(dir.path()), 2);
+    assert!(manifest::fall_back(dir.path(), 0).unwrap());
     assert_eq!(rows(&open(dir.path()), 0, 9), [(1, 1)].into());
+}
+
+#[test]
+fn level_0_stays_short_while_no_merge_fits() {
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path());
+    for key in 1..40 {
+        tree.flush(vec![(&[0], Some(&[key])), (&[key], Some(&[key]))]).unwrap();
+        tree.compact(|_| false).unwrap();
+        assert!(tree.version().level_0_runs() <= 8);
+    }
+    assert_eq!(rows(&tree, 0, 99).len(), 40);
+}
+
+#[test]
+fn a_reader_pins_tables_but_deletes_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path());
+    tree.flush(vec![(&[1], Some(&[1]))]).unwrap();
+    let reader = tree.version();
+    let id = reader.tables().next().unwrap().id();
+    tree.compact_fully().unwrap();
+    assert!(tree.is_pinned(id));
+    drop(reader);
+    assert_eq!(table_files(dir.path()), 2);
+    assert_eq!((tree.is_pinned(id), table_files(dir.path())), (false, 1));
+}
+
+#[test]
+fn the_tables_of_a_failed_commit_stay_until_the_next_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path());
+    fs::create_dir(dir.path().join("v1.new")).unwrap();
+    for succeeds in [false, true] {
+        assert_eq!(tree.flush(vec![(&[1], Some(&[1]))]).is_ok(), succeeds);
+        assert_eq!(table_files(dir.path()), 1);
+    }
 }

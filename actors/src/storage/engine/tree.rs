@@ -12,7 +12,7 @@ use super::{
 use crate::{common::open_files, storage::StoreError};
 use lsm_tree::{
     AbstractTree, Cache, Config, DescriptorTable, InternalValue, SequenceNumberCounter, Table,
-    TreeId, ValueType,
+    TableId, TreeId, ValueType,
     compaction::{Choice, CompactionStrategy, Input, Leveled},
     config::PinningPolicy,
     file::TABLES_FOLDER,
@@ -27,6 +27,8 @@ use std::{
 };
 
 const TABLE_BYTES: u64 = 64 << 20;
+/// A merge of this size fits wherever a flush does.
+const TINY_BYTES: u64 = 1 << 20;
 /// Level 0 is compacted at this many tables. Each compaction of it rewrites all of level 1.
 pub(super) const LEVEL_0_TABLES: u8 = 8;
 /// The block cache has four shards per core, and keeps no block that outgrows a shard. So only this
@@ -46,8 +48,11 @@ pub(super) struct Tree {
     strategy: Strategy,
     /// Is never locked during I/O.
     current: RwLock<Version>,
-    /// The number of the last manifest, even if its write has failed. The lock orders the commits.
-    manifest: Mutex<u64>,
+    /// Replaced versions that readers still use. A reader must not be the one that deletes files.
+    retired: Mutex<Vec<Version>>,
+    /// The number of the last manifest, and the versions whose manifests have failed since the current
+    /// one. The lock orders the commits.
+    manifests: Mutex<(u64, Vec<Version>)>,
     /// Must be held from the choice of tables until their replacement.
     pub(super) compacting: Mutex<()>,
 }
@@ -98,7 +103,8 @@ impl Tree {
             ),
             strategy: Box::new(strategy),
             current: RwLock::new(runs.collect()),
-            manifest: Mutex::new(found.id()),
+            retired: Mutex::default(),
+            manifests: Mutex::new((found.id(), Vec::new())),
             compacting: Mutex::default(),
         })
     }
@@ -119,7 +125,7 @@ impl Tree {
     }
 
     /// Runs the next leveled compaction, if the size of its input `fits`. Returns whether it did.
-    pub(super) fn compact(&self, fits: impl FnOnce(u64) -> bool) -> Result<bool, StoreError> {
+    pub(super) fn compact(&self, fits: impl Fn(u64) -> bool) -> Result<bool, StoreError> {
         let _guard = self.compacting.lock();
         let choice = (self.strategy)(&self.version());
         let (Choice::Merge(input) | Choice::Move(input)) = &choice else { return Ok(false) };
@@ -130,16 +136,37 @@ impl Tree {
         } else if fits(inputs.bytes()) {
             self.merge(&inputs, *dest_level, *canonical_level)?
         } else {
-            return Ok(false);
+            return self.merge_newest(fits);
         };
         let is_other = |table: &Table| !table_ids.contains(&table.id());
         self.commit(|version| version.filter(is_other).with(*dest_level, tables)).map(|()| true)
     }
 
+    /// Merges the newest small runs of level 0 in place. A full disk still flushes deletions, and a
+    /// manifest holds at most 255 runs.
+    fn merge_newest(&self, fits: impl Fn(u64) -> bool) -> Result<bool, StoreError> {
+        let mut bytes = 0;
+        let is_small = |run: &Run| {
+            bytes += run.tables.iter().map(|table| table.metadata.file_size).sum::<u64>();
+            run.level == 0 && (bytes <= TINY_BYTES || (bytes <= TABLE_BYTES && fits(bytes)))
+        };
+        let inputs: Version = self.version().runs.iter().cloned().take_while(is_small).collect();
+        if inputs.runs.len() <= LEVEL_0_TABLES.into() {
+            return Ok(false);
+        }
+        let merged = self.merge(&inputs, 0, 0)?;
+        let by = |table: &Table| match inputs.tables().position(|it| it.id() == table.id()) {
+            None => vec![table.clone()],
+            Some(0) => merged.clone(),
+            Some(_) => Vec::new(),
+        };
+        self.commit(|version| version.replace(by)).map(|()| true)
+    }
+
     #[cfg(test)]
     pub(super) fn compact_fully(&self) -> Result<(), StoreError> {
         let _guard = self.compacting.lock();
-        let inputs = self.version();
+        let inputs = self.version().filter(|_| true);
         let tables = self.merge(&inputs, LEVELS - 1, LEVELS - 1)?;
         let is_other = |table: &Table| inputs.tables().all(|input| input.id() != table.id());
         self.commit(|version| version.filter(is_other).with(LEVELS - 1, tables))
@@ -205,15 +232,30 @@ impl Tree {
         &self,
         change: impl FnOnce(&Version) -> Version,
     ) -> Result<(), StoreError> {
-        let mut number = self.manifest.lock();
+        let (number, failed) = &mut *self.manifests.lock();
         let old = self.version();
         let new = change(&old);
         *number += 1;
-        manifest::write(&self.folder, *number, &new)?;
+        manifest::write(&self.folder, *number, &new).inspect_err(|_| failed.push(new.clone()))?;
         let kept = BTreeSet::from_iter(new.tables().map(Table::id));
-        old.tables().filter(|table| !kept.contains(&table.id())).for_each(delete_when_unused);
         *self.current.write() = new;
+        for old in failed.drain(..).chain([old]) {
+            old.tables().filter(|table| !kept.contains(&table.id())).for_each(delete_when_unused);
+            self.retired.lock().push(old);
+        }
+        self.release();
         Ok(())
+    }
+
+    /// Deletes the replaced tables that no reader uses any more.
+    pub(super) fn release(&self) {
+        self.retired.lock().retain(|version| Arc::strong_count(&version.runs) > 1);
+    }
+
+    /// Whether a reader of an earlier version, such as a backup, would keep the table's file.
+    pub(super) fn is_pinned(&self, id: TableId) -> bool {
+        self.release();
+        self.retired.lock().iter().flat_map(Version::tables).any(|table| table.id() == id)
     }
 }
 

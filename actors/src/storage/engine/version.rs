@@ -84,7 +84,7 @@ impl Version {
         newest(runs.map(|tables| Box::new(tables.into_iter().flat_map(open)) as Entries))
     }
 
-    /// Replaces each table by any number of tables within its keys.
+    /// Replaces each table by any number of tables. Each run must stay sorted and disjoint.
     pub(super) fn replace<T: IntoIterator<Item = Table>>(
         &self,
         by: impl Fn(&Table) -> T,
@@ -97,13 +97,16 @@ impl Version {
         self.replace(|table| keeps(table).then(|| table.clone()))
     }
 
-    /// Adds tables with disjoint keys as the newest of a level. They join its first run if they can.
+    /// Adds tables with disjoint keys as the newest of a level. Below level 0 they join its first run, if
+    /// they can.
     pub(super) fn with(&self, level: u8, mut tables: Vec<Table>) -> Version {
         let mut runs = self.runs.to_vec();
         let at = runs.partition_point(|run| run.level < level);
         let is_apart =
             |old: &Table| !tables.iter().any(|new| keys(new).overlaps_with_key_range(keys(old)));
-        if runs.get(at).is_some_and(|run| run.level == level && run.tables.iter().all(is_apart)) {
+        if level > 0
+            && runs.get(at).is_some_and(|run| run.level == level && run.tables.iter().all(is_apart))
+        {
             tables.extend_from_slice(&runs.remove(at).tables);
         }
         tables.sort_by(|a, b| keys(a).min().cmp(keys(b).min()));
