@@ -1,4 +1,4 @@
-//! Tests of the limits on scripts.
+//! Tests of the limits on scripts, cleanups and recoveries.
 
 use super::{
     Initiator, NodeLinks, Transactions,
@@ -11,12 +11,17 @@ use crate::{
 };
 use actix::{Actor, AsyncContext, Handler};
 use futures::future::poll_immediate;
-use simpledynamo_data::{frame::Frame, operation::Context, value::database::Database};
+use simpledynamo_data::{
+    frame::Frame,
+    operation::{Context, TxnStep},
+    value::{Key, database::Database, intent::TxnId},
+};
 use simpledynamo_protocol::{
     ring::NodeId,
-    transaction::{self, TxnBody, TxnRequest},
+    transaction::{self, Registers, TxnBody, TxnRequest},
 };
 use std::{
+    rc::Rc,
     sync::{Arc, mpsc},
     time::Duration,
 };
@@ -187,5 +192,41 @@ fn a_script_renews_its_budget_only_after_another_has_stopped_doing_so() {
         assert_eq!(transactions.0.long_scripts.available_permits(), 2);
         drop(renewal);
         assert!(script.await);
+    });
+}
+
+#[test]
+fn only_the_repeated_steps_of_a_cleanup_wait_for_its_budget() {
+    with_one_blocking_thread(async |transactions| {
+        let shared = &transactions.0;
+        for (driver, tries, waits) in [
+            (shared.driver(false, TIMEOUT), 1, false),
+            (shared.cleanup_driver(false), 0, false),
+            (shared.cleanup_driver(false), 1, true),
+        ] {
+            assert!(driver.back_off(tries).await);
+            let only_permit = shared.repeats.try_acquire().unwrap();
+            let steps = vec![(Key::from("k"), TxnStep::Inspect.into())];
+            let mut request = Box::pin(driver.execute_all(steps));
+            let _ = poll_immediate(&mut request).await;
+            // The semaphore passes a released permit to its first waiter.
+            drop(only_permit);
+            assert_eq!(shared.repeats.available_permits(), usize::from(!waits));
+        }
+    });
+}
+
+#[test]
+fn background_recoveries_are_limited_in_total_and_per_attempt() {
+    with_one_blocking_thread(async |transactions| {
+        let shared = &transactions.0;
+        let begin = |txn: TxnId| {
+            assert!(!shared.has_recovery_backlog(txn));
+            Rc::clone(shared.recoveries.borrow_mut().entry(txn).or_default())
+        };
+        let _attempts = Vec::from_iter((0..128).map(|number| begin(TxnId(1, number))));
+        assert!(shared.has_recovery_backlog(TxnId(1, 128)));
+        let _waiting = Vec::from_iter((1..1_024).map(|_| begin(TxnId(1, 0))));
+        assert!(shared.has_recovery_backlog(TxnId(1, 0)));
     });
 }
