@@ -207,3 +207,16 @@ fn unknown_message(key: &Key, command: &Command, context: Context) -> Failure {
 fn without_transaction(reply: Reply) -> TxnResult {
     TxnResult { reply: reply.into(), written: Vec::new(), published: Vec::new() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_data::value::database::reserved_key;
+
+    #[test]
+    fn a_write_to_a_whole_group_does_not_queue_as_a_transaction() {
+        let context = Context::new(0, 1024);
+        assert!(may_queue(&Key::from("q:a"), &Command::Del, context));
+        assert!(!may_queue(&reserved_key("group:0:q:"), &Command::Del, context));
+    }
+}

@@ -1,7 +1,9 @@
 //! Job queues on whole nodes: large results, nearly full disks, and the sweep of key groups.
 
+use crate::fixtures::{Add, Counter};
 use simpledynamo_actors::{
     common::clock::Clock,
+    entity,
     harness::{Config, Failure, Faults, Sim, ms},
     messages::{Entry, Execute, Verdict},
     settings::Replication,
@@ -240,4 +242,33 @@ fn a_closed_connections_single_key_pop_takes_nothing_after_a_lock() -> Result<()
 #[test]
 fn a_closed_connections_single_key_pop_takes_nothing_as_a_transaction() -> Result<(), Failure> {
     check_cancelled_pop(|_| TxnReply::Standalone)
+}
+
+#[test]
+fn a_snapshot_of_members_recovers_the_transaction_that_locks_their_group() -> Result<(), Failure> {
+    let mut t = start(Config::new(1))?;
+    let node = t.ids()[0];
+    call(&mut t, node, &["SET", "q:a", "v"])?;
+    let TxnReply::Found { datum, version } = step(&mut t, TxnStep::Read)? else { panic!() };
+    // The primary key has not voted, so only the reader can lead recovery to the group.
+    let (txn, primary) = (TxnId(1, version), "primary".into());
+    let intent = Intent { txn, keys: Vec::new(), primary, write: datum, finished: false };
+    assert!(matches!(step(&mut t, TxnStep::Vote { intent, seen: version })?, TxnReply::Yes { .. }));
+    assert!(t.inside(node, move |handle| async move {
+        let clock = Clock::with_wall(|| 1_000);
+        let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
+        Some(transactions.snapshot(&["q:a".into(), "other".into()], None, false).await.is_ok())
+    })?);
+    Ok(())
+}
+
+#[test]
+fn an_entity_cannot_be_renamed_into_a_group() -> Result<(), Failure> {
+    let mut t = start(Config::new(1).with::<Counter>())?;
+    let node = t.ids()[0];
+    t.client(node).ask("counter/a", entity::ask::<Counter, _>("a", &Add(1)).unwrap().1)?;
+    let reply = format!("{:?}", ask(&mut t, node, &["RENAME", "counter/a", "q:a"])?);
+    assert!(reply.contains("an entity cannot be a member of a key group"), "{reply}");
+    assert_eq!(call(&mut t, node, &["EXISTS", "counter/a"])?, Reply::Int(1));
+    Ok(())
 }

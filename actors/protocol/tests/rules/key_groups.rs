@@ -9,14 +9,19 @@ use simpledynamo_data::{
     },
     frame::Frame,
     types::key_group::MemberPage,
-    value::{database::Database, intent::TxnId, key_groups::KeyGroups},
+    value::{database::Database, intent::TxnId, key_groups::KeyGroups, page::PageStamp},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply, TxnReply, TxnStep, TypedCommand},
+    pages::PageError,
     record::Key,
-    transaction::{KeyAnswer, TxnBody, TxnRequest},
+    transaction::{KeyAnswer, TxnBody, TxnRequest, read_group},
 };
-use std::sync::Arc;
+use std::{
+    pin::pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+};
 
 fn groups() -> KeyGroups {
     KeyGroups::new(vec!["q:".into()]).unwrap()
@@ -228,4 +233,37 @@ fn a_cluster_has_at_most_64_patterns_of_128_bytes() {
         KeyGroups::new((0..count).map(|number| format!("{number:0bytes$}")).collect()).is_ok()
     };
     assert_eq!([(64, 128), (65, 128), (64, 129)].map(is_valid), [true, false, false]);
+}
+
+/// Reads a member whose coordinator lacks a page, while the first `failures` fetches find none.
+/// Also returns how often the root was read.
+fn read_without_coordinator(failures: usize) -> (Result<Reply, String>, usize) {
+    let mut scenario = with_coordinator(|_, _, command| {
+        is_batch(command).then_some(KeyAnswer::Txn(TxnReply::Standalone))
+    });
+    for number in 0..200 {
+        call(&scenario, &["SET", &format!("q:{number}"), "value"]);
+    }
+    let group = scenario.rows.get_mut().get_mut(&register()).unwrap().0.as_mut().unwrap();
+    let pages = group.seal(PageStamp { round: 1, node: 1, version: 200 });
+    scenario.page_errors.replace(vec![PageError::Absent(pages[0].0); failures]);
+    scenario.pages.extend(pages);
+    let (register, get) = (register(), GroupOperation::Member("q:7".into(), Command::Get));
+    let read = pin!(read_group(&scenario, &register, &get));
+    let Poll::Ready(reply) = read.poll(&mut Context::from_waker(Waker::noop())) else {
+        panic!("nothing here waits")
+    };
+    (reply.map_err(String::from), scenario.requests.borrow().len() - 1)
+}
+
+#[test]
+fn a_read_fetches_the_pages_that_its_coordinator_lacks() {
+    assert_eq!(read_without_coordinator(0), (Ok(Reply::Bulk("value".into())), 1));
+}
+
+#[test]
+fn a_page_counts_as_lost_after_three_rereads_of_the_root() {
+    assert_eq!(read_without_coordinator(3), (Ok(Reply::Bulk("value".into())), 4));
+    let error = read_without_coordinator(4).0.unwrap_err();
+    assert!(error.starts_with("ERR a part of the key group 'q:' is lost"), "{error}");
 }

@@ -2,6 +2,8 @@
 //! and the acknowledgments for which a chain's head waits.
 
 use crate::fixtures::{NODES, chain_key, chain_range, chain_settings, proposer_config, ring};
+use simpledynamo_data::dispatch::key_group::GroupOperation;
+use simpledynamo_data::value::database::reserved_key;
 use simpledynamo_data::value::intent::{ANY_VERSION, Intent, TxnId};
 use simpledynamo_protocol::{
     chain::{Chain, StoredChains},
@@ -68,12 +70,25 @@ fn request(seq: u64, command: Command) -> Request {
 }
 
 /// Returns the first record that the owner of `ballot` proposes for a command.
-fn propose(ballot: Ballot, (base, chosen): (Option<&Record>, bool), command: Command) -> Record {
+fn propose(ballot: Ballot, base: (Option<&Record>, bool), command: Command) -> Record {
+    propose_at(chain_key(), ballot, base, command)
+}
+
+fn propose_at(
+    key: Key,
+    ballot: Ballot,
+    (base, chosen): (Option<&Record>, bool),
+    command: Command,
+) -> Record {
     let cached = CachedState { owned: Some(ballot), record: base.cloned(), chosen };
     let config = proposer_config(ballot.node, &NODES);
-    let proposer = Proposer::new(chain_key(), config, cached, RpcId::default(), 7);
+    let proposer = Proposer::new(key.clone(), config, cached, RpcId::default(), 7);
     let (seq, mut out) = (base.map_or(1, |base| base.stamp.version + 1), Effects::new());
-    proposer.with_pages(new_pages()).request(NOW, request(seq, command), &mut out);
+    proposer.with_pages(new_pages()).request(
+        NOW,
+        Request { key, ..request(seq, command) },
+        &mut out,
+    );
     let proposed = out.into_iter().find_map(|effect| match effect {
         Effect::Send { message: Message::Accept(accept), .. } => Some(accept.record),
         _ => None,
@@ -210,4 +225,23 @@ fn a_restarted_head_forwards_its_record_again_before_it_builds_on_it() {
     let mut head = ChainHead::start(pages, head.row);
     assert_eq!(head.deliver(request(2, push())), [1]);
     assert_eq!(head.acknowledge(1), [2]);
+}
+
+#[test]
+fn the_sweep_of_a_group_is_proposed_even_if_its_pages_would_need_a_draft() {
+    let register = reserved_key("group:0:q:");
+    let mut group = None;
+    for number in 0..200 {
+        let key = format!("q:{number}");
+        let expiry = if number == 0 { "10" } else { "9000" };
+        let set = Command::Call(TypedCommand::new(&["SET", &key, "v", "PX", expiry], 0));
+        let command = GroupOperation::Member(key.as_str().into(), set).command(&register, 0);
+        group = apply(&command, group.as_ref(), Context::new(0, 1 << 20)).next;
+    }
+    // No page is sealed, so all of them count as new.
+    let base = Record { datum: group.unwrap(), ..propose(BALLOT, (None, true), push()) };
+    assert!(Paging::TINY.needs_draft(base.datum.root().unwrap()));
+    let sweep = GroupOperation::Sweep.command(&register, 0);
+    let swept = propose_at(register, BALLOT, (Some(&base), true), sweep);
+    assert_eq!(swept.datum.member_counts(), Some((199, 199)));
 }

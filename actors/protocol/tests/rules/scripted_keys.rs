@@ -13,8 +13,8 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
-    pages::Paging,
-    record::{Datum, Key},
+    pages::{PageError, PageName, Paging, TreeNode},
+    record::{Datum, Key, Value},
     time::{Now, Time},
     transaction::{
         BatchResult, KeyAnswer, Registers, TxnBody, TxnOutput, TxnRequest, TxnWork, execute, finish,
@@ -99,6 +99,9 @@ pub struct Scenario {
     pub requests: RefCell<Vec<(&'static str, Key)>>,
     /// How many times any transaction was executed.
     pub executions: Cell<usize>,
+    pub pages: BTreeMap<PageName, Value>,
+    /// The errors of the next reads of pages, last first.
+    pub page_errors: RefCell<Vec<PageError>>,
 }
 
 impl Scenario {
@@ -163,6 +166,18 @@ impl Registers for Scenario {
     async fn compute(&self, work: TxnWork) -> TxnOutput {
         self.executions.update(|count| count + 1);
         compute(&work)
+    }
+
+    async fn read_pages(
+        &self,
+        _: &Key,
+        names: Vec<PageName>,
+    ) -> Result<Vec<Arc<TreeNode>>, PageError> {
+        if let Some(error) = self.page_errors.borrow_mut().pop() {
+            return Err(error);
+        }
+        let page = |name| TreeNode::decode_page(self.pages.get(name)?).map(Arc::new);
+        names.iter().map(|name| page(name).ok_or(PageError::Unavailable)).collect()
     }
 
     fn new_txn_id(&self) -> TxnId {

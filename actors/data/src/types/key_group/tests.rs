@@ -176,3 +176,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_header_with_a_counter_that_could_overflow_is_rejected() {
+    for (count, is_valid) in [((1_u64 << 60) - 1, true), (1 << 60, false)] {
+        for header in [
+            GroupHeader::new(count, 0),
+            GroupHeader { created: count, ..GroupHeader::new(1, 0) },
+            GroupHeader { next_tree: count, ..GroupHeader::new(1, 0) },
+            GroupHeader { expirations: count, ..GroupHeader::new(1, 0) },
+        ] {
+            assert_eq!(GroupHeader::decode(&header.encode()).is_some(), is_valid, "{header:?}");
+        }
+    }
+}
