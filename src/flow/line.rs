@@ -217,6 +217,14 @@ mod tests {
     use simpledynamo_actors::flow::ShortKey;
 
     #[test]
+    fn a_key_group_is_named_by_its_prefix() {
+        for (register, shown) in [("group:0:q:", "q:*"), ("group:b:q:", "q:* (db 11)")] {
+            let stored = simpledynamo_data::value::database::reserved_key(register);
+            assert_eq!(display_key(&ShortKey::of(&stored).to_string()), shown);
+        }
+    }
+
+    #[test]
     fn a_key_is_named_with_its_database() {
         for number in 1..16 {
             let stored = Database::new(number).unwrap().stored(b"cart \xff").into_owned();

@@ -2,6 +2,7 @@
 
 use crate::support::{LocalNodes, run_in, until};
 use nix::sys::signal::Signal;
+use simpledynamo_actors::flow::ShortKey;
 use simpledynamo_data::value::database::reserved_key;
 use std::fs;
 
@@ -80,4 +81,71 @@ fn a_reload_with_other_patterns_is_refused_with_the_difference() {
     node.edit(|text| text.replace(r#"["q:"]"#, r#"["rq:"]"#));
     node.signal("1", Signal::SIGHUP);
     node.await_log("1", r#"not reloaded: its cluster has groups = ["q:"]"#);
+}
+
+#[test]
+fn a_pipeline_batch_ends_at_the_boundary_of_a_group() {
+    let node = start();
+    let mut client = node.client("1");
+    // A batch has one clock reading.
+    let script = |key: String| {
+        format!("EVAL \"redis.call('incr', KEYS[1]) return redis.call('time')\" 1 {key}")
+    };
+    let keys = ["q:", "plain"].into_iter().flat_map(|it| (0..8).map(move |n| format!("{it}{n}")));
+    let pipeline = Vec::from_iter(keys.map(script)).join("\r\n");
+    until("one batch for the members, and one for the other keys", || {
+        let mut times = vec![client.inline(&pipeline)];
+        times.extend((1..16).map(|_| client.reply()));
+        times.chunk_by(PartialEq::eq).map(<[_]>::len).eq([8, 8])
+    });
+}
+
+#[test]
+fn a_change_whose_members_cannot_be_listed_invalidates_all_keys() {
+    let node = start();
+    let [mut writer, mut cache, mut listener] = ["1"; 3].map(|id| node.client(id));
+    // These exceed the memory in which a replica compares two versions of a group.
+    writer.fill("MSET", 6_000, |n| format!("q:{n} {}", "v".repeat(900)));
+    let id = listener.ask("CLIENT ID");
+    listener.ok("SUBSCRIBE __redis__:invalidate");
+    cache.ok(&format!("CLIENT TRACKING ON REDIRECT {}", &id[1..]));
+    until("the invalidation of one key", || {
+        cache.ok("MGET q:a plain");
+        writer.ok("INCR plain");
+        listener.reply()[2..] == ["plain"]
+    });
+    writer.ok("DYNAMO DELGROUP q:");
+    let message = listener.reply();
+    assert!(message[2].ends_with("-1"), "{message:?}");
+}
+
+#[test]
+fn logs_of_a_member_show_the_messages_of_its_group() {
+    let node = LocalNodes::configure(&[1], "replicas = 1\ngroups = [\"q:\"]");
+    let key = ShortKey::of(&reserved_key("group:0:q:"));
+    let line =
+        format!("2026-01-31T12:00:00.100200Z DEBUG 1 flow: 1-7-3 client → 1/router SET {key:?}\n");
+    fs::create_dir_all(node.path("data/1")).unwrap();
+    fs::write(node.path("data/1/log"), &line).unwrap();
+    assert_eq!(node.run("logs --key q:a"), Ok(line));
+}
+
+#[test]
+fn a_scan_with_count_1_lists_two_groups_that_are_close_on_the_ring() {
+    // A step within the second group also lists the register of the first.
+    let prefixes = ["q:226298:", "q:290175:"];
+    let [first, second] = prefixes.map(|it| reserved_key(&format!("group:0:{it}")).prefix());
+    assert!(second - first < 1 << 30);
+    let node = LocalNodes::single("placement = \"sha1\"\ngroups = [\"q:*:\"]");
+    let mut client = node.client("1");
+    let keys = Vec::from_iter((0..40).map(|n| format!("{}{n}", prefixes[n / 20])));
+    keys.iter().for_each(|key| client.ok(&format!("SET {key} v")));
+    let (mut found, mut cursor) = (Vec::new(), "0".to_owned());
+    let has_ended = (0..200).any(|_| {
+        let mut page = client.lines(&format!("SCAN {cursor} COUNT 1"));
+        cursor = page.remove(0);
+        found.extend(page);
+        cursor == "0"
+    });
+    assert_eq!((has_ended, found), (true, keys));
 }

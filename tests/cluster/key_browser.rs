@@ -173,3 +173,18 @@ fn the_steps_of_a_transaction_are_marked_in_the_recent_requests() {
     };
     assert_eq!((marks("a"), marks("c")), ([true].into(), [false].into()), "{recent}");
 }
+
+#[test]
+fn pages_list_each_member_of_a_group_once_and_stay_short() {
+    let nodes = LocalNodes::single(r#"groups = ["q:"]"#);
+    let mut browser = Browser { redis: nodes.client("1"), nodes };
+    browser.redis.fill("MSET", 600, |n| format!("q:{n} v"));
+    for (pattern, count) in [("*", 600), ("*[0-6]", 420)] {
+        let pages = browser.pages("default", &format!("/view/keys?pattern={}", hex(pattern)));
+        let keys = joined(&pages, "keys");
+        let distinct: BTreeSet<_> = keys.iter().map(|key| key["hex"].as_str()).collect();
+        assert_eq!((keys.len(), distinct.len()), (count, count));
+        let longest = pages.iter().map(|page| page["keys"].as_array().unwrap().len()).max();
+        assert!(longest <= Some(150), "{longest:?}");
+    }
+}
