@@ -201,8 +201,6 @@ fn open_connections_become_stale_by_a_map_of_another_node() {
         let is_whole = client.ask("CLUSTER INFO").contains("cluster_size:3");
         (is_whole && redirected(&mut client).is_empty()).then_some(client)
     });
-    until("a redirection", || {
-        ask(second, "CLUSTER SLOTS");
-        !redirected(&mut client).is_empty()
-    });
+    until("a map with node 1", || ask(second, "CLUSTER SLOTS").contains(&format!(":{first}")));
+    until("a redirection", || !redirected(&mut client).is_empty());
 }

@@ -47,6 +47,8 @@ pub(crate) struct Topology {
     votes: Cell<bool>,
     /// The peers that have missed a probe, each with the arrival time of its last report then.
     missed: RefCell<BTreeMap<NodeId, Instant>>,
+    /// The same for the peers that a client's slot map has lacked.
+    omitted: RefCell<BTreeMap<NodeId, Instant>>,
     /// The slot map at the last tick.
     announced: RefCell<SlotMap>,
 }
@@ -71,6 +73,7 @@ impl Topology {
             host_maps: RefCell::default(),
             votes,
             missed,
+            omitted: RefCell::default(),
             announced,
         }
     }

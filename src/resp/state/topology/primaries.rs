@@ -166,6 +166,10 @@ impl Topology {
     }
 
     pub(super) fn note_host_map(&self, host: IpAddr, primaries: Vec<NodeId>) {
+        let omitted = self.peer_ids().filter(|peer| !primaries.contains(peer));
+        self.omitted
+            .borrow_mut()
+            .extend(omitted.filter_map(|it| Some((it, self.reachable(it)?.heard))));
         let mut maps = self.host_maps.borrow_mut();
         if maps.len() >= HOST_MAPS_MAX && !maps.contains_key(&host) {
             maps.pop_first();
@@ -195,9 +199,12 @@ impl Topology {
         // At another primary, the transaction would run without its watches.
         let is_bound =
             session.in_transaction() || session.transaction.watched.borrow().is_requested.get();
-        if peer
-            .is_some_and(|peer| self.is_undisputed(peer, slot) && map.redirects_to(peer, is_bound))
-        {
+        // Another node may have noticed the primary's death first.
+        let heard = self.reachable(primary).map(|status| status.heard);
+        let may_be_dead = self.omitted.borrow().get(&primary) == heard.as_ref();
+        if peer.is_some_and(|peer| {
+            self.is_undisputed(peer, slot) && map.redirects_to(peer, is_bound || may_be_dead)
+        }) {
             return self.cluster_address(primary, session);
         }
         if !session.in_transaction() && !stays_stale {
