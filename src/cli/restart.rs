@@ -3,6 +3,7 @@
 
 use super::{
     ClusterPaths, Failure, file_edits,
+    launch::check_free,
     missing_types::TypeGuard,
     out, pending_settings, safe_to_stop,
     start::{self, StartArguments},
@@ -95,6 +96,11 @@ fn restartable_nodes(
     }
     for id in &ids {
         cluster.settings(*id, &paths.data_dir)?;
+        for (field, old, new) in pending_settings::new_addresses(paths, cluster.node(*id)?) {
+            if old.is_none_or(|old| old.port != new.port) {
+                check_free(*id, field, new)?;
+            }
+        }
         arguments.guard.check(paths, *id, entities, "restart")?;
         if !is_running(id) {
             let start = paths.command(&format!("start {id}"));

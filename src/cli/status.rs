@@ -21,7 +21,7 @@ use crate::{
         pidfile::{holder, paused},
         printable::printable,
     },
-    config::{Address, Cluster, Node, parse_time, time},
+    config::{Cluster, Node, parse_time, time},
     http::{
         ClusterVerdict, EntityOverview, Health, StatusAnswer, StatusPage, client,
         jobs_without_worker,
@@ -86,7 +86,7 @@ pub(super) struct PolledNode {
     pid: Option<i32>,
     client: String,
     peer: String,
-    pub(super) http: String,
+    http: String,
     /// The fraction of the ring that the node coordinates, 0 to 1.
     share: f64,
     /// Why the node did not answer.
@@ -210,7 +210,7 @@ async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(),
     add_entity_faults(cluster, &mut polled).await;
     show(&verdict(cluster, paths, &polled), &polled, json)?;
     file_edits::ineffective(cluster, paths).into_iter().for_each(out::note);
-    pending_settings::describe(cluster, &polled).into_iter().for_each(out::note);
+    pending_settings::describe(cluster, paths, &polled).into_iter().for_each(out::note);
     if !cluster.secrets.is_empty() {
         pending_settings::unknown_secret(cluster, paths).into_iter().for_each(out::note);
     }
@@ -334,15 +334,12 @@ async fn poll_node(
     share: f64,
     limit: &StatusTimeout,
 ) -> PolledNode {
-    // The process keeps its address after an edit of the file.
+    // The process keeps its addresses after an edit of the file.
+    let record = ProcessRecord::read(&paths.node_dir(node.id));
     let running =
-        ProcessRecord::read(&paths.node_dir(node.id)).and_then(|it| Address::read(&it.http));
-    let node = &match running {
-        Some(http) if http.is_unspecified() => {
-            Node { http: Address { port: http.port, ..node.http }, ..*node }
-        }
-        http => Node { http: http.unwrap_or(node.http), ..*node },
-    };
+        |field, given| record.as_ref().and_then(|it| it.address(field, given)).unwrap_or(given);
+    let node =
+        &Node { client: running("client", node.client), http: running("http", node.http), ..*node };
     let is_paused = || holder(&paths.pid_file(node.id)).is_some_and(paused);
     let answer = limit.wait(node.id.0, is_paused, client::status(node, &cluster.passwords())).await;
     if let Ok(page) = &answer {

@@ -13,12 +13,13 @@ use crate::{
         out::{BOLD, PLAIN},
         pidfile::{holder, paused},
     },
-    config::{Cluster, Node},
+    config::{Address, Cluster, Node},
     local::failure::Failure,
     server::cannot_bind,
     tls,
 };
 use simpledynamo_actors::bridge::net::bind_address;
+use simpledynamo_protocol::ring::NodeId;
 use std::{
     fs::File,
     io::{self, Read, Seek, SeekFrom},
@@ -187,12 +188,14 @@ pub(crate) fn check_startable(paths: &ClusterPaths, node: &Node) -> Result<(), F
             }
         }));
     }
-    for (purpose, address) in node.addresses() {
-        let at = bind_address(address);
-        TcpListener::bind(at)
-            .map_err(|error| Failure::new(cannot_bind(at, purpose, id, &error)))?;
-    }
-    Ok(())
+    node.addresses().try_for_each(|(purpose, address)| check_free(id, purpose, address))
+}
+
+pub(crate) fn check_free(id: NodeId, purpose: &str, address: Address) -> Result<(), Failure> {
+    let at = bind_address(address);
+    TcpListener::bind(at)
+        .map(drop)
+        .map_err(|error| Failure::new(cannot_bind(at, purpose, id, &error)))
 }
 
 /// Formats one line with the node's pid, addresses and share of the ring.

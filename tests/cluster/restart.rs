@@ -67,10 +67,14 @@ fn edited_settings_are_reported_and_applied() {
     let pids =
         || ids.map(|id| nodes.read(&format!("data/{id}/pid")).trim().parse::<u32>().unwrap());
     let before = pids();
-    refused(&nodes, "restart --wait 20s", "another `secret`");
+    refused(&nodes, "restart --wait 20s", "this `secret`");
     assert_eq!(pids(), before);
     before.into_iter().for_each(|pid| crate::support::send_signal(pid, Signal::SIGHUP));
     until("the reloads", || !nodes.output("status").1.contains("`secret`"));
+    let taken = std::net::TcpListener::bind(("127.0.0.1", new)).unwrap();
+    refused(&nodes, "restart --wait 60s", "in use");
+    assert_eq!(pids(), before);
+    drop(taken);
     nodes.run("restart --wait 60s").unwrap();
     assert!(!nodes.output("status").1.contains("needs a restart"));
 
