@@ -101,7 +101,7 @@ impl TxnDriver {
             front_end.reply_space().await;
         }
         let deps = self.shared.deps.pages.clone();
-        // The wait must not use up a relative expiry. The time of a long script stands still.
+        // The wait must not use up a relative expiry. A long script keeps its start time.
         if !work.may_renew {
             work.wall += u64::try_from(since.elapsed().as_millis()).unwrap_or(0);
         }

@@ -93,7 +93,7 @@ impl DiskUsage {
 }
 
 impl DiskUsage {
-    /// Whether a full compaction is worthwhile after `deleted` bytes of values were deleted. If
+    /// Whether a pass over all tables is worthwhile after `deleted` bytes of values were deleted. If
     /// space is low, `deleted` must reach 1/16 of the files' size. Otherwise it must reach 1/4, and
     /// the store must be small or [mostly deleted](DiskUsage::is_mostly_deleted).
     #[must_use]
@@ -105,7 +105,7 @@ impl DiskUsage {
             || self.is_mostly_deleted(deleted)
     }
 
-    /// Whether a full compaction would free more bytes than it writes, and at least 64 MiB.
+    /// Whether rewriting all tables would free more bytes than it writes, and at least 64 MiB.
     #[must_use]
     pub fn is_mostly_deleted(&self, deleted: u64) -> bool {
         deleted >= (self.files / 2).max(64 << 20)
@@ -117,7 +117,7 @@ impl DiskUsage {
         self.files <= SMALL_MAX
     }
 
-    /// Whether the disk has space for a full compaction, which writes all remaining data before it
+    /// Whether the disk has space to compact `files`, which writes all remaining data before it
     /// frees any space, and must leave the minimum reserve free.
     #[must_use]
     pub fn fits_compaction(&self, deleted: u64) -> bool {

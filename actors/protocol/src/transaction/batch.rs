@@ -248,7 +248,7 @@ impl<'a> TxnBatch<'a> {
             // If a key was found, the next execution gets a new time, so that a script never sees a
             // time before the writes that it reads. Otherwise the time stays, or a script that
             // derives a key's name from the time would need another key in each execution.
-            // The time of a long script stays too, so that the locks that it checks do not expire.
+            // A long script keeps its start time, so that the locks that it checks do not expire.
             if self.long_script.is_none() && found.keys().any(exists) {
                 wall = registers.now().wall;
             }
