@@ -6,6 +6,7 @@ use crate::{
     config::{Cluster, Node},
 };
 use simpledynamo_actors::storage::IdentitySummary;
+use std::collections::BTreeMap;
 
 /// Fails if a foreign node answers. With `tolerates_some`, fails only if no own node answers too.
 /// Returns the other nodes, first those that have answered.
@@ -15,9 +16,9 @@ pub(super) async fn check(
     tolerates_some: bool,
 ) -> Result<Vec<Node>, Failure> {
     let found = RingMaps::fetch(cluster, &cluster.nodes).await.identities;
-    // The directories are read second, because a new cluster may be founded meanwhile.
-    let stored = |id| IdentitySummary::read(&paths.node_dir(id)).ok()??.founding;
-    let foundings = Vec::from_iter(cluster.nodes.iter().filter_map(|node| stored(node.id)));
+    // Each directory is read once, because a new cluster may be founded at any moment.
+    let stored = |id| Some((id, IdentitySummary::read(&paths.node_dir(id)).ok()??.founding?));
+    let foundings = BTreeMap::from_iter(cluster.nodes.iter().filter_map(|node| stored(node.id)));
     let difference = |NodeIdentity { node, ring, founding }: &NodeIdentity| {
         let start = format!("the node at {} belongs to another cluster than", node.client);
         let has = |id| ring.node(id).is_some() || ring.map().removed.contains(&id);
@@ -29,14 +30,15 @@ pub(super) async fn check(
             ));
         }
         // A local directory says nothing about a node on another host.
-        let is_local =
-            node.client.is_loopback() && stored(node.id).is_some_and(|id| Some(id) != *founding);
-        (is_local && founding.is_some_and(|id| !foundings.contains(&id))).then(|| {
-            format!(
-                "{start} that in {}: name its directory with --data-dir",
-                paths.data_dir.display()
-            )
-        })
+        let is_local = node.client.is_loopback() && foundings.contains_key(&node.id);
+        (is_local && founding.is_some_and(|id| foundings.values().all(|own| *own != id))).then(
+            || {
+                format!(
+                    "{start} that in {}: name its directory with --data-dir",
+                    paths.data_dir.display()
+                )
+            },
+        )
     };
     let is_tolerated = tolerates_some && found.iter().any(|it| difference(it).is_none());
     if let Some(why) = found.iter().find_map(difference).filter(|_| !is_tolerated) {

@@ -75,3 +75,32 @@ fn commands_refuse_the_node_of_another_cluster() {
             .success()
     );
 }
+
+#[test]
+fn a_directory_that_is_founded_during_a_command_is_not_foreign() {
+    use std::{
+        io,
+        net::{TcpListener, TcpStream},
+        thread,
+    };
+    let nodes = crate::ring_changes::started(&["1"], "replicas = 1");
+    until("the founding", || nodes.get("1", "/status").contains("\"founding\":\""));
+    let (proxy, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), nodes.client_port("1"));
+    let address = proxy.local_addr().unwrap().to_string();
+    let file = nodes.read("cluster.toml").replace(&format!("127.0.0.1:{port}"), &address);
+    std::fs::write(nodes.path("proxy.toml"), file).unwrap();
+    let late = nodes.path("late");
+    thread::spawn(move || {
+        for client in proxy.incoming().map(Result::unwrap) {
+            // The directory appears with the command's first connection.
+            let _ = std::os::unix::fs::symlink("data", &late);
+            let node = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            for pair in [[&client, &node], [&node, &client]] {
+                let [mut from, mut to] = pair.map(|stream| stream.try_clone().unwrap());
+                thread::spawn(move || io::copy(&mut from, &mut to));
+            }
+        }
+    });
+    nodes.run("set k v --config proxy.toml --data-dir late").unwrap();
+    assert!(nodes.path("late/1").exists());
+}
