@@ -141,7 +141,7 @@ fn a_client_with_a_stale_slot_map_scans_all_keys_and_is_redirected() {
 
 /// The keys for which the client is redirected.
 fn redirected(client: &mut RespConnection) -> BTreeSet<usize> {
-    (0..KEYS).filter(|key| client.ask(&format!("GET k:{key}")).starts_with("-MOVED")).collect()
+    (0..10 * KEYS).filter(|key| client.ask(&format!("GET k:{key}")).starts_with("-MOVED")).collect()
 }
 
 #[test]

@@ -47,8 +47,8 @@ fn no_failed_call_loses_an_acknowledged_key() {
     put(&EngineStore::open(&crashed.join("store")).unwrap(), 0).unwrap();
     let mut faults = String::new();
     'calls: for call in 1.. {
-        // The process also dies at once, and within the next manifests.
-        for death in [0, call + 1, call + 7, call + 9] {
+        // The process also dies before, within and after the next change of the manifest.
+        for death in 0..4 {
             run(Command::new("cp").arg("-r").args([&crashed, &copy]));
             let log = run(Command::new(env::current_exe().unwrap())
                 .args(["--exact", TEST])

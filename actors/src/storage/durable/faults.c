@@ -1,5 +1,5 @@
 /* Preloaded by fault_tests.rs. Counts the writes, syncs and renames below $FAULT_DIR. Call number
-   $FAULT_FAIL fails, and the process dies before call number $FAULT_DIE. */
+   $FAULT_FAIL fails, and the process dies before rename number $FAULT_DIE after it. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -9,10 +9,11 @@
 #include <unistd.h>
 
 static int fails(const char *call, const char *path) {
-    static _Atomic int count;
+    static _Atomic int count, renames;
     if (!strstr(path, getenv("FAULT_DIR"))) return 0;
     int number = ++count;
-    if (number == atoi(getenv("FAULT_DIE"))) _exit(0);
+    int is_later_rename = number > atoi(getenv("FAULT_FAIL")) && !strcmp(call, "rename");
+    if (is_later_rename && ++renames == atoi(getenv("FAULT_DIE"))) _exit(0);
     if (number != atoi(getenv("FAULT_FAIL"))) return 0;
     dprintf(2, "injected %s %s\n", call, path);
     errno = EIO;
