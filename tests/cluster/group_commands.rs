@@ -87,17 +87,20 @@ fn a_reload_with_other_patterns_is_refused_with_the_difference() {
 fn a_pipeline_batch_ends_at_the_boundary_of_a_group() {
     let node = start();
     let mut client = node.client("1");
-    // A batch has one clock reading.
-    let script = |key: String| {
-        format!("EVAL \"redis.call('incr', KEYS[1]) return redis.call('time')\" 1 {key}")
+    // Returns how many of eight increments ran outside a batch.
+    let mut unbatched = |prefixes: [&str; 2]| {
+        let count = || node.metric("1", r#"dynamo_requests_total{command="incrby",outcome="ok"}"#);
+        client.ok("INCR alone");
+        let before = count();
+        let pipeline = Vec::from_iter((0..8).map(|n| format!("INCR {}{n}", prefixes[n / 4])));
+        client.inline(&pipeline.join("\r\n"));
+        (1..8).for_each(|_| assert!(client.reply()[0].starts_with(':')));
+        count() - before
     };
-    let keys = ["q:", "plain"].into_iter().flat_map(|it| (0..8).map(move |n| format!("{it}{n}")));
-    let pipeline = Vec::from_iter(keys.map(script)).join("\r\n");
-    until("one batch for the members, and one for the other keys", || {
-        let mut times = vec![client.inline(&pipeline)];
-        times.extend((1..16).map(|_| client.reply()));
-        times.chunk_by(PartialEq::eq).map(<[_]>::len).eq([8, 8])
-    });
+    until("a batch of eight keys", || unbatched(["a", "b"]) == 0);
+    // Four keys are too few for a batch of their own.
+    assert!(unbatched(["q:", "c"]) >= 4);
+    assert!(unbatched(["d", "q:"]) >= 4);
 }
 
 #[test]
