@@ -112,7 +112,7 @@ fn ring(out: &mut Exposition, inputs: &MetricInputs<'_>) {
 
 fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let MetricInputs { status, metrics, .. } = inputs;
-    let help = "Completed operations by command and outcome; an MGET of ten keys counts ten.";
+    let help = "Completed operations by command and outcome, with the steps of transactions.";
     let mut requests = out.counters("dynamo_requests_total", help);
     for (command, counts) in metrics.requests() {
         for (outcome, count) in OUTCOMES.into_iter().zip(counts) {
