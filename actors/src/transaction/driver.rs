@@ -316,7 +316,7 @@ impl TxnDriver {
         true
     }
 
-    fn has_lease_on(&self, key: &Key) -> bool {
+    pub(super) fn has_lease_on(&self, key: &Key) -> bool {
         self.lease.borrow().as_ref().is_some_and(|(keys, _)| keys.binary_search(key).is_ok())
     }
 

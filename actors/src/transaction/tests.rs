@@ -230,3 +230,40 @@ fn background_recoveries_are_limited_in_total_and_per_attempt() {
         assert!(shared.has_recovery_backlog(TxnId(1, 0)));
     });
 }
+
+#[test]
+fn a_long_script_has_no_lease_while_it_waits_for_another() {
+    with_one_blocking_thread(async |transactions| {
+        let [running, waiting] = [(); 2].map(|()| transactions.0.driver(false, TIMEOUT));
+        let keys = [Key::from("k")];
+        running.begin_long_script(&[]).await;
+        waiting.acquire_lease(&keys).await;
+        let mut begin = Box::pin(waiting.begin_long_script(&keys));
+        assert_eq!(poll_immediate(&mut begin).await, None);
+        assert!(!waiting.has_lease_on(&keys[0]));
+        drop(running);
+        begin.await;
+        assert!(waiting.has_lease_on(&keys[0]));
+    });
+}
+
+#[test]
+fn the_lease_of_a_long_script_covers_keys_in_any_order() {
+    with_one_blocking_thread(async |transactions| {
+        let driver = transactions.0.driver(false, TIMEOUT);
+        let keys = ["c", "b", "a"].map(Key::from);
+        driver.begin_long_script(&keys).await;
+        assert!(keys.iter().all(|key| driver.has_lease_on(key)));
+    });
+}
+
+#[test]
+fn a_batch_notices_a_cancellation_after_the_wait_of_a_long_script() {
+    with_one_blocking_thread(async |transactions| {
+        let mut driver = transactions.0.driver(false, TIMEOUT);
+        driver.cancellations.push(Rc::new(|| true));
+        assert!(!driver.has_cancelled_request());
+        driver.begin_long_script(&[]).await;
+        assert!(driver.has_cancelled_request());
+    });
+}
