@@ -10,7 +10,9 @@
 //! | module | subject |
 //! |---|---|
 //! | `backup` | consistent snapshots of the cluster |
+//! | `execution` | the planner of routes, and the order of a connection's commands |
 //! | `transaction` | two-phase commit across keys, batches, leases |
+//! | `outcome` | done, not applied, or unknown |
 //! | `routing` | choice of a coordinator, retries, hedging, quorum reads |
 //! | `chain` | chain replication |
 //! | `register` | the quorum register (CASPaxos), anti-entropy, tombstone collection |
@@ -37,12 +39,16 @@ pub mod codec;
 pub mod command;
 #[doc(hidden)]
 pub mod effect;
+#[doc(hidden)]
+pub mod execution;
 mod former_paths;
 pub mod message;
 #[doc(hidden)]
 pub mod names;
 #[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
+pub mod outcome;
 #[doc(hidden)]
 pub mod overload;
 #[doc(hidden)]

@@ -45,7 +45,9 @@ pub use draft::{DraftError, DraftWriter};
 pub use group_reads::{read_client_keys, read_group};
 pub use recovery::{Conflict, ConflictTracker, recover, resolve};
 pub use simpledynamo_data::commands::key_source::KeyReads;
+pub(crate) use snapshot::peek_each;
 pub use snapshot::{SnapshotError, snapshot};
+pub(crate) use work::only_group;
 pub use work::{TxnBody, TxnOutput, TxnRequest, TxnWork};
 
 use crate::{
@@ -269,7 +271,7 @@ pub fn page_failure(key: &Key, error: PageError) -> Failure {
     })
 }
 
-fn since(registers: &impl Registers, then: WallMillis) -> Duration {
+pub(crate) fn since(registers: &impl Registers, then: WallMillis) -> Duration {
     Duration::from_millis(registers.now().steady.saturating_sub(then))
 }
 

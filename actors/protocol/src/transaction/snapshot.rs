@@ -75,40 +75,48 @@ pub async fn snapshot(
     Err(SnapshotError::Contended)
 }
 
-/// Peeks at each key. If an intent is about to write a key, waits until it is finished.
 async fn peek_all(
     registers: &impl Registers,
     keys: Vec<&Key>,
     value: bool,
 ) -> Result<Vec<KeySummary>, SnapshotError> {
-    let mut found = vec![KeySummary::default(); keys.len()];
+    let keys = keys.into_iter().map(|key| (key, value)).collect();
+    peek_each(registers, keys).await.into_iter().collect()
+}
+
+/// Peeks at each key, with or without its value. If an intent is about to write a key, waits until
+/// it is finished.
+pub(crate) async fn peek_each(
+    registers: &impl Registers,
+    keys: Vec<(&Key, bool)>,
+) -> Vec<Result<KeySummary, SnapshotError>> {
+    let mut found = vec![Err(SnapshotError::Failed(TIMED_OUT)); keys.len()];
     let mut left: Vec<_> = keys.into_iter().zip(&mut found).collect();
     let (mut tracker, mut tries) = (ConflictTracker::default(), 0);
     while !left.is_empty() {
         tries += 1;
         let commands =
-            left.iter().map(|(key, _)| (Key::clone(key), TxnStep::Peek { value }.into()));
+            left.iter().map(|&((key, value), _)| (key.clone(), TxnStep::Peek { value }.into()));
         let answers = registers.execute_all(commands.collect()).await;
         let mut conflicts = Vec::new();
-        for ((key, summary), answer) in std::mem::take(&mut left).into_iter().zip(answers) {
-            match answer {
-                KeyAnswer::Txn(TxnReply::Peeked(peeked)) => *summary = peeked,
+        for ((peek, result), answer) in std::mem::take(&mut left).into_iter().zip(answers) {
+            *result = match answer {
+                KeyAnswer::Txn(TxnReply::Peeked(summary)) => Ok(summary),
                 KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
-                    conflicts.push(Conflict { key: key.clone(), txn, primary });
-                    left.push((key, summary));
+                    conflicts.push(Conflict { key: peek.0.clone(), txn, primary });
+                    left.push((peek, result));
+                    continue;
                 }
-                KeyAnswer::Txn(TxnReply::Standalone) => return Err(SnapshotError::Contended),
-                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
-                    return Err(SnapshotError::Failed(NO_SUPPORT));
-                }
+                KeyAnswer::Txn(TxnReply::Standalone) => Err(SnapshotError::Contended),
+                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => Err(SnapshotError::Failed(NO_SUPPORT)),
                 KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => {
-                    return Err(SnapshotError::Failed(text));
+                    Err(SnapshotError::Failed(text))
                 }
-            }
+            };
         }
         if !conflicts.is_empty() && !tracker.wait(registers, tries, conflicts).await {
-            return Err(SnapshotError::Failed(TIMED_OUT));
+            break;
         }
     }
-    Ok(found)
+    found
 }

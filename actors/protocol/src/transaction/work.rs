@@ -78,12 +78,8 @@ impl TxnRequest {
         keys.map(|key| self.groups.register_of(key)).chain(only)
     }
 
-    /// The register of the key group that has all known keys. Scripts declare the empty key in place
-    /// of one that they do not use.
     pub(super) fn only_group(&self) -> Option<Key> {
-        let mut keys = self.keys.iter().filter(|key| !Database::of(key).1.is_empty());
-        let register = self.groups.group_of(keys.next()?)?;
-        keys.all(|key| member_name(&register, key).is_some()).then_some(register)
+        only_group(&self.groups, &self.keys)
     }
 
     /// Whether the command addresses an entity.
@@ -106,6 +102,14 @@ impl TxnRequest {
         let TxnBody::Args(args) = &self.body else { return None };
         Some(table::find(args.first()?)?.group)
     }
+}
+
+/// The register of the key group that has all these keys. Scripts declare the empty key in place of
+/// one that they do not use.
+pub(crate) fn only_group(groups: &KeyGroups, keys: &[Key]) -> Option<Key> {
+    let mut keys = keys.iter().filter(|key| !Database::of(key).1.is_empty());
+    let register = groups.group_of(keys.next()?)?;
+    keys.all(|key| member_name(&register, key).is_some()).then_some(register)
 }
 
 #[derive(Clone, Debug)]
