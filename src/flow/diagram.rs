@@ -279,7 +279,10 @@ fn decision(line: &FlowLine) -> Option<(String, bool)> {
         Event::GiveUp => (format!("abandons {} {}", line.kind, line.ballot), true),
         Event::BackOff => (format!("backs off {}", micros(line.queue)), true),
         Event::Crash => (format!("crashes: {}", line.reason), true),
+        Event::Batch if line.bytes > 1 => (format!("in a batch of {} commands", line.bytes), false),
         Event::Command
+        | Event::Key
+        | Event::Batch
         | Event::Reply
         | Event::Send
         | Event::Receive

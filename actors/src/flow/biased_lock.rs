@@ -50,6 +50,11 @@ impl BiasedLock {
         release();
     }
 
+    #[inline(always)]
+    pub(super) fn is_shared(&self) -> bool {
+        self.shared.load(Ordering::Relaxed)
+    }
+
     /// Takes the lock for a recording thread, which must then call [`BiasedLock::keep`].
     #[inline(always)]
     pub(super) fn take(&self) -> BufferGuard {
@@ -69,8 +74,7 @@ impl BiasedLock {
     /// Keeps the lock on this thread, unless a reader is waiting or the bias is off.
     #[inline(always)]
     pub(super) fn keep(&self, guard: BufferGuard) {
-        let alone = !self.shared.load(Ordering::Relaxed);
-        if alone && self.wanted.load(Ordering::Relaxed) == 0 {
+        if !self.is_shared() && self.wanted.load(Ordering::Relaxed) == 0 {
             GUARD.with(|slot| slot.set(Some(guard)));
         }
     }

@@ -18,6 +18,9 @@ use std::fmt;
 /// The log target of the message log, which `RUST_LOG=flow=debug` turns on.
 pub const LOG_TARGET: &str = "flow";
 
+/// The most commands whose ids are on the first line of a step.
+const COMMANDS_MAX: usize = 16;
+
 pub(super) fn is_enabled() -> bool {
     log::log_enabled!(target: LOG_TARGET, Level::Debug)
 }
@@ -47,9 +50,13 @@ impl MessageLog {
 
     fn line<'a>(&mut self, record: &'a Record) -> Option<MessageLine<'a>> {
         let id = RecordId { node: self.node, incarnation: self.incarnation, seq: record.seq };
-        let requests = self.requests.add(id, record);
+        let mut requests = self.requests.add(id, record);
+        if record.event == Event::Command && record.cause.is_some() {
+            let batch = Record { cause: record.cause, ..Record::BLANK };
+            requests.extend(self.requests.requests_of(&batch).into_iter().take(COMMANDS_MAX));
+        }
         let is_logged_here = match record.event {
-            Event::Command | Event::Reply | Event::Retry => true,
+            Event::Command | Event::Key | Event::Reply | Event::Retry => true,
             // A drop has no actors if its send record was already overwritten.
             Event::Drop => record.from != Endpoint::NONE,
             Event::Send => !is_remote_answer(record),

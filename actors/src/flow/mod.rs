@@ -28,6 +28,7 @@
 
 mod biased_lock;
 mod client_spans;
+mod command_log;
 pub mod delivery;
 mod describe;
 pub mod files;
@@ -46,6 +47,7 @@ mod write_queue;
 
 pub use client_spans::CONTINUED;
 pub(crate) use client_spans::ClientSpans;
+pub use command_log::{BatchTrace, CommandLog, CommandTrace};
 pub use delivery::Delivery;
 pub(crate) use delivery::{Route, is_observed};
 pub use describe::STANDALONE;

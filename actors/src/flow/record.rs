@@ -112,6 +112,10 @@ names! {
         Crash = "crash",
         /// Records were lost because the writer was too slow; `bytes` counts them.
         Lost = "lost",
+        /// A further key of a command. The `command` record has the first.
+        Key = "key",
+        /// A command entered a batch. `bytes` counts the commands of that batch.
+        Batch = "batch",
     }
 }
 

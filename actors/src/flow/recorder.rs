@@ -58,7 +58,7 @@ const CRASH_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Shared {
     pub(super) node: NodeId,
     pub(super) incarnation: u64,
-    buffer: BiasedLock,
+    pub(super) buffer: BiasedLock,
     pub(super) write_queue: Arc<WriteQueue>,
     pub(super) directory: Option<PathBuf>,
 }
@@ -111,13 +111,13 @@ struct Inner {
 
 /// The state that the recorders of all a node's threads have in common.
 #[derive(Clone)]
-struct Common {
-    shared: Option<Arc<Shared>>,
-    clock: Clock,
-    all: bool,
+pub(super) struct Common {
+    pub(super) shared: Option<Arc<Shared>>,
+    pub(super) clock: Clock,
+    pub(super) all: bool,
     is_logged: bool,
-    slow: u64,
-    one_in: u64,
+    pub(super) slow: u64,
+    pub(super) one_in: u64,
     spans: SpanLog,
 }
 
@@ -234,6 +234,10 @@ impl Recorder {
     #[must_use]
     pub fn spans(&self) -> &SpanLog {
         &self.0.common.spans
+    }
+
+    pub(super) fn common(&self) -> &Common {
+        &self.0.common
     }
 
     pub(super) fn is_logged(&self) -> bool {

@@ -31,7 +31,7 @@ impl RequestIndex {
     pub(crate) fn add(&mut self, id: RecordId, record: &Record) -> Requests {
         let requests = self.requests_of(record);
         match record.event {
-            Event::Join => {
+            Event::Join | Event::Batch if record.cause.is_some() => {
                 let round = self.requests.get_mut(&record.cause);
                 round.into_iter().for_each(|round| round.push(record.request));
             }

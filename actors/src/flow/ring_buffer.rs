@@ -25,6 +25,9 @@ const BLOCK: usize = 16;
 /// slow, and writing them would add load.
 const KEPT_PER_SECOND: u32 = 20;
 
+/// The most steps that are written with a slow or failed command.
+const KEPT_STEPS_MAX: usize = 24;
+
 /// Microseconds between two measurements of the wall clock's offset.
 pub(super) const ANCHOR_EVERY: u64 = 1_000_000;
 
@@ -220,6 +223,44 @@ impl RecordBuffer {
         self.hand_over(found.into_iter().rev());
     }
 
+    /// Queues for the writer the records of a client command that began at `since`, and the
+    /// `command` and `reply` records of its finished steps.
+    pub(super) fn keep_command(&mut self, command: OpId, since: u64) {
+        self.flush_staged();
+        let command = self.interner.request(command);
+        let is_recent = |at: usize| self.ring.get(at).is_some_and(|record| record.mono >= since);
+        let recent = Vec::from_iter(self.newest_first().take_while(|(_, at)| is_recent(*at)));
+        let mut batches = Vec::new();
+        let mut steps: Vec<(u64, (u64, usize))> = Vec::new();
+        let mut wanted = Vec::new();
+        for (seq, at) in recent.into_iter().rev() {
+            let Some(record) = self.ring.get(at) else { continue };
+            let request = record.request();
+            if request == command {
+                wanted.push((seq, at));
+                if record.event == Event::Batch {
+                    batches.extend([record.cause, RecordRef::own(seq)]);
+                }
+            } else if record.event == Event::Command && record.cause.is_some() {
+                if steps.len() < KEPT_STEPS_MAX && batches.contains(&record.cause) {
+                    steps.push((request, (seq, at)));
+                }
+            } else if record.event == Event::Reply
+                && let Some((_, start)) = steps.iter().find(|(step, _)| *step == request)
+            {
+                wanted.extend([*start, (seq, at)]);
+            }
+        }
+        let mut found = Vec::new();
+        for (seq, at) in wanted {
+            if let Some(record) = self.ring.get_mut(at).filter(|record| !record.keep) {
+                record.keep = true;
+                found.push(record.unpack(seq, &self.interner, self.offset));
+            }
+        }
+        self.hand_over(found);
+    }
+
     pub(super) fn find(&mut self, seq: u64) -> Option<Packed> {
         self.flush_staged();
         let back = usize::try_from(self.seq.checked_sub(seq)?).ok()?;
@@ -374,6 +415,33 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_kept_command_is_written_with_the_finished_steps_of_its_batch() {
+        let write_queue = Arc::new(WriteQueue::default());
+        let mut buffer = RecordBuffer::new(NodeId(5554), 7, 1 << 16, Some(write_queue.clone()));
+        let batch = RecordRef::own(2);
+        for (event, request, cause) in [
+            (Event::Command, 1, RecordRef::NONE),
+            (Event::Batch, 2, RecordRef::NONE),
+            (Event::Batch, 1, batch),
+            (Event::Command, 3, batch),
+            (Event::Command, 4, RecordRef::NONE),
+            (Event::Reply, 4, RecordRef::NONE),
+            (Event::Reply, 3, RecordRef::NONE),
+            (Event::Command, 5, batch),
+        ] {
+            buffer.open(0);
+            let mut draft = buffer.draft().unwrap();
+            draft.event(event);
+            draft.request(op(request), 0);
+            draft.cause(cause);
+        }
+        buffer.keep_command(op(1), 0);
+        write_queue.close();
+        let kept = write_queue.take(std::time::Duration::ZERO, Vec::new()).unwrap().records;
+        assert_eq!(Vec::from_iter(kept.iter().map(|record| record.seq)), [1, 3, 4, 7]);
     }
 
     fn keeps_all(capacity: usize, records: u64, since: u64) {

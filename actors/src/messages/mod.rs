@@ -106,6 +106,8 @@ pub struct TransactionDeps {
     pub pages: Option<PageDeps>,
     /// The spans of messages to entities.
     pub spans: SpanLog,
+    /// The ids and flow records of commands that have several steps or share them.
+    pub commands: crate::flow::CommandLog,
 }
 
 /// A node's access to the pages of large collections.

@@ -1,7 +1,7 @@
 //! Submissions: operations for a router, with their standing in admission control.
 
 use super::{Execute, MessageBatcher};
-use crate::common::shards::Shards;
+use crate::{common::shards::Shards, flow::BatchTrace};
 use simpledynamo_protocol::overload::admission::Decision;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use std::time::Duration;
 pub struct Submission {
     pub execute: Execute,
     pub entry: Entry,
+    pub batch: BatchTrace,
 }
 
 /// How an operation passes admission control.
@@ -33,6 +34,12 @@ pub type Routers = Shards<MessageBatcher<Submission>>;
 impl Routers {
     /// Sends an operation to the router of its key.
     pub fn submit(&self, execute: Execute, entry: Entry) {
-        self.of(&execute.key).put(Submission { execute, entry });
+        self.submit_step(execute, entry, BatchTrace::default());
+    }
+
+    /// Like [`Routers::submit`], and records the operation as a step of `batch`.
+    #[inline]
+    pub fn submit_step(&self, execute: Execute, entry: Entry, batch: BatchTrace) {
+        self.of(&execute.key).put(Submission { execute, entry, batch });
     }
 }

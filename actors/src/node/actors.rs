@@ -15,7 +15,7 @@ use crate::{
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
     entity::{outbox::Outbox, supervision::quarantine::QuarantineSync},
-    flow::Recorder,
+    flow::{CommandLog, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
     messages::{ClientLinks, PageDeps, TransactionDeps},
     notifier::Notifier,
@@ -60,6 +60,7 @@ pub(super) struct Node {
     pub(super) shared: Arc<Shared>,
     pub(super) bridge: BridgeHandle,
     pub(super) recorder: Recorder,
+    pub(super) commands: CommandLog,
     pub(super) remote: Rc<RemoteService>,
 }
 
@@ -143,6 +144,7 @@ impl Node {
             deadline: self.state.settings.deadline,
             requests: self.state.settings.limits.requests,
             spans: self.recorder.spans().clone(),
+            commands: self.commands.clone(),
             pages: Some(PageDeps {
                 store: self.state.pages.clone(),
                 fetch: self.addresses.pages.clone().recipient(),

@@ -121,7 +121,8 @@ async fn connect<N: Net>(
     };
     let ring = context.ring.get();
     let bridge = bridge.start(net, (settings, &ring), state.myself, &recorder, dispatcher).await?;
-    Ok(Node { state, clients, addresses, replica, shared, bridge, recorder, remote })
+    let commands = flow::CommandLog::new(context.me, context.incarnation, &recorder);
+    Ok(Node { state, clients, addresses, replica, shared, bridge, recorder, commands, remote })
 }
 
 fn handle(node: &Node) -> NodeHandle {

@@ -18,7 +18,7 @@ const EXEMPT: Decision = Decision { permits: Some(Permits::NONE), waited: Durati
 
 impl Router {
     /// Starts an operation, refuses it, or queues it for admission.
-    pub(super) fn submit(&mut self, Submission { execute, entry }: Submission) {
+    pub(super) fn submit(&mut self, Submission { execute, entry, batch }: Submission) {
         if !matches!(entry, Entry::Decided(_)) && self.crashes_at(&execute) {
             return;
         }
@@ -35,7 +35,7 @@ impl Router {
             Entry::New => is_reserved(&execute.key).then_some(EXEMPT),
         };
         if let Some(decision) = decided {
-            return self.execute(execute, entry, decision);
+            return self.execute(execute, entry, batch, decision);
         }
         let demand = Demand { keys: 1, is_write: !execute.command.is_read() };
         let admission = &self.deps.node.admission;
@@ -43,12 +43,12 @@ impl Router {
         if self.waiting == 0
             && let permits @ Some(_) = admission.try_admit(demand)
         {
-            return self.execute(execute, entry, Decision { permits, waited: Duration::ZERO });
+            return self.execute(execute, entry, batch, Decision { permits, ..EXEMPT });
         }
         self.waiting += 1;
         let router = self.submissions.clone();
         admission.enqueue(self.now.mono, demand, move |decision| {
-            router.put(Submission { execute, entry: Entry::Decided(decision) });
+            router.put(Submission { execute, entry: Entry::Decided(decision), batch });
         });
     }
 

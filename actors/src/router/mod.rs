@@ -20,7 +20,7 @@ use crate::{
     },
     coordinator::{CoordinatorDeps, CoordinatorShared},
     detector::Detector,
-    flow::{Actor as FlowActor, Cause, ClientSpans, Route, is_observed},
+    flow::{Actor as FlowActor, BatchTrace, Cause, ClientSpans, Route, is_observed},
     messages::{
         Completed, EnterPhase, Entry, Execute, Forget, FromNode, Heard, Liveness, LivenessChanged,
         MessageBatch, MessageBatcher, Phase, Reconnected, RequestStats, Resend, Restarted,
@@ -252,6 +252,7 @@ impl Router {
         &mut self,
         Execute { key, command, keep, reply }: Execute,
         entry: Entry,
+        batch: BatchTrace,
         decision: Decision,
     ) {
         let waited = decision.waited;
@@ -286,8 +287,8 @@ impl Router {
         let op = self.decide(|routing, now, is_suspected, out| {
             routing.submit(now, key.clone(), command, is_suspected, out)
         });
-        let keep = keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
-        let cause = self.note_command(op, name, &key, keep, waited);
+        let keep = keep || batch.keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
+        let cause = self.note_command(op, name, &key, BatchTrace { keep, ..batch }, waited);
         let since = self.now.mono;
         let client = Client {
             reply,
@@ -543,7 +544,7 @@ impl Handler<Execute> for Router {
         self.yields.count(ctx);
         self.refresh();
         self.deps.recorder.turn_at(self.now.mono);
-        self.submit(Submission { execute, entry: Entry::New });
+        self.submit(Submission { execute, entry: Entry::New, batch: BatchTrace::default() });
     }
 }
 

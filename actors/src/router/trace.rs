@@ -3,7 +3,7 @@
 
 use super::{Client, Router};
 use crate::{
-    flow::{Actor, CONTINUED, Cause, ClientSpans, Draft, Event},
+    flow::{Actor, BatchTrace, CONTINUED, Cause, ClientSpans, Draft, Event},
     messages::{Completed, errors},
 };
 use simpledynamo_protocol::{
@@ -34,20 +34,21 @@ impl Router {
         op: OpId,
         name: &'static str,
         key: &Key,
-        keep: bool,
+        batch: BatchTrace,
         waited: Duration,
     ) -> Cause {
         let recorder = &self.deps.recorder;
         if !recorder.is_on() {
             return Cause::NONE;
         }
-        let keep = recorder.sample() || keep;
+        let keep = recorder.sample() || batch.keep;
         let at = recorder.now();
         let id = recorder.record(|record| {
             record.event(Event::Command);
             record.from(self.me, Actor::Client);
             record.to(self.me, Actor::Router);
             record.request(op, 0);
+            record.cause(batch.record);
             record.kind(name);
             record.keep(keep);
             record.key(key);
@@ -66,7 +67,7 @@ impl Router {
         if waited.is_zero() || !recorder.is_on() {
             return;
         }
-        let command = self.note_command(OpId::default(), name, key, false, waited);
+        let command = self.note_command(OpId::default(), name, key, BatchTrace::default(), waited);
         recorder.record(|record| {
             record.event(Event::Reply);
             record.from(self.me, Actor::Router);

@@ -150,6 +150,7 @@ impl FakeNode {
             transactions: TransactionDeps {
                 pages: None,
                 spans: Default::default(),
+                commands: Default::default(),
                 execute: address.clone().recipient().into(),
                 leases: address.clone().recipient(),
                 deadline: std::time::Duration::from_secs(60),
