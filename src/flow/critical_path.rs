@@ -5,7 +5,7 @@
 //! A step between nodes is timed by their wall clocks, but limited to the time that the other steps
 //! leave unexplained, so that clock skew does not look like a wait.
 
-use super::{FlowLine, RequestTrace, diagram::micros};
+use super::{FlowLine, RequestSummary, RequestTrace, diagram::micros};
 use simpledynamo_actors::flow::{Actor, Event};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +16,12 @@ pub fn longest_wait(trace: &RequestTrace) -> Option<String> {
     let position = |event| trace.lines.iter().position(|line| line.event == event);
     let mut lines = trace.lines.get(..=position(Event::Reply)?)?;
     let command = position(Event::Command)?;
+    if lines.iter().any(|line| line.event == Event::Batch) {
+        let replied = lines.last()?.wall;
+        let ended = |step: &&RequestSummary| step.took.is_some_and(|it| step.began + it <= replied);
+        let step = trace.steps.iter().filter(ended).max_by_key(|step| step.took)?;
+        return Some(format!("waited {} for step {}", micros(step.took?), step.label()));
+    }
     let mut unexplained = lines.last()?.handling;
     let mut waits = BTreeMap::<String, u64>::new();
     let mut transits = BTreeMap::<String, u64>::new();
@@ -137,7 +143,7 @@ mod tests {
             line.wall = line.mono + if line.node == 2 { skew * 1_000 } else { 0 };
             lines.push(line);
         }
-        longest_wait(&RequestTrace { request: Default::default(), lines, missing: Vec::new() })
+        longest_wait(&RequestTrace { lines, ..RequestTrace::default() })
     }
 
     /// A write of 50 ms, whose round starts at `round` and reaches node 2 at `arrival`. Node 3

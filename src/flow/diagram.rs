@@ -7,11 +7,16 @@
 
 use super::{
     line::{FlowLine, display_key},
-    trace_index::RequestTrace,
+    trace_index::{RequestSummary, RequestTrace},
 };
 use serde::Serialize;
 use simpledynamo_actors::flow::{CONTINUED, Event, RecordId, STANDALONE};
 use std::collections::BTreeMap;
+
+/// The most steps that a command's diagram names.
+const STEPS_MAX: usize = 24;
+/// The most other commands of its batches that it names.
+const COMMANDS_MAX: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Diagram {
@@ -75,8 +80,25 @@ pub struct Note {
 #[must_use]
 pub fn diagram(trace: &RequestTrace) -> Diagram {
     let mut drawing = Drawing::new(trace);
+    let mut steps = trace.steps.iter().take(STEPS_MAX).peekable();
+    let mut others = trace.batched_with.iter().take(COMMANDS_MAX);
+    let mut is_in_batch = false;
     for line in &trace.lines {
+        while let Some(step) = steps.next_if(|step| is_in_batch && step.began <= line.wall) {
+            drawing.step(step);
+        }
         drawing.line(line);
+        is_in_batch |= line.event == Event::Batch;
+        if line.event == Event::Batch && line.bytes > 1 {
+            for other in others.by_ref() {
+                drawing.note(line, format!("with {}", other.label()), false);
+            }
+        }
+    }
+    steps.for_each(|step| drawing.step(step));
+    if let Some(last) = trace.steps.iter().skip(STEPS_MAX).next_back() {
+        let label = format!("{STEPS_MAX} of {} steps are shown", trace.steps.len());
+        drawing.note_at(last.began, last.request.router.0, label, false);
     }
     drawing.diagram
 }
@@ -214,7 +236,18 @@ impl<'a> Drawing<'a> {
     }
 
     fn note(&mut self, line: &FlowLine, label: String, bad: bool) {
-        let (at, column) = (self.at(line), self.column(line.node));
+        self.note_at(line.wall, line.node, label, bad);
+    }
+
+    fn step(&mut self, step: &RequestSummary) {
+        let end = step.took.map(|took| format!(": {} in {}", step.outcome, micros(took)));
+        let label = format!("step {}{}", step.label(), end.unwrap_or_default());
+        self.note_at(step.began, step.request.router.0, label, step.failed());
+    }
+
+    fn note_at(&mut self, wall: u64, node: u32, label: String, bad: bool) {
+        let at = wall.saturating_sub(self.diagram.began);
+        let column = self.column(node);
         self.diagram.rows.push(Row::Note(Note { at, column, label, bad }));
     }
 }

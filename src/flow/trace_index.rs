@@ -6,7 +6,11 @@
 //! to save its flow records. A round that did not serve the request is left out, even if the
 //! request waited for it.
 
-use super::{infer, line::FlowLine, stories::SpanIndex};
+use super::{
+    infer,
+    line::{FlowLine, display_key},
+    stories::SpanIndex,
+};
 use simpledynamo_actors::flow::{CONTINUED, Event, RecordId, Span};
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{
@@ -31,12 +35,31 @@ pub struct TraceIndex {
 }
 
 /// The records of one request, in causal order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RequestTrace {
     pub request: OpId,
     pub lines: Vec<FlowLine>,
     /// Descriptions of missing records; empty for a complete trace.
     pub missing: Vec<String>,
+    /// The requests that executed this command's batches, oldest first.
+    pub steps: Vec<RequestSummary>,
+    /// The other commands of those batches.
+    pub batched_with: Vec<RequestSummary>,
+}
+
+impl RequestTrace {
+    #[must_use]
+    pub fn has_batch(&self) -> bool {
+        self.lines.iter().any(|line| line.event == Event::Batch)
+    }
+
+    /// Whether a search by id and key may have missed records: those of steps, of a key group's
+    /// register, or of queries that a chain's tail sends for many requests.
+    #[must_use]
+    pub fn needs_search_by_time(&self) -> bool {
+        let keys = self.lines.iter().map(|line| &line.key).filter(|key| !key.is_empty());
+        !self.missing.is_empty() || self.has_batch() || BTreeSet::from_iter(keys).len() > 1
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +71,8 @@ pub struct RequestSummary {
     pub command: String,
     /// The key as it appears in records.
     pub key: String,
+    /// All keys in the request's records.
+    pub keys: BTreeSet<String>,
     /// Microseconds until the reply, with the wait for admission; `None` while unanswered.
     pub took: Option<u64>,
     /// `done` or the failure reason.
@@ -59,6 +84,11 @@ pub struct RequestSummary {
 }
 
 impl RequestSummary {
+    /// `SET greeting 5554-17-203`.
+    pub(super) fn label(&self) -> String {
+        format!("{} {} {}", self.command, display_key(&self.key), self.request)
+    }
+
     #[must_use]
     pub fn failed(&self) -> bool {
         self.took.is_some() && is_failure(&self.outcome)
@@ -194,15 +224,18 @@ impl TraceIndex {
         let of = |event| lines.iter().find(|line| line.event == event);
         let (command, reply) = (of(Event::Command), of(Event::Reply));
         let waited = command.map_or(0, |line| line.admission_wait());
-        let key = lines.iter().map(|line| &line.key).find(|key| !key.is_empty());
+        let keys = command.into_iter().chain(&lines).map(|line| &line.key);
+        let keys = keys.filter(|key| !key.is_empty());
         Some(RequestSummary {
             request,
             began: command.map_or_else(
                 || lines.iter().map(|line| line.wall).min().unwrap_or(0),
                 |line| line.arrival(),
             ),
-            command: command.map(|line| line.kind.clone()).unwrap_or_default(),
-            key: key.cloned().unwrap_or_default(),
+            // A search of the files by a further key does not find the `command` record.
+            command: command.or(of(Event::Key)).map(|line| line.kind.clone()).unwrap_or_default(),
+            key: keys.clone().next().cloned().unwrap_or_default(),
+            keys: keys.cloned().collect(),
             took: reply.map(|line| line.handling.saturating_add(waited)),
             outcome: reply.map(|line| line.reason.clone()).unwrap_or_default(),
             attempts: lines.iter().map(|line| line.attempt).max().unwrap_or(0),
@@ -246,7 +279,24 @@ impl TraceIndex {
         let lines = self.in_order(&found);
         let missing = self.missing(&lines);
         let lines = infer::insert_implied(lines);
-        Some(RequestTrace { request, lines, missing })
+        let steps = self.in_batches(&lines, Event::Command);
+        let mut batched_with = self.in_batches(&lines, Event::Batch);
+        batched_with.retain(|other| other.request != request);
+        Some(RequestTrace { request, lines, missing, steps, batched_with })
+    }
+
+    /// The requests that have a record of `event` in one of the batches among `lines`.
+    fn in_batches(&self, lines: &[FlowLine], event: Event) -> Vec<RequestSummary> {
+        let mut requests: BTreeSet<OpId> = BTreeSet::new();
+        for line in lines.iter().filter(|line| line.event == Event::Batch) {
+            let first = line.cause.unwrap_or(line.id());
+            let ids = self.by_cause.get(&first).into_iter().flatten().chain([&first]);
+            let records = ids.filter_map(|id| self.lines.get(id));
+            requests.extend(records.filter(|it| it.event == event).filter_map(|it| it.request));
+        }
+        let mut found = Vec::from_iter(requests.into_iter().filter_map(|it| self.summary(it)));
+        found.sort_by_key(|summary| summary.began);
+        found
     }
 
     /// Whether record `id`, found by following links from `request`, belongs to its trace.
@@ -313,7 +363,8 @@ impl TraceIndex {
     /// had not yet written when it was killed.
     fn missing(&self, lines: &[FlowLine]) -> Vec<String> {
         let mut missing = Vec::new();
-        for line in lines {
+        // The first record of a batch may belong to a command that was not written.
+        for line in lines.iter().filter(|it| !matches!(it.event, Event::Command | Event::Batch)) {
             for (id, what) in [(line.message, "the sending"), (line.cause, "the cause")] {
                 let Some(id) = id.filter(|id| !self.lines.contains_key(id)) else { continue };
                 if !self.died_before(id) {

@@ -36,6 +36,8 @@ use steps::StepFilter;
 const CLOCK_SKEW_MICROS: u64 = 20_000;
 /// How long after a message's end its steps may still cause trace events, in microseconds.
 const STEPS_AFTER_MICROS: u64 = 300_000;
+/// The most steps that get their own diagrams below that of their command.
+const STEP_DIAGRAMS_MAX: usize = 8;
 /// The number of requests that are listed when no filter is given.
 const LIST_LENGTH: usize = 20;
 
@@ -235,9 +237,17 @@ async fn draw(
     }
     let mut seen = BTreeSet::new();
     let mut traces: Vec<RequestTrace> = Vec::new();
-    for request in requests.into_iter().filter(|request| seen.insert(*request)) {
+    let most = if arguments.format == Format::Shiviz { 0 } else { STEP_DIAGRAMS_MAX };
+    for request in requests {
+        if !seen.insert(request) {
+            continue;
+        }
         fill_gaps(cluster, paths, index, request).await?;
-        traces.extend(index.trace(request));
+        let Some(trace) = index.trace(request) else { continue };
+        let steps = trace.steps.iter().take(most).filter(|step| seen.insert(step.request));
+        let steps = Vec::from_iter(steps.filter_map(|step| index.trace(step.request)));
+        traces.push(trace);
+        traces.extend(steps);
     }
     write(&stories, &traces, arguments.format, arguments.slow_threshold(cluster))
 }
@@ -267,7 +277,7 @@ impl FlowArguments {
         let took = summary.took.or((!summary.command.is_empty()).then_some(age));
         let long = |span: Duration| took.is_some_and(|took| u128::from(took) >= span.as_micros());
         self.request.is_none_or(|id| id == FlowId::Request(summary.request))
-            && self.shown_key().is_none_or(|key| summary.key == key)
+            && self.shown_key().is_none_or(|key| summary.keys.contains(&key))
             && self.slow.is_none_or(long)
             && (!self.failed || summary.failed())
             && self.node.is_none_or(|node| summary.nodes.contains(&node.0))
@@ -377,22 +387,22 @@ async fn collect(
     Ok(index)
 }
 
-/// Completes a trace by fetching all trace events of its time span. This finds the queries that a
-/// chain's tail sends on behalf of many requests, which carry no request id and no key.
+/// Completes a trace by fetching all trace events of its time span.
 async fn fill_gaps(
     cluster: &Cluster,
     paths: &ClusterPaths,
     index: &mut TraceIndex,
     request: OpId,
 ) -> Result<(), Failure> {
-    let Some(trace) = index.trace(request).filter(|trace| !trace.missing.is_empty()) else {
+    let Some(trace) = index.trace(request).filter(RequestTrace::needs_search_by_time) else {
         return Ok(());
     };
     let walls = || trace.lines.iter().map(|line| line.wall);
     let (Some(first), Some(last)) = (walls().min(), walls().max()) else { return Ok(()) };
+    let after = if trace.has_batch() { STEPS_AFTER_MICROS } else { CLOCK_SKEW_MICROS };
     let wanted = gather::RecordFilter {
         since: first.saturating_sub(CLOCK_SKEW_MICROS),
-        until: last.saturating_add(CLOCK_SKEW_MICROS),
+        until: last.saturating_add(after),
         ..gather::RecordFilter::default()
     };
     read(cluster, paths, &wanted, index).await.map(|_| ())
@@ -431,6 +441,7 @@ mod tests {
             began,
             command: "SET".to_owned(),
             key: "k".to_owned(),
+            keys: BTreeSet::new(),
             took,
             outcome: String::new(),
             attempts: 1,

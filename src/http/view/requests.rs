@@ -9,7 +9,7 @@
 use super::super::{HttpState, client};
 use crate::{
     config::Node,
-    flow::{Diagram, RequestSummary, TraceIndex, diagram, display_key},
+    flow::{Diagram, RequestSummary, RequestTrace, TraceIndex, diagram, display_key},
 };
 use axum::{
     Json,
@@ -133,34 +133,26 @@ pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<Strin
         path.push_str(&percent(&summary.key));
     }
     let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
-    let (drawn, silent) = match draw(texts, id).await {
-        // The trace has gaps. Some records carry neither the request id nor the key, such as a
-        // query that a chain's tail sends for many reads, so fetch all records from the time of the
-        // request.
-        Ok(Some(drawn)) if !drawn.missing.is_empty() => {
+    let (traced, silent) = match trace(texts.clone(), id).await {
+        Ok(Some(traced)) if traced.needs_search_by_time() => {
             let near = SLACK_MICROS - NEAR_MICROS;
             let (since, until) = (since.saturating_add(near), until - near);
             let path = format!("/flow?most={RECORDS_PER_NODE}&since={since}&until={until}");
             let filter = Filter { since, until, limit: RECORDS_PER_NODE, ..Filter::default() };
-            let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
-            match draw(texts, id).await {
-                Ok(Some(fuller)) if fuller.missing.len() < drawn.missing.len() => {
-                    (Ok(Some(fuller)), silent)
-                }
-                _ => (Ok(Some(drawn)), silent),
-            }
+            let (more, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
+            (trace([texts, more].concat(), id).await, silent)
         }
         other => (other, silent),
     };
-    match drawn {
-        Ok(Some(drawn)) => Json(with_silent(drawn, &silent)).into_response(),
+    match traced {
+        Ok(Some(traced)) => Json(with_silent(diagram(&traced), &silent)).into_response(),
         Ok(None) => forgotten(id),
         Err(_) => broken(),
     }
 }
 
-async fn draw(texts: Vec<String>, id: OpId) -> Result<Option<Diagram>, JoinError> {
-    spawn_blocking(move || read(&texts).trace(id).map(|trace| diagram(&trace))).await
+async fn trace(texts: Vec<String>, id: OpId) -> Result<Option<RequestTrace>, JoinError> {
+    spawn_blocking(move || read(&texts).trace(id)).await
 }
 
 fn with_silent(mut drawn: Diagram, silent: &[u32]) -> Diagram {
