@@ -108,8 +108,12 @@ impl LogsArguments {
             has_entity(actor) || actors.any(|it| it.1 == name && (node.is_none() || it.0 == node))
         };
         let has_key = |key: &str| {
-            let register = cluster.groups.register_of(&self.database.db.key(key.as_bytes()));
-            let logged = format!("{:?}", ShortKey::of(&register));
+            let mut stored = self.database.db.key(key.as_bytes());
+            // Commands and replies name the member of a key group, other messages its register.
+            if key.ends_with('*') || !endpoints().any(|it| it == "client") {
+                stored = cluster.groups.register_of(&stored);
+            }
+            let logged = format!("{:?}", ShortKey::of(&stored));
             has_entity(key) || message.as_ref().is_some_and(|it| it.key == Some(&logged))
         };
         let has_request = |request: OpId| {

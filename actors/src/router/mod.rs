@@ -77,6 +77,8 @@ const FROM_MEMBERSHIP: Route<'_> = Route::new(FlowActor::Membership, FlowActor::
 struct Client {
     reply: oneshot::Sender<Completed>,
     key: Key,
+    /// The client's key, if `key` is the register of its key group.
+    member: Option<Key>,
     command: CommandKind,
     /// When the operation was admitted.
     since: Time,
@@ -273,13 +275,15 @@ impl Router {
             return self.reply(reply, &key, Completed { op, verdict, took: waited });
         }
         let (kind, name) = (CommandKind::from(&command), command.name());
+        let mut member = None;
         let (key, command) = match self.settings.ring.groups().group_of(&key) {
             None => (key, command),
             Some(_) if is_broken(Rule::SameGroups) && self.me.0.is_multiple_of(4) => (key, command),
-            Some(register) => (
-                register.clone(),
-                GroupOperation::Member(key, command).command(&register, self.now.mono.0),
-            ),
+            Some(register) => {
+                member = Some(key.clone());
+                let operation = GroupOperation::Member(key, command);
+                (register.clone(), operation.command(&register, self.now.mono.0))
+            }
         };
         if self.lacks_quorum(&key) {
             self.deps.node.admission.finish(std::mem::replace(&mut permits, Permits::NONE), None);
@@ -288,11 +292,13 @@ impl Router {
             routing.submit(now, key.clone(), command, is_suspected, out)
         });
         let keep = keep || batch.keep || spans.as_ref().is_some_and(ClientSpans::is_sampled);
-        let cause = self.note_command(op, name, &key, BatchTrace { keep, ..batch }, waited);
+        let shown = member.as_ref().unwrap_or(&key);
+        let cause = self.note_command(op, name, shown, BatchTrace { keep, ..batch }, waited);
         let since = self.now.mono;
         let client = Client {
             reply,
             key,
+            member,
             command: kind,
             since,
             waited,

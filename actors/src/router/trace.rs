@@ -185,7 +185,7 @@ impl Router {
             record.cause(if cause.id.is_some() { cause.id } else { client.cause.id });
             record.reason(reason);
             record.keep(client.cause.keep);
-            record.key(&client.key);
+            record.key(client.member.as_ref().unwrap_or(&client.key));
             record.handling(took);
             if let Some(stamp) = agreed {
                 record.kind(RoundKind::Query.name());

@@ -60,10 +60,9 @@ pub(super) struct FlowArguments {
     /// list.
     #[arg(long, value_name = "ID", value_parser = FlowId::parse)]
     request: Option<FlowId>,
-    /// Only requests on this key or its key group, or messages from or to this entity.
+    /// Only requests on this key or key group (PREFIX*), or messages from or to this entity.
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// The requests on a member are those of its group.
     #[arg(skip)]
     pub(super) groups: KeyGroups,
     #[command(flatten)]
@@ -325,11 +324,9 @@ impl FlowArguments {
     }
 
     fn shown_key(&self) -> Option<String> {
-        let stored = |key: &String| {
-            ShortKey::of(&self.groups.register_of(&self.database.db.key(key.as_bytes())))
-                .to_string()
-        };
-        self.key.as_ref().map(stored)
+        let key = self.database.db.key(self.key.as_ref()?.as_bytes());
+        let key = if key.ends_with(b"*") { self.groups.register_of(&key) } else { key };
+        Some(ShortKey::of(&key).to_string())
     }
 }
 
