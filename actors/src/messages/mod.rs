@@ -43,7 +43,7 @@ use crate::{
         peer_status::PeerStatuses,
         shards::Shards,
     },
-    flow::{Reader, SpanLog},
+    flow::{CommandLog, Reader, SpanLog},
     settings::address::Address,
     storage::space::DiskStatus,
 };
@@ -107,7 +107,7 @@ pub struct TransactionDeps {
     /// The spans of messages to entities.
     pub spans: SpanLog,
     /// The ids and flow records of commands that have several steps or share them.
-    pub commands: crate::flow::CommandLog,
+    pub commands: CommandLog,
 }
 
 /// A node's access to the pages of large collections.

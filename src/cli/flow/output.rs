@@ -58,7 +58,7 @@ pub(super) fn list(
     slow: Duration,
 ) -> Result<(), Failure> {
     out::line(format!(
-        "{BOLD}{:<28} {:<26} {:<12} {:<20} {:>9}  {}{PLAIN}",
+        "{BOLD}{:<28} {:<37} {:<12} {:<20} {:>9}  {}{PLAIN}",
         "began", "request", "command", "key", "took", "end"
     ))?;
     Ok(entries.iter().try_for_each(|entry| out::line(entry.line(index, slow)))?)
@@ -67,7 +67,7 @@ pub(super) fn list(
 fn row(began: u64, [id, command, key, took]: [&str; 4], end: &str) -> String {
     let began = utc(began);
     let began = began.trim_end_matches(" UTC");
-    format!("{began:<28} {id:<26} {command:<12} {key:<20} {took:>9}  {end}")
+    format!("{began:<28} {id:<37} {command:<12} {key:<20} {took:>9}  {end}")
 }
 
 fn request_line(summary: &RequestSummary) -> String {
