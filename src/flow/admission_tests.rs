@@ -17,7 +17,7 @@ use simpledynamo_protocol::{
 use std::time::Duration;
 use tokio::{sync::oneshot, task::spawn_local, time::Instant};
 
-const NODE: NodeId = NodeId(5554);
+pub(super) const NODE: NodeId = NodeId(5554);
 
 /// A request that is admitted at 2 s and takes 3 ms. `queue` is added to its command record.
 fn admitted_request(queue: &str) -> (RequestSummary, RequestTrace) {
@@ -94,7 +94,7 @@ fn increment(t: &mut Sim) -> Result<(), Failure> {
     })
 }
 
-fn records(t: &mut Sim) -> Result<TraceIndex, Failure> {
+pub(super) fn records(t: &mut Sim) -> Result<TraceIndex, Failure> {
     let filter = Filter { limit: usize::MAX, ..Filter::default() };
     let lines = t.inside(NODE, move |handle| async move { Some(handle.flow.lines(&filter)) })?;
     let mut index = TraceIndex::default();
@@ -102,7 +102,7 @@ fn records(t: &mut Sim) -> Result<TraceIndex, Failure> {
     Ok(index)
 }
 
-fn kept(t: &mut Sim) -> Result<u64, Failure> {
+pub(super) fn kept(t: &mut Sim) -> Result<u64, Failure> {
     t.inside(NODE, |handle| async move { Some(handle.flow.counts().kept) })
 }
 

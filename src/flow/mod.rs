@@ -16,6 +16,8 @@
 
 #[cfg(test)]
 mod admission_tests;
+#[cfg(test)]
+mod command_tests;
 pub mod critical_path;
 pub mod diagram;
 pub mod entities;

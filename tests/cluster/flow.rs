@@ -361,3 +361,30 @@ fn control(index: &TraceIndex) {
         gone.id()
     );
 }
+
+#[test]
+fn log_shows_the_commands_and_keys_that_the_client_sent() {
+    let nodes = up("groups = [\"q:\"]\n", Some("flow=debug"));
+    let mut client = nodes.connect("5554");
+    for (name, commands) in [
+        ("EXEC", &["MULTI", "INCR a", "INCR b", "EXEC"][..]),
+        ("EVAL", &["EVAL return(redis.call('incr',KEYS[2])) 2 a b"][..]),
+        ("MSET", &["MSET a 1 b 2"][..]),
+        ("MGET", &["MGET a b"][..]),
+    ] {
+        for command in commands {
+            client.try_ask(&Vec::from_iter(command.split(' '))).unwrap();
+        }
+        let id = client.ask("DYNAMO LAST");
+        let is_drawn = |text: &str| text.contains(&format!("{name} a")) && text.contains("step ");
+        nodes.until(&format!("flow --request {id}"), is_drawn);
+        nodes.until("flow --key b --list", |list| list.contains(&id));
+        nodes.until("logs --key b", |log| log.contains(&id));
+    }
+    client.ok("SET q:18 other");
+    client.ok("SET q:17 hello");
+    let log = nodes.until("logs --key q:17", |log| log.contains("Reply \"q:17\""));
+    assert!(log.lines().all(|line| !line.contains("client") || line.contains("q:17")), "{log}");
+    let drawn = nodes.until("flow --key q:17", |text| text.contains("Accept"));
+    assert!(drawn.contains("SET q:17") && !drawn.contains("q:18"), "{drawn}");
+}
