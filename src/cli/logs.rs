@@ -108,13 +108,12 @@ impl LogsArguments {
             has_entity(actor) || actors.any(|it| it.1 == name && (node.is_none() || it.0 == node))
         };
         let has_key = |key: &str| {
-            let mut stored = self.database.db.key(key.as_bytes());
+            let stored = self.database.db.key(key.as_bytes());
             // Commands and replies name the member of a key group, other messages its register.
-            if key.ends_with('*') || !endpoints().any(|it| it == "client") {
-                stored = cluster.groups.register_of(&stored);
-            }
-            let logged = format!("{:?}", ShortKey::of(&stored));
-            has_entity(key) || message.as_ref().is_some_and(|it| it.key == Some(&logged))
+            let keys = [cluster.groups.register_of(&stored), stored];
+            let logged = keys.map(|key| format!("{:?}", ShortKey::of(&key)));
+            let named = message.as_ref().and_then(|message| message.key);
+            has_entity(key) || logged.iter().any(|key| named == Some(key.as_str()))
         };
         let has_request = |request: OpId| {
             let id = request.to_string();

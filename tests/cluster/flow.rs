@@ -384,7 +384,7 @@ fn log_shows_the_commands_and_keys_that_the_client_sent() {
     client.ok("SET q:18 other");
     client.ok("SET q:17 hello");
     let log = nodes.until("logs --key q:17", |log| log.contains("Reply \"q:17\""));
-    assert!(log.lines().all(|line| !line.contains("client") || line.contains("q:17")), "{log}");
+    assert!(log.matches("router SET ").count() == 1 && !log.contains("q:18"), "{log}");
     let drawn = nodes.until("flow --key q:17", |text| text.contains("Accept"));
     assert!(drawn.contains("SET q:17") && !drawn.contains("q:18"), "{drawn}");
 }
