@@ -7,11 +7,10 @@ use super::{
 };
 use crate::common::printable::quoted;
 use crate::local::failure::Failure;
-use simpledynamo_data::types::key_group::each_client_key;
 use simpledynamo_data::value::key_groups::split_register;
 use simpledynamo_data::{
     rdb::FragmentWriter,
-    types::tree::{PageSource, Pager, Paging},
+    types::tree::PageSource,
     value::{Datum, Key, database::Database},
 };
 use simpledynamo_protocol::{
@@ -91,7 +90,7 @@ pub(super) async fn read_slices(job: &BackupJob<'_>, cut: &Reader<'_>) -> Result
         while let Some(at) = from {
             let CutPart { keys, next } = cut.read(at, last).await?;
             let (large, small): (Vec<_>, Vec<_>) =
-                keys.into_iter().partition(|(_, datum)| needs_spool(datum));
+                keys.into_iter().partition(|(_, datum)| datum.paged_bytes_max() > INLINE_BYTES);
             let mut rest = small.as_slice();
             while !rest.is_empty() {
                 let mut group = Cow::from(take_group(&mut rest));
@@ -126,21 +125,12 @@ pub(super) async fn read_slices(job: &BackupJob<'_>, cut: &Reader<'_>) -> Result
     Ok(())
 }
 
-fn needs_spool(datum: &Datum) -> bool {
-    // The size of a key group omits the zeros of its sparse strings.
-    datum.group_root().is_some() || paged_bytes(datum) > INLINE_BYTES
-}
-
-fn paged_bytes(datum: &Datum) -> usize {
-    datum.root().map_or(0, |_| datum.logical_bytes())
-}
-
 /// Removes the first keys from `keys`, at least one.
 fn take_group<'a>(keys: &mut &'a [(Key, Datum)]) -> &'a [(Key, Datum)] {
     let mut bytes = 0;
     let fitting = keys.iter().take_while(|(_, datum)| {
         let fits = bytes < GROUP_BYTES;
-        bytes += paged_bytes(datum);
+        bytes += datum.paged_bytes_max();
         fits
     });
     let group;
@@ -152,10 +142,9 @@ async fn encode(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<KeysPage, Key
     let source: Rc<dyn PageSource> = Rc::new(load_pages(cut, keys).await?);
     let mut fragment = FragmentWriter::default();
     for (key, datum) in keys {
-        let source = Some(Rc::clone(&source));
-        let pager =
-            Rc::new(Pager { key: key.clone(), source, paging: Paging::DEFAULT, is_foreign: false });
-        each_client_key(datum, &pager, |database, name, live| fragment.add(database, name, live))
+        let source = || Some(Rc::clone(&source));
+        datum
+            .each_client_key(key, source, |database, name, live| fragment.add(database, name, live))
             .map_err(|error| unreadable(key, &error.to_string()))?;
     }
     let (bytes, keys) = fragment.end();

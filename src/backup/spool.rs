@@ -5,10 +5,9 @@
 
 use super::{CopyCounts, Throttle};
 use crate::{common::printable::quoted, local::failure::Failure};
-use simpledynamo_data::types::key_group::each_client_key;
 use simpledynamo_data::{
     rdb::{self, FileChecksum},
-    types::tree::{PageSource, Pager, Paging, TreeResult},
+    types::tree::{PageSource, TreeResult},
     value::{Datum, Key, database::Database},
 };
 use simpledynamo_protocol::pages::{PageName, TreeNode, schedule::PIN_EVERY};
@@ -135,12 +134,11 @@ fn unnamed_file(path: &Path) -> io::Result<File> {
 fn encode(key: &Key, datum: &Datum, requests: &mpsc::Sender<EncoderRequest>) -> TreeResult<()> {
     let roots = datum.root().map(|root| root.trees.clone()).unwrap_or_default();
     let source = RemoteSource { requests: requests.clone(), roots, levels: RefCell::default() };
-    let (source, paging) = (Some(Rc::new(source) as Rc<dyn PageSource>), Paging::DEFAULT);
-    let pager = Rc::new(Pager { key: key.clone(), source, paging, is_foreign: false });
+    let source = || Some(Rc::new(source) as Rc<dyn PageSource>);
     // If the reader has gone, the next missing page ends the encoding.
     let emit = |chunk, keys| drop(requests.blocking_send(EncoderRequest::Output(chunk, keys)));
     let (mut output, mut keys) = (Vec::new(), 0);
-    each_client_key(datum, &pager, |database, name, live| {
+    datum.each_client_key(key, source, |database, name, live| {
         let mut is_full = false;
         rdb::write_key_in_chunks(database, name, live, |chunk| {
             // A large key has a part of its own.

@@ -14,7 +14,7 @@ use simpledynamo_actors::messages::{AskSnapshot, ExportKeys, ExportPage, errors}
 use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{
     rdb::FragmentWriter,
-    types::{LiveKey, tree::TreeError},
+    types::tree::TreeError,
     value::{Datum, Key, database::Database},
 };
 use simpledynamo_protocol::{
@@ -97,11 +97,8 @@ async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Resu
         let read =
             || reads.get(key)?.0.as_ref().filter(|datum| !datum.expired(shared.clock.wall()));
         if let Some(datum) = chosen.as_ref().or_else(read) {
-            let bytes = datum.root().map_or(0, |_| datum.logical_bytes());
-            if bytes <= inline_bytes
-                && datum.group_root().is_none()
-                && encode(shared, key, datum, &mut found).await?
-            {
+            let bytes = datum.paged_bytes_max();
+            if bytes <= inline_bytes && encode(shared, key, datum, &mut found).await? {
                 paged_bytes += bytes;
             } else if lists_large {
                 large.push(Frame::bulk(&key[..]));
@@ -138,13 +135,14 @@ async fn encode(
     datum: &Datum,
     found: &mut FragmentWriter,
 ) -> Result<bool, Failure> {
-    let (database, name) = Database::of(key);
+    let (_, name) = Database::of(key);
     if datum.root().is_some() {
         tokio::task::yield_now().await;
     }
     for _ in 0..FETCHES_MAX {
-        let live = LiveKey::with_pager(datum, || shared.transactions.local_pager(key));
-        let missing = match live.map_or(Ok(()), |mut live| found.add(database, name, &mut live)) {
+        let source = || shared.transactions.local_pager(key).source.clone();
+        let added = datum.each_client_key(key, source, |of, name, live| found.add(of, name, live));
+        let missing = match added {
             Ok(()) => return Ok(true),
             Err(TreeError::Missing(pages)) => Vec::from_iter(pages.into_iter().map(|it| it.1)),
             Err(error) => return Err(format!("ERR key '{}': {error}", Key::from(name)).into()),

@@ -4,7 +4,7 @@ use super::{GroupContext, KeyGroup, entry::MemberEntry};
 use crate::{
     types::{
         LiveKey,
-        tree::{Pager, ScanOrder, TreeError, TreeResult},
+        tree::{PageSource, Pager, Paging, ScanOrder, TreeError, TreeResult},
     },
     value::{Datum, Key, database::Database, key_groups::member_key},
 };
@@ -48,25 +48,43 @@ impl KeyGroup {
     }
 }
 
-/// Visits the keys in the contents of the pager's register: the members of a group, or else that key.
-pub fn each_client_key(
-    datum: &Datum,
-    pager: &Rc<Pager>,
-    mut visit: impl FnMut(Database, &[u8], &mut LiveKey) -> TreeResult<()>,
-) -> TreeResult<()> {
-    let mut visit = |key: &Key, datum: &Datum| {
-        let (database, name) = Database::of(key);
-        let live = LiveKey::with_pager(datum, || Rc::clone(pager));
-        live.map_or(Ok(()), |mut live| visit(database, name, &mut live))
-    };
-    if datum.group_root().is_none() {
-        return visit(&pager.key, datum);
+impl Datum {
+    /// Visits the client keys in a register's contents: the members of a group, or else that key.
+    #[doc(hidden)]
+    pub fn each_client_key(
+        &self,
+        register: &Key,
+        source: impl FnOnce() -> Option<Rc<dyn PageSource>>,
+        mut visit: impl FnMut(Database, &[u8], &mut LiveKey) -> TreeResult<()>,
+    ) -> TreeResult<()> {
+        let mut visit = |key: &Key, live: Option<LiveKey>| {
+            let (database, name) = Database::of(key);
+            live.map_or(Ok(()), |mut live| visit(database, name, &mut live))
+        };
+        if self.group_root().is_none() {
+            let live = LiveKey::with_pager(self, || {
+                let key = register.clone();
+                Rc::new(Pager { key, source: source(), paging: Paging::DEFAULT, is_foreign: false })
+            });
+            return visit(register, live);
+        }
+        let context = GroupContext { source: source(), ..GroupContext::default() };
+        let group = KeyGroup::open(register, (Some(self), 0), context)?;
+        // A read-ahead of many values could fill the memory.
+        (0..group.members.len()).try_for_each(|rank| {
+            let element = group.members.at(rank)?.ok_or(TreeError::Corrupt)?;
+            let datum = group.entry(element.value)?.datum;
+            let live = LiveKey::with_pager(&datum, || Rc::clone(&group.pager));
+            visit(&member_key(register, &element.key), live)
+        })
     }
-    let context = GroupContext { source: pager.source.clone(), ..GroupContext::default() };
-    let group = KeyGroup::open(&pager.key, (Some(datum), 0), context)?;
-    // A read-ahead of many values could fill the memory.
-    (0..group.members.len()).try_for_each(|rank| {
-        let element = group.members.at(rank)?.ok_or(TreeError::Corrupt)?;
-        visit(&member_key(&pager.key, &element.key), &group.entry(element.value)?.datum)
-    })
+
+    /// An upper bound for the logical size of the paged client keys. A group has no bound, because
+    /// its size omits the zeros of its sparse strings.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn paged_bytes_max(&self) -> usize {
+        let bytes = self.root().map_or(0, |_| self.logical_bytes());
+        if self.group_root().is_some() { usize::MAX } else { bytes }
+    }
 }

@@ -16,7 +16,7 @@ mod roots;
 mod tests;
 
 pub use diff::{MemberChange, changed_members, has_expirations};
-pub use listing::{MemberPage, SCAN_POSITIONS, each_client_key};
+pub use listing::{MemberPage, SCAN_POSITIONS};
 
 use super::tree::{PageSource, Pager, Paging, Tree, TreeError, TreeResult};
 use crate::{

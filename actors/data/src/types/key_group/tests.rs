@@ -152,7 +152,8 @@ proptest! {
             prop_assert_eq!(register.scan(), Vec::from_iter(model.keys().cloned()));
             register.sweep(wall);
             let (mut found, datum) = (BTreeMap::new(), register.datum.as_ref().unwrap());
-            each_client_key(datum, &register.open().pager, |_, name, live| {
+            let pager = register.open().pager;
+            datum.each_client_key(&pager.key, || pager.source.clone(), |_, name, live| {
                 let length = live.content.collection::<List>().unwrap().map_all(|_| ())?.len();
                 found.insert(Key::from(name), (length, live.expires_at));
                 Ok(())
