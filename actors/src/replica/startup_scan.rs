@@ -4,9 +4,8 @@
 
 use crate::storage::{ListedRow, Store, StoreError};
 use parking_lot::Mutex;
-use simpledynamo_data::value::intent::{LOCKED_ABSENT, LOCKED_PRESENT};
-use simpledynamo_data::value::key_groups::is_group;
-use simpledynamo_protocol::{message::Row, register::digest::Digests, ring::Ring};
+use simpledynamo_protocol::register::digest::{Digests, needs_record};
+use simpledynamo_protocol::{message::Row, ring::Ring};
 use std::{
     num::NonZero,
     ops::ControlFlow,
@@ -75,7 +74,7 @@ fn read_part(
     store.list(from, to, &mut |listed| {
         visit(&listed);
         let ListedRow { row, paged_bytes, .. } = listed;
-        if matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) || is_group(&row.key) {
+        if needs_record(&row) {
             to_read.push(row.key);
         } else {
             rows.push((row, paged_bytes));

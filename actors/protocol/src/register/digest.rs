@@ -112,6 +112,12 @@ pub fn paged_bytes(datum: &Datum) -> u64 {
     datum.root().map_or(0, |root| root.bytes() as u64)
 }
 
+/// Whether only the record tells which client keys exist: a row shows no intent and no members.
+#[must_use]
+pub fn needs_record(row: &Row) -> bool {
+    matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) || is_group(&row.key)
+}
+
 impl Digests {
     #[must_use]
     pub fn new(ring: Ring) -> Digests {
@@ -155,8 +161,7 @@ impl Digests {
         self.replace(key, prefix, before, after);
     }
 
-    /// Adds a row that was found at startup to the digests and counts. A row does not show its
-    /// intent, so use [`Digests::change`] to count a key with transaction state, or a key group.
+    /// Adds a row that was found at startup. If [`needs_record`] holds, use [`Digests::change`].
     pub fn add_row(&mut self, row: &Row, paged_bytes: u64) {
         let prefix = row.key.prefix();
         let live = u64::from(row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT));

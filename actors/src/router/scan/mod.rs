@@ -24,8 +24,7 @@ use crate::{
     transaction::Transactions,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
-use simpledynamo_data::value::key_groups::is_group;
-use simpledynamo_data::{frame::Frame, value::intent::LOCKED_PRESENT};
+use simpledynamo_data::frame::Frame;
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
     message::{
@@ -33,6 +32,7 @@ use simpledynamo_protocol::{
         Reason, Row, RpcId,
     },
     record::{Key, ballot::Stamp},
+    register::digest::needs_record,
     register::scan_plan::{PagePart, ResendDelays, RowSpacing},
     ring::{
         NodeId, Position, RangeId, Ring,
@@ -456,9 +456,8 @@ impl MergedListing {
     }
 }
 
-/// Whether the row holds a live value. `None` if a transaction has locked the key, or if it is a group.
+/// Whether the row holds a live value. `None` if only its record can tell.
 fn is_live(row: &Row, wall: WallMillis) -> Option<bool> {
-    let known = row.deleted_at.is_some()
-        || (row.expires_at.is_none_or(|at| at > LOCKED_PRESENT) && !is_group(&row.key));
+    let known = row.deleted_at.is_some() || !needs_record(row);
     known.then(|| row.deleted_at.is_none() && row.expires_at.is_none_or(|at| at > wall))
 }
