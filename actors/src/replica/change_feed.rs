@@ -7,7 +7,6 @@ use super::members;
 use super::overlay::Overlay;
 use crate::{bridge::BridgeSender, common::clock::Clock, flow::Cause};
 use parking_lot::Mutex;
-use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_protocol::pages::PageStore;
 use simpledynamo_protocol::{
     clients::feed::{FeedSubscribers, LEASE},
@@ -60,18 +59,8 @@ impl ChangeQueue {
         }
         let (mut changes, mut has_gap) = (Vec::new(), false);
         batch.each_put(|key, old, new| {
-            if is_group(key) && is_voter(key) {
-                match members::changed(
-                    pages,
-                    key,
-                    old.map(|it| it.datum.intended()),
-                    new.datum.intended(),
-                ) {
-                    Some(members) => changes.extend(KeyChange::of_members(&members, old, new)),
-                    None => has_gap = true,
-                }
-            } else if is_voter(key) {
-                changes.extend(KeyChange::between(key, old, new));
+            if is_voter(key) {
+                has_gap |= members::add_changes(pages, key, old, new, &mut changes).is_err();
             }
         });
         if changes.is_empty() && !has_gap {

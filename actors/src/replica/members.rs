@@ -3,11 +3,13 @@
 use super::watchers::WatchedKeys;
 use simpledynamo_data::{
     types::key_group::{GroupContext, KeyGroup, MemberChange, changed_members, has_expirations},
-    value::field_expiry::Expiration,
+    types::tree::TreeResult,
+    value::{field_expiry::Expiration, key_groups::is_group},
 };
 use simpledynamo_protocol::{
+    message::KeyChange,
     pages::{PageReader, PageStore},
-    record::{Datum, Key, Record},
+    record::{Key, Record},
 };
 use std::{rc::Rc, sync::Arc};
 use tokio::sync::broadcast;
@@ -16,14 +18,22 @@ fn context(pages: &Arc<dyn PageStore>) -> GroupContext {
     GroupContext::reading(Rc::new(PageReader::inline(Arc::clone(pages))))
 }
 
-/// The members in which two contents of a register differ. `None` if that needs a missing page, or too many.
-pub(super) fn changed(
+/// Adds the client keys in which two records differ. Fails if pages are missing or too many.
+pub(super) fn add_changes(
     pages: &Arc<dyn PageStore>,
     register: &Key,
-    old: Option<&Datum>,
-    new: &Datum,
-) -> Option<Vec<MemberChange>> {
-    changed_members(register, old, new, context(pages)).ok()
+    old: Option<&Record>,
+    new: &Record,
+    changes: &mut Vec<KeyChange>,
+) -> TreeResult<()> {
+    if is_group(register) {
+        let before = old.map(|it| it.datum.intended());
+        let members = changed_members(register, before, new.datum.intended(), context(pages))?;
+        changes.extend(KeyChange::of_members(&members, old, new));
+    } else {
+        changes.extend(KeyChange::between(register, old, new));
+    }
+    Ok(())
 }
 
 /// The group's record with the contents of one member, if this replica has them.
@@ -49,7 +59,8 @@ pub(super) fn notify(
     if !has_expired && !watched.has_awaited() {
         return;
     }
-    for MemberChange { key, old, new } in changed(pages, register, old, new).unwrap_or_default() {
+    let changes = changed_members(register, old, new, context(pages)).unwrap_or_default();
+    for MemberChange { key, old, new } in changes {
         watched.member_changed(&key);
         if has_expired && let Some(expiration) = old.and_then(|old| Expiration::between(&old, &new))
         {
