@@ -5,7 +5,7 @@
 
 use super::{
     budget::{Budget, VALUE_STEPS},
-    values::format_g,
+    values::{count_keys, format_g},
 };
 use mlua::{Error, Lua, Table, Value};
 use std::rc::Rc;
@@ -106,19 +106,8 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
 
 /// Returns the largest index of a table that is an array, and `None` for any other table.
 fn array_length(table: &Table, budget: &Budget) -> mlua::Result<Option<i64>> {
-    let (mut largest, mut count, mut is_array) = (0, 0, true);
-    table.for_each(|key: Value, _: Value| {
-        match key {
-            Value::Integer(at) if at > 0 => largest = largest.max(at),
-            _ => is_array = false,
-        }
-        count += 1;
-        budget.spend(VALUE_STEPS)
-    })?;
-    if !is_array || largest == 0 {
-        return Ok(None);
-    }
-    if largest > SPARSE_SAFE && largest > 2 * count {
+    let (count, Some(largest @ 1..)) = count_keys(table, budget)? else { return Ok(None) };
+    if largest > SPARSE_SAFE && largest > 2 * count as i64 {
         return Err(Error::runtime("Cannot serialise table: excessively sparse array"));
     }
     Ok(Some(largest))

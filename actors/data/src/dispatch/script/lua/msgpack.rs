@@ -4,6 +4,7 @@
 //! `lua_cmsgpack.c`.
 
 use super::budget::{Budget, RESULTS_MAX, VALUE_STEPS};
+use super::values::count_keys;
 use mlua::{Error, Lua, MultiValue, Table, Value, Variadic};
 use std::rc::Rc;
 
@@ -139,16 +140,8 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlu
             budget.append(out, &text.as_bytes())?;
         }
         Value::Table(table) if depth <= DEPTH_MAX => {
-            let (mut largest, mut count, mut is_array) = (0, 0_usize, true);
-            table.for_each(|key: Value, _: Value| {
-                match key {
-                    Value::Integer(at) if at > 0 => largest = largest.max(at),
-                    _ => is_array = false,
-                }
-                count += 1;
-                budget.spend(VALUE_STEPS)
-            })?;
-            if is_array && usize::try_from(largest) == Ok(count) {
+            let (count, largest) = count_keys(table, budget)?;
+            if let Some(largest) = largest.filter(|it| usize::try_from(*it) == Ok(count)) {
                 write_header(out, count, (0x90, 16), None, 0xdc);
                 for at in 1..=largest {
                     write(&table.raw_get(at)?, out, depth + 1, budget)?;

@@ -216,3 +216,18 @@ impl<'a> ReplyBuilder<'a> {
         elements.collect::<mlua::Result<_>>().map(Frame::Array)
     }
 }
+
+/// Counts a table's keys. If all are positive integers, also returns the largest, or 0 for none.
+pub(super) fn count_keys(table: &Table, budget: &Budget) -> mlua::Result<(usize, Option<i64>)> {
+    let mut count = 0;
+    let mut largest = Some(0_i64);
+    table.for_each(|key: Value, _: Value| {
+        largest = match key {
+            Value::Integer(at) if at > 0 => largest.map(|largest| largest.max(at)),
+            _ => None,
+        };
+        count += 1;
+        budget.spend(VALUE_STEPS)
+    })?;
+    Ok((count, largest))
+}
