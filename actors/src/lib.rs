@@ -30,6 +30,8 @@ pub mod coordinator;
 pub mod detector;
 pub mod entity;
 #[doc(hidden)]
+pub mod execution;
+#[doc(hidden)]
 pub mod flow;
 mod former_paths;
 #[cfg(feature = "harness")]

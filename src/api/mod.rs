@@ -4,7 +4,6 @@ mod atomic;
 mod client;
 mod entity_ref;
 mod errors;
-mod executor;
 mod jobs;
 mod joining;
 mod list;

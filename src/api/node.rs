@@ -2,7 +2,6 @@
 
 use super::{
     CommandRecorder, JoinError, Ring,
-    executor::KeyExecutor,
     jobs::{self, JobFunctions},
     remote::ActorRegistry,
     requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
@@ -10,15 +9,19 @@ use super::{
     watch,
 };
 use simpledynamo_actors::entity::supervision::awaits_quarantine;
+use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::EntityTypes,
     messages::{NodeHandle, ScanPage, errors},
     transaction::{Initiator, Transactions},
 };
-use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::entity::topics;
 use simpledynamo_data::{common::args::Failure, entity::DISABLED};
+use simpledynamo_protocol::{
+    command::Context,
+    outcome::{CommandError, Outcome},
+};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::DataFormat,
@@ -68,8 +71,9 @@ pub(crate) fn serve(
 ) -> Result<Ring, JoinError> {
     let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread, recorder } = settings;
     let (spans, has_served) = (node.transactions.spans.clone(), Arc::new(AtomicBool::new(false)));
-    let transactions = Transactions::new(me, (&node).into(), clock.clone(), Initiator::Program);
-    let executor = KeyExecutor { me, transactions, clock, entities, value_bytes_max };
+    let transactions = Transactions::new(me, (&node).into(), clock, Initiator::Program);
+    let executor =
+        Executor::new(&transactions, Context { entities, ..Context::new(0, value_bytes_max) });
     let (requests, incoming) = mpsc::unbounded_channel();
     let embedded = EmbeddedNode {
         execute: node.execute.clone(),
@@ -78,7 +82,8 @@ pub(crate) fn serve(
         has_served: has_served.clone(),
     };
     let ring = Ring { recorder, ..Ring::new(requests, runtime::Handle::current(), Some(embedded)) };
-    jobs::start(functions, executor.clone(), &node, &ring, has_job_thread)?;
+    // A job's lease would expire during a wait for admission. The number of workers limits its commands.
+    jobs::start(functions, executor.clone().admitted(), &node, &ring, has_job_thread)?;
     actors.start(&node.remote, &ring, me, has_job_thread)?;
     spawn_local(
         Rc::new(RequestServer { node, executor, has_served, first_command: Default::default() })
@@ -89,7 +94,7 @@ pub(crate) fn serve(
 
 struct RequestServer {
     node: NodeHandle,
-    executor: KeyExecutor,
+    executor: Executor,
     has_served: Arc<AtomicBool>,
     first_command: std::cell::OnceCell<Instant>,
 }
@@ -121,37 +126,37 @@ impl RequestServer {
     /// Repeats a request while the node is starting.
     async fn once_started<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
     where
-        F: Future<Output = Result<T, Failure>>,
+        F: Future<Output = Outcome<T>>,
     {
         let began = Instant::now();
         loop {
             let end = request().await;
             let has_served = self.has_served.fetch_or(end.is_ok(), Ordering::Relaxed);
             // Only a command that was certainly not applied may be retried.
-            let may_retry = end.as_ref().is_err_and(|text| !may_have_applied(text));
+            let may_retry = end.as_ref().is_err_and(|error| !error.is_unknown());
             if !may_retry || has_served || began.elapsed() > STARTUP_TIMEOUT {
-                return end;
+                return end.map_err(CommandError::into_text);
             }
             sleep(STARTUP_RETRY_DELAY).await;
         }
     }
 
-    async fn execute(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
+    async fn execute(&self, key: &Key, command: Command) -> Outcome<Reply> {
         if !self.node.peers.all_support(DataFormat::Entities) {
             return Err(DISABLED.into());
         }
         if topics::is_topic(key) && !self.node.peers.all_support(DataFormat::Multicast) {
             return Err(topics::DISABLED.into());
         }
-        while awaits_quarantine(self.executor.entities)
+        while awaits_quarantine(self.executor.context().entities)
             && self.first_command.get_or_init(Instant::now).elapsed() < QUARANTINE_WAIT
         {
             sleep(STARTUP_RETRY_DELAY).await;
         }
-        self.executor.execute(key, command).await
+        self.executor.execute_on_key(key, command).await.map(Reply::from)
     }
 
-    async fn scan(&self, prefix: &str, from: u64) -> Result<KeysAndCursor, Failure> {
+    async fn scan(&self, prefix: &str, from: u64) -> Outcome<KeysAndCursor> {
         let page = self.node.scan.send(ScanPage { from, rows: SCAN_ROWS }).await;
         let page = page.map_err(|_| errors::STOPPING)?;
         let mut page = page.map_err(|reason| errors::not_applied(None, reason))?;

@@ -5,7 +5,8 @@
 //! newer one.
 
 use super::requests::ApiRequest;
-use super::{Failed, Ring, executor::KeyExecutor};
+use super::{Failed, Ring};
+use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     entity::{self, Entity},
     messages::{NodeHandle, RouteNotification},
@@ -100,12 +101,7 @@ impl WatchSender {
 }
 
 /// Runs a watch on the embedded node until the [`EntityWatch`] is dropped.
-pub(super) async fn watch(
-    node: NodeHandle,
-    executor: KeyExecutor,
-    key: Key,
-    mut sender: WatchSender,
-) {
+pub(super) async fn watch(node: NodeHandle, executor: Executor, key: Key, mut sender: WatchSender) {
     let mut notifications = node.notifications.subscribe();
     let (mut announced, mut pause) = (None, POLL_INTERVALS.0);
     loop {
@@ -121,7 +117,9 @@ pub(super) async fn watch(
             node.notify.do_send(RouteNotification(awaited));
         }
         // A failed read is retried in the next iteration.
-        if let Ok(Reply::Bulk(found)) = executor.execute(&key, state(&key, sender.version)).await {
+        if let Ok(Reply::Bulk(found)) =
+            executor.execute_on_key(&key, state(&key, sender.version)).await.map(Reply::from)
+        {
             sender.publish(&found);
             pause = POLL_INTERVALS.0;
         }

@@ -1,6 +1,7 @@
 //! Tests of the wait for admission in flow records, from simulated nodes to diagrams.
 
 use super::{RequestSummary, RequestTrace, TraceIndex, critical_path::longest_wait, export, text};
+use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     common::clock::Clock,
     flow::{Event, Filter},
@@ -8,11 +9,11 @@ use simpledynamo_actors::{
     messages::{Entry, Execute},
     transaction::{Initiator, Transactions},
 };
+use simpledynamo_protocol::execution::Body;
 use simpledynamo_protocol::{
     command::{Command, Context},
     overload::admission::WAIT_MAX,
     ring::NodeId,
-    transaction::TxnBody,
 };
 use std::time::Duration;
 use tokio::{sync::oneshot, task::spawn_local, time::Instant};
@@ -136,9 +137,11 @@ fn only_the_first_request_of_a_transaction_has_its_wait() -> Result<(), Failure>
         let clock = Clock::with_wall(|| 1_000);
         let transactions = Transactions::new(NODE, (&handle).into(), clock, Initiator::Clients);
         spawn_local(async move {
-            let keys = vec!["a".into(), "b".into()];
-            let context = (Context::new(0, 1 << 20), false);
-            transactions.write_blindly(keys, TxnBody::DeleteAll, context, |_| {}).await.unwrap();
+            let body = Body::DeleteAll(["a".into(), "b".into()].into());
+            Executor::new(&transactions, Context::new(0, 1 << 20))
+                .execute(body.into())
+                .await
+                .unwrap();
         });
         Some(())
     })?;

@@ -17,7 +17,7 @@ fn a_command_is_drawn_with_its_steps_and_some_of_its_batch() -> Result<(), Failu
     let mut t = Config::new(1).start().strict();
     t.advance(ms(1_000))?;
     let (commands, step) = t.inside(NODE, |handle| async move {
-        let log = &handle.transactions.commands;
+        let log = &handle.command_log;
         let commands = [(); 20].map(|()| log.begin("MSET", &["a".into(), "b".into()], false));
         let batch = log.batch(commands.into_iter().chain([CommandTrace::default()]));
         let (reply, completed) = oneshot::channel();
@@ -47,7 +47,7 @@ fn a_failed_command_is_kept_with_its_first_keys() -> Result<(), Failure> {
     let before = kept(&mut t)?;
     let id = t.inside(NODE, |handle| async move {
         let keys = Vec::from_iter((0..1_000).map(|n| Key::from(format!("k{n}").as_str())));
-        let log = &handle.transactions.commands;
+        let log = &handle.command_log;
         let command = log.begin("MSET", &keys, false);
         log.end(command, Some("not applied"));
         Some(command.id())

@@ -49,9 +49,16 @@ pub(super) fn dispatch(
             return (Action::Reply(Frame::Error(failure)), None);
         }
     };
-    if let Err(failure) = admit(shared, session, spec, args) {
+    let admitted = admit(shared, session, spec, args);
+    let may_redirect = admitted.is_ok() && session.endpoints.is_cluster_port();
+    if let Err(mut failure) =
+        if may_redirect { redirect::check(shared, session, spec, args) } else { admitted }
+    {
         shared.stats.record_rejection(spec);
-        let failure = transactions::refused(session, spec, args, failure);
+        // A redirected client continues at another node, and sends no `UNWATCH` here.
+        if !may_redirect || session.in_transaction() {
+            failure = transactions::refused(session, spec, args, failure);
+        }
         return (Action::Reply(Frame::Error(failure)), None);
     }
     let mut call = Call { shared, session, spec, args };
@@ -116,8 +123,7 @@ fn admit(
         return Err(monitor::NO_KEYS);
     }
     match session.endpoints.port {
-        Port::Client => Ok(()),
-        Port::Cluster => redirect::check(shared, session, spec, args),
+        Port::Client | Port::Cluster => Ok(()),
         Port::Sentinel => sentinel::check_command(spec),
     }
 }

@@ -3,12 +3,13 @@
 
 use super::{
     dispatch::dispatch,
-    execute::{Executor, RouterClient},
+    execute::executor_of,
     state::{Action, Session, Shared, internal::InternalCommand},
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use simpledynamo_data::frame::Frame;
+use simpledynamo_protocol::outcome::CommandError;
 use std::rc::Rc;
 
 const RUNNING_MAX: usize = 64;
@@ -39,19 +40,12 @@ async fn execute(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> 
     if shared.loading.get() {
         shared.refresh_loading().await;
     }
-    match dispatch(shared, session, args).0 {
-        Action::Reply(frame) | Action::Close(frame) => frame,
+    let outcome = match dispatch(shared, session, args).0 {
+        Action::Reply(frame) | Action::Close(frame) => Ok(frame),
         Action::Task(work) | Action::Wait(work) => work.await,
-        Action::Publish { start, .. } => start().await,
-        Action::Single { key, command, shape, .. } => {
-            let router = RouterClient::new(shared, Rc::clone(&session.tracker));
-            let database = session.activity.database.get();
-            let executor =
-                Executor { shared: Rc::clone(shared), router, database, unblocker: None };
-            executor.execute_on_key(key, command, shape).await
-        }
-        Action::Disconnect | Action::Transaction(_) => {
-            Frame::error("ERR this command needs a connection")
-        }
-    }
+        Action::Publish { start, .. } => Ok(start().await),
+        Action::Data(command) => executor_of(shared, &session.tracker).execute(command).await,
+        Action::Disconnect => Err("ERR this command needs a connection".into()),
+    };
+    outcome.unwrap_or_else(CommandError::into_frame)
 }

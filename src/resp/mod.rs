@@ -7,9 +7,9 @@
 //! |---|---|
 //! | `connection` | socket, parser, pipeline and output buffer of each client |
 //! | `internal` | runs the commands of the web page, without a socket |
-//! | `dispatch` | looks up, authorizes and routes a command |
+//! | `dispatch` | looks up, authorizes and calls a command |
 //! | `commands` | the command table, and one file of handlers per command group |
-//! | `execute` | sends commands to the router; keyspace notifications; ACL checks |
+//! | `execute` | the server's side of the executor; keyspace notifications; ACL checks |
 //! | `state` | the state of the node and of each session, and the handler interface |
 //!
 //! A `SET`, like most commands, takes this path:
@@ -17,8 +17,8 @@
 //! ```text
 //! connection::parser    bytes → arguments
 //! dispatch              finds the command, checks its arity and the user's permissions
-//! commands::data        arguments → Command, parsed by the data package
-//! connection::pipeline  sends the Command to the router, and keeps the replies in order
+//! commands::data        arguments → DataCommand
+//! connection::pipeline  hands it to the executor, which returns the outcomes in order
 //! connection::output    reply frames → bytes
 //! ```
 //!

@@ -7,6 +7,7 @@
 //! extended to distinguish a nil array from nil and pairs from arrays. `unpack` converts it to
 //! either protocol in one pass, without recursion, and is safe on arbitrary bytes.
 
+use crate::common::error_code::ErrorCode;
 use crate::{common::number, operation::Reply, value::Value};
 use std::{borrow::Cow, io::Write};
 
@@ -79,6 +80,13 @@ const PAIR: &[u8] = b";\r\n";
 const KEYED: &[u8] = b"^\r\n";
 
 impl Frame {
+    /// Whether a command has found a key of another type.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_wrong_type(&self) -> bool {
+        matches!(self, Frame::Error(text) if ErrorCode::WrongType.matches(text))
+    }
+
     pub fn error(text: impl Into<Cow<'static, str>>) -> Frame {
         Frame::Error(text.into())
     }

@@ -208,6 +208,12 @@ rules! {
     PassesPaced,
     /// Writers slow down while a backlog grows. Disabled: they do not.
     WritersThrottled,
+    /// An ordered pipeline has one operation in flight. Disabled: it has one on each key.
+    OneOperationInFlight,
+    /// The commands behind an unknown outcome are refused. Disabled: they run.
+    RefusedBehindUnknown,
+    /// The second round of ordered reads confirms the first. Disabled: every key looks unchanged.
+    ReadsConfirmed,
 }
 
 impl Rule {
@@ -273,6 +279,9 @@ impl Rule {
             | Rule::ProbeBeforeSuspicion
             | Rule::ResultsKept
             | Rule::WritersThrottled
+            | Rule::OneOperationInFlight
+            | Rule::RefusedBehindUnknown
+            | Rule::ReadsConfirmed
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

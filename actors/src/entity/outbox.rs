@@ -8,9 +8,10 @@
 
 use crate::{
     common::{clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter},
+    execution::Executor,
     flow::{Span, SpanLog, SpanOutcome},
     replica::{timer_index::TimerIndex, watchers::WatchNotifier},
-    transaction::{AtomicCommand, Transactions},
+    transaction::Transactions,
 };
 use bytes::Bytes;
 use simpledynamo_data::common::error_code::ErrorCode;
@@ -21,6 +22,7 @@ use simpledynamo_data::{
     operation::{Command, Context},
     value::database::Database,
 };
+use simpledynamo_protocol::{execution::Body, outcome::CommandError};
 use simpledynamo_protocol::{record::Key, ring::NodeId, time::WallMillis};
 use std::{
     cell::RefCell,
@@ -315,8 +317,8 @@ impl Outbox {
         {
             return self.transact(key, call.args().unwrap_or_default(), turn).await;
         }
-        let result = self.transactions.execute_on_key(key, command, (context, false), |_| {});
-        result.await.map(|result| result.reply)
+        let executor = Executor::new(&self.transactions, context);
+        executor.execute_on_key(key, command).await.map_err(CommandError::into_text)
     }
 
     async fn transact(
@@ -326,10 +328,13 @@ impl Outbox {
         turn: Turn,
     ) -> Result<Frame, Failure> {
         args.extend(turn.is_forced.then_some(FORCE));
-        let (database, keys, context) =
-            (Database::of(key).0, vec![key.clone()], self.context(turn));
-        let command = AtomicCommand { args, database, keys, context, keep: false };
-        self.transactions.execute(command, |_| {}).await.map(|result| result.reply)
+        let body = Body::Call {
+            args: args.into(),
+            database: Database::of(key).0,
+            keys: [key.clone()].into(),
+        };
+        let executor = Executor::new(&self.transactions, self.context(turn));
+        executor.execute(body.into()).await.map_err(CommandError::into_text)
     }
 }
 

@@ -50,7 +50,7 @@ mod convergence;
 mod disk;
 mod entities;
 pub mod events;
-mod front_end;
+mod execution;
 mod invariants;
 mod link_faults;
 mod message_faults;

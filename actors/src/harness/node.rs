@@ -4,9 +4,10 @@
 //! which ends all its tasks between two polls.
 
 use super::{
-    Config, beside::Beside, disk::SimDisk, front_end::SimFrontEnd, message_faults, rng::Rng,
-    sockets::SimNet, wire::Wire,
+    Config, beside::Beside, disk::SimDisk, execution, message_faults, rng::Rng, sockets::SimNet,
+    wire::Wire,
 };
+use crate::execution::Executor;
 use crate::{
     broken::{Rule, is_broken},
     common::clock::Clock,
@@ -81,8 +82,7 @@ impl Wake for WakeFlag {
 pub(super) enum ProcessState {
     Down,
     Starting,
-    /// The node has a front end if its pages are tiny.
-    Running(NodeHandle, Option<SimFrontEnd>),
+    Running(NodeHandle, Executor),
     /// The node has stopped itself. The fields are the reason and whether a restart helps.
     Failed(String, bool),
 }
@@ -164,13 +164,13 @@ impl SimNode {
         }
     }
 
-    /// Hands a client's request to the front end, or else to the router, of a running node.
+    /// Hands a client's request to the executor, or else to the router, of a running node.
     pub(super) fn execute(&self, request: Execute) {
         match &*self.state.borrow() {
-            ProcessState::Running(_, Some(front_end)) => {
-                self.spawn(front_end.clone().execute(request));
+            ProcessState::Running(_, executor) if self.has_front_end => {
+                self.spawn(execution::execute(executor.clone(), request));
             }
-            ProcessState::Running(handle, None) => handle.execute.do_send(request),
+            ProcessState::Running(handle, _) => handle.execute.do_send(request),
             ProcessState::Down | ProcessState::Starting | ProcessState::Failed(..) => {}
         }
     }
@@ -206,7 +206,6 @@ impl SimNode {
             beside: self.beside.clone(),
             tiny_pages: self.tiny_pages,
             write_time: self.write_time,
-            has_front_end: self.has_front_end,
             slot_bits: self.slot_bits,
         };
         self.state = Rc::new(RefCell::new(ProcessState::Starting));
@@ -214,10 +213,10 @@ impl SimNode {
         let (state, local) = (self.state.clone(), LocalSet::new());
         let (span_logs, network) = (self.span_logs.clone(), network.clone());
         local.spawn_local(async move {
-            let running = |handle: NodeHandle, front_end| {
+            let running = |handle: NodeHandle, executor| {
                 network.borrow_mut().invariants.started(node, handle.ring.current.clone());
                 span_logs.borrow_mut().push(handle.transactions.spans.clone());
-                *state.borrow_mut() = ProcessState::Running(handle, front_end);
+                *state.borrow_mut() = ProcessState::Running(handle, executor);
             };
             let end = match incarnation.run(running).await {
                 Ok(end) => end,
@@ -284,7 +283,6 @@ struct Incarnation {
     beside: Option<Beside>,
     tiny_pages: Option<Duration>,
     write_time: Duration,
-    has_front_end: bool,
     slot_bits: u32,
 }
 
@@ -292,7 +290,7 @@ impl Incarnation {
     /// Runs until the node stops itself. Returns the reason, and whether a restart helps.
     async fn run(
         self,
-        running: impl FnOnce(NodeHandle, Option<SimFrontEnd>),
+        running: impl FnOnce(NodeHandle, Executor),
     ) -> Result<(String, bool), StartError> {
         let Incarnation {
             net,
@@ -307,7 +305,6 @@ impl Incarnation {
             beside,
             tiny_pages,
             write_time,
-            has_front_end,
             slot_bits,
         } = self;
         // The clock must be created inside a poll: outside the runtime, tokio shows real time.
@@ -345,12 +342,11 @@ impl Incarnation {
             Ok(None)
         })
         .await?;
-        let front_end =
-            has_front_end.then(|| SimFrontEnd::new(&handle, own_clock.clone(), &own_settings));
+        let executor = execution::executor_of(&handle, own_clock.clone(), &own_settings);
         if let Some(beside) = beside {
             beside.start(handle.clone(), own_clock, &own_settings);
         }
-        running(handle, front_end);
+        running(handle, executor);
         let why = stopper.failed().await;
         Ok((why, stopper.may_start_again()))
     }

@@ -8,6 +8,7 @@ use crate::{
 };
 use simpledynamo_data::common::error_code::ErrorCode::{Busy, NoQuorum, Oom, Unknown};
 use simpledynamo_data::{common::args::Failure, value::database::Database};
+use simpledynamo_protocol::outcome::{CommandError, Outcome};
 use simpledynamo_protocol::{
     command::Reply,
     message::Reason,
@@ -57,21 +58,24 @@ pub fn check_key(stored: &Key) -> Result<(), Failure> {
 /// # Errors
 /// The error text for the client.
 pub fn into_reply(completed: Option<Completed>, read: bool) -> Result<Reply, Failure> {
+    into_outcome(completed, read).map_err(CommandError::into_text)
+}
+
+#[doc(hidden)]
+#[inline]
+pub fn into_outcome(completed: Option<Completed>, read: bool) -> Outcome<Reply> {
+    const DROPPED: &str = "UNKNOWN - the outcome is not known: this node is stopping";
     let Some(Completed { op, verdict, .. }) = completed else {
-        return Err(if read {
-            STOPPING
-        } else {
-            format!("{Unknown} - the outcome is not known: this node is stopping").into()
-        });
+        return Err(if read { STOPPING.into() } else { CommandError::unknown(DROPPED) });
     };
     match verdict {
         Verdict::Reply(reply) => Ok(reply),
-        Verdict::NotApplied(reason) => Err(not_applied(Some(op), reason)),
-        Verdict::DiskFull(nodes) => Err(disk_full(&nodes)),
-        Verdict::Unknown => Err(format!(
+        Verdict::NotApplied(reason) => Err(not_applied(Some(op), reason).into()),
+        Verdict::DiskFull(nodes) => Err(disk_full(&nodes).into()),
+        Verdict::Unknown => Err(CommandError::Unknown(format!(
             "{Unknown} {op} the outcome is not known: no answer in time, it may have been applied or may yet be"
         )
-        .into()),
+        .into())),
     }
 }
 

@@ -106,8 +106,6 @@ pub struct TransactionDeps {
     pub pages: Option<PageDeps>,
     /// The spans of messages to entities.
     pub spans: SpanLog,
-    /// The ids and flow records of commands that have several steps or share them.
-    pub commands: CommandLog,
 }
 
 /// A node's access to the pages of large collections.
@@ -458,6 +456,10 @@ pub struct NodeHandle {
     pub commands: Routers,
     #[doc(hidden)]
     pub admission: AdmissionControl,
+    #[doc(hidden)]
+    pub command_log: CommandLog,
+    #[doc(hidden)]
+    pub is_any_disk_full: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The dependencies of a front end's transactions.
     pub transactions: TransactionDeps,
     /// Lists the cluster's keys.

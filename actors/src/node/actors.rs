@@ -144,7 +144,6 @@ impl Node {
             deadline: self.state.settings.deadline,
             requests: self.state.settings.limits.requests,
             spans: self.recorder.spans().clone(),
-            commands: self.commands.clone(),
             pages: Some(PageDeps {
                 store: self.state.pages.clone(),
                 fetch: self.addresses.pages.clone().recipient(),
@@ -162,6 +161,7 @@ impl Node {
             deps: self.transaction_deps(),
             routers: self.addresses.submissions(),
             admission,
+            log: self.commands.clone(),
         };
         Transactions::new(me, node, clock, initiator)
     }

@@ -126,7 +126,8 @@ async fn connect<N: Net>(
 }
 
 fn handle(node: &Node) -> NodeHandle {
-    let NodeState { context, notifications, expired, peers, due, .. } = node.state.clone();
+    let NodeState { context, notifications, expired, peers, due, full_disks, .. } =
+        node.state.clone();
     let addresses = &node.addresses;
     NodeHandle {
         tombstone_grace: node.state.settings.tombstone_grace,
@@ -134,6 +135,8 @@ fn handle(node: &Node) -> NodeHandle {
         execute: addresses.executors(),
         commands: addresses.submissions(),
         admission: context.admission,
+        command_log: node.commands.clone(),
+        is_any_disk_full: Arc::new(move || full_disks.is_any_full()),
         transactions: node.transaction_deps(),
         scan: addresses.scan.clone().recipient(),
         chosen: addresses.scan.clone().recipient(),

@@ -413,7 +413,7 @@ impl Router {
             Verdict::Unknown => self.stats.unknown += 1,
         }
         if let (Some(client), Some(took)) = (client, took) {
-            // `Transactions::resume` knows the command, and so can name the unknown message.
+            // `Executor::resume` knows the command, and so can name the unknown message.
             let verdict = match verdict {
                 Verdict::NotApplied(message::Reason::Unsupported) => {
                     Verdict::Reply(simpledynamo_protocol::command::TxnReply::Unsupported.into())

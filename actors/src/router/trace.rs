@@ -220,7 +220,7 @@ impl Router {
         let request = Some(op).filter(|op| op.seq != 0);
         let record = |error| spans.record(log, self.me, request, began..now, error);
         match verdict {
-            // `Transactions::resume` continues both, and names an unknown message.
+            // `Executor::resume` continues both, and names an unknown message.
             Verdict::Reply(Reply::Txn(_)) | Verdict::NotApplied(Reason::Unsupported) => {
                 spans.defer(log, op, began);
             }

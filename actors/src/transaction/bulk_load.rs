@@ -6,6 +6,7 @@ use simpledynamo_data::{
     common::args::Failure,
     value::{CollectionType, Key},
 };
+use simpledynamo_protocol::outcome::Outcome;
 use simpledynamo_protocol::overload::admission::Demand;
 use simpledynamo_protocol::transaction::{self, LoadStep, LoadTarget};
 use std::{rc::Rc, time::Duration};
@@ -24,16 +25,14 @@ const DISABLED: Failure = Failure::Borrowed(
 const ENDED: Failure =
     Failure::Borrowed("BUSY - not applied: the load of the key has ended, begin it again");
 
-type StepReply = oneshot::Sender<Result<(), Failure>>;
+type StepReply = oneshot::Sender<Outcome<()>>;
 
 /// A load in progress. Dropping it abandons the load, and so does any error.
 #[derive(Debug)]
 pub struct BulkLoad(mpsc::Sender<(LoadStep, StepReply)>);
 
 impl BulkLoad {
-    /// # Errors
-    /// The error text for the client. Unless it starts with `UNKNOWN`, the step has not committed.
-    pub async fn step(&self, step: LoadStep) -> Result<(), Failure> {
+    pub async fn step(&self, step: LoadStep) -> Outcome<()> {
         let (reply, result) = oneshot::channel();
         self.0.send((step, reply)).await.map_err(|_| ENDED)?;
         result.await.unwrap_or(Err(ABANDONED))
@@ -52,7 +51,7 @@ impl Transactions {
         replace: bool,
         value_bytes_max: usize,
         on_applied: impl FnOnce(&Key) + 'static,
-    ) -> Result<BulkLoad, Failure> {
+    ) -> Outcome<BulkLoad> {
         let context = self.0.with_paging(Context::new(0, value_bytes_max));
         let target = LoadTarget {
             key,

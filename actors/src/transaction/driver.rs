@@ -4,15 +4,22 @@
 
 use super::{Cancellation, TransactionsInner, compute::ComputeTime, pages};
 use crate::messages::PageDeps;
-use crate::messages::{AcquireLease, Completed, Entry, Execute, Verdict, errors};
+use crate::messages::{AcquireLease, Completed, Entry, Execute, errors};
+use crate::{
+    broken::{Rule, is_broken},
+    flow::BatchTrace,
+};
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use simpledynamo_data::commands::node_queries::NodeAnswers;
 use simpledynamo_data::value::database::Database;
 use simpledynamo_data::{
-    operation::{Command, Reply, TxnStep},
+    operation::{Command, KeySummary, Reply, TxnReply, TxnStep},
     value::{Key, intent::TxnId},
 };
-use simpledynamo_protocol::message::DataFormat;
+use simpledynamo_protocol::{
+    message::{DataFormat, Reason},
+    outcome::CommandError,
+};
 use simpledynamo_protocol::{
     pages::{PageError, PageName, TreeNode},
     ring::Position,
@@ -43,16 +50,18 @@ const CREDIT_MAX: Duration = PAUSE_MAX.saturating_mul(3);
 const TRIES_MIN: u32 = 7;
 
 /// The requests in flight for a command that does not know the size of its keys' values.
-pub(super) const NARROW_WINDOW: usize = 64;
+pub(crate) const NARROW_WINDOW: usize = 64;
 
 /// Implements [`Registers`] for one batch, and holds its deadline and its lease.
-pub(super) struct TxnDriver {
+pub(crate) struct TxnDriver {
     pub(super) shared: Rc<TransactionsInner>,
-    pub(super) keep: bool,
+    pub(super) trace: BatchTrace,
+    /// Whether the batch has shrunk to its first transaction.
+    pub(super) is_alone: Cell<bool>,
     /// How long conflicts are retried. The wait for a lease does not count.
     time_limit: Cell<Duration>,
     /// The most requests in flight.
-    pub(super) window: usize,
+    pub(crate) window: usize,
     /// Whether the batch is a large transaction, whose lease has only its primary key.
     is_large: Cell<bool>,
     /// Set for a long script, whose lease guards its reservation.
@@ -91,7 +100,8 @@ impl TransactionsInner {
     pub(super) fn driver(self: &Rc<Self>, keep: bool, time_limit: Duration) -> TxnDriver {
         TxnDriver {
             shared: self.clone(),
-            keep,
+            trace: BatchTrace { keep, ..BatchTrace::default() },
+            is_alone: Cell::new(false),
             time_limit: Cell::new(time_limit),
             window: BATCH_KEYS_MAX,
             is_large: Cell::new(false),
@@ -179,6 +189,7 @@ impl Registers for TxnDriver {
     }
 
     fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput> {
+        self.is_alone.set(work.is_alone);
         self.compute_with_answers(work)
     }
 
@@ -275,13 +286,13 @@ impl Registers for TxnDriver {
 
 impl TxnDriver {
     /// The time after which a request probably waits for a quorum.
-    fn patience(&self) -> Duration {
+    pub(super) fn patience(&self) -> Duration {
         self.shared.admission.round_trip().patience(self.shared.deps.deadline / 16)
     }
 
     fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, end) = oneshot::channel();
-        let keep = self.keep;
+        let keep = self.trace.keep;
         let waited = self.admission_wait.take();
         let entry = if self.is_draining && is_vote(&command) {
             Entry::Draining
@@ -290,7 +301,7 @@ impl TxnDriver {
         } else {
             Entry::AdmittedAfter(waited)
         };
-        self.shared.routers.submit(Execute { key, command, keep, reply }, entry);
+        self.shared.routers.submit_step(Execute { key, command, keep, reply }, entry, self.trace);
         end
     }
 
@@ -356,15 +367,17 @@ fn is_vote(command: &Command) -> bool {
 }
 
 fn answer(end: Option<Completed>, read: bool) -> KeyAnswer {
-    let error_text = |end| errors::into_reply(end, read).err().unwrap_or_default();
-    match end {
-        Some(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) => {
-            KeyAnswer::Txn(*txn_reply)
-        }
-        Some(Completed { verdict: Verdict::Reply(reply), .. }) => KeyAnswer::Reply(reply),
-        None | Some(Completed { verdict: Verdict::Unknown, .. }) if !read => {
-            KeyAnswer::Unknown(error_text(end))
-        }
-        end => KeyAnswer::NotApplied(error_text(end)),
+    let op = end.as_ref().map(|end| end.op);
+    match errors::into_outcome(end, read) {
+        Ok(Reply::Txn(txn_reply)) => KeyAnswer::Txn(match *txn_reply {
+            TxnReply::Peeked(summary) if is_broken(Rule::ReadsConfirmed) => {
+                TxnReply::Peeked(KeySummary { fingerprint: 0, ..summary })
+            }
+            other => other,
+        }),
+        Ok(reply) => KeyAnswer::Reply(reply),
+        Err(CommandError::NotApplied(text)) => KeyAnswer::NotApplied(text),
+        Err(_) if read => KeyAnswer::NotApplied(errors::not_applied(op, Reason::NoQuorum)),
+        Err(CommandError::Unknown(text)) => KeyAnswer::Unknown(text),
     }
 }

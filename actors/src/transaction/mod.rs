@@ -12,39 +12,38 @@ mod driver;
 mod lease_manager;
 mod node_queries;
 mod pages;
-mod pipeline;
 mod queue;
 mod recovery;
 mod reservations;
-mod single_key;
 #[cfg(test)]
 mod tests;
 
 pub use bulk_load::BulkLoad;
 pub use lease_manager::LeaseManager;
+pub(crate) use {driver::NARROW_WINDOW, queue::TxnGroup};
 
 use crate::{
     common::{
         admission::{AdmissionControl, Permit},
         clock::Clock,
     },
+    flow::{BatchTrace, CommandLog},
     messages::{NodeHandle, Routers, TransactionDeps, errors::NOT_ADMITTED},
 };
 use bytes::Bytes;
 use cleanup::CLEANUP_BATCH_DELAY;
 use compute::LONG_SCRIPTS_MAX;
 use contention::{CONTENDED_FOR, RecentKeys};
-use driver::NARROW_WINDOW;
+use driver::TxnDriver;
 use futures::future::LocalBoxFuture;
-use queue::{TxnGroup, TxnQueue};
+use queue::TxnQueue;
 use simpledynamo_data::frame::Frame;
 use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::{
     common::{args::Failure, splitmix},
-    operation::{Context, KeySummary},
+    operation::Context,
     value::{
         Key,
-        database::Database,
         intent::{LockedKey, TxnId},
     },
 };
@@ -53,12 +52,11 @@ use simpledynamo_data::{
     types::key_group::MemberPage,
 };
 use simpledynamo_protocol::{
+    outcome::{CommandError, Outcome},
     overload::admission::Demand,
     ring::NodeId,
     time::WallMillis,
-    transaction::{
-        self, KeyReads, SnapshotError, TxnBody, TxnRequest, TxnResult, limits::BATCH_KEYS_MAX,
-    },
+    transaction::{self, KeyReads, TxnResult, limits::BATCH_KEYS_MAX},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -67,19 +65,21 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::sync::{Mutex, Semaphore, oneshot};
+use tokio::{
+    sync::{Mutex, Semaphore},
+    time::Instant,
+};
 
 /// A group ends once its transactions name this many keys, counting repetitions.
-const GROUP_KEYS_MAX: usize = 4 * BATCH_KEYS_MAX;
+pub(crate) const GROUP_KEYS_MAX: usize = 4 * BATCH_KEYS_MAX;
 /// The most repeated cleanup requests in flight, and the most attempts that are recovered in the
 /// background at a time.
 const LEFTOVERS_MAX: usize = 128;
 pub const CANCELLED: Failure = Failure::Borrowed("BUSY - not applied: the connection has closed");
-const ABANDONED: Failure = Failure::Borrowed("UNKNOWN - the node abandoned the transaction");
+pub(crate) const ABANDONED: CommandError =
+    CommandError::unknown("UNKNOWN - the node abandoned the transaction");
 
-/// The results of transactions, in order. An error is the text for the client. Unless it starts
-/// with `UNKNOWN`, nothing was applied.
-pub type TxnResults = Vec<Result<TxnResult, Failure>>;
+type TxnResults = Vec<Outcome<TxnResult>>;
 
 /// Tells whether the caller of a command has gone.
 pub type Cancellation = Rc<dyn Fn() -> bool>;
@@ -101,6 +101,7 @@ pub struct NodeLinks {
     pub deps: TransactionDeps,
     pub routers: Routers,
     pub admission: AdmissionControl,
+    pub log: CommandLog,
 }
 
 impl From<&NodeHandle> for NodeLinks {
@@ -109,21 +110,25 @@ impl From<&NodeHandle> for NodeLinks {
             deps: node.transactions.clone(),
             routers: node.commands.clone(),
             admission: node.admission.clone(),
+            log: node.command_log.clone(),
         }
     }
 }
 
 /// Runs the transactions of one initiator. Cheap to clone, and confined to one thread.
 #[derive(Clone)]
-pub struct Transactions(Rc<TransactionsInner>);
+pub struct Transactions(pub(crate) Rc<TransactionsInner>);
 
-struct TransactionsInner {
-    me: NodeId,
-    deps: TransactionDeps,
-    routers: Routers,
-    admission: AdmissionControl,
-    groups: KeyGroups,
-    clock: Clock,
+pub(crate) struct TransactionsInner {
+    pub(crate) me: NodeId,
+    pub(crate) deps: TransactionDeps,
+    pub(crate) routers: Routers,
+    pub(crate) admission: AdmissionControl,
+    pub(crate) log: CommandLog,
+    pub(crate) groups: KeyGroups,
+    pub(crate) clock: Clock,
+    /// Each connection with a long pipeline of writes holds a clone, so that these can be counted.
+    pub(crate) writing_pipelines: Rc<()>,
     initiator: Initiator,
     /// The creation time, which is part of each transaction id.
     began: WallMillis,
@@ -134,11 +139,9 @@ struct TransactionsInner {
     contended: RefCell<RecentKeys>,
     /// The keys that batches have declared within [`CLEANUP_BATCH_DELAY`].
     declared: RefCell<RecentKeys>,
-    /// The keys whose pipelined commands run one at a time.
-    unbatched: RefCell<RecentKeys>,
-    last_commit: Cell<Option<tokio::time::Instant>>,
+    pub(crate) last_commit: Cell<Option<Instant>>,
     /// When a full disk last refused a request.
-    last_disk_full: Cell<Option<tokio::time::Instant>>,
+    last_disk_full: Cell<Option<Instant>>,
     front_end: std::cell::OnceCell<Box<dyn FrontEnd>>,
     /// The budget for repeated cleanup requests, so that they cannot sustain an overload.
     repeats: Semaphore,
@@ -164,18 +167,6 @@ pub trait FrontEnd {
     fn reply_space(&self) -> LocalBoxFuture<'static, ()>;
 }
 
-/// A command that must take effect atomically.
-#[derive(Clone, Debug)]
-pub struct AtomicCommand {
-    pub args: Vec<Bytes>,
-    pub database: Database,
-    /// The stored keys that the command is known to need. It may discover more.
-    pub keys: Vec<Key>,
-    pub context: Context,
-    /// Whether the command's trace events are always written to disk.
-    pub keep: bool,
-}
-
 impl TransactionsInner {
     /// Returns a unique id: the node and creation time, then a strictly increasing, time-based
     /// counter with the initiator in its low two bits.
@@ -188,27 +179,12 @@ impl TransactionsInner {
     }
 
     /// Enables the data formats that every node can read in a command's context.
-    fn with_paging(&self, context: Context) -> Context {
+    pub(crate) fn with_paging(&self, context: Context) -> Context {
         self.deps.pages.as_ref().map_or(context, |pages| pages.store.enable_formats(context))
     }
 
-    fn request(
-        &self,
-        AtomicCommand { args, database, keys, context, .. }: AtomicCommand,
-    ) -> Arc<TxnRequest> {
-        let (body, seed) = (TxnBody::Args(args), self.random());
-        Arc::new(TxnRequest {
-            body,
-            database,
-            keys,
-            context: self.with_paging(context),
-            seed,
-            groups: self.groups.clone(),
-        })
-    }
-
     /// Whether every node has reported data format 3.
-    fn is_upgraded(&self) -> bool {
+    pub(crate) fn is_upgraded(&self) -> bool {
         self.deps.pages.as_ref().is_some_and(|pages| pages.store.paging().is_some())
     }
 
@@ -227,7 +203,29 @@ impl TransactionsInner {
         self.admission.acquire(demand, self.admission.now()).await.ok_or(NOT_ADMITTED)
     }
 
-    fn random(&self) -> u64 {
+    /// Admits a read of so many keys, and returns the driver for its steps.
+    pub(crate) async fn admit_read(
+        self: &Rc<Self>,
+        keys: usize,
+        trace: BatchTrace,
+    ) -> Result<(TxnDriver, Permit), Failure> {
+        let permit = self.admit(Demand { keys, is_write: false }).await?;
+        let driver = self.traced_driver(keys, trace);
+        driver.admission_wait.set(permit.waited);
+        Ok((driver, permit))
+    }
+
+    pub(crate) fn traced_driver(self: &Rc<Self>, keys: usize, trace: BatchTrace) -> TxnDriver {
+        let mut driver = self.driver(false, self.deadline_for(keys));
+        driver.trace = trace;
+        driver
+    }
+
+    pub(crate) fn is_contended(&self, key: &Key) -> bool {
+        self.contended.borrow().contains(key, Instant::now())
+    }
+
+    pub(crate) fn random(&self) -> u64 {
         let mut state = self.rng.get();
         let random = splitmix::next(&mut state);
         self.rng.set(state);
@@ -239,7 +237,7 @@ impl Transactions {
     #[must_use]
     pub fn new(
         me: NodeId,
-        NodeLinks { deps, routers, admission }: NodeLinks,
+        NodeLinks { deps, routers, admission, log }: NodeLinks,
         clock: Clock,
         initiator: Initiator,
     ) -> Transactions {
@@ -249,6 +247,7 @@ impl Transactions {
             repeats: Semaphore::new(LEFTOVERS_MAX.min(deps.requests)),
             routers,
             admission,
+            log,
             groups: deps.pages.as_ref().map(|it| it.groups.clone()).unwrap_or_default(),
             deps,
             clock,
@@ -259,7 +258,7 @@ impl Transactions {
             queue: RefCell::default(),
             contended: RefCell::new(RecentKeys::new(CONTENDED_FOR)),
             declared: RefCell::new(RecentKeys::new(CLEANUP_BATCH_DELAY)),
-            unbatched: RefCell::new(RecentKeys::new(pipeline::UNBATCHED_FOR)),
+            writing_pipelines: Rc::default(),
             last_commit: Cell::default(),
             last_disk_full: Cell::default(),
             front_end: Default::default(),
@@ -287,140 +286,10 @@ impl Transactions {
         self.0.front_end.get_or_init(|| Box::new(front_end));
     }
 
-    /// Executes a command atomically. `on_applied` is called with the changed keys once they have
-    /// applied the commit. If the future is dropped, the command may or may not take effect.
-    ///
-    /// # Errors
-    /// The error text for the client. Unless it starts with `UNKNOWN`, nothing was applied.
-    pub async fn execute(
-        &self,
-        command: AtomicCommand,
-        on_applied: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<TxnResult, Failure> {
-        self.execute_group(vec![command], on_applied).await.pop().unwrap_or(Err(ABANDONED))
-    }
-
-    /// Like [`Transactions::execute`], for a command that has been admitted. If it has waited for
-    /// other transactions, it fails with [`CANCELLED`] if `is_cancelled` holds when its turn comes.
-    pub async fn execute_unless(
-        &self,
-        command: AtomicCommand,
-        is_cancelled: impl Fn() -> bool + 'static,
-        on_applied: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<TxnResult, Failure> {
-        let keep = command.keep;
-        let request = self.0.request(command);
-        self.submit_admitted(request, keep, Some(Rc::new(is_cancelled)), on_applied).await
-    }
-
-    async fn submit_admitted(
-        &self,
-        request: Arc<TxnRequest>,
-        keep: bool,
-        is_cancelled: Option<Cancellation>,
-        on_applied: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<TxnResult, Failure> {
-        let (reply, results) = oneshot::channel();
-        self.0.enqueue(TxnGroup {
-            keep,
-            requests: vec![request],
-            reply,
-            on_applied: Box::new(on_applied),
-            is_cancelled,
-            unadmitted_since: None,
-            pipelined: None,
-        });
-        results.await.ok().and_then(|mut results| results.pop()).unwrap_or(Err(ABANDONED))
-    }
-
     /// Whether a transaction of this node is using the key, or waits for it.
     #[must_use]
     pub fn has_queued(&self, key: &Key) -> bool {
         self.0.queue.borrow().contains(&self.0.groups.register_of(key))
-    }
-
-    /// Executes commands in order, each like [`Transactions::execute`]. Returns the results of the
-    /// first commands, at least one. The other commands were not executed.
-    pub async fn execute_group(
-        &self,
-        commands: Vec<AtomicCommand>,
-        on_applied: impl FnOnce(&[Key]) + 'static,
-    ) -> TxnResults {
-        let (mut requests, mut key_count, mut keep_any) = (Vec::new(), 0, false);
-        for command in commands {
-            (key_count, keep_any) = (key_count + command.keys.len(), keep_any || command.keep);
-            requests.push(self.0.request(command));
-            if key_count >= GROUP_KEYS_MAX {
-                break;
-            }
-        }
-        self.submit(requests, keep_any, on_applied).await
-    }
-
-    /// Whether every node supports [`Transactions::snapshot`] and [`Transactions::write_blindly`].
-    #[must_use]
-    pub fn is_upgraded(&self) -> bool {
-        self.0.is_upgraded()
-    }
-
-    /// Executes [`TxnBody::SetAll`] or [`TxnBody::DeleteAll`] like [`Transactions::execute`]. The
-    /// keys are of one database, and fit into a transaction.
-    pub async fn write_blindly(
-        &self,
-        keys: Vec<Key>,
-        body: TxnBody,
-        (context, keep): (Context, bool),
-        on_applied: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<TxnResult, Failure> {
-        let database = keys.first().map_or(Database::ZERO, |key| Database::of(key).0);
-        let context = self.0.with_paging(context);
-        let request = Arc::new(TxnRequest {
-            body,
-            database,
-            keys,
-            context,
-            seed: 0,
-            groups: self.0.groups.clone(),
-        });
-        self.submit(vec![request], keep, on_applied).await.pop().unwrap_or(Err(ABANDONED))
-    }
-
-    /// Reads keys atomically, with their string values if these have a limit, `bytes_max`.
-    pub async fn snapshot(
-        &self,
-        keys: &[Key],
-        bytes_max: Option<usize>,
-        keep: bool,
-    ) -> Result<Vec<KeySummary>, SnapshotError> {
-        let demand = Demand { keys: keys.len(), is_write: false };
-        let permit = self.0.admit(demand).await.map_err(SnapshotError::Failed)?;
-        let mut driver = self.0.driver(keep, self.0.deadline_for(keys.len()));
-        driver.window = NARROW_WINDOW;
-        driver.admission_wait.set(permit.waited);
-        transaction::snapshot(&driver, keys, bytes_max).await
-    }
-
-    async fn submit(
-        &self,
-        requests: Vec<Arc<TxnRequest>>,
-        keep: bool,
-        on_applied: impl FnOnce(&[Key]) + 'static,
-    ) -> TxnResults {
-        let count = requests.len();
-        if count == 0 {
-            return Vec::new();
-        }
-        let (reply, results) = oneshot::channel();
-        self.0.enqueue(TxnGroup {
-            requests,
-            keep,
-            reply,
-            on_applied: Box::new(on_applied),
-            is_cancelled: None,
-            unadmitted_since: Some(self.0.admission.now()),
-            pipelined: None,
-        });
-        results.await.unwrap_or_else(|_| vec![Err(ABANDONED); count])
     }
 
     /// Reads each key's value and version. The reads are not atomic together.
@@ -428,9 +297,8 @@ impl Transactions {
         if keys.is_empty() {
             return Ok(KeyReads::new());
         }
-        let permit = self.0.admit(Demand { keys: keys.len(), is_write: false }).await?;
-        let driver = self.0.driver(keep, self.0.deadline());
-        driver.admission_wait.set(permit.waited);
+        let trace = BatchTrace { keep, ..BatchTrace::default() };
+        let (driver, _permit) = self.0.admit_read(keys.len(), trace).await?;
         transaction::read_client_keys(&driver, &self.0.groups, keys).await
     }
 

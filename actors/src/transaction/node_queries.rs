@@ -44,8 +44,7 @@ impl TxnDriver {
                 }
             }
             if was_right {
-                let is_small =
-                    bytes <= ANSWER_BYTES_MAX / simpledynamo_protocol::transaction::BATCH_MAX;
+                let is_small = bytes <= ANSWER_BYTES_MAX / 128;
                 self.answers.set(is_small.then_some(work.answers));
                 return output;
             }

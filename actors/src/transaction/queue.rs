@@ -5,9 +5,11 @@
 //! along the groups that wait behind it. The batch first waits for admission, and keeps its permits
 //! until its keys are unlocked.
 
-use super::pipeline::PipelinedGroup;
-use super::{Cancellation, GROUP_KEYS_MAX, TransactionsInner, TxnResults, driver::NARROW_WINDOW};
-use crate::{common::admission::Permit, messages::errors::NOT_ADMITTED};
+use super::{
+    ABANDONED, Cancellation, GROUP_KEYS_MAX, TransactionsInner, TxnResults,
+    driver::{NARROW_WINDOW, TxnDriver},
+};
+use crate::{common::admission::Permit, flow::CommandTrace, messages::errors::NOT_ADMITTED};
 use futures::future::{FusedFuture, FutureExt, join};
 use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{common::error_code::ErrorCode, dispatch::table, value::Key};
@@ -36,20 +38,19 @@ const PRUNE_MIN: usize = 64;
 const DISK_FULL_FOR: Duration = Duration::from_secs(10);
 
 /// Called with the changed keys, once they have applied the commit.
-pub(super) type OnApplied = Box<dyn FnOnce(&[Key])>;
+pub(crate) type OnApplied = Box<dyn FnOnce(&[Key])>;
 
-pub(super) struct TxnGroup {
-    pub(super) requests: Vec<Arc<TxnRequest>>,
-    /// Whether the trace events are always written to disk.
-    pub(super) keep: bool,
-    pub(super) reply: oneshot::Sender<TxnResults>,
-    pub(super) on_applied: OnApplied,
+pub(crate) struct TxnGroup {
+    pub(crate) requests: Vec<Arc<TxnRequest>>,
+    pub(crate) traces: Vec<CommandTrace>,
+    pub(crate) reply: oneshot::Sender<TxnResults>,
+    pub(crate) on_applied: OnApplied,
     /// Is asked after each wait. A half-closed connection still gets a reply that needs none.
-    pub(super) is_cancelled: Option<Cancellation>,
+    pub(crate) is_cancelled: Option<Cancellation>,
     /// When the group arrived, unless its command has already been admitted.
-    pub(super) unadmitted_since: Option<Time>,
-    /// Set for the commands of a pipeline, which get one attempt in a batch of their own.
-    pub(super) pipelined: Option<PipelinedGroup>,
+    pub(crate) unadmitted_since: Option<Time>,
+    /// Whether the group has commands that need no transaction, and only share one to save round trips.
+    pub(crate) is_optional: bool,
 }
 
 impl TxnGroup {
@@ -69,7 +70,7 @@ impl TxnGroup {
     fn clear_if_cancelled(&mut self) {
         if self.is_cancelled.take_if(|is_cancelled| is_cancelled()).is_some() {
             let reply = std::mem::replace(&mut self.reply, oneshot::channel().0);
-            let _ = reply.send(vec![Err(super::CANCELLED)]);
+            let _ = reply.send(vec![Err(super::CANCELLED.into())]);
         }
         if self.reply.is_closed() {
             self.requests.clear();
@@ -93,18 +94,27 @@ impl TxnQueue {
         self.order.contains(key)
     }
 
-    /// Adds a group, and returns the groups that must now start a batch.
-    fn push(&mut self, group: TxnGroup) -> Vec<QueueTicket> {
+    /// Adds a group, and returns its ticket and the groups that must now start a batch.
+    fn push(&mut self, group: TxnGroup) -> (QueueTicket, Vec<QueueTicket>) {
         let mut first = self.prune();
         let keys = group.requests.iter().flat_map(|request| request.registers());
-        let is_read_only = group.pipelined.as_ref().is_some_and(|it| it.is_read_only);
+        // Readers do not conflict, so their keys need not enter the queue.
+        let is_read_only = group.is_optional && !group.demand().is_write;
         let ticket = self.order.push(keys.filter(|_| !is_read_only).collect());
         if group.is_cancelled.is_some() && self.order.is_first(ticket) {
             self.immediate.insert(ticket);
         }
         self.waiting.insert(ticket, group);
         first.extend(self.order.is_first(ticket).then_some(ticket));
-        first
+        (ticket, first)
+    }
+
+    /// Removes a group that waits behind another. Returns the groups that must now start a batch.
+    fn withdraw(&mut self, ticket: QueueTicket) -> Vec<QueueTicket> {
+        let waiting = if self.order.is_first(ticket) { None } else { self.waiting.remove(&ticket) };
+        let Some(group) = waiting else { return Vec::new() };
+        let _ = group.reply.send(Vec::new());
+        self.end_batch(&[ticket])
     }
 
     /// Removes the waiting groups whose callers have gone, so that these cannot fill the memory.
@@ -136,7 +146,7 @@ impl TxnQueue {
             if !self.immediate.remove(&ticket) {
                 group.clear_if_cancelled();
             }
-            count += if group.pipelined.is_some() { BATCH_MAX } else { group.requests.len() };
+            count += group.requests.len();
             groups.push((ticket, group));
         }
         groups
@@ -161,9 +171,55 @@ impl TxnQueue {
 }
 
 impl TransactionsInner {
-    pub(super) fn enqueue(self: &Rc<Self>, group: TxnGroup) {
-        let first = self.queue.borrow_mut().push(group);
+    /// Queues a group, and returns the results of its first requests. The others were not executed.
+    /// Only an optional group can have no result: it leaves a queue that a long script or an
+    /// unavailable key holds up, because its other keys must not wait for those.
+    pub(crate) async fn submit(
+        self: &Rc<Self>,
+        group: impl FnOnce(oneshot::Sender<TxnResults>) -> TxnGroup,
+    ) -> TxnResults {
+        let (reply, mut results) = oneshot::channel();
+        let group = group(reply);
+        let count = group.requests.len();
+        let is_optional = group.is_optional;
+        let (ticket, first) = self.queue.borrow_mut().push(group);
         self.start_batches(first);
+        let results = loop {
+            if !is_optional {
+                break results.await;
+            }
+            if let Ok(results) = timeout(self.deadline() / 2, &mut results).await {
+                break results;
+            }
+            let first = self.queue.borrow_mut().withdraw(ticket);
+            self.start_batches(first);
+        };
+        results.unwrap_or_else(|_| vec![Err(ABANDONED); count])
+    }
+
+    /// Executes a batch. If its first transaction runs long and alone, the groups behind it return to
+    /// the queue, and the keys that it has not declared are freed.
+    async fn execute_batch(
+        self: &Rc<Self>,
+        driver: &TxnDriver,
+        requests: &[Arc<TxnRequest>],
+        groups: &mut Vec<(QueueTicket, TxnGroup)>,
+    ) -> BatchResult {
+        let mut execution = pin!(transaction::execute(driver, requests));
+        let [first, _, ..] = requests else { return execution.await };
+        driver.is_alone.set(false);
+        while !driver.is_alone.get() {
+            if let Ok(result) = timeout(driver.patience(), &mut execution).await {
+                return result;
+            }
+        }
+        let cleared = groups.iter().take_while(|(_, group)| group.requests.is_empty()).count();
+        self.queue.borrow_mut().waiting.extend(groups.split_off(cleared + 1));
+        let tickets: Vec<_> = groups.iter().map(|(ticket, _)| *ticket).collect();
+        let declared: BTreeSet<_> = first.registers().collect();
+        let next = self.queue.borrow_mut().release(&tickets, |key| !declared.contains(key));
+        self.start_batches(next);
+        execution.await
     }
 
     fn start_batches(self: &Rc<Self>, first: Vec<QueueTicket>) {
@@ -188,7 +244,7 @@ impl TransactionsInner {
     fn refuse(self: &Rc<Self>, ticket: QueueTicket) {
         if let Some(group) = self.queue.borrow_mut().waiting.remove(&ticket) {
             // The caller may have gone.
-            let _ = group.reply.send(vec![Err(NOT_ADMITTED); group.requests.len()]);
+            let _ = group.reply.send(vec![Err(NOT_ADMITTED.into()); group.requests.len()]);
         }
         let first = self.queue.borrow_mut().end_batch(&[ticket]);
         self.start_batches(first);
@@ -200,7 +256,7 @@ impl TransactionsInner {
         driver.admission_wait.set(permit.waited);
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
-        let is_contended = |key| self.contended.borrow().contains(key, Instant::now());
+        let is_contended = |key| self.is_contended(key);
         let is_one_command = matches!(&keys[..], [only] if is_group(only));
         // A longer list has a large transaction, which gets its own lease.
         if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX
@@ -210,8 +266,7 @@ impl TransactionsInner {
             driver.wait_for_lease(&keys).await;
         }
         let mut groups = self.queue.borrow_mut().take_batch(first);
-        let pipelined = groups.first_mut().and_then(|(_, group)| group.pipelined.take());
-        driver.keep = groups.iter().any(|(_, group)| group.keep);
+        driver.trace = self.log.batch(groups.iter().flat_map(|(_, it)| it.traces.iter().copied()));
         let (requests, BatchResult { results, mut committed }) = loop {
             let mut requests: Vec<_> =
                 groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
@@ -225,10 +280,7 @@ impl TransactionsInner {
             driver.is_draining = !requests.iter().any(|request| request.needs_space());
             driver.cancellations =
                 groups.iter().filter_map(|(_, it)| it.is_cancelled.clone()).collect();
-            let result = match pipelined {
-                Some(_) => transaction::execute_once(&driver, &requests).await,
-                None => transaction::execute(&driver, &requests).await,
-            };
+            let result = self.execute_batch(&driver, &requests, &mut groups).await;
             if !result.results.is_empty() || requests.is_empty() || driver.cancellations.is_empty()
             {
                 break (requests, result);
@@ -238,14 +290,14 @@ impl TransactionsInner {
             }
         };
 
-        if results.iter().any(|it| it.as_ref().is_err_and(|text| ErrorCode::Oom.matches(text))) {
+        if results.iter().any(|it| it.as_ref().is_err_and(|it| ErrorCode::Oom.matches(it.text()))) {
             self.last_disk_full.set(Some(Instant::now()));
         }
         let (mut results, mut others) = (results.into_iter(), Vec::new());
         let (mut answered, mut callbacks) = (Vec::new(), Vec::new());
         for (ticket, group) in groups {
             let own: TxnResults = results.by_ref().take(group.requests.len()).collect();
-            if own.is_empty() && !group.requests.is_empty() && pipelined.is_none() {
+            if own.is_empty() && !group.requests.is_empty() {
                 others.push((ticket, group));
                 continue;
             }
@@ -267,7 +319,8 @@ impl TransactionsInner {
         drop(requests);
 
         // The next batch would only meet this one's intents, so it waits until they are applied.
-        let mut finisher = self.cleanup_driver(driver.keep);
+        let mut finisher = self.cleanup_driver(false);
+        finisher.trace = driver.trace;
         finisher.window = driver.window;
         let (committed, mut driver) = (&committed, Some(driver));
         let key_count = committed.as_ref().map_or(0, CommittedTxn::key_count);
@@ -299,7 +352,6 @@ impl TransactionsInner {
         drop((driver, permit));
         let first = self.queue.borrow_mut().end_batch(&answered);
         self.start_batches(first);
-        drop(pipelined);
         if !finish.is_terminated() {
             finish.await;
         }

@@ -71,9 +71,9 @@ fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
         requests: 1,
         pages: None,
         spans: Default::default(),
-        commands: Default::default(),
     };
-    let node = NodeLinks { deps, routers, admission: AdmissionControl::idle() };
+    let node =
+        NodeLinks { deps, routers, admission: AdmissionControl::idle(), log: Default::default() };
     let transactions = Transactions::new(NodeId(1), node, Clock::system(), Initiator::Clients);
     runtime.block_on(test(transactions));
 }

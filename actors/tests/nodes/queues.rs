@@ -1,19 +1,21 @@
 //! Job queues on whole nodes: large results, nearly full disks, and the sweep of key groups.
 
 use crate::fixtures::{Add, Counter};
+use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     common::clock::Clock,
     entity,
     harness::{Config, Failure, Faults, Sim, ms},
-    messages::{Entry, Execute, Verdict},
+    messages::{Entry, Execute, NodeHandle, Verdict},
     settings::Replication,
-    transaction::{AtomicCommand, CANCELLED, Initiator, Transactions},
+    transaction::{CANCELLED, Initiator, Transactions},
 };
 use simpledynamo_data::value::{
     Datum,
     intent::{Intent, TxnId},
     key_groups::KeyGroups,
 };
+use simpledynamo_protocol::execution::{Body, DataCommand};
 use simpledynamo_protocol::{
     checker::history::Outcome,
     command::{Command, Context, Reply, TxnReply, TxnStep, TypedCommand},
@@ -102,14 +104,16 @@ fn removals_that_need_a_transaction_work_on_nearly_full_disks() -> Result<(), Fa
     Ok(())
 }
 
-fn atomic(words: &[&'static str], keys: &[&str]) -> AtomicCommand {
-    AtomicCommand {
-        args: words.iter().copied().map(Into::into).collect(),
-        database: Default::default(),
-        keys: keys.iter().copied().map(Into::into).collect(),
-        context: Context::new(0, 1 << 20),
-        keep: false,
-    }
+fn atomic(words: &[&'static str], keys: &[&str]) -> DataCommand {
+    let args = Rc::new(words.iter().copied().map(Into::into).collect());
+    let keys = keys.iter().copied().map(Into::into).collect();
+    Body::Call { args, database: Default::default(), keys }.into()
+}
+
+fn executor(node: NodeId, handle: &NodeHandle) -> Executor {
+    let clock = Clock::with_wall(|| 1_000);
+    let transactions = Transactions::new(node, handle.into(), clock, Initiator::Program);
+    Executor::new(&transactions, Context::new(0, 1 << 20))
 }
 
 #[test]
@@ -120,9 +124,8 @@ fn a_producer_on_a_full_disk_does_not_fail_a_pop_with_keyspace_events() -> Resul
     t.ids().into_iter().for_each(|node| t.disk(node).low(ms(60_000)));
     t.advance(ms(2_000))?;
     let (pushed, popped) = t.inside(node, move |handle| async move {
-        let clock = Clock::with_wall(|| 1_000);
-        let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
-        let run = |words| transactions.execute(atomic(words, &["jobs"]), |_| {});
+        let executor = executor(node, &handle);
+        let run = |words| executor.execute(atomic(words, &["jobs"]));
         run(&["RPUSH", "jobs", "c"]).await.err()?;
         Some(tokio::join!(run(&["RPUSH", "jobs", "c"]), run(&["exec|events", "LPOP", "jobs"])))
     })?;
@@ -199,12 +202,11 @@ fn the_pop_of_a_closed_connection_takes_nothing_after_a_wait_for_a_lock() -> Res
         call(&mut t, node, &["RPUSH", "q:jobs", "job"])?;
         lock_group(&mut t)?;
         let result = t.inside(node, move |handle| async move {
-            let clock = Clock::with_wall(|| 1_000);
-            let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
+            let executor = executor(node, &handle);
             let pop = atomic(&["LMPOP", "2", "q:jobs", other, "LEFT"], &["q:jobs", other]);
-            Some(transactions.execute_unless(pop, || true, |_| {}).await)
+            Some(executor.admitted().unless(|| true).execute(pop).await)
         })?;
-        assert_eq!(result.err(), Some(CANCELLED), "{other}");
+        assert_eq!(result.err(), Some(CANCELLED.into()), "{other}");
         assert_eq!(call(&mut t, node, &["LLEN", "q:jobs"])?, Reply::Int(1));
     }
     Ok(())
@@ -222,14 +224,11 @@ fn check_cancelled_pop(reply: fn(TxnId) -> TxnReply) -> Result<(), Failure> {
         step(&mut t, TxnStep::Finish { txn, committed: false })?;
     }
     let result = t.inside(node, move |handle| async move {
-        let clock = Clock::with_wall(|| 1_000);
-        let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
+        let executor = executor(node, &handle);
         let pop = Command::Call(TypedCommand::new(&["LPOP", "q:jobs"], 0));
-        let (key, options) = ("q:jobs".into(), (Context::new(0, 1 << 20), false));
-        let is_closed = Rc::new(|| true);
-        Some(transactions.resume_unless(&key, &pop, reply, options, Some(is_closed), |_| {}).await)
+        Some(executor.unless(|| true).resume(&"q:jobs".into(), &pop, reply, &[]).await)
     })?;
-    assert_eq!(result.err(), Some(CANCELLED));
+    assert_eq!(result.err(), Some(CANCELLED.into()));
     assert_eq!(call(&mut t, node, &["LLEN", "q:jobs"])?, Reply::Int(1));
     Ok(())
 }
@@ -255,9 +254,13 @@ fn a_snapshot_of_members_recovers_the_transaction_that_locks_their_group() -> Re
     let intent = Intent { txn, keys: Vec::new(), primary, write: datum, finished: false };
     assert!(matches!(step(&mut t, TxnStep::Vote { intent, seen: version })?, TxnReply::Yes { .. }));
     assert!(t.inside(node, move |handle| async move {
-        let clock = Clock::with_wall(|| 1_000);
-        let transactions = Transactions::new(node, (&handle).into(), clock, Initiator::Program);
-        Some(transactions.snapshot(&["q:a".into(), "other".into()], None, false).await.is_ok())
+        let executor = executor(node, &handle);
+        Some(
+            executor
+                .execute(Body::CountAll(["q:a".into(), "other".into()].into()).into())
+                .await
+                .is_ok(),
+        )
     })?);
     Ok(())
 }

@@ -2,17 +2,19 @@
 //! manager or the holder of a lease crashes.
 
 use bytes::Bytes;
+use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     common::clock::Clock,
     harness::{Config, Failure, Faults, Rng, Sim, ms},
     settings::Replication,
-    transaction::{AtomicCommand, Initiator, Transactions},
+    transaction::{Initiator, Transactions},
 };
 use simpledynamo_data::{exec_arguments, frame::Frame, value::database::Database};
 use simpledynamo_protocol::{
     command::{Command, Context},
     ring::NodeId,
 };
+use simpledynamo_protocol::{execution::Body, outcome::CommandError};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -67,10 +69,9 @@ async fn transact(transactions: Transactions, commands: &[[&str; 2]]) -> Frame {
     let keys = commands.iter().map(|[_, key]| (*key).into()).collect();
     let words = |words: &[&str; 2]| words.map(|word| Bytes::from(word.to_owned())).to_vec();
     let args = exec_arguments(&[], &commands.iter().map(words).collect::<Vec<_>>());
-    let command =
-        AtomicCommand { args, database: Database::ZERO, keys, context: CONTEXT, keep: false };
-    let result = transactions.execute(command, |_| {}).await;
-    result.map_or_else(Frame::Error, |result| result.reply.into_parts().unwrap().remove(0))
+    let body = Body::Call { args: args.into(), database: Database::ZERO, keys };
+    let outcome = Executor::new(&transactions, CONTEXT).execute(body.into()).await;
+    outcome.map_or_else(CommandError::into_frame, |reply| reply.into_parts().unwrap().remove(0))
 }
 
 /// Returns the numbers in the replies, sorted. Panics at an error.
@@ -154,9 +155,11 @@ fn overlapping_readers_do_not_starve_a_writer() -> Result<(), Failure> {
     t.advance(Duration::from_millis(200))?;
     start_clients(&mut t, (NODES[1], Initiator::Program), 1, &writes, |transactions| async move {
         let key = "flag".into();
-        let written =
-            transactions.execute_on_key(&key, Command::IncrBy(1), (CONTEXT, false), |_| {});
-        written.await.map_or_else(Frame::Error, |result| result.reply)
+        let executor = Executor::new(&transactions, CONTEXT);
+        executor
+            .execute_on_key(&key, Command::IncrBy(1))
+            .await
+            .unwrap_or_else(CommandError::into_frame)
     })?;
     t.advance(Duration::from_secs(5))?;
     let (reads, writes) = (counts(&reads.all()), counts(&writes.all()));

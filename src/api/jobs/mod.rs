@@ -12,8 +12,9 @@ pub use functions::JobCx;
 pub(crate) use functions::JobFunctions;
 pub use policy::RetryPolicy;
 
-use super::{JoinError, Ring, executor::KeyExecutor};
+use super::{JoinError, Ring};
 use functions::JobTask;
+use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     common::log_limit::LogLimiter,
     entity::supervision::last_culprit,
@@ -42,7 +43,7 @@ const BURY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Leases jobs on the node's thread and passes them to the job thread.
 struct JobWorker {
-    executor: KeyExecutor,
+    executor: Executor,
     ring: Ring,
     spans: SpanLog,
     tasks: mpsc::UnboundedSender<JobTask>,
@@ -54,7 +55,7 @@ struct JobWorker {
 /// Starts the job worker. Must be called on the node's thread.
 pub(super) fn start(
     functions: JobFunctions,
-    executor: KeyExecutor,
+    executor: Executor,
     node: &NodeHandle,
     ring: &Ring,
     has_thread: bool,
@@ -105,7 +106,7 @@ impl JobWorker {
     fn time_after(&self, span: Duration) -> u64 {
         let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         // Commands take a time as a signed number.
-        self.executor.now().saturating_add(millis).min(i64::MAX.cast_unsigned())
+        self.executor.clock().wall().saturating_add(millis).min(i64::MAX.cast_unsigned())
     }
 
     /// Makes a dead letter of the job that has crashed this process, before its lease ends and
@@ -118,13 +119,19 @@ impl JobWorker {
             (Key::from(culprit.key.as_str()), format!("the job {}", culprit.reason));
         log::error!("{}: {reason}", culprit.key.escape_debug());
         let reply = loop {
-            match self.executor.execute_for_job(&key, jobs::bury(&key, 0, &reason)).await {
+            match self
+                .executor
+                .execute_on_key(&key, jobs::bury(&key, 0, &reason))
+                .await
+                .map(Reply::from)
+            {
                 Ok(reply) => break reply,
                 Err(_) => sleep(BURY_RETRY_DELAY).await,
             }
         };
         if let Some(DeliveryReport { letter, .. }) = DeliveryReport::read(reply.into()) {
-            let (spans, began) = ((letter.span, letter.parent), self.executor.clock.wall_micros());
+            let (spans, began) =
+                ((letter.span, letter.parent), self.executor.clock().wall_micros());
             self.record(&key, spans, began, (SpanOutcome::DeadLetter, reason));
         }
     }
@@ -147,9 +154,9 @@ impl JobWorker {
             message: name.to_owned(),
             outcome,
             reason,
-            node: self.executor.me,
+            node: self.executor.me(),
             began,
-            took: self.executor.clock.wall_micros().saturating_sub(began),
+            took: self.executor.clock().wall_micros().saturating_sub(began),
             request: None,
         });
     }
@@ -158,15 +165,20 @@ impl JobWorker {
     async fn take(&self, key: &Key, policy: RetryPolicy) {
         let Some((name, id)) = jobs::names(key) else { return };
         let mut lease = self.time_after(LEASE);
-        let mut taken = self.executor.execute_for_job(key, jobs::postpone(key, 0, lease)).await;
+        let mut taken =
+            self.executor.execute_on_key(key, jobs::postpone(key, 0, lease)).await.map(Reply::from);
         if taken.is_err() {
             // The failed request may still have given this worker the lease. Try to renew it to
             // find out, or the job would not run until the lease expires.
-            taken = self.executor.execute_for_job(key, jobs::postpone(key, lease, lease)).await;
+            taken = self
+                .executor
+                .execute_on_key(key, jobs::postpone(key, lease, lease))
+                .await
+                .map(Reply::from);
         }
         let Ok(Reply::Bulk(job)) = taken else { return };
         let Some(job) = EntitySnapshot::read(&job) else { return };
-        let (attempt, began) = (job.type_version, self.executor.clock.wall_micros());
+        let (attempt, began) = (job.type_version, self.executor.clock().wall_micros());
         let result = if attempt > policy.tries {
             Err("it has had all its tries; the node of the last may have died".to_owned())
         } else {
@@ -201,9 +213,9 @@ impl JobWorker {
             }
         };
         self.record(key, job.spans, began, (outcome, reason));
-        let why = match self.executor.execute_for_job(key, command).await {
+        let why = match self.executor.execute_on_key(key, command).await.map(Reply::from) {
             Ok(Reply::Error(why)) => why.into(),
-            Err(why) => why,
+            Err(error) => error.into_text(),
             Ok(_) => return,
         };
         self.log_limiter.warn(|| {
@@ -232,8 +244,11 @@ impl JobWorker {
                 return result.unwrap_or_else(|_| Err("the job thread has ended".to_owned()));
             }
             let next = self.time_after(LEASE);
-            if let Ok(Reply::Bulk(_)) =
-                self.executor.execute_for_job(key, jobs::postpone(key, *lease, next)).await
+            if let Ok(Reply::Bulk(_)) = self
+                .executor
+                .execute_on_key(key, jobs::postpone(key, *lease, next))
+                .await
+                .map(Reply::from)
             {
                 *lease = next;
             }

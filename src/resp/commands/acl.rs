@@ -73,7 +73,7 @@ fn edit_users(
         let reply = if shared.catalog.is_in_use() {
             catalog::users::edit(&shared, session.id, edit).await
         } else {
-            edit(&shared.settings.users)
+            edit(&shared.settings.users).map_err(Into::into)
         };
         if shared.enforce_acl(Some(session.id)) && (!spares_disabled || session.user.rules().is_on)
         {
@@ -253,7 +253,11 @@ fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
             log::warn!("cannot write the users file {file}: {error}");
             let is_read_only =
                 matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem);
-            return if uses_catalog && is_read_only { Ok(Frame::Ok) } else { Err(NOT_SAVED) };
+            return if uses_catalog && is_read_only {
+                Ok(Frame::Ok)
+            } else {
+                Err(NOT_SAVED.into())
+            };
         }
         if uses_catalog {
             shared.read_users_file().await.map_err(|reason| format!("ERR {reason}"))?;

@@ -94,7 +94,7 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
     require_cluster_port(call)?;
     let (shared, session) = (Rc::clone(call.shared), call.session.clone());
     let has_slots = call.spec.name != "cluster|info";
-    Ok(Action::Task(Box::pin(async move {
+    Ok(Action::query(async move {
         shared.topology.probe_peers().await;
         if shared.topology.is_drained() {
             Frame::error(LEAVING)
@@ -106,7 +106,7 @@ fn describe(call: &Call<'_>, frame: fn(&[SlotOwner]) -> Frame) -> Result<Action,
             }
             frame(&owners(&shared, &session))
         }
-    })))
+    }))
 }
 
 /// Returns all nodes. One that is down has no slots, but clients must know it to be redirected to it.

@@ -1,64 +1,29 @@
-//! Data commands: routes the commands of the data package's table.
-//!
-//! A single-key command goes to the key's coordinator. A multi-key command is a transaction, and a
-//! keyless command is executed locally.
+//! Data commands: the handler for the commands of the data package's table.
 
-use super::{Action, Call, Executor, Failure, blocking, owned, sort};
+use super::{Action, Call, Failure, blocking, sort};
 use bytes::Bytes;
 use simpledynamo_data::{
-    commands::spec::{CommandHandler, CommandSpec, ReplyShape},
+    commands::spec::{CommandHandler, CommandSpec},
     dispatch::table,
-    operation::{self, Command},
 };
-use simpledynamo_protocol::message::DataFormat;
+use std::borrow::Cow;
 
-/// Handles every data command. `spec` is the command's entry in the data package's table.
 pub(crate) fn call(
     call: &mut Call<'_>,
-    spec: &CommandSpec<CommandHandler>,
+    spec: &'static CommandSpec<CommandHandler>,
 ) -> Result<Action, Failure> {
-    if let Some(action) = sort::sort(call) {
-        return Ok(action);
+    if matches!(spec.run, CommandHandler::Function(_)) {
+        if spec.has("blocking") {
+            return blocking::wait(call);
+        }
+        if let Some(action) = sort::sort(call) {
+            return Ok(action);
+        }
     }
-    let is_large =
-        !call.shared.fits_frame(call.args) && call.shared.node.peers.all_support(DataFormat::Pages);
-    if (is_large || (call.shared.tracks_key_events() && spec.has("write"))) && !spec.has("blocking")
-    {
-        let check = if spec.needs_space() { Call::new_key } else { Call::key };
-        spec.keys_of(call.args).iter().try_for_each(|key| check(call, key).map(drop))?;
-        return Ok(as_task(call));
-    }
-    if let CommandHandler::Native(parse, shape) = spec.run {
-        let key = call.args.get(1).ok_or_else(|| call.wrong_arguments())?;
-        let command = call.shared.native_command(spec.name, parse, call.args)?;
-        return call.single(key, command, shape);
-    }
-    if spec.has("blocking") {
-        return blocking::wait(call);
-    }
-    on_one_key(call, call.args).unwrap_or_else(|| {
-        Ok(call.on_several_keys(&owned(call.args)).unwrap_or_else(|| as_task(call)))
-    })
+    call.data(spec, call.args.into())
 }
 
-pub(super) fn as_task(call: &Call<'_>) -> Action {
-    let (executor, args) = (Executor::of(call), call.kept_args());
-    Action::Task(Box::pin(async move { executor.execute(&args).await }))
-}
-
-/// Returns a pipelinable action if the command has exactly one distinct key.
-pub(super) fn on_one_key(call: &Call<'_>, args: &[Bytes]) -> Option<Result<Action, Failure>> {
-    let spec = args.first().and_then(|name| table::find(name))?;
-    let [key] = &distinct(spec, args)[..] else { return None };
-    call.shared.node.peers.all_support(DataFormat::Collections).then(|| {
-        let typed = operation::TypedCommand::new(args, call.shared.random());
-        call.single(key, Command::Call(typed), ReplyShape::Plain)
-    })
-}
-
-fn distinct(spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> Vec<Bytes> {
-    let mut keys = spec.keys_of(args);
-    keys.sort_unstable();
-    keys.dedup();
-    keys
+/// Returns the action for the data command that `args` name.
+pub(super) fn named(call: &Call<'_>, args: Cow<'_, [Bytes]>) -> Result<Action, Failure> {
+    call.data(args.first().and_then(|name| table::find(name)).ok_or("ERR unknown command")?, args)
 }

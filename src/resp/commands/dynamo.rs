@@ -4,13 +4,12 @@ use super::{
     Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, entities, help_reply,
     keyspace, load, spec,
 };
+use crate::resp::state::Shared;
 use crate::resp::state::session::PipelineMode;
-use crate::resp::{execute, state::Shared};
 use futures::StreamExt;
 use simpledynamo_actors::messages::{
     AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status, errors,
 };
-use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{
     command::Command,
@@ -246,7 +245,7 @@ fn last(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 pub(super) fn task(work: impl Future<Output = Result<Frame, Failure>> + 'static) -> Action {
-    Action::Task(Box::pin(async move { work.await.unwrap_or_else(Frame::Error) }))
+    Action::query(async move { work.await.unwrap_or_else(Frame::Error) })
 }
 
 struct MapReply {
@@ -322,15 +321,19 @@ async fn all_of_cluster(executor: &Executor) -> Result<Frame, Failure> {
     while let Some(at) = from {
         let Page { mut keys, next } = keyspace::page(&shared.node, at, ALL_ROWS).await?;
         keys.retain(|key| keyspace::name_in(executor.database, key).is_some());
-        let commands = keys.iter().map(|key| (key.clone(), Command::Get)).collect();
-        let mut replies = std::pin::pin!(execute::each(executor, commands));
+        let mut replies = std::pin::pin!(executor.commands.on_each(&keys, &Command::Get));
         for name in keys.iter().filter_map(|key| keyspace::name_in(executor.database, key)) {
-            match replies.next().await.unwrap_or(Frame::Nil) {
+            match replies
+                .next()
+                .await
+                .unwrap_or(Ok(Frame::Nil))
+                .map_err(super::CommandError::into_text)?
+            {
                 Frame::Bulk(value) => {
                     let length = value.len();
                     pairs.push(name, Frame::Bulk(value), length)?;
                 }
-                Frame::Error(text) if ErrorCode::WrongType.matches(&text) => {
+                reply if reply.is_wrong_type() => {
                     pairs.push(name, Frame::text("(a collection)"), 0)?;
                 }
                 Frame::Error(text) => return Err(text),

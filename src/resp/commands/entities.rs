@@ -3,7 +3,6 @@
 use super::{Action, Call, Failure, args};
 use simpledynamo_data::entity::topics;
 use simpledynamo_data::{
-    commands::spec::ReplyShape,
     entity::{self, DEAD_LETTERS, InvocationKind},
     operation::Command,
     value::Key,
@@ -17,7 +16,7 @@ fn send(call: &Call<'_>, name: &[u8], command: Command) -> Result<Action, Failur
         return Err(entity::DISABLED.into());
     }
     let span = node.transactions.spans.new_id(call.session.tracker.keep.get());
-    call.single(name, entity::traced(command, span), ReplyShape::Plain)
+    call.single(name, entity::traced(command, span))
 }
 
 pub(super) fn ask(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -78,5 +77,5 @@ pub(super) fn topic(call: &mut Call<'_>) -> Result<Action, Failure> {
         Some(json) => topics::publish(name, number, json),
         None => topics::messages(name, number),
     };
-    call.single(name, command, ReplyShape::Plain)
+    call.single(name, command)
 }

@@ -56,7 +56,7 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
     let wanted: Vec<_> = call.args.iter().skip(1).map(|name| args::text(name)).collect();
     let (shared, endpoints) = (Rc::clone(call.shared), call.session.endpoints);
     let session = call.session.clone();
-    Ok(Action::Task(Box::pin(async move {
+    Ok(Action::query(async move {
         let Ok(status) = shared.node.status.send(AskStatus).await else {
             return Frame::Error(errors::STOPPING);
         };
@@ -95,7 +95,7 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
             let _ = write!(text, "{gap}# Sentinel\r\n{lines}\r\n");
         }
         Frame::Verbatim(text)
-    })))
+    }))
 }
 
 /// Formats the lines of a section that differ between the ports.

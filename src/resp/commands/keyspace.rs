@@ -1,21 +1,19 @@
 //! Commands on a whole keyspace: `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`, `FLUSHDB` and `FLUSHALL`.
 
-use super::{Action, Call, Executor, Failure, Frame, Spec, args, key_scope::KeyScope, spec};
+use super::{
+    Action, Call, CommandError, Executor, Failure, Frame, Outcome, Spec, args, key_scope::KeyScope,
+    spec,
+};
 use crate::resp::execute;
+pub(super) use crate::resp::execute::listing::{name_in, page};
 use bytes::Bytes;
 use futures::StreamExt;
-use simpledynamo_actors::messages::{NodeHandle, Page, ScanPage, errors};
-use simpledynamo_data::{
-    commands::spec::ReplyShape,
-    value::key_groups::{is_group, member_name},
-};
+use simpledynamo_actors::messages::Page;
+use simpledynamo_data::value::key_groups::member_name;
 use simpledynamo_data::{
     common::glob,
     operation::Command,
-    value::{
-        Key,
-        database::{Database, is_reserved},
-    },
+    value::{Key, database::Database},
 };
 use simpledynamo_protocol::{message::ClientQuery, ring::Position};
 use std::time::Duration;
@@ -68,29 +66,14 @@ fn pattern(bytes: &Bytes) -> Result<Bytes, Failure> {
     Ok(Bytes::copy_from_slice(bytes))
 }
 
-/// Lists up to `rows` keys of the cluster, starting at the ring position `from`.
-pub(super) async fn page(node: &NodeHandle, from: u64, rows: u32) -> Result<Page, Failure> {
-    match node.scan.send(ScanPage { from, rows }).await {
-        Ok(Ok(page)) => Ok(page),
-        Ok(Err(reason)) => Err(errors::not_applied(None, reason)),
-        Err(_) => Err(errors::STOPPING),
-    }
-}
-
 fn keys(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, wanted] = call.args else { return Err(call.wrong_arguments()) };
     let wanted = pattern(wanted)?;
     let (scope, database) = (KeyScope::of(call), call.database());
     let max = call.shared.settings.limits.client_output_bytes;
-    Ok(Action::Task(Box::pin(async move {
+    Ok(Action::query(async move {
         all_keys(&scope.await, database, &wanted, max).await.unwrap_or_else(Frame::Error)
-    })))
-}
-
-/// Returns the client-visible name of a stored key, or `None` if it is in another database.
-pub(super) fn name_in(database: Database, stored: &Key) -> Option<&[u8]> {
-    let (of, name) = Database::of(stored);
-    (of == database && !is_reserved(stored) && !is_group(stored)).then_some(name)
+    }))
 }
 
 async fn all_keys(
@@ -230,18 +213,19 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
         let found = keys.iter().filter_map(|key| name_in(database, key)).map(Frame::bulk).collect();
         Ok(Frame::Array(vec![Frame::text(next.0.to_string()), Frame::Array(found)]))
     };
-    Ok(Action::Task(Box::pin(async move { step.await.unwrap_or_else(Frame::Error) })))
+    Ok(Action::query(async move { step.await.unwrap_or_else(Frame::Error) }))
 }
 
 /// Filters keys by type. A listing has no types, so each key is read.
 async fn of_type(executor: &Executor, keys: Vec<Key>, kind: &Bytes) -> Result<Vec<Key>, Failure> {
-    let commands = keys.iter().map(|key| (key.clone(), Command::Type)).collect();
-    let mut types = std::pin::pin!(execute::each(executor, commands));
+    let mut types = std::pin::pin!(executor.commands.on_each(&keys, &Command::Type));
     let mut found = Vec::new();
-    for key in keys {
-        match types.next().await {
+    for key in &keys {
+        match types.next().await.transpose().map_err(CommandError::into_text)? {
             Some(Frame::Error(text)) => return Err(text),
-            Some(Frame::Status(name)) if name != "none" && args::is(kind, &name) => found.push(key),
+            Some(Frame::Status(name)) if name != "none" && args::is(kind, &name) => {
+                found.push(key.clone())
+            }
             _ => {}
         }
     }
@@ -250,12 +234,12 @@ async fn of_type(executor: &Executor, keys: Vec<Key>, kind: &Bytes) -> Result<Ve
 
 fn dbsize(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (scope, database) = (KeyScope::of(call), call.database());
-    Ok(Action::Task(Box::pin(async move {
+    Ok(Action::query(async move {
         match scope.await.count().await {
             Ok(counts) => Frame::count(counts.get(database.number()).map_or(0, |count| count.live)),
             Err(text) => Frame::Error(text),
         }
-    })))
+    }))
 }
 
 /// Returns one of the first keys at or after a random position. Keys after a wide gap are more likely.
@@ -264,7 +248,7 @@ fn randomkey(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (from, choice) = (call.shared.random(), call.shared.random() as usize);
     // The members of a key group are too close together for a position to choose one.
     let first_rows = if call.shared.ring().groups().is_empty() { 1 } else { PAGE_ROWS };
-    Ok(Action::Task(Box::pin(async move {
+    Ok(Action::query(async move {
         let mut tries = [from, 0].into_iter();
         let (mut at, mut rows) = (tries.next(), first_rows);
         while let Some(from) = at {
@@ -283,7 +267,7 @@ fn randomkey(call: &mut Call<'_>) -> Result<Action, Failure> {
             }
         }
         Frame::Nil
-    })))
+    }))
 }
 
 /// Deletes keys one by one, not atomically. A key that is written meanwhile may survive.
@@ -302,9 +286,8 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
             .tell_peers(executor.shared.topology.peer_ids().collect(), ClientQuery::FlushCaches);
         let mut has_deleted = false;
         match delete_all(&executor, only, &mut has_deleted).await {
-            Ok(()) => Frame::Ok,
-            Err(text) if has_deleted => Frame::Error(execute::partly_applied(text, "the keys")),
-            Err(text) => Frame::Error(text),
+            Err(error) if has_deleted => Err(error.after_other_writes("the keys")),
+            outcome => outcome.map(|()| Frame::Ok),
         }
     })))
 }
@@ -314,13 +297,13 @@ async fn delete_all(
     executor: &Executor,
     only: Option<Database>,
     has_deleted: &mut bool,
-) -> Result<(), Failure> {
+) -> Outcome<()> {
     let mut from = Some(0);
     while let Some(at) = from {
         let Page { keys, next } = page(&executor.shared.node, at, PAGE_ROWS).await?;
         let wanted = |key: &Key| only.is_none_or(|only| Database::of(key).0 == only);
-        let deletions = keys.into_iter().filter(wanted).map(|key| (key, Command::Del)).collect();
-        *has_deleted |= execute::write_each(executor.clone(), deletions, false).await? > 0;
+        let keys = keys.into_iter().filter(wanted).collect();
+        *has_deleted |= executor.commands.delete_each(keys).await? != Frame::Int(0);
         from = next;
     }
     Ok(())
@@ -339,7 +322,7 @@ pub(super) fn delete_group(call: &mut Call<'_>) -> Result<Action, Failure> {
         .ok_or("ERR this is not the prefix of a key group: give all of it, such as bull:mail:")?;
     let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
-        executor.execute_on_key(register, Command::Del, ReplyShape::Plain).await
+        executor.commands.execute_on_key(&register, Command::Del).await
     })))
 }
 

@@ -9,7 +9,7 @@
 //!
 //! A connection has one load at a time. The load is abandoned when the connection closes.
 
-use super::{Action, Call, Failure, Frame, args, dynamo::task};
+use super::{Action, Call, Failure, Frame, args};
 use bytes::Bytes;
 use simpledynamo_data::{
     types::tree::Element,
@@ -33,7 +33,7 @@ pub(super) fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
         return begin(call, key, rest);
     }
     let (step, slot) = (parse_step(name, rest)?, Rc::clone(&call.session.load));
-    Ok(task(async move {
+    Ok(Action::Task(Box::pin(async move {
         // The user's permissions were checked for `key`, so the load must be of that key.
         let current = slot.take().filter(|(loading, _)| *loading == key);
         let (key, load) = current.ok_or("ERR this connection is not loading the key")?;
@@ -41,7 +41,7 @@ pub(super) fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
         load.step(step).await?;
         slot.replace((!is_last).then_some((key, load)));
         Ok(Frame::Ok)
-    }))
+    })))
 }
 
 fn begin(call: &Call<'_>, key: Key, rest: &[Bytes]) -> Result<Action, Failure> {
@@ -52,7 +52,7 @@ fn begin(call: &Call<'_>, key: Key, rest: &[Bytes]) -> Result<Action, Failure> {
     };
     let kind = TYPES.into_iter().find(|it| args::is(kind, it.name())).ok_or(args::SYNTAX)?;
     let (shared, slot) = (Rc::clone(call.shared), Rc::clone(&call.session.load));
-    Ok(task(async move {
+    Ok(Action::Task(Box::pin(async move {
         slot.take();
         let (max, observer) = (shared.settings.limits.inline_bytes(), Rc::clone(&shared));
         let on_applied = move |key: &Key| {
@@ -63,7 +63,7 @@ fn begin(call: &Call<'_>, key: Key, rest: &[Bytes]) -> Result<Action, Failure> {
         let load = shared.transactions.begin_load((key.clone(), kind), replace, max, on_applied);
         slot.replace(Some((key, load.await?)));
         Ok(Frame::Ok)
-    }))
+    })))
 }
 
 fn parse_step(name: &Bytes, rest: &[Bytes]) -> Result<LoadStep, Failure> {

@@ -47,6 +47,7 @@ use super::{
 use args::Failure;
 use bytes::Bytes;
 use simpledynamo_data::{common::args, dispatch::table, frame::Frame};
+use simpledynamo_protocol::outcome::{CommandError, Outcome};
 use spec::CommandTable;
 use std::sync::LazyLock;
 

@@ -1,9 +1,12 @@
 //! Multi-key commands outside transactions: `MGET`, `MSET`, `DEL` and `EXISTS`.
 
-use super::{Action, Call, Executor, Failure, Frame, Spec, spec};
+use super::{Action, Call, Failure, Spec, data, spec};
 use bytes::Bytes;
-use simpledynamo_data::{commands::spec::ReplyShape, operation::Command, value::Key};
-use simpledynamo_protocol::transaction::limits::BATCH_KEYS_MAX;
+use simpledynamo_data::{operation::Command, value::Key};
+use simpledynamo_protocol::{
+    execution::{Body, DataCommand},
+    transaction::limits::BATCH_KEYS_MAX,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const COMMANDS: &[Spec] = &[
@@ -24,8 +27,13 @@ fn keys(call: &Call<'_>) -> Result<Vec<Key>, Failure> {
 }
 
 fn mget(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (keys, executor) = (keys(call)?, Executor::of(call));
-    Ok(Action::Task(Box::pin(async move { executor.get_all(&keys).await })))
+    call.submit(Body::GetAll(keys(call)?.into()).into())
+}
+
+fn write(call: &Call<'_>, body: Body) -> Result<Action, Failure> {
+    let mut command = DataCommand::from(body);
+    command.has_events = call.shared.tracks_key_events();
+    call.submit(command)
 }
 
 fn mset(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -34,12 +42,12 @@ fn mset(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !odd.is_empty() {
         return Err(call.wrong_arguments());
     }
-    // A blind write stores no chunks, and has its events in the order of the keys.
+    // `SetAll` stores no chunks, and has its events in the order of the keys.
     let is_large = |[_, value]: &[Bytes; 2]| value.len() > call.shared.large_arguments.threshold;
     let has_events = call.shared.tracks_key_events() && pairs.len() <= BATCH_KEYS_MAX;
     if has_events || pairs.iter().any(is_large) {
         pairs.iter().try_for_each(|[key, _]| call.new_key(key).map(drop))?;
-        return Ok(super::data::as_task(call));
+        return data::named(call, call.args.into());
     }
     // A repeated key gets its last value.
     let mut values = BTreeMap::new();
@@ -47,29 +55,23 @@ fn mset(call: &mut Call<'_>) -> Result<Action, Failure> {
         let value = call.context().value(value)?;
         values.insert(call.new_key(key)?, value);
     }
-    let ((keys, values), executor) = (values.into_iter().unzip(), Executor::of(call));
-    Ok(Action::Task(Box::pin(async move {
-        executor.set_all(keys, values).await.map_or_else(Frame::Error, |()| Frame::Ok)
-    })))
+    write(call, Body::SetAll(values.keys().cloned().collect(), values.into_values().collect()))
 }
 
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
     if let [_, key] = call.args
         && !call.shared.tracks_key_events()
     {
-        return call.single(key, Command::Del, ReplyShape::Plain);
+        return call.single(key, Command::Del);
     }
-    let (mut keys, mut seen, executor) = (keys(call)?, BTreeSet::new(), Executor::of(call));
-    keys.retain(|key| seen.insert(key.clone()));
-    Ok(Action::Task(Box::pin(async move {
-        executor.delete_all(keys).await.map_or_else(Frame::Error, Frame::Int)
-    })))
+    let mut seen = BTreeSet::new();
+    let distinct = keys(call)?.into_iter().filter(|key| seen.insert(key.clone()));
+    write(call, Body::DeleteAll(distinct.collect()))
 }
 
 fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
     if let [_, key] = call.args {
-        return call.single(key, Command::Exists, ReplyShape::Plain);
+        return call.single(key, Command::Exists);
     }
-    let (keys, executor) = (keys(call)?, Executor::of(call));
-    Ok(Action::Task(Box::pin(async move { executor.count_existing(&keys).await })))
+    call.submit(Body::CountAll(keys(call)?.into()).into())
 }

@@ -85,7 +85,7 @@ async fn run(shared: &Rc<Shared>, session: &mut Session, args: &[Bytes]) -> Resu
     }
     match handler(&mut Call { shared, session, spec, args })? {
         Action::Reply(reply) => Ok(reply),
-        Action::Task(work) => Ok(work.await),
+        Action::Task(work) => work.await.map_err(super::CommandError::into_text),
         Action::Close(reply) => {
             session.activity.is_killed.set(true);
             Ok(reply)

@@ -95,7 +95,7 @@ fn subscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure>
     }
     let reply = Frame::Several(replies);
     Ok(match call.shared.filter_acknowledged() {
-        Some(wait) => Action::Task(wait.map(|()| reply).boxed_local()),
+        Some(wait) => Action::query(wait.map(|()| reply)),
         None => Action::Reply(reply),
     })
 }

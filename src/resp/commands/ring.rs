@@ -1,6 +1,6 @@
 //! `DYNAMO RING <request>`: returns the ring map and its progress, and changes the ring.
 
-use super::{Action, Call, Failure, Frame, args, dynamo::task};
+use super::{Action, Call, CommandError, Failure, Frame, args, dynamo::task};
 use crate::config::{Address, parse_size};
 use bytes::Bytes;
 use serde::Serialize;
@@ -30,10 +30,12 @@ pub(super) fn request(call: &mut Call<'_>, words: &[Bytes]) -> Result<Action, Fa
         })),
         _ => {
             let request = parse(words)?;
-            Ok(task(async move {
+            Ok(Action::Task(Box::pin(async move {
                 let stopped = |_| Err(RingError::Unknown("the node is stopping".to_owned()));
-                json(&links.change.send(request).await.unwrap_or_else(stopped).map_err(failure)?)
-            }))
+                Ok(json(
+                    &links.change.send(request).await.unwrap_or_else(stopped).map_err(failure)?,
+                )?)
+            })))
         }
     }
 }
@@ -42,11 +44,13 @@ fn json(value: &impl Serialize) -> Result<Frame, Failure> {
     serde_json::to_string(value).map(Frame::text).map_err(|error| format!("ERR {error}").into())
 }
 
-fn failure(error: RingError) -> Failure {
+fn failure(error: RingError) -> CommandError {
     match error {
         RingError::Refused(why) => format!("REFUSED - not applied: {why}").into(),
         RingError::Unavailable(why) => format!("NOQUORUM - not applied: {why}").into(),
-        RingError::Unknown(why) => format!("UNKNOWN - the outcome is not known: {why}").into(),
+        RingError::Unknown(why) => {
+            CommandError::Unknown(format!("UNKNOWN - the outcome is not known: {why}").into())
+        }
     }
 }
 

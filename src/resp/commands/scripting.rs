@@ -6,33 +6,19 @@ use super::{
         change::{ChangeKind, change, detached},
         scripts,
     },
-    data, help_reply, keyspace,
+    data, help_reply,
     script_lookup::ScriptLookup,
     spec,
 };
-use crate::resp::execute::Location;
 use crate::{catalog::Catalog, resp::execute::acl};
 use bytes::Bytes;
-use futures::future::LocalBoxFuture;
-use simpledynamo_actors::messages::{CountKeys, CountKeysVerified, errors};
-use simpledynamo_actors::transaction::AtomicCommand;
 use simpledynamo_data::{
     commands::execution::{Execution, STEPS_OFFLOADED, Stop},
-    common::glob,
-    dispatch::{
-        script::{self, ListingRequest},
-        table,
-    },
+    dispatch::script,
 };
 use std::{rc::Rc, sync::Arc};
 use tokio::task::spawn_blocking;
 
-/// How many patterns one script may list keys for, with `KEYS` or `SCAN`. It equals the limit on a
-/// script's keys.
-const LISTINGS_MAX: usize = 1_024;
-/// The memory limit for the key listings of one script.
-const LISTED_BYTES_MAX: usize = 16 * 1024 * 1024;
-const PAGE_ROWS: u32 = 1_000;
 const GROUP: &str = "scripting";
 const FLAGS: &[&str] = &["noscript", "stale", "skip_monitor", "no_mandatory_keys", "movablekeys"];
 
@@ -91,77 +77,12 @@ fn run_stored(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, Failure> {
     let args = acl::with_user_rules(&call.session.user, args);
-    // A script that may call `KEYS` or `SCAN` must run as a task. The other actions reply straight
-    // to the client, so nothing would fetch the keys for the script.
-    let on_one_key = || call.shared.fits_frame(&args).then(|| data::on_one_key(call, &args))?;
-    if !may_list
-        && !call.shared.tracks_key_events()
-        && let Some(action) = on_one_key().or_else(|| call.on_several_keys(&args).map(Ok))
-    {
-        return action;
+    if !may_list {
+        return data::named(call, args.into());
     }
-    let done = execute_with_listings(Executor::of(call), args, Location::Any);
-    Ok(Action::Task(Box::pin(async { done.await.unwrap_or_else(Frame::Error) })))
-}
-
-/// Returns the task that executes a script or a transaction again, if it has requested a key
-/// listing. That request is the last reply of its batch.
-pub(crate) fn retry_with_listings(
-    executor: &Executor,
-    command: &AtomicCommand,
-    reply: &Frame,
-) -> Option<LocalBoxFuture<'static, Frame>> {
-    ListingRequest::of(reply)?;
-    table::find(command.args.first()?)
-        .filter(|spec| [GROUP, "transactions"].contains(&spec.group))?;
-    let executor = Executor { database: command.database, ..executor.clone() };
-    let done = execute_with_listings(executor, command.args.clone(), Location::Here);
-    Some(Box::pin(async { done.await.unwrap_or_else(Frame::Error) }))
-}
-
-/// Executes a script or a transaction, and again with each key listing that it requests.
-pub(super) async fn execute_with_listings(
-    executor: Executor,
-    mut args: Vec<Bytes>,
-    location: Location,
-) -> Result<Frame, Failure> {
-    let (mut listings, mut bytes) = (0, 0);
-    loop {
-        let reply = executor.execute_at(&args, location).await;
-        let Some(request) = ListingRequest::of(&reply) else { return Ok(reply) };
-        listings += 1;
-        if listings > LISTINGS_MAX {
-            return Err(format!("ERR the script lists keys for more than {LISTINGS_MAX} patterns; the script had no effect").into());
-        }
-        let Some(pattern) = &request.pattern else {
-            let counts = executor
-                .shared
-                .node
-                .count_verified
-                .send(CountKeysVerified(CountKeys { ranges: None }));
-            let counts = counts.await.map_err(|_| errors::STOPPING)?;
-            let counts = counts.map_err(|reason| errors::not_applied(None, reason))?;
-            let count = counts.get(request.database.number()).map_or(0, |count| count.live);
-            args = request.answer(&[count.to_string().into()], &args);
-            continue;
-        };
-        let mut matcher = glob::Matcher::new(pattern, false);
-        let (mut names, mut from) = (Vec::new(), Some(0));
-        while let Some(at) = from {
-            let page = keyspace::page(&executor.shared.node, at, PAGE_ROWS).await?;
-            let all = page.keys.iter().filter_map(|key| keyspace::name_in(request.database, key));
-            for name in all.filter(|name| matcher.matches(name)) {
-                bytes += name.len() + size_of::<Bytes>();
-                names.push(Bytes::copy_from_slice(name));
-            }
-            if bytes > LISTED_BYTES_MAX {
-                let max = LISTED_BYTES_MAX >> 20;
-                return Err(format!("ERR the script lists more than {max} MiB of keys; the script had no effect. Use a narrower pattern, or SCAN outside the script").into());
-            }
-            from = page.next;
-        }
-        args = request.answer(&names, &args);
-    }
+    // Even in a concurrent pipeline, a listing must see the earlier writes.
+    let executor = Executor::of(call);
+    Ok(Action::Task(Box::pin(async move { executor.execute(&args).await })))
 }
 
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -196,7 +117,7 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
 async fn check_large(executor: &Executor, text: &Bytes) -> Result<(), Failure> {
     let scripts = &executor.shared.scripts;
     let guard = Arc::clone(&scripts.compiling).lock_owned().await;
-    let (context, copy) = (executor.context(), text.clone());
+    let (context, copy) = (executor.shared.context(), text.clone());
     let checked = spawn_blocking(move || {
         let _guard = guard;
         script::check(&mut Execution::new(context, 0).with_steps(STEPS_OFFLOADED), &copy)

@@ -58,7 +58,7 @@ fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     let others = call.shared.write_quorum().saturating_sub(1);
     let frame = Frame::count(others as u64);
     // The reply comes from a task, because a task waits for the earlier writes of the pipeline.
-    Ok(Action::Task(Box::pin(async move { frame })))
+    Ok(Action::query(async move { frame }))
 }
 
 pub(super) fn check_timeout(millis: &[u8]) -> Result<(), Failure> {

@@ -4,15 +4,12 @@
 //! value is read separately, as in `MGET`. That needs memory for the elements and their weights,
 //! but not for the key names or for whole hashes.
 
-use super::{Action, Call, Executor, Failure, Frame, owned};
+use super::{Action, Call, Executor, Failure, Frame, Outcome, owned};
 use crate::resp::execute;
 use bytes::Bytes;
 use futures::StreamExt;
-use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
-    SortLookup, SortOptions, WeightedElement,
-    commands::spec::ReplyShape,
-    exec_arguments,
+    SortLookup, SortOptions, WeightedElement, exec_arguments,
     operation::{Command, TypedCommand},
     sort_lookup,
     value::Value,
@@ -30,16 +27,14 @@ pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     let (executor, args) = (Executor::of(call), owned(call.args));
     Some(Action::Task(Box::pin(async move {
         match executor.execute(&args).await {
-            Frame::Error(text) if limits::is_exceeded(&text) => {
-                executor.sort_key_by_key(&args).await.unwrap_or_else(Frame::Error)
-            }
+            Err(error) if limits::is_exceeded(&error) => executor.sort_key_by_key(&args).await,
             reply => reply,
         }
     })))
 }
 
 impl Executor {
-    async fn sort_key_by_key(&self, args: &[Bytes]) -> Result<Frame, Failure> {
+    async fn sort_key_by_key(&self, args: &[Bytes]) -> Outcome {
         let options = SortOptions::parse(args)?;
         let mut elements = self.elements(&options).await?;
         if let Some(by) = options.weights() {
@@ -63,13 +58,13 @@ impl Executor {
     }
 
     /// Reads the elements of the key to sort, in the order that the command needs.
-    async fn elements(&self, options: &SortOptions) -> Result<Vec<Bytes>, Failure> {
+    async fn elements(&self, options: &SortOptions) -> Outcome<Vec<Bytes>> {
         let element = |frame| match frame {
             Frame::Bulk(value) => Some(Bytes::from_owner(value)),
             _ => None,
         };
-        match self.execute_without_events(&options.elements()).await {
-            Frame::Error(text) => Err(text),
+        match self.execute_without_events(&options.elements()).await? {
+            Frame::Error(text) => Err(text.into()),
             reply => {
                 Ok(reply.into_parts().unwrap_or_default().into_iter().filter_map(element).collect())
             }
@@ -81,7 +76,7 @@ impl Executor {
         options: &SortOptions,
         by: &[u8],
         elements: &[Bytes],
-    ) -> Result<Vec<WeightedElement>, Failure> {
+    ) -> Outcome<Vec<WeightedElement>> {
         let (mut weighed, mut budget) = (Vec::with_capacity(elements.len()), self.budget());
         let mut weights = pin!(self.look_up(std::iter::once(by), elements));
         for element in elements {
@@ -99,7 +94,7 @@ impl Executor {
         &self,
         patterns: impl Iterator<Item = &'a [u8]> + Clone + 'a,
         elements: &'a [Bytes],
-    ) -> impl futures::Stream<Item = Result<Option<Value>, Failure>> + 'a {
+    ) -> impl futures::Stream<Item = Outcome<Option<Value>>> + 'a {
         let executor = self.clone();
         let each = elements.iter().flat_map(move |element| {
             patterns.clone().map(move |pattern| (element, sort_lookup(pattern, element)))
@@ -119,12 +114,14 @@ impl Executor {
                     }
                 };
                 match executor
-                    .execute_on_key(executor.database.key(&name), command, ReplyShape::Plain)
-                    .await
+                    .commands
+                    .execute_on_key(&executor.database.key(&name), command)
+                    .await?
                 {
                     Frame::Bulk(value) => Ok(Some(value)),
                     // As in Redis, a key of another type yields nil.
-                    Frame::Error(text) if !ErrorCode::WrongType.matches(&text) => Err(text),
+                    reply if reply.is_wrong_type() => Ok(None),
+                    Frame::Error(text) => Err(text.into()),
                     _ => Ok(None),
                 }
             }
@@ -133,16 +130,14 @@ impl Executor {
     }
 
     /// Replaces a key with this list, or deletes the key if the list is empty.
-    async fn store_list(&self, key: &Bytes, list: Vec<Option<Value>>) -> Result<Frame, Failure> {
+    async fn store_list(&self, key: &Bytes, list: Vec<Option<Value>>) -> Outcome {
         let length = list.len();
         let mut push = vec![Bytes::from("RPUSH"), key.clone()];
         push.extend(list.into_iter().map(|item| item.map_or_else(Bytes::new, Bytes::from_owner)));
         let mut commands = vec![vec![Bytes::from("DEL"), key.clone()]];
         commands.extend((length > 0).then_some(push));
-        // A transaction, because the list may not fit into a message to the key's coordinator.
-        let (args, keys) = (exec_arguments(&[], &commands), vec![self.database.key(key)]);
-        match self.execute_atomically(&args, keys).await? {
-            Frame::Error(text) => Err(text),
+        match self.execute_without_events(&exec_arguments(&[], &commands)).await? {
+            Frame::Error(text) => Err(text.into()),
             _ => Ok(Frame::length(length)),
         }
     }

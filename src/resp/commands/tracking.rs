@@ -15,6 +15,7 @@ use crate::resp::{
 use bytes::Bytes;
 use simpledynamo_actors::settings::KEY_BYTES_MAX;
 use simpledynamo_data::value::{Value, database::Database};
+use simpledynamo_protocol::execution::{Body, DataCommand};
 use simpledynamo_protocol::message::ClientQuery;
 use std::rc::Rc;
 
@@ -266,7 +267,7 @@ pub(crate) fn with_tracking(
 
 fn note_own_expiry(call: &Call<'_>, action: &Action) {
     if call.session.tracking.has_no_loop()
-        && let Action::Single { key, command, .. } = action
+        && let Action::Data(DataCommand { body: Body::OnKey(key, command), .. }) = action
         && let Some(at) = command.expiry()
     {
         call.shared.expect_own_expiry(call.session, Database::of(key).1, at);

@@ -8,9 +8,10 @@
 //! `WATCH` cannot fail in Redis, so programs ignore its reply. After a failed `WATCH`, `EXEC`
 //! therefore executes nothing.
 
-use super::{Action, Call, Executor, Failure, Frame, Spec, args, owned, pubsub, scripting, spec};
+use super::{
+    Action, Call, Executor, Failure, Frame, Outcome, Spec, args, data, owned, pubsub, spec,
+};
 use super::{nested::ServerCommands, script_lookup::ScriptLookup};
-use crate::resp::execute::Location;
 use crate::resp::state::large_arguments::ArgumentMemory;
 use crate::resp::{
     execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
@@ -85,8 +86,7 @@ pub(crate) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: F
             let reason = failure.strip_prefix("ERR ").unwrap_or(&failure);
             return format!("EXECABORT Transaction discarded because of: {reason}").into();
         }
-        // A redirected client continues at another node, and sends no `UNWATCH` here.
-        ("watch", false) if args.len() > 1 && !failure.starts_with("MOVED ") => {
+        ("watch", false) if args.len() > 1 => {
             session.transaction.watched.borrow().refused.set(true)
         }
         _ => {}
@@ -168,11 +168,8 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     let changes_session = selected.is_some() || server_commands.is_some();
     // Packing copies the arguments, so only a task can keep the memory of large ones reserved.
     let is_plain = !failed && watched.is_unused() && !changes_session && !publishes && !is_large;
-    if is_plain
-        && !call.shared.tracks_key_events()
-        && let Some(action) = call.on_several_keys(&combine(call.shared, &[], &commands))
-    {
-        return Ok(action);
+    if is_plain && !commands.is_empty() {
+        return data::named(call, combine(call.shared, &[], &commands).into());
     }
     let activity = Rc::clone(&call.session.activity);
     activity.may_change.set(changes_session);
@@ -186,7 +183,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     // `EXEC` runs as a task, which waits for earlier commands: a pipelined `WATCH` may still be
     // reading its keys.
     Ok(Action::Task(Box::pin(async move {
-        let mut reply = execute(&executor, &watched, &commands, failed).await;
+        let mut reply = execute(&executor, &watched, &commands, failed).await?;
         if publishes {
             reply = pubsub::with_receivers(&executor.shared, &commands, reply).await;
         }
@@ -196,7 +193,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
         if let (Some(selected), Frame::Array(_)) = (selected, &reply) {
             activity.database.set(selected);
         }
-        reply
+        Ok(reply)
     })))
 }
 
@@ -223,19 +220,19 @@ async fn execute(
     set: &WatchSet,
     commands: &[Vec<Bytes>],
     failed: bool,
-) -> Frame {
+) -> Outcome {
     let mut watched = set.keys.take();
     if failed {
-        return Frame::Error(DISCARDED);
+        return Ok(Frame::Error(DISCARDED));
     }
     if set.refused.get() {
-        return Frame::Error(UNGUARDED);
+        return Ok(Frame::Error(UNGUARDED));
     }
     if set.unread.get() > 0 {
-        return Frame::NilArray;
+        return Ok(Frame::NilArray);
     }
     if commands.is_empty() && watched.is_empty() {
-        return Frame::Array(Vec::new());
+        return Ok(Frame::Array(Vec::new()));
     }
     // Abort after a long watch, because a change could go unnoticed: a deleted key's version
     // restarts once its tombstone is collected.
@@ -244,19 +241,14 @@ async fn execute(
     if !watched.is_empty()
         && Duration::from_millis(age) > node.peers.tombstone_retention(node.tombstone_grace)
     {
-        return Frame::NilArray;
+        return Ok(Frame::NilArray);
     }
     for watched in &mut watched {
         watched.database = watched.database.filter(|database| *database != executor.database);
     }
-    // A key's coordinator compares only version numbers, which restart once a tombstone is
-    // collected. Watching a deleted key therefore needs a full transaction.
     let has_tombstone = watched.iter().any(|it| intent::is_tombstone_fingerprint(it.version));
-    let location = if has_tombstone { Location::Here } else { Location::Any };
     let args = combine(&executor.shared, &watched, commands);
-    scripting::execute_with_listings(executor.clone(), args, location)
-        .await
-        .unwrap_or_else(Frame::Error)
+    executor.execute_with(args, |options| options.watches_tombstone = has_tombstone).await
 }
 
 fn discard(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -278,14 +270,12 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     checked.inspect_err(|_| set.refused.set(true))?;
     set.unread.update(|count| count + 1);
     let executor = Executor::of(call);
-    Ok(Action::Task(Box::pin(async move {
-        set.add(&executor, names).await.map_or_else(Frame::Error, |()| Frame::Ok)
-    })))
+    Ok(Action::Task(Box::pin(async move { set.add(&executor, names).await.map(|()| Frame::Ok) })))
 }
 
 impl WatchSet {
     /// Adds the keys that are not watched yet, with their current versions.
-    async fn add(&self, executor: &Executor, mut names: Vec<Bytes>) -> Result<(), Failure> {
+    async fn add(&self, executor: &Executor, mut names: Vec<Bytes>) -> Outcome<()> {
         names.retain(|name| self.requested.borrow_mut().insert((executor.database, name.clone())));
         let bytes: usize = names.iter().map(|name| name.len() + WATCHED_KEY_BYTES).sum();
         self.bytes.update(|sum| sum.saturating_add(bytes));
@@ -297,7 +287,7 @@ impl WatchSet {
         }
         if !executor.shared.node.peers.all_support(DataFormat::Collections) {
             self.refused.set(true);
-            return Err(UPGRADE_NEEDED);
+            return Err(UPGRADE_NEEDED.into());
         }
         if self.keys.borrow().is_empty() {
             self.since.set(executor.shared.clock.now().steady);

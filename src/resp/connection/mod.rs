@@ -12,19 +12,17 @@
 
 mod backup;
 mod catalog_gate;
-mod key_batch;
 mod large_input;
 mod order;
 mod output;
 pub(super) mod parser;
-pub(super) mod pipeline;
-mod read_batch;
+mod pipeline;
 pub(super) mod socket;
 
 use super::{
     commands::{catalog::admission, pubsub, tracking, transactions},
     dispatch,
-    execute::{Executor, RouterClient},
+    execute::executor_of,
     state::{
         Action, READ_BYTES, Session, Shared, Spec,
         command_stats::CallRecord,
@@ -39,9 +37,10 @@ use bytes::BytesMut;
 use catalog_gate::CatalogGate;
 use output::Output;
 use parser::{Parser, ProtocolError, Request, RequestLimits};
-use pipeline::Pipeline;
-use simpledynamo_actors::bridge::net::canonical;
-use simpledynamo_data::{frame::Frame, may_amplify, operation::Command, value::database::Database};
+use pipeline::ReplyOptions;
+use simpledynamo_actors::{bridge::net::canonical, execution::Connection};
+use simpledynamo_data::{frame::Frame, may_amplify, operation::Command};
+use simpledynamo_protocol::execution::Body;
 use socket::{ClientTransport, Socket};
 use std::{future::poll_fn, io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
 use tokio::{net::TcpStream, task::JoinSet, time::Instant};
@@ -68,7 +67,7 @@ struct Client<S> {
     input: BytesMut,
     /// This connection's share of `Shared::unfinished`, in bytes.
     unfinished: usize,
-    pipeline: Pipeline,
+    commands: Connection<ReplyOptions>,
     output: Output,
     /// A command that `CLIENT PAUSE` holds back. It counts as a blocked client.
     postponed: Option<(Request, Blocked)>,
@@ -105,14 +104,8 @@ impl<S: ClientTransport> Client<S> {
             value_bytes: limits.value_bytes,
             command_bytes: VALUES_PER_COMMAND * (limits.inline_bytes() + limits.key_bytes),
         };
-        let router = RouterClient::new(&shared, Rc::clone(&session.tracker));
         Client {
-            pipeline: Pipeline::new(Executor {
-                shared: Rc::clone(&shared),
-                router,
-                database: Database::ZERO,
-                unblocker: None,
-            }),
+            commands: Connection::new(executor_of(&shared, &session.tracker)),
             parser: Parser::new(request_limits),
             request_limits,
             unfinished: 0,
@@ -209,7 +202,7 @@ impl<S: ClientTransport> Client<S> {
         if self.shared.loading.get() && !self.input.is_empty() {
             self.shared.refresh_loading().await;
         }
-        if self.pipeline.has_unknown_outcome() {
+        if self.commands.pipeline.has_unknown_outcome {
             Box::pin(self.refuse_pipelined_input()).await?;
         }
         self.end_draining();
@@ -221,7 +214,7 @@ impl<S: ClientTransport> Client<S> {
         if let overdraft @ 1.. = self.output.take_overdraft() {
             self.evict_others(overdraft);
         }
-        let is_done = self.pipeline.is_empty();
+        let is_done = self.commands.pipeline.is_empty();
         if self.closing && is_done && self.output.is_empty() && !self.socket.has_unsent() {
             return Ok(false);
         }
@@ -233,7 +226,7 @@ impl<S: ClientTransport> Client<S> {
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
-        let is_idle = self.pipeline.is_empty() && self.output.is_empty();
+        let is_idle = self.commands.pipeline.is_empty() && self.output.is_empty();
         let awaits_memory = self.parser.wanted_bytes().is_some();
         let is_deferred = self.postponed.is_some() || self.gate.has_deferred() || awaits_memory;
         if !self.needs_input && !self.closing && is_idle && !is_deferred {
@@ -247,7 +240,8 @@ impl<S: ClientTransport> Client<S> {
         let has_large_input = (awaits_memory
             || (self.large_input.holds_memory() && self.needs_input))
             && !self.closing;
-        let Client { shared, socket, pipeline, output, session, gate, parser, large_input, .. } =
+        let is_only_blocked = self.is_only_blocked();
+        let Client { shared, socket, commands, output, session, gate, parser, large_input, .. } =
             self;
         let socket = &*socket;
         let withholds = gate.withholds_messages(shared, session);
@@ -255,11 +249,11 @@ impl<S: ClientTransport> Client<S> {
         let takes_messages = output.takes_messages() && !withholds;
         // A blocked command proceeds even if its output is full, because it would otherwise hold up
         // the clients that wait behind it for the same key.
-        let work = !pipeline.is_empty() && (output.has_capacity(0) || pipeline.is_only_blocked());
+        let work = !commands.pipeline.is_empty() && (output.has_capacity(0) || is_only_blocked);
         let unsent = !output.is_empty() || socket.has_unsent();
-        let awaits_budget = output.waits_for_budget(pipeline.len());
+        let awaits_budget = output.waits_for_budget(commands.pipeline.len());
         let postponed = self.postponed.is_some();
-        let reads = self.needs_input && !self.closing && !(work && pipeline.awaits_turn());
+        let reads = self.needs_input && !self.closing && !(work && commands.awaits_turn());
         tokio::select! {
             biased;
             // Polled first, so that a close is seen before a blocked command tries to pop.
@@ -267,8 +261,10 @@ impl<S: ClientTransport> Client<S> {
                 ready?;
                 self.read()?;
             }
-            () = poll_fn(|cx| pipeline.progress(cx, |frame, protocol| {
-                output.push(&frame, protocol);
+            () = poll_fn(|cx| commands.poll(cx, |outcome, state| {
+                if let Some((frame, protocol)) = pipeline::reply(shared, session, outcome, state) {
+                    output.push(&frame, protocol);
+                }
                 output.has_capacity(0)
             })), if work => {}
             () = shared.output_budget.freed(), if awaits_budget => {}
@@ -297,9 +293,16 @@ impl<S: ClientTransport> Client<S> {
         Ok(true)
     }
 
+    /// Whether a blocking command is the only command in flight.
+    fn is_only_blocked(&self) -> bool {
+        self.blocking
+            && self.commands.pipeline.len() == 1
+            && self.commands.pipeline.has_unfinished()
+    }
+
     /// Lets the next command start, if it was waiting for an empty pipeline.
     fn end_draining(&mut self) {
-        if !self.draining || !self.pipeline.is_empty() {
+        if !self.draining || !self.commands.pipeline.is_empty() {
             return;
         }
         (self.draining, self.blocking) = (false, false);
@@ -319,12 +322,12 @@ impl<S: ClientTransport> Client<S> {
     fn release_messages(&mut self) {
         let Session { tracking, inbox, protocol, .. } = &self.session;
         if tracking.has_held() {
-            let is_blocked = tracking.is_blocked() && self.pipeline.is_only_blocked();
-            let unanswered = if is_blocked { 0 } else { self.pipeline.len() as u64 };
+            let is_blocked = tracking.is_blocked() && self.is_only_blocked();
+            let unanswered = if is_blocked { 0 } else { self.commands.pipeline.len() as u64 };
             let answered = tracking.started.get().saturating_sub(unanswered);
             self.shared.release_invalidations(&self.session, answered);
         }
-        if self.messages_wait && self.pipeline.is_empty() {
+        if self.messages_wait && self.commands.pipeline.is_empty() {
             self.messages_wait = false;
             // The next command may make them wait again.
             while self.output.takes_messages()
@@ -421,8 +424,8 @@ impl<S: ClientTransport> Client<S> {
             && self.commands_this_turn < COMMANDS_PER_TURN
             && self.postponed.is_none()
             && !self.gate.has_deferred()
-            && self.pipeline.has_capacity()
-            && self.output.has_capacity(self.pipeline.len())
+            && self.commands.has_capacity()
+            && self.output.has_capacity(self.commands.pipeline.len())
         {
             match self.parser.next(&mut self.input, !self.session.authenticated) {
                 Ok(None) => {
@@ -479,11 +482,9 @@ impl<S: ClientTransport> Client<S> {
         match (&action, started, &request) {
             (Action::Wait(_), ..) => (self.blocking, self.draining) = (true, true),
             (Action::Task(_), Some(spec), _) => self.draining = admission::changes_catalog(spec),
-            (
-                Action::Single { command: Command::Call(_), .. },
-                Some(spec),
-                Request::Command(args),
-            ) => {
+            (Action::Data(command), Some(spec), Request::Command(args))
+                if matches!(command.body, Body::OnKey(_, Command::Call(_))) =>
+            {
                 self.draining = may_amplify(spec.name, args);
             }
             _ => {}
@@ -492,7 +493,7 @@ impl<S: ClientTransport> Client<S> {
         let is_immediate = matches!(action, Action::Reply(_));
         if self.session.inbox.is_subscribed()
             && pubsub::may_add_messages(name)
-            && !(is_immediate && self.pipeline.is_empty())
+            && !(is_immediate && self.commands.pipeline.is_empty())
         {
             (self.messages_wait, self.draining) = (true, true);
         }
@@ -508,8 +509,8 @@ impl<S: ClientTransport> Client<S> {
             || (!is_immediate && name.ends_with("subscribe"));
         let silent = self.session.replies.end() && !is_confirmation;
         let record = started.and_then(|spec| self.call_record(spec, request, &action));
-        self.pipeline.expects_more = !self.input.is_empty();
-        self.pipeline.push(action, self.session.protocol, silent, record);
+        let protocol = (!silent).then_some(self.session.protocol);
+        pipeline::push(&mut self.commands, action, ReplyOptions { protocol, record });
     }
 
     /// Returns the `CallRecord` of a running command. A command that has already finished is added
@@ -568,8 +569,8 @@ impl<S: ClientTransport> Client<S> {
         self.shared.log_limits.closed.info(|| format!("client {peer} closed: {reason}"));
         self.session.replies.begin();
         let silent = self.session.replies.end();
-        let reply = Action::Reply(Frame::error(reason));
-        self.pipeline.push(reply, self.session.protocol, silent, None);
+        let protocol = (!silent).then_some(self.session.protocol);
+        self.commands.push(Frame::error(reason).into(), ReplyOptions { protocol, record: None });
         self.hang_up();
     }
 

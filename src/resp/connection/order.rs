@@ -1,8 +1,6 @@
 //! The order of a connection's commands, as far as they have not entered its pipeline.
 
-use super::{
-    Client, output::Output, parser::Request, pipeline::BEHIND_UNKNOWN, socket::ClientTransport,
-};
+use super::{Client, output::Output, parser::Request, pipeline, socket::ClientTransport};
 use crate::resp::commands::catalog::admission::changes_catalog;
 use crate::resp::{
     commands::transactions,
@@ -10,6 +8,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{common::args, dispatch::table, frame::Frame};
+use simpledynamo_protocol::execution::pipeline::BEHIND_UNKNOWN;
 use std::{future::poll_fn, io, rc::Rc, time::Duration};
 
 /// A client that has sent less is not held back by flow control, so it has no more to send.
@@ -54,15 +53,15 @@ impl<S: ClientTransport> Client<S> {
     /// it is dispatched, and the mode cannot change under running commands.
     pub(super) fn must_hold(&mut self, request: &Request) -> bool {
         let mode = self.session.activity.pipelines.get().unwrap_or(self.shared.pipelines.get());
-        if !self.pipeline.has_unfinished() {
-            self.pipeline.mode = mode;
+        if !self.commands.pipeline.has_unfinished() {
+            self.commands.pipeline.mode = mode;
             return false;
         }
         let is_server_command = |name: &Bytes| match table::find(name) {
             Some(spec) => spec.name == "time",
             None => !UNHELD.iter().any(|it| args::is(name, it)),
         };
-        mode != self.pipeline.mode
+        mode != self.commands.pipeline.mode
             || (mode == PipelineMode::Ordered
                 && !self.session.in_transaction()
                 && matches!(request, Request::Command(args) if args.first().is_some_and(is_server_command)))
@@ -99,7 +98,7 @@ impl<S: ClientTransport> Client<S> {
             tokio::time::sleep(INPUT_PAUSE).await;
         }
         self.positions.refused = if self.input_closed { u64::MAX } else { self.positions.received };
-        self.pipeline.resume();
+        self.commands.pipeline.has_unknown_outcome = false;
         Ok(())
     }
 
@@ -123,7 +122,7 @@ impl<S: ClientTransport> Client<S> {
         self.output = Output::new(Rc::clone(&self.shared.output_budget));
         self.large_input = Default::default();
         self.input_closed = true;
-        while !self.pipeline.has_unknown_outcome() {
+        while !self.commands.pipeline.has_unknown_outcome {
             // An error means that the kernel has no more input.
             let has_more =
                 !self.closing && self.read_available().is_ok_and(|is_drained| !is_drained);
@@ -131,12 +130,16 @@ impl<S: ClientTransport> Client<S> {
             self.commands_this_turn = 0;
             self.end_draining();
             self.take_commands();
-            if self.blocking {
-                self.pipeline.cancel_blocking();
+            if std::mem::take(&mut self.blocking) {
+                self.commands.cancel_last();
                 self.closing = true;
             }
-            if !self.pipeline.is_empty() {
-                poll_fn(|cx| self.pipeline.progress(cx, |_, _| true)).await;
+            if !self.commands.pipeline.is_empty() {
+                let mut discard = |outcome, state| {
+                    pipeline::reply(&self.shared, &self.session, outcome, state);
+                    true
+                };
+                poll_fn(|cx| self.commands.poll(cx, &mut discard)).await;
             } else if self.gate.has_deferred() && !self.closing {
                 self.gate.progressed(&self.shared).await;
             } else {

@@ -1,12 +1,10 @@
 //! Keyspace notifications: publishes the events of commands and of expired keys and fields.
 //!
-//! While notifications are enabled, a write returns its [events] with its reply. The node that
+//! While notifications are enabled, a write returns its events with its reply. The node that
 //! received the command publishes them.
 //!
 //! Every replica of a key sees it expire, and only the first replica publishes the event.
 
-use super::Executor;
-use super::Location;
 use crate::resp::state::{
     Shared,
     notifications::{EventMask, Notifications},
@@ -14,12 +12,8 @@ use crate::resp::state::{
 use bytes::Bytes;
 use simpledynamo_data::{
     commands::notifications::KeyspaceEvent,
-    dispatch::table,
-    frame::Frame,
-    operation::Command,
     value::{Key, database::Database, field_expiry::Expiration},
 };
-use simpledynamo_data::{common::args::Failure, dispatch::events};
 use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::message::Topic;
 use tokio::sync::broadcast::error::RecvError;
@@ -76,7 +70,7 @@ impl Shared {
         self.publish_event(database, &KeyspaceEvent { class, name, key, database: None });
     }
 
-    fn publish_event(&self, selected: Database, event: &KeyspaceEvent) {
+    pub(super) fn publish_event(&self, selected: Database, event: &KeyspaceEvent) {
         let KeyspaceEvent { class, name, key, database } = event;
         let database = database.unwrap_or(selected);
         let mask = self.notifications.mask();
@@ -91,40 +85,5 @@ impl Shared {
             let channel = format!("__keyevent@{database}__:{name}");
             self.publish(Topic::Channel, channel.as_bytes(), key);
         }
-    }
-
-    /// Publishes the event of a plain `SET` or `DEL`. The reply alone determines the event.
-    pub(crate) fn notify_simple(&self, key: &Key, command: &Command, reply: &Frame) {
-        let (class, event) = match (command, reply) {
-            (Command::Del, Frame::Int(1)) => (b'g', "del"),
-            (Command::Set { .. }, Frame::Ok) => (b'$', "set"),
-            _ => return,
-        };
-        self.publish_key_event(class, event, key);
-    }
-}
-
-pub(super) fn is_write(args: &[Bytes]) -> bool {
-    args.first().and_then(|name| table::find(name)).is_some_and(|spec| spec.has("write"))
-}
-
-impl Executor {
-    pub(super) async fn execute_with_events(
-        &self,
-        args: &[Bytes],
-        location: Location,
-    ) -> Result<Frame, Failure> {
-        // An older coordinator cannot report events.
-        let is_upgraded = self.shared.node.peers.all_read_now(DataFormat::Chunks);
-        let location = if is_upgraded { location } else { Location::Here };
-        let reply = self.try_execute(&events::wrap(args), location).await?;
-        let (reply, events) = events::split(reply).ok_or(super::UNREADABLE)?;
-        for event in &events {
-            match event.publication() {
-                Some(message) => self.publish_all(&[message]),
-                None => self.shared.publish_event(self.database, event),
-            }
-        }
-        Ok(reply)
     }
 }

@@ -3,22 +3,23 @@
 use super::{Session, Shared, Spec};
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use simpledynamo_actors::{
-    messages::errors::check_length, settings::KEY_BYTES_MAX, transaction::AtomicCommand,
-};
+use simpledynamo_actors::{messages::errors::check_length, settings::KEY_BYTES_MAX};
 use simpledynamo_data::{
-    commands::spec::ReplyShape,
+    commands::spec::{CommandHandler, CommandSpec},
     common::args::{self, Failure},
-    dispatch::table,
     frame::Frame,
     operation::{Command, Context},
     value::{Key, database::Database},
 };
-use simpledynamo_protocol::message::DataFormat;
-use std::rc::Rc;
+use simpledynamo_protocol::{
+    execution::{Body, DataCommand, ParseOptions},
+    message::DataFormat,
+    outcome::Outcome,
+};
+use std::{borrow::Cow, rc::Rc};
 
 /// The part of a request to a coordinator that is neither key nor command.
-pub(super) const ENVELOPE_BYTES: usize = 1_024;
+const ENVELOPE_BYTES: usize = 1_024;
 
 /// One invocation of a command.
 pub(crate) struct Call<'a> {
@@ -69,42 +70,83 @@ impl Call<'_> {
         self.shared.context()
     }
 
-    /// Returns the action that sends `command` to the coordinator of the key `bytes`.
-    pub(crate) fn single(
-        &self,
-        bytes: &[u8],
-        command: Command,
-        shape: ReplyShape,
-    ) -> Result<Action, Failure> {
-        // The command must fit into one message between nodes. `SET … IFEQ` has two values, and
-        // their sum can be too large although each is within its limit.
-        let frame = self.shared.settings.limits.frame_bytes;
-        let total = bytes.len() + command.size() + ENVELOPE_BYTES;
-        if total > frame {
-            let text = format!(
-                "ERR the key and values total {total} bytes: the limit is {frame} (limits.frame_bytes)"
-            );
-            return Err(text.into());
-        }
-        let key = if command.needs_space() { self.new_key(bytes)? } else { self.key(bytes)? };
-        Ok(Action::Single { key, command, shape })
+    /// Returns the action for a command on the key `name`.
+    pub(crate) fn single(&self, name: &[u8], command: Command) -> Result<Action, Failure> {
+        self.submit(Body::OnKey(self.database().key(name), command).into())
     }
 
-    /// Returns the action that executes `args` as a transaction, if the command has several keys.
-    pub(crate) fn on_several_keys(&self, args: &[Bytes]) -> Option<Action> {
-        let database = self.database();
-        let keys = table::find(args.first()?)?.stored_keys(args, database);
-        if keys.len() < 2 || !self.shared.node.peers.all_support(DataFormat::Collections) {
-            return None;
+    /// Returns the action for a call of a data command.
+    pub(crate) fn data(&self, spec: DataSpec, args: Cow<'_, [Bytes]>) -> Result<Action, Failure> {
+        self.submit(self.shared.parse(spec, args, self.database(), |_| {})?)
+    }
+
+    /// Checks the limits on a single key and its request, and returns the action for a data command.
+    #[inline]
+    pub(crate) fn submit(&self, mut command: DataCommand) -> Result<Action, Failure> {
+        let limits = &self.shared.settings.limits;
+        // A transaction may only read or delete its key.
+        if let [key] = command.keys()
+            && self.spec.name != "exec"
+        {
+            let name = Database::of(key).1;
+            let (bytes, may_create) = match &command.body {
+                Body::OnKey(_, command) => (command.size(), command.needs_space()),
+                body => (0, matches!(body, Body::Call { .. }) && !command.is_read()),
+            };
+            // `SET … IFEQ` has two values, and their sum can be too large for one message.
+            let (total, frame) = (name.len() + bytes + ENVELOPE_BYTES, limits.frame_bytes);
+            if total > frame {
+                return Err(format!("ERR the key and values total {total} bytes: the limit is {frame} (limits.frame_bytes)").into());
+            }
+            check_length(
+                name.len(),
+                key.len(),
+                if may_create { limits.key_bytes } else { KEY_BYTES_MAX },
+            )?;
         }
-        let (args, keys) = (args.to_vec(), keys.into_iter().collect());
-        let (context, keep) = (self.context(), self.session.tracker.keep.get());
-        Some(Action::Transaction(Box::new(AtomicCommand { args, database, keys, context, keep })))
+        command.keep = self.session.tracker.keep.get();
+        Ok(Action::Data(command))
+    }
+}
+
+type DataSpec = &'static CommandSpec<CommandHandler>;
+
+impl Shared {
+    #[inline]
+    pub(crate) fn parse(
+        &self,
+        spec: DataSpec,
+        args: Cow<'_, [Bytes]>,
+        database: Database,
+        adjust: impl FnOnce(&mut ParseOptions<'_>),
+    ) -> Result<DataCommand, Failure> {
+        let mut options = ParseOptions {
+            database,
+            context: self.context(),
+            supports: &|format| self.node.peers.all_support(format),
+            seed: &|| self.random(),
+            fits_request: self.fits_frame(&args),
+            has_events: self.tracks_key_events(),
+            watches_tombstone: false,
+        };
+        adjust(&mut options);
+        DataCommand::parse(spec, args, &options)
+    }
+
+    /// Whether a command certainly fits into one message to its key's coordinator, and has no
+    /// argument that needs chunks.
+    fn fits_frame(&self, args: &[Bytes]) -> bool {
+        const LENGTH_BYTES_MAX: usize = 5;
+        let bytes: usize = args.iter().map(|arg| arg.len() + LENGTH_BYTES_MAX).sum();
+        let limits = &self.settings.limits;
+        let is_inline = |arg: &Bytes| arg.len() <= self.large_arguments.threshold;
+        bytes + limits.key_bytes + ENVELOPE_BYTES <= limits.frame_bytes
+            && args.iter().all(is_inline)
     }
 }
 
 /// Fails for the empty key while an older node runs.
-pub(crate) fn check_enabled(shared: &Shared, name: &[u8]) -> Result<(), Failure> {
+fn check_enabled(shared: &Shared, name: &[u8]) -> Result<(), Failure> {
     if name.is_empty() && !shared.node.peers.all_support(DataFormat::Chunks) {
         return Err(simpledynamo_actors::messages::errors::EMPTY_KEY_DISABLED);
     }
@@ -119,15 +161,20 @@ pub(crate) enum Action {
     Close(Frame),
     /// Closes the connection without a reply.
     Disconnect,
-    /// A single-key command for the key's coordinator.
-    Single { key: Key, command: Command, shape: ReplyShape },
-    /// A transaction on several keys. Consecutive ones of a connection can share a batch.
-    Transaction(Box<AtomicCommand>),
+    /// A command on keys, whose route the planner chooses.
+    Data(DataCommand),
     /// A message of `bytes` bytes. `start` sends it once all earlier commands, except other
     /// messages, have finished. Later commands do not wait for its reply.
     Publish { bytes: usize, start: Box<dyn FnOnce() -> LocalBoxFuture<'static, Frame>> },
     /// A task that starts after all earlier commands of the connection have finished.
-    Task(LocalBoxFuture<'static, Frame>),
+    Task(LocalBoxFuture<'static, Outcome>),
     /// Like `Task`, but it may block until the connection closes.
-    Wait(LocalBoxFuture<'static, Frame>),
+    Wait(LocalBoxFuture<'static, Outcome>),
+}
+
+impl Action {
+    /// A task whose outcome cannot be unknown.
+    pub(crate) fn query(work: impl Future<Output = Frame> + 'static) -> Action {
+        Action::Task(Box::pin(async { Ok(work.await) }))
+    }
 }

@@ -29,14 +29,13 @@ pub(super) mod transaction;
 pub(super) mod unblock;
 pub(super) mod waiters;
 
-pub(super) use call::{Action, Call, check_enabled};
+pub(super) use call::{Action, Call};
 pub(super) use session::Session;
 pub(super) use spec::Spec;
 pub use topology::FailoverSettings;
 
 use crate::{tls::TlsPort, users::Users};
 use acl_log::DenialLog;
-use bytes::Bytes;
 use catalog::CachedCatalog;
 use client_ids::ClientIds;
 use command_stats::CommandStats;
@@ -125,8 +124,6 @@ pub(crate) struct Shared {
     pub(crate) large_arguments: large_arguments::ArgumentMemory,
     /// The setting `pipelines`.
     pub(crate) pipelines: Cell<session::PipelineMode>,
-    /// Each connection with a long pipeline of writes holds a clone, so that these can be counted.
-    pub(crate) writing_pipelines: Rc<()>,
     pub(crate) output_budget: Rc<OutputBudget>,
     /// The last sample for `instantaneous_ops_per_sec`: its time, the command count, and the rate.
     rate_sample: Cell<(Instant, u64, u64)>,
@@ -214,7 +211,6 @@ impl Shared {
             )),
             large_arguments: large_arguments::ArgumentMemory::new(&settings.limits),
             pipelines: Cell::default(),
-            writing_pipelines: Rc::default(),
             rate_sample: Cell::new((Instant::now(), 0, 0)),
             keys: Cell::default(),
             led_keys: Cell::default(),
@@ -350,17 +346,6 @@ impl Shared {
         let number = splitmix::next(&mut state);
         self.rng_state.set(state);
         number
-    }
-
-    /// Whether a command certainly fits into one message to its key's coordinator, and has no
-    /// argument that needs chunks.
-    pub(crate) fn fits_frame(&self, args: &[Bytes]) -> bool {
-        const LENGTH_BYTES_MAX: usize = 5;
-        let bytes: usize = args.iter().map(|arg| arg.len() + LENGTH_BYTES_MAX).sum();
-        let limits = &self.settings.limits;
-        let is_inline = |arg: &Bytes| arg.len() <= self.large_arguments.threshold;
-        bytes + limits.key_bytes + call::ENVELOPE_BYTES <= limits.frame_bytes
-            && args.iter().all(is_inline)
     }
 }
 

@@ -25,30 +25,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How the pipelined commands of a connection take effect.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum PipelineMode {
-    /// In the order in which they were sent.
-    #[default]
-    Ordered,
-    /// In order on each key, and concurrently on different keys.
-    Concurrent,
-}
-
-impl PipelineMode {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            PipelineMode::Ordered => "ordered",
-            PipelineMode::Concurrent => "concurrent",
-        }
-    }
-
-    pub(crate) fn parse(raw: &Bytes) -> Option<PipelineMode> {
-        [PipelineMode::Ordered, PipelineMode::Concurrent]
-            .into_iter()
-            .find(|it| args::is(raw, it.name()))
-    }
-}
+pub(crate) use simpledynamo_protocol::execution::pipeline::PipelineMode;
 
 /// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -335,7 +312,7 @@ impl Session {
 pub(crate) struct RequestTracker {
     /// Whether the trace of every request is written to disk (`DYNAMO FLOW ON`).
     pub(crate) keep: Cell<bool>,
-    /// The most recently completed request, for `DYNAMO LAST`.
+    /// The most recently completed command, for `DYNAMO LAST`.
     pub(crate) last: Cell<Option<OpId>>,
     /// How long the current command has been blocked.
     pub(crate) waited: Cell<Duration>,

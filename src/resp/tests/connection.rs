@@ -1,7 +1,8 @@
 //! Connections: pipelining, backpressure, size limits and closing.
 
 use super::{TestClient, TestServer, request, settings, until};
-use crate::resp::{ClientSettings, connection::pipeline::WINDOW};
+use crate::resp::ClientSettings;
+use simpledynamo_actors::execution::CONCURRENT_WINDOW as WINDOW;
 use simpledynamo_actors::settings::Limits;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;

@@ -147,10 +147,11 @@ impl FakeNode {
             execute: address.clone().recipient().into(),
             commands: MessageBatcher::new(address.clone().recipient()).into(),
             admission: simpledynamo_actors::common::admission::AdmissionControl::idle(),
+            command_log: Default::default(),
+            is_any_disk_full: Arc::new(|| false),
             transactions: TransactionDeps {
                 pages: None,
                 spans: Default::default(),
-                commands: Default::default(),
                 execute: address.clone().recipient().into(),
                 leases: address.clone().recipient(),
                 deadline: std::time::Duration::from_secs(60),

@@ -14,7 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-const NAME: &str = "exec|events";
+pub(super) const NAME: &str = "exec|events";
 
 pub(super) const COMMANDS: &[CommandSpec<CommandHandler>] = &[writer(NAME, -2, execute)
     .keys(0, 0, 0)

@@ -272,7 +272,7 @@ impl TypedCommand {
     #[must_use]
     pub fn label(&self) -> &'static str {
         let Some(spec) = self.spec() else { return "CALL" };
-        if key_group::is_for_group(spec) {
+        if key_group::is_for_group(spec) || spec.name == super::events::NAME {
             return table::label(packed::nth(&self.args, 1).and_then(table::find).unwrap_or(spec));
         }
         let message = || registry::known(packed::nth(&self.args, entities::MESSAGE)?);

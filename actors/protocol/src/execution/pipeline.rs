@@ -45,7 +45,7 @@ impl PipelineMode {
     }
 
     #[must_use]
-    pub fn parse(raw: &[u8]) -> Option<PipelineMode> {
+    pub fn parse(raw: &bytes::Bytes) -> Option<PipelineMode> {
         [PipelineMode::Ordered, PipelineMode::Concurrent]
             .into_iter()
             .find(|it| args::is(raw, it.name()))
@@ -283,7 +283,8 @@ impl<T> Pipeline<T> {
     /// Removes the oldest command if it has ended.
     #[inline]
     pub fn pop(&mut self) -> Option<(Outcome, T)> {
-        let slot = self.slots.pop_front_if(|slot| matches!(slot.work, Work::Done(_)))?;
+        self.slots.front().filter(|slot| matches!(slot.work, Work::Done(_)))?;
+        let slot = self.slots.pop_front()?;
         self.answered += 1;
         self.scanned = self.scanned.saturating_sub(1);
         if let Work::Done(outcome) = slot.work { Some((outcome, slot.tag)) } else { None }

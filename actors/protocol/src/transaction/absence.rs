@@ -8,8 +8,8 @@ use super::{
     Aborted, KeyAnswer, MARKER_RETENTION, PAUSED, PEEK_INTERVAL_MAX, Registers, completion::decide,
     limits::BATCH_KEYS_MAX, release, since, step_all,
 };
+use crate::outcome::{CommandError, Outcome};
 use simpledynamo_data::{
-    common::args::Failure,
     operation::{TxnReply, TxnStep},
     value::{Key, WallMillis, intent::TxnId},
 };
@@ -19,8 +19,8 @@ const CHUNK_KEYS: usize = 4 * BATCH_KEYS_MAX;
 /// If the reads are too old, the first pass replaces them.
 const PASSES_MAX: usize = 2;
 
-const UNDECIDED: Failure =
-    Failure::Borrowed("UNKNOWN - the outcome is not known: a key did not confirm the commit");
+const UNDECIDED: CommandError =
+    CommandError::unknown("UNKNOWN - the outcome is not known: a key did not confirm the commit");
 
 #[derive(Default)]
 pub(super) struct AbsentKeys {
@@ -61,7 +61,7 @@ impl AbsentKeys {
         txn: TxnId,
         voters: &[Key],
         sent: WallMillis,
-    ) -> Result<Result<(), Aborted>, Failure> {
+    ) -> Outcome<Result<(), Aborted>> {
         let mut end = self.confirm(registers).await;
         if let (Ok(()), Some(primary)) = (&end, voters.first())
             && !commit_at(registers, txn, primary, sent).await?
@@ -93,7 +93,7 @@ async fn commit_at(
     txn: TxnId,
     primary: &Key,
     sent: WallMillis,
-) -> Result<bool, Failure> {
+) -> Outcome<bool> {
     for tries in 1.. {
         match decide(registers, txn, primary, true).await {
             // An earlier request may have committed, and recovery may have removed the marker.

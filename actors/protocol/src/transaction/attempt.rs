@@ -11,6 +11,7 @@ use super::{
     page_failure, read_each, release, reserve, since,
     voting::vote,
 };
+use crate::outcome::Outcome;
 use crate::{pages::PageError, time::WallMillis};
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
@@ -32,19 +33,17 @@ const UNCONFIRMED: Failure = Failure::Borrowed(
     "NOQUORUM - not applied: a key did not confirm in time what the transaction has read",
 );
 
-/// Without `may_retry`, an aborted attempt ends the batch.
 pub(super) async fn until_committed(
     registers: &impl Registers,
     batch: &mut TxnBatch<'_>,
-    may_retry: bool,
-) -> Result<BatchResult, Failure> {
+) -> Outcome<BatchResult> {
     let (mut tracker, mut tries, mut has_drafts) = (ConflictTracker::default(), 0, false);
     let mut blocked_itself = false;
     loop {
         tries += 1;
         let blind_requests = batch.blind_requests();
         if let Some(text) = blind_requests.and_then(|_| batch.refusal()) {
-            return Err(text);
+            return Err(text.into());
         }
         let read_at = registers.now().steady;
         let mut attempt =
@@ -80,7 +79,7 @@ pub(super) async fn until_committed(
                 // A long script would lose every conflict, so it starts again with a reservation.
                 Ok(_) if batch.long_script.is_some() && !is_long => Err(Ok(Aborted::default())),
                 Ok(output) => attempt.commit(batch, output).await.map_err(Ok),
-                Err(text) => Err(Err(text)),
+                Err(text) => Err(Err(text.into())),
             }
         };
         has_drafts |= !attempt.drafts.is_empty();
@@ -93,9 +92,6 @@ pub(super) async fn until_committed(
             Ok(result) => return Ok(result),
             Err(aborted) => aborted?,
         };
-        if !may_retry {
-            return Err(TIMED_OUT);
-        }
         if batch.long_script.is_some() && !is_long {
             // Other writers wait for the lease, instead of ending the reservation.
             registers.begin_long_script(&batch.hot_keys()).await;
@@ -118,7 +114,7 @@ pub(super) async fn until_committed(
             && batch.long_script.is_none()
             && registers.acquire_brief_lease(&batch.keys()).await;
         if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
-            return Err(refusal.unwrap_or(TIMED_OUT));
+            return Err(refusal.unwrap_or(TIMED_OUT).into());
         }
         if registers.has_cancelled_request() {
             return Ok(BatchResult { results: Vec::new(), committed: None });
@@ -223,7 +219,7 @@ impl<R: Registers> TxnAttempt<'_, R> {
             Err(unknown) => {
                 // A transaction that writes nothing is certainly not applied.
                 let error = |it: TxnResult| {
-                    if it.written.is_empty() { UNCONFIRMED } else { unknown.clone() }
+                    if it.written.is_empty() { UNCONFIRMED.into() } else { unknown.clone() }
                 };
                 let results =
                     results.into_iter().map(|result| Err(result.map_or_else(|text| text, error)));

@@ -10,6 +10,7 @@ use super::{
     page_failure, read_each, since,
     work::{TxnBody, TxnOutput, TxnRequest, TxnWork},
 };
+use crate::outcome::Outcome;
 use crate::pages::{PageError, PageName, Paging};
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
@@ -28,8 +29,8 @@ use std::{
     time::Duration,
 };
 
-/// The most transactions in a batch.
-pub const BATCH_MAX: usize = 128;
+/// The most transactions in a batch, which its keys usually limit first.
+pub const BATCH_MAX: usize = BATCH_KEYS_MAX;
 /// A batch ends once its values and replies have this many bytes.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The total length of a batch's keys, all of which the primary key's intent lists.
@@ -77,7 +78,7 @@ pub(super) struct TxnBatch<'a> {
 /// The outcome of a batch if its keys are still unchanged.
 #[derive(Default)]
 pub(super) struct BatchOutput {
-    pub(super) results: Vec<Result<TxnResult, Failure>>,
+    pub(super) results: Vec<Outcome<TxnResult>>,
     /// The keys on which the results depend, as they were read.
     pub(super) reads: KeyReads,
     /// Further such keys, which had no record and do not vote.
@@ -102,7 +103,7 @@ struct BatchExecution {
 /// A transaction's result, which holds only if no guess up to this transaction was wrong.
 struct Provisional {
     /// `None` if the transaction stopped early.
-    result: Option<Result<TxnResult, Failure>>,
+    result: Option<Outcome<TxnResult>>,
     /// The keys that it guessed or lacked.
     unread: Vec<Key>,
 }
@@ -425,7 +426,7 @@ impl Provisional {
     fn new(output: TxnOutput, failure: Option<Failure>) -> Provisional {
         let TxnOutput { reply, written, published, guessed: mut unread, .. } = output;
         if let Some(text) = failure {
-            return Provisional { result: Some(Err(text)), unread };
+            return Provisional { result: Some(Err(text.into())), unread };
         }
         let reply = match reply {
             Ok(reply) => Some(reply),

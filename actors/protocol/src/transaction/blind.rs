@@ -9,8 +9,8 @@ use super::{
     step_all,
     voting::{request_votes, tally},
 };
+use crate::outcome::Outcome;
 use simpledynamo_data::{
-    common::args::Failure,
     frame::Frame,
     operation::{TxnReply, TxnStep},
     value::{
@@ -29,7 +29,7 @@ pub(super) async fn attempt(
     registers: &impl Registers,
     requests: &[Arc<TxnRequest>],
     reserved: Option<(TxnId, Vec<Key>)>,
-) -> Result<Result<BatchResult, Aborted>, Failure> {
+) -> Outcome<Result<BatchResult, Aborted>> {
     let (txn, reserved) = reserved.unwrap_or_else(|| (registers.new_txn_id(), Vec::new()));
     let writes = merged_writes(requests, registers.now().wall);
     let keys: Vec<Key> = writes.keys().cloned().collect();
@@ -102,10 +102,7 @@ fn merged_writes(requests: &[Arc<TxnRequest>], wall: WallMillis) -> BTreeMap<Key
 }
 
 /// The results if the attempt commits. A key that exists counts for the first `DEL` that names it.
-fn results(
-    requests: &[Arc<TxnRequest>],
-    mut existing: BTreeSet<&Key>,
-) -> Vec<Result<TxnResult, Failure>> {
+fn results(requests: &[Arc<TxnRequest>], mut existing: BTreeSet<&Key>) -> Vec<Outcome<TxnResult>> {
     let result = |request: &Arc<TxnRequest>| {
         let (mut reply, mut written) = (Frame::Ok, request.keys.clone());
         if matches!(request.body, TxnBody::DeleteAll) {

@@ -9,6 +9,7 @@ use super::{
     absence::AbsentKeys, read_keys, release, reserve, voting::vote,
 };
 use super::{group_reads::with_pages, page_failure, read_client_keys};
+use crate::outcome::Outcome;
 use crate::pages::Paging;
 use bytes::Bytes;
 use simpledynamo_data::types::tree::spill;
@@ -65,14 +66,11 @@ pub enum LoadStep {
 
 /// Loads a key. `next_step` is first called once the key is reserved, and again whenever a step has
 /// succeeded. It returns `None` to abandon the load. Pass the result to [`finish`](super::finish).
-///
-/// # Errors
-/// The error for the client. Unless it starts with `UNKNOWN`, nothing was applied.
 pub async fn bulk_load(
     registers: &impl Registers,
     target: &LoadTarget,
     next_step: impl AsyncFnMut() -> Option<LoadStep>,
-) -> Result<CommittedTxn, Failure> {
+) -> Outcome<CommittedTxn> {
     let register = target.groups.register_of(&target.key);
     let keys = slice::from_ref(&register);
     // An import skips many existing keys, whose writers need not wait for that.
@@ -117,7 +115,7 @@ async fn load_reserved(
     target: &LoadTarget,
     txn: TxnId,
     mut next_step: impl AsyncFnMut() -> Option<LoadStep>,
-) -> Result<CommittedTxn, Failure> {
+) -> Outcome<CommittedTxn> {
     let LoadTarget { kind, paging, .. } = target;
     let key = &target.groups.register_of(&target.key);
     // The version cannot change during the reservation, and the vote requires the reservation. So
@@ -148,7 +146,9 @@ async fn load_reserved(
     let (seen, drafts) = ([(key.clone(), version)], [key.clone()].into());
     match vote(registers, txn, &seen, (writes, &drafts), &AbsentKeys::default()).await? {
         Ok(keys) => Ok(CommittedTxn::new(txn, keys.clone(), keys, false)),
-        Err(mut aborted) => Err(aborted.refusals.pop().map_or(INTERRUPTED, |(_, text)| text)),
+        Err(mut aborted) => {
+            Err(aborted.refusals.pop().map_or(INTERRUPTED, |(_, text)| text).into())
+        }
     }
 }
 

@@ -4,12 +4,12 @@
 //! effect. That reply is final, like any other: a retried request records it.
 
 use super::{
-    BATCH_MAX, Conflict, ConflictTracker, KeyAnswer, Registers, TxnBody, TxnRequest, TxnResult,
+    Conflict, ConflictTracker, KeyAnswer, Registers, TxnBody, TxnRequest, TxnResult,
     batch::is_disk_full, limits::GROUP_BATCH_BYTES_MAX,
 };
+use crate::outcome::{CommandError, Outcome, UNREADABLE};
 use bytes::Bytes;
 use simpledynamo_data::{
-    common::args::Failure,
     dispatch::key_group::{BatchReply, GroupOperation, GroupResult, GroupTxn, decode_reply},
     operation::{Reply, TxnReply},
     value::{Key, database::Database},
@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 /// A batch that has found its group locked this often uses two-phase commit, which cannot starve.
 const TRIES_MAX: u32 = 5;
-const UNREADABLE: Failure =
-    Failure::Borrowed("UNKNOWN - the outcome is not known: a node sent an unreadable reply");
+/// The most transactions in one command.
+const BATCH_MAX: usize = 128;
 
 fn encode(request: &TxnRequest, with_text: bool) -> Option<GroupTxn> {
     let names = request.keys.iter().map(|key| Bytes::copy_from_slice(Database::of(key).1));
@@ -62,8 +62,7 @@ pub(super) async fn execute(
     registers: &impl Registers,
     register: &Key,
     requests: &[Arc<TxnRequest>],
-    may_retry: bool,
-) -> Option<Vec<Result<TxnResult, Failure>>> {
+) -> Option<Vec<Outcome<TxnResult>>> {
     let (mut tracker, mut tries, mut with_text) = (ConflictTracker::default(), 0, false);
     let mut lacks_space = false;
     loop {
@@ -76,7 +75,7 @@ pub(super) async fn execute(
             GroupOperation::Batch(batch)
         };
         let command = operation.command(register, requests.first()?.seed);
-        let fail = |text| Some(vec![Err(text); count]);
+        let fail = |error: CommandError| Some(vec![Err(error); count]);
         match registers.execute_all(vec![(register.clone(), command)]).await.pop() {
             Some(KeyAnswer::Reply(Reply::Error(text))) => return fail(text.into()),
             Some(KeyAnswer::Reply(reply)) => match decode_reply(&reply) {
@@ -87,14 +86,13 @@ pub(super) async fn execute(
                 Some(BatchReply { lacks_script: true, .. }) if !with_text => with_text = true,
                 Some(_) => return None,
             },
-            Some(KeyAnswer::Unknown(text)) => return fail(text),
+            Some(KeyAnswer::Unknown(text)) => return fail(CommandError::Unknown(text)),
             None => return fail(UNREADABLE),
-            Some(_) if !may_retry => return Some(Vec::new()),
             // The first transaction may only read or delete.
             Some(KeyAnswer::NotApplied(text)) if is_disk_full(&text) && !lacks_space => {
                 lacks_space = true
             }
-            Some(KeyAnswer::NotApplied(text)) => return fail(text),
+            Some(KeyAnswer::NotApplied(text)) => return fail(text.into()),
             Some(KeyAnswer::Txn(TxnReply::Busy { txn, primary })) if tries < TRIES_MAX => {
                 tries += 1;
                 let conflict = Conflict { key: register.clone(), txn, primary };

@@ -1,5 +1,6 @@
 //! The limits on the keys of a transaction.
 
+use crate::outcome::CommandError;
 use simpledynamo_data::{common::args::Failure, value::Key};
 
 /// The most keys of a batch of several transactions. A transaction with more keys is *large*.
@@ -33,8 +34,8 @@ const _: () = assert!(
 
 /// Whether an error reports one of these limits. The transaction had no effect.
 #[must_use]
-pub fn is_exceeded(error: &Failure) -> bool {
-    [TOO_MANY_KEYS, BEFORE_UPGRADE, NAMES_TOO_LONG, VALUES_TOO_LONG].contains(error)
+pub fn is_exceeded(error: &CommandError) -> bool {
+    [TOO_MANY_KEYS, BEFORE_UPGRADE, NAMES_TOO_LONG, VALUES_TOO_LONG].contains(error.text())
 }
 
 /// The most keys of a transaction, and the error for more. Nodes before data format 3 would abort a

@@ -50,6 +50,7 @@ pub use snapshot::{SnapshotError, snapshot};
 pub(crate) use work::only_group;
 pub use work::{TxnBody, TxnOutput, TxnRequest, TxnWork};
 
+use crate::outcome::{CommandError, Outcome};
 use crate::{
     pages::{PageError, PageName, TreeNode},
     routing::{DEADLINE_MAX, STALL_MAX},
@@ -172,9 +173,8 @@ pub struct TxnResult {
 
 #[derive(Clone, Debug)]
 pub struct BatchResult {
-    /// The results of the first requests, at least one. The other requests were not executed. An
-    /// error is the text for the client. Unless it starts with `UNKNOWN`, nothing was applied.
-    pub results: Vec<Result<TxnResult, Failure>>,
+    /// The results of the first requests, at least one. The other requests were not executed.
+    pub results: Vec<Outcome<TxnResult>>,
     /// Set if the batch wrote anything. Pass it to [`finish`], preferably after replying.
     pub committed: Option<CommittedTxn>,
 }
@@ -215,36 +215,22 @@ const TIMED_OUT: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
 );
 
-const PAUSED: Failure = Failure::Borrowed(
+const PAUSED: CommandError = CommandError::unknown(
     "UNKNOWN - the outcome is not known: this node was paused while the keys voted",
 );
 
 /// Executes the first of these requests, and as many further ones as fit into one batch. They take
 /// effect in order.
 pub async fn execute(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
-    execute_batch(registers, requests, true).await
-}
-
-/// Like [`execute`], with only one attempt. If that is aborted, there are no results.
-pub async fn execute_once(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
-    execute_batch(registers, requests, false).await
-}
-
-async fn execute_batch(
-    registers: &impl Registers,
-    requests: &[Arc<TxnRequest>],
-    may_retry: bool,
-) -> BatchResult {
     if let Some(register) = requests.first().and_then(|first| first.only_group())
-        && let Some(results) =
-            Box::pin(group_batch::execute(registers, &register, requests, may_retry)).await
+        && let Some(results) = Box::pin(group_batch::execute(registers, &register, requests)).await
     {
         return BatchResult { results, committed: None };
     }
     let mut batch = TxnBatch::new(requests);
-    attempt::until_committed(registers, &mut batch, may_retry).await.unwrap_or_else(|text| {
-        let count = if may_retry || ErrorCode::Unknown.matches(&text) { batch.len() } else { 0 };
-        BatchResult { results: vec![Err(text); count], committed: None }
+    attempt::until_committed(registers, &mut batch).await.unwrap_or_else(|error| BatchResult {
+        results: vec![Err(error); batch.len()],
+        committed: None,
     })
 }
 

@@ -49,7 +49,7 @@ impl FakeKeys {
     }
 
     fn transact(&self, args: &[Bytes]) -> Result<Frame, Failure> {
-        self.run(args).results.remove(0).map(|result| result.reply)
+        self.run(args).results.remove(0).map(|result| result.reply).map_err(|it| it.into_text())
     }
 
     fn run(&self, args: &[Bytes]) -> BatchResult {

@@ -4,6 +4,7 @@ use super::{
     Aborted, KeyAnswer, MARKER_RETENTION, PAUSED, PEEK_INTERVAL_MAX, READ_AGE_MAX, Registers,
     absence::AbsentKeys, completion, limits::BATCH_KEYS_MAX, release, since, step_all,
 };
+use crate::outcome::{CommandError, Outcome};
 use simpledynamo_data::{
     common::args::Failure,
     operation::{Command, TxnReply, TxnStep},
@@ -45,7 +46,7 @@ pub(super) async fn vote(
     seen: &[(Key, u64)],
     (mut writes, drafts): (BTreeMap<Key, Datum>, &BTreeSet<Key>),
     absent: &AbsentKeys,
-) -> Result<Result<Vec<Key>, Aborted>, Failure> {
+) -> Outcome<Result<Vec<Key>, Aborted>> {
     let keys: Vec<Key> = seen.iter().map(|(key, _)| key.clone()).collect();
     let Some(primary) = keys.first().cloned() else { return Ok(Err(Aborted::default())) };
     let nonvoter = absent.keys.first().map(|(key, _)| key);
@@ -106,7 +107,7 @@ pub(super) async fn tally(
     (keys, answers): (Vec<Key>, Vec<KeyAnswer>),
     sent: WallMillis,
     may_decide: bool,
-) -> Result<Result<Vec<Key>, Aborted>, Failure> {
+) -> Outcome<Result<Vec<Key>, Aborted>> {
     let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
     let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
     let open: Vec<Key> =
@@ -151,7 +152,7 @@ pub(super) async fn tally(
             None => {
                 let why = why.unwrap_or_default();
                 let text = "UNKNOWN - the outcome is not known: a key did not report its vote";
-                return Err(format!("{text}: {why}").into());
+                return Err(CommandError::Unknown(format!("{text}: {why}").into()));
             }
         }
     }

@@ -123,7 +123,10 @@ impl Scenario {
             if let Some(committed) = committed {
                 finish(self, &committed).await;
             }
-            results.into_iter().map(|it| it.map_or_else(Frame::Error, |it| it.reply)).collect()
+            results
+                .into_iter()
+                .map(|it| it.map_or_else(|it| it.into_frame(), |it| it.reply))
+                .collect()
         });
         let Poll::Ready(replies) = task.poll(&mut Poller::from_waker(Waker::noop())) else {
             panic!("nothing here waits")

@@ -13,7 +13,7 @@ use crate::scripted_keys::{compute, request, request_before_upgrade};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
-    common::{args::Failure, splitmix},
+    common::splitmix,
     exec_arguments,
     frame::Frame,
     operation::{TxnReply, TxnStep},
@@ -467,7 +467,11 @@ impl Workload {
         ["EVAL".into(), SCRIPT.into(), "0".into()].into_iter().chain(lines).collect()
     }
 
-    fn observe(self, result: Result<TxnResult, Failure>, seen: &mut Vec<Observation>) {
+    fn observe(
+        self,
+        result: simpledynamo_protocol::outcome::Outcome<TxnResult>,
+        seen: &mut Vec<Observation>,
+    ) {
         let Workload { id, mut keys, writes, counted } = self;
         let at = keys.iter().position(|key| counted.as_ref() == Some(key)).unwrap_or(0);
         keys.retain(|key| counted.as_ref() != Some(key));
@@ -484,7 +488,7 @@ impl Workload {
                 });
             }
             Err(text) if writes => {
-                let known = (!text.starts_with("UNKNOWN")).then_some(false);
+                let known = (!text.is_unknown()).then_some(false);
                 seen.push(Observation::Wrote(id, keys, known));
             }
             Err(_) => {}

@@ -7,7 +7,10 @@
 //! node first broadcasts an *alarm*, after which all nodes distrust the type for a few seconds.
 
 use super::{LOG, last_culprit};
-use crate::{common::clock::Clock, replica::watchers::WatchNotifier, transaction::Transactions};
+use crate::{
+    common::clock::Clock, execution::Executor, replica::watchers::WatchNotifier,
+    transaction::Transactions,
+};
 use simpledynamo_data::{
     entity::{self, EntityTypes, MessageType, QUARANTINE, Waiter},
     frame::Frame,
@@ -155,8 +158,7 @@ impl QuarantineSync {
     async fn execute(&self, key: &Key, args: &[&str]) -> Option<Frame> {
         let command = Command::Call(TypedCommand::new(args, 0));
         let context = Context::new(self.clock.now().wall, self.value_bytes_max);
-        let result = self.transactions.execute_on_key(key, command, (context, false), |_| {}).await;
-        result.ok().map(|result| result.reply)
+        Executor::new(&self.transactions, context).execute_on_key(key, command).await.ok()
     }
 
     async fn publish(&self, key: &Key) {

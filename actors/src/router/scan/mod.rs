@@ -18,6 +18,7 @@ mod page;
 use crate::{
     bridge::BridgeSender,
     common::{context::NodeContext, peer_status::PeerStatuses},
+    execution::Executor,
     flow::Cause,
     messages::{Completed, Entry, Execute, FromNode, Routers, Verdict},
     replica::Replica,
@@ -404,10 +405,10 @@ async fn exists(
         // A transaction has locked the key. Wait for that transaction, and recover it if necessary.
         Ok(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) => {
             // `resume` requires a command context, but `EXISTS` ignores it, so a dummy suffices.
-            let unused = (command::Context::new(0, 0), false);
-            let end = transactions.resume(&key, &Command::Exists, *txn_reply, unused, |_| {}).await;
+            let executor = Executor::new(transactions, command::Context::new(0, 0));
+            let end = executor.resume(&key, &Command::Exists, *txn_reply, &[]).await;
             // If the outcome stays unknown, listing an extra key is better than missing one.
-            end.map_or(true, |end| end.reply == Frame::Int(1))
+            end.map_or(true, |reply| reply == Frame::Int(1))
         }
         Ok(Completed { verdict: Verdict::Reply(reply), .. }) => reply == Reply::Int(1),
         Ok(Completed { verdict: Verdict::NotApplied(reason), .. }) => return Err(reason),

@@ -4,13 +4,14 @@ use super::{Backup, Contents, Control, text};
 use crate::fixtures::{Add, Counter};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::{self, Cx, Handle},
     harness::{Cluster, Config, Failure, Faults, Rng, Sim, ms, swarm::Case},
     messages::NodeHandle,
     settings::{Replication, Settings},
-    transaction::{AtomicCommand, Initiator, NodeLinks, Transactions},
+    transaction::{Initiator, NodeLinks, Transactions},
 };
 use simpledynamo_data::{
     exec_arguments,
@@ -19,6 +20,7 @@ use simpledynamo_data::{
     types::{LiveKey, entity::StoredEntity},
     value::database::Database,
 };
+use simpledynamo_protocol::execution::Body;
 use simpledynamo_protocol::{
     backup::CutError,
     command::{Command, TypedCommand},
@@ -58,8 +60,7 @@ type Acknowledged = Arc<Mutex<Option<BTreeMap<NodeId, i64>>>>;
 #[derive(Clone)]
 struct LoadClient {
     me: NodeId,
-    transactions: Transactions,
-    context: Context,
+    executor: Executor,
     acknowledged: Acknowledged,
 }
 
@@ -72,9 +73,8 @@ impl LoadClient {
         let keys = keys.map(|key| Key::from(&key[..])).collect();
         let args =
             if commands.len() == 1 { commands.remove(0) } else { exec_arguments(&[], &commands) };
-        let (database, context) = (Database::ZERO, self.context);
-        let command = AtomicCommand { args, database, keys, context, keep: false };
-        self.transactions.execute(command, |_| {}).await.ok().map(|result| result.reply)
+        let body = Body::Call { args: args.into(), database: Database::ZERO, keys };
+        self.executor.execute(body.into()).await.ok()
     }
 
     async fn step(&self, kind: u64, rng: &mut Rng) {
@@ -106,10 +106,7 @@ impl LoadClient {
             }
             _ => {
                 let (key, pass) = entity::ask::<Sender, _>(&me.to_string(), &Pass).unwrap();
-                let _ = self
-                    .transactions
-                    .execute_on_key(&key, pass, (self.context, false), |_| {})
-                    .await;
+                let _ = self.executor.execute_on_key(&key, pass).await;
                 tokio::time::sleep(ms(30)).await;
             }
         }
@@ -123,7 +120,11 @@ fn start_load(node: &NodeHandle, clock: Clock, settings: &Settings, acknowledged
     let seed = clock.wall_micros() + u64::from(me.0);
     let transactions = Transactions::new(me, links, clock, Initiator::Clients);
     let context = Context { entities: settings.entities, ..Context::new(0, 1 << 20) };
-    let client = LoadClient { me, transactions, context, acknowledged: Arc::clone(acknowledged) };
+    let client = LoadClient {
+        me,
+        executor: Executor::new(&transactions, context),
+        acknowledged: Arc::clone(acknowledged),
+    };
     for kind in 0..5 {
         let (client, mut rng) = (client.clone(), Rng::new(seed, kind));
         tokio::task::spawn_local(async move {

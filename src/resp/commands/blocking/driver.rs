@@ -1,12 +1,9 @@
 //! Wait queue driver: one task that does the I/O of the blocked clients' queues. It reads awaited
 //! keys to see whether they have data (probes), and sends the queues' messages to other nodes.
 
-use super::{
-    is_busy,
-    plan::{bulk, entry_id, probe},
-};
+use super::plan::{bulk, entry_id, probe};
 use crate::resp::{
-    execute::{Executor, RouterClient},
+    execute::Executor,
     state::{
         Shared,
         waiters::{Demand, ProbeResult, QueueId, Waiters},
@@ -15,7 +12,6 @@ use crate::resp::{
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_actors::messages::RouteNotification;
-use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{frame::Frame, types::stream::EntryId, value::database::Database};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -60,22 +56,21 @@ async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
     let (key, demand) = &id;
     let (database, name) = Database::of(key);
     // Probes have a budget of their own, and their commands have been admitted.
-    let router = RouterClient::new(shared, Rc::default()).admitted();
-    let executor = Executor { shared: Rc::clone(shared), router, database, unblocker: None };
+    let mut executor = Executor::new(shared, Rc::default(), database);
+    executor.commands = executor.commands.admitted();
     let result = match executor
         .execute_without_events(&probe(demand, &Bytes::copy_from_slice(name)))
         .await
     {
-        Frame::Int(elements) => ProbeResult::Elements(usize::try_from(elements).unwrap_or(0)),
+        Ok(Frame::Int(elements)) => ProbeResult::Elements(usize::try_from(elements).unwrap_or(0)),
         // As in Redis, a change of the key's type unblocks only the clients of `XREADGROUP`.
-        Frame::Error(text)
-            if ErrorCode::WrongType.matches(&text) && !matches!(demand, Demand::Group(_)) =>
-        {
+        Ok(reply) if reply.is_wrong_type() && !matches!(demand, Demand::Group(_)) => {
             ProbeResult::Elements(0)
         }
-        Frame::Error(text) if is_busy(&text) => ProbeResult::Busy,
-        Frame::Error(text) => ProbeResult::Failed(text),
-        reply => ProbeResult::LastId(bulk(&reply).and_then(entry_id).unwrap_or(EntryId::LAST)),
+        Err(error) if error.is_busy() => ProbeResult::Busy,
+        Err(error) => ProbeResult::Failed(error.into_text()),
+        Ok(Frame::Error(text)) => ProbeResult::Failed(text),
+        Ok(reply) => ProbeResult::LastId(bulk(&reply).and_then(entry_id).unwrap_or(EntryId::LAST)),
     };
     (id, result)
 }

@@ -13,7 +13,7 @@ mod plan;
 
 pub(crate) use driver::drive;
 
-use super::{Action, Call, Executor, Failure, Frame, owned};
+use super::{Action, Call, Executor, Failure, Frame, Outcome, owned};
 use crate::resp::{
     execute::acl,
     state::{
@@ -25,7 +25,6 @@ use bytes::Bytes;
 use plan::{WaitPlan, is_empty_reply};
 use simpledynamo_actors::transaction::CANCELLED;
 use simpledynamo_actors::{common::admission::Permit, messages::errors::NOT_ADMITTED};
-use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{News, Topic};
 use simpledynamo_protocol::overload::admission;
@@ -72,24 +71,17 @@ fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Fa
     let queue = |key: &Bytes| Ok((call.key(key)?, plan.demand.clone()));
     let queues = plan.keys.iter().map(queue).collect::<Result<_, Failure>>()?;
     let executor = Executor::of(call);
+    let unblocker = Rc::clone(&call.session.unblocker);
+    let commands = executor.commands.admitted().unless(move || unblocker.is_closed());
     let command = BlockingCommand {
-        executor: Executor {
-            unblocker: Some(Rc::clone(&call.session.unblocker)),
-            router: executor.router.admitted(),
-            ..executor
-        },
+        executor: Executor { commands, ..executor },
         plan,
         connection: call.session.id,
         argument_bytes: args.iter().map(|arg| arg.len() + 2 * size_of::<Bytes>()).sum(),
         unblocker: Rc::clone(&call.session.unblocker),
         check_permission: Box::new(acl::recheck(call, args)),
     };
-    Ok(Action::Wait(Box::pin(async { command.run(queues).await.unwrap_or_else(Frame::Error) })))
-}
-
-/// Whether an error means that nothing was applied and that a retry may succeed.
-fn is_busy(error: &str) -> bool {
-    ErrorCode::Busy.matches(error)
+    Ok(Action::Wait(Box::pin(command.run(queues))))
 }
 
 struct BlockingCommand {
@@ -103,7 +95,7 @@ struct BlockingCommand {
 }
 
 impl BlockingCommand {
-    async fn run(mut self, queues: Vec<QueueId>) -> Result<Frame, Failure> {
+    async fn run(mut self, queues: Vec<QueueId>) -> Outcome {
         let arrived = Instant::now();
         let deadline = self.plan.timeout.and_then(|timeout| arrived.checked_add(timeout));
         let permit = self.admit().await?;
@@ -111,9 +103,9 @@ impl BlockingCommand {
         if let Some(how) = self.unblocker.interruption().filter(|_| !permit.waited.is_zero()) {
             return self.interrupted(how);
         }
-        while let Err(text) = self.plan.resolve_ids(&self.executor).await {
-            if !is_busy(&text) {
-                return Err(text);
+        while let Err(error) = self.plan.resolve_ids(&self.executor).await {
+            if !error.is_busy() {
+                return Err(error);
             }
             sleep(BUSY_PAUSE).await;
             if self.unblocker.is_closed() {
@@ -126,16 +118,19 @@ impl BlockingCommand {
         let (executor, plan) = (&self.executor, &self.plan);
         let was_empty = if executor.shared.waiters.admit(&queues) {
             match self.first_attempt().await {
-                None => return self.interrupted(UnblockReason::Closed),
-                Some(Frame::Error(text)) => Err(text),
-                Some(reply) if is_empty_reply(&reply) => Ok(true),
-                Some(reply) => return Ok(reply),
+                Ok(reply) if !is_empty_reply(&reply) => return Ok(reply),
+                outcome => outcome.map(|_| true),
             }
         } else {
             plan.dry_run(executor).await
         };
-        let was_empty =
-            was_empty.or_else(|text| if is_busy(&text) { Ok(false) } else { Err(text) })?;
+        let was_empty = match was_empty {
+            Err(error) if error == CANCELLED.into() => {
+                return self.interrupted(UnblockReason::Closed);
+            }
+            Err(error) if error.is_busy() => false,
+            outcome => outcome?,
+        };
         drop(permit);
         let waiter = BlockedClient::new((arrived, self.connection), queues);
         let after = |position| plan.after(position);
@@ -152,35 +147,28 @@ impl BlockingCommand {
         shared.node.admission.acquire(demand, shared.node.admission.now()).await.ok_or(NOT_ADMITTED)
     }
 
-    /// Makes an attempt with the first `keys` keys. Returns `None` if the connection has closed.
-    async fn attempt(&self, keys: usize) -> Option<Frame> {
-        let reply = self.plan.attempt(&self.executor, keys).await;
-        (reply != Frame::Error(CANCELLED)).then_some(reply)
-    }
-
     /// Makes the first attempt. A pop first tries its first key alone, which needs no transaction,
     /// unless it would only meet the lock of a batch that it can follow.
-    async fn first_attempt(&self) -> Option<Frame> {
+    async fn first_attempt(&self) -> Outcome {
         let Executor { shared, database, .. } = &self.executor;
         let is_queued = |key: &Bytes| shared.transactions.has_queued(&database.key(key));
         if self.plan.has_choice() && !self.plan.keys.first().is_some_and(is_queued) {
-            let reply = self.plan.pop_from(&self.executor, 0).await;
+            let reply = self.plan.pop_from(&self.executor, 0).await?;
             if !is_empty_reply(&reply) {
-                return Some(reply);
+                return Ok(reply);
             }
         }
-        self.attempt(self.plan.keys.len()).await
+        self.plan.attempt(&self.executor, self.plan.keys.len()).await
     }
 
     /// Makes an attempt after a wake-up. A pop ignores a key that has changed its type meanwhile.
-    async fn later_attempt(&self, keys: usize) -> Option<Frame> {
-        let is_wrong_type = |reply: &Frame| matches!(reply, Frame::Error(text) if ErrorCode::WrongType.matches(text));
-        let reply = self.attempt(keys).await?;
-        if !self.plan.has_choice() || !is_wrong_type(&reply) {
-            return Some(reply);
+    async fn later_attempt(&self, keys: usize) -> Outcome {
+        let reply = self.plan.attempt(&self.executor, keys).await?;
+        if !self.plan.has_choice() || !reply.is_wrong_type() {
+            return Ok(reply);
         }
-        let reply = self.plan.pop_from(&self.executor, keys - 1).await;
-        Some(if is_wrong_type(&reply) { Frame::NilArray } else { reply })
+        let reply = self.plan.pop_from(&self.executor, keys - 1).await?;
+        Ok(if reply.is_wrong_type() { Frame::NilArray } else { reply })
     }
 
     /// Blocks, and makes an attempt at each wake-up until the command has a reply.
@@ -193,7 +181,7 @@ impl BlockingCommand {
         mut registration: Registration<'_>,
         deadline: Option<Instant>,
         was_empty: bool,
-    ) -> Result<Frame, Failure> {
+    ) -> Outcome {
         let (executor, plan, pause) = (&self.executor, &self.plan, &self.executor.shared.pause);
         let (_blocked, mut unblocked) = (Blocked::new(&executor.shared), self.unblocker.wait());
         let (mut poll, mut is_woken) = (WATCH_POLL, false);
@@ -202,7 +190,7 @@ impl BlockingCommand {
             let may_time_out = deadline.is_some() && (was_empty || !paused);
             let mut timed_out = false;
             let mut interruption = None;
-            executor.router.tracker.tracking.set_blocked(true);
+            executor.tracker.tracking.set_blocked(true);
             tokio::select! {
                 biased;
                 how = &mut unblocked => interruption = Some(how.unwrap_or(UnblockReason::Closed)),
@@ -214,8 +202,8 @@ impl BlockingCommand {
                     (poll, is_woken) = (poll * 3 / 2, true);
                 }
             }
-            executor.router.tracker.tracking.set_blocked(false);
-            let waited = &executor.router.tracker.waited;
+            executor.tracker.tracking.set_blocked(false);
+            let waited = &executor.tracker.waited;
             waited.set(waited.get() + slept.elapsed());
             if let Some(how) = interruption {
                 return self.interrupted(how);
@@ -236,7 +224,7 @@ impl BlockingCommand {
             };
             let _permit = match admitted {
                 Ok(permit) if !pause.is_on() => permit,
-                Err(text) if timed_out => return Err(text),
+                Err(text) if timed_out => return Err(text.into()),
                 Ok(_) | Err(_) => {
                     is_woken = true;
                     continue;
@@ -250,29 +238,29 @@ impl BlockingCommand {
                 // to make one attempt) that it signals.
                 continue;
             }
-            let Some(reply) = self.later_attempt(keys.unwrap_or(plan.keys.len())).await else {
-                return self.interrupted(UnblockReason::Closed);
-            };
-            match reply {
-                reply if is_empty_reply(&reply) && timed_out => return Ok(Frame::NilArray),
-                reply if is_empty_reply(&reply) => {}
-                Frame::Error(text) if is_busy(&text) => {
+            match self.later_attempt(keys.unwrap_or(plan.keys.len())).await {
+                Ok(reply) if is_empty_reply(&reply) && timed_out => return Ok(Frame::NilArray),
+                Ok(reply) if is_empty_reply(&reply) => {}
+                Err(error) if error == CANCELLED.into() => {
+                    return self.interrupted(UnblockReason::Closed);
+                }
+                Err(error) if error.is_busy() => {
                     sleep(BUSY_PAUSE).await;
                     // `XREAD` and `DYNAMO WATCH` retry without waiting for another wake-up, because
                     // their wait queues would not repeat it.
                     is_woken = !plan.demand.consumes();
                 }
-                reply => return Ok(reply),
+                outcome => return outcome,
             }
             registration.end_futile_turns();
         }
     }
 
-    fn interrupted(&self, how: UnblockReason) -> Result<Frame, Failure> {
+    fn interrupted(&self, how: UnblockReason) -> Outcome {
         match how {
             UnblockReason::Timeout => Ok(Frame::NilArray),
-            UnblockReason::Error => Err(UNBLOCKED),
-            UnblockReason::Overrun => Err(OVERRUN),
+            UnblockReason::Error => Err(UNBLOCKED.into()),
+            UnblockReason::Overrun => Err(OVERRUN.into()),
             UnblockReason::Closed => {
                 self.unblocker.abandoned.set(true);
                 Ok(Frame::Several(Vec::new()))

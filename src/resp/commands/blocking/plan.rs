@@ -11,7 +11,6 @@ use crate::resp::{
     state::waiters::Demand,
 };
 use bytes::Bytes;
-use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::{
     commands::execution::{Execution, Stop},
     common::{
@@ -24,6 +23,7 @@ use simpledynamo_data::{
     types::stream::EntryId,
     value::Key,
 };
+use simpledynamo_protocol::outcome::{CommandError, Outcome};
 use simpledynamo_protocol::transaction::limits::BATCH_KEYS_MAX;
 use std::{ops::Range, time::Duration};
 
@@ -182,7 +182,7 @@ impl WaitPlan {
 
     /// Replaces each `$` of `XREAD` with the stream's last id, so that all attempts use the same
     /// id.
-    pub(super) async fn resolve_ids(&mut self, executor: &Executor) -> Result<(), Failure> {
+    pub(super) async fn resolve_ids(&mut self, executor: &Executor) -> Outcome<()> {
         if self.demand != Demand::Entries {
             return Ok(());
         }
@@ -190,7 +190,7 @@ impl WaitPlan {
         let (keys, ids): (Vec<_>, Vec<_>) = streams.map(|(key, id)| (key.clone(), id)).unzip();
         for (id, last) in ids.into_iter().zip(probe_all(executor, &self.demand, &keys).await?) {
             match last {
-                Frame::Error(text) => return Err(text),
+                Frame::Error(text) => return Err(text.into()),
                 last => *id = Bytes::copy_from_slice(bulk(&last).ok_or(UNREADABLE)?),
             }
         }
@@ -203,13 +203,13 @@ impl WaitPlan {
     }
 
     /// Pops from the key at `position` alone.
-    pub(super) async fn pop_from(&self, executor: &Executor, position: usize) -> Frame {
+    pub(super) async fn pop_from(&self, executor: &Executor, position: usize) -> Outcome {
         executor.execute(&self.command(position..position + 1)).await
     }
 
     /// Executes the command without blocking. A pop uses its first `keys` keys; a stream read
     /// always uses all.
-    pub(super) async fn attempt(&self, executor: &Executor, keys: usize) -> Frame {
+    pub(super) async fn attempt(&self, executor: &Executor, keys: usize) -> Outcome {
         let is_pop = self.ids.is_empty();
         let max = executor.shared.settings.limits.client_output_bytes;
         let mut parts = Vec::new();
@@ -218,28 +218,28 @@ impl WaitPlan {
                 if self.demand.consumes() {
                     break;
                 }
-                return execute::too_long(max, "read fewer streams, or use COUNT");
+                return Ok(execute::too_long(max, "read fewer streams, or use COUNT"));
             }
             match executor.execute(&self.command(range)).await {
-                reply if is_empty_reply(&reply) => {}
-                reply if is_pop => return reply,
+                Ok(reply) if is_empty_reply(&reply) => {}
+                outcome if is_pop => return outcome,
                 // `XREADGROUP` has already assigned entries of the earlier streams to the consumer,
                 // so return those entries instead of the error.
-                Frame::Error(text)
-                    if self.demand.consumes() && !parts.is_empty() && !may_have_applied(&text) =>
+                Ok(Frame::Error(_)) | Err(CommandError::NotApplied(_))
+                    if self.demand.consumes() && !parts.is_empty() =>
                 {
                     break;
                 }
-                error @ Frame::Error(_) => return error,
-                part => parts.push(part),
+                error @ (Ok(Frame::Error(_)) | Err(_)) => return error,
+                Ok(part) => parts.push(part),
             }
         }
-        frame::merged(parts)
+        Ok(frame::merged(parts))
     }
 
     /// Validates the command without taking an element, and returns whether all keys were empty.
     /// This replaces the first attempt of a command that must queue behind other waiters.
-    pub(super) async fn dry_run(&self, executor: &Executor) -> Result<bool, Failure> {
+    pub(super) async fn dry_run(&self, executor: &Executor) -> Outcome<bool> {
         if self.ids.is_empty() {
             self.check_syntax(executor)?;
         } else {
@@ -248,7 +248,7 @@ impl WaitPlan {
         for found in probe_all(executor, &self.demand, &self.keys).await? {
             match found {
                 Frame::Int(0) => {}
-                Frame::Error(text) => return Err(text),
+                Frame::Error(text) => return Err(text.into()),
                 _ => return Ok(false),
             }
         }
@@ -257,7 +257,7 @@ impl WaitPlan {
 
     /// Validates a pop's arguments by executing it locally on an empty key.
     fn check_syntax(&self, executor: &Executor) -> Result<(), Failure> {
-        let mut exec = Execution::new(executor.context(), 0);
+        let mut exec = Execution::new(executor.shared.context(), 0);
         exec.load(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
         match exec.execute(&self.command(0..1)) {
             Err(Stop::Error(text)) => Err(text),
@@ -267,12 +267,12 @@ impl WaitPlan {
 
     /// Runs `XREADGROUP` with the largest possible id. That returns no entry, but it checks that
     /// the group exists and creates the consumer, as every `XREADGROUP` does.
-    async fn register_consumer(&self, executor: &Executor) -> Result<(), Failure> {
+    async fn register_consumer(&self, executor: &Executor) -> Outcome<()> {
         let largest = Bytes::from(EntryId::LAST.to_string());
         for keys in self.keys.chunks(BATCH_KEYS_MAX) {
             let args = [&self.head, keys, &vec![largest.clone(); keys.len()]].concat();
-            if let Frame::Error(text) = executor.execute(&args).await {
-                return Err(text);
+            if let Frame::Error(text) = executor.execute(&args).await? {
+                return Err(text.into());
             }
         }
         Ok(())
@@ -299,19 +299,15 @@ pub(super) fn probe(demand: &Demand, key: &Bytes) -> Vec<Bytes> {
 }
 
 /// Probes keys atomically. Returns a reply for each key.
-async fn probe_all(
-    executor: &Executor,
-    demand: &Demand,
-    keys: &[Bytes],
-) -> Result<Vec<Frame>, Failure> {
+async fn probe_all(executor: &Executor, demand: &Demand, keys: &[Bytes]) -> Outcome<Vec<Frame>> {
     if let [key] = keys {
-        return Ok(vec![executor.execute_without_events(&probe(demand, key)).await]);
+        return Ok(vec![executor.execute_without_events(&probe(demand, key)).await?]);
     }
     let mut replies = Vec::with_capacity(keys.len());
     for keys in keys.chunks(BATCH_KEYS_MAX) {
         let probes: Vec<_> = keys.iter().map(|key| probe(demand, key)).collect();
-        match executor.execute_without_events(&exec_arguments(&[], &probes)).await {
-            Frame::Error(text) => return Err(text),
+        match executor.execute_without_events(&exec_arguments(&[], &probes)).await? {
+            Frame::Error(text) => return Err(text.into()),
             reply => replies.extend(reply.into_parts().ok_or(UNREADABLE)?),
         }
     }

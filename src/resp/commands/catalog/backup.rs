@@ -16,6 +16,7 @@ use simpledynamo_data::{
     common::args::{self, Failure},
     frame::Frame,
 };
+use simpledynamo_protocol::outcome::Outcome;
 use std::{collections::BTreeMap, rc::Rc};
 
 /// `DUMP` replies with the encoded [`CatalogBackup`], or nil. `RESTORE <catalog> [REPLACE]` replies
@@ -54,7 +55,7 @@ pub(crate) fn catalog(call: &mut Call<'_>) -> Result<Action, Failure> {
     }))
 }
 
-async fn dump(shared: &Rc<Shared>) -> Result<Frame, Failure> {
+async fn dump(shared: &Rc<Shared>) -> Outcome {
     if !shared.catalog.is_in_use() {
         return Ok(Frame::Nil);
     }

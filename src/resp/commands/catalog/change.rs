@@ -8,6 +8,7 @@ use crate::{
 use simpledynamo_actors::messages::errors;
 use simpledynamo_data::{common::args::Failure, frame::Frame};
 use simpledynamo_protocol::message::DataFormat;
+use simpledynamo_protocol::outcome::{CommandError, Outcome};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -27,11 +28,10 @@ pub(crate) enum ChangeKind {
 
 /// Returns the action for a command that changes the catalog. The work runs as a task of its own,
 /// so that a client that disconnects does not leave the change incomplete.
-pub(crate) fn detached(work: impl Future<Output = Result<Frame, Failure>> + 'static) -> Action {
+pub(crate) fn detached(work: impl Future<Output = Outcome> + 'static) -> Action {
     Action::Task(Box::pin(async move {
         let done = tokio::task::spawn_local(work).await;
-        done.unwrap_or_else(|_| errors::into_reply(None, false).map(Frame::from))
-            .unwrap_or_else(Frame::Error)
+        done.unwrap_or_else(|_| errors::into_outcome(None, false).map(Frame::from))
     }))
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn change<T>(
     shared: &Rc<Shared>,
     kind: ChangeKind,
     mut edit: impl FnMut(&mut Catalog) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+) -> Outcome<T> {
     // Applications repeat `CONFIG SET` and `FUNCTION LOAD` at each start. A repetition needs no
     // quorum, because a node with a lease has every change that has returned.
     let cached = shared.catalog.get();
@@ -64,7 +64,7 @@ pub(super) async fn commit<T>(
     shared: &Rc<Shared>,
     kind: ChangeKind,
     mut edit: impl FnMut(&mut Catalog) -> Result<T, Failure>,
-) -> Result<(u64, T), Failure> {
+) -> Outcome<(u64, T)> {
     let cache = &shared.catalog;
     if cache.writing.try_lock().is_err() {
         // Without a quorum, the queued changes would otherwise time out one after the other.
@@ -102,9 +102,10 @@ pub(super) async fn commit<T>(
 }
 
 /// Puts a version that this node has applied in effect at all nodes.
-pub(super) async fn settle(shared: &Shared, version: u64) -> Result<(), Failure> {
+pub(super) async fn settle(shared: &Shared, version: u64) -> Outcome<()> {
     let incomplete = |why: &str| {
-        format!("UNKNOWN - the change is stored, but may not be in effect at every node yet: {why}")
+        let text = "UNKNOWN - the change is stored, but may not be in effect at every node yet";
+        CommandError::Unknown(format!("{text}: {why}").into())
     };
     if !shared.catalog.lease().is_settled(version) {
         let no_quorum = "a part of the ring has no quorum; the change takes effect when it returns";
@@ -115,7 +116,7 @@ pub(super) async fn settle(shared: &Shared, version: u64) -> Result<(), Failure>
         ask_peers_until(shared, is_settled).await;
     }
     if shared.node.peers.has_older(DataFormat::Catalog) {
-        return Err(incomplete("a node runs an older version; upgrade it").into());
+        return Err(incomplete("a node runs an older version; upgrade it"));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use crate::{
 };
 use futures::future::select_ok;
 use simpledynamo_actors::messages::{Broadcast, LocalGet, SendToPeers};
-use simpledynamo_data::common::args::Failure;
+use simpledynamo_protocol::outcome::Outcome;
 use simpledynamo_protocol::{
     message::{DataFormat, News, Topic},
     node::catalog_lease::{CatalogReport, LEASE_MILLIS, REPORT_MILLIS},
@@ -184,7 +184,7 @@ async fn renew(shared: &Rc<Shared>) {
 }
 
 /// Reads any one copy. A random one is asked first, so that an old copy is not read for ever.
-pub(super) async fn renew_by_read(shared: &Rc<Shared>) -> Result<(), Failure> {
+pub(super) async fn renew_by_read(shared: &Rc<Shared>) -> Outcome<()> {
     let (cache, began) = (&shared.catalog, shared.clock.steady());
     let first = shared.random().checked_rem(cache.copies.len() as u64).ok_or("ERR no ranges")?;
     // Once ranges have moved, the copies may all lie on a few nodes. The primary copy is one more.
@@ -199,7 +199,7 @@ pub(super) async fn renew_by_read(shared: &Rc<Shared>) -> Result<(), Failure> {
             if version > cache.get().version {
                 apply(shared, store::read(shared, contents).await?, None);
             }
-            Ok::<_, Failure>(version)
+            Outcome::Ok(version)
         })
     });
     let version = select_ok(reads).await?.0;

@@ -3,8 +3,8 @@
 use super::{change::settle, renewal, store, users};
 use crate::{catalog::decode, resp::state::Shared, users::MergeTime};
 use simpledynamo_actors::messages::LocalGet;
-use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::node::catalog_lease::EXPIRY_MILLIS;
+use simpledynamo_protocol::outcome::Outcome;
 use std::{fs::File, rc::Rc, time::Duration};
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -18,10 +18,12 @@ pub(super) async fn share_local_state(shared: &Rc<Shared>) {
         if shared.catalog.is_in_use() && refused != inputs() {
             time = match users::store_local(shared, time).await {
                 Ok(()) => MergeTime::Prompt,
-                Err(error) if error.starts_with("ERR") => {
+                Err(error) if error.is_permanent() => {
                     if refused.is_none_or(|(refused_file, _)| refused_file != file) {
-                        let why =
-                            format!("cannot share this node's users with the cluster: {error}");
+                        let why = format!(
+                            "cannot share this node's users with the cluster: {}",
+                            error.text()
+                        );
                         log::warn!("{why}");
                         shared.settings.users.set_file_error(Some(why));
                     }
@@ -60,12 +62,12 @@ pub(super) async fn complete_changes(shared: &Rc<Shared>) {
         if version.is_some_and(|version| !shared.catalog.lease().is_settled(version))
             && let Err(error) = complete(shared).await
         {
-            log::debug!("cannot complete a change of the catalog yet: {error}");
+            log::debug!("cannot complete a change of the catalog yet: {}", error.text());
         }
     }
 }
 
-async fn complete(shared: &Rc<Shared>) -> Result<(), Failure> {
+async fn complete(shared: &Rc<Shared>) -> Outcome<()> {
     // The local record may hold a write that was not chosen.
     renewal::apply(shared, store::read(shared, &shared.catalog.primary).await?, None);
     let version = shared.catalog.get().version;

@@ -11,16 +11,14 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{LocalBoxFuture, join_all};
-use simpledynamo_data::{
-    common::args::{self, Failure},
-    dispatch::script,
-};
+use simpledynamo_data::{common::args, dispatch::script};
+use simpledynamo_protocol::outcome::Outcome;
 use std::{collections::BTreeSet, rc::Rc};
 
 const DIGEST_LENGTH: usize = 40;
 
 /// Adds a script to its bucket.
-pub(crate) async fn store(shared: &Shared, digest: &str, text: &[u8]) -> Result<(), Failure> {
+pub(crate) async fn store(shared: &Shared, digest: &str, text: &[u8]) -> Outcome<()> {
     let generation = shared.catalog.get().script_generation;
     let add = |mut bucket: ScriptBucket| {
         bucket.add(generation, text, store::bytes_max(shared)).then(|| encode(&bucket))

@@ -12,6 +12,7 @@ use simpledynamo_data::{
     operation::{Command, Condition, Expiry, Reply},
     value::{Key, Value},
 };
+use simpledynamo_protocol::outcome::Outcome;
 use tokio::sync::oneshot;
 
 /// The part of a compare-and-set request that is neither its old nor its new value.
@@ -25,11 +26,11 @@ pub(super) fn bytes_max(shared: &Shared) -> usize {
     limits.inline_bytes().min(limits.frame_bytes.saturating_sub(ENVELOPE_BYTES) / 2)
 }
 
-async fn execute(shared: &Shared, key: &Key, command: Command) -> Result<Reply, Failure> {
+async fn execute(shared: &Shared, key: &Key, command: Command) -> Outcome<Reply> {
     let (reply, completed) = oneshot::channel();
     let is_read = command.is_read();
     shared.node.execute.do_send(Execute { key: key.clone(), command, keep: false, reply });
-    match errors::into_reply(completed.await.ok(), is_read)? {
+    match errors::into_outcome(completed.await.ok(), is_read)? {
         Reply::Error(text) => Err(text.into()),
         reply => Ok(reply),
     }
@@ -39,18 +40,17 @@ async fn execute(shared: &Shared, key: &Key, command: Command) -> Result<Reply, 
 pub(super) async fn read_raw<T: DeserializeOwned + Default>(
     shared: &Shared,
     key: &Key,
-) -> Result<(Option<Value>, T), Failure> {
+) -> Outcome<(Option<Value>, T)> {
     match execute(shared, key, Command::Get).await? {
         Reply::Nil => Ok((None, T::default())),
-        Reply::Bulk(bytes) => decode(&bytes).map(|value| (Some(bytes), value)).ok_or(UNREADABLE),
-        _ => Err(UNREADABLE),
+        Reply::Bulk(bytes) => {
+            decode(&bytes).map(|value| (Some(bytes), value)).ok_or(UNREADABLE.into())
+        }
+        _ => Err(UNREADABLE.into()),
     }
 }
 
-pub(super) async fn read<T: DeserializeOwned + Default>(
-    shared: &Shared,
-    key: &Key,
-) -> Result<T, Failure> {
+pub(super) async fn read<T: DeserializeOwned + Default>(shared: &Shared, key: &Key) -> Outcome<T> {
     read_raw(shared, key).await.map(|(_, value)| value)
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn compare_and_set(
     key: &Key,
     old: Option<Value>,
     new: Vec<u8>,
-) -> Result<bool, Failure> {
+) -> Outcome<bool> {
     if new.len() > bytes_max(shared) {
         return Err("ERR the catalog is larger than this node's limits allow".into());
     }
@@ -75,7 +75,7 @@ pub(super) async fn update<T: DeserializeOwned + Default>(
     shared: &Shared,
     key: &Key,
     mut edit: impl FnMut(T) -> Option<Vec<u8>>,
-) -> Result<(), Failure> {
+) -> Outcome<()> {
     loop {
         let (old, decoded) = read_raw(shared, key).await?;
         let Some(new) = edit(decoded) else { return Ok(()) };
@@ -86,7 +86,7 @@ pub(super) async fn update<T: DeserializeOwned + Default>(
 }
 
 /// Raises every copy to at least the version that this node has applied.
-pub(super) async fn write_copies(shared: &Shared) -> Result<(), Failure> {
+pub(super) async fn write_copies(shared: &Shared) -> Outcome<()> {
     let catalog = &shared.catalog.get();
     let (contents, version) = (&encode(&**catalog), &encode(&catalog.version));
     let writes = shared.catalog.copies.iter().map(|copy| async move {

@@ -7,6 +7,7 @@ use crate::{
     users::{MergeTime, StoredUsers, Users},
 };
 use simpledynamo_data::common::args::Failure;
+use simpledynamo_protocol::outcome::Outcome;
 use std::rc::Rc;
 
 const EMPTIED: &str =
@@ -28,7 +29,7 @@ pub(crate) async fn edit<T>(
     shared: &Rc<Shared>,
     client: u64,
     edit: impl Fn(&Users) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+) -> Outcome<T> {
     change(shared, ChangeKind::Users { client: Some(client) }, |catalog| {
         let stored = users_of(shared, catalog);
         let users = shared.settings.users.scratch_copy(stored);
@@ -41,7 +42,7 @@ pub(crate) async fn edit<T>(
 }
 
 /// Replaces the users of the cluster by those of the file, as last read.
-pub(crate) async fn load_file(shared: &Rc<Shared>, client: u64) -> Result<(), Failure> {
+pub(crate) async fn load_file(shared: &Rc<Shared>, client: u64) -> Outcome<()> {
     let Some(file) = shared.settings.users.file_rules() else { return Ok(()) };
     change(shared, ChangeKind::Users { client: Some(client) }, |catalog| {
         catalog.users = Some(StoredUsers::of_file((*file).clone()));
@@ -52,7 +53,7 @@ pub(crate) async fn load_file(shared: &Rc<Shared>, client: u64) -> Result<(), Fa
 }
 
 /// Returns the users for `ACL SAVE`, once the cluster knows that their file will be no edit.
-pub(crate) async fn announce_save(shared: &Rc<Shared>) -> Result<Users, Failure> {
+pub(crate) async fn announce_save(shared: &Rc<Shared>) -> Outcome<Users> {
     let announce = |catalog: &mut Catalog| {
         let users = shared.settings.users.scratch_copy(users_of(shared, catalog));
         catalog.users_file.announce_save(&users.saved_rules());
@@ -62,7 +63,7 @@ pub(crate) async fn announce_save(shared: &Rc<Shared>) -> Result<Users, Failure>
 }
 
 /// Stores what only this node knows: edits of its users file, and users from before the catalog.
-pub(crate) async fn store_local(shared: &Rc<Shared>, time: MergeTime) -> Result<(), Failure> {
+pub(crate) async fn store_local(shared: &Rc<Shared>, time: MergeTime) -> Outcome<()> {
     let (users, me, cached) = (&shared.settings.users, shared.settings.me, shared.catalog.get());
     let is_needed = match users.file_rules() {
         Some(file) => !cached.users_file.has_seen(me, &file) && !users.file_has_changed(),
@@ -72,14 +73,14 @@ pub(crate) async fn store_local(shared: &Rc<Shared>, time: MergeTime) -> Result<
         return Ok(());
     }
     let merged = merge_file(shared, time, true).await;
-    if cached.users.is_some() && merged.as_ref().is_err_and(|it| it.starts_with("ERR")) {
+    if cached.users.is_some() && merged.as_ref().is_err_and(|it| it.is_permanent()) {
         // The file is too large for the catalog. Its revocations must still take effect.
         merge_file(shared, time, false).await?;
     }
     merged
 }
 
-async fn merge_file(shared: &Rc<Shared>, time: MergeTime, adds_users: bool) -> Result<(), Failure> {
+async fn merge_file(shared: &Rc<Shared>, time: MergeTime, adds_users: bool) -> Outcome<()> {
     let (users, me) = (&shared.settings.users, shared.settings.me);
     let ignored = change(shared, ChangeKind::Users { client: None }, |catalog| {
         users_of(shared, catalog);

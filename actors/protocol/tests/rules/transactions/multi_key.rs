@@ -148,7 +148,7 @@ async fn write(node: &Node, history: &History, random_keys: impl Fn() -> Vec<usi
                 history.end(at, Some(Effect::Delete(Some(counts.collect()))));
             }
             Some(Ok(_)) => history.end(at, None),
-            Some(Err(text)) if text.starts_with("UNKNOWN") => {}
+            Some(Err(error)) if error.is_unknown() => {}
             Some(Err(_)) | None => history.end(at, Some(Effect::NotApplied)),
         }
     }

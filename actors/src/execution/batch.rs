@@ -1,0 +1,106 @@
+//! The batch route: commands of any kind become transactions in the node's queue.
+
+use super::Executor;
+use crate::{
+    flow::CommandTrace,
+    transaction::{GROUP_KEYS_MAX, TxnGroup},
+};
+use bytes::Bytes;
+use simpledynamo_data::{
+    frame::Frame,
+    operation::{Command, Condition, Expiry},
+    value::{Key, database::Database},
+};
+use simpledynamo_protocol::{
+    execution::{Body, DataCommand},
+    outcome::Outcome,
+    transaction::{TxnBody, TxnRequest, TxnResult},
+};
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+/// `SET`s vote without a read only this soon after a batch has committed. A vote at a primary key
+/// without a quorum would leave the other keys locked, and a read finds such a key first.
+const BLIND_FOR: Duration = Duration::from_millis(20);
+
+impl Executor {
+    /// Returns the outcomes of the first commands. The others were not executed.
+    pub(super) async fn batch(
+        &self,
+        commands: &[DataCommand],
+        traces: &[CommandTrace],
+    ) -> Vec<Outcome<TxnResult>> {
+        let is_optional =
+            commands.len() > 1 && commands.iter().any(|it| !matches!(it.body, Body::Call { .. }));
+        let may_be_blind = is_optional
+            && self.node.last_commit.get().is_some_and(|at| at.elapsed() < BLIND_FOR)
+            && self.caller.reaches_all_peers();
+        let mut requests = Vec::with_capacity(commands.len());
+        let mut keys = 0;
+        for command in commands {
+            requests.push(self.transaction_of(command, may_be_blind));
+            keys += command.keys().len();
+            if keys >= GROUP_KEYS_MAX {
+                break;
+            }
+        }
+        self.submit(requests, traces, is_optional).await
+    }
+
+    /// Publishes the messages of a committed transaction, and returns its command's reply.
+    pub(super) fn committed(&self, command: &DataCommand, result: TxnResult) -> Frame {
+        result.published.iter().for_each(|message| self.caller.publish(message));
+        self.multi_key_reply(command, result.reply)
+    }
+
+    pub(super) fn transaction_of(&self, command: &DataCommand, may_be_blind: bool) -> TxnRequest {
+        let body = match &command.body {
+            Body::OnKey(
+                _,
+                Command::Set {
+                    value,
+                    condition: Condition::Always,
+                    expiry: Expiry::Clear,
+                    get: false,
+                },
+            ) if may_be_blind => TxnBody::SetAll(vec![value.clone()]),
+            Body::OnKey(_, Command::Call(call)) => TxnBody::Args(call.args().unwrap_or_default()),
+            Body::OnKey(key, operation) => TxnBody::Operation(key.clone(), operation.clone()),
+            Body::Call { args, .. } => TxnBody::Args(args.to_vec()),
+            Body::GetAll(keys) | Body::CountAll(keys) => {
+                let names = keys.iter().map(|key| Bytes::copy_from_slice(Database::of(key).1));
+                TxnBody::Args(std::iter::once(command.name().into()).chain(names).collect())
+            }
+            Body::SetAll(_, values) => TxnBody::SetAll(values.to_vec()),
+            Body::DeleteAll(_) => TxnBody::DeleteAll,
+        };
+        TxnRequest {
+            body,
+            database: command.database(),
+            keys: command.keys().to_vec(),
+            context: self.node.with_paging(self.caller.context()),
+            seed: self.node.random(),
+            groups: self.node.groups.clone(),
+        }
+    }
+
+    pub(super) async fn submit(
+        &self,
+        requests: Vec<TxnRequest>,
+        traces: &[CommandTrace],
+        is_optional: bool,
+    ) -> Vec<Outcome<TxnResult>> {
+        let caller = Rc::clone(&self.caller);
+        let group = |reply| TxnGroup {
+            requests: requests.into_iter().map(Arc::new).collect(),
+            traces: traces.to_vec(),
+            reply,
+            on_applied: Box::new(move |keys: &[Key]| {
+                keys.iter().for_each(|key| caller.written(key))
+            }),
+            is_cancelled: self.is_cancelled.clone(),
+            unadmitted_since: (!self.is_admitted).then(|| self.node.admission.now()),
+            is_optional,
+        };
+        self.node.submit(group).await
+    }
+}

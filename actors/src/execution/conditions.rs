@@ -1,0 +1,45 @@
+//! The planner's view of a running node.
+
+use super::Executor;
+use simpledynamo_data::value::{Key, key_groups::KeyGroups};
+use simpledynamo_protocol::{execution::Conditions, message::DataFormat};
+use std::{cell::OnceCell, rc::Rc};
+
+pub(super) struct NodeConditions<'a> {
+    pub(super) executor: &'a Executor,
+    /// Set once the connection counts among the node's long pipelines of writes.
+    pub(super) counted: &'a OnceCell<Rc<()>>,
+    /// A concurrent pipeline needs no locks to be fast.
+    pub(super) is_ordered: bool,
+}
+
+impl Conditions for NodeConditions<'_> {
+    fn supports(&self, format: DataFormat) -> bool {
+        match format {
+            DataFormat::Pages => self.executor.node.is_upgraded(),
+            _ => self.executor.caller.supports(format),
+        }
+    }
+
+    fn groups(&self) -> &KeyGroups {
+        &self.executor.node.groups
+    }
+
+    fn inline_bytes(&self) -> usize {
+        self.executor.caller.context().value_bytes_max
+    }
+
+    fn is_contended(&self, key: &Key) -> bool {
+        self.executor.node.is_contended(key)
+    }
+
+    fn may_batch_writes(&self) -> bool {
+        self.is_ordered && self.executor.caller.may_batch_writes()
+    }
+
+    fn is_saturated(&self) -> bool {
+        let node = &self.executor.node;
+        let pipelines = self.counted.get_or_init(|| Rc::clone(&node.writing_pipelines));
+        node.admission.is_saturated_by(Rc::strong_count(pipelines) - 1)
+    }
+}

@@ -1,0 +1,271 @@
+//! Connections: runs the operations that a client's [`Pipeline`] starts.
+//!
+//! Operations are not spawned: the client's task polls them. A single-key command needs no future
+//! and no allocation beyond its request.
+
+use super::{Executor, conditions::NodeConditions};
+use crate::{
+    broken::{Rule, is_broken},
+    flow::CommandTrace,
+    messages::Completed,
+};
+use futures::{FutureExt, future::LocalBoxFuture};
+use simpledynamo_protocol::{
+    execution::{
+        Body, Route,
+        pipeline::{Operation, Pipeline, PipelineMode, Work},
+        plan,
+    },
+    outcome::Outcome,
+};
+use std::{
+    cell::OnceCell,
+    collections::VecDeque,
+    rc::Rc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::{sync::oneshot, time::Instant};
+
+/// The most unanswered commands of a concurrent pipeline, all of which may be in flight.
+pub const CONCURRENT_WINDOW: usize = 128;
+/// The same for an ordered pipeline. `MULTI` and its queued commands count too.
+const ORDERED_WINDOW: usize = 512;
+/// The limit on the values of a connection's unanswered commands.
+const BYTES_MAX: usize = 8 * 1024 * 1024;
+
+type Task = LocalBoxFuture<'static, Outcome>;
+
+/// The caller's data about a command, and the executor's.
+pub struct CommandState<T> {
+    pub tag: T,
+    /// The time of the execution, without the wait for earlier commands.
+    pub took: Duration,
+    bytes: usize,
+    start: Option<Box<dyn FnOnce() -> Task>>,
+    /// A command keeps its id if an operation returns it unexecuted.
+    trace: Option<Box<CommandTrace>>,
+}
+
+enum Running {
+    Request(oneshot::Receiver<Completed>),
+    Steps(LocalBoxFuture<'static, Vec<Outcome>>, Instant),
+}
+
+impl Running {
+    fn task(task: Task) -> Running {
+        Running::Steps(Box::pin(task.map(|outcome| vec![outcome])), Instant::now())
+    }
+}
+
+pub struct Connection<T> {
+    pub pipeline: Pipeline<CommandState<T>>,
+    executor: Executor,
+    running: VecDeque<(Operation, Running)>,
+    bytes: usize,
+    counted: OnceCell<Rc<()>>,
+}
+
+impl<T> Connection<T> {
+    #[must_use]
+    pub fn new(executor: Executor) -> Connection<T> {
+        let mut pipeline = Pipeline::default();
+        if is_broken(Rule::OneOperationInFlight) {
+            pipeline.mode = PipelineMode::Concurrent;
+        }
+        Connection {
+            pipeline,
+            executor,
+            running: VecDeque::new(),
+            bytes: 0,
+            counted: OnceCell::new(),
+        }
+    }
+
+    /// Whether another command may be pushed.
+    pub fn has_capacity(&self) -> bool {
+        let has_slot = match self.pipeline.mode {
+            PipelineMode::Ordered => self.pipeline.len() < ORDERED_WINDOW,
+            PipelineMode::Concurrent => {
+                self.pipeline.len() < CONCURRENT_WINDOW && !self.awaits_turn()
+            }
+        };
+        has_slot && self.bytes < BYTES_MAX && !self.pipeline.ends_with_barrier()
+    }
+
+    /// Whether other work waits for admission while this connection has commands in flight.
+    pub fn awaits_turn(&self) -> bool {
+        self.pipeline.has_unfinished() && self.executor.node.admission.has_waiters()
+    }
+
+    /// Adds a data command or an immediate reply. An ordered command starts at the next poll, so that
+    /// the commands behind it can share its route.
+    #[inline]
+    pub fn push(&mut self, work: Work, tag: T) {
+        let (bytes, is_on_key) = match &work {
+            Work::Data(command) => (command.size(), matches!(command.body, Body::OnKey(..))),
+            _ => (0, false),
+        };
+        self.bytes += bytes;
+        self.pipeline.push(
+            work,
+            CommandState { tag, took: Duration::ZERO, bytes, start: None, trace: None },
+        );
+        if is_on_key && self.pipeline.mode == PipelineMode::Concurrent {
+            self.start_operations();
+        }
+    }
+
+    /// Adds a task or a message of `bytes` bytes. `start` is called at its turn.
+    pub fn push_task(
+        &mut self,
+        work: Work,
+        bytes: usize,
+        start: Box<dyn FnOnce() -> Task>,
+        tag: T,
+    ) {
+        self.bytes += bytes;
+        self.pipeline.push(
+            work,
+            CommandState { tag, took: Duration::ZERO, bytes, start: Some(start), trace: None },
+        );
+        self.start_operations();
+    }
+
+    /// Drops the last command, which must be a task.
+    pub fn cancel_last(&mut self) {
+        let cancelled = self.pipeline.cancel_last();
+        self.running.retain(|(operation, _)| Some(operation.id) != cancelled);
+    }
+
+    /// Passes the outcomes to `reply` in order, until it returns false. `Ready` after any progress.
+    pub fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut reply: impl FnMut(Outcome, CommandState<T>) -> bool,
+    ) -> Poll<()> {
+        let mut has_progressed = false;
+        loop {
+            has_progressed |= self.poll_running(cx);
+            while let Some((outcome, ended)) = self.pipeline.pop() {
+                has_progressed = true;
+                self.bytes -= ended.bytes;
+                if self.pipeline.is_empty() {
+                    self.counted.take();
+                }
+                if !reply(outcome, ended) {
+                    return Poll::Ready(());
+                }
+            }
+            // The caller first adds its buffered commands, which can then join the next operation.
+            if has_progressed {
+                return Poll::Ready(());
+            }
+            let was_full = self.pipeline.ends_with_barrier();
+            if !self.start_operations() {
+                return Poll::Pending;
+            }
+            has_progressed = was_full && !self.pipeline.ends_with_barrier();
+        }
+    }
+
+    /// Returns whether any operation has started.
+    fn start_operations(&mut self) -> bool {
+        let Connection { pipeline, executor, running, counted, .. } = self;
+        let node = NodeConditions {
+            executor,
+            counted,
+            is_ordered: pipeline.mode == PipelineMode::Ordered,
+        };
+        let before = running.len();
+        while let Some(operation) = pipeline.start_next(|first, behind| plan(first, behind, &node))
+        {
+            running.push_back((operation, start(executor, pipeline, operation)));
+        }
+        running.len() > before
+    }
+
+    /// Returns whether any operation has ended.
+    fn poll_running(&mut self, cx: &mut Context<'_>) -> bool {
+        let before = self.running.len();
+        let mut oldest_pending = u64::MAX;
+        let mut at = 0;
+        while let Some((operation, running)) = self.running.get_mut(at) {
+            let operation = *operation;
+            match running {
+                // The reply has to wait anyway, and no other command waits for it.
+                Running::Request(_)
+                    if operation.id > oldest_pending && !self.pipeline.has_waiting() => {}
+                Running::Request(request) => {
+                    if let Poll::Ready(completed) = request.poll_unpin(cx) {
+                        let slot = self.pipeline.members(operation).next();
+                        let Some((Work::Data(command), tag)) =
+                            slot.map(|it| (&it.work, &mut it.tag))
+                        else {
+                            break;
+                        };
+                        tag.took = completed.as_ref().map_or(Duration::ZERO, |it| it.took);
+                        match self.executor.complete(command, completed.ok()) {
+                            Ok(outcome) => self.finish(at, [outcome]),
+                            Err(continuation) => *running = Running::task(continuation),
+                        }
+                        continue;
+                    }
+                }
+                Running::Steps(work, since) => {
+                    if let Poll::Ready(outcomes) = work.poll_unpin(cx) {
+                        let took = since.elapsed();
+                        self.pipeline
+                            .members(operation)
+                            .take(outcomes.len())
+                            .for_each(|it| it.tag.took += took);
+                        self.finish(at, outcomes);
+                        continue;
+                    }
+                }
+            }
+            oldest_pending = oldest_pending.min(operation.id);
+            at += 1;
+        }
+        self.running.len() < before
+    }
+
+    fn finish(&mut self, at: usize, outcomes: impl IntoIterator<Item = Outcome>) {
+        let Some((operation, _)) = self.running.remove(at) else { return };
+        let mode = self.pipeline.mode;
+        if is_broken(Rule::RefusedBehindUnknown) {
+            self.pipeline.mode = PipelineMode::Concurrent;
+        }
+        self.pipeline.finish(operation, outcomes);
+        self.pipeline.mode = mode;
+    }
+}
+
+fn start<T>(
+    executor: &Executor,
+    pipeline: &mut Pipeline<CommandState<T>>,
+    operation: Operation,
+) -> Running {
+    let route = operation.route.unwrap_or(Route::Local);
+    let mut commands = Vec::new();
+    let mut traces = Vec::new();
+    for slot in pipeline.members(operation) {
+        if let Some(start) = slot.tag.start.take() {
+            return Running::task(start());
+        }
+        let Work::Data(command) = &slot.work else { continue };
+        if let (Route::Single, Body::OnKey(key, operation), None) =
+            (route, &command.body, &slot.tag.trace)
+            && let Ok(request) = executor.request(key, operation, command.keep, None)
+        {
+            return Running::Request(request);
+        }
+        traces.push(**slot.tag.trace.get_or_insert_with(|| Box::new(executor.begin(command))));
+        commands.push(command.clone());
+    }
+    let executor = executor.clone();
+    Running::Steps(
+        Box::pin(async move { executor.run(route, &commands, &traces).await }),
+        Instant::now(),
+    )
+}

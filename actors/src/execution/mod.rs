@@ -1,0 +1,283 @@
+//! The executor: runs the [`Route`] that the planner has chosen, on the router and on transactions.
+//!
+//! The Redis server, the entity API, the outbox and simulated clients all execute their commands
+//! here. Every route on keys passes admission once. Keyspace events and statistics follow from its
+//! outcome in one place, whatever the route.
+
+mod batch;
+mod caller;
+mod conditions;
+mod connection;
+mod multi_key;
+mod single_key;
+
+pub use caller::Caller;
+pub use connection::{CONCURRENT_WINDOW, CommandState, Connection};
+pub use multi_key::{KEYS_IN_FLIGHT, too_long};
+
+use crate::{
+    common::clock::Clock,
+    flow::CommandTrace,
+    messages::errors,
+    transaction::{ABANDONED, Cancellation, Transactions, TransactionsInner},
+};
+use conditions::NodeConditions;
+use simpledynamo_data::{
+    commands::execution::{Execution, Stop},
+    dispatch::{events, script::ListingRequest},
+    frame::Frame,
+    operation::{Command, Context},
+    value::Key,
+};
+use simpledynamo_protocol::{
+    execution::{Body, DataCommand, Route, key_batch, plan, read_in_order},
+    message::Reason,
+    outcome::{CommandError, Outcome, UNREADABLE},
+    ring::NodeId,
+};
+use std::{cell::OnceCell, rc::Rc, slice};
+
+/// How many patterns one script may list keys for, with `KEYS` or `SCAN`.
+const LISTINGS_MAX: usize = 1_024;
+
+/// Executes commands on behalf of one caller. Cheap to clone, and confined to the node's thread.
+#[derive(Clone)]
+pub struct Executor {
+    node: Rc<TransactionsInner>,
+    caller: Rc<dyn Caller>,
+    is_admitted: bool,
+    is_cancelled: Option<Cancellation>,
+}
+
+impl Executor {
+    pub fn new(transactions: &Transactions, caller: impl Caller + 'static) -> Executor {
+        Executor {
+            node: Rc::clone(&transactions.0),
+            caller: Rc::new(caller),
+            is_admitted: false,
+            is_cancelled: None,
+        }
+    }
+
+    /// Returns an executor for commands that continue admitted work.
+    #[must_use]
+    pub fn admitted(self) -> Executor {
+        Executor { is_admitted: true, ..self }
+    }
+
+    /// Returns an executor whose commands fail with [`CANCELLED`](crate::transaction::CANCELLED) if
+    /// `is_cancelled` holds after a wait for other transactions.
+    #[must_use]
+    pub fn unless(self, is_cancelled: impl Fn() -> bool + 'static) -> Executor {
+        Executor { is_cancelled: Some(Rc::new(is_cancelled)), ..self }
+    }
+
+    #[must_use]
+    pub fn me(&self) -> NodeId {
+        self.node.me
+    }
+
+    #[must_use]
+    pub fn clock(&self) -> &Clock {
+        &self.node.clock
+    }
+
+    #[must_use]
+    pub fn context(&self) -> Context {
+        Context { wall: self.node.clock.wall(), ..self.caller.context() }
+    }
+
+    /// Executes a command. If the future is dropped, the command may or may not take effect.
+    pub async fn execute(&self, command: DataCommand) -> Outcome {
+        let conditions =
+            NodeConditions { executor: self, counted: &OnceCell::new(), is_ordered: true };
+        let route = plan(&command, &[], &conditions);
+        if let (Route::Single, Body::OnKey(key, operation)) = (route, &command.body) {
+            let completed = self.request(key, operation, command.keep, None)?.await.ok();
+            return match self.complete(&command, completed) {
+                Ok(outcome) => outcome,
+                Err(continuation) => continuation.await,
+            };
+        }
+        let trace = self.begin(&command);
+        Box::pin(self.run(route, &[command], &[trace])).await.pop().unwrap_or(Err(ABANDONED))
+    }
+
+    pub async fn execute_on_key(&self, key: &Key, command: Command) -> Outcome {
+        let mut command = DataCommand::from(Body::OnKey(key.clone(), command));
+        command.keep = self.caller.keeps_traces();
+        self.execute(command).await
+    }
+
+    /// Gives an id to a client's command that is not one request to the router.
+    fn begin(&self, command: &DataCommand) -> CommandTrace {
+        match self.caller.is_client() {
+            true => self.node.log.begin(command.name(), command.keys(), command.keep),
+            false => CommandTrace::default(),
+        }
+    }
+
+    /// Returns the outcomes of the first commands. The others were not executed.
+    async fn run(
+        &self,
+        route: Route,
+        commands: &[DataCommand],
+        traces: &[CommandTrace],
+    ) -> Vec<Outcome> {
+        let (Some(first), Some(&trace)) = (commands.first(), traces.first()) else {
+            return Vec::new();
+        };
+        let outcomes = match (route, &first.body) {
+            (Route::Single, Body::OnKey(key, command)) => {
+                vec![self.step(key, command, traces).await]
+            }
+            (Route::KeyBatch(count), Body::OnKey(key, _)) => {
+                let Some(combined) = key_batch::combine(commands, self.node.random()) else {
+                    return Vec::new();
+                };
+                key_batch::split(self.step(key, &combined, traces).await, count)
+            }
+            (Route::OrderedReads(count), _) => {
+                let keys: Vec<_> = commands.iter().flat_map(DataCommand::keys).collect();
+                match self.node.admit_read(count, self.node.log.batch(traces.iter().copied())).await
+                {
+                    Ok((driver, _permit)) => read_in_order(&driver, &keys).await,
+                    Err(text) => vec![Err(text.into()); count],
+                }
+            }
+            (Route::Local, _) => vec![self.run_locally(first, trace).await],
+            (Route::Snapshot | Route::KeyByKey, Body::GetAll(_) | Body::CountAll(_)) => {
+                vec![self.read_all(first, route, trace).await]
+            }
+            (Route::Batch(1) | Route::KeyByKey, Body::SetAll(..) | Body::DeleteAll(_)) => {
+                vec![self.write_all(first, route, trace).await]
+            }
+            _ => {
+                // Each command publishes its messages and its events before the next one does.
+                let results = self.batch(commands, traces).await.into_iter().zip(commands);
+                let outcomes =
+                    results.map(|(result, command)| Ok(self.committed(command, result?)));
+                return self.end_all(commands, traces, outcomes).await;
+            }
+        };
+        self.end_all(commands, traces, outcomes.into_iter()).await
+    }
+
+    async fn end_all(
+        &self,
+        commands: &[DataCommand],
+        traces: &[CommandTrace],
+        outcomes: impl ExactSizeIterator<Item = Outcome>,
+    ) -> Vec<Outcome> {
+        let count = outcomes.len();
+        let mut ended = Vec::with_capacity(count);
+        for (mut outcome, (command, trace)) in outcomes.zip(commands.iter().zip(traces)) {
+            // A request for a listing ends its batch.
+            if ended.len() + 1 == count && listing_request(&outcome).is_some() {
+                outcome = Box::pin(self.supply_listings(command, *trace, outcome)).await;
+            }
+            ended.push(self.end(command, *trace, outcome));
+        }
+        ended
+    }
+
+    /// Executes a command that declares no key. A script may still turn out to need keys.
+    async fn run_locally(&self, command: &DataCommand, trace: CommandTrace) -> Outcome {
+        let Body::Call { args, database, .. } = command.body.clone() else { return Err(ABANDONED) };
+        let mut exec =
+            Execution::new(self.context(), self.node.random()).publishing().in_database(database);
+        // The error of `changes` shows that a script inside the command has aborted the execution.
+        let keys = match exec.execute(&args).and_then(|reply| exec.changes().map(|_| reply)) {
+            Ok(reply) => {
+                exec.published().iter().for_each(|message| self.caller.publish(message));
+                return Ok(reply);
+            }
+            Err(Stop::Error(text)) => return Ok(Frame::Error(text)),
+            Err(Stop::Unsupported) => {
+                return Err("ERR this node does not support the command".into());
+            }
+            Err(Stop::Fetch(keys)) => keys,
+            Err(Stop::Standalone | Stop::Pages(_)) => Vec::new(),
+        };
+        self.transact(&Body::Call { args, database, keys: keys.into() }.into(), trace).await
+    }
+
+    async fn transact(&self, command: &DataCommand, trace: CommandTrace) -> Outcome {
+        let result = self.batch(slice::from_ref(command), &[trace]).await.pop();
+        Ok(self.committed(command, result.ok_or(ABANDONED)??))
+    }
+
+    /// Executes a script or a transaction again with each listing of keys that it requests.
+    async fn supply_listings(
+        &self,
+        command: &DataCommand,
+        trace: CommandTrace,
+        mut outcome: Outcome,
+    ) -> Outcome {
+        let Some(mut args) = listing_request(&outcome).and_then(|_| command.script_args()) else {
+            return outcome;
+        };
+        let mut listed_bytes = 0;
+        for listings in 0.. {
+            let Some(request) = listing_request(&outcome) else { break };
+            if listings == LISTINGS_MAX {
+                return Err(format!("ERR the script lists keys for more than {LISTINGS_MAX} patterns; the script had no effect").into());
+            }
+            args = request.answer(&self.caller.list(&request, &mut listed_bytes).await?, &args);
+            let args = Rc::new(if command.has_events { events::wrap(&args) } else { args.clone() });
+            let body = Body::Call { args, database: command.database(), keys: Rc::default() };
+            outcome = self.run_locally(&body.into(), trace).await;
+        }
+        outcome
+    }
+
+    /// Concludes a command that has an id of its own.
+    fn end(&self, command: &DataCommand, trace: CommandTrace, outcome: Outcome) -> Outcome {
+        let outcome = match outcome {
+            // A read cannot be repeated, because it could see the writes behind it in its batch.
+            Err(CommandError::Unknown(_)) if command.is_read() => {
+                Err(errors::not_applied(None, Reason::NoQuorum).into())
+            }
+            outcome => self.conclude(command, outcome),
+        };
+        if self.caller.is_client() {
+            let reason =
+                |it: &CommandError| if it.is_unknown() { "outcome unknown" } else { "not applied" };
+            self.node.log.end(trace, outcome.as_ref().err().map(reason));
+            self.caller.command_ended(trace.id());
+        }
+        outcome
+    }
+
+    /// Publishes a command's events, counts its lookup, and returns its client's reply.
+    #[inline]
+    fn conclude(&self, command: &DataCommand, outcome: Outcome) -> Outcome {
+        let mut reply = outcome?;
+        if command.has_events && matches!(command.body, Body::OnKey(..) | Body::Call { .. }) {
+            let (inner, events) = events::split(reply).ok_or(UNREADABLE)?;
+            for event in &events {
+                match event.publication() {
+                    Some(message) => self.caller.publish(&message),
+                    None => self.caller.publish_event(command.database(), event),
+                }
+            }
+            reply = inner;
+        }
+        match (&command.body, &reply) {
+            (Body::OnKey(_, command), _) => self.caller.looked_up(command, &reply),
+            (Body::GetAll(_), Frame::Array(values)) => {
+                values.iter().for_each(|value| self.caller.looked_up(&Command::Get, value));
+            }
+            (Body::CountAll(keys), Frame::Int(count)) => {
+                let found = (0..).take(keys.len()).map(|at: i64| Frame::flag(at < *count));
+                found.for_each(|reply| self.caller.looked_up(&Command::Exists, &reply));
+            }
+            _ => {}
+        }
+        Ok(command.shape.of(reply))
+    }
+}
+
+fn listing_request(outcome: &Outcome) -> Option<ListingRequest> {
+    ListingRequest::of(outcome.as_ref().ok()?)
+}

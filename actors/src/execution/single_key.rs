@@ -1,0 +1,246 @@
+//! Single-key commands: one request to the router. A command that meets a locked key waits, and one
+//! that its coordinator cannot execute continues as a transaction.
+
+use super::{Executor, listing_request};
+use crate::{
+    flow::{BatchTrace, ClientSpans, CommandTrace},
+    messages::{Completed, Entry, Execute, Verdict, errors},
+    transaction::{ABANDONED, CANCELLED},
+};
+use futures::future::LocalBoxFuture;
+use simpledynamo_data::{
+    common::args::Failure,
+    entity,
+    frame::Frame,
+    operation::{Command, Context, Reply, TxnReply},
+    value::{Key, database::Database, key_groups::is_group},
+};
+use simpledynamo_protocol::{
+    execution::{Body, DataCommand},
+    message::DataFormat,
+    outcome::{CommandError, Outcome},
+    transaction::{Conflict, ConflictTracker, KeyAnswer, Registers},
+};
+use tokio::sync::oneshot;
+
+/// A write that has found its key locked this many times queues as a transaction, which cannot
+/// starve. A transaction locks the key in turn, so queuing earlier could keep a hot key locked.
+const TRIES_BEFORE_QUEUING: u32 = 5;
+
+impl Executor {
+    #[inline]
+    pub(super) fn request(
+        &self,
+        key: &Key,
+        command: &Command,
+        keep: bool,
+        batch: Option<BatchTrace>,
+    ) -> Outcome<oneshot::Receiver<Completed>> {
+        errors::check_key(key)?;
+        if Database::of(key).1.is_empty() && !self.caller.supports(DataFormat::Chunks) {
+            return Err(errors::EMPTY_KEY_DISABLED.into());
+        }
+        let entry = if self.is_admitted { Entry::Admitted } else { Entry::New };
+        let (reply, completed) = oneshot::channel();
+        let execute = Execute { key: key.clone(), command: command.clone(), keep, reply };
+        self.node.routers.submit_step(execute, entry, batch.unwrap_or_default());
+        Ok(completed)
+    }
+
+    /// Concludes a command whose id is that of its request, or returns the work that continues it.
+    #[inline]
+    pub(super) fn complete(
+        &self,
+        command: &DataCommand,
+        completed: Option<Completed>,
+    ) -> Result<Outcome, LocalBoxFuture<'static, Outcome>> {
+        let Body::OnKey(key, operation) = &command.body else { return Ok(Err(ABANDONED)) };
+        let op = completed.as_ref().map(|it| it.op).unwrap_or_default();
+        let outcome = match self.outcome_of(key, command.is_read(), completed) {
+            Ok(outcome) if listing_request(&outcome).is_none() => {
+                return Ok(self.conclude(command, outcome));
+            }
+            other => other,
+        };
+        let (executor, command, key, operation) =
+            (self.clone(), command.clone(), key.clone(), operation.clone());
+        Err(Box::pin(async move {
+            let trace = CommandTrace::of_request(op, command.keep);
+            let outcome = match outcome {
+                Ok(outcome) => outcome,
+                Err(reason) => executor.resume(&key, &operation, *reason, &[trace]).await,
+            };
+            executor.conclude(&command, executor.supply_listings(&command, trace, outcome).await)
+        }))
+    }
+
+    /// Executes a request as a step of other commands.
+    pub(super) async fn step(
+        &self,
+        key: &Key,
+        command: &Command,
+        traces: &[CommandTrace],
+    ) -> Outcome {
+        let batch = self.node.log.batch(traces.iter().copied());
+        let completed = self.request(key, command, batch.keep, Some(batch))?.await.ok();
+        match self.outcome_of(key, command.is_read(), completed) {
+            Ok(outcome) => outcome,
+            Err(reason) => Box::pin(self.resume(key, command, *reason, traces)).await,
+        }
+    }
+
+    /// Returns the outcome of a request, or the reason why its coordinator has not executed it.
+    #[inline]
+    fn outcome_of(
+        &self,
+        key: &Key,
+        is_read: bool,
+        completed: Option<Completed>,
+    ) -> Result<Outcome, Box<TxnReply>> {
+        if let Some(Completed { op, verdict, .. }) = &completed {
+            self.caller.request_ended(*op, matches!(verdict, Verdict::Reply(_)));
+        }
+        let outcome = match errors::into_outcome(completed, is_read) {
+            Ok(Reply::Txn(reason)) => return Err(reason),
+            outcome => outcome.map(Frame::from),
+        };
+        if !is_read {
+            self.caller.written(key);
+        }
+        Ok(outcome)
+    }
+
+    /// Continues a command whose coordinator has answered with a [`TxnReply`] instead of a result.
+    pub async fn resume(
+        &self,
+        key: &Key,
+        command: &Command,
+        txn_reply: TxnReply,
+        traces: &[CommandTrace],
+    ) -> Outcome {
+        let context = self.context();
+        let driver = self.node.traced_driver(1, self.node.log.batch(traces.iter().copied()));
+        // The command has been admitted. It keeps a permit, so that few wait for locks at a time.
+        let permit = self.node.admission.occupy(1);
+        let (mut txn_reply, mut tracker, mut tries) = (txn_reply, ConflictTracker::default(), 0);
+        let other = loop {
+            tries += 1;
+            let conflict = match txn_reply {
+                TxnReply::Busy { txn, primary } => {
+                    Conflict { key: self.node.groups.register_of(key), txn, primary }
+                }
+                TxnReply::Needs(other) => break Some(other),
+                TxnReply::Standalone => break None,
+                // The transaction fails with the cause.
+                TxnReply::Unsupported if is_unreadable(&driver, key, context).await => break None,
+                TxnReply::Unsupported => {
+                    return self
+                        .record_spans(command, Err(unknown_message(key, command, context).into()));
+                }
+                _ => return Err("ERR a node sent an unexpected reply".into()),
+            };
+            if tries >= TRIES_BEFORE_QUEUING && may_queue(key, command, context) {
+                break None;
+            }
+            if !tracker.wait(&driver, tries, vec![conflict]).await {
+                let busy =
+                    "BUSY - not applied: transactions at this key did not end in time, try again";
+                return self.record_spans(command, Err(busy.into()));
+            }
+            if self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
+                return Err(CANCELLED.into());
+            }
+            match driver.execute_all(vec![(key.clone(), command.clone())]).await.pop() {
+                Some(KeyAnswer::Txn(next)) => txn_reply = next,
+                Some(KeyAnswer::Reply(reply)) => {
+                    if !command.is_read() {
+                        self.caller.written(key);
+                    }
+                    return Ok(reply.into());
+                }
+                Some(KeyAnswer::NotApplied(text)) => return Err(text.into()),
+                Some(KeyAnswer::Unknown(text)) => return Err(CommandError::Unknown(text)),
+                None => return Err(ABANDONED),
+            }
+        };
+        let continued = Body::OnKey(key.clone(), command.clone()).into();
+        let mut request = self.transaction_of(&continued, false);
+        // The coordinator reports the other key without its database prefix.
+        request.keys.extend(other.map(|name| request.database.key(&name)));
+        if let Command::Call(call) = command
+            && is_for_entity(command)
+        {
+            // The seed is the message's span id.
+            request.seed = call.seed();
+        }
+        drop(permit);
+        let result = self.clone().admitted().submit(vec![request], traces, false).await.pop();
+        let outcome = result.unwrap_or(Err(ABANDONED)).map(|it| self.committed(&continued, it));
+        self.record_spans(command, outcome)
+    }
+
+    /// Records the spans of a client's messages to entities, whose outcome no router has seen.
+    fn record_spans(&self, command: &Command, result: Outcome) -> Outcome {
+        let log = &self.node.deps.spans;
+        if let Some(spans) = ClientSpans::of(log, command) {
+            let error = match &result {
+                Ok(Frame::Error(text)) => Some(&**text),
+                Err(error) => Some(&**error.text()),
+                Ok(_) => None,
+            };
+            let now = self.node.clock.wall_micros();
+            spans.record(log, self.node.me, None, now..now, error);
+        }
+        result
+    }
+}
+
+/// Whether a command that finds its key locked should queue as a transaction. A read needs only a
+/// gap between two commits, and this node may not know an entity's type.
+fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
+    let is_known = match command {
+        Command::Call(_) if entity::topics::is_topic(key) => true,
+        Command::Call(_) if is_for_entity(command) => entity::names(Database::of(key).1)
+            .is_some_and(|(name, _)| context.entities.find(name).is_some()),
+        Command::Call(call) => call.spec().is_some(),
+        Command::Step(_) | Command::Rewrite => false,
+        _ => true,
+    };
+    is_known && !command.is_read() && !is_group(key)
+}
+
+/// Whether an entity's state has this program's version, but does not fit its type.
+async fn is_unreadable(registers: &impl Registers, key: &Key, context: Context) -> bool {
+    let name = Key::from(Database::of(key).1);
+    let Some(kind) = entity::names(&name).and_then(|(name, _)| context.entities.find(name)) else {
+        return false;
+    };
+    let answer = registers.execute_all(vec![(key.clone(), entity::state(&name, None))]).await.pop();
+    let Some(KeyAnswer::Reply(Reply::Bulk(stored))) = answer else { return false };
+    entity::EntitySnapshot::read(&stored).is_some_and(|it| {
+        it.type_version == kind.version && (kind.show)(kind.version, &it.state).is_none()
+    })
+}
+
+fn is_for_entity(command: &Command) -> bool {
+    matches!(command, Command::Call(call) if call.spec().is_some_and(|it| it.group == "entity"))
+}
+
+fn unknown_message(key: &Key, command: &Command, context: Context) -> Failure {
+    let messages = entity::invocations(command);
+    let message = messages.first().map_or(&b"for its timer"[..], |first| &first.message);
+    entity::unknown_message(Database::of(key).1, message, context.entities).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_data::value::database::reserved_key;
+
+    #[test]
+    fn a_write_to_a_whole_group_does_not_queue_as_a_transaction() {
+        let context = Context::new(0, 1024);
+        assert!(may_queue(&Key::from("q:a"), &Command::Del, context));
+        assert!(!may_queue(&reserved_key("group:0:q:"), &Command::Del, context));
+    }
+}
