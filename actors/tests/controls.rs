@@ -49,7 +49,10 @@ fn is_relevant(rule: Rule, case: &Case) -> bool {
         | Rule::IntentsMarked
         | Rule::DraftKept => case.is_paged(),
         Rule::SameGroups | Rule::GroupVoteCompares | Rule::GroupRunsOnce => {
-            !case.config().groups.is_empty()
+            case.is_paged() && !case.config().groups.is_empty()
+        }
+        Rule::OneOperationInFlight | Rule::RefusedBehindUnknown | Rule::ReadsConfirmed => {
+            case.has_pipelines()
         }
         Rule::DurableMap => case.changes_ring() && has("crashes"),
         Rule::WritesFenced
@@ -191,6 +194,12 @@ controls! {
     ring_chain_moves_that_end_too_early: SettleInSync Chain 200,
     ring_moves_that_copy_unchosen_records: TransferChosen Quorum 86,
     a_conditional_accept_on_any_record: SameBase Quorum 4,
+    pipelined_commands_that_overlap: OneOperationInFlight Quorum 11,
+    pipelined_commands_that_overlap_in_a_chain: OneOperationInFlight Chain 11,
+    pipelined_commands_behind_an_unknown_outcome: RefusedBehindUnknown Quorum 152,
+    pipelined_commands_behind_an_unknown_outcome_in_a_chain: RefusedBehindUnknown Chain 190,
+    pipelined_reads_in_one_round: ReadsConfirmed Quorum 12,
+    pipelined_reads_in_one_round_in_a_chain: ReadsConfirmed Chain 11,
 }
 
 /// Dynamo returns the newest of a quorum's versions without a write-back, which is not linearizable.

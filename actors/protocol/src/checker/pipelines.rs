@@ -44,6 +44,7 @@ fn version(operation: &Operation) -> Option<i64> {
     match &operation.outcome {
         Outcome::Reply(Reply::Nil) => Some(0),
         Outcome::Reply(Reply::Ok) => Some(1),
+        Outcome::Reply(Reply::Status(text)) if text == "OK" => Some(1),
         Outcome::Reply(Reply::Int(number)) => Some(*number),
         Outcome::Reply(Reply::Bulk(value)) => std::str::from_utf8(value).ok()?.parse().ok(),
         _ => None,

@@ -146,6 +146,7 @@ impl Case {
             }
             ring::add_ring_changes(&mut case, &mut draw.rng);
         }
+        super::pipelines::add_pipelines(&mut case);
         case
     }
 

@@ -24,6 +24,7 @@ mod inject;
 pub mod operator;
 mod paged;
 mod pairs;
+mod pipelines;
 mod ring;
 #[cfg(test)]
 mod ring_tests;
@@ -296,7 +297,9 @@ impl Case {
             t.advance(slow::WARM_UP).map_err(|failure| (Broke::Convergence, failure))?;
         }
         let before = slow::alarms(t, self.slowness());
+        let pipelines = pipelines::PipeliningClients::begin(self, t);
         let done = t.clients(clients).run(self.mix.clone()).operations(operations);
+        pipelines.is_stopped.set(true);
         let alarms = [before, slow::alarms(t, self.slowness())];
         injector.end(t);
         outcome.faults.clone_from(&injector.state.borrow().faults);
@@ -333,6 +336,7 @@ impl Case {
             let history = self.read_all_keys(t, history)?;
             self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
         }
+        pipelines.check(t)?;
         self.until_collected(t).map_err(|failure| (Broke::Convergence, failure))?;
         t.until_pages_settle().map_err(|failure| (Broke::Convergence, failure))?;
         outcome.owed = availability::check(self, t, &injector.state.borrow(), &targets)
