@@ -87,3 +87,23 @@ fn a_key_without_a_quorum_locks_no_other_key_of_its_pipeline() {
     let replies = pipeline(&mut client, &commands).concat();
     assert!(replies[0].starts_with("-NOQUORUM") && replies[1..] == ["+OK"; 6], "{replies:?}");
 }
+
+#[test]
+fn transactions_and_scripts_share_a_batch_and_publish_their_events_in_order() {
+    let nodes = LocalNodes::new(&["1", "2", "3"], "quorum").started();
+    let mut client = nodes.client("1");
+    until("the nodes know their versions", || client.ask("EXISTS ") == ":0");
+    assert_eq!(client.ask("CONFIG SET notify-keyspace-events K$g"), "+OK");
+    let mut subscriber = nodes.client("1");
+    subscriber.lines("PSUBSCRIBE *");
+    let time = "EVAL \"return redis.call('time')\" 1 t";
+    let commands = format!(
+        "{time}|MULTI|INCR a|PEXPIRE a 99999|EXEC|MSET b 1 c 2|DEL b x|SETNX d 1|MGET b c|{time}"
+    );
+    let replies = pipeline(&mut client, &Vec::from_iter(commands.split('|').map(str::to_owned)));
+    assert_eq!(replies[4..9].concat(), [":1", ":1", "+OK", ":1", ":1", NIL, "2"]);
+    assert_eq!(replies[0], replies[9], "a batch has one clock reading");
+    for event in ["a incrby", "a expire", "b set", "c set", "b del", "d set"] {
+        assert_eq!(subscriber.reply()[2..].join(" "), format!("__keyspace@0__:{event}"));
+    }
+}

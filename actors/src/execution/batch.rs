@@ -3,6 +3,7 @@
 use super::Executor;
 use crate::{
     flow::CommandTrace,
+    messages::errors::NOT_ADMITTED,
     transaction::{GROUP_KEYS_MAX, TxnGroup},
 };
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     execution::{Body, DataCommand},
-    outcome::Outcome,
+    outcome::{CommandError, Outcome},
     transaction::{TxnBody, TxnRequest, TxnResult},
 };
 use std::{rc::Rc, sync::Arc, time::Duration};
@@ -43,7 +44,11 @@ impl Executor {
                 break;
             }
         }
-        self.submit(requests, traces, is_optional).await
+        let outcomes = self.submit(requests, traces, is_optional).await;
+        // One contended key can fail a whole batch, whose other commands would succeed alone.
+        let has_lost = |error: &CommandError| error.is_busy() && *error.text() != NOT_ADMITTED;
+        let have_all_lost = outcomes.iter().all(|it| it.as_ref().is_err_and(has_lost));
+        if is_optional && have_all_lost { Vec::new() } else { outcomes }
     }
 
     /// Publishes the messages of a committed transaction, and returns its command's reply.

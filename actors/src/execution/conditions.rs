@@ -9,8 +9,8 @@ pub(super) struct NodeConditions<'a> {
     pub(super) executor: &'a Executor,
     /// Set once the connection counts among the node's long pipelines of writes.
     pub(super) counted: &'a OnceCell<Rc<()>>,
-    /// A concurrent pipeline needs no locks to be fast.
-    pub(super) is_ordered: bool,
+    /// Whether single-key writes may share a transaction.
+    pub(super) may_lock: bool,
 }
 
 impl Conditions for NodeConditions<'_> {
@@ -34,7 +34,7 @@ impl Conditions for NodeConditions<'_> {
     }
 
     fn may_batch_writes(&self) -> bool {
-        self.is_ordered && self.executor.caller.may_batch_writes()
+        self.may_lock && self.executor.caller.may_batch_writes()
     }
 
     fn is_saturated(&self) -> bool {

@@ -33,6 +33,8 @@ pub const CONCURRENT_WINDOW: usize = 128;
 const ORDERED_WINDOW: usize = 512;
 /// The limit on the values of a connection's unanswered commands.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The length of a suspension of batches, as a multiple of the wait that has caused it.
+const UNBATCHED_WAITS: u32 = 8;
 
 type Task = LocalBoxFuture<'static, Outcome>;
 
@@ -64,6 +66,8 @@ pub struct Connection<T> {
     running: VecDeque<(Operation, Running)>,
     bytes: usize,
     counted: OnceCell<Rc<()>>,
+    /// Until then, single-key writes take no locks, because other clients have held up a batch.
+    unbatched_until: Option<Instant>,
 }
 
 impl<T> Connection<T> {
@@ -79,6 +83,7 @@ impl<T> Connection<T> {
             running: VecDeque::new(),
             bytes: 0,
             counted: OnceCell::new(),
+            unbatched_until: None,
         }
     }
 
@@ -172,11 +177,10 @@ impl<T> Connection<T> {
     /// Returns whether any operation has started.
     fn start_operations(&mut self) -> bool {
         let Connection { pipeline, executor, running, counted, .. } = self;
-        let node = NodeConditions {
-            executor,
-            counted,
-            is_ordered: pipeline.mode == PipelineMode::Ordered,
-        };
+        self.unbatched_until.take_if(|until| *until <= Instant::now());
+        // A concurrent pipeline needs no locks to be fast.
+        let may_lock = pipeline.mode == PipelineMode::Ordered && self.unbatched_until.is_none();
+        let node = NodeConditions { executor, counted, may_lock };
         let before = running.len();
         while let Some(operation) = pipeline.start_next(|first, behind| plan(first, behind, &node))
         {
@@ -219,6 +223,9 @@ impl<T> Connection<T> {
                             .members(operation)
                             .take(outcomes.len())
                             .for_each(|it| it.tag.took += took);
+                        if matches!(operation.route, Some(Route::Batch(2..))) {
+                            self.note_batch(&outcomes, took);
+                        }
                         self.finish(at, outcomes);
                         continue;
                     }
@@ -228,6 +235,16 @@ impl<T> Connection<T> {
             at += 1;
         }
         self.running.len() < before
+    }
+
+    /// Suspends batches after one has waited for keys that may be those of other clients.
+    fn note_batch(&mut self, outcomes: &[Outcome], took: Duration) {
+        let wait = self.executor.node.optional_wait();
+        let has_shared_outage =
+            || outcomes.iter().all(Result::is_ok) && !self.executor.caller.reaches_all_peers();
+        if took >= wait && (outcomes.is_empty() || has_shared_outage()) {
+            self.unbatched_until = Some(Instant::now() + UNBATCHED_WAITS * wait);
+        }
     }
 
     fn finish(&mut self, at: usize, outcomes: impl IntoIterator<Item = Outcome>) {

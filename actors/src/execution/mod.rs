@@ -90,7 +90,7 @@ impl Executor {
     /// Executes a command. If the future is dropped, the command may or may not take effect.
     pub async fn execute(&self, command: DataCommand) -> Outcome {
         let conditions =
-            NodeConditions { executor: self, counted: &OnceCell::new(), is_ordered: true };
+            NodeConditions { executor: self, counted: &OnceCell::new(), may_lock: true };
         let route = plan(&command, &[], &conditions);
         if let (Route::Single, Body::OnKey(key, operation)) = (route, &command.body) {
             let completed = self.request(key, operation, command.keep, None)?.await.ok();

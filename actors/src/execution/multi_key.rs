@@ -214,7 +214,12 @@ impl Executor {
                 Frame::length(deleted.inspect(|(key, _)| notify(b'g', "del", key)).count())
             }
             // A key group returns its reply packed.
-            (Body::GetAll(_), reply) => Frame::Array(reply.into_parts().unwrap_or_default()),
+            (Body::GetAll(_), reply) => {
+                let values = reply.into_parts().unwrap_or_default();
+                let fits =
+                    values.iter().map(value_bytes).sum::<usize>() <= self.caller.reply_bytes_max();
+                if fits { Frame::Array(values) } else { self.too_long().into_frame() }
+            }
             (_, reply) => reply,
         }
     }

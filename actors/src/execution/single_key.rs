@@ -159,7 +159,10 @@ impl Executor {
                     return Ok(reply.into());
                 }
                 Some(KeyAnswer::NotApplied(text)) => return Err(text.into()),
-                Some(KeyAnswer::Unknown(text)) => return Err(CommandError::Unknown(text)),
+                Some(KeyAnswer::Unknown(text)) => {
+                    self.caller.written(key);
+                    return Err(CommandError::Unknown(text));
+                }
                 None => return Err(ABANDONED),
             }
         };

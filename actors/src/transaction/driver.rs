@@ -89,6 +89,10 @@ pub(crate) struct TxnDriver {
     pub(super) computed: Cell<ComputeTime>,
     /// The time spent executing transactions since the task last yielded for that reason.
     pub(super) unyielded: Cell<Duration>,
+    /// Whether the batch has optional groups, which limit its wait for a lease.
+    pub(super) is_optional: bool,
+    /// Whether that limit was reached.
+    pub(super) has_given_up: Cell<bool>,
     pub(super) cancellations: Vec<Cancellation>,
     /// Whether the batch has waited for another transaction.
     has_waited: Cell<bool>,
@@ -117,6 +121,8 @@ impl TransactionsInner {
             admission_wait: Cell::default(),
             computed: Cell::default(),
             unyielded: Cell::default(),
+            is_optional: false,
+            has_given_up: Cell::new(false),
             cancellations: Vec::new(),
             has_waited: Cell::new(false),
             has_prefetched: Cell::default(),
@@ -268,7 +274,9 @@ impl Registers for TxnDriver {
     }
 
     fn has_cancelled_request(&self) -> bool {
-        self.has_waited.get() && self.cancellations.iter().any(|is_cancelled| is_cancelled())
+        self.has_given_up.get()
+            || (self.has_waited.get()
+                && self.cancellations.iter().any(|is_cancelled| is_cancelled()))
     }
 
     fn now(&self) -> Now {
@@ -350,8 +358,18 @@ impl TxnDriver {
             released,
         });
         let requested = Instant::now();
+        let grant = match self.is_optional && is_brief {
+            true => timeout(self.shared.optional_wait(), grant).await,
+            false => Ok(grant.await),
+        };
+        let Ok(grant) = grant else {
+            self.lease.take();
+            self.is_lease_final.set(false);
+            self.has_given_up.set(true);
+            return true;
+        };
         // An error means that the node is stopping, and the next request then fails.
-        let waited = grant.await == Ok(true);
+        let waited = grant == Ok(true);
         self.credit.set(requested.elapsed().min(CREDIT_MAX));
         if waited {
             self.has_waited.set(true);

@@ -198,6 +198,11 @@ impl TransactionsInner {
         self.admission.round_trip().deadline(self.deps.deadline)
     }
 
+    /// How long commands that need no transaction wait for the turn of their batch.
+    pub(crate) fn optional_wait(&self) -> Duration {
+        self.deadline() / 2
+    }
+
     /// Waits for the admission of new work.
     async fn admit(&self, demand: Demand) -> Result<Permit, Failure> {
         self.admission.acquire(demand, self.admission.now()).await.ok_or(NOT_ADMITTED)

@@ -66,11 +66,15 @@ impl TxnGroup {
         Demand { keys, is_write: self.requests.iter().any(may_write) }
     }
 
+    fn end_early(&mut self, results: TxnResults) {
+        let _ = std::mem::replace(&mut self.reply, oneshot::channel().0).send(results);
+        self.requests.clear();
+    }
+
     /// Drops the requests if the caller has gone, so that a pop takes no element for a closed connection.
     fn clear_if_cancelled(&mut self) {
         if self.is_cancelled.take_if(|is_cancelled| is_cancelled()).is_some() {
-            let reply = std::mem::replace(&mut self.reply, oneshot::channel().0);
-            let _ = reply.send(vec![Err(super::CANCELLED.into())]);
+            self.end_early(vec![Err(super::CANCELLED.into())]);
         }
         if self.reply.is_closed() {
             self.requests.clear();
@@ -188,7 +192,7 @@ impl TransactionsInner {
             if !is_optional {
                 break results.await;
             }
-            if let Ok(results) = timeout(self.deadline() / 2, &mut results).await {
+            if let Ok(results) = timeout(self.optional_wait(), &mut results).await {
                 break results;
             }
             let first = self.queue.borrow_mut().withdraw(ticket);
@@ -263,11 +267,20 @@ impl TransactionsInner {
             && !is_one_command
             && keys.iter().any(is_contended)
         {
+            driver.is_optional =
+                self.queue.borrow().waiting.get(&first).is_some_and(|it| it.is_optional);
             driver.wait_for_lease(&keys).await;
         }
         let mut groups = self.queue.borrow_mut().take_batch(first);
         driver.trace = self.log.batch(groups.iter().flat_map(|(_, it)| it.traces.iter().copied()));
         let (requests, BatchResult { results, mut committed }) = loop {
+            if driver.has_given_up.take() {
+                for (_, group) in groups.iter_mut().filter(|(_, it)| it.is_optional) {
+                    group.end_early(Vec::new());
+                }
+            }
+            driver.is_optional =
+                groups.iter().any(|(_, it)| it.is_optional && !it.requests.is_empty());
             let mut requests: Vec<_> =
                 groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
             if self.last_disk_full.get().is_some_and(|at| at.elapsed() < DISK_FULL_FOR) {
@@ -281,8 +294,7 @@ impl TransactionsInner {
             driver.cancellations =
                 groups.iter().filter_map(|(_, it)| it.is_cancelled.clone()).collect();
             let result = self.execute_batch(&driver, &requests, &mut groups).await;
-            if !result.results.is_empty() || requests.is_empty() || driver.cancellations.is_empty()
-            {
+            if !result.results.is_empty() || requests.is_empty() {
                 break (requests, result);
             }
             for (_, group) in &mut groups {

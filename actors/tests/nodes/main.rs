@@ -20,6 +20,7 @@ mod listings;
 mod operator;
 mod overload;
 mod pages;
+mod pipelines;
 mod queues;
 mod ring;
 mod snapshots;

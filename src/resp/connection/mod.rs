@@ -38,16 +38,24 @@ use catalog_gate::CatalogGate;
 use output::Output;
 use parser::{Parser, ProtocolError, Request, RequestLimits};
 use pipeline::ReplyOptions;
-use simpledynamo_actors::{bridge::net::canonical, execution::Connection};
+use simpledynamo_actors::{
+    bridge::net::canonical, execution::Connection, messages::errors::STOPPING,
+};
 use simpledynamo_data::{frame::Frame, may_amplify, operation::Command};
 use simpledynamo_protocol::execution::Body;
 use socket::{ClientTransport, Socket};
 use std::{future::poll_fn, io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
-use tokio::{net::TcpStream, task::JoinSet, time::Instant};
+use tokio::{
+    net::TcpStream,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
 
 /// How long a stopping node waits for a connection's commands in flight. This is longer than the
 /// request deadline.
 const STOP_GRACE: Duration = Duration::from_secs(3);
+/// The part of that time in which further commands start. The others are refused.
+const START_GRACE: Duration = Duration::from_millis(900);
 /// How many maximum-size values one command may carry. This limits the memory of a large `MSET`.
 const VALUES_PER_COMMAND: usize = 16;
 /// The partially received commands of all connections may total this many maximum-size commands.
@@ -147,7 +155,11 @@ impl<S: ClientTransport> Client<S> {
         if stopped {
             self.closing = true;
             self.session.unblocker.interrupt(UnblockReason::Closed);
-            if tokio::time::timeout(STOP_GRACE, self.turns()).await.is_err() {
+            let is_late = timeout(START_GRACE, self.turns()).await.is_err();
+            self.commands.pipeline.refuse_waiting(&STOPPING);
+            if is_late
+                && timeout(STOP_GRACE.saturating_sub(START_GRACE), self.turns()).await.is_err()
+            {
                 let peer = self.session.endpoints.peer;
                 self.shared.log_limits.closed.warn(|| {
                     let why = "the node is stopping or cut off";

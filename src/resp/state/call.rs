@@ -89,10 +89,8 @@ impl Call<'_> {
             && self.spec.name != "exec"
         {
             let name = Database::of(key).1;
-            let (bytes, may_create) = match &command.body {
-                Body::OnKey(_, command) => (command.size(), command.needs_space()),
-                body => (0, matches!(body, Body::Call { .. }) && !command.is_read()),
-            };
+            let bytes =
+                if let Body::OnKey(_, command) = &command.body { command.size() } else { 0 };
             // `SET … IFEQ` has two values, and their sum can be too large for one message.
             let (total, frame) = (name.len() + bytes + ENVELOPE_BYTES, limits.frame_bytes);
             if total > frame {
@@ -101,7 +99,7 @@ impl Call<'_> {
             check_length(
                 name.len(),
                 key.len(),
-                if may_create { limits.key_bytes } else { KEY_BYTES_MAX },
+                if command.needs_space() { limits.key_bytes } else { KEY_BYTES_MAX },
             )?;
         }
         command.keep = self.session.tracker.keep.get();

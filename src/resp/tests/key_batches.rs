@@ -48,7 +48,7 @@ async fn waiting_commands_share_one_operation_and_keep_their_statistics() {
     let (replies, operations) = pipeline(&server, &mut client, &lines).await;
     assert_eq!(replies.concat(), ":1\r\n:2\r\n+PONG\r\n$1\r\n2\r\n:0\r\n:1\r\n$-1\r\n:1\r\n");
     assert_eq!(operations, 2);
-    client.expect("DYNAMO LAST", "$8\r\n5554-1-2\r\n").await;
+    client.expect("DYNAMO LAST", "$19\r\n0-0-200000000000006\r\n").await;
     let info = client.ask("INFO everything").await;
     for part in ["cmdstat_incr:calls=3,", "keyspace_hits:1\r", "keyspace_misses:1\r"] {
         assert!(info.contains(part), "{part} in {info}");

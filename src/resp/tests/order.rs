@@ -125,3 +125,19 @@ async fn a_relative_expiry_counts_from_the_turn_of_its_command() {
     expiries.sort_unstable();
     assert!(expiries[0] >= released + 90_000 && expiries[1] == 9_000_000_000_000, "{expiries:?}");
 }
+
+#[actix::test]
+async fn a_stopping_node_answers_the_commands_that_it_has_no_time_for() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    server.state.borrow_mut().hold = true;
+    client.send("INCR a\r\nINCR b\r\n").await;
+    until(|| server.state.borrow().waiting.len() == 1).await;
+    server.stop.send(true).unwrap();
+    tokio::time::pause();
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    tokio::time::resume();
+    server.state.borrow_mut().release(1);
+    assert_eq!(client.reply().await, ":1\r\n");
+    assert!(client.reply().await.starts_with("-NOQUORUM"));
+}

@@ -50,7 +50,7 @@ pub enum Body {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeclinedRoutes {
     pub(super) key_batch: bool,
-    pub(super) ordered_reads: bool,
+    /// Also stands for ordered reads.
     pub(super) batch: bool,
 }
 
@@ -201,6 +201,16 @@ impl DataCommand {
             Body::OnKey(_, command) => command.is_read(),
             Body::GetAll(_) | Body::CountAll(_) => true,
             Body::SetAll(..) | Body::DeleteAll(_) => false,
+        }
+    }
+
+    /// See [`Command::needs_space`].
+    #[must_use]
+    #[inline]
+    pub fn needs_space(&self) -> bool {
+        match &self.body {
+            Body::OnKey(_, command) => command.needs_space(),
+            body => self.spec.map_or(matches!(body, Body::SetAll(..)), CommandSpec::needs_space),
         }
     }
 

@@ -259,11 +259,12 @@ impl<T> Pipeline<T> {
                 is_unknown |= outcome.as_ref().is_err_and(CommandError::is_unknown);
                 slot.work = Work::Done(outcome);
                 done += 1;
-            } else if let (0, Work::Data(DataCommand { declined, .. })) = (done, &mut slot.work) {
-                match operation.route {
-                    Some(Route::KeyBatch(_)) => declined.key_batch = true,
-                    Some(Route::OrderedReads(_)) => declined.ordered_reads = true,
-                    _ => declined.batch = true,
+            } else if let Work::Data(DataCommand { declined, .. }) = &mut slot.work {
+                match (operation.route, done) {
+                    (Some(Route::KeyBatch(_)), 0) => declined.key_batch = true,
+                    // Reads of keys that change so often are faster one by one.
+                    (Some(Route::OrderedReads(_)), ..3) | (_, 0) => declined.batch = true,
+                    _ => {}
                 }
             }
         }
@@ -272,12 +273,17 @@ impl<T> Pipeline<T> {
         self.scanned = if self.has_waiting() { 0 } else { self.slots.len() };
         self.limit = (2 * done).max(if left > 0 { FIRST_LIMIT } else { self.limit });
         if is_unknown && self.mode == PipelineMode::Ordered {
-            for slot in self.slots.iter_mut().filter(|slot| slot.is_waiting()) {
-                slot.work = Work::Done(Err(BEHIND_UNKNOWN.into()));
-            }
-            self.waiting = 0;
+            self.refuse_waiting(&BEHIND_UNKNOWN);
             self.has_unknown_outcome = true;
         }
+    }
+
+    /// Ends the commands that have not started.
+    pub fn refuse_waiting(&mut self, reason: &Failure) {
+        for slot in self.slots.iter_mut().filter(|slot| slot.is_waiting()) {
+            slot.work = Work::Done(Err(reason.clone().into()));
+        }
+        self.waiting = 0;
     }
 
     /// Removes the oldest command if it has ended.

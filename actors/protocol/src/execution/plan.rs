@@ -144,7 +144,7 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     let reads = leading(members, DataCommand::is_read);
     if group.is_none() && reads.len() >= READS_MIN {
         let is_get = |it: &DataCommand| matches!(it.body, Body::OnKey(_, Command::Get));
-        let gets = leading(reads, |it| is_get(it) && !it.declined.ordered_reads).len();
+        let gets = leading(reads, is_get).len();
         // After repeated conflicts, even a read-only batch locks its keys.
         let free = leading(reads, is_free).len();
         return match gets >= free {

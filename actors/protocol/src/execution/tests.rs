@@ -140,14 +140,19 @@ fn each_kind_of_pipeline_has_its_route() {
 }
 
 #[test]
-fn a_route_that_executes_nothing_is_not_taken_again() {
+fn a_route_that_gains_nothing_is_not_taken_again() {
     let node = Node::new("");
-    for (lines, first) in [("5*INCR a", Route::KeyBatch(5)), ("5*GET k#", Route::OrderedReads(5))] {
+    let rows: [(&str, usize, &[Route]); 2] = [
+        ("5*INCR a", 0, &[Route::KeyBatch(5), Route::Batch(5), Route::Single]),
+        ("9*GET k#", 1, &[Route::OrderedReads(9), Route::Single]),
+    ];
+    for (lines, done, routes) in rows {
         let mut pipeline = node.pipeline(PipelineMode::Ordered, lines);
-        for route in [first, Route::Batch(5), Route::Single] {
+        for route in routes {
             let operation = node.start(&mut pipeline).unwrap();
-            assert_eq!(operation.route, Some(route));
-            pipeline.finish(operation, []);
+            assert_eq!(operation.route, Some(*route));
+            pipeline.finish(operation, vec![Ok(Frame::Ok); done]);
+            pipeline.pop();
         }
     }
 }
