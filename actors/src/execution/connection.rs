@@ -105,7 +105,7 @@ impl<T> Connection<T> {
 
     /// Adds a data command or an immediate reply. An ordered command starts at the next poll, so that
     /// the commands behind it can share its route.
-    #[inline]
+    #[inline(always)]
     pub fn push(&mut self, work: Work, tag: T) {
         let (bytes, is_on_key) = match &work {
             Work::Data(command) => (command.size(), matches!(command.body, Body::OnKey(..))),
@@ -151,7 +151,7 @@ impl<T> Connection<T> {
     ) -> Poll<()> {
         let mut has_progressed = false;
         loop {
-            has_progressed |= self.poll_running(cx);
+            has_progressed |= !self.running.is_empty() && self.poll_running(cx);
             while let Some((outcome, ended)) = self.pipeline.pop() {
                 has_progressed = true;
                 self.bytes -= ended.bytes;
@@ -167,7 +167,7 @@ impl<T> Connection<T> {
                 return Poll::Ready(());
             }
             let was_full = self.pipeline.ends_with_barrier();
-            if !self.start_operations() {
+            if !self.pipeline.has_waiting() || !self.start_operations() {
                 return Poll::Pending;
             }
             has_progressed = was_full && !self.pipeline.ends_with_barrier();
@@ -202,7 +202,7 @@ impl<T> Connection<T> {
                     if operation.id > oldest_pending && !self.pipeline.has_waiting() => {}
                 Running::Request(request) => {
                     if let Poll::Ready(completed) = request.poll_unpin(cx) {
-                        let slot = self.pipeline.members(operation).next();
+                        let slot = self.pipeline.first_of(operation);
                         let Some((Work::Data(command), tag)) =
                             slot.map(|it| (&it.work, &mut it.tag))
                         else {
@@ -248,7 +248,8 @@ impl<T> Connection<T> {
     }
 
     fn finish(&mut self, at: usize, outcomes: impl IntoIterator<Item = Outcome>) {
-        let Some((operation, _)) = self.running.remove(at) else { return };
+        let removed = if at == 0 { self.running.pop_front() } else { self.running.remove(at) };
+        let Some((operation, _)) = removed else { return };
         let mode = self.pipeline.mode;
         if is_broken(Rule::RefusedBehindUnknown) {
             self.pipeline.mode = PipelineMode::Concurrent;
@@ -263,6 +264,13 @@ fn start<T>(
     pipeline: &mut Pipeline<CommandState<T>>,
     operation: Operation,
 ) -> Running {
+    if let (Some(Route::Single), Some(slot)) = (operation.route, pipeline.first_of(operation))
+        && let (Work::Data(command), None) = (&slot.work, &slot.tag.trace)
+        && let Body::OnKey(key, operation) = &command.body
+        && let Ok(request) = executor.request(key, operation, command.keep, None)
+    {
+        return Running::Request(request);
+    }
     let route = operation.route.unwrap_or(Route::Local);
     let mut commands = Vec::new();
     let mut traces = Vec::new();
@@ -271,12 +279,6 @@ fn start<T>(
             return Running::task(start());
         }
         let Work::Data(command) = &slot.work else { continue };
-        if let (Route::Single, Body::OnKey(key, operation), None) =
-            (route, &command.body, &slot.tag.trace)
-            && let Ok(request) = executor.request(key, operation, command.keep, None)
-        {
-            return Running::Request(request);
-        }
         traces.push(**slot.tag.trace.get_or_insert_with(|| Box::new(executor.begin(command))));
         commands.push(command.clone());
     }

@@ -250,7 +250,7 @@ impl Executor {
     }
 
     /// Publishes a command's events, counts its lookup, and returns its client's reply.
-    #[inline]
+    #[inline(always)]
     fn conclude(&self, command: &DataCommand, outcome: Outcome) -> Outcome {
         let mut reply = outcome?;
         if command.has_events && matches!(command.body, Body::OnKey(..) | Body::Call { .. }) {

@@ -48,7 +48,7 @@ impl Executor {
     }
 
     /// Concludes a command whose id is that of its request, or returns the work that continues it.
-    #[inline]
+    #[inline(always)]
     pub(super) fn complete(
         &self,
         command: &DataCommand,

@@ -16,7 +16,7 @@ pub(super) struct ReplyOptions {
     pub(super) record: Option<CallRecord>,
 }
 
-#[inline]
+#[inline(always)]
 pub(super) fn push(commands: &mut Connection<ReplyOptions>, action: Action, options: ReplyOptions) {
     match action {
         Action::Reply(frame) | Action::Close(frame) => commands.push(frame.into(), options),
@@ -37,7 +37,7 @@ pub(super) fn push(commands: &mut Connection<ReplyOptions>, action: Action, opti
 }
 
 /// Counts a command that has ended, and returns its reply unless that is suppressed.
-#[inline]
+#[inline(always)]
 pub(super) fn reply(
     shared: &Shared,
     session: &Session,

@@ -81,7 +81,7 @@ impl Call<'_> {
     }
 
     /// Checks the limits on a single key and its request, and returns the action for a data command.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn submit(&self, mut command: DataCommand) -> Result<Action, Failure> {
         let limits = &self.shared.settings.limits;
         // A transaction may only read or delete its key.

@@ -190,6 +190,15 @@ impl<T> Pipeline<T> {
             return None;
         }
         let is_ordered = self.mode == PipelineMode::Ordered;
+        // The usual case needs no search.
+        if let (true, 1, Some(slot)) = (is_ordered, self.slots.len(), self.slots.front_mut())
+            && let Work::Data(command) = &slot.work
+        {
+            slot.operation = Some(self.answered);
+            self.exclusive = slot.operation;
+            self.waiting = 0;
+            return Some(Operation { id: self.answered, route: Some(plan(command, &[])) });
+        }
         let (first, key) = loop {
             let slot = self.slots.get(self.scanned)?;
             let key = if is_ordered { None } else { slot.concurrent_key() };
@@ -229,8 +238,15 @@ impl<T> Pipeline<T> {
             slot.operation = Some(id);
             self.waiting -= 1;
         }
-        self.busy_keys.extend(key);
+        if let Some(key) = key {
+            self.busy_keys.insert(key);
+        }
         Some(Operation { id, route })
+    }
+
+    #[inline]
+    pub fn first_of(&mut self, operation: Operation) -> Option<&mut Slot<T>> {
+        self.slots.get_mut(usize::try_from(operation.id - self.answered).ok()?)
     }
 
     /// The commands of a running operation.
@@ -247,7 +263,7 @@ impl<T> Pipeline<T> {
     /// again.
     pub fn finish(&mut self, operation: Operation, outcomes: impl IntoIterator<Item = Outcome>) {
         if self.exclusive.take_if(|id| *id == operation.id).is_none() {
-            let key = self.members(operation).next().and_then(|it| it.concurrent_key().cloned());
+            let key = self.first_of(operation).and_then(|it| it.concurrent_key().cloned());
             key.inspect(|key| _ = self.busy_keys.remove(key));
         }
         let mut outcomes = outcomes.into_iter();
@@ -287,7 +303,7 @@ impl<T> Pipeline<T> {
     }
 
     /// Removes the oldest command if it has ended.
-    #[inline]
+    #[inline(always)]
     pub fn pop(&mut self) -> Option<(Outcome, T)> {
         self.slots.front().filter(|slot| matches!(slot.work, Work::Done(_)))?;
         let slot = self.slots.pop_front()?;
