@@ -129,6 +129,8 @@ pub(crate) struct TransactionsInner {
     pub(crate) clock: Clock,
     /// Each connection with a long pipeline of writes holds a clone, so that these can be counted.
     pub(crate) writing_pipelines: Rc<()>,
+    /// When those pipelines last saturated the node.
+    pub(crate) saturated_at: Cell<Option<Instant>>,
     initiator: Initiator,
     /// The creation time, which is part of each transaction id.
     began: WallMillis,
@@ -264,6 +266,7 @@ impl Transactions {
             contended: RefCell::new(RecentKeys::new(CONTENDED_FOR)),
             declared: RefCell::new(RecentKeys::new(CLEANUP_BATCH_DELAY)),
             writing_pipelines: Rc::default(),
+            saturated_at: Cell::default(),
             last_commit: Cell::default(),
             last_disk_full: Cell::default(),
             front_end: Default::default(),
