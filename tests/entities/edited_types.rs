@@ -5,7 +5,7 @@ use crate::{
     support::{LocalNodes, RespConnection},
 };
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Handle, Ring, entity};
+use simpledynamo::{Cx, Handle, Joining, Ring, entity};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Old {
@@ -52,7 +52,7 @@ entity!(New as "user": Visit, Pay);
 #[test]
 fn an_added_field_survives_a_rolling_upgrade_and_a_rollback_names_it() {
     let cluster = LocalNodes::configure(&IDS, "");
-    let open = || Ring::open(cluster.path("cluster.toml")).unwrap().data_dir(cluster.dir.path());
+    let open = || open(&cluster);
     let mut nodes = Vec::from(IDS.map(|id| open().with::<Old>().join(id).unwrap()));
     let runtime = runtime();
     let visit = |ring: &Ring| runtime.block_on(ring.get::<Old>("a").ask(Visit));
@@ -68,4 +68,17 @@ fn an_added_field_survives_a_rolling_upgrade_and_a_rollback_names_it() {
 
     let why = visit(&open().with::<Old>().join(last).unwrap()).unwrap_err().to_string();
     assert!(why.contains("the type lacks the stored field `coins`"), "{why}");
+}
+
+fn open(cluster: &LocalNodes) -> Joining {
+    Ring::open(cluster.path("cluster.toml")).unwrap().data_dir(cluster.dir.path())
+}
+
+#[test]
+fn a_state_that_uses_no_added_field_survives_a_rollback() {
+    let cluster = LocalNodes::configure(&[1], "replicas = 1");
+    let runtime = runtime();
+    let visit = |ring: Ring| runtime.block_on(ring.get::<Old>("a").ask(Visit));
+    assert_eq!(visit(open(&cluster).with::<New>().join(1).unwrap()), Ok(1));
+    assert_eq!(visit(open(&cluster).with::<Old>().join(1).unwrap()), Ok(2));
 }

@@ -42,7 +42,8 @@ fn millis(span: Duration) -> u64 {
 }
 
 fn stored_body<E: Takes<M>, M: Serialize>(message: &M) -> Result<Vec<u8>, Unwritable> {
-    encoding::encode_stored(message, E::CHECK_DECODING).map_err(Unwritable)
+    encoding::encode_with_defaults(message, E::CHECK_DECODING, E::DECODE_WITHOUT)
+        .map_err(Unwritable)
 }
 
 impl<E: Entity> Cx<E> {

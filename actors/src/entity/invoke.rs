@@ -7,7 +7,7 @@
 use super::{
     Cx, Entity, Handle, Look, Takes,
     catch_panic::catch_panic,
-    encoding::{self, DecodeError, check_decoding, decode_exactly},
+    encoding::{self, DecodeError, check_decoding, decode_exactly, decode_without},
     supervision::supervise,
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -191,7 +191,7 @@ fn encoded_reply<E: Entity, R: Serialize + DeserializeOwned>(
     let bytes = match handling.form {
         // The reply to a stored message is stored, too, in an answer.
         BodyForm::Binary if encoding::has_schema(handling.body) => {
-            encoding::encode_stored(reply, check_decoding::<R>)
+            encoding::encode_with_defaults(reply, check_decoding::<R>, decode_without::<R>)
         }
         BodyForm::Binary => encoding::encode(reply, check_decoding::<R>),
         BodyForm::Json => serde_json::to_vec(reply).map_err(|error| error.to_string()),
@@ -217,7 +217,8 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
         let effects = cx.into_effects().map_err(|(why, cause)| {
             HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, cause))
         })?;
-        let state = encoding::encode_stored(&state, check_decoding::<E>);
+        let state =
+            encoding::encode_with_defaults(&state, check_decoding::<E>, decode_without::<E>);
         Ok(Handled {
             state: Some(state.map_err(|why| unencodable::<E>(handling, "state", &why))?),
             reply: encoded_reply::<E, _>(handling, &reply)?,

@@ -56,6 +56,8 @@ pub use answer::Answer;
 pub use catch_panic::catch_panic;
 pub use catch_panic::is_handling;
 pub use context::Cx;
+#[doc(hidden)]
+pub use encoding::{DecodeWithout, decode_without};
 pub use encoding::{check_decoding, decode, register_job};
 #[doc(hidden)]
 pub use invoke::{
@@ -102,6 +104,8 @@ pub trait Takes<M>: Entity {
     const MESSAGE: &'static str;
     #[doc(hidden)]
     const CHECK_DECODING: fn(&[u8]) -> Result<bool, String> = |_| Ok(true);
+    #[doc(hidden)]
+    const DECODE_WITHOUT: DecodeWithout<M> = |_, _, _| None;
 }
 
 /// The handler of a message that may change the entity's state.
@@ -267,6 +271,8 @@ macro_rules! entity {
             const MESSAGE: &'static str = $crate::entity!(@first $($wire,)? stringify!($message));
             const CHECK_DECODING: fn(&[u8]) -> ::std::result::Result<bool, ::std::string::String> =
                 $crate::entity::check_decoding::<$message>;
+            const DECODE_WITHOUT: $crate::entity::DecodeWithout<$message> =
+                $crate::entity::decode_without::<$message>;
         })+
     };
     (@first $first:expr $(, $other:expr)*) => { $first };

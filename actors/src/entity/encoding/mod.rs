@@ -7,6 +7,7 @@
 //! A value that is stored outlives its type, so it is followed by its [`schema`], and is read by
 //! names. Older versions, and migrations that call postcard, ignore those trailing bytes.
 
+mod defaults;
 mod error;
 mod reader;
 mod schema;
@@ -15,6 +16,7 @@ mod skipped_fields;
 mod tests;
 mod tracer;
 
+pub use defaults::{DecodeWithout, decode_without};
 pub(super) use error::DecodeError;
 
 use parking_lot::RwLock;
@@ -80,7 +82,7 @@ pub(super) fn has_schema(bytes: &[u8]) -> bool {
 fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, bool), DecodeError> {
     let Some((value, schema)) = schema::split(bytes) else { return take_without_schema(bytes) };
     let Some(named) = value.strip_prefix(MARKER) else {
-        return Ok((reader::read(value, schema)?, true));
+        return Ok((reader::read(value, schema, None)?, true));
     };
     match read_named(named)? {
         (_, Some(field)) => Err(DecodeError::unknown("field", &field)),
@@ -111,15 +113,12 @@ fn read_named<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<String>), 
 
 /// Encodes a value with its schema. A hand-written `Deserialize` that reads other types than were
 /// written cannot use one, and gets none.
-pub(super) fn encode_stored<T: Serialize + ?Sized>(
-    value: &T,
-    check: DecodeCheck,
-) -> Result<Vec<u8>, String> {
+fn encode_stored<T: Serialize + ?Sized>(value: &T, check: DecodeCheck) -> Result<Vec<u8>, String> {
     let mut bytes = encode(value, check)?;
     let length = bytes.len();
     // MessagePack has the names already.
     let schema = if bytes.starts_with(MARKER) { Some(Vec::new()) } else { tracer::trace(value) };
-    if schema.and_then(|schema| schema::append(&mut bytes, &schema)).is_none()
+    if schema.and_then(|schema| schema::append(&mut bytes, &schema, &[])).is_none()
         || check(&bytes).is_err()
     {
         bytes.truncate(length);
@@ -128,6 +127,16 @@ pub(super) fn encode_stored<T: Serialize + ?Sized>(
         WARNING.call_once(|| log::warn!("{name} does not read the names that it writes, so any edit of it needs a new version"));
     }
     Ok(bytes)
+}
+
+/// Like [`encode_stored`], and the schema lists the fields that have their [`defaults`].
+pub(super) fn encode_with_defaults<T: Serialize>(
+    value: &T,
+    check: DecodeCheck,
+    decode: DecodeWithout<T>,
+) -> Result<Vec<u8>, String> {
+    let bytes = encode_stored(value, check)?;
+    Ok(defaults::list(&bytes, decode).unwrap_or(bytes))
 }
 
 /// Encodes a value in a form that passes `check`.

@@ -1,16 +1,17 @@
 //! Schema reader: decodes postcard by its stored schema, and hands it to a type by names.
 //!
-//! No part of the value is dropped or reinterpreted. serde itself checks the range of an integer.
+//! No part of the value is reinterpreted, and only an unknown field with its default value is
+//! dropped. serde itself checks the range of an integer.
 
 use super::{
     DecodeError,
-    schema::{Kind, Shape},
+    schema::{Field, Kind, Schema, Shape},
 };
 use serde::{
     Deserialize, Deserializer,
     de::{
-        DeserializeOwned, DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess,
-        Visitor, value::BorrowedStrDeserializer,
+        DeserializeOwned, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
+        VariantAccess, Visitor, value::BorrowedStrDeserializer,
     },
     forward_to_deserialize_any,
 };
@@ -21,13 +22,25 @@ const VALUES_PER_BYTE_MAX: usize = 64;
 
 type Decoded<T> = Result<T, DecodeError>;
 
-pub(super) fn read<T: DeserializeOwned>(value: &[u8], schema: &[u8]) -> Decoded<T> {
-    let shapes: Vec<Shape<'_>> = postcard::from_bytes(schema).map_err(|_| malformed())?;
-    let budget = (value.len() + schema.len()).saturating_mul(VALUES_PER_BYTE_MAX);
-    let mut input = Input { shapes: &shapes, rest: value, budget };
-    let shape = shapes.first().ok_or_else(malformed)?;
-    let value = T::deserialize(Reader { input: &mut input, shape, name: "", depth: 0 })?;
+/// Decodes a value as if the field `omitted` were not stored.
+pub(super) fn read<T: DeserializeOwned>(
+    value: &[u8],
+    schema: &[u8],
+    omitted: Option<Field<'_>>,
+) -> Decoded<T> {
+    let schema = Schema::parse(schema).ok_or_else(malformed)?;
+    let mut input = Input::new(value, &schema, omitted);
+    let value = T::deserialize(input.reader()?)?;
     if input.rest.is_empty() { Ok(value) } else { Err(malformed()) }
+}
+
+/// Calls `on_field` with each field of each struct in the value, and with its encoding.
+pub(super) fn for_each_field<'de>(
+    value: &'de [u8],
+    schema: &'de Schema<'de>,
+    mut on_field: impl FnMut(Field<'de>, &[u8]),
+) -> Decoded<()> {
+    Input::new(value, schema, None).reader()?.skip(&mut on_field)
 }
 
 #[cold]
@@ -37,8 +50,22 @@ fn malformed() -> DecodeError {
 
 struct Input<'de> {
     shapes: &'de [Shape<'de>],
+    defaults: &'de [Field<'de>],
+    omitted: Option<Field<'de>>,
     rest: &'de [u8],
     budget: usize,
+}
+
+impl<'de> Input<'de> {
+    fn new(value: &'de [u8], schema: &'de Schema<'de>, omitted: Option<Field<'de>>) -> Input<'de> {
+        let budget = (value.len() + schema.encoded_bytes).saturating_mul(VALUES_PER_BYTE_MAX);
+        Input { shapes: &schema.shapes, defaults: &schema.defaults, omitted, rest: value, budget }
+    }
+
+    fn reader(&mut self) -> Decoded<Reader<'_, 'de>> {
+        let shape = self.shapes.first().ok_or_else(malformed)?;
+        Ok(Reader { input: self, shape, name: "", depth: 0 })
+    }
 }
 
 struct Reader<'a, 'de> {
@@ -65,8 +92,49 @@ impl<'a, 'de> Reader<'a, 'de> {
         Ok(Reader { input: self.input, shape, name: part.name, depth: self.depth + 1 })
     }
 
+    #[inline]
+    fn part(&mut self, index: usize) -> Decoded<Reader<'_, 'de>> {
+        Reader { input: &mut *self.input, shape: self.shape, name: self.name, depth: self.depth }
+            .into_part(index)
+    }
+
+    fn skip(mut self, on_field: &mut dyn FnMut(Field<'de>, &[u8])) -> Decoded<()> {
+        let kind = self.shape.kind;
+        match kind {
+            Kind::Option | Kind::Seq | Kind::Map => {
+                // The tag of an option is also its length.
+                let length: usize = self.take()?;
+                for _ in 0..length {
+                    self.part(0)?.skip(on_field)?;
+                    if kind == Kind::Map {
+                        self.part(1)?.skip(on_field)?;
+                    }
+                }
+                Ok(())
+            }
+            Kind::Tuple | Kind::Struct => {
+                for index in 0..self.shape.parts.len() {
+                    let before = self.input.rest;
+                    let part = self.part(index)?;
+                    let name = part.name;
+                    part.skip(on_field)?;
+                    if kind == Kind::Struct {
+                        let (bytes, _) = before.split_at(before.len() - self.input.rest.len());
+                        on_field((index, name), bytes);
+                    }
+                }
+                Ok(())
+            }
+            Kind::Enum => {
+                let index = self.take()?;
+                self.into_part(index)?.skip(on_field)
+            }
+            _ => self.deserialize_any(IgnoredAny).map(drop),
+        }
+    }
+
     fn read_part<S: DeserializeSeed<'de>>(&mut self, index: usize, seed: S) -> Decoded<S::Value> {
-        let part = Reader { input: &mut *self.input, ..*self }.into_part(index)?;
+        let part = self.part(index)?;
         let name = part.name;
         seed.deserialize(part).map_err(|why| match name.is_empty() || why.is_unknown_name {
             true => why,
@@ -81,7 +149,7 @@ impl<'a, 'de> Reader<'a, 'de> {
     ) -> Decoded<T> {
         let has_length = matches!(self.shape.kind, Kind::Seq | Kind::Map);
         let length = if has_length { self.take()? } else { self.shape.parts.len() };
-        let mut parts = Parts { reader: self, next: 0, length };
+        let mut parts = Parts { reader: self, next: 0, length, known: None };
         let value = visit(&mut parts)?;
         if parts.next < length {
             return Err(DecodeError::unknown("element", &parts.next.to_string()));
@@ -134,16 +202,23 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _: &str,
-        fields: &[&str],
+        fields: &'static [&'static str],
         visitor: V,
     ) -> Decoded<V::Value> {
+        let is_complete = self.input.omitted.is_none_or(|(at, name)| fields.get(at) != Some(&name));
         match self.shape.kind {
-            Kind::Struct if self.shape.parts.iter().map(|part| &part.name).eq(fields) => {
+            Kind::Struct
+                if is_complete && self.shape.parts.iter().map(|part| &part.name).eq(fields) =>
+            {
                 self.visit_parts(|parts| visitor.visit_seq(parts))
             }
             Kind::Struct | Kind::Unit => {
                 let mut stored = self.shape.parts.iter();
-                self.visit_parts(|parts| visitor.visit_map(parts)).map_err(|why| {
+                let value = self.visit_parts(|parts| {
+                    parts.known = Some(fields);
+                    visitor.visit_map(parts)
+                });
+                value.map_err(|why| {
                     let has_moved = stored.any(|it| {
                         fields.contains(&it.name) && fields.get(it.index) != Some(&it.name)
                     });
@@ -186,10 +261,16 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
-        match self.shape.parts.first().filter(|_| self.shape.kind == Kind::Struct) {
-            Some(field) => Err(DecodeError::unknown("field", field.name)),
-            None => self.deserialize_any(visitor),
+        if self.shape.kind != Kind::Struct {
+            return self.deserialize_any(visitor);
         }
+        self.visit_parts(|parts| {
+            parts.known = Some(&[]);
+            match parts.next_field()? {
+                Some(name) => Err(DecodeError::unknown("field", name)),
+                None => visitor.visit_unit(),
+            }
+        })
     }
 
     fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Decoded<V::Value> {
@@ -214,6 +295,26 @@ struct Parts<'a, 'de> {
     reader: Reader<'a, 'de>,
     next: usize,
     length: usize,
+    /// The fields of the type, if it names them.
+    known: Option<&'static [&'static str]>,
+}
+
+impl<'de> Parts<'_, 'de> {
+    /// Advances to the next field that the type must read, and returns its name.
+    fn next_field(&mut self) -> Decoded<Option<&'de str>> {
+        while self.next < self.length {
+            let name = self.reader.shape.part(self.next).ok_or_else(malformed)?.name;
+            let field = (self.next, name);
+            let is_dropped = self.reader.input.defaults.binary_search(&field).is_ok()
+                && self.known.is_some_and(|known| !known.contains(&name));
+            if !is_dropped && self.reader.input.omitted != Some(field) {
+                return Ok(Some(name));
+            }
+            self.reader.part(self.next)?.skip(&mut |_, _| ())?;
+            self.next += 1;
+        }
+        Ok(None)
+    }
 }
 
 impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
@@ -242,8 +343,8 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
         } else if self.reader.shape.kind == Kind::Map {
             return self.reader.read_part(0, seed).map(Some);
         }
-        let field = self.reader.shape.part(self.next).ok_or_else(malformed)?;
-        seed.deserialize(BorrowedStrDeserializer::new(field.name)).map(Some)
+        let Some(name) = self.next_field()? else { return Ok(None) };
+        seed.deserialize(BorrowedStrDeserializer::new(name)).map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<S::Value> {

@@ -2,7 +2,8 @@
 //!
 //! A stored value is followed by its length, its schema, the schema's length, and [`MAGIC`]. The
 //! lengths are little-endian `u32`s. A schema is a list of [`Shape`]s in postcard, of which the first
-//! describes the value.
+//! describes the value. A sorted list of the [`Field`]s that have their default values may follow,
+//! which release 0.4.0 ignores.
 
 use serde::{Deserialize, Serialize};
 
@@ -66,8 +67,34 @@ impl<'a> Shape<'a> {
     }
 }
 
-pub(super) fn append(value: &mut Vec<u8>, schema: &[Shape<'_>]) -> Option<()> {
-    let schema = postcard::to_stdvec(schema).ok()?;
+/// A position and a name. It stands for each such field of any struct in the value, because the
+/// position of a shape can depend on the order of a hash map.
+pub(super) type Field<'a> = (usize, &'a str);
+
+pub(super) struct Schema<'a> {
+    pub(super) shapes: Vec<Shape<'a>>,
+    pub(super) defaults: Vec<Field<'a>>,
+    pub(super) encoded_bytes: usize,
+}
+
+impl<'a> Schema<'a> {
+    pub(super) fn parse(bytes: &'a [u8]) -> Option<Schema<'a>> {
+        let (shapes, rest) = postcard::take_from_bytes(bytes).ok()?;
+        let defaults =
+            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).ok()? };
+        Some(Schema { shapes, defaults, encoded_bytes: bytes.len() })
+    }
+}
+
+pub(super) fn append(
+    value: &mut Vec<u8>,
+    shapes: &[Shape<'_>],
+    defaults: &[Field<'_>],
+) -> Option<()> {
+    let mut schema = postcard::to_stdvec(shapes).ok()?;
+    if !defaults.is_empty() {
+        schema.extend(postcard::to_stdvec(defaults).ok()?);
+    }
     let length = |bytes: &[u8]| u32::try_from(bytes.len()).ok().map(u32::to_le_bytes);
     for part in [&length(value)?[..], &schema, &length(&schema)?, &MAGIC] {
         value.extend_from_slice(part);

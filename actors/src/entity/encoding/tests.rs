@@ -1,6 +1,7 @@
 //! Tests of the encodings, and of stored values whose types are edited.
 
 use super::*;
+use proptest::{prelude::ProptestConfig, proptest, test_runner::RngSeed};
 use serde::Deserialize;
 use std::{fmt::Debug, net::Ipv4Addr};
 
@@ -82,7 +83,7 @@ fn encode_checked<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>,
 }
 
 fn stored<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {
-    let bytes = encode_stored(value, check_decoding::<T>).unwrap();
+    let bytes = encode_with_defaults(value, check_decoding::<T>, decode_without::<T>).unwrap();
     assert!(has_schema(&bytes));
     bytes
 }
@@ -180,4 +181,70 @@ fn damaged_values_and_schemas_never_panic() {
             usize::from(decode_exactly::<BTreeMap<i128, (Vec<()>, Tree)>>(&damaged).is_err());
     }
     assert!(refused > 128 * bytes.len());
+}
+
+types! {
+    struct OldLine { pieces: u8 }
+    struct Line { coupon: Option<String>, pieces: u8, #[serde(default)] tags: BTreeMap<u8, Role> }
+}
+
+fn line(pieces: u8, has_coupon: bool) -> Line {
+    Line { coupon: has_coupon.then(String::new), pieces, tags: BTreeMap::new() }
+}
+
+#[test]
+fn an_unknown_field_with_its_default_value_is_dropped() {
+    let bytes = stored(&vec![line(0, false), line(7, false)]);
+    let lines: Vec<OldLine> = decode_exactly(&bytes).unwrap();
+    assert_eq!(lines, [OldLine { pieces: 0 }, OldLine { pieces: 7 }]);
+    // Release 0.4.0 parses a schema like this.
+    postcard::from_bytes::<Vec<schema::Shape<'_>>>(schema::split(&bytes).unwrap().1).unwrap();
+
+    types! { struct OldGet; struct Get { limit: Option<u8> } }
+    assert_eq!(decode_exactly::<OldGet>(&stored(&Get { limit: None })).unwrap(), OldGet);
+    assert!(decode_exactly::<OldGet>(&stored(&Get { limit: Some(0) })).is_err());
+}
+
+#[test]
+fn a_zero_that_is_not_the_default_is_never_dropped() {
+    fn ten() -> u8 {
+        10
+    }
+    types! {
+        struct Limited { pieces: u8, #[serde(default = "ten")] limit: u8 }
+        struct Required { pieces: u8, limit: u8 }
+    }
+    for bytes in
+        [stored(&Limited { pieces: 1, limit: 0 }), stored(&Required { pieces: 1, limit: 0 })]
+    {
+        assert!(decode_exactly::<OldLine>(&bytes).unwrap_err().text.contains("field `limit`"));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
+
+    #[test]
+    fn an_older_type_loses_nothing_or_refuses(parts: [(u8, bool); 2]) {
+        let lines = parts.map(|(pieces, has_coupon)| line(pieces, has_coupon));
+        let older = decode_exactly::<[OldLine; 2]>(&stored(&lines));
+        assert_eq!(older.is_err(), parts.iter().any(|part| part.1));
+        if let Ok(older) = older {
+            assert_eq!(decode_exactly::<[Line; 2]>(&stored(&older)).unwrap(), lines);
+        }
+    }
+
+    #[test]
+    fn damaged_values_with_defaults_never_panic(damage: Vec<[(usize, u8); 2]>) {
+        let bytes = stored(&(vec![line(0, false), line(1, false)], tree(1)));
+        for changes in damage {
+            let mut damaged = bytes.clone();
+            for (at, byte) in changes {
+                // Small numbers are valid kinds, positions and lengths.
+                damaged[at % bytes.len()] = if byte < 192 { byte % 24 } else { byte };
+            }
+            let _ = decode_exactly::<(Vec<OldLine>, Tree)>(&damaged);
+            let _ = defaults::list(&damaged, decode_without::<(Vec<Line>, Tree)>);
+        }
+    }
 }
