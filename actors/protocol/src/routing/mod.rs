@@ -372,7 +372,7 @@ impl Routing {
         if let Some(reply) = pending.final_unrecorded_reply() {
             return self.finish(seq, Verdict::Reply(reply), None, out);
         }
-        if pending.is_unsupported() {
+        if pending.is_unsupported(&suspected) {
             return self.finish(seq, Verdict::NotApplied(Reason::Unsupported), None, out);
         }
         if let Some(after) = self.hedge.after()

@@ -100,12 +100,16 @@ impl Pending {
         })
     }
 
-    /// Whether every replica has answered that it does not know the message, and so no attempt can
-    /// apply it.
-    pub(super) fn is_unsupported(&self) -> bool {
+    /// Whether every replica that is not suspected has answered that it does not know the message,
+    /// and no attempt can apply it.
+    pub(super) fn is_unsupported(&self, suspected: impl Fn(NodeId) -> bool) -> bool {
         let unsupported = AttemptStatus::NotProposed(Reason::Unsupported);
-        self.attempts.iter().all(|attempt| attempt.status == unsupported)
-            && self.replicas.iter().all(|node| self.attempts.iter().any(|it| it.to == *node))
+        let has_refused =
+            |node: NodeId| self.attempts.iter().any(|it| it.to == node && it.status == unsupported);
+        let is_final = |it: &Attempt| matches!(it.status, AttemptStatus::NotProposed(_));
+        self.replicas.iter().copied().any(has_refused)
+            && self.replicas.iter().all(|node| has_refused(*node) || suspected(*node))
+            && (self.command.is_read() || self.attempts.iter().all(is_final))
     }
 
     /// The outcome of an operation that has reached its deadline without a result.

@@ -498,3 +498,23 @@ fn an_unknown_message_ends_once_no_attempt_can_apply_it() {
         request = fx.take_requests().pop().unwrap_or(request);
     }
 }
+
+#[test]
+fn an_unknown_message_waits_for_a_suspected_replica_only_if_that_was_asked() {
+    for was_asked in [false, true] {
+        let dead = Fixture::new(DEADLINE, |_| false).replicas[0];
+        let suspected = |node: NodeId| node == dead;
+        let mut fx = Fixture::new(DEADLINE, |node| !was_asked && suspected(node));
+        if was_asked {
+            fx.routing.wake(ms(1_000), suspected, &mut fx.steps);
+        }
+        for _ in 0..2 {
+            let (to, Request { op, attempt, .. }) = fx.take_requests().pop().unwrap();
+            assert_ne!(to, dead);
+            let answer = Answer { op, attempt, outcome: Outcome::NotProposed(Reason::Unsupported) };
+            fx.routing.answer(ms(1_001), to, answer, suspected, &mut fx.steps);
+        }
+        let refusal = Verdict::NotApplied(Reason::Unsupported);
+        assert_eq!(fx.take_verdict(), (!was_asked).then_some(refusal));
+    }
+}
