@@ -401,6 +401,10 @@ fn print_table(verdict: &ClusterVerdict, polled: &[PolledNode]) -> io::Result<()
             out::line(format!("{}: {}", node.id, printable(what)))?;
         }
         entity_faults::print_missing_types(node.id, &node.missing_entity_types)?;
+        for (message, lacking) in page.entities.iter().flat_map(|it| &it.unreadable) {
+            let cause = format!("could not handle {message}: its program lacks {lacking}");
+            out::line(format!("{}: {}", node.id, entity_faults::shown(&cause)))?;
+        }
     }
     for warning in jobs_without_worker(polled.iter().filter_map(|node| node.status.as_ref())) {
         out::line(entity_faults::shown(&warning))?;

@@ -10,8 +10,11 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::messages::LocalGet;
-use simpledynamo_data::entity::{DEAD_LETTERS, QUARANTINE};
-use std::collections::{BTreeMap, BTreeSet};
+use simpledynamo_data::entity::{DEAD_LETTERS, EntityTypes, QUARANTINE};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::UNIX_EPOCH,
+};
 use tokio::time::timeout;
 
 /// A part of `/status`. Fields may only be added.
@@ -28,6 +31,9 @@ pub struct EntityStatus {
     pub dead_letters: u64,
     /// Message types in quarantine. 0 unless the node is a replica of their list.
     pub quarantined: u64,
+    /// By `TYPE/MESSAGE`, the field, variant or version that the node's program has recently lacked.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unreadable: BTreeMap<String, String>,
 }
 
 impl EntityStatus {
@@ -51,8 +57,20 @@ impl EntityStatus {
             waiting: (state.node.waiting)(),
             dead_letters: count(DEAD_LETTERS).await.unwrap_or(0),
             quarantined: count(QUARANTINE).await.unwrap_or(0),
+            unreadable: unreadable(state.settings.entities),
         }
     }
+}
+
+fn unreadable(types: EntityTypes) -> BTreeMap<String, String> {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() * 1_000;
+    let causes = types.iter().flat_map(|entity| {
+        entity.messages.iter().filter_map(move |message| {
+            let lacking = message.figures.unreadable(now)?;
+            Some((format!("{}/{}", entity.name, message.name), lacking))
+        })
+    });
+    causes.collect()
 }
 
 /// Returns a warning for each name of waiting jobs for which no node in `pages` has a function.

@@ -82,3 +82,17 @@ fn a_state_that_uses_no_added_field_survives_a_rollback() {
     assert_eq!(visit(open(&cluster).with::<New>().join(1).unwrap()), Ok(1));
     assert_eq!(visit(open(&cluster).with::<Old>().join(1).unwrap()), Ok(2));
 }
+
+#[test]
+fn status_names_the_field_that_a_program_lacks() {
+    let cluster = LocalNodes::configure(&[1], "replicas = 1");
+    let runtime = runtime();
+    let canary = open(&cluster).with::<New>().join(1).unwrap();
+    assert_eq!(runtime.block_on(canary.get::<New>("a`secret`").ask(Pay)), Ok(10));
+    drop(canary);
+
+    let node = open(&cluster).with::<Old>().join(1).unwrap();
+    runtime.block_on(node.get::<Old>("a`secret`").ask(Visit)).unwrap_err();
+    let line = "1: could not handle user/Visit: its program lacks the field or variant `coins`";
+    cluster.until("status", |text| text.contains(line));
+}

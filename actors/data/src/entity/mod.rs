@@ -193,7 +193,12 @@ pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String
             let messages = Vec::from_iter(kind.messages.iter().map(|message| message.name));
             format!("this type has {}", messages.join(", "))
         }
-        _ => "check the spelling, and that the nodes run the program that has the type".to_owned(),
+        Some(_) => "the running replicas lack the message, or a field, variant or version that it \
+                    or the state uses: see `status`, and start the newer program"
+            .to_owned(),
+        None => {
+            "check the spelling, and that the nodes run the program that has the type".to_owned()
+        }
     };
     let (key, message) = (Key::from(key), Key::from(message));
     format!(

@@ -1,13 +1,17 @@
 //! Entity message statistics: counts and handler time for each message type. The types are fixed at
 //! startup, so the number of counters is bounded.
 
+use crate::value::WallMillis;
 use std::{
     sync::{
-        Mutex,
+        Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
+
+/// How long an unreadable value is reported, in milliseconds: long enough for an operator to look.
+const UNREADABLE_FOR: WallMillis = 600_000;
 
 #[derive(Debug, Default)]
 pub struct MessageStats {
@@ -15,6 +19,7 @@ pub struct MessageStats {
     refused: AtomicU64,
     slow: AtomicU64,
     micros: AtomicU64,
+    unreadable: Mutex<Option<(WallMillis, String)>>,
     pub variants: VariantRecords,
     /// Whether this node knows that the message type is not in quarantine.
     pub is_trusted: AtomicBool,
@@ -57,6 +62,18 @@ impl MessageStats {
     /// Counts a handler call that exceeded the time limit for blocking a node's thread.
     pub fn was_slow(&self) {
         self.slow.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn note_unreadable(&self, now: WallMillis, lacking: String) {
+        *self.unreadable.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, lacking));
+    }
+
+    /// The field, variant or version that this program lacked for a recent message or its state.
+    #[must_use]
+    pub fn unreadable(&self, now: WallMillis) -> Option<String> {
+        let (at, lacking) =
+            self.unreadable.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (now.saturating_sub(at) < UNREADABLE_FOR).then_some(lacking)
     }
 
     /// Handler calls that returned a reply. Several nodes may each handle the same message.

@@ -25,6 +25,8 @@ const COMPACT_BYTES_MIN: usize = 512;
 const COMPACT_TIMERS_MIN: usize = 64;
 /// The longest key of a receiver. It leaves room for a database prefix.
 const RECEIVER_BYTES_MAX: usize = 65_000;
+/// An unknown name is cut to this many characters, because a client can send any name.
+const NAME_CHARS_MAX: usize = 64;
 
 const UPGRADE_NEEDED: &str = "REFUSED - not applied: answers, named timers, retries and the end of an entity are disabled until every node has reported a version that supports them";
 
@@ -111,9 +113,17 @@ pub(super) fn handle(
         Handling { name, now: exec.wall(), state, body, form, message, waiter, is_suspect, span };
     let mut handled = match (message.handle)(&handling) {
         Ok(handled) => handled,
-        Err(HandlingError::Newer) => return Err(Stop::Unsupported),
+        Err(HandlingError::Newer) => {
+            message.figures.note_unreadable(handling.now, format!("version {}", entity.version));
+            return Err(Stop::Unsupported);
+        }
         Err(HandlingError::Slow) => return Err(Stop::Standalone),
-        Err(HandlingError::Refused(refusal)) => return Ok(Err(refusal)),
+        Err(HandlingError::Refused(refusal)) => {
+            if refusal.cause == RefusalCause::UnknownName {
+                message.figures.note_unreadable(handling.now, unknown_name(&refusal, name));
+            }
+            return Ok(Err(refusal));
+        }
     };
     let reply = std::mem::take(&mut handled.reply);
     let Some(state) = handled.state.take() else { return Ok(Ok((None, reply))) };
@@ -127,6 +137,14 @@ pub(super) fn handle(
         Some(why) => Err(HandlerRefusal::new(type_name, name, why, RefusalCause::Failure)),
         None => Ok((Some(next), reply)),
     })
+}
+
+/// The field or variant that a refusal quotes. `/status` needs no permission to read keys, so the
+/// entity's name is left out, and so is the field's path, which can have the keys of a map.
+fn unknown_name(refusal: &HandlerRefusal, entity_name: &str) -> String {
+    let path = refusal.text.split('`').nth(entity_name.matches('`').count() + 1);
+    let name = path.and_then(|path| path.rsplit('.').next()).unwrap_or_default();
+    format!("the field or variant `{name:.NAME_CHARS_MAX$}`")
 }
 
 /// Builds the message that brings an ask's result back. The body is that of `Answer`, in postcard.
