@@ -1,9 +1,8 @@
 //! Atomic calls: messages to several entities in one transaction.
 
-use super::{Failed, Ring, tells::Tell};
+use super::{Failed, Ring, replies::of_write, tells::Tell};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use simpledynamo_actors::entity::decode;
 use simpledynamo_data::entity;
 use simpledynamo_protocol::{command::Reply, record::Key};
 use std::{marker::PhantomData, time::Duration};
@@ -51,7 +50,7 @@ impl<R: DeserializeOwned> EntityCalls for Vec<EntityCall<R>> {
     }
 
     fn decode(replies: &[Bytes]) -> Option<Vec<R>> {
-        replies.iter().map(|reply| decode(reply).ok()).collect()
+        replies.iter().map(|reply| of_write(reply).ok()).collect()
     }
 }
 
@@ -65,7 +64,7 @@ macro_rules! tuple_of_calls {
             }
 
             fn decode(replies: &[Bytes]) -> Option<Self::Replies> {
-                Some(($(decode::<$reply>(replies.get($index)?).ok()?,)+))
+                Some(($(of_write::<$reply>(replies.get($index)?).ok()?,)+))
             }
         }
     };

@@ -1,6 +1,6 @@
 //! Typed references to entities.
 
-use super::{EntityCall, EntityWatch, Failed, Ring, atomic::EncodedCall, tells::Tell};
+use super::{EntityCall, EntityWatch, Failed, Ring, atomic::EncodedCall, replies, tells::Tell};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::entity::{self, Entity, Handle, Look, Takes};
 use simpledynamo_protocol::{
@@ -79,10 +79,10 @@ impl<E: Entity> EntityRef<E> {
         &self,
         (key, command): (Key, Command),
     ) -> Result<R, Failed> {
+        let is_read = command.is_read();
         match self.ring.execute((key, &[]), command, self.within).await? {
-            // An undecodable reply comes from a node that handled the message with another reply
-            // type.
-            Reply::Bulk(bytes) => entity::reply(&bytes).map_err(|_| Failed::Unknown),
+            Reply::Bulk(bytes) if is_read => replies::of_read(&bytes),
+            Reply::Bulk(bytes) => replies::of_write(&bytes),
             _ => Err(Failed::Unknown),
         }
     }

@@ -10,6 +10,7 @@ mod list;
 pub(crate) mod node;
 mod recorder;
 pub(crate) mod remote;
+mod replies;
 pub(crate) mod requests;
 mod ring;
 mod tells;

@@ -1,11 +1,11 @@
-//! A cluster whose nodes have two edits of a state's type, with the same version.
+//! A cluster whose nodes have different edits of a type, with the same version.
 
 use crate::{
     IDS, runtime,
     support::{LocalNodes, RespConnection},
 };
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Handle, Joining, Ring, entity};
+use simpledynamo::{Cx, Failed, Handle, Joining, Look, Ring, entity};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Old {
@@ -95,4 +95,75 @@ fn status_names_the_field_that_a_program_lacks() {
     runtime.block_on(node.get::<Old>("a`secret`").ask(Visit)).unwrap_err();
     let line = "1: could not handle user/Visit: its program lacks the field or variant `coins`";
     cluster.until("status", |text| text.contains(line));
+}
+
+/// Declares a version of a cart. Its message `$put` has these fields, and is also its reply.
+macro_rules! cart {
+    ($cart:ident, $put:ident { $($field:ident: $kind:ty),+ }) => {
+        #[derive(Default, Serialize, Deserialize)]
+        struct $cart(Vec<$put>);
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+        struct $put { $($field: $kind),+ }
+
+        impl Handle<$put> for $cart {
+            type Reply = Vec<$put>;
+            fn handle(&mut self, put: $put, _: &mut Cx<Self>) -> Vec<$put> {
+                self.0.push(put);
+                self.0.clone()
+            }
+        }
+
+        impl Look<Visit> for $cart {
+            type Reply = Vec<$put>;
+            fn look(&self, _: Visit, _: &Cx<Self>) -> Vec<$put> {
+                self.0.clone()
+            }
+        }
+
+        entity!($cart as "cart": $put as "Put", Visit);
+    };
+}
+
+cart! { Cart, Put { pieces: u32, cents: u32 } }
+cart! { SwappedCart, SwappedPut { cents: u32, pieces: u32 } }
+cart! { CouponCart, CouponPut { pieces: u32, cents: u32, coupon: Option<u32> } }
+
+#[test]
+fn a_message_is_read_by_name_or_refused_with_the_cause() {
+    let cluster = LocalNodes::configure(&[1], "replicas = 1");
+    let node = open(&cluster).with::<SwappedCart>().join(1).unwrap();
+    runtime().block_on(async {
+        let put = Put { pieces: 1, cents: 999 };
+        assert_eq!(node.get::<Cart>("a").ask(put.clone()).await, Ok(vec![put]));
+        let stored = node.get::<SwappedCart>("a").look(Visit).await;
+        assert_eq!(stored, Ok(vec![SwappedPut { cents: 999, pieces: 1 }]));
+
+        let newer = node.get::<CouponCart>("b");
+        let put = |coupon| CouponPut { pieces: 1, cents: 999, coupon };
+        let refusal = newer.ask(put(Some(5))).await;
+        assert!(names_coupon(&refusal), "{refusal:?}");
+        assert_eq!(newer.ask(put(None)).await, Ok(vec![put(None)]));
+    });
+}
+
+#[test]
+fn a_reply_is_read_by_name_or_refused() {
+    let cluster = LocalNodes::configure(&[1], "replicas = 1");
+    let node = open(&cluster).with::<CouponCart>().join(1).unwrap();
+    runtime().block_on(async {
+        let older = node.get::<Cart>("a");
+        let put = || Put { pieces: 1, cents: 999 };
+        assert_eq!(older.ask(put()).await, Ok(vec![put()]));
+        let with_coupon = CouponPut { pieces: 2, cents: 3, coupon: Some(5) };
+        node.get::<CouponCart>("a").ask(with_coupon).await.unwrap();
+
+        let refusal = older.look(Visit).await;
+        assert!(names_coupon(&refusal), "{refusal:?}");
+        assert_eq!(older.ask(put()).await, Err(Failed::Unknown));
+        assert_eq!(node.atomically(vec![older.call(put())]).await, Err(Failed::Unknown));
+    });
+}
+
+fn names_coupon<T>(result: &Result<T, Failed>) -> bool {
+    matches!(result, Err(Failed::NotHandled(why)) if why.contains("field `coupon`"))
 }

@@ -41,11 +41,6 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn stored_body<E: Takes<M>, M: Serialize>(message: &M) -> Result<Vec<u8>, Unwritable> {
-    encoding::encode_with_defaults(message, E::CHECK_DECODING, E::DECODE_WITHOUT)
-        .map_err(Unwritable)
-}
-
 impl<E: Entity> Cx<E> {
     pub(super) fn new(&Handling { name, now, span, state, .. }: &Handling<'_>) -> Cx<E> {
         // A span is random, and the same in all runs of a message. Only raw commands have none.
@@ -90,7 +85,7 @@ impl<E: Entity> Cx<E> {
         kind: DeliveryKind,
         answer: &'static str,
     ) {
-        let Some(body) = self.encoded(stored_body::<T, M>(message)) else { return };
+        let Some(body) = self.encoded(super::body::<T, M>(message)) else { return };
         let (to, message) = (entity::key(T::NAME, key).to_vec().into(), T::MESSAGE.into());
         let outgoing = OutgoingMessage { to, message, body, kind, ..OutgoingMessage::default() };
         self.effects.outbox.push(OutgoingMessage { answer: answer.into(), ..outgoing });
@@ -233,7 +228,7 @@ impl<E: Entity> Cx<E> {
     where
         E: Takes<M>,
     {
-        let body = self.encoded(stored_body::<E, M>(message))?;
+        let body = self.encoded(super::body::<E, M>(message))?;
         Some(Timer {
             at: self.time_after(span),
             message: E::MESSAGE.into(),

@@ -189,7 +189,7 @@ fn encoded_reply<E: Entity, R: Serialize + DeserializeOwned>(
     reply: &R,
 ) -> Result<Vec<u8>, HandlingError> {
     let bytes = match handling.form {
-        // The reply to a stored message is stored, too, in an answer.
+        // A client that sends no schema expects its reply to be read by position.
         BodyForm::Binary if encoding::has_schema(handling.body) => {
             encoding::encode_with_defaults(reply, check_decoding::<R>, decode_without::<R>)
         }

@@ -36,7 +36,7 @@
 //! same message at the same time, and only one result is committed. Read the time from [`Cx::now`],
 //! draw numbers from [`Cx::random`], and do I/O through [`Cx::job`]. The compiler cannot check this.
 //!
-//! States and stored messages are read by the names of their fields and variants, so a field with
+//! States, messages and replies are read by the names of their fields and variants, so a field with
 //! `#[serde(default)]` can be added. For other changes, give a state a new version (see
 //! [`entity!`](crate::entity!)), and a message a new name.
 
@@ -144,7 +144,8 @@ pub struct Unwritable(pub String);
 /// # Errors
 /// If the message cannot be encoded, or cannot be decoded again.
 pub fn body<E: Takes<M>, M: Serialize>(message: &M) -> Result<Vec<u8>, Unwritable> {
-    encoding::encode(message, E::CHECK_DECODING).map_err(Unwritable)
+    encoding::encode_with_defaults(message, E::CHECK_DECODING, E::DECODE_WITHOUT)
+        .map_err(Unwritable)
 }
 
 fn to_command<E: Takes<M>, M: Serialize>(
@@ -220,12 +221,18 @@ pub fn job<J: DeserializeOwned>(job: &[u8]) -> Result<J, String> {
     encoding::decode_exactly(job).map_err(|why| why.text)
 }
 
-/// Decodes the reply to a message.
+/// Decodes the reply to a message. Like [`decode`], it falls back to the positions of fields.
 ///
 /// # Errors
 /// If the bytes are not an `R`.
 pub fn reply<R: DeserializeOwned>(bytes: &Value) -> Result<R, String> {
     decode(bytes)
+}
+
+/// Like [`reply`], but a reply with names is read only by those.
+#[doc(hidden)]
+pub fn exact_reply<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, String> {
+    encoding::decode_exactly(bytes).map_err(|why| why.text)
 }
 
 /// Declares an entity type and the messages that it accepts.

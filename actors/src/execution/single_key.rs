@@ -132,6 +132,7 @@ impl Executor {
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
                 // The transaction fails with the cause.
+                TxnReply::Unsupported if has_unreadable_message(command, context) => break None,
                 TxnReply::Unsupported if is_unreadable(&driver, key, context).await => break None,
                 TxnReply::Unsupported => {
                     return self
@@ -222,6 +223,17 @@ async fn is_unreadable(registers: &impl Registers, key: &Key, context: Context) 
     let Some(KeyAnswer::Reply(Reply::Bulk(stored))) = answer else { return false };
     entity::EntitySnapshot::read(&stored).is_some_and(|it| {
         it.type_version == kind.version && (kind.show)(kind.version, &it.state).is_none()
+    })
+}
+
+/// Whether a message has a name that this program knows, but does not fit its type.
+fn has_unreadable_message(command: &Command, context: Context) -> bool {
+    entity::invocations(command).iter().any(|it| {
+        // Only a schema limits the depth of a value, which is decoded here without supervision.
+        let kind = entity::names(&it.key).and_then(|(name, _)| context.entities.find(name));
+        let known = kind.and_then(|kind| kind.message(&it.message));
+        entity::schema::split(&it.body).is_some()
+            && known.is_some_and(|known| (known.show_body)(&it.body, it.form).is_none())
     })
 }
 

@@ -16,6 +16,8 @@ mod dead_letter;
 pub(crate) mod invocation;
 pub mod jobs;
 mod report;
+#[doc(hidden)]
+pub mod schema;
 mod snapshot;
 pub mod topics;
 

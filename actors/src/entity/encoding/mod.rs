@@ -4,7 +4,7 @@
 //! field, or a type that inspects its input (`tag`, `untagged`, `flatten`, `serde_json::Value`).
 //! Such a value is encoded as MessagePack with field names, behind a marker.
 //!
-//! A value that is stored outlives its type, so it is followed by its [`schema`], and is read by
+//! Another version of its type may read a value, so it is followed by its [`schema`], and is read by
 //! names. Older versions, and migrations that call postcard, ignore those trailing bytes.
 
 mod defaults;

@@ -6,9 +6,8 @@
 //! which release 0.4.0 ignores.
 
 use serde::{Deserialize, Serialize};
-
-/// Never occurs in UTF-8.
-const MAGIC: [u8; 2] = *b"S\xff";
+use simpledynamo_data::entity::schema::MAGIC;
+pub(super) use simpledynamo_data::entity::schema::split;
 
 /// A type of serde's data model. A newtype has the kind of its contents. The index is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,14 +99,4 @@ pub(super) fn append(
         value.extend_from_slice(part);
     }
     Some(())
-}
-
-/// Returns the value and its encoded schema, if it has one. The lengths tell this from a value that
-/// merely ends with another stored value, as an answer does.
-pub(super) fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (rest, schema_length) = bytes.strip_suffix(&MAGIC)?.split_last_chunk()?;
-    let (rest, schema) =
-        rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*schema_length) as usize)?);
-    let (value, length) = rest.split_last_chunk()?;
-    (value.len() == u32::from_le_bytes(*length) as usize).then_some((value, schema))
 }

@@ -7,7 +7,7 @@ use super::handling::{load, store};
 use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
-    entity::{self, Invocation},
+    entity::{self, BodyForm, Invocation, schema},
     types::{
         KeyData, LiveKey,
         entity::{IdempotencyRecord, StoredEntity},
@@ -49,13 +49,18 @@ pub(super) fn earlier_reply(
         });
     }
     match found {
-        Some((earlier, _)) if !is_repetition(exec, earlier, messages) => Err(format!(
-            "REFUSED {}: another message was already handled with the id \"{}\": give each \
+        Some((earlier, reply))
+            if !is_repetition(exec, earlier, messages)
+                && !is_repetition_across_releases(exec, earlier, &reply, messages) =>
+        {
+            Err(format!(
+                "REFUSED {}: another message was already handled with the id \"{}\": give each \
              message its own id",
-            Key::from(key),
-            Key::from(&id[..])
-        )
-        .into()),
+                Key::from(key),
+                Key::from(&id[..])
+            )
+            .into())
+        }
         found => Ok(found.map(|(_, reply)| reply)),
     }
 }
@@ -131,4 +136,25 @@ fn is_repetition(exec: &Execution, earlier: u64, messages: &[Invocation]) -> boo
     earlier == 0
         || earlier == digest
         || (earlier >> 32 == digest >> 32 && !messages.iter().all(has_stable_order))
+}
+
+/// Whether `messages` may repeat those of a client of another release. Clients up to 0.4.0 send no
+/// schemas. A digest must cover the schemas, because the nodes of those releases hash whole bodies.
+fn is_repetition_across_releases(
+    exec: &Execution,
+    earlier: u64,
+    reply: &[u8],
+    messages: &[Invocation],
+) -> bool {
+    let has_schema = |bytes: &Bytes| schema::split(bytes).is_some();
+    if messages.iter().all(|it| it.form == BodyForm::Binary && !has_schema(&it.body)) {
+        // A reply has a schema only if its message had one. The digests are then not comparable.
+        return schema::split(reply).is_some()
+            || entity::atomic_replies(&reply.into()).is_some_and(|all| all.iter().any(has_schema));
+    }
+    let without_schema = |it: &Invocation| {
+        let length = schema::split(&it.body).map_or(it.body.len(), |(value, _)| value.len());
+        Invocation { body: it.body.slice(..length), ..it.clone() }
+    };
+    is_repetition(exec, earlier, &Vec::from_iter(messages.iter().map(without_schema)))
 }

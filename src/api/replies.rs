@@ -1,0 +1,27 @@
+//! Decoding of the replies of entities.
+
+use super::Failed;
+use serde::de::DeserializeOwned;
+use simpledynamo_actors::{common::log_limit::LogLimiter, entity};
+use std::{any::type_name, sync::LazyLock};
+
+static LOG: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
+
+/// Decodes the reply to a read-only message, which has had no effect.
+pub(super) fn of_read<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, Failed> {
+    decode(bytes).map_err(Failed::NotHandled)
+}
+
+/// Decodes the reply to a message that has taken effect. [`Failed::NotHandled`] would be false, and
+/// [`Failed::Unknown`] has no text, so the log gets the cause.
+pub(super) fn of_write<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, Failed> {
+    decode(bytes).map_err(|why| {
+        LOG.warn(|| format!("a message was handled, but {}", why.escape_debug()));
+        Failed::Unknown
+    })
+}
+
+fn decode<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, String> {
+    entity::exact_reply(bytes)
+        .map_err(|why| format!("the reply cannot be decoded as {}: {why}", type_name::<R>()))
+}
