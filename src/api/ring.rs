@@ -15,7 +15,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{SpanId, traced},
+    entity::{SpanId, schema, traced},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -170,6 +170,16 @@ impl Ring {
     }
 
     pub(super) async fn send(&self, key: Key, command: Command) -> Result<Reply, Failed> {
+        let result = self.send_unchanged(key.clone(), command.clone()).await;
+        if let Err(Failed::NotHandled(why)) = &result
+            && let Some(command) = schema::fallback(&command, why)
+        {
+            return self.send_unchanged(key, command).await;
+        }
+        result
+    }
+
+    async fn send_unchanged(&self, key: Key, command: Command) -> Result<Reply, Failed> {
         match self.answer(key, command).await.map_err(Failed::of)? {
             Reply::Error(text) => Err(Failed::NotHandled(text)),
             reply => Ok(reply),

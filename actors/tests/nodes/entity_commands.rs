@@ -491,3 +491,18 @@ fn an_id_is_repeated_between_clients_with_and_without_schemas() {
     assert_eq!(keys.once("rollback", note("1")), Ok(2));
     assert_eq!(without_schema(&mut keys, "rollback"), 2);
 }
+
+#[test]
+fn only_an_older_nodes_refusal_of_an_id_is_repeated_without_schemas() {
+    let (key, command) = entity::ask_once::<Probe, _>("a", &note("1"), "id").unwrap();
+    let older = "REFUSED probe/a: another message was already handled with the id \"id\": give \
+                 each message its own id";
+    let body = postcard::to_stdvec(&note("1")).unwrap();
+    let expected = args_of(commands::command_once(&key, "Do", &body, b"id"));
+    assert_eq!(commands::schema::fallback(&command, older).map(args_of), Some(expected));
+
+    let mut keys = Keys::new();
+    keys.once("id", note("2")).unwrap();
+    let current = keys.once("id", note("1")).unwrap_err();
+    assert!(commands::schema::fallback(&command, &current).is_none());
+}

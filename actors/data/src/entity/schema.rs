@@ -1,5 +1,11 @@
 //! Schema framing: finds the schema behind an encoded value. The runtime writes and reads it.
 
+use crate::operation::{Command, TypedCommand};
+use bytes::Bytes;
+
+/// Ends the error for a reused idempotency key, up to release 0.4.0.
+const OLD_ID_CONFLICT: &str = "\": give each message its own id";
+
 /// Ends a value with a schema. Never occurs in UTF-8.
 pub const MAGIC: [u8; 2] = *b"S\xff";
 
@@ -12,4 +18,24 @@ pub fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
         rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*schema_length) as usize)?);
     let (value, length) = rest.split_last_chunk()?;
     (value.len() == u32::from_le_bytes(*length) as usize).then_some((value, schema))
+}
+
+pub(crate) fn strip(body: &Bytes) -> Bytes {
+    body.slice(..split(body).map_or(body.len(), |(value, _)| value.len()))
+}
+
+/// Returns the command without its schemas, if an older node has refused its idempotency key. That
+/// node hashes whole bodies, so it may have taken a repetition for another message.
+#[must_use]
+pub fn fallback(command: &Command, error: &str) -> Option<Command> {
+    let Command::Call(call) = command else { return None };
+    if !error.ends_with(OLD_ID_CONFLICT) || super::idempotency_id(command).is_none() {
+        return None;
+    }
+    let mut args = call.args()?;
+    let (messages, _id) = args.get_mut(1..)?.as_chunks_mut::<3>();
+    for [_key, _message, body] in messages {
+        *body = strip(body);
+    }
+    Some(Command::Call(TypedCommand::new(&args, call.seed)))
 }

@@ -50,12 +50,13 @@ pub(super) fn earlier_reply(
     }
     match found {
         Some((earlier, reply))
-            if !is_repetition(exec, earlier, messages)
+            if !is_repetition(exec, earlier, &without_schemas(messages))
                 && !is_repetition_across_releases(exec, earlier, &reply, messages) =>
         {
+            // The text must not end as in release 0.4.0: see `schema::fallback`.
             Err(format!(
-                "REFUSED {}: another message was already handled with the id \"{}\": give each \
-             message its own id",
+                "REFUSED {}: another message was already handled with the id \"{}\": each \
+                 message needs its own id",
                 Key::from(key),
                 Key::from(&id[..])
             )
@@ -81,7 +82,8 @@ pub(super) fn remember(
         || bytes > exec.value_bytes_max() / INLINE_BYTES_DIVISOR;
     if is_upgraded && is_full {
         let until = now + RETENTION;
-        let content = KeyData::Text([&digest(messages).to_le_bytes(), reply].concat().into());
+        let digest = digest(&without_schemas(messages));
+        let content = KeyData::Text([&digest.to_le_bytes(), reply].concat().into());
         exec.put(&spill_key(key, id), Some(LiveKey { content, expires_at: Some(until) }))?;
         entity.spilled_until = entity.spilled_until.max(until);
     } else if entity.idempotency.len() >= UNSPILLED_MAX {
@@ -91,7 +93,7 @@ pub(super) fn remember(
         )
         .into());
     } else {
-        let digest = if is_upgraded { digest(messages) } else { 0 };
+        let digest = if is_upgraded { digest(&without_schemas(messages)) } else { 0 };
         let (id, reply) = (id.clone(), Bytes::copy_from_slice(reply));
         entity.idempotency.push_back(IdempotencyRecord { id, at: now, reply, digest });
     }
@@ -138,8 +140,8 @@ fn is_repetition(exec: &Execution, earlier: u64, messages: &[Invocation]) -> boo
         || (earlier >> 32 == digest >> 32 && !messages.iter().all(has_stable_order))
 }
 
-/// Whether `messages` may repeat those of a client of another release. Clients up to 0.4.0 send no
-/// schemas. A digest must cover the schemas, because the nodes of those releases hash whole bodies.
+/// Whether `messages` may repeat those that a node of release 0.4.0 has recorded. Its digest covers
+/// the schemas.
 fn is_repetition_across_releases(
     exec: &Execution,
     earlier: u64,
@@ -148,13 +150,14 @@ fn is_repetition_across_releases(
 ) -> bool {
     let has_schema = |bytes: &Bytes| schema::split(bytes).is_some();
     if messages.iter().all(|it| it.form == BodyForm::Binary && !has_schema(&it.body)) {
-        // A reply has a schema only if its message had one. The digests are then not comparable.
+        // A reply has a schema only if its message had one. The digests may then differ.
         return schema::split(reply).is_some()
             || entity::atomic_replies(&reply.into()).is_some_and(|all| all.iter().any(has_schema));
     }
-    let without_schema = |it: &Invocation| {
-        let length = schema::split(&it.body).map_or(it.body.len(), |(value, _)| value.len());
-        Invocation { body: it.body.slice(..length), ..it.clone() }
-    };
-    is_repetition(exec, earlier, &Vec::from_iter(messages.iter().map(without_schema)))
+    is_repetition(exec, earlier, messages)
+}
+
+/// The messages as a client of release 0.4.0 sends them.
+fn without_schemas(messages: &[Invocation]) -> Vec<Invocation> {
+    messages.iter().map(|it| Invocation { body: schema::strip(&it.body), ..it.clone() }).collect()
 }
