@@ -506,3 +506,28 @@ fn only_an_older_nodes_refusal_of_an_id_is_repeated_without_schemas() {
     let current = keys.once("id", note("1")).unwrap_err();
     assert!(commands::schema::fallback(&command, &current).is_none());
 }
+
+#[test]
+fn an_entity_keeps_one_record_for_each_producer() {
+    use commands::producer;
+    let mut keys = Keys::new();
+    let (key, fix) = entity::ask::<Probe, _>("a", &Do::Fix).unwrap();
+    for sequence in 0..300 {
+        let id = producer::id(7, sequence);
+        let reply = keys.execute(&args_of(producer::with_id(fix.clone(), &id))).unwrap();
+        assert_eq!(keys.execute(&args_of(producer::cancel(&key, &id))), Ok(reply));
+    }
+    assert_eq!(keys.stored.len(), 1, "records were spilled");
+}
+
+#[test]
+fn a_large_reply_to_a_producer_is_not_kept() {
+    use commands::producer;
+    let mut keys = Keys::new();
+    keys.context.value_bytes_max = 1_024;
+    let ask = args_of(entity::ask::<Probe, _>("a", &Do::Fix).unwrap().1);
+    let messages = std::iter::repeat_n([&ask[1][..], &ask[2][..], &ask[3][..]], 200);
+    let args = args_of(producer::with_id(commands::atomic(messages, None), &producer::id(7, 1)));
+    keys.execute(&args).unwrap();
+    assert_eq!(keys.execute(&args), Err(producer::REPLY_DROPPED.to_owned()));
+}

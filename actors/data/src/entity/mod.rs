@@ -15,6 +15,8 @@ use bytes::Bytes;
 mod dead_letter;
 pub(crate) mod invocation;
 pub mod jobs;
+#[doc(hidden)]
+pub mod producer;
 mod report;
 #[doc(hidden)]
 pub mod schema;

@@ -7,7 +7,8 @@ use super::handling::{load, store};
 use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
-    entity::{self, BodyForm, Invocation, schema},
+    entity::{self, BodyForm, Invocation, producer, schema},
+    frame::Frame,
     types::{
         KeyData, LiveKey,
         entity::{IdempotencyRecord, StoredEntity},
@@ -31,14 +32,17 @@ const UNSPILLED_MAX: usize = 4_096;
 const ORDER_SAMPLES: usize = 32;
 /// A longer body is not decoded outside its handler's supervision, and counts as unordered.
 const DECODED_BYTES_MAX: usize = 1_024;
+/// A producer's record has no reply if the records would then have more bytes than this.
+const PRODUCER_BYTES_MAX: usize = 16 * 1024;
+/// A reply of up to this many bytes is kept in any case.
+const SMALL_REPLY_BYTES: usize = 64;
 
-/// Returns the reply that the entity has given for `id`. Fails if that was to another message.
-pub(super) fn earlier_reply(
-    exec: &mut Execution,
-    key: &[u8],
-    id: &Bytes,
-    messages: &[Invocation],
-) -> Result<Option<Bytes>, Stop> {
+// No message has an even digest, so an older node refuses each try that finds one of these.
+const DIGEST_REPLY_DROPPED: u64 = 2;
+const DIGEST_CANCELLED: u64 = 4;
+
+/// Returns the digest and the reply that are recorded for `id`.
+fn find(exec: &mut Execution, key: &[u8], id: &Bytes) -> Result<Option<(u64, Bytes)>, Stop> {
     let entity = load(exec, key)?;
     let inline = entity.idempotency.iter().find(|record| record.id == *id);
     let mut found = inline.map(|record| (record.digest, record.reply.clone()));
@@ -48,7 +52,29 @@ pub(super) fn earlier_reply(
             Some((u64::from_le_bytes(*digest), Bytes::copy_from_slice(reply)))
         });
     }
-    match found {
+    Ok(found)
+}
+
+/// Executes [`producer::cancel`].
+pub(super) fn cancel(exec: &mut Execution, key: &[u8], id: &Bytes) -> Result<Frame, Stop> {
+    match find(exec, key, id)? {
+        None => insert(exec, key, id, DIGEST_CANCELLED, b"").map(|()| Frame::Int(1)),
+        Some((DIGEST_CANCELLED, _)) => Ok(Frame::Int(0)),
+        Some((DIGEST_REPLY_DROPPED, _)) => Err(producer::REPLY_DROPPED.into()),
+        Some((_, reply)) => Ok(Frame::bulk(&reply)),
+    }
+}
+
+/// Returns the reply that the entity has given for `id`. Fails if that was to another message.
+pub(super) fn earlier_reply(
+    exec: &mut Execution,
+    key: &[u8],
+    id: &Bytes,
+    messages: &[Invocation],
+) -> Result<Option<Bytes>, Stop> {
+    match find(exec, key, id)? {
+        Some((DIGEST_CANCELLED, _)) => Err("REFUSED - the sender has cancelled the message".into()),
+        Some((DIGEST_REPLY_DROPPED, _)) => Err(producer::REPLY_DROPPED.into()),
         Some((earlier, reply))
             if !is_repetition(exec, earlier, &without_schemas(messages))
                 && !is_repetition_across_releases(exec, earlier, &reply, messages) =>
@@ -73,16 +99,36 @@ pub(super) fn remember(
     messages: &[Invocation],
     reply: &[u8],
 ) -> Result<(), Stop> {
+    // A producer never reuses an id. Without a digest, the entity keeps its encoding.
+    let has_digest = exec.context().extends_entities && producer::of(id).is_none();
+    insert(exec, key, id, if has_digest { digest(&without_schemas(messages)) } else { 0 }, reply)
+}
+
+fn insert(
+    exec: &mut Execution,
+    key: &[u8],
+    id: &Bytes,
+    mut digest: u64,
+    mut reply: &[u8],
+) -> Result<(), Stop> {
     let (now, is_upgraded) = (exec.wall(), exec.context().extends_entities);
     let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
     entity.idempotency.retain(|record| record.at + RETENTION > now);
+    let sender = producer::of(id);
+    if sender.is_some() {
+        entity.idempotency.retain(|record| producer::of(&record.id) != sender);
+    }
     let inline = entity.idempotency.iter().map(|record| record.id.len() + record.reply.len());
-    let bytes = inline.sum::<usize>() + id.len() + reply.len();
-    let is_full = entity.idempotency.len() >= INLINE_MAX
-        || bytes > exec.value_bytes_max() / INLINE_BYTES_DIVISOR;
+    let bytes = inline.sum::<usize>() + id.len();
+    let bytes_max = exec.value_bytes_max() / INLINE_BYTES_DIVISOR;
+    let reply_max = PRODUCER_BYTES_MAX.min(bytes_max).saturating_sub(bytes).max(SMALL_REPLY_BYTES);
+    if is_upgraded && sender.is_some() && reply.len() > reply_max {
+        digest = DIGEST_REPLY_DROPPED;
+        reply = &[];
+    }
+    let is_full = entity.idempotency.len() >= INLINE_MAX || bytes + reply.len() > bytes_max;
     if is_upgraded && is_full {
         let until = now + RETENTION;
-        let digest = digest(&without_schemas(messages));
         let content = KeyData::Text([&digest.to_le_bytes(), reply].concat().into());
         exec.put(&spill_key(key, id), Some(LiveKey { content, expires_at: Some(until) }))?;
         entity.spilled_until = entity.spilled_until.max(until);
@@ -93,7 +139,6 @@ pub(super) fn remember(
         )
         .into());
     } else {
-        let digest = if is_upgraded { digest(&without_schemas(messages)) } else { 0 };
         let (id, reply) = (id.clone(), Bytes::copy_from_slice(reply));
         entity.idempotency.push_back(IdempotencyRecord { id, at: now, reply, digest });
     }

@@ -21,7 +21,7 @@ use crate::{
     common::{args::SYNTAX, number::integer},
     entity::{
         ASK, ATOMIC, BURY, CALL, DELETE, DELIVER, EXISTS, EntitySnapshot, Invocation, LOOK,
-        POSTPONE, RETRY, STATE, SpanId, WAKE, invocation,
+        POSTPONE, RETRY, STATE, SpanId, WAKE, invocation, producer,
     },
     frame::Frame,
     types::{
@@ -62,6 +62,12 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
 fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (messages, id) = invocation::parse(args, SpanId(exec.seed()));
     let Some(first) = messages.first() else { return Err(arity_error(args).into()) };
+    if let Some(id) = id
+        && first.message == producer::CANCEL
+        && producer::of(id).is_some()
+    {
+        return idempotency::cancel(exec, &first.key, id);
+    }
     if messages.len() > 1 {
         exec.need(messages.iter().map(|message| message.key.to_vec()))?;
     }

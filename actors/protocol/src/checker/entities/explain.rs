@@ -90,7 +90,8 @@ pub fn describe_operation(types: EntityTypes, operation: &Operation) -> String {
         }
         (outcome, _) => outcome.to_string(),
     };
-    match entity::idempotency_id(&operation.command) {
+    let id = entity::idempotency_id(&operation.command);
+    match id.filter(|id| entity::producer::of(id).is_none()) {
         _ if is_atomic => format!("atomically {messages} → {outcome}"),
         _ if entity::is_delete(&operation.command) => {
             format!("delete {} → {outcome}", operation.key)

@@ -77,6 +77,10 @@ impl EntityMessages {
         }
         for (index, operation) in history.operations.iter().enumerate() {
             let invocations = entity::invocations(&operation.command);
+            // A cancellation runs no handler.
+            if invocations.first().is_some_and(|it| it.message == entity::producer::CANCEL) {
+                continue;
+            }
             let mut runs: Vec<_> = invocations.iter().map(|it| by_span.remove(&it.span)).collect();
             let runs = runs.first_mut().and_then(Option::take).unwrap_or_default();
             // An id that only one message has changes nothing, and would slow the search.
