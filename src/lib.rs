@@ -114,8 +114,9 @@ struct TopicsGuide;
 struct Readme;
 
 pub use api::{
-    EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, JobCx, JoinError,
-    Joining, RetryPolicy, Ring, Subscription, SubscriptionError, TopicRef,
+    EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, FlushReport, JobCx,
+    JoinError, Joining, RetryPolicy, Ring, Subscription, SubscriptionError, TopicRef,
+    UndeliveredTells,
 };
 #[cfg(feature = "cli")]
 pub use cli::program;

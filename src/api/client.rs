@@ -40,7 +40,7 @@ use tokio::{
 };
 
 /// The maximum number of messages in flight. Each uses one connection.
-const CONCURRENCY: usize = 64;
+pub(super) const CONCURRENCY: usize = 64;
 /// The pause before a watch moves to another node.
 const FAILOVER_DELAY: Duration = Duration::from_millis(100);
 /// How long a message is repeated while the nodes answer `-BUSY`.
@@ -54,7 +54,7 @@ struct RemoteCluster {
     /// The cluster with the newest known ring map.
     current: RefCell<Cluster>,
     idle: RefCell<BTreeMap<NodeId, Vec<Client>>>,
-    /// The node that answered last.
+    /// The node that answered last, or its successor if it reached no quorum.
     last: Cell<Option<NodeId>>,
 }
 
@@ -184,6 +184,13 @@ impl RemoteCluster {
                 }
                 Ok(answer) => {
                     self.last.set(Some(node.id));
+                    // The node may be partitioned from the others, so a retry starts elsewhere.
+                    if let RespReply::Error(text) = &answer
+                        && (ErrorCode::NoQuorum.matches(text) || ErrorCode::Unknown.matches(text))
+                    {
+                        let next = self.nodes().into_iter().find(|other| other.id != node.id);
+                        self.last.set(next.map(|next| next.id));
+                    }
                     self.idle.borrow_mut().entry(node.id).or_default().push(client);
                     return Ok(answer);
                 }
@@ -298,6 +305,19 @@ mod tests {
             pending()
         });
         assert_eq!(write(&[first.await, second.await]).await, Ok(RespReply::Integer(1)));
+    }
+
+    #[tokio::test]
+    async fn a_node_without_a_quorum_is_not_asked_first_again() {
+        let partitioned = serve(|words| {
+            std::future::ready(if words[0] == "PING" { "+PONG\r\n" } else { "-NOQUORUM -\r\n" })
+        });
+        let cluster = cluster_of(&[partitioned.await, node(Duration::ZERO, Duration::ZERO).await]);
+        let current = RefCell::new(cluster.clone());
+        let remote =
+            RemoteCluster { cluster, current, idle: RefCell::default(), last: Cell::default() };
+        remote.call(&[b"WRITE"], false).await.unwrap();
+        assert_eq!(remote.nodes()[0].id, remote.cluster.nodes[1].id);
     }
 
     #[tokio::test]

@@ -106,11 +106,13 @@ impl<E: Entity> EntityRef<E> {
         EntityWatch::new(self.ring.clone(), entity::key::<E>(&self.name))
     }
 
-    /// Sends a message without waiting for the reply. It is handled at most once, and before this
-    /// [`Ring`]'s later messages to the entity. [`Ring::flush`] waits for it, and reports a failure.
+    /// Sends a message without waiting for the reply. It is handled once, and before this
+    /// [`Ring`]'s later messages to the entity, unless it is refused or an outage outlasts its
+    /// retries. [`Ring::flush`] waits for it, and reports such a failure.
     ///
     /// # Errors
-    /// The message cannot be serialized, too many are waiting, or the node has stopped.
+    /// The message cannot be serialized, too many are waiting, the node has stopped, or a tell to
+    /// this entity was given up since the last [`Ring::flush`].
     pub fn tell<M: Serialize>(&self, message: M) -> Result<(), Failed>
     where
         E: Handle<M> + Takes<M>,

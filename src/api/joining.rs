@@ -302,6 +302,7 @@ impl Joining {
         }
         let mut cluster = self.paths.cluster()?;
         cluster.login = self.login;
+        let producer = super::retries::random_producer()?;
         let (requests, incoming) = mpsc::unbounded_channel();
         let (stop, mut stopped) = signal::channel(false);
         let no_thread = |error| JoinError(format!("cannot start the client thread: {error}"));
@@ -317,7 +318,7 @@ impl Joining {
             });
         };
         let thread = thread::Builder::new().name("client".to_owned()).spawn(main);
-        Ok(Ring::new(requests, handle, None).owning(thread.map_err(no_thread)?, stop))
+        Ok(Ring::new(requests, handle, None, producer).owning(thread.map_err(no_thread)?, stop))
     }
 }
 

@@ -12,8 +12,11 @@ mod recorder;
 pub(crate) mod remote;
 mod replies;
 pub(crate) mod requests;
+mod retries;
 mod ring;
 mod tells;
+#[cfg(test)]
+mod tests;
 mod topic;
 mod watch;
 
@@ -27,5 +30,6 @@ pub(crate) use joining::Registrations;
 pub use list::EntityNames;
 pub(crate) use recorder::CommandRecorder;
 pub use ring::Ring;
+pub use tells::{FlushReport, UndeliveredTells};
 pub use topic::{Subscription, SubscriptionError, TopicRef};
 pub use watch::EntityWatch;

@@ -5,6 +5,7 @@ use super::{
     jobs::{self, JobFunctions},
     remote::ActorRegistry,
     requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
+    retries::random_producer,
     ring::EmbeddedNode,
     watch,
 };
@@ -81,7 +82,9 @@ pub(crate) fn serve(
         spans,
         has_served: has_served.clone(),
     };
-    let ring = Ring { recorder, ..Ring::new(requests, runtime::Handle::current(), Some(embedded)) };
+    let producer = recorder.as_ref().map_or_else(random_producer, |it| Ok(it.first_producer()))?;
+    let ring = Ring::new(requests, runtime::Handle::current(), Some(embedded), producer);
+    let ring = Ring { recorder, ..ring };
     // A job's lease would expire during a wait for admission. The number of workers limits its commands.
     jobs::start(functions, executor.clone().admitted(), &node, &ring, has_job_thread)?;
     actors.start(&node.remote, &ring, me, has_job_thread)?;

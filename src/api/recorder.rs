@@ -7,6 +7,9 @@ use simpledynamo_protocol::{
 };
 
 pub(crate) trait CommandRecorder: Send + Sync {
+    /// Replaces the random first producer of a node, so that a run depends only on its seed.
+    fn first_producer(&self) -> u64;
+
     /// Returns the number under which the command's result is recorded.
     fn called(&self, key: &Key, command: &Command) -> usize;
 

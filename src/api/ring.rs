@@ -1,8 +1,9 @@
 //! The handle to a cluster, and the thread that it keeps running.
 
 use super::{
-    CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed,
+    CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed, FlushReport, client,
     requests::{ApiRequest, CommandRequest},
+    retries::{Producers, RetryAfter},
     tells::TellQueues,
 };
 use log::warn;
@@ -15,7 +16,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{SpanId, schema, traced},
+    entity::{SpanId, is_delete, schema, traced},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -31,7 +32,7 @@ use std::{
 };
 use tokio::{
     runtime,
-    sync::{mpsc, oneshot, watch},
+    sync::{Semaphore, mpsc, oneshot, watch},
     time::timeout,
 };
 
@@ -56,6 +57,9 @@ pub(super) struct RingLink {
     /// The background thread's runtime. It provides the timers, so callers need no Tokio runtime.
     pub(super) runtime: runtime::Handle,
     pub(super) tells: Arc<TellQueues>,
+    pub(super) producers: Producers,
+    /// Limits a client's asks in flight, and so its producers at one entity.
+    asks: Semaphore,
     /// Limits the messages to remote actors that are unsent or await a reply.
     pub(super) remote_capacity: QueueCapacity,
 }
@@ -76,14 +80,24 @@ pub(super) struct RingThread {
 }
 
 impl Ring {
-    /// Creates a handle whose requests go to `requests`, and whose tasks run on `runtime`.
+    /// Creates a handle whose requests go to `requests`, and whose tasks run on `runtime`. No other
+    /// program may use the producers that follow `first_producer`.
     pub(crate) fn new(
         requests: mpsc::UnboundedSender<ApiRequest>,
         runtime: runtime::Handle,
         embedded: Option<EmbeddedNode>,
+        first_producer: u64,
     ) -> Ring {
         let remote_capacity = QueueCapacity::default();
-        let link = RingLink { embedded, requests, runtime, tells: Arc::default(), remote_capacity };
+        let link = RingLink {
+            embedded,
+            requests,
+            runtime,
+            tells: Arc::default(),
+            producers: Producers::new(first_producer),
+            asks: Semaphore::new(client::CONCURRENCY),
+            remote_capacity,
+        };
         Ring { link: Arc::new(link), _thread: None, job: None, recorder: None }
     }
 
@@ -140,8 +154,15 @@ impl Ring {
     /// Waits for all messages that were sent with [`EntityRef::tell`] before this call.
     ///
     /// # Errors
-    /// The first failure of such a message since the last call.
+    /// [`Failed::Unknown`] if such a message is in doubt, or else the first failure since the last
+    /// call. [`Ring::flush_report`] also identifies the messages.
     pub async fn flush(&self) -> Result<(), Failed> {
+        self.flush_report().await.failure.map_or(Ok(()), Err)
+    }
+
+    /// Like [`Ring::flush`], and lists the tells that were given up. After either call, their
+    /// entities take tells again.
+    pub async fn flush_report(&self) -> FlushReport {
         self.link.tells.flush().await
     }
 
@@ -157,7 +178,13 @@ impl Ring {
             for key in std::iter::once(&key).chain(others) {
                 self.link.tells.wait_for(key).await;
             }
-            self.send(key, command).await
+            // An embedded node dies only with its program, and its router repeats the command.
+            if read || self.link.embedded.is_some() || is_delete(&command) {
+                return self.send(key, command).await;
+            }
+            // The semaphore is never closed.
+            let _permit = self.link.asks.acquire().await;
+            Box::pin(self.send_with_retries(&key, command, RetryAfter::UnknownOutcome)).await
         };
         let Some(span) = within else { return answer.await };
         let answer = {

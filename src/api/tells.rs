@@ -1,6 +1,12 @@
 //! Tells: messages whose sender does not wait. They queue by entity, and so keep their order.
+//!
+//! If an outage outlasts the retries of a tell, its queue is given up. The entity then takes no
+//! tell until a flush has reported that, so a sequence can lose only its end.
 
-use super::{Failed, Ring};
+use super::{
+    Failed, Ring,
+    retries::{RetryAfter, is_refusal},
+};
 use parking_lot::Mutex;
 use simpledynamo_actors::common::log_limit::LogLimiter;
 use simpledynamo_data::entity::{self, InvocationKind};
@@ -34,6 +40,54 @@ const EXIT_PATIENCE: Duration = Duration::from_secs(12);
 /// node's messages may need the others.
 static AWAITED_AT_EXIT: Mutex<Vec<Weak<TellQueues>>> = Mutex::new(Vec::new());
 
+/// The failures of tells since the last flush, returned by [`Ring::flush_report`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+#[non_exhaustive]
+pub struct FlushReport {
+    /// The error of [`Ring::flush`].
+    pub failure: Option<Failed>,
+    /// One entry for each entity whose tells were given up.
+    pub undelivered: Vec<UndeliveredTells>,
+}
+
+/// The last `in_doubt + not_handled` tells that were accepted for an entity. All earlier ones were
+/// handled or refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UndeliveredTells {
+    /// The entity, as `TYPE/NAME`.
+    pub key: String,
+    /// The number of tells that may have been handled, or may still be: all of them or none.
+    pub in_doubt: usize,
+    /// The number of tells after those. They had no effect and never will.
+    pub not_handled: usize,
+}
+
+#[derive(Default)]
+struct TellFailures {
+    /// An unknown outcome, or else the first failure.
+    reported: Option<Failed>,
+    undelivered: BTreeMap<Key, UndeliveredTells>,
+}
+
+impl TellFailures {
+    fn add(&mut self, failed: Failed) {
+        if self.reported.is_none() || failed == Failed::Unknown {
+            self.reported = Some(failed);
+        }
+    }
+}
+
+/// A command whose retries have ended without a reply or a refusal.
+struct FailedCommand {
+    failed: Failed,
+    /// The number of tells in the command.
+    sent: usize,
+    /// The number of later tells in its batch.
+    unsent: usize,
+}
+
 pub(super) struct Tell {
     pub(super) message: &'static str,
     pub(super) body: Vec<u8>,
@@ -50,22 +104,23 @@ enum QueuedTell {
 pub(super) struct TellQueues {
     /// A key has a queue, possibly an empty one, while a task sends its messages.
     queues: Mutex<BTreeMap<Key, VecDeque<QueuedTell>>>,
-    /// The memory of the tells that have not ended.
+    /// The memory of the tells that have not ended, and of the entries for undelivered ones.
     bytes: AtomicUsize,
     handled: AtomicU64,
-    failure: Mutex<Option<Failed>>,
+    /// Is locked after `queues`.
+    failures: Mutex<TellFailures>,
     in_flight: Semaphore,
     log_limiter: LogLimiter,
 }
 
 impl Default for TellQueues {
     fn default() -> TellQueues {
-        let (queues, bytes, handled, failure, log_limiter) = Default::default();
+        let (queues, bytes, handled, failures, log_limiter) = Default::default();
         TellQueues {
             queues,
             bytes,
             handled,
-            failure,
+            failures,
             in_flight: Semaphore::new(CONCURRENCY),
             log_limiter,
         }
@@ -73,7 +128,11 @@ impl Default for TellQueues {
 }
 
 fn bytes_of(key: &Key, tell: &Tell) -> usize {
-    key.len() + tell.body.len() + TELL_OVERHEAD_BYTES
+    entry_bytes(key) + tell.body.len()
+}
+
+fn entry_bytes(key: &Key) -> usize {
+    key.len() + TELL_OVERHEAD_BYTES
 }
 
 impl TellQueues {
@@ -86,10 +145,14 @@ impl TellQueues {
             let text = format!("{mib} MiB of earlier messages are waiting: call `flush` first");
             return Err(Failed::NotHandled(text));
         }
+        let mut queues = self.queues.lock();
+        if self.failures.lock().undelivered.contains_key(&key) {
+            let text = format!("an earlier tell to {key} was given up: call `flush` first");
+            return Err(Failed::NotHandled(text));
+        }
         self.bytes.fetch_add(bytes_of(&key, &tell), SeqCst);
         // A waiting message must not keep the node's thread from being told to stop.
         let queued = QueuedTell::Message(tell, Ring { _thread: None, ..ring.clone() });
-        let mut queues = self.queues.lock();
         if let Some(queue) = queues.get_mut(&key) {
             queue.push_back(queued);
             return Ok(());
@@ -112,10 +175,12 @@ impl TellQueues {
         }
     }
 
-    pub(super) async fn flush(&self) -> Result<(), Failed> {
+    pub(super) async fn flush(&self) -> FlushReport {
         let barriers: Vec<_> = self.queues.lock().values_mut().map(add_barrier).collect();
         futures::future::join_all(barriers).await;
-        self.failure.lock().take().map_or(Ok(()), Err)
+        let TellFailures { reported, undelivered } = std::mem::take(&mut *self.failures.lock());
+        self.bytes.fetch_sub(undelivered.keys().map(entry_bytes).sum(), SeqCst);
+        FlushReport { failure: reported, undelivered: undelivered.into_values().collect() }
     }
 
     pub(super) fn await_at_exit(self: &Arc<Self>) {
@@ -155,7 +220,32 @@ impl TellQueues {
 
     fn fail(&self, key: &Key, message: &str, failed: Failed) {
         self.log_limiter.warn(|| format!("{key}: the tell of {message} failed: {failed}"));
-        self.failure.lock().get_or_insert(failed);
+        self.failures.lock().add(failed);
+    }
+
+    /// Drops the tells in the queue of `key`, and refuses further ones until the next flush.
+    fn give_up(&self, key: &Key, FailedCommand { failed, sent, unsent }: FailedCommand) {
+        let in_doubt = if failed == Failed::Unknown { sent } else { 0 };
+        let mut not_handled = sent + unsent - in_doubt;
+        let mut queues = self.queues.lock();
+        // Its barriers are dropped last, so that their waiters find the failure.
+        let queue = queues.get_mut(key).map(std::mem::take).unwrap_or_default();
+        self.bytes.fetch_add(entry_bytes(key), SeqCst);
+        for queued in &queue {
+            if let QueuedTell::Message(tell, _) = queued {
+                not_handled += 1;
+                self.bytes.fetch_sub(bytes_of(key, tell), SeqCst);
+            }
+        }
+        let undelivered = UndeliveredTells { key: key.to_string(), in_doubt, not_handled };
+        let mut failures = self.failures.lock();
+        failures.undelivered.insert(key.clone(), undelivered);
+        failures.add(failed.clone());
+        drop(failures);
+        drop(queues);
+        self.log_limiter.warn(|| {
+            format!("{key}: {in_doubt} tells are in doubt, and {not_handled} dropped: {failed}")
+        });
     }
 }
 
@@ -178,7 +268,9 @@ impl TellSender {
         loop {
             let Ok(_permit) = tells.in_flight.acquire().await else { return };
             let Some((ring, batch)) = self.next_batch() else { return };
-            self.send(&ring, &batch).await;
+            if let Err(command) = self.send(&ring, &batch).await {
+                tells.give_up(&self.key, command);
+            }
             tells.bytes.fetch_sub(batch.iter().map(|it| bytes_of(&self.key, it)).sum(), SeqCst);
         }
     }
@@ -214,27 +306,35 @@ impl TellSender {
         Some((ring, batch))
     }
 
-    async fn send(&self, ring: &Ring, batch: &[Tell]) {
+    async fn send(&self, ring: &Ring, batch: &[Tell]) -> Result<(), FailedCommand> {
         let TellSender { tells, key, .. } = self;
-        if let [first, _, ..] = batch {
+        if batch.len() > 1 {
             let messages = batch.iter().map(|tell| [&key[..], tell.message.as_bytes(), &tell.body]);
-            match ring.send(key.clone(), entity::atomic(messages, None)).await {
-                Ok(_) => return tells.succeed(),
-                Err(Failed::Unknown) => return tells.fail(key, first.message, Failed::Unknown),
+            let command = entity::atomic(messages, None);
+            match ring.send_with_retries(key, command, RetryAfter::Outage).await {
+                Ok(_) => {
+                    tells.succeed();
+                    return Ok(());
+                }
                 // One refused message must not take the others with it.
-                Err(Failed::NotHandled(_)) => {}
+                Err(failed) if is_refusal(&failed) => {}
+                Err(failed) => return Err(FailedCommand { failed, sent: batch.len(), unsent: 0 }),
             }
         }
-        for Tell { message, body, once } in batch {
+        for (index, Tell { message, body, once }) in batch.iter().enumerate() {
             let command = match once {
                 Some(id) => entity::command_once(key, message, body, id.as_bytes()),
                 None => entity::command(InvocationKind::Ask, key, message, body),
             };
-            match ring.send(key.clone(), command).await {
+            match ring.send_with_retries(key, command, RetryAfter::Outage).await {
                 Ok(_) => tells.succeed(),
-                Err(failed) => tells.fail(key, message, failed),
+                Err(failed) if is_refusal(&failed) => tells.fail(key, message, failed),
+                Err(failed) => {
+                    return Err(FailedCommand { failed, sent: 1, unsent: batch.len() - index - 1 });
+                }
             }
         }
+        Ok(())
     }
 }
 
@@ -242,7 +342,7 @@ impl TellSender {
 impl Drop for TellSender {
     fn drop(&mut self) {
         if !self.is_done {
-            self.tells.failure.lock().get_or_insert(Failed::Unknown);
+            self.tells.failures.lock().add(Failed::Unknown);
             let queue = self.tells.queues.lock().remove(&self.key);
             drop(queue);
         }

@@ -42,6 +42,8 @@ struct RelayState {
     operations: Vec<Operation>,
     /// The number of requests of each client.
     requests: BTreeMap<u32, usize>,
+    /// The number of clients and node incarnations so far.
+    programs: u64,
 }
 
 struct ClientRecorder {
@@ -82,6 +84,13 @@ impl Relay {
         Arc::new(ClientRecorder { relay: self.clone(), client })
     }
 
+    /// Gives each program its own 2^40 producers.
+    fn first_producer(&self) -> u64 {
+        let mut state = self.0.lock();
+        state.programs += 1;
+        state.programs << 40
+    }
+
     pub(super) fn operations(&self) -> Vec<Operation> {
         self.0.lock().operations.clone()
     }
@@ -114,7 +123,7 @@ impl Relay {
                 spawn_local(forward(ring, request));
             }
         });
-        (Ring::new(requests, sim.runtime_handle(), None), stopped)
+        (Ring::new(requests, sim.runtime_handle(), None, self.first_producer()), stopped)
     }
 
     /// Waits for a running node: `node`, or else the next one, to which `node` is then set.
@@ -150,6 +159,10 @@ impl RelayState {
 }
 
 impl CommandRecorder for ClientRecorder {
+    fn first_producer(&self) -> u64 {
+        self.relay.first_producer()
+    }
+
     fn called(&self, key: &Key, command: &Command) -> usize {
         let mut state = self.relay.0.lock();
         let (client, call, outcome) = (self.client, state.now(), Outcome::Unknown);

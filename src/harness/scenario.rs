@@ -57,8 +57,8 @@ impl Scenario {
         self
     }
 
-    /// Returns a client of this node. If the node crashes, the client's requests and watches there
-    /// fail, and it continues at another node.
+    /// Returns a client of this node. If the node crashes, the client's reads and watches there
+    /// fail, and it repeats its tells and asks at another node.
     pub fn ring(&mut self, node: impl Id) -> Ring {
         assert!(self.sim.ids().contains(&node.id()), "{} is not a node of this cluster", node.id());
         self.connect(Operation::SINGLE_CLIENT, node.id(), usize::MAX).0

@@ -120,8 +120,8 @@ impl Simulation {
     /// Adds `count` client sessions to each run. A session must take its random numbers from the
     /// given [`Rng`], and wait only with [`sleep`] and [`timeout`](super::timeout).
     ///
-    /// If a session's node crashes, its requests and watches there fail, and it continues at
-    /// another node. An error only ends the session, but a panic fails the test.
+    /// If a session's node crashes, its reads and watches there fail, and it repeats its tells and
+    /// asks at another node. An error only ends the session, but a panic fails the test.
     pub fn sessions<F>(
         mut self,
         count: u32,
