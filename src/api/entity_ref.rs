@@ -107,12 +107,12 @@ impl<E: Entity> EntityRef<E> {
     }
 
     /// Sends a message without waiting for the reply. It is handled once, and before this
-    /// [`Ring`]'s later messages to the entity, unless it is refused or an outage outlasts its
-    /// retries. [`Ring::flush`] waits for it, and reports such a failure.
+    /// [`Ring`]'s later messages to the entity, unless it is refused or a flush gives it up
+    /// during an outage. [`Ring::flush`] waits for it, and reports such a failure.
     ///
     /// # Errors
-    /// The message cannot be serialized, too many are waiting, the node has stopped, or a tell to
-    /// this entity was given up since the last [`Ring::flush`].
+    /// The message cannot be serialized, too many are waiting, the node has stopped, or an
+    /// unfinished [`Ring::flush`] has given up a tell to this entity.
     pub fn tell<M: Serialize>(&self, message: M) -> Result<(), Failed>
     where
         E: Handle<M> + Takes<M>,

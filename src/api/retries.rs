@@ -12,23 +12,14 @@ use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
 };
-use std::{collections::BTreeSet, future::poll_fn, pin::pin, time::Duration};
+use std::{collections::BTreeSet, future::poll_fn, ops::ControlFlow, pin::pin, time::Duration};
 
-/// How long a command is repeated after its first failure: longer than a failover, and far shorter
-/// than the hour for which an entity remembers its id.
+/// How long a caller waits for retries after the first failure: longer than a failover.
 const RETRY_PATIENCE: Duration = Duration::from_secs(30);
 /// The most retired producers in memory. The program then moves on to a new range of producers.
 const RETIRED_MAX: usize = 1_024;
 /// The size of a range: more producers than can be retired or in use.
 const PRODUCERS_PER_RANGE: u64 = 1 << 16;
-
-/// The failure that starts the retries of a command.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RetryAfter {
-    UnknownOutcome,
-    /// Any failure but a refusal, for a command without a caller who could repeat it.
-    Outage,
-}
 
 /// The [producers](producer) of one program. Each command in flight to an entity has its own.
 pub(super) struct Producers(Mutex<ProducerTable>);
@@ -95,61 +86,101 @@ impl Drop for ProducerGuard<'_> {
 }
 
 /// Whether the message itself was rejected. Any other failure is an outage of the cluster.
-pub(super) fn is_refusal(failed: &Failed) -> bool {
+fn is_refusal(failed: &Failed) -> bool {
     use ErrorCode::{Busy, Loading, NoQuorum, Oom};
     let Failed::NotHandled(why) = failed else { return false };
     why != entity::DISABLED && !matches!(ErrorCode::of(why), Some(Busy | Loading | NoQuorum | Oom))
 }
 
-impl Ring {
-    /// Sends an ask or an atomic call, which takes effect at most once. The reply is nil if the
-    /// command was handled and its reply is lost.
-    pub(super) async fn send_with_retries(
-        &self,
-        key: &Key,
-        mut command: Command,
-        after: RetryAfter,
-    ) -> Result<Reply, Failed> {
+/// An ask or an atomic call that takes effect at most once, however often it is sent.
+pub(super) struct IdempotentWrite<'a> {
+    ring: &'a Ring,
+    key: &'a Key,
+    command: Command,
+    /// `None` if the caller has chosen the id.
+    guard: Option<ProducerGuard<'a>>,
+    is_in_doubt: bool,
+    /// The refusal of a retry, which becomes final when the id is cancelled.
+    refusal: Option<Failed>,
+}
+
+impl<'a> IdempotentWrite<'a> {
+    pub(super) fn new(ring: &'a Ring, key: &'a Key, mut command: Command) -> IdempotentWrite<'a> {
         let needs_id = entity::idempotency_id(&command).is_none();
-        let mut guard = needs_id.then(|| self.link.producers.take(key));
+        let guard = needs_id.then(|| ring.link.producers.take(key));
         if let Some(guard) = &guard {
             command = producer::with_id(command, &guard.id);
         }
-        let mut backoff = None;
-        let mut is_in_doubt = false;
-        let mut refusal: Option<Failed> = None;
-        let result = loop {
-            let failed = match self.send(key.clone(), command.clone()).await {
-                Ok(Reply::Int(_)) => break Err(refusal.unwrap_or(Failed::Unknown)),
+        IdempotentWrite { ring, key, command, guard, is_in_doubt: false, refusal: None }
+    }
+
+    /// Breaks with the final result, or continues with the outcome of all tries so far. The reply
+    /// is nil if the command was handled and its reply is lost.
+    pub(super) async fn try_once(&mut self) -> ControlFlow<Result<Reply, Failed>, Failed> {
+        ControlFlow::Break(loop {
+            let failed = match self.send().await {
+                Ok(Reply::Int(_)) => break Err(self.refusal.take().unwrap_or(Failed::Unknown)),
                 Ok(reply) => break Ok(reply),
                 Err(Failed::NotHandled(why)) if why == producer::REPLY_DROPPED => {
                     break Ok(Reply::Nil);
                 }
                 Err(failed) => failed,
             };
-            is_in_doubt |= failed == Failed::Unknown;
-            if !is_in_doubt && (after == RetryAfter::UnknownOutcome || is_refusal(&failed)) {
-                break Err(failed);
-            }
-            if is_refusal(&failed) {
+            match (is_refusal(&failed), self.is_in_doubt) {
+                (false, false) => return ControlFlow::Continue(failed),
+                (false, true) => return ControlFlow::Continue(Failed::Unknown),
+                (true, false) => break Err(failed),
                 // An earlier try may still arrive, and find a state that accepts it.
-                let Some(guard) = guard.as_ref().filter(|_| refusal.is_none()) else {
-                    break Err(Failed::Unknown);
-                };
-                command = producer::cancel(key, &guard.id);
-                refusal = Some(failed);
-            } else if self.link.requests.is_closed() || !self.back_off(&mut backoff).await {
-                break Err(if is_in_doubt { Failed::Unknown } else { failed });
+                (true, true) => {
+                    let Some(guard) = self.guard.as_ref().filter(|_| self.refusal.is_none()) else {
+                        break Err(Failed::Unknown);
+                    };
+                    self.command = producer::cancel(self.key, &guard.id);
+                    self.refusal = Some(failed);
+                }
             }
-        };
-        if let Some(guard) = &mut guard {
-            guard.is_reusable = !is_in_doubt;
-        }
+        })
+    }
+
+    async fn send(&mut self) -> Result<Reply, Failed> {
+        // The caller may drop this future while the try is in flight.
+        self.set_reusable(false);
+        let result = self.ring.send(self.key.clone(), self.command.clone()).await;
+        self.is_in_doubt |= matches!(result, Err(Failed::Unknown));
+        self.set_reusable(!self.is_in_doubt);
         result
     }
 
+    fn set_reusable(&mut self, is_reusable: bool) {
+        if let Some(guard) = &mut self.guard {
+            guard.is_reusable = is_reusable;
+        }
+    }
+}
+
+impl Ring {
+    /// Sends an ask or an atomic call, and repeats it while its outcome is unknown.
+    pub(super) async fn send_with_retries(
+        &self,
+        key: &Key,
+        command: Command,
+    ) -> Result<Reply, Failed> {
+        let mut write = IdempotentWrite::new(self, key, command);
+        let mut backoff = None;
+        loop {
+            let failed = match write.try_once().await {
+                ControlFlow::Break(result) => return result,
+                ControlFlow::Continue(failed) => failed,
+            };
+            let is_final = failed != Failed::Unknown || self.link.requests.is_closed();
+            if is_final || !self.back_off(&mut backoff).await {
+                return Err(failed);
+            }
+        }
+    }
+
     /// Pauses before a retry, also outside a Tokio runtime. Returns false if the time is over.
-    async fn back_off(&self, backoff: &mut Option<Backoff>) -> bool {
+    pub(super) async fn back_off(&self, backoff: &mut Option<Backoff>) -> bool {
         let mut pause = pin!(async {
             let backoff = backoff.get_or_insert_with(|| Backoff::new(RETRY_PATIENCE));
             backoff.pause().await

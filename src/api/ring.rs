@@ -3,7 +3,7 @@
 use super::{
     CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed, FlushReport, client,
     requests::{ApiRequest, CommandRequest},
-    retries::{Producers, RetryAfter},
+    retries::Producers,
     tells::TellQueues,
 };
 use log::warn;
@@ -151,7 +151,8 @@ impl Ring {
         EntityNames::new(self.clone(), E::NAME)
     }
 
-    /// Waits for all messages that were sent with [`EntityRef::tell`] before this call.
+    /// Waits for all messages that were sent with [`EntityRef::tell`] before this call. It gives
+    /// up the tells to an entity that has been unavailable for 30 s.
     ///
     /// # Errors
     /// [`Failed::Unknown`] if such a message is in doubt, or else the first failure since the last
@@ -160,8 +161,7 @@ impl Ring {
         self.flush_report().await.failure.map_or(Ok(()), Err)
     }
 
-    /// Like [`Ring::flush`], and lists the tells that were given up. After either call, their
-    /// entities take tells again.
+    /// Like [`Ring::flush`], and lists the tells that were given up.
     pub async fn flush_report(&self) -> FlushReport {
         self.link.tells.flush().await
     }
@@ -176,7 +176,7 @@ impl Ring {
         let read = command.is_read();
         let answer = async {
             for key in std::iter::once(&key).chain(others) {
-                self.link.tells.wait_for(key).await;
+                self.link.tells.wait_for(key).await?;
             }
             // An embedded node dies only with its program, and its router repeats the command.
             if read || self.link.embedded.is_some() || is_delete(&command) {
@@ -184,7 +184,7 @@ impl Ring {
             }
             // The semaphore is never closed.
             let _permit = self.link.asks.acquire().await;
-            Box::pin(self.send_with_retries(&key, command, RetryAfter::UnknownOutcome)).await
+            Box::pin(self.send_with_retries(&key, command)).await
         };
         let Some(span) = within else { return answer.await };
         let answer = {

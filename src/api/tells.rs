@@ -1,18 +1,16 @@
 //! Tells: messages whose sender does not wait. They queue by entity, and so keep their order.
 //!
-//! If an outage outlasts the retries of a tell, its queue is given up. The entity then takes no
-//! tell until a flush has reported that, so a sequence can lose only its end.
+//! A tell is repeated throughout an outage, unless a flush gives up its queue. The entity takes no
+//! tell until the flush has reported that, so the sequence loses only its end.
 
-use super::{
-    Failed, Ring,
-    retries::{RetryAfter, is_refusal},
-};
+use super::{Failed, Ring, retries::IdempotentWrite};
 use parking_lot::Mutex;
 use simpledynamo_actors::common::log_limit::LogLimiter;
 use simpledynamo_data::entity::{self, InvocationKind};
-use simpledynamo_protocol::record::Key;
+use simpledynamo_protocol::{command::Command, record::Key};
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::ControlFlow,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst},
@@ -20,7 +18,10 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use tokio::sync::{Semaphore, oneshot};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    time,
+};
 
 /// The limit on the memory of waiting tells.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
@@ -35,6 +36,10 @@ const BACKLOG_MIN: usize = 16;
 const CONCURRENCY: usize = 256;
 /// A program that ends gives up its tells once none has been handled for this long.
 const EXIT_PATIENCE: Duration = Duration::from_secs(12);
+/// The pause between tries once the backoff has ended.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
+/// How long a tell is repeated after an unknown outcome: half the time for which its id is kept.
+const IN_DOUBT_MAX: Duration = Duration::from_secs(1_800);
 
 /// The queues that must be empty before any node or client of this process stops, because one
 /// node's messages may need the others.
@@ -49,10 +54,12 @@ pub struct FlushReport {
     pub failure: Option<Failed>,
     /// One entry for each entity whose tells were given up.
     pub undelivered: Vec<UndeliveredTells>,
+    /// The number of other tells in doubt. No safe retry was left, so later tells have followed.
+    pub skipped: usize,
 }
 
 /// The last `in_doubt + not_handled` tells that were accepted for an entity. All earlier ones were
-/// handled or refused.
+/// handled, refused or [skipped](FlushReport::skipped).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UndeliveredTells {
@@ -69,6 +76,7 @@ struct TellFailures {
     /// An unknown outcome, or else the first failure.
     reported: Option<Failed>,
     undelivered: BTreeMap<Key, UndeliveredTells>,
+    skipped: usize,
 }
 
 impl TellFailures {
@@ -77,6 +85,14 @@ impl TellFailures {
             self.reported = Some(failed);
         }
     }
+}
+
+enum TellOutcome {
+    Handled,
+    Refused(Failed),
+    /// The outcome is unknown, and no retry can decide it.
+    Skipped,
+    GivenUp(Failed),
 }
 
 /// A command whose retries have ended without a reply or a refusal.
@@ -97,8 +113,10 @@ pub(super) struct Tell {
 enum QueuedTell {
     /// A message, and the handle that sends it.
     Message(Tell, Ring),
-    /// Is dropped when the earlier messages have ended.
-    Barrier { _waiter: oneshot::Sender<()> },
+    /// Is dropped when the earlier messages have ended, or gets the error of a long outage.
+    Barrier(oneshot::Sender<Failed>),
+    /// A barrier that gives up the queue in a long outage.
+    Flush(oneshot::Sender<Failed>),
 }
 
 pub(super) struct TellQueues {
@@ -164,23 +182,23 @@ impl TellQueues {
         Ok(())
     }
 
-    /// Waits until the earlier tells to `key` have ended.
-    pub(super) async fn wait_for(&self, key: &Key) {
+    /// Waits until the earlier tells to `key` have ended. Fails in a long outage.
+    pub(super) async fn wait_for(&self, key: &Key) -> Result<(), Failed> {
         if self.bytes.load(SeqCst) == 0 {
-            return;
+            return Ok(());
         }
         let barrier = self.queues.lock().get_mut(key).map(add_barrier);
-        if let Some(barrier) = barrier {
-            let _ = barrier.await;
-        }
+        let Some(barrier) = barrier else { return Ok(()) };
+        barrier.await.map_or(Ok(()), Err)
     }
 
     pub(super) async fn flush(&self) -> FlushReport {
-        let barriers: Vec<_> = self.queues.lock().values_mut().map(add_barrier).collect();
+        let barriers: Vec<_> = self.queues.lock().values_mut().map(add_flush).collect();
         futures::future::join_all(barriers).await;
-        let TellFailures { reported, undelivered } = std::mem::take(&mut *self.failures.lock());
+        let TellFailures { reported, undelivered, skipped } =
+            std::mem::take(&mut *self.failures.lock());
         self.bytes.fetch_sub(undelivered.keys().map(entry_bytes).sum(), SeqCst);
-        FlushReport { failure: reported, undelivered: undelivered.into_values().collect() }
+        FlushReport { failure: reported, undelivered: undelivered.into_values().collect(), skipped }
     }
 
     pub(super) fn await_at_exit(self: &Arc<Self>) {
@@ -223,6 +241,34 @@ impl TellQueues {
         self.failures.lock().add(failed);
     }
 
+    fn skip(&self, key: &Key, count: usize) {
+        self.log_limiter
+            .warn(|| format!("{key}: {count} tells stay in doubt, and later ones follow"));
+        let mut failures = self.failures.lock();
+        failures.skipped += count;
+        failures.add(Failed::Unknown);
+    }
+
+    /// Fails the calls that wait for the tells to `key`. Returns whether a flush waits, too.
+    fn report_outage(&self, key: &Key, failed: &Failed) -> bool {
+        let cause = match failed {
+            Failed::NotHandled(why) => why.as_str(),
+            Failed::Unknown => "no answer in time",
+        };
+        let text = format!("an earlier tell to {key} is still waiting: {cause}");
+        self.log_limiter.warn(|| text.clone());
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.get_mut(key) else { return false };
+        for queued in std::mem::take(queue) {
+            match queued {
+                QueuedTell::Barrier(waiter) => drop(waiter.send(Failed::NotHandled(text.clone()))),
+                QueuedTell::Flush(waiter) if waiter.is_closed() => {}
+                other => queue.push_back(other),
+            }
+        }
+        queue.iter().any(|queued| matches!(queued, QueuedTell::Flush(_)))
+    }
+
     /// Drops the tells in the queue of `key`, and refuses further ones until the next flush.
     fn give_up(&self, key: &Key, FailedCommand { failed, sent, unsent }: FailedCommand) {
         let in_doubt = if failed == Failed::Unknown { sent } else { 0 };
@@ -249,9 +295,15 @@ impl TellQueues {
     }
 }
 
-fn add_barrier(queue: &mut VecDeque<QueuedTell>) -> oneshot::Receiver<()> {
+fn add_barrier(queue: &mut VecDeque<QueuedTell>) -> oneshot::Receiver<Failed> {
     let (waiter, barrier) = oneshot::channel();
-    queue.push_back(QueuedTell::Barrier { _waiter: waiter });
+    queue.push_back(QueuedTell::Barrier(waiter));
+    barrier
+}
+
+fn add_flush(queue: &mut VecDeque<QueuedTell>) -> oneshot::Receiver<Failed> {
+    let (waiter, barrier) = oneshot::channel();
+    queue.push_back(QueuedTell::Flush(waiter));
     barrier
 }
 
@@ -265,9 +317,7 @@ struct TellSender {
 impl TellSender {
     async fn run(mut self) {
         let tells = self.tells.clone();
-        loop {
-            let Ok(_permit) = tells.in_flight.acquire().await else { return };
-            let Some((ring, batch)) = self.next_batch() else { return };
+        while let Some((ring, batch)) = self.next_batch() {
             if let Err(command) = self.send(&ring, &batch).await {
                 tells.give_up(&self.key, command);
             }
@@ -282,7 +332,7 @@ impl TellSender {
         let (first, ring) = loop {
             match queue.pop_front() {
                 Some(QueuedTell::Message(tell, ring)) => break (tell, ring),
-                Some(QueuedTell::Barrier { .. }) => {}
+                Some(QueuedTell::Barrier(_) | QueuedTell::Flush(_)) => {}
                 None => {
                     queues.remove(&self.key);
                     self.is_done = true;
@@ -311,14 +361,20 @@ impl TellSender {
         if batch.len() > 1 {
             let messages = batch.iter().map(|tell| [&key[..], tell.message.as_bytes(), &tell.body]);
             let command = entity::atomic(messages, None);
-            match ring.send_with_retries(key, command, RetryAfter::Outage).await {
-                Ok(_) => {
+            match self.deliver(ring, command).await {
+                TellOutcome::Handled => {
                     tells.succeed();
                     return Ok(());
                 }
                 // One refused message must not take the others with it.
-                Err(failed) if is_refusal(&failed) => {}
-                Err(failed) => return Err(FailedCommand { failed, sent: batch.len(), unsent: 0 }),
+                TellOutcome::Refused(_) => {}
+                TellOutcome::Skipped => {
+                    tells.skip(key, batch.len());
+                    return Ok(());
+                }
+                TellOutcome::GivenUp(failed) => {
+                    return Err(FailedCommand { failed, sent: batch.len(), unsent: 0 });
+                }
             }
         }
         for (index, Tell { message, body, once }) in batch.iter().enumerate() {
@@ -326,15 +382,49 @@ impl TellSender {
                 Some(id) => entity::command_once(key, message, body, id.as_bytes()),
                 None => entity::command(InvocationKind::Ask, key, message, body),
             };
-            match ring.send_with_retries(key, command, RetryAfter::Outage).await {
-                Ok(_) => tells.succeed(),
-                Err(failed) if is_refusal(&failed) => tells.fail(key, message, failed),
-                Err(failed) => {
+            match self.deliver(ring, command).await {
+                TellOutcome::Handled => tells.succeed(),
+                TellOutcome::Refused(failed) => tells.fail(key, message, failed),
+                TellOutcome::Skipped => tells.skip(key, 1),
+                TellOutcome::GivenUp(failed) => {
                     return Err(FailedCommand { failed, sent: 1, unsent: batch.len() - index - 1 });
                 }
             }
         }
         Ok(())
+    }
+
+    async fn deliver(&self, ring: &Ring, command: Command) -> TellOutcome {
+        let mut write = IdempotentWrite::new(ring, &self.key, command);
+        let mut backoff = None;
+        let mut in_doubt_since: Option<time::Instant> = None;
+        loop {
+            // A permit covers one try, or unavailable entities would hold up all others.
+            let permit = self.tells.in_flight.acquire().await;
+            let now = time::Instant::now();
+            if in_doubt_since.is_some_and(|since| now.duration_since(since) > IN_DOUBT_MAX) {
+                return TellOutcome::Skipped;
+            }
+            let failed = match write.try_once().await {
+                ControlFlow::Break(Ok(_)) => return TellOutcome::Handled,
+                ControlFlow::Break(Err(Failed::Unknown)) => return TellOutcome::Skipped,
+                ControlFlow::Break(Err(refusal)) => return TellOutcome::Refused(refusal),
+                ControlFlow::Continue(failed) => failed,
+            };
+            drop(permit);
+            if failed == Failed::Unknown {
+                in_doubt_since = in_doubt_since.or(Some(now));
+            }
+            if ring.link.requests.is_closed() {
+                return TellOutcome::GivenUp(failed);
+            }
+            if !ring.back_off(&mut backoff).await {
+                if self.tells.report_outage(&self.key, &failed) {
+                    return TellOutcome::GivenUp(failed);
+                }
+                time::sleep(OUTAGE_PAUSE).await;
+            }
+        }
     }
 }
 

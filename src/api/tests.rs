@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     Cx, Handle, entity,
-    harness::{Rng, Simulation, ms},
+    harness::{Rng, Scenario, Simulation, ms},
 };
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::{
@@ -136,8 +136,8 @@ fn no_tell_overtakes_one_that_was_given_up() {
         t.spawn(task);
         let journal = ring.get::<Journal>("a");
         (1..=3).for_each(|number| journal.tell(Append(number)).unwrap());
-        t.block_on(ring.link.tells.wait_for(&Key::from("journal/a"))).unwrap();
-        assert!(matches!(journal.tell(Append(4)), Err(Failed::NotHandled(_))));
+        let ask = t.block_on(journal.ask(Append(4))).unwrap();
+        assert!(matches!(ask, Err(Failed::NotHandled(_))), "{ask:?}");
 
         let report = t.block_on(ring.flush_report()).unwrap();
         let key = "journal/a".to_owned();
@@ -148,6 +148,77 @@ fn no_tell_overtakes_one_that_was_given_up() {
         assert_eq!(t.block_on(ring.flush()).unwrap(), Ok(()));
         assert_eq!(t.finish().unwrap().get::<Journal>("a").0, [5]);
     }
+}
+
+/// Returns a client whose commands fail with the error that `fault` returns for their key.
+fn faulty_client(
+    t: &mut Scenario,
+    mut fault: impl FnMut(&Key) -> Option<&'static str> + 'static,
+) -> Ring {
+    let (ring, task) = proxy(t.ring("5554"), move |ring, key, command| {
+        let error = fault(&key);
+        async move {
+            match error {
+                Some(error) => Err(Failure::from(error)),
+                None => ring.answer(key, command).await,
+            }
+        }
+    });
+    t.spawn(task);
+    ring
+}
+
+#[test]
+fn tells_outlast_a_long_outage_without_a_flush() {
+    for error in [UNKNOWN, NO_QUORUM] {
+        let mut t = Simulation::new().with::<Journal>().start(1).unwrap();
+        let fault = Rc::new(Cell::new(Some(error)));
+        let current = fault.clone();
+        let journal = faulty_client(&mut t, move |_| current.get()).get::<Journal>("a");
+        journal.tell(Append(1)).unwrap();
+        t.advance(ms(40_000)).unwrap();
+        journal.tell(Append(2)).unwrap();
+        fault.set(None);
+        assert_eq!(t.block_on(journal.ask(Append(3))).unwrap(), Ok(3));
+        assert_eq!(t.finish().unwrap().get::<Journal>("a").0, [1, 2, 3]);
+    }
+}
+
+#[test]
+fn unavailable_entities_hold_up_no_other() {
+    let mut t = Simulation::new().with::<Journal>().start(1).unwrap();
+    let ring = faulty_client(&mut t, |key| (!key.ends_with(b"/a")).then_some(NO_QUORUM));
+    for name in 0..300_u32 {
+        ring.get::<Journal>(name.to_string()).tell(Append(1)).unwrap();
+    }
+    let journal = ring.get::<Journal>("a").within(ms(5_000));
+    journal.tell(Append(1)).unwrap();
+    assert_eq!(t.block_on(journal.ask(Append(2))).unwrap(), Ok(2));
+}
+
+#[test]
+fn a_refused_retry_with_once_blocks_no_later_tell() {
+    let mut t = Simulation::new().with::<Journal>().start(1).unwrap();
+    let mut fault = Some(UNKNOWN);
+    let ring = faulty_client(&mut t, move |_| fault.take());
+    ring.get::<Journal>("a").once("id").tell(Append(0)).unwrap();
+    ring.get::<Journal>("a").tell(Append(1)).unwrap();
+    let report = t.block_on(ring.flush_report()).unwrap();
+    assert_eq!((report.failure, report.skipped), (Some(Failed::Unknown), 1));
+    assert_eq!(t.finish().unwrap().get::<Journal>("a").0, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tell_in_doubt_is_not_repeated_after_its_id_has_expired() {
+    let (requests, mut incoming) = mpsc::unbounded_channel();
+    let ring = Ring::new(requests, tokio::runtime::Handle::current(), None, 0);
+    ring.get::<Journal>("a").tell(Append(1)).unwrap();
+    let start = tokio::time::Instant::now();
+    // A dropped request has an unknown outcome.
+    while tokio::time::timeout(ms(60_000), incoming.recv()).await.is_ok() {
+        assert!(start.elapsed() < ms(3_600_000));
+    }
+    assert_eq!(ring.flush_report().await.skipped, 1);
 }
 
 async fn append_all(ring: Ring, mut rng: Rng) -> Result<(), Failed> {
