@@ -86,10 +86,11 @@ impl Drop for ProducerGuard<'_> {
 }
 
 /// Whether the message itself was rejected. Any other failure is an outage of the cluster.
+/// `-OOM` is a refusal, because a waiting tell would block the reads and deletions behind it.
 fn is_refusal(failed: &Failed) -> bool {
-    use ErrorCode::{Busy, Loading, NoQuorum, Oom};
+    use ErrorCode::{Busy, Loading, NoQuorum};
     let Failed::NotHandled(why) = failed else { return false };
-    why != entity::DISABLED && !matches!(ErrorCode::of(why), Some(Busy | Loading | NoQuorum | Oom))
+    why != entity::DISABLED && !matches!(ErrorCode::of(why), Some(Busy | Loading | NoQuorum))
 }
 
 /// An ask or an atomic call that takes effect at most once, however often it is sent.

@@ -221,6 +221,17 @@ async fn a_tell_in_doubt_is_not_repeated_after_its_id_has_expired() {
     assert_eq!(ring.flush_report().await.skipped, 1);
 }
 
+#[test]
+fn a_tell_to_a_full_disk_blocks_no_deletion() {
+    let mut t = Simulation::new().with::<Journal>().start(1).unwrap();
+    let mut fault = Some("OOM - the disk is full");
+    let ring = faulty_client(&mut t, move |_| fault.take());
+    let journal = ring.get::<Journal>("a");
+    journal.tell(Append(1)).unwrap();
+    assert_eq!(t.block_on(journal.delete()).unwrap(), Ok(false));
+    assert!(matches!(t.block_on(ring.flush()).unwrap(), Err(Failed::NotHandled(_))));
+}
+
 async fn append_all(ring: Ring, mut rng: Rng) -> Result<(), Failed> {
     let journal = ring.get::<Journal>(rng.any().to_string());
     for number in 1..=MESSAGES_PER_SESSION {
