@@ -232,6 +232,23 @@ fn a_tell_to_a_full_disk_blocks_no_deletion() {
     assert!(matches!(t.block_on(ring.flush()).unwrap(), Err(Failed::NotHandled(_))));
 }
 
+#[test]
+fn a_deleted_entity_with_generated_ids_does_not_exist() {
+    let mut t = Simulation::new().with::<Journal>().start(1).unwrap();
+    let ring = t.ring("5554");
+    let journal = ring.get::<Journal>("a");
+    assert_eq!(t.block_on(journal.ask(Append(1))).unwrap(), Ok(1));
+    let mut watch = journal.watch();
+    assert_eq!(t.block_on(watch.changed()).unwrap().unwrap().0, [1]);
+
+    assert_eq!(t.block_on(journal.delete()).unwrap(), Ok(true));
+    assert!(t.block_on(watch.changed()).unwrap().unwrap().0.is_empty());
+    assert_eq!(t.block_on(ring.list::<Journal>().all()).unwrap(), Ok(Vec::new()));
+    assert_eq!(t.block_on(journal.delete()).unwrap(), Ok(false));
+    drop(watch);
+    assert!(t.finish().unwrap().all::<Journal>().is_empty());
+}
+
 async fn append_all(ring: Ring, mut rng: Rng) -> Result<(), Failed> {
     let journal = ring.get::<Journal>(rng.any().to_string());
     for number in 1..=MESSAGES_PER_SESSION {
