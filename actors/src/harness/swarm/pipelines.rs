@@ -29,7 +29,7 @@ use std::{
     time::Duration,
 };
 
-/// With this RNG stream, the seeds in `tests/seeds/failed.txt` and of other controls get no pipelines.
+/// With this RNG stream, the older seeds in `tests/seeds/failed.txt` and of other controls get no pipelines.
 const STREAM: u64 = 2_818;
 /// The share of cases with pipelines, per mille.
 const SHARE: u64 = 150;

@@ -28,6 +28,12 @@ impl CatchUp {
             Some(row) => Some(row.stamp),
             None => rows.values().find(collected).map(|row| row.stamp),
         };
+        // Only the first replica sweeps a range, and it collects a tombstone last. So it has missed this
+        // one, which would stay for good without a rewrite above the floor.
+        let is_first = self.range().replicas.first() == Some(&self.me);
+        if is_first && mine.is_some() && !rows.contains_key(&self.me) {
+            return self.to_repair.push_back(key);
+        }
         let others: Vec<_> = answers.keys().filter(|from| **from != self.me).collect();
         // A peer counts as holding a tombstone only if it lists the row. Its largest collected
         // round (`absent_floor`) proves nothing, because that may come from another key.
