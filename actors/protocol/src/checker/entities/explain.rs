@@ -34,6 +34,10 @@ pub fn describe_state(types: EntityTypes, key: &[u8], state: &EntityState) -> St
     one_line(entity.and_then(|entity| (entity.show)(entity.version, state)), state)
 }
 
+fn is_unit(encoded: &[u8]) -> bool {
+    entity::schema::split(encoded).map_or(encoded, |(value, _)| value).is_empty()
+}
+
 /// Formats a message as its name and its fields in JSON.
 fn describe_message(
     types: EntityTypes,
@@ -44,7 +48,7 @@ fn describe_message(
 ) -> String {
     let shown = message_type(types, key, name).and_then(|(_, it)| (it.show_body)(body, form));
     let name = String::from_utf8_lossy(name);
-    if body.is_empty() { name.into_owned() } else { format!("{name}({})", one_line(shown, body)) }
+    if is_unit(body) { name.into_owned() } else { format!("{name}({})", one_line(shown, body)) }
 }
 
 fn describe_reply(
@@ -55,7 +59,7 @@ fn describe_reply(
     form: BodyForm,
 ) -> String {
     let shown = message_type(types, key, name).and_then(|(_, it)| (it.show_reply)(reply, form));
-    if reply.is_empty() { "()".to_owned() } else { one_line(shown, reply) }
+    if is_unit(reply) { "()".to_owned() } else { one_line(shown, reply) }
 }
 
 fn reply_of(types: EntityTypes, run: &HandlerRun) -> String {
