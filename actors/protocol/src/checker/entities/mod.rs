@@ -187,7 +187,9 @@ fn merge(messages: &EntityMessages, orders: &Orders, trace: &EntityTrace) -> Vec
 pub fn emptiness(history: &History) -> Option<String> {
     let of_kind = |kind: DeliveryKind| {
         let sent = history.operations.iter().filter(move |operation| {
-            entity::invocations(&operation.command).iter().any(|message| message.kind == kind)
+            entity::invocations(&operation.command)
+                .iter()
+                .any(|it| it.kind == kind && it.message != entity::producer::CANCEL)
         });
         Some(sent.collect::<Vec<_>>()).filter(|sent| !sent.is_empty())
     };
