@@ -224,7 +224,8 @@ impl Registers for TxnDriver {
         let pause = Duration::from_micros(mean / 2 + self.shared.random() % mean);
         let credit = self.credit.replace(self.credit.get().saturating_sub(pause));
         tokio::time::sleep(pause.saturating_sub(credit).max(PAUSE_MIN)).await;
-        tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit.get()
+        !self.has_given_up.get()
+            && (tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit.get())
     }
 
     fn acquire_lease(&self, keys: &[Key]) -> impl Future<Output = bool> {
@@ -263,7 +264,11 @@ impl Registers for TxnDriver {
         // A connection may poll this future, and must not be able to stall a lease.
         let recovery =
             self.shared.clone().recover_abandoned(txn, primary.clone(), blocked.to_vec());
-        let waited = tokio::task::spawn_local(recovery).await.unwrap_or_default();
+        let Some(waited) = self.unless_given_up(true, tokio::task::spawn_local(recovery)).await
+        else {
+            return;
+        };
+        let waited = waited.unwrap_or_default();
         self.began.update(|began| began + waited);
         if let Some(keys) = leased {
             let began = self.began.get();
@@ -345,6 +350,20 @@ impl TxnDriver {
         self.request_lease(keys, true).await
     }
 
+    /// Waits for other transactions. A batch with optional groups gives up a long wait.
+    async fn unless_given_up<T>(
+        &self,
+        may_give_up: bool,
+        wait: impl Future<Output = T>,
+    ) -> Option<T> {
+        if !(self.is_optional && may_give_up) {
+            return Some(wait.await);
+        }
+        let limit =
+            if self.has_given_up.get() { Duration::ZERO } else { self.shared.optional_wait() };
+        timeout(limit, wait).await.inspect_err(|_| self.has_given_up.set(true)).ok()
+    }
+
     async fn request_lease(&self, keys: &[Key], is_brief: bool) -> bool {
         let ((release, released), (granted, grant)) = (oneshot::channel(), oneshot::channel());
         let mut sorted = keys.to_vec();
@@ -358,14 +377,8 @@ impl TxnDriver {
             released,
         });
         let requested = Instant::now();
-        let grant = match self.is_optional && is_brief {
-            true => timeout(self.shared.optional_wait(), grant).await,
-            false => Ok(grant.await),
-        };
-        let Ok(grant) = grant else {
+        let Some(grant) = self.unless_given_up(is_brief, grant).await else {
             self.lease.take();
-            self.is_lease_final.set(false);
-            self.has_given_up.set(true);
             return true;
         };
         // An error means that the node is stopping, and the next request then fails.

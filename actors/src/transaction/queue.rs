@@ -246,12 +246,30 @@ impl TransactionsInner {
     }
 
     fn refuse(self: &Rc<Self>, ticket: QueueTicket) {
+        self.queue.borrow_mut().immediate.remove(&ticket);
         if let Some(group) = self.queue.borrow_mut().waiting.remove(&ticket) {
             // The caller may have gone.
             let _ = group.reply.send(vec![Err(NOT_ADMITTED.into()); group.requests.len()]);
         }
         let first = self.queue.borrow_mut().end_batch(&[ticket]);
         self.start_batches(first);
+    }
+
+    /// Ends a batch that has executed nothing. Its optional groups leave, and the others queue again.
+    fn dissolve(self: &Rc<Self>, first: QueueTicket, groups: Vec<(QueueTicket, TxnGroup)>) {
+        let mut queue = self.queue.borrow_mut();
+        let mut ended = Vec::new();
+        for (ticket, mut group) in groups {
+            if group.is_optional {
+                group.end_early(Vec::new());
+                ended.push(ticket);
+            } else {
+                queue.waiting.insert(ticket, TxnGroup { unadmitted_since: None, ..group });
+            }
+        }
+        let mut next = queue.end_batch(&ended);
+        next.extend(queue.waiting.contains_key(&first).then_some(first));
+        self.start_batches(next);
     }
 
     async fn run_batch(self: Rc<Self>, first: QueueTicket) {
@@ -274,10 +292,8 @@ impl TransactionsInner {
         let mut groups = self.queue.borrow_mut().take_batch(first);
         driver.trace = self.log.batch(groups.iter().flat_map(|(_, it)| it.traces.iter().copied()));
         let (requests, BatchResult { results, mut committed }) = loop {
-            if driver.has_given_up.take() {
-                for (_, group) in groups.iter_mut().filter(|(_, it)| it.is_optional) {
-                    group.end_early(Vec::new());
-                }
+            if driver.has_given_up.get() {
+                return self.dissolve(first, groups);
             }
             driver.is_optional =
                 groups.iter().any(|(_, it)| it.is_optional && !it.requests.is_empty());

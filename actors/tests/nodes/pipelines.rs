@@ -11,7 +11,7 @@ use simpledynamo_data::{
     frame::Frame,
     operation::{Command, Context, TxnStep},
     value::{
-        Key,
+        Datum, Key,
         intent::{ANY_VERSION, Intent, TxnId},
     },
 };
@@ -137,8 +137,17 @@ fn a_pipeline_does_not_wait_for_the_unavailable_keys_of_another() -> Result<(), 
 
 #[test]
 fn a_long_script_holds_up_no_command_before_its_key() -> Result<(), Failure> {
-    let outcomes = start()?.inside(NODE, |handle| async move {
-        // A long script has a lease and a reservation.
+    check_leased_key(TxnId(1, 4).reservation(), None)
+}
+
+#[test]
+fn the_votes_of_a_large_transaction_hold_up_no_command_before_its_key() -> Result<(), Failure> {
+    check_leased_key(TxnId(1, 4), Some(Datum::Live { value: "1".into(), expires_at: None }))
+}
+
+/// Pipelines six commands. A transaction has a lease and an intent on the last one's key.
+fn check_leased_key(txn: TxnId, write: Option<Datum>) -> Result<(), Failure> {
+    let outcomes = start()?.inside(NODE, move |handle| async move {
         let key = Key::from("k5");
         let ((_release, released), (granted, grant)) = (oneshot::channel(), oneshot::channel());
         let positions = [Position::of(&key).prefix()].into_iter().collect();
@@ -149,17 +158,11 @@ fn a_long_script_holds_up_no_command_before_its_key() -> Result<(), Failure> {
             released,
         });
         grant.await.ok()?;
-        let txn = TxnId(1, 4).reservation();
-        let intent = Intent {
-            txn,
-            primary: key.clone(),
-            keys: vec![key.clone()],
-            write: None,
-            finished: false,
-        };
+        let seen = if txn.is_reservation() { ANY_VERSION } else { 0 };
+        let intent =
+            Intent { txn, primary: key.clone(), keys: vec![key.clone()], write, finished: false };
         let executor = executor(&handle);
-        let _ =
-            executor.execute_on_key(&key, TxnStep::Vote { intent, seen: ANY_VERSION }.into()).await;
+        let _ = executor.execute_on_key(&key, TxnStep::Vote { intent, seen }.into()).await;
         Some(send(&mut Connection::new(executor), increments(&keys("k", 6)), ms(2_000)).await)
     })?;
     assert_eq!(outcomes, vec![Ok(Frame::Int(1)); 5]);

@@ -156,7 +156,7 @@ impl<S: ClientTransport> Client<S> {
             self.closing = true;
             self.session.unblocker.interrupt(UnblockReason::Closed);
             let is_late = timeout(START_GRACE, self.turns()).await.is_err();
-            self.commands.pipeline.refuse_waiting(&STOPPING);
+            self.commands.pipeline.stop(STOPPING);
             if is_late
                 && timeout(STOP_GRACE.saturating_sub(START_GRACE), self.turns()).await.is_err()
             {

@@ -119,6 +119,8 @@ pub struct Pipeline<T> {
     /// The keys of the other running operations.
     busy_keys: BTreeSet<Key>,
     limit: usize,
+    /// The reason why no further command starts.
+    stopped: Option<Failure>,
 }
 
 impl<T> Default for Pipeline<T> {
@@ -133,6 +135,7 @@ impl<T> Default for Pipeline<T> {
             exclusive: None,
             busy_keys: BTreeSet::new(),
             limit: FIRST_LIMIT,
+            stopped: None,
         }
     }
 }
@@ -291,11 +294,18 @@ impl<T> Pipeline<T> {
         if is_unknown && self.mode == PipelineMode::Ordered {
             self.refuse_waiting(&BEHIND_UNKNOWN);
             self.has_unknown_outcome = true;
+        } else if let Some(reason) = self.stopped.clone() {
+            self.refuse_waiting(&reason);
         }
     }
 
-    /// Ends the commands that have not started.
-    pub fn refuse_waiting(&mut self, reason: &Failure) {
+    /// Refuses the commands that have not started, and those that an operation returns unexecuted.
+    pub fn stop(&mut self, reason: Failure) {
+        self.refuse_waiting(&reason);
+        self.stopped = Some(reason);
+    }
+
+    fn refuse_waiting(&mut self, reason: &Failure) {
         for slot in self.slots.iter_mut().filter(|slot| slot.is_waiting()) {
             slot.work = Work::Done(Err(reason.clone().into()));
         }

@@ -214,3 +214,13 @@ fn no_command_overtakes_one_that_it_must_follow() {
         assert_eq!(replies, Vec::from_iter(0..40), "seed {seed}");
     }
 }
+
+#[test]
+fn a_stopped_pipeline_starts_no_command_that_a_batch_returns() {
+    let node = Node::new("");
+    let mut pipeline = node.pipeline(PipelineMode::Ordered, "5*INCR k#");
+    let operation = node.start(&mut pipeline).unwrap();
+    pipeline.stop("NOQUORUM".into());
+    pipeline.finish(operation, []);
+    assert_eq!(std::iter::from_fn(|| pipeline.pop()).count(), 5);
+}

@@ -113,11 +113,12 @@ pub(super) async fn until_committed(
         let has_new_lease = refusal.is_none()
             && batch.long_script.is_none()
             && registers.acquire_brief_lease(&batch.keys()).await;
-        if !has_new_lease && !tracker.wait(registers, tries, conflicts).await {
-            return Err(refusal.unwrap_or(TIMED_OUT).into());
-        }
+        let has_time = has_new_lease || tracker.wait(registers, tries, conflicts).await;
         if registers.has_cancelled_request() {
             return Ok(BatchResult { results: Vec::new(), committed: None });
+        }
+        if !has_time {
+            return Err(refusal.unwrap_or(TIMED_OUT).into());
         }
     }
 }
