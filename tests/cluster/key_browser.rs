@@ -167,11 +167,14 @@ fn the_steps_of_a_transaction_are_marked_in_the_recent_requests() {
     browser.send("SET c 3");
     let recent: Value =
         serde_json::from_str(&browser.fetch("default", "/view/requests").1).unwrap();
-    let marks = |key: &str| {
-        let on_key = recent["requests"].as_array().unwrap().iter().filter(|it| it["key"] == key);
-        on_key.map(|request| request["is_step"].as_bool().unwrap()).collect::<BTreeSet<_>>()
+    let marks = |command: &str| {
+        let named =
+            recent["requests"].as_array().unwrap().iter().filter(|it| it["command"] == command);
+        named.map(|request| request["is_step"].as_bool().unwrap()).collect::<BTreeSet<_>>()
     };
-    assert_eq!((marks("a"), marks("c")), ([true].into(), [false].into()), "{recent}");
+    for (command, is_step) in [("VOTE", true), ("MSET", false), ("SET", false)] {
+        assert_eq!(marks(command), [is_step].into(), "{command} in {recent}");
+    }
 }
 
 #[test]
