@@ -414,7 +414,7 @@ fn a_batch_ends_at_its_limits() {
     };
     let large = |number: u32| command(&format!("SETRANGE k{number} 1048575 x"));
     for (requests, taken) in [
-        (vec![incr(); 200], 128),
+        (vec![incr(); 1_100], 1_024),
         (vec![incr(), long(), incr()], 1),
         (vec![long(), incr()], 1),
         (vec![keys("a"), keys("a"), keys("b")], 2),
