@@ -81,7 +81,7 @@ pub struct Config {
     /// The time that each write adds to its sync, which limits a node's capacity.
     #[doc(hidden)]
     pub write_time: Duration,
-    /// Whether clients use a simulated front end, as they also do with `tiny_pages`.
+    /// Whether clients use their node's executor, as they also do with `tiny_pages`.
     #[doc(hidden)]
     pub has_front_end: bool,
     /// The age at which a tombstone that all replicas hold may be collected.
@@ -98,7 +98,7 @@ pub struct Config {
     /// User-defined actors in each node. See [`Config::beside`].
     pub beside: Option<Beside>,
     /// Gives every collection tiny pages, whose garbage is collected after this delay. Clients then
-    /// use a simulated front end, and the invariants of pages are checked.
+    /// use their node's executor, and the invariants of pages are checked.
     #[doc(hidden)]
     pub tiny_pages: Option<Duration>,
     /// The patterns of key groups.
