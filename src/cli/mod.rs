@@ -112,7 +112,7 @@ Environment:
 
 Exit codes: 0 success, 1 failure, 2 usage or configuration error.";
 
-/// A linearizable, always available key-value store that speaks the Redis protocol.
+/// A fault-tolerant actor runtime, with a linearizable store that speaks the Redis protocol.
 #[derive(Debug, Parser)]
 #[command(name = "dynamo", version, after_help = EXAMPLES)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
