@@ -1,15 +1,21 @@
 //! Pipelines beside keys that are unavailable or that other transactions hold.
 
+use actix::{Actor, Handler};
+use bytes::Bytes;
+use futures::future::{LocalBoxFuture, join, join3, poll_immediate};
 use simpledynamo_actors::{
     common::clock::Clock,
     execution::{Caller, Connection, Executor},
     harness::{Config, Failure, Faults, Sim, ms},
-    messages::{AcquireLease, NodeHandle},
-    transaction::{Initiator, Transactions},
+    messages::{
+        AcquireLease, Completed, MessageBatch, MessageBatcher, NodeHandle, Routers, Submission,
+        Verdict,
+    },
+    transaction::{FrontEnd, Initiator, NodeLinks, Transactions},
 };
 use simpledynamo_data::{
     frame::Frame,
-    operation::{Command, Context, TxnStep},
+    operation::{Command, Context, TxnReply, TxnStep},
     value::{
         Datum, Key,
         intent::{ANY_VERSION, Intent, TxnId},
@@ -20,10 +26,10 @@ use simpledynamo_protocol::{
     outcome::Outcome,
     ring::{NodeId, Position},
 };
-use std::{future::poll_fn, time::Duration};
+use std::{cell::Cell, collections::VecDeque, future::poll_fn, rc::Rc, time::Duration};
 use tokio::{
     sync::oneshot,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 const NODE: NodeId = NodeId(5554);
@@ -50,9 +56,12 @@ fn start() -> Result<Sim, Failure> {
     Ok(t)
 }
 
+fn transactions(links: NodeLinks) -> Transactions {
+    Transactions::new(NODE, links, Clock::with_wall(|| 1_000), Initiator::Program)
+}
+
 fn executor(handle: &NodeHandle) -> Executor {
-    let clock = Clock::with_wall(|| 1_000);
-    Executor::new(&Transactions::new(NODE, handle.into(), clock, Initiator::Program), Client)
+    Executor::new(&transactions(handle.into()), Client)
 }
 
 fn keys(prefix: &str, count: usize) -> Vec<Key> {
@@ -61,6 +70,13 @@ fn keys(prefix: &str, count: usize) -> Vec<Key> {
 
 fn increments(keys: &[Key]) -> Vec<Body> {
     keys.iter().map(|key| Body::OnKey(key.clone(), Command::IncrBy(1))).collect()
+}
+
+/// A command that needs a transaction on these keys.
+fn call(words: &[&'static str], keys: &[&str]) -> Body {
+    let args = Rc::new(words.iter().copied().map(Bytes::from).collect());
+    let keys = keys.iter().copied().map(Key::from).collect();
+    Body::Call { args, database: Default::default(), keys }
 }
 
 /// Pipelines commands, and returns the outcomes that arrive within `span`.
@@ -145,24 +161,35 @@ fn the_votes_of_a_large_transaction_hold_up_no_command_before_its_key() -> Resul
     check_leased_key(TxnId(1, 4), Some(Datum::Live { value: "1".into(), expires_at: None }))
 }
 
+/// Gives a transaction an intent on `k5`, and a lease that lasts until the result is dropped.
+async fn hold_key(
+    handle: &NodeHandle,
+    txn: TxnId,
+    write: Option<Datum>,
+) -> Option<oneshot::Sender<()>> {
+    let key = Key::from("k5");
+    let (release, released) = oneshot::channel();
+    let (granted, grant) = oneshot::channel();
+    let positions = [Position::of(&key).prefix()].into_iter().collect();
+    handle.transactions.leases.do_send(AcquireLease {
+        keys: positions,
+        is_brief: false,
+        granted,
+        released,
+    });
+    grant.await.ok()?;
+    let seen = if txn.is_reservation() { ANY_VERSION } else { 0 };
+    let intent =
+        Intent { txn, primary: key.clone(), keys: vec![key.clone()], write, finished: false };
+    let _ = executor(handle).execute_on_key(&key, TxnStep::Vote { intent, seen }.into()).await;
+    Some(release)
+}
+
 /// Pipelines six commands. A transaction has a lease and an intent on the last one's key.
 fn check_leased_key(txn: TxnId, write: Option<Datum>) -> Result<(), Failure> {
     let outcomes = start()?.inside(NODE, move |handle| async move {
-        let key = Key::from("k5");
-        let ((_release, released), (granted, grant)) = (oneshot::channel(), oneshot::channel());
-        let positions = [Position::of(&key).prefix()].into_iter().collect();
-        handle.transactions.leases.do_send(AcquireLease {
-            keys: positions,
-            is_brief: false,
-            granted,
-            released,
-        });
-        grant.await.ok()?;
-        let seen = if txn.is_reservation() { ANY_VERSION } else { 0 };
-        let intent =
-            Intent { txn, primary: key.clone(), keys: vec![key.clone()], write, finished: false };
+        let _lease = hold_key(&handle, txn, write).await?;
         let executor = executor(&handle);
-        let _ = executor.execute_on_key(&key, TxnStep::Vote { intent, seen }.into()).await;
         Some(send(&mut Connection::new(executor), increments(&keys("k", 6)), ms(2_000)).await)
     })?;
     assert_eq!(outcomes, vec![Ok(Frame::Int(1)); 5]);
@@ -177,5 +204,150 @@ fn the_limit_on_a_reply_also_holds_in_a_batch() -> Result<(), Failure> {
         Some(send(&mut Connection::new(executor(&handle)), commands, ms(2_000)).await)
     })?;
     assert!(matches!(&outcomes[5..], [Ok(Frame::Array(_)), Ok(Frame::Error(_))]), "{outcomes:?}");
+    Ok(())
+}
+
+/// A proxy of the routers at which `k5` votes no, as if it changed after every read.
+struct ContendedRouter {
+    routers: Routers,
+    no_votes: Rc<Cell<usize>>,
+}
+
+impl Actor for ContendedRouter {
+    type Context = actix::Context<Self>;
+}
+
+impl Handler<MessageBatch<Submission>> for ContendedRouter {
+    type Result = ();
+
+    fn handle(&mut self, submissions: MessageBatch<Submission>, _: &mut Self::Context) {
+        let contended = Key::from("k5");
+        for Submission { execute, entry, batch } in submissions.take(VecDeque::new()) {
+            if execute.key == contended && execute.command.name() == "VOTE" {
+                self.no_votes.update(|count| count + 1);
+                let verdict = Verdict::Reply(TxnReply::No.into());
+                let completed = Completed { op: Default::default(), verdict, took: Duration::ZERO };
+                let _ = execute.reply.send(completed);
+            } else {
+                self.routers.submit_step(execute, entry, batch);
+            }
+        }
+    }
+}
+
+#[test]
+fn the_commands_of_a_batch_that_loses_every_conflict_run_alone() -> Result<(), Failure> {
+    let (outcomes, no_votes) = start()?.inside(NODE, |handle| async move {
+        let no_votes = Rc::new(Cell::new(0));
+        let proxy =
+            ContendedRouter { routers: handle.commands.clone(), no_votes: Rc::clone(&no_votes) };
+        let routers = MessageBatcher::<Submission>::new(proxy.start().recipient()).into();
+        let transactions = transactions(NodeLinks { routers, ..NodeLinks::from(&handle) });
+        let mut connection = Connection::new(Executor::new(&transactions, Client));
+        let outcomes = send(&mut connection, increments(&keys("k", 6)), ms(9_000)).await;
+        Some((outcomes, no_votes.get()))
+    })?;
+    assert!(no_votes > 1, "no batch was retried");
+    assert_eq!(outcomes, vec![Ok(Frame::Int(1)); 6]);
+    Ok(())
+}
+
+/// Makes a script long in simulated time: each query gets the answer 7 after five seconds.
+struct SlowFrontEnd;
+
+impl FrontEnd for SlowFrontEnd {
+    fn answer(&self, _: Vec<Bytes>) -> LocalBoxFuture<'static, Frame> {
+        Box::pin(async {
+            sleep(ms(5_000)).await;
+            Frame::Int(7)
+        })
+    }
+
+    fn reply_space(&self) -> LocalBoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
+}
+
+#[test]
+fn a_long_script_releases_the_other_clients_of_its_batch() -> Result<(), Failure> {
+    // Each execution discovers one key, so the batch shrinks to the script before the query. A busy
+    // loop would need a real thread, for which simulated time does not wait.
+    const SCRIPT: &str = "for i = 0, 9 do if not redis.call('GET', 'p' .. i) then return 0 end end
+        return redis.call('LASTSAVE')";
+    let (own, optional, required) = start()?.inside(NODE, |handle| async move {
+        let transactions = transactions(NodeLinks::from(&handle));
+        transactions.set_front_end(SlowFrontEnd);
+        let executor = Executor::new(&transactions, Client);
+        for key in keys("p", 10) {
+            executor.execute_on_key(&key, Command::IncrBy(1)).await.unwrap();
+        }
+        let mut commands = vec![call(&["EVAL", SCRIPT, "1", "k5"], &["k5"])];
+        commands.extend(increments(&keys("a", 5)));
+        let [mut first, mut second, mut third] =
+            [(); 3].map(|()| Connection::new(executor.clone()));
+        let own = send(&mut first, commands, ms(20_000));
+        let optional = send(&mut second, increments(&keys("k", 6)), ms(3_000));
+        let required = send(&mut third, vec![call(&["INCR", "a0"], &["a0"])], ms(3_000));
+        Some(join3(own, optional, required).await)
+    })?;
+    assert_eq!(optional, vec![Ok(Frame::Int(1)); 6], "a pipeline waits for the script");
+    assert_eq!(required, [Ok(Frame::Int(1))], "the script holds a key of a later command");
+    assert_eq!(own, [7, 2, 1, 1, 1, 1].map(|count| Ok(Frame::Int(count))));
+    Ok(())
+}
+
+#[test]
+fn a_transaction_queues_again_when_its_batch_gives_up() -> Result<(), Failure> {
+    for is_first in [true, false] {
+        let ((outcome, took), pipelined) = start()?.inside(NODE, move |handle| async move {
+            let _lease = hold_key(&handle, TxnId(1, 4).reservation(), None).await?;
+            let executor = executor(&handle);
+            let mut connection = Connection::new(executor.clone());
+            let pipeline = send(&mut connection, increments(&keys("k", 6)), ms(3_000));
+            // A connection would hide the loss of the transaction by submitting it again.
+            let transaction = async {
+                let began = Instant::now();
+                let command = call(&["INCR", "own"], &["own", "k0"]).into();
+                (timeout(ms(3_000), executor.execute(command)).await.ok(), began.elapsed())
+            };
+            if is_first {
+                return Some(join(transaction, pipeline).await);
+            }
+            let (pipelined, ended) = join(pipeline, transaction).await;
+            Some((ended, pipelined))
+        })?;
+        assert_eq!(outcome, Some(Ok(Frame::Int(1))), "first in its batch: {is_first}");
+        assert!(took >= ms(1_000), "the transaction has not shared the wait: {took:?}");
+        assert_eq!(pipelined, vec![Ok(Frame::Int(1)); 5]);
+    }
+    Ok(())
+}
+
+/// Starts a pipeline of writes, and returns its connection if they form a batch.
+async fn start_batch(transactions: &Transactions, prefix: &str) -> Option<Connection<()>> {
+    let keys = keys(prefix, 5);
+    let mut connection = Connection::new(Executor::new(transactions, Client));
+    let outcomes = poll_immediate(send(&mut connection, increments(&keys), ms(1_000))).await;
+    assert_eq!(outcomes, None);
+    transactions.has_queued(&keys[0]).then_some(connection)
+}
+
+#[test]
+fn a_node_stays_saturated_between_two_rounds_of_pipelines() -> Result<(), Failure> {
+    let are_batched = start()?.inside(NODE, |handle| async move {
+        let transactions = transactions(NodeLinks::from(&handle));
+        let mut round = Vec::new();
+        while let Some(connection) = start_batch(&transactions, &format!("{}:", round.len())).await
+        {
+            round.push(connection);
+            assert!(round.len() < 100, "the pipelines do not saturate the node");
+        }
+        drop(round);
+        sleep(ms(400)).await;
+        let soon = start_batch(&transactions, "soon").await.is_some();
+        sleep(ms(200)).await;
+        Some([soon, start_batch(&transactions, "late").await.is_some()])
+    })?;
+    assert_eq!(are_batched, [false, true]);
     Ok(())
 }
