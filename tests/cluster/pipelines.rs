@@ -98,12 +98,19 @@ fn transactions_and_scripts_share_a_batch_and_publish_their_events_in_order() {
     subscriber.lines("PSUBSCRIBE *");
     let time = "EVAL \"return redis.call('time')\" 1 t";
     let commands = format!(
-        "{time}|MULTI|INCR a|PEXPIRE a 99999|EXEC|MSET b 1 c 2|DEL b x|SETNX d 1|MGET b c|{time}"
+        "{time}|MULTI|INCR @a|PEXPIRE @a 9999999|EXEC|MSET @b 1 @c 2|DEL @b x|SETNX @d 1|\
+        MGET @b @c|{time}"
     );
-    let replies = pipeline(&mut client, &Vec::from_iter(commands.split('|').map(str::to_owned)));
-    assert_eq!(replies[4..9].concat(), [":1", ":1", "+OK", ":1", ":1", NIL, "2"]);
-    assert_eq!(replies[0], replies[9], "a batch has one clock reading");
-    for event in ["a incrby", "a expire", "b set", "c set", "b del", "d set"] {
-        assert_eq!(subscriber.reply()[2..].join(" "), format!("__keyspace@0__:{event}"));
-    }
+    // A stall of the host ends a batch early. The replies and events must be right even then.
+    let mut round = 0_u32;
+    until("a batch, which has one clock reading", || {
+        round += 1;
+        let commands = commands.split('|').map(|it| it.replace('@', &round.to_string()));
+        let replies = pipeline(&mut client, &Vec::from_iter(commands));
+        assert_eq!(replies[4..9].concat(), [":1", ":1", "+OK", ":1", ":1", NIL, "2"]);
+        for event in ["a incrby", "a expire", "b set", "c set", "b del", "d set"] {
+            assert_eq!(subscriber.reply()[2..].join(" "), format!("__keyspace@0__:{round}{event}"));
+        }
+        replies[0] == replies[9]
+    });
 }

@@ -92,7 +92,11 @@ fn has_used_two_phase_commit(scenario: &Scenario) -> bool {
 
 /// How many of ten equal transactions the coordinator executes in one batch.
 fn batch_length(scenario: &Scenario, words: &[&str]) -> usize {
-    let replies = scenario.run_batch(&vec![txn(words); 10]);
+    batch_length_among(10, scenario, words)
+}
+
+fn batch_length_among(count: usize, scenario: &Scenario, words: &[&str]) -> usize {
+    let replies = scenario.run_batch(&vec![txn(words); count]);
     assert_eq!(replies.iter().find(|reply| matches!(reply, Frame::Error(_))), None);
     assert!(!has_used_two_phase_commit(scenario));
     replies.len()
@@ -116,8 +120,10 @@ fn a_batch_ends_at_its_budget_of_argument_bytes() {
 
 #[test]
 fn the_scripts_of_a_batch_share_its_budget_of_steps() {
-    let length = batch_length(&with_text(1), &["EVAL", "for i = 1, 500000 do end", "1", "q:a"]);
-    assert!((2..10).contains(&length), "{length}");
+    // CPU time counts as steps too, so each script takes only a hundredth of the budget.
+    let script = ["EVAL", "for i = 1, 20000 do end", "1", "q:a"];
+    let length = batch_length_among(120, &with_text(1), &script);
+    assert!((2..120).contains(&length), "{length}");
 }
 
 #[test]
