@@ -103,6 +103,7 @@ part_format() {
     need_component fmt rustfmt
     cargo fmt --all --check
     cargo fmt --manifest-path bench/Cargo.toml --check
+    cargo fmt --manifest-path bench/actors/ractor/Cargo.toml --check
     cargo fmt --manifest-path .fuzz/Cargo.toml --check
 }
 
@@ -283,6 +284,7 @@ part_bench() {
     local bench=(--locked --manifest-path bench/Cargo.toml --target-dir target/bench)
     need_component clippy clippy
     cargo clippy "${bench[@]}" --all-targets -- -D warnings
+    cargo clippy --locked --manifest-path bench/actors/ractor/Cargo.toml --target-dir target/bench -- -D warnings
     cargo test "${bench[@]}"
 }
 

@@ -20,6 +20,14 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
+def node_tables(client_ports: list[int], peer_ports: list[int], http_ports: list[int]) -> str:
+    text = ""
+    for node, client, peer, http in zip(NODE_IDS, client_ports, peer_ports, http_ports, strict=True):
+        text += f'[[node]]\nid = {node}\nclient = "127.0.0.1:{client}"\n'
+        text += f'peer = "127.0.0.1:{peer}"\nhttp = "127.0.0.1:{http}"\n'
+    return text
+
+
 class Ring:
     def __init__(self, dynamo: str, strategy: str, settings: str = "") -> None:
         self.dynamo = dynamo
@@ -30,11 +38,8 @@ class Ring:
         ports = free_ports(3 * len(NODE_IDS))
         self.ports = ports[::3]
         self.http_ports = ports[2::3]
-        text = f'replication = "{strategy}"\n{settings}\n'
-        for node, client, peer, http in zip(NODE_IDS, self.ports, ports[1::3], self.http_ports, strict=True):
-            text += f'[[node]]\nid = {node}\nclient = "127.0.0.1:{client}"\n'
-            text += f'peer = "127.0.0.1:{peer}"\nhttp = "127.0.0.1:{http}"\n'
-        self.config.write_text(text)
+        tables = node_tables(self.ports, ports[1::3], self.http_ports)
+        self.config.write_text(f'replication = "{strategy}"\n{settings}\n{tables}')
         self.up = subprocess.Popen(
             [dynamo, "up", "--config", self.config, "--data-dir", self.data],
             stdout=subprocess.DEVNULL,
