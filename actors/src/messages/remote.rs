@@ -1,9 +1,11 @@
 //! Messages between a program, the remote service of its node, and its remote actors.
 
 use super::Liveness;
-use crate::flow::Cause;
+use crate::{common::metrics::Counter, flow::Cause};
+use parking_lot::Mutex;
 use simpledynamo_protocol::{
     message::{RemoteCall, RemoteErrorKind},
+    names,
     record::{Key, Value},
     ring::NodeId,
 };
@@ -33,15 +35,23 @@ impl QueueCapacity {
         let bytes = u32::try_from(bytes.max(QUEUE_BYTES / QUEUE_MESSAGES)).unwrap_or(u32::MAX);
         self.0.clone().try_acquire_many_owned(bytes).map_err(|_| RemoteErrorKind::QueueFull)
     }
+
+    /// The number of messages with a permit. Each permit owns a reference to the semaphore.
+    #[must_use]
+    pub fn messages(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
 }
+
+/// The registered actors by name. Unset while the program starts them.
+pub type RemoteInboxes = Arc<OnceLock<BTreeMap<Key, RemoteInbox>>>;
 
 /// A program's handle to the remote service.
 #[derive(Clone)]
 pub struct RemoteLink {
     /// Closes when the node stops.
     pub requests: mpsc::UnboundedSender<RemoteRequest>,
-    /// The registered actors by name. Unset while the program starts them.
-    pub inboxes: Arc<OnceLock<BTreeMap<Key, RemoteInbox>>>,
+    pub inboxes: RemoteInboxes,
 }
 
 /// Program, remote actor → remote service.
@@ -72,6 +82,38 @@ pub struct RemoteInbox {
     pub messages: Vec<&'static str>,
     pub capacity: QueueCapacity,
     pub queue: mpsc::UnboundedSender<IncomingCall>,
+    pub stats: Arc<RemoteActorStats>,
+}
+
+names! {
+    RemoteActorState {
+        Running = "running",
+        /// The supervisor waits before it creates the next instance.
+        Restarting = "restarting",
+        /// The actor has panicked with `panic = "abort"`.
+        Stopped = "stopped",
+    }
+}
+
+/// The counts start with the node.
+pub struct RemoteActorStats {
+    pub state: Mutex<RemoteActorState>,
+    pub restarts: Counter,
+    /// Messages that entered the inbox.
+    pub received: Counter,
+    /// Messages that found the inbox full or closed.
+    pub rejected: Counter,
+}
+
+impl Default for RemoteActorStats {
+    fn default() -> RemoteActorStats {
+        RemoteActorStats {
+            state: Mutex::new(RemoteActorState::Running),
+            restarts: Counter::default(),
+            received: Counter::default(),
+            rejected: Counter::default(),
+        }
+    }
 }
 
 /// Remote service → remote actor.

@@ -4,7 +4,7 @@
 //! the inbox and never returns. The actor does not restart, because each panic would leak a thread.
 
 use super::supervisor::Supervisor;
-use simpledynamo_actors::entity::catch_panic;
+use simpledynamo_actors::{entity::catch_panic, messages::RemoteActorState};
 use std::{cell::Cell, panic, rc::Rc, sync::Once, thread};
 
 thread_local! {
@@ -23,6 +23,7 @@ pub(super) fn park_on_panic(supervisor: Rc<Supervisor>) {
             previous(info);
             let Ok(Some(supervisor)) = SUPERVISOR.try_with(Cell::take) else { return };
             supervisor.inbox.try_borrow_mut().iter_mut().for_each(|inbox| inbox.close());
+            supervisor.set_state(RemoteActorState::Stopped);
             let name = &supervisor.name;
             log::error!("the remote actor {name} panicked; it restarts only with the process");
             loop {

@@ -5,6 +5,7 @@ use actix::{Context, Handler, Message, dev::MessageResponse};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::messages::{IncomingCall, RemoteRequest, RemoteResult};
 use simpledynamo_protocol::message::RemoteErrorKind;
+use std::{cell::Cell, rc::Rc};
 use tokio::{
     sync::{mpsc, oneshot, oneshot::error::TryRecvError},
     task::spawn_local,
@@ -57,10 +58,12 @@ where
 pub(super) struct Responder {
     pub(super) incoming: Option<IncomingCall>,
     pub(super) service: mpsc::UnboundedSender<RemoteRequest>,
+    pub(super) has_completed_call: Rc<Cell<bool>>,
 }
 
 impl Responder {
     fn reply(mut self, reply: &impl Serialize) {
+        self.has_completed_call.set(true);
         if self.incoming.take_if(|incoming| incoming.call.rpc.is_none()).is_none() {
             self.send(encoding::encode(reply).map_err(RemoteErrorKind::ReplyFailed));
         }

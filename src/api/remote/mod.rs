@@ -2,6 +2,7 @@
 
 mod abort;
 mod address;
+mod backoff;
 mod encoding;
 mod error;
 mod handler;

@@ -3,7 +3,7 @@
 use super::{RemoteActor, supervisor::Supervisor};
 use crate::api::{JoinError, Ring};
 use futures::future::{FutureExt, LocalBoxFuture};
-use simpledynamo_actors::messages::{QueueCapacity, RemoteInbox, RemoteLink};
+use simpledynamo_actors::messages::{QueueCapacity, RemoteActorStats, RemoteInbox, RemoteLink};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,7 +81,11 @@ impl ActorRegistry {
         for RegisteredActor { name, messages, run } in self.actors {
             let (queue, inbox) = mpsc::unbounded_channel();
             let capacity = QueueCapacity::default();
-            inboxes.insert(name.as_str().into(), RemoteInbox { messages, capacity, queue });
+            let stats = Arc::new(RemoteActorStats::default());
+            inboxes.insert(
+                name.as_str().into(),
+                RemoteInbox { messages, capacity, queue, stats: stats.clone() },
+            );
             let supervisor = Supervisor {
                 name: name.clone(),
                 inbox: inbox.into(),
@@ -89,6 +93,8 @@ impl ActorRegistry {
                 has_thread: has_threads,
                 hides_panics: self.hides_panics,
                 has_handled: self.has_handled.clone(),
+                has_completed_call: Rc::default(),
+                stats,
             };
             let ring = ring.clone();
             if has_threads {

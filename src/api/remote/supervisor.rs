@@ -1,15 +1,15 @@
 //! Supervisor of a remote actor: feeds it from its inbox, and replaces it after a panic or a stop.
 
-use super::{RemoteActor, RemoteHandler, handler::Responder};
+use super::{RemoteActor, RemoteHandler, backoff::RestartBackoff, handler::Responder};
 use actix::{ActorContext, ActorFuture, AsyncContext, Context, dev::ContextFut};
 use futures::FutureExt;
 use simpledynamo_actors::{
     common::log_limit::LogLimiter,
     entity::catch_panic,
-    messages::{IncomingCall, RemoteRequest},
+    messages::{IncomingCall, RemoteActorState, RemoteActorStats, RemoteRequest},
 };
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
@@ -19,12 +19,11 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{self, Poll, ready},
-    time::Duration,
 };
-use tokio::{sync::mpsc, time::sleep};
-
-/// Keeps an actor that fails at its start from spinning.
-const RESTART_DELAY: Duration = Duration::from_millis(100);
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
 
 pub(super) struct Supervisor {
     pub(super) name: String,
@@ -34,6 +33,9 @@ pub(super) struct Supervisor {
     pub(super) has_thread: bool,
     pub(super) hides_panics: bool,
     pub(super) has_handled: Arc<AtomicBool>,
+    /// Whether a handler has returned its result since the last restart.
+    pub(super) has_completed_call: Rc<Cell<bool>>,
+    pub(super) stats: Arc<RemoteActorStats>,
 }
 
 impl Supervisor {
@@ -42,13 +44,34 @@ impl Supervisor {
         if cfg!(panic = "abort") && self.has_thread {
             super::abort::park_on_panic(self.clone());
         }
-        let panics = LogLimiter::of(8);
+        let limiter = LogLimiter::of(8);
+        let mut backoff = RestartBackoff::default();
         while !self.service.is_closed() {
-            if let Err(why) = self.run_instance(&create).await {
-                panics.warn(|| format!("the remote actor {} {why}; it restarts", self.name));
+            self.set_state(RemoteActorState::Running);
+            self.has_completed_call.set(false);
+            let started = Instant::now();
+            let panic = self.run_instance(&create).await.err();
+            let name = &self.name;
+            if self.service.is_closed() {
+                if let Some(why) = panic {
+                    log::warn!("the remote actor {name} {why}");
+                }
+                return;
             }
-            sleep(RESTART_DELAY).await;
+            let why = panic.as_deref().unwrap_or("stopped");
+            let delay = backoff.next_delay(started.elapsed(), self.has_completed_call.get());
+            let number = self.stats.restarts.get() + 1;
+            self.set_state(RemoteActorState::Restarting);
+            limiter
+                .warn(|| format!("the remote actor {name} {why}; restart {number} in {delay:?}"));
+            if timeout(delay, self.service.closed()).await.is_err() {
+                self.stats.restarts.add(1);
+            }
         }
+    }
+
+    pub(super) fn set_state(&self, state: RemoteActorState) {
+        *self.stats.state.lock() = state;
     }
 
     async fn run_instance<A: RemoteActor>(
@@ -106,12 +129,16 @@ impl<A: RemoteActor> ActorFuture<A> for InboxReader<A> {
         ctx: &mut Context<A>,
         task: &mut task::Context<'_>,
     ) -> Poll<()> {
-        let Supervisor { inbox, service, has_handled, .. } = &*self.supervisor;
+        let Supervisor { inbox, service, has_handled, has_completed_call, .. } = &*self.supervisor;
         // The context polls all its futures again after a wait.
         while !ctx.waiting() {
             let Some(incoming) = ready!(inbox.borrow_mut().poll_recv(task)) else { break };
             let handler = self.handlers.get(incoming.handler);
-            let responder = Responder { incoming: Some(incoming), service: service.clone() };
+            let responder = Responder {
+                incoming: Some(incoming),
+                service: service.clone(),
+                has_completed_call: has_completed_call.clone(),
+            };
             let is_handled = handler.is_some_and(|it| (it.handle)(actor, ctx, responder));
             if is_handled && !has_handled.load(Ordering::Relaxed) {
                 has_handled.store(true, Ordering::Relaxed);
