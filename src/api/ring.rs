@@ -2,6 +2,7 @@
 
 use super::{
     CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed, FlushReport, client,
+    remote::SpanOrigin,
     requests::{ApiRequest, CommandRequest},
     retries::Producers,
     tells::TellQueues,
@@ -16,7 +17,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{SpanId, is_delete, schema, traced},
+    entity::{is_delete, schema, traced},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -45,8 +46,8 @@ pub struct Ring {
     pub(super) link: Arc<RingLink>,
     /// `None` for a handle that does not keep its node running, such as a job's.
     pub(super) _thread: Option<Arc<RingThread>>,
-    /// The span and the key of the job that has this handle.
-    pub(super) job: Option<Arc<(SpanId, String)>>,
+    /// Set in the handle of a job or a remote actor.
+    pub(super) origin: Option<SpanOrigin>,
     pub(super) recorder: Option<Arc<dyn CommandRecorder>>,
 }
 
@@ -98,11 +99,16 @@ impl Ring {
             asks: Semaphore::new(client::CONCURRENCY),
             remote_capacity,
         };
-        Ring { link: Arc::new(link), _thread: None, job: None, recorder: None }
+        Ring { link: Arc::new(link), _thread: None, origin: None, recorder: None }
     }
 
     pub(crate) fn recorded_by(self, recorder: Arc<dyn CommandRecorder>) -> Ring {
         Ring { recorder: Some(recorder), ..self }
+    }
+
+    /// The key of the job or remote actor that has this handle.
+    pub(super) fn owner(&self) -> Option<&Key> {
+        self.origin.as_ref().map(|origin| &origin.sender)
     }
 
     /// The channel to the node or client, which closes when that stops.
@@ -216,8 +222,10 @@ impl Ring {
     pub(crate) async fn answer(&self, key: Key, mut command: Command) -> Result<Reply, Failure> {
         let mut keep = false;
         if let Some(EmbeddedNode { spans, .. }) = &self.link.embedded {
-            let span = match self.job.as_deref() {
-                Some((parent, from)) => spans.new_child_id(*parent, from),
+            let span = match &self.origin {
+                Some(origin) => {
+                    spans.new_child_id(origin.parent(), &String::from_utf8_lossy(&origin.sender))
+                }
                 None => spans.new_id(false),
             };
             (command, keep) = (traced(command, span), span.is_sampled());

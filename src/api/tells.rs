@@ -346,7 +346,7 @@ impl TellSender {
         while let Some(QueuedTell::Message(next, sender)) = queue.front() {
             bytes += bytes_of(&self.key, next);
             let is_full = batch.len() == BATCH_MAX.0 || bytes > BATCH_MAX.1;
-            if is_full || !may_share || next.once.is_some() || sender.job != ring.job {
+            if is_full || !may_share || next.once.is_some() || sender.owner() != ring.owner() {
                 break;
             }
             if let Some(QueuedTell::Message(next, _)) = queue.pop_front() {

@@ -7,7 +7,7 @@ use crate::{
     local::merged_log::{LogMerger, POLL_INTERVAL, print},
 };
 use clap::Args;
-use simpledynamo_actors::flow::{ShortKey, request_id, stored_key};
+use simpledynamo_actors::flow::{ActorKey, ShortKey, request_id, stored_key};
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 
 pub(super) const EXAMPLES: &str = "\
@@ -29,7 +29,8 @@ pub(super) struct LogsArguments {
     /// Only lines of this node, and messages from or to it.
     #[arg(long, value_name = "ID")]
     node: Option<NodeId>,
-    /// Only lines of this actor, and messages from or to it: router, 5554/router or an entity.
+    /// Only lines of this actor, and messages from or to it: router, 5554/router, a remote actor or
+    /// an entity.
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
     /// Only messages that name this key or its key group, or are from or to this entity.
@@ -105,7 +106,14 @@ impl LogsArguments {
             let (node, name) = split_address(actor);
             let module = line.target.split("::").nth(1).map(|module| (Some(logger), module));
             let mut actors = endpoints().map(split_address).chain(module);
-            has_entity(actor) || actors.any(|it| it.1 == name && (node.is_none() || it.0 == node))
+            let quoted = format!("{actor:?}");
+            let mut remote = endpoints().filter_map(|it| ActorKey::parse(unquoted(it)));
+            let supervised = line.text.strip_prefix("the remote actor ");
+            let event = supervised.and_then(|text| text.strip_prefix(name));
+            has_entity(actor)
+                || remote.any(|it| it.matches(unquoted(&quoted)))
+                || event.is_some_and(|it| it.starts_with(' ')) && node.is_none_or(|it| it == logger)
+                || actors.any(|it| it.1 == name && (node.is_none() || it.0 == node))
         };
         let has_key = |key: &str| {
             let stored = self.database.db.key(key.as_bytes());
@@ -125,6 +133,11 @@ impl LogsArguments {
             && self.key.as_deref().is_none_or(has_key)
             && self.request.is_none_or(has_request)
     }
+}
+
+/// Removes the quotes, but keeps the escapes.
+fn unquoted(text: &str) -> &str {
+    text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text)
 }
 
 /// Splits `5554/router` into node and actor. Any other text is an actor without a node.

@@ -10,7 +10,7 @@ use super::{
     wrap::cut,
 };
 use crate::common::{plural::plural, printable::printable};
-use simpledynamo_actors::flow::{Span, SpanOutcome};
+use simpledynamo_actors::flow::{ActorKey, Span, SpanOutcome};
 use simpledynamo_data::entity::{DeliveryKind, SpanId};
 use std::{
     cmp::Reverse,
@@ -42,7 +42,7 @@ pub fn diagram(spans: &[Span]) -> Diagram {
         1 => format!("{} {}", message_label(first.span), participant(&first.span.to)),
         _ => plural(tries.iter().filter(|it| it.number == 1).count(), "message"),
     };
-    let orphans = roots.filter(|it| !it.span.from.is_empty()).count();
+    let orphans = roots.filter(|it| !starts_story(it.span)).count();
     let missing = (orphans > 0).then(|| format!("the cause of {}", plural(orphans, "message")));
     Diagram {
         request: first.span.id.to_string(),
@@ -54,6 +54,11 @@ pub fn diagram(spans: &[Span]) -> Diagram {
         rows: rows(&drawn, &lanes, began),
         missing: missing.into_iter().collect(),
     }
+}
+
+/// Clients send without a cause, and so does a remote actor outside its handlers.
+fn starts_story(span: &Span) -> bool {
+    span.from.is_empty() || span.parent == SpanId::NONE && ActorKey::parse(&span.from).is_some()
 }
 
 /// Returns the span with the worst outcome among the last tries of all messages.

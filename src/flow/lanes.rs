@@ -4,6 +4,7 @@
 
 use super::wrap::cut;
 use crate::common::printable::printable;
+use simpledynamo_actors::flow::ActorKey;
 use simpledynamo_data::{entity::jobs, value::Key};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +26,9 @@ pub fn participant(key: &str) -> String {
 }
 
 fn identity(key: &str) -> String {
+    if let Some(ActorKey { node, name }) = ActorKey::parse(key) {
+        return format!("{node}/{name}");
+    }
     match jobs::names(&Key::from(key)) {
         Some((name, _)) => format!("job {name}"),
         None if key.is_empty() => CLIENT.to_owned(),

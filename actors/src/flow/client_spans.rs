@@ -1,4 +1,4 @@
-//! Spans of the messages that clients and jobs send to entities: asks, looks and atomic calls.
+//! Spans of the asks, looks, atomic calls and publications of clients, jobs and remote actors.
 //!
 //! The router records them when their request ends. If a transaction continues the request, the
 //! router only notes the start, and the last request or the transaction records the spans.
@@ -6,7 +6,7 @@
 use super::{Span, SpanLog, SpanOutcome, span_log::SpanText};
 use simpledynamo_data::common::error_code::may_have_applied;
 use simpledynamo_data::{
-    entity::{self, Invocation, SpanId},
+    entity::{Invocation, SpanId},
     operation::Command,
 };
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
@@ -26,7 +26,7 @@ impl ClientSpans {
     /// Returns `None` if the command has no message from a client, or flow records are off.
     pub(crate) fn of(log: &SpanLog, command: &Command) -> Option<ClientSpans> {
         let Command::Call(call) = command else { return None };
-        let messages = if log.is_on() { entity::invocations(command) } else { Vec::new() };
+        let messages = if log.is_on() { Invocation::traced(command) } else { Vec::new() };
         (!messages.is_empty()).then(|| ClientSpans { id: SpanId(call.seed()), messages })
     }
 

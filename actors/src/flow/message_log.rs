@@ -114,14 +114,26 @@ impl fmt::Display for MessageLine<'_> {
             _ => kind,
         };
         let (sender, receiver) = self.record.actor_names();
-        let details = self.record.details();
-        write!(
-            f,
-            " {} → {} {kind}{details}",
-            endpoint(from.node, sender),
-            endpoint(to.node, receiver)
-        )
+        let mut sender = endpoint(from.node, sender);
+        let mut receiver = endpoint(to.node, receiver);
+        match remote_actor(self.record) {
+            Some(name) if kind == "RemoteCall" => receiver = format!("{}/{name}", to.node),
+            Some(name) => sender = format!("{}/{name}", from.node),
+            None => {}
+        }
+        write!(f, " {sender} → {receiver} {kind}{}", self.record.details())
     }
+}
+
+/// The actor of a remote call or reply, if the record has its whole name and that needs no quotes.
+/// The line of the call's span has every name.
+fn remote_actor(record: &Record) -> Option<&str> {
+    if record.actor_names().0 != "remote" {
+        return None;
+    }
+    let target = record.key.start().utf8_chunks().next()?.valid();
+    let (name, _) = target.split_once('/')?;
+    name.chars().all(|char| char.is_alphanumeric() || char.is_ascii_graphic()).then_some(name)
 }
 
 impl Record {
@@ -226,6 +238,31 @@ mod tests {
         );
         let at_replica = [received(accept), accepted];
         assert_eq!(lines(&mut MessageLog::new(NodeId(2), 1), &at_replica), [""; 0]);
+    }
+
+    #[test]
+    fn calls_and_replies_name_their_remote_actor() {
+        let record = |kind, key: &str| Record {
+            event: Event::Send,
+            from: Endpoint { node: NodeId(1), actor: Actor::Client },
+            to: Endpoint { node: NodeId(2), actor: Actor::Client },
+            kind,
+            key: ShortKey::of(key.as_bytes()),
+            ..Record::BLANK
+        };
+        let records = [
+            record("RemoteCall", "a/M"),
+            record("RemoteReply", "a/M"),
+            record("RemoteCall", "a b/M"),
+        ];
+        assert_eq!(
+            lines(&mut MessageLog::new(NodeId(1), 1), &records),
+            [
+                r#"0 - 1/remote → 2/a RemoteCall "a/M""#,
+                r#"0 - 1/a → 2/remote RemoteReply "a/M""#,
+                r#"0 - 1/remote → 2/remote RemoteCall "a b/M""#,
+            ]
+        );
     }
 
     #[test]

@@ -38,6 +38,7 @@ mod message_log;
 mod packed;
 mod record;
 mod recorder;
+mod remote_spans;
 mod request_index;
 mod ring_buffer;
 mod span;
@@ -59,8 +60,9 @@ pub use record::{
     Actor, Cause, Endpoint, Event, KEY_BYTES, Record, RecordId, ShortKey, request_id,
 };
 pub use recorder::{Origin, Reader, Recorder, RecorderHandle};
+pub(crate) use remote_spans::{OpenSpan, RemoteSpans};
 pub(crate) use request_index::RequestIndex;
 pub use ring_buffer::{Counts, Filter};
-pub use span::{Span, SpanOutcome, span_id};
+pub use span::{ActorKey, Span, SpanOutcome, span_id};
 pub use span_log::{SpanLog, stored_key};
 pub use trace::{Trace, WireCause};

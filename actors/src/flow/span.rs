@@ -1,4 +1,4 @@
-//! Spans: one record for each try of a message to an entity, linked by cause.
+//! Spans: one record for each try of a message to an entity or remote actor, linked by cause.
 //!
 //! A handler may run several times for one message. The node that initiated the message therefore
 //! records the span, once it knows the outcome.
@@ -25,9 +25,9 @@ pub struct Span {
     pub id: SpanId,
     pub parent: SpanId,
     pub kind: DeliveryKind,
-    /// The key of the sending entity or job. Empty for a client.
+    /// The key of the sending entity, job or [remote actor](ActorKey). Empty for a client.
     pub from: String,
-    /// The key of the receiving entity or job.
+    /// The key of the receiving entity, topic, job or remote actor.
     pub to: String,
     /// The name of the message or job.
     pub message: String,
@@ -41,6 +41,38 @@ pub struct Span {
     pub took: u64,
     /// The request that carried the message, if it was a single one.
     pub request: Option<OpId>,
+}
+
+const ACTOR_PREFIX: &str = "@actor/";
+
+/// A remote actor as the sender or receiver of a span: `@actor/5554/printer`.
+#[derive(Clone, Copy, Debug)]
+pub struct ActorKey<'a> {
+    pub node: NodeId,
+    pub name: &'a str,
+}
+
+impl<'a> ActorKey<'a> {
+    #[must_use]
+    pub fn parse(key: &'a str) -> Option<ActorKey<'a>> {
+        let (node, name) = key.strip_prefix(ACTOR_PREFIX)?.split_once('/')?;
+        Some(ActorKey { node: NodeId(node.parse().ok()?), name })
+    }
+
+    /// Whether a filter such as `printer` or `5554/printer` selects the actor.
+    #[must_use]
+    pub fn matches(self, filter: &str) -> bool {
+        match filter.split_once('/') {
+            Some((node, name)) => name == self.name && node.parse::<u32>() == Ok(self.node.0),
+            None => filter == self.name,
+        }
+    }
+}
+
+impl fmt::Display for ActorKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{ACTOR_PREFIX}{}/{}", self.node.0, self.name)
+    }
 }
 
 /// A span in the flow files. Fields may be added, but are never renamed or redefined.

@@ -4,7 +4,7 @@
 //! spans are *kept*: they have a separate ring buffer, which other traffic does not overwrite, and
 //! also go to the writer of the flow files.
 
-use super::{Span, SpanOutcome, write_queue::WriteQueue};
+use super::{ActorKey, Span, SpanOutcome, write_queue::WriteQueue};
 use crate::common::maps::FastMap;
 use parking_lot::Mutex;
 use simpledynamo_data::{
@@ -28,6 +28,9 @@ const NAME_BYTES_MAX: usize = 80;
 const REASON_BYTES_MAX: usize = 512;
 /// The most [`SpanStart`]s. Each is needed only while its message is in flight.
 const STARTS_MAX: usize = 8_192;
+/// The most slow or failed calls to remote actors that are kept per second. A sender can fail as
+/// fast as it can send, which would displace all other records in the files.
+const REMOTE_KEPT_MAX: u32 = 20;
 
 /// Cheap to clone, and usable from any thread.
 #[derive(Clone)]
@@ -54,8 +57,8 @@ pub(super) struct SpanSampling {
 /// What is known about a client's message before its outcome.
 #[derive(Default)]
 pub(super) struct SpanStart {
-    /// The span and key of the job that sent it.
-    pub(super) job: Option<(SpanId, String)>,
+    /// The span and key of the job or remote actor that sent it.
+    pub(super) sender: Option<(SpanId, String)>,
     /// The first request and its start, if that request did not finish the message.
     pub(super) request: Option<(OpId, u64)>,
 }
@@ -68,6 +71,24 @@ struct SpanMemory {
     starts: FastMap<SpanId, SpanStart>,
     /// The keys of `starts`, oldest first.
     start_order: VecDeque<SpanId>,
+    remote_limit: RateLimit,
+}
+
+#[derive(Default)]
+struct RateLimit {
+    second: u64,
+    count: u32,
+}
+
+impl RateLimit {
+    fn allows(&mut self, wall_micros: u64) -> bool {
+        let second = wall_micros / 1_000_000;
+        if second != self.second {
+            *self = RateLimit { second, count: 0 };
+        }
+        self.count = self.count.saturating_add(1);
+        self.count <= REMOTE_KEPT_MAX
+    }
 }
 
 /// Spans with their sequence numbers.
@@ -127,11 +148,17 @@ impl SpanLog {
         SpanId::new(splitmix::nth(self.0.seed, count + 1), is_sampled)
     }
 
-    /// Returns the id for a message that the job `from` sends within its span `parent`.
+    /// Returns an id with the sampling decision of `parent`, if there is a parent.
+    pub(super) fn new_id_below(&self, parent: SpanId) -> SpanId {
+        let id = self.new_id(false);
+        if parent == SpanId::NONE { id } else { SpanId::new(id.0, parent.is_sampled()) }
+    }
+
+    /// Returns the id for a message that the job or actor `from` sends within its span `parent`.
     #[must_use]
     pub fn new_child_id(&self, parent: SpanId, from: &str) -> SpanId {
-        let id = SpanId::new(self.new_id(false).0, parent.is_sampled());
-        self.update_start(id, |start| start.job = Some((parent, stored_key(from))));
+        let id = self.new_id_below(parent);
+        self.update_start(id, |start| start.sender = Some((parent, stored_key(from))));
         id
     }
 
@@ -162,16 +189,18 @@ impl SpanLog {
         let memory = &mut *self.0.memory.lock();
         let start = start.and_then(|id| memory.starts.get(&id));
         let mut from = text.from;
-        if let Some((parent, job)) = start.and_then(|start| start.job.as_ref()) {
-            (span.parent, from) = (*parent, job);
+        if let Some((parent, sender)) = start.and_then(|start| start.sender.as_ref()) {
+            (span.parent, from) = (*parent, sender);
         }
         if let Some((request, began)) = start.and_then(|start| start.request) {
             let took = span.ended().saturating_sub(began);
             (span.request, span.began, span.took) = (Some(request), began, took);
         }
         let is_slow = span.took >= slow && span.kind != DeliveryKind::Job;
-        let is_kept =
-            all || span.id.is_sampled() || is_slow || span.outcome != SpanOutcome::Handled;
+        let is_kept = all
+            || span.id.is_sampled()
+            || (is_slow || span.outcome != SpanOutcome::Handled)
+                && (ActorKey::parse(text.to).is_none() || memory.remote_limit.allows(span.ended()));
         memory.recorded += 1;
         let ring = if is_kept { &mut memory.kept } else { &mut memory.others };
         let stored = ring.push(memory.recorded, span, &SpanText { from, ..*text });
@@ -308,6 +337,16 @@ mod tests {
         assert!(stored.to_line().len() < 1_200 && stored.from != stored.to);
         assert_eq!(stored.to, stored_key(&to));
         assert_eq!(stored.to, stored_key(&stored.to));
+    }
+
+    #[test]
+    fn few_failed_remote_calls_are_kept_per_second() {
+        let log = SpanLog::new(1);
+        for began in (0..2_000_000).step_by(1_000) {
+            let to = "@actor/1/a".to_owned();
+            log.record(Span { to, began, outcome: SpanOutcome::Refused, ..span(SpanId(2)) });
+        }
+        assert_eq!(log.0.memory.lock().kept.slots.len(), 2 * REMOTE_KEPT_MAX as usize);
     }
 
     #[test]

@@ -1,10 +1,14 @@
 //! Messages between a program, the remote service of its node, and its remote actors.
 
 use super::Liveness;
-use crate::{common::metrics::Counter, flow::Cause};
+use crate::{
+    common::metrics::Counter,
+    flow::{Cause, OpenSpan},
+};
 use parking_lot::Mutex;
+use simpledynamo_data::entity::SpanId;
 use simpledynamo_protocol::{
-    message::{RemoteCall, RemoteErrorKind},
+    message::{CallContext, RemoteCall, RemoteErrorKind},
     names,
     record::{Key, Value},
     ring::NodeId,
@@ -65,6 +69,8 @@ pub struct OutgoingCall {
     pub target: Key,
     pub body: Value,
     pub timeout: Duration,
+    /// The service adds a span id for each receiver.
+    pub origin: CallContext,
     pub permit: OwnedSemaphorePermit,
 }
 
@@ -123,7 +129,19 @@ pub struct IncomingCall {
     pub handler: usize,
     pub(crate) from: NodeId,
     pub(crate) cause: Cause,
+    pub span_id: SpanId,
+    /// Only for a `do_send`.
+    pub(crate) span: Option<OpenSpan>,
     pub(crate) _permit: OwnedSemaphorePermit,
+}
+
+impl IncomingCall {
+    /// Ends a `do_send` that was handled.
+    pub fn complete(self) {
+        if let Some(span) = self.span {
+            span.finish(None);
+        }
+    }
 }
 
 /// Remote service → detector: publish the liveness of all peers until the receiver is dropped.

@@ -6,16 +6,17 @@
 use crate::{
     bridge::{BridgeSender, Sent},
     common::{context::NodeContext, log_limit::LogLimiter, peer_status::PeerStatuses},
-    flow::{Cause, Recorder, delivery::is_observed},
+    flow::{Cause, OpenSpan, Recorder, RemoteSpans, delivery::is_observed},
     messages::{
         CallReceivers, FromNode, IncomingCall, OutgoingCall, RemoteLink, RemoteRequest,
         RemoteResult, SubscribeLiveness,
     },
 };
 use actix::Recipient;
+use simpledynamo_data::entity::{DeliveryKind, SpanId};
 use simpledynamo_protocol::{
     clients::remote_calls::PendingCalls,
-    message::{Actor, Message, RemoteCall, RemoteErrorKind, RemoteReply},
+    message::{Actor, CallContext, Message, RemoteCall, RemoteErrorKind, RemoteReply},
     record::Key,
     ring::NodeId,
     time::Time,
@@ -50,14 +51,22 @@ pub(crate) struct RemoteDeps {
 struct Caller {
     reply: oneshot::Sender<RemoteResult>,
     permit: Option<OwnedSemaphorePermit>,
+    span: Option<OpenSpan>,
 }
 
 impl Caller {
     fn answer(self, result: RemoteResult) {
+        finish_span(self.span, result.as_ref().err());
         // The caller's next message may need the capacity.
         drop(self.permit);
         // The caller may have stopped waiting.
         let _ = self.reply.send(result);
+    }
+}
+
+fn finish_span(span: Option<OpenSpan>, error: Option<&RemoteErrorKind>) {
+    if let Some(span) = span {
+        span.finish(error);
     }
 }
 
@@ -67,6 +76,7 @@ pub(crate) struct RemoteService {
     requests: Cell<Option<mpsc::UnboundedReceiver<RemoteRequest>>>,
     pending: RefCell<PendingCalls<Caller>>,
     failures: LogLimiter,
+    spans: Arc<RemoteSpans>,
 }
 
 impl RemoteService {
@@ -77,6 +87,11 @@ impl RemoteService {
             requests: Cell::new(Some(incoming)),
             pending: RefCell::new(PendingCalls::new(deps.node.incarnation)),
             failures: LogLimiter::of(8),
+            spans: Arc::new(RemoteSpans {
+                log: deps.recorder.spans().clone(),
+                clock: deps.node.clock.clone(),
+                me: deps.node.me,
+            }),
             deps,
         })
     }
@@ -132,7 +147,8 @@ impl RemoteService {
     fn handle(self: &Rc<Self>, now: Time, request: RemoteRequest) {
         match request {
             RemoteRequest::Send(outgoing, receivers) => self.send(now, outgoing, receivers),
-            RemoteRequest::Reply(IncomingCall { from, call, cause, _permit, .. }, result) => {
+            RemoteRequest::Reply(IncomingCall { from, call, cause, span, _permit, .. }, result) => {
+                finish_span(span, result.as_ref().err());
                 self.reply(from, call, cause, result);
             }
             RemoteRequest::Subscribe(subscription) => self.deps.detector.do_send(subscription),
@@ -140,25 +156,26 @@ impl RemoteService {
     }
 
     fn send(self: &Rc<Self>, now: Time, outgoing: OutgoingCall, receivers: CallReceivers) {
-        let OutgoingCall { target, body, timeout, mut permit } = outgoing;
+        let OutgoingCall { target, body, timeout, origin, mut permit } = outgoing;
         let call = RemoteCall { rpc: None, target, body };
         let deadline = now + timeout;
         match receivers {
             CallReceivers::One(node, reply) => {
-                let caller = reply.map(|reply| Caller { reply, permit: Some(permit) });
-                self.call(node, call, deadline, caller);
+                let caller = reply.map(|reply| Caller { reply, permit: Some(permit), span: None });
+                self.call(node, call, &origin, deadline, caller);
             }
             CallReceivers::All(None) => {
                 let ring = self.deps.node.ring.get();
-                ring.nodes().for_each(|node| self.call(node, call.clone(), deadline, None));
+                ring.nodes()
+                    .for_each(|node| self.call(node, call.clone(), &origin, deadline, None));
             }
             CallReceivers::All(Some(replies)) => {
                 let ring = self.deps.node.ring.get();
                 let share = permit.num_permits() / ring.nodes().count().max(1);
                 let results = ring.nodes().map(|node| {
                     let (reply, result) = oneshot::channel();
-                    let caller = Caller { reply, permit: permit.split(share) };
-                    self.call(node, call.clone(), deadline, Some(caller));
+                    let caller = Caller { reply, permit: permit.split(share), span: None };
+                    self.call(node, call.clone(), &origin, deadline, Some(caller));
                     (node, result)
                 });
                 // The caller may have stopped waiting.
@@ -167,20 +184,37 @@ impl RemoteService {
         }
     }
 
-    fn call(self: &Rc<Self>, to: NodeId, call: RemoteCall, deadline: Time, caller: Option<Caller>) {
-        let rpc = caller.map(|caller| self.pending.borrow_mut().begin(to, deadline, caller));
+    fn call(
+        self: &Rc<Self>,
+        to: NodeId,
+        call: RemoteCall,
+        origin: &CallContext,
+        deadline: Time,
+        caller: Option<Caller>,
+    ) {
+        let context = self.spans.new_context(origin);
+        let rpc = caller.map(|mut caller| {
+            caller.span = self.spans.open(&context, DeliveryKind::Ask, &call.target, to);
+            self.pending.borrow_mut().begin(to, deadline, caller)
+        });
         let target = call.target.clone();
         let sent = if self.is_congested(to) {
             Err(RemoteErrorKind::QueueFull)
         } else {
-            self.transmit(to, RemoteCall { rpc, ..call }.into(), Cause::NONE)
+            self.transmit(to, context.encode(&RemoteCall { rpc, ..call }), Cause::NONE)
         };
         match (sent, rpc) {
             (Ok(()), _) => {}
             (Err(error), Some(rpc)) => {
                 self.finish(to, RemoteReply { rpc, target, result: Err(error) });
             }
-            (Err(error), None) => self.warn(&target, to, &error),
+            (Err(error), None) => {
+                finish_span(
+                    self.spans.open(&context, DeliveryKind::Send, &target, to),
+                    Some(&error),
+                );
+                self.warn(&target, to, &error);
+            }
         }
     }
 
@@ -243,9 +277,10 @@ impl RemoteService {
     pub(crate) fn receive(self: &Rc<Self>, from: NodeId, message: Message, cause: Cause) {
         if let Some(reply) = message.extension() {
             self.finish(from, reply);
-        } else if let Some(call) = message.extension()
-            && let Err(error) = self.enqueue(from, &call, cause)
+        } else if let Some((call, context)) = CallContext::decode(&message)
+            && let Err(error) = self.enqueue(from, &call, &context, cause)
         {
+            finish_span(self.receiver_span(&call, &context), Some(&error));
             self.reply(from, call, cause, Err(error));
         }
     }
@@ -254,6 +289,7 @@ impl RemoteService {
         &self,
         from: NodeId,
         call: &RemoteCall,
+        context: &CallContext,
         cause: Cause,
     ) -> Result<(), RemoteErrorKind> {
         let inboxes = self.link.inboxes.get().ok_or(RemoteErrorKind::Unreachable)?;
@@ -263,9 +299,28 @@ impl RemoteService {
         let inbox = inbox.ok_or(RemoteErrorKind::UnknownActor)?;
         let handler = inbox.messages.iter().position(|name| name.as_bytes() == message);
         let handler = handler.ok_or(RemoteErrorKind::UnknownMessage)?;
-        let _permit = inbox.capacity.reserve(call.body.len())?;
-        let incoming = IncomingCall { call: call.clone(), handler, from, cause, _permit };
-        inbox.queue.send(incoming).map_err(|_| RemoteErrorKind::Unreachable)
+        let queued = inbox.capacity.reserve(call.body.len()).and_then(|_permit| {
+            let incoming = IncomingCall {
+                call: call.clone(),
+                handler,
+                from,
+                cause,
+                span_id: SpanId(context.span),
+                span: self.receiver_span(call, context),
+                _permit,
+            };
+            inbox.queue.send(incoming).map_err(|_| RemoteErrorKind::Unreachable)
+        });
+        let counter = if queued.is_ok() { &inbox.stats.received } else { &inbox.stats.rejected };
+        counter.increment();
+        queued
+    }
+
+    fn receiver_span(&self, call: &RemoteCall, context: &CallContext) -> Option<OpenSpan> {
+        if call.rpc.is_some() {
+            return None;
+        }
+        self.spans.open(context, DeliveryKind::Send, &call.target, self.deps.node.me)
     }
 
     fn finish(&self, from: NodeId, reply: RemoteReply) {

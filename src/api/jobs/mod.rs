@@ -12,7 +12,7 @@ pub use functions::JobCx;
 pub(crate) use functions::JobFunctions;
 pub use policy::RetryPolicy;
 
-use super::{JoinError, Ring};
+use super::{JoinError, Ring, remote::SpanOrigin};
 use functions::JobTask;
 use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
@@ -27,7 +27,7 @@ use simpledynamo_protocol::{
     message::{News, Topic},
     record::Key,
 };
-use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
 use tokio::{
     sync::{broadcast, mpsc, oneshot},
     task::spawn_local,
@@ -233,8 +233,8 @@ impl JobWorker {
         job: &EntitySnapshot,
         lease: &mut u64,
     ) -> Result<(), String> {
-        let cause = Arc::new((job.spans.0, jobs::address(name) + id));
-        let ring = Ring { job: Some(cause), ..self.ring.clone() };
+        let origin = SpanOrigin::new(&(jobs::address(name) + id), job.spans.0);
+        let ring = Ring { origin: Some(origin), ..self.ring.clone() };
         let cx = JobCx { id: id.to_owned(), attempt: job.type_version, ring };
         let (end, mut ended) = oneshot::channel();
         // If the job thread has ended, `end` is dropped.

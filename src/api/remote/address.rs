@@ -1,6 +1,6 @@
 //! Typed addresses of remote actors. Messages and replies are encoded on the caller's thread.
 
-use super::{Accepts, RemoteActor, RemoteError, encoding, registry::NAME_BYTES_MAX};
+use super::{Accepts, RemoteActor, RemoteError, SpanOrigin, encoding, registry::NAME_BYTES_MAX};
 use crate::api::Ring;
 use actix::Message;
 use serde::{Serialize, de::DeserializeOwned};
@@ -176,7 +176,9 @@ impl CallSender {
         let body = encoding::encode(message).map_err(RemoteErrorKind::InvalidMessage);
         let body = body.map_err(fail)?;
         let permit = self.ring.link.remote_capacity.reserve(body.len()).map_err(fail)?;
-        let call = OutgoingCall { target: target.clone(), body, timeout: self.timeout, permit };
+        let origin = self.ring.origin.as_ref().map(SpanOrigin::context).unwrap_or_default();
+        let call =
+            OutgoingCall { target: target.clone(), body, timeout: self.timeout, origin, permit };
         if !self.ring.request_remote(RemoteRequest::Send(call, receivers)) {
             return Err(fail(RemoteErrorKind::NoLocalNode));
         }

@@ -1,6 +1,6 @@
 //! Remote handlers: decode a call, run the actor's actix handler, and return its result.
 
-use super::{Accepts, RemoteActor, encoding};
+use super::{Accepts, RemoteActor, encoding, origin::SpanGuard};
 use actix::{Context, Handler, Message, dev::MessageResponse};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::messages::{IncomingCall, RemoteRequest, RemoteResult};
@@ -36,6 +36,7 @@ where
     M: Message<Result: Serialize> + DeserializeOwned,
 {
     let Some(incoming) = &responder.incoming else { return false };
+    let _span = SpanGuard::enter(incoming.span_id);
     let message = match encoding::decode::<M>(&incoming.call.body) {
         Ok(message) => message,
         Err(why) => {
@@ -64,8 +65,9 @@ pub(super) struct Responder {
 impl Responder {
     fn reply(mut self, reply: &impl Serialize) {
         self.has_completed_call.set(true);
-        if self.incoming.take_if(|incoming| incoming.call.rpc.is_none()).is_none() {
-            self.send(encoding::encode(reply).map_err(RemoteErrorKind::ReplyFailed));
+        match self.incoming.take_if(|incoming| incoming.call.rpc.is_none()) {
+            Some(incoming) => incoming.complete(),
+            None => self.send(encoding::encode(reply).map_err(RemoteErrorKind::ReplyFailed)),
         }
     }
 

@@ -7,6 +7,7 @@ mod encoding;
 mod error;
 mod handler;
 mod liveness;
+mod origin;
 mod registry;
 mod supervisor;
 
@@ -14,6 +15,7 @@ pub use address::{MulticastAddr, RemoteAddr, Replies};
 pub use error::RemoteError;
 pub use handler::RemoteHandler;
 pub use liveness::LivenessEvent;
+pub(crate) use origin::SpanOrigin;
 pub(crate) use registry::ActorRegistry;
 
 use actix::{Actor, Context};

@@ -1,9 +1,13 @@
 //! Actor registry: the remote actors of a program, and their start at a node.
 
-use super::{RemoteActor, supervisor::Supervisor};
+use super::{RemoteActor, SpanOrigin, supervisor::Supervisor};
 use crate::api::{JoinError, Ring};
 use futures::future::{FutureExt, LocalBoxFuture};
-use simpledynamo_actors::messages::{QueueCapacity, RemoteActorStats, RemoteInbox, RemoteLink};
+use simpledynamo_actors::{
+    flow::ActorKey,
+    messages::{QueueCapacity, RemoteActorStats, RemoteInbox, RemoteLink},
+};
+use simpledynamo_data::entity::SpanId;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -96,7 +100,8 @@ impl ActorRegistry {
                 has_completed_call: Rc::default(),
                 stats,
             };
-            let ring = ring.clone();
+            let key = ActorKey { node: me, name: &name }.to_string();
+            let ring = Ring { origin: Some(SpanOrigin::new(&key, SpanId::NONE)), ..ring.clone() };
             if has_threads {
                 let main = move || actix::System::new().block_on(run(supervisor, ring, me));
                 let thread = thread::Builder::new().name(format!("actor {name}"));

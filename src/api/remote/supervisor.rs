@@ -65,7 +65,7 @@ impl Supervisor {
             limiter
                 .warn(|| format!("the remote actor {name} {why}; restart {number} in {delay:?}"));
             if timeout(delay, self.service.closed()).await.is_err() {
-                self.stats.restarts.add(1);
+                self.stats.restarts.increment();
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::{
 };
 use clap::{Args, ValueEnum};
 use output::{FlowEntry, list, write};
-use simpledynamo_actors::flow::{ShortKey, Span, request_id, span_id, stored_key};
+use simpledynamo_actors::flow::{ActorKey, ShortKey, Span, request_id, span_id, stored_key};
 use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::{
     entity::{DeliveryKind, SpanId},
@@ -60,7 +60,8 @@ pub(super) struct FlowArguments {
     /// list.
     #[arg(long, value_name = "ID", value_parser = FlowId::parse)]
     request: Option<FlowId>,
-    /// Only requests on this key or key group (PREFIX*), or messages from or to this entity.
+    /// Only requests on this key or key group (PREFIX*), or messages from or to this entity or
+    /// remote actor.
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     #[arg(skip)]
@@ -302,7 +303,10 @@ impl FlowArguments {
             FlowId::Request(request) => spans().any(|span| span.request == Some(request)),
             FlowId::Message(id) => story.root == id || spans().any(|span| span.id == id),
         };
-        let has_key = |key| spans().any(|span| span.from == key || span.to == key);
+        let has_key = |key: String| {
+            let mut ends = spans().flat_map(|span| [&span.from, &span.to]);
+            ends.any(|end| *end == key || ActorKey::parse(end).is_some_and(|it| it.matches(&key)))
+        };
         self.request.is_none_or(has_id) && self.key.as_deref().map(stored_key).is_none_or(has_key)
     }
 

@@ -6,7 +6,7 @@ use crate::flow::{
     RequestSummary,
     stories::{SpanIndex, Story},
 };
-use simpledynamo_actors::flow::{CONTINUED, ShortKey, Span};
+use simpledynamo_actors::flow::{ActorKey, CONTINUED, ShortKey, Span};
 use simpledynamo_data::dispatch::table;
 use simpledynamo_protocol::record::dedup::OpId;
 use std::collections::BTreeSet;
@@ -36,9 +36,12 @@ impl StepFilter {
     }
 }
 
-/// The keys of a span's sender and receiver, as in flow records.
+/// The keys of a span's sender and receiver, as in flow records. No request carries a call to a
+/// remote actor, so that has no keys.
 pub(super) fn keys_of(span: &Span) -> impl Iterator<Item = String> {
     let keys = [&span.from, &span.to].into_iter().filter(|key| !key.is_empty());
+    let has_steps = ActorKey::parse(&span.to).is_none();
+    let keys = keys.filter(move |key| has_steps && ActorKey::parse(key).is_none());
     keys.map(|key| ShortKey::of(key.as_bytes()).to_string())
 }
 

@@ -1,6 +1,6 @@
 //! Invocations: the messages that a client's command carries.
 
-use super::{ASK, ATOMIC, BodyForm, CALL, DELETE, DeliveryKind, LOOK, SpanId};
+use super::{ASK, ATOMIC, BodyForm, CALL, DELETE, DeliveryKind, LOOK, SpanId, topics::PUBLISH};
 use crate::{operation::Command, types::packed};
 use bytes::Bytes;
 
@@ -15,6 +15,29 @@ pub struct Invocation {
     pub message: Bytes,
     pub body: Bytes,
     pub form: BodyForm,
+}
+
+impl Invocation {
+    /// The messages of a command that get spans: its [`invocations`], or its publication to a topic.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn traced(command: &Command) -> Vec<Invocation> {
+        let Command::Call(call) = command else { return Vec::new() };
+        if packed::first(&call.args) != Some(PUBLISH.as_bytes()) {
+            return invocations(command);
+        }
+        let args = call.args().unwrap_or_default();
+        let [_, key, _, json] = args.as_slice() else { return Vec::new() };
+        vec![Invocation {
+            span: SpanId(call.seed),
+            parent: SpanId::NONE,
+            kind: DeliveryKind::Ask,
+            key: key.clone(),
+            message: "Publish".into(),
+            body: json.clone(),
+            form: BodyForm::Json,
+        }]
+    }
 }
 
 /// Decodes the messages of an ask, a look or an atomic call. Empty for any other command.

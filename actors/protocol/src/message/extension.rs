@@ -17,8 +17,12 @@ pub(super) fn wrap(tag: u16, payload: Value) -> Message {
 }
 
 pub(super) fn encode<K: MessageKind + Serialize>(body: &K) -> Message {
+    encode_as(K::TAG, body)
+}
+
+pub(super) fn encode_as(tag: u16, body: &impl Serialize) -> Message {
     // postcard fails only for a sequence of unknown length, which no message has.
-    wrap(K::TAG, postcard::to_extend(body, Vec::with_capacity(128)).unwrap_or_default().into())
+    wrap(tag, postcard::to_extend(body, Vec::with_capacity(128)).unwrap_or_default().into())
 }
 
 pub(super) fn payload(message: &Message) -> &[u8] {

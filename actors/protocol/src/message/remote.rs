@@ -1,6 +1,6 @@
 //! Messages for remote actors, the actix actors that a program has registered at a node.
 
-use super::RpcId;
+use super::{Message, MessageKind, RpcId, extension};
 use crate::record::{Key, Value};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -14,6 +14,34 @@ pub struct RemoteCall {
     pub target: Key,
     /// The message, in MessagePack.
     pub body: Value,
+}
+
+/// The trace context of a [`RemoteCall`]. It follows the call's fields, where older nodes ignore it.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallContext {
+    /// The span id, or 0 for an untraced call.
+    pub span: u64,
+    /// The span id of the cause, or 0.
+    pub parent: u64,
+    /// The key of the sending actor or job.
+    pub sender: Option<Key>,
+}
+
+impl CallContext {
+    /// Encodes a call with this context.
+    #[must_use]
+    pub fn encode(&self, call: &RemoteCall) -> Message {
+        extension::encode_as(RemoteCall::TAG, &(call, self))
+    }
+
+    /// Decodes a call. One from an older node has the default context.
+    #[must_use]
+    pub fn decode(message: &Message) -> Option<(RemoteCall, CallContext)> {
+        let payload = (message.tag() == RemoteCall::TAG).then(|| extension::payload(message))?;
+        let (call, rest) = postcard::take_from_bytes(payload).ok()?;
+        Some((call, postcard::from_bytes(rest).unwrap_or_default()))
+    }
 }
 
 /// The response to a [`RemoteCall`].
@@ -87,5 +115,21 @@ impl fmt::Display for RemoteErrorKind {
             Self::InvalidMessage(why) | Self::ReplyFailed(why) => write!(f, ": {why}"),
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_with_and_without_the_context_read_each_others_calls() {
+        let call = RemoteCall { rpc: None, target: "a/M".into(), body: "body".into() };
+        let context = CallContext { span: u64::MAX, parent: 2, sender: Some("b".into()) };
+        let traced = context.encode(&call);
+        assert_eq!(traced.extension::<RemoteCall>(), Some(call.clone()));
+        assert_eq!(CallContext::decode(&traced), Some((call.clone(), context)));
+        let untraced = Message::from(call.clone());
+        assert_eq!(CallContext::decode(&untraced), Some((call, CallContext::default())));
     }
 }
