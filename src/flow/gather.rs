@@ -15,6 +15,7 @@ use simpledynamo_protocol::record::dedup::OpId;
 use std::{
     fs::File,
     io::{self, BufRead, BufReader},
+    ops::RangeInclusive,
     path::Path,
     time::Duration,
 };
@@ -40,12 +41,26 @@ pub struct RecordFilter {
 }
 
 impl RecordFilter {
-    /// Searches an unparsed line for the request id or key. False positives are possible.
-    fn may_match(&self, line: &str, request: Option<&str>, key: Option<&str>) -> bool {
-        (request.is_none() && key.is_none())
-            || request.is_some_and(|request| line.contains(request))
-            || key.is_some_and(|key| line.contains(key))
-            || !line.contains("\"type\"")
+    /// Joins the filters that differ only in their overlapping times. A node's response has a size
+    /// limit, so a joined time is at most twice as long as the last filter's.
+    #[must_use]
+    pub fn merge(mut filters: Vec<RecordFilter>) -> Vec<RecordFilter> {
+        filters.sort_by(|a, b| (a.request, &a.key, a.since).cmp(&(b.request, &b.key, b.since)));
+        filters.dedup_by(|next, kept| {
+            let joins = next.request == kept.request
+                && next.key == kept.key
+                && next.since <= kept.end()
+                && next.since - kept.since <= next.end().saturating_sub(next.since);
+            if joins && next.end() > kept.end() {
+                kept.until = next.until;
+            }
+            joins
+        });
+        filters
+    }
+
+    fn end(&self) -> u64 {
+        if self.until == 0 { u64::MAX } else { self.until }
     }
 
     fn query(&self) -> String {
@@ -58,6 +73,35 @@ impl RecordFilter {
         }
         query
     }
+}
+
+/// A [`RecordFilter`] for unparsed lines.
+struct LineFilter {
+    patterns: Vec<String>,
+    time: RangeInclusive<u64>,
+}
+
+impl LineFilter {
+    fn new(wanted: &RecordFilter) -> LineFilter {
+        let request = wanted.request.map(|request| format!("\"request\":\"{request}\""));
+        // The already escaped key also needs JSON escaping.
+        let key = wanted.key.as_ref().map(|key| format!("\"key\":{}", serde_json::json!(key)));
+        let patterns = request.into_iter().chain(key).collect();
+        LineFilter { patterns, time: wanted.since..=wanted.end() }
+    }
+
+    /// False positives are possible.
+    fn may_match(&self, line: &str, wall: Option<u64>) -> bool {
+        wall.is_none_or(|wall| self.time.contains(&wall))
+            && (self.patterns.is_empty()
+                || self.patterns.iter().any(|pattern| line.contains(pattern.as_str()))
+                || !line.contains("\"type\""))
+    }
+}
+
+/// Reads a record's time without parsing the other fields.
+fn wall_of(line: &str) -> Option<u64> {
+    line.strip_prefix(r#"{"v":1,"wall":"#)?.split_once(',')?.0.parse().ok()
 }
 
 fn percent(text: &str) -> String {
@@ -78,9 +122,19 @@ pub fn read_files(
     with_spans: bool,
     index: &mut TraceIndex,
 ) -> io::Result<()> {
-    let request = wanted.request.map(|request| format!("\"request\":\"{request}\""));
-    // The search is in unparsed lines, so the already escaped key also needs JSON escaping.
-    let key = wanted.key.as_ref().map(|key| format!("\"key\":{}", serde_json::json!(key)));
+    let spans_since = with_spans.then_some(wanted.since);
+    scan_files(cluster, data_dir, std::slice::from_ref(wanted), spans_since, index)
+}
+
+/// Like [`read_files`], for the records that match any of several filters, in one pass.
+pub fn scan_files(
+    cluster: &Cluster,
+    data_dir: &Path,
+    wanted: &[RecordFilter],
+    spans_since: Option<u64>,
+    index: &mut TraceIndex,
+) -> io::Result<()> {
+    let filters: Vec<_> = wanted.iter().map(LineFilter::new).collect();
     for node in &cluster.nodes {
         let directory = node_dir(data_dir, node.id).join(files::DIRECTORY);
         let files = match files::list(&directory) {
@@ -99,13 +153,13 @@ pub fn read_files(
             };
             for line in complete_lines(file) {
                 let line = line?;
+                let wall = wall_of(&line);
                 if Span::is_line(&line) {
-                    if with_spans {
-                        index.read_span(&line, wanted.since);
+                    if let Some(since) = spans_since {
+                        index.read_span(&line, since);
                     }
-                } else if wanted.may_match(&line, request.as_deref(), key.as_deref()) {
-                    let until = if wanted.until == 0 { u64::MAX } else { wanted.until };
-                    index.read_within(&line, wanted.since..=until);
+                } else if let Some(filter) = filters.iter().find(|it| it.may_match(&line, wall)) {
+                    index.read_within(&line, filter.time.clone());
                 }
             }
             if index.len() > RECORDS_MAX {
@@ -224,6 +278,26 @@ pub async fn fetch(node: &Node, query: &str, password: Option<&str>) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn filter(key: &str, since: u64, until: u64) -> RecordFilter {
+        RecordFilter { request: None, key: Some(key.to_owned()), since, until }
+    }
+
+    #[test]
+    fn overlapping_filters_of_one_key_share_a_query_of_bounded_length() {
+        let mut filters: Vec<_> = (0..30).map(|at| filter("a", at, at + 20)).collect();
+        filters.extend([filter("b", 5, 25), filter("a", 50, 100)]);
+        let merged = RecordFilter::merge(filters);
+        let times: Vec<_> = merged.iter().map(|it| (it.since, it.until)).collect();
+        assert_eq!(times, [(0, 40), (21, 49), (50, 100), (5, 25)]);
+    }
+
+    #[test]
+    fn a_line_of_another_time_is_not_parsed() {
+        let line = r#"{"v":1,"wall":7,"type":"SET","key":"a"}"#;
+        assert!(LineFilter::new(&filter("a", 7, 0)).may_match(line, wall_of(line)));
+        assert!(!LineFilter::new(&filter("a", 1, 6)).may_match(line, wall_of(line)));
+    }
 
     #[test]
     fn a_last_line_without_its_end_is_not_read() {

@@ -219,22 +219,21 @@ async fn draw(
     stories: Vec<Story>,
     mut requests: Vec<OpId>,
 ) -> Result<(), Failure> {
-    for story in stories.iter().filter(|_| arguments.shows_steps()) {
-        let tries = story.spans.iter().take(steps::TRIES_MAX);
-        let since = story.began().saturating_sub(CLOCK_SKEW_MICROS);
-        let until = tries.clone().map(Span::ended).max().unwrap_or(0) + STEPS_AFTER_MICROS;
-        for key in tries.flat_map(steps::keys_of).collect::<BTreeSet<_>>() {
-            let wanted = gather::RecordFilter { request: None, key: Some(key), since, until };
-            read(cluster, paths, &wanted, index).await?;
+    if arguments.shows_steps() {
+        read_all(cluster, paths, stories.iter().flat_map(step_filters).collect(), index).await?;
+        let summaries = index.summaries();
+        for story in &stories {
+            let found = steps::requests_of(story, &summaries);
+            if found.is_empty() && !step_filters(story).is_empty() {
+                out::note(format!("the steps of {} are no longer in memory", story.root));
+            } else if story.spans.len() > steps::TRIES_MAX {
+                out::note(format!("steps are shown for the first {} messages", steps::TRIES_MAX));
+            }
+            requests.extend(found);
         }
-        let found = steps::requests_of(story, &index.summaries());
-        if found.is_empty() {
-            out::note(format!("the steps of {} are no longer in memory", story.root));
-        } else if story.spans.len() > steps::TRIES_MAX {
-            out::note(format!("steps are shown for the first {} messages", steps::TRIES_MAX));
-        }
-        requests.extend(found);
     }
+    let gaps = requests.iter().filter_map(|request| gap_filter(index, *request)).collect();
+    read_all(cluster, paths, gaps, index).await?;
     let mut seen = BTreeSet::new();
     let mut traces: Vec<RequestTrace> = Vec::new();
     let most = if arguments.format == Format::Shiviz { 0 } else { STEP_DIAGRAMS_MAX };
@@ -242,7 +241,6 @@ async fn draw(
         if !seen.insert(request) {
             continue;
         }
-        fill_gaps(cluster, paths, index, request).await?;
         let Some(trace) = index.trace(request) else { continue };
         let steps = trace.steps.iter().take(most).filter(|step| seen.insert(step.request));
         let steps = Vec::from_iter(steps.filter_map(|step| index.trace(step.request)));
@@ -388,25 +386,42 @@ async fn collect(
     Ok(index)
 }
 
-/// Completes a trace by fetching all trace events of its time span.
-async fn fill_gaps(
+/// Selects the records of the requests that carried a story.
+fn step_filters(story: &Story) -> Vec<gather::RecordFilter> {
+    let tries = story.spans.iter().take(steps::TRIES_MAX);
+    let since = story.began().saturating_sub(CLOCK_SKEW_MICROS);
+    let until = tries.clone().map(Span::ended).max().unwrap_or(0) + STEPS_AFTER_MICROS;
+    let keys: BTreeSet<_> = tries.flat_map(steps::keys_of).collect();
+    let filter = |key| gather::RecordFilter { request: None, key: Some(key), since, until };
+    keys.into_iter().map(filter).collect()
+}
+
+/// Selects all records in the time span of a trace, if the trace may be incomplete.
+fn gap_filter(index: &TraceIndex, request: OpId) -> Option<gather::RecordFilter> {
+    let trace = index.trace(request).filter(RequestTrace::needs_search_by_time)?;
+    let walls = || trace.lines.iter().map(|line| line.wall);
+    let since = walls().min()?.saturating_sub(CLOCK_SKEW_MICROS);
+    let after = if trace.has_batch() { STEPS_AFTER_MICROS } else { CLOCK_SKEW_MICROS };
+    let until = walls().max()?.saturating_add(after);
+    Some(gather::RecordFilter { request: None, key: None, since, until })
+}
+
+/// Reads the files once, however many filters there are.
+async fn read_all(
     cluster: &Cluster,
     paths: &ClusterPaths,
+    filters: Vec<gather::RecordFilter>,
     index: &mut TraceIndex,
-    request: OpId,
 ) -> Result<(), Failure> {
-    let Some(trace) = index.trace(request).filter(RequestTrace::needs_search_by_time) else {
+    if filters.is_empty() {
         return Ok(());
-    };
-    let walls = || trace.lines.iter().map(|line| line.wall);
-    let (Some(first), Some(last)) = (walls().min(), walls().max()) else { return Ok(()) };
-    let after = if trace.has_batch() { STEPS_AFTER_MICROS } else { CLOCK_SKEW_MICROS };
-    let wanted = gather::RecordFilter {
-        since: first.saturating_sub(CLOCK_SKEW_MICROS),
-        until: last.saturating_add(after),
-        ..gather::RecordFilter::default()
-    };
-    read(cluster, paths, &wanted, index).await.map(|_| ())
+    }
+    let filters = gather::RecordFilter::merge(filters);
+    gather::scan_files(cluster, &paths.data_dir, &filters, None, index).map_err(unreadable)?;
+    for wanted in &filters {
+        gather::fetch_from_nodes(cluster, wanted, index).await;
+    }
+    Ok(())
 }
 
 async fn read(
