@@ -394,6 +394,7 @@ fn print_table(verdict: &ClusterVerdict, polled: &[PolledNode]) -> io::Result<()
         "SUSPECTS"
     ))?;
     polled.iter().try_for_each(|node| out::line(row(node)))?;
+    print_remote_actors(polled)?;
     print_groups(polled)?;
     for node in polled {
         let Some(page) = &node.status else { continue };
@@ -410,6 +411,30 @@ fn print_table(verdict: &ClusterVerdict, polled: &[PolledNode]) -> io::Result<()
         out::line(entity_faults::shown(&warning))?;
     }
     polled.iter().filter_map(|node| node.entity_faults.as_ref()).try_for_each(entity_faults::print)
+}
+
+fn print_remote_actors(polled: &[PolledNode]) -> io::Result<()> {
+    let mut rows = Vec::new();
+    for page in polled.iter().flat_map(|node| &node.status) {
+        rows.extend(page.remote_actors.iter().map(|actor| (page.id, actor)));
+    }
+    if rows.is_empty() {
+        return Ok(());
+    }
+    rows.sort_by_key(|&(node, actor)| (&actor.name, node));
+    out::line(format!(
+        "{BOLD}{:<28} {:<10} {:>8} {:>6} {:>10} {:>8}{PLAIN}",
+        "REMOTE ACTOR", "STATE", "RESTARTS", "INBOX", "RECEIVED", "REJECTED"
+    ))?;
+    rows.iter().try_for_each(|(node, actor)| {
+        let address = format!("{node}/{}", printable(&actor.name));
+        let state = printable(&actor.state);
+        let color = if actor.warning.is_some() { RED } else { GREEN };
+        out::line(format!(
+            "{address:<28} {color}{state:<10}{PLAIN} {:>8} {:>6} {:>10} {:>8}",
+            actor.restarts, actor.inbox, actor.received, actor.rejected
+        ))
+    })
 }
 
 fn print_groups(polled: &[PolledNode]) -> io::Result<()> {

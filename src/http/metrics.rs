@@ -4,9 +4,9 @@
 //! command's histogram is omitted until the command is first used. Its counters are always present.
 
 use super::{
-    AdmissionReport, EntityStatus,
+    AdmissionReport, EntityStatus, RemoteActorRow,
     exposition::{Exposition, Unit},
-    ready,
+    ready, remote_actors,
 };
 use simpledynamo_actors::{
     common::metrics::{Metrics, OUTCOMES},
@@ -40,6 +40,7 @@ pub(super) struct MetricInputs<'a> {
     pub(super) metrics: &'a Metrics,
     pub(super) admission: &'a AdmissionReport,
     pub(super) entities: &'a EntityStatus,
+    pub(super) remote_actors: &'a [RemoteActorRow],
     pub(super) flow: Counts,
     /// The start time in Unix seconds.
     pub(super) started: u64,
@@ -56,6 +57,7 @@ pub(super) fn render(inputs: &MetricInputs<'_>) -> String {
     admission(&mut out, inputs);
     entities(&mut out, inputs);
     supervision(&mut out, inputs.entities);
+    remote_actors::metrics(&mut out, inputs.remote_actors);
     clients(&mut out, inputs);
     store(&mut out, inputs);
     pages(&mut out, inputs);
@@ -446,6 +448,7 @@ mod tests {
                 waiting: [("counter".to_owned(), 2)].into(),
                 ..EntityStatus::default()
             },
+            remote_actors: &[RemoteActorRow::default()],
             flow: Counts::default(),
             started: 1,
             resident: 2,

@@ -25,6 +25,7 @@ mod load;
 mod metrics;
 mod overload;
 mod ready;
+mod remote_actors;
 mod ring_waits;
 mod site;
 mod status;
@@ -35,6 +36,7 @@ pub(crate) use entities::jobs_without_worker;
 pub use entities::{EntityOverview, EntityStatus};
 pub use load::{EntityLoad, Load};
 pub use overload::AdmissionReport;
+pub use remote_actors::RemoteActorRow;
 pub use status::{LinkRow, MemberRow, StatusPage};
 pub use verdict::QuorumRules;
 pub(crate) use verdict::{ClusterVerdict, Health, StatusAnswer};
@@ -59,7 +61,7 @@ use simpledynamo_actors::{
     flow::{Reader, SpanLog},
     messages::{
         AskRingProgress, AskStatus, AskTable, AskTraffic, CountWaiting, LocalGet, NodeHandle,
-        Status, Table, Traffic,
+        RemoteInboxes, Status, Table, Traffic,
     },
     storage::{damaged_stores, newest_unrestored},
 };
@@ -103,6 +105,7 @@ pub struct HttpDeps {
     pub flow: Reader,
     pub spans: SpanLog,
     pub waiting: CountWaiting,
+    pub inboxes: RemoteInboxes,
 }
 
 impl From<&NodeHandle> for HttpDeps {
@@ -120,6 +123,7 @@ impl From<&NodeHandle> for HttpDeps {
             flow: node.flow.clone(),
             spans: node.transactions.spans.clone(),
             waiting: node.waiting.clone(),
+            inboxes: node.remote.inboxes.clone(),
         }
     }
 }
@@ -309,6 +313,7 @@ impl HttpState {
             stores_kept: ready::stores_kept(&self.settings.dir),
             has_unrestored_store: newest_unrestored(&self.settings.dir).is_some(),
             entities,
+            remote_actors: remote_actors::rows(&self.node.inboxes),
             certificate,
             users_file,
             learner_blocked,
@@ -359,6 +364,7 @@ async fn metrics_text(State(state): State<HttpState>) -> Response {
         metrics: &state.node.metrics,
         admission: &admission,
         entities: &entities,
+        remote_actors: &remote_actors::rows(&state.node.inboxes),
         flow: state.node.flow.counts(),
         started: state.started,
         resident: crate::resp::resident_bytes(),

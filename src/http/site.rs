@@ -17,7 +17,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// Path, content type and contents.
-pub(super) const FILES: [(&str, &str, &str); 15] = [
+pub(super) const FILES: [(&str, &str, &str); 16] = [
     ("/", HTML, include_str!("site/index.html")),
     ("/site/page.css", CSS, include_str!("site/page.css")),
     ("/site/icon.svg", IMAGE, include_str!("site/icon.svg")),
@@ -25,6 +25,7 @@ pub(super) const FILES: [(&str, &str, &str); 15] = [
     ("/site/ring.js", SCRIPT, include_str!("site/ring.js")),
     ("/site/charts.js", SCRIPT, include_str!("site/charts.js")),
     ("/site/nodes.js", SCRIPT, include_str!("site/nodes.js")),
+    ("/site/actors.js", SCRIPT, include_str!("site/actors.js")),
     ("/site/entities.js", SCRIPT, include_str!("site/entities.js")),
     ("/site/keys.js", SCRIPT, include_str!("site/keys.js")),
     ("/site/browser.js", SCRIPT, include_str!("site/browser.js")),

@@ -1,7 +1,7 @@
 //! The JSON of `/status`. It is a stable interface: fields may only be added. Fields with
 //! `#[serde(default)]` are missing in responses of older versions.
 
-use super::{ActorReplies, AdmissionReport, EntityStatus, load::Load, ready};
+use super::{ActorReplies, AdmissionReport, EntityStatus, RemoteActorRow, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
 use simpledynamo_data::value::key_groups::split_register;
@@ -134,6 +134,8 @@ pub struct StatusPage {
     /// The values in force of the settings that need a restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remote_actors: Vec<RemoteActorRow>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -235,7 +237,8 @@ impl StatusPage {
             &self.certificate,
             &self.users_file,
         ];
-        one.into_iter().flatten().chain(&self.stores_kept).chain(&self.differences)
+        let actors = self.remote_actors.iter().filter_map(|actor| actor.warning.as_ref());
+        one.into_iter().flatten().chain(&self.stores_kept).chain(&self.differences).chain(actors)
     }
 
     pub(super) fn new(
@@ -300,6 +303,7 @@ impl StatusPage {
             overloaded: None,
             admission: None,
             settings: BTreeMap::new(),
+            remote_actors: Vec::new(),
             links: traffic.links.iter().map(link).collect(),
         }
     }

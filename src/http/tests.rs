@@ -81,6 +81,7 @@ fn deps(node: &Addr<Node>) -> HttpDeps {
         status: node.clone().recipient(),
         table: node.clone().recipient(),
         traffic: node.clone().recipient(),
+        inboxes: Default::default(),
         local_get: node.clone().recipient(),
         metrics: Arc::default(),
         admission: AdmissionControl::idle(),

@@ -13,7 +13,7 @@ const text = (value) => shown(new TextEncoder().encode(value));
 /** @param {string} value */
 const reason = (value) => text(value.replaceAll("\n", " "));
 /** @param {string} value */
-const code = (value) => el("code", { class: "bytes" }, text(value));
+export const code = (value) => el("code", { class: "bytes" }, text(value));
 /** @param {number} millis */
 const time = (millis) => (millis < 8e15 ? new Date(millis).toISOString().slice(0, 19).replace("T", " ") : "–");
 
@@ -28,7 +28,7 @@ function hasEntities(node) {
  * @param {HTMLElement} box
  * @param {(Node | string)[][]} rows
  */
-function fill(box, rows) {
+export function fill(box, rows) {
   const titles = [...box.querySelectorAll("thead th")].map((title) => title.textContent);
   const body = el("tbody", {}, ...rows.map(([name, ...cells]) => el("tr", {},
     el("th", { scope: "row" }, name),

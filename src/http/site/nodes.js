@@ -34,8 +34,9 @@ function disk({ disk_bytes, disk_free }) {
 }
 
 /** What an operator should know of a node that answers. */
-function warnings({ not_ready, learner_blocked, store_damaged, disk_short, overloaded, certificate, differences }) {
-  return [not_ready, learner_blocked, store_damaged, disk_short, overloaded, certificate, ...(differences ?? [])].filter(Boolean);
+function warnings({ not_ready, learner_blocked, store_damaged, disk_short, overloaded, certificate, differences, remote_actors }) {
+  const actors = (remote_actors ?? []).map((actor) => actor.warning);
+  return [not_ready, learner_blocked, store_damaged, disk_short, overloaded, certificate, ...(differences ?? []), ...actors].filter(Boolean);
 }
 
 export class Nodes {

@@ -34,7 +34,12 @@ export interface ValuePage {
 }
 
 export interface NodeView {
-  status?: { entities?: { types?: object; waiting?: object; dead_letters?: number; quarantined?: number } } | null;
+  id: number;
+  error: string | null;
+  status?: {
+    entities?: { types?: object; waiting?: object; dead_letters?: number; quarantined?: number };
+    remote_actors?: { name: string; state: string; restarts: number; inbox: number; received: number; rejected: number; warning: string | null }[];
+  } | null;
 }
 
 export interface EntitiesView {
