@@ -190,7 +190,11 @@ impl SpanLog {
         let start = start.and_then(|id| memory.starts.get(&id));
         let mut from = text.from;
         if let Some((parent, sender)) = start.and_then(|start| start.sender.as_ref()) {
-            (span.parent, from) = (*parent, sender);
+            from = sender;
+            // Without a cause, the messages of an atomic call stay linked to the first.
+            if *parent != SpanId::NONE {
+                span.parent = *parent;
+            }
         }
         if let Some((request, began)) = start.and_then(|start| start.request) {
             let took = span.ended().saturating_sub(began);

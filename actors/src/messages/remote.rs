@@ -130,8 +130,8 @@ pub struct IncomingCall {
     pub(crate) from: NodeId,
     pub(crate) cause: Cause,
     pub span_id: SpanId,
-    /// Only for a `do_send`.
-    pub(crate) span: Option<OpenSpan>,
+    /// Only for a `do_send`. The box keeps the other requests small.
+    pub(crate) span: Option<Box<OpenSpan>>,
     pub(crate) _permit: OwnedSemaphorePermit,
 }
 

@@ -148,7 +148,7 @@ impl RemoteService {
         match request {
             RemoteRequest::Send(outgoing, receivers) => self.send(now, outgoing, receivers),
             RemoteRequest::Reply(IncomingCall { from, call, cause, span, _permit, .. }, result) => {
-                finish_span(span, result.as_ref().err());
+                finish_span(span.map(|boxed| *boxed), result.as_ref().err());
                 self.reply(from, call, cause, result);
             }
             RemoteRequest::Subscribe(subscription) => self.deps.detector.do_send(subscription),
@@ -306,7 +306,7 @@ impl RemoteService {
                 from,
                 cause,
                 span_id: SpanId(context.span),
-                span: self.receiver_span(call, context),
+                span: self.receiver_span(call, context).map(Box::new),
                 _permit,
             };
             inbox.queue.send(incoming).map_err(|_| RemoteErrorKind::Unreachable)
