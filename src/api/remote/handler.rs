@@ -5,7 +5,10 @@ use actix::{Context, Handler, Message, dev::MessageResponse};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::messages::{IncomingCall, RemoteRequest, RemoteResult};
 use simpledynamo_protocol::message::RemoteErrorKind;
-use std::{cell::Cell, rc::Rc};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 use tokio::{
     sync::{mpsc, oneshot, oneshot::error::TryRecvError},
     task::spawn_local,
@@ -59,12 +62,12 @@ where
 pub(super) struct Responder {
     pub(super) incoming: Option<IncomingCall>,
     pub(super) service: mpsc::UnboundedSender<RemoteRequest>,
-    pub(super) has_completed_call: Rc<Cell<bool>>,
+    pub(super) has_completed_call: Arc<AtomicBool>,
 }
 
 impl Responder {
     fn reply(mut self, reply: &impl Serialize) {
-        self.has_completed_call.set(true);
+        self.has_completed_call.store(true, Ordering::Relaxed);
         match self.incoming.take_if(|incoming| incoming.call.rpc.is_none()) {
             Some(incoming) => incoming.complete(),
             None => self.send(encoding::encode(reply).map_err(RemoteErrorKind::ReplyFailed)),

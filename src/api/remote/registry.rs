@@ -97,7 +97,7 @@ impl ActorRegistry {
                 has_thread: has_threads,
                 hides_panics: self.hides_panics,
                 has_handled: self.has_handled.clone(),
-                has_completed_call: Rc::default(),
+                has_completed_call: Arc::default(),
                 stats,
             };
             let key = ActorKey { node: me, name: &name }.to_string();

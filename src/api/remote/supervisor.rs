@@ -9,7 +9,7 @@ use simpledynamo_actors::{
     messages::{IncomingCall, RemoteActorState, RemoteActorStats, RemoteRequest},
 };
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
@@ -34,7 +34,7 @@ pub(super) struct Supervisor {
     pub(super) hides_panics: bool,
     pub(super) has_handled: Arc<AtomicBool>,
     /// Whether a handler has returned its result since the last restart.
-    pub(super) has_completed_call: Rc<Cell<bool>>,
+    pub(super) has_completed_call: Arc<AtomicBool>,
     pub(super) stats: Arc<RemoteActorStats>,
 }
 
@@ -48,7 +48,7 @@ impl Supervisor {
         let mut backoff = RestartBackoff::default();
         while !self.service.is_closed() {
             self.set_state(RemoteActorState::Running);
-            self.has_completed_call.set(false);
+            self.has_completed_call.store(false, Ordering::Relaxed);
             let started = Instant::now();
             let panic = self.run_instance(&create).await.err();
             let name = &self.name;
@@ -59,7 +59,8 @@ impl Supervisor {
                 return;
             }
             let why = panic.as_deref().unwrap_or("stopped");
-            let delay = backoff.next_delay(started.elapsed(), self.has_completed_call.get());
+            let delay = backoff
+                .next_delay(started.elapsed(), self.has_completed_call.load(Ordering::Relaxed));
             let number = self.stats.restarts.get() + 1;
             self.set_state(RemoteActorState::Restarting);
             limiter
