@@ -33,6 +33,7 @@ mod large_ring;
 mod multicast;
 mod references;
 mod remote_actors;
+mod remote_supervision;
 mod ring_changes;
 mod supervision;
 #[path = "../support/mod.rs"]
