@@ -13,6 +13,7 @@ use crate::{
         file::{BackupPart, BackupReader, HEADER},
         key_queue, page_queue, read_cluster, reply_timeout, store_all, write_backup,
     },
+    catalog::CatalogBackup,
     cli::client::Reply,
     common::{plural::plural, printable::printable},
     config::{Cluster, parse_size},
@@ -22,7 +23,7 @@ use crate::{
 use clap::Args;
 use futures::future::join_all;
 use simpledynamo_actors::backup::KeptSnapshot;
-use simpledynamo_data::{rdb, value::database::Database};
+use simpledynamo_data::{entity::topics::is_topic, rdb, value::database::Database};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     env,
@@ -356,25 +357,34 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
     if share > 0.0 { (keys as f64 / share).round() as u64 } else { 0 }
 }
 
-/// Checks the whole file and returns its numbers of parts and keys. An error names the first
-/// damaged part. With `decode`, also decodes every value, as a restore does.
-fn check_file(input: &BackupInput, decode: bool) -> Result<(u64, u64), Failure> {
+struct FileSummary {
+    parts: u64,
+    keys: u64,
+    /// Also true if only a value contains the prefix of topics.
+    has_topics: bool,
+}
+
+/// Checks the whole file. An error names the first damaged part. With `decode`, also decodes every
+/// value, as a restore does.
+fn check_file(input: &BackupInput, decode: bool) -> Result<FileSummary, Failure> {
     let in_file = |why: String| Failure::new(format!("{}: {why}", input.name));
     let mut reader = BackupReader::open(&input.path).map_err(in_file)?;
     let (mut parts, mut keys) = (0, 0);
+    let mut has_topics = false;
     while let Some(part) = reader.next_part().map_err(in_file)? {
         (parts, keys) = (parts + 1, keys + part.keys);
         catalog::in_part(&part.bytes).map_err(in_file)?;
+        has_topics = has_topics || part.bytes.windows(7).any(|it| it == b"@topic/");
         let mut entries = rdb::File::part(part.bytes);
         let in_part = |why| in_file(format!("part {parts} cannot be restored: {why}"));
         while decode && entries.next_entry().map_err(in_part)?.is_some() {}
     }
-    Ok((parts, keys))
+    Ok(FileSummary { parts, keys, has_topics })
 }
 
 pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
     let input = BackupInput::once(&arguments.file)?;
-    let (parts, keys) = check_file(&input, true)?;
+    let FileSummary { parts, keys, .. } = check_file(&input, true)?;
     let (parts, keys) = (plural(parts, "part"), plural(keys, "key"));
     out::line(format!("{} is intact: {keys} in {parts}", input.name))?;
     Ok(())
@@ -388,7 +398,7 @@ pub(super) async fn restore(
     let RestoreArguments { file, replace, missing, settings, offline, node } = arguments;
     // Check the whole file first, so that nothing is restored from a damaged one.
     let input = BackupInput::repeatable(file)?;
-    let (_, expected) = check_file(&input, false)?;
+    let FileSummary { keys: expected, has_topics, .. } = check_file(&input, false)?;
     let file = &input.path;
     if *offline {
         out::line(format!("{} to restore", plural(expected, "key")))?;
@@ -408,6 +418,50 @@ pub(super) async fn restore(
     out::line(format!("{} to restore", plural(expected, "key")))?;
     let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
     let begun = Instant::now();
+    let passes = async {
+        if has_topics {
+            restore_keys(cluster, file, RestorePass::Topics, &counts, *replace).await?;
+        }
+        let rest = if has_topics { RestorePass::OtherKeys } else { RestorePass::AllKeys };
+        restore_keys(cluster, file, rest, &counts, *replace).await
+    };
+    let saved_catalog = tokio::select! {
+        saved = passes => saved?,
+        () = counts.report_progress() => return Ok(()),
+    };
+    if let Some(saved) = saved_catalog {
+        catalog::restore(cluster, saved, *settings, &counts).await?;
+    }
+    counts.conclude(begun)
+}
+
+/// Topics are restored first. A subscribed entity would take a missing topic for a deleted one, and
+/// then handle its messages again.
+#[derive(Clone, Copy)]
+enum RestorePass {
+    Topics,
+    OtherKeys,
+    AllKeys,
+}
+
+impl RestorePass {
+    fn includes(self, key: &[u8]) -> bool {
+        match self {
+            RestorePass::Topics => is_topic(key),
+            RestorePass::OtherKeys => !is_topic(key),
+            RestorePass::AllKeys => true,
+        }
+    }
+}
+
+/// Also returns the file's catalog.
+async fn restore_keys(
+    cluster: &Cluster,
+    file: &Path,
+    pass: RestorePass,
+    counts: &CopyCounts,
+    replace: bool,
+) -> Result<Option<CatalogBackup>, Failure> {
     let (keys, receiver) = key_queue(&cluster.limits);
     let mut saved_catalog = None;
     let read = async {
@@ -419,24 +473,15 @@ pub(super) async fn restore(
             saved_catalog = catalog::in_part(&bytes).map_err(in_file)?.or(saved_catalog.take());
             let mut part = rdb::File::part(bytes);
             while let Some(entry) = part.next_entry().map_err(in_file)? {
-                if !put_entry(entry, &keys, &counts).await {
+                if pass.includes(&entry.key) && !put_entry(entry, &keys, counts).await {
                     return Ok(());
                 }
             }
         }
         Ok::<_, Failure>(())
     };
-    let store = store_all(cluster, receiver, &counts, *replace);
-    let (read, stored) = tokio::select! {
-        ended = async { tokio::join!(read, store) } => ended,
-        () = counts.report_progress() => return Ok(()),
-    };
-    read?;
-    stored?;
-    if let Some(saved) = saved_catalog {
-        catalog::restore(cluster, saved, *settings, &counts).await?;
-    }
-    counts.conclude(begun)
+    let (read, stored) = tokio::join!(read, store_all(cluster, receiver, counts, replace));
+    read.and(stored).map(|()| saved_catalog)
 }
 
 /// Restores everything but the keys. The catalog is at the start of the first part.
