@@ -1,12 +1,12 @@
 //! A handler's context: it collects the messages, jobs and timers that commit with the new state.
 
-use super::{Answer, Entity, Handle, Takes, Topic, Unwritable, encoding};
+use super::{Answer, Entity, Handle, Published, Takes, Topic, Unwritable, encoding};
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_data::entity::{
     self, DeliveryKind, END_TIMER, Handled, Handling, Interner, OutgoingMessage, RefusalCause,
-    SpanId, Timer, jobs, topics,
+    SpanId, Timer, jobs, subscriptions, topics,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{
@@ -109,6 +109,37 @@ impl<E: Entity> Cx<E> {
         }
     }
 
+    /// Subscribes to the [`Topic`] with this name. This entity handles each message that is
+    /// published after the new state commits, exactly once and in order, as a [`Published`].
+    ///
+    /// An existing subscription to the topic keeps its position.
+    pub fn subscribe<M: Serialize + DeserializeOwned>(&mut self, topic: Topic<M>, name: &str)
+    where
+        E: Handle<Published<M>> + Takes<Published<M>>,
+    {
+        let message = <E as Takes<Published<M>>>::MESSAGE;
+        self.effects.timers.push(subscriptions::timer(&topic.key(name), message, None));
+    }
+
+    /// Like [`subscribe`](Cx::subscribe), for the messages after a position. With 0, these are all
+    /// messages. To move an existing subscription, [`unsubscribe`](Cx::unsubscribe) first.
+    pub fn subscribe_after<M: Serialize + DeserializeOwned>(
+        &mut self,
+        topic: Topic<M>,
+        name: &str,
+        position: u64,
+    ) where
+        E: Handle<Published<M>> + Takes<Published<M>>,
+    {
+        let message = <E as Takes<Published<M>>>::MESSAGE;
+        self.effects.timers.push(subscriptions::timer(&topic.key(name), message, Some(position)));
+    }
+
+    /// Ends the subscription to a topic, if there is one. It delivers nothing after this message.
+    pub fn unsubscribe<M: Serialize + DeserializeOwned>(&mut self, topic: Topic<M>, name: &str) {
+        self.cancel(topic.key(name).to_vec().into());
+    }
+
     /// Logs a line at the level `info`, once, after the new state is committed. A handler may run
     /// several times, so `println!` and the `log` macros would repeat it.
     pub fn log(&mut self, line: impl Display) {
@@ -194,8 +225,8 @@ impl<E: Entity> Cx<E> {
         self.cancel(name.to_owned().into());
     }
 
-    /// Deletes this entity's state and timers when the handler returns. Its outgoing messages and
-    /// jobs are still delivered. A later message finds the default state.
+    /// Deletes this entity's state, timers and subscriptions when the handler returns. Its outgoing
+    /// messages and jobs are still delivered. A later message finds the default state.
     pub fn end(&mut self) {
         self.effects.ends = true;
     }

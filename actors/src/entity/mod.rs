@@ -47,6 +47,7 @@ mod encoding;
 #[doc(hidden)]
 mod invoke;
 pub(crate) mod outbox;
+mod published;
 #[doc(hidden)]
 pub mod supervision;
 mod topic;
@@ -64,6 +65,9 @@ pub use invoke::{
     ExecutionObserver, ShowViaNothing, ShowViaSerialize, Tied, ViaHandle, ViaLook, ViaNothing,
     observe_executions, shown,
 };
+pub use published::Published;
+#[doc(inline)]
+pub use simpledynamo_data::entity::subscriptions::TopicGap;
 pub use simpledynamo_data::entity::{EntityType, EntityTypes, MessageType};
 #[doc(inline)]
 pub use supervision::{DryRuns, SelfRestart};

@@ -1,10 +1,13 @@
-//! Outbox: delivers entities' outgoing messages, fires their timers, and offers their jobs to
-//! workers.
+//! Outbox: delivers entities' outgoing messages and the topics to which they subscribe, fires their
+//! timers, and offers their jobs to workers.
 //!
 //! The entity's first replica does this work. Each later replica waits longer, so it acts only if
 //! the earlier ones are down or do not know the type. Two nodes acting together duplicate nothing:
 //! one transaction removes a message from the sender and applies it to the receiver, and the write
 //! that handles a timer also removes it.
+
+mod schedule;
+mod subscriptions;
 
 use crate::{
     common::{clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter},
@@ -14,6 +17,7 @@ use crate::{
     transaction::Transactions,
 };
 use bytes::Bytes;
+use futures::future::join;
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     common::args::Failure,
@@ -107,11 +111,16 @@ enum DeliveryProgress {
 
 impl Outbox {
     pub(crate) async fn run(self) {
+        let outbox = Rc::new(self);
+        join(outbox.clone().serve_due_entities(), outbox.serve_subscriptions()).await;
+    }
+
+    async fn serve_due_entities(self: Rc<Self>) {
         if self.entities == EntityTypes::NONE {
             return;
         }
         let started = (Instant::now(), self.clock.now().wall);
-        let outbox = Rc::new(self);
+        let outbox = self;
         let retries: Rc<RefCell<RetryState>> = Rc::default();
         let log_limiter = Rc::new(LogLimiter::default());
         loop {
@@ -153,7 +162,7 @@ impl Outbox {
                 });
             }
             if let Some(at) = outbox.due.next(wall) {
-                next = next.min(now + Duration::from_millis(at - wall));
+                next = next.min(now + Duration::from_millis(at - wall).min(SLEEP_MAX));
             }
             let _ = timeout(next.saturating_duration_since(now), outbox.due.changed()).await;
         }
@@ -338,6 +347,11 @@ impl Outbox {
     }
 }
 
+/// The backoff after a turn without progress, which follows `turns` others.
+fn pause_after(turns: u32) -> Duration {
+    PAUSE_FIRST.saturating_mul(1 << turns.min(10)).min(PAUSE_MAX)
+}
+
 impl RetryState {
     /// Marks an entity as busy. Returns whether its last turn has met an unknown message.
     fn begin(&mut self, key: &Key) -> bool {
@@ -354,8 +368,7 @@ impl RetryState {
         let now = Instant::now();
         let first = OutboxBackoff { turns: 0, next_try: now, has_unknown: false };
         let failed = self.failed.entry(key).or_insert(first);
-        failed.next_try =
-            now + PAUSE_FIRST.saturating_mul(1 << failed.turns.min(10)).min(PAUSE_MAX);
+        failed.next_try = now + pause_after(failed.turns);
         failed.turns += 1;
         failed.has_unknown = progress == DeliveryProgress::UnknownMessage;
     }

@@ -67,6 +67,7 @@ mod ring_changes;
 mod rng;
 mod sim;
 mod sockets;
+mod subscriptions;
 pub mod swarm;
 mod tasks;
 #[cfg(test)]

@@ -28,6 +28,7 @@ pub(crate) mod prune;
 mod queue;
 mod scan_batches;
 mod startup_scan;
+pub(crate) mod subscription_index;
 pub(crate) mod sweep_index;
 pub mod timer_index;
 mod walks;

@@ -3,6 +3,8 @@
 //!
 //! The writer thread updates the index with each commit, so the outbox never scans the store.
 
+use super::subscription_index::SubscriptionIndex;
+use crate::storage::{Store, StoreError};
 use parking_lot::Mutex;
 use simpledynamo_data::{
     entity::{self, SpanId, jobs},
@@ -22,6 +24,7 @@ pub struct TimerIndex(Arc<TimerTable>);
 struct TimerTable {
     entities: Mutex<BTreeMap<(WallMillis, Key), LastProgress>>,
     changed: Notify,
+    subscriptions: SubscriptionIndex,
 }
 
 /// An entity's next outgoing message, and when that message or the due time last changed.
@@ -39,6 +42,8 @@ impl TimerIndex {
         if old.is_none() && new.is_none() {
             return;
         }
+        // A subscription is a timer, so its entity has a due time.
+        self.0.subscriptions.change(key, stored.filter(|_| new.is_some()));
         let next = stored.filter(|_| new == Some(0)).and_then(entity::next_delivery);
         let mut entities = self.0.entities.lock();
         let before = old.and_then(|old| entities.remove(&(old, key.clone())));
@@ -49,6 +54,20 @@ impl TimerIndex {
             entities.insert((at, key.clone()), unchanged.unwrap_or((next, Instant::now())));
             self.0.changed.notify_one();
         }
+    }
+
+    /// Reads the subscriptions after the startup scan, which shows only due times.
+    pub(super) fn load_subscriptions(&self, store: &dyn Store) -> Result<(), StoreError> {
+        let entities = self.0.entities.lock();
+        for (_, key) in entities.keys().filter(|(_, key)| !jobs::is_job(key)) {
+            let record = store.get(key)?;
+            self.0.subscriptions.change(key, record.as_ref().map(|record| &record.datum));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn subscriptions(&self) -> &SubscriptionIndex {
+        &self.0.subscriptions
     }
 
     /// The entities that are due, each with its due time and the time of its last progress.

@@ -155,6 +155,15 @@ impl WatchNotifier {
         }
     }
 
+    /// Asks a key's replicas to notify this node of its changes, for [`WATCH_TTL`].
+    pub(crate) fn watch(&self, key: &Key) {
+        let body = Value::from(&b""[..]);
+        let news = News { topic: Topic::Awaited, name: Value::from(&key[..]), body };
+        // `Err`: there is no local subscriber.
+        let _ = self.notifications.send(news.clone());
+        self.route.do_send(RouteNotification(news));
+    }
+
     /// Offers a job to the worker of this node, and to at least one other.
     pub(crate) fn offer_job(&self, key: &Key) {
         self.notify_locally(key);

@@ -185,6 +185,7 @@ impl Writer {
                     Due::of((row.expires_at, row.deleted_at)),
                 );
             })?;
+        deps.due.load_subscriptions(&*store)?;
         let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {

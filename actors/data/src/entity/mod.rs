@@ -21,6 +21,7 @@ mod report;
 #[doc(hidden)]
 pub mod schema;
 mod snapshot;
+pub mod subscriptions;
 pub mod topics;
 
 pub use crate::types::{
@@ -55,6 +56,9 @@ pub const LOG: &str = "@log";
 
 /// The name of the timer that ends its entity.
 pub const END_TIMER: &str = "@end";
+
+/// The pauses between the tries of a message, in milliseconds. The next failure is the last.
+pub(crate) const BACKOFF: [u64; 3] = [200, 800, 3_200];
 
 /// Sends an entity a message that may change its state. Arguments: `KEY MESSAGE BODY [ID]`.
 pub(crate) const ASK: &str = "entity|ask";

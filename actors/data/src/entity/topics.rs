@@ -80,7 +80,10 @@ impl TopicPage {
 
     #[must_use]
     pub fn read(reply: &Value) -> Option<TopicPage> {
-        let mut from = Unpacker::new(reply);
+        TopicPage::read_from(Unpacker::new(reply))
+    }
+
+    pub(crate) fn read_from(mut from: Unpacker) -> Option<TopicPage> {
         let last = from.number()?;
         let messages = (0..from.number()?).map(|_| Some((from.number()?, from.bytes()?)));
         let messages = messages.collect::<Option<_>>()?;

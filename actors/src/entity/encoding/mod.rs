@@ -63,11 +63,22 @@ thread_local! {
 pub(super) fn decode_nested<T: DeserializeOwned, E: serde::de::Error>(
     bytes: &[u8],
 ) -> Result<T, E> {
-    decode_exactly(bytes).map_err(|why| {
-        let error = E::custom(&why);
-        NESTED_ERROR.set(Some(why));
-        error
+    decode_exactly(bytes).map_err(nested_error)
+}
+
+/// Like [`decode_nested`], for a message of a topic.
+pub(super) fn decode_nested_json<T: DeserializeOwned, E: serde::de::Error>(
+    json: &[u8],
+) -> Result<T, E> {
+    serde_json::from_slice(json).map_err(DecodeError::new).map_err(|why| {
+        nested_error(DecodeError { is_unknown_name: why.text.starts_with("unknown "), ..why })
     })
+}
+
+fn nested_error<E: serde::de::Error>(why: DecodeError) -> E {
+    let error = E::custom(&why);
+    NESTED_ERROR.set(Some(why));
+    error
 }
 
 #[doc(hidden)]

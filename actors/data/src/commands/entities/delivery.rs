@@ -11,8 +11,8 @@ use super::{
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     entity::{
-        self, BodyForm, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, END_TIMER,
-        HandlerRefusal, RefusalCause, SpanId,
+        self, BACKOFF, BodyForm, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport,
+        END_TIMER, HandlerRefusal, RefusalCause, SpanId,
     },
     frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
@@ -21,8 +21,6 @@ use crate::{
 use bytes::Bytes;
 use std::rc::Rc;
 
-/// The pauses between the tries of a message, in milliseconds. The next failure is the last.
-const BACKOFF: [u64; 3] = [200, 800, 3_200];
 /// The most timers that one command fires, so that it holds its thread only briefly.
 const TIMERS_PER_WAKE: usize = 64;
 /// Errors are cut to this many characters, because a panic message can have any length.

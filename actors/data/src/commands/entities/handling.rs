@@ -1,7 +1,7 @@
 //! Message handling: runs a handler, and computes the entity that results.
 
-use super::idempotency;
-use crate::entity::topics;
+use super::{idempotency, topics::last_position};
+use crate::entity::{subscriptions, topics};
 use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
@@ -10,10 +10,10 @@ use crate::{
         RefusalCause, SpanId, Waiter, jobs,
     },
     types::{
-        entity::{DeliveryState, OutgoingMessage, StoredEntity},
+        entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
         packed::Packer,
     },
-    value::Key,
+    value::{Key, database::Database},
 };
 use bytes::Bytes;
 use std::rc::Rc;
@@ -208,13 +208,44 @@ fn add_effects(
         }
         for mut timer in timers {
             timer.delivery = next_delivery();
-            entity.timers.push(timer);
+            if topics::is_topic(&timer.name) {
+                subscribe(exec, entity, timer)?;
+            } else {
+                entity.timers.push(timer);
+            }
         }
     }
     choose_encoding(exec, entity)?;
     if ends {
         entity.end();
     }
+    Ok(())
+}
+
+fn subscribe(
+    exec: &mut Execution,
+    entity: &mut StoredEntity,
+    mut timer: Timer,
+) -> Result<(), Stop> {
+    if let Some(stored) = entity.timers.iter_mut().find(|it| it.name == timer.name) {
+        // Another position would skip or repeat messages.
+        stored.message = timer.message;
+        return Ok(());
+    }
+    if timer.name.len() > RECEIVER_BYTES_MAX {
+        return Err(format!("ERR a topic's key has at most {RECEIVER_BYTES_MAX} bytes").into());
+    }
+    if !exec.context().compacts_outboxes {
+        // The caller's node may know more about the cluster than the key's coordinator.
+        exec.database()?;
+        return Err(topics::DISABLED.into());
+    }
+    if timer.body.is_empty() {
+        // The read is part of the transaction, so the entity gets exactly the later publications.
+        let last = exec.within(Database::ZERO, |exec| last_position(exec, &timer.name))?;
+        timer.body = subscriptions::timer_body(last);
+    }
+    entity.timers.push(timer);
     Ok(())
 }
 

@@ -6,11 +6,13 @@ mod delivery;
 mod handling;
 mod idempotency;
 mod outbox;
+mod subscriptions;
 mod topics;
 
 use super::arity_error;
 use crate::commands::execution::Stop;
 use crate::entity::RefusalCause;
+use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
 use crate::types::stream::Stream;
 use crate::{
@@ -54,6 +56,8 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "-", "Delivers outgoing messages."),
     writer(PUBLISH, 4, topics::publish).about(GROUP, "-", "Appends a message to a topic."),
     reader(MESSAGES, 3, topics::messages).about(GROUP, "-", "Returns a topic's next messages."),
+    writer(CONSUME, -5, subscriptions::consume)
+        .about(GROUP, "-", "Delivers a topic's messages to a subscribed entity."),
     writer(BURY, 4, dead_letters::bury_job).about(GROUP, "-", "Makes a dead letter of a job."),
     writer(RETRY, 3, dead_letters::retry).about(GROUP, "-", "Retries a dead letter."),
 ];

@@ -36,7 +36,7 @@ const KEY_BYTES_MAX: usize = 32 * 1024;
 /// A batch ends once its messages and the states of their receivers have this many bytes.
 const BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A batch ends after this time, well before the next replica takes over.
-const TIME_MAX: Duration = Duration::from_millis(80);
+pub(super) const TIME_MAX: Duration = Duration::from_millis(80);
 /// Receivers are read in groups of this many, until they have [`BYTES_MAX`].
 const READ_GROUP: usize = 64;
 /// How many batches are tried while their receivers need a newer program.

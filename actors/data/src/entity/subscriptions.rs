@@ -1,0 +1,197 @@
+//! Subscriptions of entities to topics: their stored form, and the command that advances them.
+//!
+//! A subscription is stored as a timer that is never due. Its name is the topic's key, and its body
+//! is the position. Older releases therefore keep it unchanged, and delete it with its entity.
+
+use super::{
+    BACKOFF, SpanId, Timer,
+    topics::{TopicPage, is_topic},
+};
+use crate::{
+    types::{KeyData, StoredEntity},
+    value::{CollectionType, Datum, Key, NEVER, WallMillis, packed::Packer},
+};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::{fmt, time::Duration};
+
+/// `KEY TOPIC CURSOR PAGE [FORCE]`: see [`consume`].
+pub(crate) const CONSUME: &str = "entity|consume";
+
+/// The time of a subscription's timer. An entity with a due time is found when a node starts.
+pub const TIMER_AT: WallMillis = NEVER - 2;
+
+/// A break in the sequence of a topic's messages.
+// Dead letters store the index of the variant, so add new ones at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TopicGap {
+    /// The topic no longer has these messages. The subscription continues after them.
+    Missed {
+        /// The position of the first missed message.
+        first: u64,
+        /// The position of the last one.
+        last: u64,
+    },
+    /// The topic ends before the subscriber's position, because it was deleted or restored from a
+    /// backup. The subscription starts again at the beginning.
+    Reset {
+        /// The subscriber's position.
+        position: u64,
+        /// The topic's last position.
+        last: u64,
+    },
+}
+
+impl fmt::Display for TopicGap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Missed { first, last } => {
+                write!(f, "the topic no longer has the messages {first} to {last}")
+            }
+            Self::Reset { position, last } => {
+                write!(f, "the topic ends at {last}, before position {position}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for TopicGap {}
+
+/// The progress of a subscription. Every try of a message changes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cursor {
+    /// The position of the last message that was handled, missed or made a dead letter.
+    pub position: u64,
+    /// The span of the next message. Unlike a position, it recurs in no later subscription.
+    pub span: SpanId,
+    /// The failed tries of the next message.
+    pub failures: u64,
+}
+
+impl Cursor {
+    /// `None` unless the timer is a subscription with a position.
+    #[must_use]
+    pub fn of(timer: &Timer) -> Option<Cursor> {
+        let position = u64::from_le_bytes(*timer.body.first_chunk::<8>()?);
+        let delivery = timer.delivery;
+        let cursor = Cursor { position, span: delivery.span, failures: delivery.failures };
+        is_topic(&timer.name).then_some(cursor)
+    }
+
+    /// The pause before the next try.
+    #[must_use]
+    pub fn backoff(self) -> Duration {
+        let index = usize::try_from(self.failures).ok().and_then(|it| it.checked_sub(1));
+        Duration::from_millis(index.and_then(|it| BACKOFF.get(it).copied()).unwrap_or(0))
+    }
+
+    pub(crate) fn pack(self) -> Bytes {
+        [self.position, self.span.0, self.failures].map(u64::to_le_bytes).concat().into()
+    }
+}
+
+pub(crate) fn timer_body(position: u64) -> Bytes {
+    Bytes::copy_from_slice(&position.to_le_bytes())
+}
+
+/// Builds a handler's subscription. Without `after`, it gets the topic's last position.
+#[must_use]
+pub fn timer(topic: &[u8], message: &'static str, after: Option<u64>) -> Timer {
+    Timer {
+        at: TIMER_AT,
+        name: Bytes::copy_from_slice(topic),
+        message: message.into(),
+        body: after.map(timer_body).unwrap_or_default(),
+        ..Timer::default()
+    }
+}
+
+/// The topics to which a stored entity subscribes.
+#[must_use]
+pub fn of(stored: &Datum) -> Vec<(Key, Cursor)> {
+    let Datum::Packed { kind: CollectionType::Entity, value, .. } = stored.committed() else {
+        return Vec::new();
+    };
+    let mut content = KeyData::Packed(CollectionType::Entity, value.clone());
+    let Some(entity) = content.collection::<StoredEntity>() else { return Vec::new() };
+    let subscription = |it: &Timer| Cursor::of(it).map(|cursor| (Key::from(&it.name[..]), cursor));
+    entity.timers.iter().filter_map(subscription).collect()
+}
+
+/// Builds the transaction in which an entity handles a packed [`TopicPage`], if its subscription is
+/// still at `cursor`. It replies like [`deliver`](super::deliver).
+///
+/// The read of the page must begin after that of the cursor. An older page could end before the
+/// position, which would look like a deletion of the topic.
+#[must_use]
+pub fn consume(key: &[u8], topic: &[u8], cursor: Cursor, page: Bytes) -> Vec<Bytes> {
+    let key = Bytes::copy_from_slice(key);
+    vec![CONSUME.into(), key, Bytes::copy_from_slice(topic), cursor.pack(), page]
+}
+
+/// The input of one call of a subscriber's handler.
+pub(crate) struct TopicEvent {
+    /// The subscription's position afterwards.
+    pub(crate) position: u64,
+    pub(crate) json: Result<Bytes, TopicGap>,
+}
+
+impl TopicEvent {
+    /// The messages and gaps of the page that follows `position`.
+    pub(crate) fn all(page: TopicPage, mut position: u64) -> Vec<TopicEvent> {
+        let missed = |after: u64, last: u64| {
+            let gap = (last > after).then(|| TopicGap::Missed { first: after + 1, last })?;
+            Some(TopicEvent { position: last, json: Err(gap) })
+        };
+        if page.last < position {
+            let gap = TopicGap::Reset { position, last: page.last };
+            return vec![TopicEvent { position: 0, json: Err(gap) }];
+        }
+        if page.messages.is_empty() {
+            return Vec::from_iter(missed(position, page.last));
+        }
+        let mut events = Vec::with_capacity(page.messages.len());
+        for (next, json) in page.messages {
+            events.extend(missed(position, next.saturating_sub(1)));
+            events.push(TopicEvent { position: next, json: Ok(json) });
+            position = next;
+        }
+        events
+    }
+
+    /// The body of `Published`, in postcard. It ends with a number, so no publisher can make it end
+    /// like a schema.
+    pub(crate) fn body(&self, topic: &[u8]) -> Bytes {
+        let mut body = Packer::default();
+        body.number(self.json.is_err().into());
+        match self.json {
+            Ok(ref json) => body.bytes(json),
+            Err(TopicGap::Missed { first, last }) => {
+                [0, first, last].into_iter().for_each(|it| body.number(it));
+            }
+            Err(TopicGap::Reset { position, last }) => {
+                [1, position, last].into_iter().for_each(|it| body.number(it));
+            }
+        }
+        topic.splitn(3, |byte| *byte == b'/').skip(1).for_each(|name| body.bytes(name));
+        body.number(self.position);
+        body.into_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Entities and dead letters contain these bytes.
+    #[test]
+    fn stored_forms_never_change() {
+        let stored = timer(b"@topic/t/a/b", "M", Some(258));
+        assert_eq!((stored.at, &stored.body[..]), (u64::MAX - 2, &b"\x02\x01\0\0\0\0\0\0"[..]));
+        let body = |json| TopicEvent { position: 5, json }.body(&stored.name).to_vec();
+        assert_eq!(body(Ok("7".into())), b"\0\x017\x01t\x03a/b\x05");
+        assert!(body(Err(TopicGap::Missed { first: 4, last: 5 })).starts_with(&[1, 0, 4, 5]));
+        assert!(body(Err(TopicGap::Reset { position: 4, last: 2 })).starts_with(&[1, 1, 4, 2]));
+    }
+}

@@ -1,0 +1,157 @@
+//! Delivery of topics to this node's subscribed entities.
+//!
+//! A topic stores nothing about its subscribers. The node watches each topic once, and hands the
+//! new messages to each entity in a transaction on that entity alone.
+
+use super::{
+    DeliveryProgress, Outbox, Turn,
+    schedule::{Delivery, Poll, Role, Schedule},
+};
+use crate::{common::log_limit::LogLimiter, execution::Executor};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use simpledynamo_data::{
+    common::args::Failure,
+    entity::{
+        EntityTypes,
+        subscriptions::consume,
+        topics::{self, TopicPage},
+    },
+    frame::Frame,
+    operation::Context,
+    value::{Key, database::Database},
+};
+use simpledynamo_protocol::message::{News, Topic};
+use tokio::{
+    sync::broadcast::error::RecvError,
+    time::{Instant, sleep_until},
+};
+
+/// The rank of a node that stores an entity while its range moves to or from that node.
+const RANK_OF_OTHERS: u32 = 3;
+
+#[derive(Clone)]
+struct PackedPage {
+    last: u64,
+    bytes: Bytes,
+}
+
+impl Outbox {
+    pub(super) async fn serve_subscriptions(&self) {
+        let mut schedule = Schedule::default();
+        self.update_schedule(&mut schedule, true);
+        loop {
+            // A node without subscribers does not listen to wake-ups.
+            if !schedule.is_empty() {
+                self.run_schedule(&mut schedule).await;
+            }
+            self.due.subscriptions().changed().await;
+            self.update_schedule(&mut schedule, false);
+        }
+    }
+
+    fn update_schedule(&self, schedule: &mut Schedule, is_recovered: bool) {
+        let changes = self.due.subscriptions().take_changes();
+        if self.entities == EntityTypes::NONE {
+            return;
+        }
+        schedule.stagger = self.stagger();
+        for (entity, subscriptions) in changes {
+            let role = Role { rank: self.rank(&entity).unwrap_or(RANK_OF_OTHERS), is_recovered };
+            schedule.update(Instant::now(), &entity, role, &subscriptions);
+        }
+    }
+
+    /// Returns when no subscription is left.
+    async fn run_schedule(&self, schedule: &mut Schedule) {
+        let log_limiter = LogLimiter::default();
+        let mut notifications = self.notifier.notifications.subscribe();
+        let mut polls = FuturesUnordered::new();
+        let mut deliveries = FuturesUnordered::new();
+        while !(schedule.is_empty() && polls.is_empty() && deliveries.is_empty()) {
+            let now = Instant::now();
+            while let Some(poll) = schedule.begin_poll(now) {
+                polls.push(self.poll_topic(poll, &log_limiter));
+            }
+            loop {
+                let group = schedule.begin_deliveries(now);
+                let Some(first) = group.first() else { break };
+                // The read begins after the cursors were taken, as `consume` requires.
+                let page = self.read_page(first.topic.clone(), first.cursor.position).shared();
+                for delivery in group {
+                    deliveries.push(self.deliver_page(delivery, page.clone(), &log_limiter));
+                }
+            }
+            let next = schedule.next_due();
+            tokio::select! {
+                // A random choice would make a simulation irreproducible.
+                biased;
+                Some((topic, last)) = polls.next() => {
+                    schedule.stagger = self.stagger();
+                    schedule.end_poll(Instant::now(), &topic, last);
+                }
+                Some((delivery, progress)) = deliveries.next() => {
+                    schedule.end_delivery(Instant::now(), &delivery, progress);
+                }
+                () = self.due.subscriptions().changed() => self.update_schedule(schedule, false),
+                () = sleep_until(next.unwrap_or(now)), if next.is_some() => {}
+                heard = notifications.recv() => match heard {
+                    Ok(News { topic: Topic::Written, name, .. }) if topics::is_topic(&name) => {
+                        schedule.wake(Instant::now(), &Key::from(&name[..]));
+                    }
+                    // The next poll makes up for a dropped wake-up. `self` keeps the channel open.
+                    Ok(_) | Err(RecvError::Lagged(_) | RecvError::Closed) => {}
+                },
+            }
+        }
+    }
+
+    /// Returns the topic and its last position.
+    async fn poll_topic(&self, poll: Poll, log_limiter: &LogLimiter) -> (Key, Option<u64>) {
+        let Poll { topic, renews_watch } = poll;
+        if renews_watch {
+            self.notifier.watch(&topic);
+        }
+        let page = self.read_page(topic.clone(), u64::MAX).await;
+        if let Err(why) = &page {
+            log_limiter.info(|| {
+                format!("{topic}: subscribed entities are delayed: {}", why.escape_debug())
+            });
+        }
+        (topic, page.ok().map(|page| page.last))
+    }
+
+    async fn read_page(&self, topic: Key, after: u64) -> Result<PackedPage, Failure> {
+        let context = Context::new(self.clock.now().wall, self.value_bytes_max);
+        let executor = Executor::new(&self.transactions, context);
+        let page = match executor.execute_on_key(&topic, topics::messages(&topic, after)).await {
+            Ok(Frame::Bulk(packed)) => TopicPage::read(&packed)
+                .map(|page| PackedPage { last: page.last, bytes: Bytes::from_owner(packed) }),
+            Ok(Frame::Error(why)) => return Err(why),
+            Ok(_) => None,
+            Err(error) => return Err(error.into_text()),
+        };
+        page.ok_or_else(|| "ERR a node sent an unexpected reply".into())
+    }
+
+    async fn deliver_page(
+        &self,
+        delivery: Delivery,
+        page: impl Future<Output = Result<PackedPage, Failure>>,
+        log_limiter: &LogLimiter,
+    ) -> (Delivery, DeliveryProgress) {
+        let Delivery { ref topic, ref entity, cursor, is_forced, is_takeover } = delivery;
+        let command = async {
+            match page.await {
+                Ok(page) if page.last == cursor.position => Ok(Frame::Int(0)),
+                Ok(page) => {
+                    let args = consume(Database::of(entity).1, topic, cursor, page.bytes);
+                    self.transact(entity, args, Turn { at: 0, is_forced, is_takeover }).await
+                }
+                Err(why) => Err(why),
+            }
+        };
+        let (progress, _) = self.run_step(entity, command, log_limiter).await;
+        (delivery, progress)
+    }
+}
