@@ -1,6 +1,8 @@
 //! The commands of entities on a map of keys, with the time as an argument: retries, dead letters,
 //! answers, timers, the end of an entity, and idempotency keys.
 
+mod subscriptions;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Answer, Cx, Entity, EntityTypes, Handle};
