@@ -122,5 +122,5 @@ pub use api::{
 pub use cli::program;
 pub use simpledynamo_actors::{
     entity,
-    entity::{Answer, Cx, DryRuns, Entity, Handle, Look, SelfRestart, Topic},
+    entity::{Answer, Cx, DryRuns, Entity, Handle, Look, Published, SelfRestart, Topic, TopicGap},
 };

@@ -35,6 +35,7 @@ mod references;
 mod remote_actors;
 mod remote_supervision;
 mod ring_changes;
+mod subscriptions;
 mod supervision;
 #[path = "../support/mod.rs"]
 mod support;

@@ -123,8 +123,11 @@ impl World {
             {
                 return Some(0);
             }
+            if self.has_backlog(&record.datum) {
+                return Some(0);
+            }
             let lease = if jobs::is_job(&key) { JOB_LEASE } else { 0 };
-            Some(record.datum.due_at()?.saturating_sub(wall + lease))
+            Some(super::subscriptions::due_at(&record.datum)?.saturating_sub(wall + lease))
         });
         idle.min()
     }
