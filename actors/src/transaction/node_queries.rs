@@ -13,6 +13,8 @@ const QUERIES_IN_FLIGHT: usize = 64;
 const EXECUTIONS_MAX: usize = 1_024;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const ANSWER_OVERHEAD: usize = 128;
+/// The most bytes of new answers that a transaction passes on to the rest of its batch.
+const SHARED_BYTES_MAX: usize = 128 * 1024;
 
 const TOO_MANY: &str = "ERR the script asks the node too much (1024 queries in sequence, or 16 MiB of answers), and had no effect";
 
@@ -44,7 +46,7 @@ impl TxnDriver {
                 }
             }
             if was_right {
-                let is_small = bytes <= ANSWER_BYTES_MAX / 128;
+                let is_small = bytes <= SHARED_BYTES_MAX;
                 self.answers.set(is_small.then_some(work.answers));
                 return output;
             }
