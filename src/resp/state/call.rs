@@ -96,11 +96,11 @@ impl Call<'_> {
             if total > frame {
                 return Err(format!("ERR the key and values total {total} bytes: the limit is {frame} (limits.frame_bytes)").into());
             }
-            check_length(
-                name.len(),
-                key.len(),
-                if command.needs_space() { limits.key_bytes } else { KEY_BYTES_MAX },
-            )?;
+            // The executor checks every key. A long one is refused here, before it joins a batch.
+            if key.len() > limits.key_bytes {
+                let max = if command.needs_space() { limits.key_bytes } else { KEY_BYTES_MAX };
+                check_length(name.len(), key.len(), max)?;
+            }
         }
         command.keep = self.session.tracker.keep.get();
         Ok(Action::Data(command))
