@@ -7,8 +7,7 @@ use super::{
     spool::{PageFetch, PagesByName, Spool, SpooledKey, unreadable},
 };
 use crate::local::{client::Reply, failure::Failure};
-use simpledynamo_data::value::key_groups::is_group;
-use simpledynamo_data::value::{Key, database::Database};
+use simpledynamo_data::value::{Key, key_groups::dump_arguments};
 use simpledynamo_protocol::{
     pages::{PageName, TreeNode},
     ring::NodeId,
@@ -63,9 +62,7 @@ impl LargeKeyReader<'_, '_> {
     }
 
     async fn call(&mut self, subcommand: &[u8], rest: &[&[u8]]) -> Result<Reply, Failure> {
-        let (database, name) = Database::of(self.key);
-        let database = if is_group(self.key) { "GROUP".into() } else { database.to_string() };
-        let name = if is_group(self.key) { self.key } else { name };
+        let (name, database) = dump_arguments(self.key);
         let command = [&[b"DYNAMO", subcommand, name, database.as_bytes()], rest].concat();
         self.clients.call(self.replicas, &command).await
     }

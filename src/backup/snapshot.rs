@@ -7,11 +7,10 @@ use super::{
 };
 use crate::common::printable::quoted;
 use crate::local::failure::Failure;
-use simpledynamo_data::value::key_groups::split_register;
 use simpledynamo_data::{
     rdb::FragmentWriter,
     types::tree::PageSource,
-    value::{Datum, Key, database::Database},
+    value::{Datum, Key, key_groups::describe},
 };
 use simpledynamo_protocol::{
     backup::{CutError, CutPart, CutReader},
@@ -47,11 +46,7 @@ impl KeyError {
     fn skip(self, job: &BackupJob<'_>) -> Result<Key, BackupError> {
         match self {
             KeyError::Cut(CutError::PageLost { key, .. }) if job.skips_incomplete => {
-                let what = match split_register(&key) {
-                    Some((_, prefix)) => format!("the whole key group {}", quoted(prefix)),
-                    None => quoted(Database::of(&key).1),
-                };
-                job.spool.counts.leave_out(&what, "a part of it cannot be read");
+                job.spool.counts.leave_out(&describe(&key, quoted), "a part of it cannot be read");
                 Ok(key)
             }
             KeyError::Cut(error) => Err(error.into()),
@@ -169,7 +164,7 @@ async fn load_pages(cut: &Reader<'_>, keys: &[(Key, Datum)]) -> Result<LoadedPag
             loaded.insert((key, name), node);
         }
     }
-    Ok(LoadedPages(loaded))
+    Ok(loaded)
 }
 
 async fn read_nodes(
@@ -184,14 +179,7 @@ async fn read_nodes(
     nodes.collect()
 }
 
-#[derive(Debug)]
-struct LoadedPages(BTreeMap<(Key, PageName), Arc<TreeNode>>);
-
-impl PageSource for LoadedPages {
-    fn page(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {
-        self.0.get(&(key.clone(), name)).cloned()
-    }
-}
+type LoadedPages = BTreeMap<(Key, PageName), Arc<TreeNode>>;
 
 struct CutPages<'r, 'a> {
     cut: &'r Reader<'a>,

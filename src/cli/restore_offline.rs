@@ -12,10 +12,7 @@ use crate::{
     config::Cluster,
 };
 use simpledynamo_actors::{node::preload::Preload, settings::Settings};
-use simpledynamo_data::types::{
-    key_group::{GroupContext, KeyGroup},
-    tree::TreeError,
-};
+use simpledynamo_data::types::{key_group::RecordBuilder, tree::TreeError};
 use simpledynamo_data::{
     rdb::{self, FileEntry},
     types::{KeyData, chunk_if_large, page_if_large, tree::Paging},
@@ -24,7 +21,6 @@ use simpledynamo_protocol::{
     record::{Datum, Key},
     ring::{NodeId, Ring},
 };
-use std::collections::BTreeMap;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -144,7 +140,7 @@ fn read(
     // If a receiving thread has failed, its own result reports the error.
     let send = |keys: PartKeys| senders.iter().all(|sender| sender.send(Arc::clone(&keys)).is_ok());
     let invalid = |error: TreeError| in_file(error.to_string());
-    let mut groups: BTreeMap<Key, Vec<(Key, Datum)>> = BTreeMap::new();
+    let mut records = RecordBuilder::default();
     while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
         let rows = catalog::in_part(&bytes).map_err(in_file)?.map(|saved| saved.into_rows(ring));
         let text = |(key, value): (Key, Vec<u8>)| (key, KeyData::Text(value.into()).store(None));
@@ -158,22 +154,14 @@ fn read(
             counts.stored(expires_at);
             let paged = page_if_large(stored, &Paging::DEFAULT, value_bytes);
             let chunked = chunk_if_large(paged, &Paging::DEFAULT);
-            let key = database.key(&key);
-            let rows =
-                ring.groups().group_of(&key).map_or(&mut all, |it| groups.entry(it).or_default());
-            rows.push((key, chunked.map_err(invalid)?));
+            all.extend(records.add(ring.groups(), database.key(&key), chunked.map_err(invalid)?));
         }
         if !send(Arc::new(all)) {
             return Ok(());
         }
     }
-    for (register, members) in groups {
-        // Without a time or a seed, every host builds the same pages.
-        let mut group =
-            KeyGroup::open(&register, (None, 0), GroupContext::default()).map_err(invalid)?;
-        members.into_iter().try_for_each(|(key, datum)| group.put(&key, datum)).map_err(invalid)?;
-        if !send(Arc::new(Vec::from_iter(group.close().map_err(invalid)?.map(|it| (register, it)))))
-        {
+    while let Some(record) = records.pop().map_err(invalid)? {
+        if !send(Arc::new(vec![record])) {
             break;
         }
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use simpledynamo_actors::flow::ShortKey;
 use simpledynamo_actors::flow::{Event, RecordId, VERSION, request_id};
 use simpledynamo_data::value::database::Database;
-use simpledynamo_data::value::key_groups::split_register;
+use simpledynamo_data::value::key_groups::display_name;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{borrow::Cow, fmt, str::FromStr};
 
@@ -147,11 +147,8 @@ impl FlowLine {
 /// group `bull:mail:*`.
 #[must_use]
 pub fn display_key(key: &str) -> Cow<'_, str> {
-    if let Ok(short) = key.parse::<ShortKey>()
-        && let Some((database, prefix)) = split_register(short.start())
-    {
-        let pattern = format!("{}*", database.stored(prefix).escape_ascii());
-        return display_key(&pattern).into_owned().into();
+    if let Some(name) = key.parse::<ShortKey>().ok().and_then(|it| display_name(it.start())) {
+        return name.into();
     }
     let in_database = |database: Database| {
         let mark = database.stored(b"").escape_ascii().to_string();

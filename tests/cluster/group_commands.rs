@@ -130,7 +130,7 @@ fn logs_of_a_member_show_the_messages_of_its_group() {
         format!("2026-01-31T12:00:00.100200Z DEBUG 1 flow: 1-7-3 client → 1/router SET {key:?}\n");
     fs::create_dir_all(node.path("data/1")).unwrap();
     fs::write(node.path("data/1/log"), &line).unwrap();
-    assert_eq!(node.run("logs --key q:a"), Ok(line));
+    assert_eq!(node.run("logs --key q:a"), Ok(line.replace(&key.to_string(), "q:*")));
 }
 
 #[test]

@@ -13,7 +13,10 @@ use simpledynamo_data::{
     entity,
     frame::Frame,
     operation::{Command, Context, Reply, TxnReply},
-    value::{Key, database::Database, key_groups::is_group},
+    value::{
+        Key,
+        database::{Database, is_client_key},
+    },
 };
 use simpledynamo_protocol::{
     execution::{Body, DataCommand},
@@ -126,9 +129,7 @@ impl Executor {
         let other = loop {
             tries += 1;
             let conflict = match txn_reply {
-                TxnReply::Busy { txn, primary } => {
-                    Conflict { key: self.node.groups.register_of(key), txn, primary }
-                }
+                TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
                 // The transaction fails with the cause.
@@ -210,7 +211,7 @@ fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
         Command::Step(_) | Command::Rewrite => false,
         _ => true,
     };
-    is_known && !command.is_read() && !is_group(key)
+    is_known && !command.is_read() && is_client_key(key)
 }
 
 /// Whether an entity's state has this program's version, but does not fit its type.

@@ -32,12 +32,8 @@ pub(super) fn activate_placement(settings: &Settings) -> Result<(), StartError> 
             return Err(refuse(format!("its cluster has {line}; write that in its cluster.toml")));
         }
     }
-    let is_grouped =
-        |name: &&str| settings.ring.groups().group_of(format!("{name}/:").as_bytes()).is_some();
-    if let Some(name) = settings.entities.iter().map(|kind| kind.name).find(is_grouped) {
-        return Err(refuse(format!(
-            "the entity type {name} matches a pattern of `groups`: rename it"
-        )));
+    for kind in settings.entities.iter() {
+        settings.ring.groups().check_entity_type(kind.name).map_err(refuse)?;
     }
     placement.activate().map_err(|why| refuse(why.to_owned()))
 }

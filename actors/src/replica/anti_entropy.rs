@@ -27,7 +27,7 @@ use crate::{
     transaction::Transactions,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
-use simpledynamo_data::{dispatch::key_group::GroupOperation, value::key_groups::is_group};
+use simpledynamo_data::dispatch::key_group::expiry_command;
 use simpledynamo_protocol::{
     command::Command,
     message::{self, callers},
@@ -42,7 +42,7 @@ use simpledynamo_protocol::{
     time::Time,
 };
 use simpledynamo_protocol::{
-    command::{Reply, TxnReply},
+    command::Reply,
     message::{AskDigests, AskGrid, AskRows},
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -404,17 +404,12 @@ impl AntiEntropy {
                 // A read that finds the value expired writes the tombstone.
                 sweep::Step::Expire { key } => {
                     let back = ctx.address();
-                    let read = if is_group(&key) {
-                        GroupOperation::Sweep.command(&key, 0)
-                    } else {
-                        Command::Exists
-                    };
                     let metrics = self.deps.node.metrics.clone();
                     let transactions = self.deps.transactions.clone();
-                    self.execute(key.clone(), read, move |reply| {
-                        if reply == Some(TxnReply::Standalone.into()) && is_group(&key) {
+                    self.execute(key.clone(), expiry_command(&key), move |reply| {
+                        if let Some(fetch) = transactions.fetch_for_sweep(key, reply.as_ref()) {
                             actix::spawn(async move {
-                                transactions.fetch_expired_members(&key).await;
+                                fetch.await;
                                 back.do_send(Expired { is_deleted: false });
                             });
                             return;

@@ -1,12 +1,13 @@
 //! Members of key groups at a replica: finds them in stored records, with the local pages.
 
-use super::watchers::WatchedKeys;
+use super::{Replica, overlay::Overlay, watchers::WatchedKeys};
 use simpledynamo_data::{
     types::key_group::{GroupContext, KeyGroup, MemberChange, changed_members, has_expirations},
     types::tree::TreeResult,
     value::{field_expiry::Expiration, key_groups::is_group},
 };
 use simpledynamo_protocol::{
+    clients::feed::only_operation,
     message::KeyChange,
     pages::{PageReader, PageStore},
     record::{Key, Record},
@@ -29,43 +30,54 @@ pub(super) fn add_changes(
     if is_group(register) {
         let before = old.map(|it| it.datum.intended());
         let members = changed_members(register, before, new.datum.intended(), context(pages))?;
-        changes.extend(KeyChange::of_members(&members, old, new));
+        let op = only_operation(old, new);
+        changes.extend(members.iter().map(|it| {
+            let contents = [it.old.as_ref(), it.new.value().map(|_| &it.new)];
+            KeyChange::of(&it.key, contents, new.stamp, op)
+        }));
     } else {
         changes.extend(KeyChange::between(register, old, new));
     }
     Ok(())
 }
 
-/// The group's record with the contents of one member, if this replica has them.
-pub(super) fn record_of(
-    pages: &Arc<dyn PageStore>,
-    (register, group): (&Key, Record),
-    key: &Key,
-) -> Option<Record> {
-    let datum =
-        KeyGroup::open(register, (Some(&group.datum), 0), context(pages)).ok()?.get(key).ok()?.0?;
-    Some(Record { datum, ..group })
+impl Replica {
+    /// The record of a key's register with the contents of that key, if this replica has them.
+    pub(super) fn record_of(&self, key: &Key) -> Option<Record> {
+        let found = self.groups.as_ref().and_then(|(all, pages)| Some((all.group_of(key)?, pages)));
+        let Some((register, pages)) = found else { return self.handle.read(key) };
+        let record = self.handle.read(&register)?;
+        let mut group = KeyGroup::open(&register, (Some(&record.datum), 0), context(pages)).ok()?;
+        Some(Record { datum: group.get(key).ok()?.0?, ..record })
+    }
 }
 
-/// Reports a stored record to blocked clients, and its expired members to `expired`.
+/// Reports the members that a batch has changed to blocked clients, and expired ones to `expired`.
 pub(super) fn notify(
     pages: &Arc<dyn PageStore>,
-    (register, old, new): (&Key, Option<&Record>, &Record),
+    batch: &Overlay,
+    is_voter: impl Fn(&Key) -> bool,
     watched: &WatchedKeys,
     expired: &broadcast::Sender<(Key, Expiration)>,
 ) {
-    let (old, new) = (old.map(|it| &it.datum), &new.datum);
-    let has_expired = old.is_some_and(|old| has_expirations(old, new));
-    if !has_expired && !watched.has_awaited() {
+    if !batch.keys_written().any(|key| is_group(key)) {
         return;
     }
-    let changes = changed_members(register, old, new, context(pages)).unwrap_or_default();
-    for MemberChange { key, old, new } in changes {
-        watched.member_changed(&key);
-        if has_expired && let Some(expiration) = old.and_then(|old| Expiration::between(&old, &new))
-        {
-            // `Err`: there is no subscriber.
-            let _ = expired.send((key, expiration));
+    batch.each_put(|register, old, new| {
+        let (old, new) = (old.map(|it| &it.datum), &new.datum);
+        let has_expired = old.is_some_and(|old| has_expirations(old, new));
+        if !(is_group(register) && is_voter(register) && (has_expired || watched.has_awaited())) {
+            return;
         }
-    }
+        let changes = changed_members(register, old, new, context(pages)).unwrap_or_default();
+        for MemberChange { key, old, new } in changes {
+            watched.member_changed(&key);
+            if has_expired
+                && let Some(expiration) = old.and_then(|old| Expiration::between(&old, &new))
+            {
+                // `Err`: there is no subscriber.
+                let _ = expired.send((key, expiration));
+            }
+        }
+    });
 }

@@ -4,7 +4,7 @@
 
 use crate::storage::{ListedRow, Store, StoreError};
 use parking_lot::Mutex;
-use simpledynamo_protocol::register::digest::{Digests, needs_record};
+use simpledynamo_protocol::register::{digest::Digests, group_rows::needs_record};
 use simpledynamo_protocol::{message::Row, ring::Ring};
 use std::{
     num::NonZero,

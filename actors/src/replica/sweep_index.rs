@@ -1,9 +1,9 @@
 //! The sweep index, as the writer and the anti-entropy actor share it.
 
 use parking_lot::{Mutex, MutexGuard};
-use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_protocol::{
     record::Key,
+    register::group_rows::changes_sweep,
     register::sweep::{Due, SweepIndex},
     ring::{NodeId, Ring},
 };
@@ -29,13 +29,10 @@ impl SharedSweepIndex {
     /// Notes a change of a row, if this node sweeps the key.
     #[inline]
     pub(super) fn change(&self, ring: &Ring, key: &Key, old: Option<Due>, new: Option<Due>) {
-        // A swept group may have further members with the same expiry.
-        if (old != new || (new.is_some() && is_group(key)))
-            && ring.locate(key).replicas.first() == Some(&self.me)
-        {
+        if changes_sweep(key, old, new) && ring.locate(key).replicas.first() == Some(&self.me) {
             let mut index = self.lock();
             index.change(key, old, new);
-            index.inspect_group(key, new);
+            index.inspect(key, new);
         }
     }
 

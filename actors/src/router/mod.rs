@@ -31,7 +31,6 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
 use pool::CoordinatorPool;
-use simpledynamo_data::dispatch::key_group::GroupOperation;
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     command::Command,
@@ -275,15 +274,10 @@ impl Router {
             return self.reply(reply, &key, Completed { op, verdict, took: waited });
         }
         let (kind, name) = (CommandKind::from(&command), command.name());
-        let mut member = None;
-        let (key, command) = match self.settings.ring.groups().group_of(&key) {
-            None => (key, command),
-            Some(_) if is_broken(Rule::SameGroups) && self.me.0.is_multiple_of(4) => (key, command),
-            Some(register) => {
-                member = Some(key.clone());
-                let operation = GroupOperation::Member(key, command);
-                (register.clone(), operation.command(&register, self.now.mono.0))
-            }
+        let (key, command, member) = if is_broken(Rule::SameGroups) && self.me.0.is_multiple_of(4) {
+            (key, command, None)
+        } else {
+            self.settings.ring.groups().route(key, command, self.now.mono.0)
         };
         if self.lacks_quorum(&key) {
             self.deps.node.admission.finish(std::mem::replace(&mut permits, Permits::NONE), None);

@@ -6,14 +6,12 @@
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::value::database::is_reserved;
-use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::value::{
     Value,
     database::Database,
     page::{PageName, TreeNode},
 };
 use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
-use simpledynamo_protocol::record::Record;
 use simpledynamo_protocol::{
     node::{
         founding::Founding,
@@ -21,6 +19,7 @@ use simpledynamo_protocol::{
     },
     ring::{NodeId, Ring},
 };
+use simpledynamo_protocol::{record::Record, register::group_rows::row_format};
 use std::{
     fmt, fs,
     io::{self, Read},
@@ -38,9 +37,7 @@ const CHECK: &str = "# check ";
 pub(crate) fn format_for(key: &[u8], record: &Record) -> DataFormat {
     let has_chunks =
         record.datum.has_chunks() || format_of_pages(record.new_pages()) == DataFormat::Chunks;
-    if is_group(key) {
-        DataFormat::Groups
-    } else if record.datum.has_compact_entity() {
+    let format = if record.datum.has_compact_entity() {
         DataFormat::Multicast
     } else if has_chunks || Database::of(key).1.is_empty() {
         DataFormat::Chunks
@@ -52,7 +49,8 @@ pub(crate) fn format_for(key: &[u8], record: &Record) -> DataFormat {
         DataFormat::Pages
     } else {
         DataFormat::Strings
-    }
+    };
+    row_format(key, format)
 }
 
 /// The format that a directory must support before it stores these pages.

@@ -20,8 +20,7 @@ use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use simpledynamo_data::value::key_groups::is_group;
-use simpledynamo_data::value::{entity_due, field_expiry::encoded_root_expiry, intent::LockedKey};
+use simpledynamo_data::value::{entity_due, intent::LockedKey};
 use simpledynamo_protocol::{
     codec::Encoded,
     message::Row,
@@ -181,42 +180,34 @@ pub(super) fn decode_with_names(row_key: &[u8], value: &[u8]) -> Result<(Key, Re
 pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, Damage> {
     let (mut key, body) = open(row_key, value)?;
     key.cache_prefix();
-    let mut rest = body;
-    if Stamp::take(&mut rest).is_some() && (rest.first() == Some(&WITH_PAGES) || is_group(&key)) {
+    let decode_whole = |key| -> Result<ListedRow, Damage> {
         let Record { stamp, datum, .. } =
             Record::take(&mut { body }).ok_or("the record cannot be decoded")?;
         let (expires_at, deleted_at) = datum.listed();
         let row = Row { key, stamp, expires_at, deleted_at };
-        return Ok(ListedRow { row, due_at: datum.due_at(), paged_bytes: paged_bytes(&datum) });
+        Ok(ListedRow { row, due_at: datum.due_at(), paged_bytes: paged_bytes(&datum) })
+    };
+    let mut rest = body;
+    if Stamp::take(&mut rest).is_some() && rest.first() == Some(&WITH_PAGES) {
+        return decode_whole(key);
     }
     let (listed, _rest): (RecordPrefix<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
     let due_at = match &listed.datum {
         BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => entity_due(_value),
         BorrowedDatum::Locked(locked) => locked.datum.due_at(),
-        BorrowedDatum::Live { .. }
-        | BorrowedDatum::Packed { .. }
-        | BorrowedDatum::Paged { .. }
-        | BorrowedDatum::Tombstone { .. } => None,
-    };
-    let paged_bytes = match listed.datum {
-        BorrowedDatum::Paged { .. } => {
-            Record::take(&mut { body }).map_or(0, |it| paged_bytes(&it.datum))
-        }
-        _ => 0,
+        _ => None,
     };
     let (expires_at, deleted_at) = match listed.datum {
         BorrowedDatum::Live { expires_at, .. } | BorrowedDatum::Packed { expires_at, .. } => {
             (expires_at, None)
         }
-        BorrowedDatum::Paged { kind, root, expires_at } => {
-            (encoded_root_expiry(kind, root, expires_at), None)
-        }
+        BorrowedDatum::Paged => return decode_whole(key),
         BorrowedDatum::Tombstone { at } => (None, Some(at)),
         BorrowedDatum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
     let row = Row { key, stamp: listed.stamp, expires_at, deleted_at };
-    Ok(ListedRow { row, due_at, paged_bytes })
+    Ok(ListedRow { row, due_at, paged_bytes: 0 })
 }
 
 pub(super) fn decode_number(row_key: &[u8], value: &[u8]) -> Result<u64, Damage> {
@@ -271,12 +262,8 @@ enum BorrowedDatum<'a> {
         expires_at: Option<WallMillis>,
     },
     Locked(Box<LockedKey>),
-    Paged {
-        #[serde(with = "simpledynamo_data::value::root::paged_kind")]
-        kind: Option<CollectionType>,
-        root: &'a [u8],
-        expires_at: Option<WallMillis>,
-    },
+    /// Its fields are left unread.
+    Paged,
 }
 
 /// Returns the value with its checksum filled in.

@@ -248,7 +248,7 @@ impl Registers for TxnDriver {
 
     async fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) {
         self.has_recovered.set(true);
-        // A snapshot names members, but the intent is at their group.
+        // A snapshot or a single command names members, but the intent is at their group.
         let blocked =
             BTreeSet::from_iter(blocked.iter().map(|key| self.shared.groups.register_of(key)));
         let blocked = &Vec::from_iter(blocked)[..];

@@ -9,6 +9,7 @@ mod cleanup;
 mod compute;
 mod contention;
 mod driver;
+mod key_groups;
 mod lease_manager;
 mod node_queries;
 mod pages;
@@ -46,10 +47,6 @@ use simpledynamo_data::{
         Key,
         intent::{LockedKey, TxnId},
     },
-};
-use simpledynamo_data::{
-    dispatch::key_group::{GroupOperation, decode_reply},
-    types::key_group::MemberPage,
 };
 use simpledynamo_protocol::{
     outcome::{CommandError, Outcome},
@@ -280,11 +277,6 @@ impl Transactions {
     }
 
     #[must_use]
-    pub fn groups(&self) -> &KeyGroups {
-        &self.0.groups
-    }
-
-    #[must_use]
     pub fn admission(&self) -> &AdmissionControl {
         &self.0.admission
     }
@@ -308,34 +300,6 @@ impl Transactions {
         let trace = BatchTrace { keep, ..BatchTrace::default() };
         let (driver, _permit) = self.0.admit_read(keys.len(), trace).await?;
         transaction::read_client_keys(&driver, &self.0.groups, keys).await
-    }
-
-    /// Lists about `rows` members of a key group, from a scan position on.
-    pub(crate) async fn list_members(
-        &self,
-        register: &Key,
-        from: u32,
-        rows: u32,
-    ) -> Option<MemberPage> {
-        let driver = self.0.driver(false, self.0.deadline());
-        let reply =
-            transaction::read_group(&driver, register, &GroupOperation::List { from, rows }).await;
-        if let Err(error) = &reply
-            && error.starts_with("ERR")
-        {
-            log::warn!("a scan cannot list a key group: {error}");
-        }
-        decode_reply(&reply.ok()?)
-    }
-
-    /// Caches the pages that the next sweep of a key group needs. This node is the group's usual
-    /// coordinator, and stores no missing page while its disk is nearly full.
-    pub(crate) async fn fetch_expired_members(&self, register: &Key) {
-        let driver = self.0.driver(false, self.0.deadline());
-        if let Err(error) = transaction::read_group(&driver, register, &GroupOperation::Sweep).await
-        {
-            log::debug!("the sweep cannot read a key group: {error}");
-        }
     }
 
     /// Recovers the possibly abandoned transaction `txn`, which was found in `locked`, the stored

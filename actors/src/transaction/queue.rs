@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{common::admission::Permit, flow::CommandTrace, messages::errors::NOT_ADMITTED};
 use futures::future::{FusedFuture, FutureExt, join};
-use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{common::error_code::ErrorCode, dispatch::table, value::Key};
 use simpledynamo_protocol::transaction::{
     self, BATCH_MAX, BatchResult, CommittedTxn, TxnBody, TxnRequest,
@@ -278,13 +277,8 @@ impl TransactionsInner {
         driver.admission_wait.set(permit.waited);
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
-        let is_contended = |key| self.is_contended(key);
-        let is_one_command = matches!(&keys[..], [only] if is_group(only));
         // A longer list has a large transaction, which gets its own lease.
-        if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX
-            && !is_one_command
-            && keys.iter().any(is_contended)
-        {
+        if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX && self.expects_conflict(&keys) {
             driver.is_optional =
                 self.queue.borrow().waiting.get(&first).is_some_and(|it| it.is_optional);
             driver.wait_for_lease(&keys).await;
@@ -388,13 +382,10 @@ impl TransactionsInner {
     /// Lets the keys that other batches probably wait for skip the second round. Their commit
     /// markers cost little, because one write removes those of many batches.
     fn expedite_hot_keys(&self, committed: &mut CommittedTxn, requests: &[Arc<TxnRequest>]) {
-        let (contended, mut declared) = (self.contended.borrow(), self.declared.borrow_mut());
         let now = Instant::now();
-        committed.expedite(|key| {
-            is_group(key) || declared.contains(key, now) || contended.contains(key, now)
-        });
+        committed.expedite(|key| self.is_hot(key, now));
         for request in requests.iter().filter(|request| request.keys.len() <= BATCH_KEYS_MAX) {
-            declared.insert(&request.keys, now);
+            self.declared.borrow_mut().insert(&request.keys, now);
         }
     }
 }

@@ -16,10 +16,7 @@ use crate::{
     local::failure::Failure,
 };
 use bytes::Bytes;
-use simpledynamo_data::{
-    rdb::{File, FileEntry, FileItem},
-    value::key_groups::split_register,
-};
+use simpledynamo_data::rdb::{File, FileEntry, FileItem};
 use std::{mem, sync::atomic::Ordering::Relaxed};
 use tokio::time::Instant;
 
@@ -145,10 +142,9 @@ async fn store_paged(
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let Checkpoint { owner, sequence, .. } = target.checkpoint();
-    // Only within its key group can a value of any size be renamed.
-    let group = target.cluster.ring().groups().group_of(&dumped.database.stored(&dumped.key));
-    let (_, prefix) = group.as_deref().and_then(split_register).unwrap_or_default();
-    let temporary = [prefix, CHECKPOINT_KEY, format!(":{owner:x}:{sequence}").as_bytes()].concat();
+    let suffix = [CHECKPOINT_KEY, format!(":{owner:x}:{sequence}").as_bytes()].concat();
+    let stored = dumped.database.key(&dumped.key);
+    let temporary = target.cluster.ring().groups().temporary_name(&stored, &suffix);
     let key = mem::replace(&mut dumped.key, temporary.into());
     if let Some(paged) = &dumped.paged {
         store_large((target.cluster, 0), (&dumped, paged), counts, false).await?;

@@ -31,10 +31,10 @@ const RECORDS_LIMIT: (usize, u64) = (200_000, 30);
 const SPANS_MAX: usize = 50_000;
 
 pub(super) async fn run(cluster: &Cluster, arguments: &FlowArguments) -> Result<(), Failure> {
-    // The records of a request on a member of a key group have two different keys.
+    // The records of a request name its key or its register, and the nodes filter by one name.
     let stored = arguments.key.as_ref().map(|key| arguments.database.db.key(key.as_bytes()));
-    let is_member = stored.is_some_and(|key| arguments.groups.group_of(&key).is_some());
-    let key = arguments.shown_key().filter(|_| !is_member);
+    let has_one_name = stored.is_some_and(|key| arguments.groups.register_of(&key) == key);
+    let key = arguments.shown_key().filter(|_| has_one_name);
     let wanted = gather::RecordFilter { request: None, key, since: now(), until: 0 };
     let (mut index, mut shown) = (TraceIndex::default(), BTreeSet::new());
     let mut shown_tries = BTreeSet::new();

@@ -172,7 +172,7 @@ pub(super) async fn key(
     let Some(name) = name else { return no_key() };
     let key = database.stored(&name).into_owned();
     let stored_hex = hex::encode(&key);
-    let position = Position::of(&state.node.ring.get().groups().register_of(&key[..].into()));
+    let position = Position::of(&state.node.ring.get().groups().resolve(key.as_slice()));
     let replicas = state.node.ring.get().replicas_of(&key);
     let pending = replicas.into_iter().map(|node| replica(&state, node, &stored_hex, &key));
     let replicas = join_all(pending).await;

@@ -7,11 +7,11 @@
 //! collections, which the client then reads with `ROOT` and `PAGES`. A root is a snapshot, so the
 //! node keeps no state between those calls, and any node can answer each of them.
 
+use super::key_groups::{page_owner, stored_key};
 use super::{Action, Call, Failure, Frame, args, dynamo::task};
 use crate::resp::{execute::KEYS_IN_FLIGHT, state::Shared};
 use bytes::Bytes;
 use simpledynamo_actors::messages::{AskSnapshot, ExportKeys, ExportPage, errors};
-use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::{
     rdb::FragmentWriter,
     types::tree::TreeError,
@@ -156,19 +156,6 @@ async fn encode(
     Ok(false)
 }
 
-/// The stored key of `<key> <database>`, or of `<register> GROUP`.
-fn stored_key(call: &Call<'_>, name: &Bytes, database: &Bytes) -> Result<Key, Failure> {
-    if args::is(database, "GROUP") && is_group(name) {
-        if !call.session.user.is_unrestricted() {
-            return Err("NOPERM only a user with all permissions may read a whole key group".into());
-        }
-        let register = Key::from(&name[..]);
-        return errors::check_key(&register).map(|()| register);
-    }
-    let key = Database::parse(database)?.key(name);
-    errors::check_key(&key).map(|()| key)
-}
-
 /// Replies with a key's committed contents in their stored encoding, or nil.
 pub(super) fn root(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, database] = call.args else { return Err(call.wrong_arguments()) };
@@ -189,10 +176,7 @@ pub(super) fn root(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// pins the pages of the client's root, which was read the given milliseconds ago.
 pub(super) fn pages(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, database, age, names] = call.args else { return Err(call.wrong_arguments()) };
-    let (key, shared) = (stored_key(call, name, database)?, Rc::clone(call.shared));
-    if shared.transactions.groups().group_of(&key).is_some() {
-        return Err("ERR the pages of this key belong to its key group".into());
-    }
+    let (key, shared) = (page_owner(call, name, database)?, Rc::clone(call.shared));
     let age = Duration::from_millis(number(age).ok_or(args::SYNTAX)?);
     let names = postcard::from_bytes::<Vec<PageName>>(names).ok();
     let names = names.filter(|names| names.len() <= PAGES_MAX.0).ok_or(args::SYNTAX)?;

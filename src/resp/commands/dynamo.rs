@@ -75,7 +75,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Stores a large collection in steps.",
     ),
-    spec::query("dynamo|delgroup", 3, super::keyspace::delete_group)
+    spec::query("dynamo|delgroup", 3, super::key_groups::delete_group)
         .flags(&["write", "admin"])
         .about(GROUP, "1.0.0", "Deletes all keys of a key group."),
     spec::query("dynamo|catalog", -3, super::catalog::backup::catalog).flags(&["admin"]).about(

@@ -9,7 +9,6 @@ pub(super) use crate::resp::execute::listing::{name_in, page};
 use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_actors::messages::Page;
-use simpledynamo_data::value::key_groups::member_name;
 use simpledynamo_data::{
     common::glob,
     operation::Command,
@@ -307,23 +306,6 @@ async fn delete_all(
         from = next;
     }
     Ok(())
-}
-
-/// `DYNAMO DELGROUP <prefix>`. It reads no page, so it also works on a full disk and on a damaged group.
-pub(super) fn delete_group(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let [_, _, prefix] = call.args else { return Err(call.wrong_arguments()) };
-    if !call.session.user.is_unrestricted() {
-        return Err("NOPERM only a user with all permissions may run 'dynamo|delgroup'".into());
-    }
-    let key = call.key(prefix)?;
-    let register = call.shared.ring().groups().group_of(&key);
-    let register = register
-        .filter(|it| member_name(it, &key) == Some(b""))
-        .ok_or("ERR this is not the prefix of a key group: give all of it, such as bull:mail:")?;
-    let executor = Executor::of(call);
-    Ok(Action::Task(Box::pin(async move {
-        executor.commands.execute_on_key(&register, Command::Del).await
-    })))
 }
 
 /// Refuses `SWAPDB`: a swap would have to move every key of both databases, and clients of other

@@ -19,6 +19,7 @@ mod dynamo;
 mod entities;
 mod functions;
 pub(super) mod info;
+mod key_groups;
 mod key_scope;
 pub(super) mod keyspace;
 mod latency;

@@ -9,8 +9,7 @@ use simpledynamo_data::{
     dispatch::script::ListingRequest,
     value::{
         Key,
-        database::{Database, is_reserved},
-        key_groups::is_group,
+        database::{Database, is_client_key},
     },
 };
 use simpledynamo_protocol::outcome::Outcome;
@@ -31,7 +30,7 @@ pub(crate) async fn page(node: &NodeHandle, from: u64, rows: u32) -> Result<Page
 /// Returns the client-visible name of a stored key, or `None` if it is in another database.
 pub(crate) fn name_in(database: Database, stored: &Key) -> Option<&[u8]> {
     let (of, name) = Database::of(stored);
-    (of == database && !is_reserved(stored) && !is_group(stored)).then_some(name)
+    (of == database && is_client_key(stored)).then_some(name)
 }
 
 pub(super) async fn for_script(

@@ -112,7 +112,7 @@ pub struct Execution {
     rng: u64,
     /// The remaining step budget of scripts.
     steps: u64,
-    offloaded: bool,
+    pub(super) offloaded: bool,
     /// The steps of all scripts, also those before a renewal of the budget.
     spent: u64,
     /// The memory of the keys and writes since the last renewal.
@@ -421,12 +421,9 @@ impl Execution {
     pub fn unload_absent_keys(&mut self) {
         let is_absent = |slot: &KeySlot| slot.now.is_none() && !slot.replaced;
         if let Some(groups) = &mut self.groups {
-            while let Some(key) = groups.absent.pop() {
-                if self.keys.get(&key).is_some_and(is_absent) {
-                    self.keys.remove(&key);
-                    groups.unload(&key);
-                }
-            }
+            groups.unload(|key| {
+                self.keys.get(key).is_some_and(is_absent) && self.keys.remove(key).is_some()
+            });
         }
         if let Some(source) = &mut self.source {
             while let Some(key) = source.unloadable.pop() {
@@ -448,8 +445,8 @@ impl Execution {
         let pager = || {
             let paging = *self.context.paging.unwrap_or(&Paging::DEFAULT);
             let foreign = live.and_then(|datum| datum.root()?.copied_from.as_ref());
-            let owner = foreign.cloned().or_else(|| self.group_of(&key));
-            let (key, is_foreign) = (owner.unwrap_or_else(|| key.clone()), foreign.is_some());
+            let key = foreign.cloned().unwrap_or_else(|| self.page_owner(&key));
+            let is_foreign = foreign.is_some();
             Rc::new(Pager { key, source: self.pages.clone(), paging, is_foreign })
         };
         let now = live.and_then(|datum| LiveKey::with_pager(datum, pager));
@@ -512,14 +509,8 @@ impl Execution {
             return Ok(());
         }
         let loaded = self.keys.len();
-        if let Some(register) = self.group_of(key) {
-            let (datum, version) = self.open_group(register, loaded)?.get(key)?;
-            // The group has charged the member to the memory budget of its pages.
-            match (&datum, &mut self.groups) {
-                (Some(datum), _) => self.progress += KEY_PROGRESS_BYTES + datum.size(),
-                (None, Some(groups)) if self.offloaded => groups.absent.push(key.into()),
-                (None, _) => {}
-            }
+        if let Some((datum, version)) = self.read_member(key, loaded)? {
+            self.progress += datum.as_ref().map_or(0, |it| KEY_PROGRESS_BYTES + it.size());
             self.add_slot(key.into(), datum, version);
         } else if let Some(key) = self.source.as_mut().and_then(|it| it.reload(key)) {
             self.add_slot(key, None, 0);
@@ -582,12 +573,8 @@ impl Execution {
             // The command may have changed other keys already.
             return Err(self.abort(operation::HOLDS_ENTITY.into()));
         }
-        if next.as_ref().is_some_and(is_entity) && self.group_of(&self.stored(key)).is_some() {
-            return Err(self.abort("ERR an entity cannot be a member of a key group".into()));
-        }
-        if let Some(live) = next.as_mut().filter(|live| live.content.is_paged()) {
-            let key = self.stored(key);
-            live.content.move_to(self.group_of(&key).as_deref().unwrap_or(&key))?;
+        if let Some(live) = next.as_mut().filter(|it| is_entity(it) || it.content.is_paged()) {
+            self.move_to_register(&self.stored(key), &mut live.content)?;
         }
         let slot = self.slot(key)?;
         slot.written = true;

@@ -3,9 +3,12 @@
 
 use super::execution::{Execution, Stop};
 use crate::{
-    types::key_group::{GroupContext, KeyGroup},
+    types::{
+        KeyData,
+        key_group::{GroupContext, KeyGroup},
+    },
     value::{
-        Datum, Key,
+        CollectionType, Datum, Key,
         key_groups::{KeyGroups, member_name},
     },
 };
@@ -16,13 +19,17 @@ pub(super) struct OpenGroups {
     patterns: KeyGroups,
     open: BTreeMap<Key, Box<KeyGroup>>,
     /// The members that an offloaded execution has found absent since it last unloaded them.
-    pub(super) absent: Vec<Key>,
+    absent: Vec<Key>,
 }
 
 impl OpenGroups {
-    pub(super) fn unload(&mut self, member: &[u8]) {
-        if let Some(group) = self.patterns.group_of(member).and_then(|it| self.open.get_mut(&it)) {
-            group.unload_absent(member);
+    /// Unloads the absent members that `remove` takes out of the execution.
+    pub(super) fn unload(&mut self, remove: impl FnMut(&Key) -> bool) {
+        for key in self.absent.drain(..).filter(remove) {
+            if let Some(group) = self.patterns.group_of(&key).and_then(|it| self.open.get_mut(&it))
+            {
+                group.unload_absent(&key);
+            }
         }
     }
 }
@@ -44,18 +51,43 @@ impl Execution {
         Some(self.groups.as_mut()?.open.pop_first()?.1)
     }
 
-    pub(super) fn group_of(&self, key: &[u8]) -> Option<Key> {
+    fn group_of(&self, key: &[u8]) -> Option<Key> {
         let OpenGroups { patterns, open, .. } = self.groups.as_deref()?;
         let first = open.keys().next().filter(|register| member_name(register, key).is_some());
         first.cloned().or_else(|| patterns.group_of(key))
     }
 
-    /// `loaded` is the number of keys that the execution has so far.
-    pub(super) fn open_group(
+    pub(super) fn page_owner(&self, key: &Key) -> Key {
+        self.group_of(key).unwrap_or_else(|| key.clone())
+    }
+
+    /// Prepares an entity or a paged value for the register of a stored key.
+    pub(super) fn move_to_register(&mut self, key: &[u8], value: &mut KeyData) -> Result<(), Stop> {
+        let group = self.group_of(key);
+        if value.kind() != Some(CollectionType::Entity) {
+            value.move_to(group.as_deref().unwrap_or(key))?;
+        } else if group.is_some() {
+            return Err(self.abort("ERR an entity cannot be a member of a key group".into()));
+        }
+        Ok(())
+    }
+
+    /// Returns a member's contents and version. Its group charges it to the budget of the pages.
+    pub(super) fn read_member(
         &mut self,
-        register: Key,
+        key: &[u8],
         loaded: usize,
-    ) -> Result<&mut KeyGroup, Stop> {
+    ) -> Result<Option<(Option<Datum>, u64)>, Stop> {
+        let Some(register) = self.group_of(key) else { return Ok(None) };
+        let (datum, version) = self.open_group(register, loaded)?.get(key)?;
+        if datum.is_none() && self.offloaded {
+            self.groups.get_or_insert_default().absent.push(key.into());
+        }
+        Ok(Some((datum, version)))
+    }
+
+    /// `loaded` is the number of keys that the execution has so far.
+    fn open_group(&mut self, register: Key, loaded: usize) -> Result<&mut KeyGroup, Stop> {
         let (paging, wall, seed) = (self.context().paging, self.wall(), self.seed());
         Ok(match self.groups.get_or_insert_default().open.entry(register) {
             Entry::Occupied(group) => group.into_mut(),

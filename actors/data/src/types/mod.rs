@@ -40,7 +40,6 @@ pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
 pub use string::{StoredString, chunk_if_large};
 
-use crate::value::key_groups::is_group;
 use crate::value::{CollectionType, Datum, Value, WallMillis, root::PagedRoot};
 use packed::{Packer, Unpacker};
 use std::{rc::Rc, sync::Arc};
@@ -237,11 +236,8 @@ impl KeyData {
         let mut root = Arc::unwrap_or_clone(root);
         let has_foreign_pages =
             *old.key != *key && root.trees.iter().any(|tree| !tree.pages().is_empty());
-        // The root of a group has other members too, so its commit can copy no pages.
-        let is_foreign =
-            has_foreign_pages && root.bytes() > old.paging.piece_bytes && !is_group(key);
+        let is_foreign = has_foreign_pages && key_group::defers_copy(key, &root, old)?;
         if has_foreign_pages && !is_foreign {
-            old.charge(if is_group(key) { root.bytes().saturating_mul(4) } else { 0 })?;
             root.trees = try_map(&trees, Tree::unsealed_root)?;
         }
         root.copied_from = is_foreign.then(|| old.key.clone());

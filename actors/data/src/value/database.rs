@@ -105,8 +105,14 @@ pub fn reserved_key(name: &str) -> Key {
 #[must_use]
 #[inline]
 pub fn is_reserved(stored: &[u8]) -> bool {
-    matches!(split_prefix(stored), Some((Database::ZERO, name)) if !needs_escape(name))
-        && !stored.starts_with(GROUP_MARKER)
+    !is_client_key(stored) && !stored.starts_with(GROUP_MARKER)
+}
+
+/// Whether a client's command can name a storage key.
+#[doc(hidden)]
+#[inline]
+pub fn is_client_key(stored: &[u8]) -> bool {
+    !matches!(split_prefix(stored), Some((Database::ZERO, name)) if !needs_escape(name))
 }
 
 /// A store takes no empty key.

@@ -73,18 +73,6 @@ pub(super) fn paged_expiry(
     expires_at.into_iter().chain(last_field).min()
 }
 
-/// [`Datum::expires_at`] of a paged collection, from its encoded root, which is not decoded.
-#[must_use]
-pub fn encoded_root_expiry(
-    kind: Option<CollectionType>,
-    root: &[u8],
-    expires_at: Option<WallMillis>,
-) -> Option<WallMillis> {
-    // The root starts with the header, and a hash's header has a length prefix of one byte.
-    let header = root.split_first().and_then(|(length, rest)| rest.get(..usize::from(*length)));
-    paged_expiry(kind, header.unwrap_or_default(), expires_at)
-}
-
 /// What has expired in one write of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiration {

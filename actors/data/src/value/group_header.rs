@@ -112,6 +112,14 @@ impl Datum {
         Some((members.count() as u64, expiries.count() as u64))
     }
 
+    /// The part of a disk's reserve that a write must leave free while it drains these contents.
+    /// A group may use more, because its record also grows by a member's expiry, and by the missed
+    /// writes to other members. The rest is for deletions, even if a router lets the group grow.
+    #[doc(hidden)]
+    pub fn draining_reserve(&self, reserve: u64) -> u64 {
+        reserve / if self.group_root().is_some() { 4 } else { 2 }
+    }
+
     /// When the sweep must visit a group. The group itself never expires.
     pub(super) fn group_due(&self) -> Option<WallMillis> {
         Unpacker::new(&self.group_root()?.header).number().filter(|due| *due > 0)

@@ -7,7 +7,7 @@ use super::{
     Key,
     database::{Database, GROUP_MARKER},
 };
-use std::{fmt, sync::Arc};
+use std::{borrow::Cow, fmt, sync::Arc};
 
 /// A longer key is no member, which keeps a group's pages and listings small.
 const NAME_BYTES_MAX: usize = 1_024;
@@ -60,14 +60,45 @@ impl KeyGroups {
     #[must_use]
     #[inline]
     pub fn group_of(&self, stored: &[u8]) -> Option<Key> {
-        find_group(self.0.as_deref()?, stored)
+        find_group(self.0.as_deref()?, stored).map(Key::from)
     }
 
     /// The register that holds a stored key: that of its group, or else its own.
     #[must_use]
     #[inline]
     pub fn register_of(&self, key: &Key) -> Key {
-        self.group_of(key).unwrap_or_else(|| key.clone())
+        self.resolve(key).into_owned()
+    }
+
+    /// Like [`KeyGroups::register_of`], but borrows a key that has its own register.
+    #[inline]
+    pub fn resolve<'a, K>(&self, key: &'a K) -> Cow<'a, K>
+    where
+        K: AsRef<[u8]> + ToOwned + ?Sized,
+        K::Owned: From<Vec<u8>>,
+    {
+        let group = self.0.as_deref().and_then(|patterns| find_group(patterns, key.as_ref()));
+        group.map_or(Cow::Borrowed(key), |register| Cow::Owned(register.into()))
+    }
+
+    /// The register of the group that has all these keys. Scripts declare the empty key in place of
+    /// one that they do not use.
+    pub fn only_group(&self, keys: &[Key]) -> Option<Key> {
+        let mut keys = keys.iter().filter(|key| !Database::of(key).1.is_empty());
+        let register = self.group_of(keys.next()?)?;
+        keys.all(|key| member_name(&register, key).is_some()).then_some(register)
+    }
+
+    /// A name from which a value of any size can be renamed to `stored`. It must be in that group.
+    pub fn temporary_name(&self, stored: &[u8], suffix: &[u8]) -> Vec<u8> {
+        let register = self.resolve(stored);
+        [split_register(&register).unwrap_or_default().1, suffix].concat()
+    }
+
+    /// Fails if an entity of this type could be a member.
+    pub fn check_entity_type(&self, name: &str) -> Result<(), String> {
+        let error = |_| format!("the entity type {name} matches a pattern of `groups`: rename it");
+        self.group_of(format!("{name}/:").as_bytes()).map(error).map_or(Ok(()), Err)
     }
 }
 
@@ -96,7 +127,7 @@ fn check(pattern: &str) -> Result<(), &'static str> {
 
 /// The shortest prefix wins, so all keys that start with a group's prefix have that group.
 #[inline(never)]
-fn find_group(patterns: &[String], stored: &[u8]) -> Option<Key> {
+fn find_group(patterns: &[String], stored: &[u8]) -> Option<Vec<u8>> {
     let (database, name) = Database::of(stored);
     let length = patterns.iter().filter_map(|pattern| prefix_length(pattern, name)).min()?;
     let is_escaped = database == Database::ZERO && name.len() < stored.len();
@@ -104,7 +135,7 @@ fn find_group(patterns: &[String], stored: &[u8]) -> Option<Key> {
         return None;
     }
     let digit = char::from_digit(database.number() as u32, 16)? as u8;
-    Some([GROUP_MARKER, &[digit, b':'], name.get(..length)?].concat().into())
+    Some([GROUP_MARKER, &[digit, b':'], name.get(..length)?].concat())
 }
 
 #[inline]
@@ -134,6 +165,32 @@ pub fn split_register(stored: &[u8]) -> Option<(Database, &[u8])> {
 #[inline]
 pub fn is_group(stored: &[u8]) -> bool {
     stored.starts_with(GROUP_MARKER)
+}
+
+/// The database of a register's client keys, and their name or common prefix.
+#[inline]
+pub fn client_name(register: &[u8]) -> (Database, &[u8]) {
+    split_register(register).unwrap_or_else(|| Database::of(register))
+}
+
+/// The escaped name of a group's register in logs and diagrams: `bull:mail:* (db 3)`.
+pub fn display_name(register: &[u8]) -> Option<String> {
+    Some(match split_register(register)? {
+        (Database::ZERO, prefix) => format!("{}*", prefix.escape_ascii()),
+        (database, prefix) => format!("{}* (db {database})", prefix.escape_ascii()),
+    })
+}
+
+/// Names all client keys of a register in a sentence.
+pub fn describe(register: &[u8], quote: fn(&[u8]) -> String) -> String {
+    let name = quote(client_name(register).1);
+    if is_group(register) { format!("the whole key group {name}") } else { name }
+}
+
+/// The two arguments that name a register in `DYNAMO ROOT` and `DYNAMO PAGES`.
+pub fn dump_arguments(register: &[u8]) -> (&[u8], String) {
+    let (database, name) = Database::of(register);
+    if is_group(register) { (register, "GROUP".into()) } else { (name, database.to_string()) }
 }
 
 /// The part of a stored key after the prefix of a group, if the key is a member of that group.

@@ -4,10 +4,7 @@
 //! cost. The one exception is [`Route::KeyByKey`], which is not atomic.
 
 use super::{Body, DataCommand, command::CommandKind};
-use crate::{
-    message::DataFormat,
-    transaction::{limits::GROUP_BATCH_BYTES_MAX, only_group},
-};
+use crate::{message::DataFormat, transaction::limits::GROUP_BATCH_BYTES_MAX};
 use simpledynamo_data::{
     operation::Command,
     value::{Key, key_groups::KeyGroups},
@@ -137,9 +134,10 @@ fn on_one_key(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> {
 
 fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> {
     // A batch that leaves a key group would lock all of it.
-    let group_of = |it: &DataCommand| only_group(node.groups(), it.keys());
-    let group = group_of(commands.first().filter(|_| node.supports(DataFormat::Pages))?);
-    let members = leading(commands, |it| may_share(it) && group_of(it) == group);
+    let first = commands.first().filter(|_| node.supports(DataFormat::Pages))?;
+    let groups = node.groups();
+    let group = groups.only_group(first.keys());
+    let members = leading(commands, |it| may_share(it) && groups.only_group(it.keys()) == group);
     let is_free = |it: &DataCommand| !it.keys().iter().any(|key| node.is_contended(key));
     let reads = leading(members, DataCommand::is_read);
     if group.is_none() && reads.len() >= READS_MIN {

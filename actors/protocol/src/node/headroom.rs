@@ -74,17 +74,12 @@ impl DiskUsage {
     /// given that routers refuse to grow its key. A pop leaves a larger record if the replica has
     /// missed pushes, and a stream's delivery adds a pending entry. Without these writes, consumers
     /// could not drain the queue that has filled the disk.
-    ///
-    /// A key group gets a further quarter of the reserve, because its record also grows by a member's
-    /// expiry, and by the writes to other members that the replica has missed. The rest must stay
-    /// free for deletions, even if a router lets the group grow.
     #[must_use]
     pub fn allows_draining(&self, record: &Record) -> bool {
         let datum = record.datum.committed();
-        let divisor = if datum.group_root().is_some() { 4 } else { 2 };
         matches!(datum, Datum::Packed { .. } | Datum::Paged { kind: Some(_), .. })
             && !has_draft_pages(record)
-            && self.free >= DiskUsage { neighbors: 0, ..*self }.reserve() / divisor
+            && self.free >= datum.draining_reserve(DiskUsage { neighbors: 0, ..*self }.reserve())
     }
 
     fn min_reserve(&self) -> u64 {

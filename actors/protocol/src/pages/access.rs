@@ -10,7 +10,7 @@ use crate::{
     record::{Datum, Key, Value, ballot::Stamp},
 };
 use bytes::Bytes;
-use simpledynamo_data::value::key_groups::is_group;
+use simpledynamo_data::dispatch::key_group::{limits_own_write, needs_page_source};
 use simpledynamo_data::value::{database::reserved_key, page::Element};
 use simpledynamo_data::{
     dispatch::{apply, apply_with_pages},
@@ -212,7 +212,7 @@ impl PageAccess {
         context: Context,
     ) -> Result<Applied, PageShortage> {
         let context = store.enable_formats(context);
-        let applied = if current.and_then(Datum::root).is_some() || is_group(key) {
+        let applied = if needs_page_source(key, current) {
             let reader = Rc::new(PageReader::inline(Arc::clone(store)));
             let source: Rc<dyn PageSource> = reader.clone();
             let applied = apply_with_pages(command, current, context, key, &source);
@@ -224,8 +224,7 @@ impl PageAccess {
             apply(command, current, context)
         };
         match applied.next.as_ref().and_then(Datum::root) {
-            // No transaction takes over the sweep of a group, which limits its own size.
-            Some(_) if is_group(key) && command.is_read() => Ok(applied),
+            Some(_) if limits_own_write(key, command) => Ok(applied),
             Some(root) if self.paging().needs_draft(root) => Err(PageShortage::TooLarge),
             _ => Ok(applied),
         }

@@ -13,17 +13,18 @@
 //! Caveat: different rows have equal digests with probability 2⁻⁶⁴. That only delays a copy.
 
 use super::counts::{KeyCounts, LiveRows, plus};
+use super::group_rows::count_members;
 use crate::{
     message::Row,
     record::{Datum, Key, Record, ballot::Stamp},
     ring::{RangeId, Ring, map::SLOT_BITS_MAX},
     time::WallMillis,
 };
-use simpledynamo_data::value::key_groups::{is_group, split_register};
+use simpledynamo_data::value::key_groups::client_name;
 use simpledynamo_data::{
     common::splitmix,
     value::{
-        database::{Database, is_reserved},
+        database::is_reserved,
         intent::{LOCKED_ABSENT, LOCKED_PRESENT},
     },
 };
@@ -61,26 +62,14 @@ struct DigestCell {
 
 /// What one row adds to the digests and counts.
 #[derive(Clone, Copy, Default)]
-struct RowSummary {
+pub(super) struct RowSummary {
     digest: u64,
     rows: u64,
-    live: u64,
-    paged_bytes: u64,
-    counted: (u64, Option<WallMillis>),
+    pub(super) live: u64,
+    pub(super) paged_bytes: u64,
+    pub(super) counted: (u64, Option<WallMillis>),
     /// The members of a key group that have an expiry.
-    expiring_members: u64,
-}
-
-impl RowSummary {
-    fn count_members(&mut self, record: Option<&Record>) {
-        let counts = record.and_then(|record| record.datum.intended().member_counts());
-        (self.live, self.expiring_members) = counts.unwrap_or_default();
-        self.counted = (self.live, None);
-    }
-
-    fn group_size(&self, register: &Key) -> GroupSize {
-        GroupSize { bytes: self.paged_bytes, members: self.live, register: register.clone() }
-    }
+    pub(super) expiring_members: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,12 +99,6 @@ pub struct Digests {
 #[must_use]
 pub fn paged_bytes(datum: &Datum) -> u64 {
     datum.root().map_or(0, |root| root.bytes() as u64)
-}
-
-/// Whether only the record tells which client keys exist: a row shows no intent and no members.
-#[must_use]
-pub fn needs_record(row: &Row) -> bool {
-    matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) || is_group(&row.key)
 }
 
 impl Digests {
@@ -152,16 +135,11 @@ impl Digests {
             expiring_members: 0,
         };
         let (mut before, mut after) = (summary(old), summary(new));
-        if is_group(key) {
-            before.count_members(old);
-            after.count_members(new);
-            self.groups.remove(&before.group_size(key));
-            self.groups.extend((after.live > 0).then(|| after.group_size(key)));
-        }
+        count_members(&mut self.groups, key, [(old, &mut before), (new, &mut after)]);
         self.replace(key, prefix, before, after);
     }
 
-    /// Adds a row that was found at startup. If [`needs_record`] holds, use [`Digests::change`].
+    /// Adds a row that was found at startup. If `needs_record` holds, use [`Digests::change`].
     pub fn add_row(&mut self, row: &Row, paged_bytes: u64) {
         let prefix = row.key.prefix();
         let live = u64::from(row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT));
@@ -194,7 +172,7 @@ impl Digests {
             for live in [&mut cell.live, &mut self.totals.1] {
                 *live = (*live + new.live).saturating_sub(old.live);
             }
-            let number = split_register(key).unwrap_or_else(|| Database::of(key)).0.number();
+            let number = client_name(key).0.number();
             if cell.databases.iter().all(|(known, _)| *known != number) {
                 cell.databases.push((number, LiveRows::default()));
             }
@@ -415,6 +393,7 @@ mod tests {
         register::counts::KeyCount,
         ring::NodeId,
     };
+    use simpledynamo_data::value::database::Database;
     use simpledynamo_data::value::intent::{Intent, LockedKey, TxnId};
 
     fn ring() -> Ring {

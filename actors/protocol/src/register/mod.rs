@@ -13,6 +13,7 @@
 //! | [`catchup`] | anti-entropy |
 //! | [`digest`] | checksums that locate differences between replicas |
 //! | [`counts`] | key counts per database |
+//! | [`group_rows`] | the rows of key groups |
 //! | [`scan_plan`] | the ranges that one page of a scan lists |
 //! | [`sweep`] | deletes expired values, and collects old tombstones |
 //!
@@ -27,6 +28,7 @@ pub mod acceptor;
 pub mod catchup;
 pub mod counts;
 pub mod digest;
+pub mod group_rows;
 pub mod promises;
 pub mod proposer;
 pub mod scan_plan;

@@ -104,7 +104,7 @@ impl Ring {
     /// Like [`Ring::locate`], for a key that may be the member of a group.
     #[must_use]
     pub fn locate_client_key(&self, key: &Key) -> &Range {
-        self.locate(self.groups().group_of(key).as_ref().unwrap_or(key))
+        self.locate(&self.groups().resolve(key))
     }
 
     /// Indexes a map. Fails with the reason if the map is not consistent.
@@ -243,7 +243,7 @@ impl Ring {
 
     #[must_use]
     pub fn replicas_of(&self, key: &[u8]) -> Vec<NodeId> {
-        self.preference_list(self.range_of(self.groups().group_of(key).as_deref().unwrap_or(key)))
+        self.preference_list(self.range_of(&self.groups().resolve(key)))
     }
 
     /// Every range, in ring order.

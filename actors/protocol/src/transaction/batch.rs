@@ -20,7 +20,7 @@ use simpledynamo_data::{
     },
     common::args::Failure,
     frame::Frame,
-    value::{Datum, Key, WallMillis, key_groups::is_group},
+    value::{Datum, Key, WallMillis},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,8 +48,6 @@ const GUESSING_READS_FACTOR: usize = 3;
 const READS_FACTOR: usize = EXECUTIONS_MAX + 4;
 /// A script that unloads keys is long once it has read this many, unless it has declared them.
 const LONG_SCRIPT_KEYS: usize = 8 * BATCH_KEYS_MAX;
-/// The most undeclared keys that a long script reserves.
-const RESERVED_UNDECLARED_MAX: usize = 256;
 /// How often a batch reads its keys again because a root was outdated.
 const REREADS_MAX: usize = 3;
 
@@ -220,7 +218,7 @@ impl<'a> TxnBatch<'a> {
                     && self.declared().len() <= BATCH_KEYS_MAX
             };
             if self.long_script.is_none() && (is_long || is_wide()) {
-                self.long_script = Some(worth_reserving(&reads));
+                self.long_script = Some(super::group_reads::worth_reserving(&reads));
                 return Ok(BatchOutput::default());
             }
             // A page is lost only if a root that was read after its absence still links to it.
@@ -399,15 +397,6 @@ impl<'a> TxnBatch<'a> {
 /// Whether a key has refused a vote for lack of space. It can still be read and deleted.
 pub(super) fn is_disk_full(error: &Failure) -> bool {
     ErrorCode::Oom.matches(error)
-}
-
-/// The keys that probably change while a long script runs: key groups, and the next keys to expire.
-fn worth_reserving(reads: &KeyReads) -> Vec<Key> {
-    let due = reads.iter().filter_map(|(key, (datum, _))| {
-        Some((if is_group(key) { 0 } else { datum.as_ref()?.expires_at()? }, key))
-    });
-    let due = BTreeSet::from_iter(due).into_iter().take(RESERVED_UNDECLARED_MAX);
-    due.map(|(_, key)| key.clone()).collect()
 }
 
 fn value_bytes(reads: &KeyReads) -> usize {

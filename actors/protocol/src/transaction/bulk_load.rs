@@ -6,13 +6,14 @@
 
 use super::{
     CommittedTxn, ConflictTracker, DraftError, DraftWriter, Registers, TIMED_OUT,
-    absence::AbsentKeys, read_keys, release, reserve, voting::vote,
+    absence::AbsentKeys, release, reserve, voting::vote,
 };
-use super::{group_reads::with_pages, page_failure, read_client_keys};
+use super::{group_reads::register_with, read_client_keys};
 use crate::outcome::Outcome;
 use crate::pages::Paging;
 use bytes::Bytes;
 use simpledynamo_data::types::tree::spill;
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::{
     common::args::Failure,
     types::{
@@ -21,13 +22,6 @@ use simpledynamo_data::{
     },
     value::{CollectionType, Datum, Key, Value, WallMillis, intent::TxnId, root::PagedRoot},
 };
-use simpledynamo_data::{
-    types::{
-        key_group::{GroupContext, KeyGroup},
-        tree::TreeError,
-    },
-    value::{intent::fingerprint, key_groups::KeyGroups},
-};
 use std::{collections::BTreeMap, rc::Rc, slice, sync::Arc};
 
 /// Limits that keep the root small. Every data type is within them.
@@ -35,7 +29,7 @@ const TREES_MAX: usize = 4;
 const HEADER_BYTES_MAX: usize = 256;
 
 const EXISTS: Failure = Failure::Borrowed("BUSYKEY Target key name already exists.");
-const INTERRUPTED: Failure =
+pub(super) const INTERRUPTED: Failure =
     Failure::Borrowed("BUSY - not applied: the load of the key was interrupted, try again");
 const INVALID: Failure =
     Failure::Borrowed("ERR the header and the trees do not form a collection of this type");
@@ -134,11 +128,7 @@ async fn load_reserved(
         }
     };
     let loaded = Datum::Paged { kind: Some(*kind), root: Arc::new(root), expires_at };
-    let (mut datum, version) = if *key == target.key {
-        (loaded, version)
-    } else {
-        add_to_group(registers, (key, target), &loaded).await?
-    };
+    let (mut datum, version) = register_with(registers, target, loaded, version).await?;
     if let Datum::Paged { root, .. } = &mut datum {
         *root = Arc::new(draft.write(root).await.map_err(draft_failure)?);
     }
@@ -150,36 +140,6 @@ async fn load_reserved(
             Err(aborted.refusals.pop().map_or(INTERRUPTED, |(_, text)| text).into())
         }
     }
-}
-
-/// Returns the contents of a reserved key group with the loaded member, and the version that they replace.
-async fn add_to_group(
-    registers: &impl Registers,
-    (register, target): (&Key, &LoadTarget),
-    loaded: &Datum,
-) -> Result<(Datum, u64), Failure> {
-    let (current, version) =
-        read_keys(registers, vec![register.clone()]).await?.remove(register).ok_or(INTERRUPTED)?;
-    let add = |source| {
-        let context = GroupContext {
-            paging: Some(target.paging),
-            wall: registers.now().wall,
-            ..GroupContext::reading(source)
-        };
-        let mut group = KeyGroup::open(
-            register,
-            (current.as_ref(), fingerprint(current.as_ref(), version)),
-            context,
-        )?;
-        group.put(&target.key, loaded.clone())?;
-        group.close()
-    };
-    let added = with_pages(registers, register, |source| match add(source) {
-        Err(TreeError::Missing(pages)) => Err(pages.into_iter().map(|(_, name)| name).collect()),
-        done => Ok(done),
-    });
-    let added = added.await.map_err(|error| page_failure(register, error))?;
-    Ok((added.map_err(|error| format!("ERR {error}"))?.ok_or(INTERRUPTED)?, version))
 }
 
 fn draft_failure(error: DraftError) -> Failure {

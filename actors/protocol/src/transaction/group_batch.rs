@@ -21,6 +21,22 @@ const TRIES_MAX: u32 = 5;
 /// The most transactions in one command.
 const BATCH_MAX: usize = 128;
 
+impl TxnRequest {
+    /// Whether the command can vote without a read.
+    #[must_use]
+    pub fn is_blind(&self) -> bool {
+        matches!(self.body, TxnBody::SetAll(_) | TxnBody::DeleteAll)
+            && self.keys.iter().all(|key| self.groups.group_of(key).is_none())
+    }
+
+    /// The registers of the known keys. A register may be repeated.
+    pub fn registers(&self) -> impl Iterator<Item = Key> {
+        let only = self.groups.only_group(&self.keys);
+        let keys = self.keys.iter().take(if only.is_some() { 0 } else { usize::MAX });
+        keys.map(|key| self.groups.register_of(key)).chain(only)
+    }
+}
+
 fn encode(request: &TxnRequest, with_text: bool) -> Option<GroupTxn> {
     let names = request.keys.iter().map(|key| Bytes::copy_from_slice(Database::of(key).1));
     let call = |args: &[Bytes]| {
@@ -42,7 +58,8 @@ fn encode(request: &TxnRequest, with_text: bool) -> Option<GroupTxn> {
 
 /// Encodes the first requests that are within the group and fit into a command.
 fn leading(register: &Key, requests: &[Arc<TxnRequest>], with_text: bool) -> Vec<GroupTxn> {
-    let within = requests.iter().take_while(|it| it.only_group().as_ref() == Some(register));
+    let within =
+        requests.iter().take_while(|it| it.groups.only_group(&it.keys).as_ref() == Some(register));
     let mut bytes = 0;
     let fitting = within.enumerate().map_while(|(at, request)| {
         let txn = encode(request, with_text && at == 0)?;
@@ -59,6 +76,14 @@ fn result(result: GroupResult) -> TxnResult {
 
 /// Returns the results of the first requests, or `None` if the first one needs two-phase commit.
 pub(super) async fn execute(
+    registers: &impl Registers,
+    requests: &[Arc<TxnRequest>],
+) -> Option<Vec<Outcome<TxnResult>>> {
+    let register = requests.first().and_then(|it| it.groups.only_group(&it.keys))?;
+    Box::pin(execute_at(registers, &register, requests)).await
+}
+
+async fn execute_at(
     registers: &impl Registers,
     register: &Key,
     requests: &[Arc<TxnRequest>],

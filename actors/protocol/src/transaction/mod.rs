@@ -42,12 +42,11 @@ pub use batch::BATCH_MAX;
 pub use bulk_load::{LoadStep, LoadTarget, bulk_load};
 pub use completion::{CommittedTxn, finish, finish_deferred, finish_marked, forget};
 pub use draft::{DraftError, DraftWriter};
-pub use group_reads::{read_client_keys, read_group};
+pub use group_reads::{page_failure, read_client_keys, read_group};
 pub use recovery::{Conflict, ConflictTracker, recover, resolve};
 pub use simpledynamo_data::commands::key_source::KeyReads;
 pub(crate) use snapshot::peek_each;
 pub use snapshot::{SnapshotError, snapshot};
-pub(crate) use work::only_group;
 pub use work::{TxnBody, TxnOutput, TxnRequest, TxnWork};
 
 use crate::outcome::{CommandError, Outcome};
@@ -58,7 +57,6 @@ use crate::{
 };
 use batch::TxnBatch;
 use simpledynamo_data::common::error_code::ErrorCode;
-use simpledynamo_data::value::key_groups::split_register;
 use simpledynamo_data::{
     commands::execution::Publication,
     common::args::Failure,
@@ -66,7 +64,6 @@ use simpledynamo_data::{
     operation::{Command, Reply, TxnReply, TxnStep},
     value::{
         Key,
-        database::Database,
         intent::{ANY_VERSION, Intent, TxnId},
     },
 };
@@ -222,38 +219,13 @@ const PAUSED: CommandError = CommandError::unknown(
 /// Executes the first of these requests, and as many further ones as fit into one batch. They take
 /// effect in order.
 pub async fn execute(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
-    if let Some(register) = requests.first().and_then(|first| first.only_group())
-        && let Some(results) = Box::pin(group_batch::execute(registers, &register, requests)).await
-    {
+    if let Some(results) = group_batch::execute(registers, requests).await {
         return BatchResult { results, committed: None };
     }
     let mut batch = TxnBatch::new(requests);
     attempt::until_committed(registers, &mut batch).await.unwrap_or_else(|error| BatchResult {
         results: vec![Err(error); batch.len()],
         committed: None,
-    })
-}
-
-/// The client's error for a page of `key` that is unavailable or lost.
-#[must_use]
-pub fn page_failure(key: &Key, error: PageError) -> Failure {
-    if let (Some((_, prefix)), PageError::Absent(_)) = (split_register(key), error) {
-        let prefix = Key::from(prefix);
-        return format!(
-            "ERR a part of the key group '{prefix}' is lost at all its replicas: delete the key, \
-             or else the group with DYNAMO DELGROUP, and restore it from a backup"
-        )
-        .into();
-    }
-    let name = Key::from(Database::of(key).1);
-    Failure::from(match error {
-        PageError::Unavailable => {
-            format!("NOQUORUM - not applied: no replica sent a page of key '{name}' in time")
-        }
-        PageError::Absent(_) => format!(
-            "ERR a part of key '{name}' is lost at all its replicas: delete the key, or restore it \
-             from a backup"
-        ),
     })
 }
 

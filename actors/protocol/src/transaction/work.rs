@@ -4,7 +4,7 @@ use crate::pages::{PageError, PageName};
 use bytes::Bytes;
 use simpledynamo_data::commands::execution::STEPS_INLINE;
 use simpledynamo_data::commands::node_queries::{NodeAnswers, NodeQueries, OpenQueries};
-use simpledynamo_data::value::key_groups::{KeyGroups, member_name};
+use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_data::{
     commands::{
         execution::{Execution, Publication, Stop},
@@ -51,13 +51,6 @@ pub enum TxnBody {
 }
 
 impl TxnRequest {
-    /// Whether the command can vote without a read.
-    #[must_use]
-    pub fn is_blind(&self) -> bool {
-        matches!(self.body, TxnBody::SetAll(_) | TxnBody::DeleteAll)
-            && self.keys.iter().all(|key| self.groups.group_of(key).is_none())
-    }
-
     /// See [`Command::needs_space`].
     #[must_use]
     pub fn needs_space(&self) -> bool {
@@ -69,17 +62,6 @@ impl TxnRequest {
             TxnBody::SetAll(_) => true,
             TxnBody::DeleteAll => false,
         }
-    }
-
-    /// The registers of the known keys. A register may be repeated.
-    pub fn registers(&self) -> impl Iterator<Item = Key> {
-        let only = self.only_group();
-        let keys = self.keys.iter().take(if only.is_some() { 0 } else { usize::MAX });
-        keys.map(|key| self.groups.register_of(key)).chain(only)
-    }
-
-    pub(super) fn only_group(&self) -> Option<Key> {
-        only_group(&self.groups, &self.keys)
     }
 
     /// Whether the command addresses an entity.
@@ -102,14 +84,6 @@ impl TxnRequest {
         let TxnBody::Args(args) = &self.body else { return None };
         Some(table::find(args.first()?)?.group)
     }
-}
-
-/// The register of the key group that has all these keys. Scripts declare the empty key in place of
-/// one that they do not use.
-pub(crate) fn only_group(groups: &KeyGroups, keys: &[Key]) -> Option<Key> {
-    let mut keys = keys.iter().filter(|key| !Database::of(key).1.is_empty());
-    let register = groups.group_of(keys.next()?)?;
-    keys.all(|key| member_name(&register, key).is_some()).then_some(register)
 }
 
 #[derive(Clone, Debug)]

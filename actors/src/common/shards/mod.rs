@@ -101,10 +101,7 @@ impl<T> Shards<T> {
         if self.others.is_empty() {
             return &self.first;
         }
-        let register = self.groups.group_of(key);
-        self.at(
-            Position::of(register.as_deref().unwrap_or(key)).prefix() >> (u64::BITS - SLICE_BITS)
-        )
+        self.at(Position::of(&self.groups.resolve(key)).prefix() >> (u64::BITS - SLICE_BITS))
     }
 
     /// The shard for `number`, which is the top bits of a ring position or an operation's sequence

@@ -11,7 +11,6 @@ use crate::{
     harness::disk::SimDisk,
     storage::{MemoryIdentity, Store},
 };
-use simpledynamo_data::dispatch::key_group::GroupOperation;
 use simpledynamo_data::{dispatch::apply_with_pages, types::tree::PageSource};
 use simpledynamo_protocol::{
     checker::VALUE_BYTES_MAX,
@@ -173,12 +172,7 @@ impl PageInvariants {
 
     /// The replies to `read` on each version of the key that some replica has stored.
     pub(in crate::harness) fn read_versions(&self, key: &Key, read: &Command) -> Vec<Reply> {
-        if let Some(register) = self.ring.groups().group_of(key) {
-            return self.read_versions(
-                &register,
-                &GroupOperation::Member(key.clone(), read.clone()).command(&register, 0),
-            );
-        }
+        let (key, read, _) = &self.ring.groups().route(key.clone(), read.clone(), 0);
         let pages = KnownPages(self.known.get(key).cloned().unwrap_or_default());
         let source: Rc<dyn PageSource> = Rc::new(pages);
         let context = Context::new(0, VALUE_BYTES_MAX);

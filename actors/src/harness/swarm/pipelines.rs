@@ -55,7 +55,7 @@ impl Case {
     #[doc(hidden)]
     #[must_use]
     pub fn has_pipelines(&self) -> bool {
-        self.config.groups.group_of(GROUP.as_bytes()).is_some()
+        self.config.groups.patterns() == [GROUP]
     }
 }
 

@@ -1,14 +1,18 @@
 //! Members of key groups in a scan. They take the ring positions that follow their register's, in the
 //! order of their scan positions, so a page can end within a group.
 
-use crate::{messages::Page, transaction::Transactions};
-use futures::future::try_join_all;
+use super::{DOUBTFUL_CONCURRENCY, exists};
+use crate::messages::{Page, Routers};
+use crate::transaction::Transactions;
+use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use simpledynamo_data::types::key_group::SCAN_POSITIONS;
+use simpledynamo_data::value::{database::is_reserved, key_groups::is_group};
 use simpledynamo_protocol::{
     message::Reason,
     record::Key,
-    ring::{Ring, map::SLOT_BITS_MAX},
+    ring::{Position, Ring, map::SLOT_BITS_MAX},
 };
+use std::ops::Range;
 
 /// The distance between two scan positions on the ring. A cursor drops 11 bits.
 const STRIDE: u64 = 1 << 11;
@@ -27,21 +31,35 @@ pub(super) fn first_listed(ring: &Ring, from: u64) -> u64 {
     from.saturating_sub(WINDOW).max(segment.map_or(from, |(first, ..)| first))
 }
 
-/// A key group that a listing has found.
-pub(super) struct Group {
+/// A record whose rows in the listings do not show which client keys it has.
+pub(super) struct UnreadRecord {
     pub(super) register: Key,
     /// The last position of the register's segment.
     pub(super) segment_end: u64,
 }
 
-/// Adds the members of `groups` to a page, and drops the keys before `from`.
-pub(super) async fn add(
+/// Adds the client keys of `unread` to a page. The page starts after the positions in `skipped`.
+pub(super) async fn client_keys(
+    routers: &Routers,
     transactions: &Transactions,
-    Page { keys, mut next }: Page,
-    mut groups: Vec<Group>,
-    from: u64,
+    Page { mut keys, mut next }: Page,
+    unread: Vec<UnreadRecord>,
+    skipped: Range<u64>,
     rows: u32,
 ) -> Result<Page, Reason> {
+    let (mut groups, others): (Vec<_>, Vec<_>) =
+        unread.into_iter().partition(|it| is_group(&it.register));
+    let reads = stream::iter(others).map(|it| exists(routers, transactions, it.register));
+    let mut reads = reads.buffer_unordered(DOUBTFUL_CONCURRENCY);
+    while let Some(key) = reads.try_next().await? {
+        keys.extend(key);
+    }
+    keys.retain(|key| !is_reserved(key));
+    keys.sort_by_cached_key(|key| Position::of(key));
+    if skipped.is_empty() && groups.is_empty() {
+        return Ok(Page { keys, next });
+    }
+    let from = skipped.end;
     let mut found = Vec::from_iter(keys.into_iter().map(|key| (key.prefix(), key)));
     groups.sort_by_cached_key(|group| group.register.prefix());
     let mut members = 0;
@@ -81,7 +99,7 @@ struct Members {
 
 async fn list(
     transactions: &Transactions,
-    Group { register, segment_end }: &Group,
+    UnreadRecord { register, segment_end }: &UnreadRecord,
     from: u64,
     rows: u32,
 ) -> Result<Members, Reason> {

@@ -33,7 +33,7 @@ use simpledynamo_protocol::{
         Reason, Row, RpcId,
     },
     record::{Key, ballot::Stamp},
-    register::digest::needs_record,
+    register::group_rows::needs_record,
     register::scan_plan::{PagePart, ResendDelays, RowSpacing},
     ring::{
         NodeId, Position, RangeId, Ring,

@@ -4,16 +4,13 @@
 //! Each range has its own quorum or tail. A page ends at the first listing that is cut short, so it
 //! has no gap.
 
-use super::{DOUBTFUL_CONCURRENCY, MergedListing, Scan, exists, members, repeated_after_move};
+use super::{MergedListing, Scan, members, repeated_after_move};
 use crate::messages::{Page, ScanPage, ScanPageWithin};
 use actix::{AsyncContext, Context, Handler, ResponseFuture};
-use futures::{StreamExt, TryStreamExt, stream};
-use simpledynamo_data::value::{database::is_reserved, key_groups::is_group};
 use simpledynamo_protocol::{
     message::{Listed, Reason},
     record::Key,
     register::scan_plan::{PagePart, PagePlan, RowSpacing},
-    ring::Position,
     time::WallMillis,
 };
 
@@ -45,24 +42,17 @@ impl Handler<ScanPageWithin> for Scan {
         let spacing = self.spacing.clone();
         let scan = ctx.address();
         repeated_after_move(ctx, request.clone(), async move {
-            let mut joined = JoinedListings::of(&plan, listings, rows, wall).await?;
+            let joined = JoinedListings::of(&plan, listings, rows, wall).await?;
             if first < from && joined.next.is_some_and(|next| next <= from) {
                 let rows = rows.max(1).checked_mul(16).ok_or(Reason::Overloaded)?;
                 let larger = ScanPageWithin { page: ScanPage { from, rows }, ..request };
                 return scan.send(larger).await.map_err(|_| Reason::NoQuorum)?;
             }
-            let mut needs_quorum_read = stream::iter(joined.needs_quorum_read)
-                .map(|key| exists(&routers, &transactions, key))
-                .buffer_unordered(DOUBTFUL_CONCURRENCY);
-            while let Some(key) = needs_quorum_read.try_next().await? {
-                joined.keys.extend(key);
-            }
-            joined.keys.retain(|key| !is_reserved(key));
-            joined.keys.sort_by_cached_key(|key| Position::of(key));
-            let mut page = Page { keys: joined.keys, next: joined.next };
-            if first < from || !joined.groups.is_empty() {
-                page = members::add(&transactions, page, joined.groups, from, rows).await?;
-            }
+            let page = Page { keys: joined.keys, next: joined.next };
+            let unread = joined.unread;
+            let keys =
+                members::client_keys(&routers, &transactions, page, unread, first..from, rows);
+            let page = keys.await?;
             let width = plan.parts.iter().map(|part| part.width_before(page.next)).sum();
             spacing.set(RowSpacing::of(joined.rows.max(page.keys.len()), width));
             Ok(page)
@@ -74,8 +64,7 @@ impl Handler<ScanPageWithin> for Scan {
 #[derive(Default)]
 struct JoinedListings {
     keys: Vec<Key>,
-    needs_quorum_read: Vec<Key>,
-    groups: Vec<members::Group>,
+    unread: Vec<members::UnreadRecord>,
     /// The number of rows, including tombstones.
     rows: usize,
     next: Option<u64>,
@@ -111,13 +100,8 @@ impl JoinedListings {
         self.rows += listings.iter().map(|listed| listed.rows.len()).max().unwrap_or(0);
         let merged = MergedListing::of(listings, wall);
         self.keys.extend(merged.live.into_iter().map(|(key, _)| key));
-        for key in merged.needs_quorum_read {
-            if is_group(&key) {
-                self.groups.push(members::Group { register: key, segment_end: part.to });
-            } else {
-                self.needs_quorum_read.push(key);
-            }
-        }
+        let unread = |register| members::UnreadRecord { register, segment_end: part.to };
+        self.unread.extend(merged.needs_quorum_read.into_iter().map(unread));
         self.next = merged.next;
     }
 }

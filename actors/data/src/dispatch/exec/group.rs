@@ -32,7 +32,7 @@ pub fn arguments(commands: &[Vec<Bytes>]) -> Vec<Bytes> {
     [EXEC.into(), MARKER.into()].into_iter().chain(commands).collect()
 }
 
-pub(super) fn is_group(args: &[Bytes]) -> bool {
+pub(super) fn is_key_batch(args: &[Bytes]) -> bool {
     args.get(1).is_some_and(|marker| marker == MARKER)
 }
 

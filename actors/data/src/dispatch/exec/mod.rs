@@ -98,7 +98,7 @@ pub fn shared_arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<
 type Parts = (Vec<WatchedKey>, Vec<Vec<Bytes>>);
 
 fn parts(args: &[Bytes]) -> Option<Parts> {
-    let count = if group::is_group(args) { 0 } else { number::integer(args.get(1)?)? };
+    let count = if group::is_key_batch(args) { 0 } else { number::integer(args.get(1)?)? };
     let count = usize::try_from(count).ok()?;
     let (watched, mut rest) = args.get(2..)?.split_at_checked(count.checked_mul(2)?)?;
     let (pairs, _) = watched.as_chunks::<2>();
@@ -162,7 +162,7 @@ fn watch(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     const MALFORMED: Failure = Failure::Borrowed("ERR the transaction cannot be read");
     let (watched, commands) = parts(args).ok_or(MALFORMED)?;
-    if group::is_group(args) {
+    if group::is_key_batch(args) {
         return group::execute(exec, &commands);
     }
     for WatchedKey { database, key, version } in watched {

@@ -12,6 +12,7 @@ pub use batch::{BatchReply, GroupResult, GroupTxn};
 
 use super::operation::{KeyPages, try_apply};
 use crate::frame::Frame;
+use crate::value::key_groups::{KeyGroups, is_group};
 use crate::{
     commands::{
         execution::{CommandResult, Execution, Stop},
@@ -89,6 +90,32 @@ impl GroupOperation {
             seed,
         ))
     }
+}
+
+impl KeyGroups {
+    /// Returns the register of a key, the command for that register, and the key if it is a member.
+    #[inline(always)]
+    pub fn route(&self, key: Key, command: Command, seed: u64) -> (Key, Command, Option<Key>) {
+        let Some(register) = self.group_of(&key) else { return (key, command, None) };
+        let command = GroupOperation::Member(key.clone(), command).command(&register, seed);
+        (register, command, Some(key))
+    }
+}
+
+/// The read that removes the expired client keys of a register.
+pub fn expiry_command(register: &Key) -> Command {
+    if is_group(register) { GroupOperation::Sweep.command(register, 0) } else { Command::Exists }
+}
+
+/// Whether a command needs a page source. A group takes its scripts and memory budget from one.
+#[inline]
+pub fn needs_page_source(register: &Key, current: Option<&Datum>) -> bool {
+    current.and_then(Datum::root).is_some() || is_group(register)
+}
+
+/// No transaction takes over the sweep of a group, which therefore limits the size of its write.
+pub fn limits_own_write(register: &Key, command: &Command) -> bool {
+    is_group(register) && command.is_read()
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {

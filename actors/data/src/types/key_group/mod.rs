@@ -26,7 +26,7 @@ use crate::{
         field_expiry::Expiration,
         group_header::{GROUP_KIND, GroupHeader, REMOVAL_BUCKETS},
         intent::LOCKED_PRESENT,
-        key_groups::{member_key, member_name},
+        key_groups::{KeyGroups, is_group, member_key, member_name},
         page::TreeNode,
         root::PagedRoot,
     },
@@ -288,6 +288,38 @@ impl KeyGroup {
         }
         Ok(())
     }
+}
+
+/// Builds the contents of new registers from client keys: the inverse of
+/// [`Datum::each_client_key`]. It uses no time or seed, so every host builds the same pages.
+#[derive(Debug, Default)]
+pub struct RecordBuilder(BTreeMap<Key, Vec<(Key, Datum)>>);
+
+impl RecordBuilder {
+    /// Returns the key's register, unless later keys may share it.
+    pub fn add(&mut self, groups: &KeyGroups, key: Key, datum: Datum) -> Option<(Key, Datum)> {
+        let Some(register) = groups.group_of(&key) else { return Some((key, datum)) };
+        self.0.entry(register).or_default().push((key, datum));
+        None
+    }
+
+    /// Returns the next of the remaining registers, after all keys were added.
+    pub fn pop(&mut self) -> TreeResult<Option<(Key, Datum)>> {
+        let Some((register, members)) = self.0.pop_first() else { return Ok(None) };
+        let mut group = KeyGroup::open(&register, (None, 0), GroupContext::default())?;
+        members.into_iter().try_for_each(|(key, datum)| group.put(&key, datum))?;
+        Ok(group.close()?.map(|datum| (register, datum)))
+    }
+}
+
+/// Whether the commit copies a value's pages to `register`. A group's root has other members too,
+/// so its copy is made at once, and is charged to `pager`.
+pub(super) fn defers_copy(register: &[u8], root: &PagedRoot, pager: &Pager) -> TreeResult<bool> {
+    let is_deferred = root.bytes() > pager.paging.piece_bytes && !is_group(register);
+    if !is_deferred {
+        pager.charge(if is_group(register) { root.bytes().saturating_mul(4) } else { 0 })?;
+    }
+    Ok(is_deferred)
 }
 
 impl LoadedMember {

@@ -7,7 +7,13 @@ use crate::value::{
     page::{ChildLink, ChildNode, PageName, TreeNode},
     root::PagedRoot,
 };
-use std::{cell::Cell, collections::BTreeSet, fmt, rc::Rc, sync::Arc};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    rc::Rc,
+    sync::Arc,
+};
 
 /// The most pages that one error names.
 const MISSING_MAX: usize = 1_024;
@@ -28,6 +34,12 @@ pub trait PageSource: fmt::Debug {
     /// The limit on the memory that commands may fill from these pages, if there is one.
     fn memory(&self) -> Option<&MemoryBudget> {
         None
+    }
+}
+
+impl PageSource for BTreeMap<(Key, PageName), Arc<TreeNode>> {
+    fn page(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {
+        self.get(&(key.clone(), name)).cloned()
     }
 }
 

@@ -4,8 +4,9 @@
 //! memory is bounded. A full queue keeps its earliest keys, and a listing of the store refills it
 //! when half of them are done and the others are nearly due.
 
+use crate::register::group_rows::hides_commit_markers;
 use crate::{record::Key, time::WallMillis};
-use simpledynamo_data::value::{intent::LOCKED_PRESENT, key_groups::is_group};
+use simpledynamo_data::value::intent::LOCKED_PRESENT;
 use std::{collections::BTreeSet, ops::Bound};
 
 /// The approximate memory of a key in the index or in a check.
@@ -119,10 +120,9 @@ impl SweepIndex {
         }
     }
 
-    /// Schedules a search for commit markers in a key group with an expiry. A listing shows only the
-    /// expiry, and a busy group always has one.
-    pub fn inspect_group(&mut self, key: &Key, due: Option<Due>) {
-        if matches!(due, Some(Due::Expiry(_))) && is_group(key) {
+    /// Schedules a search for commit markers in a record whose row may hide them.
+    pub fn inspect(&mut self, key: &Key, due: Option<Due>) {
+        if hides_commit_markers(key, due) {
             self.transactions.insert(0, key);
         }
     }

@@ -58,7 +58,7 @@ impl Refill {
         let Some(interval) = request.and_then(|_| self.intervals.pop_front()) else { return };
         for row in &listed.rows {
             let due = Due::of((row.expires_at, row.deleted_at));
-            index.inspect_group(&row.key, due);
+            index.inspect(&row.key, due);
             match due {
                 Some(due) if interval.is_new => index.change(&row.key, None, Some(due)),
                 Some(due) => index.refill(&row.key, due),

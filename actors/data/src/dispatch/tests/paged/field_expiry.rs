@@ -7,10 +7,7 @@ use crate::{
     frame::Frame,
     operation::{Command, Context, Reply, TtlUnit, TypedCommand},
     types::tree::{Paging, tests::TestRng},
-    value::{
-        CollectionType, Datum, WallMillis,
-        field_expiry::{Expiration, encoded_root_expiry},
-    },
+    value::{CollectionType, Datum, WallMillis, field_expiry::Expiration},
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -258,9 +255,11 @@ fn a_hash_ends_with_its_last_field() {
     keys.run("HDEL h a");
     let (datum, end) = (keys.datum("h").clone(), NOW + 1_400);
     assert_eq!(datum.listed(), (Some(end), None));
-    let root = datum.roots()[0].encode();
+    let root = datum.root().unwrap();
     for (own, listed) in [(None, end), (Some(end + 1), end), (Some(end - 1), end - 1)] {
-        assert_eq!(encoded_root_expiry(Some(CollectionType::Hash), &root, own), Some(listed));
+        let kind = Some(CollectionType::Hash);
+        let hash = Datum::Paged { kind, root: root.clone().into(), expires_at: own };
+        assert_eq!(hash.listed().0, Some(listed));
     }
     let at = |wall, command| apply(&command, Some(&datum), Context { wall, ..keys.context });
     assert_eq!(at(end - 1, Command::Ttl(TtlUnit::Millis)).reply, Reply::Int(-1));
