@@ -8,6 +8,7 @@ use crate::{
 };
 use clap::Args;
 use simpledynamo_actors::flow::{ActorKey, ShortKey, request_id, stored_key};
+use simpledynamo_data::value::key_groups::display_name;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 
 pub(super) const EXAMPLES: &str = "\
@@ -69,13 +70,20 @@ pub(super) fn run(
         (false, _) => {}
     }
     loop {
-        print(&lines)?;
+        print(&Vec::from_iter(lines.into_iter().map(|it| with_readable_key(&it).unwrap_or(it))))?;
         if !arguments.follow {
             return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
         lines = poll(&mut merger, cluster, paths, arguments)?;
     }
+}
+
+/// The log files keep a register's stored key, which the filters cannot confuse with a client key.
+fn with_readable_key(line: &str) -> Option<String> {
+    let logged = LogLine::parse(line).message()?.key?;
+    let key: ShortKey = logged.strip_prefix('"')?.strip_suffix('"')?.parse().ok()?;
+    Some(line.replacen(logged, &format!("\"{}\"", display_name(key.start())?), 1))
 }
 
 fn poll(

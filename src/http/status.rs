@@ -4,7 +4,7 @@
 use super::{ActorReplies, AdmissionReport, EntityStatus, RemoteActorRow, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkStats;
-use simpledynamo_data::value::key_groups::split_register;
+use simpledynamo_data::value::key_groups::client_name;
 use simpledynamo_protocol::message::MessageClass;
 use simpledynamo_protocol::register::digest::GroupSize;
 use simpledynamo_protocol::ring::{NodeId, loss::ReplicaState};
@@ -148,7 +148,7 @@ pub struct GroupRow {
 
 impl From<&GroupSize> for GroupRow {
     fn from(GroupSize { bytes, members, register }: &GroupSize) -> GroupRow {
-        let (database, prefix) = split_register(register).unwrap_or_default();
+        let (database, prefix) = client_name(register);
         let prefix = String::from_utf8_lossy(prefix).into_owned();
         GroupRow { database: database.number(), prefix, keys: *members, bytes: *bytes }
     }

@@ -284,12 +284,7 @@ impl Handler<LocalGet> for Replica {
     type Result = Option<Record>;
 
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
-        if let Some((groups, pages)) = &self.groups
-            && let Some(register) = groups.group_of(&key)
-        {
-            return members::record_of(pages, (&register, self.handle.read(&register)?), &key);
-        }
-        self.handle.read(&key)
+        self.record_of(&key)
     }
 }
 

@@ -45,7 +45,6 @@ use crate::{
     },
 };
 use actix::Addr;
-use simpledynamo_data::value::key_groups::is_group;
 use simpledynamo_data::value::{database::is_reserved, field_expiry::Expiration};
 use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::pages::PageStore;
@@ -631,14 +630,9 @@ impl Writer {
         let is_voter =
             |key: &Key| self.ring.epoch() == 0 || self.ring.locate(key).is_voter(self.me);
         self.feed.committed(&self.batch.overlay, &self.pages, is_voter);
-        if !self.ring.groups().is_empty()
-            && self.batch.overlay.keys_written().any(|key| is_group(key))
-        {
-            self.batch.overlay.each_put(|key, old, new| {
-                if is_group(key) && is_voter(key) {
-                    members::notify(&self.pages, (key, old, new), &self.watched, &self.expired);
-                }
-            });
+        if !self.ring.groups().is_empty() {
+            let batch = &self.batch.overlay;
+            members::notify(&self.pages, batch, is_voter, &self.watched, &self.expired);
         }
         self.watched.committed(self.batch.overlay.changes().filter(|(key, ..)| is_voter(key)));
         self.full_disks.own().note_deleted(deleted);
