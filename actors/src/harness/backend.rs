@@ -253,8 +253,8 @@ impl Cluster for Sim {
     fn history(&self) -> History {
         History {
             operations: self.world.clients.operations.clone(),
-            entities: self.config.entities,
-            trace: self.entity_trace(self.config.entities).map(Arc::new),
+            entities: self.world.all_types,
+            trace: self.entity_trace(self.world.all_types).map(Arc::new),
             replay: self.replay(),
         }
     }

@@ -9,17 +9,24 @@ use crate::{
 use bytes::Bytes;
 use simpledynamo_data::{
     commands::execution::Execution,
-    entity::{self, DEAD_LETTERS, DeadLetter, EntitySnapshot, EntityTypes, jobs},
+    entity::{self, DEAD_LETTERS, DeadLetter, EntitySnapshot, EntityType, EntityTypes, jobs},
     frame::Frame,
     value::database::Database,
 };
 use simpledynamo_protocol::{
-    checker::entity_trace::{EntityTrace, HandlerRun, SettledEntity},
+    checker::entity_trace::{EntityTrace, HandlerRun, SettledEntity, VersionedState},
     command::{Context, Reply, apply},
     record::{Datum, Key},
+    ring::NodeId,
     time::WallMillis,
 };
-use std::{collections::BTreeSet, rc::Rc, sync::atomic::Ordering, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ptr,
+    rc::Rc,
+    sync::atomic::Ordering,
+    time::Duration,
+};
 
 const POLL_INTERVAL: Duration = ms(100);
 /// Idle time is skipped if the next timer is at least this far away, in milliseconds.
@@ -28,13 +35,33 @@ const SKIP_MIN: WallMillis = 500;
 const JOB_LEASE: WallMillis = 10_000;
 
 impl World {
+    /// Declares the entity types of the program's new version, before any node runs it.
+    #[doc(hidden)]
+    pub fn set_new_types(&mut self, types: EntityTypes) {
+        self.new_types = types;
+        self.all_types = union(self.config.entities, types);
+    }
+
+    /// Gives a node's next incarnations the entity types of the new or the old version.
+    #[doc(hidden)]
+    pub fn install_types(&mut self, id: NodeId, are_new: bool) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.settings.entities = if are_new { self.new_types } else { self.config.entities };
+        }
+    }
+
     /// Returns the observer that records the runs of handlers on this thread.
     pub(super) fn handler_observer(&self) -> ExecutionObserver {
         let (runs, origin) = (self.handler_runs.clone(), self.origin);
         let event_log = self.event_log.clone();
+        let old_types = self.config.entities;
+        let new_types = self.new_types;
         Rc::new(move |type_name, handling, result| {
+            let mut new_messages = new_types.iter().flat_map(|entity| &entity.messages);
+            let is_new = new_messages.any(|message| ptr::eq(message, handling.message));
+            let types = if is_new { new_types } else { old_types };
             let at = micros(origin.elapsed());
-            let Some(run) = HandlerRun::new(type_name, handling, result, at) else { return };
+            let Some(run) = HandlerRun::new(types, type_name, handling, result, at) else { return };
             event_log.borrow_mut().note_handler(type_name, handling.name, &run);
             runs.borrow_mut().push(run);
         })
@@ -103,7 +130,8 @@ impl World {
         let EntitySnapshot { type_version, state, .. } = EntitySnapshot::read(&stored)?;
         let summary = datum.and_then(|datum| types.show(key, datum));
         Some(SettledEntity {
-            state: (type_version > 0).then_some(state),
+            state: (type_version > 0)
+                .then_some(VersionedState { version: type_version, bytes: state }),
             has_empty_outbox: summary.is_none_or(|summary| summary.outbox == 0),
         })
     }
@@ -131,6 +159,20 @@ impl World {
         });
         idle.min()
     }
+}
+
+/// Prefers the new version of each type and message, which also reads the values of the old one.
+fn union(old: EntityTypes, new: EntityTypes) -> EntityTypes {
+    let mut by_name: BTreeMap<&str, EntityType> = BTreeMap::new();
+    for entity in new.iter().chain(old.iter()) {
+        let merged = by_name.entry(entity.name).or_insert_with(|| entity.clone());
+        for message in &entity.messages {
+            if merged.message(message.name.as_bytes()).is_none() {
+                merged.messages.push(message.clone());
+            }
+        }
+    }
+    EntityTypes::new(by_name.into_values()).unwrap_or_else(|why| unreachable!("{why}"))
 }
 
 fn context() -> Context {

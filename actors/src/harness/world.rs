@@ -8,7 +8,7 @@ use super::{
     Config, Id, clients::Clients, disk::SimDisk, events::EventLog, message_faults::micros,
     node::SimNode, panics, planned_faults::PlannedFaults, rng::Rng, tasks::ClientTasks, wire::Wire,
 };
-use crate::storage::MemoryIdentity;
+use crate::{entity::EntityTypes, storage::MemoryIdentity};
 use simpledynamo_protocol::{checker::entity_trace::HandlerRun, ring::NodeId};
 use std::{
     cell::RefCell,
@@ -46,6 +46,10 @@ pub struct World {
     pub(super) clients: Clients,
     pub(super) tasks: ClientTasks,
     pub(super) handler_runs: Rc<RefCell<Vec<HandlerRun>>>,
+    /// The entity types of the program's new version.
+    pub(super) new_types: EntityTypes,
+    /// The entity types of both versions.
+    pub(super) all_types: EntityTypes,
     pub(super) died: Option<String>,
     pub(super) event_log: Rc<RefCell<EventLog>>,
     pub(super) planned: PlannedFaults,
@@ -66,6 +70,8 @@ impl World {
         World {
             origin,
             rng: Rng::new(config.seed, 2),
+            new_types: EntityTypes::NONE,
+            all_types: config.entities,
             config,
             event_log: Rc::new(RefCell::new(EventLog::new(wire.clone()))),
             planned: PlannedFaults::default(),

@@ -12,10 +12,27 @@ use simpledynamo_data::{
     },
     value::WallMillis,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+};
 
-/// An encoded state. `None` if the entity does not exist.
-pub type EntityState = Option<Bytes>;
+/// `None` if the entity does not exist.
+pub type EntityState = Option<VersionedState>;
+
+/// An encoded state. The same bytes can have another meaning in another version of the type.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VersionedState {
+    pub version: u64,
+    pub bytes: Bytes,
+}
+
+impl Deref for VersionedState {
+    type Target = [u8];
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EntityTrace {
@@ -40,6 +57,8 @@ pub struct SettledEntity {
 /// One call of a handler, with its inputs and results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandlerRun {
+    /// The types of the program that ran the handler. They differ between nodes during a deploy.
+    pub types: EntityTypes,
     pub span: SpanId,
     pub key: Key,
     pub message: &'static str,
@@ -83,19 +102,26 @@ impl HandlerRun {
     /// `None` if the handler has left the message to another node or thread.
     #[must_use]
     pub fn new(
+        types: EntityTypes,
         type_name: &str,
         handling: &Handling<'_>,
         result: &Result<Handled, HandlingError>,
         at: u64,
     ) -> Option<HandlerRun> {
-        let before = handling.state.map(|(_, state)| Bytes::copy_from_slice(state));
+        let versioned = |version: u64, state: &[u8]| VersionedState {
+            version,
+            bytes: Bytes::copy_from_slice(state),
+        };
+        let before = handling.state.map(|(version, state)| versioned(version, &state[..]));
         let nothing = Handled::default();
         let (handled, reply) = match result {
             Ok(handled) => (handled, Ok(Bytes::copy_from_slice(&handled.reply))),
             Err(HandlingError::Refused(refusal)) => (&nothing, Err(refusal.text.to_string())),
             Err(HandlingError::Newer | HandlingError::Slow) => return None,
         };
-        let after = handled.state.as_deref().map(Bytes::copy_from_slice).or(before.clone());
+        let version = types.find(type_name)?.version;
+        let after =
+            handled.state.as_deref().map(|state| versioned(version, state)).or(before.clone());
         let caused = handled.outbox.iter().zip(1..).map(|(message, index)| CausedMessage {
             span: if handling.span == SpanId::NONE {
                 SpanId::NONE
@@ -108,6 +134,7 @@ impl HandlerRun {
             body: message.body.clone(),
         });
         Some(HandlerRun {
+            types,
             span: handling.span,
             key: entity::key(type_name, handling.name),
             message: handling.message.name,
@@ -124,12 +151,12 @@ impl HandlerRun {
     }
 
     /// Runs the handler again, with the same message and time, in `state`.
-    pub(super) fn again(&self, types: EntityTypes, state: &EntityState) -> Option<HandlerRun> {
-        let (entity, message) = message_type(types, &self.key, self.message.as_bytes())?;
+    pub(super) fn again(&self, state: &EntityState) -> Option<HandlerRun> {
+        let (entity, message) = message_type(self.types, &self.key, self.message.as_bytes())?;
         let handling = Handling {
             name: entity::names(&self.key)?.1,
             now: self.now,
-            state: state.as_ref().map(|state| (entity.version, state)),
+            state: state.as_ref().map(|state| (state.version, &state.bytes)),
             body: &self.body,
             form: self.form,
             message,
@@ -137,7 +164,7 @@ impl HandlerRun {
             is_suspect: false,
             span: self.span,
         };
-        HandlerRun::new(entity.name, &handling, &(message.handle)(&handling), self.at)
+        HandlerRun::new(self.types, entity.name, &handling, &(message.handle)(&handling), self.at)
     }
 
     #[must_use]

@@ -16,11 +16,11 @@ const DECODINGS: usize = 32;
 pub(super) fn check(types: EntityTypes, runs: &[HandlerRun]) -> Result<(), EntityFinding> {
     for run in runs {
         let recorded = unordered(run);
-        let mut again = (0..TRIES_MAX).map_while(|_| run.again(types, &run.before));
+        let mut again = (0..TRIES_MAX).map_while(|_| run.again(&run.before));
         let Some(second) = again.next().filter(|second| unordered(second) != recorded) else {
             continue;
         };
-        if has_unordered_input(types, run) || again.any(|next| unordered(&next) == recorded) {
+        if has_unordered_input(run) || again.any(|next| unordered(&next) == recorded) {
             continue;
         }
         return Err(EntityFinding::Nondeterministic(
@@ -41,12 +41,12 @@ fn unordered(run: &HandlerRun) -> [Vec<u8>; 3] {
     results
 }
 
-fn has_unordered_input(types: EntityTypes, run: &HandlerRun) -> bool {
-    let Some((entity, message)) = message_type(types, &run.key, run.message.as_bytes()) else {
+fn has_unordered_input(run: &HandlerRun) -> bool {
+    let Some((entity, message)) = message_type(run.types, &run.key, run.message.as_bytes()) else {
         return true;
     };
     let decode = || {
-        let state = run.before.as_ref().map(|state| (entity.show)(entity.version, state));
+        let state = run.before.as_ref().map(|state| (entity.show)(state.version, &state.bytes));
         (state, (message.show_body)(&run.body, run.form))
     };
     let first = decode();

@@ -31,7 +31,7 @@ fn one_line(json: Option<String>, encoded: &[u8]) -> String {
 pub fn describe_state(types: EntityTypes, key: &[u8], state: &EntityState) -> String {
     let Some(state) = state else { return "<none>".to_owned() };
     let entity = entity::names(key).and_then(|(name, _)| types.find(name));
-    one_line(entity.and_then(|entity| (entity.show)(entity.version, state)), state)
+    one_line(entity.and_then(|entity| (entity.show)(state.version, &state.bytes)), &state.bytes)
 }
 
 fn is_unit(encoded: &[u8]) -> bool {
@@ -181,7 +181,7 @@ pub(super) fn dead_end(
             show(&run.before),
             describe_run(types, run)
         );
-        if let Some(expected) = run.again(types, state).filter(|_| run.before != *state) {
+        if let Some(expected) = run.again(state).filter(|_| run.before != *state) {
             let _ = writeln!(text, "  expected reply: {}", reply_of(types, &expected));
         }
     }
