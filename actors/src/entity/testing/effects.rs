@@ -1,0 +1,185 @@
+//! Typed effects: the messages, publications, jobs and timers of one call of a handler.
+
+use crate::entity::{Entity, Takes, Topic, encoding::decode_exactly};
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_data::entity::{
+    DeliveryKind, END_TIMER, Handled, LOG, OutgoingMessage, Timer, jobs, names,
+    subscriptions::Cursor, topics,
+};
+use simpledynamo_protocol::time::WallMillis;
+use std::{any::type_name, fmt, marker::PhantomData, time::Duration};
+
+/// The effects that would commit with the new state. Each list is in the handler's order. A method
+/// panics if a job or a publication does not have the requested type.
+pub struct Effects<E> {
+    handled: Handled,
+    now: WallMillis,
+    of: PhantomData<fn(&E)>,
+}
+
+/// A timer that a handler has set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TimerEffect<M> {
+    /// `None` for [`Cx::after`](crate::entity::Cx::after).
+    pub name: Option<String>,
+    /// The time until the timer fires.
+    pub after: Duration,
+    /// Whether it then repeats with that period.
+    pub repeats: bool,
+    /// The message that the entity then handles.
+    pub message: M,
+}
+
+impl<E: Entity> Effects<E> {
+    pub(super) fn new(handled: Handled, now: WallMillis) -> Effects<E> {
+        Effects { handled, now, of: PhantomData }
+    }
+
+    /// Whether the handler has no effect besides its state and its reply.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        let Handled { outbox, timers, cancelled, ends, .. } = &self.handled;
+        outbox.is_empty() && timers.is_empty() && cancelled.is_empty() && !*ends
+    }
+
+    /// The messages `M` to entities of type `T`, with the receivers' names. It includes the asks.
+    #[must_use]
+    pub fn sent<T: Takes<M>, M: DeserializeOwned>(&self) -> Vec<(String, M)> {
+        self.handled.outbox.iter().filter_map(addressed::<T, M>).collect()
+    }
+
+    /// The part of [`sent`](Effects::sent) that expects an answer.
+    #[must_use]
+    pub fn asked<T: Takes<M>, M: DeserializeOwned>(&self) -> Vec<(String, M)> {
+        let asks = self.handled.outbox.iter().filter(|it| it.kind == DeliveryKind::Ask);
+        asks.filter_map(addressed::<T, M>).collect()
+    }
+
+    /// The publications to topics of this type, with the topics' names.
+    #[must_use]
+    pub fn published<M: Serialize + DeserializeOwned>(&self, topic: Topic<M>) -> Vec<(String, M)> {
+        let prefix = topic.key("");
+        let publications = self.handled.outbox.iter().filter_map(|it| {
+            let name = it.to.strip_prefix(&prefix[..])?;
+            let (_, json) = topics::retention_and_json(&it.body)?;
+            Some((text(name), typed(serde_json::from_slice::<M>(&json))))
+        });
+        publications.collect()
+    }
+
+    /// The jobs with this name.
+    #[must_use]
+    pub fn jobs<J: DeserializeOwned>(&self, name: &str) -> Vec<J> {
+        let address = jobs::address(name);
+        let named = self.handled.outbox.iter().filter(|it| it.to == address);
+        named.map(|it| typed(decode_exactly::<J>(&it.body))).collect()
+    }
+
+    /// The timers with the message `M`. An entity that ends has none.
+    #[must_use]
+    pub fn timers<M: DeserializeOwned>(&self) -> Vec<TimerEffect<M>>
+    where
+        E: Takes<M>,
+    {
+        let name = <E as Takes<M>>::MESSAGE;
+        let timers = self.handled.timers.iter().filter(|it| it.message == name && !self.ends());
+        let timers = timers.filter(|it| !topics::is_topic(&it.name));
+        let effects = timers.map(|timer| TimerEffect {
+            name: (!timer.name.is_empty()).then(|| text(&timer.name)),
+            after: self.until(timer),
+            repeats: timer.period > 0,
+            message: typed(decode_exactly::<M>(&timer.body)),
+        });
+        effects.collect()
+    }
+
+    /// Whether the timer with this name is cancelled, and not set again.
+    #[must_use]
+    pub fn cancels_timer(&self, name: &str) -> bool {
+        self.cancels(name.as_bytes())
+    }
+
+    /// The subscriptions to topics of this type: the names, and the positions of `subscribe_after`.
+    #[must_use]
+    pub fn subscribed<M: Serialize + DeserializeOwned>(
+        &self,
+        topic: Topic<M>,
+    ) -> Vec<(String, Option<u64>)> {
+        let prefix = topic.key("");
+        let subscriptions = self.handled.timers.iter().filter_map(|it| {
+            let name = it.name.strip_prefix(&prefix[..]).filter(|_| !self.ends())?;
+            Some((text(name), Cursor::of(it).map(|cursor| cursor.position)))
+        });
+        subscriptions.collect()
+    }
+
+    /// Whether the entity unsubscribes from this topic, and does not subscribe again.
+    #[must_use]
+    pub fn unsubscribes<M: Serialize + DeserializeOwned>(
+        &self,
+        topic: Topic<M>,
+        name: &str,
+    ) -> bool {
+        self.cancels(&topic.key(name))
+    }
+
+    /// The lines for the log.
+    #[must_use]
+    pub fn logged(&self) -> Vec<String> {
+        self.handled.outbox.iter().filter(|it| it.to == LOG).map(|it| text(&it.body)).collect()
+    }
+
+    /// Whether the entity ends now.
+    #[must_use]
+    pub fn ends(&self) -> bool {
+        self.handled.ends
+    }
+
+    /// The argument of [`Cx::end_after`](crate::entity::Cx::end_after).
+    #[must_use]
+    pub fn ends_after(&self) -> Option<Duration> {
+        self.handled.timers.iter().find(|it| it.name == END_TIMER).map(|it| self.until(it))
+    }
+
+    /// Whether an earlier `end_after` is undone.
+    #[must_use]
+    pub fn cancels_end(&self) -> bool {
+        self.cancels_timer(END_TIMER)
+    }
+
+    fn cancels(&self, name: &[u8]) -> bool {
+        self.handled.cancelled.iter().any(|cancelled| cancelled[..] == *name)
+            && self.handled.timers.iter().all(|timer| timer.name[..] != *name)
+    }
+
+    fn until(&self, timer: &Timer) -> Duration {
+        Duration::from_millis(timer.at.saturating_sub(self.now))
+    }
+}
+
+impl<E> fmt::Debug for Effects<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Handled { outbox, timers, cancelled, ends, .. } = &self.handled;
+        f.debug_struct("Effects")
+            .field("outbox", &Vec::from_iter(outbox.iter().map(|it| (&it.to, &it.message))))
+            .field("timers", &Vec::from_iter(timers.iter().map(|it| (&it.name, &it.message))))
+            .field("cancelled", cancelled)
+            .field("ends", ends)
+            .finish()
+    }
+}
+
+fn addressed<T: Takes<M>, M: DeserializeOwned>(outgoing: &OutgoingMessage) -> Option<(String, M)> {
+    let (entity, name) = names(&outgoing.to)?;
+    (entity == T::NAME && outgoing.message == T::MESSAGE)
+        .then(|| (name.to_owned(), typed(decode_exactly::<M>(&outgoing.body))))
+}
+
+fn typed<T>(decoded: Result<T, impl fmt::Display>) -> T {
+    decoded.unwrap_or_else(|why| panic!("an effect is not a {}: {why}", type_name::<T>()))
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

@@ -1,0 +1,91 @@
+//! Unit tests of handlers: a state and a message in; the state, the reply and the effects out.
+
+mod effects;
+
+pub use effects::{Effects, TimerEffect};
+
+use super::{
+    Cx, Entity, Handle, Look, Takes,
+    encoding::{check_decoding, decode_exactly, decode_without, encode_with_defaults},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_data::entity::{BodyForm, Handled, Handling, MessageType, SpanId, Waiter};
+use simpledynamo_protocol::time::WallMillis;
+
+/// One entity without a cluster. Its effects are returned, and not carried out.
+///
+/// States and replies are encoded and decoded as in a cluster. A handler's panic is not caught.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct HandlerTest<E> {
+    /// The state after the last message.
+    pub state: E,
+    /// The handler's [`Cx::key`].
+    pub key: String,
+    /// The handler's [`Cx::now`], at first 0.
+    pub now: WallMillis,
+    /// Determines the [random numbers](Cx::random) of the next message, which increments it.
+    pub seed: u64,
+}
+
+impl<E: Entity> HandlerTest<E> {
+    /// Creates the entity with this name and state.
+    #[must_use]
+    pub fn new(key: &str, state: E) -> HandlerTest<E> {
+        HandlerTest { state, key: key.to_owned(), now: 0, seed: 1 }
+    }
+
+    /// Handles a message, which may be an [`Answer`](super::Answer) or that of a timer.
+    ///
+    /// # Errors
+    /// The reason why the message is refused. The state is then unchanged.
+    pub fn handle<M>(&mut self, message: M) -> Result<(<E as Handle<M>>::Reply, Effects<E>), String>
+    where
+        E: Handle<M> + Takes<M>,
+    {
+        let mut state = round_trip("state", &self.state)?;
+        let mut cx = self.next_context();
+        let reply = state.handle(message, &mut cx);
+        let handled = cx.into_effects().map_err(|(why, _)| why)?;
+        let state = round_trip("state", &state)?;
+        let reply = round_trip("reply", &reply)?;
+        self.state = if handled.ends { E::default() } else { state };
+        Ok((reply, Effects::new(handled, self.now)))
+    }
+
+    /// Handles a read-only message.
+    ///
+    /// # Errors
+    /// The state or the reply cannot be encoded.
+    pub fn look<M>(&mut self, message: M) -> Result<<E as Look<M>>::Reply, String>
+    where
+        E: Look<M> + Takes<M>,
+    {
+        let state = round_trip("state", &self.state)?;
+        round_trip("reply", &state.look(message, &self.next_context()))
+    }
+
+    fn next_context(&mut self) -> Cx<E> {
+        let span = SpanId(self.seed);
+        self.seed = self.seed.wrapping_add(1);
+        // A context reads neither the message nor its type.
+        let message = MessageType::new("", |_| Ok(Handled::default()));
+        Cx::new(&Handling {
+            name: &self.key,
+            now: self.now,
+            state: None,
+            body: &[],
+            form: BodyForm::Binary,
+            message: &message,
+            waiter: Waiter::Unlimited,
+            is_suspect: false,
+            span,
+        })
+    }
+}
+
+fn round_trip<T: Serialize + DeserializeOwned>(what: &str, value: &T) -> Result<T, String> {
+    encode_with_defaults(value, check_decoding::<T>, decode_without::<T>)
+        .and_then(|bytes| decode_exactly::<T>(&bytes).map_err(|why| why.text))
+        .map_err(|why| format!("its {what} cannot be encoded: {why}"))
+}
