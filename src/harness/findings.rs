@@ -1,9 +1,12 @@
 //! The checks of one run: linearizability, invariants, panics, dead letters and registrations.
 
-use super::{Entities, Failure};
+use super::{
+    Entities, Failure,
+    observations::{Observation, Observations},
+};
 use simpledynamo_actors::flow::{Span, SpanOutcome};
 use simpledynamo_data::entity::topics::is_topic;
-use simpledynamo_data::entity::{DeadLetter, DeliveryKind, jobs, names};
+use simpledynamo_data::entity::{DeadLetter, DeliveryKind, EntityTypes, jobs, names};
 use simpledynamo_protocol::{
     checker::{
         entities::{EntityFinding, SerialStep, serialize},
@@ -42,11 +45,13 @@ pub(super) struct RunFinding {
     pub(super) detail: String,
     /// The number of serial steps that lead to the failure, if not all do.
     pub(super) steps: Option<usize>,
+    /// The time of the failure in microseconds, if it is known.
+    pub(super) at: Option<u64>,
 }
 
 impl RunFinding {
     pub(super) fn new(title: impl Display, detail: impl Display) -> RunFinding {
-        RunFinding { title: title.to_string(), detail: detail.to_string(), steps: None }
+        RunFinding { title: title.to_string(), detail: detail.to_string(), steps: None, at: None }
     }
 }
 
@@ -79,12 +84,18 @@ impl Checks {
         history: &History,
         spans: &[Span],
         dead_letters: &[DeadLetter],
+        observations: Observations,
+        deployed_types: Option<EntityTypes>,
         has_ended: bool,
     ) -> Result<(), RunFinding> {
         let trace = history.trace.clone().unwrap_or_default();
         self.check_registrations(history, &trace)?;
         let steps = serialize(history, &trace)?;
-        let entities = self.check_invariants(history, &steps)?;
+        let observations = observations.in_order(history, &steps);
+        let entities = self.check_invariants(history, &steps, observations)?;
+        if let Some(types) = deployed_types {
+            check_readable(types, &trace, &entities)?;
+        }
         if !self.allows_panics {
             // A run on a stale state may panic and be discarded, so only reported panics count.
             let replies = history.operations.iter().filter_map(|it| match &it.outcome {
@@ -143,20 +154,63 @@ impl Checks {
         &self,
         history: &History,
         steps: &[SerialStep],
+        observations: Vec<Observation>,
     ) -> Result<Entities, RunFinding> {
         let mut entities = Entities::after(history.entities, &[]);
+        entities.declare_actors(&observations);
+        let mut observations = observations.into_iter().peekable();
         let mut has_changed = false;
-        for (index, step) in steps.iter().enumerate() {
+        let mut is_complete = true;
+        for index in 0..=steps.len() {
+            let step = steps.get(index);
+            let until = step.map_or(u64::MAX, |step| step.at);
+            while let Some(Observation { at, change }) =
+                observations.next_if(|it| is_complete && it.at <= until)
+            {
+                entities.observe(change);
+                // The actors of one instant are observed in no causal order.
+                if at >= self.since && observations.peek().is_none_or(|next| next.at > at) {
+                    self.check_cut(&entities, index, at)?;
+                }
+            }
+            let Some(step) = step else { break };
             has_changed |= entities.apply(step);
-            if step.at >= self.since && step.is_complete && std::mem::take(&mut has_changed) {
-                let mut invariants = self.invariants.iter();
-                invariants
-                    .try_for_each(|invariant| evaluate("the invariant", invariant, &entities))
-                    .map_err(|finding| RunFinding { steps: Some(index + 1), ..finding })?;
+            is_complete = step.is_complete;
+            if step.at >= self.since && is_complete && std::mem::take(&mut has_changed) {
+                self.check_cut(&entities, index + 1, step.at)?;
             }
         }
         Ok(entities)
     }
+
+    fn check_cut(&self, entities: &Entities, steps: usize, at: u64) -> Result<(), RunFinding> {
+        let mut invariants = self.invariants.iter();
+        invariants
+            .try_for_each(|invariant| evaluate("the invariant", invariant, entities))
+            .map_err(|finding| RunFinding { steps: Some(steps), at: Some(at), ..finding })
+    }
+}
+
+/// An entity whose state no node can read refuses all messages, even if no session sends one.
+fn check_readable(
+    deployed: EntityTypes,
+    trace: &EntityTrace,
+    entities: &Entities,
+) -> Result<(), RunFinding> {
+    for (key, state) in entities.states() {
+        let Some((name, _)) = names(key) else { continue };
+        let reads = |types: EntityTypes| {
+            types.find(name).map(|entity| (entity.show)(state.version, &state.bytes).is_some())
+        };
+        // JSON cannot show a map with composite keys, so the other version must succeed.
+        let mut others = trace.runs.iter().filter(|run| run.key == *key && run.types != deployed);
+        if reads(deployed) == Some(false)
+            && others.next().and_then(|run| reads(run.types)) == Some(true)
+        {
+            return Err(RunFinding::new("the deployed version cannot read a state", key));
+        }
+    }
+    Ok(())
 }
 
 fn dead_letter(
@@ -182,5 +236,6 @@ fn evaluate(
             text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
         }
     };
+    let detail = detail + &entities.describe_observed();
     Err(RunFinding::new(format!("{what} \"{name}\" is violated"), detail))
 }

@@ -31,16 +31,24 @@
 //!
 //! [`Simulation::start`] returns a [`Scenario`] for a test with faults of its own choice. The other
 //! items, such as [`Config`] and [`Sim`], test the store itself with commands on keys.
+//! A [`HandlerTest`] runs handlers without a cluster.
 
+mod deploy;
 mod findings;
+mod observations;
 mod relay;
 mod report;
 mod scenario;
 mod schedule;
 mod simulation;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 
+pub use deploy::Version;
 pub use scenario::Scenario;
+#[doc(inline)]
+pub use simpledynamo_actors::entity::testing::{Effects, HandlerTest, TimerEffect};
 pub use simpledynamo_actors::harness::*;
 pub use simulation::Simulation;
 pub use snapshot::Entities;

@@ -1,12 +1,17 @@
 //! The relay: passes the requests of simulated clients to a running node, and records the history.
 
-use super::{Config, Sim, sleep};
+use super::{
+    Config, Sim, World,
+    deploy::{Program, Version},
+    observations::{ActorViews, Change, Observation},
+    sleep,
+};
 use crate::{
     Failed, Ring,
     api::{
-        CommandRecorder, JobFunctions,
+        CommandRecorder,
         node::{self, ApiSettings},
-        remote::ActorRegistry,
+        remote::ActorObserver,
         requests::{ApiRequest, CommandRequest},
     },
 };
@@ -19,8 +24,9 @@ use simpledynamo_protocol::{
     record::Key,
     ring::NodeId,
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{any::Any, collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
+    runtime::Handle,
     sync::{mpsc, oneshot},
     task::spawn_local,
     time::Instant,
@@ -44,6 +50,9 @@ struct RelayState {
     requests: BTreeMap<u32, usize>,
     /// The number of clients and node incarnations so far.
     programs: u64,
+    /// The time, the node and the version of each step of a deploy.
+    deploys: Vec<(Duration, NodeId, Version)>,
+    actor_changes: Vec<Observation>,
 }
 
 struct ClientRecorder {
@@ -53,10 +62,21 @@ struct ClientRecorder {
 
 impl Relay {
     /// Starts a cluster whose nodes serve requests and run jobs.
-    pub(super) fn start(config: Config, jobs: JobFunctions, actors: ActorRegistry) -> (Sim, Relay) {
+    pub(super) fn start(
+        config: Config,
+        old: Program,
+        new: Option<Program>,
+        views: ActorViews,
+    ) -> (Sim, Relay) {
         let relay = Relay::default();
         let shared = relay.clone();
+        let new_types = new.as_ref().map(|new| new.entities);
         let config = config.beside(move |node, clock, settings| {
+            let is_new = shared.version(settings.me) == Version::New;
+            let Program { jobs, mut actors, .. } =
+                new.as_ref().filter(|_| is_new).unwrap_or(&old).clone();
+            actors.observer =
+                (!views.is_empty()).then(|| shared.observer(settings.me, views.clone()));
             let api = ApiSettings {
                 me: settings.me,
                 clock,
@@ -65,13 +85,57 @@ impl Relay {
                 has_job_thread: false,
                 recorder: Some(shared.recorder(Operation::JOB_CLIENT)),
             };
-            let ring = node::serve(node, api, jobs.clone(), actors.clone())
-                .unwrap_or_else(|why| panic!("{why}"));
+            let ring = node::serve(node, api, jobs, actors).unwrap_or_else(|why| panic!("{why}"));
             shared.0.lock().nodes.insert(settings.me, ring);
         });
-        let sim = config.start();
+        let mut sim = config.start();
+        if let Some(types) = new_types {
+            sim.set_new_types(types);
+        }
         relay.0.lock().origin = Some(sim.origin());
         (sim, relay)
+    }
+
+    /// Stops a node, and replaces its program.
+    pub(super) fn install(&self, world: &mut World, node: NodeId, version: Version) {
+        world.crash(node);
+        world.install_types(node, version == Version::New);
+        self.0.lock().deploys.push((world.elapsed(), node, version));
+    }
+
+    pub(super) fn deploys(&self) -> Vec<(Duration, NodeId, Version)> {
+        self.0.lock().deploys.clone()
+    }
+
+    pub(super) fn version(&self, node: NodeId) -> Version {
+        let last = self.deploys().into_iter().rfind(|(_, id, _)| *id == node);
+        last.map_or(Version::Old, |(.., version)| version)
+    }
+
+    /// Records the changes of the remote actors in one incarnation of a node.
+    fn observer(&self, NodeId(node): NodeId, views: ActorViews) -> ActorObserver {
+        let relay = self.clone();
+        let runtime = Handle::current();
+        let last_views = Mutex::new(BTreeMap::new());
+        Arc::new(move |name: &str, actor: Option<&dyn Any>| {
+            if !views.has(name) {
+                return;
+            }
+            let view = actor.map(|actor| views.of(name, actor));
+            if last_views.lock().insert(name.to_owned(), view.clone()).flatten() == view {
+                return;
+            }
+            // A scripted crash happens outside the runtime, where tokio shows real time.
+            let _clock = runtime.enter();
+            let mut state = relay.0.lock();
+            let at = state.now();
+            let change = Change::Actor { name: name.to_owned(), node, view };
+            state.actor_changes.push(Observation { at, change });
+        })
+    }
+
+    pub(super) fn actor_changes(&self) -> Vec<Observation> {
+        self.0.lock().actor_changes.clone()
     }
 
     /// Drops the nodes' handles, whose recorders refer to this relay.

@@ -2,16 +2,15 @@
 
 use super::{
     Cluster, Config, Entities, Failure, Id, Sim,
+    deploy::{DeployStep, Program, Version},
     findings::{Checks, RunFinding},
+    observations::{ActorViews, Observations},
     relay::Relay,
     report,
 };
+use crate::Ring;
 use crate::types::{Outcome, Reply};
-use crate::{
-    Ring,
-    api::{JobFunctions, remote::ActorRegistry},
-};
-use simpledynamo_data::entity::topics::is_topic;
+use simpledynamo_data::entity::{EntityTypes, topics::is_topic};
 use simpledynamo_protocol::{
     checker::{
         entities::{emptiness, serialize},
@@ -33,6 +32,9 @@ pub struct Scenario {
     sim: Sim,
     relay: Relay,
     checks: Checks,
+    old_types: EntityTypes,
+    /// `None` if the program has one version.
+    new_types: Option<EntityTypes>,
     time_limit: Duration,
     /// The time from which the generated sessions and faults count.
     pub(super) schedule_start: Duration,
@@ -41,13 +43,24 @@ pub struct Scenario {
 impl Scenario {
     pub(super) fn start(
         config: Config,
-        jobs: JobFunctions,
-        actors: ActorRegistry,
+        old: Program,
+        new: Option<Program>,
+        views: ActorViews,
         checks: Checks,
         time_limit: Duration,
     ) -> Scenario {
-        let (sim, relay) = Relay::start(config, jobs, actors);
-        Scenario { sim, relay, checks, time_limit, schedule_start: Duration::ZERO }
+        let old_types = old.entities;
+        let new_types = new.as_ref().map(|new| new.entities);
+        let (sim, relay) = Relay::start(config, old, new, views);
+        Scenario {
+            sim,
+            relay,
+            checks,
+            old_types,
+            new_types,
+            time_limit,
+            schedule_start: Duration::ZERO,
+        }
     }
 
     /// Turns on [strict mode](Sim::strict).
@@ -72,6 +85,75 @@ impl Scenario {
         requests_max: usize,
     ) -> (Ring, oneshot::Receiver<()>) {
         self.relay.connect(&mut self.sim, client, node, requests_max)
+    }
+
+    /// Restarts a node with this version of the program, which it keeps in later restarts. No time
+    /// passes.
+    ///
+    /// # Panics
+    /// If the node is unknown, or there is no [new version](super::Simulation::upgrade_to).
+    pub fn deploy(&mut self, node: impl Id, version: Version) {
+        assert!(self.new_types.is_some(), "a deploy needs `Simulation::upgrade_to`");
+        self.relay.install(&mut self.sim, node.id(), version);
+        self.sim.restart(node).keep_disk();
+    }
+
+    /// [Deploys](Scenario::deploy) a version to each node that has the other one, and waits after
+    /// each until all running nodes serve.
+    ///
+    /// # Errors
+    /// A node does not start to serve, or the run has failed.
+    pub fn roll(&mut self, version: Version) -> Result<(), Failure> {
+        for node in self.sim.ids() {
+            if self.version(node) != version {
+                self.deploy(node, version);
+                self.sim.until_serving()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the version of a node's program.
+    #[must_use]
+    pub fn version(&self, node: impl Id) -> Version {
+        self.relay.version(node.id())
+    }
+
+    pub(super) fn schedule_deploy(
+        &mut self,
+        DeployStep { stop, restart, node, version }: DeployStep,
+    ) {
+        let relay = self.relay.clone();
+        self.sim.schedule(stop, move |world| relay.install(world, node, version));
+        self.sim.schedule(restart, move |world| {
+            if !world.is_running(node) {
+                world.restart(node).keep_disk();
+            }
+        });
+    }
+
+    /// The lines of a report for the steps of deploys.
+    pub(super) fn describe_deploys(&self) -> Vec<(Duration, String)> {
+        let deploys = self.relay.deploys().into_iter();
+        deploys.map(|(at, node, to)| (at, format!("node {node} restarts with {to}"))).collect()
+    }
+
+    /// `None` unless a deploy has left all nodes with the same version.
+    fn deployed_types(&self) -> Option<EntityTypes> {
+        let (.., version) = self.relay.deploys().pop()?;
+        let types = match version {
+            Version::Old => self.old_types,
+            Version::New => self.new_types?,
+        };
+        self.sim.ids().into_iter().all(|node| self.version(node) == version).then_some(types)
+    }
+
+    fn observations(&self) -> Observations {
+        Observations {
+            actors: self.relay.actor_changes(),
+            topics: self.sim.stored_topics(),
+            operations: self.relay.operations(),
+        }
     }
 
     pub(super) fn end_setup(&mut self) {
@@ -119,7 +201,10 @@ impl Scenario {
         let history = self.history();
         let steps = serialize(&history, &history.trace.clone().unwrap_or_default());
         let steps = steps.map_err(|finding| report::scripted(self, &finding.into()))?;
-        Ok(Entities::after(history.entities, &steps))
+        let observations = self.observations().in_order(&history, &steps);
+        let mut entities = Entities::after(history.entities, &steps);
+        observations.into_iter().for_each(|it| entities.observe(it.change));
+        Ok(entities)
     }
 
     /// Draws the messages so far, with one lane for each entity.
@@ -148,7 +233,14 @@ impl Scenario {
     }
 
     pub(super) fn findings(&self, has_ended: bool) -> Result<(), RunFinding> {
-        self.checks.check(&self.history(), &self.sim.spans(), &self.sim.dead_letters(), has_ended)
+        self.checks.check(
+            &self.history(),
+            &self.sim.spans(),
+            &self.sim.dead_letters(),
+            self.observations(),
+            self.deployed_types(),
+            has_ended,
+        )
     }
 }
 

@@ -14,6 +14,8 @@ const SHRINK_RUNS_MAX: usize = 200;
 
 /// The purposes of the seed's random streams. The simulator uses small numbers.
 const SCHEDULE_STREAM: u64 = 100;
+const DELAY_STREAM: u64 = 101;
+pub(super) const DEPLOY_STREAM: u64 = 102;
 const FIRST_SESSION_STREAM: u64 = 1_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +94,19 @@ impl RunSchedule {
         let replication =
             if seed.is_multiple_of(3) { Replication::Chain } else { Replication::Quorum };
         RunSchedule { seed, replication, sessions, faults }
+    }
+
+    /// Moves sessions that start almost together to a random place in the window, so that they can
+    /// meet any step of a deploy. The faults move with them, and wrap around.
+    pub(super) fn delay_within(&mut self, window: Duration) {
+        let last = self.sessions.last().map_or(window, |session| session.start);
+        let delay = Rng::new(self.seed, DELAY_STREAM).span(&(ms(0)..window.saturating_sub(last)));
+        self.sessions.iter_mut().for_each(|session| session.start += delay);
+        for fault in &mut self.faults {
+            let start = fault.start + delay;
+            fault.start = start.checked_sub(window).unwrap_or(start);
+        }
+        self.faults.sort_by_key(|fault| fault.start);
     }
 
     pub(super) fn rng_of(&self, session: &PlannedSession) -> Rng {

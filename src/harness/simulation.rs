@@ -2,7 +2,9 @@
 
 use super::{
     Config, Entities, Failure, Rng, Scenario,
+    deploy::{self, Program},
     findings::{Checks, RunFinding},
+    observations::ActorViews,
     report,
     schedule::RunSchedule,
     sleep,
@@ -15,13 +17,14 @@ use crate::{
     },
 };
 use futures::future::{FutureExt, LocalBoxFuture, TryFutureExt, select};
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::{entity::Entity, harness::quietly};
 use simpledynamo_protocol::checker::{entities::emptiness, history::History};
 use std::{cell::Cell, fmt, ops::RangeInclusive, pin::pin, rc::Rc, time::Duration};
 
 const DEFAULT_SEEDS: RangeInclusive<u64> = 1..=20;
 const DEFAULT_WINDOW: Duration = Duration::from_secs(3);
+const DEFAULT_DEPLOY_WINDOW: Duration = Duration::from_secs(10);
 const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(60);
 
 type Workload = Rc<dyn Fn(Ring, Rng) -> LocalBoxFuture<'static, Result<(), Failed>>>;
@@ -35,12 +38,15 @@ pub struct Simulation {
     config: Config,
     jobs: JobFunctions,
     actors: ActorRegistry,
+    new_version: Option<Program>,
+    rolls_back: bool,
+    views: ActorViews,
     checks: Checks,
     setup: Option<Workload>,
     /// The workload of each session.
     sessions: Vec<Workload>,
     seeds: RangeInclusive<u64>,
-    window: Duration,
+    window: Option<Duration>,
     time_limit: Duration,
 }
 
@@ -57,11 +63,14 @@ impl Simulation {
             config: Config::new(0),
             jobs: JobFunctions::default(),
             actors: ActorRegistry::default(),
+            new_version: None,
+            rolls_back: false,
+            views: ActorViews::default(),
             checks: Checks::default(),
             setup: None,
             sessions: Vec::new(),
             seeds: DEFAULT_SEEDS,
-            window: DEFAULT_WINDOW,
+            window: None,
             time_limit: DEFAULT_TIME_LIMIT,
         }
     }
@@ -135,7 +144,7 @@ impl Simulation {
         self
     }
 
-    /// Adds a condition that must hold after every change of any entity.
+    /// Adds a condition that must hold after every change of an entity, topic or observed actor.
     pub fn invariant(
         mut self,
         name: &str,
@@ -149,6 +158,47 @@ impl Simulation {
     /// ended, and no message, timer or job is left. See [`Simulation::time_limit`].
     pub fn at_end(mut self, name: &str, holds: impl Fn(&Entities) -> bool + 'static) -> Simulation {
         self.checks.at_end.push((name.to_owned(), Rc::new(holds)));
+        self
+    }
+
+    /// Shows the remote actors with this name to conditions, through [`Entities::actors`]. `view`
+    /// returns the part of an actor's state that they need, which is kept as JSON.
+    pub fn observe<A: RemoteActor, V: Serialize>(
+        mut self,
+        name: &str,
+        view: impl Fn(&A) -> V + Send + Sync + 'static,
+    ) -> Simulation {
+        self.views.add::<A, V>(name, view);
+        self
+    }
+
+    /// Adds a new version of the program, with only the entity types, jobs and actors of `new`.
+    /// Each run then restarts one node after the other with it, among its sessions and faults. A
+    /// scripted scenario uses [`Scenario::deploy`] and [`Scenario::roll`].
+    ///
+    /// # Panics
+    /// If `new` has a setup, sessions or conditions, or there would be a third version.
+    pub fn upgrade_to(mut self, new: Simulation) -> Simulation {
+        let has_conditions = !(new.checks.invariants.is_empty() && new.checks.at_end.is_empty());
+        assert!(
+            new.setup.is_none() && new.sessions.is_empty() && !has_conditions,
+            "the setup, sessions and conditions belong to the outer simulation"
+        );
+        assert!(
+            self.new_version.is_none() && new.new_version.is_none(),
+            "a simulation has at most two versions"
+        );
+        self.new_version = Some(new.program());
+        self.rolls_back |= new.rolls_back;
+        self.checks.job_names.extend(new.checks.job_names);
+        self.views.extend(new.views);
+        self
+    }
+
+    /// Lets each run return to the old version, node by node, after its
+    /// [upgrade](Simulation::upgrade_to). Some seeds upgrade only a part of the nodes.
+    pub fn roll_back(mut self) -> Simulation {
+        self.rolls_back = true;
         self
     }
 
@@ -172,9 +222,10 @@ impl Simulation {
         self
     }
 
-    /// Sets the time within which the sessions and faults start, by default three seconds.
+    /// Sets the time within which the sessions and faults start, by default three seconds, or ten
+    /// with a [deploy](Simulation::upgrade_to).
     pub fn window(mut self, window: Duration) -> Simulation {
-        self.window = window;
+        self.window = Some(window);
         self
     }
 
@@ -208,7 +259,7 @@ impl Simulation {
     ///
     /// # Errors
     /// The report of the first failing seed, after shrinking. It is also an error if no run has
-    /// handled any message.
+    /// handled any message, or none with the new version of a deploy.
     pub fn run(&self) -> Result<(), Failure> {
         self.check_registrations()?;
         let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
@@ -218,8 +269,13 @@ impl Simulation {
         let mut empty = Some("no session has sent a message to an entity".to_owned());
         let mut has_entity_messages = false;
         let mut has_other_messages = false;
+        let mut is_new_unused = self.new_version.is_some();
         for seed in seeds {
-            let schedule = RunSchedule::draw(seed, &self.config.nodes, sessions, self.window);
+            let window = self.window_or_default();
+            let mut schedule = RunSchedule::draw(seed, &self.config.nodes, sessions, window);
+            if self.new_version.is_some() {
+                schedule.delay_within(window);
+            }
             let (scenario, result) = self.play(&schedule);
             if let Err(finding) = result {
                 return Err(quietly(|| self.shrink(&schedule, scenario, finding)));
@@ -233,15 +289,42 @@ impl Simulation {
                 has_entity_messages = true;
             }
             has_other_messages |= self.actors.take_handled() || scenario.has_published();
+            if let Some(new) = &self.new_version {
+                let has_handled = new.actors.take_handled();
+                has_other_messages |= has_handled;
+                let mut runs = history.trace.iter().flat_map(|trace| &trace.runs);
+                if has_handled || runs.any(|run| run.types == new.entities && run.reply.is_ok()) {
+                    is_new_unused = false;
+                }
+            }
         }
         let empty = empty.filter(|_| has_entity_messages || !has_other_messages);
+        let empty =
+            empty.or(is_new_unused.then(|| "the new version has handled no message".to_owned()));
         empty.map_or(Ok(()), |why| Err(Failure { text: format!("the test proves nothing: {why}") }))
     }
 
+    fn window_or_default(&self) -> Duration {
+        let default =
+            if self.new_version.is_some() { DEFAULT_DEPLOY_WINDOW } else { DEFAULT_WINDOW };
+        self.window.unwrap_or(default)
+    }
+
+    fn program(&self) -> Program {
+        Program {
+            entities: self.config.entities,
+            jobs: self.jobs.clone(),
+            actors: self.actors.clone(),
+        }
+    }
+
     fn check_registrations(&self) -> Result<(), Failure> {
-        self.jobs
-            .check()
-            .and(self.actors.check())
+        if self.rolls_back && self.new_version.is_none() {
+            return Err(Failure { text: "`roll_back` needs `upgrade_to`".to_owned() });
+        }
+        std::iter::once(self.program())
+            .chain(self.new_version.clone())
+            .try_for_each(|program| program.jobs.check().and(program.actors.check()))
             .map_err(|error| Failure { text: error.to_string() })
     }
 
@@ -262,10 +345,15 @@ impl Simulation {
     }
 
     fn scenario(&self, config: Config) -> Scenario {
+        let mut new = self.new_version.clone();
+        if let Some(new) = &mut new {
+            new.actors.hides_panics = self.actors.hides_panics;
+        }
         Scenario::start(
             config,
-            self.jobs.clone(),
-            self.actors.clone(),
+            self.program(),
+            new,
+            self.views.clone(),
             self.checks.clone(),
             self.time_limit,
         )
@@ -309,7 +397,18 @@ impl Simulation {
             });
         }
         schedule.faults.iter().for_each(|fault| fault.inject(scenario));
+        let mut steps = Vec::new();
+        if self.new_version.is_some() {
+            steps = deploy::draw(
+                schedule.seed,
+                &self.config.nodes,
+                self.window_or_default(),
+                self.rolls_back,
+            );
+        }
+        steps.iter().for_each(|step| scenario.schedule_deploy(*step));
         let ends = schedule.faults.iter().map(|fault| fault.start + fault.length);
+        let ends = ends.chain(steps.iter().map(|step| step.restart));
         let starts = schedule.sessions.iter().map(|session| session.start);
         scenario.advance(ends.chain(starts).max().unwrap_or_default())?;
         let have_ended = scenario.run_until(self.time_limit, || running.get() == 0)?;

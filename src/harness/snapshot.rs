@@ -1,25 +1,45 @@
-//! Snapshots: the typed states of all entities at a consistent cut.
+//! Snapshots: the typed states of all entities, topics and remote actors at a consistent cut.
 
+use super::observations::{ActorView, Change, Observation};
 use bytes::Bytes;
-use simpledynamo_actors::entity::{self, Entity, EntityTypes};
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_actors::entity::{self, Entity, EntityTypes, Topic};
 use simpledynamo_data::entity::{EntitySnapshot, names};
 use simpledynamo_protocol::{
-    checker::entities::{SerialStep, describe_state},
+    checker::{
+        entities::{SerialStep, describe_state},
+        entity_trace::VersionedState,
+    },
     record::Key,
 };
 use std::{collections::BTreeMap, fmt};
 
+/// The most messages of one topic that a report shows.
+const MESSAGES_SHOWN: usize = 10;
+/// The most characters of one message or view in a report.
+const CHARS_MAX: usize = 200;
+
 /// The states of all entities at one instant. An atomic call has changed all of its entities or
-/// none, and a message has been handled only if its sender's change is included.
+/// none, and a message has been handled only if its sender's change is included. The topics and
+/// the observed remote actors are part of the same cut.
 #[derive(Clone)]
 pub struct Entities {
     types: EntityTypes,
-    states: BTreeMap<Key, Bytes>,
+    states: BTreeMap<Key, VersionedState>,
+    /// Positions and JSON.
+    topics: BTreeMap<Key, Vec<(u64, Bytes)>>,
+    /// By name and node.
+    actors: BTreeMap<String, BTreeMap<u32, ActorView>>,
 }
 
 impl Entities {
     pub(super) fn after(types: EntityTypes, steps: &[SerialStep]) -> Entities {
-        let mut entities = Entities { types, states: BTreeMap::new() };
+        let mut entities = Entities {
+            types,
+            states: BTreeMap::new(),
+            topics: BTreeMap::new(),
+            actors: BTreeMap::new(),
+        };
         for step in steps {
             entities.apply(step);
         }
@@ -33,6 +53,50 @@ impl Entities {
             None => self.states.remove(key),
         };
         before != *state
+    }
+
+    pub(super) fn states(&self) -> &BTreeMap<Key, VersionedState> {
+        &self.states
+    }
+
+    /// Lets conditions ask for an actor before its first start.
+    pub(super) fn declare_actors(&mut self, observations: &[Observation]) {
+        for observation in observations {
+            if let Change::Actor { name, .. } = &observation.change {
+                self.actors.entry(name.clone()).or_default();
+            }
+        }
+    }
+
+    pub(super) fn observe(&mut self, change: Change) {
+        match change {
+            Change::Topic { key, position, json } => {
+                self.topics.entry(key).or_default().push((position, json));
+            }
+            Change::Actor { name, node, view } => {
+                let instances = self.actors.entry(name).or_default();
+                instances.remove(&node);
+                instances.extend(view.map(|view| (node, view)));
+            }
+        }
+    }
+
+    /// Lists the topics and the remote actors. Each line starts with a line break.
+    pub(super) fn describe_observed(&self) -> String {
+        let mut lines = Vec::new();
+        for (key, messages) in &self.topics {
+            for (position, json) in messages.iter().rev().take(MESSAGES_SHOWN).rev() {
+                let json = String::from_utf8_lossy(json);
+                lines.push(format!("\n  {key} at {position}  {json:.CHARS_MAX$}"));
+            }
+        }
+        for (name, instances) in &self.actors {
+            for (node, view) in instances {
+                let (Ok(text) | Err(text)) = view;
+                lines.push(format!("\n  {node}/{name}  {text:.CHARS_MAX$}"));
+            }
+        }
+        lines.concat()
     }
 
     /// Returns an entity's state, which is the default if the entity does not exist.
@@ -59,6 +123,45 @@ impl Entities {
         of_type.collect()
     }
 
+    /// Returns a topic's messages in their order. The first has position 1.
+    ///
+    /// # Panics
+    /// If a message is not an `M`, or the run has exceeded the topic's retention.
+    #[must_use]
+    pub fn topic<M: Serialize + DeserializeOwned>(&self, topic: Topic<M>, name: &str) -> Vec<M> {
+        let key = topic.key(name);
+        let messages = self.topics.get(&key).into_iter().flatten().zip(1_u64..);
+        let decoded = messages.map(|((position, json), expected)| {
+            assert!(
+                *position == expected,
+                "{key} has dropped message {expected}: raise its retention"
+            );
+            serde_json::from_slice::<M>(json).unwrap_or_else(|why| {
+                panic!("message {position} of {key} cannot be decoded: {why}")
+            })
+        });
+        decoded.collect()
+    }
+
+    /// Returns the [view](super::Simulation::observe) of each running remote actor with this name,
+    /// by node. An actor at a paused node counts as running.
+    ///
+    /// # Panics
+    /// If no observed actor has this name, or a view is not a `V`.
+    #[must_use]
+    pub fn actors<V: DeserializeOwned>(&self, name: &str) -> BTreeMap<u32, V> {
+        let Some(instances) = self.actors.get(name) else {
+            panic!("no actor {name:?} was observed: see `Simulation::observe`")
+        };
+        let decoded = instances.iter().map(|(node, view)| {
+            let view = view
+                .clone()
+                .and_then(|json| serde_json::from_str::<V>(&json).map_err(|why| why.to_string()));
+            (*node, view.unwrap_or_else(|why| panic!("the view of {node}/{name}: {why}")))
+        });
+        decoded.collect()
+    }
+
     /// An invariant over an unregistered type would always hold.
     fn assert_registered<E: Entity>(&self) {
         let name = E::NAME;
@@ -66,11 +169,11 @@ impl Entities {
     }
 }
 
-fn decode<E: Entity>(state: &Bytes) -> E {
+fn decode<E: Entity>(state: &VersionedState) -> E {
     let snapshot = EntitySnapshot {
         version: 0,
-        type_version: E::VERSION,
-        state: state.clone(),
+        type_version: state.version,
+        state: state.bytes.clone(),
         spans: Default::default(),
     };
     entity::state(&snapshot).unwrap_or_else(|why| panic!("{why}"))

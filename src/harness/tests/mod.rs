@@ -1,0 +1,12 @@
+//! Tests of deploys, of conditions on topics and remote actors, and of handlers by themselves.
+
+mod deploys;
+mod handlers;
+mod observations;
+mod shop;
+
+#[track_caller]
+fn assert_fails<T>(result: Result<T, super::Failure>, parts: &[&str]) {
+    let Err(failure) = result else { panic!("no failure with {parts:?}") };
+    assert!(parts.iter().all(|part| failure.text.contains(part)), "{failure}");
+}
