@@ -54,7 +54,8 @@ fn report(
     let trace = history.trace.clone().unwrap_or_default();
     let mut steps = serialize(&history, &trace).unwrap_or_default();
     steps.truncate(finding.steps.unwrap_or(usize::MAX));
-    let end = finding.steps.and(steps.last()).map_or(u64::MAX, |step| step.at);
+    let end = finding.at.unwrap_or(u64::MAX);
+    lines.extend(scenario.describe_deploys());
     for operation in &history.operations {
         let line = format!(
             "{}: {}",

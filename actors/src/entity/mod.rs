@@ -50,6 +50,8 @@ pub(crate) mod outbox;
 mod published;
 #[doc(hidden)]
 pub mod supervision;
+#[doc(hidden)]
+pub mod testing;
 mod topic;
 
 pub use answer::Answer;

@@ -72,6 +72,7 @@ pub mod swarm;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod topics;
 mod wire;
 mod world;
 

@@ -19,6 +19,10 @@ pub(crate) use origin::SpanOrigin;
 pub(crate) use registry::ActorRegistry;
 
 use actix::{Actor, Context};
+use std::{any::Any, sync::Arc};
+
+/// Shows a simulation an actor's name and state, or `None` at the end of an instance.
+pub(crate) type ActorObserver = Arc<dyn Fn(&str, Option<&dyn Any>) + Send + Sync>;
 
 /// An actix actor that other nodes can reach. Implement it with
 /// [`remote_actor!`](crate::remote_actor).

@@ -38,6 +38,7 @@ pub(crate) struct ActorRegistry {
     actors: Vec<RegisteredActor>,
     /// Whether panics bypass the panic hook, which would fail a simulation.
     pub(crate) hides_panics: bool,
+    pub(crate) observer: Option<super::ActorObserver>,
     has_handled: Arc<AtomicBool>,
 }
 
@@ -95,6 +96,7 @@ impl ActorRegistry {
                 inbox: inbox.into(),
                 service: link.requests.clone(),
                 has_thread: has_threads,
+                observer: self.observer.clone(),
                 hides_panics: self.hides_panics,
                 has_handled: self.has_handled.clone(),
                 has_completed_call: Arc::default(),

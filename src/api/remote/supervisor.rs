@@ -31,6 +31,7 @@ pub(super) struct Supervisor {
     pub(super) inbox: RefCell<mpsc::UnboundedReceiver<IncomingCall>>,
     pub(super) service: mpsc::UnboundedSender<RemoteRequest>,
     pub(super) has_thread: bool,
+    pub(super) observer: Option<super::ActorObserver>,
     pub(super) hides_panics: bool,
     pub(super) has_handled: Arc<AtomicBool>,
     /// Whether a handler has returned its result since the last restart.
@@ -82,7 +83,7 @@ impl Supervisor {
         let mut ctx = Context::new();
         ctx.spawn(InboxReader { supervisor: self.clone(), handlers: A::handlers() });
         let mut instance = Instance(ctx.into_future(self.catch(create)?));
-        let running = poll_fn(|task| self.catch(|| instance.0.poll_unpin(task))?.map(Ok));
+        let running = poll_fn(|task| self.catch(|| self.poll(&mut instance, task))?.map(Ok));
         let end = tokio::select! {
             biased;
             end = running => end,
@@ -92,6 +93,26 @@ impl Supervisor {
             }
         };
         end.and(self.catch(|| drop(instance)))
+    }
+
+    fn poll<A: RemoteActor>(
+        &self,
+        instance: &mut Instance<A>,
+        task: &mut task::Context<'_>,
+    ) -> Poll<()> {
+        let result = instance.0.poll_unpin(task);
+        // Only the inbox reader can show the actor to the observer, and timers may run after it.
+        if self.observer.is_some() && result.is_pending() {
+            instance.0.poll_unpin(task)
+        } else {
+            result
+        }
+    }
+
+    fn observe(&self, actor: Option<&dyn std::any::Any>) {
+        if let Some(observer) = &self.observer {
+            observer(&self.name, actor);
+        }
     }
 
     /// Unwind safety: the instance is discarded after a panic.
@@ -121,6 +142,12 @@ struct InboxReader<A: RemoteActor> {
     handlers: Vec<RemoteHandler<A>>,
 }
 
+impl<A: RemoteActor> Drop for InboxReader<A> {
+    fn drop(&mut self) {
+        self.supervisor.observe(None);
+    }
+}
+
 impl<A: RemoteActor> ActorFuture<A> for InboxReader<A> {
     type Output = ();
 
@@ -133,6 +160,7 @@ impl<A: RemoteActor> ActorFuture<A> for InboxReader<A> {
         let Supervisor { inbox, service, has_handled, has_completed_call, .. } = &*self.supervisor;
         // The context polls all its futures again after a wait.
         while !ctx.waiting() {
+            self.supervisor.observe(Some(&*actor));
             let Some(incoming) = ready!(inbox.borrow_mut().poll_recv(task)) else { break };
             let handler = self.handlers.get(incoming.handler);
             let responder = Responder {
@@ -145,6 +173,7 @@ impl<A: RemoteActor> ActorFuture<A> for InboxReader<A> {
                 has_handled.store(true, Ordering::Relaxed);
             }
         }
+        self.supervisor.observe(Some(&*actor));
         Poll::Pending
     }
 }

@@ -53,7 +53,8 @@ pub fn publication(key: &[u8], retention: u64, json: &str) -> OutgoingMessage {
 }
 
 /// Splits the body of a [`publication`].
-pub(crate) fn retention_and_json(body: &Bytes) -> Option<(Bytes, Bytes)> {
+#[must_use]
+pub fn retention_and_json(body: &Bytes) -> Option<(Bytes, Bytes)> {
     let space = body.iter().position(|byte| *byte == b' ')?;
     Some((body.slice(..space), body.slice(space + 1..)))
 }

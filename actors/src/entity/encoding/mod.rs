@@ -178,19 +178,30 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     }
 }
 
-/// For each job name, the check of the type that this program's function takes.
-static JOB_CHECKS: RwLock<BTreeMap<String, DecodeCheck>> = RwLock::new(BTreeMap::new());
+/// The path of the type that a job function takes, and its check.
+type JobCheck = (&'static str, DecodeCheck);
+
+/// The checks for each job name, the latest last. A simulated deploy has one for each version.
+static JOB_CHECKS: RwLock<BTreeMap<String, Vec<JobCheck>>> = RwLock::new(BTreeMap::new());
 
 /// Notes that jobs named `name` are decoded as `J`, which a handler's own type need not allow.
 #[doc(hidden)]
 pub fn register_job<J: DeserializeOwned>(name: &str) {
-    JOB_CHECKS.write().insert(name.to_owned(), check_decoding::<J>);
+    let path = std::any::type_name::<J>();
+    let check: DecodeCheck = check_decoding::<J>;
+    let mut all = JOB_CHECKS.write();
+    let checks = all.entry(name.to_owned()).or_default();
+    checks.retain(|known| known.0 != path);
+    checks.push((path, check));
 }
 
 /// Encodes a job for this program's function, if it has one that takes the job. Another program
 /// may have a newer one, whose type need only match by position.
 pub(super) fn encode_job(name: &str, job: &impl Serialize) -> Result<Vec<u8>, String> {
-    let check = JOB_CHECKS.read().get(name).copied();
+    let path = std::any::type_name_of_val(job).trim_start_matches('&');
+    let check = JOB_CHECKS.read().get(name).and_then(|checks| {
+        checks.iter().find(|known| known.0 == path).or(checks.last()).map(|known| known.1)
+    });
     check
         .and_then(|check| encode_stored(job, check).ok())
         .map_or_else(|| encode(job, |_| Ok(true)), Ok)
