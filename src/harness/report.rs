@@ -3,7 +3,7 @@
 use super::{Entities, Failure, Scenario, WALL_START, findings::RunFinding, schedule::RunSchedule};
 use crate::flow;
 use simpledynamo_actors::flow::{Span, SpanOutcome};
-use simpledynamo_data::entity::{DeliveryKind, SpanId, invocations};
+use simpledynamo_data::entity::{DeliveryKind, SpanId, invocations, names};
 use simpledynamo_protocol::{
     checker::{
         entities::{SerialStep, describe_operation, serialize},
@@ -80,11 +80,10 @@ fn report(
     if !steps.is_empty() {
         let states = format!("{:?}", Entities::after(history.entities, &steps));
         let states = if states.is_empty() { "  (no entity exists)\n" } else { &states };
-        let _ = write!(
-            text,
-            "\nStates:\n{states}\n{}",
-            diagram(scenario, &history, &trace, &steps, end)
-        );
+        let _ = write!(text, "\nStates:\n{states}");
+    }
+    if !(steps.is_empty() && scenario.spans().is_empty()) {
+        let _ = write!(text, "\n{}", diagram(scenario, &history, &trace, &steps, end));
     }
     let _ = write!(text, "\n{}", history.replay);
     Failure { text }
@@ -96,8 +95,8 @@ pub(super) fn diagram_of(scenario: &Scenario) -> String {
     diagram(scenario, &history, &trace, &serialize(&history, &trace).unwrap_or_default(), u64::MAX)
 }
 
-/// Draws the messages that took effect, in their serial order, and the jobs and failed messages
-/// that began before `end`.
+/// Draws the messages that took effect, in their serial order, and the jobs, remote calls,
+/// publications and failed messages that began before `end`.
 fn diagram(
     scenario: &Scenario,
     history: &History,
@@ -129,7 +128,8 @@ fn diagram(
     }
     let drawn: BTreeSet<SpanId> = spans.iter().map(|span| span.id).collect();
     spans.extend(recorded.into_iter().filter(|span| {
-        let is_shown = span.kind == DeliveryKind::Job || span.outcome != SpanOutcome::Handled;
+        let entity = names(span.to.as_bytes()).and_then(|(name, _)| history.entities.find(name));
+        let is_shown = entity.is_none() || span.outcome != SpanOutcome::Handled;
         is_shown && !drawn.contains(&span.id) && span.began <= wall(end)
     }));
     spans.sort_by_key(|span| span.began);

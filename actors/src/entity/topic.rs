@@ -1,6 +1,9 @@
 //! Topic declarations: the message type and the retention of a family of topics.
 
-use super::Unwritable;
+use super::{
+    Unwritable,
+    message_types::{MessageTarget, RustType, declare_type},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::{entity::topics, value::Key};
 use std::marker::PhantomData;
@@ -58,6 +61,10 @@ impl<M: Serialize + DeserializeOwned> Topic<M> {
 
     #[doc(hidden)]
     pub fn encode(self, message: &M) -> Result<String, Unwritable> {
+        declare_type(
+            || MessageTarget::of_key(&self.key(""), b""),
+            RustType::without_decoder::<M>(),
+        );
         let json = serde_json::to_string(message).map_err(|why| Unwritable(why.to_string()))?;
         let unreadable = |why| Unwritable(format!("its JSON cannot be read back: {why}"));
         serde_json::from_str::<M>(&json).map_err(unreadable)?;

@@ -6,7 +6,7 @@
 
 use super::{Actor, Cause, Draft, Record, RecordId, RecordRef, Recorder};
 use actix::{AsyncContext, Context, Handler};
-use simpledynamo_protocol::{message::Message, record::Key, ring::NodeId};
+use simpledynamo_protocol::{command::Command, message::Message, record::Key, ring::NodeId};
 use std::{
     any::{Any, type_name},
     cell::{Cell, RefCell},
@@ -35,6 +35,11 @@ pub trait Observer {
 
     /// Returns `None` if the actor may handle the message now.
     fn delivering(&self, delivery: Delivery<'_>) -> Option<Release>;
+
+    /// Returns `None` unless the command has a held message to an entity or a topic.
+    fn submitting(&self, _: &Command) -> Option<Release> {
+        None
+    }
 }
 
 thread_local! {
@@ -59,7 +64,11 @@ pub(crate) fn observer() -> Option<Rc<dyn Observer>> {
 
 /// The name of a type without its module and its parameters.
 pub(crate) fn short_name<M>() -> &'static str {
-    let path = type_name::<M>().split('<').next().unwrap_or_default();
+    short_path(type_name::<M>())
+}
+
+pub(crate) fn short_path(path: &str) -> &str {
+    let path = path.split('<').next().unwrap_or_default();
     path.rsplit("::").next().unwrap_or(path)
 }
 

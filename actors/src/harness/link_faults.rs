@@ -2,11 +2,12 @@
 
 use super::{
     Faults, Id, Partition,
+    events::PayloadFilter,
     message_faults::{LinkAction, LinkRule, message_name, micros_of},
     world::World,
 };
-use simpledynamo_protocol::{message::MessageKind, ring::NodeId};
-use std::{ops::Range, time::Duration};
+use simpledynamo_protocol::{message::Message, ring::NodeId};
+use std::{any::type_name, ops::Range, time::Duration};
 
 /// Injects faults into one direction of a link. See [`World::link`].
 pub struct LinkFaults<'a> {
@@ -14,16 +15,28 @@ pub struct LinkFaults<'a> {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
     pub(super) tag: Option<u16>,
+    payload: Option<PayloadFilter>,
     is_optional: bool,
     /// In [`World::every_link`], the number of planned faults before that call.
     group: Option<usize>,
 }
 
 impl LinkFaults<'_> {
-    /// Restricts the following faults to messages of type `K`.
+    /// Restricts the following faults to messages of type `K`. A program's own type selects the
+    /// remote calls and the clients' requests that carry it. Outbox messages and timers have no
+    /// frames of their own: use [`World::hold`] for them.
+    ///
+    /// # Panics
+    /// If `K` is neither a message between nodes nor a message of the program.
     #[must_use]
-    pub fn only<K: MessageKind>(mut self) -> Self {
-        self.tag = Some(K::TAG);
+    #[track_caller]
+    pub fn only<K>(mut self) -> Self {
+        let path = type_name::<K>();
+        self.tag = Message::tag_of_type(path);
+        self.payload = None;
+        if self.tag.is_none() {
+            self.payload = Some(PayloadFilter::new(self.world.program_types(), path));
+        }
         self
     }
 
@@ -68,7 +81,8 @@ impl LinkFaults<'_> {
     #[track_caller]
     fn rule(self, action: LinkAction) -> Self {
         let LinkFaults { from, to, tag, .. } = self;
-        let name = tag.map_or("message", message_name);
+        let payload = self.payload.clone();
+        let name = tag.map_or(payload.as_ref().map_or("message", |it| it.path), message_name);
         let planned = &mut self.world.planned;
         let fired = match self.group {
             _ if self.is_optional || action == LinkAction::DropFirst(0) => None,
@@ -82,6 +96,7 @@ impl LinkFaults<'_> {
             from,
             to,
             tag,
+            payload,
             action,
             rule_id: 0,
             fired,
@@ -104,7 +119,15 @@ impl World {
     /// Returns the fault injector of the link from `from` to `to`.
     pub fn link(&mut self, from: impl Id, to: impl Id) -> LinkFaults<'_> {
         let (from, to) = (self.checked_id(from), self.checked_id(to));
-        LinkFaults { world: self, from, to, tag: None, is_optional: false, group: None }
+        LinkFaults {
+            world: self,
+            from,
+            to,
+            tag: None,
+            payload: None,
+            is_optional: false,
+            group: None,
+        }
     }
 
     /// Applies `fault` to both directions of every link. The fault must fire on at least one.
@@ -112,7 +135,15 @@ impl World {
         let group = Some(self.planned.count());
         for from in self.ids() {
             for to in self.ids().into_iter().filter(|to| *to != from) {
-                fault(LinkFaults { world: self, from, to, tag: None, is_optional: false, group });
+                fault(LinkFaults {
+                    world: self,
+                    from,
+                    to,
+                    tag: None,
+                    payload: None,
+                    is_optional: false,
+                    group,
+                });
             }
         }
     }

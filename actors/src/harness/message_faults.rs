@@ -1,7 +1,7 @@
 //! Message faults: link rules that drop, delay, duplicate or reorder messages, and triggers that
 //! crash a node at a message.
 
-use super::{Id, ms, planned_faults::Fired, rng::Rng};
+use super::{Id, events::PayloadFilter, ms, planned_faults::Fired, rng::Rng};
 use simpledynamo_protocol::{
     message::{Accept, Message, MessageKind},
     ring::NodeId,
@@ -26,6 +26,7 @@ pub(super) struct LinkRule {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
     pub(super) tag: Option<u16>,
+    pub(super) payload: Option<PayloadFilter>,
     pub(super) action: LinkAction,
     /// The id by which the rule is removed, or 0 if it is only removed with all others.
     pub(super) rule_id: u64,
@@ -60,7 +61,9 @@ pub(super) fn delivery(
 ) -> Delivery {
     let mut delivery = Delivery::default();
     for rule in rules.iter_mut().filter(|rule| (rule.from, rule.to) == (from, to)) {
-        if rule.tag.is_some_and(|tag| !is_of_kind(message, tag)) {
+        if rule.tag.is_some_and(|tag| !is_of_kind(message, tag))
+            || rule.payload.as_ref().is_some_and(|filter| !filter.matches(message))
+        {
             continue;
         }
         let reorders = matches!(rule.action, LinkAction::Duplicate(_) | LinkAction::Reorder(_));

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     bridge::codec::PLAIN_BYTES_MAX,
     common::clock::Clock,
-    entity::{Entity, EntityTypes, observe_executions},
+    entity::{Entity, EntityTypes, message_types::set_simulated_types, observe_executions},
     messages::{NodeHandle, Phase, Status},
     settings::{Durability, Flow, Limits, Peer, ReadMode, Replication, Settings, SyncMethod},
 };
@@ -443,8 +443,10 @@ impl Sim {
         let Sim { world, runtime, .. } = self;
         let until = world.now().saturating_add(micros(span));
         let outer = observe_executions(Some(world.handler_observer()));
+        let outer_types = set_simulated_types(Some(world.program_types()));
         let result =
             panics::watch(|| runtime.block_on(poll_fn(|cx| world.poll(cx, until, &mut done))));
+        set_simulated_types(outer_types);
         observe_executions(outer);
         if let Some(died) = self.world.died.clone() {
             self.reported = true;

@@ -3,6 +3,7 @@
 use super::Router;
 use crate::{
     broken::{Rule, is_broken},
+    flow::delivery::{is_observed, observer, on_release},
     messages::{Entry, Submission},
 };
 use simpledynamo_data::value::database::is_reserved;
@@ -19,8 +20,16 @@ const EXEMPT: Decision = Decision { permits: Some(Permits::NONE), waited: Durati
 impl Router {
     /// Starts an operation, refuses it, or queues it for admission.
     pub(super) fn submit(&mut self, Submission { execute, entry, batch }: Submission) {
-        if !matches!(entry, Entry::Decided(_)) && self.crashes_at(&execute) {
-            return;
+        if is_observed() && !matches!(entry, Entry::Decided(_)) {
+            if let Some(release) = observer().and_then(|it| it.submitting(&execute.command)) {
+                let router = self.submissions.clone();
+                return on_release(release, move || {
+                    router.put(Submission { execute, entry, batch })
+                });
+            }
+            if self.crashes_at(&execute) {
+                return;
+            }
         }
         let decided = match entry {
             Entry::Decided(decision) => {

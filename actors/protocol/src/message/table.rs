@@ -96,6 +96,17 @@ macro_rules! messages {
             pub const TAGS: &'static [(u16, &'static str)] =
                 &[$(($tag, stringify!($name)),)+ $(($x_tag, stringify!($x_name)),)+];
 
+            /// The tag of the message struct with this [path](std::any::type_name).
+            #[doc(hidden)]
+            #[must_use]
+            pub fn tag_of_type(path: &str) -> Option<u16> {
+                let types = [
+                    $(($tag, std::any::type_name::<$name>()),)+
+                    $(($x_tag, std::any::type_name::<$x_name>()),)+
+                ];
+                types.into_iter().find(|(_, known)| *known == path).map(|(tag, _)| tag)
+            }
+
             /// The stable tag of the message's type.
             #[must_use]
             pub fn tag(&self) -> u16 {

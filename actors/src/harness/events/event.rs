@@ -1,6 +1,10 @@
 //! Actor event: one message, with its sender and receiver.
 
-use crate::{entity::decode, flow::Delivery};
+use super::payload::{Payload, decode_as};
+use crate::{
+    entity::message_types::{MessageFormat, MessageTarget, ProgramTypes},
+    flow::Delivery,
+};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use simpledynamo_data::entity::BodyForm;
@@ -18,7 +22,8 @@ use std::{any::Any, fmt, rc::Rc, time::Duration};
 pub struct ActorName {
     /// The actor's node.
     pub node: NodeId,
-    /// The name in the log, such as `router`, or an entity's `type/name`.
+    /// The name in the log, such as `router`, an entity's `type/name`, a topic's
+    /// `@topic/type/name`, or the name of a remote actor.
     pub actor: String,
 }
 
@@ -38,18 +43,21 @@ pub struct Crashed;
 pub struct EntityMessage {
     pub(super) body: Bytes,
     pub(super) form: BodyForm,
+    pub(super) paths: Vec<&'static str>,
 }
 
 impl EntityMessage {
-    /// Decodes the message. `M` must be the type that [`ActorEvent::name`] names.
+    /// Decodes the message. Returns `None` if its type is not `M`.
     #[must_use]
     pub fn decode<M: DeserializeOwned>(&self) -> Option<M> {
-        match self.form {
-            BodyForm::Binary => decode(&self.body).ok(),
-            BodyForm::Json => serde_json::from_slice(&self.body).ok(),
-        }
+        decode_as(&self.paths, MessageFormat::Entity(self.form), &self.body)
     }
 }
+
+/// The message of an event at a topic. Each append is an event, even if it does not commit.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct TopicMessage;
 
 /// An actor has taken a message.
 #[derive(Clone)]
@@ -70,10 +78,16 @@ pub struct ActorEvent {
     message: Rc<dyn Any>,
     /// The message as another type: a conditional accept as an `Accept`, or a decoded extension.
     alias: Option<Rc<dyn Any>>,
+    pub(super) payload: Option<Rc<Payload>>,
 }
 
 impl ActorEvent {
-    pub(super) fn new(at: Duration, node: NodeId, delivery: Delivery<'_>) -> ActorEvent {
+    pub(super) fn new(
+        at: Duration,
+        node: NodeId,
+        delivery: Delivery<'_>,
+        types: &ProgramTypes,
+    ) -> ActorEvent {
         let Delivery { record, sender, receiver, key, message, .. } = delivery;
         let from = if record.from.node.0 == 0 { node } else { record.from.node };
         let alias: Option<Rc<dyn Any>> = match message.downcast_ref() {
@@ -92,7 +106,9 @@ impl ActorEvent {
             details: record.details().to_string(),
             message,
             alias,
+            payload: None,
         };
+        event.payload = event.remote_payload(types).map(Rc::new);
         if let Some(RemoteCall { target, .. }) = event.message() {
             (event.to.actor, event.key) = (remote_actor(target), Some(target.clone()));
         } else if let Some(RemoteReply { target, .. }) = event.message() {
@@ -101,26 +117,52 @@ impl ActorEvent {
         event
     }
 
-    /// Decodes a message to an entity or a remote actor, or a remote actor's reply.
-    #[must_use]
-    pub fn decode<M: DeserializeOwned>(&self) -> Option<M> {
-        let body = match (self.message(), self.message()) {
-            (Some(RemoteCall { body, .. }), _)
-            | (_, Some(RemoteReply { result: Ok(body), .. })) => body,
-            _ => return self.message::<EntityMessage>()?.decode(),
+    fn remote_payload(&self, types: &ProgramTypes) -> Option<Payload> {
+        let text = |target: &Key| String::from_utf8_lossy(target).into_owned();
+        let (target, body) = match (self.envelope::<RemoteCall>(), self.envelope::<RemoteReply>()) {
+            (Some(call), _) => (MessageTarget::Call(text(&call.target)), &call.body),
+            (_, Some(RemoteReply { target, result: Ok(body), .. })) => {
+                (MessageTarget::Reply(text(target)), body)
+            }
+            _ => return None,
         };
-        M::deserialize(&mut rmp_serde::Deserializer::from_read_ref(body).with_human_readable()).ok()
+        Some(Payload::new(types, target, MessageFormat::Remote, body))
     }
 
-    /// Returns the message, if it has the type `M`.
+    /// Decodes a message to an entity, a remote actor or a topic, or a remote actor's reply.
+    /// Returns `None` if its type is not `M`.
+    #[must_use]
+    pub fn decode<M: DeserializeOwned>(&self) -> Option<M> {
+        self.payload.as_ref()?.decode()
+    }
+
+    /// Returns the message, if it has the type `M`, which may be one of the program's own.
+    ///
+    /// # Panics
+    /// If the message is an `M` to a topic that needs
+    /// [`register_topic`](crate::harness::World::register_topic).
     #[must_use]
     pub fn message<M: 'static>(&self) -> Option<&M> {
+        self.envelope().or_else(|| self.payload.as_ref()?.get())
+    }
+
+    /// The message as the runtime passes it.
+    fn envelope<M: 'static>(&self) -> Option<&M> {
         let body = || self.message.downcast_ref::<Message>()?.body().downcast_ref();
         self.message.downcast_ref().or_else(body).or_else(|| self.alias.as_ref()?.downcast_ref())
     }
 
     pub(super) fn is<M: 'static>(&self) -> bool {
-        self.message::<M>().is_some()
+        self.envelope::<M>().is_some() || self.payload.as_ref().is_some_and(|it| it.is::<M>())
+    }
+
+    pub(super) fn has_name(&self, name: &str) -> bool {
+        self.name == name || self.payload.as_ref().is_some_and(|it| it.call_name() == Some(name))
+    }
+
+    /// Whether an entity, a remote actor or a topic takes part.
+    pub(super) fn is_of_program(&self) -> bool {
+        self.payload.is_some() || self.is::<RemoteReply>()
     }
 }
 

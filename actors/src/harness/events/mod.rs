@@ -8,6 +8,8 @@ mod diagram;
 mod event;
 mod observer;
 mod pattern;
+mod payload;
+mod types;
 
 #[doc(inline)]
 pub use crate::messages::{
@@ -15,18 +17,24 @@ pub use crate::messages::{
     Reconnected, Resend, Restarted, Retire, RingChanged, RoleChange, StartPass, TimedOut, Wake,
     WasDisconnected,
 };
-pub use event::{ActorEvent, ActorName, Crashed, EntityMessage};
+pub use event::{ActorEvent, ActorName, Crashed, EntityMessage, TopicMessage};
 pub(super) use observer::EventLog;
 pub use pattern::{Pattern, any, on};
 #[doc(no_inline)]
 pub use simpledynamo_protocol::message::{
     Accept, Accepted, Answer, Prepare, Promise, Query, Request, State,
 };
+pub(super) use types::PayloadFilter;
 
 use super::{Failure, Id, Sim, World};
+use crate::entity::{
+    Topic,
+    message_types::{MessageTarget, RustType, SharedTypes},
+};
 use observer::{CrashRule, HoldRule, Moment};
 use pattern::Matcher;
-use std::time::Duration;
+use serde::{Serialize, de::DeserializeOwned};
+use std::{collections::BTreeMap, time::Duration};
 
 /// The simulated time for which [`Sim::until_event`] waits. It covers a pass of anti-entropy.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -42,13 +50,29 @@ impl World {
         self.event_log.borrow_mut().is_on = true;
     }
 
+    /// Makes a topic's message type known before its first message, and lets
+    /// [filters](Pattern::filter) read its later messages.
+    pub fn register_topic<M: Serialize + DeserializeOwned + 'static>(&mut self, topic: Topic<M>) {
+        let target = MessageTarget::of_key(&topic.key(""), b"");
+        self.program_types().borrow_mut().add(target, RustType::of::<M>());
+    }
+
+    pub(super) fn program_types(&self) -> SharedTypes {
+        self.event_log.borrow().types.clone()
+    }
+
     /// Returns the recorded events that match, oldest first.
     ///
     /// # Panics
-    /// If events are not being recorded, or the pattern names an unknown node.
+    /// If events are not being recorded, or the pattern names an unknown node, or a type that can
+    /// never match.
     #[must_use]
+    #[track_caller]
     pub fn events(&self, pattern: Pattern) -> Vec<ActorEvent> {
         self.assert_recording();
+        if let Some(error) = self.type_error(&pattern) {
+            panic!("{error}");
+        }
         let mut matcher = self.matcher(&pattern);
         self.event_log.borrow().events.iter().filter(|it| matcher.accepts(it)).cloned().collect()
     }
@@ -90,6 +114,9 @@ impl World {
     /// Holds all matching messages at their receivers, until [`World::release`] or
     /// [`Sim::heal_and_settle`]. Other messages overtake them. The run fails if none matches.
     ///
+    /// A message to an entity or a topic waits at its sender instead, so its pattern must name no
+    /// node. The messages that are guaranteed to follow it wait behind it.
+    ///
     /// # Panics
     /// If the pattern names an unknown node.
     #[track_caller]
@@ -98,7 +125,7 @@ impl World {
         let fired = self.planned.require(format!("no {pattern} was held"), pattern);
         self.record_events();
         let holds = &mut self.event_log.borrow_mut().holds;
-        holds.push(Some(HoldRule { matcher, fired, held: Vec::new() }));
+        holds.push(Some(HoldRule { matcher, fired, held: Vec::new(), decisions: BTreeMap::new() }));
         Hold(holds.len() - 1)
     }
 
@@ -116,6 +143,22 @@ impl World {
         Matcher::new(pattern.clone())
     }
 
+    /// Explains why no message can have the pattern's types.
+    fn type_error(&self, pattern: &Pattern) -> Option<String> {
+        let log = self.event_log.borrow();
+        let known = log.types.borrow();
+        // Custom actors declare no types, so only their events reveal them.
+        let has_only_custom_actors = self.config.beside.is_some() && known.paths.is_empty();
+        if has_only_custom_actors
+            || pattern.paths.iter().copied().all(types::is_built_in)
+            || log.events.iter().any(|event| pattern.has_type(event))
+        {
+            return None;
+        }
+        let why = types::check(&known, &pattern.paths).err()?;
+        Some(format!("the pattern `{pattern}` can never match: {why}"))
+    }
+
     fn assert_recording(&self) {
         let is_on = self.event_log.borrow().is_on;
         assert!(is_on, "no events were recorded: call record_events() before they happen");
@@ -125,7 +168,12 @@ impl World {
     pub(super) fn draw_events(&self, patterns: &[Pattern]) -> String {
         let log = self.event_log.borrow();
         let nodes = Vec::from_iter(self.nodes.keys().copied());
-        if log.is_on { diagram::draw(&nodes, &log.events, patterns) } else { String::new() }
+        let errors = patterns.iter().filter_map(|pattern| self.type_error(pattern));
+        let mut text = String::from_iter(errors.map(|error| error + "\n"));
+        if log.is_on {
+            text += &diagram::draw(&nodes, &log.events, patterns);
+        }
+        text
     }
 }
 

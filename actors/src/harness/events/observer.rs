@@ -1,20 +1,30 @@
 //! Event log: turns the nodes' flow records and deliveries into events, and injects faults at them.
 
-use super::{Accept, ActorEvent, ActorName, Crashed, EntityMessage, Prepare, pattern::Matcher};
+use super::{
+    Accept, ActorEvent, ActorName, Crashed, EntityMessage, Prepare, TopicMessage, pattern::Matcher,
+    payload::Payload,
+};
 use crate::{
+    entity::message_types::{MessageFormat, MessageTarget, SharedTypes},
     flow::{
         Actor, Delivery, Endpoint, Event, Record, RecordId, RequestIndex,
         delivery::{Observer, Release, set_observer},
     },
     harness::{node::SimNode, planned_faults::Fired, wire::Wire},
 };
-use simpledynamo_data::entity::SpanId;
+use simpledynamo_data::entity::{
+    SpanId, names,
+    observer::{MessageObserver, ObservedMessage, set_message_observer},
+    topics::is_topic,
+};
 use simpledynamo_protocol::{
     checker::entity_trace::HandlerRun,
+    command::Command,
     record::{Key, dedup::OpId},
     ring::NodeId,
 };
 use std::{
+    any::Any,
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
@@ -52,9 +62,29 @@ pub(super) struct HoldRule {
     pub(super) matcher: Matcher,
     pub(super) fired: Fired,
     pub(super) held: Vec<oneshot::Sender<()>>,
+    /// Whether each message to an entity or a topic is held. `nth` must not count its later tries.
+    pub(super) decisions: BTreeMap<SpanId, bool>,
 }
 
 impl HoldRule {
+    /// The node that will handle the message is not known yet, so a pattern cannot name one.
+    fn holds_at_sender(&mut self, span: SpanId, event: &ActorEvent) -> bool {
+        if self.matcher.names_node() {
+            false
+        } else if span == SpanId::NONE {
+            self.matcher.accepts(event)
+        } else {
+            *self.decisions.entry(span).or_insert_with(|| self.matcher.accepts(event))
+        }
+    }
+
+    fn add(&mut self) -> Release {
+        let (sender, release) = oneshot::channel();
+        self.fired.set();
+        self.held.push(sender);
+        release
+    }
+
     pub(super) fn release(self) {
         for message in self.held {
             // An error means that the receiver's node has crashed.
@@ -70,6 +100,7 @@ pub(in crate::harness) struct EventLog {
     /// A released hold leaves `None`, so that the indexes stay valid.
     pub(super) holds: Vec<Option<HoldRule>>,
     pub(in crate::harness) error: Option<String>,
+    pub(super) types: SharedTypes,
     wire: Rc<RefCell<Wire>>,
     /// The node that is being polled.
     running: Option<NodeId>,
@@ -90,6 +121,7 @@ impl EventLog {
             crashes: Vec::new(),
             holds: Vec::new(),
             error: None,
+            types: SharedTypes::default(),
             wire,
             running: None,
             noted: BTreeSet::new(),
@@ -101,11 +133,14 @@ impl EventLog {
 
     /// Runs the node's ready tasks under observation. Returns whether there were any.
     pub(in crate::harness) fn poll(log: &Rc<RefCell<EventLog>>, node: &mut SimNode) -> bool {
+        // A restart may have given the node another version of the program.
+        log.borrow().types.borrow_mut().add_entities(node.settings.entities);
         if !log.borrow().is_on {
             return node.poll();
         }
         log.borrow_mut().running = Some(node.id());
         set_observer(Some(log.clone()));
+        set_message_observer(Some(Rc::new(SharedLog(log.clone()))));
         let progressed = node.poll();
         for _ in 0..FLUSH_POLLS_MAX {
             if !(log.borrow().is_ending(node.id()) && node.poll()) {
@@ -113,6 +148,7 @@ impl EventLog {
             }
         }
         set_observer(None);
+        set_message_observer(None);
         let mut log = log.borrow_mut();
         log.running = None;
         log.crash_if(|rule| rule.moment == Moment::WhenIdle);
@@ -149,25 +185,84 @@ impl EventLog {
     ) {
         let Some(node) = self.running else { return };
         let entity = ActorName { node, actor: format!("{type_name}/{name}") };
-        let client = || ActorName { node, actor: "client".to_owned() };
-        let sender = self.senders.get(&run.span).cloned().unwrap_or_else(client);
+        let message = ObservedMessage {
+            from: None,
+            to: run.key.to_vec().into(),
+            name: run.message.into(),
+            body: run.body.clone(),
+            form: run.form,
+            span: run.span,
+        };
+        self.note_message(&message);
         let spans = run.caused.iter().map(|it| it.span).filter(|span| *span != SpanId::NONE);
         self.senders.extend(spans.map(|span| (span, entity.clone())));
-        let from = Endpoint { node: sender.node, ..Endpoint::NONE };
-        self.deliver(Delivery {
-            record: Record { kind: run.message, from, ..Record::BLANK },
-            sender: &sender.actor,
-            receiver: &entity.actor,
-            key: Some(&run.key),
-            message: Rc::new(EntityMessage { body: run.body.clone(), form: run.form }),
-            can_hold: false,
+    }
+
+    fn note_message(&mut self, message: &ObservedMessage) {
+        if let Some(event) = self.program_event(message) {
+            self.handle(event, RecordId::NONE, false);
+        }
+    }
+
+    /// `None` for a message that no handler takes, such as a job, and at a crashed node.
+    fn program_event(&mut self, observed: &ObservedMessage) -> Option<ActorEvent> {
+        let node = self.running.filter(|node| !self.has_crashed(*node))?;
+        let ObservedMessage { from, to, name, body, form, span } = observed;
+        let shared = self.types.clone();
+        let types = shared.borrow();
+        let target = MessageTarget::of_key(to, name);
+        let payload = Payload::new(&types, target, MessageFormat::Entity(*form), body);
+        let kind;
+        let message: Rc<dyn Any> = if is_topic(to) {
+            kind = payload.type_name().unwrap_or("Publish");
+            Rc::new(TopicMessage)
+        } else {
+            let (type_name, _) = names(to)?;
+            kind = types.registries.iter().find_map(|it| it.find(type_name)?.message(name))?.name;
+            Rc::new(EntityMessage { body: body.clone(), form: *form, paths: payload.paths.clone() })
+        };
+        let sender = self.senders.get(span).cloned().unwrap_or_else(|| {
+            let actor = from.as_deref().unwrap_or(b"client");
+            ActorName { node, actor: String::from_utf8_lossy(actor).into_owned() }
         });
+        if from.is_some() && *span != SpanId::NONE {
+            self.senders.insert(*span, sender.clone());
+        }
+        let from = Endpoint { node: sender.node, ..Endpoint::NONE };
+        let key = Key::from(&to[..]);
+        let receiver = String::from_utf8_lossy(to);
+        let delivery = Delivery {
+            record: Record { kind, from, ..Record::BLANK },
+            sender: &sender.actor,
+            receiver: &receiver,
+            key: Some(&key),
+            message,
+            can_hold: false,
+        };
+        let mut event = self.event(node, delivery);
+        event.payload = Some(Rc::new(payload));
+        Some(event)
+    }
+
+    /// Returns the oldest rule that holds one of the messages. Every rule counts every message.
+    fn hold_at_sender(&mut self, messages: &[ObservedMessage]) -> Option<&mut HoldRule> {
+        let events = messages.iter().filter_map(|it| Some((it.span, self.program_event(it)?)));
+        let events = Vec::from_iter(events);
+        let mut oldest = None;
+        for rule in self.holds.iter_mut().flatten() {
+            let held = events.iter().filter(|(span, event)| rule.holds_at_sender(*span, event));
+            if held.count() > 0 {
+                rule.fired.set();
+                oldest = oldest.or(Some(rule));
+            }
+        }
+        oldest
     }
 
     fn event(&mut self, node: NodeId, delivery: Delivery<'_>) -> ActorEvent {
         let requests = self.requests.requests_of(&delivery.record).to_vec();
         let at = Duration::from_micros(self.wire.borrow().now());
-        let mut event = ActorEvent::new(at, node, delivery);
+        let mut event = ActorEvent::new(at, node, delivery, &self.types.borrow());
         match &event.key {
             Some(key) => self.keys.extend(requests.iter().map(|id| (*id, key.clone()))),
             None => event.key = requests.first().and_then(|id| self.keys.get(id)).cloned(),
@@ -179,17 +274,22 @@ impl EventLog {
     fn deliver(&mut self, delivery: Delivery<'_>) -> Option<Release> {
         let node = self.running?;
         let Delivery { can_hold, record: Record { cause, .. }, .. } = delivery;
-        let lost = || Some(oneshot::channel().1);
         if self.has_crashed(node) || (self.is_ending(node) && can_hold) {
-            return lost();
+            return Some(lost());
         }
         let event = self.event(node, delivery);
+        self.handle(event, cause, can_hold)
+    }
+
+    /// Injects the faults at an event, and records it unless they prevent it.
+    fn handle(&mut self, event: ActorEvent, cause: RecordId, can_hold: bool) -> Option<Release> {
+        let node = event.to.node;
         if let Some(release) = self.hold(&event, can_hold) {
             return Some(release);
         }
         self.crash_if(|rule| rule.moment == Moment::Before && rule.matcher.accepts(&event));
         if self.has_crashed(node) {
-            return lost();
+            return Some(lost());
         }
         for rule in &mut self.crashes {
             if rule.moment == Moment::After && rule.matcher.accepts(&event) {
@@ -209,18 +309,22 @@ impl EventLog {
     }
 
     fn hold(&mut self, event: &ActorEvent, can_hold: bool) -> Option<Release> {
+        let waits_at_sender = event.is::<EntityMessage>() || event.is::<TopicMessage>();
         let rules = self.holds.iter_mut().flatten();
+        let rules = rules.filter(|rule| !waits_at_sender || rule.matcher.names_node());
         // Every rule counts the message, and the oldest one holds it.
         let matching = rules.filter_map(|rule| rule.matcher.accepts(event).then_some(rule));
         let rule = matching.reduce(|oldest, _| oldest)?;
         if !can_hold {
-            self.error = Some(format!("this message is a call, and cannot be held: {event}"));
+            let why = if waits_at_sender {
+                "waits at its sender, and cannot be held by a pattern that names a node"
+            } else {
+                "is a call, and cannot be held"
+            };
+            self.error = Some(format!("this message {why}: {event}"));
             return None;
         }
-        let (sender, release) = oneshot::channel();
-        rule.fired.set();
-        rule.held.push(sender);
-        Some(release)
+        Some(rule.add())
     }
 
     fn is_ending(&self, node: NodeId) -> bool {
@@ -245,6 +349,11 @@ impl EventLog {
     }
 }
 
+/// The release of a message whose receiver has crashed.
+fn lost() -> Release {
+    oneshot::channel().1
+}
+
 impl Observer for RefCell<EventLog> {
     fn recorded(&self, id: RecordId, record: &Record) {
         let mut log = self.borrow_mut();
@@ -263,5 +372,22 @@ impl Observer for RefCell<EventLog> {
 
     fn delivering(&self, delivery: Delivery<'_>) -> Option<Release> {
         self.borrow_mut().deliver(delivery)
+    }
+
+    fn submitting(&self, command: &Command) -> Option<Release> {
+        self.borrow_mut().hold_at_sender(&ObservedMessage::of_command(command)).map(HoldRule::add)
+    }
+}
+
+/// The trait and `RefCell` both belong to other packages, so the implementation needs a newtype.
+struct SharedLog(Rc<RefCell<EventLog>>);
+
+impl MessageObserver for SharedLog {
+    fn is_held(&self, message: &ObservedMessage) -> bool {
+        self.0.borrow_mut().hold_at_sender(std::slice::from_ref(message)).is_some()
+    }
+
+    fn published(&self, message: &ObservedMessage) {
+        self.0.borrow_mut().note_message(message);
     }
 }

@@ -6,7 +6,7 @@ use simpledynamo_protocol::{
     record::{Key, dedup::OpId},
     ring::NodeId,
 };
-use std::{fmt, rc::Rc};
+use std::{any::type_name, fmt, rc::Rc};
 
 type Condition = Rc<dyn Fn(&ActorEvent) -> bool>;
 
@@ -15,21 +15,31 @@ type Condition = Rc<dyn Fn(&ActorEvent) -> bool>;
 #[must_use]
 pub struct Pattern {
     text: String,
-    pub(super) has_type: fn(&ActorEvent) -> bool,
+    /// The paths of the types that a message must have.
+    pub(super) paths: Vec<&'static str>,
+    type_tests: Vec<fn(&ActorEvent) -> bool>,
     conditions: Vec<Condition>,
     nodes: Vec<NodeId>,
     nth: Option<u64>,
 }
 
-/// Matches the messages of type `M`. `Accept` includes `AcceptIf`.
+/// Matches the messages of type `M`: one of the store, or one that an entity, a remote actor or a
+/// topic takes. `Accept` includes `AcceptIf`.
 pub fn on<M: 'static>() -> Pattern {
-    Pattern { text: short_name::<M>().to_owned(), has_type: ActorEvent::is::<M>, ..any() }
+    Pattern { text: short_name::<M>().to_owned(), ..any() }.of_type::<M>()
 }
 
 /// Matches all messages.
 pub fn any() -> Pattern {
     let text = "message".to_owned();
-    Pattern { text, has_type: |_| true, conditions: Vec::new(), nodes: Vec::new(), nth: None }
+    Pattern {
+        text,
+        paths: Vec::new(),
+        type_tests: Vec::new(),
+        conditions: Vec::new(),
+        nodes: Vec::new(),
+        nth: None,
+    }
 }
 
 impl Pattern {
@@ -54,14 +64,15 @@ impl Pattern {
         self.and(&format!("of request {id}"), move |event| event.requests.contains(&id))
     }
 
-    /// Selects messages by their [name](ActorEvent::name), such as those of an entity.
+    /// Selects messages by their [name](ActorEvent::name), or by their name in `remote_actor!`.
     pub fn named(self, name: &'static str) -> Pattern {
-        self.and(&format!("named {name}"), move |event| event.name == name)
+        self.and(&format!("named {name}"), move |event| event.has_name(name))
     }
 
     /// Selects the messages of type `M` for which `test` is true.
     pub fn filter<M: 'static>(self, test: impl Fn(&M) -> bool + 'static) -> Pattern {
-        self.and("that passes the filter", move |event| event.message().is_some_and(&test))
+        self.of_type::<M>()
+            .and("that passes the filter", move |event| event.message().is_some_and(&test))
     }
 
     /// Selects only the `n`th match, counting from 1.
@@ -71,6 +82,18 @@ impl Pattern {
     pub fn nth(self, n: u64) -> Pattern {
         assert!(n > 0, "matches count from 1");
         Pattern { text: format!("{} (match {n})", self.text), nth: Some(n), ..self }
+    }
+
+    fn of_type<M: 'static>(mut self) -> Pattern {
+        if !self.paths.contains(&type_name::<M>()) {
+            self.paths.push(type_name::<M>());
+            self.type_tests.push(ActorEvent::is::<M>);
+        }
+        self
+    }
+
+    pub(super) fn has_type(&self, event: &ActorEvent) -> bool {
+        self.type_tests.iter().all(|test| test(event))
     }
 
     fn endpoint(mut self, word: &str, text: &str, of: fn(&ActorEvent) -> &ActorName) -> Pattern {
@@ -96,7 +119,7 @@ impl Pattern {
 
     /// Ignores [`Pattern::nth`].
     pub(super) fn matches(&self, event: &ActorEvent) -> bool {
-        (self.has_type)(event) && self.conditions.iter().all(|condition| condition(event))
+        self.has_type(event) && self.conditions.iter().all(|condition| condition(event))
     }
 }
 
@@ -115,6 +138,10 @@ pub(super) struct Matcher {
 impl Matcher {
     pub(super) fn new(pattern: Pattern) -> Matcher {
         Matcher { pattern, count: 0 }
+    }
+
+    pub(super) fn names_node(&self) -> bool {
+        !self.pattern.nodes.is_empty()
     }
 
     pub(super) fn accepts(&mut self, event: &ActorEvent) -> bool {

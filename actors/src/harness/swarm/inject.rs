@@ -410,6 +410,7 @@ impl Injector {
                     from: a,
                     to: b,
                     tag: *tag,
+                    payload: None,
                     action: action.clone(),
                     rule_id,
                     fired: None,

@@ -6,7 +6,11 @@ use crate::{
         execution::{CommandResult, Execution, Stop},
     },
     common::args::SYNTAX,
-    entity::topics::TopicPage,
+    entity::{
+        SpanId,
+        observer::{ObservedMessage, note_publication},
+        topics::TopicPage,
+    },
     frame::Frame,
     types::{
         stream::{EntryId, Stream},
@@ -57,7 +61,9 @@ pub(super) fn append(
 
 pub(super) fn publish(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, retention, json] = args else { return Err(arity_error(args).into()) };
-    Ok(Frame::Int(append(exec, key, retention, json.clone())?.cast_signed()))
+    let position = append(exec, key, retention, json.clone())?;
+    note_publication(|| ObservedMessage::publication(key, json, SpanId::NONE));
+    Ok(Frame::Int(position.cast_signed()))
 }
 
 pub(super) fn messages(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
