@@ -26,6 +26,7 @@ use std::{
 use support::{LocalNodes, runtime, until};
 
 mod edited_types;
+mod events;
 #[path = "../../actors/tests/fixtures/entities.rs"]
 mod fixtures;
 mod inspection;

@@ -357,7 +357,7 @@ fn calls_are_typed_events_that_a_test_can_hold() -> Result<(), Failure> {
         t.release(hold);
         assert_eq!(t.block_on(first)?, Ok(vec![2, 1]));
         assert!(matches!(t.events(call)[1].decode(), Some(Do::Push(1))));
-        assert_eq!(t.events(on::<RemoteReply>().from("list"))[0].decode(), Some(vec![2]));
+        assert_eq!(t.events(on::<RemoteReply>().from("list"))[0].decode(), Some(vec![2_u32]));
     }
     Ok(())
 }

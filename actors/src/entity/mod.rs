@@ -46,6 +46,8 @@ mod context;
 mod encoding;
 #[doc(hidden)]
 mod invoke;
+#[doc(hidden)]
+pub mod message_types;
 pub(crate) mod outbox;
 mod published;
 #[doc(hidden)]
@@ -264,10 +266,10 @@ macro_rules! entity {
                 $crate::entity::EntityType {
                     name: $name,
                     version: <$entity as $crate::entity::Entity>::VERSION,
-                    messages: vec![$($crate::entity::MessageType {
+                    messages: vec![$($crate::entity::message_types::typed::<$message>($crate::entity::MessageType {
                         show_body: (&&$crate::entity::Tied::<$entity, $message>::NEW).show_body(),
                         ..(&&&$crate::entity::Tied::<$entity, $message>::NEW).message_type()
-                    }),+],
+                    })),+],
                     show: $crate::entity::shown::<$entity>,
                 }
             }

@@ -3,6 +3,7 @@
 use super::{Accepts, RemoteActor, encoding, origin::SpanGuard};
 use actix::{Context, Handler, Message, dev::MessageResponse};
 use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_actors::entity::message_types::RustType;
 use simpledynamo_actors::messages::{IncomingCall, RemoteRequest, RemoteResult};
 use simpledynamo_protocol::message::RemoteErrorKind;
 use std::sync::{
@@ -16,6 +17,8 @@ use tokio::{
 
 /// The handler of one message type, with that type erased.
 pub struct RemoteHandler<A: RemoteActor> {
+    /// The types of the message and of its reply.
+    pub(super) types: [RustType; 2],
     pub(super) name: &'static str,
     /// Returns whether the message could be decoded.
     pub(super) handle: fn(&mut A, &mut Context<A>, Responder) -> bool,
@@ -27,9 +30,10 @@ impl<A: RemoteActor> RemoteHandler<A> {
     pub fn of<M>() -> RemoteHandler<A>
     where
         A: Accepts<M> + Handler<M>,
-        M: Message<Result: Serialize> + DeserializeOwned,
+        M: Message<Result: Serialize> + DeserializeOwned + 'static,
     {
-        RemoteHandler { name: A::MESSAGE, handle: handle::<A, M> }
+        let types = [RustType::of::<M>(), RustType::without_decoder::<M::Result>()];
+        RemoteHandler { types, name: A::MESSAGE, handle: handle::<A, M> }
     }
 }
 

@@ -8,6 +8,7 @@ use simpledynamo_actors::{
     messages::{QueueCapacity, RemoteActorStats, RemoteInbox, RemoteLink},
 };
 use simpledynamo_data::entity::SpanId;
+use simpledynamo_actors::entity::message_types::declare_call;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,8 +49,10 @@ impl ActorRegistry {
         name: &str,
         create: impl Fn(Ring, u32) -> A + Send + Sync + 'static,
     ) {
+        let actor = name.to_owned();
         let create = Arc::new(create);
         let run = Arc::new(move |supervisor: Supervisor, ring: Ring, NodeId(me)| {
+            A::handlers().iter().for_each(|it| declare_call(&actor, it.name, it.types));
             let create = create.clone();
             Rc::new(supervisor).run(move || create(ring.clone(), me)).boxed_local()
         });

@@ -15,6 +15,7 @@ use bytes::Bytes;
 mod dead_letter;
 pub(crate) mod invocation;
 pub mod jobs;
+pub mod observer;
 #[doc(hidden)]
 pub mod producer;
 mod report;

@@ -13,6 +13,7 @@ use crate::{
     entity::{
         self, BACKOFF, BodyForm, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport,
         END_TIMER, HandlerRefusal, RefusalCause, SpanId,
+        observer::{ObservedMessage, held_until},
     },
     frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
@@ -96,6 +97,8 @@ pub(super) fn reply(exec: &Execution, reports: Vec<Frame>) -> Frame {
 pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, force @ ..] = args else { return Err(arity_error(args).into()) };
     let mut reports = Vec::new();
+    // A postponed timer counts as progress, or the outbox would back off.
+    let mut postponed = None;
     // A failure ends the command, because it may have taken a second.
     while reports.len() < TIMERS_PER_WAKE
         && reports.last().is_none_or(|it: &DeliveryReport| it.outcome == DeliveryOutcome::Handled)
@@ -112,12 +115,18 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             break;
         }
         let timer = entity.timers.remove(index);
+        if let Some(at) = held_until(exec.wall(), || ObservedMessage::timer(key, &timer)) {
+            entity.timers.push(Timer { at, ..timer });
+            postponed = Some(Frame::Nil);
+            store(exec, key, entity)?;
+            continue;
+        }
         match fire(exec, key, entity, timer, !force.is_empty()) {
             Err(Stop::Unsupported) if !reports.is_empty() => break,
             report => reports.push(report?),
         }
     }
-    Ok(reply(exec, reports.into_iter().map(DeliveryReport::into_frame).collect()))
+    Ok(reply(exec, reports.into_iter().map(DeliveryReport::into_frame).chain(postponed).collect()))
 }
 
 /// Fires a timer that has been removed from `entity`, and stores the result.

@@ -22,7 +22,11 @@ use crate::{
 };
 use crate::{
     common::number::integer,
-    entity::{Waiter, topics},
+    entity::{
+        Waiter,
+        observer::{ObservedMessage, held_until, note_publication},
+        topics,
+    },
 };
 use bytes::Bytes;
 use std::rc::Rc;
@@ -93,6 +97,14 @@ fn deliver_batch(
         let index = position - removed;
         let to = batch.sender.outbox.get(index).map(|it| it.to.clone());
         let Some(to) = to.filter(|to| !blocked.contains(to)) else { continue };
+        if let Some(outgoing) = batch.sender.outbox.get_mut(index)
+            && let Some(at) = held_until(exec.wall(), || ObservedMessage::outgoing(key, outgoing))
+        {
+            outgoing.not_before = at;
+            reports.push(Frame::Nil);
+            blocked.insert(to);
+            continue;
+        }
         let stays = match batch.deliver(exec, index) {
             Ok(report) => {
                 let stays = report.as_ref().is_some_and(|it| it.outcome == DeliveryOutcome::Failed);
@@ -181,7 +193,11 @@ impl Batch<'_> {
             letter.reason = String::from_utf8_lossy(&outgoing.body).into_owned();
             None
         } else if topics::is_topic(&outgoing.to) {
-            publish(exec, &outgoing)?
+            let refusal = publish(exec, &outgoing)?;
+            if refusal.is_none() {
+                note_publication(|| ObservedMessage::outgoing(self.key, &outgoing));
+            }
+            refusal
         } else {
             self.handle(exec, &outgoing)
                 .inspect_err(|_| self.sender.outbox.insert(index, outgoing.clone()))?

@@ -14,6 +14,7 @@ use crate::{
     common::args::SYNTAX,
     entity::{
         DeadLetter, DeliveryOutcome, DeliveryReport, Waiter,
+        observer::{ObservedMessage, held_until},
         subscriptions::{Cursor, TopicEvent, timer_body},
         topics::TopicPage,
     },
@@ -44,6 +45,14 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         let entity = load(exec, key)?;
         // The previous message may have ended or replaced the subscription.
         if !entity.timers.contains(&subscriber.timer) || entity.outbox.len() >= OUTBOX_MAX {
+            break;
+        }
+        let observed = || ObservedMessage {
+            from: Some(topic.clone()),
+            body: event.body(topic),
+            ..ObservedMessage::timer(key, &subscriber.timer)
+        };
+        if held_until(exec.wall(), observed).is_some() {
             break;
         }
         let report = match subscriber.handle(exec, &entity, &event) {
