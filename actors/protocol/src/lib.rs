@@ -61,6 +61,8 @@ pub mod ring;
 #[doc(hidden)]
 pub mod routing;
 #[doc(hidden)]
+pub mod singleton;
+#[doc(hidden)]
 pub mod time;
 #[doc(hidden)]
 pub mod transaction;

@@ -1,0 +1,23 @@
+//! Leader election for singletons, on two ordinary registers.
+//!
+//! The *lease register* decides the holder by compare-and-set, and counts the fencing tokens. Its
+//! key is reserved, so no client can delete it, and neither overload nor a nearly full disk refuses
+//! a renewal. The *token key* has a copy of the token for the transactions that check it, which
+//! would otherwise conflict with each renewal.
+//!
+//! | rule | reason |
+//! |---|---|
+//! | Only an acknowledged acquisition begins a term. | A node's earlier incarnation, or earlier instance, may have used the stored token. |
+//! | A token is written to the token key at most once. | It would become valid again after a deletion. |
+//! | An instance starts after a renewal that was sent after that write. | A late write may have replaced the token of a successor. |
+//! | A token exceeds the one in the token key. | A backup has that key, but no lease. |
+//!
+//! Time decides only when a node tries to take over, and when a holder gives up.
+
+mod election;
+mod lease;
+#[cfg(test)]
+mod tests;
+
+pub use election::{Election, ElectionRequest};
+pub use lease::SingletonLease;
