@@ -4,6 +4,7 @@ use crate::{config::ConfigError, server::ServeError};
 use simpledynamo_actors::entity::Unwritable;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_data::common::error_code::may_have_applied;
+use simpledynamo_data::entity::fencing::OUTDATED;
 use std::fmt;
 
 /// The error of opening, joining or visiting a cluster. Its text says how to fix the problem.
@@ -60,6 +61,13 @@ impl From<Unwritable> for Failed {
 }
 
 impl Failed {
+    /// Whether the write was refused because the fencing token of its
+    /// [singleton](crate::Joining::singleton) is outdated. A retry cannot succeed.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        matches!(self, Failed::NotHandled(why) if why == OUTDATED)
+    }
+
     /// Classifies an error text of the cluster.
     pub(crate) fn of(text: Failure) -> Failed {
         if may_have_applied(&text) { Failed::Unknown } else { Failed::NotHandled(text.into()) }
