@@ -8,11 +8,14 @@
 //!
 //! Delivery is at most once, and in order per sending node. Unlike an entity, a remote actor loses
 //! its state with its node. `docs/remote-actors.md` in the repository is the guide.
+//!
+//! A [singleton](crate::Joining::singleton) is a remote actor that runs at one elected node.
 
 #[doc(hidden)]
 pub use crate::api::remote::RemoteHandler;
 pub use crate::api::remote::{
     Accepts, LivenessEvent, MulticastAddr, RemoteActor, RemoteAddr, RemoteError, Replies,
+    SingletonAddr,
 };
 #[doc(inline)]
 pub use simpledynamo_protocol::message::{RemoteCall, RemoteErrorKind, RemoteReply};
@@ -40,3 +43,8 @@ macro_rules! remote_actor {
 #[cfg(doctest)]
 #[doc = include_str!("../docs/remote-actors.md")]
 struct RemoteActorsGuide;
+
+/// Compiles and runs the example of `docs/singletons.md`.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/singletons.md")]
+struct SingletonsGuide;

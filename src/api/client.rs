@@ -70,7 +70,7 @@ pub(super) async fn serve_requests(
     while let Some(request) = requests.recv().await {
         let CommandRequest { command, reply, .. } = match request {
             ApiRequest::Command(request) => request,
-            ApiRequest::Remote(_) => continue,
+            ApiRequest::Remote(_) | ApiRequest::Fenced(..) | ApiRequest::Singleton(_) => continue,
             ApiRequest::Watch(key, sender) => {
                 tokio::task::spawn_local(remote.clone().watch(key, sender));
                 continue;

@@ -190,6 +190,22 @@ impl Joining {
         self
     }
 
+    /// Registers a singleton: a [remote actor](crate::remote) that runs at one of the nodes that
+    /// register `name`, and moves when that node dies. [`Ring::singleton`] returns its address.
+    ///
+    /// `create` gets a handle to the cluster, the node's id and the instance's fencing token. Two
+    /// instances can overlap, but once the newer one has started, no write through the handle of
+    /// the older one takes effect. `docs/singletons.md` in the repository is the guide.
+    #[must_use]
+    pub fn singleton<A: RemoteActor>(
+        mut self,
+        name: &str,
+        create: impl Fn(Ring, u32, u64) -> A + Send + Sync + 'static,
+    ) -> Joining {
+        self.actors.add_singleton(name, create);
+        self
+    }
+
     /// Sets which messages are first tried in a fork of the process. The default is
     /// [`DryRuns::Suspect`] with [`join`](Self::join), and [`DryRuns::Sampled`] with `main`. The
     /// setting of the last node that joins applies to the whole process.
@@ -264,9 +280,11 @@ impl Joining {
                     Err(error) => return drop(started_tx.send(Err(error.into()))),
                 };
                 let ring = registrations.serve(&running.node, &cluster, me);
-                let has_started = ring.is_ok();
-                if started_tx.send(ring).is_ok() && has_started {
-                    serve(running, &mut stopped).await;
+                let own = ring.as_ref().ok().cloned();
+                if started_tx.send(ring).is_ok()
+                    && let Some(own) = own
+                {
+                    serve(running, &own, &mut stopped).await;
                 }
             });
             if let Err(broken) = main {
@@ -323,11 +341,14 @@ impl Joining {
 }
 
 /// Serves until the node is stopped or fails.
-async fn serve(mut running: RunningNode, stopped: &mut signal::Receiver<bool>) {
+async fn serve(mut running: RunningNode, ring: &Ring, stopped: &mut signal::Receiver<bool>) {
     let broken = tokio::select! {
         _ = stopped.wait_for(|stop| *stop) => None,
         broken = running.broken() => Some(broken),
     };
+    if !matches!(broken, Some(NodeFault::Node(_))) {
+        ring.release_singletons().await;
+    }
     match broken {
         None | Some(NodeFault::Removed) => running.stop().await,
         Some(NodeFault::FrontEnd(why)) => {

@@ -1,8 +1,8 @@
 //! Requests from a [`Ring`](super::Ring) to the thread of its node or client.
 
-use super::watch::WatchSender;
+use super::{remote::SingletonRequest, watch::WatchSender};
 use simpledynamo_actors::messages::RemoteRequest;
-use simpledynamo_data::common::args::Failure;
+use simpledynamo_data::{common::args::Failure, entity::fencing::FencingToken};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
@@ -16,6 +16,9 @@ pub(crate) enum ApiRequest {
     Scan(ScanRequest),
     /// Only from a simulated client, which sends as its node.
     Remote(RemoteRequest),
+    /// A write of a singleton, to its own node.
+    Fenced(CommandRequest, FencingToken),
+    Singleton(SingletonRequest),
 }
 
 /// A command to execute after any transactions that lock its key.

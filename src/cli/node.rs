@@ -83,7 +83,9 @@ pub(super) fn run(
         let entities = registrations.entities;
         let start_jobs = |node: &_| {
             let started = registrations.serve(node, &startup.cluster, startup.id);
-            started.map_err(|error| ServeError::Other(error.to_string()))
+            started
+                .map(|ring| async move { ring.release_singletons().await })
+                .map_err(|error| ServeError::Other(error.to_string()))
         };
         server::run(&startup, entities, start_jobs).await
     };

@@ -32,7 +32,7 @@ fn row(name: &[u8], RemoteInbox { capacity, stats, .. }: &RemoteInbox) -> Remote
     let state = *stats.state.lock();
     let restarts = stats.restarts.get();
     let warning = match state {
-        RemoteActorState::Running => None,
+        RemoteActorState::Running | RemoteActorState::Standby => None,
         RemoteActorState::Restarting => Some(format!(
             "the remote actor {name} has panicked or stopped after {}; see the node's log",
             plural(restarts, "restart")

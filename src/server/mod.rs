@@ -317,8 +317,8 @@ pub fn block_on<T: 'static>(main: impl Future<Output = T> + 'static) -> Result<T
 }
 
 /// Runs a node until SIGTERM or SIGINT, or until it is removed. Must be called inside an actix
-/// `System`. `start_jobs` is called once the node is up, and its result is kept until the end.
-pub(crate) async fn run<T>(
+/// `System`. `start_jobs` is called once the node is up, and its result is awaited before a stop.
+pub(crate) async fn run<T: Future<Output = ()>>(
     startup: &Startup,
     entities: EntityTypes,
     start_jobs: impl FnOnce(&NodeHandle) -> Result<T, ServeError>,
@@ -330,8 +330,8 @@ pub(crate) async fn run<T>(
         started = start_node(startup, entities, RunBy::Subcommand) => started?,
         () = signals.next() => return Ok(()),
     };
-    let _jobs = match start_jobs(&running.node) {
-        Ok(jobs) => jobs,
+    let before_stop = match start_jobs(&running.node) {
+        Ok(before_stop) => before_stop,
         Err(error) => {
             running.stop().await;
             return Err(error);
@@ -348,8 +348,12 @@ pub(crate) async fn run<T>(
     };
     log::info!("stopping");
     systemd::stopping();
+    let stop = async move {
+        before_stop.await;
+        running.stop().await;
+    };
     tokio::select! {
-        () = running.stop() => log::info!("stopped"),
+        () = stop => log::info!("stopped"),
         () = signals.next() => log::warn!("second signal received: stopping immediately"),
     }
     end

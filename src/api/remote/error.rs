@@ -9,8 +9,15 @@ use std::fmt;
 pub struct RemoteError {
     pub(super) kind: RemoteErrorKind,
     pub(super) target: Key,
-    /// `None` if a whole multicast has failed.
-    pub(super) node: Option<u32>,
+    pub(super) to: Destination,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Destination {
+    Node(u32),
+    /// A whole multicast has failed.
+    AllNodes,
+    Singleton,
 }
 
 impl RemoteError {
@@ -24,9 +31,17 @@ impl RemoteError {
 
 impl fmt::Display for RemoteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.node {
-            Some(node) => write!(f, "{} to node {node}: {}", self.target, self.kind),
-            None => write!(f, "{} to all nodes: {}", self.target, self.kind),
+        let RemoteError { kind, target, to } = self;
+        match (to, kind) {
+            (Destination::Node(node), _) => write!(f, "{target} to node {node}: {kind}"),
+            (Destination::AllNodes, _) => write!(f, "{target} to all nodes: {kind}"),
+            (Destination::Singleton, RemoteErrorKind::UnknownActor) => {
+                write!(f, "{target} to the singleton: no node has held this name")
+            }
+            (Destination::Singleton, RemoteErrorKind::Unreachable) => {
+                write!(f, "{target} to the singleton: no holder was reachable in time")
+            }
+            (Destination::Singleton, _) => write!(f, "{target} to the singleton: {kind}"),
         }
     }
 }
