@@ -3,7 +3,7 @@
 use super::{
     CommandRecorder, JoinError, Ring,
     jobs::{self, JobFunctions},
-    remote::ActorRegistry,
+    remote::{ActorRegistry, Singletons},
     requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
     retries::random_producer,
     ring::EmbeddedNode,
@@ -17,7 +17,7 @@ use simpledynamo_actors::{
     messages::{NodeHandle, ScanPage, errors},
     transaction::{Initiator, Transactions},
 };
-use simpledynamo_data::entity::topics;
+use simpledynamo_data::entity::{fencing::FencingToken, topics};
 use simpledynamo_data::{common::args::Failure, entity::DISABLED};
 use simpledynamo_protocol::{
     command::Context,
@@ -87,10 +87,17 @@ pub(crate) fn serve(
     let ring = Ring { recorder, ..ring };
     // A job's lease would expire during a wait for admission. The number of workers limits its commands.
     jobs::start(functions, executor.clone().admitted(), &node, &ring, has_job_thread)?;
-    actors.start(&node.remote, &ring, me, has_job_thread)?;
+    let singletons = Singletons::new(&node, &executor);
+    actors.start(&node.remote, &singletons, &ring, me, has_job_thread)?;
     spawn_local(
-        Rc::new(RequestServer { node, executor, has_served, first_command: Default::default() })
-            .run(incoming),
+        Rc::new(RequestServer {
+            node,
+            executor,
+            singletons,
+            has_served,
+            first_command: Default::default(),
+        })
+        .run(incoming),
     );
     Ok(ring)
 }
@@ -98,6 +105,7 @@ pub(crate) fn serve(
 struct RequestServer {
     node: NodeHandle,
     executor: Executor,
+    singletons: Rc<Singletons>,
     has_served: Arc<AtomicBool>,
     first_command: std::cell::OnceCell<Instant>,
 }
@@ -114,8 +122,14 @@ impl RequestServer {
     async fn answer(self: Rc<Self>, request: ApiRequest) {
         match request {
             ApiRequest::Command(CommandRequest { key, command, reply }) => {
-                let _ = reply.send(self.once_started(|| self.execute(&key, command.clone())).await);
+                let _ = reply
+                    .send(self.once_started(|| self.execute(&key, command.clone(), None)).await);
             }
+            ApiRequest::Fenced(CommandRequest { key, command, reply }, token) => {
+                let write = || self.execute(&key, command.clone(), Some(&token));
+                let _ = reply.send(self.once_started(write).await);
+            }
+            ApiRequest::Singleton(request) => self.singletons.answer(request).await,
             ApiRequest::Scan(ScanRequest { prefix, cursor, reply }) => {
                 let _ = reply.send(self.once_started(|| self.scan(&prefix, cursor)).await);
             }
@@ -144,7 +158,12 @@ impl RequestServer {
         }
     }
 
-    async fn execute(&self, key: &Key, command: Command) -> Outcome<Reply> {
+    async fn execute(
+        &self,
+        key: &Key,
+        command: Command,
+        fence: Option<&FencingToken>,
+    ) -> Outcome<Reply> {
         if !self.node.peers.all_support(DataFormat::Entities) {
             return Err(DISABLED.into());
         }
@@ -155,6 +174,9 @@ impl RequestServer {
             && self.first_command.get_or_init(Instant::now).elapsed() < QUARANTINE_WAIT
         {
             sleep(STARTUP_RETRY_DELAY).await;
+        }
+        if let Some(token) = fence {
+            return self.executor.execute_fenced(key, &command, token).await.map(Reply::from);
         }
         self.executor.execute_on_key(key, command).await.map(Reply::from)
     }

@@ -17,7 +17,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{is_delete, schema, traced},
+    entity::{fencing::FencingToken, is_delete, schema, traced},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -49,6 +49,8 @@ pub struct Ring {
     /// Set in the handle of a job or a remote actor.
     pub(super) origin: Option<SpanOrigin>,
     pub(super) recorder: Option<Arc<dyn CommandRecorder>>,
+    /// Set in the handle of a singleton's instance.
+    pub(super) fence: Option<FencingToken>,
 }
 
 pub(super) struct RingLink {
@@ -99,7 +101,7 @@ impl Ring {
             asks: Semaphore::new(client::CONCURRENCY),
             remote_capacity,
         };
-        Ring { link: Arc::new(link), _thread: None, origin: None, recorder: None }
+        Ring { link: Arc::new(link), _thread: None, origin: None, recorder: None, fence: None }
     }
 
     pub(crate) fn recorded_by(self, recorder: Arc<dyn CommandRecorder>) -> Ring {
@@ -116,12 +118,16 @@ impl Ring {
         &self.link.requests
     }
 
+    /// A real client has a thread. A simulated one has none, and sends as its node.
+    pub(super) fn is_real_client(&self) -> bool {
+        self.link.embedded.is_none() && self._thread.is_some()
+    }
+
     /// Passes a request to the node's remote service. Returns false if there is no running node.
     pub(super) fn request_remote(&self, request: RemoteRequest) -> bool {
         match &self.link.embedded {
             Some(node) => node.remote.send(request).is_ok(),
-            // A real client has a thread, and a simulated one has none.
-            None if self._thread.is_some() => false,
+            None if self.is_real_client() => false,
             None => self.link.requests.send(ApiRequest::Remote(request)).is_ok(),
         }
     }
@@ -244,7 +250,9 @@ impl Ring {
 
     async fn submit(&self, key: Key, command: Command, keep: bool) -> Result<Reply, Failure> {
         let read = command.is_read();
+        let fence = self.fence.as_ref().filter(|_| !read);
         if let Some(EmbeddedNode { execute, has_served, .. }) = &self.link.embedded
+            && fence.is_none()
             && has_served.load(Ordering::Relaxed)
 // The node's thread checks that topics are enabled.
 && !is_topic(&key)
@@ -260,9 +268,12 @@ impl Ring {
             }
         }
         let (reply, end) = oneshot::channel();
+        let request = CommandRequest { key, command, reply };
         // If the node has stopped, `reply` is dropped, which is handled below.
-        let _ =
-            self.link.requests.send(ApiRequest::Command(CommandRequest { key, command, reply }));
+        let _ = self.link.requests.send(match fence {
+            Some(token) => ApiRequest::Fenced(request, token.clone()),
+            None => ApiRequest::Command(request),
+        });
         end.await.unwrap_or_else(|_| errors::into_reply(None, read))
     }
 }

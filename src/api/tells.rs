@@ -346,7 +346,8 @@ impl TellSender {
         while let Some(QueuedTell::Message(next, sender)) = queue.front() {
             bytes += bytes_of(&self.key, next);
             let is_full = batch.len() == BATCH_MAX.0 || bytes > BATCH_MAX.1;
-            if is_full || !may_share || next.once.is_some() || sender.owner() != ring.owner() {
+            let has_same_sender = sender.owner() == ring.owner() && sender.fence == ring.fence;
+            if is_full || !may_share || next.once.is_some() || !has_same_sender {
                 break;
             }
             if let Some(QueuedTell::Message(next, _)) = queue.pop_front() {

@@ -116,6 +116,16 @@ impl Simulation {
         self
     }
 
+    /// Registers a singleton on all nodes, like [`Joining::singleton`](crate::Joining::singleton).
+    pub fn singleton<A: RemoteActor>(
+        mut self,
+        name: &str,
+        create: impl Fn(Ring, u32, u64) -> A + Send + Sync + 'static,
+    ) -> Simulation {
+        self.actors.add_singleton(name, create);
+        self
+    }
+
     /// Runs `setup` at the start of each run, before any session or fault, and before the
     /// invariants apply. An error fails the test.
     pub fn setup<F>(mut self, setup: impl Fn(Ring) -> F + 'static) -> Simulation

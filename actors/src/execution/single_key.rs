@@ -10,7 +10,7 @@ use crate::{
 use futures::future::LocalBoxFuture;
 use simpledynamo_data::{
     common::args::Failure,
-    entity,
+    entity::{self, fencing::FencingToken},
     frame::Frame,
     operation::{Command, Context, Reply, TxnReply},
     value::{
@@ -181,6 +181,26 @@ impl Executor {
         drop(permit);
         let result = self.clone().admitted().submit(vec![request], traces, false).await.pop();
         let outcome = result.unwrap_or(Err(ABANDONED)).map(|it| self.committed(&continued, it));
+        self.record_spans(command, outcome)
+    }
+
+    /// Executes a write to entities or a topic in one transaction with the check of a token. The
+    /// token key votes too, so it cannot change until the write's outcome is decided.
+    pub async fn execute_fenced(
+        &self,
+        key: &Key,
+        command: &Command,
+        token: &FencingToken,
+    ) -> Outcome {
+        errors::check_key(key)?;
+        let guarded = token.guard(command).ok_or("ERR the command cannot be fenced")?;
+        let span = guarded.seed();
+        let guarded = DataCommand::from(Body::OnKey(key.clone(), Command::Call(guarded)));
+        let mut request = self.transaction_of(&guarded, false);
+        request.keys.push(token.key.clone());
+        request.seed = span;
+        let result = self.submit(vec![request], &[CommandTrace::default()], false).await.pop();
+        let outcome = result.unwrap_or(Err(ABANDONED)).map(|it| self.committed(&guarded, it));
         self.record_spans(command, outcome)
     }
 

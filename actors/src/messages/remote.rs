@@ -98,6 +98,8 @@ names! {
         Restarting = "restarting",
         /// The actor has panicked with `panic = "abort"`.
         Stopped = "stopped",
+        /// The actor is a singleton, and this node is not its holder.
+        Standby = "standby",
     }
 }
 

@@ -1,6 +1,9 @@
 //! Typed addresses of remote actors. Messages and replies are encoded on the caller's thread.
 
-use super::{Accepts, RemoteActor, RemoteError, SpanOrigin, encoding, registry::NAME_BYTES_MAX};
+use super::{
+    Accepts, RemoteActor, RemoteError, SpanOrigin, encoding, error::Destination,
+    registry::NAME_BYTES_MAX,
+};
 use crate::api::Ring;
 use actix::Message;
 use serde::{Serialize, de::DeserializeOwned};
@@ -31,10 +34,10 @@ pub struct MulticastAddr<A> {
 pub type Replies<R> = BTreeMap<u32, Result<R, RemoteError>>;
 
 #[derive(Clone)]
-struct CallSender {
-    ring: Ring,
-    name: Key,
-    timeout: Duration,
+pub(super) struct CallSender {
+    pub(super) ring: Ring,
+    pub(super) name: Key,
+    pub(super) timeout: Duration,
 }
 
 impl Ring {
@@ -78,7 +81,7 @@ impl<A> RemoteAddr<A> {
         let (reply, result) = oneshot::channel();
         let receivers = CallReceivers::One(NodeId(node), Some(reply));
         let target = self.sender.send(A::MESSAGE, &message, receivers);
-        async move { await_reply(target?, node, result).await }
+        async move { await_reply(target?, Destination::Node(node), result).await }
     }
 
     /// Sends a message that gets no reply. `Ok` does not mean that it arrives.
@@ -119,11 +122,18 @@ impl<A> MulticastAddr<A> {
         async move {
             let target = target?;
             let Ok(results) = results.await else {
-                return Err(RemoteError { kind: RemoteErrorKind::NoLocalNode, target, node: None });
+                return Err(RemoteError {
+                    kind: RemoteErrorKind::NoLocalNode,
+                    target,
+                    to: Destination::AllNodes,
+                });
             };
             let mut replies = Replies::new();
             for (NodeId(node), result) in results {
-                replies.insert(node, await_reply(target.clone(), node, result).await);
+                replies.insert(
+                    node,
+                    await_reply(target.clone(), Destination::Node(node), result).await,
+                );
             }
             Ok(replies)
         }
@@ -154,7 +164,7 @@ impl<A> Clone for MulticastAddr<A> {
 }
 
 impl CallSender {
-    fn new(ring: &Ring, name: &str) -> CallSender {
+    pub(super) fn new(ring: &Ring, name: &str) -> CallSender {
         // A name that is too long stays unknown, but fits into a frame.
         let name = name.as_bytes().get(..=NAME_BYTES_MAX).unwrap_or(name.as_bytes());
         CallSender { ring: ring.clone(), name: name.into(), timeout: DEFAULT_TIMEOUT }
@@ -167,31 +177,41 @@ impl CallSender {
         message: &impl Serialize,
         receivers: CallReceivers,
     ) -> Result<Key, RemoteError> {
-        let target = encoding::target(&self.name, message_name);
-        let node = match receivers {
-            CallReceivers::One(NodeId(node), _) => Some(node),
-            CallReceivers::All(_) => None,
+        let to = match receivers {
+            CallReceivers::One(NodeId(node), _) => Destination::Node(node),
+            CallReceivers::All(_) => Destination::AllNodes,
         };
-        let fail = |kind| RemoteError { kind, target: target.clone(), node };
+        let call = self.encode(message_name, message, to)?;
+        let target = call.target.clone();
+        if !self.ring.request_remote(RemoteRequest::Send(call, receivers)) {
+            return Err(RemoteError { kind: RemoteErrorKind::NoLocalNode, target, to });
+        }
+        Ok(target)
+    }
+
+    /// Also reserves the call's capacity at this node.
+    pub(super) fn encode(
+        &self,
+        message_name: &str,
+        message: &impl Serialize,
+        to: Destination,
+    ) -> Result<OutgoingCall, RemoteError> {
+        let target = encoding::target(&self.name, message_name);
+        let fail = |kind| RemoteError { kind, target: target.clone(), to };
         let body = encoding::encode(message).map_err(RemoteErrorKind::InvalidMessage);
         let body = body.map_err(fail)?;
         let permit = self.ring.link.remote_capacity.reserve(body.len()).map_err(fail)?;
         let origin = self.ring.origin.as_ref().map(SpanOrigin::context).unwrap_or_default();
-        let call =
-            OutgoingCall { target: target.clone(), body, timeout: self.timeout, origin, permit };
-        if !self.ring.request_remote(RemoteRequest::Send(call, receivers)) {
-            return Err(fail(RemoteErrorKind::NoLocalNode));
-        }
-        Ok(target)
+        Ok(OutgoingCall { target, body, timeout: self.timeout, origin, permit })
     }
 }
 
-async fn await_reply<R: DeserializeOwned>(
+pub(super) async fn await_reply<R: DeserializeOwned>(
     target: Key,
-    node: u32,
+    to: Destination,
     result: oneshot::Receiver<RemoteResult>,
 ) -> Result<R, RemoteError> {
     let body = result.await.unwrap_or(Err(RemoteErrorKind::Interrupted));
     body.and_then(|body| encoding::decode(&body).map_err(RemoteErrorKind::ReplyFailed))
-        .map_err(|kind| RemoteError { kind, target, node: Some(node) })
+        .map_err(|kind| RemoteError { kind, target, to })
 }

@@ -9,6 +9,7 @@ mod handler;
 mod liveness;
 mod origin;
 mod registry;
+mod singleton;
 mod supervisor;
 
 pub use address::{MulticastAddr, RemoteAddr, Replies};
@@ -17,6 +18,8 @@ pub use handler::RemoteHandler;
 pub use liveness::LivenessEvent;
 pub(crate) use origin::SpanOrigin;
 pub(crate) use registry::ActorRegistry;
+pub use singleton::SingletonAddr;
+pub(crate) use singleton::{SingletonRequest, Singletons};
 
 use actix::{Actor, Context};
 use std::{any::Any, sync::Arc};

@@ -1,14 +1,18 @@
 //! Actor registry: the remote actors of a program, and their start at a node.
 
-use super::{RemoteActor, SpanOrigin, supervisor::Supervisor};
+use super::{
+    RemoteActor, SpanOrigin,
+    singleton::{Candidacy, Singletons},
+    supervisor::Supervisor,
+};
 use crate::api::{JoinError, Ring};
 use futures::future::{FutureExt, LocalBoxFuture};
+use simpledynamo_actors::entity::message_types::declare_call;
 use simpledynamo_actors::{
     flow::ActorKey,
     messages::{QueueCapacity, RemoteActorStats, RemoteInbox, RemoteLink},
 };
 use simpledynamo_data::entity::SpanId;
-use simpledynamo_actors::entity::message_types::declare_call;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,6 +36,7 @@ struct RegisteredActor {
     name: String,
     messages: Vec<&'static str>,
     run: Arc<Run>,
+    is_singleton: bool,
 }
 
 #[derive(Clone, Default)]
@@ -54,10 +59,31 @@ impl ActorRegistry {
         let run = Arc::new(move |supervisor: Supervisor, ring: Ring, NodeId(me)| {
             A::handlers().iter().for_each(|it| declare_call(&actor, it.name, it.types));
             let create = create.clone();
-            Rc::new(supervisor).run(move || create(ring.clone(), me)).boxed_local()
+            Rc::new(supervisor)
+                .run(move |fence| create(Ring { fence, ..ring.clone() }, me))
+                .boxed_local()
         });
         let messages = A::handlers().iter().map(|handler| handler.name).collect();
-        self.actors.push(RegisteredActor { name: name.to_owned(), messages, run });
+        self.actors.push(RegisteredActor {
+            name: name.to_owned(),
+            messages,
+            run,
+            is_singleton: false,
+        });
+    }
+
+    pub(crate) fn add_singleton<A: RemoteActor>(
+        &mut self,
+        name: &str,
+        create: impl Fn(Ring, u32, u64) -> A + Send + Sync + 'static,
+    ) {
+        self.add(name, move |ring: Ring, node| {
+            let token = ring.fence.as_ref().map_or(0, |token| token.number);
+            create(ring, node, token)
+        });
+        if let Some(added) = self.actors.last_mut() {
+            added.is_singleton = true;
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -81,12 +107,13 @@ impl ActorRegistry {
     pub(crate) fn start(
         self,
         link: &RemoteLink,
+        singletons: &Rc<Singletons>,
         ring: &Ring,
         me: NodeId,
         has_threads: bool,
     ) -> Result<(), JoinError> {
         let mut inboxes = BTreeMap::new();
-        for RegisteredActor { name, messages, run } in self.actors {
+        for RegisteredActor { name, messages, run, is_singleton } in self.actors {
             let (queue, inbox) = mpsc::unbounded_channel();
             let capacity = QueueCapacity::default();
             let stats = Arc::new(RemoteActorStats::default());
@@ -97,6 +124,7 @@ impl ActorRegistry {
             let supervisor = Supervisor {
                 name: name.clone(),
                 inbox: inbox.into(),
+                candidacy: is_singleton.then(|| Candidacy::start(singletons, &name, stats.clone())),
                 service: link.requests.clone(),
                 has_thread: has_threads,
                 observer: self.observer.clone(),

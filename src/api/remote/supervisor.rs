@@ -1,6 +1,11 @@
 //! Supervisor of a remote actor: feeds it from its inbox, and replaces it after a panic or a stop.
 
-use super::{RemoteActor, RemoteHandler, backoff::RestartBackoff, handler::Responder};
+use super::{
+    RemoteActor, RemoteHandler,
+    backoff::RestartBackoff,
+    handler::Responder,
+    singleton::{Candidacy, Term},
+};
 use actix::{ActorContext, ActorFuture, AsyncContext, Context, dev::ContextFut};
 use futures::FutureExt;
 use simpledynamo_actors::{
@@ -8,6 +13,8 @@ use simpledynamo_actors::{
     entity::catch_panic,
     messages::{IncomingCall, RemoteActorState, RemoteActorStats, RemoteRequest},
 };
+use simpledynamo_data::entity::fencing::FencingToken;
+use simpledynamo_protocol::message::RemoteErrorKind;
 use std::{
     cell::RefCell,
     future::poll_fn,
@@ -22,13 +29,15 @@ use std::{
 };
 use tokio::{
     sync::mpsc,
-    time::{Instant, timeout},
+    time::{Instant, sleep},
 };
 
 pub(super) struct Supervisor {
     pub(super) name: String,
     /// Outlives each instance of the actor.
     pub(super) inbox: RefCell<mpsc::UnboundedReceiver<IncomingCall>>,
+    /// Set for a singleton, whose instances each need a term.
+    pub(super) candidacy: Option<Candidacy>,
     pub(super) service: mpsc::UnboundedSender<RemoteRequest>,
     pub(super) has_thread: bool,
     pub(super) observer: Option<super::ActorObserver>,
@@ -41,23 +50,37 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// Runs until the node stops.
-    pub(super) async fn run<A: RemoteActor>(self: Rc<Self>, create: impl Fn() -> A) {
+    pub(super) async fn run<A: RemoteActor>(
+        self: Rc<Self>,
+        create: impl Fn(Option<FencingToken>) -> A,
+    ) {
         if cfg!(panic = "abort") && self.has_thread {
             super::abort::park_on_panic(self.clone());
         }
         let limiter = LogLimiter::of(8);
         let mut backoff = RestartBackoff::default();
         while !self.service.is_closed() {
+            let mut term = None;
+            if let Some(candidacy) = &self.candidacy {
+                self.set_state(RemoteActorState::Standby);
+                let Some(next) = self.wait_for(candidacy.next_term()).await else { return };
+                term = Some(next);
+            }
+            let token = term.as_ref().map(|term| term.token.clone());
             self.set_state(RemoteActorState::Running);
             self.has_completed_call.store(false, Ordering::Relaxed);
             let started = Instant::now();
-            let panic = self.run_instance(&create).await.err();
+            let panic = self.run_instance(|| create(token.clone()), term.as_mut()).await.err();
+            let was_deposed = term.is_some_and(Term::end);
             let name = &self.name;
             if self.service.is_closed() {
                 if let Some(why) = panic {
                     log::warn!("the remote actor {name} {why}");
                 }
                 return;
+            }
+            if was_deposed && panic.is_none() {
+                continue;
             }
             let why = panic.as_deref().unwrap_or("stopped");
             let delay = backoff
@@ -66,9 +89,28 @@ impl Supervisor {
             self.set_state(RemoteActorState::Restarting);
             limiter
                 .warn(|| format!("the remote actor {name} {why}; restart {number} in {delay:?}"));
-            if timeout(delay, self.service.closed()).await.is_err() {
+            if self.wait_for(sleep(delay)).await.is_some() {
                 self.stats.restarts.increment();
             }
+        }
+    }
+
+    /// Waits between two instances. Returns `None` if the node stops.
+    async fn wait_for<T>(&self, event: impl Future<Output = T>) -> Option<T> {
+        // The next instance of a singleton may run at another node, so its calls must not wait here.
+        let refuse_calls = poll_fn(|task| {
+            while let Some(call) = ready!(self.inbox.borrow_mut().poll_recv(task)) {
+                let refusal = RemoteRequest::Reply(call, Err(RemoteErrorKind::Unreachable));
+                // The node may have stopped.
+                let _ = self.service.send(refusal);
+            }
+            Poll::Ready(())
+        });
+        tokio::select! {
+            biased;
+            () = self.service.closed() => None,
+            output = event => Some(output),
+            () = refuse_calls, if self.candidacy.is_some() => None,
         }
     }
 
@@ -79,6 +121,7 @@ impl Supervisor {
     async fn run_instance<A: RemoteActor>(
         self: &Rc<Self>,
         create: impl Fn() -> A,
+        term: Option<&mut Term>,
     ) -> Result<(), String> {
         let mut ctx = Context::new();
         ctx.spawn(InboxReader { supervisor: self.clone(), handlers: A::handlers() });
@@ -86,12 +129,15 @@ impl Supervisor {
         let running = poll_fn(|task| self.catch(|| self.poll(&mut instance, task))?.map(Ok));
         let end = tokio::select! {
             biased;
-            end = running => end,
-            () = self.service.closed() => {
-                instance.0.ctx().stop();
-                self.catch(|| _ = (&mut instance.0).now_or_never())
-            }
+            // This comes first, or a full inbox could keep a deposed instance running.
+            () = Term::until_lost(term) => None,
+            end = running => Some(end),
+            () = self.service.closed() => None,
         };
+        let end = end.unwrap_or_else(|| {
+            instance.0.ctx().stop();
+            self.catch(|| _ = (&mut instance.0).now_or_never())
+        });
         end.and(self.catch(|| drop(instance)))
     }
 

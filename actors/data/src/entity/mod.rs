@@ -13,6 +13,8 @@ use crate::{
 use bytes::Bytes;
 
 mod dead_letter;
+#[doc(hidden)]
+pub mod fencing;
 pub(crate) mod invocation;
 pub mod jobs;
 pub mod observer;

@@ -3,6 +3,7 @@
 
 mod dead_letters;
 mod delivery;
+mod fencing;
 mod handling;
 mod idempotency;
 mod outbox;
@@ -23,7 +24,7 @@ use crate::{
     common::{args::SYNTAX, number::integer},
     entity::{
         ASK, ATOMIC, BURY, CALL, DELETE, DELIVER, EXISTS, EntitySnapshot, Invocation, LOOK,
-        POSTPONE, RETRY, STATE, SpanId, WAKE, invocation, producer,
+        POSTPONE, RETRY, STATE, SpanId, WAKE, fencing::FENCED, invocation, producer,
     },
     frame::Frame,
     types::{
@@ -47,6 +48,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "-", "Sends a read-only message to an entity."),
     writer(CALL, -4, ask).deterministic().about(GROUP, "-", "Sends a JSON message to an entity."),
     writer(ATOMIC, -4, ask).about(GROUP, "-", "Sends several messages atomically."),
+    writer(FENCED, -5, fencing::fenced).about(GROUP, "-", "Writes if a fencing token is valid."),
     writer(DELETE, 2, delete).allowed_on_full_disk().about(GROUP, "-", "Ends an entity."),
     reader(EXISTS, 2, exists).about(GROUP, "-", "Tells whether an entity exists."),
     writer(WAKE, -2, delivery::wake).about(GROUP, "-", "Fires an entity's due timers."),
