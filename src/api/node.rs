@@ -29,14 +29,7 @@ use simpledynamo_protocol::{
     record::Key,
     ring::NodeId,
 };
-use std::{
-    rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
     runtime,
     sync::mpsc,
@@ -71,17 +64,12 @@ pub(crate) fn serve(
     actors: ActorRegistry,
 ) -> Result<Ring, JoinError> {
     let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread, recorder } = settings;
-    let (spans, has_served) = (node.transactions.spans.clone(), Arc::new(AtomicBool::new(false)));
+    let spans = node.transactions.spans.clone();
     let transactions = Transactions::new(me, (&node).into(), clock, Initiator::Program);
     let executor =
         Executor::new(&transactions, Context { entities, ..Context::new(0, value_bytes_max) });
     let (requests, incoming) = mpsc::unbounded_channel();
-    let embedded = EmbeddedNode {
-        execute: node.execute.clone(),
-        remote: node.remote.requests.clone(),
-        spans,
-        has_served: has_served.clone(),
-    };
+    let embedded = EmbeddedNode { remote: node.remote.requests.clone(), spans };
     let producer = recorder.as_ref().map_or_else(random_producer, |it| Ok(it.first_producer()))?;
     let ring = Ring::new(requests, runtime::Handle::current(), Some(embedded), producer);
     let ring = Ring { recorder, ..ring };
@@ -94,7 +82,7 @@ pub(crate) fn serve(
             node,
             executor,
             singletons,
-            has_served,
+            has_served: Cell::new(false),
             first_command: Default::default(),
         })
         .run(incoming),
@@ -106,7 +94,8 @@ struct RequestServer {
     node: NodeHandle,
     executor: Executor,
     singletons: Rc<Singletons>,
-    has_served: Arc<AtomicBool>,
+    /// Whether any request has succeeded yet. Until then, failed ones are retried.
+    has_served: Cell<bool>,
     first_command: std::cell::OnceCell<Instant>,
 }
 
@@ -148,7 +137,7 @@ impl RequestServer {
         let began = Instant::now();
         loop {
             let end = request().await;
-            let has_served = self.has_served.fetch_or(end.is_ok(), Ordering::Relaxed);
+            let has_served = self.has_served.replace(self.has_served.get() || end.is_ok());
             // Only a command that was certainly not applied may be retried.
             let may_retry = end.as_ref().is_err_and(|error| !error.is_unknown());
             if !may_retry || has_served || began.elapsed() > STARTUP_TIMEOUT {

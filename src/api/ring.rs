@@ -9,12 +9,10 @@ use super::{
 };
 use log::warn;
 use simpledynamo_actors::{
-    common::shards::Shards,
     entity::Entity,
     flow::SpanLog,
-    messages::{Execute, QueueCapacity, RemoteRequest, errors},
+    messages::{QueueCapacity, RemoteRequest, errors},
 };
-use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::{
     common::args::Failure,
     entity::{fencing::FencingToken, is_delete, schema, traced},
@@ -24,10 +22,7 @@ use simpledynamo_protocol::{
     record::Key,
 };
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -69,11 +64,8 @@ pub(super) struct RingLink {
 
 /// The node that runs inside this program.
 pub(crate) struct EmbeddedNode {
-    pub(super) execute: Shards<actix::Recipient<Execute>>,
     pub(super) spans: SpanLog,
     pub(super) remote: mpsc::UnboundedSender<RemoteRequest>,
-    /// Whether any message has succeeded yet. Until then, the node retries failed ones.
-    pub(super) has_served: Arc<AtomicBool>,
 }
 
 /// The thread of a node or client. Dropping this stops it.
@@ -226,7 +218,6 @@ impl Ring {
     }
 
     pub(crate) async fn answer(&self, key: Key, mut command: Command) -> Result<Reply, Failure> {
-        let mut keep = false;
         if let Some(EmbeddedNode { spans, .. }) = &self.link.embedded {
             let span = match &self.origin {
                 Some(origin) => {
@@ -234,39 +225,23 @@ impl Ring {
                 }
                 None => spans.new_id(false),
             };
-            (command, keep) = (traced(command, span), span.is_sampled());
+            command = traced(command, span);
         }
-        let Some(recorder) = &self.recorder else { return self.submit(key, command, keep).await };
+        let Some(recorder) = &self.recorder else { return self.submit(key, command).await };
         let (number, read) = (recorder.called(&key, &command), command.is_read());
         // The mailboxes of a crashed simulated node keep their requests while a handle exists.
         let result = tokio::select! {
             biased;
-            result = self.submit(key, command, keep) => result,
+            result = self.submit(key, command) => result,
             () = self.link.requests.closed() => errors::into_reply(None, read),
         };
         recorder.returned(number, &result);
         result
     }
 
-    async fn submit(&self, key: Key, command: Command, keep: bool) -> Result<Reply, Failure> {
+    async fn submit(&self, key: Key, command: Command) -> Result<Reply, Failure> {
         let read = command.is_read();
         let fence = self.fence.as_ref().filter(|_| !read);
-        if let Some(EmbeddedNode { execute, has_served, .. }) = &self.link.embedded
-            && fence.is_none()
-            && has_served.load(Ordering::Relaxed)
-// The node's thread checks that topics are enabled.
-&& !is_topic(&key)
-        {
-            let (reply, end) = oneshot::channel();
-            let (key, command) = (key.clone(), command.clone());
-            execute.do_send(Execute { key, command, keep, reply });
-            match errors::into_reply(end.await.ok(), read)? {
-                // Nothing was applied, for example because a transaction has locked the entity.
-                // The command is resent below, through the queue that waits for such locks.
-                Reply::Txn(_) => {}
-                reply => return Ok(reply),
-            }
-        }
         let (reply, end) = oneshot::channel();
         let request = CommandRequest { key, command, reply };
         // If the node has stopped, `reply` is dropped, which is handled below.
