@@ -2,7 +2,7 @@
 
 use super::{
     CopyCounts, DumpedKey, database, digest::KeyDigest, key_queue, redis::RedisServer,
-    visit::visit_cluster,
+    tokens::is_token_key, visit::visit_cluster,
 };
 use crate::{
     catalog::libraries::split_header,
@@ -73,6 +73,7 @@ pub(crate) async fn compare(
 impl Comparison {
     fn add(&mut self, item: FileItem) -> Result<(), String> {
         match item {
+            FileItem::Key(entry) if is_token_key(database(entry.database)?, &entry.key) => {}
             FileItem::Key(FileEntry { database: number, key, expires_at, content }) => {
                 let digest = KeyDigest::of(content, expires_at).map_err(|it| it.to_string())?;
                 self.keys.insert((database(number)?, key[..].into()), Some(digest));
@@ -85,6 +86,9 @@ impl Comparison {
 
     fn check(&mut self, dumped: DumpedKey) -> Result<(), Failure> {
         let DumpedKey { database, key, expires_at, dump, paged } = dumped;
+        if is_token_key(database, &key) {
+            return Ok(());
+        }
         let content = match paged {
             Some(Datum::Paged { kind, root, .. }) => {
                 Some(KeyData::Paged(kind, root, Pager::detached(Paging::DEFAULT)))
@@ -130,5 +134,25 @@ impl Comparison {
             0 => Ok(out::line(format!("{keys} compared: no difference"))?),
             count => Err(Failure::new(format!("{keys} compared: {}", plural(count, "difference")))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fencing_tokens_are_not_compared() {
+        let mut comparison = Comparison::default();
+        let mut content = KeyData::Text("1".into());
+        let dump = rdb::dump(&mut content).unwrap().into();
+        let entry =
+            FileEntry { database: 0, key: "@singleton:a".into(), expires_at: None, content };
+        comparison.add(FileItem::Key(entry)).unwrap();
+        let key = "@singleton:b".into();
+        let dumped =
+            DumpedKey { database: Database::ZERO, key, expires_at: None, dump, paged: None };
+        comparison.check(dumped).unwrap();
+        assert!(comparison.keys.is_empty() && comparison.differences == 0);
     }
 }

@@ -25,6 +25,7 @@ mod scan;
 mod snapshot;
 mod spool;
 mod throttle;
+mod tokens;
 mod visit;
 
 pub(crate) use cut::{BackupScope, BackupSource, ClusterSnapshot};
@@ -36,6 +37,7 @@ pub(crate) use restore::store_all;
 pub(crate) use scan::{Servers, fetch_all};
 pub(crate) use snapshot::BackupError;
 pub(crate) use throttle::Throttle;
+pub(crate) use tokens::has_only_tokens;
 
 use crate::{
     client::{

@@ -2,7 +2,10 @@
 
 use super::{
     ATTEMPTS_MAX, BUSY_PATIENCE, CopyCounts, DumpedKey, KeyReceiver, REPLY_TIMEOUT, RETRY_DELAY,
-    Servers, is_transient, load::store_large, reply_timeout,
+    Servers, is_transient,
+    load::store_large,
+    reply_timeout,
+    tokens::{raise_token, token_of},
 };
 use crate::{
     client::busy::{Backoff, is_busy},
@@ -21,7 +24,8 @@ use tokio::time::sleep;
 /// The number of connections that restore keys concurrently.
 const WORKERS: usize = 16;
 
-/// Stores keys until the queue closes. With `replace`, existing keys are overwritten.
+/// Stores keys until the queue closes. With `replace`, existing keys are overwritten. A fencing
+/// token is raised in either case, and never lowered.
 pub(crate) async fn store_all(
     cluster: &Cluster,
     receiver: KeyReceiver,
@@ -51,9 +55,12 @@ async fn store(
     let (mut client, mut selected) = (connect(index).await?, Database::ZERO);
     let mut taken = Vec::new();
     while receiver.take(&mut taken).await {
-        for (dumped, _permit) in taken.extract_if(.., |(dumped, _)| dumped.paged.is_some()) {
+        let is_unbatched = |it: &DumpedKey| it.paged.is_some() || token_of(it).is_some();
+        for (dumped, _permit) in taken.extract_if(.., |(dumped, _)| is_unbatched(dumped)) {
             if let Some(paged) = &dumped.paged {
                 store_large((cluster, index), (&dumped, paged), counts, replace).await?;
+            } else if let Some(token) = token_of(&dumped) {
+                raise_token(cluster, &dumped.key, token, counts).await?;
             }
         }
         for batch in taken.chunk_by(|(one, _), (next, _)| one.database == next.database) {

@@ -4,16 +4,16 @@
 //! name only when it is complete and synced.
 
 use super::{
-    ClusterPaths, Failure, import::put_entry, out, overwrite, restore_offline, up::StopSignals,
+    ClusterPaths, Failure, out, overwrite, restore_offline, restore_online::OnlineRestore,
+    up::StopSignals,
 };
 use crate::{
     backup::{
         BackupError, BackupInput, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, LockFile,
         Servers, Throttle, call_until_admitted, catalog,
-        file::{BackupPart, BackupReader, HEADER},
-        key_queue, page_queue, read_cluster, reply_timeout, store_all, write_backup,
+        file::{BackupReader, HEADER},
+        has_only_tokens, page_queue, read_cluster, reply_timeout, write_backup,
     },
-    catalog::CatalogBackup,
     cli::client::Reply,
     common::{plural::plural, printable::printable},
     config::{Cluster, parse_size},
@@ -23,7 +23,7 @@ use crate::{
 use clap::Args;
 use futures::future::join_all;
 use simpledynamo_actors::backup::KeptSnapshot;
-use simpledynamo_data::{entity::topics::is_topic, rdb, value::database::Database};
+use simpledynamo_data::{rdb, value::database::Database};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     env,
@@ -360,8 +360,7 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
 struct FileSummary {
     parts: u64,
     keys: u64,
-    /// Also true if only a value contains the prefix of topics.
-    has_topics: bool,
+    may_have_entities: bool,
 }
 
 /// Checks the whole file. An error names the first damaged part. With `decode`, also decodes every
@@ -370,16 +369,16 @@ fn check_file(input: &BackupInput, decode: bool) -> Result<FileSummary, Failure>
     let in_file = |why: String| Failure::new(format!("{}: {why}", input.name));
     let mut reader = BackupReader::open(&input.path).map_err(in_file)?;
     let (mut parts, mut keys) = (0, 0);
-    let mut has_topics = false;
+    let mut may_have_entities = false;
     while let Some(part) = reader.next_part().map_err(in_file)? {
         (parts, keys) = (parts + 1, keys + part.keys);
         catalog::in_part(&part.bytes).map_err(in_file)?;
-        has_topics = has_topics || part.bytes.windows(7).any(|it| it == b"@topic/");
+        may_have_entities = may_have_entities || rdb::may_have_entities(&part.bytes);
         let mut entries = rdb::File::part(part.bytes);
         let in_part = |why| in_file(format!("part {parts} cannot be restored: {why}"));
         while decode && entries.next_entry().map_err(in_part)?.is_some() {}
     }
-    Ok(FileSummary { parts, keys, has_topics })
+    Ok(FileSummary { parts, keys, may_have_entities })
 }
 
 pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
@@ -398,7 +397,7 @@ pub(super) async fn restore(
     let RestoreArguments { file, replace, missing, settings, offline, node } = arguments;
     // Check the whole file first, so that nothing is restored from a damaged one.
     let input = BackupInput::repeatable(file)?;
-    let FileSummary { keys: expected, has_topics, .. } = check_file(&input, false)?;
+    let FileSummary { keys: expected, may_have_entities, .. } = check_file(&input, false)?;
     let file = &input.path;
     if *offline {
         out::line(format!("{} to restore", plural(expected, "key")))?;
@@ -418,70 +417,16 @@ pub(super) async fn restore(
     out::line(format!("{} to restore", plural(expected, "key")))?;
     let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
     let begun = Instant::now();
-    let passes = async {
-        if has_topics {
-            restore_keys(cluster, file, RestorePass::Topics, &counts, *replace).await?;
-        }
-        let rest = if has_topics { RestorePass::OtherKeys } else { RestorePass::AllKeys };
-        restore_keys(cluster, file, rest, &counts, *replace).await
-    };
+    let replaces_entities = *replace && may_have_entities && existing > 0;
+    let online = OnlineRestore { cluster, file, replace: *replace, replaces_entities };
     let saved_catalog = tokio::select! {
-        saved = passes => saved?,
+        saved = online.run(&counts) => saved?,
         () = counts.report_progress() => return Ok(()),
     };
     if let Some(saved) = saved_catalog {
         catalog::restore(cluster, saved, *settings, &counts).await?;
     }
     counts.conclude(begun)
-}
-
-/// Topics are restored first. A subscribed entity would take a missing topic for a deleted one, and
-/// then handle its messages again.
-#[derive(Clone, Copy)]
-enum RestorePass {
-    Topics,
-    OtherKeys,
-    AllKeys,
-}
-
-impl RestorePass {
-    fn includes(self, key: &[u8]) -> bool {
-        match self {
-            RestorePass::Topics => is_topic(key),
-            RestorePass::OtherKeys => !is_topic(key),
-            RestorePass::AllKeys => true,
-        }
-    }
-}
-
-/// Also returns the file's catalog.
-async fn restore_keys(
-    cluster: &Cluster,
-    file: &Path,
-    pass: RestorePass,
-    counts: &CopyCounts,
-    replace: bool,
-) -> Result<Option<CatalogBackup>, Failure> {
-    let (keys, receiver) = key_queue(&cluster.limits);
-    let mut saved_catalog = None;
-    let read = async {
-        // Moved here, so that the queue closes when this block ends.
-        let keys = keys;
-        let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
-        let mut reader = BackupReader::open(file).map_err(in_file)?;
-        while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
-            saved_catalog = catalog::in_part(&bytes).map_err(in_file)?.or(saved_catalog.take());
-            let mut part = rdb::File::part(bytes);
-            while let Some(entry) = part.next_entry().map_err(in_file)? {
-                if pass.includes(&entry.key) && !put_entry(entry, &keys, counts).await {
-                    return Ok(());
-                }
-            }
-        }
-        Ok::<_, Failure>(())
-    };
-    let (read, stored) = tokio::join!(read, store_all(cluster, receiver, counts, replace));
-    read.and(stored).map(|()| saved_catalog)
 }
 
 /// Restores everything but the keys. The catalog is at the start of the first part.
@@ -496,15 +441,21 @@ async fn restore_catalog(cluster: &Cluster, file: &Path) -> Result<(), Failure> 
     counts.conclude(begun)
 }
 
+/// Returns 0 for a cluster that has only the fencing tokens of singletons.
 async fn count_keys(cluster: &Cluster) -> Result<i64, Failure> {
     let mut client = Servers::Cluster(cluster).connect(0).await?;
-    let mut count = 0;
+    let mut in_others = 0;
+    let mut in_zero = 0;
     for database in Database::all() {
         client.select(database, COUNT_TIMEOUT).await?;
         match call_until_admitted(&mut client, &[b"DBSIZE"], reply_timeout(cluster)).await? {
-            Reply::Integer(keys) => count += keys,
+            Reply::Integer(keys) if database == Database::ZERO => in_zero = keys,
+            Reply::Integer(keys) => in_others += keys,
             other => return Err(Failure::new(format!("unexpected reply to DBSIZE: {other:?}"))),
         }
     }
-    Ok(count)
+    if in_others == 0 && in_zero > 0 && has_only_tokens(cluster).await? {
+        return Ok(0);
+    }
+    Ok(in_zero + in_others)
 }

@@ -30,6 +30,7 @@ mod overwrite;
 mod pending_settings;
 mod restart;
 mod restore_offline;
+mod restore_online;
 mod restore_store;
 mod ring;
 mod safe_to_stop;

@@ -40,6 +40,24 @@ fn values_at_the_size_limit_are_restored() {
 }
 
 #[test]
+fn a_restore_keeps_the_greater_of_two_fencing_tokens() {
+    let node = LocalNodes::single("");
+    let ask = |command: &str| node.connect("1").ask(command);
+    assert_eq!(ask("SET @singleton:a 57"), "+OK");
+    assert_eq!(node.output("backup all.rdb").0, 0);
+    for option in [" --missing", " --replace", ""] {
+        for (before, after) in [(9, ":57"), (100, ":100")] {
+            assert_eq!(ask(&format!("SET @singleton:a {before}")), "+OK");
+            let (code, text) = node.output(&format!("restore all.rdb{option}"));
+            assert_eq!(code, 0, "{text}");
+            assert_eq!(ask("INCRBY @singleton:a 0"), after, "{option}");
+        }
+    }
+    assert_eq!(ask("SET other 1"), "+OK");
+    assert!(node.output("restore all.rdb").1.contains("already has 2 keys"));
+}
+
+#[test]
 fn a_backup_that_ends_early_leaves_no_file() {
     let mut node = LocalNodes::single("");
     let partial = node.path("slow.rdb.partial");

@@ -10,7 +10,9 @@ use super::{
 };
 use crate::{
     backup::{
-        CopyCounts, DumpedKey, KeyReceiver, KeySender, database, key_queue, load::store_large,
+        CopyCounts, DumpedKey, KeyReceiver, KeySender, database, key_queue,
+        load::store_large,
+        tokens::{raise_token, token_of},
     },
     common::printable::quoted,
     local::failure::Failure,
@@ -91,6 +93,11 @@ async fn store(
     let mut bytes = 0;
     while receiver.take(&mut taken).await {
         for (dumped, _permit) in taken.drain(..) {
+            // A late maximum undoes nothing, so it needs no fence.
+            if let Some(token) = token_of(&dumped) {
+                raise_token(target.cluster, &dumped.key, token, counts).await?;
+                continue;
+            }
             if dumped.paged.is_some() {
                 store_paged(target, dumped, counts).await?;
                 continue;

@@ -10,7 +10,8 @@ use super::{
 };
 use crate::{
     backup::{
-        RETRY_DELAY, Servers, database, is_transient, replicas::unexpected, visit::visit_cluster,
+        RETRY_DELAY, Servers, database, is_transient, replicas::unexpected, tokens::is_token_key,
+        visit::visit_cluster,
     },
     client::{
         Client, Reply,
@@ -228,7 +229,8 @@ impl<'a> Target<'a> {
         Ok(())
     }
 
-    /// Lists some keys other than the checkpoint, and advances the cursor: to `None` at the end.
+    /// Lists some keys other than the checkpoint and fencing tokens, and advances the cursor: to
+    /// `None` at the end.
     async fn scan(
         &mut self,
         database: Database,
@@ -239,6 +241,7 @@ impl<'a> Target<'a> {
         let (next, mut keys) = scan_page(&reply)?;
         *cursor = next;
         keys.retain(|name| database != Database::ZERO || name != CHECKPOINT_KEY);
+        keys.retain(|name| !is_token_key(database, name));
         Ok(keys)
     }
 
@@ -404,5 +407,16 @@ mod tests {
         let mut target = Target::connect(&cluster).await.ok().unwrap();
         let limit = target.with_failover(async |_, limit| Ok(limit)).await.ok().unwrap();
         assert!(limit > Duration::from_secs(10) + cluster.deadline);
+    }
+
+    #[tokio::test]
+    async fn a_scan_omits_fencing_tokens() {
+        const PAGE: &str = "*2\r\n$1\r\n0\r\n*2\r\n$12\r\n@singleton:a\r\n$1\r\nk\r\n";
+        let node =
+            serve(|words| std::future::ready(if words[0] == "SCAN" { PAGE } else { "+PONG\r\n" }));
+        let cluster = cluster_of(&[node.await]);
+        let mut target = Target::connect(&cluster).await.unwrap();
+        let keys = target.scan(Database::ZERO, &mut Some(b"0".to_vec())).await.unwrap();
+        assert_eq!(keys, [Bytes::from("k")]);
     }
 }

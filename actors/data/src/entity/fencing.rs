@@ -13,10 +13,12 @@ pub(crate) const FENCED: &str = "entity|fenced";
 /// The error of a write whose token is no longer in the token key.
 pub const OUTDATED: &str = "REFUSED - not applied: the fencing token of the singleton is outdated";
 
+pub const TOKEN_PREFIX: &str = "@singleton:";
+
 /// The string in database 0 that has a singleton's valid token, as a decimal number.
 #[must_use]
 pub fn token_key(singleton: &str) -> Key {
-    Key::from(format!("@singleton:{singleton}").as_str())
+    Key::from(format!("{TOKEN_PREFIX}{singleton}").as_str())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

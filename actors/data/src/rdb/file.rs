@@ -62,6 +62,12 @@ pub(super) const ACTIVE_FIELD: &[u8] = b"dynamo-active";
 /// The auxiliary field of a backup that holds the cluster's users, settings and scripts.
 pub const CATALOG_FIELD: &[u8] = b"dynamo-catalog";
 
+/// Tests a fragment without decoding it. A key or value can cause a false positive.
+#[must_use]
+pub fn may_have_entities(fragment: &[u8]) -> bool {
+    memchr::memmem::find(fragment, ENTITY_FIELD).is_some()
+}
+
 impl File {
     /// Checks the header and the checksum.
     pub fn open(bytes: Bytes) -> Result<File, String> {

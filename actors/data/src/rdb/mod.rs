@@ -18,7 +18,7 @@ mod unsupported;
 mod writer;
 
 pub use convert::{FileVersion, Omission};
-pub use file::{CATALOG_FIELD, File, FileEntry, FileItem};
+pub use file::{CATALOG_FIELD, File, FileEntry, FileItem, may_have_entities};
 pub use functions::{dump_libraries, put_library, restore_libraries};
 pub(crate) use source::BUDGET_PER_BYTE;
 pub use unsupported::UnsupportedValue;
