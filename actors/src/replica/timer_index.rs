@@ -4,7 +4,7 @@
 //! The writer thread updates the index with each commit, so the outbox never scans the store.
 
 use super::subscription_index::SubscriptionIndex;
-use crate::storage::{Store, StoreError};
+use crate::storage::{ListedRow, Store, StoreError};
 use parking_lot::Mutex;
 use simpledynamo_data::{
     entity::{self, SpanId, jobs},
@@ -25,6 +25,8 @@ struct TimerTable {
     entities: Mutex<BTreeMap<(WallMillis, Key), LastProgress>>,
     changed: Notify,
     subscriptions: SubscriptionIndex,
+    /// The possible subscribers that the startup scan has found.
+    unread: Mutex<Vec<Key>>,
 }
 
 /// An entity's next outgoing message, and when that message or the due time last changed.
@@ -56,10 +58,18 @@ impl TimerIndex {
         }
     }
 
-    /// Reads the subscriptions after the startup scan, which shows only due times.
+    /// Adds a row of the startup scan.
+    pub(super) fn add_listed(&self, listed: &ListedRow) {
+        self.change(&listed.row.key, None, listed.due_at, None);
+        if listed.may_subscribe {
+            self.0.unread.lock().push(listed.row.key.clone());
+        }
+    }
+
+    /// Reads the subscriptions after the startup scan, which shows no values.
     pub(super) fn load_subscriptions(&self, store: &dyn Store) -> Result<(), StoreError> {
-        let entities = self.0.entities.lock();
-        for (_, key) in entities.keys().filter(|(_, key)| !jobs::is_job(key)) {
+        let unread = std::mem::take(&mut *self.0.unread.lock());
+        for key in &unread {
             let record = store.get(key)?;
             self.0.subscriptions.change(key, record.as_ref().map(|record| &record.datum));
         }
@@ -109,5 +119,37 @@ impl TimerIndex {
     /// Waits until an entity gets a new due time.
     pub(crate) async fn changed(&self) {
         self.0.changed.notified().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{settings::Durability, storage::VolatileStore};
+    use simpledynamo_data::types::{KeyData, StoredEntity};
+    use simpledynamo_protocol::{effect::Write, record::Record};
+    use std::ops::ControlFlow;
+
+    #[test]
+    fn only_subscribers_are_read_after_the_startup_scan() {
+        let store = VolatileStore::default();
+        let subscription = entity::subscriptions::timer(b"@topic/t/a", "M", Some(1));
+        for (key, timer) in [("e/subscriber", subscription), ("e/other", entity::Timer::default())]
+        {
+            let stored = StoredEntity { timers: vec![timer], ..StoredEntity::default() };
+            let datum = KeyData::Entity(stored.into()).store(None);
+            let record =
+                Record { stamp: Default::default(), datum, dedup: Default::default(), pages: None };
+            store.commit(&[Write::Put(Key::from(key), record)], Durability::Sync).unwrap();
+        }
+        let index = TimerIndex::default();
+        let mut visit = |listed: ListedRow| {
+            index.add_listed(&listed);
+            ControlFlow::Continue(())
+        };
+        store.list(0, u64::MAX, &mut visit).unwrap();
+        assert_eq!(*index.0.unread.lock(), [Key::from("e/subscriber")]);
+        index.load_subscriptions(&store).unwrap();
+        assert_eq!(index.subscriptions().take_changes().len(), 1);
     }
 }

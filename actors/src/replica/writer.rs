@@ -174,16 +174,16 @@ impl Writer {
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
         let NodeContext { me, clock, ring: current, metrics, admission, .. } = deps.node;
         let ring = current.get();
-        let digests =
-            startup_scan::read(&*store, ring.clone(), &|ListedRow { row, due_at, .. }| {
-                deps.due.change(&row.key, None, *due_at, None);
-                deps.sweep_index.change(
-                    &ring,
-                    &row.key,
-                    None,
-                    Due::of((row.expires_at, row.deleted_at)),
-                );
-            })?;
+        let digests = startup_scan::read(&*store, ring.clone(), &|listed: &ListedRow| {
+            let row = &listed.row;
+            deps.due.add_listed(listed);
+            deps.sweep_index.change(
+                &ring,
+                &row.key,
+                None,
+                Due::of((row.expires_at, row.deleted_at)),
+            );
+        })?;
         deps.due.load_subscriptions(&*store)?;
         let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
         let batch = Batch::default();

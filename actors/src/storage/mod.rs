@@ -98,6 +98,8 @@ pub struct ListedRow {
     pub row: Row,
     /// When the entity at this key next has scheduled work.
     pub due_at: Option<WallMillis>,
+    /// False if the key certainly holds no entity that subscribes to a topic.
+    pub may_subscribe: bool,
     /// The size of the key's large collection, or 0.
     pub paged_bytes: u64,
 }

@@ -20,7 +20,10 @@ use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use simpledynamo_data::value::{entity_due, intent::LockedKey};
+use simpledynamo_data::{
+    entity::subscriptions,
+    value::{entity_due, intent::LockedKey},
+};
 use simpledynamo_protocol::{
     codec::Encoded,
     message::Row,
@@ -185,7 +188,12 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
             Record::take(&mut { body }).ok_or("the record cannot be decoded")?;
         let (expires_at, deleted_at) = datum.listed();
         let row = Row { key, stamp, expires_at, deleted_at };
-        Ok(ListedRow { row, due_at: datum.due_at(), paged_bytes: paged_bytes(&datum) })
+        Ok(ListedRow {
+            row,
+            due_at: datum.due_at(),
+            may_subscribe: subscriptions::may_be_in(&datum),
+            paged_bytes: paged_bytes(&datum),
+        })
     };
     let mut rest = body;
     if Stamp::take(&mut rest).is_some() && rest.first() == Some(&WITH_PAGES) {
@@ -193,10 +201,14 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
     }
     let (listed, _rest): (RecordPrefix<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
-    let due_at = match &listed.datum {
-        BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => entity_due(_value),
-        BorrowedDatum::Locked(locked) => locked.datum.due_at(),
-        _ => None,
+    let (due_at, may_subscribe) = match &listed.datum {
+        BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => {
+            (entity_due(_value), subscriptions::may_be_in_encoded(_value))
+        }
+        BorrowedDatum::Locked(locked) => {
+            (locked.datum.due_at(), subscriptions::may_be_in(&locked.datum))
+        }
+        _ => (None, false),
     };
     let (expires_at, deleted_at) = match listed.datum {
         BorrowedDatum::Live { expires_at, .. } | BorrowedDatum::Packed { expires_at, .. } => {
@@ -207,7 +219,7 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
         BorrowedDatum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
     let row = Row { key, stamp: listed.stamp, expires_at, deleted_at };
-    Ok(ListedRow { row, due_at, paged_bytes: 0 })
+    Ok(ListedRow { row, due_at, may_subscribe, paged_bytes: 0 })
 }
 
 pub(super) fn decode_number(row_key: &[u8], value: &[u8]) -> Result<u64, Damage> {
@@ -348,7 +360,11 @@ pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_data::value::root::PagedRoot;
+    use simpledynamo_data::{
+        entity::Timer,
+        types::{KeyData, StoredEntity},
+        value::root::PagedRoot,
+    };
     use simpledynamo_protocol::{
         command::Reply,
         record::{
@@ -462,5 +478,17 @@ mod tests {
         assert_eq!(rows.iter().filter(|row| (&from..&to).contains(row)).count(), 7);
         assert_eq!(row_range(0, u64::MAX).1, [END_TABLE]);
         assert!(CEILING < &row_range(0, 0).0[..] && ABSENT_FLOOR < &row_range(0, 0).0[..]);
+    }
+
+    #[test]
+    fn a_listing_marks_only_subscribers() {
+        let key = row_key(b"k");
+        let subscription = subscriptions::timer(b"@topic/t/a", "M", Some(1));
+        for (timer, expected) in [(subscription, true), (Timer::default(), false)] {
+            let entity = StoredEntity { timers: vec![timer], ..StoredEntity::default() };
+            let stored = record(KeyData::Entity(entity.into()).store(None));
+            let listed = decode_listed(&key, &encode(&key, b"k", &stored).unwrap()).unwrap();
+            assert_eq!(listed.may_subscribe, expected);
+        }
     }
 }

@@ -8,6 +8,7 @@
 
 use super::{ListedRow, Meta, Store, StoreError, row};
 use crate::settings::Durability;
+use simpledynamo_data::entity::subscriptions;
 use simpledynamo_protocol::{
     chain,
     effect::{PageWrite, Write},
@@ -304,6 +305,7 @@ impl Store for VolatileStore {
                 row,
                 paged_bytes: paged_bytes(&record.datum),
                 due_at: record.datum.due_at(),
+                may_subscribe: subscriptions::may_be_in(&record.datum),
             })
         })
     }

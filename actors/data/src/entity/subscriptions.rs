@@ -9,7 +9,10 @@ use super::{
 };
 use crate::{
     types::{KeyData, StoredEntity},
-    value::{CollectionType, Datum, Key, NEVER, WallMillis, packed::Packer},
+    value::{
+        COMPACT_ENTITY, CollectionType, Datum, EXTENDED_ENTITY, Key, NEVER, Value, WallMillis,
+        entity_due, packed::Packer,
+    },
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -107,12 +110,37 @@ pub fn timer(topic: &[u8], message: &'static str, after: Option<u64>) -> Timer {
     }
 }
 
+/// Whether an encoded entity may have a subscription. The test skips the state, and allocates
+/// nothing. Only the bytes of [`TIMER_AT`] in a message or a reply cause a false positive.
+#[must_use]
+pub fn may_be_in_encoded(entity: &[u8]) -> bool {
+    let after_state = || {
+        let rest = entity_due(entity).and(entity.get(size_of::<WallMillis>()..))?;
+        // The plain encoding has no named timers.
+        let rest = rest.strip_prefix(&EXTENDED_ENTITY).or(rest.strip_prefix(&COMPACT_ENTITY))?;
+        let (_version_and_state, rest) = postcard::take_from_bytes::<(u64, &[u8])>(rest).ok()?;
+        Some(rest)
+    };
+    after_state().is_some_and(|rest| memchr::memmem::find(rest, &TIMER_AT.to_le_bytes()).is_some())
+}
+
+/// Like [`may_be_in_encoded`], for the committed contents of any key.
+#[must_use]
+pub fn may_be_in(stored: &Datum) -> bool {
+    possible_subscriber(stored).is_some()
+}
+
+fn possible_subscriber(stored: &Datum) -> Option<&Value> {
+    let Datum::Packed { kind: CollectionType::Entity, value, .. } = stored.committed() else {
+        return None;
+    };
+    may_be_in_encoded(value).then_some(value)
+}
+
 /// The topics to which a stored entity subscribes.
 #[must_use]
 pub fn of(stored: &Datum) -> Vec<(Key, Cursor)> {
-    let Datum::Packed { kind: CollectionType::Entity, value, .. } = stored.committed() else {
-        return Vec::new();
-    };
+    let Some(value) = possible_subscriber(stored) else { return Vec::new() };
     let mut content = KeyData::Packed(CollectionType::Entity, value.clone());
     let Some(entity) = content.collection::<StoredEntity>() else { return Vec::new() };
     let subscription = |it: &Timer| Cursor::of(it).map(|cursor| (Key::from(&it.name[..]), cursor));
@@ -193,5 +221,22 @@ mod tests {
         assert_eq!(body(Ok("7".into())), b"\0\x017\x01t\x03a/b\x05");
         assert!(body(Err(TopicGap::Missed { first: 4, last: 5 })).starts_with(&[1, 0, 4, 5]));
         assert!(body(Err(TopicGap::Reset { position: 4, last: 2 })).starts_with(&[1, 1, 4, 2]));
+    }
+
+    #[test]
+    fn only_subscribers_are_decoded() {
+        let stored = |entity: &StoredEntity| KeyData::Entity(entity.clone().into()).store(None);
+        for is_compact in [false, true] {
+            let mut entity = StoredEntity {
+                version: 300,
+                state: TIMER_AT.to_le_bytes().repeat(100).into(),
+                timers: vec![Timer { at: 5, name: "t".into(), ..Timer::default() }],
+                is_compact,
+                ..StoredEntity::default()
+            };
+            assert!(!may_be_in(&stored(&entity)));
+            entity.timers.push(timer(b"@topic/t/a", "M", Some(1)));
+            assert_eq!(of(&stored(&entity)).len(), 1);
+        }
     }
 }
