@@ -12,12 +12,14 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The pause between polls after a wake-up. It grows by [`POLL_GROWTH`] up to [`POLL_MAX`].
+/// The pause between polls after a wake-up. It grows by [`POLL_GROWTH`] up to the idle period.
 const POLL_FIRST: Duration = Duration::from_millis(250);
 const POLL_GROWTH: u32 = 4;
-/// The longest delay that a lost wake-up causes. Watches are renewed as often, because a topic's
-/// replicas may have restarted or changed.
-const POLL_MAX: Duration = Duration::from_secs(5);
+/// The idle period is the longest delay that a lost wake-up causes. A poll renews a watch of this
+/// age, because a topic's replicas may have restarted or changed.
+const IDLE_PERIOD_MIN: Duration = Duration::from_secs(5);
+/// Limits the rate of idle polls, and so of their renewals.
+const IDLE_PERIOD_PER_TOPIC: Duration = Duration::from_millis(1);
 /// The most polls in flight.
 const POLLS_MAX: usize = 64;
 /// The most deliveries in flight.
@@ -199,10 +201,12 @@ impl Schedule {
     pub(super) fn begin_poll(&mut self, now: Instant) -> Option<Poll> {
         self.next_poll().filter(|at| *at <= now)?;
         let (_, topic) = self.polls.pop_first()?;
+        let topics = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
+        let idle_period = IDLE_PERIOD_MIN.max(IDLE_PERIOD_PER_TOPIC * topics);
         let state = self.topics.get_mut(&topic)?;
         state.next_poll = now + state.poll_pause;
-        state.poll_pause = (state.poll_pause * POLL_GROWTH).min(POLL_MAX);
-        let renews_watch = state.watched_at.is_none_or(|at| now >= at + POLL_MAX);
+        state.poll_pause = (state.poll_pause * POLL_GROWTH).min(idle_period);
+        let renews_watch = state.watched_at.is_none_or(|at| now >= at + IDLE_PERIOD_MIN);
         if renews_watch {
             state.watched_at = Some(now);
         }
@@ -354,5 +358,23 @@ mod tests {
         let failed = Cursor { failures: 2, ..Cursor::default() };
         schedule.update(now, &Key::from("0"), Role::default(), &[(topic(), failed)]);
         assert_eq!(schedule.next_delivery(), Some(now + Duration::from_millis(800)));
+    }
+
+    #[test]
+    fn many_topics_stretch_the_idle_period() {
+        for (topics, seconds) in [(1, 5), (6_000, 6)] {
+            let mut now = Instant::now();
+            let mut schedule = Schedule::default();
+            for number in 0..topics {
+                schedule.add_topic(now, &Key::from(format!("@topic/t/{number}").as_str()));
+            }
+            for _ in 0..4 {
+                now = schedule.next_due().unwrap();
+                while let Some(poll) = schedule.begin_poll(now) {
+                    schedule.end_poll(now, &poll.topic, Some(0));
+                }
+            }
+            assert_eq!(schedule.next_due(), Some(now + Duration::from_secs(seconds)));
+        }
     }
 }

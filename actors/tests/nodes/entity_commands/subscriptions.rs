@@ -1,6 +1,6 @@
 //! The commands of subscriptions: start positions, repeated deliveries, gaps and dead letters.
 
-use super::{HOUR, Keys, args_of};
+use super::{HOUR, Keys, VALUE_BYTES, args_of};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{
@@ -19,6 +19,7 @@ struct Reader {
     positions: Vec<u64>,
     gaps: Vec<TopicGap>,
     is_fixed: bool,
+    text: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,6 +32,8 @@ enum Step {
     Fragile,
     Fix,
     Log(u64),
+    Keep(String),
+    Forward(u8),
 }
 
 type Received = Published<Step>;
@@ -50,6 +53,11 @@ impl Handle<Step> for Reader {
             Step::Fragile => assert!(self.is_fixed, "not fixed"),
             Step::Fix => self.is_fixed = true,
             Step::Log(lines) => (0..lines).for_each(|_| cx.log("line")),
+            Step::Keep(text) => self.text = text,
+            Step::Forward(digit) => {
+                let text = digit.to_string().repeat(VALUE_BYTES * 3 / 10);
+                cx.send::<Reader, Step>("other", Step::Keep(text));
+            }
         }
     }
 }
@@ -229,6 +237,15 @@ fn a_long_outbox_delays_the_subscription() {
     assert_eq!(keys.consume().positions, [1]);
     keys.run_until(HOUR);
     assert_eq!(keys.consume().positions, [1, 2]);
+}
+
+#[test]
+fn a_large_outbox_delays_the_subscription_but_a_large_state_does_not() {
+    let mut keys = subscribed(&[1, 2, 3, 4].map(Step::Forward));
+    assert_eq!(keys.consume().positions, [1, 2]);
+    keys.run_until(HOUR);
+    keys.step(Step::Keep("x".repeat(VALUE_BYTES / 2))).unwrap();
+    assert_eq!(keys.consume().positions, [1, 2, 3]);
 }
 
 #[test]

@@ -44,7 +44,7 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     for event in TopicEvent::all(page, cursor.position) {
         let entity = load(exec, key)?;
         // The previous message may have ended or replaced the subscription.
-        if !entity.timers.contains(&subscriber.timer) || entity.outbox.len() >= OUTBOX_MAX {
+        if !entity.timers.contains(&subscriber.timer) || must_wait(exec, &entity) {
             break;
         }
         let observed = || ObservedMessage {
@@ -66,6 +66,12 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     }
     Ok(reply(exec, reports))
+}
+
+/// Whether the outbox must shrink first. With an empty outbox, a wait would never end.
+fn must_wait(exec: &Execution, entity: &StoredEntity) -> bool {
+    entity.outbox.len() >= OUTBOX_MAX
+        || (!entity.outbox.is_empty() && entity.size_above(exec.value_bytes_max() / 2).is_some())
 }
 
 struct Subscriber<'a> {
