@@ -3,7 +3,7 @@
 
 use super::{Executor, listing_request};
 use crate::{
-    flow::{BatchTrace, ClientSpans, CommandTrace},
+    flow::{BatchTrace, ClientSpans, CommandTrace, delivery::observer},
     messages::{Completed, Entry, Execute, Verdict, errors},
     transaction::{ABANDONED, CANCELLED},
 };
@@ -193,6 +193,10 @@ impl Executor {
         token: &FencingToken,
     ) -> Outcome {
         errors::check_key(key)?;
+        // No router sees the command, so a test's hold applies here.
+        while let Some(release) = observer().and_then(|it| it.submitting(command)) {
+            release.await.map_err(|_| errors::STOPPING)?;
+        }
         let guarded = token.guard(command).ok_or("ERR the command cannot be fenced")?;
         let span = guarded.seed();
         let guarded = DataCommand::from(Body::OnKey(key.clone(), Command::Call(guarded)));

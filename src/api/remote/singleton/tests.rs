@@ -2,16 +2,17 @@
 
 use crate::{
     Cx, Failed, Handle, Ring, Topic, entity,
-    harness::{Failure, Faults, Rng, Scenario, Simulation, ms, sleep},
+    harness::{Failure, Faults, Rng, Scenario, Simulation, events::on, ms, sleep},
     remote::RemoteErrorKind,
     remote_actor,
 };
 use actix::{Actor, ActorContext, Context, Handler, Message};
+use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::entity::producer;
 use simpledynamo_protocol::{command::Reply, record::Key};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 const NAME: &str = "writer";
 const INVARIANT: &str = "no write with an outdated token takes effect";
@@ -244,4 +245,24 @@ fn a_message_to_an_unknown_name_is_not_handled() {
     let error = t.block_on(unknown.send(Order::Identify)).unwrap().unwrap_err();
     assert_eq!(*error.kind(), RemoteErrorKind::UnknownActor);
     assert_eq!(error.to_string(), "typo/Order to the singleton: no node has held this name");
+}
+
+/// Returns the successor.
+fn depose(t: &mut Scenario, observed: &Shared, holder: &Instance) -> Instance {
+    t.block_on(holder.ring.release_singletons()).unwrap();
+    answering(t, observed, holder.node)
+}
+
+#[test]
+fn a_write_that_is_held_across_a_failover_is_fenced() {
+    let observed = Shared::default();
+    let (mut t, first) = start(&observed);
+    let tokens = first.ring.get::<Tokens>("a");
+    let hold = t.hold(on::<Push>());
+    let mut ask = pin!(tokens.ask(Push(1)));
+    assert_eq!(t.block_on(poll_immediate(&mut ask)).unwrap(), None);
+    t.advance(ms(500)).unwrap();
+    assert!(depose(&mut t, &observed, &first).token > first.token);
+    t.release(hold);
+    assert!(t.block_on(ask).unwrap().unwrap_err().is_fenced());
 }
