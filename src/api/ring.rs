@@ -160,14 +160,15 @@ impl Ring {
     ///
     /// # Errors
     /// [`Failed::Unknown`] if such a message is in doubt, or else the first failure since the last
-    /// call. [`Ring::flush_report`] also identifies the messages.
+    /// call. [`Ring::flush_report`] also identifies the messages. A tell with a singleton's
+    /// fencing token is reported only to a handle with that token.
     pub async fn flush(&self) -> Result<(), Failed> {
         self.flush_report().await.failure.map_or(Ok(()), Err)
     }
 
     /// Like [`Ring::flush`], and lists the tells that were given up.
     pub async fn flush_report(&self) -> FlushReport {
-        self.link.tells.flush().await
+        self.link.tells.flush(&self.fence).await
     }
 
     /// Executes a command after the earlier tells to `keys`, the first of which is its own.

@@ -6,7 +6,7 @@
 use super::{Failed, Ring, retries::IdempotentWrite};
 use parking_lot::Mutex;
 use simpledynamo_actors::common::log_limit::LogLimiter;
-use simpledynamo_data::entity::{self, InvocationKind};
+use simpledynamo_data::entity::{self, InvocationKind, fencing::FencingToken};
 use simpledynamo_protocol::{command::Command, record::Key};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,6 +40,8 @@ const EXIT_PATIENCE: Duration = Duration::from_secs(12);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 /// How long a tell is repeated after an unknown outcome: half the time for which its id is kept.
 const IN_DOUBT_MAX: Duration = Duration::from_secs(1_800);
+/// The most tokens of one singleton with unreported failures. A deposed instance may never flush.
+const FAILED_TOKENS_MAX: usize = 16;
 
 /// The queues that must be empty before any node or client of this process stops, because one
 /// node's messages may need the others.
@@ -87,6 +89,46 @@ impl TellFailures {
     }
 }
 
+/// The fencing token of a handle, if it has one.
+type Fence = Option<FencingToken>;
+
+/// A flush reports only the tells with its own fence.
+#[derive(Default)]
+struct FailuresByFence {
+    unreported: BTreeMap<Fence, TellFailures>,
+    /// For each token key, the highest token whose failures were evicted.
+    evicted: BTreeMap<Key, u64>,
+}
+
+impl FailuresByFence {
+    /// `bytes` is [`TellQueues::bytes`], which an eviction reduces.
+    fn entry(&mut self, fence: &Fence, bytes: &AtomicUsize) -> &mut TellFailures {
+        if let Some(token) = fence {
+            let tokens = self.unreported.keys().flatten();
+            let mut others = tokens.filter(|it| it.key == token.key && it.number != token.number);
+            if let Some(oldest) = others.nth_back(FAILED_TOKENS_MAX - 1).cloned() {
+                let highest = self.evicted.entry(oldest.key.clone()).or_default();
+                *highest = oldest.number.max(*highest);
+                self.take(&Some(oldest), bytes);
+            }
+        }
+        self.unreported.entry(fence.clone()).or_default()
+    }
+
+    fn take(&mut self, fence: &Fence, bytes: &AtomicUsize) -> TellFailures {
+        let mut failures = self.unreported.remove(fence).unwrap_or_default();
+        bytes.fetch_sub(failures.undelivered.keys().map(entry_bytes).sum(), SeqCst);
+        if fence.as_ref().is_some_and(|it| self.evicted.get(&it.key) >= Some(&it.number)) {
+            failures.add(Failed::Unknown);
+        }
+        failures
+    }
+
+    fn has_given_up(&self, fence: &Fence, key: &Key) -> bool {
+        self.unreported.get(fence).is_some_and(|it| it.undelivered.contains_key(key))
+    }
+}
+
 enum TellOutcome {
     Handled,
     Refused(Failed),
@@ -126,7 +168,7 @@ pub(super) struct TellQueues {
     bytes: AtomicUsize,
     handled: AtomicU64,
     /// Is locked after `queues`.
-    failures: Mutex<TellFailures>,
+    failures: Mutex<FailuresByFence>,
     in_flight: Semaphore,
     log_limiter: LogLimiter,
 }
@@ -164,7 +206,7 @@ impl TellQueues {
             return Err(Failed::NotHandled(text));
         }
         let mut queues = self.queues.lock();
-        if self.failures.lock().undelivered.contains_key(&key) {
+        if self.failures.lock().has_given_up(&ring.fence, &key) {
             let text = format!("an earlier tell to {key} was given up: call `flush` first");
             return Err(Failed::NotHandled(text));
         }
@@ -177,7 +219,8 @@ impl TellQueues {
         }
         queues.insert(key.clone(), VecDeque::from([queued]));
         drop(queues);
-        let sender = TellSender { tells: self.clone(), key, is_done: false };
+        let sender =
+            TellSender { tells: self.clone(), key, fence: ring.fence.clone(), is_done: false };
         ring.link.runtime.spawn(sender.run());
         Ok(())
     }
@@ -192,12 +235,11 @@ impl TellQueues {
         barrier.await.map_or(Ok(()), Err)
     }
 
-    pub(super) async fn flush(&self) -> FlushReport {
+    pub(super) async fn flush(&self, fence: &Fence) -> FlushReport {
         let barriers: Vec<_> = self.queues.lock().values_mut().map(add_flush).collect();
         futures::future::join_all(barriers).await;
         let TellFailures { reported, undelivered, skipped } =
-            std::mem::take(&mut *self.failures.lock());
-        self.bytes.fetch_sub(undelivered.keys().map(entry_bytes).sum(), SeqCst);
+            self.failures.lock().take(fence, &self.bytes);
         FlushReport { failure: reported, undelivered: undelivered.into_values().collect(), skipped }
     }
 
@@ -236,15 +278,16 @@ impl TellQueues {
         self.handled.fetch_add(1, SeqCst);
     }
 
-    fn fail(&self, key: &Key, message: &str, failed: Failed) {
+    fn fail(&self, fence: &Fence, key: &Key, message: &str, failed: Failed) {
         self.log_limiter.warn(|| format!("{key}: the tell of {message} failed: {failed}"));
-        self.failures.lock().add(failed);
+        self.failures.lock().entry(fence, &self.bytes).add(failed);
     }
 
-    fn skip(&self, key: &Key, count: usize) {
+    fn skip(&self, fence: &Fence, key: &Key, count: usize) {
         self.log_limiter
             .warn(|| format!("{key}: {count} tells stay in doubt, and later ones follow"));
         let mut failures = self.failures.lock();
+        let failures = failures.entry(fence, &self.bytes);
         failures.skipped += count;
         failures.add(Failed::Unknown);
     }
@@ -270,23 +313,30 @@ impl TellQueues {
     }
 
     /// Drops the tells in the queue of `key`, and refuses further ones until the next flush.
-    fn give_up(&self, key: &Key, FailedCommand { failed, sent, unsent }: FailedCommand) {
+    fn give_up(&self, fence: &Fence, key: &Key, command: FailedCommand) {
+        let FailedCommand { failed, sent, unsent } = command;
         let in_doubt = if failed == Failed::Unknown { sent } else { 0 };
-        let mut not_handled = sent + unsent - in_doubt;
         let mut queues = self.queues.lock();
         // Its barriers are dropped last, so that their waiters find the failure.
         let queue = queues.get_mut(key).map(std::mem::take).unwrap_or_default();
-        self.bytes.fetch_add(entry_bytes(key), SeqCst);
+        let mut dropped = BTreeMap::from([(fence, sent + unsent - in_doubt)]);
         for queued in &queue {
-            if let QueuedTell::Message(tell, _) = queued {
-                not_handled += 1;
+            if let QueuedTell::Message(tell, ring) = queued {
+                *dropped.entry(&ring.fence).or_default() += 1;
                 self.bytes.fetch_sub(bytes_of(key, tell), SeqCst);
             }
         }
-        let undelivered = UndeliveredTells { key: key.to_string(), in_doubt, not_handled };
+        let not_handled: usize = dropped.values().sum();
+        let blocked = Failed::NotHandled(format!("an earlier tell to {key} was given up"));
         let mut failures = self.failures.lock();
-        failures.undelivered.insert(key.clone(), undelivered);
-        failures.add(failed.clone());
+        for (sender, not_handled) in dropped {
+            let in_doubt = if sender == fence { in_doubt } else { 0 };
+            let undelivered = UndeliveredTells { key: key.to_string(), in_doubt, not_handled };
+            self.bytes.fetch_add(entry_bytes(key), SeqCst);
+            let entry = failures.entry(sender, &self.bytes);
+            entry.undelivered.insert(key.clone(), undelivered);
+            entry.add(if sender == fence { failed.clone() } else { blocked.clone() });
+        }
         drop(failures);
         drop(queues);
         self.log_limiter.warn(|| {
@@ -311,6 +361,8 @@ fn add_flush(queue: &mut VecDeque<QueuedTell>) -> oneshot::Receiver<Failed> {
 struct TellSender {
     tells: Arc<TellQueues>,
     key: Key,
+    /// The fence of the current batch.
+    fence: Fence,
     is_done: bool,
 }
 
@@ -318,8 +370,9 @@ impl TellSender {
     async fn run(mut self) {
         let tells = self.tells.clone();
         while let Some((ring, batch)) = self.next_batch() {
+            self.fence.clone_from(&ring.fence);
             if let Err(command) = self.send(&ring, &batch).await {
-                tells.give_up(&self.key, command);
+                tells.give_up(&self.fence, &self.key, command);
             }
             tells.bytes.fetch_sub(batch.iter().map(|it| bytes_of(&self.key, it)).sum(), SeqCst);
         }
@@ -358,7 +411,7 @@ impl TellSender {
     }
 
     async fn send(&self, ring: &Ring, batch: &[Tell]) -> Result<(), FailedCommand> {
-        let TellSender { tells, key, .. } = self;
+        let TellSender { tells, key, fence, .. } = self;
         if batch.len() > 1 {
             let messages = batch.iter().map(|tell| [&key[..], tell.message.as_bytes(), &tell.body]);
             let command = entity::atomic(messages, None);
@@ -370,7 +423,7 @@ impl TellSender {
                 // One refused message must not take the others with it.
                 TellOutcome::Refused(_) => {}
                 TellOutcome::Skipped => {
-                    tells.skip(key, batch.len());
+                    tells.skip(fence, key, batch.len());
                     return Ok(());
                 }
                 TellOutcome::GivenUp(failed) => {
@@ -385,8 +438,8 @@ impl TellSender {
             };
             match self.deliver(ring, command).await {
                 TellOutcome::Handled => tells.succeed(),
-                TellOutcome::Refused(failed) => tells.fail(key, message, failed),
-                TellOutcome::Skipped => tells.skip(key, 1),
+                TellOutcome::Refused(failed) => tells.fail(fence, key, message, failed),
+                TellOutcome::Skipped => tells.skip(fence, key, 1),
                 TellOutcome::GivenUp(failed) => {
                     return Err(FailedCommand { failed, sent: 1, unsent: batch.len() - index - 1 });
                 }
@@ -433,9 +486,70 @@ impl TellSender {
 impl Drop for TellSender {
     fn drop(&mut self) {
         if !self.is_done {
-            self.tells.failures.lock().add(Failed::Unknown);
-            let queue = self.tells.queues.lock().remove(&self.key);
+            let mut queues = self.tells.queues.lock();
+            let queue = queues.remove(&self.key).unwrap_or_default();
+            let mut failures = self.tells.failures.lock();
+            failures.entry(&self.fence, &self.tells.bytes).add(Failed::Unknown);
+            for queued in &queue {
+                if let QueuedTell::Message(_, ring) = queued {
+                    failures.entry(&ring.fence, &self.tells.bytes).add(Failed::Unknown);
+                }
+            }
+            drop(failures);
+            drop(queues);
             drop(queue);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    fn fence(number: usize) -> Fence {
+        Some(FencingToken { key: Key::from("token"), number: number as u64 })
+    }
+
+    fn command_in_doubt() -> FailedCommand {
+        FailedCommand { failed: Failed::Unknown, sent: 1, unsent: 0 }
+    }
+
+    #[test]
+    fn each_fence_gets_its_part_of_a_queue_that_is_given_up() {
+        // The runtime never runs, so the tells stay in their queue.
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (requests, _incoming) = tokio::sync::mpsc::unbounded_channel();
+        let ring = Ring::new(requests, runtime.handle().clone(), None, 0);
+        let tells = &ring.link.tells;
+        let key = Key::from("a/b");
+        let push = |number| {
+            let tell = Tell { message: "Add", body: Vec::new(), once: None };
+            tells.push(&Ring { fence: fence(number), ..ring.clone() }, key.clone(), tell).is_ok()
+        };
+        assert_eq!([1, 2, 2].map(push), [true; 3]);
+        tells.give_up(&fence(1), &key, command_in_doubt());
+        assert_eq!([1, 2, 3].map(push), [false, false, true]);
+
+        drop(runtime);
+        let flush = |number| tells.flush(&fence(number)).now_or_never().unwrap();
+        for (number, in_doubt, not_handled) in [(1, 1, 1), (2, 0, 2)] {
+            let expected = UndeliveredTells { key: key.to_string(), in_doubt, not_handled };
+            assert_eq!(flush(number).undelivered, [expected]);
+        }
+        assert_eq!(flush(3).failure, Some(Failed::Unknown));
+    }
+
+    #[test]
+    fn the_failures_of_old_tokens_are_evicted_and_then_unknown() {
+        let tells = TellQueues::default();
+        let key = Key::from("a/b");
+        for number in 1..100 {
+            tells.give_up(&fence(number), &key, command_in_doubt());
+        }
+        assert_eq!(tells.failures.lock().unreported.len(), FAILED_TOKENS_MAX);
+        assert_eq!(tells.bytes.load(SeqCst), FAILED_TOKENS_MAX * entry_bytes(&key));
+        let flush = |number| tells.flush(&fence(number)).now_or_never().unwrap().failure;
+        assert_eq!([1, 100].map(flush), [Some(Failed::Unknown), None]);
     }
 }

@@ -266,3 +266,21 @@ fn a_write_that_is_held_across_a_failover_is_fenced() {
     t.release(hold);
     assert!(t.block_on(ask).unwrap().unwrap_err().is_fenced());
 }
+
+#[test]
+fn a_flush_reports_only_the_tells_with_its_token() {
+    let observed = Shared::default();
+    let (mut t, first) = start(&observed);
+    t.client(first.node).del("@singleton:writer").unwrap();
+    t.advance(ms(2_000)).unwrap();
+    let second = answering(&mut t, &observed, 0);
+    assert!(second.node == first.node && second.token > first.token);
+    let checks = async {
+        first.ring.get::<Tokens>("a").tell(Push(1)).unwrap();
+        second.ring.get::<Tokens>("a").tell(Push(2)).unwrap();
+        assert_eq!(second.ring.flush().await, Ok(()));
+        assert_eq!(first.ring.unfenced().flush().await, Ok(()));
+        assert!(first.ring.flush().await.unwrap_err().is_fenced());
+    };
+    t.block_on(checks).unwrap();
+}
