@@ -9,6 +9,7 @@ use crate::{
         spec::{CommandHandler, CommandSpec, writer},
     },
     common::args,
+    entity::fencing::FENCED,
     frame::Frame,
     value::{database::Database, packed},
 };
@@ -66,9 +67,13 @@ pub fn split(reply: Frame) -> Option<(Frame, Vec<KeyspaceEvent>)> {
     Some((reply, packed::unpack(&events)?.as_chunks().0.iter().map(event).collect::<Option<_>>()?))
 }
 
-/// Whether a command needs disk space, given its first two arguments. The wrapper adds no need.
+/// Whether a command needs disk space, given its arguments by index. A wrapper adds no need.
 #[must_use]
-pub fn needs_space(name: Option<&[u8]>, second: Option<&[u8]>) -> bool {
-    let name = if name == Some(NAME.as_bytes()) { second } else { name };
+pub fn needs_space<'a>(argument: impl Fn(usize) -> Option<&'a [u8]>) -> bool {
+    let name = match argument(0) {
+        Some(name) if name == NAME.as_bytes() => argument(1),
+        Some(name) if name == FENCED.as_bytes() => argument(3),
+        name => name,
+    };
     name.and_then(table::find).is_none_or(|spec| spec.needs_space())
 }

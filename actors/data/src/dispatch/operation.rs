@@ -209,9 +209,7 @@ impl Command {
             | Command::Ttl(_)
             | Command::Type
             | Command::Rewrite => false,
-            Command::Call(call) => {
-                events::needs_space(packed::first(&call.args), packed::nth(&call.args, 1))
-            }
+            Command::Call(call) => events::needs_space(|index| packed::nth(&call.args, index)),
             // A full disk refuses only votes, not later steps, so a transaction can always finish.
             Command::Step(step) => match &**step {
                 TxnStep::Vote { intent, .. } | TxnStep::BlindVote(intent) => {

@@ -55,9 +55,7 @@ impl TxnRequest {
     #[must_use]
     pub fn needs_space(&self) -> bool {
         match &self.body {
-            TxnBody::Args(args) => {
-                events::needs_space(args.first().map(|it| &it[..]), args.get(1).map(|it| &it[..]))
-            }
+            TxnBody::Args(args) => events::needs_space(|index| args.get(index).map(|it| &it[..])),
             TxnBody::Operation(_, command) => command.needs_space(),
             TxnBody::SetAll(_) => true,
             TxnBody::DeleteAll => false,

@@ -284,3 +284,24 @@ fn a_flush_reports_only_the_tells_with_its_token() {
     };
     t.block_on(checks).unwrap();
 }
+
+fn fill_disks(t: &mut Scenario) {
+    for node in t.ids() {
+        t.disk(node).low(ms(60_000));
+    }
+    // The nodes report their disks to each other in this time.
+    t.advance(ms(2_500)).unwrap();
+}
+
+#[test]
+fn a_fenced_delete_needs_no_disk_space() {
+    let (mut t, first) = start(&Shared::default());
+    let tokens = first.ring.get::<Tokens>("a");
+    // The idempotency id outlives the entity, so the deletion writes a value.
+    assert_eq!(t.block_on(tokens.clone().once("id").ask(Push(1))).unwrap(), Ok(1));
+    t.advance(ms(500)).unwrap();
+    fill_disks(&mut t);
+    let refusal = t.block_on(tokens.ask(Push(2))).unwrap().unwrap_err();
+    assert!(refusal.to_string().contains("OOM"), "{refusal}");
+    assert_eq!(t.block_on(tokens.delete()).unwrap(), Ok(true));
+}
