@@ -14,7 +14,10 @@ pub(super) use candidate::{Candidacy, Term};
 
 use crate::api::{Ring, requests::ApiRequest};
 use proxy::ProxyCall;
-use simpledynamo_actors::{execution::Executor, messages::NodeHandle};
+use simpledynamo_actors::{
+    common::log_limit::LogLimiter, execution::Executor, messages::NodeHandle,
+};
+use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
@@ -47,6 +50,7 @@ pub(crate) struct Singletons {
     candidates: RefCell<Vec<JoinHandle<()>>>,
     proxies: RefCell<BTreeMap<String, mpsc::UnboundedSender<ProxyCall>>>,
     is_stopping: Cell<bool>,
+    log_limiter: LogLimiter,
 }
 
 impl Singletons {
@@ -58,6 +62,7 @@ impl Singletons {
             candidates: RefCell::default(),
             proxies: RefCell::default(),
             is_stopping: Cell::new(false),
+            log_limiter: LogLimiter::default(),
         })
     }
 
@@ -85,7 +90,15 @@ impl Singletons {
     }
 
     async fn execute(&self, (key, command): (Key, Command)) -> Option<Reply> {
-        self.executor.execute_on_key(&key, command).await.ok().map(Reply::from)
+        let outcome = self.executor.execute_on_key(&key, command).await;
+        // The lease register is left out, because it is unavailable whenever a node starts.
+        if let Err(error) = &outcome
+            && !is_reserved(&key)
+        {
+            let why = error.text();
+            self.log_limiter.warn(|| format!("the token key {key} is unavailable: {why}"));
+        }
+        outcome.ok().map(Reply::from)
     }
 }
 

@@ -12,7 +12,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::entity::producer;
 use simpledynamo_protocol::{command::Reply, record::Key};
-use std::{collections::BTreeMap, pin::pin, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::Arc,
+    thread::{self, ThreadId},
+};
 
 const NAME: &str = "writer";
 const INVARIANT: &str = "no write with an outdated token takes effect";
@@ -304,4 +309,45 @@ fn a_fenced_delete_needs_no_disk_space() {
     let refusal = t.block_on(tokens.ask(Push(2))).unwrap().unwrap_err();
     assert!(refusal.to_string().contains("OOM"), "{refusal}");
     assert_eq!(t.block_on(tokens.delete()).unwrap(), Ok(true));
+}
+
+/// The lines of one thread. A sink also gets those of all threads that have none.
+struct ThreadLog(ThreadId, Mutex<Vec<String>>);
+
+impl log::Log for ThreadLog {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        metadata.level() == log::Level::Warn && thread::current().id() == self.0
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if self.enabled(record.metadata()) {
+            self.1.lock().push(record.args().to_string());
+        }
+    }
+
+    fn flush(&self) {}
+}
+
+impl log::LogSink for ThreadLog {
+    fn set_level(&self, _: log::LevelFilter) {}
+
+    fn reopen(&self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn an_unavailable_token_key_is_logged_at_a_limited_rate() {
+    let observed = Shared::default();
+    let (mut t, first) = start(&observed);
+    let sink = Arc::new(ThreadLog(thread::current().id(), Mutex::default()));
+    log::install(sink.clone());
+    log::raise_sink_level(log::LevelFilter::Warn);
+    fill_disks(&mut t);
+    t.block_on(first.ring.release_singletons()).unwrap();
+    t.advance(ms(5_000)).unwrap();
+    assert_eq!(observed.lock().started.keys().max(), Some(&first.token));
+    let lines = sink.1.lock().clone();
+    let count = lines.iter().filter(|it| it.contains("writer is unavailable: OOM")).count();
+    assert!((1..=t.ids().len()).contains(&count), "{lines:?}");
 }
