@@ -17,6 +17,11 @@ const LEASE_MIN: Duration = Duration::from_millis(1_500);
 const LEASE_MAX: Duration = Duration::from_secs(10);
 /// A lease lasts for this many writes, or slow links and disks would depose every holder.
 const WRITES_PER_LEASE: u32 = 4;
+/// A lease outlasts the longest recent gap between renewals by this much. A gap counts only up to
+/// the expiry, so one outage of any length delays a later failover by no more than this.
+const GAP_MARGIN: Duration = Duration::from_millis(500);
+/// The remembered gap shrinks by one second in this many seconds.
+const GAP_DECAY: u32 = 200;
 /// How long a node that cannot use the token key leaves the lease to the others.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// A larger number in the token key is ignored, so that no client can exhaust the tokens.
@@ -87,8 +92,12 @@ pub struct Election {
     is_lease_known: bool,
     /// The highest token that this node has seen.
     floor: u64,
-    /// The duration of the next lease that this node writes.
+    /// The lease duration that the latency of writes requires.
     duration: Duration,
+    last_latency: Duration,
+    /// The longest recent age of a running instance's lease, as of `gap_at`.
+    gap: Duration,
+    gap_at: Time,
     read_at: Time,
     acquire_at: Time,
     awaits_lease: bool,
@@ -107,6 +116,9 @@ impl Election {
             is_lease_known: false,
             floor: 0,
             duration: LEASE_MIN,
+            last_latency: Duration::ZERO,
+            gap: Duration::ZERO,
+            gap_at: Time(0),
             read_at: Time(0),
             acquire_at: Time(0),
             awaits_lease: false,
@@ -134,6 +146,7 @@ impl Election {
 
     /// Returns the next request. Call it until it returns `None`, after each answer and tick.
     pub fn poll(&mut self, now: Time) -> Option<ElectionRequest> {
+        self.measure_gap(now);
         self.term = self.term.filter(|term| now < term.expires_at);
         if let Some(step) = self.lease_step(now).filter(|_| !self.awaits_lease) {
             self.awaits_lease = true;
@@ -151,6 +164,16 @@ impl Election {
         Some(ElectionRequest { sent: now, step })
     }
 
+    /// Slow renewals, failed renewals and pauses of this node all widen the gap.
+    fn measure_gap(&mut self, now: Time) {
+        self.gap = self.gap.saturating_sub(now.since(self.gap_at) / GAP_DECAY);
+        self.gap_at = now;
+        if let Some(term) = self.term.filter(|term| term.phase == Phase::Running) {
+            let overdue = now.min(term.expires_at).since(term.renew_at);
+            self.gap = self.gap.max(RENEWAL_INTERVAL + overdue);
+        }
+    }
+
     fn lease_step(&self, now: Time) -> Option<Step> {
         let read = (now >= self.read_at).then_some(Step::ReadLease);
         if !self.is_lease_known {
@@ -163,15 +186,13 @@ impl Election {
         };
         let is_free =
             old.is_none_or(|old| old.node == self.me || now >= self.unchanged_since + old.duration);
+        let duration = self.duration.max(self.gap + GAP_MARGIN).min(LEASE_MAX);
         let new = match self.term {
-            Some(term) if confirms || now >= term.renew_at => renewed(self.duration)?,
+            Some(term) if confirms || now >= term.renew_at => renewed(duration)?,
             Some(_) => return None,
-            None if self.is_candidate && is_free && now >= self.acquire_at => SingletonLease {
-                token: self.floor + 1,
-                node: self.me,
-                renewals: 0,
-                duration: self.duration,
-            },
+            None if self.is_candidate && is_free && now >= self.acquire_at => {
+                SingletonLease { token: self.floor + 1, node: self.me, renewals: 0, duration }
+            }
             None if self.has_lease() => renewed(Duration::ZERO)?,
             None => return read,
         };
@@ -200,7 +221,10 @@ impl Election {
                 }
             }
             (Step::WriteLease { new, confirms, .. }, Some(Reply::Ok)) => {
-                let needed = now.since(sent) * WRITES_PER_LEASE;
+                // One slow write is usual at the start of a cluster and in a failover.
+                let latency = now.since(sent);
+                let needed = latency.min(self.last_latency) * WRITES_PER_LEASE;
+                self.last_latency = latency;
                 self.duration = needed.max(self.duration * 3 / 4).clamp(LEASE_MIN, LEASE_MAX);
                 self.observe(now, Some(new));
                 self.extend_term(sent, new, confirms);

@@ -149,5 +149,57 @@ fn slow_registers_get_a_longer_lease() {
             store.answer(&mut a, request);
         }
     }
-    assert_eq!(a.token(), Some(2));
+    assert_eq!(a.token(), Some(3));
+}
+
+#[test]
+fn a_recurring_stall_deposes_the_holder_only_once() {
+    for fault in ["slow writes", "failed writes", "pause"] {
+        let mut store = Registers::default();
+        let [mut a, mut b] = [1, 2].map(candidate);
+        assert_eq!(store.run(0, &mut a), Some(1));
+        for _ in 0..100 {
+            // The stall of 1.2 s begins when a renewal is due.
+            store.now = store.now + Duration::from_millis(500);
+            let mut delayed = Vec::new();
+            for _ in 0..24 {
+                while fault != "pause"
+                    && let Some(request) = a.poll(store.now)
+                {
+                    match fault {
+                        "slow writes" => delayed.push(request),
+                        _ => a.answered(store.now, request, None),
+                    }
+                }
+                store.now = store.now + Duration::from_millis(50);
+            }
+            for request in delayed {
+                store.answer(&mut a, request);
+            }
+            for millis in [50, 500, 500, 500, 500, 500, 500] {
+                assert_eq!(store.run(millis, &mut a), Some(2), "{fault}");
+            }
+        }
+        for _ in 0..400 {
+            store.run(500, &mut a);
+        }
+        assert_eq!((store.run(0, &mut b), store.run(1_500, &mut b)), (None, Some(3)), "{fault}");
+    }
+}
+
+#[test]
+fn a_failover_stays_fast_after_a_slow_start_and_after_an_outage() {
+    let mut store = Registers::default();
+    let [mut a, mut b] = [1, 2].map(candidate);
+    let read = a.poll(store.now).unwrap();
+    store.answer(&mut a, read);
+    let acquisition = a.poll(store.now).unwrap();
+    store.now = Time(1_200_000);
+    store.answer(&mut a, acquisition);
+    assert_eq!(store.run(0, &mut a), Some(1));
+    assert_eq!((store.run(0, &mut b), store.run(1_500, &mut b)), (None, Some(2)));
+
+    // Each node returns from a pause, fails to acquire, reads the lease, and awaits its expiry.
+    assert_eq!([8_000, 250, 1_500].map(|millis| store.run(millis, &mut a)), [None, None, Some(3)]);
+    assert_eq!([0, 250, 2_000].map(|millis| store.run(millis, &mut b)), [None, None, Some(4)]);
 }
