@@ -2,7 +2,7 @@
 
 use crate::{
     Cx, Failed, Handle, Ring, Topic, entity,
-    harness::{Failure, Faults, Rng, Scenario, Simulation, events::on, ms, sleep},
+    harness::{Failure, Faults, Rng, Scenario, Simulation, Version, events::on, ms, sleep},
     remote::RemoteErrorKind,
     remote_actor,
 };
@@ -10,8 +10,9 @@ use actix::{Actor, ActorContext, Context, Handler, Message};
 use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use simpledynamo_actors::messages::RemoteActorState;
 use simpledynamo_data::entity::producer;
-use simpledynamo_protocol::{command::Reply, record::Key};
+use simpledynamo_protocol::{command::Reply, record::Key, ring::NodeId};
 use std::{
     collections::BTreeMap,
     pin::pin,
@@ -350,4 +351,40 @@ fn an_unavailable_token_key_is_logged_at_a_limited_rate() {
     let lines = sink.1.lock().clone();
     let count = lines.iter().filter(|it| it.contains("writer is unavailable: OOM")).count();
     assert!((1..=t.ids().len()).contains(&count), "{lines:?}");
+}
+
+/// `None` if the node does not register the singleton.
+fn state_at(t: &mut Scenario, node: NodeId) -> Option<RemoteActorState> {
+    let inboxes = t.inside(node, |it| std::future::ready(Some(it.remote.inboxes))).unwrap();
+    inboxes.get().unwrap().get(&Key::from(NAME)).map(|inbox| *inbox.stats.state.lock())
+}
+
+#[test]
+fn all_candidates_but_the_holder_are_on_standby() {
+    use RemoteActorState::{Running, Standby};
+    let check = |t: &mut Scenario, holder: u32| {
+        for node in t.ids() {
+            let expected = if node == NodeId(holder) { Running } else { Standby };
+            assert_eq!(state_at(t, node), Some(expected), "{node}");
+        }
+    };
+    let observed = Shared::default();
+    let (mut t, first) = start(&observed);
+    check(&mut t, first.node);
+    let second = depose(&mut t, &observed, &first);
+    check(&mut t, second.node);
+}
+
+#[test]
+fn a_node_that_does_not_register_the_singleton_sends_to_it() {
+    let observed = Shared::default();
+    let sender = NodeId(5554);
+    let without = Simulation::new().with::<Tokens>();
+    let mut t = simulation(&observed, true).upgrade_to(without).start(1).unwrap();
+    t.deploy(sender, Version::New);
+    t.until_serving().unwrap();
+    t.advance(ms(3_000)).unwrap();
+    assert_eq!(state_at(&mut t, sender), None);
+    let first = answering(&mut t, &observed, 0);
+    assert!(depose(&mut t, &observed, &first).token > first.token);
 }
