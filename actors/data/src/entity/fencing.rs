@@ -21,7 +21,7 @@ pub fn token_key(singleton: &str) -> Key {
     Key::from(format!("{TOKEN_PREFIX}{singleton}").as_str())
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FencingToken {
     pub key: Key,
     pub number: u64,
