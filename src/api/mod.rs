@@ -28,7 +28,7 @@ pub use jobs::{JobCx, RetryPolicy};
 pub use joining::Joining;
 pub(crate) use joining::Registrations;
 pub use list::EntityNames;
-pub(crate) use recorder::CommandRecorder;
+pub(crate) use recorder::{CommandRecorder, OneWayReceivers};
 pub use ring::Ring;
 pub use tells::{FlushReport, UndeliveredTells};
 pub use topic::{Subscription, SubscriptionError, TopicRef};

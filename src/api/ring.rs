@@ -1,7 +1,8 @@
 //! The handle to a cluster, and the thread that it keeps running.
 
 use super::{
-    CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed, FlushReport, client,
+    CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed, FlushReport, OneWayReceivers,
+    client,
     remote::SpanOrigin,
     requests::{ApiRequest, CommandRequest},
     retries::Producers,
@@ -22,7 +23,7 @@ use simpledynamo_protocol::{
     record::Key,
 };
 use std::{
-    sync::Arc,
+    sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -51,6 +52,8 @@ pub struct Ring {
 pub(super) struct RingLink {
     /// `None` in client mode.
     embedded: Option<EmbeddedNode>,
+    /// Set only in a simulation.
+    pub(super) one_way_receivers: OnceLock<OneWayReceivers>,
     pub(super) requests: mpsc::UnboundedSender<ApiRequest>,
     /// The background thread's runtime. It provides the timers, so callers need no Tokio runtime.
     pub(super) runtime: runtime::Handle,
@@ -92,12 +95,18 @@ impl Ring {
             producers: Producers::new(first_producer),
             asks: Semaphore::new(client::CONCURRENCY),
             remote_capacity,
+            one_way_receivers: OnceLock::new(),
         };
         Ring { link: Arc::new(link), _thread: None, origin: None, recorder: None, fence: None }
     }
 
     pub(crate) fn recorded_by(self, recorder: Arc<dyn CommandRecorder>) -> Ring {
         Ring { recorder: Some(recorder), ..self }
+    }
+
+    /// Also applies to the existing clones of this handle.
+    pub(crate) fn record_one_way_receivers(&self, receivers: OneWayReceivers) {
+        self.link.one_way_receivers.get_or_init(|| receivers);
     }
 
     /// The key of the job or remote actor that has this handle.
@@ -229,7 +238,8 @@ impl Ring {
             command = traced(command, span);
         }
         let Some(recorder) = &self.recorder else { return self.submit(key, command).await };
-        let (number, read) = (recorder.called(&key, &command), command.is_read());
+        let number = recorder.called(&key, &command, self.owner());
+        let read = command.is_read();
         // The mailboxes of a crashed simulated node keep their requests while a handle exists.
         let result = tokio::select! {
             biased;

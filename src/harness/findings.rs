@@ -6,11 +6,14 @@ use super::{
 };
 use simpledynamo_actors::flow::{Span, SpanOutcome};
 use simpledynamo_data::entity::topics::is_topic;
-use simpledynamo_data::entity::{DeadLetter, DeliveryKind, EntityTypes, jobs, names};
+use simpledynamo_data::entity::{
+    BodyForm, DeadLetter, DeliveryKind, EntityTypes, Handling, HandlingError, SpanId, Waiter, jobs,
+    names,
+};
 use simpledynamo_protocol::{
     checker::{
         entities::{EntityFinding, SerialStep, serialize},
-        entity_trace::EntityTrace,
+        entity_trace::{EntityTrace, VersionedState},
         history::{History, Outcome},
     },
     command::Reply,
@@ -150,7 +153,7 @@ impl Checks {
     }
 
     /// Returns the last snapshot.
-    fn check_invariants(
+    pub(super) fn check_invariants(
         &self,
         history: &History,
         steps: &[SerialStep],
@@ -207,10 +210,35 @@ fn check_readable(
         if reads(deployed) == Some(false)
             && others.next().and_then(|run| reads(run.types)) == Some(true)
         {
-            return Err(RunFinding::new("the deployed version cannot read a state", key));
+            let detail = decoding_error(deployed, key, state).unwrap_or_else(|| key.to_string());
+            return Err(RunFinding::new("the deployed version cannot read a state", detail));
         }
     }
     Ok(())
+}
+
+/// Only a refusal has the reason. The body is invalid, so the program's handler never runs.
+fn decoding_error(types: EntityTypes, key: &Key, state: &VersionedState) -> Option<String> {
+    let (type_name, name) = names(key)?;
+    let entity = types.find(type_name)?;
+    let message = entity.messages.first()?;
+    let handling = Handling {
+        name,
+        now: 0,
+        state: Some((state.version, &state.bytes)),
+        body: b"?",
+        form: BodyForm::Json,
+        message,
+        waiter: Waiter::Unlimited,
+        is_suspect: false,
+        span: SpanId::NONE,
+    };
+    let why = match (message.handle)(&handling).err()? {
+        HandlingError::Refused(refusal) => refusal.text.split_once(": its state ")?.1.to_owned(),
+        HandlingError::Newer => format!("has version {}, not {}", state.version, entity.version),
+        HandlingError::Slow => return None,
+    };
+    Some(format!("{key}: its state {why}"))
 }
 
 fn dead_letter(

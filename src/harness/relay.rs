@@ -9,15 +9,17 @@ use super::{
 use crate::{
     Failed, Ring,
     api::{
-        CommandRecorder,
+        CommandRecorder, OneWayReceivers,
         node::{self, ApiSettings},
         remote::ActorObserver,
         requests::{ApiRequest, CommandRequest},
     },
 };
 use parking_lot::Mutex;
+use simpledynamo_actors::flow::ActorKey;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_data::common::error_code::ErrorCode;
+use simpledynamo_data::entity::{Invocation, SpanId};
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
     command::{Command, Reply},
@@ -53,6 +55,11 @@ struct RelayState {
     /// The time, the node and the version of each step of a deploy.
     deploys: Vec<(Duration, NodeId, Version)>,
     actor_changes: Vec<Observation>,
+    /// The node and the name of the sender, by the index of each operation of a remote actor.
+    actors: BTreeMap<usize, (NodeId, String)>,
+    /// The same by the span of each message in those operations.
+    actors_by_span: BTreeMap<SpanId, (NodeId, String)>,
+    one_way_receivers: OneWayReceivers,
 }
 
 struct ClientRecorder {
@@ -86,6 +93,7 @@ impl Relay {
                 recorder: Some(shared.recorder(Operation::JOB_CLIENT)),
             };
             let ring = node::serve(node, api, jobs, actors).unwrap_or_else(|why| panic!("{why}"));
+            ring.record_one_way_receivers(shared.one_way_receivers());
             shared.0.lock().nodes.insert(settings.me, ring);
         });
         let mut sim = config.start();
@@ -93,6 +101,8 @@ impl Relay {
             sim.set_new_types(types);
         }
         relay.0.lock().origin = Some(sim.origin());
+        let shared = relay.clone();
+        sim.set_actor_lookup(move |span| shared.0.lock().actors_by_span.get(&span).cloned());
         (sim, relay)
     }
 
@@ -159,6 +169,26 @@ impl Relay {
         self.0.lock().operations.clone()
     }
 
+    pub(super) fn one_way_receivers(&self) -> OneWayReceivers {
+        self.0.lock().one_way_receivers.clone()
+    }
+
+    /// In the history, remote actors have the client number of jobs.
+    pub(super) fn sender_name(&self, operation: &Operation) -> String {
+        let state = self.0.lock();
+        let first = state.operations.partition_point(|it| it.call < operation.call);
+        let later = state.operations.iter().enumerate().skip(first);
+        let found = later.take_while(|(_, it)| it.call == operation.call).find(|(_, it)| {
+            it.client == operation.client
+                && it.key == operation.key
+                && it.command == operation.command
+        });
+        match found.and_then(|(index, _)| state.actors.get(&index)) {
+            Some((node, name)) => format!("{node}/{name}"),
+            None => operation.client_name(),
+        }
+    }
+
     pub(super) fn requests_of(&self, client: u32) -> usize {
         self.0.lock().requests.get(&client).copied().unwrap_or(0)
     }
@@ -187,7 +217,9 @@ impl Relay {
                 spawn_local(forward(ring, request));
             }
         });
-        (Ring::new(requests, sim.runtime_handle(), None, self.first_producer()), stopped)
+        let ring = Ring::new(requests, sim.runtime_handle(), None, self.first_producer());
+        ring.record_one_way_receivers(self.one_way_receivers());
+        (ring, stopped)
     }
 
     /// Waits for a running node: `node`, or else the next one, to which `node` is then set.
@@ -227,12 +259,21 @@ impl CommandRecorder for ClientRecorder {
         self.relay.first_producer()
     }
 
-    fn called(&self, key: &Key, command: &Command) -> usize {
+    fn called(&self, key: &Key, command: &Command, owner: Option<&Key>) -> usize {
         let mut state = self.relay.0.lock();
+        let number = state.operations.len();
+        if let Some(owner) = owner
+            && let Some(ActorKey { node, name }) = ActorKey::parse(&String::from_utf8_lossy(owner))
+        {
+            state.actors.insert(number, (node, name.to_owned()));
+            for sent in Invocation::traced(command).iter().filter(|it| it.span != SpanId::NONE) {
+                state.actors_by_span.insert(sent.span, (node, name.to_owned()));
+            }
+        }
         let (client, call, outcome) = (self.client, state.now(), Outcome::Unknown);
         let (key, command) = (key.clone(), command.clone());
         state.operations.push(Operation { client, key, command, call, returned: None, outcome });
-        state.operations.len() - 1
+        number
     }
 
     fn returned(&self, number: usize, result: &Result<Reply, Failure>) {

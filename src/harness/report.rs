@@ -50,6 +50,7 @@ fn report(
     heading: &str,
     mut lines: Vec<(Duration, String)>,
 ) -> Failure {
+    scenario.is_checked.set(true);
     let history = scenario.history();
     let trace = history.trace.clone().unwrap_or_default();
     let mut steps = serialize(&history, &trace).unwrap_or_default();
@@ -59,7 +60,7 @@ fn report(
     for operation in &history.operations {
         let line = format!(
             "{}: {}",
-            operation.client_name(),
+            scenario.relay.sender_name(operation),
             describe_operation(history.entities, operation)
         );
         lines.push((Duration::from_micros(operation.call), line));

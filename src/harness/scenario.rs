@@ -19,6 +19,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 use std::{
+    cell::Cell,
     ops::{Deref, DerefMut},
     time::Duration,
 };
@@ -28,9 +29,12 @@ use tokio::sync::oneshot;
 /// [`Simulation::start`](super::Simulation::start).
 ///
 /// It dereferences to [`Sim`], which injects the faults and lets time pass.
+///
+/// # Panics
+/// If it is dropped without [`Scenario::finish`], and an invariant was violated.
 pub struct Scenario {
     sim: Sim,
-    relay: Relay,
+    pub(super) relay: Relay,
     checks: Checks,
     old_types: EntityTypes,
     /// `None` if the program has one version.
@@ -38,6 +42,12 @@ pub struct Scenario {
     time_limit: Duration,
     /// The time from which the generated sessions and faults count.
     pub(super) schedule_start: Duration,
+    /// The remote actors of both versions.
+    actor_names: Vec<String>,
+    /// Whether this is a run of `Simulation::run`, which makes all checks itself.
+    pub(super) is_generated: bool,
+    /// Whether the test has called `finish` or received a report.
+    pub(super) is_checked: Cell<bool>,
 }
 
 impl Scenario {
@@ -51,6 +61,7 @@ impl Scenario {
     ) -> Scenario {
         let old_types = old.entities;
         let new_types = new.as_ref().map(|new| new.entities);
+        let actor_names = new.iter().chain([&old]).flat_map(|it| it.actors.names()).collect();
         let (sim, relay) = Relay::start(config, old, new, views);
         Scenario {
             sim,
@@ -60,10 +71,13 @@ impl Scenario {
             new_types,
             time_limit,
             schedule_start: Duration::ZERO,
+            actor_names,
+            is_generated: false,
+            is_checked: Cell::new(false),
         }
     }
 
-    /// Turns on [strict mode](Sim::strict).
+    /// Turns on [strict mode](Sim::strict). A `do_send` to an unregistered actor then fails too.
     #[must_use]
     pub fn strict(mut self) -> Scenario {
         self.sim.set_strict();
@@ -219,6 +233,7 @@ impl Scenario {
     /// # Errors
     /// A check has failed, or messages were sent and none was handled.
     pub fn finish(mut self) -> Result<Entities, Failure> {
+        self.is_checked.set(true);
         let result = self.settle().and_then(|()| self.findings(true)).and_then(|()| {
             emptiness(&self.history())
                 .map_or(Ok(()), |why| Err(RunFinding::new("the test proves nothing", why)))
@@ -232,7 +247,37 @@ impl Scenario {
         Ok(self.sim.settle_entities(self.time_limit)?)
     }
 
+    fn check_actor_names(&self) -> Result<(), RunFinding> {
+        let receivers = self.relay.one_way_receivers().lock().clone();
+        match receivers.iter().find(|name| !self.actor_names.contains(name)) {
+            Some(name) if self.is_generated || self.sim.is_strict() => Err(RunFinding::new(
+                format!("the remote actor {name:?} is not registered"),
+                "A `do_send` to it is lost. Register it with `Simulation::actor` or `singleton`.",
+            )),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn check_unfinished(&self) -> Result<(), RunFinding> {
+        if self.is_generated || self.is_checked.get() || self.sim.is_failing() {
+            return Ok(());
+        }
+        self.check_actor_names()?;
+        if self.checks.invariants.is_empty() {
+            return Ok(());
+        }
+        let history = self.history();
+        let steps = serialize(&history, &history.trace.clone().unwrap_or_default())?;
+        let observations = self.observations().in_order(&history, &steps);
+        self.checks.check_invariants(&history, &steps, observations).map(drop)
+    }
+
     pub(super) fn findings(&self, has_ended: bool) -> Result<(), RunFinding> {
+        self.check_actor_names()?;
+        let stalled = self.sim.stalled_subscribers();
+        if has_ended && !stalled.is_empty() {
+            return Err(RunFinding::new("a subscriber stays behind its topic", stalled.join("\n")));
+        }
         self.checks.check(
             &self.history(),
             &self.sim.spans(),
@@ -246,7 +291,11 @@ impl Scenario {
 
 impl Drop for Scenario {
     fn drop(&mut self) {
+        let result = self.check_unfinished().map_err(|finding| report::scripted(self, &finding));
         self.relay.stop();
+        if let Err(failure) = result {
+            panic!("{failure}");
+        }
     }
 }
 

@@ -385,6 +385,7 @@ impl Simulation {
     fn play(&self, schedule: &RunSchedule) -> (Scenario, Result<(), RunFinding>) {
         let RunSchedule { seed, replication, .. } = *schedule;
         let mut scenario = self.scenario(Config { seed, replication, ..self.config.clone() });
+        scenario.is_generated = true;
         let result =
             self.set_up(&mut scenario).and_then(|()| self.play_in(&mut scenario, schedule));
         (scenario, result)

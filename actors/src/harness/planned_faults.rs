@@ -89,6 +89,13 @@ impl World {
     pub fn set_strict(&mut self) {
         self.planned.strictness = Strictness::Fail;
     }
+
+    /// Whether [strict mode](Sim::strict) is on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_strict(&self) -> bool {
+        self.planned.strictness == Strictness::Fail
+    }
 }
 
 impl Sim {

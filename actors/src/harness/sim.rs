@@ -412,6 +412,13 @@ impl Sim {
         self.world.wire.borrow().log.lines().to_vec()
     }
 
+    /// Whether the test has received a failure or is panicking. A check at a drop would hide that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        self.has_failed.get() || std::thread::panicking()
+    }
+
     pub(super) fn failure(&self, what: &str) -> Failure {
         self.failure_at(what, &[])
     }
@@ -479,8 +486,7 @@ impl DerefMut for Sim {
 
 impl Drop for Sim {
     fn drop(&mut self) {
-        let has_failed = self.has_failed.get() || std::thread::panicking();
-        let unfired = if has_failed { Ok(()) } else { self.check_faults() };
+        let unfired = if self.is_failing() { Ok(()) } else { self.check_faults() };
         // Dropping a timer needs its runtime.
         let _entered = self.runtime.enter();
         self.world.tasks = ClientTasks::default();

@@ -92,6 +92,7 @@ impl<A> RemoteAddr<A> {
     where
         A: Accepts<M>,
     {
+        self.sender.record_one_way();
         let receivers = CallReceivers::One(NodeId(self.node), None);
         self.sender.send(A::MESSAGE, &message, receivers).map(drop)
     }
@@ -147,6 +148,7 @@ impl<A> MulticastAddr<A> {
     where
         A: Accepts<M>,
     {
+        self.sender.record_one_way();
         self.sender.send(A::MESSAGE, &message, CallReceivers::All(None)).map(drop)
     }
 }
@@ -168,6 +170,13 @@ impl CallSender {
         // A name that is too long stays unknown, but fits into a frame.
         let name = name.as_bytes().get(..=NAME_BYTES_MAX).unwrap_or(name.as_bytes());
         CallSender { ring: ring.clone(), name: name.into(), timeout: DEFAULT_TIMEOUT }
+    }
+
+    /// The caller of `do_send` never learns of a wrong name, so a simulation checks it.
+    pub(super) fn record_one_way(&self) {
+        if let Some(receivers) = self.ring.link.one_way_receivers.get() {
+            receivers.lock().insert(String::from_utf8_lossy(&self.name).into_owned());
+        }
     }
 
     /// Returns the target of the queued call.

@@ -86,6 +86,10 @@ impl ActorRegistry {
         }
     }
 
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.actors.iter().map(|actor| actor.name.clone()).collect()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.actors.is_empty()
     }

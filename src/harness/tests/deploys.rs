@@ -172,7 +172,8 @@ fn a_rollback_after_the_use_of_a_new_field_is_found() -> Result<(), Failure> {
     t.roll(Version::Old)?;
     let refusal = t.block_on(shop.ask(Order(1)))?;
     assert!(matches!(refusal, Err(Failed::NotHandled(_))), "{refusal:?}");
-    assert_fails(t.finish(), &["the deployed version cannot read a state\nshop/a"]);
+    let expected = "the deployed version cannot read a state\nshop/a: its state of version 1";
+    assert_fails(t.finish(), &[expected, "field `discount`"]);
     Ok(())
 }
 

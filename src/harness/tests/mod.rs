@@ -2,6 +2,7 @@
 
 mod deploys;
 mod handlers;
+mod mistakes;
 mod observations;
 mod shop;
 

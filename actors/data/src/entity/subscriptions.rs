@@ -147,6 +147,14 @@ pub fn of(stored: &Datum) -> Vec<(Key, Cursor)> {
     entity.timers.iter().filter_map(subscription).collect()
 }
 
+/// The name of the message as which a stored entity gets a topic.
+#[must_use]
+pub fn message_name(stored: &Datum, topic: &[u8]) -> Option<Bytes> {
+    let mut content = KeyData::Packed(CollectionType::Entity, possible_subscriber(stored)?.clone());
+    let entity = content.collection::<StoredEntity>()?;
+    entity.timers.iter().find(|it| it.name == *topic).map(|it| it.message.clone())
+}
+
 /// Builds the transaction in which an entity handles a packed [`TopicPage`], if its subscription is
 /// still at `cursor`. It replies like [`deliver`](super::deliver).
 ///

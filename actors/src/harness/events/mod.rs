@@ -34,6 +34,8 @@ use crate::entity::{
 use observer::{CrashRule, HoldRule, Moment};
 use pattern::Matcher;
 use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_data::entity::SpanId;
+use simpledynamo_protocol::ring::NodeId;
 use std::{collections::BTreeMap, time::Duration};
 
 /// The simulated time for which [`Sim::until_event`] waits. It covers a pass of anti-entropy.
@@ -57,6 +59,16 @@ impl World {
         self.program_types().borrow_mut().add(target, RustType::of::<M>());
     }
 
+    /// Sets the function that returns the node and the name of the remote actor that sent a span.
+    #[doc(hidden)]
+    pub fn set_actor_lookup(
+        &mut self,
+        lookup: impl Fn(SpanId) -> Option<(NodeId, String)> + 'static,
+    ) {
+        self.event_log.borrow_mut().actor_lookup =
+            Box::new(move |span| lookup(span).map(|(node, actor)| ActorName { node, actor }));
+    }
+
     pub(super) fn program_types(&self) -> SharedTypes {
         self.event_log.borrow().types.clone()
     }
@@ -65,7 +77,7 @@ impl World {
     ///
     /// # Panics
     /// If events are not being recorded, or the pattern names an unknown node, or a type that can
-    /// never match.
+    /// never match. In [strict mode](Sim::strict), also if it names an unregistered entity type.
     #[must_use]
     #[track_caller]
     pub fn events(&self, pattern: Pattern) -> Vec<ActorEvent> {
@@ -149,14 +161,32 @@ impl World {
         let known = log.types.borrow();
         // Custom actors declare no types, so only their events reveal them.
         let has_only_custom_actors = self.config.beside.is_some() && known.paths.is_empty();
-        if has_only_custom_actors
-            || pattern.paths.iter().copied().all(types::is_built_in)
+        if has_only_custom_actors {
+            return None;
+        }
+        if self.is_strict()
+            && let Some(name) = pattern.actors.iter().find_map(|it| self.unknown_entity_type(it))
+        {
+            let why = format!("the entity type {name:?} is not registered");
+            return Some(format!("the pattern `{pattern}` can never match: {why}"));
+        }
+        if pattern.paths.iter().copied().all(types::is_built_in)
             || log.events.iter().any(|event| pattern.has_type(event))
         {
             return None;
         }
         let why = types::check(&known, &pattern.paths).err()?;
         Some(format!("the pattern `{pattern}` can never match: {why}"))
+    }
+
+    fn unknown_entity_type<'a>(&self, actor: &'a str) -> Option<&'a str> {
+        let (name, _) = actor.split_once('/')?;
+        let log = self.event_log.borrow();
+        // The name of a topic has a slash too, and that of a custom actor may have one.
+        let is_known = name == "@topic"
+            || self.config.entities.find(name).or(self.new_types.find(name)).is_some()
+            || log.events.iter().any(|it| it.from.actor == actor || it.to.actor == actor);
+        (!is_known).then_some(name)
     }
 
     fn assert_recording(&self) {

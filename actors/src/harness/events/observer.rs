@@ -111,6 +111,8 @@ pub(in crate::harness) struct EventLog {
     keys: BTreeMap<OpId, Key>,
     /// The entity that has sent each message.
     senders: BTreeMap<SpanId, ActorName>,
+    /// Returns the remote actor that has sent a message.
+    pub(super) actor_lookup: Box<dyn Fn(SpanId) -> Option<ActorName>>,
 }
 
 impl EventLog {
@@ -128,6 +130,7 @@ impl EventLog {
             requests: RequestIndex::default(),
             keys: BTreeMap::new(),
             senders: BTreeMap::new(),
+            actor_lookup: Box::new(|_| None),
         }
     }
 
@@ -221,7 +224,8 @@ impl EventLog {
             kind = types.registries.iter().find_map(|it| it.find(type_name)?.message(name))?.name;
             Rc::new(EntityMessage { body: body.clone(), form: *form, paths: payload.paths.clone() })
         };
-        let sender = self.senders.get(span).cloned().unwrap_or_else(|| {
+        let sender = self.senders.get(span).cloned().or_else(|| (self.actor_lookup)(*span));
+        let sender = sender.unwrap_or_else(|| {
             let actor = from.as_deref().unwrap_or(b"client");
             ActorName { node, actor: String::from_utf8_lossy(actor).into_owned() }
         });

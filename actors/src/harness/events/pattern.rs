@@ -20,6 +20,8 @@ pub struct Pattern {
     type_tests: Vec<fn(&ActorEvent) -> bool>,
     conditions: Vec<Condition>,
     nodes: Vec<NodeId>,
+    /// The names of the selected senders and receivers, without their nodes.
+    pub(super) actors: Vec<String>,
     nth: Option<u64>,
 }
 
@@ -38,6 +40,7 @@ pub fn any() -> Pattern {
         type_tests: Vec::new(),
         conditions: Vec::new(),
         nodes: Vec::new(),
+        actors: Vec::new(),
         nth: None,
     }
 }
@@ -101,6 +104,7 @@ impl Pattern {
         let node = first.parse::<NodeId>().ok();
         let actor = if node.is_some() { rest } else { Some(text) }.map(str::to_owned);
         self.nodes.extend(node);
+        self.actors.extend(actor.clone());
         self.and(&format!("{word} {text}"), move |event| {
             node.is_none_or(|node| node == of(event).node)
                 && actor.as_ref().is_none_or(|actor| *actor == of(event).actor)

@@ -67,6 +67,7 @@ impl<A> SingletonAddr<A> {
     where
         A: Accepts<M>,
     {
+        self.sender.record_one_way();
         self.queue(A::MESSAGE, &message, None).map(drop)
     }
 
