@@ -250,7 +250,7 @@ impl Scenario {
     fn check_actor_names(&self) -> Result<(), RunFinding> {
         let receivers = self.relay.one_way_receivers().lock().clone();
         match receivers.iter().find(|name| !self.actor_names.contains(name)) {
-            Some(name) if self.is_generated || self.sim.is_strict() => Err(RunFinding::new(
+            Some(name) if self.sim.is_strict() => Err(RunFinding::new(
                 format!("the remote actor {name:?} is not registered"),
                 "A `do_send` to it is lost. Register it with `Simulation::actor` or `singleton`.",
             )),

@@ -113,12 +113,12 @@ fn events_and_reports_name_the_sending_actor() {
 }
 
 #[test]
-fn a_do_send_to_an_unregistered_actor_fails_a_run() {
+fn a_run_may_omit_the_receiver_of_a_do_send() -> Result<(), Failure> {
     let simulation = old::program().sessions(1, |ring, _| async move {
-        ring.actor::<Clerk>("clrek", 5558).do_send(Serve).unwrap();
-        Ok(())
+        ring.actor::<Clerk>("omitted", 5558).do_send(Serve).unwrap();
+        ring.get::<Ledger>("a").ask(Record(1)).await.map(drop)
     });
-    assert_fails(simulation.seeds(1..=1).run(), &["actor \"clrek\" is not registered"]);
+    simulation.seeds(1..=1).run()
 }
 
 #[test]
