@@ -1,12 +1,12 @@
 //! Tests that need more than the public interface: older copies of directories, older versions,
 //! reserved keys and other quorums.
 
-use super::{Cluster, Config, Failure, Sim, ms, seed_or};
+use super::{Cluster, Config, Failure, RingChange, Sim, ms, seed_or};
 use crate::{messages::AskRingProgress, settings::Replication};
 use simpledynamo_protocol::{
     checker::history::Outcome::Reply as Answered,
     command::{Command, Reply},
-    message::status::{Condition, FORMAT_RING},
+    message::status::{Condition, DATA_FORMAT, FORMAT_RING},
     node::mismatch::NodeLimits,
     ring::{NodeId, map},
 };
@@ -115,6 +115,29 @@ fn a_rolled_back_head_decides_nothing_while_partitioned() -> Result<(), Failure>
     t.client(OLDER).set(&key, "other")?;
     t.heal_and_settle()?;
     assert_eq!(t.client(OLDER).get(&key)?, Answered(Reply::Bulk("new".into())));
+    Ok(())
+}
+
+#[test]
+fn the_first_ring_map_has_the_data_format_of_the_oldest_node() -> Result<(), Failure> {
+    for data_format in [DATA_FORMAT - 1, DATA_FORMAT] {
+        let mut t = Config::new(1).start();
+        t.advance(ms(2_000))?;
+        // The peer's last report stays in force while it is down.
+        t.crash(OLDER);
+        t.advance(ms(100))?;
+        for id in t.ids().into_iter().filter(|id| *id != OLDER) {
+            t.inside(id, |node| async move {
+                let report =
+                    Condition { data_format, ..Condition::clone(&*node.peers.of(OLDER)?.status) };
+                let limits = NodeLimits::of(&report);
+                Some(node.peers.note(OLDER, report, None, limits))
+            })?;
+        }
+        t.change_ring(RingChange::Rate(1 << 20))?;
+        t.advance(ms(100))?;
+        assert_eq!(t.ring().map().data_format, data_format);
+    }
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use super::{RingService, RingState};
 use crate::messages::{AskRingProgress, ChangeRing, RingError, RingPlan};
 use actix::{Context, Handler, ResponseFuture};
 use simpledynamo_protocol::{
-    message::{DataFormat, status::DATA_FORMAT},
+    message::DataFormat,
     ring::{
         Ring,
         change::{self, RingChange},
@@ -121,7 +121,8 @@ impl RingState {
     /// Adds what the configuration does not say: the data format, and the founders' stores.
     fn complete_first_map(&self, map: &mut RingMap, change: &RingChange) {
         let identity = self.identity();
-        map.data_format = DATA_FORMAT;
+        // Each node enables the map's format, and a peer may be older than this node.
+        map.data_format = self.deps.peers.common_format().max(DataFormat::Ring.wire());
         for node in &mut map.nodes {
             if node.id == identity.node() {
                 node.store = identity.store();
