@@ -33,11 +33,13 @@ pub enum DataFormat {
     Multicast,
     /// Key groups. Older versions cannot be part of a cluster that has them.
     Groups,
+    /// The transaction step `Run`, and its replies in deduplication tables.
+    Runs,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Groups;
+    pub const NEWEST: DataFormat = DataFormat::Runs;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -57,6 +59,7 @@ impl DataFormat {
             Self::Chunks => DirectoryFormat(8),
             Self::Multicast => DirectoryFormat(9),
             Self::Groups => DirectoryFormat(10),
+            Self::Runs => DirectoryFormat(11),
         }
     }
 }
@@ -114,6 +117,7 @@ mod tests {
             Chunks,
             Multicast,
             Groups,
+            Runs,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -127,6 +131,7 @@ mod tests {
             Chunks => (7, 8),
             Multicast => (8, 9),
             Groups => (9, 10),
+            Runs => (10, 11),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");
