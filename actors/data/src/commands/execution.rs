@@ -124,6 +124,8 @@ pub struct Execution {
     pub(crate) interpreter: Option<Box<dyn std::any::Any>>,
     /// The estimated time of costly commands outside scripts.
     pub(crate) work_nanos: usize,
+    /// Whether `TIME` was called.
+    pub(crate) has_told_time: bool,
     /// Bytes that scripts may still write, publish or return.
     bytes: usize,
     key_memory: usize,
@@ -212,6 +214,7 @@ impl Execution {
             #[cfg(feature = "lua")]
             interpreter: None,
             work_nanos: 0,
+            has_told_time: false,
             bytes: OUTPUT_BYTES_MAX,
             key_memory: 0,
             listings: Vec::new(),

@@ -72,6 +72,7 @@ fn select(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 /// Executes `TIME`. The clock does not advance during one execution.
 fn time(exec: &mut Execution, _: &[Bytes]) -> CommandResult {
+    exec.has_told_time = true;
     let now = exec.wall();
     let part = |number: u64| Frame::text(number.to_string());
     Ok(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)]))

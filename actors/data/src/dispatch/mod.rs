@@ -7,6 +7,7 @@ pub mod events;
 pub(crate) mod exec;
 pub mod key_group;
 mod operation;
+pub mod run;
 pub mod script;
 pub mod table;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! that need the command table.
 
 use super::key_group;
-use super::{events, table, transaction};
+use super::{events, run, table, transaction};
 use crate::{
     commands::{
         entities,
@@ -64,6 +64,9 @@ pub(super) fn try_apply(
 ) -> Result<Applied, Vec<PageName>> {
     match (command, current) {
         (Command::Step(step), _) => Ok(transaction::apply_step(step, current, context)),
+        (Command::Call(call), _) if run::is_step(call) => {
+            Ok(run::apply_step(command, current, context))
+        }
         (_, Some(Datum::Locked(locked))) => {
             transaction::apply_locked(locked, command, context, pages)
         }
@@ -103,7 +106,7 @@ fn run_on_chunks(
 }
 
 /// Converts the result of an execution. After an error, none of its writes take effect.
-fn to_applied(
+pub(super) fn to_applied(
     result: Result<Applied, Stop>,
     current: Option<&Datum>,
     context: Context,
@@ -270,6 +273,9 @@ impl TypedCommand {
     #[must_use]
     pub fn label(&self) -> &'static str {
         let Some(spec) = self.spec() else { return "CALL" };
+        if spec.name == run::NAME {
+            return "VOTE";
+        }
         if key_group::is_for_group(spec) || spec.name == super::events::NAME {
             return table::label(packed::nth(&self.args, 1).and_then(table::find).unwrap_or(spec));
         }

@@ -35,6 +35,7 @@ const ALL: &[&[CommandSpec<CommandHandler>]] = &[
     script::listing::COMMANDS,
     events::COMMANDS,
     super::key_group::COMMANDS,
+    super::run::COMMANDS,
 ];
 
 impl<R: Copy> CommandSpec<R> {

@@ -13,7 +13,7 @@ use crate::{
 };
 use std::sync::Arc;
 
-fn busy(intent: &Intent) -> TxnReply {
+pub(super) fn busy(intent: &Intent) -> TxnReply {
     TxnReply::Busy { txn: intent.txn, primary: intent.primary.clone() }
 }
 
@@ -45,7 +45,7 @@ pub(super) fn apply_locked(
     Ok(Applied { next, ..applied })
 }
 
-fn vote(locked: &mut LockedKey, intent: &Intent, seen: u64) -> TxnReply {
+pub(super) fn vote(locked: &mut LockedKey, intent: &Intent, seen: u64) -> TxnReply {
     let txn = intent.txn;
     if let Some(Intent { keys, finished, .. }) = locked.intents.iter().find(|it| it.txn == txn) {
         return TxnReply::Yes { keys: keys.clone(), finished: *finished };

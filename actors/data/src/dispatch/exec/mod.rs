@@ -97,7 +97,7 @@ pub fn shared_arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<
 /// The watched keys and the queued commands.
 type Parts = (Vec<WatchedKey>, Vec<Vec<Bytes>>);
 
-fn parts(args: &[Bytes]) -> Option<Parts> {
+pub(super) fn parts(args: &[Bytes]) -> Option<Parts> {
     let count = if group::is_key_batch(args) { 0 } else { number::integer(args.get(1)?)? };
     let count = usize::try_from(count).ok()?;
     let (watched, mut rest) = args.get(2..)?.split_at_checked(count.checked_mul(2)?)?;

@@ -177,7 +177,9 @@ fn on_member(
         Command::Step(step) if !matches!(**step, TxnStep::Read | TxnStep::Peek { .. }) => {
             return Err(MALFORMED.into());
         }
-        Command::Call(call) if call.spec().is_some_and(is_for_group) => {
+        Command::Call(call)
+            if call.spec().is_some_and(is_for_group) || super::run::is_step(call) =>
+        {
             return Err(MALFORMED.into());
         }
         _ => {}
