@@ -88,7 +88,7 @@ async fn compare(registers: &impl Registers, seen: &[(Key, u64)]) -> Result<(), 
 }
 
 /// Commits at the primary key. Returns false if recovery has aborted the attempt first.
-async fn commit_at(
+pub(super) async fn commit_at(
     registers: &impl Registers,
     txn: TxnId,
     primary: &Key,

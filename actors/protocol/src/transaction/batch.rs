@@ -32,9 +32,9 @@ use std::{
 /// The most transactions in a batch, which its keys usually limit first.
 pub const BATCH_MAX: usize = BATCH_KEYS_MAX;
 /// A batch ends once its values and replies have this many bytes.
-const BYTES_MAX: usize = 8 * 1024 * 1024;
+pub(super) const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The total length of a batch's keys, all of which the primary key's intent lists.
-const KEY_BYTES_MAX: usize = 48 * 1024;
+pub(super) const KEY_BYTES_MAX: usize = 48 * 1024;
 /// A batch ends once one execution of its transactions has taken this long.
 const EXECUTION_TIME_MAX: Duration = Duration::from_millis(250);
 /// After this many executions, a batch ends before the first transaction that still lacks a key.

@@ -11,6 +11,7 @@
 //!
 //! `MGET` and `EXISTS` use such a [`snapshot()`] directly. `MSET` and `DEL` vote without a read (`blind`).
 //! The absent keys of a `DEL` or a large script are confirmed instead of voting (`absence`).
+//! The commands of a pipeline execute in their votes (`run`).
 //!
 //! One attempt commits a whole *batch* of transactions. After a conflict the batch queues for a
 //! [lease](leases) on its keys, which orders it among the batches of other nodes. After repeated
@@ -32,6 +33,8 @@ pub mod key_queues;
 pub mod leases;
 pub mod limits;
 mod recovery;
+mod run;
+mod run_plan;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -146,6 +149,17 @@ pub trait Registers: Sized {
         limits::BATCH_KEYS_MAX
     }
 
+    /// Whether this node is the key's usual coordinator.
+    fn coordinates(&self, _key: &Key) -> bool {
+        false
+    }
+
+    /// Notes a conflict with another node, so that the next batches on the key get a lease.
+    fn note_contention(&self, _key: &Key) {}
+
+    /// Notes that a run continues as an ordinary transaction, and whether its commands need one.
+    fn note_fallback(&self, _is_declined: bool) {}
+
     fn now(&self) -> Now;
 
     /// Schedules [`forget`] for a time when the attempt's router has finished, and none of the
@@ -222,7 +236,24 @@ pub async fn execute(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -
     if let Some(results) = group_batch::execute(registers, requests).await {
         return BatchResult { results, committed: None };
     }
+    read_and_vote(registers, TxnBatch::new(requests)).await
+}
+
+/// Like [`execute`], but the commands execute in their votes if they can. All nodes must have
+/// `DataFormat::Runs`.
+pub async fn execute_run(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
     let mut batch = TxnBatch::new(requests);
+    match run::execute(registers, requests.get(..batch.len()).unwrap_or_default()).await {
+        Ok(result) => result,
+        Err(fallback) => {
+            registers.note_fallback(fallback.is_declined);
+            batch.add_refusals(fallback.refusals);
+            read_and_vote(registers, batch).await
+        }
+    }
+}
+
+async fn read_and_vote(registers: &impl Registers, mut batch: TxnBatch<'_>) -> BatchResult {
     attempt::until_committed(registers, &mut batch).await.unwrap_or_else(|error| BatchResult {
         results: vec![Err(error); batch.len()],
         committed: None,

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-const NO_VOTE: Failure =
+pub(super) const NO_VOTE: Failure =
     Failure::Borrowed("NOQUORUM - not applied: a key did not report its vote in time");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,398 @@
+//! Runs: a batch's commands execute in the votes of their keys.
+//!
+//! A key that its commands leave unchanged does not vote. The attempt confirms all such keys in one
+//! round after the last vote, and then commits at the primary key. That key lists the unchanged
+//! keys too, so recovery can only abort the attempt. If all keys vote, the votes are the commit.
+//!
+//! A [`RunStep`] is a write for the router, so each of its answers is final: no retried or hedged
+//! copy can vote after the key has answered that it is unchanged or busy.
+
+use super::{
+    BatchResult, CommittedTxn, KeyAnswer, MARKER_RETENTION, READ_AGE_MAX, Registers, TxnRequest,
+    absence::commit_at,
+    completion::decide,
+    release,
+    run_plan::{KeyPlan, RunPlan},
+    since, step_all,
+    voting::NO_VOTE,
+};
+use crate::outcome::{CommandError, Outcome, UNREADABLE};
+use simpledynamo_data::{
+    commands::execution::STEPS_INLINE,
+    common::{args::Failure, error_code::ErrorCode},
+    dispatch::run::{RunBudget, RunReply, RunResult, RunStep, STABLE_MILLIS},
+    operation::{Command, Context, Reply, TxnReply, TxnStep},
+    value::{
+        Datum, Key, WallMillis,
+        intent::{Intent, TxnId, fingerprint},
+    },
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    slice,
+    sync::Arc,
+};
+
+/// The attempts before a batch becomes an ordinary transaction, which cannot starve.
+const ATTEMPTS_MAX: u32 = 4;
+const ROUNDS_MAX: u32 = 12;
+/// How often an attempt that holds intents waits for an older attempt, and for a younger one. The
+/// difference ends a deadlock with only one abort.
+const WAITS_FOR_OLDER: u32 = 3;
+const WAITS_FOR_YOUNGER: u32 = 6;
+const _: () = assert!(READ_AGE_MAX.as_millis() <= STABLE_MILLIS as u128);
+
+const REPLIES_LOST: CommandError = CommandError::unknown(
+    "UNKNOWN - the outcome is not known: a key did not report the replies of its commands",
+);
+
+/// The end of a run that had no effect, and whose batch needs an ordinary transaction.
+#[derive(Default)]
+pub(super) struct Fallback {
+    /// Whether a key could not execute its commands.
+    pub(super) is_declined: bool,
+    /// The keys without a quorum, which must not cost the batch a second deadline.
+    pub(super) refusals: Vec<(Key, Failure)>,
+}
+
+/// Executes all the requests, or none.
+pub(super) async fn execute(
+    registers: &impl Registers,
+    requests: &[Arc<TxnRequest>],
+) -> Result<BatchResult, Fallback> {
+    let plan = RunPlan::new(requests).ok_or_else(Fallback::default)?;
+    let written = || plan.keys.iter().filter(|it| it.1.may_write);
+    // A key with several commands is probably hot, and should not carry the key list.
+    let local = written().rfind(|it| it.1.commands.len() == 1 && registers.coordinates(it.0));
+    let primary = local.or_else(|| written().next_back()).ok_or_else(Fallback::default)?.0;
+    let mut earlier = BTreeSet::new();
+    for tries in 1..=ATTEMPTS_MAX {
+        let mut attempt = RunAttempt::new(registers, &plan, primary);
+        let is_committed = if attempt.run_and_confirm().await {
+            attempt.commit().await
+        } else {
+            attempt.abort().await.map(|()| false)
+        };
+        match is_committed {
+            Ok(true) => return Ok(attempt.into_result(requests.len())),
+            Ok(false) => {}
+            Err(error) => {
+                let results = vec![Err(error); requests.len()];
+                return Ok(BatchResult { results, committed: None });
+            }
+        }
+        if let Some(fallback) = attempt.fallback() {
+            return Err(fallback);
+        }
+        let mut leased = BTreeSet::from_iter(written().map(|it| it.0.clone()));
+        for (txn, (primary, blocked)) in attempt.blockers() {
+            // The router of an intent that has outlasted two attempts may be dead.
+            if !earlier.insert(txn) {
+                registers.recover(txn, &primary, &blocked).await;
+            }
+            leased.extend(blocked);
+        }
+        let leased = Vec::from_iter(leased);
+        let has_time =
+            registers.acquire_brief_lease(&leased).await || registers.back_off(tries).await;
+        if registers.has_cancelled_request() {
+            return Ok(BatchResult { results: Vec::new(), committed: None });
+        }
+        if !has_time {
+            break;
+        }
+    }
+    Err(Fallback::default())
+}
+
+/// Only a key that is `Voted` or `Silent` can have an intent of the attempt, or get one later.
+enum KeyState {
+    Pending,
+    /// The results hold while the key has this fingerprint.
+    Unchanged(u64),
+    Voted,
+    /// This attempt, with this primary key, has locked the key.
+    Busy(TxnId, Key),
+    /// Recovery has stored a no vote.
+    Refused,
+    /// A command needs an ordinary transaction.
+    Declined,
+    NotApplied(Failure),
+    /// The replies are lost.
+    Silent,
+}
+
+struct KeyRun<'a> {
+    key: &'a Key,
+    plan: &'a KeyPlan,
+    /// Whether the next request is a [`RunStep`]. Otherwise the commands execute here, after a read.
+    needs_step: bool,
+    /// Whether the key's coordinator has computed the results, by its own clock.
+    is_remote: bool,
+    state: KeyState,
+    results: Vec<RunResult>,
+}
+
+impl KeyRun<'_> {
+    fn is_open(&self) -> bool {
+        matches!(self.state, KeyState::Pending | KeyState::Busy(..))
+    }
+
+    fn has_voted(&self) -> bool {
+        matches!(self.state, KeyState::Voted)
+    }
+
+    fn has_failed(&self) -> bool {
+        !self.is_open() && !matches!(self.state, KeyState::Voted | KeyState::Unchanged(_))
+    }
+
+    /// Returns whether the answer confirms the key's earlier results.
+    fn receive(&mut self, answer: KeyAnswer, context: Context, budget: &mut RunBudget) -> bool {
+        self.state = match answer {
+            KeyAnswer::Txn(TxnReply::Found { datum, version }) => {
+                let found = fingerprint(datum.as_ref(), version);
+                let has_expired =
+                    !self.is_remote && datum.as_ref().is_some_and(|it| it.expired(context.wall));
+                if matches!(self.state, KeyState::Unchanged(seen) if seen == found) && !has_expired
+                {
+                    return true;
+                }
+                self.execute_here(datum.as_ref(), Context { version, ..context }, budget)
+            }
+            KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => KeyState::Busy(txn, primary),
+            KeyAnswer::Txn(TxnReply::No) => KeyState::Refused,
+            KeyAnswer::Txn(TxnReply::Standalone) | KeyAnswer::Reply(Reply::Error(_)) => {
+                KeyState::Declined
+            }
+            KeyAnswer::Reply(reply) => match RunReply::of(&reply) {
+                Some(RunReply { results, unchanged }) => {
+                    self.results = results;
+                    self.needs_step = false;
+                    self.is_remote = true;
+                    unchanged.map_or(KeyState::Voted, KeyState::Unchanged)
+                }
+                None => KeyState::Silent,
+            },
+            KeyAnswer::NotApplied(text) => KeyState::NotApplied(text),
+            KeyAnswer::Txn(_) | KeyAnswer::Unknown(_) => KeyState::Silent,
+        };
+        false
+    }
+
+    fn execute_here(
+        &mut self,
+        datum: Option<&Datum>,
+        context: Context,
+        budget: &mut RunBudget,
+    ) -> KeyState {
+        match budget.execute(&self.plan.commands, datum, context) {
+            Some((results, None)) => {
+                self.results = results;
+                self.is_remote = false;
+                KeyState::Unchanged(fingerprint(datum, context.version))
+            }
+            // The value has expired, or the condition of a write now holds.
+            Some(_) => {
+                self.needs_step = true;
+                KeyState::Pending
+            }
+            None => KeyState::Declined,
+        }
+    }
+}
+
+struct RunAttempt<'a, R> {
+    registers: &'a R,
+    plan: &'a RunPlan,
+    txn: TxnId,
+    primary: &'a Key,
+    /// A time before all requests.
+    began: WallMillis,
+    /// The primary key, and then the others in order.
+    keys: Vec<KeyRun<'a>>,
+}
+
+impl<'a, R: Registers> RunAttempt<'a, R> {
+    fn new(registers: &'a R, plan: &'a RunPlan, primary: &'a Key) -> Self {
+        let others = plan.keys.iter().filter(|it| it.0 != primary);
+        let ordered = plan.keys.get_key_value(primary).into_iter().chain(others);
+        let keys = Vec::from_iter(ordered.map(|(key, plan)| KeyRun {
+            key,
+            plan,
+            needs_step: plan.may_write,
+            is_remote: false,
+            state: KeyState::Pending,
+            results: Vec::new(),
+        }));
+        let txn = registers.new_txn_id();
+        RunAttempt { registers, plan, txn, primary, began: registers.now().steady, keys }
+    }
+
+    fn is_unanimous(&self) -> bool {
+        self.keys.iter().all(|it| it.has_voted())
+    }
+
+    fn request(&self, run: &KeyRun<'_>) -> (Key, Command) {
+        if !run.needs_step {
+            return (run.key.clone(), TxnStep::Read.into());
+        }
+        let listed = self.keys.iter().map(|it| it.key.clone());
+        let keys = if run.key == self.primary { listed.collect() } else { Vec::new() };
+        let primary = self.primary.clone();
+        let step = RunStep {
+            intent: Intent { txn: self.txn, primary, keys, write: None, finished: false },
+            commands: run.plan.commands.clone(),
+            reply_bytes_max: self.plan.reply_bytes_max(),
+        };
+        (run.key.clone(), step.command())
+    }
+
+    /// Returns whether each key has voted, or was confirmed in one round after all other answers.
+    async fn run_and_confirm(&mut self) -> bool {
+        let registers = self.registers;
+        let mut waits = 0;
+        for _ in 0..ROUNDS_MAX {
+            let confirms = !self.keys.iter().any(|it| it.is_open());
+            let is_asked = |it: &KeyRun<'_>| if confirms { !it.has_voted() } else { it.is_open() };
+            let asked = self.keys.iter().filter(|it| is_asked(it));
+            let requests = Vec::from_iter(asked.map(|it| self.request(it)));
+            let answers = registers.execute_all(requests).await;
+            let context = Context { wall: registers.now().wall, ..self.plan.context };
+            let reply_bytes_max = self.plan.reply_bytes_max();
+            let mut budget = RunBudget { steps: STEPS_INLINE, reply_bytes_max };
+            let mut is_confirmed = confirms;
+            for (key, answer) in self.keys.iter_mut().filter(|it| is_asked(it)).zip(answers) {
+                is_confirmed &= key.receive(answer, context, &mut budget);
+            }
+            let is_old = since(registers, self.began) >= READ_AGE_MAX;
+            if is_old || self.keys.iter().any(|it| it.has_failed()) {
+                return false;
+            }
+            if is_confirmed || self.is_unanimous() {
+                return true;
+            }
+            if let Some(waits_max) = self.note_conflicts() {
+                waits += 1;
+                let has_time = waits <= waits_max && registers.back_off(waits).await;
+                if !has_time || registers.has_cancelled_request() {
+                    return false;
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns how often the attempt may wait, if any key is locked.
+    fn note_conflicts(&self) -> Option<u32> {
+        let mut waits_max: Option<u32> = None;
+        for key in &self.keys {
+            let KeyState::Busy(other, _) = &key.state else { continue };
+            if key.needs_step && other.0 != self.txn.0 {
+                self.registers.note_contention(key.key);
+            }
+            let waits = if other.is_reservation() {
+                0
+            } else if (other.1, other.0) < (self.txn.1, self.txn.0) {
+                WAITS_FOR_OLDER
+            } else {
+                WAITS_FOR_YOUNGER
+            };
+            waits_max = Some(waits.min(waits_max.unwrap_or(waits)));
+        }
+        waits_max
+    }
+
+    /// Returns false if recovery has aborted the attempt first.
+    async fn commit(&self) -> Outcome<bool> {
+        let is_committed = self.is_unanimous()
+            || commit_at(self.registers, self.txn, self.primary, self.began).await?;
+        if !is_committed {
+            self.release_others().await;
+        }
+        Ok(is_committed)
+    }
+
+    /// Makes sure that the attempt never commits, or else reports an unknown outcome.
+    async fn abort(&self) -> Outcome<()> {
+        let may_vote = |it: &KeyRun<'_>| matches!(it.state, KeyState::Voted | KeyState::Silent);
+        // After a long pause, recovery may have committed the attempt and removed its marker.
+        let is_aborted =
+            self.abort_at_primary().await && since(self.registers, self.began) < MARKER_RETENTION;
+        // Recovery cannot commit without the vote of every key.
+        if !is_aborted && self.keys.iter().all(may_vote) {
+            return Err(REPLIES_LOST);
+        }
+        self.release_others().await;
+        Ok(())
+    }
+
+    /// Returns whether the primary key has neither an intent nor a marker, and can get none.
+    async fn abort_at_primary(&self) -> bool {
+        match self.keys.first().map(|it| &it.state) {
+            Some(KeyState::Voted) => {}
+            // The step may still arrive, and only a stored no vote stops it.
+            Some(KeyState::Silent) => {
+                let primary = slice::from_ref(self.primary);
+                match step_all(self.registers, primary, |_| TxnStep::Settle(self.txn)).await.pop() {
+                    Some(KeyAnswer::Txn(TxnReply::Yes { .. })) => {}
+                    Some(KeyAnswer::Txn(TxnReply::No)) => {
+                        self.registers.forget_later(self.txn, primary.to_vec());
+                        return true;
+                    }
+                    _ => return false,
+                }
+            }
+            _ => return true,
+        }
+        decide(self.registers, self.txn, self.primary, false).await == Some(false)
+    }
+
+    /// A silent key would cost another deadline, so it is left to recovery.
+    async fn release_others(&self) {
+        let voted = self.keys.iter().skip(1).filter(|it| it.has_voted());
+        release(self.registers, self.txn, &Vec::from_iter(voted.map(|it| it.key.clone()))).await;
+    }
+
+    /// Returns `None` if a further attempt may succeed.
+    fn fallback(&self) -> Option<Fallback> {
+        let mut fallback = Fallback::default();
+        let mut is_needed = false;
+        for run in &self.keys {
+            match &run.state {
+                KeyState::Declined => fallback.is_declined = true,
+                KeyState::Silent => fallback.refusals.push((run.key.clone(), NO_VOTE)),
+                KeyState::NotApplied(text) if ErrorCode::NoQuorum.matches(text) => {
+                    fallback.refusals.push((run.key.clone(), text.clone()));
+                }
+                KeyState::NotApplied(_) => {}
+                // A second attempt would end the reservation, which protects a starving transaction.
+                KeyState::Busy(other, _) if other.is_reservation() => {}
+                _ => continue,
+            }
+            is_needed = true;
+        }
+        is_needed.then_some(fallback)
+    }
+
+    /// The conflicting attempts, each with its primary key and the keys that it blocks.
+    fn blockers(&self) -> BTreeMap<TxnId, (Key, Vec<Key>)> {
+        let mut blockers: BTreeMap<TxnId, (Key, Vec<Key>)> = BTreeMap::new();
+        for run in &self.keys {
+            let KeyState::Busy(txn, primary) = &run.state else { continue };
+            blockers.entry(*txn).or_insert((primary.clone(), Vec::new())).1.push(run.key.clone());
+        }
+        blockers
+    }
+
+    fn into_result(self, count: usize) -> BatchResult {
+        let voters = self.keys.iter().filter(|it| it.has_voted()).map(|it| it.key.clone());
+        let mut committed = CommittedTxn::new(self.txn, voters.collect(), Vec::new(), true);
+        committed.is_primary_finished = !self.is_unanimous();
+        let of_keys = self.keys.into_iter().map(|it| (it.key.clone(), it.results.into_iter()));
+        let results = match self.plan.assemble(of_keys.collect()) {
+            Some(results) => results.into_iter().map(Ok).collect(),
+            None => vec![Err(UNREADABLE); count],
+        };
+        BatchResult { results, committed: Some(committed) }
+    }
+}
