@@ -17,7 +17,8 @@ use simpledynamo_protocol::{
     record::{Datum, Key, Value},
     time::{Now, Time},
     transaction::{
-        BatchResult, KeyAnswer, Registers, TxnBody, TxnOutput, TxnRequest, TxnWork, execute, finish,
+        BatchResult, KeyAnswer, Registers, TxnBody, TxnOutput, TxnRequest, TxnWork, execute,
+        execute_run, finish,
     },
 };
 use std::{
@@ -81,6 +82,8 @@ pub enum Fingerprints {
 
 /// Answers a request in place of its key, or returns `None` to let the key answer.
 pub type Intercept = fn(&Scenario, &Key, &Command) -> Option<KeyAnswer>;
+/// An [`Intercept`] with state.
+pub type Schedule = Box<dyn Fn(&Scenario, &Key, &Command) -> Option<KeyAnswer>>;
 
 #[derive(Default)]
 pub struct Scenario {
@@ -95,6 +98,9 @@ pub struct Scenario {
     /// Runs once, after the transaction's first reads.
     pub after_reads: Cell<Option<fn(&Scenario)>>,
     pub intercept: Option<Intercept>,
+    pub schedule: Option<Schedule>,
+    /// Whether the commands of a batch execute in their votes.
+    pub is_run: bool,
     /// The name of each request, with its key.
     pub requests: RefCell<Vec<(&'static str, Key)>>,
     /// How many times any transaction was executed.
@@ -119,7 +125,11 @@ impl Scenario {
     /// Commits and finishes one batch. Returns the replies to the requests that it has taken.
     pub fn run_batch(&self, requests: &[Arc<TxnRequest>]) -> Vec<Frame> {
         let task = pin!(async {
-            let BatchResult { results, committed } = execute(self, requests).await;
+            let BatchResult { results, committed } = if self.is_run {
+                execute_run(self, requests).await
+            } else {
+                execute(self, requests).await
+            };
             if let Some(committed) = committed {
                 finish(self, &committed).await;
             }
@@ -139,6 +149,9 @@ impl Scenario {
         if let Some(answer) = self.intercept.and_then(|intercept| intercept(self, &key, &command)) {
             return answer;
         }
+        if let Some(answer) = self.schedule.as_ref().and_then(|it| it(self, &key, &command)) {
+            return answer;
+        }
         if let Command::Step(step) = &mut command
             && let TxnStep::Vote { seen, intent } = &mut **step
             && is_tombstone_fingerprint(*seen)
@@ -150,8 +163,10 @@ impl Scenario {
                 Fingerprints::Refused => return KeyAnswer::Txn(TxnReply::No),
             }
         }
-        let Reply::Txn(reply) = self.apply(key, &command) else { panic!("{command}") };
-        KeyAnswer::Txn(*reply)
+        match self.apply(key, &command) {
+            Reply::Txn(reply) => KeyAnswer::Txn(*reply),
+            reply => KeyAnswer::Reply(reply),
+        }
     }
 }
 

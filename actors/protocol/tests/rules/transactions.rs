@@ -14,6 +14,7 @@ use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
     common::splitmix,
+    dispatch::run::RunStep,
     exec_arguments,
     frame::Frame,
     operation::{TxnReply, TxnStep},
@@ -24,8 +25,8 @@ use simpledynamo_protocol::{
     record::{Datum, Key},
     time::{Now, Time},
     transaction::{
-        BatchResult, KeyAnswer, MARKER_RETENTION, Registers, TxnOutput, TxnResult, TxnWork,
-        execute, finish, finish_deferred, recover,
+        BatchResult, KeyAnswer, MARKER_RETENTION, Registers, TxnOutput, TxnRequest, TxnResult,
+        TxnWork, execute, execute_run, finish, finish_deferred, recover,
     },
 };
 use std::{
@@ -34,6 +35,7 @@ use std::{
     future::Future,
     pin::Pin,
     rc::Rc,
+    sync::Arc,
     task::{Context as Poller, Poll, Waker},
 };
 
@@ -111,6 +113,8 @@ struct World {
     has_slow_steps: bool,
     /// Whether all transactions are scripts whose absent keys do not vote.
     has_large_scripts: Cell<bool>,
+    /// Whether most batches execute in their votes.
+    has_runs: Cell<bool>,
     /// One request in this many fails.
     loss_interval: Cell<u64>,
     broken: Broken,
@@ -225,7 +229,7 @@ impl World {
                     false
                 }
             },
-            _ => false,
+            _ => RunStep::of(command).is_some_and(|step| step.intent.txn == txn),
         };
         let is_finished = !self.open.borrow().contains(&txn)
             && !self.late.borrow().iter().any(|(_, command)| is_about(command));
@@ -257,6 +261,14 @@ impl Node {
         let id_offset = if world.rng.one_in(2) { AHEAD } else { 0 };
         let (reads, txn, steady_clock) = Default::default();
         Node { world: Rc::clone(world), reads, txn, id_offset, steady_clock }
+    }
+
+    async fn execute_batch(&self, requests: &[Arc<TxnRequest>]) -> BatchResult {
+        if self.world.has_runs.get() && !self.world.rng.one_in(4) {
+            execute_run(self, requests).await
+        } else {
+            execute(self, requests).await
+        }
     }
 
     /// Stalls for so long that other nodes may forget the current attempt.
@@ -314,7 +326,7 @@ impl Registers for Node {
             {
                 intent.keys.retain(|listed| commands.iter().any(|(voter, _)| voter == listed));
             }
-            let is_vote = matches!(&command, Command::Step(step) if step.name() == "VOTE");
+            let is_vote = command.name() == "VOTE";
             if world.has_pauses.get() && world.faults.get() && is_vote && world.rng.one_in(10) {
                 self.stall().await;
             }
@@ -407,7 +419,7 @@ enum Observation {
 }
 
 fn numbers(frame: &Frame) -> Vec<u64> {
-    let Frame::Array(elements) = frame else { panic!("{frame:?}") };
+    let Some(elements) = frame.clone().into_parts() else { panic!("{frame:?}") };
     let number = |element: &Frame| match element {
         Frame::Bulk(text) => String::from_utf8_lossy(text).parse().unwrap(),
         other => panic!("{other:?}"),
@@ -510,7 +522,7 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>
         let requests =
             batch.iter().map(|it| request(it.arguments(is_large || rng.one_in(8)), it.id));
         let BatchResult { results, committed } =
-            execute(&node, &requests.collect::<Vec<_>>()).await;
+            node.execute_batch(&requests.collect::<Vec<_>>()).await;
         for (workload, result) in batch.into_iter().zip(results) {
             workload.observe(result, &mut seen.borrow_mut());
         }
@@ -751,6 +763,7 @@ impl World {
             faults: Cell::new(true),
             has_pauses: Cell::new(false),
             has_large_scripts: Cell::new(false),
+            has_runs: Cell::new(false),
             loss_interval: Cell::new(12),
             has_slow_steps: seed % 8 == 1 || broken == Broken::MarkerIgnored,
             broken,
@@ -977,5 +990,15 @@ fn controls_of_scripts_whose_absent_keys_do_not_vote() {
         let is_caught =
             |seed| run_large_scripts(seed, broken).is_err_and(|it| !it.contains(" keeps "));
         assert!((0..6_000).any(is_caught), "{broken:?} is never caught");
+    }
+}
+
+#[test]
+fn runs_are_atomic_and_serializable_beside_ordinary_transactions() {
+    for seed in 0..crate::seeds::scaled(1_000) {
+        let world = World::new(seed, Broken::Nothing);
+        world.has_runs.set(true);
+        world.has_pauses.set(seed.is_multiple_of(3));
+        assert_eq!(run_world(world), Ok(()), "seed {seed}");
     }
 }

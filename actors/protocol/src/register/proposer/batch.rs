@@ -235,6 +235,10 @@ mod tests {
         record::dedup::{OpId, RESULTS_MAX},
         ring::NodeId,
     };
+    use simpledynamo_data::{
+        dispatch::run::{RunCommand, RunReply, RunStep, Scope},
+        value::intent::{Intent, TxnId},
+    };
 
     fn increment(router: u32, seq: u64, done_below: u64) -> Request {
         Request {
@@ -297,6 +301,32 @@ mod tests {
             builder.serve(&read, false, &PageAccess::default()),
             Outcome::Done { .. }
         ));
+    }
+
+    /// In the control, the hedged request is not recorded.
+    #[test]
+    fn a_delayed_step_of_a_run_does_not_vote_after_its_hedge_has_found_the_key_unchanged() {
+        let intent = Intent {
+            txn: TxnId(0, 1),
+            primary: "z".into(),
+            keys: Vec::new(),
+            write: None,
+            finished: false,
+        };
+        let commands = vec![RunCommand { command: Command::Del, scope: Scope::Whole }];
+        let command = RunStep { intent, commands, reply_bytes_max: 99 }.command();
+        let delayed = Request { command, ..increment(1, 1, 1) };
+        let has_voted = |outcome: Outcome| {
+            let Outcome::Done { reply, .. } = outcome else { panic!("no reply") };
+            RunReply::of(&reply).unwrap().unchanged.is_none()
+        };
+        for record in [true, false] {
+            let mut builder = StateBuilder::new(None, Context::new(1, 100));
+            let mut serve = |it: &Request| builder.serve(it, false, &PageAccess::default());
+            assert!(!has_voted(serve(&Request { attempt: 2, record, ..delayed.clone() })));
+            assert_eq!(serve(&increment(2, 1, 1)), counted(1));
+            assert_eq!(has_voted(serve(&delayed)), !record);
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
-    transaction::{BatchResult, TxnBody, execute, finish, snapshot},
+    transaction::{BatchResult, TxnBody, finish, snapshot},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -139,7 +139,7 @@ async fn write(node: &Node, history: &History, random_keys: impl Fn() -> Vec<usi
         calls.push(history.begin(&keys, effect));
         requests.push(blind_request(stored(&keys), body));
     }
-    let BatchResult { results, committed } = execute(node, &requests).await;
+    let BatchResult { results, committed } = node.execute_batch(&requests).await;
     let mut results = results.into_iter();
     for at in calls {
         match results.next().map(|result| result.map(|it| it.reply)) {
@@ -189,7 +189,11 @@ fn set(value: u64) -> Command {
 }
 
 fn run(seed: u64, broken: Broken) -> Result<(), String> {
-    let (world, history) = (World::new(seed, broken), Rc::new(History::default()));
+    run_in(World::new(seed, broken), seed)
+}
+
+fn run_in(world: Rc<World>, seed: u64) -> Result<(), String> {
+    let history = Rc::new(History::default());
     world.has_pauses.set(seed.is_multiple_of(3));
     world.loss_interval.set(if seed.is_multiple_of(2) { 4 } else { 24 });
     let client = |_| Some(Box::pin(client(Rc::clone(&world), Rc::clone(&history))) as _);
@@ -211,6 +215,15 @@ fn blind_writes_and_snapshots_are_linearizable() {
         if let Err(violation) = run(seed, Broken::Nothing) {
             panic!("seed {seed}: {violation}");
         }
+    }
+}
+
+#[test]
+fn runs_are_linearizable_beside_blind_writes_and_snapshots() {
+    for seed in 0..crate::seeds::scaled(1_000) {
+        let world = World::new(seed, Broken::Nothing);
+        world.has_runs.set(true);
+        assert_eq!(run_in(world, seed), Ok(()), "seed {seed}");
     }
 }
 
