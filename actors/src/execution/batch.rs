@@ -1,4 +1,4 @@
-//! The batch route: commands of any kind become transactions in the node's queue.
+//! The routes `Batch` and `Run`: commands of any kind become transactions in the node's queue.
 
 use super::Executor;
 use crate::{
@@ -13,7 +13,7 @@ use simpledynamo_data::{
     value::{Key, database::Database},
 };
 use simpledynamo_protocol::{
-    execution::{Body, DataCommand},
+    execution::{Body, DataCommand, Route},
     outcome::{CommandError, Outcome},
     transaction::{TxnBody, TxnRequest, TxnResult},
 };
@@ -22,19 +22,32 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 /// `SET`s vote without a read only this soon after a batch has committed. A vote at a primary key
 /// without a quorum would leave the other keys locked, and a read finds such a key first.
 const BLIND_FOR: Duration = Duration::from_millis(20);
+/// The same for a run without reads. A run with a key that does not vote can always abort.
+const RUN_FOR: Duration = Duration::from_secs(1);
+
+/// See the fields of [`TxnGroup`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct GroupOptions {
+    is_optional: bool,
+    is_run: bool,
+}
 
 impl Executor {
     /// Returns the outcomes of the first commands. The others were not executed.
     pub(super) async fn batch(
         &self,
+        route: Route,
         commands: &[DataCommand],
         traces: &[CommandTrace],
     ) -> Vec<Outcome<TxnResult>> {
         let is_optional =
             commands.len() > 1 && commands.iter().any(|it| !matches!(it.body, Body::Call { .. }));
-        let may_be_blind = is_optional
-            && self.node.last_commit.get().is_some_and(|at| at.elapsed() < BLIND_FOR)
-            && self.caller.reaches_all_peers();
+        let has_commit_within =
+            |span: Duration| self.node.last_commit.get().is_some_and(|at| at.elapsed() < span);
+        let is_run = matches!(route, Route::Run(_))
+            && (has_commit_within(RUN_FOR) || commands.iter().any(DataCommand::is_read));
+        let may_be_blind =
+            is_optional && has_commit_within(BLIND_FOR) && self.caller.reaches_all_peers();
         let mut requests = Vec::with_capacity(commands.len());
         let mut keys = 0;
         for command in commands {
@@ -44,7 +57,7 @@ impl Executor {
                 break;
             }
         }
-        let outcomes = self.submit(requests, traces, is_optional).await;
+        let outcomes = self.submit(requests, traces, GroupOptions { is_optional, is_run }).await;
         // One contended key can fail a whole batch, whose other commands would succeed alone.
         let has_lost = |error: &CommandError| error.is_busy() && *error.text() != NOT_ADMITTED;
         let have_all_lost = outcomes.iter().all(|it| it.as_ref().is_err_and(has_lost));
@@ -92,7 +105,7 @@ impl Executor {
         &self,
         requests: Vec<TxnRequest>,
         traces: &[CommandTrace],
-        is_optional: bool,
+        GroupOptions { is_optional, is_run }: GroupOptions,
     ) -> Vec<Outcome<TxnResult>> {
         let caller = Rc::clone(&self.caller);
         let group = |reply| TxnGroup {
@@ -105,6 +118,7 @@ impl Executor {
             is_cancelled: self.is_cancelled.clone(),
             unadmitted_since: (!self.is_admitted).then(|| self.node.admission.now()),
             is_optional,
+            is_run,
         };
         self.node.submit(group).await
     }

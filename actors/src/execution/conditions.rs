@@ -41,6 +41,10 @@ impl Conditions for NodeConditions<'_> {
         self.may_lock && self.executor.caller.may_batch_writes()
     }
 
+    fn may_run(&self) -> bool {
+        self.executor.node.may_run() && self.executor.caller.reaches_all_peers()
+    }
+
     fn is_saturated(&self) -> bool {
         let node = &self.executor.node;
         let pipelines = self.counted.get_or_init(|| Rc::clone(&node.writing_pipelines));

@@ -223,7 +223,7 @@ impl<T> Connection<T> {
                             .members(operation)
                             .take(outcomes.len())
                             .for_each(|it| it.tag.took += took);
-                        if matches!(operation.route, Some(Route::Batch(2..))) {
+                        if matches!(operation.route, Some(Route::Batch(2..) | Route::Run(_))) {
                             self.note_batch(&outcomes, took);
                         }
                         self.finish(at, outcomes);

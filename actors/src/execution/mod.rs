@@ -137,7 +137,7 @@ impl Executor {
                 };
                 key_batch::split(self.step(key, &combined, traces).await, count)
             }
-            (Route::OrderedReads(count), _) => {
+            (Route::Snapshot(count), Body::OnKey(..)) => {
                 let keys: Vec<_> = commands.iter().flat_map(DataCommand::keys).collect();
                 match self.node.admit_read(count, self.node.log.batch(traces.iter().copied())).await
                 {
@@ -146,7 +146,7 @@ impl Executor {
                 }
             }
             (Route::Local, _) => vec![self.run_locally(first, trace).await],
-            (Route::Snapshot | Route::KeyByKey, Body::GetAll(_) | Body::CountAll(_)) => {
+            (Route::Snapshot(_) | Route::KeyByKey, Body::GetAll(_) | Body::CountAll(_)) => {
                 vec![self.read_all(first, route, trace).await]
             }
             (Route::Batch(1) | Route::KeyByKey, Body::SetAll(..) | Body::DeleteAll(_)) => {
@@ -154,7 +154,7 @@ impl Executor {
             }
             _ => {
                 // Each command publishes its messages and its events before the next one does.
-                let results = self.batch(commands, traces).await.into_iter().zip(commands);
+                let results = self.batch(route, commands, traces).await.into_iter().zip(commands);
                 let outcomes =
                     results.map(|(result, command)| Ok(self.committed(command, result?)));
                 return self.end_all(commands, traces, outcomes).await;
@@ -203,7 +203,7 @@ impl Executor {
     }
 
     async fn transact(&self, command: &DataCommand, trace: CommandTrace) -> Outcome {
-        let result = self.batch(slice::from_ref(command), &[trace]).await.pop();
+        let result = self.batch(Route::Batch(1), slice::from_ref(command), &[trace]).await.pop();
         Ok(self.committed(command, result.ok_or(ABANDONED)??))
     }
 

@@ -75,7 +75,7 @@ impl Executor {
         let mut budget = self.caller.reply_bytes_max();
         for keys in limits::chunks(command.keys()) {
             let snapshot = match route {
-                Route::Snapshot => self.snapshot(keys, is_get.then_some(budget), trace).await?,
+                Route::Snapshot(_) => self.snapshot(keys, is_get.then_some(budget), trace).await?,
                 _ => None,
             };
             let unread =

@@ -1,7 +1,7 @@
 //! Single-key commands: one request to the router. A command that meets a locked key waits, and one
 //! that its coordinator cannot execute continues as a transaction.
 
-use super::{Executor, listing_request};
+use super::{Executor, batch::GroupOptions, listing_request};
 use crate::{
     flow::{BatchTrace, ClientSpans, CommandTrace, delivery::observer},
     messages::{Completed, Entry, Execute, Verdict, errors},
@@ -179,7 +179,12 @@ impl Executor {
             request.seed = call.seed();
         }
         drop(permit);
-        let result = self.clone().admitted().submit(vec![request], traces, false).await.pop();
+        let result = self
+            .clone()
+            .admitted()
+            .submit(vec![request], traces, GroupOptions::default())
+            .await
+            .pop();
         let outcome = result.unwrap_or(Err(ABANDONED)).map(|it| self.committed(&continued, it));
         self.record_spans(command, outcome)
     }
@@ -203,7 +208,10 @@ impl Executor {
         let mut request = self.transaction_of(&guarded, false);
         request.keys.push(token.key.clone());
         request.seed = span;
-        let result = self.submit(vec![request], &[CommandTrace::default()], false).await.pop();
+        let result = self
+            .submit(vec![request], &[CommandTrace::default()], GroupOptions::default())
+            .await
+            .pop();
         let outcome = result.unwrap_or(Err(ABANDONED)).map(|it| self.committed(&guarded, it));
         self.record_spans(command, outcome)
     }

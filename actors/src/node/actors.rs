@@ -156,8 +156,9 @@ impl Node {
     }
 
     fn transactions(&self, initiator: Initiator) -> Transactions {
-        let NodeContext { me, clock, admission, .. } = self.context();
+        let NodeContext { me, clock, admission, ring, .. } = self.context();
         let node = NodeLinks {
+            ring: Some(ring),
             deps: self.transaction_deps(),
             routers: self.addresses.submissions(),
             admission,

@@ -48,6 +48,12 @@ const PAUSE_MIN: Duration = Duration::from_micros(500);
 const CREDIT_MAX: Duration = PAUSE_MAX.saturating_mul(3);
 /// A conflict is retried this often even after the time limit, which one slow key can use up.
 const TRIES_MIN: u32 = 7;
+/// The pause of a node's runs, as a multiple of the time that a declined one has wasted.
+const RUN_PAUSE_FACTOR: u32 = 16;
+const RUN_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// A run holds locks during all its rounds, so it may have this many requests in flight even if its
+/// share of the admission window is smaller.
+const RUN_WINDOW: usize = 256;
 
 /// The requests in flight for a command that does not know the size of its keys' values.
 pub(crate) const NARROW_WINDOW: usize = 64;
@@ -62,6 +68,8 @@ pub(crate) struct TxnDriver {
     time_limit: Cell<Duration>,
     /// The most requests in flight.
     pub(crate) window: usize,
+    /// Whether the batch's commands execute in their votes.
+    pub(super) is_run: Cell<bool>,
     /// Whether the batch is a large transaction, whose lease has only its primary key.
     is_large: Cell<bool>,
     /// Set for a long script, whose lease guards its reservation.
@@ -108,6 +116,7 @@ impl TransactionsInner {
             is_alone: Cell::new(false),
             time_limit: Cell::new(time_limit),
             window: BATCH_KEYS_MAX,
+            is_run: Cell::new(false),
             is_large: Cell::new(false),
             long_script: RefCell::default(),
             began: Cell::new(Instant::now()),
@@ -173,8 +182,11 @@ impl Registers for TxnDriver {
             }
             answer(end.await.ok(), read)
         });
+        let least =
+            if self.is_run.get() { RUN_WINDOW.min(self.shared.deps.requests / 2) } else { 0 };
         // Votes must not wait for each other, because the age of their reads has just been checked.
-        let share = || if are_votes { usize::MAX } else { self.shared.admission.share() };
+        let share =
+            || if are_votes { usize::MAX } else { self.shared.admission.share().max(least) };
         if count <= self.window.min(share()) {
             return join_all(ends).await;
         }
@@ -282,6 +294,26 @@ impl Registers for TxnDriver {
         self.has_given_up.get()
             || (self.has_waited.get()
                 && self.cancellations.iter().any(|is_cancelled| is_cancelled()))
+    }
+
+    fn coordinates(&self, key: &Key) -> bool {
+        let Some(current) = &self.shared.ring else { return false };
+        let ring = current.get();
+        ring.replicas_of_key(key).first() == Some(&self.shared.me)
+    }
+
+    fn note_contention(&self, key: &Key) {
+        self.shared.contended.borrow_mut().insert(std::slice::from_ref(key), Instant::now());
+    }
+
+    fn note_fallback(&self, is_declined: bool) {
+        self.is_run.set(false);
+        // The lease of a run lacks the keys that are only read.
+        self.is_lease_final.set(false);
+        if is_declined {
+            let pause = self.began.get().elapsed().saturating_mul(RUN_PAUSE_FACTOR);
+            self.shared.runs_paused_until.set(Some(Instant::now() + pause.min(RUN_PAUSE_MAX)));
+        }
     }
 
     fn now(&self) -> Now {

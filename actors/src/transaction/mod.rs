@@ -27,6 +27,7 @@ use crate::{
     common::{
         admission::{AdmissionControl, Permit},
         clock::Clock,
+        current_ring::CurrentRing,
     },
     flow::{BatchTrace, CommandLog},
     messages::{NodeHandle, Routers, TransactionDeps, errors::NOT_ADMITTED},
@@ -49,6 +50,7 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::{
+    message::DataFormat,
     outcome::{CommandError, Outcome},
     overload::admission::Demand,
     ring::NodeId,
@@ -99,6 +101,8 @@ pub struct NodeLinks {
     pub routers: Routers,
     pub admission: AdmissionControl,
     pub log: CommandLog,
+    /// With the ring, a run prefers a primary key that this node coordinates.
+    pub ring: Option<CurrentRing>,
 }
 
 impl From<&NodeHandle> for NodeLinks {
@@ -108,6 +112,7 @@ impl From<&NodeHandle> for NodeLinks {
             routers: node.commands.clone(),
             admission: node.admission.clone(),
             log: node.command_log.clone(),
+            ring: Some(node.ring.current.clone()),
         }
     }
 }
@@ -128,6 +133,9 @@ pub(crate) struct TransactionsInner {
     pub(crate) writing_pipelines: Rc<()>,
     /// When those pipelines last saturated the node.
     pub(crate) saturated_at: Cell<Option<Instant>>,
+    ring: Option<CurrentRing>,
+    /// Until then no run starts, because the commands of one have needed an ordinary transaction.
+    runs_paused_until: Cell<Option<Instant>>,
     initiator: Initiator,
     /// The creation time, which is part of each transaction id.
     began: WallMillis,
@@ -187,6 +195,12 @@ impl TransactionsInner {
         self.deps.pages.as_ref().is_some_and(|pages| pages.store.paging().is_some())
     }
 
+    /// Whether every node now reads the step of a run, and runs are not paused.
+    pub(crate) fn may_run(&self) -> bool {
+        self.deps.pages.as_ref().is_some_and(|it| it.store.data_format() >= DataFormat::Runs.wire())
+            && self.runs_paused_until.get().is_none_or(|until| until <= Instant::now())
+    }
+
     /// The deadline of a transaction with this many keys.
     fn deadline_for(&self, keys: usize) -> Duration {
         let rounds = u32::try_from(keys.div_ceil(BATCH_KEYS_MAX)).unwrap_or(u32::MAX);
@@ -241,7 +255,7 @@ impl Transactions {
     #[must_use]
     pub fn new(
         me: NodeId,
-        NodeLinks { deps, routers, admission, log }: NodeLinks,
+        NodeLinks { deps, routers, admission, log, ring }: NodeLinks,
         clock: Clock,
         initiator: Initiator,
     ) -> Transactions {
@@ -255,6 +269,8 @@ impl Transactions {
             groups: deps.pages.as_ref().map(|it| it.groups.clone()).unwrap_or_default(),
             deps,
             clock,
+            ring,
+            runs_paused_until: Cell::default(),
             initiator,
             began,
             last: Cell::default(),

@@ -36,7 +36,7 @@ const PRUNE_MIN: usize = 64;
 /// For this long after a full disk has refused a batch, removals share none with other commands.
 const DISK_FULL_FOR: Duration = Duration::from_secs(10);
 
-/// Called with the changed keys, once they have applied the commit.
+/// Called with the changed keys, once the hot ones have applied the commit, or are about to.
 pub(crate) type OnApplied = Box<dyn FnOnce(&[Key])>;
 
 pub(crate) struct TxnGroup {
@@ -50,19 +50,24 @@ pub(crate) struct TxnGroup {
     pub(crate) unadmitted_since: Option<Time>,
     /// Whether the group has commands that need no transaction, and only share one to save round trips.
     pub(crate) is_optional: bool,
+    /// Whether the commands of the group's batch should execute in their votes.
+    pub(crate) is_run: bool,
+}
+
+fn may_write(request: &TxnRequest) -> bool {
+    match &request.body {
+        TxnBody::Args(args) => {
+            args.first().and_then(|name| table::find(name)).is_none_or(|it| !it.has("readonly"))
+        }
+        TxnBody::Operation(_, command) => !command.is_read(),
+        TxnBody::SetAll(_) | TxnBody::DeleteAll => true,
+    }
 }
 
 impl TxnGroup {
     fn demand(&self) -> Demand {
         let keys = self.requests.iter().map(|request| request.keys.len().max(1)).sum();
-        let may_write = |request: &Arc<TxnRequest>| match &request.body {
-            TxnBody::Args(args) => {
-                args.first().and_then(|name| table::find(name)).is_none_or(|it| !it.has("readonly"))
-            }
-            TxnBody::Operation(_, command) => !command.is_read(),
-            TxnBody::SetAll(_) | TxnBody::DeleteAll => true,
-        };
-        Demand { keys, is_write: self.requests.iter().any(may_write) }
+        Demand { keys, is_write: self.requests.iter().any(|it| may_write(it)) }
     }
 
     fn end_early(&mut self, results: TxnResults) {
@@ -95,6 +100,15 @@ pub(super) struct TxnQueue {
 impl TxnQueue {
     pub(super) fn contains(&self, key: &Key) -> bool {
         self.order.contains(key)
+    }
+
+    /// The sorted registers that a waiting group will lock. A run locks only those that it writes.
+    fn locked_by(&self, ticket: QueueTicket) -> Vec<Key> {
+        let Some(run) = self.waiting.get(&ticket).filter(|group| group.is_run) else {
+            return self.order.keys(ticket).cloned().collect();
+        };
+        let writers = run.requests.iter().filter(|it| may_write(it));
+        Vec::from_iter(BTreeSet::from_iter(writers.flat_map(|it| it.registers())))
     }
 
     /// Adds a group, and returns its ticket and the groups that must now start a batch.
@@ -208,7 +222,14 @@ impl TransactionsInner {
         requests: &[Arc<TxnRequest>],
         groups: &mut Vec<(QueueTicket, TxnGroup)>,
     ) -> BatchResult {
-        let mut execution = pin!(transaction::execute(driver, requests));
+        driver.is_run.set(groups.iter().any(|(_, group)| group.is_run) && self.may_run());
+        let mut execution = pin!(async {
+            if driver.is_run.get() {
+                transaction::execute_run(driver, requests).boxed_local().await
+            } else {
+                transaction::execute(driver, requests).await
+            }
+        });
         let [first, _, ..] = requests else { return execution.await };
         driver.is_alone.set(false);
         while !driver.is_alone.get() {
@@ -276,7 +297,7 @@ impl TransactionsInner {
         let mut driver = self.driver(false, self.deadline());
         driver.admission_wait.set(permit.waited);
         // Get the lease before forming the batch, so that the batch can grow during the wait.
-        let keys: Vec<Key> = self.queue.borrow().order.keys(first).cloned().collect();
+        let keys = self.queue.borrow().locked_by(first);
         // A longer list has a large transaction, which gets its own lease.
         if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX && self.expects_conflict(&keys) {
             driver.is_optional =
@@ -334,16 +355,23 @@ impl TransactionsInner {
             let _ = group.reply.send(own);
         }
 
+        // One round unlocks all keys of such a run. Its requests normally reach each coordinator
+        // before those of the next batch, which therefore starts at once.
+        let hands_over_early =
+            driver.is_run.get() && committed.as_ref().is_some_and(CommittedTxn::is_decided);
         if let Some(committed) = &mut committed {
             self.last_commit.set(Some(Instant::now()));
-            self.expedite_hot_keys(committed, &requests);
+            if !hands_over_early {
+                self.expedite_hot_keys(committed, &requests);
+            }
         }
         drop(requests);
 
-        // The next batch would only meet this one's intents, so it waits until they are applied.
+        // Otherwise the next batch would only meet this one's intents, and waits for their end.
         let mut finisher = self.cleanup_driver(false);
         finisher.trace = driver.trace;
         finisher.window = driver.window;
+        finisher.is_run.set(hands_over_early);
         let (committed, mut driver) = (&committed, Some(driver));
         let key_count = committed.as_ref().map_or(0, CommittedTxn::key_count);
         let deadline = self.deadline_for(key_count);
@@ -365,7 +393,8 @@ impl TransactionsInner {
             for (on_applied, written) in callbacks {
                 on_applied(&written);
             }
-            let is_free = |key: &Key| committed.as_ref().is_none_or(|it| !it.defers(key));
+            let is_free =
+                |key: &Key| hands_over_early || committed.as_ref().is_none_or(|it| !it.defers(key));
             self.queue.borrow_mut().waiting.extend(others);
             let first = self.queue.borrow_mut().release(&answered, is_free);
             self.start_batches(first);

@@ -72,8 +72,13 @@ fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
         pages: None,
         spans: Default::default(),
     };
-    let node =
-        NodeLinks { deps, routers, admission: AdmissionControl::idle(), log: Default::default() };
+    let node = NodeLinks {
+        deps,
+        routers,
+        admission: AdmissionControl::idle(),
+        log: Default::default(),
+        ring: None,
+    };
     let transactions = Transactions::new(NodeId(1), node, Clock::system(), Initiator::Clients);
     runtime.block_on(test(transactions));
 }

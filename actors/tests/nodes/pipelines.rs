@@ -14,19 +14,22 @@ use simpledynamo_actors::{
     transaction::{FrontEnd, Initiator, NodeLinks, Transactions},
 };
 use simpledynamo_data::{
+    dispatch::run::RunStep,
     frame::Frame,
     operation::{Command, Context, TxnReply, TxnStep},
     value::{
-        Datum, Key,
+        Datum, Key, Value,
         intent::{ANY_VERSION, Intent, TxnId},
     },
 };
 use simpledynamo_protocol::{
     execution::{Body, pipeline::Work},
+    message::DataFormat,
     outcome::Outcome,
+    pages::{PageName, PageStore, Paging, TreeNode},
     ring::{NodeId, Position},
 };
-use std::{cell::Cell, collections::VecDeque, future::poll_fn, rc::Rc, time::Duration};
+use std::{cell::Cell, collections::VecDeque, future::poll_fn, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep, timeout},
@@ -349,5 +352,129 @@ fn a_node_stays_saturated_between_two_rounds_of_pipelines() -> Result<(), Failur
         Some([soon, start_batch(&transactions, "late").await.is_some()])
     })?;
     assert_eq!(are_batched, [false, true]);
+    Ok(())
+}
+
+const PEER: NodeId = NodeId(5556);
+
+/// A proxy of the routers that counts the steps of runs.
+struct RunRouter {
+    routers: Routers,
+    steps: Rc<Cell<usize>>,
+    /// If set, it keeps the requests that would unlock a key.
+    held: Option<Vec<Submission>>,
+}
+
+impl Actor for RunRouter {
+    type Context = actix::Context<Self>;
+}
+
+impl Handler<MessageBatch<Submission>> for RunRouter {
+    type Result = ();
+
+    fn handle(&mut self, submissions: MessageBatch<Submission>, _: &mut Self::Context) {
+        for it in submissions.take(VecDeque::new()) {
+            let is_step = RunStep::of(&it.execute.command).is_some();
+            self.steps.update(|count| count + usize::from(is_step));
+            match &mut self.held {
+                Some(held) if it.execute.command.name() == "FINISH" => held.push(it),
+                _ => self.routers.submit_step(it.execute, it.entry, it.batch),
+            }
+        }
+    }
+}
+
+/// Returns a connection with its count of the steps of runs. A run at [`PEER`] never ends.
+fn run_connection(handle: &NodeHandle, me: NodeId) -> (Connection<()>, Rc<Cell<usize>>) {
+    let steps = Rc::new(Cell::new(0));
+    let held = (me == PEER).then(Vec::new);
+    let proxy = RunRouter { routers: handle.commands.clone(), steps: Rc::clone(&steps), held };
+    let routers = MessageBatcher::<Submission>::new(proxy.start().recipient()).into();
+    let links = NodeLinks { routers, ..NodeLinks::from(handle) };
+    let transactions = Transactions::new(me, links, Clock::with_wall(|| 1_000), Initiator::Program);
+    (Connection::new(Executor::new(&transactions, Context::new(0, 1 << 20))), steps)
+}
+
+fn five_writes_and_a_read() -> Vec<Body> {
+    let mut commands = increments(&keys("k", 5));
+    commands.push(Body::OnKey("unwritten".into(), Command::Get));
+    commands
+}
+
+/// An empty store in a cluster whose oldest node has this format.
+struct CommonFormat(DataFormat);
+
+impl PageStore for CommonFormat {
+    fn paging(&self) -> Option<&'static Paging> {
+        Some(&Paging::DEFAULT)
+    }
+
+    fn data_format(&self) -> u32 {
+        self.0.wire()
+    }
+
+    fn cached(&self, _: &Key, _: PageName) -> Option<Arc<TreeNode>> {
+        None
+    }
+
+    fn load(&self, _: &Key, _: PageName) -> Option<Arc<TreeNode>> {
+        None
+    }
+
+    fn cache(&self, _: &Key, _: &[(PageName, Value)]) {}
+}
+
+#[test]
+fn a_run_needs_the_data_format_of_every_peer() -> Result<(), Failure> {
+    for (format, expected) in [(DataFormat::Groups, 0), (DataFormat::Runs, 5)] {
+        let (outcomes, steps) = start()?.inside(NODE, move |mut handle| async move {
+            handle.transactions.pages.as_mut()?.store = Arc::new(CommonFormat(format));
+            let (mut connection, steps) = run_connection(&handle, NODE);
+            Some((send(&mut connection, five_writes_and_a_read(), ms(2_000)).await, steps.get()))
+        })?;
+        assert_eq!((outcomes.iter().flatten().count(), steps), (6, expected));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_run_with_a_large_value_falls_back_and_pauses_further_runs() -> Result<(), Failure> {
+    let counts = start()?.inside(NODE, |handle| async move {
+        let grow = Command::SetRange { offset: 99_999, value: "v".into() };
+        executor(&handle).execute_on_key(&"large".into(), grow).await.ok()?;
+        let (mut connection, steps) = run_connection(&handle, NODE);
+        let mut counts = Vec::new();
+        for pause in [0, 0, 5_000] {
+            sleep(ms(pause)).await;
+            let mut commands = five_writes_and_a_read();
+            commands.push(Body::OnKey("large".into(), Command::Get));
+            let outcomes = send(&mut connection, commands, ms(2_000)).await;
+            counts.push(steps.take());
+            assert_eq!(outcomes[0], Ok(Frame::length(counts.len())));
+        }
+        Some(counts)
+    })?;
+    assert_eq!(counts, [5, 0, 5]);
+    Ok(())
+}
+
+#[test]
+fn the_run_of_a_dead_node_stalls_another_for_under_250_ms() -> Result<(), Failure> {
+    let mut t = start()?;
+    let (outcomes, steps) = t.inside(PEER, |handle| async move {
+        let (mut connection, steps) = run_connection(&handle, PEER);
+        Some((send(&mut connection, five_writes_and_a_read(), ms(100)).await, steps.get()))
+    })?;
+    assert_eq!((outcomes.len(), steps), (0, 5));
+    t.crash(PEER);
+    let (outcomes, steps, took) = t.inside(NODE, |handle| async move {
+        let (mut connection, steps) = run_connection(&handle, NODE);
+        let began = Instant::now();
+        let outcomes = send(&mut connection, five_writes_and_a_read(), ms(2_000)).await;
+        Some((outcomes, steps.get(), began.elapsed()))
+    })?;
+    assert!(steps > 5, "no key was locked");
+    assert!(outcomes[..5].iter().all(|it| *it == Ok(Frame::Int(1))), "{outcomes:?}");
+    assert!(took < ms(250), "{took:?}");
     Ok(())
 }

@@ -282,7 +282,7 @@ impl<T> Pipeline<T> {
                 match (operation.route, done) {
                     (Some(Route::KeyBatch(_)), 0) => declined.key_batch = true,
                     // Reads of keys that change so often are faster one by one.
-                    (Some(Route::OrderedReads(_)), ..3) | (_, 0) => declined.batch = true,
+                    (Some(Route::Snapshot(_)), ..3) | (_, 0) => declined.batch = true,
                     _ => {}
                 }
             }

@@ -6,7 +6,8 @@
 use super::{Body, DataCommand, command::CommandKind};
 use crate::{message::DataFormat, transaction::limits::GROUP_BATCH_BYTES_MAX};
 use simpledynamo_data::{
-    operation::Command,
+    dispatch::run,
+    operation::{Command, Condition, Expiry},
     value::{Key, key_groups::KeyGroups},
 };
 
@@ -37,12 +38,13 @@ pub enum Route {
     Single,
     /// Commands on one key are [one request](super::key_batch).
     KeyBatch(usize),
-    /// `GET`s take [two rounds](super::read_in_order).
-    OrderedReads(usize),
-    /// `MGET` and `EXISTS` read a [snapshot](crate::transaction::snapshot()).
-    Snapshot,
+    /// Two rounds of reads without locks serve [several `GET`s](super::read_in_order), or
+    /// [one `MGET` or `EXISTS`](crate::transaction::snapshot()).
+    Snapshot(usize),
     /// Commands of any kind enter the node's transaction queue together.
     Batch(usize),
+    /// A batch whose commands [execute in their votes](crate::transaction::execute_run).
+    Run(usize),
     /// Each key of `MGET`, `EXISTS`, `MSET` or `DEL` is a request of its own.
     KeyByKey,
 }
@@ -52,8 +54,11 @@ impl Route {
     #[inline]
     pub fn commands(self) -> usize {
         match self {
-            Route::KeyBatch(count) | Route::OrderedReads(count) | Route::Batch(count) => count,
-            Route::Local | Route::Single | Route::Snapshot | Route::KeyByKey => 1,
+            Route::KeyBatch(count)
+            | Route::Snapshot(count)
+            | Route::Batch(count)
+            | Route::Run(count) => count,
+            Route::Local | Route::Single | Route::KeyByKey => 1,
         }
     }
 }
@@ -70,6 +75,10 @@ pub trait Conditions {
     fn may_batch_writes(&self) -> bool;
     /// Whether the processors limit the rate of writes. A batch then only adds work.
     fn is_saturated(&self) -> bool;
+    /// Whether all nodes have `DataFormat::Runs`, and a run is likely to commit.
+    fn may_run(&self) -> bool {
+        false
+    }
 }
 
 /// Chooses the route of `first`, which the commands that wait behind it may share.
@@ -85,7 +94,7 @@ pub fn plan(first: &DataCommand, behind: &[&DataCommand], node: &impl Conditions
         Body::Call { keys, .. } if keys.is_empty() => Route::Local,
         Body::Call { .. } => Route::Batch(1),
         _ if first.keys().len() < 2 || !node.supports(DataFormat::Pages) => Route::KeyByKey,
-        Body::GetAll(_) | Body::CountAll(_) => Route::Snapshot,
+        Body::GetAll(_) | Body::CountAll(_) => Route::Snapshot(1),
         Body::SetAll(..) | Body::DeleteAll(_) => Route::Batch(1),
     }
 }
@@ -140,13 +149,24 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     let members = leading(commands, |it| may_share(it) && groups.only_group(it.keys()) == group);
     let is_free = |it: &DataCommand| !it.keys().iter().any(|key| node.is_contended(key));
     let reads = leading(members, DataCommand::is_read);
+    // A run does not lock the keys that it only reads, so a long one need not end before reads.
+    if group.is_none()
+        && members.len() >= CONTENDED_MIN
+        && reads.len() < members.len()
+        && node.may_run()
+        && node.may_batch_writes()
+        && !node.is_saturated()
+        && suits_run(members, groups)
+    {
+        return Some(Route::Run(members.len()));
+    }
     if group.is_none() && reads.len() >= READS_MIN {
         let is_get = |it: &DataCommand| matches!(it.body, Body::OnKey(_, Command::Get));
         let gets = leading(reads, is_get).len();
         // After repeated conflicts, even a read-only batch locks its keys.
         let free = leading(reads, is_free).len();
         return match gets >= free {
-            true => (gets >= READS_MIN).then_some(Route::OrderedReads(gets.min(ORDERED_READS_MAX))),
+            true => (gets >= READS_MIN).then_some(Route::Snapshot(gets.min(ORDERED_READS_MAX))),
             false => (free >= READS_MIN).then_some(Route::Batch(free)),
         };
     }
@@ -161,7 +181,36 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     if count < CONTENDED_MIN {
         count = count.min(leading(members, is_free).len());
     }
-    (count >= WRITES_MIN && !node.is_saturated()).then_some(Route::Batch(count))
+    if count < WRITES_MIN || node.is_saturated() {
+        return None;
+    }
+    let is_run = node.may_run() && suits_run(members.get(..count)?, groups);
+    Some(if is_run { Route::Run(count) } else { Route::Batch(count) })
+}
+
+/// Whether each key can execute its share of the commands alone, and a run is their cheapest route.
+fn suits_run(commands: Commands<'_>, groups: &KeyGroups) -> bool {
+    let is_divisible = |it: &DataCommand| match (&it.body, it.kind()) {
+        (_, CommandKind::OpenEnded) => false,
+        (Body::Call { args, .. }, _) => run::divide(args).is_some(),
+        (Body::OnKey(_, Command::Call(call)), CommandKind::Transaction) => {
+            call.args().is_some_and(|args| run::divide(&args).is_some())
+        }
+        _ => true,
+    };
+    let is_blind_set = |it: &DataCommand| match &it.body {
+        Body::OnKey(_, Command::Set { condition, expiry, get, .. }) => {
+            *condition == Condition::Always && *expiry == Expiry::Clear && !*get
+        }
+        body => matches!(body, Body::SetAll(..)),
+    };
+    let keys = || commands.iter().flat_map(|it| it.keys());
+    let first = keys().next();
+    !commands.iter().all(|it| is_blind_set(it))
+        && !commands.iter().all(|it| matches!(it.body, Body::DeleteAll(_)))
+        && keys().any(|key| Some(key) != first)
+        && keys().all(|key| groups.only_group(std::slice::from_ref(key)).is_none())
+        && commands.iter().all(|it| is_divisible(it))
 }
 
 /// Whether a command may be in a batch with other commands of its client.

@@ -37,6 +37,9 @@ impl Conditions for Node {
     fn is_saturated(&self) -> bool {
         self.0 == "saturated"
     }
+    fn may_run(&self) -> bool {
+        matches!(self.0, "runs" | "events" | "saturated" | "full")
+    }
 }
 
 impl Node {
@@ -107,24 +110,41 @@ fn each_kind_of_pipeline_has_its_route() {
         ("", "INCR a;GET a;PING;INCR a", &[KeyBatch(3)]),
         ("", "100*INCR a;5*INCR k#", &[KeyBatch(100), Batch(5)]),
         ("", "GET a;STRLEN a", &[Batch(2)]),
-        ("", "GET a;GET hot;GET c", &[OrderedReads(3)]),
+        ("", "GET a;GET hot;GET c", &[Snapshot(3)]),
         ("", "3*HLEN k#;HLEN hot", &[Batch(3), Single]),
-        ("", "MGET a b", &[Snapshot]),
+        ("", "MGET a b", &[Snapshot(1)]),
         ("", "MGET a", &[KeyByKey]),
         ("old", "DEL a b;5*INCR k#", &[KeyByKey, Single, Single, Single, Single, Single]),
         ("", "DEL a b", &[Batch(1)]),
         ("", "GET a;MULTI b;PING;MULTI c d;MGET e f;DEL g h;EVAL s 1 i", &[Batch(6)]),
         ("events", "5*INCR a", &[Batch(5)]),
         ("", "101*MULTI k#", &[Batch(32), Batch(64), Batch(5)]),
-        ("", "5*INCR k#;16*GET k#", &[Batch(5), OrderedReads(16)]),
+        ("", "5*INCR k#;16*GET k#", &[Batch(5), Snapshot(16)]),
         ("", &large, &[Batch(5), Single, Batch(5)]),
-        ("", &wide, &[Batch(5), Snapshot]),
+        ("", &wide, &[Batch(5), Snapshot(1)]),
         ("", "5*INCR k#;INCR hot;5*INCR l#", &[Batch(5), Single, Batch(5)]),
         ("", "INCR hot;31*INCR k#", &[Batch(32)]),
         ("", "5*INCR k#;INCR q:a;MULTI q:a q:b;INCR l", &[Batch(5), Batch(2), Single]),
         ("saturated", "5*INCR k#", &[Single; 5]),
         ("saturated", "5*INCR q:#;2*MULTI a b", &[Batch(5), Batch(2)]),
         ("full", "5*LPOP k#", &[Single; 5]),
+        ("runs", "4*INCR k#", &[Single; 4]),
+        ("runs", "MULTI a b", &[Batch(1)]),
+        ("runs", "GET a;MULTI b;PING;MULTI c d;MGET e f;DEL g h;EVAL s 1 i", &[Run(6)]),
+        ("runs", "5*INCR k#;16*GET k#", &[Run(5), Snapshot(16)]),
+        ("runs", "30*GET k#;INCR hot;GET a", &[Run(32)]),
+        ("runs", "32*GET k#", &[Snapshot(32)]),
+        ("runs", "5*INCR k#;INCR hot;5*INCR l#", &[Run(5), Single, Run(5)]),
+        ("runs", "32*SET k# v", &[Batch(32)]),
+        ("runs", "5*DEL k# l#", &[Batch(5)]),
+        ("runs", "5*INCR k#;RENAME a b", &[Batch(6)]),
+        ("runs", "5*INCR k#;MOVE a 1", &[Batch(6)]),
+        ("runs", "5*INCR k#;MULTI a q:a", &[Batch(6)]),
+        ("runs", "32*INCR q:#", &[Batch(32)]),
+        ("events", "5*INCR k#;MULTI a", &[Run(6)]),
+        ("events", "5*INCR k#;MULTI a b", &[Batch(6)]),
+        ("saturated", "32*INCR k#", &[Single; 32]),
+        ("full", "32*LPOP k#", &[Single; 32]),
     ];
     for (state, lines, expected) in rows {
         let node = Node::new(state);
@@ -144,7 +164,7 @@ fn a_route_that_gains_nothing_is_not_taken_again() {
     let node = Node::new("");
     let rows: [(&str, usize, &[Route]); 2] = [
         ("5*INCR a", 0, &[Route::KeyBatch(5), Route::Batch(5), Route::Single]),
-        ("9*GET k#", 1, &[Route::OrderedReads(9), Route::Single]),
+        ("9*GET k#", 1, &[Route::Snapshot(9), Route::Single]),
     ];
     for (lines, done, routes) in rows {
         let mut pipeline = node.pipeline(PipelineMode::Ordered, lines);
