@@ -5,7 +5,7 @@ use actix::{Actor, AsyncContext};
 use simpledynamo_actors::{
     harness::{
         Cluster, Config, Failure, Faults, Mix, Sim, WALL_START, ms, sim,
-        swarm::{Case, Figures, swarm},
+        swarm::{Case, Figures, Selection, swarm},
     },
     messages::{Execute, NodeHandle, Phase, Verdict},
     settings::Replication,
@@ -150,6 +150,20 @@ fn swarm_of_fixed_seeds_finds_nothing() {
         "hostile script",
     ] {
         assert!(stats.faults.contains_key(fault), "no {fault}: {stats}");
+    }
+}
+
+#[test]
+fn swarm_draws_runs_with_both_strategies() {
+    for replication in [Replication::Quorum, Replication::Chain] {
+        let selection = Selection { replication: Some(replication), ..Selection::default() };
+        let cases = (0..200).map(|seed| Case::draw(seed).select(selection.clone()));
+        let has_runs = cases.filter(Case::has_pipelines).any(|case| {
+            let outcome = case.run();
+            assert!(outcome.verdict.is_ok(), "{outcome}");
+            outcome.run_steps > 0
+        });
+        assert!(has_runs, "{}", replication.name());
     }
 }
 

@@ -24,6 +24,7 @@ use crate::{
     common::current_ring::CurrentRing,
     storage::{MemoryIdentity, Store},
 };
+use simpledynamo_data::dispatch::run::RunStep;
 use simpledynamo_protocol::{
     effect::Write,
     message::{Message, NewRing},
@@ -59,6 +60,8 @@ pub(super) struct Invariants {
     pub(super) checks: u64,
     /// The number of tombstone rows that were collected.
     pub(super) collected: u64,
+    /// The number of requests whose commands execute in a vote.
+    pub(super) run_steps: u64,
 }
 
 impl Invariants {
@@ -83,6 +86,7 @@ impl Invariants {
             are_void: false,
             checks: 0,
             collected: 0,
+            run_steps: 0,
         }
     }
 
@@ -130,6 +134,20 @@ impl Invariants {
                 .and_then(|()| self.promises.check(from, to, message))
                 .and_then(|()| self.fence.check((from, to), message, self.maps.epoch_of(from)))
                 .and_then(|()| disk.map_or(Ok(()), |disk| ceiling::check(message, disk)));
+        }
+        if let Message::Request(request) = message
+            && let Some(step) = RunStep::of(&request.command)
+        {
+            self.run_steps += 1;
+            // Only such a request records an answer that changes nothing.
+            if request.attempt > 1 && !request.record {
+                self.violate(|| {
+                    format!(
+                        "invariant violated: a retried step of {} is not recorded",
+                        step.intent.txn
+                    )
+                });
+            }
         }
         if let Err(rule) = checked {
             self.violate(|| format!("invariant violated ({rule}): {from} sends {message}"));

@@ -118,6 +118,9 @@ pub struct Outcome {
     /// The number of ring maps that were decided.
     #[doc(hidden)]
     pub ring_maps: u64,
+    /// The number of requests between nodes whose commands execute in a vote.
+    #[doc(hidden)]
+    pub run_steps: u64,
     /// The number of states that were chosen.
     pub chosen: u64,
     /// The number of invariant checks.
@@ -233,6 +236,7 @@ impl Case {
             copied: 0,
             pages: BTreeMap::new(),
             ring_maps: 0,
+            run_steps: 0,
             chosen: 0,
             checks: 0,
             undecided: 0,
@@ -516,6 +520,7 @@ impl Outcome {
         self.undecided = self.undecided_keys.len() as u64;
         let wire = t.world.wire.borrow();
         let invariants = &wire.invariants;
+        self.run_steps = invariants.run_steps;
         self.ring_maps = invariants.maps.newest().epoch();
         (self.checks, self.chosen) = (invariants.checks, invariants.chosen());
         (self.collected, self.copied) = (invariants.collected, wire.copied);

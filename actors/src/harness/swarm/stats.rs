@@ -42,6 +42,9 @@ pub struct Figures {
     /// The runs whose ring has changed, and their ring maps.
     #[doc(hidden)]
     pub rings: (u64, u64),
+    /// The requests whose commands execute in a vote, by replication strategy.
+    #[doc(hidden)]
+    pub run_steps: BTreeMap<&'static str, u64>,
     /// States that were chosen.
     pub chosen: u64,
     /// The number of invariant checks.
@@ -79,6 +82,9 @@ impl Figures {
         }
         self.rings.0 += u64::from(outcome.ring_maps > 0);
         self.rings.1 += outcome.ring_maps;
+        if outcome.run_steps > 0 {
+            *self.run_steps.entry(outcome.replication.name()).or_default() += outcome.run_steps;
+        }
         self.relearned += outcome.relearned;
         self.collected += outcome.collected;
         self.copied += outcome.copied;
@@ -147,6 +153,10 @@ impl fmt::Display for Figures {
         write_counts(f, &self.faults, 6)?;
         if let (runs @ 1.., maps) = self.rings {
             writeln!(f, "ring        changed in {runs} runs, by {maps} maps")?;
+        }
+        if !self.run_steps.is_empty() {
+            write!(f, "pipelines   votes with commands:")?;
+            write_counts(f, &self.run_steps, 2)?;
         }
         if self.paged > 0 {
             write!(f, "pages       in {} runs:", self.paged)?;
