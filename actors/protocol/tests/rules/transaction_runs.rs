@@ -131,7 +131,7 @@ fn commands_of_every_divisible_kind_execute_in_their_votes() {
         call("GET cache"),
         call("GET expired"),
         script(limiter, "rate"),
-        request(events::wrap(&words("INCR rate")), 0),
+        call("INCR rate"),
         call("LPOP rate"),
         multi("HINCRBY views n 5;HSET seen at 7;INCR views;HGETALL views"),
         call("SETEX session 60 v"),
@@ -377,4 +377,13 @@ fn the_keys_of_a_transaction_expire_together() {
         ask(&keys, "SET z v PXAT 100");
         assert_eq!(show(Frame::Array(keys.run_batch(&[multi("GET a;GET z")]))), replies);
     }
+}
+
+#[test]
+fn a_vote_reports_keyspace_events() {
+    let keys = Scenario { is_run: true, ..Scenario::default() };
+    let mut replies = keys.run_batch(&[request(events::wrap(&words("INCR a")), 0), call("GET b")]);
+    let (reply, reported) = events::split(replies.remove(0)).unwrap();
+    assert_eq!((reply, keys.executions.get()), (Frame::Int(1), 0));
+    assert!(reported.iter().any(|event| event.name == "incrby"));
 }
