@@ -33,7 +33,7 @@ pub enum DataFormat {
     Multicast,
     /// Key groups. Older versions cannot be part of a cluster that has them.
     Groups,
-    /// The transaction step `Run`, and its replies in deduplication tables.
+    /// Commands that execute in their votes. Stored data does not change.
     Runs,
 }
 
@@ -58,8 +58,7 @@ impl DataFormat {
             Self::Ring => DirectoryFormat(7),
             Self::Chunks => DirectoryFormat(8),
             Self::Multicast => DirectoryFormat(9),
-            Self::Groups => DirectoryFormat(10),
-            Self::Runs => DirectoryFormat(11),
+            Self::Groups | Self::Runs => DirectoryFormat(10),
         }
     }
 }
@@ -131,7 +130,7 @@ mod tests {
             Chunks => (7, 8),
             Multicast => (8, 9),
             Groups => (9, 10),
-            Runs => (10, 11),
+            Runs => (10, 10),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");
