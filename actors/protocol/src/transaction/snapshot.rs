@@ -39,6 +39,9 @@ pub async fn snapshot(
 ) -> Result<Vec<KeySummary>, SnapshotError> {
     let length = |summary: &KeySummary| summary.value.as_ref().map_or(0, |value| value.len());
     let (began, mut bytes) = (registers.now().steady, 0);
+    // The router would otherwise hash each key in every round.
+    let mut keys = keys.to_vec();
+    keys.iter_mut().for_each(Key::cache_prefix);
     // Each key with its last read, and whether that read is out of date.
     let mut reads: Vec<_> = keys.iter().map(|key| (key, KeySummary::default(), true)).collect();
     for _ in 0..CHECKS_MAX {
