@@ -37,6 +37,9 @@ impl LiveRows {
         new: (u64, Option<WallMillis>),
     ) {
         self.all = (self.all + new.0).saturating_sub(old.0);
+        if old.1 == new.1 {
+            return;
+        }
         if let Some(at) = new.1 {
             *self.expiries.entry(at).or_default() += 1;
             self.expiring += 1;
