@@ -150,14 +150,13 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     let is_free = |it: &DataCommand| !it.keys().iter().any(|key| node.is_contended(key));
     let reads = leading(members, DataCommand::is_read);
     // A run does not lock the keys that it only reads, so a long one need not end before reads.
-    if group.is_none()
+    let may_be_long_run = group.is_none()
         && members.len() >= CONTENDED_MIN
         && reads.len() < members.len()
         && node.may_run()
         && node.may_batch_writes()
-        && !node.is_saturated()
-        && suits_run(members, groups)
-    {
+        && !node.is_saturated();
+    if may_be_long_run && suits_run(members, groups) {
         return Some(Route::Run(members.len()));
     }
     if group.is_none() && reads.len() >= READS_MIN {
@@ -184,7 +183,8 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     if count < WRITES_MIN || node.is_saturated() {
         return None;
     }
-    let is_run = node.may_run() && suits_run(members.get(..count)?, groups);
+    let is_rejected = may_be_long_run && count == members.len();
+    let is_run = !is_rejected && node.may_run() && suits_run(members.get(..count)?, groups);
     Some(if is_run { Route::Run(count) } else { Route::Batch(count) })
 }
 
