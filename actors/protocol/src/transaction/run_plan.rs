@@ -177,8 +177,9 @@ fn divide_call(request: &TxnRequest, args: &[Bytes]) -> Option<Parts> {
     };
     let mut parts: Vec<(Bytes, Vec<Vec<Bytes>>)> = Vec::new();
     let mut order = Vec::with_capacity(queued.len());
+    let mut indexes = BTreeMap::new();
     for (name, command) in queued {
-        let at = parts.iter().position(|part| part.0 == name).unwrap_or(parts.len());
+        let at = *indexes.entry(name.clone()).or_insert(parts.len());
         if at == parts.len() {
             parts.push((name, Vec::new()));
         }
