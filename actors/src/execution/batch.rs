@@ -22,8 +22,6 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 /// `SET`s vote without a read only this soon after a batch has committed. A vote at a primary key
 /// without a quorum would leave the other keys locked, and a read finds such a key first.
 const BLIND_FOR: Duration = Duration::from_millis(20);
-/// The same for a run without reads. A run with a key that does not vote can always abort.
-const RUN_FOR: Duration = Duration::from_secs(1);
 
 /// See the fields of [`TxnGroup`].
 #[derive(Clone, Copy, Default)]
@@ -42,12 +40,10 @@ impl Executor {
     ) -> Vec<Outcome<TxnResult>> {
         let is_optional =
             commands.len() > 1 && commands.iter().any(|it| !matches!(it.body, Body::Call { .. }));
-        let has_commit_within =
-            |span: Duration| self.node.last_commit.get().is_some_and(|at| at.elapsed() < span);
-        let is_run = matches!(route, Route::Run(_))
-            && (has_commit_within(RUN_FOR) || commands.iter().any(DataCommand::is_read));
-        let may_be_blind =
-            is_optional && has_commit_within(BLIND_FOR) && self.caller.reaches_all_peers();
+        let is_run = matches!(route, Route::Run(_));
+        let may_be_blind = is_optional
+            && self.node.last_commit.get().is_some_and(|at| at.elapsed() < BLIND_FOR)
+            && self.caller.reaches_all_peers();
         let mut requests = Vec::with_capacity(commands.len());
         let mut keys = 0;
         for command in commands {
@@ -119,6 +115,7 @@ impl Executor {
             unadmitted_since: (!self.is_admitted).then(|| self.node.admission.now()),
             is_optional,
             is_run,
+            run_pause: self.run_pause.clone(),
         };
         self.node.submit(group).await
     }

@@ -42,7 +42,9 @@ impl Conditions for NodeConditions<'_> {
     }
 
     fn may_run(&self) -> bool {
-        self.executor.node.may_run() && self.executor.caller.reaches_all_peers()
+        self.executor.node.may_run()
+            && self.executor.run_pause.is_over()
+            && self.executor.caller.reaches_all_peers()
     }
 
     fn is_saturated(&self) -> bool {

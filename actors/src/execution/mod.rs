@@ -19,7 +19,7 @@ use crate::{
     common::clock::Clock,
     flow::CommandTrace,
     messages::errors,
-    transaction::{ABANDONED, Cancellation, Transactions, TransactionsInner},
+    transaction::{ABANDONED, Cancellation, RunPause, Transactions, TransactionsInner},
 };
 use conditions::NodeConditions;
 use simpledynamo_data::{
@@ -47,6 +47,7 @@ pub struct Executor {
     caller: Rc<dyn Caller>,
     is_admitted: bool,
     is_cancelled: Option<Cancellation>,
+    run_pause: RunPause,
 }
 
 impl Executor {
@@ -56,6 +57,7 @@ impl Executor {
             caller: Rc::new(caller),
             is_admitted: false,
             is_cancelled: None,
+            run_pause: RunPause::default(),
         }
     }
 

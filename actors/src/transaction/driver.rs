@@ -48,7 +48,7 @@ const PAUSE_MIN: Duration = Duration::from_micros(500);
 const CREDIT_MAX: Duration = PAUSE_MAX.saturating_mul(3);
 /// A conflict is retried this often even after the time limit, which one slow key can use up.
 const TRIES_MIN: u32 = 7;
-/// The pause of a node's runs, as a multiple of the time that a declined one has wasted.
+/// The pause of a caller's runs, as a multiple of the time that a declined one has wasted.
 const RUN_PAUSE_FACTOR: u32 = 16;
 const RUN_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// A run holds locks during all its rounds, so it may have this many requests in flight even if its
@@ -70,6 +70,8 @@ pub(crate) struct TxnDriver {
     pub(crate) window: usize,
     /// Whether the batch's commands execute in their votes.
     pub(super) is_run: Cell<bool>,
+    /// The keys that have declined a run, and the end of the pause for their callers.
+    pub(super) declined: Cell<Option<(BTreeSet<Key>, Instant)>>,
     /// Whether the batch is a large transaction, whose lease has only its primary key.
     is_large: Cell<bool>,
     /// Set for a long script, whose lease guards its reservation.
@@ -117,6 +119,7 @@ impl TransactionsInner {
             time_limit: Cell::new(time_limit),
             window: BATCH_KEYS_MAX,
             is_run: Cell::new(false),
+            declined: Cell::default(),
             is_large: Cell::new(false),
             long_script: RefCell::default(),
             began: Cell::new(Instant::now()),
@@ -306,13 +309,13 @@ impl Registers for TxnDriver {
         self.shared.contended.borrow_mut().insert(std::slice::from_ref(key), Instant::now());
     }
 
-    fn note_fallback(&self, is_declined: bool) {
+    fn note_fallback(&self, declined: BTreeSet<Key>) {
         self.is_run.set(false);
         // The lease of a run lacks the keys that are only read.
         self.is_lease_final.set(false);
-        if is_declined {
+        if !declined.is_empty() {
             let pause = self.began.get().elapsed().saturating_mul(RUN_PAUSE_FACTOR);
-            self.shared.runs_paused_until.set(Some(Instant::now() + pause.min(RUN_PAUSE_MAX)));
+            self.declined.set(Some((declined, Instant::now() + pause.min(RUN_PAUSE_MAX))));
         }
     }
 

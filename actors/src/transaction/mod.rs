@@ -21,7 +21,10 @@ mod tests;
 
 pub use bulk_load::BulkLoad;
 pub use lease_manager::LeaseManager;
-pub(crate) use {driver::NARROW_WINDOW, queue::TxnGroup};
+pub(crate) use {
+    driver::NARROW_WINDOW,
+    queue::{RunPause, TxnGroup},
+};
 
 use crate::{
     common::{
@@ -134,8 +137,6 @@ pub(crate) struct TransactionsInner {
     /// When those pipelines last saturated the node.
     pub(crate) saturated_at: Cell<Option<Instant>>,
     ring: Option<CurrentRing>,
-    /// Until then no run starts, because the commands of one have needed an ordinary transaction.
-    runs_paused_until: Cell<Option<Instant>>,
     initiator: Initiator,
     /// The creation time, which is part of each transaction id.
     began: WallMillis,
@@ -195,10 +196,9 @@ impl TransactionsInner {
         self.deps.pages.as_ref().is_some_and(|pages| pages.store.paging().is_some())
     }
 
-    /// Whether every node now reads the step of a run, and runs are not paused.
+    /// Whether every node now reads the step of a run.
     pub(crate) fn may_run(&self) -> bool {
         self.deps.pages.as_ref().is_some_and(|it| it.store.data_format() >= DataFormat::Runs.wire())
-            && self.runs_paused_until.get().is_none_or(|until| until <= Instant::now())
     }
 
     /// The deadline of a transaction with this many keys.
@@ -270,7 +270,6 @@ impl Transactions {
             deps,
             clock,
             ring,
-            runs_paused_until: Cell::default(),
             initiator,
             began,
             last: Cell::default(),

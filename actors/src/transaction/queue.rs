@@ -19,6 +19,7 @@ use simpledynamo_protocol::transaction::{
 };
 use simpledynamo_protocol::{overload::admission::Demand, time::Time};
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     pin::pin,
     rc::Rc,
@@ -39,6 +40,16 @@ const DISK_FULL_FOR: Duration = Duration::from_secs(10);
 /// Called with the changed keys, once the hot ones have applied the commit, or are about to.
 pub(crate) type OnApplied = Box<dyn FnOnce(&[Key])>;
 
+/// The time until which a caller takes part in no run, because one of its keys has declined one.
+#[derive(Clone, Default)]
+pub(crate) struct RunPause(Rc<Cell<Option<Instant>>>);
+
+impl RunPause {
+    pub(crate) fn is_over(&self) -> bool {
+        self.0.get().is_none_or(|until| until <= Instant::now())
+    }
+}
+
 pub(crate) struct TxnGroup {
     pub(crate) requests: Vec<Arc<TxnRequest>>,
     pub(crate) traces: Vec<CommandTrace>,
@@ -52,6 +63,16 @@ pub(crate) struct TxnGroup {
     pub(crate) is_optional: bool,
     /// Whether the commands of the group's batch should execute in their votes.
     pub(crate) is_run: bool,
+    pub(crate) run_pause: RunPause,
+}
+
+/// Returns how many of the groups share a batch, and whether that is a run. A run shares none with
+/// a group that needs an ordinary transaction, which would lock the keys that the run only reads.
+fn shared_prefix(groups: &[(QueueTicket, TxnGroup)]) -> (usize, bool) {
+    let first_run = groups.iter().position(|(_, it)| it.is_run && !it.requests.is_empty());
+    let Some(first_run) = first_run else { return (groups.len(), false) };
+    let divisible = groups.iter().take_while(|(_, it)| it.suits_run()).count();
+    (divisible.max(first_run), divisible > first_run)
 }
 
 fn may_write(request: &TxnRequest) -> bool {
@@ -65,8 +86,16 @@ fn may_write(request: &TxnRequest) -> bool {
 }
 
 impl TxnGroup {
+    fn suits_run(&self) -> bool {
+        self.is_run
+            || self.requests.is_empty()
+            || (self.run_pause.is_over() && transaction::is_divisible(&self.requests))
+    }
+
     fn demand(&self) -> Demand {
-        let keys = self.requests.iter().map(|request| request.keys.len().max(1)).sum();
+        // The keys that a run only reads do not vote.
+        let voters = self.requests.iter().filter(|it| !self.is_run || may_write(it));
+        let keys = voters.map(|request| request.keys.len().max(1)).sum();
         Demand { keys, is_write: self.requests.iter().any(|it| may_write(it)) }
     }
 
@@ -222,7 +251,6 @@ impl TransactionsInner {
         requests: &[Arc<TxnRequest>],
         groups: &mut Vec<(QueueTicket, TxnGroup)>,
     ) -> BatchResult {
-        driver.is_run.set(groups.iter().any(|(_, group)| group.is_run) && self.may_run());
         let mut execution = pin!(async {
             if driver.is_run.get() {
                 transaction::execute_run(driver, requests).boxed_local().await
@@ -312,8 +340,10 @@ impl TransactionsInner {
             }
             driver.is_optional =
                 groups.iter().any(|(_, it)| it.is_optional && !it.requests.is_empty());
+            let (count, is_run) = shared_prefix(&groups);
+            driver.is_run.set(is_run && self.may_run());
             let mut requests: Vec<_> =
-                groups.iter().flat_map(|(_, it)| it.requests.clone()).collect();
+                groups.iter().take(count).flat_map(|(_, it)| it.requests.clone()).collect();
             if self.last_disk_full.get().is_some_and(|at| at.elapsed() < DISK_FULL_FOR) {
                 let alike = requests.chunk_by(|a, b| a.needs_space() == b.needs_space()).next();
                 requests.truncate(alike.map_or(0, <[_]>::len));
@@ -325,6 +355,14 @@ impl TransactionsInner {
             driver.cancellations =
                 groups.iter().filter_map(|(_, it)| it.is_cancelled.clone()).collect();
             let result = self.execute_batch(&driver, &requests, &mut groups).await;
+            if let Some((declined, until)) = driver.declined.take() {
+                for (_, group) in groups.iter().take(count) {
+                    if group.requests.iter().flat_map(|it| &it.keys).any(|it| declined.contains(it))
+                    {
+                        group.run_pause.0.set(Some(until));
+                    }
+                }
+            }
             if !result.results.is_empty() || requests.is_empty() {
                 break (requests, result);
             }
@@ -355,10 +393,9 @@ impl TransactionsInner {
             let _ = group.reply.send(own);
         }
 
-        // One round unlocks all keys of such a run. Its requests normally reach each coordinator
+        // One round unlocks all keys of a run. Its requests normally reach each coordinator
         // before those of the next batch, which therefore starts at once.
-        let hands_over_early =
-            driver.is_run.get() && committed.as_ref().is_some_and(CommittedTxn::is_decided);
+        let hands_over_early = driver.is_run.get() && committed.is_some();
         if let Some(committed) = &mut committed {
             self.last_commit.set(Some(Instant::now()));
             if !hands_over_early {
@@ -415,6 +452,56 @@ impl TransactionsInner {
         committed.expedite(|key| self.is_hot(key, now));
         for request in requests.iter().filter(|request| request.keys.len() <= BATCH_KEYS_MAX) {
             self.declared.borrow_mut().insert(&request.keys, now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use simpledynamo_data::operation::Context;
+
+    /// Several commands are a run.
+    fn group(lines: &'static str) -> TxnGroup {
+        let request = |line: &'static str| {
+            Arc::new(TxnRequest {
+                body: TxnBody::Args(line.split(' ').map(Bytes::from).collect()),
+                database: Default::default(),
+                keys: line.split(' ').skip(1).map(Key::from).collect(),
+                context: Context::new(0, 1 << 20),
+                seed: 0,
+                groups: Default::default(),
+            })
+        };
+        TxnGroup {
+            requests: lines.split(';').map(request).collect(),
+            traces: Vec::new(),
+            reply: oneshot::channel().0,
+            on_applied: Box::new(|_: &[Key]| {}),
+            is_cancelled: None,
+            unadmitted_since: None,
+            is_optional: false,
+            is_run: lines.contains(';'),
+            run_pause: RunPause::default(),
+        }
+    }
+
+    #[test]
+    fn a_run_is_charged_only_for_its_writes() {
+        assert_eq!(group("INCR a;GET b;GET c").demand(), Demand { keys: 1, is_write: true });
+    }
+
+    #[test]
+    fn a_run_shares_a_batch_only_with_divisible_groups() {
+        let ticket = TxnQueue::default().push(group("INCR a")).0;
+        for (groups, expected) in [
+            (["INCR a;GET b", "INCR a", "RENAME a c"], (2, true)),
+            (["RENAME a c", "INCR a", "INCR a;GET b"], (2, false)),
+            (["INCR a", "INCR a;GET b", "INCR a"], (3, true)),
+            (["INCR a", "RENAME a c", "INCR a"], (3, false)),
+        ] {
+            assert_eq!(shared_prefix(&groups.map(|it| (ticket, group(it)))), expected);
         }
     }
 }

@@ -386,13 +386,22 @@ impl Handler<MessageBatch<Submission>> for RunRouter {
 
 /// Returns a connection with its count of the steps of runs. A run at [`PEER`] never ends.
 fn run_connection(handle: &NodeHandle, me: NodeId) -> (Connection<()>, Rc<Cell<usize>>) {
+    let (transactions, steps) = counting_transactions(handle, me);
+    (connect(&transactions), steps)
+}
+
+fn connect(transactions: &Transactions) -> Connection<()> {
+    Connection::new(Executor::new(transactions, Context::new(0, 1 << 20)))
+}
+
+fn counting_transactions(handle: &NodeHandle, me: NodeId) -> (Transactions, Rc<Cell<usize>>) {
     let steps = Rc::new(Cell::new(0));
     let held = (me == PEER).then(Vec::new);
     let proxy = RunRouter { routers: handle.commands.clone(), steps: Rc::clone(&steps), held };
     let routers = MessageBatcher::<Submission>::new(proxy.start().recipient()).into();
     let links = NodeLinks { routers, ..NodeLinks::from(handle) };
     let transactions = Transactions::new(me, links, Clock::with_wall(|| 1_000), Initiator::Program);
-    (Connection::new(Executor::new(&transactions, Context::new(0, 1 << 20))), steps)
+    (transactions, steps)
 }
 
 fn five_writes_and_a_read() -> Vec<Body> {
@@ -438,23 +447,24 @@ fn a_run_needs_the_data_format_of_every_peer() -> Result<(), Failure> {
 }
 
 #[test]
-fn a_run_with_a_large_value_falls_back_and_pauses_further_runs() -> Result<(), Failure> {
+fn a_run_with_a_large_value_falls_back_and_pauses_only_its_connection() -> Result<(), Failure> {
     let counts = start()?.inside(NODE, |handle| async move {
         let grow = Command::SetRange { offset: 99_999, value: "v".into() };
         executor(&handle).execute_on_key(&"large".into(), grow).await.ok()?;
-        let (mut connection, steps) = run_connection(&handle, NODE);
+        let (transactions, steps) = counting_transactions(&handle, NODE);
+        let mut connections = [connect(&transactions), connect(&transactions)];
         let mut counts = Vec::new();
-        for pause in [0, 0, 5_000] {
+        for (at, pause) in [(0, 0), (0, 0), (1, 0), (0, 5_000)] {
             sleep(ms(pause)).await;
             let mut commands = five_writes_and_a_read();
             commands.push(Body::OnKey("large".into(), Command::Get));
-            let outcomes = send(&mut connection, commands, ms(2_000)).await;
+            let outcomes = send(&mut connections[at], commands, ms(2_000)).await;
             counts.push(steps.take());
             assert_eq!(outcomes[0], Ok(Frame::length(counts.len())));
         }
         Some(counts)
     })?;
-    assert_eq!(counts, [5, 0, 5]);
+    assert_eq!(counts, [5, 0, 5, 5]);
     Ok(())
 }
 
@@ -476,5 +486,28 @@ fn the_run_of_a_dead_node_stalls_another_for_under_250_ms() -> Result<(), Failur
     assert!(steps > 5, "no key was locked");
     assert!(outcomes[..5].iter().all(|it| *it == Ok(Frame::Int(1))), "{outcomes:?}");
     assert!(took < ms(250), "{took:?}");
+    Ok(())
+}
+
+#[test]
+fn a_run_whose_primary_key_has_no_quorum_serves_its_other_keys() -> Result<(), Failure> {
+    let mut t = start()?;
+    let (healthy, lost) = outage(&mut t);
+    // Each key has two commands, so the greatest is the primary key.
+    let primary = lost.iter().max().unwrap();
+    let mut used = Vec::from_iter(healthy.into_iter().filter(|key| key < primary).take(15));
+    let served = 2 * used.len();
+    used.push(primary.clone());
+    let on_key =
+        |key: Key| [Command::IncrBy(1), Command::Get].map(|it| Body::OnKey(key.clone(), it));
+    let commands = Vec::from_iter(used.into_iter().flat_map(on_key));
+    let (outcomes, steps) = t.inside(NODE, |handle| async move {
+        let (mut connection, steps) = run_connection(&handle, NODE);
+        // This is less than two deadlines.
+        Some((send(&mut connection, commands, ms(3_500)).await, steps.get()))
+    })?;
+    assert!(steps > served / 2, "the batch was no run");
+    assert_eq!(outcomes.iter().flatten().count(), served, "{outcomes:?}");
+    assert!(outcomes[served].as_ref().is_err_and(|it| it.text().starts_with("NOQUORUM")));
     Ok(())
 }

@@ -126,6 +126,10 @@ pub struct Execution {
     pub(crate) work_nanos: usize,
     /// Whether `TIME` was called.
     pub(crate) has_told_time: bool,
+    /// The earliest future expiry that a command has given to a key, even if a later one removed it.
+    pub(crate) earliest_expiry: WallMillis,
+    /// A further limit on the steps of scripts, which is independent of their CPU time.
+    pub(crate) counted_steps: u64,
     /// Bytes that scripts may still write, publish or return.
     bytes: usize,
     key_memory: usize,
@@ -215,6 +219,8 @@ impl Execution {
             interpreter: None,
             work_nanos: 0,
             has_told_time: false,
+            earliest_expiry: WallMillis::MAX,
+            counted_steps: u64::MAX,
             bytes: OUTPUT_BYTES_MAX,
             key_memory: 0,
             listings: Vec::new(),
@@ -579,6 +585,7 @@ impl Execution {
         if let Some(live) = next.as_mut().filter(|it| is_entity(it) || it.content.is_paged()) {
             self.move_to_register(&self.stored(key), &mut live.content)?;
         }
+        self.note_expiry(next.as_ref().and_then(|live| live.expires_at));
         let slot = self.slot(key)?;
         slot.written = true;
         let next = next.filter(|live| !live.content.is_empty_collection());
@@ -642,8 +649,15 @@ impl Execution {
         })
     }
 
+    fn note_expiry(&mut self, at: Option<WallMillis>) {
+        if let Some(at) = at.filter(|at| *at > self.context.wall) {
+            self.earliest_expiry = self.earliest_expiry.min(at);
+        }
+    }
+
     /// Changes the expiry of a key that exists.
     pub(super) fn set_expiry(&mut self, key: &[u8], at: Option<WallMillis>) -> Result<(), Stop> {
+        self.note_expiry(at);
         let slot = self.slot(key)?;
         slot.now.iter_mut().for_each(|live| live.expires_at = at);
         slot.written = true;

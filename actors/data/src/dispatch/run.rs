@@ -15,6 +15,7 @@ use crate::{
     operation::{Applied, Command, Context, Reply, TxnReply, TypedCommand},
     value::{
         Datum, Key, WallMillis,
+        database::reserved_key,
         intent::{Intent, LockedKey, fingerprint},
         packed,
     },
@@ -36,6 +37,13 @@ pub(super) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer(NAME, 2, |_, _| Err(MALFORMED.into())).keys(0, 0, 0)
         .about("transactions", "1.0.0", "Executes commands on a key, and votes."),
 ];
+
+/// A key that never votes. The primary key of every run lists it, so that the votes are never a
+/// commit. Only the recovery of an older version sends it a request.
+#[must_use]
+pub fn nonvoter() -> Key {
+    reserved_key("nonvoter")
+}
 
 /// The share of a client's command that one key executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,12 +67,16 @@ pub struct RunStep {
     pub intent: Intent,
     pub commands: Vec<RunCommand>,
     pub reply_bytes_max: usize,
+    /// See [`RunBudget::command_steps`].
+    pub command_steps: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunResult {
     pub reply: Reply,
     pub has_written: bool,
+    /// The time from the execution to the first expiry that the command has met or set.
+    pub valid_millis: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -108,7 +120,11 @@ impl RunStep {
         if let Some(conflict) = locked.conflict(false) {
             return Err(transaction::busy(conflict));
         }
-        let mut budget = RunBudget { steps: STEPS_INLINE, reply_bytes_max: self.reply_bytes_max };
+        let mut budget = RunBudget {
+            steps: STEPS_INLINE,
+            reply_bytes_max: self.reply_bytes_max,
+            command_steps: self.command_steps,
+        };
         let context = Context { version, ..context };
         let executed = budget.execute(&self.commands, Some(&locked.datum), context);
         let (results, write) = executed.ok_or(TxnReply::Standalone)?;
@@ -148,6 +164,8 @@ pub(super) fn apply_step(command: &Command, current: Option<&Datum>, context: Co
 pub struct RunBudget {
     /// No command starts once earlier ones, of any key, have taken this many script steps.
     pub steps: u64,
+    /// Each command's share of its batch's script steps. CPU time does not count toward it.
+    pub command_steps: u64,
     /// The limit for each key.
     pub reply_bytes_max: usize,
 }
@@ -161,6 +179,7 @@ impl RunBudget {
         current: Option<&Datum>,
         context: Context,
     ) -> Option<(Vec<RunResult>, Option<Datum>)> {
+        // A hash with field expiries has a root, too.
         let is_unsupported = |datum: &Datum| datum.root().is_some() || datum.is_entity();
         if current.is_some_and(is_unsupported) {
             return None;
@@ -170,11 +189,11 @@ impl RunBudget {
         let mut bytes_left = self.reply_bytes_max.min(REPLY_BYTES_MAX);
         for RunCommand { command, scope } in commands {
             let before = write.as_ref().or(current);
-            let applied = self.apply(command, before, context)?;
+            let (applied, earliest_set) = self.apply(command, before, context)?;
             // The other keys of the transaction execute at other times.
             if *scope == Scope::Queued {
                 let later = Context { wall: context.wall.saturating_add(STABLE_MILLIS), ..context };
-                if timeless(&self.apply(command, before, later)?) != timeless(&applied) {
+                if timeless(&self.apply(command, before, later)?.0) != timeless(&applied) {
                     return None;
                 }
             }
@@ -192,27 +211,33 @@ impl RunBudget {
                 return None;
             }
             bytes_left = bytes_left.checked_sub(reply.size())?;
-            results.push(RunResult { reply, has_written: next.is_some() });
+            let expiries = before.into_iter().chain(next.as_ref()).filter_map(Datum::next_expiry);
+            let earliest = expiries.filter(|at| *at > context.wall).fold(earliest_set, u64::min);
+            let valid_millis = earliest.saturating_sub(context.wall).min(STABLE_MILLIS);
+            results.push(RunResult { reply, has_written: next.is_some(), valid_millis });
             write = next.or(write);
         }
         Some((results, write))
     }
 
+    /// Also returns the earliest expiry of the contents within a script or a `MULTI`.
     fn apply(
         &mut self,
         command: &Command,
         current: Option<&Datum>,
         context: Context,
-    ) -> Option<Applied> {
+    ) -> Option<(Applied, WallMillis)> {
         let call = match command {
             _ if self.steps == 0 => return None,
             Command::Step(_) | Command::Rewrite => return None,
             Command::Call(call) if matches!(call.spec()?.run, CommandHandler::Function(_)) => call,
-            _ => return Some(apply(command, current, context)),
+            _ => return Some((apply(command, current, context), WallMillis::MAX)),
         };
         let args = call.args()?;
         let keys = call.spec()?.keys_of(&args);
         let mut execution = Execution::new(context, call.seed);
+        // A script's first use costs a further step for each byte of its text.
+        execution.counted_steps = self.command_steps.saturating_add(command.size() as u64);
         execution.load(Key::from(&keys.first()?[..]), current.cloned(), context.version);
         let result = exec::note_work(&mut execution, &args).and_then(|_| {
             let reply = execution.execute(&args)?.into();
@@ -220,8 +245,9 @@ impl RunBudget {
         });
         let steps = execution.spent().saturating_add(execution.work_nanos as u64 / NANOS_PER_STEP);
         self.steps = self.steps.saturating_sub(steps);
+        let applied = to_applied(result, current, context).ok()?;
         // The scripts of a batch see one `TIME`, which is read after all their keys.
-        to_applied(result, current, context).ok().filter(|_| !execution.has_told_time)
+        (!execution.has_told_time).then_some((applied, execution.earliest_expiry))
     }
 }
 
@@ -251,19 +277,33 @@ pub fn divide(args: &[Bytes]) -> Option<Division> {
         return None;
     }
     let mut queued = Vec::new();
-    let mut has_script = false;
+    let mut needs_clock = false;
     for command in exec::parts(args)?.1 {
         let spec = table::find(command.first()?)?;
-        has_script |= spec.group == "scripting";
+        needs_clock |= may_read_clock(spec, &command);
         queued.push((only_key(spec, &command)?, command));
     }
     let first = queued.first()?.0.clone();
     if queued.iter().all(|(key, _)| *key == first) {
         return Some(Division::Whole(first));
     }
-    // Events need their order across keys. A script may give one result at two times, and another
-    // between them.
-    (wrapped.is_none() && !has_script).then_some(Division::Queued(queued))
+    // Events need their order across keys.
+    (wrapped.is_none() && !needs_clock).then_some(Division::Queued(queued))
+}
+
+/// Predicts that a command's result depends on the time. Its key detects any further case, except
+/// a script, which may give one result at two times and another between them.
+fn may_read_clock(spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> bool {
+    let is_relative =
+        |arg: &Bytes| arg.eq_ignore_ascii_case(b"EX") || arg.eq_ignore_ascii_case(b"PX");
+    match spec.name {
+        "expire" | "pexpire" | "setex" | "psetex" | "ttl" | "pttl" | "hexpire" | "hpexpire"
+        | "httl" | "hpttl" | "xreadgroup" | "xclaim" | "xautoclaim" => true,
+        "set" => args.iter().skip(3).any(is_relative),
+        "getex" | "hgetex" | "hsetex" => args.iter().skip(2).any(is_relative),
+        "xadd" => args.iter().skip(2).any(|arg| arg == "*"),
+        _ => spec.group == "scripting",
+    }
 }
 
 fn only_key(spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> Option<Bytes> {

@@ -1,7 +1,10 @@
 //! In-doubt transactions: decides the attempts that a cut has interrupted, as recovery would.
 
 use crate::record::{Datum, Key};
-use simpledynamo_data::value::intent::{Intent, TxnId};
+use simpledynamo_data::{
+    dispatch::run::nonvoter,
+    value::intent::{Intent, TxnId},
+};
 use std::collections::BTreeMap;
 
 /// One record of each key. `None` stands for a key without a record.
@@ -29,7 +32,8 @@ pub fn is_in_doubt(datum: &Datum) -> bool {
 pub(super) fn missing_keys(states: &KeyStates) -> Vec<Key> {
     let open = states.values().flat_map(|datum| open_intents(datum.as_ref()));
     let named = open.flat_map(|intent| intent.keys.iter().chain([&intent.primary]));
-    named.filter(|key| !states.contains_key(*key)).cloned().collect()
+    let nonvoter = nonvoter();
+    named.filter(|key| **key != nonvoter && !states.contains_key(*key)).cloned().collect()
 }
 
 /// The key's intent or commit marker for an attempt.
@@ -56,4 +60,26 @@ pub(super) fn resolve(states: &KeyStates) -> impl Iterator<Item = (&Key, Option<
         });
         (key, write.or(datum.as_ref().map(Datum::committed)).cloned())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_data::value::intent::LockedKey;
+
+    #[test]
+    fn a_cut_aborts_an_undecided_run_without_reading_its_nonvoter() {
+        let primary = Key::from("a");
+        let keys = vec![primary.clone(), nonvoter()];
+        let intent = Intent { txn: TxnId(0, 1), primary, keys, write: None, finished: false };
+        let locked = LockedKey {
+            datum: Datum::Tombstone { at: 0 },
+            written: 0,
+            intents: vec![intent.clone()],
+            refused: Vec::new(),
+        };
+        let states = KeyStates::from([(Key::from("a"), Some(Datum::Locked(locked.into())))]);
+        assert!(missing_keys(&states).is_empty());
+        assert!(!is_committed(&states, &intent));
+    }
 }

@@ -152,7 +152,7 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     // A run does not lock the keys that it only reads, so a long one need not end before reads.
     let may_be_long_run = group.is_none()
         && members.len() >= CONTENDED_MIN
-        && reads.len() < members.len()
+        && members.iter().filter(|it| !it.is_read()).count() >= WRITES_MIN
         && node.may_run()
         && node.may_batch_writes()
         && !node.is_saturated();

@@ -35,12 +35,6 @@ impl CommittedTxn {
         CommittedTxn { txn, marked, deferred, reserved, is_primary_finished: false }
     }
 
-    /// Whether the primary key has its commit marker, so that one round can unlock all other keys.
-    #[must_use]
-    pub fn is_decided(&self) -> bool {
-        self.is_primary_finished
-    }
-
     /// Moves the hot keys to the first round.
     pub fn expedite(&mut self, is_hot: impl Fn(&Key) -> bool) {
         self.marked.extend(self.deferred.extract_if(.., |key| is_hot(key)));

@@ -47,6 +47,7 @@ pub use completion::{CommittedTxn, finish, finish_deferred, finish_marked, forge
 pub use draft::{DraftError, DraftWriter};
 pub use group_reads::{page_failure, read_client_keys, read_group};
 pub use recovery::{Conflict, ConflictTracker, recover, resolve};
+pub use run_plan::is_divisible;
 pub use simpledynamo_data::commands::key_source::KeyReads;
 pub(crate) use snapshot::peek_each;
 pub use snapshot::{SnapshotError, snapshot};
@@ -70,7 +71,7 @@ use simpledynamo_data::{
         intent::{ANY_VERSION, Intent, TxnId},
     },
 };
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::Future, sync::Arc, time::Duration};
 
 /// How long a key must keep an attempt's outcome (a commit marker or a stored no vote) after the
 /// votes were requested, unless the attempt's own router removes it. That router may need it during
@@ -157,8 +158,8 @@ pub trait Registers: Sized {
     /// Notes a conflict with another node, so that the next batches on the key get a lease.
     fn note_contention(&self, _key: &Key) {}
 
-    /// Notes that a run continues as an ordinary transaction, and whether its commands need one.
-    fn note_fallback(&self, _is_declined: bool) {}
+    /// Notes that a run continues as an ordinary transaction, and which keys need one.
+    fn note_fallback(&self, _declined: BTreeSet<Key>) {}
 
     fn now(&self) -> Now;
 
@@ -246,7 +247,7 @@ pub async fn execute_run(registers: &impl Registers, requests: &[Arc<TxnRequest>
     match run::execute(registers, requests.get(..batch.len()).unwrap_or_default()).await {
         Ok(result) => result,
         Err(fallback) => {
-            registers.note_fallback(fallback.is_declined);
+            registers.note_fallback(fallback.declined);
             batch.add_refusals(fallback.refusals);
             read_and_vote(registers, batch).await
         }

@@ -6,6 +6,7 @@
 
 use super::{KeyAnswer, Registers, completion::decide, release, step_all, voting::Vote};
 use simpledynamo_data::{
+    dispatch::run::nonvoter,
     operation::{TxnReply, TxnStep},
     value::{
         Key,
@@ -96,8 +97,14 @@ pub async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, bloc
     }
     let mut answers =
         step_all(registers, std::slice::from_ref(primary), |_| TxnStep::Settle(txn)).await;
-    let (keys, committed) = match answers.pop() {
+    let nonvoter = nonvoter();
+    let (mut keys, committed) = match answers.pop() {
         Some(KeyAnswer::Txn(TxnReply::Yes { keys, finished: true })) => (keys, true),
+        // Only its router can commit a run.
+        Some(KeyAnswer::Txn(TxnReply::Yes { keys, .. })) if keys.contains(&nonvoter) => {
+            let Some(committed) = decide(registers, txn, primary, false).await else { return };
+            (keys, committed)
+        }
         Some(KeyAnswer::Txn(TxnReply::Yes { keys, .. })) => {
             let answers = step_all(registers, &keys, |_| TxnStep::Settle(txn)).await;
             let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Txn(TxnReply::No));
@@ -115,6 +122,7 @@ pub async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, bloc
         Some(KeyAnswer::Txn(TxnReply::No)) => (known_keys, false),
         _ => return,
     };
+    keys.retain(|key| *key != nonvoter);
     let answers = step_all(registers, &keys, |_| TxnStep::Finish { txn, committed }).await;
     // Commit markers must stay until every key has applied its intent. After an abort, the cleanup
     // need not wait for every key.

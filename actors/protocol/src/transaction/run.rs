@@ -1,26 +1,25 @@
 //! Runs: a batch's commands execute in the votes of their keys.
 //!
 //! A key that its commands leave unchanged does not vote. The attempt confirms all such keys in one
-//! round after the last vote, and then commits at the primary key. That key lists the unchanged
-//! keys too, so recovery can only abort the attempt. If all keys vote, the votes are the commit.
+//! round after the last vote, and then commits at the primary key. That key also lists the
+//! [`nonvoter`], so recovery can only abort the attempt.
 //!
 //! A [`RunStep`] is a write for the router, so each of its answers is final: no retried or hedged
 //! copy can vote after the key has answered that it is unchanged or busy.
 
 use super::{
-    BatchResult, CommittedTxn, KeyAnswer, MARKER_RETENTION, READ_AGE_MAX, Registers, TxnRequest,
+    BatchResult, CommittedTxn, KeyAnswer, READ_AGE_MAX, Registers, TxnRequest,
     absence::commit_at,
-    completion::decide,
     release,
     run_plan::{KeyPlan, RunPlan},
-    since, step_all,
+    since,
     voting::NO_VOTE,
 };
-use crate::outcome::{CommandError, Outcome, UNREADABLE};
+use crate::outcome::{Outcome, UNREADABLE};
 use simpledynamo_data::{
     commands::execution::STEPS_INLINE,
     common::{args::Failure, error_code::ErrorCode},
-    dispatch::run::{RunBudget, RunReply, RunResult, RunStep, STABLE_MILLIS},
+    dispatch::run::{RunBudget, RunReply, RunResult, RunStep, STABLE_MILLIS, nonvoter},
     operation::{Command, Context, Reply, TxnReply, TxnStep},
     value::{
         Datum, Key, WallMillis,
@@ -29,8 +28,8 @@ use simpledynamo_data::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    slice,
     sync::Arc,
+    time::Duration,
 };
 
 /// The attempts before a batch becomes an ordinary transaction, which cannot starve.
@@ -41,16 +40,14 @@ const ROUNDS_MAX: u32 = 12;
 const WAITS_FOR_OLDER: u32 = 3;
 const WAITS_FOR_YOUNGER: u32 = 6;
 const _: () = assert!(READ_AGE_MAX.as_millis() <= STABLE_MILLIS as u128);
-
-const REPLIES_LOST: CommandError = CommandError::unknown(
-    "UNKNOWN - the outcome is not known: a key did not report the replies of its commands",
-);
+/// The wall clock of a key and the steady clock of the router both drop fractions of this.
+const CLOCK_TICK: Duration = Duration::from_millis(1);
 
 /// The end of a run that had no effect, and whose batch needs an ordinary transaction.
 #[derive(Default)]
 pub(super) struct Fallback {
-    /// Whether a key could not execute its commands.
-    pub(super) is_declined: bool,
+    /// The keys that could not execute their commands, or that expire too soon.
+    pub(super) declined: BTreeSet<Key>,
     /// The keys without a quorum, which must not cost the batch a second deadline.
     pub(super) refusals: Vec<(Key, Failure)>,
 }
@@ -66,16 +63,15 @@ pub(super) async fn execute(
     let local = written().rfind(|it| it.1.commands.len() == 1 && registers.coordinates(it.0));
     let primary = local.or_else(|| written().next_back()).ok_or_else(Fallback::default)?.0;
     let mut earlier = BTreeSet::new();
+    let mut declined = BTreeSet::new();
     for tries in 1..=ATTEMPTS_MAX {
         let mut attempt = RunAttempt::new(registers, &plan, primary);
-        let is_committed = if attempt.run_and_confirm().await {
-            attempt.commit().await
-        } else {
-            attempt.abort().await.map(|()| false)
-        };
+        let is_confirmed = attempt.run_and_confirm().await;
+        declined = attempt.expired_keys().cloned().collect();
+        let is_committed = if is_confirmed { attempt.commit().await } else { Ok(false) };
         match is_committed {
             Ok(true) => return Ok(attempt.into_result(requests.len())),
-            Ok(false) => {}
+            Ok(false) => attempt.abort().await,
             Err(error) => {
                 let results = vec![Err(error); requests.len()];
                 return Ok(BatchResult { results, committed: None });
@@ -102,7 +98,7 @@ pub(super) async fn execute(
             break;
         }
     }
-    Err(Fallback::default())
+    Err(Fallback { declined, refusals: Vec::new() })
 }
 
 /// Only a key that is `Voted` or `Silent` can have an intent of the attempt, or get one later.
@@ -127,8 +123,6 @@ struct KeyRun<'a> {
     plan: &'a KeyPlan,
     /// Whether the next request is a [`RunStep`]. Otherwise the commands execute here, after a read.
     needs_step: bool,
-    /// Whether the key's coordinator has computed the results, by its own clock.
-    is_remote: bool,
     state: KeyState,
     results: Vec<RunResult>,
 }
@@ -151,10 +145,7 @@ impl KeyRun<'_> {
         self.state = match answer {
             KeyAnswer::Txn(TxnReply::Found { datum, version }) => {
                 let found = fingerprint(datum.as_ref(), version);
-                let has_expired =
-                    !self.is_remote && datum.as_ref().is_some_and(|it| it.expired(context.wall));
-                if matches!(self.state, KeyState::Unchanged(seen) if seen == found) && !has_expired
-                {
+                if matches!(self.state, KeyState::Unchanged(seen) if seen == found) {
                     return true;
                 }
                 self.execute_here(datum.as_ref(), Context { version, ..context }, budget)
@@ -168,7 +159,6 @@ impl KeyRun<'_> {
                 Some(RunReply { results, unchanged }) => {
                     self.results = results;
                     self.needs_step = false;
-                    self.is_remote = true;
                     unchanged.map_or(KeyState::Voted, KeyState::Unchanged)
                 }
                 None => KeyState::Silent,
@@ -188,7 +178,6 @@ impl KeyRun<'_> {
         match budget.execute(&self.plan.commands, datum, context) {
             Some((results, None)) => {
                 self.results = results;
-                self.is_remote = false;
                 KeyState::Unchanged(fingerprint(datum, context.version))
             }
             // The value has expired, or the condition of a write now holds.
@@ -220,7 +209,6 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
             key,
             plan,
             needs_step: plan.may_write,
-            is_remote: false,
             state: KeyState::Pending,
             results: Vec::new(),
         }));
@@ -228,8 +216,11 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
         RunAttempt { registers, plan, txn, primary, began: registers.now().steady, keys }
     }
 
-    fn is_unanimous(&self) -> bool {
-        self.keys.iter().all(|it| it.has_voted())
+    /// The keys whose results may no longer hold. The attempt is older than each execution.
+    fn expired_keys(&self) -> impl Iterator<Item = &Key> {
+        let age = since(self.registers, self.began) + CLOCK_TICK;
+        let has_expired = move |it: &RunResult| age >= Duration::from_millis(it.valid_millis);
+        self.keys.iter().filter(move |it| it.results.iter().any(has_expired)).map(|it| it.key)
     }
 
     fn request(&self, run: &KeyRun<'_>) -> (Key, Command) {
@@ -237,12 +228,14 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
             return (run.key.clone(), TxnStep::Read.into());
         }
         let listed = self.keys.iter().map(|it| it.key.clone());
-        let keys = if run.key == self.primary { listed.collect() } else { Vec::new() };
+        let keys =
+            if run.key == self.primary { listed.chain([nonvoter()]).collect() } else { Vec::new() };
         let primary = self.primary.clone();
         let step = RunStep {
             intent: Intent { txn: self.txn, primary, keys, write: None, finished: false },
             commands: run.plan.commands.clone(),
             reply_bytes_max: self.plan.reply_bytes_max(),
+            command_steps: self.plan.command_steps(),
         };
         (run.key.clone(), step.command())
     }
@@ -259,16 +252,18 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
             let answers = registers.execute_all(requests).await;
             let context = Context { wall: registers.now().wall, ..self.plan.context };
             let reply_bytes_max = self.plan.reply_bytes_max();
-            let mut budget = RunBudget { steps: STEPS_INLINE, reply_bytes_max };
+            let command_steps = self.plan.command_steps();
+            let mut budget = RunBudget { steps: STEPS_INLINE, command_steps, reply_bytes_max };
             let mut is_confirmed = confirms;
             for (key, answer) in self.keys.iter_mut().filter(|it| is_asked(it)).zip(answers) {
                 is_confirmed &= key.receive(answer, context, &mut budget);
             }
             let is_old = since(registers, self.began) >= READ_AGE_MAX;
-            if is_old || self.keys.iter().any(|it| it.has_failed()) {
+            let has_expired = self.expired_keys().next().is_some();
+            if is_old || has_expired || self.keys.iter().any(|it| it.has_failed()) {
                 return false;
             }
-            if is_confirmed || self.is_unanimous() {
+            if is_confirmed || self.keys.iter().all(|it| it.has_voted()) {
                 return true;
             }
             if let Some(waits_max) = self.note_conflicts() {
@@ -304,52 +299,13 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
 
     /// Returns false if recovery has aborted the attempt first.
     async fn commit(&self) -> Outcome<bool> {
-        let is_committed = self.is_unanimous()
-            || commit_at(self.registers, self.txn, self.primary, self.began).await?;
-        if !is_committed {
-            self.release_others().await;
-        }
-        Ok(is_committed)
+        commit_at(self.registers, self.txn, self.primary, self.began).await
     }
 
-    /// Makes sure that the attempt never commits, or else reports an unknown outcome.
-    async fn abort(&self) -> Outcome<()> {
-        let may_vote = |it: &KeyRun<'_>| matches!(it.state, KeyState::Voted | KeyState::Silent);
-        // After a long pause, recovery may have committed the attempt and removed its marker.
-        let is_aborted =
-            self.abort_at_primary().await && since(self.registers, self.began) < MARKER_RETENTION;
-        // Recovery cannot commit without the vote of every key.
-        if !is_aborted && self.keys.iter().all(may_vote) {
-            return Err(REPLIES_LOST);
-        }
-        self.release_others().await;
-        Ok(())
-    }
-
-    /// Returns whether the primary key has neither an intent nor a marker, and can get none.
-    async fn abort_at_primary(&self) -> bool {
-        match self.keys.first().map(|it| &it.state) {
-            Some(KeyState::Voted) => {}
-            // The step may still arrive, and only a stored no vote stops it.
-            Some(KeyState::Silent) => {
-                let primary = slice::from_ref(self.primary);
-                match step_all(self.registers, primary, |_| TxnStep::Settle(self.txn)).await.pop() {
-                    Some(KeyAnswer::Txn(TxnReply::Yes { .. })) => {}
-                    Some(KeyAnswer::Txn(TxnReply::No)) => {
-                        self.registers.forget_later(self.txn, primary.to_vec());
-                        return true;
-                    }
-                    _ => return false,
-                }
-            }
-            _ => return true,
-        }
-        decide(self.registers, self.txn, self.primary, false).await == Some(false)
-    }
-
-    /// A silent key would cost another deadline, so it is left to recovery.
-    async fn release_others(&self) {
-        let voted = self.keys.iter().skip(1).filter(|it| it.has_voted());
+    /// Unlocks all keys at once, because no other node can commit the attempt. A silent key would
+    /// cost another deadline, so it is left to recovery.
+    async fn abort(&self) {
+        let voted = self.keys.iter().filter(|it| it.has_voted());
         release(self.registers, self.txn, &Vec::from_iter(voted.map(|it| it.key.clone()))).await;
     }
 
@@ -359,7 +315,9 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
         let mut is_needed = false;
         for run in &self.keys {
             match &run.state {
-                KeyState::Declined => fallback.is_declined = true,
+                KeyState::Declined => {
+                    fallback.declined.insert(run.key.clone());
+                }
                 KeyState::Silent => fallback.refusals.push((run.key.clone(), NO_VOTE)),
                 KeyState::NotApplied(text) if ErrorCode::NoQuorum.matches(text) => {
                     fallback.refusals.push((run.key.clone(), text.clone()));
@@ -387,7 +345,7 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
     fn into_result(self, count: usize) -> BatchResult {
         let voters = self.keys.iter().filter(|it| it.has_voted()).map(|it| it.key.clone());
         let mut committed = CommittedTxn::new(self.txn, voters.collect(), Vec::new(), true);
-        committed.is_primary_finished = !self.is_unanimous();
+        committed.is_primary_finished = true;
         let of_keys = self.keys.into_iter().map(|it| (it.key.clone(), it.results.into_iter()));
         let results = match self.plan.assemble(of_keys.collect()) {
             Some(results) => results.into_iter().map(Ok).collect(),

@@ -7,6 +7,7 @@ use super::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{
+    commands::execution::STEPS_INLINE,
     dispatch::run::{self, Division, RunCommand, RunResult, Scope},
     exec_arguments,
     frame::Frame,
@@ -18,6 +19,8 @@ use std::{collections::BTreeMap, sync::Arc};
 /// The limits on the commands of one key, which are one request.
 const COMMANDS_MAX: usize = 256;
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
+/// The script steps of a whole batch, which its coordinators execute without a pause.
+const BATCH_STEPS: u64 = 8 * STEPS_INLINE;
 
 #[derive(Default)]
 pub(super) struct KeyPlan {
@@ -84,6 +87,11 @@ impl RunPlan {
         BYTES_MAX / self.keys.len().max(1)
     }
 
+    /// Each command's share of the limit on a batch's script steps.
+    pub(super) fn command_steps(&self) -> u64 {
+        BATCH_STEPS / self.requests.len().max(1) as u64
+    }
+
     /// The results of the requests, given those of each key's commands. `None` if one is malformed.
     pub(super) fn assemble(
         &self,
@@ -103,6 +111,12 @@ impl RunPlan {
         }
         Some(assembled)
     }
+}
+
+/// Whether the requests can be divided among their keys, and so be part of a run.
+#[must_use]
+pub fn is_divisible(requests: &[Arc<TxnRequest>]) -> bool {
+    RunPlan::new(requests).is_some()
 }
 
 impl Assembly {

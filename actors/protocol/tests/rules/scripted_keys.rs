@@ -89,6 +89,8 @@ pub type Schedule = Box<dyn Fn(&Scenario, &Key, &Command) -> Option<KeyAnswer>>;
 pub struct Scenario {
     pub rows: RefCell<BTreeMap<Key, (Option<Datum>, u64)>>,
     pub clock: Cell<u64>,
+    /// Negative control: the router does not notice that time passes.
+    pub is_steady_clock_stopped: bool,
     pub last_id: Cell<u64>,
     pub fingerprints: Fingerprints,
     /// Milliseconds that each round of requests takes.
@@ -212,7 +214,8 @@ impl Registers for Scenario {
     }
 
     fn now(&self) -> Now {
-        Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
+        let steady = if self.is_steady_clock_stopped { 0 } else { self.clock.get() };
+        Now { mono: Time(0), wall: self.clock.get(), steady }
     }
 
     fn forget_later(&self, txn: TxnId, _: Vec<Key>) {

@@ -9,7 +9,7 @@ use simpledynamo_data::{
     WatchedKey,
     dispatch::{
         events,
-        run::{RunCommand, RunReply, RunStep, Scope},
+        run::{RunCommand, RunReply, RunStep, Scope, nonvoter},
     },
     exec_arguments,
     frame::Frame,
@@ -19,7 +19,7 @@ use simpledynamo_data::{
         intent::{Intent, TxnId},
     },
 };
-use simpledynamo_protocol::transaction::{KeyAnswer, TxnBody, TxnRequest, resolve};
+use simpledynamo_protocol::transaction::{KeyAnswer, TxnBody, TxnRequest, is_divisible, resolve};
 use std::{
     cell::Cell,
     pin::pin,
@@ -170,11 +170,13 @@ fn other_commands_send_their_batch_to_an_ordinary_transaction() {
 fn a_key_votes_for_no_failed_part_and_no_nested_step() {
     let step = |command, scope| {
         let commands = vec![RunCommand { command, scope }];
-        RunStep { intent: other_intent(&["a"]), commands, reply_bytes_max: 999 }.command()
+        RunStep { intent: other_intent(&["a"]), commands, reply_bytes_max: 999, command_steps: 0 }
+            .command()
     };
     for (command, scope, votes) in [
         (Command::IncrBy(1), Scope::Whole, true),
         (Command::IncrBy(1), Scope::Part, false),
+        (Command::Call(TypedCommand::new(&words("EXPIRE a 60"), 0)), Scope::Queued, false),
         (TxnStep::Settle(FIRST).into(), Scope::Whole, false),
         (step(Command::Del, Scope::Whole), Scope::Whole, false),
     ] {
@@ -241,30 +243,98 @@ fn an_old_read_is_not_confirmed_because_its_version_may_have_returned() {
     }
 }
 
+/// The keys `a` and `b` expire at 100, just before the named request.
+#[test]
+fn an_attempt_that_outlasts_an_expiry_aborts() {
+    for (lines, late, replies, torn) in [
+        ("INCR a;MGET a b", "LOOK b 1", "1 1 Nil", "6 6 Nil"),
+        ("SETNX a new;PERSIST b", "VOTE a 1", "1 0", "1 1"),
+        ("SETNX a new;INCR z", "LOOK a 1", "1 1", "0 1"),
+    ] {
+        for is_broken in [false, true] {
+            let keys = scene(move |keys, label, _| {
+                if label == late {
+                    keys.clock.set(100);
+                }
+                None
+            });
+            let keys = Scenario { is_steady_clock_stopped: is_broken, ..keys };
+            ask(&keys, "SET a 5 PXAT 100");
+            ask(&keys, "SET b 5 PXAT 100");
+            assert_eq!(play(&keys, lines), if is_broken { torn } else { replies }, "{lines}");
+        }
+    }
+}
+
 #[test]
 fn a_value_that_expires_before_its_confirmation_is_deleted() {
     let keys = Scenario { is_run: true, latency: 10, ..Scenario::default() };
     ask(&keys, "SET b 1 PXAT 15");
     assert_eq!(play(&keys, "GET b;INCR z"), "Nil 1");
-    assert_eq!(steps(&keys, "b"), ["LOOK", "LOOK", "VOTE", "APPLY"]);
 }
 
 #[test]
-fn the_primary_key_lists_the_unchanged_keys() {
-    for (is_broken, replies) in [(false, "1 Nil 1"), (true, "2 Nil 2")] {
+fn new_and_intermediate_expiries_also_abort_an_attempt() {
+    for first in [call("SET lock me NX PX 20"), multi("SET lock me PXAT 20;PERSIST lock")] {
+        for (delay, attempts) in [(10, 1), (20, 2)] {
+            let keys = scene(move |keys, label, _| {
+                (label == "VOTE hot 1").then(|| {
+                    keys.clock.set(delay);
+                    KeyAnswer::Txn(TxnReply::Busy { txn: OTHER, primary: "hot".into() })
+                })
+            });
+            keys.run_batch(&[call("INCR hot"), Arc::clone(&first)]);
+            assert_eq!((keys.last_id.get(), keys.executions.get()), (attempts, 0));
+        }
+    }
+}
+
+#[test]
+fn a_hash_with_field_expiries_takes_part_in_no_run() {
+    let keys = Scenario::default();
+    assert_eq!(play(&keys, "HSET h f v g v;HPEXPIRE h 100 FIELDS 1 f"), "2 1");
+    let keys = Scenario { is_run: true, executions: Cell::new(0), ..keys };
+    assert_eq!(play(&keys, "HGET h f;INCR z"), "v 1");
+    assert!(keys.executions.get() > 0);
+}
+
+#[test]
+fn a_script_has_only_its_share_of_the_steps_of_a_batch() {
+    for (text, falls_back) in [("for i = 1, 100 do end", false), ("for i = 1, 7e4 do end", true)] {
+        let keys = Scenario { is_run: true, ..Scenario::default() };
+        let mut requests = vec![call("INCR z"); 255];
+        requests.push(script(text, "a"));
+        keys.run_batch(&requests);
+        assert_eq!(keys.executions.get() > 0, falls_back);
+    }
+}
+
+#[test]
+fn a_transaction_that_reads_the_clock_is_divisible_only_on_one_key() {
+    for lines in ["EXPIRE a 60;INCR b", "SET a v ex 60;INCR b", "XADD a * f v;INCR b"] {
+        assert!(!is_divisible(&[multi(lines)]), "{lines}");
+    }
+    assert!(is_divisible(&[multi("INCR a;EXPIRE a 60"), multi("SET a EX;XADD b 1-1 f v")]));
+}
+
+#[test]
+fn recovery_aborts_a_run_although_all_its_keys_have_voted() {
+    for (is_broken, replies) in [(false, "NOQUORUM 1"), (true, "NOQUORUM 2")] {
         let keys = scene(move |keys, label, command| match label {
             "VOTE z 1" if is_broken => {
                 let mut step = RunStep::of(command).unwrap();
-                step.intent.keys.retain(|key| *key != Key::from("b"));
+                step.intent.keys.retain(|key| *key != nonvoter());
                 Some(KeyAnswer::Reply(keys.apply("z".into(), &step.command())))
             }
-            "LOOK b 2" => {
+            "VOTE a 1" => {
+                keys.apply("a".into(), command);
                 recover(keys);
-                Some(KeyAnswer::NotApplied("BUSY".into()))
+                lost()
             }
             _ => None,
         });
-        assert_eq!(play(&keys, "INCR a;GET b;INCR z"), replies);
+        assert_eq!(play(&keys, "INCR a;INCR z"), replies);
+        assert!(keys.requests.borrow().iter().all(|it| it.1 != nonvoter()));
     }
 }
 
@@ -278,7 +348,7 @@ fn the_commit_at_the_primary_key_precedes_the_replies() {
             recover(keys);
             is_broken.then(|| KeyAnswer::Txn(yes(true)))
         });
-        assert_eq!(play(&keys, "INCR a;GET b;INCR z"), "1 Nil 1");
+        assert_eq!(play(&keys, "INCR a;INCR z"), "1 1");
         assert_eq!(ask(&keys, "GET a"), stored);
     }
 }
@@ -300,83 +370,10 @@ fn a_vote_waits_for_read_intents() {
 }
 
 #[test]
-fn a_batch_with_lost_replies_is_repeated_only_after_an_abort_at_the_primary_key() {
-    // The controls hide the commit marker, or the pause in which it was removed.
-    for (event, replies, stored) in [
-        ("no recovery", "NOQUORUM 1", "Nil 1"),
-        ("marker", "UNKNOWN UNKNOWN", "1 1"),
-        ("hidden marker", "NOQUORUM 2", "1 2"),
-        ("pause", "UNKNOWN UNKNOWN", "1 1"),
-        ("hidden pause", "NOQUORUM 2", "1 2"),
-    ] {
-        let keys = scene(move |keys, label, command| match label {
-            "VOTE a 1" => {
-                keys.apply("a".into(), command);
-                if event != "no recovery" {
-                    recover(keys);
-                }
-                if event.ends_with("pause") {
-                    keys.apply("z".into(), &TxnStep::Forget(FIRST).into());
-                }
-                keys.clock.set(if event == "pause" { 600_000 } else { 0 });
-                lost()
-            }
-            // Recovery has sent the first two.
-            "FINISH z 3" if event == "hidden marker" => Some(KeyAnswer::Txn(yes(false))),
-            _ => None,
-        });
-        assert_eq!(play(&keys, "INCR a;INCR z"), replies, "{event}");
-        assert_eq!(play(&keys, "GET a;GET z"), stored, "{event}");
-    }
-}
-
-#[test]
-fn a_silent_primary_key_stores_a_no_vote_before_the_batch_is_repeated() {
-    for (is_broken, replies) in [(false, "1 NOQUORUM"), (true, "2 NOQUORUM")] {
-        let delayed: Cell<Option<Command>> = Cell::default();
-        let keys = scene(move |keys, label, command| match label {
-            "VOTE z 1" => {
-                delayed.set(Some(command.clone()));
-                lost()
-            }
-            "SETTLE z 1" if is_broken => Some(KeyAnswer::Txn(TxnReply::No)),
-            "FINISH a 1" => {
-                keys.apply("z".into(), &delayed.take().unwrap());
-                recover(keys);
-                None
-            }
-            _ => None,
-        });
-        assert_eq!(play(&keys, "INCR a;INCR z"), replies);
-    }
-}
-
-#[test]
-fn a_run_with_a_read_aborts_without_its_primary_key() {
-    let keys = || scene(|_, label, _| lost().filter(|_| label.contains(" z ")));
-    assert_eq!(play(&keys(), "INCR a;GET b;INCR z"), "1 Nil NOQUORUM");
-    assert_eq!(play(&keys(), "INCR a;INCR z"), "UNKNOWN UNKNOWN");
-}
-
-#[test]
-fn the_keys_of_a_transaction_expire_together() {
-    for (is_broken, replies) in [(false, "Nil Nil"), (true, "Nil v")] {
-        let keys = scene(move |keys, label, command| match label {
-            "VOTE z 1" if is_broken => {
-                let mut step = RunStep::of(command).unwrap();
-                step.commands[0].scope = Scope::Part;
-                Some(KeyAnswer::Reply(keys.apply("z".into(), &step.command())))
-            }
-            "VOTE a 1" => {
-                keys.clock.set(100);
-                None
-            }
-            _ => None,
-        });
-        ask(&keys, "SET a v PXAT 100");
-        ask(&keys, "SET z v PXAT 100");
-        assert_eq!(show(Frame::Array(keys.run_batch(&[multi("GET a;GET z")]))), replies);
-    }
+fn a_run_aborts_without_a_further_request_to_its_silent_primary_key() {
+    let keys = scene(|_, label, _| lost().filter(|_| label.contains(" z ")));
+    assert_eq!(play(&keys, "INCR a;INCR z"), "1 NOQUORUM");
+    assert_eq!(keys.requests.borrow()[2], ("FINISH", Key::from("a")));
 }
 
 #[test]

@@ -56,6 +56,8 @@ pub(super) enum Halt {
 pub(super) struct Budget {
     granted: Cell<u64>,
     steps: Cell<u64>,
+    /// The granted steps that count only toward the CPU time limit.
+    withheld: Cell<u64>,
     /// Steps since the clock was read.
     unpolled: Cell<u64>,
     /// Bytes that the script may allocate.
@@ -92,6 +94,7 @@ impl Budget {
         Budget {
             granted: 0.into(),
             steps: 0.into(),
+            withheld: 0.into(),
             unpolled: 0.into(),
             memory: 0.into(),
             ceiling: 0.into(),
@@ -115,8 +118,14 @@ impl Budget {
         let now = Instant::now();
         self.granted.set(steps);
         self.steps.set(steps);
+        self.withheld.set(0);
         self.started.set((now, processor_time()));
         self.deadline.set(now + time_for(steps));
+    }
+
+    /// Lowers the step budget, but not the CPU time limit.
+    pub(super) fn limit_steps(&self, steps: u64) {
+        self.withheld.set(self.granted.get().saturating_sub(steps));
     }
 
     /// Marks the script as halted and returns the error that unwinds it. The first reason is kept.
@@ -135,7 +144,7 @@ impl Budget {
     pub(super) fn spend(&self, steps: u64) -> mlua::Result<()> {
         let left = self.steps.get().saturating_sub(steps);
         self.steps.set(left);
-        if left == 0 || self.halt.get().is_some() {
+        if left <= self.withheld.get() || self.halt.get().is_some() {
             return Err(self.halt(Halt::Work));
         }
         self.unpolled.set(self.unpolled.get() + steps);

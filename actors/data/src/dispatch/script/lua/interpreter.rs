@@ -199,11 +199,13 @@ impl Interpreter {
         };
         let ceiling = self.lua.used_memory() + memory;
         self.budget.reset(steps, memory, ceiling);
+        self.budget.limit_steps(exec.counted_steps);
         let limit = self.lua.set_memory_limit(ceiling);
         let result = limit.and_then(|_| work(self, exec));
         let result = self.lua.set_memory_limit(0).and(result);
         let cost = self.budget.cost();
         exec.spend(cost);
+        exec.counted_steps = exec.counted_steps.saturating_sub(self.budget.spent());
         let halt = match (self.budget.halted(), result) {
             (Some(halt), _) => halt,
             (None, Ok(result)) => return result,
