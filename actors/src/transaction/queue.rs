@@ -258,7 +258,8 @@ impl TransactionsInner {
                 transaction::execute(driver, requests).await
             }
         });
-        let [first, _, ..] = requests else { return execution.await };
+        let is_shared = requests.len() > 1 || groups.len() > 1;
+        let Some(first) = requests.first().filter(|_| is_shared) else { return execution.await };
         driver.is_alone.set(false);
         while !driver.is_alone.get() {
             if let Ok(result) = timeout(driver.patience(), &mut execution).await {

@@ -511,3 +511,19 @@ fn a_run_whose_primary_key_has_no_quorum_serves_its_other_keys() -> Result<(), F
     assert!(outcomes[served].as_ref().is_err_and(|it| it.text().starts_with("NOQUORUM")));
     Ok(())
 }
+
+#[test]
+fn a_long_script_releases_the_run_behind_it() -> Result<(), Failure> {
+    let (own, behind) = start()?.inside(NODE, |handle| async move {
+        let transactions = transactions(NodeLinks::from(&handle));
+        transactions.set_front_end(SlowFrontEnd);
+        let executor = Executor::new(&transactions, Context::new(0, 1 << 20));
+        let script = call(&["EVAL", "return redis.call('LASTSAVE')", "2", "k5", "b"], &["k5", "b"]);
+        let [mut first, mut second] = [(); 2].map(|()| Connection::new(executor.clone()));
+        let own = send(&mut first, vec![script], ms(20_000));
+        Some(join(own, send(&mut second, increments(&keys("k", 6)), ms(3_000))).await)
+    })?;
+    assert_eq!(behind, vec![Ok(Frame::Int(1)); 6]);
+    assert_eq!(own, [Ok(Frame::Int(7))]);
+    Ok(())
+}
