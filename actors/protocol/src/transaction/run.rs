@@ -63,10 +63,11 @@ pub(super) async fn execute(
     let local = written().rfind(|it| it.1.commands.len() == 1 && registers.coordinates(it.0));
     let primary = local.or_else(|| written().next_back()).ok_or_else(Fallback::default)?.0;
     let mut earlier = BTreeSet::new();
-    let mut declined = BTreeSet::new();
+    let mut declined = BTreeSet::<Key>::new();
     for tries in 1..=ATTEMPTS_MAX {
         let mut attempt = RunAttempt::new(registers, &plan, primary);
         let is_confirmed = attempt.run_and_confirm().await;
+        let expires_again = attempt.expired_keys().any(|key| declined.contains(key));
         declined = attempt.expired_keys().cloned().collect();
         let is_committed = if is_confirmed { attempt.commit().await } else { Ok(false) };
         match is_committed {
@@ -79,6 +80,10 @@ pub(super) async fn execute(
         }
         if let Some(fallback) = attempt.fallback() {
             return Err(fallback);
+        }
+        // The batch sets an expiry that is shorter than an attempt.
+        if expires_again {
+            break;
         }
         let mut leased = BTreeSet::from_iter(written().map(|it| it.0.clone()));
         for (txn, (primary, blocked)) in attempt.blockers() {

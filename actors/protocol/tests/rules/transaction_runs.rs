@@ -384,3 +384,10 @@ fn a_vote_reports_keyspace_events() {
     assert_eq!((reply, keys.executions.get()), (Frame::Int(1), 0));
     assert!(reported.iter().any(|event| event.name == "incrby"));
 }
+
+#[test]
+fn an_expiry_that_is_shorter_than_an_attempt_costs_two_attempts() {
+    let keys = Scenario { is_run: true, latency: 10, ..Scenario::default() };
+    assert_eq!(play(&keys, "SET b 1 PX 1;INCR z"), "Ok 1");
+    assert_eq!(keys.last_id.get(), 3, "two runs and an ordinary transaction");
+}
