@@ -300,6 +300,11 @@ fn tells_arrive_once_and_in_order_under_generated_faults() {
 }
 
 #[test]
+fn the_checker_accepts_a_batch_of_tells_that_a_preempted_coordinator_runs_again() {
+    under_faults(std::convert::identity, Rc::default()).seeds(439..=439).run().unwrap();
+}
+
+#[test]
 fn control_retries_without_ids_duplicate_tells() {
     fn without_id(command: Command) -> Command {
         let Command::Call(call) = command else { panic!("not a message") };

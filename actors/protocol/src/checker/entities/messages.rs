@@ -32,6 +32,17 @@ pub(super) struct EntityMessages {
     pub(super) by_entity: BTreeMap<Key, Vec<EntityOp>>,
     /// For the index of each atomic call in the history, its runs that must be taken together.
     pub(super) atomic: BTreeMap<usize, Vec<usize>>,
+    /// For each entity, the atomic calls of which an earlier attempt may have committed instead.
+    pub(super) repeated: BTreeMap<Key, Vec<usize>>,
+}
+
+/// Assumptions about atomic calls, by their indices in the history.
+#[derive(Clone, Default)]
+pub(super) struct Choices {
+    /// Whether a call with an unknown outcome took effect.
+    pub(super) effects: BTreeMap<usize, bool>,
+    /// The number of a call's last attempts that did not commit.
+    pub(super) stale_attempts: BTreeMap<usize, usize>,
 }
 
 /// Whether the entity checker judges this operation, and the register model does not.
@@ -51,11 +62,10 @@ fn is_delete(command: &Command) -> bool {
 }
 
 impl EntityMessages {
-    /// `choices` tells for some atomic calls with an unknown outcome whether they took effect.
     pub(super) fn collect(
         history: &History,
         trace: &EntityTrace,
-        choices: &BTreeMap<usize, bool>,
+        choices: &Choices,
     ) -> EntityMessages {
         let mut by_span = RunsBySpan::new();
         let mut messages = EntityMessages::default();
@@ -101,8 +111,17 @@ impl EntityMessages {
                 operation: Some(index),
             };
             if entity::is_atomic(&operation.command) {
-                let attempt = last_attempt(&invocations, &runs, trace);
-                let end = match choices.get(&index) {
+                let stale = choices.stale_attempts.get(&index).copied().unwrap_or(0);
+                let mut attempts = attempts(&invocations, &runs, trace).skip(stale);
+                let attempt = attempts.next();
+                // Only a transaction's last attempt can commit. A call on one entity runs at its
+                // coordinator instead, and a preempted coordinator may run it after the commit.
+                if attempts.next().is_some()
+                    && invocations.iter().all(|it| it.key[..] == operation.key[..])
+                {
+                    messages.repeated.entry(operation.key.clone()).or_default().push(index);
+                }
+                let end = match choices.effects.get(&index) {
                     Some(true) => end.or(Some(trace.end)),
                     Some(false) => continue,
                     // The reply may repeat that of another call with the same id.
@@ -219,15 +238,15 @@ impl EntityMessages {
     }
 }
 
-/// Finds the last time at which all handlers of an atomic call ran and succeeded. No earlier
-/// attempt can have committed. `firsts` are the runs for the first message.
-fn last_attempt(
+/// The times at which all handlers of an atomic call ran and succeeded, the last first. `firsts` are
+/// the runs for the first message.
+fn attempts(
     invocations: &[Invocation],
     firsts: &[(usize, &HandlerRun)],
     trace: &EntityTrace,
-) -> Option<Range<usize>> {
-    let mut attempts = firsts.iter().rev().map(|(index, _)| *index..index + invocations.len());
-    attempts.find(|attempt| {
+) -> impl Iterator<Item = Range<usize>> {
+    let attempts = firsts.iter().rev().map(move |(index, _)| *index..index + invocations.len());
+    attempts.filter(move |attempt| {
         trace.runs.get(attempt.clone()).is_some_and(|runs| {
             runs.iter().zip(invocations).all(|(run, it)| run.span == it.span && run.reply.is_ok())
         })

@@ -17,7 +17,7 @@ pub use explain::{describe_operation, describe_run, describe_state};
 pub(super) use messages::is_for_entities;
 
 use self::{
-    messages::EntityMessages,
+    messages::{Choices, EntityMessages},
     order::{OrderResult, OrderStep},
 };
 use super::{
@@ -66,7 +66,7 @@ type Orders = BTreeMap<Key, Vec<OrderStep>>;
 pub fn serialize(history: &History, trace: &EntityTrace) -> Result<Vec<SerialStep>, EntityFinding> {
     determinism::check(history.entities, &trace.runs)?;
     let mut budget = CONFIGURATIONS_MAX;
-    let (messages, orders) = solve(history, trace, &mut BTreeMap::new(), &mut budget)?;
+    let (messages, orders) = solve(history, trace, &mut Choices::default(), &mut budget)?;
     Ok(merge(&messages, &orders, trace))
 }
 
@@ -75,7 +75,7 @@ pub fn serialize(history: &History, trace: &EntityTrace) -> Result<Vec<SerialSte
 fn solve(
     history: &History,
     trace: &EntityTrace,
-    choices: &mut BTreeMap<usize, bool>,
+    choices: &mut Choices,
     budget: &mut usize,
 ) -> Result<(EntityMessages, Orders), EntityFinding> {
     let messages = EntityMessages::collect(history, trace, choices);
@@ -85,6 +85,18 @@ fn solve(
             OrderResult::Found(steps) => drop(orders.insert(key.clone(), steps)),
             OrderResult::GaveUp => return Err(EntityFinding::Undecided(key.clone())),
             OrderResult::Impossible(dead_end) => {
+                let repeated = messages.repeated.get(key).map_or(&[][..], Vec::as_slice);
+                // Choices in ascending order give each combination once.
+                let chosen = ops.iter().filter_map(|op| op.operation);
+                let last = chosen.filter(|it| choices.stale_attempts.contains_key(it)).max();
+                for operation in repeated.iter().filter(|it| Some(**it) >= last) {
+                    let mut other = choices.clone();
+                    *other.stale_attempts.entry(*operation).or_default() += 1;
+                    match solve(history, trace, &mut other, budget) {
+                        Err(EntityFinding::Wrong(wrong, _)) if wrong == *key => {}
+                        result => return result,
+                    }
+                }
                 let text = explain::dead_end(history, trace, key, ops, &dead_end);
                 return Err(EntityFinding::Wrong(key.clone(), text));
             }
@@ -100,15 +112,15 @@ fn solve(
         count > 0 && count < runs.len()
     });
     let Some((&operation, _)) = torn else { return Ok((messages, orders)) };
-    choices.insert(operation, true);
+    choices.effects.insert(operation, true);
     let result = solve(history, trace, choices, budget).or_else(|finding| match finding {
         EntityFinding::Wrong(..) => {
-            choices.insert(operation, false);
+            choices.effects.insert(operation, false);
             solve(history, trace, choices, budget)
         }
         EntityFinding::Nondeterministic(..) | EntityFinding::Undecided(_) => Err(finding),
     });
-    choices.remove(&operation);
+    choices.effects.remove(&operation);
     result
 }
 
