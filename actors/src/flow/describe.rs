@@ -1,7 +1,6 @@
 //! Message summaries: copies a message's type, key, ballot and request id into a flow record.
 
 use super::packed::Draft;
-use simpledynamo_protocol::message::{RemoteCall, RemoteReply};
 use simpledynamo_protocol::{
     command::{Reply, TxnReply},
     message::{Message, Outcome},
@@ -127,11 +126,9 @@ impl Draft<'_> {
             Message::AskPages(m) => self.key(&m.key),
             Message::PinPages(m) => self.key(&m.key),
             _ => {
-                if let Some(RemoteCall { target, .. }) = message.extension() {
+                if let Some((target, error)) = message.remote_summary() {
                     self.key(&target);
-                } else if let Some(RemoteReply { target, result, .. }) = message.extension() {
-                    self.key(&target);
-                    self.reason(result.err().map_or("", |error| error.summary()));
+                    self.reason(error.map_or("", |error| error.summary()));
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use super::{Message, MessageKind, RpcId, extension};
 use crate::record::{Key, Value};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt;
 
 /// A message to a remote actor. It is never repeated.
@@ -53,6 +53,27 @@ pub struct RemoteReply {
     pub target: Key,
     /// The handler's result, in MessagePack.
     pub result: Result<Value, RemoteErrorKind>,
+}
+
+impl Message {
+    /// The target of a [`RemoteCall`] or a [`RemoteReply`], and the reply's error. Copies no body.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remote_summary(&self) -> Option<(Key, Option<RemoteErrorKind>)> {
+        if self.tag() == RemoteCall::TAG {
+            let (_, target): (Option<RpcId>, Key) = self.leading_fields()?;
+            Some((target, None))
+        } else if self.tag() == RemoteReply::TAG {
+            let (_, target, result): (RpcId, Key, Result<(), _>) = self.leading_fields()?;
+            Some((target, result.err()))
+        } else {
+            None
+        }
+    }
+
+    fn leading_fields<T: DeserializeOwned>(&self) -> Option<T> {
+        postcard::take_from_bytes(extension::payload(self)).ok().map(|(fields, _)| fields)
+    }
 }
 
 /// The reason why a message to a remote actor has no reply.
@@ -131,5 +152,17 @@ mod tests {
         assert_eq!(CallContext::decode(&traced), Some((call.clone(), context)));
         let untraced = Message::from(call.clone());
         assert_eq!(CallContext::decode(&untraced), Some((call, CallContext::default())));
+    }
+
+    #[test]
+    fn a_summary_has_the_target_and_the_error() {
+        let target = Key::from("a/M");
+        let rpc = RpcId::default();
+        let call = RemoteCall { rpc: Some(rpc), target: target.clone(), body: "body".into() };
+        assert_eq!(Message::from(call).remote_summary(), Some((target.clone(), None)));
+        for result in [Ok("body".into()), Err(RemoteErrorKind::QueueFull)] {
+            let reply = RemoteReply { rpc, target: target.clone(), result: result.clone() };
+            assert_eq!(Message::from(reply).remote_summary(), Some((target.clone(), result.err())));
+        }
     }
 }
