@@ -153,6 +153,9 @@ impl Registers for TxnDriver {
     async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let count = commands.len();
         let are_votes = commands.first().is_some_and(|(_, command)| is_vote(command));
+        // A narrow window only limits the bytes of values.
+        let has_no_values = commands.iter().all(|(_, command)| reads_fingerprint(command));
+        let window = if has_no_values { BATCH_KEYS_MAX } else { self.window };
         let ends = commands.into_iter().map(|(key, command)| async move {
             if let Err(text) = errors::check_key(&key) {
                 return KeyAnswer::NotApplied(text);
@@ -190,7 +193,7 @@ impl Registers for TxnDriver {
         // Votes must not wait for each other, because the age of their reads has just been checked.
         let share =
             || if are_votes { usize::MAX } else { self.shared.admission.share().max(least) };
-        if count <= self.window.min(share()) {
+        if count <= window.min(share()) {
             return join_all(ends).await;
         }
         let mut unsent = ends.enumerate().map(|(at, end)| async move { (at, end.await) });
@@ -198,7 +201,7 @@ impl Registers for TxnDriver {
         // Requests that wait for a quorum do not count toward the share.
         let mut stuck = 0;
         while ends.len() < count {
-            let limit = self.window.min(share().saturating_add(stuck));
+            let limit = window.min(share().saturating_add(stuck));
             running.extend(unsent.by_ref().take(limit.saturating_sub(running.len())));
             match timeout(self.patience(), running.next()).await {
                 Ok(end) => ends.extend(end),
@@ -426,6 +429,10 @@ impl TxnDriver {
         self.began.set(Instant::now());
         waited
     }
+}
+
+fn reads_fingerprint(command: &Command) -> bool {
+    matches!(command, Command::Step(step) if matches!(**step, TxnStep::Peek { value: false }))
 }
 
 fn is_vote(command: &Command) -> bool {
