@@ -7,7 +7,6 @@ use simpledynamo_data::{
     value::{field_expiry::Expiration, key_groups::is_group},
 };
 use simpledynamo_protocol::{
-    clients::feed::only_operation,
     message::KeyChange,
     pages::{PageReader, PageStore},
     record::{Key, Record},
@@ -30,11 +29,7 @@ pub(super) fn add_changes(
     if is_group(register) {
         let before = old.map(|it| it.datum.intended());
         let members = changed_members(register, before, new.datum.intended(), context(pages))?;
-        let op = only_operation(old, new);
-        changes.extend(members.iter().map(|it| {
-            let contents = [it.old.as_ref(), it.new.value().map(|_| &it.new)];
-            KeyChange::of(&it.key, contents, new.stamp, op)
-        }));
+        changes.extend(KeyChange::of_members(&members, old, new));
     } else {
         changes.extend(KeyChange::between(register, old, new));
     }

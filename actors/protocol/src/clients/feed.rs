@@ -10,6 +10,7 @@ use crate::{
     ring::NodeId,
     time::Time,
 };
+use simpledynamo_data::types::key_group::MemberChange;
 use simpledynamo_data::value::intent::TxnId;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -35,8 +36,26 @@ impl KeyChange {
             .then(|| KeyChange::of(key, [before, after], new.stamp, only_operation(old, new)))
     }
 
-    /// The change of one client key in a record with this stamp.
-    pub fn of(
+    /// Returns the changes of the members in which two records of a key group differ.
+    #[must_use]
+    pub fn of_members(
+        members: &[MemberChange],
+        old: Option<&Record>,
+        new: &Record,
+    ) -> Vec<KeyChange> {
+        let op = only_operation(old, new);
+        let change = |it: &MemberChange| {
+            KeyChange::of(
+                &it.key,
+                [it.old.as_ref(), it.new.value().map(|_| &it.new)],
+                new.stamp,
+                op,
+            )
+        };
+        members.iter().map(change).collect()
+    }
+
+    fn of(
         key: &Key,
         [before, after]: [Option<&Datum>; 2],
         stamp: Stamp,
@@ -77,8 +96,7 @@ fn written(record: &Record) -> u64 {
     }
 }
 
-/// The operation that has changed a record, if there was only one.
-pub fn only_operation(old: Option<&Record>, new: &Record) -> Option<OpId> {
+fn only_operation(old: Option<&Record>, new: &Record) -> Option<OpId> {
     // A replica that has skipped a version may never see that version's operation.
     if old.is_some_and(|old| old.stamp.version + 1 != new.stamp.version) {
         return None;
