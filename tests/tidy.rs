@@ -237,7 +237,7 @@ fn only_the_platform_layer_depends_on_linux() {
         let used = words.iter().filter(|word| code.contains(*word));
         found.extend(used.map(|word| format!("{file}: {word}")));
     }
-    assert_no_findings("use actors/src/platform, and sync with the methods of `File`", found);
+    assert_no_findings("use actors/base/src/platform, and sync with the methods of `File`", found);
 }
 
 /// `docs/protocol/groups.md` describes the boundary.

@@ -44,8 +44,6 @@ pub mod node;
 mod notifier;
 #[doc(hidden)]
 pub mod pages;
-#[doc(hidden)]
-pub mod platform;
 mod remote;
 #[doc(hidden)]
 pub mod replica;
@@ -53,11 +51,14 @@ pub mod replica;
 pub mod ring;
 #[doc(hidden)]
 pub mod router;
-pub mod settings;
-#[doc(hidden)]
-pub mod storage;
 #[doc(hidden)]
 pub mod transaction;
 
 #[doc(hidden)]
 pub use former_paths::*;
+#[doc(hidden)]
+pub use simpledynamo_base::platform;
+#[doc(inline)]
+pub use simpledynamo_base::settings;
+#[doc(hidden)]
+pub use simpledynamo_storage as storage;

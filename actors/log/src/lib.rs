@@ -8,6 +8,8 @@
 //! A thread-local variable selects the sink, so that several nodes in one process have separate
 //! logs. A record from a thread without a sink goes to all sinks.
 
+mod target;
+
 pub use log::{Level, LevelFilter, Log, Metadata, Record, set_max_level};
 
 use std::{
@@ -100,7 +102,8 @@ pub fn may_log(level: Level) -> bool {
 #[doc(hidden)]
 #[must_use]
 pub fn is_enabled(level: Level, target: &str) -> bool {
-    let metadata = Metadata::builder().level(level).target(target).build();
+    let target = target::exported(target);
+    let metadata = Metadata::builder().level(level).target(&target).build();
     reaches_logger(level) && log::logger().enabled(&metadata)
         || reaches_sinks(level) && sinks_of_thread().iter().any(|sink| sink.enabled(&metadata))
 }
@@ -109,9 +112,10 @@ pub fn is_enabled(level: Level, target: &str) -> bool {
 #[track_caller]
 pub fn emit(level: Level, target: &str, module: &'static str, text: fmt::Arguments<'_>) {
     let at = Location::caller();
+    let target = target::exported(target);
     let record = Record::builder()
         .level(level)
-        .target(target)
+        .target(&target)
         .module_path_static(Some(module))
         .file_static(Some(at.file()))
         .line(Some(at.line()))

@@ -1,15 +1,5 @@
-//! Utilities that every actor may use: clocks, metrics, admission, shards, peer status and limits.
+//! Utilities that every actor may use: the shards, and those of the base package.
 
-pub mod admission;
-pub mod cgroup;
-pub mod clock;
-pub mod context;
-pub mod current_ring;
-pub mod log_limit;
-pub(crate) mod maps;
-pub mod metrics;
-pub mod open_files;
-pub mod peer_status;
-pub mod peer_times;
 pub mod shards;
-pub mod threads;
+
+pub use simpledynamo_base::common::*;

@@ -147,7 +147,7 @@ impl Router {
             lifetime: settings.request_lifetime(),
             reads: match (settings.replication, settings.reads) {
                 (Replication::Quorum, ReadMode::Router) => Some(settings.write_quorum),
-                (Replication::Chain, _) | (_, ReadMode::Coordinator) => None,
+                _ => None,
             },
             chains: settings.replication == Replication::Chain,
         };

@@ -12,6 +12,7 @@ mod backup;
 mod chain;
 mod conditional_accepts;
 mod coordinator_reads;
+mod damaged_start;
 mod entities;
 mod entity_commands;
 mod events;

@@ -198,10 +198,7 @@ pub fn replicated(selection: &Selection) -> String {
 #[doc(hidden)]
 #[must_use]
 pub fn reads_argument(reads: ReadMode) -> &'static str {
-    match reads {
-        ReadMode::Router => "",
-        ReadMode::Coordinator => " --reads coordinator",
-    }
+    if reads == ReadMode::Coordinator { " --reads coordinator" } else { "" }
 }
 
 /// Returns the argument `--slow` with a leading space, for a case of the slow profile.

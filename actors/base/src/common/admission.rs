@@ -1,0 +1,386 @@
+//! Admission control of a node: the [queue](AdmissionQueue) that its routers and transactions share.
+
+use super::{clock::Clock, metrics::Metrics, peer_times::PeerTimes};
+use parking_lot::{Mutex, MutexGuard};
+use simpledynamo_protocol::{
+    overload::{
+        admission::{AdmissionQueue, Decision, Demand, Permits},
+        backlog::BacklogKind,
+        round_trip::{RoundTrip, Samples, target_latency},
+        window::{AdmissionWindow, WINDOW_MIN},
+    },
+    time::Time,
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::sync::oneshot;
+
+/// The fastest commit within this time is one sample of the disk's latency.
+const SYNC_SAMPLE_EVERY: Duration = Duration::from_millis(250);
+
+/// So many ordered pipelines per node keep a cluster busy with one command in flight each. Single
+/// writes overtake batches later with quorums.
+const CHAIN_PIPELINES: usize = 24;
+const QUORUM_PIPELINES: usize = 56;
+/// Links and disks count as slow only after this long, because batches make them seem so.
+const SLOW_AFTER: Duration = Duration::from_secs(30);
+
+enum Waiter {
+    /// A router's operation. The router releases its permits.
+    Operation(Box<dyn FnOnce(Decision) + Send>),
+    Task(oneshot::Sender<Option<Permit>>),
+}
+
+struct State {
+    queue: AdmissionQueue<Waiter>,
+    behind: Vec<BacklogKind>,
+    syncs: Samples,
+    /// The time of a sync without a queue.
+    sync: Duration,
+    /// When the links and the disk were last quick.
+    quick_at: Time,
+    is_quick: bool,
+    /// The fastest sync since the last sample, and when that period began.
+    fastest_sync: Option<(Duration, Time)>,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    has_waiters: AtomicBool,
+    request_timeout: Duration,
+    deadline: Duration,
+    has_chains: bool,
+    clock: Clock,
+    peers: PeerTimes,
+    metrics: Arc<Metrics>,
+}
+
+/// Cheap to clone, and usable from any thread.
+#[derive(Clone)]
+pub struct AdmissionControl(Arc<Shared>);
+
+/// The settings that admission depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct AdmissionSettings {
+    /// The node's limit on operations in flight. Half of it is the largest window.
+    pub requests: usize,
+    pub request_timeout: Duration,
+    pub deadline: Duration,
+    pub has_chains: bool,
+}
+
+/// The permits of a task, which are released when this is dropped.
+#[must_use]
+pub struct Permit {
+    admission: AdmissionControl,
+    permits: Permits,
+    /// How long the task has waited for admission.
+    pub waited: Duration,
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if self.permits != Permits::NONE {
+            self.admission.finish(self.permits, None);
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AdmissionStatus {
+    pub window: usize,
+    /// The permits that admitted work holds.
+    pub in_use: usize,
+    /// The commands and batches that wait.
+    pub waiting: usize,
+    pub longest_wait: Duration,
+    pub target_latency: Duration,
+    /// The keys of all admitted writes since the start.
+    pub written: u64,
+    /// The limit on keys written per second, while background work is behind.
+    pub write_rate: Option<u32>,
+    /// The background work of this node that is behind.
+    pub behind: Vec<BacklogKind>,
+}
+
+impl AdmissionControl {
+    #[must_use]
+    pub fn new(
+        AdmissionSettings { requests, request_timeout, deadline, has_chains }: AdmissionSettings,
+        clock: Clock,
+        peers: PeerTimes,
+        metrics: Arc<Metrics>,
+    ) -> AdmissionControl {
+        let target =
+            target_latency(request_timeout, Duration::ZERO, RoundTrip::default(), Duration::ZERO);
+        let queue = AdmissionQueue::new(AdmissionWindow::new(requests.div_ceil(2), target));
+        let state = Mutex::new(State {
+            queue,
+            behind: Vec::new(),
+            syncs: Samples::default(),
+            sync: Duration::ZERO,
+            quick_at: Time::default(),
+            is_quick: true,
+            fastest_sync: None,
+        });
+        let has_waiters = AtomicBool::new(false);
+        let shared = Shared {
+            state,
+            has_waiters,
+            request_timeout,
+            deadline,
+            has_chains,
+            clock,
+            peers,
+            metrics,
+        };
+        AdmissionControl(Arc::new(shared))
+    }
+
+    /// Creates the admission control of a test's fake node, whose window never changes.
+    #[must_use]
+    pub fn idle() -> AdmissionControl {
+        let (request_timeout, deadline) = (Duration::from_millis(100), Duration::from_secs(2));
+        let settings =
+            AdmissionSettings { requests: 8_192, request_timeout, deadline, has_chains: false };
+        AdmissionControl::new(settings, Clock::system(), PeerTimes::default(), Arc::default())
+    }
+
+    /// Whether work waits for admission.
+    #[must_use]
+    pub fn has_waiters(&self) -> bool {
+        self.0.has_waiters.load(Ordering::Relaxed)
+    }
+
+    /// See [`AdmissionQueue::charge`].
+    pub fn charge(&self, keys: usize) {
+        self.0.state.lock().queue.charge(keys);
+    }
+
+    /// Whether so many pipelines saturate the cluster without batches. A batch is twice
+    /// the work of its single writes, and pays only on slow links or disks.
+    #[must_use]
+    pub fn is_saturated_by(&self, pipelines: usize) -> bool {
+        let enough = if self.0.has_chains { CHAIN_PIPELINES } else { QUORUM_PIPELINES };
+        pipelines >= enough && self.0.state.lock().is_quick
+    }
+
+    /// See [`AdmissionQueue::share`].
+    #[must_use]
+    pub fn share(&self) -> usize {
+        self.0.state.lock().queue.share()
+    }
+
+    /// The expected round trip to the slowest peer.
+    #[must_use]
+    pub fn round_trip(&self) -> RoundTrip {
+        self.0.peers.slowest()
+    }
+
+    #[must_use]
+    pub fn status(&self) -> AdmissionStatus {
+        let State { queue, behind, .. } = &*self.0.state.lock();
+        AdmissionStatus {
+            window: queue.window().size(),
+            in_use: queue.in_use(),
+            waiting: queue.waiting(),
+            longest_wait: queue.longest_wait(self.0.clock.mono()),
+            target_latency: queue.window().target(),
+            written: queue.written(),
+            write_rate: queue.write_rate(),
+            behind: behind.clone(),
+        }
+    }
+
+    /// The time by which waits are measured. The clock of a front end has another origin.
+    #[must_use]
+    pub fn now(&self) -> Time {
+        self.0.clock.mono()
+    }
+
+    /// Waits for the permits of work that has existed `since` that time. `None` means that the work
+    /// is refused.
+    pub async fn acquire(&self, demand: Demand, since: Time) -> Option<Permit> {
+        if let Some(permits) = self.try_admit(demand) {
+            return Some(self.permit(permits, Duration::ZERO));
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.push(since, demand, Waiter::Task(sender));
+        receiver.await.ok().flatten()
+    }
+
+    /// Takes permits without a wait, for work that was admitted earlier.
+    pub fn occupy(&self, keys: usize) -> Permit {
+        let permits = self.0.state.lock().queue.occupy(keys);
+        self.permit(permits, Duration::ZERO)
+    }
+
+    /// Limits the keys written per second, or with `None` ends the limit. `behind` is for the status.
+    pub fn throttle_writes(&self, rate: Option<u32>, behind: Vec<BacklogKind>) {
+        let mut state = self.0.state.lock();
+        state.behind = behind;
+        state.queue.throttle_writes(rate);
+        self.decide(state);
+    }
+
+    pub fn try_admit(&self, demand: Demand) -> Option<Permits> {
+        self.0.state.lock().queue.try_admit(demand)
+    }
+
+    /// Queues an operation. `resume` gets the decision on any thread, and must not block.
+    pub fn enqueue(
+        &self,
+        now: Time,
+        demand: Demand,
+        resume: impl FnOnce(Decision) + Send + 'static,
+    ) {
+        self.push(now, demand, Waiter::Operation(Box::new(resume)));
+    }
+
+    /// Releases permits. `latency` is that of an operation that got a reply.
+    pub fn finish(&self, permits: Permits, latency: Option<Duration>) {
+        let mut state = self.0.state.lock();
+        state.queue.release(permits);
+        if let Some(latency) = latency {
+            state.queue.sample(latency);
+        }
+        if state.queue.waiting() > 0 && state.queue.has_room() {
+            self.decide(state);
+        }
+    }
+
+    /// See [`AdmissionQueue::expire_permits`].
+    pub fn expire_permits(&self) {
+        let mut state = self.0.state.lock();
+        state.queue.expire_permits();
+        self.decide(state);
+    }
+
+    /// Notes the time that the local disk took for a commit.
+    pub fn note_sync(&self, took: Duration) {
+        let now = self.0.clock.mono();
+        let mut state = self.0.state.lock();
+        let (fastest, began) = state.fastest_sync.take().unwrap_or((took, now));
+        if now.since(began) >= SYNC_SAMPLE_EVERY {
+            state.syncs.add(now, fastest.min(took));
+        } else {
+            state.fastest_sync = Some((fastest.min(took), began));
+        }
+    }
+
+    pub fn tick(&self, now: Time) {
+        let Shared { request_timeout, deadline, peers, .. } = &*self.0;
+        let round_trip = peers.unloaded();
+        let mut state = self.0.state.lock();
+        // Commits grow with the window, so only the smallest one shows that the disk has become slower.
+        let may_rise = !state.queue.is_busy() || state.queue.window().size() <= WINDOW_MIN;
+        let sync = state.syncs.unloaded();
+        state.sync = if may_rise { sync } else { sync.min(state.sync) };
+        if target_latency(*request_timeout, round_trip, RoundTrip::default(), sync)
+            < *request_timeout
+        {
+            state.quick_at = now;
+        }
+        state.is_quick = now.since(state.quick_at) < SLOW_AFTER;
+        let target = target_latency(*request_timeout, round_trip, peers.slowest(), state.sync);
+        // Most operations must end long before their deadlines, even on a slow disk.
+        state.queue.tick(now, target.min(peers.slowest().deadline(*deadline) / 4));
+        self.decide(state);
+    }
+
+    fn permit(&self, permits: Permits, waited: Duration) -> Permit {
+        Permit { admission: self.clone(), permits, waited }
+    }
+
+    fn push(&self, since: Time, demand: Demand, waiter: Waiter) {
+        let mut state = self.0.state.lock();
+        if let Err(waiter) = state.queue.enqueue(since, demand, waiter) {
+            self.resume(&mut state, waiter, Decision { permits: None, waited: Duration::ZERO });
+        }
+        self.decide(state);
+    }
+
+    /// Resumes the waiters whose wait has ended.
+    fn decide(&self, mut state: MutexGuard<'_, State>) {
+        if state.queue.waiting() > 0 {
+            let now = self.0.clock.mono();
+            while let Some((waiter, decision)) = state.queue.decide_next(now) {
+                self.resume(&mut state, waiter, decision);
+            }
+        }
+        self.0.has_waiters.store(state.queue.waiting() > 0, Ordering::Relaxed);
+    }
+
+    fn resume(&self, state: &mut State, waiter: Waiter, decision: Decision) {
+        let Decision { permits, waited } = decision;
+        if !waited.is_zero() {
+            self.0.metrics.admission_wait.record_time(waited);
+        }
+        self.0.metrics.admission_refusals.add(usize::from(permits.is_none()));
+        match waiter {
+            Waiter::Operation(resume) => resume(decision),
+            Waiter::Task(sender) => {
+                let permit = permits.map(|permits| self.permit(permits, waited));
+                // The task has gone. Dropping its permit would take the lock again.
+                if let Err(Some(mut permit)) = sender.send(permit) {
+                    state.queue.release(std::mem::replace(&mut permit.permits, Permits::NONE));
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_many_pipelines_on_fast_disks_do_without_batches() {
+        let (request_timeout, deadline) = (Duration::from_millis(100), Duration::from_secs(2));
+        let settings =
+            AdmissionSettings { requests: 8_192, request_timeout, deadline, has_chains: true };
+        let peers = PeerTimes::default();
+        let chains = AdmissionControl::new(settings, Clock::system(), peers, Arc::default());
+        assert!(chains.is_saturated_by(CHAIN_PIPELINES));
+        assert!(!chains.is_saturated_by(CHAIN_PIPELINES - 1));
+        assert!(!AdmissionControl::idle().is_saturated_by(CHAIN_PIPELINES));
+        assert!(AdmissionControl::idle().is_saturated_by(QUORUM_PIPELINES));
+        for second in 0..4 {
+            chains.0.state.lock().syncs.add(Time(second * 1_000_000), request_timeout);
+        }
+        chains.tick(Time::default() + SLOW_AFTER / 2);
+        assert!(chains.is_saturated_by(1_000));
+        chains.tick(Time::default() + SLOW_AFTER);
+        assert!(!chains.is_saturated_by(1_000));
+    }
+
+    #[test]
+    fn the_pauses_of_one_peer_raise_the_target_latency() {
+        let admission = AdmissionControl::idle();
+        let peer = simpledynamo_protocol::ring::NodeId(1);
+        for (second, millis) in (0..).zip([0, 40, 0, 60]) {
+            admission.0.peers.probed(Time(second * 1_000_000), peer, Duration::from_millis(millis));
+        }
+        admission.tick(Time::default());
+        assert_eq!(admission.status().target_latency, Duration::from_millis(130));
+    }
+
+    #[test]
+    fn a_queue_at_one_peer_raises_the_target_latency_by_at_most_two_timeouts() {
+        let admission = AdmissionControl::idle();
+        for second in 0..4 {
+            for (peer, millis) in (1..).zip([0, 0, 0, 900]) {
+                let (peer, took) =
+                    (simpledynamo_protocol::ring::NodeId(peer), Duration::from_millis(millis));
+                admission.0.peers.probed(Time(second * 1_000_000), peer, took);
+            }
+        }
+        admission.tick(Time::default());
+        assert_eq!(admission.status().target_latency, Duration::from_millis(250));
+    }
+}

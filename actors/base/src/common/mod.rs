@@ -1,0 +1,14 @@
+//! Utilities that every actor may use: clocks, metrics, admission, peer status and limits.
+
+pub mod admission;
+pub mod cgroup;
+pub mod clock;
+pub mod context;
+pub mod current_ring;
+pub mod log_limit;
+pub mod maps;
+pub mod metrics;
+pub mod open_files;
+pub mod peer_status;
+pub mod peer_times;
+pub mod threads;
