@@ -19,8 +19,6 @@
 #[doc(hidden)]
 pub mod backup;
 #[doc(hidden)]
-pub mod bridge;
-#[doc(hidden)]
 pub mod broken;
 #[doc(hidden)]
 pub mod common;
@@ -31,8 +29,6 @@ pub mod detector;
 pub mod entity;
 #[doc(hidden)]
 pub mod execution;
-#[doc(hidden)]
-pub mod flow;
 mod former_paths;
 #[cfg(feature = "harness")]
 pub mod harness;
@@ -60,5 +56,7 @@ pub use former_paths::*;
 pub use simpledynamo_base::platform;
 #[doc(inline)]
 pub use simpledynamo_base::settings;
+#[doc(hidden)]
+pub use simpledynamo_bridge::{self as bridge, flow};
 #[doc(hidden)]
 pub use simpledynamo_storage as storage;

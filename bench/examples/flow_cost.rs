@@ -8,14 +8,13 @@ use simpledynamo_actors::{
     common::clock::Clock,
     flow::{Cause, Recorder},
     settings::{Flow, FlowMode},
-    storage::{VolatileStore, space::DiskSpace},
 };
 use simpledynamo_protocol::{
     message::{Accepted, Message},
     record::ballot::{Ballot, Stamp},
     ring::NodeId,
 };
-use std::{error::Error, hint::black_box, sync::Arc, time::Instant};
+use std::{error::Error, hint::black_box, time::Instant};
 
 /// Enough records to wrap around the in-memory buffer several times.
 const RECORDS: u32 = 300_000;
@@ -25,13 +24,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let stamp = Stamp { ballot: Ballot { round: 3, node: me }, version: 9 };
     let message: Message = Accepted { key: "greeting".into(), stamp }.into();
     let directory = tempfile::tempdir()?;
-    let space = Arc::new(DiskSpace::new(Arc::new(VolatileStore::new())));
     for (name, mode) in
         [("off", FlowMode::Off), ("memory", FlowMode::Sampled), ("all", FlowMode::All)]
     {
         let settings = Flow { mode, one_in: 0, ..Flow::default() };
         let (recorder, writer) =
-            Recorder::start(me, 1, &settings, Some(directory.path()), Clock::system(), &space)?;
+            Recorder::start(me, 1, &settings, Some(directory.path()), Clock::system(), || false)?;
         let mut cause = Cause::NONE;
         let start = Instant::now();
         for _ in 0..RECORDS {

@@ -6,6 +6,8 @@ use std::borrow::Cow;
 /// The path of a module within its package, and its exported path. The first match counts.
 const EXPORTS: &[(&str, &str)] = &[
     ("simpledynamo_base", "simpledynamo_actors"),
+    ("simpledynamo_bridge::flow", "simpledynamo_actors::flow"),
+    ("simpledynamo_bridge", "simpledynamo_actors::bridge"),
     ("simpledynamo_storage", "simpledynamo_actors::storage"),
 ];
 
@@ -63,6 +65,8 @@ mod tests {
         crate::raise_sink_level(LevelFilter::Info);
         for (module, target) in [
             ("simpledynamo_base::common::clock", "simpledynamo_actors::common::clock"),
+            ("simpledynamo_bridge::flow::files", "simpledynamo_actors::flow::files"),
+            ("simpledynamo_bridge::link", "simpledynamo_actors::bridge::link"),
             ("simpledynamo_storage", "simpledynamo_actors::storage"),
             ("simpledynamo_storage::open", "simpledynamo_actors::storage::open"),
             ("simpledynamo_baseball", "simpledynamo_baseball"),

@@ -9,7 +9,6 @@ use crate::flow::{
     Actor, Draft, Recorder,
     delivery::{InternalMessage, on_release},
 };
-use simpledynamo_protocol::command::Command;
 
 impl FromNode {
     /// The delivery point of a protocol message, for use while the thread is observed. If the
@@ -49,7 +48,6 @@ macro_rules! described {
 }
 
 described! {
-    Command: |command, record| record.reason(command.name());
     Completed: |completed, record| record.request(completed.op, 0);
     Restarted: |Restarted(node), record| record.peer(*node);
     Reconnected: |Reconnected(node), record| record.peer(*node);

@@ -33,9 +33,16 @@ pub(crate) async fn wire<N: Net>(
     let state = NodeState::load(opened, mode == ShardMode::Threads)?;
     let NodeContext { me, incarnation, clock, has_threads, .. } = state.context.clone();
     let flow = has_threads.then(|| state.settings.data_dir.join(flow::files::DIRECTORY));
-    let space = state.full_disks.own();
-    let (recorder, flow_writer) =
-        Recorder::start(me, incarnation, &state.settings.flow, flow.as_deref(), clock, space)?;
+    let space = state.full_disks.own().clone();
+    let is_disk_short = move || space.is_short();
+    let (recorder, flow_writer) = Recorder::start(
+        me,
+        incarnation,
+        &state.settings.flow,
+        flow.as_deref(),
+        clock,
+        is_disk_short,
+    )?;
     let (writer, queue, shared) =
         state.writer(&recorder).inspect_err(|error| mark_damage(&state.fatal, error))?;
 

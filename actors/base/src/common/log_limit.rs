@@ -69,6 +69,7 @@ fn module(file: &str) -> String {
     const PACKAGES: &[(&str, &str)] = &[
         ("actors/", "simpledynamo_actors"),
         ("actors/base/", "simpledynamo_base"),
+        ("actors/bridge/", "simpledynamo_bridge"),
         ("actors/storage/", "simpledynamo_storage"),
     ];
     let (folder, file) = file.rsplit_once("src/").unwrap_or(("", file));

@@ -142,7 +142,7 @@ impl EventLog {
             return node.poll();
         }
         log.borrow_mut().running = Some(node.id());
-        set_observer(Some(log.clone()));
+        set_observer(Some(Rc::new(SharedLog(log.clone()))));
         set_message_observer(Some(Rc::new(SharedLog(log.clone()))));
         let progressed = node.poll();
         for _ in 0..FLUSH_POLLS_MAX {
@@ -358,9 +358,9 @@ fn lost() -> Release {
     oneshot::channel().1
 }
 
-impl Observer for RefCell<EventLog> {
+impl Observer for SharedLog {
     fn recorded(&self, id: RecordId, record: &Record) {
-        let mut log = self.borrow_mut();
+        let mut log = self.0.borrow_mut();
         // One index serves all nodes, so it already has the message's send record.
         if record.event == Event::Receive {
             return;
@@ -375,15 +375,15 @@ impl Observer for RefCell<EventLog> {
     }
 
     fn delivering(&self, delivery: Delivery<'_>) -> Option<Release> {
-        self.borrow_mut().deliver(delivery)
+        self.0.borrow_mut().deliver(delivery)
     }
 
     fn submitting(&self, command: &Command) -> Option<Release> {
-        self.borrow_mut().hold_at_sender(&ObservedMessage::of_command(command)).map(HoldRule::add)
+        self.0.borrow_mut().hold_at_sender(&ObservedMessage::of_command(command)).map(HoldRule::add)
     }
 }
 
-/// The trait and `RefCell` both belong to other packages, so the implementation needs a newtype.
+/// The traits and `RefCell` belong to other packages, so the implementations need a newtype.
 struct SharedLog(Rc<RefCell<EventLog>>);
 
 impl MessageObserver for SharedLog {

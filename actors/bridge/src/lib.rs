@@ -17,10 +17,14 @@
 //! One thread serves all connections, inside a `LocalSet` (an actix `System` has one). Each thread
 //! sends through its own [`BridgeSender`].
 //!
-//! See [`hello`] for the limits of authentication, and [`link`] for when messages are dropped.
+//! See [`hello`] for the limits of authentication, and [`link`] for when messages are dropped. [`flow`]
+//! records the messages.
+
+#![allow(missing_docs, reason = "only the other packages of the workspace use this one")]
 
 pub mod codec;
 mod dial_back;
+pub mod flow;
 pub mod handshake;
 pub mod hello;
 pub mod link;
@@ -32,11 +36,7 @@ mod tests;
 
 pub use link::Sent;
 
-use crate::{
-    common::metrics::HistogramSnapshot,
-    flow::{Cause, Origin, Recorder},
-    settings::{Peer, Settings, address::Address, secret::Secret},
-};
+use crate::flow::{Cause, Origin, Recorder};
 use dial_back::DialBack;
 use hello::{Claims, Credentials, Refusal};
 use link::{Link, LinkConfig};
@@ -44,6 +44,10 @@ use listen::PeerListener;
 use net::Net;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use peer_addresses::PeerAddresses;
+use simpledynamo_base::{
+    common::metrics::HistogramSnapshot,
+    settings::{Peer, Settings, address::Address, secret::Secret},
+};
 use simpledynamo_protocol::{
     message::{Message, MessageClass},
     node::{founding::FoundingClaim, incarnation::PeerRecollection},
@@ -349,12 +353,12 @@ impl BridgeSender {
     }
 
     /// Whether `peer` is connected and supports conditional accepts, and its clock is known.
-    pub(crate) fn supports_conditional_accepts(&self, peer: NodeId) -> bool {
+    pub fn supports_conditional_accepts(&self, peer: NodeId) -> bool {
         self.links.0.read().get(&peer).is_some_and(Link::supports_conditional_accepts)
     }
 
     /// The bytes that are queued for `peer` or being written.
-    pub(crate) fn waiting(&self, peer: NodeId) -> usize {
+    pub fn waiting(&self, peer: NodeId) -> usize {
         self.links.0.read().get(&peer).map_or(0, Link::waiting)
     }
 

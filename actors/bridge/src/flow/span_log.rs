@@ -5,8 +5,8 @@
 //! also go to the writer of the flow files.
 
 use super::{ActorKey, Span, SpanOutcome, write_queue::WriteQueue};
-use crate::common::maps::FastMap;
 use parking_lot::Mutex;
+use simpledynamo_base::common::maps::FastMap;
 use simpledynamo_data::{
     common::splitmix,
     entity::{DeliveryKind, SpanId},

@@ -6,9 +6,9 @@ use super::super::{
     hello::{Claims, Credentials, Hello, Refusal},
     net::{Net, Tcp},
 };
-use crate::{
+use crate::flow::{Cause, Recorder};
+use simpledynamo_base::{
     common::clock::Clock,
-    flow::{Cause, Recorder},
     settings::{
         Durability, Flow, Limits, Peer, Settings, SyncMethod,
         address::{Address, Host},
@@ -202,7 +202,7 @@ pub(super) fn settings(me: u16) -> Settings {
         nodes: Vec::new(),
         seed_ring: None,
         ring: Ring::new(ids.map(|id| NodeId(id.into())), 3),
-        replication: crate::settings::Replication::Quorum,
+        replication: simpledynamo_base::settings::Replication::Quorum,
         read_quorum: 2,
         write_quorum: 2,
         request_timeout: Duration::from_millis(100),

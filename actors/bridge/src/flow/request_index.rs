@@ -1,7 +1,7 @@
 //! Request index: finds the requests that a flow record serves, by following the records' causes.
 
 use super::{Event, Record, RecordId};
-use crate::common::maps::FastMap;
+use simpledynamo_base::common::maps::FastMap;
 use simpledynamo_protocol::record::dedup::OpId;
 use smallvec::{SmallVec, smallvec};
 use std::collections::VecDeque;
@@ -12,14 +12,14 @@ const REMEMBERED_MAX: usize = 65_536;
 pub(crate) type Requests = SmallVec<[OpId; 1]>;
 
 #[derive(Default)]
-pub(crate) struct RequestIndex {
+pub struct RequestIndex {
     requests: FastMap<RecordId, Requests>,
     /// The keys of `requests`, oldest first.
     order: VecDeque<RecordId>,
 }
 
 impl RequestIndex {
-    pub(crate) fn requests_of(&self, record: &Record) -> Requests {
+    pub fn requests_of(&self, record: &Record) -> Requests {
         if record.request.seq != 0 {
             return smallvec![record.request];
         }
@@ -28,7 +28,7 @@ impl RequestIndex {
     }
 
     /// Returns the requests of `record`, and caches them for the records that it causes.
-    pub(crate) fn add(&mut self, id: RecordId, record: &Record) -> Requests {
+    pub fn add(&mut self, id: RecordId, record: &Record) -> Requests {
         let requests = self.requests_of(record);
         match record.event {
             Event::Join | Event::Batch if record.cause.is_some() => {

@@ -16,7 +16,7 @@ use std::ops::Range;
 pub const CONTINUED: &str = "continued";
 
 /// The messages of one command.
-pub(crate) struct ClientSpans {
+pub struct ClientSpans {
     /// The id that the front end gave the command.
     id: SpanId,
     messages: Vec<Invocation>,
@@ -24,18 +24,18 @@ pub(crate) struct ClientSpans {
 
 impl ClientSpans {
     /// Returns `None` if the command has no message from a client, or flow records are off.
-    pub(crate) fn of(log: &SpanLog, command: &Command) -> Option<ClientSpans> {
+    pub fn of(log: &SpanLog, command: &Command) -> Option<ClientSpans> {
         let Command::Call(call) = command else { return None };
         let messages = if log.is_on() { Invocation::traced(command) } else { Vec::new() };
         (!messages.is_empty()).then(|| ClientSpans { id: SpanId(call.seed()), messages })
     }
 
-    pub(crate) fn is_sampled(&self) -> bool {
+    pub fn is_sampled(&self) -> bool {
         self.id.is_sampled()
     }
 
     /// Notes the command's first request, for the spans that are recorded later.
-    pub(crate) fn defer(&self, log: &SpanLog, request: OpId, began: u64) {
+    pub fn defer(&self, log: &SpanLog, request: OpId, began: u64) {
         if self.id != SpanId::NONE {
             log.update_start(self.id, |start| _ = start.request.get_or_insert((request, began)));
         }
@@ -43,7 +43,7 @@ impl ClientSpans {
 
     /// Records the final outcome. `time` is in microseconds since the Unix epoch, and `error` is
     /// the text for the client.
-    pub(crate) fn record(
+    pub fn record(
         &self,
         log: &SpanLog,
         node: NodeId,

@@ -15,7 +15,7 @@ use super::{
     recorder::Shared,
     write_queue::WriteBatch,
 };
-use crate::{common::log_limit::LogLimiter, storage::space::DiskSpace};
+use simpledynamo_base::common::log_limit::LogLimiter;
 use std::{
     fs::{self, File},
     io::{self, Write},
@@ -41,7 +41,7 @@ pub(super) fn spawn(
     mut message_log: Option<MessageLog>,
     bytes: u64,
     gather: Duration,
-    space: Arc<DiskSpace>,
+    is_disk_short: impl Fn() -> bool + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     shared.directory.iter().try_for_each(fs::create_dir_all)?;
     let open = |directory| Files { directory, bytes, part: None, number: 0 };
@@ -67,7 +67,7 @@ pub(super) fn spawn(
                 let lost = lost(records.last(), missed);
                 json::write(&lost, shared.node.0, shared.incarnation, &mut text);
             }
-            let written = if space.is_short() {
+            let written = if is_disk_short() {
                 Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full"))
             } else {
                 files.write(shared.incarnation, &text)

@@ -54,26 +54,26 @@ pub fn set_observer(observer: Option<Rc<dyn Observer>>) {
 }
 
 #[inline(always)]
-pub(crate) fn is_observed() -> bool {
+pub fn is_observed() -> bool {
     IS_OBSERVED.get()
 }
 
-pub(crate) fn observer() -> Option<Rc<dyn Observer>> {
+pub fn observer() -> Option<Rc<dyn Observer>> {
     OBSERVER.with_borrow(Clone::clone)
 }
 
 /// The name of a type without its module and its parameters.
-pub(crate) fn short_name<M>() -> &'static str {
+pub fn short_name<M>() -> &'static str {
     short_path(type_name::<M>())
 }
 
-pub(crate) fn short_path(path: &str) -> &str {
+pub fn short_path(path: &str) -> &str {
     let path = path.split('<').next().unwrap_or_default();
     path.rsplit("::").next().unwrap_or(path)
 }
 
 /// Calls `deliver` once the message is released. The waiting task ends with its node.
-pub(crate) fn on_release(release: Release, deliver: impl FnOnce() + 'static) {
+pub fn on_release(release: Release, deliver: impl FnOnce() + 'static) {
     actix::spawn(async move {
         if release.await.is_ok() {
             deliver();
@@ -117,24 +117,30 @@ where
 }
 
 /// A message between the actors of one node that is not a protocol message.
-pub(crate) trait InternalMessage: Clone + 'static {
+pub trait InternalMessage: Clone + 'static {
     fn describe(&self, _: &mut Draft<'_>) {}
+}
+
+impl InternalMessage for Command {
+    fn describe(&self, record: &mut Draft<'_>) {
+        record.reason(self.name());
+    }
 }
 
 /// The sender and receiver of an internal message, and the key that it concerns.
 #[derive(Clone, Copy)]
-pub(crate) struct Route<'a> {
+pub struct Route<'a> {
     from: Actor,
     to: Actor,
     key: Option<&'a Key>,
 }
 
 impl<'a> Route<'a> {
-    pub(crate) const fn new(from: Actor, to: Actor) -> Route<'a> {
+    pub const fn new(from: Actor, to: Actor) -> Route<'a> {
         Route { from, to, key: None }
     }
 
-    pub(crate) fn key(self, key: &'a Key) -> Route<'a> {
+    pub fn key(self, key: &'a Key) -> Route<'a> {
         Route { key: Some(key), ..self }
     }
 
@@ -152,7 +158,7 @@ impl Recorder {
     /// The delivery point of an internal message. If the result is true, the handler must return,
     /// and gets the message again when the test releases it.
     #[must_use]
-    pub(crate) fn intercept<A, M>(&self, route: Route<'_>, message: &M, ctx: &Context<A>) -> bool
+    pub fn intercept<A, M>(&self, route: Route<'_>, message: &M, ctx: &Context<A>) -> bool
     where
         A: actix::Actor<Context = Context<A>> + Handler<M>,
         M: actix::Message<Result = ()> + InternalMessage + Send,
@@ -165,7 +171,7 @@ impl Recorder {
 
     /// The delivery point of an internal message whose sender awaits the handler's result, and
     /// which therefore cannot be held.
-    pub(crate) fn note_call(&self, route: Route<'_>, message: &impl InternalMessage) {
+    pub fn note_call(&self, route: Route<'_>, message: &impl InternalMessage) {
         self.record_internal(route, message);
         self.show_internal(route, message, false);
     }
@@ -173,7 +179,7 @@ impl Recorder {
     /// The delivery point of a client's command or reply, for which the router makes the flow
     /// record. Returns whether the node has crashed.
     #[cold]
-    pub(crate) fn crashes_at(&self, route: Route<'_>, message: &impl InternalMessage) -> bool {
+    pub fn crashes_at(&self, route: Route<'_>, message: &impl InternalMessage) -> bool {
         self.show_internal(route, message, false).is_some()
     }
 
@@ -222,7 +228,7 @@ impl Recorder {
     }
 
     /// Shows the observer a protocol message, whose sender has made the flow record.
-    pub(crate) fn show(
+    pub fn show(
         &self,
         from: NodeId,
         to: Actor,

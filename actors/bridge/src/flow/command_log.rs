@@ -55,7 +55,7 @@ impl CommandTrace {
 /// The trace context of the steps that some commands share. The default stands for no batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BatchTrace {
-    pub(crate) record: RecordRef,
+    pub record: RecordRef,
     /// Whether the records of the steps are always written to disk.
     pub keep: bool,
 }

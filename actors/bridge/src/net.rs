@@ -3,7 +3,7 @@
 //! The type parameter is needed only to listen, dial and start a node. Other code uses
 //! [`super::BridgeHandle`].
 
-use crate::{
+use simpledynamo_base::{
     platform,
     settings::address::{Address, Host},
 };

@@ -273,8 +273,7 @@ struct Frame<'a> {
     size: usize,
 }
 
-#[cfg(feature = "harness")]
-pub(crate) fn front_bytes(bytes: &[u8]) -> Result<Option<usize>, CodecError> {
+pub fn front_bytes(bytes: &[u8]) -> Result<Option<usize>, CodecError> {
     Ok(front(bytes, FRAME_BYTES_MAX)?.map(|frame| frame.size))
 }
 

@@ -4,11 +4,8 @@ use super::{
     super::{Bridge, net::Net},
     support::*,
 };
-use crate::{
-    common::clock::Clock,
-    flow::{Cause, Recorder},
-    settings::address::Host,
-};
+use crate::flow::{Cause, Recorder};
+use simpledynamo_base::{common::clock::Clock, settings::address::Host};
 use simpledynamo_protocol::{message::Message, ring::NodeId};
 use std::{
     cell::Cell,

@@ -150,7 +150,7 @@ impl Record {
     }
 
     /// The text that follows the message's name: its key, its version and a remark.
-    pub(crate) fn details(&self) -> impl fmt::Display {
+    pub fn details(&self) -> impl fmt::Display {
         Details(self)
     }
 }

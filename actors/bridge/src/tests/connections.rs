@@ -9,8 +9,9 @@ use super::{
     },
     support::*,
 };
-use crate::{common::clock::Clock, flow::Cause, settings::Settings};
+use crate::flow::Cause;
 use bytes::BytesMut;
+use simpledynamo_base::{common::clock::Clock, settings::Settings};
 use simpledynamo_protocol::{
     message::{Message, Prepare},
     node::incarnation::PeerRecollection,
@@ -433,7 +434,7 @@ fn bridge_stops_when_its_last_handle_is_dropped() {
 
 #[test]
 fn bridge_runs_inside_an_actix_system() {
-    actix_rt::System::new().block_on(async {
+    actix::System::new().block_on(async {
         let net = Loopback::default();
         let (_two, at_two) = start(&net, &settings(2)).await;
         let (one, _) = start(&net, &settings(1)).await;

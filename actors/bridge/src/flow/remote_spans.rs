@@ -4,7 +4,7 @@
 //! `do_send` it is the receiver, unless the message cannot leave.
 
 use super::{Span, SpanLog, SpanOutcome, span::ActorKey, span_log::SpanText};
-use crate::common::clock::Clock;
+use simpledynamo_base::common::clock::Clock;
 use simpledynamo_data::entity::{DeliveryKind, SpanId};
 use simpledynamo_protocol::{
     message::{CallContext, RemoteErrorKind},
@@ -18,14 +18,14 @@ thread_local! {
     static BUFFER: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-pub(crate) struct RemoteSpans {
-    pub(crate) log: SpanLog,
-    pub(crate) clock: Clock,
-    pub(crate) me: NodeId,
+pub struct RemoteSpans {
+    pub log: SpanLog,
+    pub clock: Clock,
+    pub me: NodeId,
 }
 
 /// A call whose outcome is not known yet.
-pub(crate) struct OpenSpan {
+pub struct OpenSpan {
     spans: Arc<RemoteSpans>,
     context: CallContext,
     kind: DeliveryKind,
@@ -37,7 +37,7 @@ pub(crate) struct OpenSpan {
 
 impl RemoteSpans {
     /// Gives a call its span id.
-    pub(crate) fn new_context(&self, origin: &CallContext) -> CallContext {
+    pub fn new_context(&self, origin: &CallContext) -> CallContext {
         if !self.log.is_on() {
             return CallContext::default();
         }
@@ -45,7 +45,7 @@ impl RemoteSpans {
     }
 
     /// Returns `None` for an untraced call.
-    pub(crate) fn open(
+    pub fn open(
         self: &Arc<Self>,
         context: &CallContext,
         kind: DeliveryKind,
@@ -64,7 +64,7 @@ impl RemoteSpans {
 }
 
 impl OpenSpan {
-    pub(crate) fn finish(self, error: Option<&RemoteErrorKind>) {
+    pub fn finish(self, error: Option<&RemoteErrorKind>) {
         let RemoteSpans { log, clock, me } = &*self.spans;
         let outcome = match error {
             None => SpanOutcome::Handled,

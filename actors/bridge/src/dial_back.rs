@@ -21,8 +21,8 @@ use super::{
     net::Net,
     peer_addresses::PeerAddresses,
 };
-use crate::settings::address::Host;
 use futures::future::{Either, select};
+use simpledynamo_base::settings::address::Host;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     cell::RefCell, collections::BTreeMap, io, net::SocketAddr, pin::pin, rc::Rc, time::Duration,

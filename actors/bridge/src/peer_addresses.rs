@@ -14,7 +14,7 @@
 //! again when the peer dials.
 
 use super::net::Net;
-use crate::settings::{
+use simpledynamo_base::settings::{
     Peer,
     address::{Address, Host},
 };

@@ -27,12 +27,10 @@ use super::{
     link::{CONNECTION_LOG_BURST, NO_DEADLINE},
     net::Net,
 };
-use crate::{
-    common::{log_limit::LogLimiter, open_files::UNAUTHENTICATED_MAX},
-    flow::Recorder,
-};
+use crate::flow::Recorder;
 use bytes::BytesMut;
 use parking_lot::Mutex;
+use simpledynamo_base::common::{log_limit::LogLimiter, open_files::UNAUTHENTICATED_MAX};
 use simpledynamo_protocol::{
     message::Message,
     node::incarnation::PeerRecollection,

@@ -31,10 +31,9 @@ use super::{
     trace::{Trace, WireCause},
     write_queue::WriteQueue,
 };
-use crate::{
+use simpledynamo_base::{
     common::clock::Clock,
     settings::{Flow, FlowMode},
-    storage::space::DiskSpace,
 };
 use simpledynamo_protocol::{
     message::Message,
@@ -171,7 +170,7 @@ impl Recorder {
         settings: &Flow,
         directory: Option<&Path>,
         clock: Clock,
-        space: &Arc<DiskSpace>,
+        is_disk_short: impl Fn() -> bool + Send + 'static,
     ) -> io::Result<(Recorder, Option<JoinHandle<()>>)> {
         let is_logged = directory.is_some() && message_log::is_enabled();
         let seed = u64::from(node.0) << 44 ^ incarnation.rotate_left(13);
@@ -196,7 +195,7 @@ impl Recorder {
         let bytes = settings.file_bytes;
         let message_log = is_logged.then(|| MessageLog::new(node, incarnation));
         let writer = directory
-            .map(|_| files::spawn(shared.clone(), message_log, bytes, gather, space.clone()));
+            .map(|_| files::spawn(shared.clone(), message_log, bytes, gather, is_disk_short));
         let slow = u64::try_from(settings.slow.as_micros()).unwrap_or(u64::MAX);
         let one_in = settings.one_in;
         let write_queue = directory.map(|_| shared.write_queue.clone());

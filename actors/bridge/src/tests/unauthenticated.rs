@@ -2,14 +2,12 @@
 
 use super::support::*;
 use crate::{
-    bridge::{
-        Sent,
-        handshake::HandshakeError,
-        hello::{Credentials, MAGIC, Refusal},
-    },
-    common::open_files::UNAUTHENTICATED_MAX,
+    Sent,
     flow::Cause,
+    handshake::HandshakeError,
+    hello::{Credentials, MAGIC, Refusal},
 };
+use simpledynamo_base::common::open_files::UNAUTHENTICATED_MAX;
 use simpledynamo_protocol::ring::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 

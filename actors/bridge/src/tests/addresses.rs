@@ -1,11 +1,8 @@
 //! Tests of DNS names, moved peers, and reloaded addresses and secrets.
 
 use super::support::*;
-use crate::{
-    bridge::{BridgeHandle, PeerIdentity, net::Net},
-    flow::Cause,
-    settings::{Peer, Settings, address::Address},
-};
+use crate::{BridgeHandle, PeerIdentity, flow::Cause, net::Net};
+use simpledynamo_base::settings::{Peer, Settings, address::Address};
 use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
 use std::net::SocketAddr;
 

@@ -11,7 +11,7 @@ use super::{
         PACKET_HEADER_BYTES, Packet, Proof, Refusal, looks_like,
     },
 };
-use crate::settings::address::Address;
+use simpledynamo_base::settings::address::Address;
 use simpledynamo_protocol::{
     node::{
         founding::{FoundingClaim, FoundingVerdict, judge},

@@ -29,16 +29,14 @@ use super::{
     net::Net,
     peer_addresses::PeerAddresses,
 };
-use crate::{
-    common::{
-        log_limit::LogLimiter,
-        metrics::{Histogram, HistogramSnapshot},
-    },
-    flow::{Origin, Recorder, Trace},
-};
+use crate::flow::{Origin, Recorder, Trace};
 use bytes::BytesMut;
 use futures::future::poll_immediate;
 use parking_lot::Mutex;
+use simpledynamo_base::common::{
+    log_limit::LogLimiter,
+    metrics::{Histogram, HistogramSnapshot},
+};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
     message::{AcceptIf, Message, MessageClass, Request},
@@ -661,7 +659,7 @@ fn pause(failures: u32, seed: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::clock::Clock;
+    use simpledynamo_base::common::clock::Clock;
     use simpledynamo_protocol::{
         command::Command,
         record::{Datum, Record, dedup::OpId},

@@ -47,10 +47,10 @@ mod trace;
 mod write_queue;
 
 pub use client_spans::CONTINUED;
-pub(crate) use client_spans::ClientSpans;
+pub use client_spans::ClientSpans;
 pub use command_log::{BatchTrace, CommandLog, CommandTrace};
 pub use delivery::Delivery;
-pub(crate) use delivery::{Route, is_observed};
+pub use delivery::{Route, is_observed};
 pub use describe::STANDALONE;
 pub use intern::RecordRef;
 pub use json::VERSION;
@@ -60,8 +60,8 @@ pub use record::{
     Actor, Cause, Endpoint, Event, KEY_BYTES, Record, RecordId, ShortKey, request_id,
 };
 pub use recorder::{Origin, Reader, Recorder, RecorderHandle};
-pub(crate) use remote_spans::{OpenSpan, RemoteSpans};
-pub(crate) use request_index::RequestIndex;
+pub use remote_spans::{OpenSpan, RemoteSpans};
+pub use request_index::RequestIndex;
 pub use ring_buffer::{Counts, Filter};
 pub use span::{ActorKey, Span, SpanOutcome, span_id};
 pub use span_log::{SpanLog, stored_key};
