@@ -65,14 +65,10 @@
 mod api;
 #[cfg(feature = "cli")]
 mod backup;
-mod catalog;
 #[cfg(feature = "cli")]
 mod cli;
-mod client;
-#[doc(hidden)]
-pub mod common;
-#[doc(hidden)]
-pub mod config;
+#[cfg(test)]
+mod fake_server;
 #[doc(hidden)]
 pub mod flow;
 #[doc(hidden)]
@@ -85,18 +81,8 @@ pub mod node;
 pub mod processes;
 pub mod remote;
 #[doc(hidden)]
-pub mod resp;
-#[cfg(test)]
-#[path = "../tests/seeds/mod.rs"]
-mod seeds;
-#[doc(hidden)]
 pub mod server;
-#[doc(hidden)]
-#[cfg_attr(not(feature = "tls"), path = "tls/without_tls.rs")]
-pub mod tls;
 pub mod types;
-#[doc(hidden)]
-pub mod users;
 
 /// Compiles and runs the examples of `docs/actors.md`.
 #[cfg(doctest)]
@@ -124,3 +110,8 @@ pub use simpledynamo_actors::{
     entity,
     entity::{Answer, Cx, DryRuns, Entity, Handle, Look, Published, SelfRestart, Topic, TopicGap},
 };
+#[doc(hidden)]
+pub use simpledynamo_config::{self as config, common, tls, users};
+use simpledynamo_config::{catalog, client};
+#[doc(hidden)]
+pub use simpledynamo_resp as resp;

@@ -253,7 +253,7 @@ fn to_result(answer: RespReply) -> Result<Reply, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::fake_server::{cluster_of, serve};
+    use crate::fake_server::{cluster_of, serve};
     use std::{
         future::pending,
         net::SocketAddr,

@@ -81,7 +81,7 @@ pub(super) fn unexpected(reply: &Reply) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::fake_server::{cluster_of, serve};
+    use crate::fake_server::{cluster_of, serve};
     use std::sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},

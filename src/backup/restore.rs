@@ -166,7 +166,7 @@ mod tests {
     use super::*;
     use crate::{
         backup::key_queue,
-        client::fake_server::{cluster_of, serve},
+        fake_server::{cluster_of, serve},
     };
     use std::sync::{Arc, atomic::AtomicUsize};
 

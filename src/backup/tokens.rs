@@ -110,7 +110,7 @@ async fn compare_and_set(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::fake_server::{cluster_of, serve};
+    use crate::fake_server::{cluster_of, serve};
     use std::sync::{Arc, atomic::AtomicUsize};
 
     #[tokio::test]

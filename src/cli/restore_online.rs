@@ -130,7 +130,7 @@ mod tests {
     use super::*;
     use crate::{
         backup::{KeysPage, file::BackupWriter},
-        client::fake_server::{cluster_of, serve},
+        fake_server::{cluster_of, serve},
     };
     use simpledynamo_data::{
         entity::{OutgoingMessage, Timer, subscriptions},

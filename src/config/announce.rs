@@ -13,11 +13,11 @@ use simpledynamo_protocol::ring::NodeId;
 use toml::Spanned;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Announced {
+pub struct Announced {
     node: NodeId,
     /// The name of the field whose address is replaced.
-    pub(crate) purpose: &'static str,
-    pub(crate) address: Address,
+    pub purpose: &'static str,
+    pub address: Address,
 }
 
 /// Each field's purpose, an example port, and its text.
@@ -52,18 +52,18 @@ pub(super) fn validate(tables: &[Spanned<NodeFile>], nodes: &[Node]) -> Checked<
 }
 
 impl Cluster {
-    pub(crate) fn announced_by(&self, id: NodeId) -> impl Iterator<Item = &Announced> {
+    pub fn announced_by(&self, id: NodeId) -> impl Iterator<Item = &Announced> {
         self.announced.iter().filter(move |it| it.node == id)
     }
 
     /// Takes the announced addresses of all nodes but `me` from `next`.
-    pub(crate) fn reload_announced(&mut self, next: &Cluster, me: NodeId) {
+    pub fn reload_announced(&mut self, next: &Cluster, me: NodeId) {
         self.announced.retain(|it| it.node == me);
         self.announced.extend(next.announced.iter().filter(|it| it.node != me));
     }
 
     /// Returns the node as clients see it.
-    pub(crate) fn announced_node(&self, node: &Node) -> Node {
+    pub fn announced_node(&self, node: &Node) -> Node {
         let replace = |purpose, own| {
             let found = self.announced_by(node.id).find(|it| it.purpose == purpose);
             found.map_or(own, |it| it.address)
@@ -76,7 +76,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn announced_nodes(&self) -> Vec<Node> {
+    pub fn announced_nodes(&self) -> Vec<Node> {
         self.nodes.iter().map(|node| self.announced_node(node)).collect()
     }
 }

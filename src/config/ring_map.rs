@@ -14,13 +14,13 @@ use std::{fs, path::Path};
 
 /// The fields of a `[[node]]` table that the command line can set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NodeFields {
-    pub(crate) client: Option<String>,
-    pub(crate) peer: Option<String>,
-    pub(crate) http: Option<String>,
-    pub(crate) cluster: Option<String>,
-    pub(crate) zone: Option<String>,
-    pub(crate) weight: Option<u32>,
+pub struct NodeFields {
+    pub client: Option<String>,
+    pub peer: Option<String>,
+    pub http: Option<String>,
+    pub cluster: Option<String>,
+    pub zone: Option<String>,
+    pub weight: Option<u32>,
 }
 
 impl Node {
@@ -54,7 +54,7 @@ impl Cluster {
 
     /// Returns the cluster as the file describes it.
     #[must_use]
-    pub(crate) fn without_map(self) -> Cluster {
+    pub fn without_map(self) -> Cluster {
         Cluster { map: None, ..self }.with_nodes()
     }
 
@@ -69,7 +69,7 @@ impl Cluster {
 
     /// Applies `ring` if it has changed, unless this cluster has a newer map of the same ring.
     #[must_use]
-    pub(crate) fn with_newer_map(self, ring: Option<Ring>) -> Cluster {
+    pub fn with_newer_map(self, ring: Option<Ring>) -> Cluster {
         let is_newer = |ring: &Ring| {
             let is_older =
                 |own: &Ring| own.map().birth != ring.map().birth || own.epoch() < ring.epoch();
@@ -110,22 +110,17 @@ impl Cluster {
         self.nodes.first().and_then(|node| node.tls)
     }
 
-    #[cfg(feature = "cli")]
-    pub(crate) fn tables(&self) -> &[RingNode] {
+    pub fn tables(&self) -> &[RingNode] {
         &self.tables
     }
 
-    pub(crate) fn table(&self, id: NodeId) -> Option<&RingNode> {
+    pub fn table(&self, id: NodeId) -> Option<&RingNode> {
         self.tables.iter().find(|table| table.id == id)
     }
 
     /// Returns the cluster for the process of node `id`, which need not be in the ring yet. The
     /// node is described by `fields`, or else by its table, or else by the map.
-    pub(crate) fn with_own(
-        mut self,
-        id: NodeId,
-        fields: &NodeFields,
-    ) -> Result<Cluster, ConfigError> {
+    pub fn with_own(mut self, id: NodeId, fields: &NodeFields) -> Result<Cluster, ConfigError> {
         // The Sentinel port moves to another host with the client port.
         if let Some(old) = self.table(id).and_then(|it| Address::read(&it.addresses.client))
             && let Some(new) = fields.client.as_deref().and_then(Address::read)
@@ -139,7 +134,7 @@ impl Cluster {
         Ok(self.with_own_table(own))
     }
 
-    pub(crate) fn with_own_table(mut self, own: RingNode) -> Cluster {
+    pub fn with_own_table(mut self, own: RingNode) -> Cluster {
         self.own = Some(own.id);
         match self.tables.iter_mut().find(|table| table.id == own.id) {
             Some(table) => *table = own,
@@ -149,33 +144,33 @@ impl Cluster {
     }
 
     /// Returns the cluster with the `[[node]]` tables of `other`.
-    pub(crate) fn with_tables_of(self, other: &Cluster) -> Cluster {
+    pub fn with_tables_of(self, other: &Cluster) -> Cluster {
         Cluster { tables: other.tables.clone(), sentinels: other.sentinels.clone(), ..self }
             .with_nodes()
     }
 
-    pub(crate) fn with_sentinel(mut self, id: NodeId, address: Option<Address>) -> Cluster {
+    pub fn with_sentinel(mut self, id: NodeId, address: Option<Address>) -> Cluster {
         self.sentinels.remove(&id);
         self.sentinels.extend(address.map(|address| (id, address)));
         self.with_nodes()
     }
 
     /// The ids of the tables whose nodes have never been in the ring.
-    pub(crate) fn not_joined(&self) -> Vec<NodeId> {
+    pub fn not_joined(&self) -> Vec<NodeId> {
         let is_new = |id: &NodeId| {
             self.map.as_ref().is_some_and(|it| it.node(*id).is_none()) && !self.was_removed(*id)
         };
         self.tables.iter().map(|table| table.id).filter(is_new).collect()
     }
 
-    pub(crate) fn was_removed(&self, id: NodeId) -> bool {
+    pub fn was_removed(&self, id: NodeId) -> bool {
         self.map.as_ref().is_some_and(|ring| ring.map().removed.contains(&id))
     }
 }
 
 /// The maps in the node directories under `data_dir`. An unreadable identity is skipped: its node
 /// reports the error when it starts.
-pub(crate) fn stored_maps(data_dir: &Path) -> impl Iterator<Item = Ring> + use<> {
+pub fn stored_maps(data_dir: &Path) -> impl Iterator<Item = Ring> + use<> {
     let dirs = fs::read_dir(data_dir).into_iter().flatten().flatten();
     let dirs = dirs.filter(|dir| dir.file_name().to_string_lossy().parse::<u32>().is_ok());
     let mut identities = dirs.filter_map(|dir| IdentitySummary::read(&dir.path()).ok()?).collect();
@@ -184,7 +179,7 @@ pub(crate) fn stored_maps(data_dir: &Path) -> impl Iterator<Item = Ring> + use<>
 }
 
 /// Keeps the items with the most frequent founding id, unless no item has an id.
-pub(crate) fn retain_one_founding<T>(items: &mut Vec<T>, founding: impl Fn(&T) -> Option<u64>) {
+pub fn retain_one_founding<T>(items: &mut Vec<T>, founding: impl Fn(&T) -> Option<u64>) {
     let count = |id: &u64| items.iter().filter(|item| founding(item) == Some(*id)).count();
     let most = items.iter().filter_map(&founding).max_by_key(count);
     items.retain(|item| founding(item) == most);

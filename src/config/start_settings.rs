@@ -5,7 +5,7 @@ use simpledynamo_actors::common::cgroup;
 use std::{collections::BTreeMap, fmt::Debug};
 
 impl Cluster {
-    pub(crate) fn start_settings(&self) -> BTreeMap<String, String> {
+    pub fn start_settings(&self) -> BTreeMap<String, String> {
         let word = |value: &dyn Debug| format!("{value:?}").to_lowercase();
         let switch = |is_set| if is_set { "set" } else { "none" }.to_owned();
         let mut settings = BTreeMap::from([

@@ -36,7 +36,7 @@ const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=DEADL
 /// many times `deadline`, plus [`GRACE_MIN`].
 const GRACE_DEADLINES: u32 = 10;
 /// Largest `value_bytes`, the same limit as in Redis.
-pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
+pub const VALUE_BYTES_MAX: usize = 512 << 20;
 /// The largest `frame_bytes`. This limit also keeps the sums of sizes in `limits` from overflowing.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 /// Bytes that a record may need in a frame besides its key, value and results.

@@ -8,6 +8,13 @@ const EXPORTS: &[(&str, &str)] = &[
     ("simpledynamo_base", "simpledynamo_actors"),
     ("simpledynamo_bridge::flow", "simpledynamo_actors::flow"),
     ("simpledynamo_bridge", "simpledynamo_actors::bridge"),
+    ("simpledynamo_config::catalog", "simpledynamo::catalog"),
+    ("simpledynamo_config::client", "simpledynamo::client"),
+    ("simpledynamo_config::common", "simpledynamo::common"),
+    ("simpledynamo_config::tls", "simpledynamo::tls"),
+    ("simpledynamo_config::users", "simpledynamo::users"),
+    ("simpledynamo_config", "simpledynamo::config"),
+    ("simpledynamo_resp", "simpledynamo::resp"),
     ("simpledynamo_storage", "simpledynamo_actors::storage"),
 ];
 
@@ -67,6 +74,9 @@ mod tests {
             ("simpledynamo_base::common::clock", "simpledynamo_actors::common::clock"),
             ("simpledynamo_bridge::flow::files", "simpledynamo_actors::flow::files"),
             ("simpledynamo_bridge::link", "simpledynamo_actors::bridge::link"),
+            ("simpledynamo_config::file", "simpledynamo::config::file"),
+            ("simpledynamo_config::tls::peers", "simpledynamo::tls::peers"),
+            ("simpledynamo_resp::dispatch", "simpledynamo::resp::dispatch"),
             ("simpledynamo_storage", "simpledynamo_actors::storage"),
             ("simpledynamo_storage::open", "simpledynamo_actors::storage::open"),
             ("simpledynamo_baseball", "simpledynamo_baseball"),

@@ -399,7 +399,7 @@ impl<'a> Target<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::fake_server::{cluster_of, serve};
+    use crate::fake_server::{cluster_of, serve};
 
     #[tokio::test]
     async fn the_first_attempt_waits_for_admission_and_the_deadline() {

@@ -7,10 +7,8 @@ use super::{
     catalog::{self, change::detached},
     help_reply, owned, reply, spec,
 };
-use crate::{
-    resp::{execute::acl, state::Shared},
-    users::{MergeTime, User, UserRules, Users},
-};
+use crate::{execute::acl, state::Shared};
+use simpledynamo_config::users::{MergeTime, User, UserRules, Users};
 use simpledynamo_data::acl::{Categories, Selector};
 use std::{io::ErrorKind, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
@@ -95,7 +93,7 @@ fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
     let names = owned(call.args.get(2..).unwrap_or_default());
-    if names.contains(&crate::users::DEFAULT) {
+    if names.contains(&simpledynamo_config::users::DEFAULT) {
         return Err("ERR The 'default' user cannot be removed".into());
     }
     Ok(edit_users(call, false, move |users| {

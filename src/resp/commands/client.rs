@@ -5,7 +5,7 @@ use super::{
     Action, Call, Failure, Frame, Spec, args, client_control, cluster, dynamo::task, help_reply,
     reply, spec, tracking,
 };
-use crate::resp::state::session::Replies;
+use crate::state::session::Replies;
 use bytes::Bytes;
 use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{ClientFilter, ClientQuery};

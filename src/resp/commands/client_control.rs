@@ -6,7 +6,7 @@ use super::{
     args::{self, SYNTAX},
     dynamo::task,
 };
-use crate::resp::state::{Shared, pause::PauseScope};
+use crate::state::{Shared, pause::PauseScope};
 use bytes::Bytes;
 use simpledynamo_protocol::{
     message::{ClientFilter, ClientQuery},

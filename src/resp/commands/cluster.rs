@@ -4,13 +4,11 @@
 //! ever `ASK` or `CROSSSLOT`. `MOVED` only updates a stale slot map: see [`super::redirect`].
 
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
-use crate::{
-    config::Address,
-    resp::state::{
-        Session, Shared,
-        topology::{needs_listed_nodes, slots::SLOTS},
-    },
+use crate::state::{
+    Session, Shared,
+    topology::{needs_listed_nodes, slots::SLOTS},
 };
+use simpledynamo_config::Address;
 use simpledynamo_data::frame::Protocol;
 use simpledynamo_data::value::placement::hash_slot;
 use simpledynamo_protocol::ring::NodeId;

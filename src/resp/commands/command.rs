@@ -1,7 +1,7 @@
 //! `COMMAND`: describes the command table to clients.
 
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
-use crate::resp::execute::acl;
+use crate::execute::acl;
 use simpledynamo_data::{
     acl::{Categories, CommandAccess},
     common::glob,

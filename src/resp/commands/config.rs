@@ -8,13 +8,11 @@ use super::{
     catalog::change::{self, ChangeKind, detached},
     help_reply, spec,
 };
-use crate::resp::state::session::PipelineMode;
-use crate::{
-    catalog::Catalog,
-    resp::state::{Shared, acl_log, notifications::EventMask, slowlog},
-};
+use crate::state::session::PipelineMode;
+use crate::state::{Shared, acl_log, notifications::EventMask, slowlog};
 use bytes::Bytes;
 use simpledynamo_actors::bridge::net::KEEPALIVE;
+use simpledynamo_config::catalog::Catalog;
 use simpledynamo_data::{
     common::{glob, number},
     value::database::DATABASES,

@@ -2,12 +2,10 @@
 
 use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, client, pubsub, reply, spec};
 use crate::{
-    resp::{
-        execute::UPGRADE_NEEDED,
-        state::acl_log::{DenialContext, DenialReason},
-    },
-    users::DEFAULT,
+    execute::UPGRADE_NEEDED,
+    state::acl_log::{DenialContext, DenialReason},
 };
+use simpledynamo_config::users::DEFAULT;
 use simpledynamo_data::{frame::Protocol, value::database::Database};
 
 const GROUP: &str = "connection";

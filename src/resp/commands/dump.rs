@@ -9,7 +9,7 @@
 
 use super::key_groups::{page_owner, stored_key};
 use super::{Action, Call, Failure, Frame, args, dynamo::task};
-use crate::resp::{execute::KEYS_IN_FLIGHT, state::Shared};
+use crate::{execute::KEYS_IN_FLIGHT, state::Shared};
 use bytes::Bytes;
 use simpledynamo_actors::messages::{AskSnapshot, ExportKeys, ExportPage, errors};
 use simpledynamo_data::{

@@ -4,8 +4,8 @@ use super::{
     Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, entities, help_reply,
     keyspace, load, spec,
 };
-use crate::resp::state::Shared;
-use crate::resp::state::session::PipelineMode;
+use crate::state::Shared;
+use crate::state::session::PipelineMode;
 use futures::StreamExt;
 use simpledynamo_actors::messages::{
     AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status, errors,

@@ -8,12 +8,10 @@ use super::{
     catalog::change::{ChangeKind, change, detached},
     help_reply, reply, scripting, spec,
 };
-use crate::{
-    catalog::libraries::{Libraries, Library, LibraryFunction},
-    resp::state::Shared,
-};
+use crate::state::Shared;
 use bytes::Bytes;
 use simpledynamo_actors::messages::errors;
+use simpledynamo_config::catalog::libraries::{Libraries, Library, LibraryFunction};
 use simpledynamo_data::{common::glob, rdb};
 use std::{rc::Rc, sync::Arc};
 

@@ -5,7 +5,7 @@
 //! zero. Values that are not measured are omitted.
 
 use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, spec};
-use crate::resp::state::{
+use crate::state::{
     Shared,
     command_stats::CommandCounters,
     session::{Endpoints, Port},
@@ -338,7 +338,7 @@ fn keyspace(keys: KeyCounts) -> String {
 }
 
 /// Returns the resident memory of the process, or 0 if it is unavailable. Does no disk I/O.
-pub(crate) fn resident_bytes() -> u64 {
+pub fn resident_bytes() -> u64 {
     platform::resident_bytes().unwrap_or(0)
 }
 

@@ -4,7 +4,7 @@
 //! on the cluster port a node covers only the ranges that it leads.
 
 use super::{Call, Failure, keyspace};
-use crate::resp::state::Shared;
+use crate::state::Shared;
 use simpledynamo_actors::messages::{
     CountKeys, CountKeysVerified, Page, ScanPage, ScanPageWithin, errors,
 };

@@ -4,8 +4,8 @@ use super::{
     Action, Call, CommandError, Executor, Failure, Frame, Outcome, Spec, args, key_scope::KeyScope,
     spec,
 };
-use crate::resp::execute;
-pub(super) use crate::resp::execute::listing::{name_in, page};
+use crate::execute;
+pub(super) use crate::execute::listing::{name_in, page};
 use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_actors::messages::Page;
@@ -129,7 +129,7 @@ impl Cursor {
 }
 
 /// Returns the `SCAN` cursor that continues at the key `name`.
-pub(crate) fn scan_cursor(database: Database, name: &[u8]) -> u64 {
+pub fn scan_cursor(database: Database, name: &[u8]) -> u64 {
     Cursor::of(Position::of(&database.stored(name)).prefix()).0
 }
 

@@ -1,7 +1,7 @@
 //! `LATENCY`: reports the latency monitor's events, and per-command latency histograms.
 
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
-use crate::resp::state::latency::{LatencyMonitor, LatencySamples};
+use crate::state::latency::{LatencyMonitor, LatencySamples};
 use simpledynamo_actors::common::metrics::HistogramSnapshot;
 use std::fmt::Write;
 

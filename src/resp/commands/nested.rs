@@ -1,7 +1,7 @@
 //! Server commands inside transactions and scripts. Their permissions are checked already.
 
 use super::info;
-use crate::resp::state::{Action, Call, Session, Shared, Spec, spec::Handler};
+use crate::state::{Action, Call, Session, Shared, Spec, spec::Handler};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
@@ -64,7 +64,7 @@ impl ServerCommands {
             };
             let Some(reply) = replies.get_mut(at) else { break };
             *reply = if bytes > max {
-                crate::resp::execute::too_long(max, "split the transaction")
+                crate::execute::too_long(max, "split the transaction")
             } else {
                 run(shared, &mut self.session, &args).await.unwrap_or_else(Frame::Error)
             };

@@ -4,7 +4,7 @@
 //! With `durability = "os"` that is not so, and these commands do not claim it.
 
 use super::dynamo::task;
-use crate::resp::state::{Action, Call, Shared, Spec, spec};
+use crate::state::{Action, Call, Shared, Spec, spec};
 use simpledynamo_actors::settings::Durability;
 use simpledynamo_data::{
     common::args::{self, Failure},

@@ -1,7 +1,7 @@
 //! Pub/sub commands: `SUBSCRIBE`, `PUBLISH`, `PUBSUB` and their variants.
 
 use super::{Action, Call, Failure, Frame, Spec, args, dynamo::task, help_reply, owned, spec};
-use crate::resp::state::{
+use crate::state::{
     Shared,
     inbox::{Inbox, Subscription, push_names},
     peer_queries::{QUERY_BYTES, ROW_OVERHEAD},

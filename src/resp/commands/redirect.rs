@@ -1,7 +1,7 @@
 //! `MOVED` redirections, by which a cluster client learns of a primary that has returned or joined.
 
 use super::{Failure, Spec};
-use crate::resp::state::{Session, Shared};
+use crate::state::{Session, Shared};
 use bytes::Bytes;
 use simpledynamo_data::{dispatch::table, value::placement::hash_slot};
 

@@ -1,7 +1,7 @@
 //! `REPLCONF` and `SYNC`, as far as `redis-cli --rdb` needs them.
 
 use super::{Action, Call, Failure, Frame, Spec, args, spec};
-use crate::resp::state::backup::BackupRequest;
+use crate::state::backup::BackupRequest;
 
 const FLAGS: &[&str] = &["admin", "noscript", "no_multi"];
 

@@ -1,10 +1,10 @@
 //! `DYNAMO RING <request>`: returns the ring map and its progress, and changes the ring.
 
 use super::{Action, Call, CommandError, Failure, Frame, args, dynamo::task};
-use crate::config::{Address, parse_size};
 use bytes::Bytes;
 use serde::Serialize;
 use simpledynamo_actors::messages::{AskRingProgress, ChangeRing, RingError, errors};
+use simpledynamo_config::{Address, parse_size};
 use simpledynamo_protocol::ring::{
     NodeId,
     change::RingChange,
@@ -144,7 +144,7 @@ impl<'a> RequestWords<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::ring::arguments;
+    use simpledynamo_config::client::ring::arguments;
     use simpledynamo_data::common::splitmix;
 
     fn parsed<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<ChangeRing, Failure> {

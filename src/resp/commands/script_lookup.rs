@@ -1,7 +1,7 @@
 //! Script lookup: rewrites `EVALSHA` and `FCALL` as `EVAL`. All calls of a script share its text.
 
 use super::{Failure, args};
-use crate::resp::state::{Shared, transaction::QueuedCommand};
+use crate::state::{Shared, transaction::QueuedCommand};
 use bytes::Bytes;
 use simpledynamo_data::{dispatch::script, refused_in_exec};
 use std::collections::{BTreeMap, btree_map::Entry};

@@ -10,8 +10,9 @@ use super::{
     script_lookup::ScriptLookup,
     spec,
 };
-use crate::{catalog::Catalog, resp::execute::acl};
+use crate::execute::acl;
 use bytes::Bytes;
+use simpledynamo_config::catalog::Catalog;
 use simpledynamo_data::{
     commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     dispatch::script,

@@ -7,10 +7,8 @@
 use super::{
     Action, Call, Failure, Frame, Spec, args, cluster, dynamo::task, help_reply, reply, spec,
 };
-use crate::{
-    config::{Address, Node},
-    resp::state::{Session, Shared, session::Port, topology::Topology},
-};
+use crate::state::{Session, Shared, session::Port, topology::Topology};
+use simpledynamo_config::{Address, Node};
 use simpledynamo_protocol::ring::NodeId;
 use std::rc::Rc;
 

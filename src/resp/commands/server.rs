@@ -1,7 +1,7 @@
 //! Server commands: `MODULE`, `ROLE`, `TIME` and `WAIT`.
 
 use super::{Action, Call, Failure, Frame, Spec, args, spec};
-use crate::resp::state::session::Port;
+use crate::state::session::Port;
 
 const MODULE: &[Spec] = &[
     spec::admin("module|list", 2, |_| super::reply(Frame::Array(Vec::new()))).about(

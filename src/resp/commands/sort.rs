@@ -5,7 +5,7 @@
 //! but not for the key names or for whole hashes.
 
 use super::{Action, Call, Executor, Failure, Frame, Outcome, owned};
-use crate::resp::execute;
+use crate::execute;
 use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_data::{

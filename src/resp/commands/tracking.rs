@@ -2,7 +2,7 @@
 //! finds the keys that a tracking client's commands read.
 
 use super::{Action, Call, Failure, Frame, Spec, args, dynamo::task, reply, transactions};
-use crate::resp::{
+use crate::{
     execute::acl,
     state::{
         Session,

@@ -12,8 +12,8 @@ use super::{
     Action, Call, Executor, Failure, Frame, Outcome, Spec, args, data, owned, pubsub, spec,
 };
 use super::{nested::ServerCommands, script_lookup::ScriptLookup};
-use crate::resp::state::large_arguments::ArgumentMemory;
-use crate::resp::{
+use crate::state::large_arguments::ArgumentMemory;
+use crate::{
     execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
     state::{
         Session, Shared,

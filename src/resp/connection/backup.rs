@@ -1,7 +1,7 @@
 //! The reply to `SYNC`: a backup between two random marks, as in Redis's diskless replication.
 
 use super::socket::ClientTransport;
-use crate::resp::state::backup::WRITE_BACKUP;
+use crate::state::backup::WRITE_BACKUP;
 use std::{
     io,
     os::{fd::OwnedFd, unix::net},

@@ -3,16 +3,14 @@
 
 use super::parser::Request;
 use crate::{
-    resp::{
-        commands::catalog::{
-            admission::{self, LeaseAdmission},
-            scripts,
-        },
-        state::{Action, Session, Shared},
+    commands::catalog::{
+        admission::{self, LeaseAdmission},
+        scripts,
     },
-    users::DEFAULT,
+    state::{Action, Session, Shared},
 };
 use futures::future::LocalBoxFuture;
+use simpledynamo_config::users::DEFAULT;
 use std::rc::Rc;
 use tokio::time::Instant;
 

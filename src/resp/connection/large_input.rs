@@ -1,7 +1,7 @@
 //! Large input: one connection's waits for the memory of its large arguments.
 
 use super::parser::Parser;
-use crate::resp::state::{Shared, large_arguments::MemoryReservation};
+use crate::state::{Shared, large_arguments::MemoryReservation};
 use futures::future::LocalBoxFuture;
 use std::{
     rc::Rc,

@@ -1,8 +1,8 @@
 //! The order of a connection's commands, as far as they have not entered its pipeline.
 
 use super::{Client, output::Output, parser::Request, pipeline, socket::ClientTransport};
-use crate::resp::commands::catalog::admission::changes_catalog;
-use crate::resp::{
+use crate::commands::catalog::admission::changes_catalog;
+use crate::{
     commands::transactions,
     state::{Action, session::PipelineMode},
 };

@@ -9,7 +9,7 @@
 //! larger than that, so beyond the budget's hard limit a large reply evicts other clients.
 
 use super::socket::ClientTransport;
-use crate::resp::state::output_budget::{HARD_LIMIT, OutputBudget};
+use crate::state::output_budget::{HARD_LIMIT, OutputBudget};
 use bytes::Bytes;
 use simpledynamo_actors::common::metrics::Metrics;
 use simpledynamo_data::{
@@ -188,7 +188,7 @@ impl Drop for Output {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::state::output_budget::SOFT_LIMIT;
+    use crate::state::output_budget::SOFT_LIMIT;
 
     fn reply(bytes: usize) -> Frame {
         Frame::Bulk(vec![b'v'; bytes].as_slice().into())

@@ -16,7 +16,7 @@ use simpledynamo_data::common::args;
 use simpledynamo_data::dispatch::table;
 use std::sync::Arc;
 
-use crate::resp::state::large_arguments::MemoryReservation;
+use crate::state::large_arguments::MemoryReservation;
 
 /// The longest inline request, array header or bulk string header, as in Redis.
 const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -478,7 +478,7 @@ fn hex(digit: u8) -> u8 {
 
 /// Fuzz target: parsing `bytes` at once and in chunks of `step` must yield the same requests,
 /// within the memory limit.
-pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
+pub fn fuzz(step: usize, bytes: &[u8]) {
     const LIMITS: RequestLimits =
         RequestLimits { argument_bytes: 64, command_bytes: 1_024, value_bytes: 96 };
     let read = |chunks: std::slice::Chunks<'_, u8>| {
@@ -507,7 +507,7 @@ pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
 }
 
 /// Consumes `input` and counts its requests, for the microbenchmarks.
-pub(crate) fn count(input: &mut BytesMut) -> usize {
+pub fn count(input: &mut BytesMut) -> usize {
     const LIMITS: RequestLimits =
         RequestLimits { argument_bytes: 1 << 20, command_bytes: 2 << 20, value_bytes: 1 << 20 };
     let mut parser = Parser::new(LIMITS);

@@ -1,6 +1,6 @@
 //! The server's side of a pipeline: actions go in, and replies come out with their statistics.
 
-use crate::resp::state::{Action, Session, Shared, command_stats::CallRecord};
+use crate::state::{Action, Session, Shared, command_stats::CallRecord};
 use futures::FutureExt;
 use simpledynamo_actors::execution::{CommandState, Connection};
 use simpledynamo_data::frame::{Frame, Protocol};

@@ -2,11 +2,9 @@
 //!
 //! Reads and writes never block. The connection waits for readiness separately.
 
-use crate::{
-    resp::state::READ_BYTES,
-    tls::{TlsPort, TlsSession},
-};
+use crate::state::READ_BYTES;
 use bytes::BytesMut;
+use simpledynamo_config::tls::{TlsPort, TlsSession};
 use socket2::SockRef;
 use std::{
     future::poll_fn,

@@ -5,17 +5,15 @@
 //! blocking command. The commands of a script are checked where the script runs, against rules that
 //! are sent with it.
 
-use crate::{
-    resp::state::{
-        Call, Session, Shared, Spec,
-        acl_log::{DenialContext, DenialReason},
-        inbox::Subscription,
-        spec::Handler,
-        transaction::QueuedCommand,
-    },
-    users::User,
+use crate::state::{
+    Call, Session, Shared, Spec,
+    acl_log::{DenialContext, DenialReason},
+    inbox::Subscription,
+    spec::Handler,
+    transaction::QueuedCommand,
 };
 use bytes::Bytes;
+use simpledynamo_config::users::User;
 use simpledynamo_data::{
     acl::{Categories, CommandAccess, Denial, KeyAccess, WildcardRead},
     common::args::{self, Failure},

@@ -1,6 +1,6 @@
 //! A Redis connection as the executor's caller.
 
-use crate::resp::state::{Shared, session::RequestTracker};
+use crate::state::{Shared, session::RequestTracker};
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::execution::{Caller, Executor};

@@ -5,7 +5,7 @@
 //!
 //! Every replica of a key sees it expire, and only the first replica publishes the event.
 
-use crate::resp::state::{
+use crate::state::{
     Shared,
     notifications::{EventMask, Notifications},
 };

@@ -6,7 +6,7 @@ use std::{fs::File, path::Path, sync::OnceLock};
 /// Writes a backup to a stream, with temporary files in a directory. It blocks its thread.
 type WriteBackup = Box<dyn Fn(File, &Path) -> Result<(), String> + Send + Sync>;
 
-pub(crate) static WRITE_BACKUP: OnceLock<WriteBackup> = OnceLock::new();
+pub static WRITE_BACKUP: OnceLock<WriteBackup> = OnceLock::new();
 
 /// The progress of a connection through the commands of `redis-cli --rdb`.
 #[derive(Clone, Copy, Debug, Default)]

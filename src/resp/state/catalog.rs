@@ -1,12 +1,12 @@
 //! The node's cached catalog, and its lease.
 
 use super::ClientSettings;
-use crate::catalog::{
+use simpledynamo_actors::{common::clock::Clock, messages::NodeHandle};
+use simpledynamo_config::catalog::{
     Catalog,
     keys::{self, CopyKeys},
 };
-use crate::users::Users;
-use simpledynamo_actors::{common::clock::Clock, messages::NodeHandle};
+use simpledynamo_config::users::Users;
 use simpledynamo_data::{common::args::Failure, value::Key};
 use simpledynamo_protocol::{
     message::DataFormat,

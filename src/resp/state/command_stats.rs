@@ -185,7 +185,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::commands::TABLE;
+    use crate::commands::TABLE;
 
     fn args(line: &str) -> Vec<Bytes> {
         line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()

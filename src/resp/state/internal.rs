@@ -1,9 +1,9 @@
 //! The internal client: lets other parts of the node run Redis commands as a user, without a
 //! socket. The commands get the same key mapping and ACL checks as those of a connection.
 
-use crate::users::User;
 use bytes::Bytes;
 use simpledynamo_actors::messages::errors;
+use simpledynamo_config::users::User;
 use simpledynamo_data::{frame::Frame, value::database::Database};
 use std::sync::Arc;
 use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot};
@@ -36,12 +36,7 @@ impl Default for InternalClient {
 impl InternalClient {
     /// Runs a command that needs no connection state. The caller must add a timeout; dropping the
     /// future cancels the command.
-    pub(crate) async fn call(
-        &self,
-        user: Arc<User>,
-        database: Database,
-        args: Vec<Bytes>,
-    ) -> Frame {
+    pub async fn call(&self, user: Arc<User>, database: Database, args: Vec<Bytes>) -> Frame {
         let (reply, replied) = oneshot::channel();
         // A failed send drops `reply`, which the next line reports.
         let _ = self.sender.send(InternalCommand { user, database, args, reply }).await;

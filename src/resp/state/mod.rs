@@ -34,7 +34,6 @@ pub(super) use session::Session;
 pub(super) use spec::Spec;
 pub use topology::FailoverSettings;
 
-use crate::{tls::TlsPort, users::Users};
 use acl_log::DenialLog;
 use catalog::CachedCatalog;
 use client_ids::ClientIds;
@@ -54,6 +53,7 @@ use simpledynamo_actors::{
     settings::Limits,
     transaction::{Initiator, Transactions},
 };
+use simpledynamo_config::{tls::TlsPort, users::Users};
 use simpledynamo_data::{common::splitmix, entity::EntityTypes, operation::Context};
 use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{

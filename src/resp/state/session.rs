@@ -8,9 +8,9 @@ use super::{
     transaction::Transaction,
     unblock::Unblocker,
 };
-use crate::{config::Address, users::User};
 use bytes::Bytes;
 use simpledynamo_actors::transaction::BulkLoad;
+use simpledynamo_config::{Address, users::User};
 use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
 use simpledynamo_protocol::{
     message::ClientFilter,

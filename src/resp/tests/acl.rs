@@ -1,7 +1,8 @@
 //! ACL enforcement on every path to a key, a command or a channel.
 
 use super::{TestClient, TestServer, settings};
-use crate::{resp::ClientSettings, users::Users};
+use crate::ClientSettings;
+use simpledynamo_config::users::Users;
 
 /// Starts a server with an administrator and an authenticated user that has these rules.
 async fn with_user(rules: &str) -> (TestServer, TestClient, TestClient) {

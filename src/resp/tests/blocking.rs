@@ -1,7 +1,7 @@
 //! Blocking commands: closed connections, order of service, cost, and atomicity.
 
 use super::{TestClient, TestServer, request, settings, until};
-use crate::resp::ClientSettings;
+use crate::ClientSettings;
 use simpledynamo_actors::{messages::Verdict, settings::Limits};
 use simpledynamo_protocol::message::Reason;
 use tokio::io::AsyncWriteExt;

@@ -1,7 +1,7 @@
 //! The catalog at one node: interrupted changes, and peers that know more.
 
 use super::{TestServer, settings, until};
-use crate::{
+use simpledynamo_config::{
     catalog::{Catalog, decode, encode, keys},
     users::Users,
 };

@@ -1,7 +1,7 @@
 //! `CLIENT KILL`, `PAUSE` and `UNBLOCK`.
 
 use super::{TestClient, TestServer, field, request, settings, until};
-use crate::resp::state::READ_BYTES;
+use crate::state::READ_BYTES;
 
 #[actix::test]
 async fn client_kill_closes_other_connections_and_its_own() {

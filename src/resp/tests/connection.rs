@@ -1,7 +1,7 @@
 //! Connections: pipelining, backpressure, size limits and closing.
 
 use super::{TestClient, TestServer, request, settings, until};
-use crate::resp::ClientSettings;
+use crate::ClientSettings;
 use simpledynamo_actors::execution::CONCURRENT_WINDOW as WINDOW;
 use simpledynamo_actors::settings::Limits;
 use std::time::Duration;

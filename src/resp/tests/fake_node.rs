@@ -1,7 +1,6 @@
 //! A fake node that stores all keys in one map. It answers immediately, or when the test releases a
 //! request.
 
-use crate::catalog::{decode, encode};
 use actix::{Actor, Context, Handler, MessageResult};
 use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_actors::{
@@ -16,6 +15,7 @@ use simpledynamo_actors::{
         Table, Traffic, TransactionDeps, Verdict,
     },
 };
+use simpledynamo_config::catalog::{decode, encode};
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::value::{database::Database, field_expiry::Expiration, intent::TxnId};
 use simpledynamo_protocol::{

@@ -1,7 +1,7 @@
 //! Key batches: pipelined commands on one key share a request, and behave as if sent one by one.
 
 use super::{TestClient, TestServer, settings, until};
-use crate::resp::ClientSettings;
+use crate::ClientSettings;
 use simpledynamo_actors::{
     messages::{Completed, Verdict},
     settings::Limits,

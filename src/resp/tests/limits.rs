@@ -1,7 +1,7 @@
 //! Limits on subscriptions, patterns and replies that are much larger than their commands.
 
 use super::{TestServer, field, request, settings, until};
-use crate::resp::ClientSettings;
+use crate::ClientSettings;
 use nix::{sys::time::TimeValLike, time::ClockId};
 use simpledynamo_actors::settings::Limits;
 use std::collections::BTreeMap;

@@ -18,20 +18,15 @@ mod peers;
 mod replies;
 mod sentinel;
 mod sort;
-#[cfg(feature = "lua")]
 mod swarm;
-#[cfg(feature = "tls")]
 mod tls;
 mod tracking;
 mod transactions;
 
 use super::{ClientSettings, FailoverSettings, serve};
-use crate::{
-    config::{BUILT_IN, Cluster, Environment},
-    users::Users,
-};
 use fake_node::{FakeNode, FakeState};
 use simpledynamo_actors::{messages::NodeHandle, settings::Limits};
+use simpledynamo_config::{BUILT_IN, Cluster, Environment, users::Users};
 use simpledynamo_protocol::{
     message::{Envelope, Message},
     ring::{NodeId, Ring},

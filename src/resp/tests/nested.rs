@@ -46,7 +46,6 @@ async fn a_long_transaction_of_cheap_commands_is_executed() {
     assert!(transaction(&mut client, &commands).await == vec![":1 :0"; 6_000].join(" "));
 }
 
-#[cfg(feature = "lua")]
 #[actix::test]
 async fn a_transaction_caches_its_scripts() {
     let server = TestServer::start(settings()).await;
@@ -60,7 +59,6 @@ async fn a_transaction_caches_its_scripts() {
     assert_eq!(transaction(&mut client, &commands).await, format!("+OK :0 {name} :7"));
 }
 
-#[cfg(feature = "lua")]
 #[actix::test]
 async fn a_script_asks_the_node_and_takes_effect_once() {
     let server = TestServer::start(settings()).await;

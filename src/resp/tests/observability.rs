@@ -1,11 +1,9 @@
 //! Observability: `MONITOR`, `SLOWLOG`, `LATENCY`, `INFO` and `CONFIG SET`.
 
 use super::{FakeNode, TestClient, TestServer, request, settings};
-use crate::{
-    resp::{ClientSettings, serve},
-    users::Users,
-};
+use crate::{ClientSettings, serve};
 use simpledynamo_actors::settings::Limits;
+use simpledynamo_config::users::Users;
 use std::time::Duration;
 use tokio::{net::TcpListener, sync::watch};
 

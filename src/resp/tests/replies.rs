@@ -1,11 +1,9 @@
 //! Exact replies, including the golden file recorded from Redis.
 
 use super::{TestClient, TestServer, request, settings, until};
-use crate::{
-    resp::{ClientSettings, commands::TABLE},
-    users::Users,
-};
+use crate::{ClientSettings, commands::TABLE};
 use simpledynamo_actors::messages::{Phase, Verdict};
+use simpledynamo_config::users::Users;
 use simpledynamo_protocol::{
     message::Reason,
     record::{Datum, Record},
@@ -13,7 +11,7 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeSet, fmt::Write, net::SocketAddr};
 
 const GOLDEN: &str = include_str!("redis-7.0.golden");
-const GOLDEN_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/resp/tests/redis-7.0.golden");
+const GOLDEN_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis-7.0.golden");
 
 /// Sends the golden file's commands, and returns the file's text with the replies received.
 async fn replay(address: SocketAddr) -> String {

@@ -1,8 +1,8 @@
 //! TLS on the client port.
 
 use super::*;
-use crate::tls::{self, Dialer, MaybeTlsStream, TlsFiles, TlsPorts, authority};
 use simpledynamo_actors::settings::address::{Address, Host};
+use simpledynamo_config::tls::{self, Dialer, MaybeTlsStream, TlsFiles, TlsPorts, authority};
 use std::path::Path;
 
 /// Creates a certificate authority and a node certificate.

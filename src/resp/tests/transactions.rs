@@ -1,7 +1,7 @@
 //! Atomicity and ordering: `MULTI`, `WATCH`, pipelined reads, and multi-step commands.
 
 use super::{TestClient, TestServer, request, settings, until};
-use crate::resp::ClientSettings;
+use crate::ClientSettings;
 use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_actors::{
     messages::{Phase, Verdict},

@@ -66,15 +66,20 @@ impl LogLimiter {
 
 /// The module path of a source file of the workspace.
 fn module(file: &str) -> String {
+    /// The source folder of each package that has a limiter.
     const PACKAGES: &[(&str, &str)] = &[
-        ("actors/", "simpledynamo_actors"),
-        ("actors/base/", "simpledynamo_base"),
-        ("actors/bridge/", "simpledynamo_bridge"),
-        ("actors/storage/", "simpledynamo_storage"),
+        ("actors/src/", "simpledynamo_actors"),
+        ("actors/base/src/", "simpledynamo_base"),
+        ("actors/bridge/src/", "simpledynamo_bridge"),
+        ("actors/storage/src/", "simpledynamo_storage"),
+        ("src/config/", "simpledynamo_config"),
+        ("src/resp/", "simpledynamo_resp"),
+        ("src/", "simpledynamo"),
     ];
-    let (folder, file) = file.rsplit_once("src/").unwrap_or(("", file));
-    let package = PACKAGES.iter().find(|(it, _)| folder.ends_with(it));
-    let package = package.map_or("simpledynamo", |(_, name)| name);
+    // The path of the workspace itself may contain any of them, so the innermost folder counts.
+    let found = PACKAGES.iter().filter_map(|(it, name)| Some((*name, file.rsplit_once(it)?.1)));
+    let (package, file) =
+        found.min_by_key(|(_, rest)| rest.len()).unwrap_or(("simpledynamo", file));
     let path = format!("{package}/{}", file.trim_end_matches(".rs"));
     path.trim_end_matches("/mod").trim_end_matches("/lib").replace('/', "::")
 }
@@ -88,7 +93,8 @@ mod tests {
         assert_eq!(module(file!()), module_path!().trim_end_matches("::tests"));
         assert_eq!(module("actors/src/replica/mod.rs"), "simpledynamo_actors::replica");
         assert_eq!(module("actors/storage/src/lib.rs"), "simpledynamo_storage");
-        assert_eq!(module("/anywhere/src/resp/server.rs"), "simpledynamo::resp::server");
+        assert_eq!(module("/anywhere/src/resp/server.rs"), "simpledynamo_resp::server");
+        assert_eq!(module("/actors/src/clone/src/http/mod.rs"), "simpledynamo::http");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! keys to see whether they have data (probes), and sends the queues' messages to other nodes.
 
 use super::plan::{bulk, entry_id, probe};
-use crate::resp::{
+use crate::{
     execute::Executor,
     state::{
         Shared,

@@ -14,7 +14,7 @@ mod plan;
 pub(crate) use driver::drive;
 
 use super::{Action, Call, Executor, Failure, Frame, Outcome, owned};
-use crate::resp::{
+use crate::{
     execute::acl,
     state::{
         unblock::{UnblockReason, Unblocker},
@@ -31,7 +31,7 @@ use simpledynamo_protocol::overload::admission;
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub(crate) const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
+pub const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial polling interval of `DYNAMO WATCH`. The command polls because a replica sends no
 /// write notifications until it has heard of the waiting client.
 const WATCH_POLL: Duration = Duration::from_millis(5);

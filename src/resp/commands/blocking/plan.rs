@@ -6,7 +6,7 @@
 //!
 //! A command with more keys than a transaction allows is executed in several transactions.
 
-use crate::resp::{
+use crate::{
     execute::{self, Executor},
     state::waiters::Demand,
 };

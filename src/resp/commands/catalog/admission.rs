@@ -1,13 +1,11 @@
 //! Admission: which commands a node without a catalog lease runs, defers or refuses.
 
 use crate::{
-    resp::{
-        commands::transactions,
-        state::{Action, Session, Shared, Spec, catalog::NO_LEASE},
-    },
-    users::CLUSTER_USER,
+    commands::transactions,
+    state::{Action, Session, Shared, Spec, catalog::NO_LEASE},
 };
 use bytes::Bytes;
+use simpledynamo_config::users::CLUSTER_USER;
 use simpledynamo_data::frame::Frame;
 use std::time::Duration;
 

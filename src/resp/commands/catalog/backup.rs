@@ -4,14 +4,12 @@ use super::{
     change::{ChangeKind, change, detached},
     renewal, store,
 };
-use crate::{
-    catalog::{
-        Catalog, CatalogBackup, decode, encode, keys,
-        scripts::{BUCKETS, ScriptBucket},
-    },
-    resp::state::{Action, Call, Shared},
-};
+use crate::state::{Action, Call, Shared};
 use futures::future::try_join_all;
+use simpledynamo_config::catalog::{
+    Catalog, CatalogBackup, decode, encode, keys,
+    scripts::{BUCKETS, ScriptBucket},
+};
 use simpledynamo_data::{
     common::args::{self, Failure},
     frame::Frame,

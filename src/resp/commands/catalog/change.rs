@@ -1,11 +1,9 @@
 //! Catalog changes: a compare-and-set of the primary copy, the copies, and the wait for all nodes.
 
 use super::{renewal, store};
-use crate::{
-    catalog::{Catalog, encode},
-    resp::state::{Action, Shared},
-};
+use crate::state::{Action, Shared};
 use simpledynamo_actors::messages::errors;
+use simpledynamo_config::catalog::{Catalog, encode};
 use simpledynamo_data::{common::args::Failure, frame::Frame};
 use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::outcome::{CommandError, Outcome};

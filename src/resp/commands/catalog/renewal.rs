@@ -2,12 +2,10 @@
 //! applies newer versions.
 
 use super::{repair, store};
-use crate::{
-    catalog::{Catalog, decode, encode},
-    resp::state::Shared,
-};
+use crate::state::Shared;
 use futures::future::select_ok;
 use simpledynamo_actors::messages::{Broadcast, LocalGet, SendToPeers};
+use simpledynamo_config::catalog::{Catalog, decode, encode};
 use simpledynamo_protocol::outcome::Outcome;
 use simpledynamo_protocol::{
     message::{DataFormat, News, Topic},

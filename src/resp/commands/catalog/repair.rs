@@ -1,8 +1,9 @@
 //! Background repair: completes interrupted changes, and stores what only this node knows.
 
 use super::{change::settle, renewal, store, users};
-use crate::{catalog::decode, resp::state::Shared, users::MergeTime};
+use crate::state::Shared;
 use simpledynamo_actors::messages::LocalGet;
+use simpledynamo_config::{catalog::decode, users::MergeTime};
 use simpledynamo_protocol::node::catalog_lease::EXPIRY_MILLIS;
 use simpledynamo_protocol::outcome::Outcome;
 use std::{fs::File, rc::Rc, time::Duration};

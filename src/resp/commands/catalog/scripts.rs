@@ -2,15 +2,13 @@
 //! bucket when a command names a digest that it does not know.
 
 use super::store;
-use crate::{
-    catalog::{
-        encode, keys,
-        scripts::{ScriptBucket, bucket_of},
-    },
-    resp::state::{Session, Shared},
-};
+use crate::state::{Session, Shared};
 use bytes::Bytes;
 use futures::future::{LocalBoxFuture, join_all};
+use simpledynamo_config::catalog::{
+    encode, keys,
+    scripts::{ScriptBucket, bucket_of},
+};
 use simpledynamo_data::{common::args, dispatch::script};
 use simpledynamo_protocol::outcome::Outcome;
 use std::{collections::BTreeSet, rc::Rc};

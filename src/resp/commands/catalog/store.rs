@@ -1,12 +1,10 @@
 //! Linearizable reads and updates of the catalog's reserved keys.
 
-use crate::{
-    catalog::{decode, encode},
-    resp::state::Shared,
-};
+use crate::state::Shared;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::messages::{Execute, errors};
+use simpledynamo_config::catalog::{decode, encode};
 use simpledynamo_data::{
     common::args::Failure,
     operation::{Command, Condition, Expiry, Reply},

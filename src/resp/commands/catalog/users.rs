@@ -1,9 +1,9 @@
 //! Changes of the catalog's users: by `ACL` commands, and from the users file.
 
 use super::change::{ChangeKind, change, commit};
-use crate::{
+use crate::state::Shared;
+use simpledynamo_config::{
     catalog::Catalog,
-    resp::state::Shared,
     users::{MergeTime, StoredUsers, Users},
 };
 use simpledynamo_data::common::args::Failure;

@@ -8,9 +8,9 @@
 //! their connections and get errors.
 
 use super::{Topology, reachability::TICK};
-use crate::config::{Address, Node};
-use crate::resp::state::{Session, Sessions, session::Port};
+use crate::state::{Session, Sessions, session::Port};
 use simpledynamo_actors::{common::log_limit::LogLimiter, settings::address::Host};
+use simpledynamo_config::{Address, Node};
 use std::net::{IpAddr, SocketAddr};
 use tokio::sync::watch;
 

@@ -4,10 +4,8 @@
 //! without an election. Every node serves every key: a disagreement only costs a reconnection.
 
 use super::{Topology, reachability::TICK};
-use crate::{
-    config::{Address, Node},
-    resp::state::{Session, Sessions, session::Port},
-};
+use crate::state::{Session, Sessions, session::Port};
+use simpledynamo_config::{Address, Node};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{message::Referral, ring::NodeId};
 use std::net::IpAddr;

@@ -11,12 +11,12 @@ pub(crate) use client_map::{ClientMap, needs_listed_nodes};
 pub use failover::FailoverSettings;
 
 use super::{Session, session::Port};
-use crate::config::Node;
 use reachability::Reachability;
 use simpledynamo_actors::{
     common::{clock::Clock, peer_status::PeerStatus},
     messages::{NodeHandle, SendToPeers},
 };
+use simpledynamo_config::Node;
 use simpledynamo_protocol::{
     message::Referral,
     ring::{NodeId, Ring, map::NodeState},

@@ -5,12 +5,12 @@
 //! That is harmless for commands on keys, because every node serves every key.
 
 use super::{ClientMap, Topology, needs_listed_nodes, slots::SlotMap};
-use crate::config::Address;
-use crate::resp::state::{Session, Sessions, session::Port};
+use crate::state::{Session, Sessions, session::Port};
 use simpledynamo_actors::{
     common::peer_status::PeerStatus,
     messages::{AskStatus, Phase, ProbePeers},
 };
+use simpledynamo_config::Address;
 use simpledynamo_data::{
     common::splitmix,
     frame::{Frame, Protocol},

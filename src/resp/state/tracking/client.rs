@@ -3,7 +3,7 @@
 //! An invalidation is *held* until the commands that were in flight at its arrival are answered.
 //! Otherwise it could overtake the reply to a read, and the client would cache a stale value.
 
-use crate::users::UserRules;
+use simpledynamo_config::users::UserRules;
 use simpledynamo_data::value::{Value, WallMillis};
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{

@@ -1,7 +1,7 @@
 //! Delivery of invalidations: to the tracking connection, or to the one that it redirects to.
 
 use super::client::{Invalidation, TrackingMode};
-use crate::resp::state::{Session, Shared, peer_queries::QUERY_BYTES};
+use crate::state::{Session, Shared, peer_queries::QUERY_BYTES};
 use simpledynamo_data::{
     frame::{Frame, Protocol},
     value::Value,

@@ -5,7 +5,7 @@
 //! reads, and reads the key again at that time. The deletion is then reported like any other write.
 
 use super::client::Invalidation;
-use crate::resp::state::{Session, Shared};
+use crate::state::{Session, Shared};
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_actors::messages::Execute;

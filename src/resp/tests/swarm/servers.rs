@@ -1,18 +1,15 @@
 //! The Redis server in each simulated node, and connections to it through pipes.
 
 use crate::{
-    resp::{
-        ClientSettings,
-        commands::TABLE,
-        connection::{self, socket::ClientTransport},
-        start_services,
-        state::{
-            Shared,
-            session::{Endpoints, Port},
-        },
-        tests::{frame_length, settings},
+    ClientSettings,
+    commands::TABLE,
+    connection::{self, socket::ClientTransport},
+    start_services,
+    state::{
+        Shared,
+        session::{Endpoints, Port},
     },
-    tls::TlsPort,
+    tests::{frame_length, settings},
 };
 use futures::{
     StreamExt,
@@ -21,6 +18,7 @@ use futures::{
 };
 use parking_lot::Mutex;
 use simpledynamo_actors::{common::clock::Clock, messages::NodeHandle, settings::Settings};
+use simpledynamo_config::tls::TlsPort;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     cell::RefCell, collections::BTreeMap, future::poll_fn, io, path::Path, pin::Pin, rc::Rc,
