@@ -130,7 +130,8 @@ async fn check_addresses(
         let next = cluster.node(id)?.peer.listen_address().to_string();
         if ids.contains(&id) && page.nodes.iter().any(|row| row.id == id.0 && row.peer != next) {
             return Err(Failure::new(format!(
-                "node {id} has another peer address in the file; see \"Addresses\" in docs/hosts.md"
+                "node {id} has another peer address in the file; see \"Addresses\" in \
+                 docs/deployment.md"
             )));
         }
     }

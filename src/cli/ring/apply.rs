@@ -132,7 +132,10 @@ fn note_other_edits(ring: &Ring, file: &Cluster) {
         if ring.map().removed.contains(&table.id) {
             note(table.id, "was removed, and an id is never reused: delete its table");
         } else if ring.node(table.id).is_some_and(|node| node.addresses != table.addresses) {
-            note(table.id, "has other addresses in the file: see \"Addresses\" in docs/hosts.md");
+            note(
+                table.id,
+                "has other addresses in the file: see \"Addresses\" in docs/deployment.md",
+            );
         }
     }
 }

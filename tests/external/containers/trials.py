@@ -1,4 +1,4 @@
-"""The trials of docs/containers.md, and the README's demo. `run` starts each in its own namespaces and directory."""
+"""The trials of docs/deployment.md, and the README's demo. `run` starts each in its own namespaces and directory."""
 
 import http.client
 import os
