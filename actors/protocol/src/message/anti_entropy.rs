@@ -33,7 +33,7 @@ pub struct Digests {
     pub live: u64,
 }
 
-/// A scan's requests for the key counts of several ranges.
+/// A scan's requests for the key counts of up to 128 ranges of a split ring.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskCounts {
     /// The requests, each with the epoch that is its stamp.
@@ -78,7 +78,8 @@ pub struct Listed {
     pub absent_floor: u64,
 }
 
-/// A scan's requests for the listings of several ranges.
+/// A scan's requests to one node for the listings of up to 256 ranges. An unanswered request is
+/// repeated as a single [`AskList`], which older versions also understand.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskLists {
     /// The requests, each with the epoch that is its stamp.
@@ -134,7 +135,8 @@ pub struct Collect {
     pub stamp: Stamp,
 }
 
-/// Requests the rows of some keys of a range. The response is a [`Listed`] in the order of the keys.
+/// The sweep's request for the rows of some keys of a range. The response is a [`Listed`] in the
+/// order of the keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskRows {
     /// The RPC id.

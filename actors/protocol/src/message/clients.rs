@@ -27,7 +27,8 @@ pub enum Referral {
     Primaries(IpAddr, Vec<NodeId>),
 }
 
-/// Asks a node about its clients, or acts on them. It is never sent twice.
+/// Asks a node about its clients, or acts on them. It is never sent twice. A peer that has not
+/// answered one gets published messages as [`News`](super::News) instead.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskClients {
     /// The query's id.

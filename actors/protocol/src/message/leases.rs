@@ -3,7 +3,8 @@
 use super::RpcId;
 use serde::{Deserialize, Serialize};
 
-/// Requests a lease. The sender repeats the request while it waits for the lease or holds it.
+/// Requests a lease from the lease manager. The sender repeats the request while it waits for the
+/// lease or holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskLease {
     /// The id of the lease.

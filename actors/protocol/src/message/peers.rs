@@ -7,7 +7,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The failure detector's ping.
+/// The failure detector's ping of a late or suspected node. It also measures the round trip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Probe {
     /// The RPC id.
@@ -21,11 +21,12 @@ pub struct Alive {
     pub rpc: RpcId,
 }
 
-/// Tells a node that messages for it were dropped, so that it starts anti-entropy.
+/// Tells a node that it was suspected and may have missed writes, so that it starts anti-entropy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Missed {}
 
-/// Tells a node that the sender's background work is behind, so that it throttles its writers.
+/// Tells a node that the sender's background work is behind, so that it throttles its writers. All
+/// nodes get it once a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Backlog {
     /// Whether the backlog has grown since the last report. If not, the write rate rises slowly.
@@ -52,10 +53,11 @@ pub struct Welcome {
     pub ceiling: u64,
 }
 
-/// Requests a peer's records of the stores and incarnations of other nodes.
+/// Requests a peer's records of the stores and incarnations of other nodes. In a changed ring, a
+/// node asks each peer until that peer has answered once.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskIncarnations {
-    /// The nodes.
+    /// The nodes that the sender has not met since its start, or all if its directory is new.
     pub nodes: Vec<NodeId>,
 }
 
@@ -82,7 +84,7 @@ pub struct PeerIncarnations {
 }
 
 /// Asks a node to save its in-memory trace events for a request that was slow, failed or was
-/// retried. Only diagnostics depend on it.
+/// retried. Only diagnostics depend on it. The router sends it to the key's replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Keep {
     /// The request's key.
@@ -93,7 +95,7 @@ pub struct Keep {
     pub ago: u32,
 }
 
-/// A notification for the clients of all other nodes. It is delivered at most once.
+/// A notification for the clients of other nodes. It is delivered at most once.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct News {
     /// The kind of notification.

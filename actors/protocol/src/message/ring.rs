@@ -4,8 +4,8 @@ use super::RpcId;
 use crate::ring::{Ring, report::NodeReport};
 use serde::{Deserialize, Serialize};
 
-/// The epoch of the sender's ring map. Of two nodes with different epochs, the one that is ahead
-/// sends its map.
+/// The epoch of the sender's ring map, sent with the status exchange and after a refused epoch
+/// stamp. Of two nodes with different epochs, the one that is ahead sends its map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RingEpoch {
     /// The epoch.

@@ -17,7 +17,8 @@ use std::{collections::BTreeMap, sync::Arc};
 /// An upper bound on the routers of a node. Reports with more are ignored.
 const ROUTERS_MAX: u32 = 1_024;
 
-/// A router's watermark for all keys. Results below it are no longer needed.
+/// A router's watermark for all keys. Results below it are no longer needed. It goes to all routers
+/// at most four times a second, and less often with more than eight nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Finished {
     /// The incarnation of the router's node.
