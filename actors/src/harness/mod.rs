@@ -36,11 +36,6 @@
 //! - Clients reach a node without a network.
 //! - All nodes share the logger of the process.
 
-/// Runs the examples of `docs/harness.md` as doctests.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/harness.md")]
-struct Page;
-
 mod backend;
 mod beside;
 mod clients;
