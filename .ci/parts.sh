@@ -17,7 +17,7 @@ export PROPTEST_RNG_SEED=$seed
 # shellcheck disable=SC2034 # .ci/run reads it
 trials=(full controls doc release install containers hosts differential backup follow flow alerts page failover
     features cross portable image bench fuzz semver actors swarm snapshots workloads damage
-    lifecycle migration advice torture dist ring hostile libraries)
+    lifecycle migration advice torture dist ring hostile libraries upgrade soak)
 
 # The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
 releases=(29c86ae 34bfe47)
@@ -348,7 +348,7 @@ part_torture() {
     with_binary dynamo torture --minutes 1 --seed "$seed" --workers 2 --excuse-stalls
 }
 
-# with --all: the example server with the profile `dist`, for the part `ring`
+# with --all: the example server with the profile `dist`, for the parts `ring`, `upgrade` and `soak`
 part_dist() {
     cargo build --profile dist --example server
 }
@@ -362,4 +362,19 @@ part_ring() {
 # with --all: ten minutes of hostile scripts and commands beside ordinary clients, on nodes capped at 1 GiB
 part_hostile() {
     with_binary tests/external/hostile --minutes 10
+}
+
+# with --all: a rolling upgrade from the last release under load, with each strategy
+part_upgrade() {
+    local replication
+    part_dist
+    for replication in quorum chain; do
+        DYNAMO=$PWD/target/dist/examples/server tests/external/soak/upgrade --seed "$seed" --replication "$replication"
+    done
+}
+
+# with --all: an hour of web requests, jobs and entity calls at half the capacity, with a kill or a pause each minute
+part_soak() {
+    part_dist
+    DYNAMO=$PWD/target/dist/examples/server tests/external/soak/run --seed "$seed"
 }

@@ -1,0 +1,51 @@
+"""Fault injection: kills and pauses, each with a check that it happened."""
+
+import asyncio
+import itertools
+import random
+import signal
+from collections.abc import Awaitable, Callable
+
+from nodes import PATIENCE, Cluster, until
+from resources import process_status
+from trial import require, require_running
+
+# Longer than the clients' socket time-out, so that they leave a paused node with commands in doubt.
+OUTAGE_SECONDS = 5
+
+Fault = Callable[[Cluster, int], Awaitable[None]]
+
+
+async def kill(cluster: Cluster, node: int) -> None:
+    require_running(cluster)
+    cluster.kill(node)
+    status = await asyncio.to_thread(cluster.processes[node].wait, PATIENCE)
+    require(status == -signal.SIGKILL, f"node {node} has ended with status {status}, and not by the kill")
+    await asyncio.sleep(OUTAGE_SECONDS)
+    await cluster.start(node)
+
+
+async def pause(cluster: Cluster, node: int) -> None:
+    process = cluster.processes[node]
+
+    async def is_stopped() -> bool:
+        require_running(cluster)
+        return process_status(process.pid, "State") == "T"
+
+    process.send_signal(signal.SIGSTOP)
+    await until(is_stopped, f"node {node} is paused")
+    await asyncio.sleep(OUTAGE_SECONDS)
+    require(await is_stopped(), f"node {node} has not stayed paused")
+    process.send_signal(signal.SIGCONT)
+    await asyncio.wait_for(until(lambda: cluster.is_ready_or_gone(node), f"node {node} is ready"), PATIENCE)
+
+
+def schedule(nodes: list[int], survivor: int, count: int, chance: random.Random) -> list[tuple[Fault, int]]:
+    """Kills and pauses in equal parts, spread evenly over the nodes. The survivor is only paused."""
+    others = [node for node in nodes if node != survivor]
+    chance.shuffle(others)
+    killed = itertools.cycle(others)
+    paused = itertools.cycle([survivor, *others])
+    faults: list[tuple[Fault, int]] = [(pause, next(paused)) if n % 2 else (kill, next(killed)) for n in range(count)]
+    chance.shuffle(faults)
+    return faults

@@ -1,0 +1,117 @@
+// @ts-check
+// Web requests and entity calls on a fixed set of keys. The model checks each reply.
+const { randomBytes, randomInt } = require("node:crypto");
+const { Counter, Register, violations } = require("./model.cjs");
+
+/** @typedef {import("ioredis").Redis} Redis */
+/** @typedef {(redis: Redis) => Promise<unknown>} Step */
+
+const SESSIONS = 10_000;
+const PAGES = 1000;
+// Sessions outlive any trial. Cached pages and rate limits expire throughout.
+const SESSION_SECONDS = 30 * 86_400;
+const CACHE_SECONDS = 20;
+const RATE_LIMIT = `local count = redis.call('INCR', KEYS[1])
+if count == 1 then redis.call('EXPIRE', KEYS[1], 10) end
+return count`;
+
+const idleSessions = Array.from({ length: SESSIONS }, (_, index) => new Register(`session:${index}`));
+const [views, visits, entities] = ["views:", "visits:", "counter/"].map((prefix) =>
+  Array.from({ length: PAGES }, (_, index) => new Counter(prefix + index)),
+);
+
+/** Draws from a log-uniform distribution, in which the most popular page gets a tenth. */
+const popularPage = () => Math.floor((PAGES + 1) ** Math.random()) - 1;
+
+/** @type {(redis: Redis, session: Register) => Promise<void>} */
+function store(redis, session) {
+  const value = `${new Date().toISOString()} ${randomBytes(88).toString("hex")}`;
+  return session.write(value, redis.set(session.key, value, "EX", SESSION_SECONDS, "GET"));
+}
+
+/** @type {(redis: Redis, entity: Counter, amount: 0 | 1) => Promise<void>} */
+const call = (redis, entity, amount) => entity.add(amount, redis.call("DYNAMO", "CALL", entity.key, "Add", amount));
+
+/** @type {(replies: Promise<[Error | null, unknown][] | null>, index: number) => Promise<unknown>} */
+async function replyAt(replies, index) {
+  const [error, reply] = (await replies)?.[index] ?? [new Error("a reply is missing")];
+  if (error) throw error;
+  return reply;
+}
+
+/** @type {(redis: Redis, view: Counter, visit: Counter) => Promise<unknown>} */
+function countView(redis, view, visit) {
+  const replies = redis.multi().hincrby(view.key, "total", 1).incr(visit.key).exec();
+  return Promise.all([view.add(1, replyAt(replies, 0)), visit.add(1, replyAt(replies, 1))]);
+}
+
+/** @type {(redis: Redis, session: Register) => Promise<void>} */
+async function serve(redis, session) {
+  const page = popularPage();
+  const key = `page:${page}`;
+  const text = key.padEnd(200, ".");
+  const replies = redis.pipeline().get(session.key).eval(RATE_LIMIT, 1, `limit:${randomInt(PAGES)}`).get(key).exec();
+  await session.read(replyAt(replies, 0));
+  await replyAt(replies, 1);
+  const cached = await replyAt(replies, 2);
+  if (cached === null) await redis.setex(key, CACHE_SECONDS, text);
+  else if (cached !== text) violations.push(`wrong value: ${key} is ${cached}`);
+
+  const visit = visits[randomInt(PAGES)];
+  if (Math.random() < 0.1) await countView(redis, views[page], visit);
+  else if (Math.random() < 0.2) await visit.add(1, redis.incr(visit.key));
+
+  if (session.value === null || Math.random() < 0.2) await store(redis, session);
+  else if (Math.random() < 0.02) await session.write(null, redis.getdel(session.key));
+  else await redis.expire(session.key, SESSION_SECONDS);
+}
+
+/** @type {Step} */
+function webRequest(redis) {
+  const [session] = idleSessions.splice(randomInt(idleSessions.length), 1);
+  return serve(redis, session).finally(() => idleSessions.push(session));
+}
+
+/** @type {Step} */
+const entityCall = (redis) => call(redis, entities[randomInt(PAGES)], 1);
+
+/** @type {<T>(items: T[], step: (redis: Redis, item: T, index: number) => Promise<unknown>) => Step[]} */
+const steps = (items, step) => items.map((item, index) => (redis) => step(redis, item, index));
+
+/** @param {boolean} hasEntities */
+const writesOfAllKeys = (hasEntities) => [
+  ...steps(idleSessions, store),
+  ...steps(views, (redis, view, index) => countView(redis, view, visits[index])),
+  ...steps(hasEntities ? entities : [], (redis, entity) => call(redis, entity, 1)),
+];
+
+/** @param {boolean} hasEntities */
+const readsOfAllKeys = (hasEntities) => [
+  ...steps(idleSessions, (redis, session) => session.read(redis.get(session.key))),
+  ...steps(views, (redis, view) => view.add(0, redis.hget(view.key, "total"))),
+  ...steps(visits, (redis, visit) => visit.add(0, redis.get(visit.key))),
+  ...steps(hasEntities ? entities : [], (redis, entity) => call(redis, entity, 0)),
+];
+
+/**
+ * The negative control: changes acknowledged data without the model, and then overwrites it as the
+ * load does. Returns the beginnings of the expected violations.
+ * @type {(redis: Redis, hasEntities: boolean) => Promise<string[]>}
+ */
+async function control(redis, hasEntities) {
+  const session = new Register("session:control");
+  const [view, visit, entity] = ["views:control", "visits:control", "counter/control"].map((key) => new Counter(key));
+  async function write() {
+    await store(redis, session);
+    await countView(redis, view, visit);
+    if (hasEntities) await call(redis, entity, 1);
+  }
+  await write();
+  for (const { key } of [session, view, entity]) await redis.del(key);
+  await redis.incr(visit.key);
+  await write();
+  const expected = [`lost write: ${session.key}`, `lost increment: ${view.key}`, `extra increment: ${visit.key}`];
+  return hasEntities ? [...expected, `lost increment: ${entity.key}`] : expected;
+}
+
+module.exports = { SESSIONS, control, entityCall, readsOfAllKeys, webRequest, writesOfAllKeys };

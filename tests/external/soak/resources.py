@@ -1,0 +1,36 @@
+"""The resource usage of a node, from Linux's /proc and from its data directory."""
+
+import contextlib
+import os
+from pathlib import Path
+
+from nodes import Cluster
+
+MEMORY = "memory, MiB"
+DISK = "disk, MiB"
+FILES = "open files"
+
+
+def process_status(pid: int, field: str) -> str:
+    return Path(f"/proc/{pid}/status").read_text().split(f"\n{field}:")[1].split()[0]
+
+
+def allocated_mib(directory: Path) -> float:
+    blocks = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            # The node deletes files meanwhile.
+            with contextlib.suppress(FileNotFoundError):
+                blocks += Path(parent, name).stat().st_blocks
+    return blocks / 2048
+
+
+def usage(cluster: Cluster, node: int) -> dict[str, float]:
+    pid = cluster.processes[node].pid
+    directory = cluster.folder / f"data/{node}"
+    return {
+        MEMORY: sum(int(process_status(pid, field)) for field in ("VmRSS", "VmSwap")) / 1024,
+        FILES: len(os.listdir(f"/proc/{pid}/fd")),
+        DISK: allocated_mib(directory),
+        **{f"{part}/, MiB": allocated_mib(directory / part) for part in ("store", "store.log", "flow")},
+    }
