@@ -2,7 +2,9 @@
 // The BullMQ clients of bench/large/job-queue.
 //
 //   node bullmq.cjs fill PORT JOBS
-//   node bullmq.cjs work PORT[,PORT ...] SECONDS CONCURRENCY WORKLOAD     prints the jobs per second, and all completed jobs
+//   node bullmq.cjs work PORT[,PORT ...] SECONDS CONCURRENCY WORKLOAD
+//
+// `work` prints the jobs per second, all completed jobs, and whether a worker found its queue empty.
 const { setTimeout: sleep } = require("node:timers/promises");
 const { FlowProducer, Queue, Worker } = require("bullmq");
 
@@ -59,10 +61,12 @@ function producer(queueName, client) {
 async function work(seconds) {
   const names = queueNames();
   let completed = 0;
+  let drained = false;
   let running = true;
   const workers = Array.from({ length: Math.max(WORKERS, names.length) }, (_, client) =>
     new Worker(names[client % names.length], async () => {}, { ...options(client), concurrency: Number(concurrency) })
       .on("completed", () => completed++)
+      .on("drained", () => (drained ||= running))
       .on("error", fail),
   );
   const producers = Array.from({ length: Math.max(PRODUCERS, names.length) }, async (_, client) => {
@@ -76,7 +80,7 @@ async function work(seconds) {
   const rate = (completed - warm) / seconds;
   running = false;
   await Promise.all([...producers, ...workers.map((worker) => worker.close())]);
-  console.log(rate, completed);
+  console.log(`${rate} ${completed} ${drained}`);
 }
 
 (mode === "fill" ? fill : work)(Number(amount)).catch(fail);

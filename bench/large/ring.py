@@ -9,6 +9,9 @@ import tempfile
 import urllib.request
 
 NODE_IDS = (5554, 5556, 5558, 5560, 5562)
+# The settings of `dynamo init` that differ from those of a file that omits them.
+PLACEMENT = 'placement = "slots"\n'
+GROUPS = 'groups = ["bull:*:", "{bull}:*:"]\n'
 RELEASE_BINARY = pathlib.Path(__file__).resolve().parents[2] / "target/dist/dynamo"
 
 
@@ -29,7 +32,7 @@ def node_tables(client_ports: list[int], peer_ports: list[int], http_ports: list
 
 
 class Ring:
-    def __init__(self, dynamo: str, strategy: str, settings: str = "") -> None:
+    def __init__(self, dynamo: str, strategy: str, settings: str = GROUPS) -> None:
         self.dynamo = dynamo
         self.temporary = tempfile.TemporaryDirectory()
         self.directory = pathlib.Path(self.temporary.name)
@@ -39,7 +42,7 @@ class Ring:
         self.ports = ports[::3]
         self.http_ports = ports[2::3]
         tables = node_tables(self.ports, ports[1::3], self.http_ports)
-        self.config.write_text(f'replication = "{strategy}"\n{settings}\n{tables}')
+        self.config.write_text(f'replication = "{strategy}"\n{PLACEMENT}{settings}\n{tables}')
         self.up = subprocess.Popen(
             [dynamo, "up", "--config", self.config, "--data-dir", self.data],
             stdout=subprocess.DEVNULL,

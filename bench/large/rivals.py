@@ -37,7 +37,7 @@ def rival(name: str) -> Iterator[int]:
     program, *settings = RIVALS[name]
     executable = shutil.which(program, path=f"{os.environ['PATH']}:{INSTALLED}")
     if executable is None:
-        sys.exit(f"{program} is missing: install it with bench/run, or omit {name} from --rivals")
+        sys.exit(f"{program} is missing: install it with `bench/run --build --only {name}`, or omit {name} from --rivals")
     (port,) = free_ports(1)
     with tempfile.TemporaryDirectory() as directory:
         command = [executable, "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *settings]
