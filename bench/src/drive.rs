@@ -12,6 +12,7 @@ use crate::{
     plan::{Dataset, Fault, Plan, Protocol},
     pool::Pool,
     redis,
+    threads::Sample,
 };
 use std::{
     cell::{Cell, RefCell},
@@ -115,8 +116,10 @@ pub async fn run(plan: Plan) -> io::Result<Record> {
     }
     sleep(from.saturating_duration_since(Instant::now())).await;
     let before = cpu_times(&run);
+    let threads_before = sample_threads(&run.plan);
     sleep(until.saturating_duration_since(Instant::now())).await;
     let after = cpu_times(&run);
+    let threads_after = sample_threads(&run.plan);
     run.over.set(true);
     let deadline = Instant::now() + run.plan.timeout() + GRACE;
     let is_late = || offered.as_ref().is_some_and(|offered| !offered.is_finished());
@@ -129,7 +132,16 @@ pub async fn run(plan: Plan) -> io::Result<Record> {
     let meter = meter.ok_or_else(|| io::Error::other("the run was measured twice"))?;
     let between =
         |before: Option<Duration>, after: Option<Duration>| Some(after?.saturating_sub(before?));
-    Ok(meter.record(&run.plan, between(before.0, after.0), between(before.1, after.1)))
+    let record = meter.record(&run.plan, between(before.0, after.0), between(before.1, after.1));
+    let samples = threads_before.into_iter().zip(threads_after).zip(&run.plan.server_name);
+    let operations = record.operations + record.errors;
+    let servers: Option<_> =
+        samples.map(|((before, after), name)| after?.since(&before?, name, operations)).collect();
+    Ok(Record { servers: servers.unwrap_or_default(), ..record })
+}
+
+fn sample_threads(plan: &Plan) -> Vec<Option<Sample>> {
+    plan.server_pid.iter().take(plan.server_name.len()).map(|pid| Sample::of(*pid)).collect()
 }
 
 /// Returns the CPU time of the servers and of this process.
@@ -235,12 +247,15 @@ mod tests {
                 warmup: 0.0,
                 seconds: 1.0,
                 timeout: 2_000,
+                server_pid: vec![std::process::id()],
+                server_name: vec!["this".to_owned()],
                 ..plan
             })
             .await
         });
         let record = record.unwrap();
         assert_eq!(record.operations + record.errors + record.dropped, ARRIVALS, "{record:?}");
+        assert!(matches!(&record.servers[..], [cpu] if cpu.thread_us > 0.0), "{record:?}");
         record
     }
 

@@ -12,6 +12,7 @@
 //! | [`redis`], [`etcd`] | protocol clients |
 //! | [`fill`] | preloading and readiness probes |
 //! | [`host`] | CPU time, a high-resolution timer, signals, stalls |
+//! | [`threads`] | CPU time per thread |
 //! | [`page_cache`] | forces reads from the disk |
 //! | [`slots`] | the keys of a cluster-aware client |
 //! | [`suite`] | starts servers, schedules runs, stores results |
@@ -37,6 +38,7 @@ mod report;
 mod resp;
 mod slots;
 mod suite;
+mod threads;
 
 use clap::{Args, Parser, Subcommand};
 use std::{io, net::SocketAddr, process::ExitCode};

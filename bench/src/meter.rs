@@ -8,7 +8,10 @@
 //! Failed operations are excluded from rates and percentiles, but count toward the slowest
 //! operation. A gap is a period without a *success*.
 
-use crate::plan::{Plan, Workload};
+use crate::{
+    plan::{Plan, Workload},
+    threads::ServerCpu,
+};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -26,8 +29,12 @@ const LATENCY_MAX: Duration = Duration::from_secs(300);
 pub struct Record {
     /// The name of the suite part that produced this result.
     pub part: String,
-    /// Hash of the measured `dynamo` executable; empty for other systems.
+    /// Hash of the suite's `dynamo` executable, also in the results of other systems.
     pub build: String,
+    /// The host's processor and boot id.
+    pub host: String,
+    /// The day, commit and processor, as the report states them.
+    pub origin: String,
     /// When the result was stored, in Unix seconds.
     pub at: u64,
     pub kind: String,
@@ -64,6 +71,8 @@ pub struct Record {
     pub gap_at_end: bool,
     /// CPU time of all server processes per operation; `None` if one died.
     pub server_cpu_us: Option<f64>,
+    /// CPU time of each named server; empty if one died.
+    pub servers: Vec<ServerCpu>,
     /// CPU time of the generator per operation.
     pub generator_cpu_us: f64,
     /// The generator's use of one processor, from 0 to 1.

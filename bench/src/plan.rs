@@ -148,6 +148,10 @@ pub struct Plan {
     /// Server processes whose CPU time is measured
     #[arg(long, value_delimiter = ',')]
     pub server_pid: Vec<u32>,
+    /// Names for these processes. Each named process is also measured per thread, which briefly
+    /// pauses the generator at both ends of the run
+    #[arg(long, value_delimiter = ',', requires = "server_pid")]
+    pub server_name: Vec<String>,
     /// The fault to inject into the victim
     #[arg(long = "blow", value_enum, requires = "victim_pid")]
     pub fault: Option<Fault>,
@@ -186,6 +190,7 @@ impl Plan {
             pool: false,
             timeout: 10_000,
             server_pid: Vec::new(),
+            server_name: Vec::new(),
             fault: None,
             victim_pid: None,
             victim: None,

@@ -3,14 +3,22 @@
 //! A *cell* is a set of runs that differ only in their round. The report shows the median of each
 //! cell.
 
+mod busiest;
 mod overload;
 mod plots;
+mod provenance;
 mod section;
 mod tables;
 
-use crate::{meter::Record, plan::Workload};
+use crate::{
+    meter::Record,
+    plan::Workload,
+    suite::{self, scripts::SCRIPTS},
+};
 use std::{collections::BTreeMap, fs, io, path::Path};
 pub use tables::thousands;
+
+const SEPARATE: &str = "**This section was measured separately from the rest of the report.**";
 
 /// The parameters that identify a measurement. Its repetitions share them, and form one cell of the
 /// report.
@@ -89,17 +97,34 @@ pub fn write(records: &[Record], out: &Path) -> io::Result<()> {
     let cells = cells(records);
     let plots = plots::draw(&cells, out)?;
     fs::write(out.join("report.md"), tables::write(records, &cells, &plots))?;
-    update_overload(records, out)
+    update_sections(records, out)
 }
 
-/// Writes the plot and the section on overload, and keeps the rest of a directory's report. Without
-/// results on overload, nothing changes.
-pub fn update_overload(records: &[Record], out: &Path) -> io::Result<()> {
-    let Some(overload) = overload::section(records) else { return Ok(()) };
-    overload::draw(records, out)?;
+/// Writes the sections on overload and of the scripts, if they have results, and keeps the rest of
+/// a directory's report. A section states its provenance if the report's head states another.
+pub fn update_sections(records: &[Record], out: &Path) -> io::Result<()> {
+    let of_kind = |kind: &'static str| records.iter().filter(move |record| record.kind == kind);
+    let mut sections = Vec::new();
+    if let Some(text) = overload::section(records) {
+        overload::draw(records, out)?;
+        sections.push((suite::overload::KIND, text));
+    }
+    for script in &SCRIPTS {
+        if let Some(output) = of_kind(script.name).find_map(|record| record.name.as_ref()) {
+            let head = format!("\n## {}\n\n{}", script.title, script.description);
+            sections.push((script.name, format!("{head}\n\n```text\n{output}\n```\n")));
+        }
+    }
     let path = out.join("report.md");
-    let report = if path.exists() { fs::read_to_string(&path)? } else { tables::HEAD.to_owned() };
-    fs::write(path, section::replace(&report, &overload, tables::ERRORS))
+    let mut report = if path.exists() { fs::read_to_string(&path)? } else { tables::head(records) };
+    for (kind, mut text) in sections {
+        let statement = provenance::statement(of_kind(kind));
+        if !report.split("\n## ").next().is_some_and(|head| head.contains(&statement)) {
+            text = text.replacen("\n\n", &format!("\n\n{SEPARATE}\n{statement}\n\n"), 1);
+        }
+        report = section::replace(&report, &text, tables::ERRORS);
+    }
+    fs::write(path, report)
 }
 
 #[cfg(test)]
@@ -146,7 +171,7 @@ mod tests {
         );
         write(&[other], &out).unwrap();
         for records in [vec![old], vec![new], vec![]] {
-            update_overload(&records, &out).unwrap();
+            update_sections(&records, &out).unwrap();
         }
         assert_eq!(report(), expected);
         assert!(fs::read_to_string(out.join("report-overload.svg")).unwrap().contains("800/s"));
@@ -164,5 +189,28 @@ mod tests {
         for part in ["| etcd | 2,000 |", "10.00", "2.00"] {
             assert!(text.contains(part), "no {part} in:\n{text}");
         }
+    }
+
+    #[test]
+    fn a_section_of_another_run_says_so() {
+        let out = std::env::temp_dir().join(format!("report-mixed-{}", std::process::id()));
+        fs::create_dir_all(&out).unwrap();
+        let report = || fs::read_to_string(out.join("report.md")).unwrap();
+        let script = |origin: &str| Record {
+            kind: "job-queue".to_owned(),
+            name: Some(format!("jobs {origin}")),
+            origin: origin.to_owned(),
+            ..Record::default()
+        };
+        fs::write(out.join("report-keys.svg"), "an earlier run's plot").unwrap();
+        write(&[script("earlier")], &out).unwrap();
+        assert!(!out.join("report-keys.svg").exists());
+        assert!(report().contains("jobs earlier") && !report().contains(SEPARATE));
+        for _ in 0..2 {
+            update_sections(&[script("later")], &out).unwrap();
+            assert!(report().contains(&format!("## Job queue\n\n{SEPARATE}\nMeasured later.\n")));
+            assert!(report().contains("Measured earlier.") && !report().contains("jobs earlier"));
+        }
+        fs::remove_dir_all(out).unwrap();
     }
 }

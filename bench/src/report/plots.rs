@@ -20,7 +20,8 @@ struct Plot {
     lines: Vec<Line>,
 }
 
-/// Draws the plots that have data, and returns their file names.
+/// Draws the plots that have data, and returns their file names. Removes the other plots, which
+/// would show an earlier run.
 pub fn draw(cells: &Cells, out: &Path) -> io::Result<Vec<String>> {
     let rate: fn(&Record) -> f64 = |run| run.ops_per_second;
     let rates = |file, title, workload| Plot {
@@ -75,11 +76,13 @@ pub fn draw(cells: &Cells, out: &Path) -> io::Result<Vec<String>> {
     ];
     let mut files = Vec::new();
     for plot in plots {
+        let path = out.join(plot.file);
         // A line needs at least two points.
         if plot.lines.iter().any(|(_, points)| points.len() > 1) {
-            let path = out.join(plot.file);
             lines(&plot, &path).map_err(|error| io::Error::other(error.to_string()))?;
             files.push(plot.file.to_owned());
+        } else if path.exists() {
+            std::fs::remove_file(path)?;
         }
     }
     Ok(files)

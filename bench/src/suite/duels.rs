@@ -21,6 +21,8 @@ pub enum Scenario {
     Pipelined,
     /// Reads per second.
     ReadRate,
+    /// Reads per second with a pipeline depth of 16.
+    PipelinedReads,
     /// The 99th percentile latency while both systems are offered half of SimpleDynamo's rate.
     Tail,
     /// CPU time of a write.
@@ -39,17 +41,35 @@ impl Scenario {
         let cpu = |run: &Record| run.server_cpu_us.unwrap_or(f64::NAN);
         match self {
             Scenario::Rate | Scenario::Pipelined => (|run| run.ops_per_second, "writes/s"),
-            Scenario::ReadRate => (|run| run.ops_per_second, "reads/s"),
+            Scenario::ReadRate | Scenario::PipelinedReads => (|run| run.ops_per_second, "reads/s"),
             Scenario::Tail | Scenario::WarmTail => (|run| run.p99_us, "p99, µs"),
             Scenario::WriteCpu | Scenario::NewKeys => (cpu, "CPU, µs per write"),
             Scenario::ReadCpu => (cpu, "CPU, µs per read"),
         }
     }
 
+    /// The report's name for the operations of a scenario that compares rates.
+    pub fn operations(self) -> Option<&'static str> {
+        match self {
+            Scenario::Rate => Some("writes"),
+            Scenario::ReadRate => Some("reads"),
+            Scenario::Pipelined => Some("pipelined writes"),
+            Scenario::PipelinedReads => Some("pipelined reads"),
+            _ => None,
+        }
+    }
+
+    pub fn pipeline(self) -> usize {
+        if matches!(self, Scenario::Pipelined | Scenario::PipelinedReads) { 16 } else { 1 }
+    }
+
     /// The workloads of the two sides.
     pub fn workloads(self) -> [Workload; 2] {
         match self {
-            Scenario::ReadRate | Scenario::ReadCpu | Scenario::WarmTail => [Workload::Read; 2],
+            Scenario::ReadRate
+            | Scenario::PipelinedReads
+            | Scenario::ReadCpu
+            | Scenario::WarmTail => [Workload::Read; 2],
             Scenario::NewKeys => [Workload::NewKeys, Workload::Write],
             _ => [Workload::Write; 2],
         }
@@ -60,6 +80,7 @@ impl Scenario {
             Scenario::Rate => "rate",
             Scenario::Pipelined => "pipelined",
             Scenario::ReadRate => "read-rate",
+            Scenario::PipelinedReads => "pipelined-reads",
             Scenario::Tail => "tail",
             Scenario::WriteCpu => "write-cpu",
             Scenario::ReadCpu => "read-cpu",
@@ -109,6 +130,14 @@ impl Duel {
         format!("{}/{}", self.name(), scenario.name())
     }
 
+    /// The results of a scenario, for each side.
+    pub fn turns(self, scenario: Scenario, records: &[Record]) -> [Vec<Record>; 2] {
+        let name = Some(self.name_of(scenario));
+        SIDES.map(|side| {
+            records.iter().filter(|run| run.system == side && run.name == name).cloned().collect()
+        })
+    }
+
     /// The number of keys and the size of their values, for each side.
     pub fn contents(self, warm_keys: u64) -> [(u64, usize); 2] {
         let (warm, on_disk) = ((warm_keys, 100), (ON_DISK_KEYS, ON_DISK_VALUE));
@@ -121,19 +150,22 @@ impl Duel {
     }
 }
 
-const SYNC: Group = Group::Dynamo { chain: false, sync: true };
+const SYNC: Group = Group::DEFAULT;
 const OS: Group = Group::Dynamo { chain: false, sync: false };
 
 const fn warm(cluster: Group, baseline: Group, scenarios: &'static [Scenario]) -> Duel {
     Duel { cluster, baseline, data: Data::Warm, scenarios }
 }
 
-use Scenario::{NewKeys, Pipelined, Rate, ReadCpu, ReadRate, Tail, WarmTail, WriteCpu};
+use Scenario::{
+    NewKeys, Pipelined, PipelinedReads, Rate, ReadCpu, ReadRate, Tail, WarmTail, WriteCpu,
+};
 
-/// All duels, in report order. A smaller suite runs only the first ones.
+/// All duels, in report order. Only the full suite has the last one. Pipelined writes come last
+/// in a duel, because they can leave replicas behind, whose repair would slow later turns.
 pub const DUELS: [Duel; 17] = [
     warm(SYNC, SYNC, &[NewKeys]),
-    warm(SYNC, Group::RedisAof, &[Rate, Tail]),
+    warm(SYNC, Group::RedisAof, &[Rate, ReadRate, Tail, PipelinedReads, Pipelined]),
     warm(OS, Group::Redis, &[Rate, Pipelined]),
     warm(Group::Slots { sync: true }, Group::RedisAof, &[Rate]),
     warm(Group::Slots { sync: false }, Group::Redis, &[Rate]),
@@ -141,7 +173,7 @@ pub const DUELS: [Duel; 17] = [
     warm(Group::DynamoOfThree { sync: false }, Group::Redis, &[Rate]),
     warm(SYNC, Group::Released { sync: true }, &[Rate, ReadRate]),
     warm(OS, Group::Released { sync: false }, &[Rate, Pipelined]),
-    warm(SYNC, Group::Etcd, &[Rate]),
+    warm(SYNC, Group::Etcd, &[Rate, ReadRate, PipelinedReads, Pipelined]),
     warm(SYNC, Group::ValkeyAof, &[Rate]),
     warm(OS, Group::Valkey, &[Rate]),
     warm(SYNC, Group::Kvrocks, &[Rate, ReadRate]),

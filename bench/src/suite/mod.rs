@@ -1,8 +1,8 @@
 //! `load suite`: runs the parts of the [`plan`], and writes the report.
 //!
 //! Each result is appended to `bench/results/SIZE.jsonl` immediately, so an interrupted suite
-//! resumes where it stopped. A part is repeated only with `--again`, or if it measured a different
-//! build of SimpleDynamo.
+//! resumes where it stopped. Results of another build of SimpleDynamo or another host, and results
+//! older than a day, are discarded, including those of the other systems.
 //!
 //! The suite runs on one thread, and checks for interrupts between steps.
 
@@ -10,12 +10,13 @@ pub mod duels;
 pub mod overload;
 mod parts;
 pub mod plan;
+pub mod scripts;
 pub mod servers;
 mod turns;
 
 use crate::{host, meter::Record, report};
 use clap::Args;
-use plan::{Block, Part, Size, chosen};
+use plan::{Block, Part, Size};
 use servers::{Group, Servers};
 use std::{
     fs::{self, File},
@@ -35,19 +36,26 @@ const STALL_PROBE_TIME: Duration = Duration::from_secs(10);
 /// How often a run checks for an interrupt.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
-const OVERLOAD_HELP: &str = "\
-`--only overload` takes about three minutes. It measures the capacity for writes of etcd, Redis and \
-SimpleDynamo, offers 0.25 to 4 times that load, and reports goodput, p99 and errors. It writes \
-report-overload.svg and the section \"Overload\" of report.md, and keeps the rest of the report.";
+/// The age at which a result is discarded, because a shared host's speed changes from day to day.
+const RESULT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+
+const HELP: &str = "\
+The default run takes under 30 minutes after its builds. It compares the cluster of `dynamo init` \
+with Redis and etcd. `--only` selects among all parts, and `--full --list` names them. \
+`bench/run --build` only installs and builds the programs of the selected parts.
+
+A run of only `overload`, `actors`, `shared-connection` or `job-queue` replaces their sections of \
+report.md, and keeps the rest. Any other run rewrites the report from the stored results. These are \
+discarded after a day, or when the executable or the host changes.";
 
 /// `load suite`
 #[derive(Args)]
-#[command(after_help = OVERLOAD_HELP)]
+#[command(after_help = HELP)]
 pub struct Suite {
-    /// Fewer and shorter runs: about eight minutes
+    /// Shorter runs, without the scripts of bench/large: about six minutes
     #[arg(long, conflicts_with = "full")]
     quick: bool,
-    /// Long runs and ten million keys: takes hours
+    /// All parts, with long runs and ten million keys: takes hours
     #[arg(long)]
     full: bool,
     /// Run only the parts whose name contains these words, such as `failover`, `ring-sync`,
@@ -73,6 +81,9 @@ pub struct Suite {
     /// The executable to measure
     #[arg(long, hide = true)]
     dynamo: PathBuf,
+    /// The executable was not built by bench/run, so its commit is unknown
+    #[arg(long, hide = true)]
+    prebuilt: bool,
 }
 
 /// A flag that SIGINT and SIGTERM set.
@@ -129,10 +140,14 @@ pub fn run_interruptible<T>(
 
 /// One invocation of the suite.
 struct Session {
+    size: Size,
     settings: &'static plan::Settings,
     dynamo: PathBuf,
     /// Hash of the measured executable.
     build: String,
+    /// The values of [`Record::host`] and [`Record::origin`].
+    host: String,
+    origin: String,
     /// The directory `bench/`.
     here: PathBuf,
     /// The servers' data directory. It is in the repository, so that it is on a real disk.
@@ -153,23 +168,52 @@ impl Suite {
         }
     }
 
-    /// The names of the parts that `--only` selects.
-    fn selected(&self) -> Vec<String> {
-        let parts = self.size().settings().blocks().into_iter().flat_map(|block| block.parts);
-        parts.map(|part| part.name).filter(|name| chosen(name, &self.only)).collect()
+    fn selects(&self, part: &str) -> bool {
+        self.size().selects(part, &self.only)
     }
 
-    /// Whether only overload parts are selected. Their section of the report is self-contained, so
-    /// it can be replaced without the results of other parts.
-    fn is_overload_only(&self) -> bool {
+    fn selected(&self) -> Vec<String> {
+        let parts = self.size().settings().blocks().into_iter().flat_map(|block| block.parts);
+        parts.map(|part| part.name).filter(|name| self.selects(name)).collect()
+    }
+
+    /// Whether all selected parts have self-contained sections in the report, which can be replaced
+    /// without the results of other parts.
+    fn is_self_contained(&self) -> bool {
         let selected = self.selected();
-        let is_overload = |name: &String| name.split('/').next() == Some(overload::KIND);
-        !selected.is_empty() && selected.iter().all(is_overload)
+        let has_section = |name: &String| {
+            name.split('/').next() == Some(overload::KIND)
+                || scripts::SCRIPTS.iter().any(|script| script.name == name)
+        };
+        !selected.is_empty() && selected.iter().all(has_section)
+    }
+
+    /// Describes the day, the commit and the processor.
+    fn origin(&self, build: &str) -> io::Result<String> {
+        let root = self.here.join("..").display().to_string();
+        let mut commit = first_line("git", &["-C", &root, "rev-parse", "--short=8", "HEAD"]);
+        // The suite itself changes the report.
+        let diff = ["-C", &root, "diff", "--quiet", "HEAD", "--", ":!bench/report*", ":!*.md"];
+        if Command::new("git").args(diff).output().is_ok_and(|it| it.status.code() == Some(1)) {
+            commit += " with uncommitted changes";
+        }
+        let program = match self.prebuilt {
+            true => format!(
+                "with a prebuilt executable (hash {build}) of unknown commit and profile, by \
+                 the suite of commit {commit}"
+            ),
+            false => format!("at commit {commit}, profile `dist`"),
+        };
+        Ok(format!("on {} {program}; {}", first_line("date", &["-u", "+%F"]), processor()?))
     }
 
     pub fn run(self) -> io::Result<()> {
         let size = self.size();
         let mut blocks = size.settings().blocks();
+        if self.selected().is_empty() {
+            let why = format!("no part has {:?} in its name; --full --list shows all", self.only);
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
         if self.list {
             let mut out = io::stdout().lock();
             return self.selected().iter().try_for_each(|name| writeln!(out, "{name}"));
@@ -187,8 +231,8 @@ impl Suite {
             Size::Default | Size::Full => self.here.clone(),
         });
         fs::create_dir_all(&out)?;
-        if self.is_overload_only() {
-            report::update_overload(&session.records, &out)?;
+        if self.is_self_contained() {
+            report::update_sections(&session.records, &out)?;
         } else {
             report::write(&session.records, &out)?;
         }
@@ -211,17 +255,36 @@ fn lock(results: &std::path::Path) -> io::Result<File> {
     }
 }
 
+/// Whether a stored result may appear in one report with results that are measured now.
+fn is_current(record: &Record, build: &str, host: &str, now: u64) -> bool {
+    record.build == build
+        && record.host == host
+        && now.abs_diff(record.at) < RESULT_LIFETIME.as_secs()
+}
+
+fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
 impl Session {
     fn open(suite: &Suite, size: Size, results: &std::path::Path) -> io::Result<Session> {
         let file = results.join(format!("{}.jsonl", size.name()));
         let mut records = if file.exists() { report::read(&file)? } else { Vec::new() };
         let build = if suite.report { String::new() } else { build(&suite.dynamo)? };
+        let host = format!("{}; {}", processor()?, first("/proc/sys/kernel/random/boot_id", ""));
         if !suite.report {
-            // Discard the results of other builds.
-            records.retain(|record| record.build.is_empty() || record.build == build);
-            records.retain(|record| !suite.again || !chosen(&record.part, &suite.only));
+            let stored = records.len();
+            let now = unix_seconds();
+            records.retain(|record| is_current(record, &build, &host, now));
+            if records.len() < stored {
+                println!("discarding the results of another executable, host or day");
+            }
+            records.retain(|record| !suite.again || !suite.selects(&record.part));
         }
         Ok(Session {
+            size,
+            host,
+            origin: suite.origin(&build)?,
             settings: size.settings(),
             dynamo: suite.dynamo.clone(),
             build,
@@ -242,7 +305,7 @@ impl Session {
     fn measure(&mut self, blocks: &[Block], suite: &Suite) -> io::Result<()> {
         let left = |session: &Session, block: &Block| -> Vec<usize> {
             let wanted =
-                |part: &Part| chosen(&part.name, &suite.only) && !session.is_measured(&part.name);
+                |part: &Part| suite.selects(&part.name) && !session.is_measured(&part.name);
             (0..block.parts.len()).filter(|at| wanted(&block.parts[*at])).collect()
         };
         let of = |block: &Block| -> (usize, f64) {
@@ -255,9 +318,8 @@ impl Session {
         let all = blocks.iter().map(|block| block.parts.len()).sum::<usize>();
         if count == 0 {
             let known = blocks.iter().flat_map(|block| &block.parts);
-            if !known.into_iter().any(|part| chosen(&part.name, &suite.only)) {
-                let why = format!("no part has {:?} in its name; --list shows all", suite.only);
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+            if !known.into_iter().any(|part| suite.selects(&part.name)) {
+                return Err(io::Error::other("the servers of the selected parts are missing"));
             }
             self.progress("all selected parts have results; --again repeats them");
             return Ok(());
@@ -267,7 +329,7 @@ impl Session {
             (seconds / 60.0).max(1.0)
         ));
         self.save()?;
-        if !suite.is_overload_only() {
+        if !suite.is_self_contained() {
             self.about(suite)?;
         }
         for (block, (count, seconds)) in blocks.iter().zip(sizes) {
@@ -309,16 +371,20 @@ impl Session {
         Ok(())
     }
 
+    fn with_provenance(&self, record: Record) -> Record {
+        Record {
+            at: unix_seconds(),
+            build: self.build.clone(),
+            host: self.host.clone(),
+            origin: self.origin.clone(),
+            ..record
+        }
+    }
+
     fn store(&mut self, part: &Part, records: Vec<Record>) -> io::Result<()> {
-        let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut file = File::options().create(true).append(true).open(&self.file)?;
-        for mut record in records {
-            record.part.clone_from(&part.name);
-            record.at = at;
-            let others = ["etcd", "redis", "valkey"];
-            if !others.iter().any(|other| record.system.starts_with(other)) {
-                record.build.clone_from(&self.build);
-            }
+        for record in records {
+            let record = Record { part: part.name.clone(), ..self.with_provenance(record) };
             self.progress(&format!("  {}: {}", part.name, record.summary()));
             writeln!(file, "{}", serde_json::to_string(&record)?)?;
             self.records.push(record);
@@ -365,7 +431,6 @@ impl Session {
                 self.settings.rounds,
                 self.settings.seconds
             ),
-            format!("processor: {}", processor()?),
             format!("memory: {}", first("/proc/meminfo", "MemTotal")),
             format!("kernel: Linux {}", first("/proc/sys/kernel/osrelease", "")),
             format!(
@@ -375,30 +440,29 @@ impl Session {
             format!("load average before: {}", first("/proc/loadavg", "")),
             format!("host before the run, with one spinning thread per processor: {busy}"),
             format!("host while one of these threads writes and syncs instead: {synced}"),
-            format!("SimpleDynamo: {}", self.version(Group::Dynamo { chain: false, sync: true })),
+            format!("SimpleDynamo: {}", self.version(Group::DEFAULT)),
             format!("etcd: {}", self.version(Group::Etcd)),
             format!("Redis: {}", self.version(Group::Redis)),
-            format!("Valkey: {}", self.version(Group::Valkey)),
-            format!("Kvrocks: {}", self.version(Group::Kvrocks)),
         ];
+        let optional = [Group::Valkey, Group::Kvrocks].into_iter().filter(|it| it.is_installed());
+        let optional = optional.map(|group| format!("{}: {}", group.name(), self.version(group)));
         let record = |line: String| Record {
             kind: "about".to_owned(),
             name: Some(line),
             ..Record::default()
         };
-        self.records.extend(lines.map(record));
+        let lines = lines.into_iter().chain(optional);
+        let records: Vec<_> = lines.map(|line| self.with_provenance(record(line))).collect();
+        self.records.extend(records);
         self.save()
     }
 
-    /// The version of a group's program, and for SimpleDynamo also the commit of this tree.
+    /// The version of a group's program.
     fn version(&self, group: Group) -> String {
         if !group.is_dynamo() {
             return first_line(group.program(), &["--version"]);
         }
-        let here = self.here.display().to_string();
-        let commit = first_line("git", &["-C", &here, "describe", "--always", "--dirty"]);
-        let version = first_line(&self.dynamo.display().to_string(), &["--version"]);
-        format!("{version}, commit {commit}")
+        first_line(&self.dynamo.display().to_string(), &["--version"])
     }
 }
 
@@ -442,15 +506,30 @@ mod tests {
     }
 
     #[test]
-    fn a_selection_is_overload_only_if_it_has_such_parts_and_no_others() {
-        let is_overload_only = |options: &str| {
+    fn a_selection_is_self_contained_if_it_has_such_parts_and_no_others() {
+        let is_self_contained = |options: &str| {
             let line = format!("load --here . --dynamo dynamo {options}");
-            Wrapped::parse_from(line.split_whitespace()).suite.is_overload_only()
+            Wrapped::parse_from(line.split_whitespace()).suite.is_self_contained()
         };
-        assert!(is_overload_only("--only overload"));
-        assert!(is_overload_only("--only overload/etcd --only overload/chain-sync"));
+        assert!(is_self_contained("--only overload"));
+        assert!(is_self_contained("--only actors --only job-queue"));
+        assert!(is_self_contained("--only overload/etcd --only overload/chain-sync"));
         for options in ["", "--only etcd", "--only overload --only micro", "--only missing"] {
-            assert!(!is_overload_only(options), "{options}");
+            assert!(!is_self_contained(options), "{options}");
         }
+    }
+
+    #[test]
+    fn a_rivals_result_expires_with_the_build_the_host_and_the_day() {
+        let record = Record {
+            system: "etcd".to_owned(),
+            build: "build".to_owned(),
+            host: "host".to_owned(),
+            ..Record::default()
+        };
+        assert!(is_current(&record, "build", "host", 3_600));
+        assert!(!is_current(&record, "other", "host", 0));
+        assert!(!is_current(&record, "build", "other", 0));
+        assert!(!is_current(&record, "build", "host", RESULT_LIFETIME.as_secs()));
     }
 }

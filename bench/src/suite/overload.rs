@@ -45,7 +45,7 @@ fn open_loops(plan: &Plan, closed: &[Record]) -> io::Result<[Plan; LOADS.len()]>
 }
 
 impl Session {
-    /// Returns a description of the program and the host, followed by the runs.
+    /// Returns the program's version, followed by the runs.
     pub(super) fn overload(&self, bench: &mut Bench, system: &str) -> io::Result<Vec<Record>> {
         let plan = Plan {
             kind: KIND.to_owned(),
@@ -58,11 +58,7 @@ impl Session {
         let about = Record {
             kind: KIND.to_owned(),
             system: system.to_owned(),
-            name: Some(format!(
-                "{}; {}",
-                self.version(bench.servers()?.group),
-                super::processor()?
-            )),
+            name: Some(self.version(bench.servers()?.group)),
             ..Record::default()
         };
         let mut records = vec![about];

@@ -32,8 +32,10 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 const HALF_PEAK_CLIENTS: usize = 64;
 /// Client timeout in failover runs, in milliseconds.
 const FAILOVER_TIMEOUT_MS: u64 = 1_000;
-/// Index of the node that loses its disk. With the default ids it has the largest share of keys.
+/// Index of the node that loses its disk.
 const WIPED: usize = 2;
+/// How long an interrupted program may take to stop its servers.
+const CLEANUP_TIME: Duration = Duration::from_secs(10);
 
 pub(super) struct Bench {
     pub(super) servers: Option<Servers>,
@@ -95,6 +97,7 @@ impl Session {
             Task::Start => Ok(vec![self.start(bench)?]),
             Task::Simulation(nodes) => self.simulation(*nodes),
             Task::Micro => self.micro(),
+            Task::Script(script) => self.script(script),
             Task::Duel(duel) => self.duel(bench, *duel),
             Task::Overload { system } => self.overload(bench, system),
             task => {
@@ -126,6 +129,7 @@ impl Session {
             Task::Start
             | Task::Simulation(_)
             | Task::Micro
+            | Task::Script(_)
             | Task::Duel(_)
             | Task::Overload { .. } => Ok(Vec::new()),
         }
@@ -310,7 +314,7 @@ impl Session {
     }
 
     /// Runs a program until it exits or the suite is interrupted, and returns its output.
-    fn output(&self, mut command: Command) -> io::Result<String> {
+    pub(super) fn output(&self, mut command: Command) -> io::Result<String> {
         let path = self.file.with_extension("out");
         command.stdout(std::fs::File::create(&path)?).stdin(Stdio::null());
         command.process_group(0);
@@ -320,9 +324,15 @@ impl Session {
                 break ended;
             }
             if let Err(interrupted) = self.interrupt.sleep(Duration::from_millis(50)) {
-                // Kill the whole process group, so that the program's children end too.
+                // Signal the whole process group, so that the program's children end too.
                 if let Some(group) = Pid::from_raw(child.id().cast_signed()) {
-                    kill_process_group(group, Signal::KILL)?;
+                    kill_process_group(group, Signal::INT)?;
+                    let until = Instant::now() + CLEANUP_TIME;
+                    while child.try_wait()?.is_none() && Instant::now() < until {
+                        std::thread::sleep(super::POLL_EVERY);
+                    }
+                    // This fails if all processes have ended.
+                    let _ = kill_process_group(group, Signal::KILL);
                 }
                 child.wait()?;
                 return Err(interrupted);
@@ -342,7 +352,7 @@ impl Session {
     }
 
     /// The path of one of this package's executables.
-    fn built(&self, name: &str) -> PathBuf {
+    pub(super) fn built(&self, name: &str) -> PathBuf {
         self.here.join("../target/bench/release").join(name)
     }
 

@@ -4,12 +4,13 @@
 //! selected or repeated. Every round covers each system once, so that a host that slows down
 //! affects all alike.
 //!
-//! The estimates are for an idle host with two processors. A slower host takes longer; no run is
+//! The estimates are for an idle host with two slow cores. A slower host takes longer; no run is
 //! cut short.
 
 use super::{
     duels::{self, DUELS, Data, Duel},
     overload::{self, CAPACITY_CLIENTS, LOADS},
+    scripts::{SCRIPTS, Script},
     servers::{Group, IDS},
     turns::SETTLING,
 };
@@ -66,6 +67,10 @@ pub struct Settings {
     duels: usize,
     /// The turns of each side in a paired comparison.
     pub duel_pairs: u32,
+    /// Seconds of measurement per turn.
+    pub turn_seconds: f64,
+    /// Seconds of warm-up per turn. They must cover the latency of etcd's pipelined reads.
+    pub turn_warmup: f64,
 }
 
 /// Value size in bytes for runs with more data than memory.
@@ -77,8 +82,6 @@ pub const FAILOVER_RATE: f64 = 2_000.0;
 pub const FAILOVER_CLIENTS: usize = 32;
 /// Seconds from the start of the measurement to the fault.
 pub const FAULT_AFTER: f64 = 2.0;
-/// Seconds of measurement per turn of a paired run.
-pub const DUEL_TURN: f64 = 5.0;
 /// Seconds of one warm-up before paired runs.
 pub const DUEL_WARMUP: f64 = 3.0;
 
@@ -111,8 +114,10 @@ const QUICK: Settings = Settings {
     client_counts: &[1, 64, 1_000],
     cache_keys: 20_000,
     ring_sizes: &[5, 20],
-    duels: 1,
+    duels: DUELS.len() - 1,
     duel_pairs: 3,
+    turn_seconds: 0.5,
+    turn_warmup: 0.5,
 };
 
 const DEFAULT: Settings = Settings {
@@ -139,8 +144,8 @@ const DEFAULT: Settings = Settings {
     // the block cache (32 MiB).
     cache_keys: 160_000,
     ring_sizes: &[5, 10, 20, 30, 50],
-    duels: DUELS.len() - 1,
     duel_pairs: 5,
+    turn_seconds: 3.0,
     ..QUICK
 };
 
@@ -151,6 +156,8 @@ const FULL: Settings = Settings {
     overload_warmup: 5.0,
     duels: DUELS.len(),
     duel_pairs: 9,
+    turn_seconds: 5.0,
+    turn_warmup: 1.0,
     key_counts: &[10_000, 100_000, 1_000_000, 10_000_000],
     ..DEFAULT
 };
@@ -162,6 +169,29 @@ impl Size {
             Size::Default => &DEFAULT,
             Size::Full => &FULL,
         }
+    }
+
+    /// Whether a run of this size includes a part. Filters select among all parts.
+    pub fn selects(self, name: &str, only: &[String]) -> bool {
+        match self {
+            _ if !only.is_empty() => chosen(name, only),
+            Size::Quick => is_core(name),
+            Size::Default => is_core(name) || SCRIPTS.iter().any(|script| script.name == name),
+            Size::Full => true,
+        }
+    }
+}
+
+/// Whether a part is in the core of the suite: the default configuration beside Redis and etcd.
+fn is_core(name: &str) -> bool {
+    let is_compared =
+        |system| matches!(system, "ring-sync" | "etcd" | "redis-aof" | "redis-aof-wait");
+    match name.split('/').collect::<Vec<_>>()[..] {
+        ["duel", "ring-sync", "redis-aof" | "etcd", "warm"] | ["failover", "redis", ..] => true,
+        ["throughput", system, "write" | "read", "1" | "64" | "256", "1", _]
+        | ["half-peak" | "failover" | "overload", system, ..]
+        | ["start" | "memory" | "restart" | "catch-up", system] => is_compared(system),
+        _ => false,
     }
 }
 
@@ -227,6 +257,7 @@ pub enum Task {
     /// Message counts in a simulated cluster with this many nodes.
     Simulation(u32),
     Micro,
+    Script(&'static Script),
 }
 
 fn part(name: String, seconds: f64, task: Task) -> Part {
@@ -290,6 +321,10 @@ impl Settings {
             blocks.push(self.at_rest(group));
         }
         blocks.extend([Group::Etcd, Group::RedisAof, quorum, chain].map(|it| self.overload(it)));
+        for script in &SCRIPTS {
+            let part = part(script.name.to_owned(), script.seconds, Task::Script(script));
+            blocks.push(without_servers(script.name, part));
+        }
         blocks.extend([self.sizes(quorum), self.key_counts(quorum), self.client_counts(quorum)]);
         blocks.push(self.cache(quorum));
         blocks.push(self.simulation());
@@ -306,8 +341,8 @@ impl Settings {
         let turns = f64::from(self.duel_pairs) * duel.scenarios.len() as f64;
         let fills = duel.contents(self.keys).map(|(keys, bytes)| fill_seconds(keys, bytes));
         let settling = if duel.data == Data::Warm { 0.0 } else { SETTLING.as_secs_f64() };
-        let warm_up = |group: Group| if group.is_dynamo() { 25.0 } else { DUEL_WARMUP };
-        let runs = 2.0 * turns * (DUEL_TURN + self.warmup);
+        let warm_up = |group: Group| if group.is_dynamo() { 45.0 } else { DUEL_WARMUP };
+        let runs = 2.0 * turns * (self.turn_warmup + self.turn_seconds + 0.2);
         let seconds =
             runs + warm_up(duel.cluster) + warm_up(duel.baseline) + fills[0] + fills[1] + settling;
         let parts =
@@ -387,7 +422,7 @@ impl Settings {
         let parts = victims.into_iter().map(|victim| {
             let target = victim.map_or("leader".to_owned(), |at| IDS[at].to_string());
             let name = format!("failover/{}/{word}/{target}", group.name());
-            let seconds = FAULT_AFTER + self.after_fault + 1.0;
+            let seconds = FAULT_AFTER + self.after_fault + 3.0;
             part(name, seconds, Task::Failover { fault, victim })
         });
         let title = format!("failover of {}, {word}", group.name());
@@ -411,10 +446,10 @@ impl Settings {
         let mut parts = vec![
             part(format!("start/{name}"), 0.1, Task::Start),
             part(format!("memory/{name}"), 5.0, Task::Memory),
-            part(format!("restart/{name}"), 3.0, Task::Restart),
+            part(format!("restart/{name}"), 10.0, Task::Restart),
         ];
         if group.is_dynamo() {
-            let seconds = 2.0 + self.many_keys as f64 / 50_000.0;
+            let seconds = 2.0 + self.many_keys as f64 / 25_000.0;
             parts.push(part(format!("catch-up/{name}"), seconds, Task::CatchUp));
         }
         let title = format!("{name} with {} keys", self.many_keys);
@@ -494,7 +529,7 @@ fn without_servers(title: &str, part: Part) -> Block {
 }
 
 fn fill_seconds(keys: u64, bytes: usize) -> f64 {
-    keys as f64 / 50_000.0 + (keys * bytes as u64) as f64 / 20e6
+    keys as f64 / 20_000.0 + (keys * bytes as u64) as f64 / 20e6
 }
 
 impl Block {
@@ -506,7 +541,7 @@ impl Block {
 }
 
 /// Whether a part's name matches one of the filters, on whole path components.
-pub fn chosen(name: &str, only: &[String]) -> bool {
+fn chosen(name: &str, only: &[String]) -> bool {
     let name = format!("/{name}/");
     only.is_empty() || only.iter().any(|wanted| name.contains(&format!("/{wanted}/")))
 }
@@ -518,7 +553,11 @@ mod tests {
 
     fn minutes(size: Size) -> f64 {
         let blocks = size.settings().blocks();
-        let of = |block: &Block| block.seconds(&block.parts.iter().collect::<Vec<_>>());
+        let of = |block: &Block| {
+            let parts: Vec<_> =
+                block.parts.iter().filter(|it| size.selects(&it.name, &[])).collect();
+            if parts.is_empty() { 0.0 } else { block.seconds(&parts) }
+        };
         blocks.iter().map(of).sum::<f64>() / 60.0
     }
 
@@ -535,7 +574,7 @@ mod tests {
     #[test]
     fn plans_fit_into_the_time_they_promise() {
         assert!(minutes(Size::Quick) < 8.0, "{}", minutes(Size::Quick));
-        assert!(minutes(Size::Default) < 75.0, "{}", minutes(Size::Default));
+        assert!(minutes(Size::Default) < 28.0, "{}", minutes(Size::Default));
     }
 
     #[test]
@@ -545,5 +584,24 @@ mod tests {
         assert!(chosen("throughput") && chosen("redis-aof") && chosen("write/64") && chosen("r2"));
         assert!(!chosen("redis") && !chosen("aof") && !chosen("write/6"));
         assert!(super::chosen(name, &[]));
+    }
+
+    #[test]
+    fn the_default_run_has_the_figures_of_the_manual() {
+        let parts = DEFAULT.blocks().into_iter().flat_map(|block| block.parts);
+        let names: Vec<_> = parts.map(|part| part.name).collect();
+        let has = |size: Size, only: &[String], word: &str| {
+            names.iter().any(|name| size.selects(name, only) && chosen(name, &[word.to_owned()]))
+        };
+        let included = "redis-aof/warm etcd/warm throughput half-peak failover/redis overload \
+                        start restart memory catch-up actors shared-connection job-queue";
+        for word in included.split(' ') {
+            assert!(has(Size::Default, &[], word), "{word}");
+        }
+        for word in ["b195911-sync", "simulation", "micro", "kvrocks", "chain-sync", "ring-os"] {
+            assert!(!has(Size::Default, &[], word) && !has(Size::Quick, &[], word), "{word}");
+            assert!(has(Size::Full, &[], word), "{word}");
+            assert!(has(Size::Default, &[word.to_owned()], word), "{word}");
+        }
     }
 }

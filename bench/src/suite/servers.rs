@@ -19,6 +19,10 @@ use std::{
 
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 pub const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
+pub const LEADER: &str = "leader";
+pub const PRIMARY: &str = "primary";
+/// The settings of `dynamo init` that differ from those of a file that omits them.
+const INIT_SETTINGS: &str = "placement = \"slots\"\ngroups = [\"bull:*:\", \"{bull}:*:\"]\n";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time between SIGTERM and SIGKILL.
@@ -45,11 +49,11 @@ pub enum Group {
     DynamoOfThree {
         sync: bool,
     },
-    /// Five nodes with quorums and slot placement, whose clients are cluster-aware.
+    /// Five nodes with quorums, whose clients are cluster-aware.
     Slots {
         sync: bool,
     },
-    /// Five nodes with quorums, of the release b195911.
+    /// Five nodes with quorums and SHA-1 placement, of the release b195911.
     Released {
         sync: bool,
     },
@@ -58,6 +62,9 @@ pub enum Group {
 }
 
 impl Group {
+    /// The cluster that `dynamo init` configures.
+    pub const DEFAULT: Group = Group::Dynamo { chain: false, sync: true };
+
     pub const ALL: [Group; 7] = [
         Group::Etcd,
         Group::Redis,
@@ -289,8 +296,8 @@ impl Servers {
             if chain { "chain" } else { "quorum" },
             if sync { "sync" } else { "os" }
         );
-        if self.group.is_cluster_aware() {
-            text += "placement = \"slots\"\n";
+        if !matches!(self.group, Group::Released { .. }) {
+            text += INIT_SETTINGS;
         }
         if !limits.is_empty() {
             let _ = writeln!(text, "[limits]\n{limits}");
@@ -412,9 +419,20 @@ impl Servers {
         match self.group {
             group if group.is_dynamo() => format!("node {}", IDS[at]),
             Group::Etcd => format!("server {at}"),
-            _ if at == 0 => "master".to_owned(),
+            _ if at == 0 => PRIMARY.to_owned(),
             _ => format!("replica {at}"),
         }
+    }
+
+    /// The titles of all servers, with etcd's current roles.
+    pub fn roles(&self) -> io::Result<Vec<String>> {
+        let leader = self.leader()?;
+        let role = |at| match self.group {
+            Group::Etcd if at == leader => LEADER.to_owned(),
+            Group::Etcd => "follower".to_owned(),
+            _ => self.title(at),
+        };
+        Ok((0..self.group.servers()).map(role).collect())
     }
 
     /// The index of etcd's leader or Redis's master. SimpleDynamo has no leader.

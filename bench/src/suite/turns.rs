@@ -4,7 +4,7 @@ use super::{
     Session,
     duels::{self, Data, Duel, Scenario},
     parts::Bench,
-    plan::{DUEL_TURN, DUEL_WARMUP},
+    plan::DUEL_WARMUP,
     run_interruptible,
 };
 use crate::{
@@ -35,7 +35,13 @@ impl Session {
             self.fill(sides[at], contents)?;
             let plan = self.plan(sides[at], duels::SIDES[at])?;
             let wait = u32::from(sides[at].servers()?.group.has_redis_replicas());
-            let plan = Plan { kind: duels::KIND.to_owned(), wait, seconds: DUEL_TURN, ..plan };
+            let plan = Plan {
+                kind: duels::KIND.to_owned(),
+                wait,
+                warmup: self.settings.turn_warmup,
+                seconds: self.settings.turn_seconds,
+                ..plan
+            };
             self.warm_up(sides[at], &plan)?;
             plans.push(plan);
         }
@@ -53,13 +59,19 @@ impl Session {
         for scenario in duel.scenarios.iter().copied() {
             let plan = |(plan, workload): (&Plan, Workload)| Plan {
                 workload,
-                pipeline: if scenario == Scenario::Pipelined { 16 } else { 1 },
+                pipeline: scenario.pipeline(),
                 note: Some(duel.name_of(scenario)),
                 ..plan.clone()
             };
             self.progress(&format!("  {}", duel.name_of(scenario)));
-            let plans: Vec<_> = plans.iter().zip(scenario.workloads()).map(plan).collect();
+            let mut plans: Vec<_> = plans.iter().zip(scenario.workloads()).map(plan).collect();
             for round in 1..=self.settings.duel_pairs {
+                if scenario.operations().is_some() {
+                    // etcd may have elected another leader since the last pair.
+                    for (plan, side) in plans.iter_mut().zip(&mut sides) {
+                        plan.server_name = side.servers()?.roles()?;
+                    }
+                }
                 records.extend(self.pair(&plans, scenario, round)?);
             }
         }

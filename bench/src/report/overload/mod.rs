@@ -24,7 +24,7 @@ run, and *other* includes timeouts and broken connections.";
 /// One system's results.
 struct Series<'a> {
     system: &'a str,
-    /// The program's version and the host.
+    /// The program's version.
     about: &'a str,
     capacity: f64,
     /// The closed loops, and then the open loops by rising load.

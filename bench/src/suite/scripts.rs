@@ -1,0 +1,77 @@
+//! The parts that are scripts in `bench/large/`, with their own servers and load generators.
+
+use super::{Session, plan::Size};
+use crate::meter::Record;
+use std::{fs, io, process::Command};
+
+pub struct Script {
+    /// The name of the file and of the part, and the `kind` of its result.
+    pub name: &'static str,
+    pub title: &'static str,
+    pub description: &'static str,
+    /// Estimated duration with `options`.
+    pub seconds: f64,
+    options: &'static str,
+    full_options: &'static str,
+}
+
+pub const SCRIPTS: [Script; 3] = [
+    Script {
+        name: "actors",
+        title: "Actors",
+        description: "\
+Calls of 100 B to a remote actor, beside a cluster of two ractor nodes, and durable increments of
+entities, beside `INCR`. The five nodes embed the library of the source tree, with the profile
+`dist`. Each figure is the median of alternating turns; the range of a ratio is in parentheses.",
+        seconds: 100.0,
+        options: "--rounds 5",
+        full_options: "--rounds 9",
+    },
+    Script {
+        name: "shared-connection",
+        title: "Shared connection",
+        description: "\
+A web application on ioredis, with one connection per process: `8 x 16` means eight processes with
+16 web requests at a time each. A proxy adds 1.5 ms to a round trip between servers. Redis has
+`appendfsync always`. *Ordered* pipelines are SimpleDynamo's default; *concurrent* ones are not.",
+        seconds: 170.0,
+        options: "--rounds 3 --requests 16 200",
+        full_options: "--rounds 5",
+    },
+    Script {
+        name: "job-queue",
+        title: "Job queue",
+        description: "\
+Unchanged BullMQ; `one-queue` has 8 workers and 4 producers. *Groups* are the key groups that
+`dynamo init` configures, and the clients use one or all of five nodes. Here `redis-aof` is a single
+server with `appendfsync always`. Each figure is the median of alternating turns. `*` marks a rate
+at which workers found the queue empty, so that the producers may have limited it.",
+        seconds: 130.0,
+        options: "--rounds 3 --seconds 2 --backlog 80000 --rivals redis-aof --workloads one-queue \
+                  --only-groups",
+        full_options: "--rounds 3 --seconds 3 --backlog 200000 --rivals redis-aof",
+    },
+];
+
+impl Session {
+    /// Returns one record with the script's command line and output.
+    pub(super) fn script(&self, script: &Script) -> io::Result<Vec<Record>> {
+        let options = if self.size == Size::Full { script.full_options } else { script.options };
+        let mut command = Command::new(self.here.join("large").join(script.name));
+        command.args(options.split_whitespace()).env("TMPDIR", &self.data);
+        if script.name == "actors" {
+            // `bench/run` has built both. Another build could include later edits of the tree.
+            command.arg("--program").arg(self.here.join("../target/bench/actor_calls"));
+            command.arg("--ractor").arg(self.built("ractor-calls"));
+        } else {
+            command.arg("--dynamo").arg(&self.dynamo);
+        }
+        fs::create_dir_all(&self.data)?;
+        let output = self.output(command);
+        // The next part clears this directory too.
+        let _ = fs::remove_dir_all(&self.data);
+        let text = format!("$ bench/large/{} {options}\n{}", script.name, output?.trim());
+        println!("{text}");
+        Ok(vec![Record { kind: script.name.to_owned(), name: Some(text), ..Record::default() }])
+    }
+}
