@@ -353,11 +353,13 @@ impl BridgeSender {
     }
 
     /// Whether `peer` is connected and supports conditional accepts, and its clock is known.
+    #[doc(hidden)]
     pub fn supports_conditional_accepts(&self, peer: NodeId) -> bool {
         self.links.0.read().get(&peer).is_some_and(Link::supports_conditional_accepts)
     }
 
     /// The bytes that are queued for `peer` or being written.
+    #[doc(hidden)]
     pub fn waiting(&self, peer: NodeId) -> usize {
         self.links.0.read().get(&peer).map_or(0, Link::waiting)
     }
@@ -477,6 +479,7 @@ impl BridgeHandle {
     }
 
     #[must_use]
+    #[doc(hidden)]
     pub fn waiting(&self, peer: NodeId) -> usize {
         self.0.sender.waiting(peer)
     }

@@ -40,50 +40,50 @@ impl NoTls {
         Err(REFUSAL.to_owned())
     }
 
-    pub(crate) fn for_other_servers(
+    pub fn for_other_servers(
         _: Option<&Path>,
         _: Option<(&Path, &Path)>,
     ) -> Result<Dialer, String> {
         Err(REFUSAL.to_owned())
     }
 
-    pub(crate) async fn encrypt_for(&self, _: TcpStream, _: &str) -> io::Result<PlainStream> {
+    pub async fn encrypt_for(&self, _: TcpStream, _: &str) -> io::Result<PlainStream> {
         match *self {}
     }
 
-    pub(crate) fn expiry(&self) -> (SystemTime, Option<String>) {
+    pub fn expiry(&self) -> (SystemTime, Option<String>) {
         match *self {}
     }
 
-    pub(crate) fn accept(&self, _: TcpStream) -> PlainStream {
+    pub fn accept(&self, _: TcpStream) -> PlainStream {
         match *self {}
     }
 
-    pub(crate) async fn start_session(&self, _: &TcpStream) -> io::Result<Option<Box<NoTls>>> {
+    pub async fn start_session(&self, _: &TcpStream) -> io::Result<Option<Box<NoTls>>> {
         match *self {}
     }
 
-    pub(crate) fn has_more(&self) -> bool {
+    pub fn has_more(&self) -> bool {
         match *self {}
     }
 
-    pub(crate) fn has_unsent(&self) -> bool {
+    pub fn has_unsent(&self) -> bool {
         match *self {}
     }
 
-    pub(crate) fn read<F>(&self, _: &TcpStream, _: &mut [u8], _: F) -> io::Result<usize> {
+    pub fn read<F>(&self, _: &TcpStream, _: &mut [u8], _: F) -> io::Result<usize> {
         match *self {}
     }
 
-    pub(crate) fn write(&self, _: &TcpStream, _: &[u8]) -> io::Result<usize> {
+    pub fn write(&self, _: &TcpStream, _: &[u8]) -> io::Result<usize> {
         match *self {}
     }
 
-    pub(crate) fn flush(&self, _: &TcpStream) -> io::Result<()> {
+    pub fn flush(&self, _: &TcpStream) -> io::Result<()> {
         match *self {}
     }
 
-    pub(crate) fn close(&self, _: &TcpStream) {
+    pub fn close(&self, _: &TcpStream) {
         match *self {}
     }
 }

@@ -73,11 +73,13 @@ impl PeerStatuses {
     }
 
     /// Whether the peer's next report is overdue by half an interval.
+    #[doc(hidden)]
     pub fn is_silent(&self, peer: NodeId) -> bool {
         self.table.read().get(&peer).is_none_or(|it| it.heard.elapsed() >= STATUS_INTERVAL * 3 / 2)
     }
 
     /// Whether the peer's last report says that it votes and has disk space.
+    #[doc(hidden)]
     pub fn is_ready_for_writes(&self, peer: NodeId) -> bool {
         let is_ready = |it: &PeerStatus| it.status.ready && it.status.disk != Disk::Full;
         self.table.read().get(&peer).is_some_and(is_ready)
@@ -151,6 +153,7 @@ impl PeerStatuses {
 
     /// Stores a peer's report, and returns the newly found mismatches with this node's clock and
     /// limits (`own`). The previous clock offset stays if `clock` is `None`.
+    #[doc(hidden)]
     pub fn note(
         &self,
         peer: NodeId,
@@ -175,6 +178,7 @@ impl PeerStatuses {
     }
 
     /// Forgets a node that has left the ring.
+    #[doc(hidden)]
     pub fn remove(&self, peer: NodeId) {
         let mut table = self.table.write();
         table.remove(&peer);

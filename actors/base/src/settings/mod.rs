@@ -245,6 +245,7 @@ pub struct Settings {
 
 impl Settings {
     /// The configured peer address from which `listen` derives. It may have a name.
+    #[doc(hidden)]
     pub fn own_address(&self) -> Address {
         let own = self.nodes.iter().find(|node| node.id == self.me);
         let address = own.and_then(|node| Address::read(&node.addresses.peer));
