@@ -95,20 +95,33 @@ impl LogSink for EmbeddedLog {
     }
 }
 
+/// The filter for the configured `level` and the value of `RUST_LOG`.
+fn filter(level: LevelFilter, directives: Option<&str>) -> Builder {
+    let mut builder = Builder::new();
+    // Without directives, `log::max_level` filters instead, because it can change at run time.
+    let level = if directives.is_some() { level } else { LevelFilter::Trace };
+    let directives = directives.unwrap_or_default();
+    // A module's level has precedence over a global one, so the defaults would override the user's.
+    if !has_global_level(directives) {
+        // Libraries are noisy at info, so only this project and the program itself log below warn.
+        builder.filter_level(level.min(LevelFilter::Warn)).filter_module("simpledynamo", level);
+        builder.filter_module(&program_name::get().replace('-', "_"), level);
+    }
+    builder.parse_filters(directives);
+    builder
+}
+
+fn has_global_level(directives: &str) -> bool {
+    let without_pattern = directives.split('/').next().unwrap_or_default();
+    without_pattern.split(',').any(|directive| directive.trim().parse::<LevelFilter>().is_ok())
+}
+
 /// The filter and the format of a node's log.
 fn builder(level: LevelFilter, id: NodeId) -> Builder {
-    let mut builder = Builder::new();
-    // Libraries are noisy at info, so only the "simpledynamo" crates and the program's own crate log
-    // below warn.
-    let program = program_name::get().replace('-', "_");
-    if is_set_by_environment() {
-        builder.filter_level(level.min(LevelFilter::Warn)).filter_module("simpledynamo", level);
-        builder.filter_module(&program, level).parse_default_env();
-    } else {
-        // Let all levels through here. `log::max_level` filters instead, because it can change at
-        // run time.
-        builder.filter_level(LevelFilter::Warn).filter_module("simpledynamo", LevelFilter::Trace);
-        builder.filter_module(&program, LevelFilter::Trace);
+    let directives = std::env::var_os("RUST_LOG").map(|it| it.into_string().unwrap_or_default());
+    let mut builder = filter(level, directives.as_deref());
+    if let Ok(style) = std::env::var("RUST_LOG_STYLE") {
+        builder.parse_write_style(&style);
     }
     builder.format(move |to, record| {
         let level = record.level();
@@ -152,5 +165,33 @@ pub fn reopen() -> io::Result<()> {
     match log::sink() {
         Some(sink) => sink.reopen(),
         None => FILE.get().and_then(Option::as_ref).map_or(Ok(()), LogFile::reopen),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use log::Level::{self, Debug, Error, Info, Warn};
+
+    /// The most verbose levels of a node's module and of a library, with `level = "info"`.
+    fn levels(directives: &str) -> [Option<Level>; 2] {
+        let logger = filter(LevelFilter::Info, Some(directives)).build();
+        ["simpledynamo_actors::router", "lsm_tree"].map(|target| {
+            let metadata = |level| Metadata::builder().target(target).level(level).build();
+            Level::iter().filter(|level| logger.enabled(&metadata(*level))).max()
+        })
+    }
+
+    #[test]
+    fn a_global_level_overrides_the_configured_one() {
+        assert_eq!(levels("error"), [Some(Error); 2]);
+        assert_eq!(levels("flow=off, debug/pattern"), [Some(Debug); 2]);
+        assert_eq!(levels("off"), [None; 2]);
+    }
+
+    #[test]
+    fn the_level_of_one_module_changes_no_other() {
+        assert_eq!(levels("flow=debug"), [Some(Info), Some(Warn)]);
+        assert_eq!(levels("simpledynamo_actors=debug"), [Some(Debug), Some(Warn)]);
     }
 }
