@@ -1,7 +1,7 @@
 //! Fault-tolerant actors for Rust programs, on the replicated key-value store SimpleDynamo.
 //!
 //! An *entity* is a value of your own type with a name and message handlers. Its state is
-//! replicated on three nodes, each message is handled at most once, and the entity stays available
+//! replicated on three nodes, a retried message takes effect once, and the entity stays available
 //! when any one node dies. Your program either runs a node of the cluster ([`Joining::join`]) or
 //! connects as a client ([`Joining::visit`]).
 //!

@@ -43,8 +43,6 @@ const LIST_LENGTH: usize = 20;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  redis-cli -p 11108 dynamo flow on     record every request of this connection
-  redis-cli -p 11108 dynamo last        the id of the connection's last request
   dynamo flow                           the newest requests
   dynamo flow --request 5554-17-203     one request as a diagram
   dynamo flow --slow 20ms --follow      slow requests as they happen
@@ -52,6 +50,7 @@ Examples:
   dynamo flow --key order/7             an entity's messages, with their causes and effects
   dynamo flow --key order/7 --steps     also the requests that carried them
 
+On a Redis connection, DYNAMO FLOW ON records every request, and DYNAMO LAST returns the last id.
 `flow` under [logging] selects which requests are recorded; see docs/inspection.md.";
 
 #[derive(Args, Debug)]
