@@ -301,8 +301,11 @@ async function story(page) {
     redis("mset", "step:a", "1", "step:b", "2");
     await page.select("#order", "steps");
     await page.waitForFunction(() => document.querySelector("#requests").textContent.includes("step:a"), { timeout: 10_000 });
+    const listed = () => page.$$eval("#requests [data-request]", (rows) => rows.map((row) => row.dataset.request));
+    const steps = await listed();
     await page.select("#order", "newest");
-    assert(!(await texts(page, "#requests")).join().includes("step:a"), "a step is listed as a request");
+    await page.waitForFunction(() => document.querySelector("#requests").textContent.includes("MSET"), { timeout: 10_000 });
+    assert(steps.length > 0 && !(await listed()).some((id) => steps.includes(id)), "a step is listed as a request");
   });
   process.kill(Number(process.env.LOAD_PID), "SIGCONT");
 }
