@@ -10,6 +10,18 @@
 //! The faults stay within what three replicas tolerate *for safety*: a node loses data only while
 //! all nodes vote and every range has at least three replicas. [`Intensity`] decides how many nodes
 //! may be unavailable at a time.
+//!
+//! | a seed draws | from |
+//! |---|---|
+//! | the cluster | quorums or chains on 3, 5, 7 or 9 nodes, with shards in three of ten seeds |
+//! | times | timeouts, deadlines, link latencies, sync times and offsets of the wall clocks |
+//! | clients | 3, 5 or 10 on 1 to 10 keys, sometimes with large or expiring values |
+//! | faults | any [`Fault`]; those of clients occur in a quarter of the seeds |
+//! | [ring changes](super::ring) | a fifth of the seeds |
+//! | [pipelines](super::pipelines) | about one seed in seven |
+//! | [tiny pages](super::paged) | one seed in 25, and more of those with ring changes |
+//!
+//! No seed draws the read mode, or the placement, which is a setting of the process.
 
 use super::{
     entities,

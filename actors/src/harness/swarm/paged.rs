@@ -3,6 +3,10 @@
 //! Each type has a *pair* of keys, such as `la0` and `la1`, whose first letter gives the type.
 //! Transactions, scripts, `RENAME` and `COPY` use both keys of a pair. No reply depends on a clock,
 //! on randomness, or on whether a collection is packed or paged.
+//!
+//! Pages are so small that 30 elements make a tree of several levels. These cases do not cover
+//! executions on a dedicated thread, pins, expiry, or the pseudorandom choice of when garbage
+//! collection is due.
 
 use crate::harness::{Rng, collections::LETTERS, placement::has_slots};
 use bytes::Bytes;

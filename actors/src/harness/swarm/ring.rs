@@ -2,6 +2,9 @@
 //!
 //! A case with ring changes starts with only some of its nodes. The others join later, so the
 //! scheduled faults also hit newcomers. Chains refuse another number of replicas.
+//!
+//! The ring has few slots, so that the ranges of the clients' keys move often. Certificates,
+//! `ring export` and offline restores need real processes: see `tests/cluster/ring_changes.rs`.
 
 use super::{
     case::{Case, FAULTS_END, SHORT_GRACE},

@@ -3,6 +3,8 @@
 //! The operator restores backups into new foundings, attaches volumes of earlier ones, starts nodes
 //! in any order, and runs `accept-loss` at any learner. Invariant: no acknowledged write is lost
 //! while an intact copy exists. After `--force`, the write may be in a kept store instead.
+//!
+//! The invariants of messages are off, because they assume that a majority of the disks survives.
 
 #[cfg(feature = "broken-rules")]
 pub mod scenes;
