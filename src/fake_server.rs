@@ -1,12 +1,11 @@
 //! A scripted RESP server for the tests of clients.
 
-use crate::{
-    client::{Client, Reply},
-    config::{Cluster, Environment},
-    tls::MaybeTlsStream,
-};
+use crate::config::{Cluster, Environment};
 use std::{fmt::Write, net::SocketAddr, path::Path};
-use tokio::{io::AsyncWriteExt, net::TcpListener};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream},
+};
 
 /// Serves a free port until the runtime ends. `answer` gets the words of each command, and returns
 /// its encoded reply.
@@ -19,19 +18,30 @@ pub(crate) async fn serve<F: Future<Output = &'static str> + Send + 'static>(
         while let Ok((stream, _)) = listener.accept().await {
             let answer = answer.clone();
             tokio::spawn(async move {
-                let mut peer = Client::new(MaybeTlsStream::Plain(stream));
-                while let Ok(Reply::Array(words)) = peer.read_nested(1).await {
-                    let text = |word| match word {
-                        Reply::Bulk(Some(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
-                        other => panic!("{other:?}"),
-                    };
-                    let reply = answer(words.into_iter().map(text).collect()).await;
-                    let _ = peer.stream.get_mut().write_all(reply.as_bytes()).await;
+                let mut stream = BufReader::new(stream);
+                while let Some(words) = read_command(&mut stream).await {
+                    let _ = stream.write_all(answer(words).await.as_bytes()).await;
                 }
             });
         }
     });
     address
+}
+
+/// Returns `None` at the end of the connection.
+async fn read_command(stream: &mut BufReader<TcpStream>) -> Option<Vec<String>> {
+    let mut words = Vec::new();
+    for _ in 0..read_length(stream, '*').await? {
+        let mut word = vec![0; read_length(stream, '$').await? + 2];
+        stream.read_exact(&mut word).await.ok()?;
+        words.push(String::from_utf8_lossy(word.strip_suffix(b"\r\n").unwrap()).into_owned());
+    }
+    Some(words)
+}
+
+async fn read_length(stream: &mut BufReader<TcpStream>, marker: char) -> Option<usize> {
+    let line = stream.lines().next_line().await.ok()??;
+    line.strip_prefix(marker)?.parse().ok()
 }
 
 /// A cluster whose nodes have these client addresses, and the ids 1, 2 and so on.

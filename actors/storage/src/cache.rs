@@ -119,8 +119,8 @@ impl RecordCache {
         }
     }
 
-    #[cfg(test)]
-    pub(crate) fn get_or_fetch<E>(
+    /// For tests, which control the duration and the result of the fetch.
+    pub fn get_or_fetch<E>(
         &self,
         key: &Key,
         fetch: impl FnOnce() -> Result<Cached, E>,
@@ -175,8 +175,7 @@ impl<S: Store> CachedStore<S> {
         &self.store
     }
 
-    #[cfg(test)]
-    pub(crate) fn cache(&self) -> &RecordCache {
+    pub fn cache(&self) -> &RecordCache {
         &self.cache
     }
 

@@ -1,7 +1,7 @@
 //! The node's log: one line per event, with time, level and node id.
 //!
 //! Lines go to standard error, colored only on a terminal: `2026-01-31T12:00:00.123Z INFO  5554
-//! crate::server: clients on 127.0.0.1:11108`. A line costs 6 to 7 µs, so nothing is logged per
+//! simpledynamo::server: clients on 127.0.0.1:11108`. A line costs 6 to 7 µs, so none is logged per
 //! request at level info. Libraries log at warn and above, unless `RUST_LOG` asks for more.
 //!
 //! A node inside a user's program writes the same lines to its own file (`init_embedded`).

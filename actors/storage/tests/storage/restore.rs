@@ -10,7 +10,7 @@ use simpledynamo_protocol::{
         ballot::{Ballot, Stamp},
         dedup::DedupTable,
     },
-    ring::{NodeId, RangeId, Ring, chain_config::MemberState},
+    ring::{NodeId, RangeId, chain_config::MemberState},
 };
 use simpledynamo_storage::{NodeStore, Restore, Restored, Store, accept_loss, damaged_stores};
 use std::{fs, path::Path};
