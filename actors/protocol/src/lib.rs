@@ -19,6 +19,7 @@
 //! | `pages` | the pages of large collections: access, catch-up and garbage collection |
 //! | `clients` | queries about the clients of other nodes, invalidation of client-side caches |
 //! | `overload` | admission control, and time-outs that follow the round trip |
+//! | `singleton` | the election of a singleton's holder, and its fencing tokens |
 //! | `checker` | linearizability checker |
 //! | `node` | incarnations, failure detection, disk headroom, mismatches between peers |
 //! | [`message`] | all messages between nodes, and their encoding |
