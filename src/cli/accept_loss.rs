@@ -9,7 +9,7 @@
 //! so while the node has a set-aside store that was never restored.
 
 use super::{
-    ClusterPaths, Failure, OneNode, out,
+    ClusterPaths, Failure, OneNode, out, owner,
     status::{self, PolledNode, WRONG_PASSWORD},
 };
 use crate::config::Cluster;
@@ -39,6 +39,7 @@ pub(super) async fn run(
     let id = arguments.node.id;
     cluster.node(id)?;
     let dir = paths.node_dir(id);
+    owner::warn_of_other_owner(&dir);
     if !dir.exists() {
         return Err(Failure::new(format!("node {id} has no data in {}", dir.display())));
     }

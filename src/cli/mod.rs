@@ -27,6 +27,7 @@ mod manual;
 mod missing_types;
 mod node;
 mod overwrite;
+mod owner;
 mod pending_settings;
 mod restart;
 mod restore_offline;

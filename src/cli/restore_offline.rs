@@ -3,7 +3,7 @@
 //! No replication is involved, so each key costs only a local write. One thread per node fills a
 //! temporary directory. The directories are renamed once all are complete.
 
-use super::{ClusterPaths, Failure, out};
+use super::{ClusterPaths, Failure, out, owner};
 use crate::{
     backup::{
         CopyCounts, catalog, database,
@@ -45,6 +45,7 @@ pub(super) async fn restore(
     only: &[NodeId],
     expected: u64,
 ) -> Result<(), Failure> {
+    owner::warn_of_other_owner(&paths.data_dir);
     // The directories are those of a new cluster, which has the ring of the file.
     let cluster = &cluster.clone().without_map();
     let mut nodes = Vec::new();

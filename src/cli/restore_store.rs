@@ -8,7 +8,7 @@
 //! A completed restore leaves the marker file `store.damaged-N.restored`, which `accept-loss`
 //! checks.
 
-use super::{ClusterPaths, Failure, OneNode, out};
+use super::{ClusterPaths, Failure, OneNode, out, owner};
 use crate::{common::plural::plural, config::Cluster};
 use clap::Args;
 use simpledynamo_actors::{
@@ -38,6 +38,7 @@ pub(super) fn run(
     let id = node.id;
     cluster.node(id)?;
     let dir = paths.node_dir(id);
+    owner::warn_of_other_owner(&dir);
     let stores = damaged_stores(&dir);
     let Some(newest) = stores.last() else {
         return Err(Failure::new(format!("{} has no set-aside store", dir.display())));
