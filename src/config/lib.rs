@@ -237,10 +237,11 @@ impl Cluster {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 fail("the file is not text: save it as UTF-8".to_owned())
             }
-            Err(error) => fail(format!(
+            Err(error) if error.kind() == io::ErrorKind::NotFound => fail(format!(
                 "cannot be read ({error}): change to the directory of your cluster.toml, or give \
                  its path with --config FILE"
             )),
+            Err(error) => fail(format!("cannot be read ({error})")),
         }
     }
 

@@ -626,6 +626,14 @@ fn peer_with_a_wildcard_address_is_rejected() {
 }
 
 #[test]
+fn only_a_missing_file_gets_advice_about_its_path() {
+    // Permissions do not stop root, but no user can read a directory as a file.
+    let dir = tempfile::tempdir().unwrap();
+    let text = Cluster::load(dir.path(), &Environment::default()).unwrap_err().to_string();
+    assert!(text.contains("cannot be read (") && !text.contains("--config"), "{text}");
+}
+
+#[test]
 fn file_that_cannot_be_read_is_named() {
     let error = Cluster::load(Path::new("no/such.toml"), &Environment::default()).unwrap_err();
     let text = error.to_string();
