@@ -90,12 +90,15 @@ pub fn not_applied(op: Option<OpId>, reason: Reason) -> Failure {
 /// The error for a write to nearly full disks. Redis uses the same code when its memory is full.
 fn disk_full(nodes: &[NodeId]) -> Failure {
     let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+    let list = match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => names.concat(),
+    };
     let (disks, are) =
         if nodes.len() == 1 { ("disk of node", "is") } else { ("disks of nodes", "are") };
     format!(
-        "{Oom} command not allowed: the {disks} {} {are} nearly full, so this key takes no new value; delete keys or free \
-         space there, and writes resume automatically",
-        names.join(" and ")
+        "{Oom} command not allowed: the {disks} {list} {are} nearly full, so this key takes no \
+         new value; delete keys or free space there, and writes resume automatically"
     )
     .into()
 }
@@ -131,6 +134,10 @@ mod tests {
             full.starts_with("OOM command not allowed: the disks of nodes 5558 and 5560 are"),
             "{full}"
         );
+        let one = text(Verdict::DiskFull(vec![NodeId(2)]));
+        assert!(one.contains("the disk of node 2 is nearly"), "{one}");
+        let three = text(Verdict::DiskFull(vec![NodeId(2), NodeId(1), NodeId(3)]));
+        assert!(three.contains("the disks of nodes 2, 1 and 3 are nearly"), "{three}");
         let unknown = text(Verdict::Unknown);
         assert!(unknown.starts_with("UNKNOWN 5554-17-203 the outcome is not known: "), "{unknown}");
     }
