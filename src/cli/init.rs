@@ -107,6 +107,14 @@ pub(super) fn run(
             "wrote {}: five nodes on this host, with a comment on every field",
             path.display()
         ))?;
+        if has_data {
+            out::note(format!(
+                "note: {} is not empty, so the file keeps the built-in cluster's placement \
+                 \"sha1\" and has no key groups. For \"slots\" and key groups, run `init` with an \
+                 empty data directory",
+                paths.data_dir.display()
+            ));
+        }
         return Ok(out::line(format!("edit it, then: {program} up{option}"))?);
     }
     out::line(format!(

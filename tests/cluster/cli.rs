@@ -813,7 +813,8 @@ fn built_in_configuration_is_used_without_a_file() {
     assert_eq!(code, 2, "a file that was named must be there");
     assert!(err.contains("named.toml: cannot be read"), "{err}");
 
-    let (code, out, _) = ask(&["init"]);
+    let (code, out, err) = ask(&["init"]);
+    assert!(!err.contains("sha1"), "{err}");
     assert_eq!(code, 0);
     assert!(out.contains("wrote cluster.toml") && out.contains("dynamo up"), "{out}");
     let written = fs::read(folder.path().join("cluster.toml")).unwrap();
@@ -829,7 +830,8 @@ fn built_in_configuration_is_used_without_a_file() {
     assert_eq!(fs::read(folder.path().join("cluster.toml")).unwrap(), written);
 
     fs::create_dir_all(folder.path().join("old/5554")).unwrap();
-    assert_eq!(ask(&["init", "--config", "old.toml", "--data-dir", "old"]).0, 0);
+    let (code, _, err) = ask(&["init", "--config", "old.toml", "--data-dir", "old"]);
+    assert!(code == 0 && err.contains("\"sha1\" and has no key groups"), "{err}");
     let kept = fs::read_to_string(folder.path().join("old.toml")).unwrap();
     assert_eq!(kept, shipped, "the directories of the built-in cluster must still open");
 }
