@@ -3,9 +3,8 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from normalize import in_order
-
 from client import Reply
+from normalize import in_order
 
 
 class Allowed(NamedTuple):

@@ -5,11 +5,10 @@ from typing import NamedTuple
 
 from allowed import is_allowed
 from cases import Case
+from client import Reply, Words
 from execute import Transcript, execute
 from normalize import SCANS
 from servers import NEWEST
-
-from client import Reply, Words
 
 
 class Difference(NamedTuple):

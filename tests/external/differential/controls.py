@@ -1,12 +1,11 @@
 """Negative controls: Redis gets an altered command, and the difference must be found, shrunk and reported."""
 
 from cases import Case, Command, Script, Step
+from client import words
 from compare import Difference, first_difference
 from execute import execute
 from report import describe
 from shrink import shrink
-
-from client import words
 
 
 def script(call: str) -> Script:

@@ -4,9 +4,8 @@ import asyncio
 from collections import defaultdict
 
 from cases import CLIENTS, DATABASES, PAYLOAD, Case, Command, Script, Step, words_of
-from normalize import normalize
-
 from client import Connection, Reply, Words, words
+from normalize import normalize
 
 # The commands and their replies, by their place in the case.
 Transcript = dict[str, tuple[Words, Reply]]

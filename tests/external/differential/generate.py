@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import grammar
 from cases import CLIENTS, PAYLOAD, Case, Command, Script, Step
-
 from client import Words, words
 
 # Each feature group, with the share of the seeds that use it and its description.

@@ -4,9 +4,8 @@ import re
 import zlib
 
 from cases import Case, words_of
-from compare import Difference
-
 from client import Reply, Words
+from compare import Difference
 
 LINES_MAX = 40
 

@@ -10,9 +10,8 @@ from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
-from nodes import HOST, Cluster, is_free, until
-
 from client import Connection
+from nodes import HOST, Cluster, is_free, until
 
 ROOT = Path(__file__).resolve().parents[3]
 # The conda-forge release of each version of Redis.

@@ -9,10 +9,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+from client import Connection
 from nodes import HOST, PATIENCE, Cluster, until
 from proxy import Proxy
-
-from client import Connection
 
 ROOT = Path(__file__).resolve().parents[3]
 # The conda-forge package of each source. "system" is the redis-server in PATH.
