@@ -41,7 +41,7 @@ pub(crate) fn start_recording() {
     RECORDED.set(Some(Vec::new()));
 }
 
-pub fn recorded() -> usize {
+pub(crate) fn recorded() -> usize {
     RECORDED.with_borrow(|all| all.as_ref().map_or(0, Vec::len))
 }
 
