@@ -284,7 +284,7 @@ part_bench() {
     local bench=(--locked --manifest-path bench/Cargo.toml --target-dir target/bench)
     need_component clippy clippy
     cargo clippy "${bench[@]}" --all-targets -- -D warnings
-    cargo clippy --locked --manifest-path bench/actors/ractor/Cargo.toml --target-dir target/bench -- -D warnings
+    cargo clippy --locked --manifest-path bench/actors/ractor/Cargo.toml --target-dir target/bench --examples -- -D warnings
     cargo test "${bench[@]}"
 }
 
