@@ -6,10 +6,14 @@
 
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    message::{AskGrid, Digests, Listed, Message},
+    message::{AskDigests, AskGrid, AskList, Digests, Listed, Message, Row},
+    record::{
+        Key,
+        ballot::{Ballot, Stamp},
+    },
     register::{
         catchup::{CatchUp, GRID_RANGE, Step},
-        digest::{BUCKETS, bucket_of, grid_buckets, grid_intervals},
+        digest::{self, BUCKETS, bucket_of, grid_buckets, grid_intervals},
     },
     ring::{NodeId, RangeId, Ring},
     time::Time,
@@ -123,4 +127,62 @@ fn buckets_that_differ_for_a_second_are_not_listed() {
         catch_up.message(now, to, digests.into(), &mut steps);
     }
     assert_eq!(listed, ring.ranges().flat_map(|it| grid_intervals(&ring, it, [77], 0)).collect());
+}
+
+#[test]
+fn the_small_buckets_of_a_split_ring_share_listings() {
+    let mut map = Ring::new([5554, 5556, 5558].map(NodeId), 3).map().successor();
+    map.split(8);
+    let ring = Ring::of(map).unwrap();
+    let keys: Vec<_> = (0..100).map(|number| Key::from(number.to_string().as_str())).collect();
+    // A learner lacks every bucket, and a voter every third.
+    for (learner, step) in [(true, 1), (false, 3)] {
+        let mut catch_up = CatchUp::new(ME, ring.clone(), learner, Default::default());
+        let (mut steps, mut missing, mut listings) = (Vec::new(), BTreeSet::new(), 0);
+        for range in ring.ranges() {
+            missing.extend((0..digest::buckets(&ring, range)).step_by(step).map(|at| (range, at)));
+        }
+        let (differing, mut repaired) = (missing.clone(), BTreeSet::new());
+        catch_up.start(Time(0), &mut steps);
+        while let Some(next) = steps.pop() {
+            if let Step::Repair { key } = &next {
+                repaired.insert(key.clone());
+                catch_up.repaired(Time(0), key, true, &mut steps);
+            }
+            let Step::Send { to, message } = next else { continue };
+            let answer = match message {
+                Message::AskDigests(AskDigests { rpc, range }) => {
+                    let count = digest::buckets(&ring, range);
+                    let buckets = (0..count).map(|at| u64::from(to != ME && at % step == 0));
+                    let (buckets, live) = (buckets.collect(), count as u64);
+                    Digests { rpc, range, buckets, votes: true, live }.into()
+                }
+                Message::AskList(AskList { rpc, range, from, to: last, .. }) => {
+                    listings += usize::from(to == ME);
+                    for at in bucket_of(&ring, range, from)..=bucket_of(&ring, range, last) {
+                        missing.remove(&(range, at));
+                    }
+                    // Each key has a write that has reached only one replica.
+                    let is_ahead = |key: &&Key| {
+                        to == AHEAD
+                            && (from..=last).contains(&key.prefix())
+                            && !repaired.contains(*key)
+                    };
+                    let stamp = Stamp { ballot: Ballot { round: 1, node: AHEAD }, version: 1 };
+                    let row = |key| Row { key, stamp, expires_at: None, deleted_at: None };
+                    let rows = keys.iter().filter(is_ahead).cloned().map(row).collect();
+                    Listed { rpc, rows, next: None, votes: true, absent_floor: 0 }.into()
+                }
+                other => panic!("unexpected message: {other}"),
+            };
+            catch_up.message(Time(0), to, answer, &mut steps);
+        }
+        assert_eq!(missing, BTreeSet::new());
+        assert!(listings < differing.len() / 10, "{listings} listings");
+        for key in &keys {
+            let range = ring.range_of_key(key);
+            let differs = differing.contains(&(range, bucket_of(&ring, range, key.prefix())));
+            assert_eq!(repaired.contains(key), differs, "the repair of {key}");
+        }
+    }
 }

@@ -485,14 +485,16 @@ impl CatchUp {
             (self.stage, self.until) = (CatchUpStage::Pausing, now + COMPARISON_PAUSE);
             return;
         }
-        // A transfer saves requests: it merges the buckets that fit into one listing. If most
-        // buckets differ, it lists the whole range.
+        // The buckets of a split ring are small, so neighbors share a listing. If most buckets
+        // differ, the whole range is listed.
         let buckets = digest::buckets(&self.ring, *range);
         let rows = answers.values().map(|digests| digests.live).max().unwrap_or(0).max(1);
-        let reach = match self.transfer {
-            None => 0,
-            Some(_) if 2 * self.differing.len() > buckets => buckets,
-            Some(_) => (buckets as u64 * u64::from(LIST_ROWS) / 8 / rows) as usize,
+        let reach = if self.transfer.is_none() && !self.ring.is_split() {
+            0
+        } else if 2 * self.differing.len() > buckets {
+            buckets
+        } else {
+            (buckets as u64 * u64::from(LIST_ROWS) / 8 / rows) as usize
         };
         let differing = self.differing.iter().copied();
         self.intervals = VecDeque::from(if self.uses_grid {
@@ -538,10 +540,21 @@ impl CatchUp {
             }
         }
         for (key, rows) in keys {
-            self.reconcile(key, &rows, &answers);
+            if !self.is_ruled_out(&key) {
+                self.reconcile(key, &rows, &answers);
+            }
         }
         self.stage = CatchUpStage::Copying { rpc, from: None, next, to };
         self.advance(now, out);
+    }
+
+    /// Whether a pass has listed the key only because its bucket lies between two that differ. A
+    /// write in flight would cause a needless repair there.
+    fn is_ruled_out(&self, key: &Key) -> bool {
+        let bucket = || digest::bucket_of(&self.ring, self.range().id, key.prefix());
+        self.transfer.is_none()
+            && self.ring.is_split()
+            && self.differing.binary_search(&bucket()).is_err()
     }
 
     /// Continues the repairs and fetches of the current page, and then lists the next page.
