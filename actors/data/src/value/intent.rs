@@ -6,8 +6,8 @@
 //! finish the transaction. docs/protocol/transactions.md has the rules and their reasons.
 
 use crate::value::{Datum, Key, WallMillis};
-use serde::{Deserialize, Serialize};
-use std::{fmt, sync::Arc};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use std::{cell::Cell, fmt, sync::Arc};
 
 /// The unique id of a transaction attempt. The first number identifies the node, and the second
 /// increases with time.
@@ -106,6 +106,23 @@ pub struct LockedKey {
     pub intents: Vec<Intent>,
     /// The attempts that this key has refused.
     pub refused: Vec<TxnId>,
+}
+
+/// Limits the nesting of [`Datum::Locked`], with which malformed bytes could overflow the stack.
+pub(super) fn deserialize_locked<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Arc<LockedKey>, D::Error> {
+    const DEPTH_MAX: u8 = 8;
+    // Serde passes no state to a nested call.
+    thread_local!(static DEPTH: Cell<u8> = const { Cell::new(0) });
+    let depth = DEPTH.get();
+    if depth == DEPTH_MAX {
+        return Err(de::Error::custom("the transaction state is nested too deeply"));
+    }
+    DEPTH.set(depth + 1);
+    let locked = Arc::deserialize(deserializer);
+    DEPTH.set(depth);
+    locked
 }
 
 /// The limit of intents plus commit markers per key, and the separate limit of refusals. Markers

@@ -227,7 +227,7 @@ pub enum Datum {
     },
     /// Any other variant, together with transaction state.
     #[serde(rename = "Held")]
-    Locked(Arc<LockedKey>),
+    Locked(#[serde(deserialize_with = "intent::deserialize_locked")] Arc<LockedKey>),
     /// A large collection or string, whose elements or chunks are in pages outside the record.
     #[doc(hidden)]
     Paged {

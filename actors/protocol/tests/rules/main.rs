@@ -33,6 +33,7 @@ mod large_scripts;
 mod late_prepare;
 mod leases;
 mod model;
+mod nested_locks;
 mod overload;
 mod pages;
 mod proposer;
