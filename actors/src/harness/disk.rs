@@ -14,10 +14,8 @@
 //! - The disk reports that it is nearly full, also across restarts. Commits still succeed.
 
 use super::{planned_faults::Fired, rng::Rng};
-use crate::{
-    settings::Durability,
-    storage::{ListedRow, MarkState, Meta, Store, StoreError, StoreSnapshot, VolatileStore},
-};
+use crate::storage::{ListedRow, MarkState, Meta, Store, StoreError, StoreSnapshot, VolatileStore};
+use simpledynamo_base::settings::Durability;
 use simpledynamo_protocol::{
     chain,
     effect::Write,

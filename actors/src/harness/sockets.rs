@@ -1,8 +1,9 @@
 //! Simulated sockets: the bridge's [`Net`] trait on top of [`super::wire`].
 
 use super::wire::{DIALER, LISTENER, Wire};
-use crate::{bridge::net::Net, settings::address::Host};
+use crate::bridge::net::Net;
 use bytes::Buf;
+use simpledynamo_base::settings::address::Host;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     cell::RefCell,
