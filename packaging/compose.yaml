@@ -23,16 +23,17 @@ services:
       dockerfile: packaging/Containerfile
     command: node 42645 --config /etc/dynamo/cluster.toml --data-dir /var/lib/dynamo
     ports: ["127.0.0.1:11108:11108", "127.0.0.1:14108:14108", "127.0.0.1:15108:15108", "127.0.0.1:13108:13108"]
-    volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", "a:/var/lib/dynamo"]
+    volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", { type: volume, source: a, target: /var/lib/dynamo }]
   b:
     <<: *node
     command: node 32030 --config /etc/dynamo/cluster.toml --data-dir /var/lib/dynamo
     ports: ["127.0.0.1:11112:11108", "127.0.0.1:14112:14108", "127.0.0.1:15112:15108"]
-    volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", "b:/var/lib/dynamo"]
+    volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", { type: volume, source: b, target: /var/lib/dynamo }]
   c:
     <<: *node
     command: node 13824 --config /etc/dynamo/cluster.toml --data-dir /var/lib/dynamo
     ports: ["127.0.0.1:11116:11108", "127.0.0.1:14116:14108", "127.0.0.1:15116:15108"]
-    volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", "c:/var/lib/dynamo"]
+    volumes: ["./compose.toml:/etc/dynamo/cluster.toml:ro", { type: volume, source: c, target: /var/lib/dynamo }]
 
+# These need the long syntax above: Compose takes "a:/var" for a Windows path.
 volumes: { a: {}, b: {}, c: {} }

@@ -35,6 +35,8 @@ def compose():
     config.write_text((ROOT / "packaging/compose.toml").read_text())
     services = {}
     for name, service in yaml.safe_load((ROOT / "packaging/compose.yaml").read_text())["services"].items():
+        drives = [mount for mount in service["volumes"] if isinstance(mount, str) and mount[1] == ":"]
+        assert not drives, f"Compose takes these for Windows paths: {drives}"
         command = service["command"].replace("/etc/dynamo/", "").replace("/var/lib/dynamo", name)
         services[name] = Container(network, name, command)
         for mapping in service["ports"]:
