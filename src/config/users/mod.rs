@@ -219,16 +219,20 @@ impl Users {
         let Some(file) = &self.0.file else { return Ok(()) };
         // Take the file's state before reading, so that a concurrent change triggers another
         // reload.
-        *self.loaded_state() = file::state(file);
+        let state = file::state(file);
         let read = file::read(file);
         // The details are in the log, because they may quote the file.
         let invalid = "the users file is invalid or unreadable, so this node could not start again: \
                        run `dynamo check-config`";
         self.set_file_error(read.is_err().then(|| invalid.to_owned()));
+        if let Ok(read) = &read {
+            let texts = read.iter().map(|(name, rules)| (name.to_vec(), rules.describe(|_| true)));
+            *self.0.file_rules.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(Arc::new(texts.collect()));
+        }
+        // The state is published last, so that the previous rules never look current.
+        *self.loaded_state() = state;
         let read = read?;
-        let texts = read.iter().map(|(name, rules)| (name.to_vec(), rules.describe(|_| true)));
-        *self.0.file_rules.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Arc::new(texts.collect()));
         // The lock is held, so that users from the catalog are not replaced by this thread.
         let installed = self.0.installed.lock().unwrap_or_else(PoisonError::into_inner);
         if installed.is_none() {
@@ -248,6 +252,11 @@ impl Users {
     /// Returns the users of the file when it was last read, or `None` without a file.
     pub fn file_rules(&self) -> Option<Arc<RuleTexts>> {
         self.0.file_rules.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Like [`Users::file_rules`], but `None` while a change of the file has not been read.
+    pub fn current_file_rules(&self) -> Option<Arc<RuleTexts>> {
+        if self.file_has_changed() { None } else { self.file_rules() }
     }
 
     /// Replaces all users. If `read` has rules for `default`, `passwords` are added to them.

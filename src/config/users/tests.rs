@@ -213,3 +213,20 @@ fn an_invalid_file_is_refused_with_its_line_number() {
     assert!(missing.contains("create the file, which may be empty"), "{missing}");
     assert_eq!(args::text(file::redacted(b">secret").as_bytes()), ">(hidden)");
 }
+
+#[test]
+fn the_previous_rules_are_not_current_while_the_file_is_being_read() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("users.acl");
+    fs::write(&file, "user old on").unwrap();
+    let users = Users::load(Vec::new(), &file).unwrap();
+    // A named pipe blocks its reader until the writer closes it.
+    fs::remove_file(&file).unwrap();
+    nix::unistd::mkfifo(&file, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| users.read_file().unwrap());
+        let _writer = fs::File::options().write(true).open(&file).unwrap();
+        assert_eq!(users.current_file_rules(), None);
+    });
+    assert_eq!(users.current_file_rules(), Some(Arc::default()));
+}

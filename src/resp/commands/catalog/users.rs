@@ -85,16 +85,16 @@ async fn merge_file(shared: &Rc<Shared>, time: MergeTime, adds_users: bool) -> O
     let ignored = change(shared, ChangeKind::Users { client: None }, |catalog| {
         users_of(shared, catalog);
         // If the file has changed again, another node may already have merged its newer contents.
-        let file = users.file_rules().filter(|_| !users.file_has_changed());
+        let file = users.current_file_rules();
         let (Some(mut file), Some(stored)) = (file, &mut catalog.users) else { return Ok(0) };
+        if catalog.users_file.is_emptied(me, &file) {
+            return Err(EMPTIED.into());
+        }
         if !adds_users {
             file = stored.without_new_users(&file).into();
         }
         if catalog.users_file.has_seen(me, &file) {
             return Ok(0);
-        }
-        if catalog.users_file.is_emptied(me, &file) && users.file_rules() == Some(file.clone()) {
-            return Err(EMPTIED.into());
         }
         Ok(catalog.users_file.merge((me, time), &file, stored))
     })
