@@ -15,6 +15,7 @@ from typing import Any, Self
 HOST = "127.0.0.1"
 # The seconds after which a wait fails.
 PATIENCE = 180
+PIPELINE_DEPTH = 100
 
 
 class ErrorReply(Exception):
@@ -165,15 +166,17 @@ class Cluster:
             print(await self.ring("STATUS"))
             raise
 
-    async def fill(self, keys: int) -> None:
+    async def fill(self, keys: int, depth: int = PIPELINE_DEPTH) -> None:
         """Writes the keys `idle:0` and so on, each with its number as a value of 100 digits."""
-        await self.for_idle_keys(keys, lambda key: f"SET idle:{key} {key:0100}", lambda _: "OK")
+        await self.for_idle_keys(keys, depth, lambda key: f"SET idle:{key} {key:0100}", lambda _: "OK")
 
     async def check_filled(self, keys: int) -> None:
-        await self.for_idle_keys(keys, lambda key: f"GET idle:{key}", lambda key: f"{key:0100}")
+        await self.for_idle_keys(keys, PIPELINE_DEPTH, lambda key: f"GET idle:{key}", lambda key: f"{key:0100}")
 
-    async def for_idle_keys(self, keys: int, command: Callable[[int], str], expected: Callable[[int], str]) -> None:
-        batches = (range(first, min(first + 100, keys)) for first in range(0, keys, 100))
+    async def for_idle_keys(
+        self, keys: int, depth: int, command: Callable[[int], str], expected: Callable[[int], str]
+    ) -> None:
+        batches = (range(first, min(first + depth, keys)) for first in range(0, keys, depth))
 
         async def work(node: int) -> None:
             connection = await Connection.open(self.ports[node]["client"])

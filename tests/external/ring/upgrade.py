@@ -58,7 +58,8 @@ def contents(data_format: int) -> Iterator[tuple[str, str, Any]]:
 
 
 async def write(cluster: Cluster, data_format: int, keys: int) -> None:
-    await cluster.fill(keys)
+    # The old versions are not optimized, and have no admission control.
+    await cluster.fill(keys, depth=2)
     connection = await Connection.open(cluster.ports[1]["client"])
     for command, _, _ in contents(data_format):
         await connection.call(command)
