@@ -58,6 +58,9 @@ impl ChainTimes {
     fn exchange(&mut self, now: Time, chain: &mut Chain) {
         let queued = self.clock.mono().since(now);
         let stall = if queued > STALL_THRESHOLD { queued.min(STALL_MAX) } else { Duration::ZERO };
+        if !stall.is_zero() {
+            chain.report_stall(now..now + queued);
+        }
         if stall >= self.stall.1 || now.since(self.stall.0) > STALL_LIFETIME {
             self.stall = (now, stall);
             chain.set_stall(stall);

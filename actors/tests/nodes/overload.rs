@@ -70,6 +70,14 @@ fn no_operation_of_the_slow_profile_fails() {
 }
 
 #[test]
+fn a_head_with_a_slow_disk_removes_no_healthy_member() {
+    for seed in [3_751_096_937, 3_751_096_953] {
+        let outcome = Case::draw_slow(seed).run();
+        assert!(outcome.verdict.is_ok(), "{outcome}");
+    }
+}
+
+#[test]
 fn a_hot_key_survives_links_that_suddenly_become_slow() -> Result<(), Failure> {
     for replication in STRATEGIES {
         let mut t = Config { replication, ..Config::new(1) }.start().strict();

@@ -65,6 +65,7 @@ use crate::{
 use simpledynamo_data::entity::EntityTypes;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops,
     time::Duration,
 };
 
@@ -130,6 +131,7 @@ struct Core {
     probed: BTreeMap<NodeId, Time>,
     /// The longest time for which this node's replica has recently stalled, as in a large commit.
     stall: Duration,
+    last_stall: ops::Range<Time>,
 }
 
 impl Core {
@@ -240,6 +242,7 @@ impl Chain {
             pages,
             probed: BTreeMap::new(),
             stall: Duration::ZERO,
+            last_stall: ops::Range::default(),
         };
         let held = core.settings.ring.map().ranges.iter().filter(|range| range.is_holder(me));
         let ids: Vec<_> = held.map(|range| range.id).collect();
@@ -297,6 +300,14 @@ impl Chain {
     /// survey allows them a longer one.
     pub fn set_stall(&mut self, stall: Duration) {
         self.core.stall = stall;
+    }
+
+    /// Reports that an event has waited for this node's replica during `wait`. Events that arrived
+    /// later in the same stall change nothing.
+    pub fn report_stall(&mut self, wait: ops::Range<Time>) {
+        if wait.start >= self.core.last_stall.end {
+            self.core.last_stall = wait;
+        }
     }
 
     /// Whether the node votes on configurations. Only a voter serves in chains.

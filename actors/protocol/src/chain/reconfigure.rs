@@ -260,18 +260,26 @@ impl RangeChain {
 
     /// Repeats the survey for the late members that answer probes, so that a busy member stays in
     /// the chain. Returns whether the survey goes on.
+    ///
+    /// A stall of this node delays its survey and its probes, so it does not count as silence.
     fn extend_survey(&mut self, core: &Core, io: &mut ChainIo<'_>) -> bool {
+        let SurveyState::Collecting { began, .. } = self.survey else { return false };
         let (now, timeout) = (io.now.mono, self.timeout(core));
-        let is_alive =
-            |node: &NodeId| core.probed.get(node).is_some_and(|at| now.since(*at) < timeout);
-        let alive: Vec<_> = self.late_members(core, now).filter(is_alive).collect();
-        let SurveyState::Collecting { began, until, .. } = &mut self.survey else { return false };
+        let stalled = |since: Time| core.last_stall.end.since(core.last_stall.start.max(since));
+        let silence = |since: Time| now.since(since).saturating_sub(stalled(since));
+        let may_be_alive = |node: &NodeId| {
+            silence(began) < timeout * SURVEY_TIMEOUTS
+                || core.probed.get(node).is_some_and(|at| silence(*at) < timeout)
+        };
+        let awaited: Vec<_> = self.late_members(core, now).filter(may_be_alive).collect();
         let limit = timeout * (SURVEY_TIMEOUTS + SURVEY_EXTENSIONS) + core.stall * SURVEY_STALLS;
-        if alive.is_empty() || now.since(*began) >= limit {
+        if awaited.is_empty() || now.since(began) >= limit {
             return false;
         }
-        *until = now + timeout;
-        alive.into_iter().for_each(|node| self.resend_survey(node, io));
+        if let SurveyState::Collecting { until, .. } = &mut self.survey {
+            *until = now + timeout;
+        }
+        awaited.into_iter().for_each(|node| self.resend_survey(node, io));
         true
     }
 

@@ -25,6 +25,7 @@ mod catch_up_lost_store;
 mod catch_up_under_load;
 mod chain_admission;
 mod chain_handover;
+mod chain_survey;
 mod checker;
 mod clients;
 mod conditional_accept;
