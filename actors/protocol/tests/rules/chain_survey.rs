@@ -55,8 +55,8 @@ fn a_stall_that_delays_the_survey_is_not_silence() {
 
 #[test]
 fn a_stall_that_delays_the_next_probe_is_not_silence() {
-    assert_eq!(survey_end(0..0, 4), Some(5));
-    assert_eq!(survey_end(4..6, 4), Some(7));
+    assert_eq!(survey_end(0..0, 3), Some(4));
+    assert_eq!(survey_end(3..5, 3), Some(6));
 }
 
 #[test]
