@@ -170,6 +170,24 @@ fn every_node_is_replaced() -> Result<(), Failure> {
 }
 
 #[test]
+fn the_last_node_drops_the_deduplication_entries_of_removed_nodes() -> Result<(), Failure> {
+    let (nodes, tombstone_grace) = (vec![5554, 5556], ms(8_000));
+    let mut t = Config { nodes, replicas: 1, tombstone_grace, ..small_ring(1) }.start().strict();
+    t.advance(ms(2_000))?;
+    let owner = t.ring().replicas_of_key(&"n".into())[0];
+    let other = t.ids().into_iter().find(|node| *node != owner).unwrap();
+    t.client(other).incr("n")?;
+    t.client(owner).incr("n")?;
+    let before = t.stored(owner, "n").unwrap().dedup.bytes();
+    t.change_ring(RingChange::Remove { nodes: vec![other], is_immediate: true })?;
+    t.advance(ms(35_000))?;
+    t.client(owner).incr("n")?;
+    t.advance(ms(100))?;
+    assert!(t.stored(owner, "n").unwrap().dedup.bytes() < before);
+    Ok(())
+}
+
+#[test]
 fn a_dead_node_is_removed_and_serves_nothing_when_it_returns() -> Result<(), Failure> {
     let mut t = under_load(small_ring(3))?;
     t.crash(5558);

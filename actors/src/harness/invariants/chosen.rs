@@ -28,8 +28,8 @@ pub(super) struct Chosen {
     states: BTreeMap<Key, BTreeMap<Stamp, Record>>,
     /// The recent operations of each key, with the time of their first request.
     operations: BTreeMap<Key, VecDeque<(OpId, u64)>>,
-    /// The time of the last message, and how long a request is valid, in microseconds.
-    now: u64,
+    /// The simulated time, and how long a request is valid, in microseconds.
+    pub(super) now: u64,
     pub(super) request_lifetime: u64,
     pub(super) count: u64,
 }

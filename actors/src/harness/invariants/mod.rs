@@ -211,6 +211,8 @@ impl Invariants {
         if self.pages.is_none() && self.maps.newest().epoch() == 0 {
             return;
         }
+        // A ring of one node sends no messages that would advance the time.
+        self.chosen.now = now;
         self.take_writes(disks);
         match self.pages.as_mut().map_or(Ok(0), |pages| pages.check(disks, identities)) {
             Ok(checks) => self.checks += checks,
