@@ -8,7 +8,7 @@ use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::{self, Cx, Handle},
-    harness::{Cluster, Config, Failure, Faults, Rng, Sim, ms, swarm::Case},
+    harness::{Cluster, Config, Failure, Faults, Rng, Sim, ms, seed_or, swarm::Case},
     messages::NodeHandle,
     settings::{Replication, Settings},
     transaction::{Initiator, NodeLinks, Transactions},
@@ -272,7 +272,7 @@ fn every_backup_is_one_moment() -> Result<(), Failure> {
 #[test]
 fn backups_survive_ring_changes_and_faults() -> Result<(), Failure> {
     let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
-    let (cases, mut during_moves) = ((number("FROM", 0)..).map(Case::draw), 0);
+    let (cases, mut during_moves) = ((seed_or(number("FROM", 0))..).map(Case::draw), 0);
     for (case, at) in cases.filter(Case::changes_ring).zip(0..number("COUNT", 4)) {
         if at >= number("COUNT", crate::seeds::scaled(4)) && during_moves > 0 {
             break;
