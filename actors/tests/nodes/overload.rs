@@ -78,6 +78,12 @@ fn a_head_with_a_slow_disk_removes_no_healthy_member() {
 }
 
 #[test]
+fn retries_do_not_starve_a_transaction_during_an_overload() {
+    let outcome = Case::draw_slow(3_751_097_031).replicated(Replication::Quorum).run();
+    assert!(outcome.verdict.is_ok(), "{outcome}");
+}
+
+#[test]
 fn a_hot_key_survives_links_that_suddenly_become_slow() -> Result<(), Failure> {
     for replication in STRATEGIES {
         let mut t = Config { replication, ..Config::new(1) }.start().strict();

@@ -55,9 +55,13 @@ impl Hedge {
     /// The delay before a hedge. `None` if there is no sample yet, or if the timeout comes first.
     #[must_use]
     pub fn after(&self) -> Option<Duration> {
+        Some(self.tail_latency()?.max(self.floor)).filter(|after| *after < self.ceiling)
+    }
+
+    /// The smoothed latency plus four mean deviations. `None` if there is no sample yet.
+    pub(super) fn tail_latency(&self) -> Option<Duration> {
         let (smoothed, deviation) = self.latency?;
-        let usual = Duration::from_micros(smoothed.saturating_add(deviation.saturating_mul(4)));
-        Some(usual.max(self.floor)).filter(|after| *after < self.ceiling)
+        Some(Duration::from_micros(smoothed.saturating_add(deviation.saturating_mul(4))))
     }
 
     /// Takes one hedge from the budget. Returns false if none is left.

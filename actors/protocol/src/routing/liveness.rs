@@ -133,7 +133,13 @@ impl Routing {
     /// Until when to keep waiting for a request that was `sent` to `node`, or `None` to retry now. A
     /// retry preempts a coordinator that works, so it is late and uses the hedge budget. After
     /// twice that wait it needs no budget, because the outcome would soon be unknown.
-    pub(super) fn wait_longer(&mut self, now: Time, node: NodeId, sent: Time) -> Option<Time> {
+    pub(super) fn wait_longer(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        sent: Time,
+        deadline: Time,
+    ) -> Option<Time> {
         let alive_until = self.alive_until(now, node)?;
         let patience_ends = self.patience_ends(sent);
         if now < patience_ends {
@@ -142,13 +148,22 @@ impl Routing {
         let patience = patience_ends.since(sent);
         if self.completed.get(&node).is_some_and(|at| now.since(*at) < patience) {
             let latest = patience_ends + patience;
-            return (now < latest && !self.hedge.spend()).then_some(alive_until.min(latest));
+            // The longer wait must leave time for attempts at both other replicas.
+            let defers = self.risks_duel(node) && latest + patience < deadline;
+            let waits = now < latest && (defers || !self.hedge.spend());
+            return waits.then_some(alive_until.min(latest));
         }
         // A chain removes a stalled member itself.
         if !self.config.chains {
             self.stalled.insert(node, now + STALLED_FOR);
         }
         None
+    }
+
+    /// Whether rounds are so slow that a retry would cause dueling proposers. A chain has none.
+    fn risks_duel(&self, node: NodeId) -> bool {
+        let is_high = |latency| latency >= self.timeout_of(node);
+        !self.config.chains && self.hedge.tail_latency().is_some_and(is_high)
     }
 
     /// Notes that the coordinator `node` has completed a request.

@@ -429,8 +429,10 @@ impl Routing {
             }
             if let Some(open) = pending.waits_on() {
                 let (op, node, sent) = (self.op(seq), open.to, open.sent);
-                let has_time = pending.deadline > now;
-                if has_time && let Some(until) = self.wait_longer(now, node, sent) {
+                let deadline = pending.deadline;
+                if deadline > now
+                    && let Some(until) = self.wait_longer(now, node, sent, deadline)
+                {
                     self.reschedule(seq, until);
                     continue;
                 }

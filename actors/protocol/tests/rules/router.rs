@@ -413,13 +413,36 @@ fn a_coordinator_that_answers_probes_keeps_its_request() {
     assert_eq!(requests(&router.wake_at(250))[0].0, Router::replicas("x")[1]);
 }
 
+/// Has the first coordinator of "x" complete a new request without any latency.
+fn complete_at(router: &mut Router, millis: u64) {
+    router.now = Time(millis * 1_000);
+    let coordinator = Router::replicas("x")[0];
+    router.routing.heard(router.now, coordinator);
+    let (op, _) = router.submit("x", set_nx());
+    assert!(verdict(&router.answer(coordinator, op, 1, recorded(Reply::Ok))).is_some());
+}
+
+#[test]
+fn high_latency_doubles_only_the_first_wait_for_a_live_coordinator() {
+    let (mut router, replicas) = (Router::new(), Router::replicas("x"));
+    let ops: Vec<_> = (0..20).map(|_| router.submit("x", set_nx()).0).collect();
+    let mut retries = Vec::new();
+    for (op, millis) in ops.iter().zip((50..1_000).step_by(50)) {
+        router.now = Time(millis * 1_000);
+        for (node, attempt) in replicas.iter().zip(1..) {
+            router.answer(*node, *op, attempt, recorded(Reply::Ok));
+        }
+        let sent = requests(&router.wake_at(millis)).into_iter();
+        retries.extend(sent.filter(|(_, it)| it.op == ops[19]).map(|(to, _)| (millis, to)));
+    }
+    assert_eq!(retries, [(500, replicas[1]), (750, replicas[2])]);
+}
+
 #[test]
 fn retries_that_preempt_a_live_coordinator_have_a_budget() {
     let mut router = Router::new();
-    let (first, _) = router.submit("x", set_nx());
     (0..1_000).for_each(|_| drop(router.submit("x", set_nx())));
-    router.now = Time(240_000);
-    router.answer(Router::replicas("x")[0], first, 1, recorded(Reply::Ok));
+    complete_at(&mut router, 240);
     let retries = requests(&router.wake_at(250)).len();
     assert!((512..600).contains(&retries), "{retries}");
     let rest = requests(&router.wake_at(340)).len();
@@ -455,11 +478,11 @@ fn the_time_out_of_a_peer_follows_its_own_round_trip() {
 
 #[test]
 fn a_spent_budget_leaves_time_for_one_retry() {
-    let (mut router, slow) = (Router::new(), Router::replicas("x")[0]);
+    let mut router = Router::new();
     let ops: Vec<_> = (0..1_000).map(|_| router.submit("x", set_nx()).0).collect();
     let mut retried = std::collections::BTreeSet::new();
-    for (op, millis) in ops.iter().zip((50..=500).step_by(50)) {
-        router.answer(slow, *op, 1, recorded(Reply::Ok));
+    for millis in (50..=500).step_by(50) {
+        complete_at(&mut router, millis);
         retried.extend(requests(&router.wake_at(millis)).iter().map(|(_, it)| it.op.seq));
         assert_eq!(retried.contains(&ops[999].seq), millis == 500, "at {millis} ms");
     }
