@@ -127,7 +127,7 @@ macro_rules! controls {
                 .flat_map(|rule| rule.strategies().iter().map(|strategy| (*rule, *strategy)))
                 .collect();
             let mut controls = vec![$((Rule::$rule, Replication::$strategy),)+];
-            controls.extend(ring_scenes::RULES.iter().map(|rule| (*rule, Replication::Quorum)));
+            controls.extend(ring_scenes::RULES);
             controls.extend(OPERATOR_CONTROLS.map(|(rule, strategy, _)| (rule, strategy)));
             controls.extend(OPERATOR_SCENES.map(|(rule, strategy, _)| (rule, strategy)));
             let each = |(rule, ..): (Rule, u64, &str)| rule.strategies().iter().map(move |it| (rule, *it));
@@ -191,7 +191,6 @@ controls! {
     ring_rounds_across_two_maps: RoundHasOneMap Quorum 24,
     ring_cached_ballots_across_two_maps: CacheHasOneMap Quorum 24,
     ring_moves_that_end_too_early: SettleInSync Quorum 34,
-    ring_chain_moves_that_end_too_early: SettleInSync Chain 200,
     ring_moves_that_copy_unchosen_records: TransferChosen Quorum 86,
     a_conditional_accept_on_any_record: SameBase Quorum 4,
     pipelined_commands_that_overlap: OneOperationInFlight Quorum 11,

@@ -9,10 +9,12 @@ use simpledynamo_actors::{
         ms,
     },
     messages::Phase,
-    settings::Durability,
+    settings::{Durability, Replication},
 };
 use simpledynamo_protocol::{
-    command::{Command, Condition, Expiry},
+    checker::history::Outcome,
+    command::{Command, Condition, Expiry, Reply},
+    message::chain::Attach,
     record::Key,
     ring::{
         NodeId, Ring,
@@ -26,15 +28,16 @@ const NEWCOMER: NodeId = NodeId(5570);
 const COLLECTION: Duration = Duration::from_secs(40);
 
 macro_rules! scenes {
-    ($($name:ident: $rule:ident $failure:literal,)+) => {
-        pub(crate) const RULES: &[Rule] = &[$(Rule::$rule),+];
+    ($($name:ident: $rule:ident $strategy:ident $failure:literal,)+) => {
+        pub(crate) const RULES: &[(Rule, Replication)] = &[$((Rule::$rule, Replication::$strategy)),+];
 
         mod ring {
             use super::*;
 
             $(#[test]
             fn $name() {
-                let run = |broken| super::$name(Config { broken, ..three_nodes() });
+                let replication = Replication::$strategy;
+                let run = |broken| super::$name(Config { broken, replication, ..three_nodes() });
                 assert_eq!(run(None), Ok(()));
                 let result = run(Some(Rule::$rule));
                 assert!(result.as_ref().is_err_and(|it| it.text.contains($failure)), "{result:?}");
@@ -44,21 +47,22 @@ macro_rules! scenes {
 }
 
 scenes! {
-    an_unchosen_record_outlives_a_move: RangeFloor "a ballot exceeds those of a range's former",
-    a_range_returns_after_a_deletion: NewcomerEmpty "no order explains",
-    a_key_is_deleted_while_it_is_copied: MoveKeepsTombstones "no order explains",
-    an_older_copy_has_only_new_peers: IncarnationsInherited "no order explains",
-    a_tombstone_moves_to_a_node_with_a_high_floor: TransferTombstones "lacks the tombstone",
-    a_wiped_node_has_only_new_peers: ChangedRingLearner "is Serving",
-    a_wiped_node_lacks_the_map: WelcomeNeedsMap "is Learning",
-    a_map_names_the_stores_of_another_cluster: ForeignMapRefused "has adopted the map",
-    a_later_map_is_of_another_founding: MapStoresCompared "has adopted the map",
-    a_disk_is_replaced_before_the_first_map_is_decided: PeerStoresRecognized "has epoch 0 of 1",
-    a_write_reaches_only_old_replicas: JointReads "no order explains",
-    a_request_arrives_after_its_operation_has_ended: EntryOutlivesRequests "stays chosen",
-    the_quorums_change_while_a_ballot_is_allocated: OwnPromiseHasOneMap "the ballot of the old map",
-    the_newcomer_loses_power_after_a_move: MoveSynced "has lost its copy",
-    all_keepers_lose_power_after_a_vote: MapVoteSynced "has lost its vote",
+    an_unchosen_record_outlives_a_move: RangeFloor Quorum "a ballot exceeds those of a range's former",
+    a_range_returns_after_a_deletion: NewcomerEmpty Quorum "no order explains",
+    a_key_is_deleted_while_it_is_copied: MoveKeepsTombstones Quorum "no order explains",
+    an_older_copy_has_only_new_peers: IncarnationsInherited Quorum "no order explains",
+    a_tombstone_moves_to_a_node_with_a_high_floor: TransferTombstones Quorum "lacks the tombstone",
+    a_wiped_node_has_only_new_peers: ChangedRingLearner Quorum "is Serving",
+    a_wiped_node_lacks_the_map: WelcomeNeedsMap Quorum "is Learning",
+    a_map_names_the_stores_of_another_cluster: ForeignMapRefused Quorum "has adopted the map",
+    a_later_map_is_of_another_founding: MapStoresCompared Quorum "has adopted the map",
+    a_disk_is_replaced_before_the_first_map_is_decided: PeerStoresRecognized Quorum "has epoch 0 of 1",
+    a_write_reaches_only_old_replicas: JointReads Quorum "no order explains",
+    a_request_arrives_after_its_operation_has_ended: EntryOutlivesRequests Quorum "stays chosen",
+    the_quorums_change_while_a_ballot_is_allocated: OwnPromiseHasOneMap Quorum "the ballot of the old map",
+    the_newcomer_loses_power_after_a_move: MoveSynced Quorum "has lost its copy",
+    all_keepers_lose_power_after_a_vote: MapVoteSynced Quorum "has lost its vote",
+    a_newcomer_cannot_join_its_chain: SettleInSync Chain "has lost its only copy",
 }
 
 fn three_nodes() -> Config {
@@ -236,13 +240,8 @@ fn a_write_reaches_only_old_replicas(config: Config) -> Result<(), Failure> {
     });
     t.advance(ms(1_000))?;
     assert!(is_joint(&t.ring()));
-    // Anti-entropy would complete the write.
-    let stop_anti_entropy = |t: &mut Sim| {
-        t.every_link(|link| {
-            link.only::<AskDigests>().drop(1.0);
-        })
-    };
-    stop_anti_entropy(&mut t);
+    // Anti-entropy would complete the write, if a pass were due.
+    t.every_link(|link| _ = link.only::<AskDigests>().optional().drop(1.0));
     for other in [b, NEWCOMER] {
         t.link(a, other).only::<Accept>().drop(1.0);
     }
@@ -253,7 +252,7 @@ fn a_write_reaches_only_old_replicas(config: Config) -> Result<(), Failure> {
     t.client(c).get("x")?;
     t.crash(a);
     t.heal();
-    stop_anti_entropy(&mut t);
+    t.every_link(|link| _ = link.only::<AskDigests>().drop(1.0));
     t.until_map(|ring| !is_joint(ring))?;
     t.advance(ms(100))?;
     t.client(NEWCOMER).get("x")?;
@@ -381,4 +380,23 @@ fn a_disk_is_replaced_before_the_first_map_is_decided(config: Config) -> Result<
     offer_after_a_lost_disk(&mut t, proposed)?;
     assert_eq!(t.ring().epoch(), 1);
     t.until_ring_rests()
+}
+
+/// The only replica is replaced, and stores a write while the newcomer cannot attach to it.
+fn a_newcomer_cannot_join_its_chain(config: Config) -> Result<(), Failure> {
+    let mut t = Config { replicas: 1, ..config }.start().strict();
+    t.client(5554).set("x", "old")?;
+    let leaver = t.holders("x")?[0];
+    t.replace(leaver, NEWCOMER)?;
+    t.until_map(|ring| ring.locate(&Key::from("x")).phase() == Some(MovePhase::Joint))?;
+    t.link(NEWCOMER, leaver).only::<Attach>().drop(1.0);
+    t.client(leaver).set("x", "new")?;
+    t.advance(ms(3_000))?;
+    t.heal();
+    t.advance(ms(5_000))?;
+    assert_eq!(t.ring().replicas_of(b"x"), [NEWCOMER]);
+    let is_kept = [leaver, NEWCOMER].into_iter().any(|node| t.stored(node, "x").is_some());
+    ensure(is_kept, "the cluster has lost its only copy")?;
+    assert_eq!(t.client(NEWCOMER).get("x")?, Outcome::Reply(Reply::Bulk("new".into())));
+    Ok(())
 }
