@@ -386,7 +386,7 @@ fn a_disk_is_replaced_before_the_first_map_is_decided(config: Config) -> Result<
 fn a_newcomer_cannot_join_its_chain(config: Config) -> Result<(), Failure> {
     let mut t = Config { replicas: 1, ..config }.start().strict();
     t.client(5554).set("x", "old")?;
-    let leaver = t.holders("x")?[0];
+    let leaver = t.holders("x")?.pop().ok_or(Failure { text: "x has no replica".to_owned() })?;
     t.replace(leaver, NEWCOMER)?;
     t.until_map(|ring| ring.locate(&Key::from("x")).phase() == Some(MovePhase::Joint))?;
     t.link(NEWCOMER, leaver).only::<Attach>().drop(1.0);
