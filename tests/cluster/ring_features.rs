@@ -39,6 +39,12 @@ impl Listeners {
         self.popper.send(&["BLPOP", &self.queue, "0"]).unwrap();
     }
 
+    /// Discards the invalidations that have been sent so far, and returns their number.
+    fn drain_invalidations(&mut self) -> usize {
+        self.invalidated.send(&["PING"]).unwrap();
+        std::iter::repeat_with(|| self.invalidated.reply()).take_while(|it| it[0] != "pong").count()
+    }
+
     /// Checks that each client hears of what `writer` does at another node.
     fn check(&mut self, writer: &mut RespConnection) {
         let queue = self.queue.clone();
@@ -50,9 +56,12 @@ impl Listeners {
         // A flush is correct too, but proves nothing about the feeds.
         until("an invalidation of each key", || {
             let mut cached = BTreeSet::from_iter((0..WATCHED).map(|key| format!("cached{key}")));
+            self.drain_invalidations();
             cached.iter().for_each(|key| self.tracker.ok(&format!("GET {key}")));
-            self.invalidated.send(&["PING"]).unwrap();
-            while self.invalidated.reply()[0] != "pong" {}
+            // A new ring map invalidates keys too. They are no longer tracked when they are written.
+            if self.drain_invalidations() > 0 {
+                return false;
+            }
             cached.iter().for_each(|key| writer.ok(&format!("SET {key} v")));
             while !cached.is_empty() {
                 let message = self.invalidated.reply();
