@@ -27,9 +27,12 @@ struct Router {
 
 impl Router {
     fn new() -> Router {
+        Router::with(router_config(Duration::from_secs(1)))
+    }
+
+    fn with(config: Config) -> Router {
         let ring = Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3);
-        let config =
-            Config { lifetime: Duration::from_secs(60), ..router_config(Duration::from_secs(1)) };
+        let config = Config { lifetime: Duration::from_secs(60), ..config };
         let routing = Routing::new(ME, 7, ring, config);
         Router { routing, now: Time(0), suspected: Vec::new() }
     }
@@ -422,9 +425,9 @@ fn complete_at(router: &mut Router, millis: u64) {
     assert!(verdict(&router.answer(coordinator, op, 1, recorded(Reply::Ok))).is_some());
 }
 
-#[test]
-fn high_latency_doubles_only_the_first_wait_for_a_live_coordinator() {
-    let (mut router, replicas) = (Router::new(), Router::replicas("x"));
+/// When and where the last of 20 requests is retried, while one of the others completes every 50 ms.
+fn retries_of_a_queued_request(mut router: Router) -> Vec<(u64, NodeId)> {
+    let replicas = Router::replicas("x");
     let ops: Vec<_> = (0..20).map(|_| router.submit("x", set_nx()).0).collect();
     let mut retries = Vec::new();
     for (op, millis) in ops.iter().zip((50..1_000).step_by(50)) {
@@ -435,7 +438,19 @@ fn high_latency_doubles_only_the_first_wait_for_a_live_coordinator() {
         let sent = requests(&router.wake_at(millis)).into_iter();
         retries.extend(sent.filter(|(_, it)| it.op == ops[19]).map(|(to, _)| (millis, to)));
     }
+    retries
+}
+
+#[test]
+fn high_latency_doubles_only_the_first_wait_for_a_live_coordinator() {
+    let (retries, replicas) = (retries_of_a_queued_request(Router::new()), Router::replicas("x"));
     assert_eq!(retries, [(500, replicas[1]), (750, replicas[2])]);
+}
+
+#[test]
+fn high_latency_does_not_delay_a_retry_with_chains() {
+    let router = Router::with(Config { chains: true, ..router_config(Duration::from_secs(1)) });
+    assert_eq!(retries_of_a_queued_request(router)[0], (250, Router::replicas("x")[1]));
 }
 
 #[test]
