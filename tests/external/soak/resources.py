@@ -1,4 +1,4 @@
-"""The resource usage of a node, from Linux's /proc and from its data directory."""
+"""The resource usage of the nodes and the host, from Linux's /proc and from the data directories."""
 
 import contextlib
 import os
@@ -13,6 +13,17 @@ FILES = "open files"
 
 def process_status(pid: int, field: str) -> str:
     return Path(f"/proc/{pid}/status").read_text().split(f"\n{field}:")[1].split()[0]
+
+
+def processor_seconds(pid: int) -> float:
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
+def steal_seconds() -> float:
+    """The time that an average core of this virtual machine has waited for the hypervisor."""
+    ticks = int(Path("/proc/stat").read_text().split()[8])
+    return ticks / os.sysconf("SC_CLK_TCK") / os.sysconf("SC_NPROCESSORS_ONLN")
 
 
 def allocated_mib(directory: Path) -> float:
