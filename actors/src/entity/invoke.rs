@@ -218,8 +218,7 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
         let effects = cx.into_effects().map_err(|(why, cause)| {
             HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, cause))
         })?;
-        let state =
-            encoding::encode_with_defaults(&state, check_decoding::<E>, decode_without::<E>);
+        let state = encoding::encode_state(&state, handling.state.map(|(_, old)| &old[..]));
         Ok(Handled {
             state: Some(state.map_err(|why| unencodable::<E>(handling, "state", &why))?),
             reply: encoded_reply::<E, _>(handling, &reply)?,

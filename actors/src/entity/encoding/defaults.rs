@@ -3,14 +3,15 @@
 //! Only the writer's type knows a field's default, which may be `Some(10)` while the field is `None`.
 //! The writer therefore decodes its value without a field, and lists the field in the schema if the
 //! value is the same. It tries only fields that are encoded as zeros: `None`, 0, `false`, an empty
-//! string or collection, a first variant, and structs of these.
+//! string or collection, a first variant, and structs of these. The verdict on a field then
+//! depends only on the type and the schema, and is cached. That excludes a type that is read
+//! through another one, as with `#[serde(from)]`, which can compute a field from the others.
 
 use super::{
-    MARKER, decode_exactly, reader,
-    schema::{self, Field, Kind, Schema},
+    MARKER, StackLimit, decode_exactly, reader, schema, tracer::Trace, verdicts::Question,
 };
 use serde::{Serialize, de::DeserializeOwned};
-use std::collections::BTreeMap;
+use std::any::type_name;
 
 /// Each try decodes the whole value, so the tries of one value end after this many bytes.
 const DECODED_BYTES_MAX: usize = 256 << 10;
@@ -28,35 +29,43 @@ pub fn decode_without<T: DeserializeOwned>(bytes: &[u8], position: usize, name: 
         return decode_exactly(bytes).ok();
     }
     let (value, schema) = schema::split(bytes)?;
-    reader::read(value, schema, Some((position, name))).ok()
+    reader::read(value, schema, Some((position, name)), StackLimit::NONE).ok()
 }
 
-/// Adds the list to a stored value. Returns `None` if the list is empty.
-pub(super) fn list<T: Serialize>(bytes: &[u8], decode: DecodeWithout<T>) -> Option<Vec<u8>> {
-    let (value, schema) = schema::split(bytes).filter(|(value, _)| value.contains(&0))?;
-    let schema = Schema::parse(schema)?;
-    if !schema.shapes.iter().any(|shape| shape.kind == Kind::Struct) {
-        return None;
-    }
-    let mut fields: BTreeMap<Field<'_>, bool> = BTreeMap::new();
-    reader::for_each_field(value, &schema, |field, encoded| {
-        *fields.entry(field).or_insert(true) &= encoded.iter().all(|byte| *byte == 0);
-    })
-    .ok()?;
+/// Adds the list to the schema of a stored value, unless the list is empty.
+pub(super) fn list<T: Serialize>(bytes: &mut Vec<u8>, trace: &Trace, decode: DecodeWithout<T>) {
+    let parts = schema::split(bytes).filter(|(value, _)| value.contains(&0));
+    let Some((value, _)) = parts.filter(|_| !trace.zero_fields.is_empty()) else { return };
     // A new field is usually the last one.
-    let zeros = fields.into_iter().rev().filter_map(|(field, is_zero)| is_zero.then_some(field));
+    let zeros = trace.zero_fields.iter().rev().copied();
     let mut defaults = Vec::from_iter(zeros.take(TRIES_MIN.max(DECODED_BYTES_MAX / value.len())));
+    let shape = Question::new(("default", decode as usize, type_name::<T>(), trace.canonical()));
+    // `None` if the value cannot be decoded without the field.
+    let is_same_without = |position, name| {
+        let again = postcard::to_stdvec(&decode(bytes, position, name)?).ok();
+        Some(again.is_some_and(|again| again.len() == value.len() && sum(&again) == sum(value)))
+    };
     defaults.retain(|&(position, name)| {
-        let again = decode(bytes, position, name).and_then(|it| postcard::to_stdvec(&it).ok());
-        again.is_some_and(|again| again.len() == value.len() && sum(&again) == sum(value))
+        let question = Question::new((shape, position, name));
+        question.verdict().unwrap_or_else(|| {
+            reader::STRUCTS_READ.take();
+            let is_same = is_same_without(position, name);
+            let is_traced = |read: &&str| trace.types.iter().any(|traced| traced.contains(read));
+            let is_general = reader::STRUCTS_READ.take().iter().all(is_traced)
+                // This value may change in any decoding.
+                && (is_same != Some(false) || is_same_without(usize::MAX, "") == Some(true));
+            let is_default = is_same == Some(true);
+            if is_general { question.decide(is_default) } else { is_default }
+        })
     });
     if defaults.is_empty() {
-        return None;
+        return;
     }
     defaults.reverse();
     let mut listed = value.to_vec();
-    schema::append(&mut listed, &schema.shapes, &defaults)?;
-    Some(listed)
+    if schema::append(&mut listed, &trace.shapes, &defaults).is_some() {
+        *bytes = listed;
+    }
 }
 
 /// Any other value in place of zeros raises the sum, and another order of a hash map does not.

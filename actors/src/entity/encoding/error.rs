@@ -1,6 +1,7 @@
 //! The error of decoding a state or a message.
 
 use serde::de;
+use simpledynamo_data::entity::RefusalCause;
 use std::fmt;
 
 #[derive(Debug)]
@@ -15,6 +16,10 @@ pub(in crate::entity) struct DecodeError {
 impl DecodeError {
     pub(in crate::entity) fn new(text: impl fmt::Display) -> DecodeError {
         DecodeError { text: text.to_string(), is_unknown_name: false, would_misread: false }
+    }
+
+    pub(in crate::entity) fn cause(&self) -> RefusalCause {
+        if self.is_unknown_name { RefusalCause::UnknownName } else { RefusalCause::Failure }
     }
 
     pub(super) fn unknown(what: &str, name: &str) -> DecodeError {

@@ -6,9 +6,13 @@
 //!
 //! Another version of its type may read a value, so it is followed by its [`schema`], and is read by
 //! names. Older versions, and migrations that call postcard, ignore those trailing bytes.
+//!
+//! Writing takes three passes over a value: a trace, the encoding, and a check that it can be read.
+//! All other checks have [cached verdicts](verdicts).
 
 mod defaults;
 mod error;
+mod json;
 mod reader;
 mod scanner;
 mod schema;
@@ -16,9 +20,11 @@ mod stack;
 #[cfg(test)]
 mod tests;
 mod tracer;
+mod verdicts;
 
 pub use defaults::{DecodeWithout, decode_without};
 pub(super) use error::DecodeError;
+pub use json::to_json;
 pub use scanner::{NamedFormat, check_unchanged};
 pub(super) use stack::VALUE_STACK_BYTES;
 
@@ -26,7 +32,9 @@ use parking_lot::RwLock;
 use postcard::de_flavors::Slice;
 use serde::{Serialize, de::DeserializeOwned};
 use stack::{LimitedInput, StackLimit, TOO_DEEP};
-use std::{cell::Cell, collections::BTreeMap};
+use std::{any::type_name, cell::Cell, collections::BTreeMap};
+use tracer::Trace;
+use verdicts::Question;
 
 /// Starts a MessagePack value. It is an invalid varint, so that older versions fail to decode it.
 const MARKER: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffMP1";
@@ -103,7 +111,7 @@ fn take<T: DeserializeOwned>(bytes: &[u8], stack: StackLimit) -> Result<(T, bool
         return take_without_schema(bytes, stack);
     };
     let Some(named) = value.strip_prefix(MARKER) else {
-        return Ok((reader::read(value, schema, None)?, true));
+        return Ok((reader::read(value, schema, None, stack)?, true));
     };
     match read_named(named)? {
         (_, Some(field)) => Err(DecodeError::unknown("field", &field)),
@@ -137,22 +145,44 @@ fn read_named<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<String>), 
     Ok((value?, ignored))
 }
 
-/// Encodes a value with its schema. A hand-written `Deserialize` that reads other types than were
-/// written cannot use one, and gets none.
-fn encode_stored<T: Serialize + ?Sized>(value: &T, check: DecodeCheck) -> Result<Vec<u8>, String> {
+/// Encodes a value in postcard with its schema, if both can be read back. Most values can.
+/// `check` must decode the type `T`: another one may fit only some values of a shape.
+fn encode_traced<T: Serialize + ?Sized>(value: &T, check: DecodeCheck) -> Option<(Vec<u8>, Trace)> {
+    let trace = tracer::trace(value)?;
+    let mut bytes = positional(value)?;
+    schema::append(&mut bytes, &trace.shapes, &[])?;
+    let (plain, _) = schema::split(&bytes)?;
+    // A failure may be that of one value, so it is not stored.
+    let question = Question::new(("positional", check as usize, trace.canonical()));
+    let is_positional =
+        question.verdict().is_some() || (check(plain) == Ok(true) && question.decide(true));
+    (is_positional && check(&bytes).is_ok()).then_some((bytes, trace))
+}
+
+/// Encodes a value with its schema, and returns its trace if the schema has one. A hand-written
+/// `Deserialize` that reads other types than were written cannot use a schema, and gets none.
+fn encode_stored<T: Serialize + ?Sized>(
+    value: &T,
+    check: DecodeCheck,
+) -> Result<(Vec<u8>, Option<Trace>), String> {
     let mut bytes = encode(value, check)?;
     let length = bytes.len();
     // MessagePack has the names already.
-    let schema = if bytes.starts_with(MARKER) { Some(Vec::new()) } else { tracer::trace(value) };
-    if schema.and_then(|schema| schema::append(&mut bytes, &schema, &[])).is_none()
-        || check(&bytes).is_err()
-    {
-        bytes.truncate(length);
-        static WARNING: std::sync::Once = std::sync::Once::new();
-        let name = std::any::type_name::<T>();
-        WARNING.call_once(|| log::warn!("{name} does not read the names that it writes, so any edit of it needs a new version"));
+    let trace =
+        if bytes.starts_with(MARKER) { Some(Trace::default()) } else { tracer::trace(value) };
+    let appended = trace.as_ref().and_then(|trace| schema::append(&mut bytes, &trace.shapes, &[]));
+    if appended.is_some() && check(&bytes).is_ok() {
+        return Ok((bytes, trace));
     }
-    Ok(bytes)
+    bytes.truncate(length);
+    static WARNING: std::sync::Once = std::sync::Once::new();
+    let name = type_name::<T>();
+    WARNING.call_once(|| {
+        log::warn!(
+            "{name} does not read the names that it writes, so any edit of it needs a new version"
+        );
+    });
+    Ok((bytes, None))
 }
 
 /// Like [`encode_stored`], and the schema lists the fields that have their [`defaults`].
@@ -161,8 +191,56 @@ pub(super) fn encode_with_defaults<T: Serialize>(
     check: DecodeCheck,
     decode: DecodeWithout<T>,
 ) -> Result<Vec<u8>, String> {
-    let bytes = unchanged(encode_stored(value, check)?, value, decode)?;
-    Ok(defaults::list(&bytes, decode).unwrap_or(bytes))
+    let (bytes, trace) = match encode_traced(value, check) {
+        Some((bytes, trace)) => (bytes, Some(trace)),
+        None => encode_stored(value, check)?,
+    };
+    let mut bytes = unchanged(bytes, value, decode)?;
+    if let Some(trace) = trace {
+        defaults::list(&mut bytes, &trace, decode);
+    }
+    Ok(bytes)
+}
+
+/// Like [`encode_with_defaults`], for the state that follows `old`. If that needed MessagePack, the
+/// new one probably does too, and then skips the passes that try postcard.
+pub(super) fn encode_state<T: Serialize + DeserializeOwned>(
+    state: &T,
+    old: Option<&[u8]>,
+) -> Result<Vec<u8>, String> {
+    let check: DecodeCheck = check_decoding::<T>;
+    let general = || encode_with_defaults(state, check, decode_without::<T>);
+    if !old.is_some_and(|old| old.starts_with(MARKER)) {
+        return general();
+    }
+    let Some(parts) = scanner::parts_of_named(state, NAMED_DEPTH_MAX) else { return general() };
+    let question = Question::new(("named", check as usize, type_name::<T>(), parts));
+    if question.verdict() == Some(true)
+        && let Ok(mut bytes) = named(state)
+        && schema::append(&mut bytes, &[], &[]).is_some()
+        && check(&bytes).is_ok()
+    {
+        return Ok(bytes);
+    }
+    general().inspect(|bytes| {
+        question.decide(bytes.starts_with(MARKER));
+    })
+}
+
+/// Returns `None` if postcard fails, or if its bytes would be taken for another form.
+fn positional<T: Serialize + ?Sized>(value: &T) -> Option<Vec<u8>> {
+    postcard::to_stdvec(value).ok().filter(|it| !it.starts_with(MARKER) && !has_schema(it))
+}
+
+fn named<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, String> {
+    let mut named = MARKER.to_vec();
+    let mut output = rmp_serde::Serializer::new(&mut named).with_struct_map().with_human_readable();
+    value.serialize(&mut output).map_err(|why| why.to_string())?;
+    if has_schema(&named) {
+        // The value's own bytes end like a schema.
+        named.push(0);
+    }
+    Ok(named)
 }
 
 /// Returns a value's encoding, unless that has changed the value.
@@ -183,8 +261,7 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     check: DecodeCheck,
 ) -> Result<Vec<u8>, String> {
     let scan = scanner::scan(value, None)?;
-    let positional = (!scan.is_incomplete.get()).then(|| postcard::to_stdvec(value).ok());
-    let positional = positional.flatten().filter(|it| !it.starts_with(MARKER) && !has_schema(it));
+    let positional = (!scan.is_incomplete.get()).then(|| positional(value)).flatten();
     let readable = match positional.map(|bytes| (check(&bytes), bytes)) {
         Some((Ok(true), bytes)) => return Ok(bytes),
         Some((Ok(false), bytes)) => Some(bytes),
@@ -193,19 +270,10 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     if scan.depth.get() > NAMED_DEPTH_MAX {
         return readable.ok_or_else(|| TOO_DEEP.to_owned());
     }
-    let mut named = MARKER.to_vec();
-    let mut output = rmp_serde::Serializer::new(&mut named).with_struct_map().with_human_readable();
-    let written = value.serialize(&mut output).map_err(|why| why.to_string());
-    if has_schema(&named) {
-        // The value's own bytes end like a schema.
-        named.push(0);
-    }
-    let checked = written
-        .and_then(|()| check(&named).map_err(|why| format!("it cannot be read back: {why}")));
-    match checked {
-        Ok(_) => Ok(named),
-        Err(why) => readable.ok_or(why),
-    }
+    let checked = named(value).and_then(|bytes| {
+        check(&bytes).map(|_| bytes).map_err(|why| format!("it cannot be read back: {why}"))
+    });
+    checked.or_else(|why| readable.ok_or(why))
 }
 
 /// The path of the type that a job function takes, and its check.
@@ -232,7 +300,7 @@ pub(super) fn encode_job(name: &str, job: &impl Serialize) -> Result<Vec<u8>, St
     let check = JOB_CHECKS.read().get(name).and_then(|checks| {
         checks.iter().find(|known| known.0 == path).or(checks.last()).map(|known| known.1)
     });
-    let stored = check.and_then(|check| encode_stored(job, check).ok());
+    let stored = check.and_then(|check| encode_stored(job, check).ok()).map(|(bytes, _)| bytes);
     // The function's type need not be the handler's, so the job cannot be read back.
     unchanged(stored.map_or_else(|| encode(job, |_| Ok(true)), Ok)?, job, |_, _, _| None)
 }

@@ -4,7 +4,7 @@
 //! dropped. serde itself checks the range of an integer.
 
 use super::{
-    DecodeError,
+    DecodeError, StackLimit,
     schema::{Field, Kind, Schema, Shape},
 };
 use serde::{
@@ -15,10 +15,16 @@ use serde::{
     },
     forward_to_deserialize_any,
 };
+use std::{any::type_name, cell::RefCell, collections::BTreeSet};
 
 /// A schema may be cyclic, and its values may be empty, so their depth and number are limited.
 pub(super) const DEPTH_MAX: usize = 256;
 const VALUES_PER_BYTE_MAX: usize = 64;
+
+thread_local! {
+    /// The paths of the structs and enums whose fields were read while a field was omitted.
+    pub(super) static STRUCTS_READ: RefCell<BTreeSet<&'static str>> = const { RefCell::new(BTreeSet::new()) };
+}
 
 type Decoded<T> = Result<T, DecodeError>;
 
@@ -27,20 +33,21 @@ pub(super) fn read<T: DeserializeOwned>(
     value: &[u8],
     schema: &[u8],
     omitted: Option<Field<'_>>,
+    stack: StackLimit,
 ) -> Decoded<T> {
     let schema = Schema::parse(schema).ok_or_else(malformed)?;
-    let mut input = Input::new(value, &schema, omitted);
+    let mut input = Input { omitted, stack, ..Input::new(value, &schema) };
     let value = T::deserialize(input.reader()?)?;
     if input.rest.is_empty() { Ok(value) } else { Err(malformed()) }
 }
 
-/// Calls `on_field` with each field of each struct in the value, and with its encoding.
-pub(super) fn for_each_field<'de>(
-    value: &'de [u8],
-    schema: &'de Schema<'de>,
-    mut on_field: impl FnMut(Field<'de>, &[u8]),
-) -> Decoded<()> {
-    Input::new(value, schema, None).reader()?.skip(&mut on_field)
+/// Decodes a value without its type.
+pub(super) fn read_with<S>(value: &[u8], schema: &[u8], seed: S) -> Decoded<()>
+where
+    S: for<'de> DeserializeSeed<'de, Value = ()>,
+{
+    let schema = Schema::parse(schema).ok_or_else(malformed)?;
+    seed.deserialize(Input::new(value, &schema).reader()?)
 }
 
 #[cold]
@@ -54,12 +61,14 @@ struct Input<'de> {
     omitted: Option<Field<'de>>,
     rest: &'de [u8],
     budget: usize,
+    stack: StackLimit,
 }
 
 impl<'de> Input<'de> {
-    fn new(value: &'de [u8], schema: &'de Schema<'de>, omitted: Option<Field<'de>>) -> Input<'de> {
+    fn new(value: &'de [u8], schema: &'de Schema<'de>) -> Input<'de> {
         let budget = (value.len() + schema.encoded_bytes).saturating_mul(VALUES_PER_BYTE_MAX);
-        Input { shapes: &schema.shapes, defaults: &schema.defaults, omitted, rest: value, budget }
+        let Schema { shapes, defaults, .. } = schema;
+        Input { shapes, defaults, omitted: None, rest: value, budget, stack: StackLimit::NONE }
     }
 
     fn reader(&mut self) -> Decoded<Reader<'_, 'de>> {
@@ -85,8 +94,8 @@ impl<'a, 'de> Reader<'a, 'de> {
 
     #[inline]
     fn into_part(self, index: usize) -> Decoded<Self> {
-        let part =
-            self.shape.part(index).filter(|_| self.depth < DEPTH_MAX).ok_or_else(malformed)?;
+        let has_room = self.depth < DEPTH_MAX && !self.input.stack.is_exceeded();
+        let part = self.shape.part(index).filter(|_| has_room).ok_or_else(malformed)?;
         let shape = self.input.shapes.get(part.shape).ok_or_else(malformed)?;
         self.input.budget = self.input.budget.checked_sub(1).ok_or_else(malformed)?;
         Ok(Reader { input: self.input, shape, name: part.name, depth: self.depth + 1 })
@@ -98,36 +107,26 @@ impl<'a, 'de> Reader<'a, 'de> {
             .into_part(index)
     }
 
-    fn skip(mut self, on_field: &mut dyn FnMut(Field<'de>, &[u8])) -> Decoded<()> {
+    fn skip(mut self) -> Decoded<()> {
         let kind = self.shape.kind;
         match kind {
             Kind::Option | Kind::Seq | Kind::Map => {
                 // The tag of an option is also its length.
                 let length: usize = self.take()?;
                 for _ in 0..length {
-                    self.part(0)?.skip(on_field)?;
+                    self.part(0)?.skip()?;
                     if kind == Kind::Map {
-                        self.part(1)?.skip(on_field)?;
+                        self.part(1)?.skip()?;
                     }
                 }
                 Ok(())
             }
             Kind::Tuple | Kind::Struct => {
-                for index in 0..self.shape.parts.len() {
-                    let before = self.input.rest;
-                    let part = self.part(index)?;
-                    let name = part.name;
-                    part.skip(on_field)?;
-                    if kind == Kind::Struct {
-                        let (bytes, _) = before.split_at(before.len() - self.input.rest.len());
-                        on_field((index, name), bytes);
-                    }
-                }
-                Ok(())
+                (0..self.shape.parts.len()).try_for_each(|index| self.part(index)?.skip())
             }
             Kind::Enum => {
                 let index = self.take()?;
-                self.into_part(index)?.skip(on_field)
+                self.into_part(index)?.skip()
             }
             _ => self.deserialize_any(IgnoredAny).map(drop),
         }
@@ -205,6 +204,9 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Decoded<V::Value> {
+        if self.input.omitted.is_some() {
+            STRUCTS_READ.with_borrow_mut(|types| types.insert(type_name::<V::Value>()));
+        }
         let is_complete = self.input.omitted.is_none_or(|(at, name)| fields.get(at) != Some(&name));
         match self.shape.kind {
             Kind::Struct
@@ -310,7 +312,7 @@ impl<'de> Parts<'_, 'de> {
             if !is_dropped && self.reader.input.omitted != Some(field) {
                 return Ok(Some(name));
             }
-            self.reader.part(self.next)?.skip(&mut |_, _| ())?;
+            self.reader.part(self.next)?.skip()?;
             self.next += 1;
         }
         Ok(None)

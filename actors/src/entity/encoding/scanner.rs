@@ -3,7 +3,13 @@
 
 use super::stack::{StackLimit, TOO_DEEP};
 use serde::{Serialize, Serializer, ser};
-use std::{cell::Cell, fmt::Error};
+use std::{
+    any::type_name,
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    fmt::Error,
+    hash::Hash,
+};
 
 /// An encoding that writes `Some(x)` as `x`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +50,9 @@ pub fn check_unchanged<T: Serialize>(
     .to_owned())
 }
 
+/// The address and length of a name, which compare faster than its text.
+type NameAddress = (usize, usize);
+
 pub(super) struct Scan {
     /// `None` for postcard.
     format: Option<NamedFormat>,
@@ -55,6 +64,8 @@ pub(super) struct Scan {
     pub(super) depth: Cell<usize>,
     /// The options and floats that cannot be told from another value.
     ambiguous_parts: Cell<usize>,
+    /// The names of the types and variants, each with that of its field, if they are wanted.
+    names: Option<RefCell<BTreeSet<[NameAddress; 2]>>>,
 }
 
 /// Fails only if the value nests too deeply.
@@ -62,23 +73,47 @@ pub(super) fn scan<T: Serialize + ?Sized>(
     value: &T,
     format: Option<NamedFormat>,
 ) -> Result<Scan, String> {
-    let scan = Scan {
-        format,
-        stack: StackLimit::for_writing(),
-        is_too_deep: Cell::new(false),
-        is_incomplete: Cell::new(false),
-        depth: Cell::new(0),
-        ambiguous_parts: Cell::new(0),
-    };
-    if value.serialize(Scanner { scan: &scan, depth: 0, options: 0 }).is_err() {
-        scan.is_incomplete.set(true);
+    Scan::new(format).of(value)
+}
+
+/// Summarizes the types and variants in a value, which decide whether postcard can read it. Returns
+/// `None` unless MessagePack certainly keeps the value.
+pub(super) fn parts_of_named<T: Serialize>(
+    value: &T,
+    depth_max: usize,
+) -> Option<impl Hash + use<T>> {
+    let names = Some(RefCell::default());
+    let scan = Scan { names, ..Scan::new(Some(NamedFormat::MessagePack)) }.of(value).ok()?;
+    let is_kept = scan.ambiguous_parts.get() == 0 && scan.depth.get() <= depth_max;
+    is_kept.then(|| (scan.is_incomplete.get(), scan.names.map(RefCell::into_inner)))
+}
+
+impl Scan {
+    fn new(format: Option<NamedFormat>) -> Scan {
+        Scan {
+            format,
+            stack: StackLimit::for_writing(),
+            is_too_deep: Cell::new(false),
+            is_incomplete: Cell::new(false),
+            depth: Cell::new(0),
+            ambiguous_parts: Cell::new(0),
+            names: None,
+        }
     }
-    if scan.is_too_deep.get() { Err(TOO_DEEP.to_owned()) } else { Ok(scan) }
+
+    fn of<T: Serialize + ?Sized>(self, value: &T) -> Result<Scan, String> {
+        if value.serialize(Scanner { scan: &self, field: "", depth: 0, options: 0 }).is_err() {
+            self.is_incomplete.set(true);
+        }
+        if self.is_too_deep.get() { Err(TOO_DEEP.to_owned()) } else { Ok(self) }
+    }
 }
 
 #[derive(Clone, Copy)]
 struct Scanner<'a> {
     scan: &'a Scan,
+    /// The innermost named field.
+    field: &'static str,
     depth: usize,
     /// The number of `Some`s that directly enclose this value.
     options: usize,
@@ -101,6 +136,19 @@ impl Scanner<'_> {
         let depth = self.depth + 1;
         self.scan.depth.set(self.scan.depth.get().max(depth));
         Scanner { depth, options: 0, ..self }.checked()
+    }
+
+    #[inline]
+    fn with_name(self, name: &'static str) -> Self {
+        if let Some(names) = &self.scan.names {
+            names.borrow_mut().insert([self.field, name].map(|it| (it.as_ptr().addr(), it.len())));
+        }
+        self
+    }
+
+    #[inline]
+    fn part<T: Serialize + ?Sized>(self, value: &T) -> ScanResult {
+        value.serialize(self.with_name(type_name::<T>()))
     }
 
     fn add_ambiguous(self, parts: usize) {
@@ -146,9 +194,27 @@ impl Serializer for Scanner<'_> {
 
     compounds! {
         serialize_seq(Option<usize>), serialize_map(Option<usize>), serialize_tuple(usize),
-        serialize_tuple_struct(&'static str, usize), serialize_struct(&'static str, usize),
-        serialize_tuple_variant(&'static str, u32, &'static str, usize),
-        serialize_struct_variant(&'static str, u32, &'static str, usize)
+        serialize_tuple_struct(&'static str, usize), serialize_struct(&'static str, usize)
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        _: &str,
+        _: u32,
+        name: &'static str,
+        _: usize,
+    ) -> ScanResult<Self> {
+        self.with_name(name).nested()
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: &str,
+        _: u32,
+        name: &'static str,
+        _: usize,
+    ) -> ScanResult<Self> {
+        self.with_name(name).nested()
     }
 
     fn serialize_f32(self, float: f32) -> ScanResult {
@@ -176,7 +242,7 @@ impl Serializer for Scanner<'_> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> ScanResult {
-        value.serialize(Scanner { options: self.options + 1, ..self }.checked()?)
+        Scanner { options: self.options + 1, ..self }.checked()?.part(value)
     }
 
     fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> ScanResult
@@ -190,11 +256,11 @@ impl Serializer for Scanner<'_> {
         self,
         _: &'static str,
         _: u32,
-        _: &'static str,
+        name: &'static str,
         value: &T,
     ) -> ScanResult {
         // MessagePack's decoder counts no level here.
-        value.serialize(Scanner { options: 0, ..self }.checked()?)
+        Scanner { options: 0, ..self }.checked()?.with_name(name).part(value)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -204,13 +270,13 @@ impl Serializer for Scanner<'_> {
 
 /// Implements a trait for compound values, whose methods each scan one part.
 macro_rules! scan_parts {
-    ($name:ident: $($method:ident($($key:ty)?)),+ $(; $skip:ident)?) => {
+    ($name:ident: $($method:ident($($key:ident)?)),+ $(; $skip:ident)?) => {
         impl ser::$name for Scanner<'_> {
             type Ok = ();
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? part: &T) -> ScanResult {
-                part.serialize(*self)
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $($key: &'static str,)? part: &T) -> ScanResult {
+                Scanner { $(field: $key,)? ..*self }.part(part)
             })+
 
             $(fn $skip(&mut self, _: &'static str) -> ScanResult {
@@ -230,5 +296,5 @@ scan_parts!(SerializeTuple: serialize_element());
 scan_parts!(SerializeTupleStruct: serialize_field());
 scan_parts!(SerializeTupleVariant: serialize_field());
 scan_parts!(SerializeMap: serialize_key(), serialize_value());
-scan_parts!(SerializeStruct: serialize_field(&'static str); skip_field);
-scan_parts!(SerializeStructVariant: serialize_field(&'static str); skip_field);
+scan_parts!(SerializeStruct: serialize_field(name); skip_field);
+scan_parts!(SerializeStructVariant: serialize_field(name); skip_field);

@@ -244,7 +244,8 @@ proptest! {
                 damaged[at % bytes.len()] = if byte < 192 { byte % 24 } else { byte };
             }
             let _ = decode_exactly::<(Vec<OldLine>, Tree)>(&damaged);
-            let _ = defaults::list(&damaged, decode_without::<(Vec<Line>, Tree)>);
+            let _ = decode_without::<(Vec<Line>, Tree)>(&damaged, 0, "coupon");
+            assert!(to_json(&damaged, 100).is_none_or(|json| json.len() < 1_000));
         }
     }
 }
@@ -278,4 +279,140 @@ fn a_value_that_is_written_can_be_read_in_a_dry_run() {
         }
     };
     assert!(levels > 5_000 && refusal == TOO_DEEP, "{levels}: {refusal}");
+}
+
+#[test]
+fn a_value_is_shown_without_its_type() {
+    let value =
+        (Old { role: OldRole::Banned, karma: 3, mail: None }, tree(0), [(1_u8, "\"".to_owned())]);
+    let json = r#"[{"role": "Banned", "karma": 3, "mail": null}, {"Leaf": [[127, 0, 0, 1], "é"]}, [[1, "\""]]]"#;
+    assert_eq!(to_json(&stored(&value), 1_000).unwrap(), json);
+    assert_eq!(to_json(&stored(&value), 8).unwrap(), "[{\"role\": …");
+    assert_eq!(to_json(&stored(&vec![Tagged::New]), 100).unwrap(), r#"[{"kind": "New"}]"#);
+}
+
+thread_local!(static PASSES: Cell<usize> = const { Cell::new(0) });
+
+/// Counts how often it is encoded or decoded.
+#[derive(Debug, PartialEq)]
+struct Counted;
+
+impl Serialize for Counted {
+    fn serialize<S: serde::Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        PASSES.set(PASSES.get() + 1);
+        output.serialize_u8(1)
+    }
+}
+
+impl<'de> Deserialize<'de> for Counted {
+    fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Counted, D::Error> {
+        PASSES.set(PASSES.get() + 1);
+        u8::deserialize(input).map(|_| Counted)
+    }
+}
+
+#[test]
+fn a_message_takes_four_passes_over_a_state_of_a_known_shape() {
+    fn fewest_passes<T: Serialize + DeserializeOwned>(state: T) -> Option<usize> {
+        let old = stored(&state);
+        // Another test may hold the lock of the cache.
+        let messages = (0..20).map(|_| {
+            PASSES.set(0);
+            let new = encode_state(&decode_exactly::<T>(&old).unwrap(), Some(&old));
+            assert_eq!(new.unwrap(), old, "a verdict has changed the encoding");
+            PASSES.get()
+        });
+        messages.min()
+    }
+    assert_eq!(fewest_passes((Counted, vec![line(0, false)])), Some(4));
+    assert_eq!(fewest_passes((Counted, vec![Tagged::New])), Some(4));
+    assert_eq!(
+        fewest_passes((Counted, Sparse { first: vec![], second: 1, third: vec![] })),
+        Some(4)
+    );
+}
+
+/// An older program can drop a field only from postcard.
+#[test]
+fn a_state_returns_to_postcard_when_it_can() {
+    let named = stored(&vec![Tagged::New]);
+    for (state, is_named) in [(vec![Tagged::New], true), (vec![], false)].iter().cycle().take(4) {
+        assert_eq!(encode_state(state, Some(&named)).unwrap().starts_with(MARKER), *is_named);
+    }
+    let ambiguous = |inner| (Tagged::New, Some::<Option<u8>>(inner));
+    assert!(encode_state(&ambiguous(Some(1)), Some(&named)).is_ok());
+    assert!(encode_state(&ambiguous(None), Some(&named)).is_err());
+}
+
+#[test]
+fn fields_of_zeros_are_those_of_postcard() {
+    types! {
+        struct All {
+            a: i8, b: f32, c: bool, d: String, e: Option<u8>, f: Vec<u8>, g: Role, h: (u8, ()),
+            i: BTreeMap<u8, u8>, j: Result<u8, u8>,
+        }
+    }
+    let zeros = |value: &All| tracer::trace(value).unwrap().zero_fields.len();
+    assert_eq!(zeros(&postcard::from_bytes(&[0; 14]).unwrap()), 10);
+    let (d, f, i) = ("\0".to_owned(), vec![0], [(0, 0)].into());
+    let all = All {
+        a: -1,
+        b: -0.0,
+        c: true,
+        d,
+        e: Some(0),
+        f,
+        g: Role::Banned,
+        h: (1, ()),
+        i,
+        j: Err(0),
+    };
+    assert_eq!(zeros(&all), 0);
+}
+
+#[test]
+fn a_default_that_depends_on_other_fields_is_tried_for_each_value() {
+    types! {
+        struct Stored { total: u8, #[serde(default = "unknown")] open: u8 }
+        #[serde(from = "Stored")] struct Account { total: u8, open: u8 }
+        struct OldAccount { total: u8 }
+    }
+    fn unknown() -> u8 {
+        u8::MAX
+    }
+    impl From<Stored> for Account {
+        fn from(Stored { total, open }: Stored) -> Account {
+            Account { total, open: if open == unknown() { total } else { open } }
+        }
+    }
+    for total in [0, 5, 0] {
+        let older = decode_exactly::<OldAccount>(&stored(&Account { total, open: 0 }));
+        assert_eq!(older.is_ok(), total == 0);
+    }
+}
+
+#[test]
+fn the_order_of_variants_does_not_change_a_shape() {
+    let shape = |roles: &[Role]| Question::new(tracer::trace(roles).unwrap().canonical());
+    assert!(shape(&[Role::Guest, Role::Banned]) == shape(&[Role::Banned, Role::Guest]));
+    assert!(shape(&[Role::Guest, Role::Banned]) != shape(&[Role::Guest, Role::Moderator]));
+}
+
+#[test]
+fn a_job_is_encoded_the_same_after_other_jobs() {
+    register_job::<u8>("narrow");
+    let [first, _, again] = [200_u32, 5, 200].map(|job| encode_job("narrow", &job));
+    assert_eq!(first, again);
+}
+
+#[test]
+fn a_field_that_inspects_its_input_needs_names_only_while_it_has_a_value() {
+    fn any<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Option<u64>, D::Error> {
+        Ok(Option::<serde_json::Value>::deserialize(input)?.and_then(|id| id.as_u64()))
+    }
+    types! { struct Lenient { count: u64, #[serde(deserialize_with = "any")] id: Option<u64> } }
+    for id in [Some(1), Some(1), None] {
+        let bytes = encode_state(&Lenient { count: 1, id }, Some(MARKER)).unwrap();
+        assert_eq!(bytes.starts_with(MARKER), id.is_some());
+    }
 }
