@@ -45,6 +45,7 @@
 //! | To | Use |
 //! |---|---|
 //! | define an entity | [`entity!`], [`Handle`], [`Look`], [`Cx`] |
+//! | give an entity many rows | [`Table`], [`Rows`] |
 //! | join a cluster or connect to one | [`Ring`], [`Joining`] |
 //! | give your program `up`, `node` and the other subcommands | `program`, with the feature `cli` |
 //! | send messages and watch state | [`EntityRef`], [`EntityWatch`] |
@@ -92,6 +93,11 @@ pub mod types;
 #[doc = include_str!("../docs/actors.md")]
 struct ActorsGuide;
 
+/// Compiles and runs the examples of `docs/tables.md`.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/tables.md")]
+struct TablesGuide;
+
 /// Compiles and runs the examples of `docs/topics.md`.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/topics.md")]
@@ -116,7 +122,10 @@ pub use api::{
 pub use cli::program;
 pub use simpledynamo_actors::{
     entity,
-    entity::{Answer, Cx, DryRuns, Entity, Handle, Look, Published, SelfRestart, Topic, TopicGap},
+    entity::{
+        Answer, Cx, DryRuns, Entity, Handle, Loaded, Look, Published, Rows, SelfRestart, Table,
+        TableKey, Topic, TopicGap, Unloaded,
+    },
 };
 #[doc(hidden)]
 pub use simpledynamo_config::{self as config, common, tls, users};

@@ -232,11 +232,12 @@ fn decoding_error(types: EntityTypes, key: &Key, state: &VersionedState) -> Opti
         waiter: Waiter::Unlimited,
         is_suspect: false,
         span: SpanId::NONE,
+        rows: None,
     };
     let why = match (message.handle)(&handling).err()? {
         HandlingError::Refused(refusal) => refusal.text.split_once(": its state ")?.1.to_owned(),
         HandlingError::Newer => format!("has version {}, not {}", state.version, entity.version),
-        HandlingError::Slow => return None,
+        HandlingError::Slow | HandlingError::NeedsRows(_) => return None,
     };
     Some(format!("{key}: its state {why}"))
 }

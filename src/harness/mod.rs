@@ -48,7 +48,7 @@ mod tests;
 pub use deploy::Version;
 pub use scenario::Scenario;
 #[doc(inline)]
-pub use simpledynamo_actors::entity::testing::{Effects, HandlerTest, TimerEffect};
+pub use simpledynamo_actors::entity::testing::{Effects, HandlerTest, Tables, TimerEffect};
 pub use simpledynamo_actors::harness::*;
 pub use simulation::Simulation;
 pub use snapshot::Entities;

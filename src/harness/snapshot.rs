@@ -3,7 +3,7 @@
 use super::observations::{ActorView, Change, Observation};
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::entity::{self, Entity, EntityTypes, Topic};
+use simpledynamo_actors::entity::{self, Entity, EntityTypes, Topic, testing::Tables};
 use simpledynamo_data::entity::{EntitySnapshot, names};
 use simpledynamo_protocol::{
     checker::{
@@ -19,13 +19,14 @@ const MESSAGES_SHOWN: usize = 10;
 /// The most characters of one message or view in a report.
 const CHARS_MAX: usize = 200;
 
-/// The states of all entities at one instant. An atomic call has changed all of its entities or
+/// The states and tables of all entities at one instant. An atomic call has changed all of its entities or
 /// none, and a message has been handled only if its sender's change is included. The topics and
 /// the observed remote actors are part of the same cut.
 #[derive(Clone)]
 pub struct Entities {
     types: EntityTypes,
     states: BTreeMap<Key, VersionedState>,
+    tables: BTreeMap<Key, Tables>,
     /// Positions and JSON.
     topics: BTreeMap<Key, Vec<(u64, Bytes)>>,
     /// By name and node.
@@ -37,6 +38,7 @@ impl Entities {
         let mut entities = Entities {
             types,
             states: BTreeMap::new(),
+            tables: BTreeMap::new(),
             topics: BTreeMap::new(),
             actors: BTreeMap::new(),
         };
@@ -46,13 +48,14 @@ impl Entities {
         entities
     }
 
-    /// Returns whether the step has changed a state.
-    pub(super) fn apply(&mut self, SerialStep { key, state, .. }: &SerialStep) -> bool {
+    /// Returns whether the step has changed a state or a row.
+    pub(super) fn apply(&mut self, SerialStep { key, state, tables, .. }: &SerialStep) -> bool {
         let before = match state {
             Some(state) => self.states.insert(key.clone(), state.clone()),
             None => self.states.remove(key),
         };
-        before != *state
+        let old_tables = self.tables.insert(key.clone(), Tables(tables.clone()));
+        before != *state || old_tables.unwrap_or_default().0 != *tables
     }
 
     pub(super) fn states(&self) -> &BTreeMap<Key, VersionedState> {
@@ -107,6 +110,16 @@ impl Entities {
     pub fn get<E: Entity>(&self, name: &str) -> E {
         self.assert_registered::<E>();
         self.states.get(&entity::key::<E>(name)).map_or_else(E::default, decode)
+    }
+
+    /// Returns an entity's tables, which are empty if the entity does not exist.
+    ///
+    /// # Panics
+    /// If the type is not registered.
+    #[must_use]
+    pub fn tables<E: Entity>(&self, name: &str) -> Tables {
+        self.assert_registered::<E>();
+        self.tables.get(&entity::key::<E>(name)).cloned().unwrap_or_default()
     }
 
     /// Returns the existing entities of a type by name.
@@ -179,13 +192,15 @@ fn decode<E: Entity>(state: &VersionedState) -> E {
     entity::state(&snapshot).unwrap_or_else(|why| panic!("{why}"))
 }
 
-/// One line for each entity, with its state as JSON.
+/// One line for each entity, with its state as JSON and the sizes of its tables.
 impl fmt::Debug for Entities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let width = self.states.keys().map(|key| key.len()).max().unwrap_or(0);
         self.states.iter().try_for_each(|(key, state)| {
             let state = describe_state(self.types, key, &Some(state.clone()));
-            writeln!(f, "  {:width$}  {state}", key.to_string())
+            let tables = self.tables.get(key).filter(|it| **it != Tables::default());
+            let tables = tables.map(|it| format!("  rows: {it:?}")).unwrap_or_default();
+            writeln!(f, "  {:width$}  {state}{tables}", key.to_string())
         })
     }
 }

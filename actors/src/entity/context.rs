@@ -1,6 +1,9 @@
 //! A handler's context: it collects the messages, jobs and timers that commit with the new state.
 
-use super::{Answer, Entity, Handle, Published, Takes, Topic, Unwritable, encoding};
+use super::{
+    Answer, Entity, Handle, Published, Rows, Table, TableKey, Takes, Topic, Unwritable, encoding,
+    table::TableRun,
+};
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::common::splitmix;
@@ -17,7 +20,8 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A handler's context: the entity's name, the time, and methods for messages, jobs and timers.
+/// A handler's context: the entity's name, the time, and methods for tables, messages, jobs and
+/// timers.
 #[derive(Debug)]
 pub struct Cx<E: ?Sized> {
     /// The entity's name, without the type prefix.
@@ -26,6 +30,7 @@ pub struct Cx<E: ?Sized> {
     /// the nodes' clocks differ.
     pub now: WallMillis,
     effects: Handled,
+    tables: TableRun,
     bodies: Interner,
     /// The state of the random number generator. A read-only handler can draw numbers, too.
     rng: AtomicU64,
@@ -42,7 +47,10 @@ fn millis(span: Duration) -> u64 {
 }
 
 impl<E: Entity> Cx<E> {
-    pub(super) fn new(&Handling { name, now, span, state, .. }: &Handling<'_>) -> Cx<E> {
+    pub(super) fn new(
+        &Handling { name, now, span, state, .. }: &Handling<'_>,
+        tables: &TableRun,
+    ) -> Cx<E> {
         // A span is random, and the same in all runs of a message. Only raw commands have none.
         let seed = match state {
             Some((_, state)) if span == SpanId::NONE => xxh3_64(state),
@@ -52,6 +60,7 @@ impl<E: Entity> Cx<E> {
             key: name.to_owned(),
             now,
             effects: Handled::default(),
+            tables: tables.clone(),
             bodies: Interner::default(),
             rng: AtomicU64::new(seed ^ xxh3_64(name.as_bytes())),
             refusal: None,
@@ -61,6 +70,14 @@ impl<E: Entity> Cx<E> {
 
     pub(super) fn into_effects(self) -> Result<Handled, (String, RefusalCause)> {
         self.refusal.map_or(Ok(self.effects), Err)
+    }
+
+    /// Returns this entity's rows in a [`Table`]. A read-only handler may only read them.
+    pub fn table<K: TableKey, V: Serialize + DeserializeOwned>(
+        &self,
+        table: Table<K, V>,
+    ) -> Rows<K, V> {
+        Rows::open(table, &self.tables)
     }
 
     /// Sends a message to an entity, which may be this one, after the new state is committed. The
@@ -225,8 +242,8 @@ impl<E: Entity> Cx<E> {
         self.cancel(name.to_owned().into());
     }
 
-    /// Deletes this entity's state, timers and subscriptions when the handler returns. Its outgoing
-    /// messages and jobs are still delivered. A later message finds the default state.
+    /// Deletes this entity's state, rows, timers and subscriptions when the handler returns. Its
+    /// outgoing messages and jobs are still delivered. A later message finds the default state.
     pub fn end(&mut self) {
         self.effects.ends = true;
     }

@@ -9,6 +9,7 @@ use super::{
     catch_panic::catch_panic,
     encoding::{self, DecodeError, check_decoding, decode_exactly, decode_without},
     supervision::supervise,
+    table::TableRun,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{
@@ -126,9 +127,7 @@ fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> H
 }
 
 fn undecodable<E: Entity>(handling: &Handling<'_>, error: &DecodeError) -> HandlingError {
-    let cause =
-        if error.is_unknown_name { RefusalCause::UnknownName } else { RefusalCause::Failure };
-    HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, error, cause))
+    HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, error, error.cause()))
 }
 
 /// Decodes a stored state.
@@ -200,24 +199,43 @@ fn encoded_reply<E: Entity, R: Serialize + DeserializeOwned>(
     bytes.map_err(|why| unencodable::<E>(handling, "reply", &why))
 }
 
+/// The reason for a refusal if a handler returns an error that none of its reads has caused.
+pub(super) const FOREIGN_ERROR: &str = "its handler has returned `Unloaded` without a read";
+pub(super) const LOOK_WRITES: &str = "a `Look` cannot change a table: implement `Handle` instead";
+
 /// Runs all of the user's code for one message: `Default`, the migration and serde's traits, too.
-fn without_panic<E: Takes<M>, M>(
+fn run<E: Takes<M>, M: DeserializeOwned>(
     handling: &Handling<'_>,
-    work: impl FnOnce() -> Result<Handled, HandlingError>,
+    work: impl FnOnce(E, M, &TableRun) -> Result<Handled, HandlingError>,
 ) -> Result<Handled, HandlingError> {
-    catch_panic(work).map_err(|panic| refused::<E>(handling, format!("{} {panic}", E::MESSAGE)))?
+    let tables = TableRun::new(handling.rows);
+    let result =
+        catch_panic(|| work(state(handling)?, message::<E, M>(handling, E::MESSAGE)?, &tables));
+    let rows = tables.finish().map_err(HandlingError::NeedsRows)?;
+    let rows = rows.map_err(|refusal| refused_for::<E>(handling, refusal))?;
+    let handled =
+        result.map_err(|panic| refused::<E>(handling, format!("{} {panic}", E::MESSAGE)))??;
+    if handled.state.is_none() && rows.has_writes() {
+        return Err(refused::<E>(handling, LOOK_WRITES));
+    }
+    Ok(Handled { rows, ..handled })
+}
+
+fn refused_for<E: Entity>(
+    handling: &Handling<'_>,
+    (why, cause): (String, RefusalCause),
+) -> HandlingError {
+    HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, cause))
 }
 
 fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
     handling: &Handling<'_>,
 ) -> Result<Handled, HandlingError> {
-    without_panic::<E, M>(handling, || {
-        let mut state: E = state(handling)?;
-        let mut cx = Cx::new(handling);
-        let reply = state.handle(message::<E, M>(handling, E::MESSAGE)?, &mut cx);
-        let effects = cx.into_effects().map_err(|(why, cause)| {
-            HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, cause))
-        })?;
+    run(handling, |mut state: E, message: M, tables| {
+        let mut cx = Cx::new(handling, tables);
+        let reply = state.try_handle(message, &mut cx);
+        let reply = reply.map_err(|_| refused::<E>(handling, FOREIGN_ERROR))?;
+        let effects = cx.into_effects().map_err(|refusal| refused_for::<E>(handling, refusal))?;
         let state = encoding::encode_state(&state, handling.state.map(|(_, old)| &old[..]));
         Ok(Handled {
             state: Some(state.map_err(|why| unencodable::<E>(handling, "state", &why))?),
@@ -230,11 +248,9 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
 fn look<E: Look<M> + Takes<M>, M: DeserializeOwned>(
     handling: &Handling<'_>,
 ) -> Result<Handled, HandlingError> {
-    without_panic::<E, M>(handling, || {
-        let state: E = state(handling)?;
-        let cx = Cx::new(handling);
-        let reply = state.look(message::<E, M>(handling, E::MESSAGE)?, &cx);
-        let reply = encoded_reply::<E, _>(handling, &reply)?;
-        Ok(Handled { reply, ..Handled::default() })
+    run(handling, |state: E, message: M, tables| {
+        let reply = state.try_look(message, &Cx::new(handling, tables));
+        let reply = reply.map_err(|_| refused::<E>(handling, FOREIGN_ERROR))?;
+        Ok(Handled { reply: encoded_reply::<E, _>(handling, &reply)?, ..Handled::default() })
     })
 }

@@ -52,6 +52,7 @@ pub(crate) mod outbox;
 mod published;
 #[doc(hidden)]
 pub mod supervision;
+mod table;
 #[doc(hidden)]
 pub mod testing;
 mod topic;
@@ -62,7 +63,7 @@ pub use catch_panic::catch_panic;
 pub use catch_panic::is_handling;
 pub use context::Cx;
 #[doc(hidden)]
-pub use encoding::{DecodeWithout, NamedFormat, check_unchanged, decode_without};
+pub use encoding::{DecodeWithout, NamedFormat, check_unchanged, decode_without, to_json};
 pub use encoding::{check_decoding, decode, register_job};
 #[doc(hidden)]
 pub use invoke::{
@@ -75,6 +76,7 @@ pub use simpledynamo_data::entity::subscriptions::TopicGap;
 pub use simpledynamo_data::entity::{EntityType, EntityTypes, MessageType};
 #[doc(inline)]
 pub use supervision::{DryRuns, SelfRestart};
+pub use table::{Loaded, Rows, Table, TableKey, Unloaded};
 pub use topic::Topic;
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -116,7 +118,8 @@ pub trait Takes<M>: Entity {
     const DECODE_WITHOUT: DecodeWithout<M> = |_, _, _| None;
 }
 
-/// The handler of a message that may change the entity's state.
+/// The handler of a message that may change the entity's state. Implement `handle`, or else
+/// `try_handle` if the handler reads a [`Table`].
 #[diagnostic::on_unimplemented(
     message = "the entity `{Self}` has no handler for the message `{M}`",
     note = "implement `Handle` for this message; if it has `Look` instead, send it with `look`"
@@ -126,11 +129,22 @@ pub trait Handle<M>: Entity {
     type Reply: Serialize + DeserializeOwned;
 
     /// Updates the state and returns the reply.
-    fn handle(&mut self, message: M, cx: &mut Cx<Self>) -> Self::Reply;
+    fn handle(&mut self, message: M, cx: &mut Cx<Self>) -> Self::Reply {
+        let _ = (message, cx);
+        panic!("`handle` is not implemented: a handler needs it, or `try_handle`")
+    }
+
+    /// Like `handle`, for a handler that reads rows. It runs again after an error.
+    ///
+    /// # Errors
+    /// The error of a read; see [`Unloaded`].
+    fn try_handle(&mut self, message: M, cx: &mut Cx<Self>) -> Loaded<Self::Reply> {
+        Ok(self.handle(message, cx))
+    }
 }
 
 /// The handler of a read-only message. It costs a read instead of a replicated write, and waits for
-/// no disk.
+/// no disk. Implement `look`, or else `try_look` if the handler reads a [`Table`].
 #[diagnostic::on_unimplemented(
     message = "the entity `{Self}` has no read-only handler for the message `{M}`",
     note = "write `impl Look<{M}> for {Self}`; a message with `Handle` is sent with `ask` or `tell`"
@@ -140,7 +154,18 @@ pub trait Look<M>: Entity {
     type Reply: Serialize + DeserializeOwned;
 
     /// Computes the reply from the state.
-    fn look(&self, message: M, cx: &Cx<Self>) -> Self::Reply;
+    fn look(&self, message: M, cx: &Cx<Self>) -> Self::Reply {
+        let _ = (message, cx);
+        panic!("`look` is not implemented: a handler needs it, or `try_look`")
+    }
+
+    /// Like `look`, for a handler that reads rows. It runs again after an error.
+    ///
+    /// # Errors
+    /// The error of a read; see [`Unloaded`].
+    fn try_look(&self, message: M, cx: &Cx<Self>) -> Loaded<Self::Reply> {
+        Ok(self.look(message, cx))
+    }
 }
 
 /// The error for a message that cannot be encoded.

@@ -272,6 +272,12 @@ impl Outbox {
     }
 
     fn record(&self, report: DeliveryReport, began: u64, log_limiter: &LogLimiter) {
+        if report.awaits_upgrade() {
+            let DeadLetter { from, reason, .. } = &report.letter;
+            let from = Key::from(&from[..]);
+            log_limiter
+                .info(|| format!("entity {from}: a message waits: {}", reason.escape_debug()));
+        }
         let id = report.letter.id();
         let DeadLetter { kind, from, to, message, reason, span, parent, .. } = report.letter;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -120,7 +120,12 @@ impl Executor {
                 TxnReply::Standalone => break None,
                 // The transaction fails with the cause.
                 TxnReply::Unsupported if has_unreadable_message(command, context) => break None,
-                TxnReply::Unsupported if is_unreadable(&driver, key, context).await => break None,
+                TxnReply::Unsupported
+                    if knows_messages(command, context)
+                        && is_unreadable(&driver, key, context).await =>
+                {
+                    break None;
+                }
                 TxnReply::Unsupported => {
                     return self
                         .record_spans(command, Err(unknown_message(key, command, context).into()));
@@ -239,16 +244,31 @@ fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
     is_known && is_client_key(key)
 }
 
-/// Whether an entity's state has this program's version, but does not fit its type.
+/// Whether an entity's state has this program's version, but does not fit its type, or whether the
+/// entity has rows, to which that may apply.
 async fn is_unreadable(registers: &impl Registers, key: &Key, context: Context) -> bool {
     let name = Key::from(Database::of(key).1);
     let Some(kind) = entity::names(&name).and_then(|(name, _)| context.entities.find(name)) else {
         return false;
     };
-    let answer = registers.execute_all(vec![(key.clone(), entity::state(&name, None))]).await.pop();
+    let read = async |command| registers.execute_all(vec![(key.clone(), command)]).await.pop();
+    if let Some(KeyAnswer::Reply(tables)) = read(entity::tables(&name)).await
+        && Frame::from(tables).into_parts().is_some_and(|tables| !tables.is_empty())
+    {
+        return true;
+    }
+    let answer = read(entity::state(&name, None)).await;
     let Some(KeyAnswer::Reply(Reply::Bulk(stored))) = answer else { return false };
     entity::EntitySnapshot::read(&stored).is_some_and(|it| {
         it.type_version == kind.version && (kind.show)(kind.version, &it.state).is_none()
+    })
+}
+
+/// Whether this program has a handler for each message of a command.
+fn knows_messages(command: &Command, context: Context) -> bool {
+    entity::invocations(command).iter().all(|it| {
+        let kind = entity::names(&it.key).and_then(|(name, _)| context.entities.find(name));
+        kind.is_some_and(|kind| kind.message(&it.message).is_some())
     })
 }
 

@@ -1,6 +1,6 @@
 //! Entities in the simulator: records the runs of their handlers, and reads their stored states.
 
-use super::{Failure, Sim, WALL_START, World, message_faults::micros, ms};
+use super::{Failure, Sim, WALL_START, World, message_faults::micros, ms, topics::DiskPages};
 use crate::{
     entity::ExecutionObserver,
     flow::{Span, SpanLog, SpanOutcome},
@@ -11,6 +11,11 @@ use simpledynamo_data::{
     commands::execution::Execution,
     entity::{self, DEAD_LETTERS, DeadLetter, EntitySnapshot, EntityType, EntityTypes, jobs},
     frame::Frame,
+    types::{
+        LiveKey, StoredEntity,
+        tables::MemoryTables,
+        tree::{PageSource, Pager, Paging},
+    },
     value::database::Database,
 };
 use simpledynamo_protocol::{
@@ -132,8 +137,22 @@ impl World {
         Some(SettledEntity {
             state: (type_version > 0)
                 .then_some(VersionedState { version: type_version, bytes: state }),
+            tables: datum.map_or(Some(MemoryTables::default()), |it| self.stored_tables(key, it)),
             has_empty_outbox: summary.is_none_or(|summary| summary.outbox == 0),
         })
+    }
+
+    /// `None` if no disk has one of the pages.
+    fn stored_tables(&self, key: &Key, datum: &Datum) -> Option<MemoryTables> {
+        let pager = || {
+            let disks = self.remaining().map(|node| node.disk.clone()).collect();
+            let source = Some(Rc::new(DiskPages(disks)) as Rc<dyn PageSource>);
+            Rc::new(Pager { key: key.clone(), source, paging: Paging::DEFAULT, is_foreign: false })
+        };
+        let mut live = LiveKey::with_pager(datum, pager);
+        let entity = live.as_mut().and_then(|live| live.content.collection::<StoredEntity>());
+        let tables = entity.and_then(|entity| entity.tables.as_ref());
+        tables.map_or(Some(MemoryTables::default()), |tables| MemoryTables::of(tables).ok())
     }
 
     pub(super) fn has_due_entities(&self) -> bool {

@@ -15,7 +15,7 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeMap, fmt, rc::Rc, sync::Arc};
 
-struct DiskPages(Vec<SimDisk>);
+pub(super) struct DiskPages(pub(super) Vec<SimDisk>);
 
 impl fmt::Debug for DiskPages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

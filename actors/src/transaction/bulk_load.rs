@@ -5,6 +5,7 @@ use crate::messages::errors::NOT_ADMITTED;
 use simpledynamo_data::operation::Context;
 use simpledynamo_data::{
     common::args::Failure,
+    entity::TABLES_DISABLED,
     value::{CollectionType, Key},
 };
 use simpledynamo_protocol::outcome::Outcome;
@@ -54,12 +55,16 @@ impl Transactions {
         on_applied: impl FnOnce(&Key) + 'static,
     ) -> Outcome<BulkLoad> {
         let context = self.0.with_paging(Context::new(0, value_bytes_max));
+        let is_entity = kind == CollectionType::Entity;
+        if is_entity && !context.stores_tables {
+            return Err(format!("ERR {TABLES_DISABLED}").into());
+        }
         let target = LoadTarget {
             key,
             groups: self.0.groups.clone(),
             kind,
             replace,
-            value_bytes_max: context.largest_value(),
+            value_bytes_max: if is_entity { value_bytes_max } else { context.largest_value() },
             paging: context.paging.ok_or(DISABLED)?,
             may_overflow: context.chunked_bytes_max > 0,
         };

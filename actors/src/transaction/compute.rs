@@ -10,6 +10,7 @@ use simpledynamo_data::commands::{
     interrupt::ScriptInterrupt,
     node_queries::NodeAnswers,
 };
+use simpledynamo_data::entity::Waiter;
 use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::{
     cell::{Cell, RefCell},
@@ -91,8 +92,11 @@ impl TxnDriver {
             self.compute.unyielded.update(|spent| spent + began.elapsed());
             done
         };
+        // The simulator records only the handlers that run on its own thread.
+        let is_limited = work.request.context.entities.waiter() != Waiter::Unlimited
+            || !work.request.is_for_entity();
         let done = match &self.shared.deps.pages {
-            Some(deps) => pages::compute_inline(deps, |source| run(Some(source))).await,
+            Some(deps) => pages::compute_inline(deps, is_limited, |source| run(Some(source))).await,
             None => run(None),
         };
         if !work.is_alone || !done.exceeded_steps() || done.queries.values().any(Option::is_none) {

@@ -119,14 +119,20 @@ impl PageSource for InlineSource {
     }
 }
 
-/// Executes a transaction on the node's thread. `run` performs and times each execution.
+/// Executes a transaction on the node's thread. `run` performs and times each execution. Unless
+/// `is_limited`, no execution is too long for that thread.
 pub(super) async fn compute_inline(
     deps: &PageDeps,
+    is_limited: bool,
     mut run: impl FnMut(Rc<dyn PageSource>) -> TxnOutput,
 ) -> TxnOutput {
     let (mut fetched, mut fetches, mut bytes) = (Rc::new(PageMap::new()), 0, 0);
     loop {
-        let reader = PageReader::inline(Arc::clone(&deps.store));
+        let store = Arc::clone(&deps.store);
+        let reader = match is_limited {
+            true => PageReader::inline(store),
+            false => PageReader::offloaded(store, usize::MAX),
+        };
         let source = Rc::new(InlineSource { reader, fetched: Rc::clone(&fetched) });
         let output = run(source.clone());
         if source.reader.is_exhausted() {
@@ -134,7 +140,7 @@ pub(super) async fn compute_inline(
         }
         drop(source);
         let Some([(key, wanted), others @ ..]) = output.missing_pages() else { return output };
-        if fetches >= deps.inline_fetches || bytes >= INLINE_BYTES_MAX {
+        if is_limited && (fetches >= deps.inline_fetches || bytes >= INLINE_BYTES_MAX) {
             return output.too_long();
         }
         let others = others.iter().filter(|(of, _)| of == key).map(|(_, name)| *name);

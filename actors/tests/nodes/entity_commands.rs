@@ -2,6 +2,7 @@
 //! answers, timers, the end of an entity, and idempotency keys.
 
 mod subscriptions;
+mod tables;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -136,6 +137,7 @@ impl Keys {
             entities,
             extends_entities: true,
             compacts_outboxes: true,
+            stores_tables: true,
             ..Context::new(1, VALUE_BYTES)
         };
         Keys { stored: BTreeMap::new(), context, database: Database::ZERO, seed: 0 }

@@ -7,6 +7,7 @@ mod jobs;
 mod mistakes;
 mod observations;
 mod shop;
+mod tables;
 
 #[track_caller]
 fn assert_fails<T>(result: Result<T, super::Failure>, parts: &[&str]) {

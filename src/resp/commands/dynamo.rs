@@ -111,12 +111,17 @@ const SUBCOMMANDS: &[Spec] = &[
     spec::query("dynamo|delete", 3, entities::delete).flags(&["write"]).about(
         GROUP,
         "1.0.0",
-        "Deletes an entity's state and timers.",
+        "Deletes an entity's state, rows and timers.",
     ),
     spec::query("dynamo|exists", 3, entities::exists).flags(&["readonly"]).about(
         GROUP,
         "1.0.0",
         "Tells whether an entity exists.",
+    ),
+    spec::query("dynamo|rows", -3, entities::rows).flags(&["readonly"]).about(
+        GROUP,
+        "1.0.0",
+        "Returns an entity's tables, or rows of one.",
     ),
     spec::query("dynamo|publish", 5, entities::topic).flags(&["write"]).about(
         GROUP,
@@ -166,7 +171,8 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "CALL <key> <message> [<json>] [ID <id>]: sends a message to an entity, and returns the reply as JSON",
             "ASK <key> <message> <body> [<id>], LOOK <key> <message> <body>: the same for programs, with postcard encoding",
             "ATOMIC <key> <message> <body> [<key> ...] [<id>]: sends all messages or none, for programs",
-            "EXISTS <key>, DELETE <key>: tests for an entity; deletes its state and timers",
+            "EXISTS <key>, DELETE <key>: tests for an entity; deletes its state, rows and timers",
+            "ROWS <key> [<table> <position> <count>]: lists an entity's tables, or returns up to 100 encoded rows of one",
             "PUBLISH <key> <retention> <json>, MESSAGES <key> <position>: writes and reads a topic, for programs",
             "RETRY <id>: returns a dead letter to its sender for further tries",
             "WATCH <key> [<version>]: blocks until an entity's version changes, for programs",

@@ -56,6 +56,17 @@ pub(super) fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
     send(call, name, entity::exists(&Key::from(&name[..])))
 }
 
+pub(super) fn rows(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let (name, command) = match call.args {
+        [_, _, name] => (name, entity::tables(name)),
+        [_, _, name, table, position, count] => {
+            (name, entity::rows(name, [table, position, count]))
+        }
+        _ => return Err(call.wrong_arguments()),
+    };
+    call.single(name, command)
+}
+
 pub(super) fn retry(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, id] = call.args else { return Err(call.wrong_arguments()) };
     if call.database().number() != 0 {

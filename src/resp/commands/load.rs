@@ -18,12 +18,13 @@ use simpledynamo_data::{
 use simpledynamo_protocol::transaction::LoadStep;
 use std::rc::Rc;
 
-const TYPES: [CollectionType; 5] = [
+const TYPES: [CollectionType; 6] = [
     CollectionType::List,
     CollectionType::Set,
     CollectionType::SortedSet,
     CollectionType::Hash,
     CollectionType::Stream,
+    CollectionType::Entity,
 ];
 
 pub(super) fn load(call: &mut Call<'_>) -> Result<Action, Failure> {

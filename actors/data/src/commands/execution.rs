@@ -214,6 +214,7 @@ impl KeySlot {
         let memory = self.now.as_ref().map_or(0, |live| match &live.content {
             KeyData::Text(value) | KeyData::Packed(_, value) => value.len(),
             KeyData::Paged(_, root, _) => root.unsealed_bytes() * NODE_OVERHEAD,
+            KeyData::Entity(entity) => entity.changed_row_bytes() * NODE_OVERHEAD,
             // The pages of a collection are in the source, so only its changes count.
             opened if opened.is_paged() => opened.store(None).size() * NODE_OVERHEAD,
             KeyData::List(list) => list.len() * ELEMENT_BYTES,
@@ -221,7 +222,6 @@ impl KeySlot {
             KeyData::SortedSet(set) => set.len() * 2 * ELEMENT_BYTES,
             KeyData::Hash(hash) => hash.len() * 2 * ELEMENT_BYTES,
             KeyData::Stream(stream) => stream.len() * 3 * ELEMENT_BYTES,
-            KeyData::Entity(_) => 0,
         });
         memory.cast_signed() - std::mem::replace(&mut self.memory, memory).cast_signed()
     }
@@ -788,6 +788,9 @@ fn check_size(datum: &Datum, max: usize) -> Result<(), Stop> {
     let (part, bytes) = match datum {
         // The commands check the length.
         Datum::Paged { kind: None, .. } => return Ok(()),
+        Datum::Paged { root, .. } if datum.is_entity() && root.header.len() > max => {
+            ("", root.header.len())
+        }
         Datum::Paged { root, .. } => ("an element of ", root.largest_element()),
         other => ("", other.size()),
     };

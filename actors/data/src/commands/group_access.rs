@@ -9,7 +9,7 @@ use crate::{
     },
     value::{
         CollectionType, Datum, Key,
-        key_groups::{KeyGroups, member_name},
+        key_groups::{ENTITY_IN_GROUP, KeyGroups, member_name},
     },
 };
 use std::collections::{BTreeMap, btree_map::Entry};
@@ -64,12 +64,10 @@ impl Execution {
     /// Prepares an entity or a paged value for the register of a stored key.
     pub(super) fn move_to_register(&mut self, key: &[u8], value: &mut KeyData) -> Result<(), Stop> {
         let group = self.group_of(key);
-        if value.kind() != Some(CollectionType::Entity) {
-            value.move_to(group.as_deref().unwrap_or(key))?;
-        } else if group.is_some() {
-            return Err(self.abort("ERR an entity cannot be a member of a key group".into()));
+        if group.is_some() && value.kind() == Some(CollectionType::Entity) {
+            return Err(self.abort(ENTITY_IN_GROUP.into()));
         }
-        Ok(())
+        Ok(value.move_to(group.as_deref().unwrap_or(key))?)
     }
 
     /// Returns a member's contents and version. Its group charges it to the budget of the pages.

@@ -296,7 +296,7 @@ impl TypedCommand {
         pages: KeyPages<'_>,
     ) -> Result<Applied, Stop> {
         let args = self.args().ok_or("ERR the arguments cannot be read")?;
-        let spec = self.spec().ok_or("ERR this node does not know the command")?;
+        let spec = self.spec().ok_or(crate::operation::UNKNOWN_AT_COORDINATOR)?;
         if key_group::is_for_group(spec) {
             return key_group::run(self, current, context, pages);
         }

@@ -7,7 +7,7 @@
 
 use crate::{
     operation::{Command, TypedCommand},
-    types::{KeyData, StoredEntity, packed},
+    types::{StoredEntity, packed},
     value::{Datum, Key, Value},
 };
 use bytes::Bytes;
@@ -85,11 +85,16 @@ pub(crate) const WAKE: &str = "entity|wake";
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
+/// `KEY [TABLE POSITION COUNT]`: see [`tables`] and [`rows`].
+pub(crate) const ROWS: &str = "entity|rows";
 /// Takes or renews a worker's lease on a job. Arguments: `KEY LEASE NEXT`; see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
 
 /// The error during a rolling upgrade, while some nodes may not support entities.
 pub const DISABLED: &str = "REFUSED - not applied: entities are disabled until every node has reported a version that supports them";
+/// The reason for a refusal during a rolling upgrade, while some nodes may not support tables.
+pub const TABLES_DISABLED: &str =
+    "tables are disabled until every node has reported a version that supports them";
 /// The error of a transaction that another node may be able to run.
 pub const UNKNOWN_AT_NODE: &str =
     "REFUSED - not applied: this node does not know the type of the entity, or the message for it";
@@ -155,6 +160,20 @@ pub fn state(key: &Key, seen: Option<u64>) -> Command {
     Command::Call(TypedCommand::new(&args, 0))
 }
 
+/// Builds the command that lists an entity's tables, each as its name, its key type and the number
+/// of its rows.
+#[must_use]
+pub fn tables(key: &[u8]) -> Command {
+    Command::Call(TypedCommand::new(&[ROWS.as_bytes(), key], 0))
+}
+
+/// Builds the command that reads rows by their positions, each as its key in text, its version and
+/// its encoded value.
+#[must_use]
+pub fn rows(key: &[u8], [table, position, count]: [&[u8]; 3]) -> Command {
+    Command::Call(TypedCommand::new(&[ROWS.as_bytes(), key, table, position, count], 0))
+}
+
 /// Builds the command that sends messages atomically, each given as key, name and body. Its reply is
 /// one string; see [`atomic_replies`].
 #[must_use]
@@ -169,8 +188,8 @@ pub fn atomic_replies(reply: &Value) -> Option<Vec<Bytes>> {
     packed::unpack(reply)
 }
 
-/// Builds the command that deletes an entity's state and timers, and replies 1 if it existed. The
-/// messages in its outbox are still delivered.
+/// Builds the command that deletes an entity's state, rows and timers, and replies 1 if it existed.
+/// The messages in its outbox are still delivered.
 #[must_use]
 pub fn delete(key: &Key) -> Command {
     Command::Call(TypedCommand::new(&[DELETE.as_bytes(), key], 0))
@@ -233,8 +252,7 @@ pub fn deliver(key: &[u8]) -> [Bytes; 2] {
 /// The span of the next message in a stored entity's outbox. It changes when a delivery succeeds.
 #[must_use]
 pub fn next_delivery(stored: &Datum) -> Option<SpanId> {
-    let Datum::Packed { kind, value, .. } = stored.committed() else { return None };
-    let mut content = KeyData::Packed(*kind, value.clone());
-    let mut heads = content.collection::<StoredEntity>()?.outbox_heads();
+    let entity = StoredEntity::without_tables(stored)?;
+    let mut heads = entity.outbox_heads();
     heads.find(|(_, it)| it.not_before == 0).map(|(_, it)| it.delivery.span)
 }

@@ -22,6 +22,13 @@ pub struct DeliveryReport {
 }
 
 impl DeliveryReport {
+    /// Whether the message was postponed because some node cannot store tables.
+    #[must_use]
+    pub fn awaits_upgrade(&self) -> bool {
+        self.outcome == DeliveryOutcome::Failed
+            && self.letter.reason.ends_with(super::TABLES_DISABLED)
+    }
+
     pub(crate) fn into_frame(self) -> Frame {
         let letter = DeadLetter { body: None, ..self.letter }.pack();
         Frame::Array(vec![Frame::Int(self.outcome as i64), Frame::Bulk(letter)])

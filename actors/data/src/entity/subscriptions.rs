@@ -8,10 +8,9 @@ use super::{
     topics::{TopicPage, is_topic},
 };
 use crate::{
-    types::{KeyData, StoredEntity},
+    types::StoredEntity,
     value::{
-        COMPACT_ENTITY, CollectionType, Datum, EXTENDED_ENTITY, Key, NEVER, Value, WallMillis,
-        entity_due, packed::Packer,
+        COMPACT_ENTITY, Datum, EXTENDED_ENTITY, Key, NEVER, WallMillis, entity_due, packed::Packer,
     },
 };
 use bytes::Bytes;
@@ -127,22 +126,17 @@ pub fn may_be_in_encoded(entity: &[u8]) -> bool {
 /// Like [`may_be_in_encoded`], for the committed contents of any key.
 #[must_use]
 pub fn may_be_in(stored: &Datum) -> bool {
-    possible_subscriber(stored).is_some()
+    stored.entity_header().is_some_and(|header| may_be_in_encoded(header))
 }
 
-fn possible_subscriber(stored: &Datum) -> Option<&Value> {
-    let Datum::Packed { kind: CollectionType::Entity, value, .. } = stored.committed() else {
-        return None;
-    };
-    may_be_in_encoded(value).then_some(value)
+fn possible_subscriber(stored: &Datum) -> Option<StoredEntity> {
+    may_be_in(stored).then(|| StoredEntity::without_tables(stored))?
 }
 
 /// The topics to which a stored entity subscribes.
 #[must_use]
 pub fn of(stored: &Datum) -> Vec<(Key, Cursor)> {
-    let Some(value) = possible_subscriber(stored) else { return Vec::new() };
-    let mut content = KeyData::Packed(CollectionType::Entity, value.clone());
-    let Some(entity) = content.collection::<StoredEntity>() else { return Vec::new() };
+    let Some(entity) = possible_subscriber(stored) else { return Vec::new() };
     let subscription = |it: &Timer| Cursor::of(it).map(|cursor| (Key::from(&it.name[..]), cursor));
     entity.timers.iter().filter_map(subscription).collect()
 }
@@ -150,8 +144,7 @@ pub fn of(stored: &Datum) -> Vec<(Key, Cursor)> {
 /// The name of the message as which a stored entity gets a topic.
 #[must_use]
 pub fn message_name(stored: &Datum, topic: &[u8]) -> Option<Bytes> {
-    let mut content = KeyData::Packed(CollectionType::Entity, possible_subscriber(stored)?.clone());
-    let entity = content.collection::<StoredEntity>()?;
+    let entity = possible_subscriber(stored)?;
     entity.timers.iter().find(|it| it.name == *topic).map(|it| it.message.clone())
 }
 
@@ -251,7 +244,9 @@ mod tests {
 
     #[test]
     fn only_subscribers_are_decoded() {
-        let stored = |entity: &StoredEntity| KeyData::Entity(entity.clone().into()).store(None);
+        let stored = |entity: &StoredEntity| {
+            crate::types::KeyData::Entity(entity.clone().into()).store(None)
+        };
         for is_compact in [false, true] {
             let mut entity = StoredEntity {
                 version: 300,

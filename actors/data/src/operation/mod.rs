@@ -19,6 +19,10 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
+/// The error of a coordinator whose release lacks a command.
+#[doc(hidden)]
+pub const UNKNOWN_AT_COORDINATOR: &str = "ERR this node does not know the command";
+
 /// The condition of a `SET`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Condition {
@@ -280,6 +284,9 @@ pub struct Context {
     /// Whether every node reads the compact encoding of entities.
     #[doc(hidden)]
     pub compacts_outboxes: bool,
+    /// Whether every node reads entities with tables.
+    #[doc(hidden)]
+    pub stores_tables: bool,
     /// The size limit of a string or element in chunks. 0 until every node reads chunks.
     #[doc(hidden)]
     pub chunked_bytes_max: usize,
@@ -302,6 +309,7 @@ impl Context {
             paging,
             extends_entities: false,
             compacts_outboxes: false,
+            stores_tables: false,
             chunked_bytes_max: 0,
             micros: 0,
         }

@@ -2,7 +2,7 @@
 //! records.
 
 use super::{
-    CHECKSUM, Dialect, ENTITY, Source, UnsupportedValue, read, read_supported, stream,
+    CHECKSUM, Dialect, Source, UnsupportedValue, read, stream,
     unsupported::{module_name, skip_module},
 };
 use crate::types::KeyData;
@@ -181,9 +181,10 @@ impl File {
         Some(Some(item))
     }
 
-    fn entity(&self, mut field: Source) -> Option<FileEntry> {
+    fn entity(&mut self, mut field: Source) -> Option<FileEntry> {
         let expires_at = Some(field.millis()?).filter(|at| *at > 0);
-        let (key, content) = (field.text()?, read_supported(ENTITY, &mut field)?);
+        let key = field.text()?;
+        let content = super::entity::read(&field.text()?, &mut self.input)?;
         Some(FileEntry { database: self.database, key, expires_at, content })
     }
 }

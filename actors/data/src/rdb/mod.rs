@@ -9,6 +9,7 @@
 
 mod convert;
 mod encodings;
+mod entity;
 mod field_expiry;
 mod file;
 mod functions;
@@ -263,11 +264,7 @@ fn read_supported(kind: u8, from: &mut Source) -> Option<KeyData> {
             };
             KeyData::Stream(Rc::new(stream::read(from, version)?))
         }
-        ENTITY => {
-            let mut content = KeyData::Packed(CollectionType::Entity, (&from.text()?[..]).into());
-            content.collection::<StoredEntity>()?;
-            content
-        }
+        ENTITY => entity::read(&from.text()?, from)?,
         _ => return None,
     })
 }
@@ -384,9 +381,10 @@ fn write_with(
         };
         out.push(kind);
         stream::write(stream, encoding, out)?;
-    } else if content.collection::<StoredEntity>().is_some() {
+    } else if let Some(tables) = content.collection::<StoredEntity>().map(|it| it.tables.clone()) {
         out.push(ENTITY);
         put_text(out, content.store(None).value().map_or(&[], |value| &value[..]));
+        tables.map_or(Ok(()), |tables| entity::write_rows(&tables, out, put_text))?;
     }
     Ok(())
 }

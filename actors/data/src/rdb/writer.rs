@@ -78,8 +78,10 @@ impl FragmentWriter {
         if *kind == ENTITY {
             let mut field = expires_at.unwrap_or(0).to_le_bytes().to_vec();
             put_text(&mut field, name);
-            field.extend(value);
+            let Some((header, rows)) = super::entity::split(value) else { return false };
+            field.extend(header);
             put_auxiliary(out, ENTITY_FIELD, &field);
+            out.extend(rows);
             return true;
         }
         if let Some(at) = expires_at {

@@ -6,14 +6,18 @@
 //! The *compact* encoding of data format 9 is the extended one with another marker. It interns the
 //! names and bodies of messages and timers, and has each message's parent span as the XOR with
 //! the previous one.
+//!
+//! An entity with [tables](super::tables) is paged, in data format 11. Its header is any of these
+//! encodings, followed by the directory.
 
 use super::interner::Interner;
 use super::{
     delivery_kind::DeliveryKind,
     packed::{Packer, Unpacker},
     span_id::SpanId,
+    tables::{self, Directory, StoredTables},
 };
-use crate::value::{COMPACT_ENTITY, EXTENDED_ENTITY, NEVER, WallMillis};
+use crate::value::{COMPACT_ENTITY, Datum, EXTENDED_ENTITY, NEVER, WallMillis};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -85,6 +89,8 @@ pub struct StoredEntity {
     pub has_ended: bool,
     /// Whether the entity has the compact encoding.
     pub is_compact: bool,
+    /// `None` without any row.
+    pub tables: Option<StoredTables>,
 }
 
 impl DeliveryState {
@@ -105,15 +111,22 @@ impl StoredEntity {
         StoredEntity { state: body, timers: vec![next_attempt], ..StoredEntity::default() }
     }
 
+    /// Decodes the committed contents of a key, without their tables.
+    #[must_use]
+    pub fn without_tables(stored: &Datum) -> Option<StoredEntity> {
+        Some(StoredEntity::read_header(Unpacker::new(stored.entity_header()?))?.0)
+    }
+
     /// An entity that does not exist.
     pub(crate) fn absent() -> StoredEntity {
         StoredEntity { has_ended: true, ..StoredEntity::default() }
     }
 
-    /// Removes the state and the timers. Outgoing messages and idempotency records stay.
+    /// Removes the state, the rows and the timers. Outgoing messages and idempotency records stay.
     pub(crate) fn end(&mut self) {
         (self.version, self.state, self.has_ended) = (0, Bytes::new(), true);
         self.timers.clear();
+        self.tables = None;
     }
 
     /// The first message to each receiver, with its position. Later ones must wait for it.
@@ -136,13 +149,20 @@ impl StoredEntity {
         1
     }
 
+    /// The size of the rows that are not in stored pages.
+    pub(crate) fn changed_row_bytes(&self) -> usize {
+        self.tables.as_ref().map_or(0, |tables| tables.tree().root().unsealed_bytes())
+    }
+
     /// The size of the encoding, if it exceeds `max` bytes.
     pub(crate) fn size_above(&self, max: usize) -> Option<usize> {
         let messages = self.outbox.iter();
+        let directory = self.tables.iter().flat_map(|tables| tables.directory().keys());
         let bound = messages
             .map(|it| it.to.len() + it.message.len() + it.body.len() + it.answer.len())
             .chain(self.timers.iter().map(|it| it.message.len() + it.body.len() + it.name.len()))
             .chain(self.idempotency.iter().map(|it| it.id.len() + it.reply.len()))
+            .chain(directory.map(String::len))
             .chain([self.state.len()]);
         if bound.clone().map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>() <= max {
             return None;
@@ -201,6 +221,9 @@ impl StoredEntity {
         if is_extended {
             self.write_extension(to);
         }
+        if let Some(tables) = &self.tables {
+            tables.write_directory(to);
+        }
     }
 
     fn write_extension(&self, to: &mut Packer) {
@@ -223,7 +246,13 @@ impl StoredEntity {
         self.idempotency.iter().for_each(|record| to.number(record.digest));
     }
 
-    pub(super) fn read_from(mut from: Unpacker) -> Option<StoredEntity> {
+    pub(super) fn read_from(from: Unpacker) -> Option<StoredEntity> {
+        let (entity, directory) = StoredEntity::read_header(from)?;
+        directory.is_none().then_some(entity)
+    }
+
+    /// Decodes an entity without its tables, and their directory if one follows.
+    pub(crate) fn read_header(mut from: Unpacker) -> Option<(StoredEntity, Option<Directory>)> {
         let due = from.fixed64()?;
         let is_compact = from.skip(&COMPACT_ENTITY);
         let is_extended = is_compact || from.skip(&EXTENDED_ENTITY);
@@ -247,7 +276,11 @@ impl StoredEntity {
         if is_extended {
             entity.read_extension(&mut from)?;
         }
-        from.end(entity).filter(|it| it.due() == due && it.is_extended() == is_extended)
+        let directory = match from.end(()) {
+            Some(()) => None,
+            None => Some(tables::read_directory(from).filter(|_| !entity.has_ended)?),
+        };
+        (entity.due() == due && entity.is_extended() == is_extended).then_some((entity, directory))
     }
 
     fn read_extension(&mut self, from: &mut Unpacker) -> Option<()> {

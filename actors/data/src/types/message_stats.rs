@@ -56,6 +56,10 @@ impl MessageStats {
     pub fn ended(&self, handled: bool, took: Duration) {
         let count = if handled { &self.handled } else { &self.refused };
         count.fetch_add(1, Relaxed);
+        self.add_time(took);
+    }
+
+    pub(super) fn add_time(&self, took: Duration) {
         self.micros.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Relaxed);
     }
 

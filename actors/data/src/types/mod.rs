@@ -26,6 +26,7 @@ pub(crate) mod sorted_set;
 pub(crate) mod span_id;
 pub mod stream;
 mod string;
+pub mod tables;
 pub mod tree;
 
 pub use crate::value::packed;
@@ -85,7 +86,17 @@ pub trait Pageable: Sized {
     }
 }
 
-impl Pageable for Entity {}
+impl Pageable for Entity {
+    fn open(header: Unpacker, trees: Vec<Tree>) -> Option<Entity> {
+        let [tree] = trees.try_into().ok()?;
+        let (entity, directory) = Entity::read_header(header)?;
+        Some(Entity { tables: Some(tables::StoredTables::open(directory?, tree)?), ..entity })
+    }
+
+    fn trees(&self) -> Vec<&Tree> {
+        self.tables.iter().map(tables::StoredTables::tree).collect()
+    }
+}
 
 /// A data type that is stored as [`Datum::Packed`] or [`Datum::Paged`].
 pub trait Collection: Clone + Default + Pageable {
@@ -192,7 +203,8 @@ impl KeyData {
     #[must_use]
     pub fn trees(&self) -> Vec<Tree> {
         let trees = match self {
-            KeyData::Text(_) | KeyData::Packed(..) | KeyData::Entity(_) => return Vec::new(),
+            KeyData::Text(_) | KeyData::Packed(..) => return Vec::new(),
+            KeyData::Entity(entity) => entity.trees(),
             KeyData::Paged(_, root, pager) => return open_trees(root, pager),
             KeyData::List(list) => list.trees(),
             KeyData::Set(set) => set.trees(),
@@ -206,7 +218,8 @@ impl KeyData {
     #[must_use]
     pub fn is_paged(&self) -> bool {
         match self {
-            KeyData::Text(_) | KeyData::Packed(..) | KeyData::Entity(_) => false,
+            KeyData::Text(_) | KeyData::Packed(..) => false,
+            KeyData::Entity(entity) => entity.tables.is_some(),
             KeyData::Paged(..) => true,
             KeyData::List(list) => !list.trees().is_empty(),
             KeyData::Set(set) => set.is_paged(),

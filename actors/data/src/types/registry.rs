@@ -1,9 +1,10 @@
 //! The entity registry: the entity types of a node, their messages, and the handler interface.
 
 use super::{
-    KeyData, MessageStats, StoredEntity,
+    MessageStats, StoredEntity,
     entity::{OutgoingMessage, Timer},
     span_id::SpanId,
+    tables::{LoadedRows, RowQuery, TableChanges},
 };
 use crate::{
     common::args::Failure,
@@ -14,6 +15,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, hash, ptr,
     sync::{Arc, PoisonError, RwLock},
+    time::Duration,
 };
 
 /// The type name in the keys of jobs (deferred side effects). No entity type may use it.
@@ -81,6 +83,8 @@ pub struct Handling<'a> {
     /// Whether the message may have stopped another node, or an earlier process of this one.
     pub is_suspect: bool,
     pub span: SpanId,
+    /// The rows that earlier runs have asked for. `None` if the entity has no rows.
+    pub rows: Option<&'a Arc<LoadedRows>>,
 }
 
 /// The encoding of a message body and its reply.
@@ -104,8 +108,9 @@ pub struct Handled {
     pub timers: Vec<Timer>,
     /// The names of the stored timers to remove.
     pub cancelled: Vec<Bytes>,
-    /// Whether the entity's state and timers are to be deleted.
+    /// Whether the entity's state, rows and timers are to be deleted.
     pub ends: bool,
+    pub rows: TableChanges,
 }
 
 /// Why a message was not handled. The state is unchanged.
@@ -115,7 +120,19 @@ pub enum HandlingError {
     Newer,
     /// The handler is too slow for a shared thread.
     Slow,
+    /// The handler must run again, with the answers to these queries.
+    NeedsRows(BTreeSet<RowQuery>),
     Refused(HandlerRefusal),
+}
+
+impl MessageStats {
+    /// Counts a run of a handler. An incomplete run adds only its time.
+    pub fn note_run(&self, result: &Result<Handled, HandlingError>, took: Duration) {
+        match result {
+            Err(HandlingError::NeedsRows(_)) => self.add_time(took),
+            result => self.ended(result.is_ok(), took),
+        }
+    }
 }
 
 /// The refusal of a message.
@@ -136,6 +153,8 @@ pub enum RefusalCause {
     Permanent,
     /// A stored value has a field or variant that this program lacks. A newer one may have it.
     UnknownName,
+    /// The message needs a data format that some node lacks. A stored message waits for it.
+    Upgrade,
 }
 
 impl HandlerRefusal {
@@ -251,13 +270,7 @@ impl EntityTypes {
     /// Summarizes a stored entity for display. `None` if the key holds no entity.
     #[must_use]
     pub fn show(self, key: &[u8], stored: &Datum) -> Option<EntitySummary> {
-        let (kind, value) = match stored {
-            Datum::Locked(locked) => return self.show(key, &locked.datum),
-            Datum::Packed { kind, value, .. } => (*kind, value.clone()),
-            Datum::Live { .. } | Datum::Paged { .. } | Datum::Tombstone { .. } => return None,
-        };
-        let mut content = KeyData::Packed(kind, value);
-        let entity = content.collection::<StoredEntity>()?;
+        let entity = StoredEntity::without_tables(stored)?;
         let known = names(key).and_then(|(name, _)| self.find(name));
         let known = known.filter(|_| !entity.has_ended);
         let state = known.and_then(|known| (known.show)(entity.version, &entity.state));

@@ -9,8 +9,8 @@ use super::{
     root::PagedRoot,
 };
 
-/// The type of a group's [`Datum::Paged`]. Entities have no paged form, so their number is free, and
-/// a new variant would break the programs that match on [`CollectionType`].
+/// The type of a group's [`Datum::Paged`], because a new variant would break the programs that match
+/// on [`CollectionType`]. A paged entity has one tree, and a group has several.
 pub const GROUP_KIND: Option<CollectionType> = Some(CollectionType::Entity);
 pub(crate) const REMOVAL_BUCKETS: usize = 64;
 
@@ -98,7 +98,7 @@ impl Datum {
     #[inline]
     pub fn group_root(&self) -> Option<&PagedRoot> {
         match self.committed() {
-            Datum::Paged { kind: GROUP_KIND, root, .. } => Some(root),
+            Datum::Paged { kind: GROUP_KIND, root, .. } if !self.is_entity() => Some(root),
             _ => None,
         }
     }

@@ -9,6 +9,9 @@ use super::{
 };
 use std::{borrow::Cow, fmt, sync::Arc};
 
+/// The error for a write of an entity whose key matches the pattern of a group.
+pub const ENTITY_IN_GROUP: &str = "ERR an entity cannot be a member of a key group";
+
 /// A longer key is no member, which keeps a group's pages and listings small.
 const NAME_BYTES_MAX: usize = 1_024;
 const PATTERNS_MAX: usize = 64;

@@ -254,7 +254,7 @@ pub enum CollectionType {
     Hash,
     /// A Redis stream with its consumer groups.
     Stream,
-    /// An entity's state, outbox and timers.
+    /// An entity's state, tables, outbox and timers.
     Entity,
 }
 
@@ -307,23 +307,42 @@ impl Datum {
     /// When an entity next has an outgoing message or a timer to process.
     #[must_use]
     pub fn due_at(&self) -> Option<WallMillis> {
-        match self {
-            Datum::Packed { kind: CollectionType::Entity, value, .. } => entity_due(value),
-            Datum::Locked(locked) => locked.datum.due_at(),
-            Datum::Live { .. }
-            | Datum::Packed { .. }
-            | Datum::Paged { .. }
-            | Datum::Tombstone { .. } => None,
-        }
+        entity_due(self.entity_header()?)
     }
 
     /// Whether the key holds an entity.
     #[must_use]
     pub fn is_entity(&self) -> bool {
+        self.entity_header().is_some()
+    }
+
+    /// The encoding of the committed entity, which is all of it but its rows.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn entity_header(&self) -> Option<&Value> {
+        match self.committed() {
+            Datum::Packed { kind: CollectionType::Entity, value, .. } => Some(value),
+            // With several trees, this type stands for a key group.
+            Datum::Paged { kind: Some(CollectionType::Entity), root, .. } => {
+                (root.trees.len() == 1).then_some(&root.header)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the contents or an intent hold an entity with tables.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn has_tables(&self) -> bool {
         match self {
-            Datum::Packed { kind, .. } => *kind == CollectionType::Entity,
-            Datum::Locked(locked) => locked.datum.is_entity(),
-            Datum::Live { .. } | Datum::Paged { .. } | Datum::Tombstone { .. } => false,
+            Datum::Paged { .. } => self.is_entity(),
+            Datum::Locked(locked) => {
+                let writes = locked.intents.iter().filter_map(|intent| intent.write.as_ref());
+                writes.chain([&locked.datum]).any(Datum::has_tables)
+            }
+            Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => false,
         }
     }
 
@@ -363,7 +382,9 @@ impl Datum {
     pub fn listed(&self) -> (Option<WallMillis>, Option<WallMillis>) {
         match self {
             Datum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
-            Datum::Paged { kind: group_header::GROUP_KIND, .. } => (self.group_due(), None),
+            Datum::Paged { kind: group_header::GROUP_KIND, .. } if !self.is_entity() => {
+                (self.group_due(), None)
+            }
             other => (other.expires_at(), other.deleted_at()),
         }
     }
@@ -432,7 +453,7 @@ impl Datum {
     pub fn kind_name(&self) -> &'static str {
         match self {
             Datum::Live { .. } | Datum::Paged { kind: None, .. } => "string",
-            Datum::Paged { kind: group_header::GROUP_KIND, .. } => "group",
+            Datum::Paged { kind: group_header::GROUP_KIND, .. } if !self.is_entity() => "group",
             Datum::Packed { kind, .. } | Datum::Paged { kind: Some(kind), .. } => kind.name(),
             Datum::Tombstone { .. } => "none",
             Datum::Locked(locked) => locked.datum.kind_name(),

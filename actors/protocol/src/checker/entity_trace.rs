@@ -10,11 +10,13 @@ use simpledynamo_data::{
         self, BodyForm, DeliveryKind, END_TIMER, EntityType, EntityTypes, Handled, Handling,
         HandlingError, MessageType, SpanId, Waiter, jobs,
     },
+    types::tables::{LoadedRows, MemoryTables, TableChanges},
     value::WallMillis,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Deref,
+    sync::Arc,
 };
 
 /// `None` if the entity does not exist.
@@ -51,6 +53,8 @@ pub struct EntityTrace {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettledEntity {
     pub state: EntityState,
+    /// `None` if no replica has all pages.
+    pub tables: Option<MemoryTables>,
     pub has_empty_outbox: bool,
 }
 
@@ -71,6 +75,9 @@ pub struct HandlerRun {
     pub before: EntityState,
     /// Equals `before` after a look or a refusal.
     pub after: EntityState,
+    /// The rows that the handler got. `None` if the entity had none.
+    pub loaded: Option<Arc<LoadedRows>>,
+    pub changes: TableChanges,
     /// The time at which the handler has told the entity to end.
     pub ends_at: Option<WallMillis>,
     /// The reply, or the reason for the refusal.
@@ -99,7 +106,7 @@ pub(super) fn message_type(
 }
 
 impl HandlerRun {
-    /// `None` if the handler has left the message to another node or thread.
+    /// `None` if the handler has left the message to another node, thread or run.
     #[must_use]
     pub fn new(
         types: EntityTypes,
@@ -117,7 +124,9 @@ impl HandlerRun {
         let (handled, reply) = match result {
             Ok(handled) => (handled, Ok(Bytes::copy_from_slice(&handled.reply))),
             Err(HandlingError::Refused(refusal)) => (&nothing, Err(refusal.text.to_string())),
-            Err(HandlingError::Newer | HandlingError::Slow) => return None,
+            Err(HandlingError::Newer | HandlingError::Slow | HandlingError::NeedsRows(_)) => {
+                return None;
+            }
         };
         let version = types.find(type_name)?.version;
         let after =
@@ -144,13 +153,15 @@ impl HandlerRun {
             now: handling.now,
             before,
             after: after.filter(|_| !handled.ends),
+            loaded: handling.rows.cloned(),
+            changes: handled.rows.clone(),
             ends_at: handled.timers.iter().find(|timer| timer.name == END_TIMER).map(|it| it.at),
             reply,
             caused: caused.collect(),
         })
     }
 
-    /// Runs the handler again, with the same message and time, in `state`.
+    /// Runs the handler again, with the same message, time and rows, in `state`.
     pub(super) fn again(&self, state: &EntityState) -> Option<HandlerRun> {
         let (entity, message) = message_type(self.types, &self.key, self.message.as_bytes())?;
         let handling = Handling {
@@ -163,12 +174,22 @@ impl HandlerRun {
             waiter: Waiter::Unlimited,
             is_suspect: false,
             span: self.span,
+            rows: self.loaded.as_ref(),
         };
         HandlerRun::new(self.types, entity.name, &handling, &(message.handle)(&handling), self.at)
     }
 
     #[must_use]
     pub fn changes_state(&self) -> bool {
-        self.before != self.after || self.ends_at.is_some()
+        self.before != self.after || self.ends_at.is_some() || self.changes.has_writes()
+    }
+
+    /// Changes the tables as this run does.
+    pub(super) fn change_tables(&self, tables: &mut MemoryTables) {
+        if self.after.is_some() {
+            tables.apply(&self.changes);
+        } else {
+            *tables = MemoryTables::default();
+        }
     }
 }

@@ -35,11 +35,13 @@ pub enum DataFormat {
     Groups,
     /// Commands that execute in their votes. Stored data does not change.
     Runs,
+    /// Entities with tables.
+    Tables,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Runs;
+    pub const NEWEST: DataFormat = DataFormat::Tables;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -59,6 +61,7 @@ impl DataFormat {
             Self::Chunks => DirectoryFormat(8),
             Self::Multicast => DirectoryFormat(9),
             Self::Groups | Self::Runs => DirectoryFormat(10),
+            Self::Tables => DirectoryFormat(11),
         }
     }
 }
@@ -117,6 +120,7 @@ mod tests {
             Multicast,
             Groups,
             Runs,
+            Tables,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -131,6 +135,7 @@ mod tests {
             Multicast => (8, 9),
             Groups => (9, 10),
             Runs => (10, 10),
+            Tables => (11, 11),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");

@@ -54,6 +54,7 @@ pub trait PageStore: Send + Sync {
             paging: self.paging(),
             extends_entities: self.data_format() >= DataFormat::Supervision.wire(),
             compacts_outboxes: self.data_format() >= DataFormat::Multicast.wire(),
+            stores_tables: self.data_format() >= DataFormat::Tables.wire(),
             chunked_bytes_max: self.chunked_bytes_max(),
             ..context
         }

@@ -13,17 +13,18 @@ use crate::outcome::{Outcome, Refusal, RefusalCause};
 use crate::pages::Paging;
 use bytes::Bytes;
 use simpledynamo_data::types::tree::spill;
-use simpledynamo_data::value::key_groups::KeyGroups;
+use simpledynamo_data::value::key_groups::{ENTITY_IN_GROUP, KeyGroups};
 use simpledynamo_data::{
     types::{
-        Hash, KeyData, List, Set, SortedSet, Stream,
+        Hash, KeyData, List, Set, SortedSet, StoredEntity, Stream,
+        tables::{TABLES_MAX, table_of},
         tree::{Element, Pager, Tree},
     },
     value::{CollectionType, Datum, Key, Value, WallMillis, intent::TxnId, root::PagedRoot},
 };
 use std::{collections::BTreeMap, rc::Rc, slice, sync::Arc};
 
-/// Limits that keep the root small. Every data type is within them.
+/// Limits that keep the root small. Every data type is within them, except the header of an entity.
 const TREES_MAX: usize = 4;
 const HEADER_BYTES_MAX: usize = 256;
 
@@ -45,7 +46,7 @@ pub struct LoadTarget {
     pub kind: CollectionType,
     /// Whether an existing key is overwritten.
     pub replace: bool,
-    /// The size limit of one element.
+    /// The size limit of one element, and of an entity's header.
     pub value_bytes_max: usize,
     pub paging: &'static Paging,
     /// Whether every node reads overflow pages.
@@ -70,6 +71,9 @@ pub async fn bulk_load(
     next_step: impl AsyncFnMut() -> Option<LoadStep>,
 ) -> Outcome<CommittedTxn> {
     let register = target.groups.register_of(&target.key);
+    if target.kind == CollectionType::Entity && register != target.key {
+        return Err(ENTITY_IN_GROUP.into());
+    }
     let keys = slice::from_ref(&register);
     // An import skips many existing keys, whose writers need not wait for that.
     check_key(registers, target).await?;
@@ -160,12 +164,21 @@ struct TreeBuilder<'a> {
     trees: Vec<Tree>,
     separator_bytes: usize,
     last_key: Option<Bytes>,
+    /// For an entity, the number of rows in each table.
+    table_rows: BTreeMap<String, usize>,
 }
 
 impl<'a> TreeBuilder<'a> {
     fn new(target: &'a LoadTarget) -> TreeBuilder<'a> {
         let pager = Pager::detached(*target.paging);
-        TreeBuilder { target, pager, trees: Vec::new(), separator_bytes: 0, last_key: None }
+        TreeBuilder {
+            target,
+            pager,
+            trees: Vec::new(),
+            separator_bytes: 0,
+            last_key: None,
+            table_rows: BTreeMap::new(),
+        }
     }
 
     fn start_tree(&mut self, separator_bytes: usize) -> Result<(), Refusal> {
@@ -184,6 +197,10 @@ impl<'a> TreeBuilder<'a> {
                 "ERR an element has {bytes} bytes: the limit is {max} (limits.value_bytes)"
             );
             return Err(text.into());
+        }
+        if self.target.kind == CollectionType::Entity {
+            let table = table_of(&element.key).filter(|_| self.table_rows.len() <= TABLES_MAX);
+            *self.table_rows.entry(table.ok_or(INVALID)?.to_owned()).or_default() += 1;
         }
         let is_in_order = match self.target.kind {
             CollectionType::List => element.key.is_empty(),
@@ -225,10 +242,23 @@ impl<'a> TreeBuilder<'a> {
             CollectionType::SortedSet => content.collection::<SortedSet>().is_some(),
             CollectionType::Hash => content.collection::<Hash>().is_some(),
             CollectionType::Stream => content.collection::<Stream>().is_some(),
-            CollectionType::Entity => false,
+            CollectionType::Entity => {
+                let tables = content.collection::<StoredEntity>().and_then(|it| it.tables.as_ref());
+                tables.is_some_and(|tables| {
+                    tables
+                        .directory()
+                        .iter()
+                        .map(|(name, info)| (name, &info.rows))
+                        .eq(&self.table_rows)
+                })
+            }
+        };
+        let header_bytes_max = match self.target.kind {
+            CollectionType::Entity => self.target.value_bytes_max,
+            _ => HEADER_BYTES_MAX,
         };
         let is_valid =
-            opens && !content.is_empty_collection() && root.header.len() <= HEADER_BYTES_MAX;
+            opens && !content.is_empty_collection() && root.header.len() <= header_bytes_max;
         is_valid.then_some(root).ok_or(INVALID)
     }
 }

@@ -52,7 +52,7 @@ pub(super) fn run_on_thread(
         let watched = Watched::background(type_name, &name, message);
         let end = work.execute(handler);
         drop(watched);
-        stats.ended(end.is_ok(), began.elapsed());
+        stats.note_run(&end, began.elapsed());
         if is_over.swap(true, Relaxed) {
             stats.abandoned.fetch_sub(1, Relaxed);
         } else {

@@ -5,7 +5,9 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_data::entity::{
     BodyForm, Handled, Handler, Handling, HandlingError, MessageType, SpanId, Waiter,
 };
+use simpledynamo_data::types::tables::LoadedRows;
 use simpledynamo_protocol::record::Value;
+use std::sync::Arc;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct HandlerInput {
@@ -15,6 +17,7 @@ pub(super) struct HandlerInput {
     body: Value,
     is_json: bool,
     span: u64,
+    rows: Option<Arc<LoadedRows>>,
 }
 
 impl HandlerInput {
@@ -23,6 +26,7 @@ impl HandlerInput {
             name: handling.name.to_owned(),
             now: handling.now,
             span: handling.span.0,
+            rows: handling.rows.cloned(),
             state: handling.state.map(|(version, state)| (version, state[..].into())),
             body: handling.body.into(),
             is_json: handling.form == BodyForm::Json,
@@ -30,7 +34,7 @@ impl HandlerInput {
     }
 
     pub(super) fn execute(self, handler: Handler) -> Result<Handled, HandlingError> {
-        let HandlerInput { name, now, state, body, is_json, span } = self;
+        let HandlerInput { name, now, state, body, is_json, span, rows } = self;
         let state = state.map(|(version, state)| (version, Bytes::from_owner(state)));
         handler(&Handling {
             name: &name,
@@ -42,6 +46,7 @@ impl HandlerInput {
             waiter: Waiter::Unlimited,
             is_suspect: false,
             span: SpanId(span),
+            rows: rows.as_ref(),
         })
     }
 }

@@ -180,6 +180,7 @@ impl Supervised<'_> {
             let clean_runs = match end {
                 // One timeout of a variant that has been fast may come from a busy host.
                 Err(HandlingError::Slow) => (clean_runs > 0).then_some(0),
+                Err(HandlingError::NeedsRows(_)) => None,
                 _ => Some(CLEAN.min(clean_runs + 1)),
             };
             clean_runs.into_iter().for_each(|runs| VariantRecord::Fast(runs).store(self.record));
@@ -196,8 +197,14 @@ impl Supervised<'_> {
         charge();
         match dry_run {
             DryRun::Returned => {
-                VariantRecord::Fast(CLEAN.min(clean_runs + 1)).store(self.record);
-                self.run_here(Instant::now())
+                let end = self.run_here(Instant::now());
+                let is_unchanged =
+                    VariantRecord::load(self.record, now) == VariantRecord::Fast(clean_runs);
+                // An incomplete run says nothing about the code after its read.
+                if is_unchanged && !matches!(end, Err(HandlingError::NeedsRows(_))) {
+                    VariantRecord::Fast(CLEAN.min(clean_runs + 1)).store(self.record);
+                }
+                end
             }
             DryRun::Unavailable if is_optional => self.run_here(Instant::now()),
             DryRun::Unavailable => self.without_sandbox(),
@@ -257,7 +264,7 @@ impl Supervised<'_> {
         let end = (self.handler)(self.handling);
         drop(watched);
         let took = began.elapsed();
-        message.figures.ended(end.is_ok(), took);
+        message.figures.note_run(&end, took);
         if took > INLINE_MAX {
             self.slow(&format!("took {} ms", took.as_millis()));
         }
@@ -283,7 +290,8 @@ impl Supervised<'_> {
             // The handler may need threads that a sandbox lacks, such as those of a thread pool.
             DryRun::TimedOut { was_blocked: true } => {
                 let outcome = self.on_thread(HANDLER_MAX);
-                if matches!(outcome, ThreadOutcome::Ended(Ok(_))) {
+                if matches!(outcome, ThreadOutcome::Ended(Ok(_) | Err(HandlingError::NeedsRows(_))))
+                {
                     VariantRecord::BypassUntil(millis(Instant::now() + BYPASS_FOR))
                         .store(self.record);
                 }
@@ -330,5 +338,37 @@ impl Supervised<'_> {
                 message.name
             )
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_data::entity::{BodyForm, MessageType, SpanId};
+
+    /// A message with many reads would otherwise reach the code after them without a dry run.
+    #[test]
+    fn an_incomplete_run_does_not_count_toward_a_clean_record() {
+        let handler: Handler = |_| Err(HandlingError::NeedsRows(Default::default()));
+        // Only a suspect message has a sandbox.
+        for is_suspect in [false, true] {
+            let message = MessageType::new("Read", handler);
+            message.figures.is_trusted.store(true, Relaxed);
+            let handling = Handling {
+                name: "a",
+                now: is_suspect.into(),
+                state: None,
+                body: &[],
+                form: BodyForm::Binary,
+                message: &message,
+                waiter: Waiter::Thread,
+                is_suspect,
+                span: SpanId::NONE,
+                rows: None,
+            };
+            supervise("room", &handling, handler).unwrap_err();
+            let record = VariantRecord::load(message.figures.variants.of(0), Instant::now());
+            assert!(record != VariantRecord::Fast(1));
+        }
     }
 }

@@ -24,6 +24,11 @@ use std::rc::Rc;
 
 /// The most timers that one command fires, so that it holds its thread only briefly.
 const TIMERS_PER_WAKE: usize = 64;
+/// The same for the rows that their handlers write.
+const ROW_BYTES_PER_WAKE: usize = 256 * 1024;
+/// Milliseconds between the tries of a message that waits for an upgrade. Each try stores a new due
+/// time, so an older replica that lacks the message never makes a dead letter of it.
+const UPGRADE_PAUSE: u64 = 5_000;
 /// Errors are cut to this many characters, because a panic message can have any length.
 const REASON_CHARS_MAX: usize = 1_000;
 
@@ -47,8 +52,17 @@ pub(super) fn try_message(
             let refusal = HandlerRefusal { cause: RefusalCause::Permanent, ..refusal };
             if is_forced { Ok(Err(refusal)) } else { Err(Stop::Unsupported) }
         }
+        // Until all nodes have the extended encoding, no message can be postponed.
+        Ok(Err(refusal)) if awaits_upgrade(&refusal) && !exec.context().extends_entities => {
+            Err(Stop::Unsupported)
+        }
         result => result,
     }
+}
+
+/// Whether a refused message must wait, however long that takes. Its tries are not counted.
+pub(super) fn awaits_upgrade(refusal: &HandlerRefusal) -> bool {
+    refusal.cause == RefusalCause::Upgrade
 }
 
 /// The pause before the next try of a refused message. `None` if it has none. Until all nodes are
@@ -58,6 +72,9 @@ pub(super) fn backoff(
     delivery: DeliveryState,
     refusal: &HandlerRefusal,
 ) -> Option<u64> {
+    if awaits_upgrade(refusal) {
+        return Some(UPGRADE_PAUSE);
+    }
     let pause = BACKOFF.get(usize::try_from(delivery.failures).ok()?)?;
     (exec.context().extends_entities && refusal.cause != RefusalCause::Permanent).then_some(*pause)
 }
@@ -100,10 +117,13 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     // A postponed timer counts as progress, or the outbox would back off.
     let mut postponed = None;
     // A failure ends the command, because it may have taken a second.
-    while reports.len() < TIMERS_PER_WAKE
-        && reports.last().is_none_or(|it: &DeliveryReport| it.outcome == DeliveryOutcome::Handled)
-    {
+    let may_continue =
+        |last: &DeliveryReport| last.outcome == DeliveryOutcome::Handled || last.awaits_upgrade();
+    while reports.len() < TIMERS_PER_WAKE && reports.last().is_none_or(may_continue) {
         let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
+        if !reports.is_empty() && entity.changed_row_bytes() >= ROW_BYTES_PER_WAKE {
+            break;
+        }
         let can_fire = |timer: &Timer| {
             !force.is_empty() || timer.name == END_TIMER || is_known(exec, key, &timer.message)
         };
@@ -166,11 +186,14 @@ fn fire(
     };
     letter.reason = shortened(&refusal.text);
     if let Some(pause) = backoff(exec, delivery, &refusal) {
-        timer.delivery.failures += 1;
+        timer.delivery.failures += u64::from(!awaits_upgrade(&refusal));
         entity.timers.push(Timer { at: now + pause, ..timer });
         if entity.size_above(exec.value_bytes_max()).is_none() {
             store(exec, key, entity)?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+        }
+        if awaits_upgrade(&refusal) {
+            return Err(Stop::Unsupported);
         }
         entity.timers.pop();
     }

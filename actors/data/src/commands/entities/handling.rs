@@ -1,6 +1,6 @@
 //! Message handling: runs a handler, and computes the entity that results.
 
-use super::{idempotency, topics::last_position};
+use super::{idempotency, tables, topics::last_position};
 use crate::entity::{subscriptions, topics};
 use crate::{
     commands::execution::{Execution, Stop},
@@ -85,7 +85,7 @@ pub(super) fn is_known(exec: &Execution, key: &[u8], message: &[u8]) -> bool {
     kind.is_some_and(|kind| kind.message(message).is_some())
 }
 
-/// Runs the handler on `entity`. Writes nothing.
+/// Runs the handler on `entity`. The caller must store the result.
 pub(super) fn handle(
     exec: &mut Execution,
     entity: &StoredEntity,
@@ -109,10 +109,15 @@ pub(super) fn handle(
     };
     let state = (!entity.has_ended).then_some((entity.version, &entity.state));
     let is_suspect = entities.waiter() == Waiter::ThreadInDoubt;
+    let now = exec.wall();
     let handling =
-        Handling { name, now: exec.wall(), state, body, form, message, waiter, is_suspect, span };
-    let mut handled = match (message.handle)(&handling) {
+        Handling { name, now, state, body, form, message, waiter, is_suspect, span, rows: None };
+    let refused = |(why, cause)| Ok(Err(HandlerRefusal::new(type_name, name, why, cause)));
+    let mut handled = match tables::run_with_rows(type_name, entity, handling)? {
         Ok(handled) => handled,
+        Err(HandlingError::NeedsRows(_)) => {
+            return refused(("it asks for rows, and has none".to_owned(), RefusalCause::Failure));
+        }
         Err(HandlingError::Newer) => {
             message.figures.note_unreadable(handling.now, format!("version {}", entity.version));
             return Err(Stop::Unsupported);
@@ -132,18 +137,28 @@ pub(super) fn handle(
     }
     let (version, state) = (kind.version, state.into());
     let mut next = StoredEntity { version, state, has_ended: false, ..entity.clone() };
+    if let Some(refusal) = tables::apply(exec, &mut next, &handled.rows)? {
+        return refused(refusal);
+    }
+    let writes_rows = handled.rows.has_writes();
     add_effects(exec, &mut next, incoming, handled)?;
-    Ok(match exceeded_limit(&next, exec.value_bytes_max()) {
-        Some(why) => Err(HandlerRefusal::new(type_name, name, why, RefusalCause::Failure)),
-        None => Ok((Some(next), reply)),
-    })
+    if let Some(why) = exceeded_limit(&next, exec.value_bytes_max()) {
+        return refused((why, RefusalCause::Failure));
+    }
+    if writes_rows {
+        // Whether the tree has changed depends on its pages, which the checker does not know.
+        exec.mark_overwritten(key)?;
+    }
+    Ok(Ok((Some(next), reply)))
 }
 
 /// The field or variant that a refusal quotes. `/status` needs no permission to read keys, so the
 /// entity's name is left out, and so is the field's path, which can have the keys of a map.
 fn unknown_name(refusal: &HandlerRefusal, entity_name: &str) -> String {
-    let path = refusal.text.split('`').nth(entity_name.matches('`').count() + 1);
-    let name = path.and_then(|path| path.rsplit('.').next()).unwrap_or_default();
+    let Some(path) = refusal.text.split('`').nth(entity_name.matches('`').count() + 1) else {
+        return "a newer version of a row".to_owned();
+    };
+    let name = path.rsplit('.').next().unwrap_or_default();
     format!("the field or variant `{name:.NAME_CHARS_MAX$}`")
 }
 

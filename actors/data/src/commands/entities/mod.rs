@@ -8,6 +8,7 @@ mod handling;
 mod idempotency;
 mod outbox;
 mod subscriptions;
+mod tables;
 mod topics;
 
 use super::arity_error;
@@ -24,7 +25,7 @@ use crate::{
     common::{args::SYNTAX, number::integer},
     entity::{
         ASK, ATOMIC, BURY, CALL, DELETE, DELIVER, EXISTS, EntitySnapshot, Invocation, LOOK,
-        POSTPONE, RETRY, STATE, SpanId, WAKE, fencing::FENCED, invocation, producer,
+        POSTPONE, RETRY, ROWS, STATE, SpanId, WAKE, fencing::FENCED, invocation, producer,
     },
     frame::Frame,
     types::{
@@ -53,6 +54,8 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(EXISTS, 2, exists).about(GROUP, "-", "Tells whether an entity exists."),
     writer(WAKE, -2, delivery::wake).about(GROUP, "-", "Fires an entity's due timers."),
     reader(STATE, -2, state).deterministic().about(GROUP, "-", "Returns an entity's stored state."),
+    reader(ROWS, -2, tables::rows).deterministic()
+        .about(GROUP, "-", "Returns an entity's tables, or rows of one."),
     writer(POSTPONE, 4, postpone).about(GROUP, "-", "Takes or renews a job's lease."),
     writer(DELIVER, -2, outbox::deliver).flags(&["write", "movablekeys"])
         .about(GROUP, "-", "Delivers outgoing messages."),

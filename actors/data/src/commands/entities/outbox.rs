@@ -7,7 +7,9 @@ use super::{
     handling::{answer_to, exceeded_limit, is_known, load, store},
 };
 use super::{
-    delivery::{backoff, describe, give_up, reply, shortened, stored_message, try_message},
+    delivery::{
+        awaits_upgrade, backoff, describe, give_up, reply, shortened, stored_message, try_message,
+    },
     topics::append,
 };
 use crate::{
@@ -37,8 +39,8 @@ use std::{
 
 /// The total length of a batch's keys, which the transaction's primary key stores.
 const KEY_BYTES_MAX: usize = 32 * 1024;
-/// A batch ends once its messages and the states of their receivers have this many bytes.
-const BYTES_MAX: usize = 2 * 1024 * 1024;
+/// A batch ends once its messages and the states and new rows of their receivers have this many bytes.
+pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A batch ends after this time, well before the next replica takes over.
 pub(super) const TIME_MAX: Duration = Duration::from_millis(80);
 /// Receivers are read in groups of this many, until they have [`BYTES_MAX`].
@@ -220,7 +222,11 @@ impl Batch<'_> {
             if to == self.key { Ok(Rc::new(self.sender.clone())) } else { load(exec, to) };
         self.bytes += receiver.as_ref().map_or(0, |it| it.state.len());
         let incoming = stored_message(outgoing, Some(self.key));
-        match try_message(exec, receiver, &incoming, self.is_forced)? {
+        let result = try_message(exec, receiver, &incoming, self.is_forced)?;
+        if let Ok((Some(next), _)) = &result {
+            self.bytes += next.changed_row_bytes();
+        }
+        match result {
             Err(refusal) => return Ok(Some(refusal)),
             Ok((None, _)) => {}
             Ok((Some(next), _)) if to == self.key => self.sender = next,
@@ -259,13 +265,18 @@ fn after_refusal(
     let is_ask = outgoing.kind == DeliveryKind::Ask;
     let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
     if let Some(pause) = backoff(exec, delivery, refusal).filter(|_| !is_final_answer) {
-        let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
+        let failures = delivery.failures + u64::from(!awaits_upgrade(refusal));
+        let delivery = DeliveryState { failures, ..delivery };
         let not_before = exec.wall() + pause;
         sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
         if sender.size_above(max).is_none() {
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
         }
         sender.outbox.remove(index);
+        if awaits_upgrade(refusal) {
+            sender.outbox.insert(index, outgoing);
+            return Err(Stop::Unsupported);
+        }
     }
     let mut is_answered = false;
     if is_ask {

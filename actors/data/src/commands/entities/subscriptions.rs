@@ -5,9 +5,11 @@
 
 use super::{
     arity_error,
-    delivery::{backoff, describe, give_up, reply, shortened, stored_message, try_message},
+    delivery::{
+        awaits_upgrade, backoff, describe, give_up, reply, shortened, stored_message, try_message,
+    },
     handling::{is_known, load, store},
-    outbox::TIME_MAX,
+    outbox::{BYTES_MAX, TIME_MAX},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
@@ -45,6 +47,9 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         let entity = load(exec, key)?;
         // The previous message may have ended or replaced the subscription.
         if !entity.timers.contains(&subscriber.timer) || must_wait(exec, &entity) {
+            break;
+        }
+        if !reports.is_empty() && entity.changed_row_bytes() >= BYTES_MAX {
             break;
         }
         let observed = || ObservedMessage {
@@ -113,6 +118,8 @@ impl Subscriber<'_> {
                 self.timer = advanced;
                 return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
             }
+            // The topic keeps the message, and no older node gives it up.
+            Err(refusal) if awaits_upgrade(&refusal) => return Err(Stop::Unsupported),
             Err(refusal) => refusal,
         };
         let place = format!("{} at position {}", Key::from(&topic[..]), event.position);

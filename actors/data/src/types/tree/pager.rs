@@ -180,7 +180,10 @@ impl Pager {
     }
 
     /// Runs `read`, whose result the caller frees soon, and refunds its memory.
-    pub(super) fn refunding<T>(&self, read: impl FnOnce() -> TreeResult<T>) -> TreeResult<T> {
+    pub(in crate::types) fn refunding<T>(
+        &self,
+        read: impl FnOnce() -> TreeResult<T>,
+    ) -> TreeResult<T> {
         let before = self.budget().map(|budget| (budget, budget.get()));
         let result = read()?;
         before.inspect(|(budget, left)| budget.set(*left));

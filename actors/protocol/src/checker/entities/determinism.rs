@@ -32,11 +32,13 @@ pub(super) fn check(types: EntityTypes, runs: &[HandlerRun]) -> Result<(), Entit
 }
 
 /// Returns the sorted bytes of a run's results, which are equal for all orders of a collection.
-fn unordered(run: &HandlerRun) -> [Vec<u8>; 3] {
+fn unordered(run: &HandlerRun) -> [Vec<u8>; 4] {
     let reply = run.reply.as_deref().unwrap_or_else(|why| why.as_bytes());
     let caused = run.caused.iter().flat_map(|it| it.to.iter().chain(&it.body).copied());
-    let mut results =
-        [reply.to_vec(), run.after.as_deref().unwrap_or_default().to_vec(), caused.collect()];
+    let rows = run.changes.rows().flat_map(|(_, key, row)| [Some(key), row]).flatten();
+    let rows = rows.flat_map(|bytes| bytes.iter().copied());
+    let state = run.after.as_deref().unwrap_or_default();
+    let mut results = [reply.to_vec(), state.to_vec(), caused.collect(), rows.collect()];
     results.iter_mut().for_each(|bytes| bytes.sort_unstable());
     results
 }

@@ -116,7 +116,7 @@ pub(super) fn dead_end(
     trace: &EntityTrace,
     key: &Key,
     ops: &[EntityOp],
-    DeadEnd { steps, state, blocked }: &DeadEnd,
+    DeadEnd { steps, state, tables, blocked }: &DeadEnd,
 ) -> String {
     let types = history.entities;
     let show = |state| describe_state(types, key, state);
@@ -142,7 +142,10 @@ pub(super) fn dead_end(
     let _ = writeln!(text, "In the state {}, this cannot follow:", show(state));
     let Some(op) = ops.get(*blocked) else { return text };
     let _ = match (&op.action, operation_of(*blocked)) {
-        (EntityAction::Stored(stored), None) => {
+        (EntityAction::Stored(stored, _), None) if stored == state => {
+            writeln!(text, "  the replicas hold that state, but other rows")
+        }
+        (EntityAction::Stored(stored, _), None) => {
             writeln!(text, "  the replicas hold {}", show(stored))
         }
         (EntityAction::Vanished(span), _) => {
@@ -171,7 +174,7 @@ pub(super) fn dead_end(
     let own = operation_of(*blocked).map(|it| entity::invocations(&it.command)).unwrap_or_default();
     let last = match &op.action {
         EntityAction::Message { runs, .. } => runs.last().and_then(|run| trace.runs.get(*run)),
-        EntityAction::Vanished(_) | EntityAction::Delete | EntityAction::Stored(_) => None,
+        EntityAction::Vanished(_) | EntityAction::Delete | EntityAction::Stored(..) => None,
     };
     let is_own = |run: &&HandlerRun| run.key == *key && own.iter().any(|it| it.span == run.span);
     if let Some(run) = last.or_else(|| trace.runs.iter().rfind(is_own)) {
@@ -181,7 +184,9 @@ pub(super) fn dead_end(
             show(&run.before),
             describe_run(types, run)
         );
-        if let Some(expected) = run.again(state).filter(|_| run.before != *state) {
+        if !tables.agrees(run.loaded.as_deref()) {
+            text.push_str("  its tables had other rows than this order leaves\n");
+        } else if let Some(expected) = run.again(state).filter(|_| run.before != *state) {
             let _ = writeln!(text, "  expected reply: {}", reply_of(types, &expected));
         }
     }
@@ -197,6 +202,10 @@ pub(super) fn difference(types: EntityTypes, first: &HandlerRun, second: &Handle
             reply_of(types, run),
             describe_state(types, key, &run.after)
         );
+        for (table, _, row) in run.changes.rows().take(STEPS_SHOWN) {
+            let row = row.map_or_else(|| "removed".to_owned(), |row| format!("\"{row}\""));
+            let _ = write!(text, ", a row of {table} {row}");
+        }
         for it in &run.caused {
             let message = describe_message(types, &it.to, &it.message, &it.body, BodyForm::Binary);
             let _ = write!(text, ", {} {message} to {}", it.kind.name(), it.to);

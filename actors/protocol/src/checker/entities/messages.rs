@@ -138,7 +138,7 @@ impl EntityMessages {
                 let mut together = Vec::new();
                 for (number, invocation) in invocations.iter().enumerate() {
                     if let Some(state) = restored_state(all, &invocation.key) {
-                        messages.add(&invocation.key, op(end, EntityAction::Stored(state)));
+                        messages.add(&invocation.key, op(end, EntityAction::Stored(state, None)));
                         continue;
                     }
                     let run = attempt.clone().and_then(|mut runs| runs.nth(number));
@@ -175,7 +175,8 @@ impl EntityMessages {
         messages.add_internal(by_span, history, trace);
         for (key, ops) in &mut messages.by_entity {
             if let Some(settled) = trace.settled.get(key) {
-                let (call, action) = (trace.end + 1, EntityAction::Stored(settled.state.clone()));
+                let call = trace.end + 1;
+                let action = EntityAction::Stored(settled.state.clone(), settled.tables.clone());
                 ops.push(EntityOp { call, end: Some(call), action, operation: None });
             }
         }
@@ -259,7 +260,8 @@ fn restored_state(attempt: &[HandlerRun], key: &[u8]) -> Option<EntityState> {
     let own: Vec<_> = attempt.iter().filter(|run| run.key[..] == *key).collect();
     let is_restored = own.first()?.before == own.last()?.after
         && own.iter().any(|run| run.changes_state())
-        && own.iter().all(|run| run.ends_at.is_none());
+        && own.iter().all(|run| run.after.is_some() || run.loaded.is_none())
+        && own.iter().all(|run| run.ends_at.is_none() && !run.changes.has_writes());
     own.first().filter(|_| is_restored).map(|run| run.before.clone())
 }
 

@@ -25,7 +25,10 @@ use super::{
     history::{History, Outcome},
 };
 use crate::{command::Reply, record::Key};
-use simpledynamo_data::entity::{self, DeliveryKind};
+use simpledynamo_data::{
+    entity::{self, DeliveryKind},
+    types::tables::MemoryTables,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Limit on the configurations that all searches of one history visit: a few seconds.
@@ -50,6 +53,7 @@ pub struct SerialStep {
     pub key: Key,
     /// The state after the step.
     pub state: EntityState,
+    pub tables: MemoryTables,
     /// The index of the handler's run in the trace. `None` if the entity was deleted or expired.
     pub run: Option<usize>,
     /// False if the next step belongs to the same atomic call.
@@ -156,6 +160,7 @@ fn merge(messages: &EntityMessages, orders: &Orders, trace: &EntityTrace) -> Vec
                 at: position.0,
                 key: key.clone(),
                 state: None,
+                tables: MemoryTables::default(),
                 run: index,
                 is_complete: true,
             };
@@ -173,19 +178,23 @@ fn merge(messages: &EntityMessages, orders: &Orders, trace: &EntityTrace) -> Vec
         merged.extend(own);
     }
     merged.sort_by_key(|(position, _)| *position);
-    let mut states: BTreeMap<Key, EntityState> = BTreeMap::new();
+    let mut states: BTreeMap<Key, (EntityState, MemoryTables)> = BTreeMap::new();
     let mut steps: Vec<_> = merged.into_iter().map(|(_, step)| step).collect();
     let all_but_last = messages.atomic.values().flat_map(|runs| runs.iter().rev().skip(1));
     let unfinished: BTreeSet<usize> = all_but_last.copied().collect();
     let mut is_inside_call = false;
     for step in &mut steps {
-        let state = states.entry(step.key.clone()).or_default();
+        let (state, tables) = states.entry(step.key.clone()).or_default();
         match step.run.and_then(|run| trace.runs.get(run)) {
-            Some(run) if run.changes_state() => state.clone_from(&run.after),
+            Some(run) if run.changes_state() => {
+                state.clone_from(&run.after);
+                run.change_tables(tables);
+            }
             Some(_) => {}
-            None => *state = None,
+            None => (*state, *tables) = Default::default(),
         }
         step.state.clone_from(state);
+        step.tables.clone_from(tables);
         let continues = |run| unfinished.contains(&run);
         is_inside_call = step.run.map_or(is_inside_call, continues);
         step.is_complete = !is_inside_call;

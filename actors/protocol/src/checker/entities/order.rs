@@ -4,6 +4,9 @@
 //! It differs in two ways. A message has several possible transitions, one for each recorded run,
 //! and takes at most one. And the runs that change the state must be taken in the order in which
 //! they ran, because each has read the result of the one before.
+//!
+//! A run sees only a part of its entity's tables. The search therefore keeps all rows in a map, and
+//! takes a run only if that map gives the same answers to its queries.
 
 #![expect(
     clippy::indexing_slicing,
@@ -12,7 +15,7 @@
 
 use crate::checker::entity_trace::{EntityState, HandlerRun};
 use bytes::Bytes;
-use simpledynamo_data::{entity::SpanId, value::WallMillis};
+use simpledynamo_data::{entity::SpanId, types::tables::MemoryTables, value::WallMillis};
 use std::{
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
@@ -46,7 +49,8 @@ pub(super) enum EntityAction {
     Vanished(SpanId),
     Delete,
     /// Reads the whole state, as the replicas hold it at the end or as an atomic call finds it.
-    Stored(EntityState),
+    /// The tables are compared if they are known.
+    Stored(EntityState, Option<MemoryTables>),
 }
 
 /// One step of a linearization.
@@ -79,6 +83,7 @@ pub(super) enum OrderResult {
 pub(super) struct DeadEnd {
     pub(super) steps: Vec<OrderStep>,
     pub(super) state: EntityState,
+    pub(super) tables: MemoryTables,
     /// The required operation that ends first among those that remain.
     pub(super) blocked: usize,
 }
@@ -95,6 +100,8 @@ struct OrderConfig {
     ends_at: Option<WallMillis>,
     /// For each idempotency id, the run that handled it, and whether the entity has ended since.
     ids: Rc<BTreeMap<Bytes, (usize, bool)>>,
+    /// Last, because it is the most expensive to compare.
+    tables: MemoryTables,
 }
 
 struct OrderSearch<'a> {
@@ -134,7 +141,8 @@ pub(super) fn search(ops: &[EntityOp], runs: &[HandlerRun], budget: &mut usize) 
         }
         if depth >= deepest.0 {
             let state = config.state.clone();
-            deepest = (depth, node, DeadEnd { steps: Vec::new(), state, blocked });
+            let tables = config.tables.clone();
+            deepest = (depth, node, DeadEnd { steps: Vec::new(), state, tables, blocked });
         }
         for step in search.steps(&config, &open, blocked).into_iter().rev() {
             let next = search.after(&config, step);
@@ -198,8 +206,10 @@ impl OrderSearch<'_> {
             EntityAction::Message { runs, reply, once } => (runs, reply, once),
             EntityAction::Vanished(_) => return Vec::new(),
             EntityAction::Delete => return vec![OrderStep::Delete { op }],
-            EntityAction::Stored(state) => {
-                return Vec::from_iter((*state == config.state).then_some(OrderStep::Read { op }));
+            EntityAction::Stored(state, tables) => {
+                let is_equal =
+                    *state == config.state && tables.as_ref().is_none_or(|it| *it == config.tables);
+                return Vec::from_iter(is_equal.then_some(OrderStep::Read { op }));
             }
         };
         let first = once.as_ref().and_then(|id| config.ids.get(id));
@@ -212,6 +222,7 @@ impl OrderSearch<'_> {
             run.before == config.state
                 && (!run.changes_state() || Some(*index) > config.last)
                 && !is_repetition
+                && config.tables.agrees(run.loaded.as_deref())
         };
         let repeats = first.is_some_and(|(first, _)| first.reply.as_ref().ok() == reply.as_ref());
         let handled = runs.iter().copied().filter(is_legal).map(|run| OrderStep::Run { op, run });
@@ -236,7 +247,7 @@ impl OrderSearch<'_> {
         match &self.ops[op].action {
             EntityAction::Message { runs, .. } => !runs.iter().any(|run| self.has_effect(op, *run)),
             EntityAction::Delete => false,
-            EntityAction::Vanished(_) | EntityAction::Stored(_) => true,
+            EntityAction::Vanished(_) | EntityAction::Stored(..) => true,
         }
     }
 
@@ -249,6 +260,7 @@ impl OrderSearch<'_> {
                 if run.changes_state() {
                     (next.state, next.last) = (run.after.clone(), Some(index));
                     next.ends_at = run.ends_at.or(next.ends_at);
+                    run.change_tables(&mut next.tables);
                 }
                 if let EntityAction::Message { once: Some(id), .. } = &self.ops[op].action
                     && run.reply.is_ok()
@@ -265,6 +277,7 @@ impl OrderSearch<'_> {
         }
         if next.state.is_none() {
             next.ends_at = None;
+            next.tables = MemoryTables::default();
             Rc::make_mut(&mut next.ids).values_mut().for_each(|(_, has_ended)| *has_ended = true);
         }
         while self.required.get(next.floor).is_some_and(|op| next.taken.remove(op)) {

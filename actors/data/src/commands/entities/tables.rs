@@ -1,0 +1,132 @@
+//! The tables of a message: loads the rows that its handler reads, and applies its changes.
+
+use super::{arity_error, handling::load};
+use crate::{
+    commands::execution::{CommandResult, Execution, Stop},
+    common::{args::SYNTAX, number::integer},
+    entity::{
+        Handled, HandlerRefusal, Handling, HandlingError, RefusalCause, TABLES_DISABLED, Waiter,
+    },
+    frame::Frame,
+    types::{
+        entity::StoredEntity,
+        tables::{LoadedRows, ReadBudget, StoredTables, TableChanges, split_row},
+        tree::{Paging, TreeError, try_each},
+    },
+};
+use bytes::Bytes;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// No further run begins once the earlier ones have taken this long, like one slow handler.
+const RUNS_TIME_MAX: Duration = Duration::from_secs(1);
+/// More changes take too long for a thread that also serves other requests.
+const INLINE_CHANGES_MAX: usize = 1_000;
+/// The bytes that a row takes in its tree beyond its table's name, its key and its value.
+const ROW_OVERHEAD: usize = 16;
+/// The most rows that `entity|rows` returns.
+const LISTED_MAX: usize = 100;
+
+/// Runs a handler until it has all the rows that it reads, and returns the last run's result.
+pub(super) fn run_with_rows(
+    type_name: &str,
+    entity: &StoredEntity,
+    handling: Handling<'_>,
+) -> Result<Result<Handled, HandlingError>, Stop> {
+    let handler = handling.message.handle;
+    let Some(tables) = &entity.tables else { return Ok(handler(&handling)) };
+    let failure = |why: String| {
+        let refusal = HandlerRefusal::new(type_name, handling.name, why, RefusalCause::Failure);
+        Ok(Err(HandlingError::Refused(refusal)))
+    };
+    let directory = Arc::clone(tables.directory());
+    let mut loaded = Arc::new(LoadedRows { directory, ..LoadedRows::default() });
+    let mut budget = ReadBudget::default();
+    let mut spent = Duration::ZERO;
+    loop {
+        let began = (handling.waiter != Waiter::Unlimited).then(Instant::now);
+        let queries = match handler(&Handling { rows: Some(&loaded), ..handling }) {
+            Err(HandlingError::NeedsRows(queries)) => queries,
+            result => return Ok(result),
+        };
+        spent += began.map_or(Duration::ZERO, |began| began.elapsed());
+        if spent > RUNS_TIME_MAX {
+            return failure("its runs for dependent reads take longer than 1 s".to_owned());
+        }
+        let answers = &mut Arc::make_mut(&mut loaded).answers;
+        let mut excess = budget.spend_run().err();
+        try_each(queries, |query| {
+            if excess.is_none() {
+                let rows = tables.answer(&query, &mut budget)?;
+                excess = rows.map(|rows| answers.insert(query, rows)).err();
+            }
+            Ok(())
+        })?;
+        if let Some(why) = excess {
+            return failure(why);
+        }
+    }
+}
+
+/// Applies a handler's changes to the entity that results from its message. Returns the reason and
+/// the cause if they are refused.
+pub(super) fn apply(
+    exec: &Execution,
+    entity: &mut StoredEntity,
+    changes: &TableChanges,
+) -> Result<Option<(String, RefusalCause)>, Stop> {
+    let context = exec.context();
+    // Existing rows prove that all nodes have reported the format, whatever this node has heard.
+    if changes.uses_tables() && !context.stores_tables && entity.tables.is_none() {
+        // The caller's node may know more about the cluster than the key's coordinator.
+        exec.database()?;
+        return Ok(Some((TABLES_DISABLED.to_owned(), RefusalCause::Upgrade)));
+    }
+    if !changes.has_writes() {
+        return Ok(None);
+    }
+    let max = context.value_bytes_max;
+    for (table, key, row) in changes.rows() {
+        let bytes = table.len() + key.len() + row.map_or(0, |row| row.len()) + ROW_OVERHEAD;
+        if row.is_some() && bytes > max {
+            let why =
+                format!("a row of the table {table} would have {bytes} bytes: the limit is {max}");
+            return Ok(Some((why, RefusalCause::Failure)));
+        }
+    }
+    let is_inline = context.entities.waiter() != Waiter::Unlimited && !exec.is_offloaded();
+    if is_inline && changes.rows().count() > INLINE_CHANGES_MAX {
+        return Err(Stop::Standalone);
+    }
+    let paging = *context.paging.unwrap_or(&Paging::DEFAULT);
+    entity.tables = StoredTables::changed(entity.tables.take(), changes, paging)?;
+    Ok(None)
+}
+
+pub(super) fn rows(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, selection @ ..] = args else { return Err(arity_error(args).into()) };
+    let entity = load(exec, key)?;
+    let mut directory = entity.tables.iter().flat_map(|tables| tables.directory().iter());
+    let [table, position, count] = selection else {
+        let tables = directory.map(|(name, info)| {
+            let key_type = Frame::text(info.key_type.to_string());
+            Frame::Array(vec![Frame::text(name.clone()), key_type, Frame::length(info.rows)])
+        });
+        return Ok(Frame::Array(tables.collect()));
+    };
+    let number = |arg: &Bytes| integer(arg).and_then(|it| usize::try_from(it).ok()).ok_or(SYNTAX);
+    let start = number(position)?;
+    let end = start.saturating_add(number(count)?.min(LISTED_MAX));
+    let found = directory.find(|(name, _)| name.as_bytes() == table);
+    let Some((tables, (name, info))) = entity.tables.as_ref().zip(found) else {
+        return Ok(Frame::Array(Vec::new()));
+    };
+    let rows = tables.rows_at(name, start..end)?.into_iter().map(|(key, row)| {
+        let (version, value) = split_row(&row).ok_or(TreeError::Corrupt)?;
+        let key = Frame::text(info.key_type.show(&key));
+        Ok(Frame::Array(vec![key, Frame::count(version), Frame::bulk(value)]))
+    });
+    rows.collect::<Result<_, Stop>>().map(Frame::Array)
+}
