@@ -8,7 +8,7 @@ import { bytesOf, el, number, shown, size, span } from "./text.js";
 /** @type {Record<string, {name: string, unit?: string, position?: string, titles?: string[]}>} */
 const TYPES = {
   string: { name: "string", position: "byte" },
-  entity: { name: "entity", position: "byte" },
+  entity: { name: "entity", position: "byte or table:index", titles: ["Index", "Key", "Row", "Version"] },
   list: { name: "list", unit: "Elements", position: "index", titles: ["Index", "Element"] },
   hash: { name: "hash", unit: "Fields", titles: ["Field", "Value"] },
   set: { name: "set", unit: "Members", titles: ["Member"] },
@@ -47,7 +47,7 @@ function table({ type, rows }) {
   const cells = (row) => [
     row.at,
     ...(type === "stream" ? [entry(row)] : row.parts.map(clipped)),
-    row.score,
+    row.score ?? row.version?.toString(),
     expires ? expiry(row.ttl_millis ?? -1) : undefined,
   ].filter((cell) => cell !== undefined);
   return el("div", { class: "scroll list", tabindex: "0", role: "region", "aria-label": "Elements" },
@@ -83,6 +83,8 @@ export function valuePage(page) {
   const facts = [["Type", typeName(page.type)]];
   if (page.length !== null) facts.push(page.text ? ["Size", size(page.length)] : [TYPES[page.type].unit, number(page.length)]);
   if (page.ttl_millis !== null) facts.push(["Expires", expiry(page.ttl_millis)]);
+  for (const { name, key_type, rows } of page.tables ?? []) facts.push([`Table ${name}`, `${number(rows)} ${rows === 1 ? "row" : "rows"}, by ${key_type}`]);
+  if (page.table !== undefined) facts.push(["Shown", `rows of the table ${page.table}`]);
   const contents = page.text ? textPart(page, page.text) : [page.rows.length ? table(page) : el("p", {}, "This page has no elements.")];
   return [el("dl", { class: "facts" }, ...facts.flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, value)])), ...contents];
 }

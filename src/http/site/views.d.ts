@@ -15,6 +15,7 @@ export interface ElementRow {
   parts: ClippedBytes[];
   score?: string;
   ttl_millis?: number;
+  version?: number;
   fields?: number;
 }
 
@@ -30,6 +31,8 @@ export interface ValuePage {
   length: number | null;
   text: TextPart | null;
   rows: ElementRow[];
+  tables?: { name: string; key_type: string; rows: number }[];
+  table?: string;
   next: string | null;
 }
 

@@ -6,7 +6,7 @@
 //! | list, sorted set | `LRANGE`, `ZRANGE` | an index |
 //! | hash, set | `HSCAN` with `HPTTL`, `SSCAN` | the command's cursor |
 //! | stream | `XRANGE` | an entry id |
-//! | entity | `DYNAMO WATCH` | a byte offset |
+//! | entity | `DYNAMO WATCH`, `DYNAMO ROWS` | a byte offset, or `TABLE:INDEX` |
 
 use super::{
     BrowseError, Browsed, HttpState, UserCommands, array, bytes, decode, hex, pair, respond, text,
@@ -18,9 +18,11 @@ use axum::{
     response::Response,
 };
 use serde::{Deserialize, Serialize};
+use simpledynamo_actors::entity::to_json;
 use simpledynamo_data::{
     entity::{EntitySnapshot, EntityTypes},
     frame::Frame,
+    operation::UNKNOWN_AT_COORDINATOR,
     types::{KeyData, StoredEntity},
 };
 use std::{rc::Rc, sync::Arc};
@@ -56,8 +58,21 @@ struct ValuePage {
     /// A part of a string or of an entity's state.
     text: Option<TextPart>,
     rows: Vec<ElementRow>,
+    /// An entity's tables. Empty if the user may not list them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tables: Vec<TableSummary>,
+    /// The table to which `rows` belong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    table: Option<String>,
     /// The cursor of the next page; `None` after the last.
     next: Option<String>,
+}
+
+#[derive(Serialize)]
+struct TableSummary {
+    name: String,
+    key_type: String,
+    rows: usize,
 }
 
 #[derive(Serialize)]
@@ -71,16 +86,19 @@ struct TextPart {
 /// One element of a collection. Each type sets only some fields.
 #[derive(Default, Serialize)]
 struct ElementRow {
-    /// The index in a list or sorted set, or the id of a stream entry.
+    /// The index in a list, sorted set or table, or the id of a stream entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     at: Option<String>,
-    /// The element, the member, or the field and the value; for a stream entry, all in turn.
+    /// The element, the member, or the field or key and the value; for a stream entry, all in turn.
     parts: Vec<ClippedBytes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     score: Option<String>,
     /// The time to live of a hash field that has an expiry.
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_millis: Option<i64>,
+    /// The version of a table's row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<i64>,
     /// The number of a stream entry's fields, including those that are not shown.
     #[serde(skip_serializing_if = "Option::is_none")]
     fields: Option<usize>,
@@ -139,7 +157,7 @@ async fn read(state: &HttpState, user: Arc<User>, query: ValueQuery) -> Browsed<
         "hash" => (hash(commands, key, cursor).await?, Some("HLEN")),
         "set" => (set(commands, key, cursor).await?, Some("SCARD")),
         "stream" => (stream(commands, key, cursor).await?, Some("XLEN")),
-        "entity" => (entity(commands, key, offset(cursor)?, state.settings.entities).await?, None),
+        "entity" => (entity(commands, key, cursor, state.settings.entities).await?, None),
         _ => return Ok(ValuePage { kind, ..ValuePage::default() }),
     };
     if let Some(counter) = counter {
@@ -169,7 +187,68 @@ async fn string(commands: &UserCommands, key: &[u8], offset: usize) -> Browsed<V
     }
 }
 
+/// The pages of an entity show its state, and then one table after the other.
 async fn entity(
+    commands: &UserCommands,
+    key: &[u8],
+    cursor: Option<&str>,
+    types: EntityTypes,
+) -> Browsed<ValuePage> {
+    let summary = |table| {
+        let [name, key_type, rows] = triple(table)?;
+        let rows = integer(Some(rows)).and_then(|rows| usize::try_from(rows).ok()).unwrap_or(0);
+        Ok(TableSummary { name: text(&name)?, key_type: text(&key_type)?, rows })
+    };
+    let listed = match commands.call_if_allowed(&[b"DYNAMO", b"ROWS", key]).await {
+        // The key's coordinator has a release without tables.
+        Err(BrowseError(_, text)) if text == UNKNOWN_AT_COORDINATOR => None,
+        listed => listed?.map(array).transpose()?,
+    };
+    let tables = listed.into_iter().flatten().map(summary).collect::<Browsed<Vec<_>>>()?;
+    let page = match cursor.and_then(|cursor| cursor.split_once(':')) {
+        Some((table, first)) => {
+            table_rows(commands, key, table, offset(Some(first))?, &tables).await?
+        }
+        None => entity_state(commands, key, offset(cursor)?, types).await?,
+    };
+    let following = tables.iter().find(|table| Some(&table.name) > page.table.as_ref());
+    let next = page.next.or_else(|| following.map(|table| format!("{}:0", table.name)));
+    Ok(ValuePage { tables, next, ..page })
+}
+
+fn triple(frame: Frame) -> Browsed<[Frame; 3]> {
+    array(frame)?.try_into().map_err(|_| BrowseError::unexpected())
+}
+
+async fn table_rows(
+    commands: &UserCommands,
+    key: &[u8],
+    table: &str,
+    first: usize,
+    tables: &[TableSummary],
+) -> Browsed<ValuePage> {
+    let [position, count] = [first, PAGE_ELEMENTS].map(|number| number.to_string());
+    let read =
+        [b"DYNAMO", &b"ROWS"[..], key, table.as_bytes(), position.as_bytes(), count.as_bytes()];
+    let row = |(index, row): (usize, Frame)| {
+        let [key, version, value] = triple(row)?;
+        let json = to_json(bytes(&value)?, ELEMENT_BYTES_MAX).map(Frame::text);
+        Ok(ElementRow {
+            at: Some(index.to_string()),
+            parts: clip(&[key, json.unwrap_or(value)])?,
+            version: integer(Some(version)),
+            ..ElementRow::default()
+        })
+    };
+    let rows =
+        (first..).zip(array(commands.call(&read).await?)?).map(row).collect::<Browsed<_>>()?;
+    let end = first + PAGE_ELEMENTS;
+    let has_more = tables.iter().any(|it| it.name == table && it.rows > end);
+    let next = has_more.then(|| format!("{table}:{end}"));
+    Ok(ValuePage { rows, next, table: Some(table.to_owned()), ..ValuePage::default() })
+}
+
+async fn entity_state(
     commands: &UserCommands,
     key: &[u8],
     offset: usize,
