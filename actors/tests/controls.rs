@@ -308,3 +308,16 @@ fn entities_with_doubled_or_denied_messages() {
         assert_eq!((is_wrong(None), is_wrong(Some(rule))), (false, true), "{rule:?}");
     }
 }
+
+/// A journal's state never changes, so only the model of its rows can find these bugs.
+#[test]
+fn tables_with_doubled_or_lost_messages() {
+    for rule in [Rule::ExactlyOnce, Rule::HonestUnknown] {
+        let case = |seed| Case::draw(seed).replicated(Replication::Quorum).with_tables();
+        let is_detected =
+            |seed: &u64| case(*seed).without(rule).run().broke == Some(Broke::History);
+        let seed = (0..100).find(is_detected).unwrap_or_else(|| panic!("{rule:?} is not detected"));
+        println!("{rule:?}: seed {seed}");
+        assert!(case(seed).run().verdict.is_ok());
+    }
+}

@@ -26,6 +26,7 @@ mod pipelines;
 mod queues;
 mod ring;
 mod snapshots;
+mod tables;
 mod transaction_queues;
 mod transactions;
 

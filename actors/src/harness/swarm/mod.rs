@@ -33,6 +33,7 @@ mod scripts;
 mod shrink;
 mod slow;
 mod stats;
+mod tables;
 
 pub use case::{Case, OPERATIONS_MIN, Selection};
 pub use shrink::shrink;
