@@ -11,7 +11,7 @@ export PROPTEST_RNG_SEED=$seed
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
 trials=(full controls doc msrv release install containers hosts differential backup follow flow alerts page failover
-    features cross portable image bench fuzz semver actors swarm snapshots workloads damage
+    messenger features cross portable image bench fuzz semver actors swarm snapshots workloads damage
     lifecycle migration advice torture dist ring hostile libraries workers upgrade soak)
 
 # The long tests that only `full` runs. They test tools and their output, and no safety rule.
@@ -272,6 +272,11 @@ part_alerts() {
 # with --all: the web page, in Chromium
 part_page() {
     with_binary tests/external/page/run
+}
+
+# with --all: the messenger of examples/chat, in Chromium, while nodes fail
+part_messenger() {
+    tests/external/messenger/run
 }
 
 # with --all: redis-py and ioredis fail over, in Sentinel and in cluster mode
