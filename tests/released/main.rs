@@ -8,7 +8,7 @@
 //! (468a27a) adds the ring map; `ring_map.rs` describes its archives. Release 0.3.0 (29c86ae) has
 //! format 7, too. Format 8 (9d5aa67) adds chunks and the empty key. Format 9 (f76ca40) adds compact
 //! outboxes and timers. Format 10 (034d40d) adds key groups, and is also that of releases 0.4.0
-//! (34bfe47) and 0.5.0 (1c606e4).
+//! (34bfe47) and 0.5.0 (1c606e4). Format 11 (ddb216d) adds the tables of entities.
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -43,6 +43,7 @@ mod ring_map;
 mod shop;
 #[path = "../support/mod.rs"]
 mod support;
+mod tables;
 
 use std::{env, path::Path, process::Command, thread};
 use support::{LocalNodes, NIL, RespConnection, decode, until_some};
