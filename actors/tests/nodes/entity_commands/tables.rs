@@ -11,7 +11,10 @@ use simpledynamo_data::{
     dispatch::apply_with_pages,
     entity::{self as commands, FORCE, TABLES_DISABLED, subscriptions, topics},
     frame::Frame,
-    types::tree::{MemoryBudget, PageSource},
+    types::{
+        StoredEntity,
+        tree::{MemoryBudget, PageSource},
+    },
     value::{
         Datum, Key,
         page::{PageName, TreeNode},
@@ -325,6 +328,10 @@ fn stored_messages_wait_until_all_nodes_store_tables() {
     keys.run_until(100_000);
     // An older replica gives up a message that has been due for a minute.
     assert!(["a", "c"].iter().all(|name| keys.datum(name).due_at() > Some(100_000)));
+    let [sender, sleeper] =
+        ["a", "c"].map(|it| StoredEntity::without_tables(keys.datum(it)).unwrap());
+    assert!(sleeper.timers.iter().all(|timer| timer.delivery.failures == 0));
+    assert_eq!(sender.outbox[0].delivery.failures, 0);
     assert!(!keys.stored.contains_key(&Key::from(commands::DEAD_LETTERS)));
     assert!(keys.stored.values().all(|(datum, _)| !datum.has_tables()));
     keys.context.stores_tables = true;
