@@ -113,7 +113,8 @@ impl<'a> ClusterSnapshot<'a> {
                 }
             }
             if is_last {
-                let hint = "With --partial, the backup has every key that can be read";
+                let hint = "If the nodes are only busy, --no-snapshot reads each key at its own \
+                            moment. With --partial, the backup has every key that can be read";
                 return Err(Failure::new(format!("{why}. {hint}")));
             }
             sleep(HOLD_INTERVAL + HOLD_INTERVAL / 4).await;

@@ -38,6 +38,12 @@ impl Fatal {
             if let Err(unmarked) = identity.mark_damaged(&error.finding()) {
                 log::error!("cannot record the damage in identity.toml: {unmarked}");
             }
+            drop(identity);
+            return self.stop(&format!(
+                "{}: check the disk, and start the node again; it then sets the store aside, and \
+                 copies its records from its peers",
+                error.finding()
+            ));
         }
         self.stop(&error.to_string());
     }
@@ -122,6 +128,10 @@ mod tests {
     use std::io::ErrorKind;
 
     fn restarts_after(error: &StoreError) -> bool {
+        stop_after(error).again
+    }
+
+    fn stop_after(error: &StoreError) -> StopReason {
         let expected = ExpectedIdentity {
             node: NodeId(1),
             cluster: 1,
@@ -135,7 +145,14 @@ mod tests {
             Identity::open(IdentityLocation::Memory(MemoryIdentity::new(1)), &expected).unwrap();
         let (fatal, ended) = Fatal::new(Arc::new(Mutex::new(identity)));
         fatal.store(error);
-        ended.borrow().as_ref().unwrap().again
+        ended.borrow().clone().unwrap()
+    }
+
+    /// Moving the directory away would also discard the node's identity.
+    #[test]
+    fn the_advice_for_a_damaged_store_is_to_start_again() {
+        let why = stop_after(&StoreError::corrupt("store".as_ref(), "wrong checksum")).why;
+        assert!(why.contains("start the node again") && !why.contains("move"), "{why}");
     }
 
     #[test]
