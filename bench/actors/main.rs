@@ -1,11 +1,13 @@
-//! A node for `bench/large/actors`, with a remote actor, an entity type and their callers.
+//! A node for `bench/large/actors` and `tables`, with a remote actor, entity types and callers.
 //!
 //! `actor_calls ID ECHO_NODE CLIENT_PORT` reads `cluster.toml`, and runs until its input ends.
 
 mod load;
+mod room;
 
 use actix::{Actor, Context, Handler, Message};
 use load::{Caller, Fallible, Turn, payload, verify};
+use room::Room;
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Ring, entity, remote::RemoteAddr, remote_actor};
 use std::{
@@ -148,8 +150,8 @@ fn main() -> Fallible<()> {
         return Err("usage: actor_calls ID ECHO_NODE CLIENT_PORT".into());
     };
     let port: u16 = port.parse()?;
-    let node = Ring::open("cluster.toml")?.with::<Counter>().actor("echo", |_, _| Echo);
-    let ring = node.join(id.parse()?)?;
+    let node = Ring::open("cluster.toml")?.with::<Counter>().with::<Room>();
+    let ring = node.actor("echo", |_, _| Echo).join(id.parse()?)?;
     let echo = ring.actor::<Echo>("echo", echo_node.parse()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for line in io::stdin().lines() {

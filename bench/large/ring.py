@@ -31,6 +31,15 @@ def node_tables(client_ports: list[int], peer_ports: list[int], http_ports: list
     return text
 
 
+def metric(http_ports: list[int], name: str) -> float:
+    """The sum of a metric over all nodes and labels."""
+    total = 0.0
+    for port in http_ports:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as page:
+            total += sum(float(line.split()[-1]) for line in page if line.startswith(name.encode()))
+    return total
+
+
 class Ring:
     def __init__(self, dynamo: str, strategy: str, settings: str = GROUPS) -> None:
         self.dynamo = dynamo
@@ -60,12 +69,7 @@ class Ring:
         subprocess.run([self.dynamo, *arguments, "--config", self.config], check=True, stdout=subprocess.DEVNULL)
 
     def metric(self, name: str) -> float:
-        """The sum of a metric over all nodes and labels."""
-        total = 0.0
-        for port in self.http_ports:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as page:
-                total += sum(float(line.split()[-1]) for line in page if line.startswith(name.encode()))
-        return total
+        return metric(self.http_ports, name)
 
     def cpu_seconds(self) -> float:
         """The user and system time of all nodes."""

@@ -44,9 +44,9 @@ The default run takes under 30 minutes after its builds. It compares the cluster
 with Redis and etcd. `--only` selects among all parts, and `--full --list` names them. \
 `bench/run --build` only installs and builds the programs of the selected parts.
 
-A run of only `overload`, `actors`, `shared-connection` or `job-queue` replaces their sections of \
-report.md, and keeps the rest. Any other run rewrites the report from the stored results. These are \
-discarded after a day, or when the executable or the host changes.";
+A run of only `overload`, `actors`, `tables`, `shared-connection` or `job-queue` replaces their \
+sections of report.md, and keeps the rest. Any other run rewrites the report from the stored \
+results. These are discarded after a day, or when the executable or the host changes.";
 
 /// `load suite`
 #[derive(Args)]

@@ -594,7 +594,7 @@ mod tests {
             names.iter().any(|name| size.selects(name, only) && chosen(name, &[word.to_owned()]))
         };
         let included = "redis-aof/warm etcd/warm throughput half-peak failover/redis overload \
-                        start restart memory catch-up actors shared-connection job-queue";
+                        start restart memory catch-up actors tables shared-connection job-queue";
         for word in included.split(' ') {
             assert!(has(Size::Default, &[], word), "{word}");
         }

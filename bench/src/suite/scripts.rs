@@ -15,7 +15,7 @@ pub struct Script {
     full_options: &'static str,
 }
 
-pub const SCRIPTS: [Script; 3] = [
+pub const SCRIPTS: [Script; 4] = [
     Script {
         name: "actors",
         title: "Actors",
@@ -25,6 +25,17 @@ entities, beside `INCR`. The five nodes embed the library of the source tree, wi
 `dist`. Each figure is the median of alternating turns; the range of a ratio is in parentheses.",
         seconds: 100.0,
         options: "--rounds 5",
+        full_options: "--rounds 9",
+    },
+    Script {
+        name: "tables",
+        title: "Tables",
+        description: "\
+The cost of one operation on an entity's table, beside a sorted set with the same lines of 64 B. The
+columns are the numbers of rows. Each figure is the sum over five nodes, includes their idle work,
+and is the median of alternating turns; the range of a ratio is in parentheses.",
+        seconds: 70.0,
+        options: "--rounds 3",
         full_options: "--rounds 9",
     },
     Script {
@@ -59,12 +70,14 @@ impl Session {
         let options = if self.size == Size::Full { script.full_options } else { script.options };
         let mut command = Command::new(self.here.join("large").join(script.name));
         command.args(options.split_whitespace()).env("TMPDIR", &self.data);
-        if script.name == "actors" {
-            // `bench/run` has built both. Another build could include later edits of the tree.
+        // `bench/run` has built the programs. Another build could include later edits of the tree.
+        if matches!(script.name, "actors" | "tables") {
             command.arg("--program").arg(self.here.join("../target/bench/actor_calls"));
-            command.arg("--ractor").arg(self.built("ractor-calls"));
         } else {
             command.arg("--dynamo").arg(&self.dynamo);
+        }
+        if script.name == "actors" {
+            command.arg("--ractor").arg(self.built("ractor-calls"));
         }
         fs::create_dir_all(&self.data)?;
         let output = self.output(command);

@@ -1,0 +1,59 @@
+"""The build of bench/actors/main.rs, and a cluster of five of its processes."""
+
+import dataclasses
+import json
+import pathlib
+import subprocess
+
+from ring import GROUPS, NODE_IDS, PLACEMENT, free_ports, node_tables
+from turns import Process, Processes, is_ready
+
+BENCH = pathlib.Path(__file__).resolve().parents[1]
+TARGET = BENCH.parent / "target/bench"
+LIBRARIES = ("actix", "mimalloc", "serde", "simpledynamo", "tokio")
+DIST_OPTIONS = ("-Copt-level=3", "-Cpanic=abort", "-Clto=fat", "-Ccodegen-units=1")
+
+
+def dist_libraries() -> dict[str, pathlib.Path]:
+    command = ["cargo", "build", "--quiet", "--profile=dist", "--message-format=json-render-diagnostics"]
+    messages = map(json.loads, subprocess.check_output(command, cwd=BENCH.parent).splitlines())
+    return {
+        message["target"]["name"]: pathlib.Path(file)
+        for message in messages
+        # Macros and build scripts have unoptimized copies of some libraries.
+        if message["reason"] == "compiler-artifact" and message["profile"]["opt_level"] != "0"
+        for file in message["filenames"]
+        if file.endswith(".rlib") and message["target"]["name"] in LIBRARIES
+    }
+
+
+def build_program() -> pathlib.Path:
+    """Links the libraries of the `dist` build. Cargo would compile them again for this separate workspace."""
+    program = TARGET / "actor_calls"
+    libraries = dist_libraries()
+    inputs = [*libraries.values(), *BENCH.glob("actors/*.rs"), pathlib.Path(__file__)]
+    if not program.exists() or any(file.stat().st_mtime > program.stat().st_mtime for file in inputs):
+        TARGET.mkdir(parents=True, exist_ok=True)
+        unfinished = TARGET / "actor_calls_new"
+        command = ["rustc", "--edition=2024", *DIST_OPTIONS, "bench/actors/main.rs", "-o", str(unfinished)]
+        command += [f"--extern={name}={file}" for name, file in libraries.items()]
+        subprocess.run([*command, f"-Ldependency={libraries['tokio'].parent}"], cwd=BENCH.parent, check=True)
+        unfinished.replace(program)
+    return program
+
+
+@dataclasses.dataclass
+class Nodes:
+    processes: list[Process]
+    client_ports: list[int]
+    http_ports: list[int]
+
+
+def start_cluster(processes: Processes, program: pathlib.Path, strategy: str = "quorum") -> Nodes:
+    """Remote calls go to the second node, and Redis commands to the first."""
+    ports = free_ports(3 * len(NODE_IDS))
+    tables = node_tables(ports[::3], ports[1::3], ports[2::3])
+    (processes.directory / "cluster.toml").write_text(f'replication = "{strategy}"\n{PLACEMENT}{GROUPS}{tables}')
+    nodes = [processes.start(program.resolve(), node, NODE_IDS[1], ports[0]) for node in NODE_IDS]
+    processes.wait_until("the nodes are ready", lambda: all(map(is_ready, ports[2::3])))
+    return Nodes(nodes, ports[::3], ports[2::3])
