@@ -419,12 +419,13 @@ part_hostile() {
     with_binary tests/external/hostile --minutes 10
 }
 
-# with --all: a rolling upgrade from the last release under load, with each strategy
+# with --all: rolling upgrades under load, from the last release and to a program with tables, with each strategy
 part_upgrade() {
     local replication
     part_dist
     for replication in quorum chain; do
         DYNAMO=$PWD/target/dist/examples/server tests/external/soak/upgrade --seed "$seed" --replication "$replication"
+        env -u DYNAMO tests/external/soak/enable-tables --replication "$replication"
     done
 }
 
