@@ -232,7 +232,8 @@ async fn table_rows(
         [b"DYNAMO", &b"ROWS"[..], key, table.as_bytes(), position.as_bytes(), count.as_bytes()];
     let row = |(index, row): (usize, Frame)| {
         let [key, version, value] = triple(row)?;
-        let json = to_json(bytes(&value)?, ELEMENT_BYTES_MAX).map(Frame::text);
+        let json =
+            to_json(bytes(&value)?, ELEMENT_BYTES_MAX).map(|json| Frame::bulk(json.as_bytes()));
         Ok(ElementRow {
             at: Some(index.to_string()),
             parts: clip(&[key, json.unwrap_or(value)])?,
