@@ -44,6 +44,20 @@ impl de::Error for DecodeError {
         DecodeError::unknown("variant", name)
     }
 
+    fn invalid_type(stored: de::Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
+        let wanted = wanted.to_string();
+        // By position, a string's length would become the number, and the reverse.
+        let would_misread = match stored {
+            de::Unexpected::Str(_) => {
+                wanted.strip_prefix(['i', 'u', 'f']).is_some_and(|bits| bits.parse::<u8>().is_ok())
+            }
+            de::Unexpected::Signed(_) | de::Unexpected::Unsigned(_) => wanted == "a string",
+            _ => false,
+        };
+        let text = format!("invalid type: {stored}, expected {wanted}");
+        DecodeError { would_misread, ..DecodeError::new(text) }
+    }
+
     fn invalid_value(stored: de::Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
         DecodeError {
             would_misread: true,

@@ -416,3 +416,10 @@ fn a_field_that_inspects_its_input_needs_names_only_while_it_has_a_value() {
         assert_eq!(bytes.starts_with(MARKER), id.is_some());
     }
 }
+
+#[test]
+fn a_migration_takes_no_string_for_a_number() {
+    types! { struct Entry<T> { cents: T } }
+    assert!(decode::<Entry<i64>>(&stored(&Entry { cents: "3".to_owned() })).is_err());
+    assert!(decode::<Entry<String>>(&stored(&Entry { cents: 0_u8 })).is_err());
+}
