@@ -214,7 +214,18 @@ fn check_readable(
             return Err(RunFinding::new("the deployed version cannot read a state", detail));
         }
     }
-    Ok(())
+    // No registered function decodes a row, so only a handler's read shows the problem.
+    let has_deploy = trace.runs.iter().any(|run| run.types != deployed);
+    let own = trace.runs.iter().filter(|run| has_deploy && run.types == deployed);
+    match own.filter_map(|run| run.reply.as_ref().err()).find(|why| is_unreadable_row(why)) {
+        Some(why) => Err(RunFinding::new("the deployed version cannot read a row", why)),
+        None => Ok(()),
+    }
+}
+
+fn is_unreadable_row(refusal: &str) -> bool {
+    let rest = refusal.split_once(": a row of the table ").and_then(|(_, it)| it.split_once(' '));
+    rest.is_some_and(|(_, it)| it.starts_with("cannot be read") || it.starts_with("has version"))
 }
 
 /// Only a refusal has the reason. The body is invalid, so the program's handler never runs.

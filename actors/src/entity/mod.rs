@@ -85,6 +85,7 @@ use simpledynamo_protocol::{
     command::Command,
     record::{Key, Value},
 };
+use std::any::type_name;
 
 /// An entity type. Implement it with [`entity!`](crate::entity!).
 #[diagnostic::on_unimplemented(
@@ -131,7 +132,7 @@ pub trait Handle<M>: Entity {
     /// Updates the state and returns the reply.
     fn handle(&mut self, message: M, cx: &mut Cx<Self>) -> Self::Reply {
         let _ = (message, cx);
-        panic!("`handle` is not implemented: a handler needs it, or `try_handle`")
+        panic!("`Handle<{}>` of {} needs `handle` or `try_handle`", type_name::<M>(), Self::NAME)
     }
 
     /// Like `handle`, for a handler that reads rows. It runs again after an error.
@@ -156,7 +157,7 @@ pub trait Look<M>: Entity {
     /// Computes the reply from the state.
     fn look(&self, message: M, cx: &Cx<Self>) -> Self::Reply {
         let _ = (message, cx);
-        panic!("`look` is not implemented: a handler needs it, or `try_look`")
+        panic!("`Look<{}>` of {} needs `look` or `try_look`", type_name::<M>(), Self::NAME)
     }
 
     /// Like `look`, for a handler that reads rows. It runs again after an error.

@@ -182,3 +182,26 @@ fn an_atomic_call_that_ends_and_recreates_an_entity_removes_its_rows() {
     t.block_on(ring.atomically((store.call(Close), store.call(Fill(0, 0))))).unwrap().unwrap();
     assert_eq!(total(&t.finish().unwrap(), "a"), 0);
 }
+
+#[derive(Default, Serialize, Deserialize)]
+struct RetypedStore;
+
+impl Handle<Change> for RetypedStore {
+    type Reply = ();
+    fn try_handle(&mut self, Change(item, _): Change, cx: &mut Cx<Self>) -> Loaded<()> {
+        cx.table(Table::<String, String>::new("stock")).get(&item).map(drop)
+    }
+}
+
+entity!(RetypedStore as "store": Change);
+
+#[test]
+fn a_deploy_fails_if_the_new_version_cannot_read_a_row() {
+    let simulation = Simulation::new().with::<Store>();
+    let mut t = simulation.upgrade_to(Simulation::new().with::<RetypedStore>()).start(1).unwrap();
+    let store = t.ring(5554).get::<Store>("a");
+    t.block_on(store.ask(cups(1))).unwrap().unwrap();
+    t.roll(crate::harness::Version::New).unwrap();
+    t.block_on(store.ask(cups(1))).unwrap().unwrap_err();
+    assert_fails(t.finish(), &["the deployed version cannot read a row", "stock"]);
+}

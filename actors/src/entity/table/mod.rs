@@ -125,7 +125,7 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Table<K, V> {
         let row = match split_row(row).ok_or_else(malformed)? {
             (stored, _) if stored > version => {
                 let text = format!(
-                    "a row of the table {name} has version {stored}, and this program {version}"
+                    "a row of the table {name} has version {stored}, and this program {version}: start the newer program"
                 );
                 Err(DecodeError { is_unknown_name: true, ..DecodeError::new(text) })
             }

@@ -104,6 +104,10 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Rows<K, V> {
 
     /// Inserts or replaces a row.
     pub fn put(&self, key: K, row: V) {
+        // The refusal of a message with too many rows must not take a handler's whole second.
+        if self.run.has_failed() {
+            return;
+        }
         let key = key::encode(&key);
         if key.len() > KEY_BYTES_MAX {
             let table = self.table.name;

@@ -74,6 +74,10 @@ impl TableRun {
         })
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.with_state(|state| state.failure.is_some())
+    }
+
     /// Refuses the message, whatever the handler does with the error.
     pub(super) fn fail(&self, why: String, cause: RefusalCause) -> Unloaded {
         self.with_state(|state| {

@@ -17,6 +17,9 @@ use simpledynamo_data::entity::{BodyForm, Handled, Handling, MessageType, SpanId
 use simpledynamo_data::types::tables::TableChanges;
 use simpledynamo_protocol::time::WallMillis;
 
+/// The size limit of a row in a cluster with the default limits.
+const ROW_BYTES_MAX: usize = 1 << 20;
+
 /// One entity without a cluster. Its effects are returned, and not carried out.
 ///
 /// States and replies are encoded and decoded as in a cluster. A handler's panic is not caught.
@@ -111,6 +114,7 @@ impl<E: Entity> HandlerTest<E> {
 fn finish<R>(reply: Loaded<R>, tables: &TableRun) -> Result<(R, TableChanges), String> {
     let Ok(changes) = tables.finish() else { unreachable!("all rows are loaded") };
     let changes = changes.map_err(|(why, _)| why)?;
+    changes.check_row_sizes(ROW_BYTES_MAX)?;
     Ok((reply.map_err(|_| FOREIGN_ERROR)?, changes))
 }
 

@@ -351,6 +351,7 @@ fn rows_that_outlive_their_handler_cannot_be_used() {
 fn a_handler_test_has_the_limits_of_a_node() {
     let mut test = HandlerTest::new("a", Room::default());
     test.handle(Do::Fill(1, 0)).unwrap();
+    assert!(test.handle(Do::Fill(1, 1 << 20)).unwrap_err().contains("the limit is 1048576"));
     test.handle(Do::GetMany(300)).unwrap();
     assert!(test.handle(Do::GetEach(300)).unwrap_err().contains("`get_many`"));
 }

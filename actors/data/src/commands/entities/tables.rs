@@ -22,10 +22,10 @@ use std::{
 
 /// No further run begins once the earlier ones have taken this long, like one slow handler.
 const RUNS_TIME_MAX: Duration = Duration::from_secs(1);
+const SLOW_READS: &str =
+    "its reads in turn take longer than 1 s: read the rows together, with `get_many` or `range`";
 /// More changes take too long for a thread that also serves other requests.
 const INLINE_CHANGES_MAX: usize = 1_000;
-/// The bytes that a row takes in its tree beyond its table's name, its key and its value.
-const ROW_OVERHEAD: usize = 16;
 /// The most rows that `entity|rows` returns.
 const LISTED_MAX: usize = 100;
 
@@ -53,7 +53,7 @@ pub(super) fn run_with_rows(
         };
         spent += began.map_or(Duration::ZERO, |began| began.elapsed());
         if spent > RUNS_TIME_MAX {
-            return failure("its runs for dependent reads take longer than 1 s".to_owned());
+            return failure(SLOW_READS.to_owned());
         }
         let answers = &mut Arc::make_mut(&mut loaded).answers;
         let mut excess = budget.spend_run().err();
@@ -87,14 +87,8 @@ pub(super) fn apply(
     if !changes.has_writes() {
         return Ok(None);
     }
-    let max = context.value_bytes_max;
-    for (table, key, row) in changes.rows() {
-        let bytes = table.len() + key.len() + row.map_or(0, |row| row.len()) + ROW_OVERHEAD;
-        if row.is_some() && bytes > max {
-            let why =
-                format!("a row of the table {table} would have {bytes} bytes: the limit is {max}");
-            return Ok(Some((why, RefusalCause::Failure)));
-        }
+    if let Err(why) = changes.check_row_sizes(context.value_bytes_max) {
+        return Ok(Some((why, RefusalCause::Failure)));
     }
     let is_inline = context.entities.waiter() != Waiter::Unlimited && !exec.is_offloaded();
     if is_inline && changes.rows().count() > INLINE_CHANGES_MAX {

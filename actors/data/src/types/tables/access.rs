@@ -23,6 +23,9 @@ const RUNS_MAX: usize = 256;
 /// The most rows in the first continuation of a range.
 const CONTINUATION_ROWS: usize = 16;
 
+/// The bytes that a row takes in its tree beyond its table's name, its key and its value.
+const ROW_OVERHEAD: usize = 16;
+
 /// An encoded key, and its encoded row.
 pub type Row = (Value, Value);
 
@@ -124,6 +127,20 @@ impl TableChanges {
     #[must_use]
     pub fn has_writes(&self) -> bool {
         self.0.values().any(|change| change.is_cleared || !change.rows.is_empty())
+    }
+
+    /// # Errors
+    /// A new row has more than `max` bytes.
+    pub fn check_row_sizes(&self, max: usize) -> Result<(), String> {
+        for (table, key, row) in self.rows() {
+            let bytes = row.map_or(0, |row| table.len() + key.len() + row.len() + ROW_OVERHEAD);
+            if bytes > max {
+                return Err(format!(
+                    "a row of the table {table} would have {bytes} bytes: the limit is {max}"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The table, the key and the new row of each change.
