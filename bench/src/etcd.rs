@@ -10,6 +10,7 @@ use crate::{
         CallError, Channel, Empty, PUT, PutRequest, RANGE, RangeRequest, RangeResponse, STATUS,
         StatusResponse,
     },
+    meter::MISSING_KEY,
     plan::{Dataset, Generator, Operation, key},
 };
 use bytes::{Bytes, BytesMut};
@@ -157,7 +158,7 @@ impl Client {
         let refused = |why: &str| Err(CallError::Refused(why.to_owned()));
         match found.kvs.as_slice() {
             [pair] if pair.key == key && dataset.is_value(op.key, &pair.value) => Ok(()),
-            [] => refused("missing key"),
+            [] => refused(MISSING_KEY),
             _ => refused("wrong value for this key"),
         }
     }

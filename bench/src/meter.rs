@@ -23,6 +23,9 @@ use std::{
 /// Latencies are capped at this value, far above any client timeout.
 const LATENCY_MAX: Duration = Duration::from_secs(300);
 
+/// The failure of a read that finds no value.
+pub const MISSING_KEY: &str = "missing key";
+
 /// One result, stored as a line of JSON. Times are in microseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -111,6 +114,17 @@ impl ErrorKinds {
 }
 
 impl Record {
+    /// Describes the failed operations, if there are any.
+    pub fn failures(&self) -> Option<String> {
+        let first = self.error.as_deref()?;
+        let all = self.operations + self.errors;
+        let advice = match first {
+            MISSING_KEY => "; run `load fill` first, with the same --keys and --value-bytes",
+            _ => "",
+        };
+        Some(format!("{} of {all} operations failed, the first with: {first}{advice}", self.errors))
+    }
+
     pub fn summary(&self) -> String {
         if self.workload.is_none() {
             let name = self.name.as_deref().unwrap_or_default();

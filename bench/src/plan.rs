@@ -8,7 +8,7 @@
 //! A value consists of its key's number, an offset into a block of random bytes, and the bytes at
 //! that offset. Every value read is verified byte for byte.
 
-use crate::slots::Slots;
+use crate::{address::resolve, slots::Slots};
 use bytes::{Buf, BufMut, BytesMut};
 use clap::{Args, ValueEnum};
 use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
@@ -106,14 +106,14 @@ pub struct Plan {
     pub round: u32,
     #[arg(long, value_enum, default_value = "redis")]
     pub protocol: Protocol,
-    /// Server addresses; clients are assigned round-robin
-    #[arg(long, value_delimiter = ',', required = true)]
+    /// The servers, as HOST:PORT; clients are assigned round-robin
+    #[arg(long, value_delimiter = ',', required = true, value_parser = resolve)]
     pub address: Vec<SocketAddr>,
     /// Redis Cluster: each client uses only the keys of its server's slots
     #[arg(long)]
     pub cluster: bool,
     /// Redis Sentinels, which are queried for the master at each reconnect
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', value_parser = resolve)]
     pub sentinel: Vec<SocketAddr>,
     #[arg(long, default_value_t = 64)]
     pub connections: usize,
@@ -158,7 +158,7 @@ pub struct Plan {
     #[arg(long)]
     pub victim_pid: Option<u32>,
     /// The victim's address; its connections are reported separately
-    #[arg(long)]
+    #[arg(long, value_parser = resolve)]
     pub victim: Option<SocketAddr>,
     /// The run's label in the report
     #[arg(long)]

@@ -10,6 +10,7 @@
 
 use crate::{
     drive::{Clients, Run, connect_with_retries},
+    meter::MISSING_KEY,
     plan::Generator,
     resp::{self, Reply},
     slots::Slots,
@@ -26,7 +27,7 @@ use std::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{
-        TcpStream,
+        TcpStream, lookup_host,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
     task::spawn_local,
@@ -420,7 +421,7 @@ fn repeated(due: Instant, count: usize) -> impl Iterator<Item = Instant> {
 fn describe(reply: Reply<'_>) -> String {
     match reply {
         Reply::Error(text) => String::from_utf8_lossy(text).into_owned(),
-        Reply::Nil => "missing key".to_owned(),
+        Reply::Nil => MISSING_KEY.to_owned(),
         other => format!("an unexpected reply: {other:?}"),
     }
 }
@@ -438,7 +439,8 @@ async fn master(sentinel: SocketAddr) -> io::Result<SocketAddr> {
         if let [_, _, host, _, port, ..] = lines.as_slice()
             && lines.len() > 5
         {
-            return format!("{host}:{port}").parse().map_err(|_| no_master());
+            let port: u16 = port.parse().map_err(|_| no_master())?;
+            return lookup_host((*host, port)).await?.next().ok_or_else(no_master);
         }
         let read = timeout(REPLY_TIMEOUT, stream.read_buf(&mut bytes)).await??;
         if read == 0 || text.starts_with("*-1") {
