@@ -23,9 +23,10 @@ pub(super) fn executor_of(node: &NodeHandle, clock: Clock, settings: &Settings) 
     // A dedicated thread cannot wait for pages in simulated time.
     links.deps.pages.iter_mut().for_each(|pages| pages.inline_fetches = usize::MAX);
     let transactions = Transactions::new(settings.me, links, clock, Initiator::Clients);
+    let context = Context::new(0, settings.limits.inline_bytes());
     let caller = SimulatedCaller {
         me: settings.me,
-        context: Context::new(0, settings.limits.inline_bytes()),
+        context: Context { entities: settings.entities, ..context },
         ring: node.ring.current.clone(),
         peers: node.peers.clone(),
     };
