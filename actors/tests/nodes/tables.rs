@@ -26,5 +26,6 @@ fn tables_agree_with_their_model() {
     let from = number("FROM").unwrap_or(0);
     let figures = run(from..from + number("COUNT").unwrap_or(crate::seeds::by_scale(12, 500)));
     println!("{figures}");
-    assert!(figures.seeds == 1 || !figures.faults.is_empty());
+    let has_drafts = figures.pages.get("pieces of drafts").is_some_and(|count| *count > 0);
+    assert!(figures.seeds == 1 || (has_drafts && !figures.faults.is_empty()));
 }
