@@ -69,7 +69,7 @@ async fn quorums_of_ddb216d_keep_their_tables() {
     check_key_browser(&nodes);
     check_load_of_foreign_rows(&nodes);
     let mut client = nodes.client("1");
-    client.ok("ACL SETUSER guest on >pw ~library/small +@read +dynamo|rows");
+    client.ok("ACL SETUSER guest on >pw ~library/small +@read");
     client.ok("AUTH guest pw");
     assert_eq!(client.lines("DYNAMO ROWS library/small"), ["books", "(String, i32)", ":3"]);
     assert!(client.lines("DYNAMO ROWS library/large")[0].starts_with("-NOPERM"));
