@@ -29,6 +29,45 @@ fn work(path: &Path) {
     let _ = store.settle();
 }
 
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+fn build_library(path: &Path) {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/durable/faults.c");
+    run(Command::new("cc").args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(path));
+}
+
+#[test]
+fn a_large_table_is_synced_in_parts_and_each_failure_counts() {
+    let dir = tempfile::tempdir().unwrap();
+    let [library, crashed, copy] = ["faults.so", "crashed", "copy"].map(|it| dir.path().join(it));
+    std::fs::create_dir(&crashed).unwrap();
+    build_library(&library);
+    let datum = Datum::Live { value: vec![7; 1 << 20].as_slice().into(), expires_at: None };
+    let record = Record::new(Stamp::default(), datum, DedupTable::default());
+    let writes = ["a", "b", "c"].map(|key| Write::Put(key.into(), record.clone()));
+    EngineStore::open(&crashed.join("store")).unwrap().commit(&writes, Durability::Sync).unwrap();
+    // Each start fails one call later, until its recovery has written the table.
+    let logs = (1..).map(|call| {
+        run(Command::new("cp").arg("-r").args([&crashed, &copy]));
+        let log = run(Command::new(env::current_exe().unwrap())
+            .args(["--exact", TEST])
+            .envs([("LD_PRELOAD", &library), ("FAULT_DIR", &copy)])
+            .envs([("FAULT_FAIL", call.to_string()), ("FAULT_DIE", 0.to_string())]));
+        std::fs::remove_dir_all(&copy).unwrap();
+        log
+    });
+    let logs = logs.take_while(|log| log.contains("injected"));
+    let is_of_table = |log: &String| log.contains("/tables/");
+    let of_table = logs.skip_while(|log| !is_of_table(log)).take_while(is_of_table);
+    let syncs = Vec::from_iter(of_table.filter(|log| log.contains("injected sync")));
+    assert_eq!(syncs.len(), 2, "{syncs:?}");
+    assert!(!syncs.concat().contains("acknowledged"), "{syncs:?}");
+}
+
 #[test]
 fn no_failed_call_loses_an_acknowledged_key() {
     if let Some(dir) = env::var_os("FAULT_DIR") {
@@ -36,13 +75,7 @@ fn no_failed_call_loses_an_acknowledged_key() {
     }
     let dir = tempfile::tempdir().unwrap();
     let [library, crashed, copy] = ["faults.so", "crashed", "copy"].map(|it| dir.path().join(it));
-    let run = |command: &mut Command| {
-        let output = command.output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stderr).unwrap()
-    };
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/durable/faults.c");
-    run(Command::new("cc").args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&library));
+    build_library(&library);
     std::fs::create_dir(&crashed).unwrap();
     put(&EngineStore::open(&crashed.join("store")).unwrap(), 0).unwrap();
     let mut faults = String::new();

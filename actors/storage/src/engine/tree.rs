@@ -28,6 +28,9 @@ use std::{
 };
 
 const TABLE_BYTES: u64 = 64 << 20;
+/// A table is synced after each part of this size. A commit waits behind all bytes that a sync has
+/// given to the disk, which for a whole table takes a tenth of a second.
+const SYNC_BYTES: u64 = 2 << 20;
 /// A merge of this size fits wherever a flush does.
 const TINY_BYTES: u64 = 1 << 20;
 /// Level 0 is compacted at this many tables. Each compaction of it rewrites all of level 1.
@@ -216,11 +219,17 @@ impl Tree {
         if depth != UNPARTITIONED_LEVEL {
             writer = writer.use_partitioned_index().use_partitioned_filter();
         }
+        let file = fs::File::options().write(true).open(path)?;
+        let mut synced = 0;
         while bytes < TABLE_BYTES
             && let Some(entry) = entries.next().transpose()?
         {
             bytes += size(&entry);
             writer.write(entry)?;
+            if bytes - synced >= SYNC_BYTES {
+                file.sync_data()?;
+                synced = bytes;
+            }
         }
         let Some((_, checksum)) = writer.finish()? else { return Ok(None) };
         let (cache, files) = (Arc::clone(&self.cache), Some(Arc::clone(&self.files)));
