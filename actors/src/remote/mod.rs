@@ -5,7 +5,9 @@
 
 use crate::{
     bridge::{BridgeSender, Sent},
-    common::{context::NodeContext, log_limit::LogLimiter, peer_status::PeerStatuses},
+    common::{
+        busy_poll::BusyPoll, context::NodeContext, log_limit::LogLimiter, peer_status::PeerStatuses,
+    },
     flow::{Cause, OpenSpan, Recorder, RemoteSpans, delivery::is_observed},
     messages::{
         CallReceivers, FromNode, IncomingCall, OutgoingCall, RemoteLink, RemoteRequest,
@@ -104,6 +106,7 @@ impl RemoteService {
         let mut timer = pin!(sleep(Duration::MAX));
         let mut timer_due = None;
         let mut has_sent = false;
+        let mut busy_poll = BusyPoll::new(self.deps.node.has_threads);
         loop {
             tokio::select! {
                 biased;
@@ -130,6 +133,12 @@ impl RemoteService {
             }
             if is_full {
                 tokio::task::yield_now().await;
+            }
+            busy_poll.note_message();
+            // The node's other tasks run first, so that the bridge sends the call.
+            while busy_poll.is_polling() && requests.is_empty() {
+                tokio::task::yield_now().await;
+                busy_poll.yield_core();
             }
         }
     }

@@ -9,7 +9,7 @@ use super::{
 use actix::{ActorContext, ActorFuture, AsyncContext, Context, dev::ContextFut};
 use futures::FutureExt;
 use simpledynamo_actors::{
-    common::log_limit::LogLimiter,
+    common::{busy_poll::BusyPoll, log_limit::LogLimiter},
     entity::catch_panic,
     messages::{IncomingCall, RemoteActorState, RemoteActorStats, RemoteRequest},
 };
@@ -129,7 +129,11 @@ impl Supervisor {
         term: Option<&mut Term>,
     ) -> Result<(), String> {
         let mut ctx = Context::new();
-        ctx.spawn(InboxReader { supervisor: self.clone(), handlers: A::handlers() });
+        ctx.spawn(InboxReader {
+            supervisor: self.clone(),
+            handlers: A::handlers(),
+            busy_poll: BusyPoll::new(self.has_thread),
+        });
         let mut instance = Instance(ctx.into_future(self.catch(create)?));
         let running = poll_fn(|task| self.catch(|| self.poll(&mut instance, task))?.map(Ok));
         let end = tokio::select! {
@@ -191,6 +195,7 @@ impl<A: RemoteActor> Drop for Instance<A> {
 struct InboxReader<A: RemoteActor> {
     supervisor: Rc<Supervisor>,
     handlers: Vec<RemoteHandler<A>>,
+    busy_poll: BusyPoll,
 }
 
 impl<A: RemoteActor> Drop for InboxReader<A> {
@@ -208,12 +213,19 @@ impl<A: RemoteActor> ActorFuture<A> for InboxReader<A> {
         ctx: &mut Context<A>,
         task: &mut task::Context<'_>,
     ) -> Poll<()> {
-        let Supervisor { inbox, service, has_handled, has_completed_call, .. } = &*self.supervisor;
+        let InboxReader { supervisor, handlers, busy_poll } = self.get_mut();
+        let Supervisor { inbox, service, has_handled, has_completed_call, .. } = &**supervisor;
         // The context polls all its futures again after a wait.
         while !ctx.waiting() {
-            self.supervisor.observe(Some(&*actor));
-            let Some(incoming) = ready!(inbox.borrow_mut().poll_recv(task)) else { break };
-            let handler = self.handlers.get(incoming.handler);
+            supervisor.observe(Some(&*actor));
+            let next = inbox.borrow_mut().poll_recv(task);
+            if next.is_pending() && busy_poll.is_polling() {
+                busy_poll.yield_core();
+                task.waker().wake_by_ref();
+            }
+            let Some(incoming) = ready!(next) else { break };
+            busy_poll.note_message();
+            let handler = handlers.get(incoming.handler);
             let responder = Responder {
                 incoming: Some(incoming),
                 service: service.clone(),
@@ -224,7 +236,7 @@ impl<A: RemoteActor> ActorFuture<A> for InboxReader<A> {
                 has_handled.store(true, Ordering::Relaxed);
             }
         }
-        self.supervisor.observe(Some(&*actor));
+        supervisor.observe(Some(&*actor));
         Poll::Pending
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod build;
+pub mod busy_poll;
 pub mod cgroup;
 pub mod clock;
 pub mod context;
