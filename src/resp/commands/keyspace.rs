@@ -7,7 +7,10 @@ use super::{
 use crate::execute;
 pub(super) use crate::execute::listing::{name_in, page};
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{
+    StreamExt,
+    future::{OptionFuture, join},
+};
 use simpledynamo_actors::messages::Page;
 use simpledynamo_data::{
     common::glob,
@@ -298,13 +301,15 @@ async fn delete_all(
     only: Option<Database>,
     has_deleted: &mut bool,
 ) -> Outcome<()> {
-    let mut from = Some(0);
-    while let Some(at) = from {
-        let Page { keys, next } = page(&executor.shared.node, at, PAGE_ROWS).await?;
+    let list = |from| page(&executor.shared.node, from, PAGE_ROWS);
+    let mut listed = Some(list(0).await?);
+    while let Some(Page { keys, next }) = listed {
         let wanted = |key: &Key| only.is_none_or(|only| Database::of(key).0 == only);
-        let keys = keys.into_iter().filter(wanted).collect();
-        *has_deleted |= executor.commands.delete_each(keys).await? != Frame::Int(0);
-        from = next;
+        let deletion = executor.commands.delete_each(keys.into_iter().filter(wanted).collect());
+        // The next page is listed meanwhile.
+        let (deleted, following) = join(deletion, OptionFuture::from(next.map(list))).await;
+        *has_deleted |= deleted? != Frame::Int(0);
+        listed = following.transpose()?;
     }
     Ok(())
 }
