@@ -5,6 +5,7 @@
 
 pub mod admission;
 pub mod backlog;
+pub mod batch_limit;
 pub mod hold;
 mod lane;
 pub mod pacing;

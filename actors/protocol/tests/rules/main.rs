@@ -18,6 +18,7 @@ mod seeds;
 mod stores;
 
 mod acceptor;
+mod batch_limit;
 mod catalog;
 mod catch_up;
 mod catch_up_learners;
