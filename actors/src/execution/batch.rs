@@ -106,6 +106,8 @@ impl Executor {
         GroupOptions { is_optional, is_run }: GroupOptions,
     ) -> Vec<Outcome<TxnResult>> {
         let caller = Rc::clone(&self.caller);
+        let is_light = !self.is_admitted
+            && self.spend_allowance(requests.iter().map(|it| it.keys.len()).sum());
         let group = |reply| TxnGroup {
             requests: requests.into_iter().map(Arc::new).collect(),
             traces: traces.to_vec(),
@@ -117,6 +119,7 @@ impl Executor {
             is_followed: self.follower().cloned().map(|it| Rc::new(move || it.is_followed()) as _),
             queued_at: Instant::now(),
             unadmitted_since: (!self.is_admitted).then(|| self.node.admission.now()),
+            is_light,
             is_optional,
             is_run,
             run_pause: self.run_pause.clone(),

@@ -9,7 +9,10 @@ use simpledynamo_data::{
     operation::{Command, Context},
     value::{Key, database::Database},
 };
-use simpledynamo_protocol::{message::DataFormat, outcome::Outcome, record::dedup::OpId};
+use simpledynamo_protocol::{
+    message::DataFormat, outcome::Outcome, overload::fair_share::Allowance, record::dedup::OpId,
+};
+use std::cell::Cell;
 
 /// The defaults suit a caller without a Redis connection.
 pub trait Caller {
@@ -33,6 +36,11 @@ pub trait Caller {
 
     fn reaches_all_peers(&self) -> bool {
         true
+    }
+
+    /// The token bucket of a client, which passes the admission queue while it is light.
+    fn allowance(&self) -> Option<&Cell<Allowance>> {
+        None
     }
 
     /// Whether the log shows the caller's commands above their steps.

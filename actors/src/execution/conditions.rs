@@ -3,16 +3,9 @@
 use super::Executor;
 use simpledynamo_data::value::{Key, key_groups::KeyGroups};
 use simpledynamo_protocol::{execution::Conditions, message::DataFormat};
-use std::{cell::OnceCell, rc::Rc, time::Duration};
-use tokio::time::Instant;
-
-/// Pipelines often end together, and their clients then send the next ones.
-const SATURATED_FOR: Duration = Duration::from_millis(500);
 
 pub(super) struct NodeConditions<'a> {
     pub(super) executor: &'a Executor,
-    /// Set once the connection counts among the node's long pipelines of writes.
-    pub(super) counted: &'a OnceCell<Rc<()>>,
     /// Whether single-key writes may share a transaction.
     pub(super) may_lock: bool,
 }
@@ -47,13 +40,7 @@ impl Conditions for NodeConditions<'_> {
             && self.executor.caller.reaches_all_peers()
     }
 
-    fn is_saturated(&self) -> bool {
-        let node = &self.executor.node;
-        let pipelines = self.counted.get_or_init(|| Rc::clone(&node.writing_pipelines));
-        let now = Instant::now();
-        if node.admission.is_saturated_by(Rc::strong_count(pipelines) - 1) {
-            node.saturated_at.set(Some(now));
-        }
-        node.saturated_at.get().is_some_and(|at| now - at < SATURATED_FOR)
+    fn batch_limit(&self) -> usize {
+        self.executor.node.batch_limit()
     }
 }

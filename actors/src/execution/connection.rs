@@ -20,7 +20,6 @@ use simpledynamo_protocol::{
     outcome::{CommandError, Outcome},
 };
 use std::{
-    cell::OnceCell,
     collections::VecDeque,
     pin::Pin,
     rc::Rc,
@@ -35,7 +34,7 @@ pub const CONCURRENT_WINDOW: usize = 128;
 const ORDERED_WINDOW: usize = 512;
 /// The limit on the values of a connection's unanswered commands.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The length of a suspension of batches, as a multiple of the wait that has caused it.
+/// The length of a suspension of batches, as a multiple of the shortest wait that causes it.
 const UNBATCHED_WAITS: u32 = 8;
 /// The pause between the tries of a patient command. Most refusals come only after a deadline.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -93,7 +92,6 @@ pub struct Connection<T> {
     executor: Executor,
     running: VecDeque<(Operation, Running)>,
     bytes: usize,
-    counted: OnceCell<Rc<()>>,
     /// Until then, single-key writes take no locks, because other clients have held up a batch.
     unbatched_until: Option<Instant>,
 }
@@ -105,14 +103,7 @@ impl<T> Connection<T> {
         if is_broken(Rule::OneOperationInFlight) {
             pipeline.mode = PipelineMode::Concurrent;
         }
-        Connection {
-            pipeline,
-            executor,
-            running: VecDeque::new(),
-            bytes: 0,
-            counted: OnceCell::new(),
-            unbatched_until: None,
-        }
+        Connection { pipeline, executor, running: VecDeque::new(), bytes: 0, unbatched_until: None }
     }
 
     /// Whether another command may be pushed.
@@ -181,9 +172,6 @@ impl<T> Connection<T> {
             while let Some((outcome, ended)) = self.pipeline.pop() {
                 has_progressed = true;
                 self.bytes -= ended.bytes;
-                if self.pipeline.is_empty() {
-                    self.counted.take();
-                }
                 if !reply(outcome, ended) {
                     return Poll::Ready(());
                 }
@@ -202,11 +190,11 @@ impl<T> Connection<T> {
 
     /// Returns whether any operation has started.
     fn start_operations(&mut self) -> bool {
-        let Connection { pipeline, executor, running, counted, .. } = self;
+        let Connection { pipeline, executor, running, .. } = self;
         self.unbatched_until.take_if(|until| *until <= Instant::now());
         // A concurrent pipeline needs no locks to be fast.
         let may_lock = pipeline.mode == PipelineMode::Ordered && self.unbatched_until.is_none();
-        let node = NodeConditions { executor, counted, may_lock };
+        let node = NodeConditions { executor, may_lock };
         let before = running.len();
         let may_join = |state: &CommandState<T>| state.closed_guard().is_none();
         while let Some(operation) =
@@ -293,7 +281,7 @@ impl<T> Connection<T> {
 
     /// Suspends batches after one has waited for keys that may be those of other clients.
     fn note_batch(&mut self, outcomes: &[Outcome], took: Duration) {
-        let wait = self.executor.node.optional_wait();
+        let wait = self.executor.node.optional_wait(1);
         let has_shared_outage =
             || outcomes.iter().all(Result::is_ok) && !self.executor.caller.reaches_all_peers();
         if took >= wait && (outcomes.is_empty() || has_shared_outage()) {

@@ -39,9 +39,10 @@ use simpledynamo_protocol::{
     execution::{Body, DataCommand, Route, key_batch, plan, read_in_order},
     message::Reason,
     outcome::{CommandError, Outcome, Refusal, UNREADABLE},
+    overload::admission::Demand,
     ring::NodeId,
 };
-use std::{cell::OnceCell, rc::Rc, slice};
+use std::{rc::Rc, slice};
 
 /// How many patterns one script may list keys for, with `KEYS` or `SCAN`.
 const LISTINGS_MAX: usize = 1_024;
@@ -122,9 +123,20 @@ impl Executor {
     async fn admit_read(
         &self,
         keys: usize,
+        first: Option<&Key>,
         trace: BatchTrace,
     ) -> Result<(TxnDriver, Permit), Refusal> {
+        if self.spend_allowance(keys)
+            && let Some(permit) = self.node.admit_light(Demand { keys, is_write: false }, first)
+        {
+            return Ok((self.node.traced_driver(keys, trace), permit));
+        }
         self.node.admit_read(keys, self.guard.is_some(), trace).await
+    }
+
+    /// Charges new work to its client, and returns whether that client is light.
+    fn spend_allowance(&self, keys: usize) -> bool {
+        self.caller.allowance().is_some_and(|allowance| self.node.admission.spend(allowance, keys))
     }
 
     #[must_use]
@@ -161,8 +173,7 @@ impl Executor {
     }
 
     async fn execute_once(&self, command: &DataCommand) -> Outcome {
-        let conditions =
-            NodeConditions { executor: self, counted: &OnceCell::new(), may_lock: true };
+        let conditions = NodeConditions { executor: self, may_lock: true };
         let route = plan(command, &[], &conditions);
         if let (Route::Single, Body::OnKey(key, operation)) = (route, &command.body) {
             let completed = self.request(key, operation, command.keep, None)?.await?;
@@ -214,7 +225,8 @@ impl Executor {
             }
             (Route::Snapshot(count), Body::OnKey(..)) => {
                 let keys: Vec<_> = commands.iter().flat_map(DataCommand::keys).collect();
-                match self.admit_read(count, self.node.log.batch(traces.iter().copied())).await {
+                let batch = self.node.log.batch(traces.iter().copied());
+                match self.admit_read(count, keys.first().copied(), batch).await {
                     Ok(_) if self.is_cancelled() => vec![Err(CANCELLED.into())],
                     Ok((driver, _permit)) => {
                         // The reads may wait for locks, so the check follows them too.

@@ -6,10 +6,10 @@
 use super::{Executor, guard::is_withdrawn};
 use crate::{
     flow::CommandTrace,
-    transaction::{CANCELLED, NARROW_WINDOW},
+    transaction::{CANCELLED, RequestWindow, WindowProbe},
 };
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, stream, stream::FuturesOrdered};
 use simpledynamo_data::{
     commands::notifications::KeyspaceEvent,
     common::args::Failure,
@@ -110,8 +110,8 @@ impl Executor {
             None => Frame::Int(exists.into()),
         };
         let batch = self.node.log.batch([trace].into_iter());
-        let (mut driver, permit) = self.admit_read(keys.len(), batch).await?;
-        driver.window = NARROW_WINDOW;
+        let (driver, permit) = self.admit_read(keys.len(), keys.first(), batch).await?;
+        driver.window.set(RequestWindow::Narrow);
         // The reads may wait for locks, so the check follows them too. They have no effect.
         if self.is_cancelled() {
             return Err(CANCELLED.into());
@@ -169,7 +169,18 @@ impl Executor {
         if first.as_ref().is_some_and(is_withdrawn) {
             return Err(CANCELLED.into());
         }
-        let others = stream::iter(parts).buffered(if is_atomic { 1 } else { KEYS_IN_FLIGHT });
+        let mut window = RequestWindow::Probing;
+        let mut probe = WindowProbe::start();
+        let mut running = FuturesOrdered::new();
+        let mut ended = 0;
+        let others = stream::poll_fn(|cx| {
+            window = probe.adjust(window, ended, &self.node.admission);
+            let limit = if is_atomic { 1 } else { window.requests() };
+            running.extend(parts.by_ref().take(limit.saturating_sub(running.len())));
+            let next = running.poll_next_unpin(cx);
+            ended += usize::from(next.is_ready());
+            next
+        });
         let mut outcomes = pin!(stream::iter(first).chain(others));
         let mut deleted = 0;
         let mut may_have_written = false;

@@ -20,7 +20,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     message::DataFormat,
     outcome::Outcome,
-    overload::admission::{Decision, Demand},
+    overload::admission::{Decision, Demand, Permits},
 };
 use std::{
     pin::Pin,
@@ -73,7 +73,7 @@ impl Executor {
             Entry::Admitted
         } else if self.guard.is_none() || is_reserved(key) {
             Entry::New
-        } else if let permits @ Some(_) = self.node.admission.try_admit(demand) {
+        } else if let permits @ Some(_) = self.try_admit(demand, key) {
             Entry::Awaited(Decision { permits, waited: Duration::ZERO })
         } else {
             let executor = self.clone();
@@ -96,6 +96,12 @@ impl Executor {
             None => Request::Sent(completed),
             late_end => Request::Waiting(Box::pin(self.clone().end_of(completed, late_end))),
         })
+    }
+
+    #[inline]
+    fn try_admit(&self, demand: Demand, key: &Key) -> Option<Permits> {
+        let register = || self.node.groups.register_of(key);
+        self.node.admission.try_admit_client(demand, self.caller.allowance(), register)
     }
 
     async fn end_of(

@@ -109,13 +109,8 @@ impl NodeState {
         );
         let peer_times = PeerTimes::default();
         let Settings { request_timeout, deadline, .. } = settings;
-        let has_chains = settings.replication == Replication::Chain;
-        let limits = AdmissionSettings {
-            requests: settings.limits.requests,
-            request_timeout,
-            deadline,
-            has_chains,
-        };
+        let limits =
+            AdmissionSettings { requests: settings.limits.requests, request_timeout, deadline };
         let admission =
             AdmissionControl::new(limits, clock.clone(), peer_times.clone(), metrics.clone());
         Ok(NodeState {

@@ -3,7 +3,7 @@
 //! A driver's requests never wait for admission. New work is admitted before it gets a driver.
 
 use super::{
-    Cancellation, TransactionsInner,
+    Cancellation, RequestWindow, TransactionsInner, WindowProbe,
     compute::ComputeState,
     following::Doubt,
     leasing::{BatchLease, LeaseScope},
@@ -11,7 +11,7 @@ use super::{
     recovery::{Progress, RecoveryEnd},
 };
 use crate::messages::PageDeps;
-use crate::messages::{Completed, Entry, Execute, Submission, errors};
+use crate::messages::{Completed, Entry, Execute, Submission, Verdict, errors};
 use crate::{
     broken::{Rule, is_broken},
     flow::BatchTrace,
@@ -61,9 +61,6 @@ const RUN_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// share of the admission window is smaller.
 const RUN_WINDOW: usize = 256;
 
-/// The requests in flight for a command that does not know the size of its keys' values.
-pub(crate) const NARROW_WINDOW: usize = 64;
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DriverRole {
     /// Executes an ordinary transaction, a read or a recovery.
@@ -93,8 +90,8 @@ pub(super) enum WaitState {
 /// The properties of a batch that follow from its groups.
 #[derive(Default)]
 pub(crate) struct BatchMembers {
-    /// Whether some groups are optional, and so limit the wait for a lease.
-    pub(super) has_optional: bool,
+    /// The size of the smallest optional group, which limits the wait for a lease.
+    pub(super) optional_commands: usize,
     /// Whether all commands are allowed on a nearly full disk.
     pub(super) is_draining: bool,
     /// Whether a client may wait for a result that is in doubt.
@@ -116,8 +113,9 @@ pub(crate) struct TxnDriver {
     /// How long conflicts are retried. The wait for a lease does not count.
     pub(super) time_limit: Cell<Duration>,
     pub(super) began: Cell<Instant>,
-    /// The most requests in flight.
-    pub(crate) window: usize,
+    /// The end of the last backoff or wait for a lease, or else the admission.
+    pub(super) last_wait_ended: Cell<Instant>,
+    pub(crate) window: Cell<RequestWindow>,
     /// The requests that may be in flight whatever the share of the admission window.
     pub(super) window_min: Cell<usize>,
     /// The keys that have declined a run, and the end of the pause for their callers.
@@ -127,11 +125,15 @@ pub(crate) struct TxnDriver {
     /// The wait for admission, until the first request has reported it.
     pub(super) admission_wait: Cell<Duration>,
     answered: Cell<u64>,
+    /// The sum of the latencies of the answered requests.
+    latency: Cell<Duration>,
+    pub(super) fastest: Cell<Duration>,
     pub(crate) doubt: Cell<Option<Doubt>>,
 }
 
 impl TransactionsInner {
     pub(super) fn driver(self: &Rc<Self>, keep: bool, time_limit: Duration) -> TxnDriver {
+        let now = Instant::now();
         TxnDriver {
             shared: self.clone(),
             trace: BatchTrace { keep, ..BatchTrace::default() },
@@ -141,13 +143,16 @@ impl TransactionsInner {
             lease: BatchLease::default(),
             compute: ComputeState::default(),
             time_limit: Cell::new(time_limit),
-            began: Cell::new(Instant::now()),
-            window: BATCH_KEYS_MAX,
+            began: Cell::new(now),
+            last_wait_ended: Cell::new(now),
+            window: Cell::new(RequestWindow::Full),
             window_min: Cell::new(0),
             declined: Cell::default(),
             long_script: RefCell::default(),
             admission_wait: Cell::default(),
             answered: Cell::default(),
+            latency: Cell::default(),
+            fastest: Cell::new(Duration::MAX),
             doubt: Cell::default(),
         }
     }
@@ -166,22 +171,26 @@ impl Registers for TxnDriver {
         let are_votes = commands.first().is_some_and(|(_, command)| is_vote(command));
         // A narrow window only limits the bytes of values.
         let has_no_values = commands.iter().all(|(_, command)| reads_fingerprint(command));
-        let window = if has_no_values { BATCH_KEYS_MAX } else { self.window };
+        let window = || if has_no_values { BATCH_KEYS_MAX } else { self.window.get().requests() };
         let ends = commands.into_iter().map(|(key, command)| self.execute(key, command, None));
         let ends = ends.map(|end| end.inspect(|_| self.answered.update(|count| count + 1)));
         let least = self.window_min.get();
         // Votes must not wait for each other, because the age of their reads has just been checked.
         let share =
             || if are_votes { usize::MAX } else { self.shared.admission.share().max(least) };
-        if count <= window.min(share()) {
+        if count <= window().min(share()) {
             return join_all(ends).await;
         }
         let mut unsent = ends.enumerate().map(|(at, end)| async move { (at, end.await) });
         let (mut running, mut ends) = (FuturesUnordered::new(), Vec::with_capacity(count));
         // Requests that wait for a quorum do not count toward the share.
         let mut stuck = 0;
+        let mut probe = WindowProbe::start();
         while ends.len() < count {
-            let limit = window.min(share().saturating_add(stuck));
+            if !has_no_values {
+                self.window.update(|it| probe.adjust(it, ends.len(), &self.shared.admission));
+            }
+            let limit = window().min(share().saturating_add(stuck));
             running.extend(unsent.by_ref().take(limit.saturating_sub(running.len())));
             match timeout(self.patience(), running.next()).await {
                 Ok(end) => ends.extend(end),
@@ -246,6 +255,7 @@ impl Registers for TxnDriver {
         let pause = Duration::from_micros(mean / 2 + self.shared.random() % mean);
         let credit = self.lease.credit.replace(self.lease.credit.get().saturating_sub(pause));
         tokio::time::sleep(pause.saturating_sub(credit).max(PAUSE_MIN)).await;
+        self.last_wait_ended.set(Instant::now());
         self.wait.get() < WaitState::Blocked
             && (tries < TRIES_MIN || self.began.get().elapsed() < self.time_limit.get())
     }
@@ -384,6 +394,10 @@ impl TxnDriver {
         self.answered.get()
     }
 
+    pub(super) fn mean_latency(&self) -> Duration {
+        self.latency.get().div_f64(self.answered().max(1) as f64)
+    }
+
     /// Waits for this driver's requests. Returns `None` once they have stalled, which means that
     /// none has ended for the time of [`TxnDriver::patience`].
     pub(super) async fn unless_stalled<T>(
@@ -427,6 +441,7 @@ impl TxnDriver {
                 crate::broken::groups::answer(&key, answer(end, read))
             })
         };
+        let waited = self.admission_wait.get();
         let mut end = self.start(key, command, late);
         // A key without a quorum must not hold the budget until its deadline.
         if let Some(_budget) = budget
@@ -434,7 +449,13 @@ impl TxnDriver {
         {
             return answer(end.ok(), read);
         }
-        answer(end.await.ok(), read)
+        let end = end.await.ok();
+        let took = end.as_ref().map_or(Duration::ZERO, |it| it.took.saturating_sub(waited));
+        self.latency.update(|sum| sum + took);
+        if end.as_ref().is_some_and(|it| matches!(it.verdict, Verdict::Reply(_))) {
+            self.fastest.update(|fastest| fastest.min(took));
+        }
+        answer(end, read)
     }
 
     fn start(
@@ -483,10 +504,12 @@ impl TxnDriver {
         may_give_up: bool,
         wait: impl Future<Output = T>,
     ) -> Option<T> {
-        if !(self.members.has_optional && may_give_up) {
+        let commands = self.members.optional_commands;
+        if commands == 0 || !may_give_up {
             return Some(wait.await);
         }
-        let limit = if self.has_given_up() { Duration::ZERO } else { self.shared.optional_wait() };
+        let limit =
+            if self.has_given_up() { Duration::ZERO } else { self.shared.optional_wait(commands) };
         timeout(limit, wait).await.inspect_err(|_| self.enter(WaitState::GivenUp)).ok()
     }
 }

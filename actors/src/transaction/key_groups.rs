@@ -5,8 +5,15 @@ use simpledynamo_data::dispatch::key_group::{GroupOperation, decode_reply};
 use simpledynamo_data::operation::{Reply, TxnReply};
 use simpledynamo_data::types::key_group::MemberPage;
 use simpledynamo_data::value::{Key, key_groups::is_group};
-use simpledynamo_protocol::{outcome::RefusalCause, transaction::read_group};
+use simpledynamo_protocol::{
+    outcome::RefusalCause,
+    transaction::{TxnRequest, read_group},
+};
 use tokio::time::Instant;
+
+pub(super) fn is_within_key_group(request: &TxnRequest) -> bool {
+    request.groups.only_group(&request.keys).is_some()
+}
 
 impl Transactions {
     /// Lists about `rows` members of a key group, from a scan position on.

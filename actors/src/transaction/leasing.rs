@@ -108,6 +108,7 @@ impl TxnDriver {
             self.shared.contended.borrow_mut().insert(keys, Instant::now());
         }
         self.began.set(Instant::now());
+        self.last_wait_ended.set(self.began.get());
         waited
     }
 }

@@ -4,6 +4,7 @@
 //! of different nodes can conflict. They then queue for a lease on the keys ([`LeaseManager`]).
 
 mod backup;
+mod batch_limit;
 mod bulk_load;
 mod cleanup;
 mod compute;
@@ -17,6 +18,7 @@ mod node_queries;
 mod pages;
 mod queue;
 mod recovery;
+mod request_window;
 mod reservations;
 mod script_kill;
 #[cfg(test)]
@@ -25,9 +27,10 @@ mod tests;
 pub use bulk_load::BulkLoad;
 pub use lease_manager::LeaseManager;
 pub(crate) use {
-    driver::{NARROW_WINDOW, TxnDriver, answer as key_answer},
+    driver::{TxnDriver, answer as key_answer},
     following::{Doubt, while_wanted},
     queue::{RunPause, TxnGroup},
+    request_window::{RequestWindow, WindowProbe},
 };
 
 use crate::{
@@ -61,7 +64,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     message::DataFormat,
     outcome::{CommandError, Outcome, Refusal, RefusalCause},
-    overload::admission::Demand,
+    overload::{admission::Demand, batch_limit::BatchLimit},
     ring::NodeId,
     time::{Time, WallMillis},
     transaction::{self, KeyReads, TxnResult, limits::BATCH_KEYS_MAX},
@@ -141,10 +144,9 @@ pub(crate) struct TransactionsInner {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) groups: KeyGroups,
     pub(crate) clock: Clock,
-    /// Each connection with a long pipeline of writes holds a clone, so that these can be counted.
-    pub(crate) writing_pipelines: Rc<()>,
-    /// When those pipelines last saturated the node.
-    pub(crate) saturated_at: Cell<Option<Instant>>,
+    batch_limit: RefCell<BatchLimit>,
+    /// Each unanswered group under that limit holds a clone, so that these can be counted.
+    limited_batches: Rc<()>,
     ring: Option<CurrentRing>,
     expirations: ExpirationFeed,
     initiator: Initiator,
@@ -224,11 +226,6 @@ impl TransactionsInner {
         self.admission.round_trip().deadline(self.deps.deadline)
     }
 
-    /// How long commands that need no transaction wait for the turn of their batch.
-    pub(crate) fn optional_wait(&self) -> Duration {
-        self.deadline() / 2
-    }
-
     /// Waits for the admission of work that has existed `since` that time. `None` if it is refused.
     pub(crate) async fn admit(
         &self,
@@ -241,6 +238,12 @@ impl TransactionsInner {
         } else {
             self.admission.acquire(demand, since).await
         }
+    }
+
+    /// Admits the work of a light client, if it need not wait. `key` is its first one.
+    pub(crate) fn admit_light(&self, demand: Demand, key: Option<&Key>) -> Option<Permit> {
+        let key = key?;
+        self.admission.acquire_light(demand, || self.groups.register_of(key))
     }
 
     /// Admits a read of so many keys, and returns the driver for its steps.
@@ -288,6 +291,8 @@ impl Transactions {
         let unrecoverable_for = deps.deadline;
         Transactions(Rc::new(TransactionsInner {
             me,
+            batch_limit: RefCell::new(BatchLimit::new(admission.now())),
+            limited_batches: Rc::default(),
             repeats: Semaphore::new(LEFTOVERS_MAX.min(deps.requests)),
             routers,
             admission,
@@ -306,8 +311,6 @@ impl Transactions {
             contended: RefCell::new(RecentKeys::new(CONTENDED_FOR)),
             unrecoverable: RefCell::new(RecentKeys::new(unrecoverable_for)),
             declared: RefCell::new(RecentKeys::new(CLEANUP_BATCH_DELAY)),
-            writing_pipelines: Rc::default(),
-            saturated_at: Cell::default(),
             last_commit: Cell::default(),
             last_disk_full: Cell::default(),
             front_end: Default::default(),

@@ -6,9 +6,10 @@
 //! until its keys are unlocked.
 
 use super::{
-    ABANDONED, Cancellation, GROUP_KEYS_MAX, TransactionsInner, TxnResults,
-    driver::{NARROW_WINDOW, TxnDriver},
+    ABANDONED, Cancellation, GROUP_KEYS_MAX, RequestWindow, TransactionsInner, TxnResults,
+    driver::TxnDriver,
     following::{Follower, IsFollowed},
+    key_groups::is_within_key_group,
     script_kill::KILLED,
 };
 use crate::{common::admission::Permit, flow::CommandTrace, messages::errors::NOT_ADMITTED};
@@ -69,6 +70,8 @@ pub(crate) struct TxnGroup {
     pub(crate) queued_at: Instant,
     /// When the group arrived, unless its command has already been admitted.
     pub(crate) unadmitted_since: Option<Time>,
+    /// Whether the group's client is light, and so may pass the admission queue.
+    pub(crate) is_light: bool,
     /// Whether the group has commands that need no transaction, and only share one to save round trips.
     pub(crate) is_optional: bool,
     /// Whether the commands of the group's batch should execute in their votes.
@@ -100,6 +103,17 @@ impl TxnGroup {
         self.is_run
             || self.requests.is_empty()
             || (self.run_pause.is_over() && transaction::is_divisible(&self.requests))
+    }
+
+    /// Whether the node's batch limit has applied to the group.
+    pub(super) fn is_limited(&self) -> bool {
+        self.is_optional
+            && self.requests.first().is_some_and(|it| !is_within_key_group(it))
+            && self.requests.iter().any(|it| may_write(it))
+    }
+
+    fn optional_commands(&self) -> usize {
+        if self.is_optional { self.requests.len() } else { 0 }
     }
 
     fn demand(&self) -> Demand {
@@ -240,6 +254,7 @@ impl TransactionsInner {
         let group = group(reply);
         let count = group.requests.len();
         let is_optional = group.is_optional;
+        let _counted = group.is_limited().then(|| Rc::clone(&self.limited_batches));
         let arrival = group.unadmitted_since;
         let (ticket, first) = self.queue.borrow_mut().push(group);
         if let Some(arrival) = arrival {
@@ -250,7 +265,7 @@ impl TransactionsInner {
             if !is_optional {
                 break results.await;
             }
-            if let Ok(results) = timeout(self.optional_wait(), &mut results).await {
+            if let Ok(results) = timeout(self.optional_wait(count), &mut results).await {
                 break results;
             }
             let first = self.queue.borrow_mut().withdraw(ticket);
@@ -302,6 +317,13 @@ impl TransactionsInner {
         let (demand, since, may_time_out) = {
             let queue = self.queue.borrow();
             let group = queue.waiting.get(&first)?;
+            let key = group.requests.first().and_then(|it| it.keys.first());
+            if group.is_light
+                && group.unadmitted_since.is_some()
+                && let permit @ Some(_) = self.admit_light(group.demand(), key)
+            {
+                return permit;
+            }
             (group.demand(), group.unadmitted_since, group.is_cancelled.is_some())
         };
         let Some(since) = since else { return Some(self.admission.occupy(demand.keys)) };
@@ -370,8 +392,8 @@ impl TransactionsInner {
         let keys = self.queue.borrow().locked_by(first);
         // A longer list has a large transaction, which gets its own lease.
         if keys.len() <= GROUP_KEYS_MAX + BATCH_KEYS_MAX && self.expects_conflict(&keys) {
-            driver.members.has_optional =
-                self.queue.borrow().waiting.get(&first).is_some_and(|it| it.is_optional);
+            driver.members.optional_commands =
+                self.queue.borrow().waiting.get(&first).map_or(0, TxnGroup::optional_commands);
             has_waited |= driver.wait_for_lease(&keys).await;
         }
         if has_waited {
@@ -384,8 +406,12 @@ impl TransactionsInner {
             if driver.has_given_up() {
                 return self.dissolve(first, groups);
             }
-            driver.members.has_optional =
-                groups.iter().any(|(_, it)| it.is_optional && !it.requests.is_empty());
+            driver.members.optional_commands = groups
+                .iter()
+                .map(|(_, it)| it.optional_commands())
+                .filter(|it| *it > 0)
+                .min()
+                .unwrap_or(0);
             let (count, is_run) = shared_prefix(&groups);
             driver.set_run(is_run && self.may_run());
             let mut requests: Vec<_> =
@@ -395,7 +421,7 @@ impl TransactionsInner {
                 requests.truncate(alike.map_or(0, <[_]>::len));
             }
             if requests.iter().all(|request| request.is_blind()) {
-                driver.window = NARROW_WINDOW;
+                driver.window.set(RequestWindow::Probing);
             }
             driver.members.is_draining = !requests.iter().any(|request| request.needs_space());
             driver.members.cancellations =
@@ -417,6 +443,7 @@ impl TransactionsInner {
                 }
             }
             if !result.results.is_empty() || requests.is_empty() {
+                self.sample_batch(&driver, &requests, &result, groups.iter().map(|(_, it)| it));
                 break (requests, result);
             }
             for (_, group) in &mut groups {
@@ -485,7 +512,7 @@ impl TransactionsInner {
         // Otherwise the next batch would only meet this one's intents, and waits for their end.
         let mut finisher = self.cleanup_driver(false);
         finisher.trace = driver.trace;
-        finisher.window = driver.window;
+        finisher.window.set(driver.window.get());
         finisher.window_min.set(driver.window_min.get());
         let (committed, mut driver) = (&committed, Some(driver));
         let key_count = committed.as_ref().map_or(0, CommittedTxn::key_count);
@@ -561,6 +588,7 @@ mod tests {
             is_followed: None,
             queued_at: Instant::now(),
             unadmitted_since: None,
+            is_light: false,
             is_optional: false,
             is_run: lines.contains(';'),
             run_pause: RunPause::default(),

@@ -24,6 +24,7 @@ mod overload;
 mod pages;
 mod pipelines;
 mod queues;
+mod request_windows;
 mod ring;
 mod snapshots;
 mod tables;

@@ -2,7 +2,7 @@
 
 use actix::{Actor, Handler};
 use bytes::Bytes;
-use futures::future::{LocalBoxFuture, join, join3, poll_immediate};
+use futures::future::{LocalBoxFuture, join, join_all, join3, poll_immediate};
 use simpledynamo_actors::{
     common::clock::Clock,
     execution::{Caller, Connection, Executor},
@@ -337,22 +337,48 @@ async fn start_batch(transactions: &Transactions, prefix: &str) -> Option<Connec
 }
 
 #[test]
-fn a_node_stays_saturated_between_two_rounds_of_pipelines() -> Result<(), Failure> {
-    let are_batched = start()?.inside(NODE, |handle| async move {
+fn a_burst_of_pipelines_forms_a_limited_number_of_batches() -> Result<(), Failure> {
+    let (count, has_recovered) = start()?.inside(NODE, |handle| async move {
         let transactions = transactions(NodeLinks::from(&handle));
-        let mut round = Vec::new();
-        while let Some(connection) = start_batch(&transactions, &format!("{}:", round.len())).await
-        {
-            round.push(connection);
-            assert!(round.len() < 100, "the pipelines do not saturate the node");
+        let mut burst = Vec::new();
+        for number in 0..100 {
+            burst.extend(start_batch(&transactions, &format!("{number}:")).await);
         }
-        drop(round);
-        sleep(ms(400)).await;
-        let soon = start_batch(&transactions, "soon").await.is_some();
-        sleep(ms(200)).await;
-        Some([soon, start_batch(&transactions, "late").await.is_some()])
+        let count = burst.len();
+        drop(burst);
+        Some((count, start_batch(&transactions, "later").await.is_some()))
     })?;
-    assert_eq!(are_batched, [false, true]);
+    assert_eq!((count, has_recovered), (64, true));
+    Ok(())
+}
+
+#[test]
+fn batches_that_wait_give_way_to_single_commands() -> Result<(), Failure> {
+    for (wait, expected) in [(ms(0), [true, true]), (ms(200), [false, true])] {
+        let are_batched = start()?.inside(NODE, move |handle| async move {
+            let transactions = &transactions(NodeLinks::from(&handle));
+            for round in 0..6 {
+                let full = [(); 3].map(|()| handle.admission.occupy(usize::MAX));
+                let pipelines = (0..16).map(|number| async move {
+                    let commands = increments(&keys(&format!("{round}:{number}:"), 5));
+                    let outcomes = send(&mut connect(transactions), commands, ms(5_000)).await;
+                    assert_eq!(outcomes, vec![Ok(Frame::Int(1)); 5]);
+                });
+                let open = async {
+                    sleep(wait).await;
+                    drop(full);
+                };
+                join(join_all(pipelines), open).await;
+                if start_batch(transactions, &format!("{round}:probe")).await.is_none() {
+                    break;
+                }
+            }
+            let soon = start_batch(transactions, "soon").await.is_some();
+            sleep(ms(1_000)).await;
+            Some([soon, start_batch(transactions, "late").await.is_some()])
+        })?;
+        assert_eq!(are_batched, expected, "{wait:?}");
+    }
     Ok(())
 }
 
@@ -526,5 +552,28 @@ fn a_long_script_releases_the_run_behind_it() -> Result<(), Failure> {
     })?;
     assert_eq!(behind, vec![Ok(Frame::Int(1)); 6]);
     assert_eq!(own, [Ok(Frame::Int(7))]);
+    Ok(())
+}
+
+#[test]
+fn on_slow_links_a_long_batch_waits_longer_for_its_turn() -> Result<(), Failure> {
+    let mut t = start()?;
+    for from in t.ids() {
+        for to in t.ids().into_iter().filter(|to| *to != from) {
+            t.latency(from, to, ms(50)..ms(51));
+        }
+    }
+    t.advance(ms(6_000))?;
+    let outcomes = t.inside(NODE, |handle| async move {
+        let transactions = transactions(NodeLinks::from(&handle));
+        let full = [(); 3].map(|()| handle.admission.occupy(usize::MAX));
+        let mut ahead = connect(&transactions);
+        assert_eq!(send(&mut ahead, increments(&keys("k", 5)), ms(10)).await, []);
+        let mut behind = connect(&transactions);
+        assert_eq!(send(&mut behind, increments(&keys("k", 32)), ms(1_500)).await, []);
+        drop(full);
+        Some(send(&mut behind, Vec::new(), ms(2_500)).await)
+    })?;
+    assert_eq!(outcomes.iter().flatten().count(), 32);
     Ok(())
 }

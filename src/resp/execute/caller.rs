@@ -14,9 +14,10 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     message::{DataFormat, Topic},
     outcome::Outcome,
+    overload::fair_share::Allowance,
     record::dedup::OpId,
 };
-use std::rc::Rc;
+use std::{cell::Cell, rc::Rc};
 
 struct RedisCaller {
     shared: Rc<Shared>,
@@ -35,6 +36,10 @@ impl Caller for RedisCaller {
 
     fn supports(&self, format: DataFormat) -> bool {
         self.shared.node.peers.all_support(format)
+    }
+
+    fn allowance(&self) -> Option<&Cell<Allowance>> {
+        Some(&self.tracker.allowance)
     }
 
     fn reply_bytes_max(&self) -> usize {

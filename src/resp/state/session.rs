@@ -12,6 +12,7 @@ use bytes::Bytes;
 use simpledynamo_actors::transaction::BulkLoad;
 use simpledynamo_config::{Address, users::User};
 use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
+use simpledynamo_protocol::overload::fair_share::Allowance;
 use simpledynamo_protocol::{
     message::ClientFilter,
     record::{Key, dedup::OpId},
@@ -360,5 +361,6 @@ pub(crate) struct RequestTracker {
     pub(crate) last: Cell<Option<OpId>>,
     /// How long the current command has been blocked.
     pub(crate) waited: Cell<Duration>,
+    pub(crate) allowance: Cell<Allowance>,
     pub(crate) tracking: Rc<ClientTracking>,
 }

@@ -10,6 +10,7 @@ mod fake_node;
 mod functions;
 mod idle_timeout;
 mod key_batches;
+mod light_clients;
 mod limits;
 mod nested;
 mod notifications;
@@ -113,8 +114,12 @@ impl TestServer {
         client
     }
 
-    /// Fills the admission window, until the result is dropped.
-    fn shut_admission(&self) -> [Permit; 2] {
+    /// Fills the admission window and its reserve, until the result is dropped.
+    fn shut_admission(&self) -> ([Permit; 2], Permit) {
+        (self.fill_window(), self.admission.occupy_reserve())
+    }
+
+    fn fill_window(&self) -> [Permit; 2] {
         [(); 2].map(|()| self.admission.occupy(usize::MAX))
     }
 

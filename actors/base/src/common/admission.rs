@@ -4,14 +4,18 @@ use super::{clock::Clock, metrics::Metrics, peer_times::PeerTimes};
 use parking_lot::{Mutex, MutexGuard};
 use simpledynamo_protocol::{
     overload::{
-        admission::{AdmissionQueue, Decision, Demand, Permits, WaiterId},
+        admission::{AdmissionQueue, Decision, Demand, Permits, RESERVE, WaiterId},
         backlog::BacklogKind,
+        batch_limit::LatencyRange,
+        fair_share::Allowance,
         round_trip::{RoundTrip, Samples, target_latency},
-        window::{AdmissionWindow, WINDOW_MIN},
+        window::{AdmissionWindow, WINDOW_IDLE, WINDOW_MIN},
     },
+    record::Key,
     time::Time,
 };
 use std::{
+    cell::Cell,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -22,13 +26,6 @@ use tokio::sync::oneshot;
 
 /// The fastest commit within this time is one sample of the disk's latency.
 const SYNC_SAMPLE_EVERY: Duration = Duration::from_millis(250);
-
-/// So many ordered pipelines per node keep a cluster busy with one command in flight each. Single
-/// writes overtake batches later with quorums.
-const CHAIN_PIPELINES: usize = 24;
-const QUORUM_PIPELINES: usize = 56;
-/// Links and disks count as slow only after this long, because batches make them seem so.
-const SLOW_AFTER: Duration = Duration::from_secs(30);
 
 const QUEUE_FULL: Decision = Decision { permits: None, waited: Duration::ZERO };
 
@@ -44,11 +41,19 @@ struct State {
     syncs: Samples,
     /// The time of a sync without a queue.
     sync: Duration,
-    /// When the links and the disk were last quick.
-    quick_at: Time,
-    is_quick: bool,
+    /// The same for the median round trip.
+    round_trip: Duration,
     /// The fastest sync since the last sample, and when that period began.
     fastest_sync: Option<(Duration, Time)>,
+}
+
+impl State {
+    fn spend(&self, allowance: &Cell<Allowance>, keys: usize) -> bool {
+        let mut updated = allowance.get();
+        let is_light = self.queue.spend(&mut updated, keys);
+        allowance.set(updated);
+        is_light
+    }
 }
 
 struct Shared {
@@ -56,7 +61,6 @@ struct Shared {
     has_waiters: AtomicBool,
     request_timeout: Duration,
     deadline: Duration,
-    has_chains: bool,
     clock: Clock,
     peers: PeerTimes,
     metrics: Arc<Metrics>,
@@ -73,7 +77,6 @@ pub struct AdmissionSettings {
     pub requests: usize,
     pub request_timeout: Duration,
     pub deadline: Duration,
-    pub has_chains: bool,
 }
 
 /// The permits of a task, which are released when this is dropped.
@@ -121,7 +124,7 @@ pub struct AdmissionStatus {
 impl AdmissionControl {
     #[must_use]
     pub fn new(
-        AdmissionSettings { requests, request_timeout, deadline, has_chains }: AdmissionSettings,
+        AdmissionSettings { requests, request_timeout, deadline }: AdmissionSettings,
         clock: Clock,
         peers: PeerTimes,
         metrics: Arc<Metrics>,
@@ -134,21 +137,12 @@ impl AdmissionControl {
             behind: Vec::new(),
             syncs: Samples::default(),
             sync: Duration::ZERO,
-            quick_at: Time::default(),
-            is_quick: true,
+            round_trip: Duration::ZERO,
             fastest_sync: None,
         });
         let has_waiters = AtomicBool::new(false);
-        let shared = Shared {
-            state,
-            has_waiters,
-            request_timeout,
-            deadline,
-            has_chains,
-            clock,
-            peers,
-            metrics,
-        };
+        let shared =
+            Shared { state, has_waiters, request_timeout, deadline, clock, peers, metrics };
         AdmissionControl(Arc::new(shared))
     }
 
@@ -156,8 +150,7 @@ impl AdmissionControl {
     #[must_use]
     pub fn idle() -> AdmissionControl {
         let (request_timeout, deadline) = (Duration::from_millis(100), Duration::from_secs(2));
-        let settings =
-            AdmissionSettings { requests: 8_192, request_timeout, deadline, has_chains: false };
+        let settings = AdmissionSettings { requests: 8_192, request_timeout, deadline };
         AdmissionControl::new(settings, Clock::system(), PeerTimes::default(), Arc::default())
     }
 
@@ -172,12 +165,10 @@ impl AdmissionControl {
         self.0.state.lock().queue.charge(keys);
     }
 
-    /// Whether so many pipelines saturate the cluster without batches. A batch is twice
-    /// the work of its single writes, and pays only on slow links or disks.
     #[must_use]
-    pub fn is_saturated_by(&self, pipelines: usize) -> bool {
-        let enough = if self.0.has_chains { CHAIN_PIPELINES } else { QUORUM_PIPELINES };
-        pipelines >= enough && self.0.state.lock().is_quick
+    pub fn latency_range(&self) -> LatencyRange {
+        let State { round_trip, sync, .. } = *self.0.state.lock();
+        LatencyRange::new(self.0.request_timeout, round_trip, sync)
     }
 
     /// See [`AdmissionQueue::share`].
@@ -270,6 +261,40 @@ impl AdmissionControl {
         self.0.state.lock().queue.try_admit(demand)
     }
 
+    /// Admits a client's work if there is room, or if the client is light.
+    pub fn try_admit_client(
+        &self,
+        demand: Demand,
+        allowance: Option<&Cell<Allowance>>,
+        register: impl FnOnce() -> Key,
+    ) -> Option<Permits> {
+        let mut state = self.0.state.lock();
+        if let permits @ Some(_) = state.queue.try_admit(demand) {
+            allowance.inspect(|it| it.update(Allowance::without_debt));
+            return permits;
+        }
+        let is_light = state.spend(allowance?, demand.keys);
+        is_light.then(|| state.queue.try_admit_light(demand, register))?
+    }
+
+    /// See [`AdmissionQueue::spend`].
+    pub fn spend(&self, allowance: &Cell<Allowance>, keys: usize) -> bool {
+        self.0.state.lock().spend(allowance, keys)
+    }
+
+    /// See [`AdmissionQueue::try_admit_light`].
+    #[must_use]
+    pub fn acquire_light(&self, demand: Demand, register: impl FnOnce() -> Key) -> Option<Permit> {
+        let permits = self.0.state.lock().queue.try_admit_light(demand, register)?;
+        Some(self.permit(permits, Duration::ZERO))
+    }
+
+    /// Takes the permits that are reserved for light clients, so that a test can make those wait.
+    pub fn occupy_reserve(&self) -> Permit {
+        let permits = self.0.state.lock().queue.occupy_reserve(RESERVE, 0);
+        self.permit(permits, Duration::ZERO)
+    }
+
     /// Queues an operation. `resume` gets the decision on any thread, and must not block.
     pub fn enqueue(
         &self,
@@ -319,12 +344,11 @@ impl AdmissionControl {
         let may_rise = !state.queue.is_busy() || state.queue.window().size() <= WINDOW_MIN;
         let sync = state.syncs.unloaded();
         state.sync = if may_rise { sync } else { sync.min(state.sync) };
-        if target_latency(*request_timeout, round_trip, RoundTrip::default(), sync)
-            < *request_timeout
-        {
-            state.quick_at = now;
-        }
-        state.is_quick = now.since(state.quick_at) < SLOW_AFTER;
+        let may_rise = may_rise || state.queue.window().size() < WINDOW_IDLE;
+        state.round_trip = if may_rise { round_trip } else { round_trip.min(state.round_trip) };
+        let steady =
+            target_latency(*request_timeout, state.round_trip, RoundTrip::default(), state.sync);
+        state.queue.set_steady_target(steady);
         let target = target_latency(*request_timeout, round_trip, peers.slowest(), state.sync);
         // Most operations must end long before their deadlines, even on a slow disk.
         state.queue.tick(now, target.min(peers.slowest().deadline(*deadline) / 4));
@@ -378,23 +402,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_many_pipelines_on_fast_disks_do_without_batches() {
-        let (request_timeout, deadline) = (Duration::from_millis(100), Duration::from_secs(2));
-        let settings =
-            AdmissionSettings { requests: 8_192, request_timeout, deadline, has_chains: true };
-        let peers = PeerTimes::default();
-        let chains = AdmissionControl::new(settings, Clock::system(), peers, Arc::default());
-        assert!(chains.is_saturated_by(CHAIN_PIPELINES));
-        assert!(!chains.is_saturated_by(CHAIN_PIPELINES - 1));
-        assert!(!AdmissionControl::idle().is_saturated_by(CHAIN_PIPELINES));
-        assert!(AdmissionControl::idle().is_saturated_by(QUORUM_PIPELINES));
+    fn a_busy_node_accepts_a_longer_round_trip_once_its_window_has_shrunk() {
+        let admission = AdmissionControl::idle();
+        let _full = [(); 3].map(|()| admission.occupy(usize::MAX));
+        let slow = Duration::from_millis(100);
         for second in 0..4 {
-            chains.0.state.lock().syncs.add(Time(second * 1_000_000), request_timeout);
+            let peer = simpledynamo_protocol::ring::NodeId(1);
+            admission.0.peers.probed(Time(second * 1_000_000), peer, slow);
         }
-        chains.tick(Time::default() + SLOW_AFTER / 2);
-        assert!(chains.is_saturated_by(1_000));
-        chains.tick(Time::default() + SLOW_AFTER);
-        assert!(!chains.is_saturated_by(1_000));
+        admission.finish(Permits::NONE, Some(slow));
+        for expected in [Duration::ZERO, slow] {
+            admission.tick(Time::default() + slow);
+            assert_eq!(admission.latency_range().round_trip, expected);
+        }
     }
 
     #[test]

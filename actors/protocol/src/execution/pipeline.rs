@@ -8,7 +8,10 @@
 //! keys and tasks still wait for all earlier commands, and all later commands wait for them.
 
 use super::{DataCommand, Route, command::CommandKind};
-use crate::outcome::{CommandError, Outcome};
+use crate::{
+    outcome::{CommandError, Outcome},
+    overload::batch_limit::BATCH_LIMIT_MAX,
+};
 use simpledynamo_data::{
     common::args::{self, Failure},
     frame::Frame,
@@ -23,7 +26,6 @@ pub const BEHIND_UNKNOWN: Failure = Failure::Borrowed(
 /// The most commands in a connection's first operation. The limit then follows the number that an
 /// operation has executed, because a batch reads the keys even of those that turn out not to fit.
 const FIRST_LIMIT: usize = 32;
-const LIMIT_MAX: usize = 256;
 
 /// How the pipelined commands of a connection take effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -232,8 +234,9 @@ impl<T> Pipeline<T> {
             let is_same = |it: &DataCommand| {
                 first.single_key().is_some_and(|key| it.single_key() == Some(key))
             };
-            let fitting =
-                behind.zip(1..LIMIT_MAX).take_while(|(it, at)| *at < self.limit || is_same(it));
+            let fitting = behind
+                .zip(1..BATCH_LIMIT_MAX)
+                .take_while(|(it, at)| *at < self.limit || is_same(it));
             plan(first, &fitting.map(|(it, _)| it).collect::<Vec<_>>())
         });
         let id = self.answered + self.scanned as u64;
@@ -300,7 +303,9 @@ impl<T> Pipeline<T> {
         let left = operation.route.map_or(1, Route::commands) - done;
         self.waiting += left;
         self.scanned = if self.has_waiting() { 0 } else { self.slots.len() };
-        self.limit = (2 * done).max(if left > 0 { FIRST_LIMIT } else { self.limit });
+        // The limit decays, so that a connection of single commands plans over few of them.
+        let kept = if left > 0 { 0 } else { self.limit - self.limit / FIRST_LIMIT };
+        self.limit = (2 * done).max(kept).max(FIRST_LIMIT);
         if is_unknown && self.mode == PipelineMode::Ordered {
             self.refuse_waiting(&BEHIND_UNKNOWN);
             self.has_unknown_outcome = true;

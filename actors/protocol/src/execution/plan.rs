@@ -73,8 +73,8 @@ pub trait Conditions {
     fn is_contended(&self, key: &Key) -> bool;
     /// Whether a single-key write has the same effects and errors in a batch as alone.
     fn may_batch_writes(&self) -> bool;
-    /// Whether the processors limit the rate of writes. A batch then only adds work.
-    fn is_saturated(&self) -> bool;
+    /// The [most commands](crate::overload::batch_limit) in a batch with writes outside key groups.
+    fn batch_limit(&self) -> usize;
     /// Whether all nodes have `DataFormat::Runs`, and a run is likely to commit.
     fn may_run(&self) -> bool {
         false
@@ -149,13 +149,15 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     let members = leading(commands, |it| may_share(it) && groups.only_group(it.keys()) == group);
     let is_free = |it: &DataCommand| !it.keys().iter().any(|key| node.is_contended(key));
     let reads = leading(members, DataCommand::is_read);
+    let is_limited = group.is_none() && members.len() >= WRITES_MIN && reads.len() < members.len();
+    let limit = if is_limited { node.batch_limit() } else { members.len() };
+    let members = members.get(..limit).unwrap_or(members);
     // A run does not lock the keys that it only reads, so a long one need not end before reads.
     let may_be_long_run = group.is_none()
         && members.len() >= CONTENDED_MIN
         && members.iter().filter(|it| !it.is_read()).count() >= WRITES_MIN
         && node.may_run()
-        && node.may_batch_writes()
-        && !node.is_saturated();
+        && node.may_batch_writes();
     if may_be_long_run && suits_run(members, groups) {
         return Some(Route::Run(members.len()));
     }
@@ -180,7 +182,7 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     if count < CONTENDED_MIN {
         count = count.min(leading(members, is_free).len());
     }
-    if count < WRITES_MIN || node.is_saturated() {
+    if count < WRITES_MIN {
         return None;
     }
     let is_rejected = may_be_long_run && count == members.len();

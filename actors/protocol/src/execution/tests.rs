@@ -34,8 +34,12 @@ impl Conditions for Node {
     fn may_batch_writes(&self) -> bool {
         self.0 != "full"
     }
-    fn is_saturated(&self) -> bool {
-        self.0 == "saturated"
+    fn batch_limit(&self) -> usize {
+        match self.0 {
+            "saturated" => 1,
+            "limited" => 8,
+            _ => usize::MAX,
+        }
     }
     fn may_run(&self) -> bool {
         matches!(self.0, "runs" | "events" | "saturated" | "full")
@@ -127,6 +131,9 @@ fn each_kind_of_pipeline_has_its_route() {
         ("", "5*INCR k#;INCR q:a;MULTI q:a q:b;INCR l", &[Batch(5), Batch(2), Single]),
         ("saturated", "5*INCR k#", &[Single; 5]),
         ("saturated", "5*INCR q:#;2*MULTI a b", &[Batch(5), Batch(2)]),
+        ("saturated", "9*GET k#;9*INCR a", &[Snapshot(9), KeyBatch(9)]),
+        ("limited", "17*INCR k#", &[Batch(8), Batch(8), Single]),
+        ("limited", "17*INCR q:#", &[Batch(17)]),
         ("full", "5*LPOP k#", &[Single; 5]),
         ("runs", "4*INCR k#", &[Single; 4]),
         ("runs", "MULTI a b", &[Batch(1)]),

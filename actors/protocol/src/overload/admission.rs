@@ -6,14 +6,17 @@
 //! Admitted work holds one permit per key. Its later steps need no further permit, and neither does
 //! the work that unlocks keys, recovers transactions or keeps the cluster together.
 //!
+//! The work of a [light client](super::fair_share) passes the queue, within a reserve of permits.
+//!
 //! Permits expire, so that work which waits for a lock, a dead node or a stalled client cannot
 //! fill the window. For that they are counted in two generations, and no list of them is kept.
 
 use super::{
+    fair_share::{Allowance, VirtualTime},
     lane::{Lane, Place, Waiter},
     window::{AdmissionWindow, WINDOW_IDLE, WINDOW_MIN},
 };
-use crate::time::Time;
+use crate::{record::Key, ring::Position, time::Time};
 use std::time::Duration;
 
 /// Work that has waited this long is refused.
@@ -21,6 +24,11 @@ pub const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The most waiters. Connections are far fewer, so only a program that does not wait for its
 /// replies reaches this limit.
 pub const WAITERS_MAX: usize = 1 << 17;
+/// The permits that light clients may hold without having waited. They count toward the window, of
+/// which the queue thus keeps at least half.
+pub const RESERVE: usize = WINDOW_MIN / 2;
+/// The most pieces of work on one key in the reserve, so that a hot or locked key cannot fill it.
+const RESERVE_PER_KEY: usize = RESERVE / 4;
 /// The length of a generation of permits, as a multiple of the target latency.
 const GENERATION_TARGETS: u32 = 10;
 /// While writes are throttled, the unused rate accumulates for this long.
@@ -37,11 +45,21 @@ pub struct Demand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Permits {
     generation: u64,
-    count: usize,
+    count: u32,
+    /// If the permits are from the reserve, a hash of their first key.
+    reserved_for: Option<u16>,
 }
 
 impl Permits {
-    pub const NONE: Permits = Permits { generation: 0, count: 0 };
+    pub const NONE: Permits = Permits { generation: 0, count: 0, reserved_for: None };
+}
+
+/// The permits of one generation.
+#[derive(Clone, Copy, Debug, Default)]
+struct Held {
+    permits: usize,
+    /// The pieces of work that hold the permits.
+    holders: usize,
 }
 
 /// The end of a wait.
@@ -94,7 +112,10 @@ pub struct AdmissionQueue<T> {
     generation: u64,
     generation_began: Time,
     /// The permits of the current generation, and of the one before it.
-    held: [usize; 2],
+    held: [Held; 2],
+    /// The permits from the reserve that have not expired.
+    reserved: Vec<Permits>,
+    virtual_time: VirtualTime,
     /// Reads and writes wait apart, so that throttled writes delay no read.
     reads: Lanes<T>,
     writes: Lanes<T>,
@@ -110,7 +131,9 @@ impl<T> AdmissionQueue<T> {
             window,
             generation: 0,
             generation_began: Time::default(),
-            held: [0; 2],
+            held: Default::default(),
+            reserved: Vec::new(),
+            virtual_time: VirtualTime::default(),
             reads: Lanes::new(),
             writes: Lanes::new(),
             throttle: None,
@@ -126,7 +149,16 @@ impl<T> AdmissionQueue<T> {
 
     #[must_use]
     pub fn in_use(&self) -> usize {
-        self.held[0] + self.held[1]
+        self.held[0].permits + self.held[1].permits
+    }
+
+    /// Returns whether a client's new work is light. Only work that competes for permits is charged.
+    pub fn spend(&self, allowance: &mut Allowance, keys: usize) -> bool {
+        let mut charged = *allowance;
+        let is_light = charged.spend(self.virtual_time, keys);
+        let competes = self.waiting() > 0 || !self.has_room();
+        *allowance = if competes { charged } else { allowance.without_debt() };
+        is_light
     }
 
     #[must_use]
@@ -188,6 +220,27 @@ impl<T> AdmissionQueue<T> {
         self.is_open(demand.is_write).then(|| self.admit(demand))
     }
 
+    /// Admits the work of a light client. It passes the queue, unless the reserve is used up or the
+    /// work is a throttled write. `register` returns the register of its first key.
+    pub fn try_admit_light(
+        &mut self,
+        demand: Demand,
+        register: impl FnOnce() -> Key,
+    ) -> Option<Permits> {
+        if self.is_open(demand.is_write) {
+            return Some(self.admit(demand));
+        }
+        let hash = Position::of(&register()).prefix() as u16;
+        let reserved: usize = self.reserved.iter().map(|it| it.count as usize).sum();
+        let on_key = self.reserved.iter().filter(|it| it.reserved_for == Some(hash)).count();
+        let fits = reserved + demand.keys.max(1) <= RESERVE.min(self.window.size() / 2);
+        if !fits || on_key >= RESERVE_PER_KEY || (demand.is_write && !self.may_write()) {
+            return None;
+        }
+        self.charge(if demand.is_write { demand.keys } else { 0 });
+        Some(self.occupy_reserve(demand.keys, hash))
+    }
+
     fn admit(&mut self, demand: Demand) -> Permits {
         if demand.is_write {
             self.charge(demand.keys);
@@ -207,9 +260,17 @@ impl<T> AdmissionQueue<T> {
     /// Takes permits without a wait, for work that was admitted earlier.
     pub fn occupy(&mut self, keys: usize) -> Permits {
         let count = keys.min(self.window.size() / 2).max(1);
-        self.held[0] += count;
+        self.held[0].permits += count;
+        self.held[0].holders += 1;
         self.window.note_use(self.in_use());
-        Permits { generation: self.generation, count }
+        Permits { generation: self.generation, count: count as u32, reserved_for: None }
+    }
+
+    /// Like [`AdmissionQueue::occupy`], from the reserve.
+    pub fn occupy_reserve(&mut self, keys: usize, key_hash: u16) -> Permits {
+        let permits = Permits { reserved_for: Some(key_hash), ..self.occupy(keys) };
+        self.reserved.push(permits);
+        permits
     }
 
     /// Queues work that has existed `since` that time, behind all older work.
@@ -252,23 +313,35 @@ impl<T> AdmissionQueue<T> {
         if is_write { &mut self.writes } else { &mut self.reads }
     }
 
-    pub fn release(&mut self, Permits { generation, count }: Permits) {
+    pub fn release(&mut self, permits: Permits) {
+        if let Some(at) = self.reserved.iter().position(|it| *it == permits) {
+            self.reserved.swap_remove(at);
+        }
+        let count = permits.count as usize;
         self.window.note_return(count);
-        let age = usize::try_from(self.generation - generation).unwrap_or(usize::MAX);
+        let age = usize::try_from(self.generation - permits.generation).unwrap_or(usize::MAX);
         if let Some(held) = self.held.get_mut(age) {
-            *held -= count;
+            held.permits -= count;
+            held.holders -= usize::from(count > 0);
+            debug_assert!(held.holders <= held.permits);
         }
     }
 
     /// Ends all permits, because their work probably waits for keys that have lost their quorum.
     pub fn expire_permits(&mut self) {
         self.generation += 2;
-        self.held = [0; 2];
+        self.held = Default::default();
+        self.reserved.clear();
     }
 
     /// See [`AdmissionWindow::sample`].
     pub fn sample(&mut self, latency: Duration) {
         self.window.sample(latency);
+    }
+
+    /// See [`AdmissionWindow::set_steady_target`].
+    pub fn set_steady_target(&mut self, target: Duration) {
+        self.window.set_steady_target(target);
     }
 
     /// Limits the keys written per second, or with `None` ends the limit.
@@ -288,7 +361,8 @@ impl<T> AdmissionQueue<T> {
         if now.since(self.generation_began) >= self.window.target() * GENERATION_TARGETS {
             self.generation += 1;
             self.generation_began = now;
-            self.held = [0, self.held[0]];
+            self.held = [Held::default(), self.held[0]];
+            self.reserved.retain(|it| it.generation + 1 == self.generation);
         }
         self.window.set_target(target, self.is_busy());
         self.window.tick(now, self.in_use());
@@ -304,6 +378,8 @@ impl<T> AdmissionQueue<T> {
             if let Some((place, lane)) = ready.min_by_key(|(_, lane)| lane.oldest_turn()) {
                 let Waiter { since, demand, item } = lane.remove(place)?;
                 let permits = Some(self.admit(demand));
+                let competitors = self.waiting() + self.held[0].holders + self.held[1].holders;
+                self.virtual_time.advance(demand.keys, competitors);
                 return Some((item, Decision { permits, waited: now.since(since) }));
             }
         }

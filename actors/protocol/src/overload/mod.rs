@@ -6,6 +6,7 @@
 pub mod admission;
 pub mod backlog;
 pub mod batch_limit;
+pub mod fair_share;
 pub mod hold;
 mod lane;
 pub mod pacing;

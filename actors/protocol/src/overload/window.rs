@@ -8,6 +8,9 @@
 //!
 //! Quick operations end first, so the mean is too low while a queue builds up. As in TCP's slow start,
 //! the window therefore grows by at most the permits that have returned.
+//!
+//! A transaction passes the queues at least twice, and holds locks meanwhile. Each of its operations
+//! therefore gets half of the time in queues, as long as the window is above its idle size.
 
 use crate::time::Time;
 use std::time::Duration;
@@ -20,12 +23,18 @@ pub const WINDOW_MIN: usize = 32;
 const INCREASE: usize = 8;
 /// An operation that takes this many times the target halves the window, whatever the mean is.
 const STRAGGLER_FACTOR: u32 = 10;
+/// The operations per permit from which a node's work counts as transactions.
+const TRANSACTION_OPERATIONS: f64 = 1.5;
 
 #[derive(Clone, Debug)]
 pub struct AdmissionWindow {
     size: usize,
     max: usize,
     target: Duration,
+    /// The part of the target that is spent in queues.
+    queueing: Duration,
+    /// The part that links and disks take. The remainder allows for the pauses of peers.
+    unloaded: Duration,
     interval: Interval,
 }
 
@@ -42,10 +51,18 @@ struct Interval {
 }
 
 impl AdmissionWindow {
+    /// `target` is the target latency for links and disks that take no time.
     #[must_use]
     pub fn new(max: usize, target: Duration) -> AdmissionWindow {
         let max = max.max(1);
-        AdmissionWindow { size: WINDOW_IDLE.min(max), max, target, interval: Interval::default() }
+        AdmissionWindow {
+            size: WINDOW_IDLE.min(max),
+            max,
+            target,
+            queueing: target,
+            unloaded: Duration::ZERO,
+            interval: Interval::default(),
+        }
     }
 
     #[must_use]
@@ -64,6 +81,11 @@ impl AdmissionWindow {
         if target < self.target || !is_saturated || self.size < WINDOW_IDLE {
             self.target = target;
         }
+    }
+
+    /// Sets the target latency that would apply if no peer paused.
+    pub fn set_steady_target(&mut self, target: Duration) {
+        self.unloaded = target.saturating_sub(self.queueing);
     }
 
     pub fn note_use(&mut self, permits: usize) {
@@ -95,6 +117,12 @@ impl AdmissionWindow {
         self.interval = Interval { began: now, peak: in_use, ..Interval::default() };
         // A long transaction outlives its permits, so its operations count by their latencies.
         let used = peak.max(total.div_duration_f64(length) as usize);
+        let size_for = |target: Duration| {
+            let ratio = target.div_duration_f64(mean).clamp(0.25, 4.0);
+            // The root damps the oscillation that the delay of the measurement would cause.
+            ((self.size as f64 * ratio.sqrt()) as usize).min(self.size + returned) + INCREASE
+        };
+        let per_permit = f64::from(operations) / returned.max(1) as f64;
         let size = if longest > self.target * STRAGGLER_FACTOR {
             self.size / 2
         } else if mean <= self.target && 3 * used < self.size {
@@ -102,10 +130,11 @@ impl AdmissionWindow {
             WINDOW_IDLE.max(3 * used)
         } else if operations == 0 {
             self.size
+        } else if per_permit < TRANSACTION_OPERATIONS {
+            size_for(self.target)
         } else {
-            let ratio = self.target.div_duration_f64(mean).clamp(0.25, 4.0);
-            // The root damps the oscillation that the delay of the measurement would cause.
-            ((self.size as f64 * ratio.sqrt()) as usize).min(self.size + returned) + INCREASE
+            let shared_target = self.unloaded + self.queueing / 2;
+            size_for(shared_target).max(WINDOW_IDLE).min(size_for(self.target))
         };
         self.size = size.max(WINDOW_MIN).min(self.max);
     }

@@ -3,8 +3,9 @@
 use simpledynamo_protocol::{
     message::Backlog,
     overload::{
-        admission::{AdmissionQueue, Demand, Permits, WAIT_MAX, WAITERS_MAX},
+        admission::{AdmissionQueue, Demand, Permits, RESERVE, WAIT_MAX, WAITERS_MAX},
         backlog::{BacklogKind, BacklogMonitor, Reading, WRITE_RATE_MIN, WriteRate},
+        fair_share::Allowance,
         pacing::Pacer,
         round_trip::{RoundTrip, RoundTrips},
         window::{AdmissionWindow, WINDOW_IDLE, WINDOW_MIN},
@@ -12,7 +13,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
     time::Time,
 };
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 const TARGET: Duration = ms(50);
 const READ: Demand = Demand { keys: 1, is_write: false };
@@ -163,6 +164,87 @@ fn throttled_writes_keep_their_rate_and_delay_no_read() {
         queue.release(read);
     }
     assert!((199..=201).contains(&admitted), "{admitted}");
+}
+
+fn admit_light(queue: &mut AdmissionQueue<u32>, demand: Demand, key: usize) -> Option<Permits> {
+    queue.try_admit_light(demand, || format!("k{key}").as_str().into())
+}
+
+#[test]
+fn light_work_passes_the_queue_within_the_reserve() {
+    let (mut queue, _) = full_queue();
+    queue.enqueue(at(0), WRITE, 0).unwrap();
+    let fill =
+        |queue: &mut _| Vec::from_iter((0..99).map_while(|at| admit_light(queue, WRITE, at)));
+    let held = fill(&mut queue);
+    assert_eq!((held.len(), queue.in_use()), (RESERVE, WINDOW_IDLE + RESERVE));
+    queue.release(held[0]);
+    assert_eq!(fill(&mut queue).len(), 1);
+    queue.tick(at(500), TARGET);
+    queue.tick(at(1_000), TARGET);
+    assert_eq!(fill(&mut queue).len(), RESERVE, "stuck work keeps the reserve");
+    held.into_iter().skip(1).for_each(|permits| queue.release(permits));
+    assert_eq!(fill(&mut queue), []);
+}
+
+#[test]
+fn neither_a_hot_key_nor_throttled_writes_take_the_reserve() {
+    let (mut queue, _) = full_queue();
+    assert_eq!((0..99).map_while(|_| admit_light(&mut queue, WRITE, 0)).count(), RESERVE / 4);
+    queue.throttle_writes(Some(100));
+    assert_eq!(admit_light(&mut queue, WRITE, 1), None);
+    assert!(admit_light(&mut queue, READ, 1).is_some());
+}
+
+/// Simulates 300 clients in a closed loop, whose work has so many keys. Returns whether a client with
+/// one key per `period` admissions is always light.
+fn stays_light(keys: usize, period: usize) -> bool {
+    let (mut queue, permits) = full_queue();
+    let demand = Demand { keys, is_write: true };
+    let mut allowances = [Allowance::default(); 300];
+    for (client, allowance) in (0..).zip(&mut allowances) {
+        queue.spend(allowance, keys);
+        queue.enqueue(at(0), demand, client).unwrap();
+    }
+    permits.into_iter().for_each(|permits| queue.release(permits));
+    let mut running = VecDeque::new();
+    let mut bystander = Allowance::default();
+    (0..6_000).all(|turn| {
+        running.extend(std::iter::from_fn(|| queue.decide_next(at(0))));
+        let (client, decision) = running.pop_front().unwrap();
+        queue.release(decision.permits.unwrap());
+        assert!(!queue.spend(&mut allowances[client as usize], keys), "a heavy client is light");
+        queue.enqueue(at(0), demand, client).unwrap();
+        turn % period != 0 || queue.spend(&mut bystander, 1)
+    })
+}
+
+#[test]
+fn a_client_is_light_below_half_of_an_equal_share_of_keys() {
+    assert!(stays_light(1, 650));
+    assert!(!stays_light(1, 550));
+    assert!(stays_light(50, 13));
+    assert!(!stays_light(50, 11));
+}
+
+#[test]
+fn the_operations_of_a_transaction_share_their_time_in_queues() {
+    let settled = |operations: usize, capacity: usize, links: Duration| {
+        let mut window = AdmissionWindow::new(4_096, TARGET);
+        window.set_target(TARGET + links, false);
+        window.set_steady_target(TARGET + links);
+        for now in (50..3_000).step_by(50).map(at) {
+            let latency = Duration::from_secs_f64(window.size() as f64 / capacity as f64);
+            (0..operations * window.size()).for_each(|_| window.sample(latency));
+            window.note_return(window.size());
+            window.tick(now, window.size());
+        }
+        window.size()
+    };
+    assert!((1_000..1_050).contains(&settled(1, 20_000, ms(0))));
+    assert!((500..550).contains(&settled(4, 20_000, ms(0))));
+    assert_eq!(settled(4, 4_000, ms(0)), WINDOW_IDLE);
+    assert!((500..550).contains(&settled(4, 4_000, ms(100))));
 }
 
 /// Runs full windows against a cluster that completes `capacity` operations a second.

@@ -49,7 +49,8 @@ impl Scene {
         let shut = async move {
             let mut _permits;
             loop {
-                _permits = [(); 4].map(|()| admission.occupy(usize::MAX));
+                let window = [(); 4].map(|()| admission.occupy(usize::MAX));
+                _permits = (window, admission.occupy_reserve());
                 sleep(ms(50)).await;
             }
         };
