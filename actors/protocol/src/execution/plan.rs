@@ -117,7 +117,7 @@ fn shared_route(commands: Commands<'_>, node: &impl Conditions) -> Option<Route>
     }
     // These commands need a transaction anyway.
     let calls = leading(commands, |it| matches!(it.body, Body::Call { .. }) && may_share(it)).len();
-    let shared = on_any_keys(commands, node).filter(|it| it.commands() >= calls);
+    let shared = on_any_keys(commands, calls, node).filter(|it| it.commands() >= calls);
     shared.or(on_one_key).or((calls > 1).then_some(Route::Batch(calls)))
 }
 
@@ -141,7 +141,8 @@ fn on_one_key(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> {
     (reads > 1).then_some(Route::Batch(reads))
 }
 
-fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> {
+/// The batch limit spares the first `calls` commands, which need a transaction anyway.
+fn on_any_keys(commands: Commands<'_>, calls: usize, node: &impl Conditions) -> Option<Route> {
     // A batch that leaves a key group would lock all of it.
     let first = commands.first().filter(|_| node.supports(DataFormat::Pages))?;
     let groups = node.groups();
@@ -150,7 +151,7 @@ fn on_any_keys(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> 
     let is_free = |it: &DataCommand| !it.keys().iter().any(|key| node.is_contended(key));
     let reads = leading(members, DataCommand::is_read);
     let is_limited = group.is_none() && members.len() >= WRITES_MIN && reads.len() < members.len();
-    let limit = if is_limited { node.batch_limit() } else { members.len() };
+    let limit = if is_limited { node.batch_limit().max(calls) } else { members.len() };
     let members = members.get(..limit).unwrap_or(members);
     // A run does not lock the keys that it only reads, so a long one need not end before reads.
     let may_be_long_run = group.is_none()

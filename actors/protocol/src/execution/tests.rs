@@ -152,6 +152,7 @@ fn each_kind_of_pipeline_has_its_route() {
         ("events", "5*INCR k#;MULTI a", &[Run(6)]),
         ("events", "5*INCR k#;MULTI a b", &[Batch(6)]),
         ("saturated", "32*INCR k#", &[Single; 32]),
+        ("saturated", "32*MULTI a b", &[Run(32)]),
         ("full", "32*LPOP k#", &[Single; 32]),
     ];
     for (state, lines, expected) in rows {

@@ -45,6 +45,13 @@ impl LatencyRange {
         LatencyRange { round_trip, sync, queueing: request_timeout / 6 }
     }
 
+    /// Probes wait in queues too, which a faster request reveals. That request may instead have
+    /// needed only near peers, so at most the time that the admission window allows is subtracted.
+    fn corrected_by(self, fastest: Duration) -> LatencyRange {
+        let shortest = self.round_trip.saturating_sub(3 * self.queueing);
+        LatencyRange { round_trip: fastest.clamp(shortest, self.round_trip), ..self }
+    }
+
     fn unloaded(self) -> Duration {
         self.round_trip + self.sync
     }
@@ -190,8 +197,7 @@ impl BatchLimit {
         }
         self.interval = Interval { began: now, ..Interval::default() };
         let before = self.limit();
-        // Probes wait in queues too.
-        let range = LatencyRange { round_trip: range.round_trip.min(total.fastest), ..range };
+        let range = range.corrected_by(total.fastest);
         self.phase = self.next_phase(now, range, &total, total.commands / batches as usize);
         self.gain = Some(total.gain(range));
         debug_assert!((1..=BATCH_LIMIT_MAX).contains(&self.limit()));

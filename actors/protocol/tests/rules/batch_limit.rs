@@ -100,6 +100,13 @@ fn a_long_latency_ends_batches_unless_the_links_cause_it() {
 }
 
 #[test]
+fn a_quick_request_reveals_queued_probes_but_does_not_hide_distant_peers() {
+    let with_quick = |size| BatchSample { fastest: ms(0), ..batch(size, 1, ms(120), ms(0)) };
+    assert!(are_mostly_single(&Node::new(ms(45)).run(16, with_quick)));
+    assert!(Node::new(ms(100)).run(16, with_quick).iter().all(|size| *size == 16));
+}
+
+#[test]
 fn quick_reads_do_not_hide_a_slow_disk() {
     let mut node = Node { range: LatencyRange::new(ms(100), ms(0), ms(100)), ..Node::new(ms(0)) };
     let with_reads = |size| BatchSample { fastest: ms(0), ..batch(size, 1, ms(120), ms(0)) };
