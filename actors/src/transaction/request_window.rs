@@ -11,7 +11,8 @@ pub(crate) enum RequestWindow {
     /// For a command that does not know the size of its keys' values.
     Narrow,
     /// For a write without a read, whose rounds may carry the old values. The window is widened
-    /// while its requests end quickly, which shows that the values are small.
+    /// while its requests end quickly, which shows that the values are small. It then stays narrow
+    /// after slow ones, because their ends may come in a burst.
     Probing,
     Widened,
 }
@@ -50,6 +51,10 @@ impl WindowProbe {
         }
         let is_quick = self.began.elapsed() < 2 * node.latency_range().saturated();
         *self = WindowProbe { ended, ..WindowProbe::start() };
-        if is_quick { RequestWindow::Widened } else { RequestWindow::Probing }
+        match window {
+            _ if is_quick => RequestWindow::Widened,
+            RequestWindow::Widened => RequestWindow::Narrow,
+            _ => window,
+        }
     }
 }

@@ -73,6 +73,7 @@ fn a_write_of_many_keys_widens_its_window_only_after_quick_requests() -> Result<
     for is_atomic in [false, true] {
         assert_eq!(in_flight(is_atomic, vec![ms(0)])?, 256);
         assert_eq!(in_flight(is_atomic, vec![ms(100)])?, 64);
+        assert_eq!(in_flight(is_atomic, [vec![ms(0)], vec![ms(100); 4]].concat())?, 64);
         // The last slow request is not replaced.
         assert!(in_flight(is_atomic, vec![ms(0), ms(100)])? < 256);
     }
