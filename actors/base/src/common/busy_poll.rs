@@ -2,6 +2,7 @@
 //!
 //! A remote call passes four threads, and waking one on an idle core takes longer than its work.
 
+use super::cgroup;
 use std::{
     thread,
     time::{Duration, Instant},
@@ -25,10 +26,14 @@ pub struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// A simulated node has no threads, and never polls.
+    /// A simulated node has no threads, and never polls. Neither does a process with a quota, which
+    /// polling would use up.
     #[must_use]
     pub fn new(has_threads: bool) -> BusyPoll {
-        BusyPoll { is_enabled: has_threads, ..BusyPoll::default() }
+        BusyPoll {
+            is_enabled: has_threads && !cgroup::has_processor_quota(),
+            ..BusyPoll::default()
+        }
     }
 
     pub fn note_message(&mut self) {
@@ -79,6 +84,15 @@ mod tests {
         poll.note_yield(start, Duration::from_millis(1));
         let later = [1_100, 40_000, 40_100].map(|at| polls_after(&mut poll, at));
         assert_eq!(later, [false, false, true]);
+    }
+
+    #[test]
+    fn a_simulated_node_never_polls() {
+        let mut poll = BusyPoll::new(false);
+        for _ in 0..100 {
+            poll.note_message();
+            assert!(poll.polls_until.is_none());
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The memory limit of this process's control group, as in a container or a systemd unit.
+//! The memory and processor limits of this process's control group, as in a container or a systemd unit.
 
 use crate::platform::procfs;
 use std::{fs, path::Path};
@@ -46,6 +46,25 @@ fn memory_of(groups: &str, root: &Path) -> Option<MemoryLimit> {
     limits.reduce(|a, b| MemoryLimit { limit: a.limit.min(b.limit), free: a.free.min(b.free) })
 }
 
+/// Whether the kernel stops all threads once they have used a share of processor time.
+#[must_use]
+pub fn has_processor_quota() -> bool {
+    procfs::read("self/cgroup").is_some_and(|it| has_quota(&it, Path::new("/sys/fs/cgroup")))
+}
+
+fn has_quota(groups: &str, root: &Path) -> bool {
+    let group = |prefix| groups.lines().find_map(|line| Some(line.split_once(prefix)?.1));
+    let (root, group, file) = match group(":cpu,cpuacct:/").or_else(|| group(":cpu:/")) {
+        Some(group) => (root.join("cpu"), group, "cpu.cfs_quota_us"),
+        None => (root.to_owned(), group("0::/").unwrap_or_default(), "cpu.max"),
+    };
+    // The versions report "no quota" as -1 and as `max`.
+    Path::new(group).ancestors().any(|group| {
+        let quota = fs::read_to_string(root.join(group).join(file));
+        quota.is_ok_and(|it| it.starts_with(|first: char| first.is_ascii_digit()))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,6 +80,10 @@ mod tests {
             ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
             ("memory/d/memory.limit_in_bytes", "70\n"),
             ("memory/d/memory.stat", "rss 1\ntotal_rss 30\n"),
+            ("a/cpu.max", "100000 100000\n"),
+            ("c/cpu.max", "max 100000\n"),
+            ("cpu/cpu.cfs_quota_us", "-1\n"),
+            ("cpu/d/cpu.cfs_quota_us", "50000\n"),
         ] {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -69,5 +92,7 @@ mod tests {
         let of = |groups| memory_of(groups, root.path()).map(|it| (it.limit, it.free));
         assert_eq!([of("0::/a/b"), of("4:memory:/d/e\n0::/")], [Some((500, 100)), Some((70, 40))]);
         assert_eq!([of("0::/c"), of("4:memory:/"), of("")], [None; 3]);
+        let groups = ["0::/a/b", "3:cpu,cpuacct:/d\n0::/", "0::/c", "3:cpu:/\n0::/a", ""];
+        assert_eq!(groups.map(|it| has_quota(it, root.path())), [true, true, false, false, false]);
     }
 }
