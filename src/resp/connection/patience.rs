@@ -51,7 +51,7 @@ fn is_conditional(spec: &Spec, args: &[Bytes]) -> bool {
         args.iter().skip(from).take(5).any(|arg| options.iter().any(|it| args::is(arg, it)))
     };
     match spec.name {
-        "set" => has(3, &["NX", "XX", "GET", "IFEQ"]),
+        "set" => has(3, &["NX", "XX", "GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"]),
         "zadd" => has(2, &["INCR"]),
         _ => false,
     }

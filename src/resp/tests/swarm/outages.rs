@@ -179,6 +179,7 @@ fn only_repeatable_pipelines_of_patient_libraries_wait_through_an_outage() -> Re
             ("ioredis", transaction, false),
             ("redis-py", "INCR n", false),
             ("redis-py", "SET lock 1 NX", false),
+            ("redis-py", "SET lock 1 IFNE 1", false),
             ("redis-py", "MULTI\r\nLRANGE q 0 -1\r\nDEL q\r\nEXEC", false),
             ("redis-py", "ZADD z INCR 1 job", false),
             ("redis-py", "INCR n\r\nGET a", false),
