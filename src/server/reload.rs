@@ -160,6 +160,8 @@ impl Reload {
             ("hedge_after", now.hedge_after != next.hedge_after),
             ("deadline", now.deadline != next.deadline),
             ("tombstone_grace", now.tombstone_grace != next.tombstone_grace),
+            ("stop_timeout", now.stop_timeout != next.stop_timeout),
+            ("patient_libraries", now.patient_libraries != next.patient_libraries),
             ("durability", now.durability != next.durability),
             ("sync_method", now.sync_method != next.sync_method),
             ("workers", now.workers != next.workers),

@@ -735,6 +735,10 @@ fn sighup_reloads_the_configuration() {
              addresses, deadline",
         ),
         (text.clone(), "in force: addresses, secrets, passwords, log level"),
+        (
+            format!("stop_timeout = \"7s\"\npatient_libraries = [\"mine\"]\n{text}"),
+            "nothing new; needs a restart: stop_timeout, patient_libraries",
+        ),
         ("deadline = 3 s".to_owned(), "not reloaded: cluster.toml:1:12"),
         (text.replace("5556", "5557"), "not reloaded: cluster.toml describes another cluster"),
     ];
