@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What flow records cost: the same binary with flow off, sampled and all, in turns.
 
-    cargo build --profile dist && bench/cost.py [--starts 12] [--rounds 5] [--durability os] [--modes off,sampled]
+    cargo build --release && bench/cost.py [--starts 12] [--rounds 5] [--durability os] [--modes off,sampled]
 
 Rings of five, one of each mode, run side by side in temporary directories on free ports, warmed up
 until their memories of records are full. A turn lets redis-benchmark (Debian: redis-tools) set and get
@@ -105,7 +105,7 @@ def main():
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument("--durability", default="sync", choices=("sync", "os"))
     parser.add_argument("--memory", help="flow_memory, where it is not the default")
-    parser.add_argument("--dynamo", default=str(HERE / "../target/dist/dynamo"))
+    parser.add_argument("--dynamo", default=str(HERE / "../target/release/dynamo"))
     arguments = parser.parse_args()
     modes = arguments.modes.split(",")
     starts = []

@@ -11,11 +11,15 @@ from turns import Process, Processes, is_ready
 BENCH = pathlib.Path(__file__).resolve().parents[1]
 TARGET = BENCH.parent / "target/bench"
 LIBRARIES = ("actix", "mimalloc", "serde", "simpledynamo", "tokio")
-DIST_OPTIONS = ("-Copt-level=3", "-Cpanic=abort", "-Clto=fat", "-Ccodegen-units=1")
+# The options of rustc that match the profiles in Cargo.toml.
+PROFILES = {
+    "release": ("-Copt-level=2", "-Cpanic=abort", "-Clto=thin", "-Ccodegen-units=4"),
+    "dist": ("-Copt-level=3", "-Cpanic=abort", "-Clto=fat", "-Ccodegen-units=1"),
+}
 
 
-def dist_libraries() -> dict[str, pathlib.Path]:
-    command = ["cargo", "build", "--quiet", "--profile=dist", "--message-format=json-render-diagnostics"]
+def build_libraries(profile: str) -> dict[str, pathlib.Path]:
+    command = ["cargo", "build", "--quiet", f"--profile={profile}", "--message-format=json-render-diagnostics"]
     messages = map(json.loads, subprocess.check_output(command, cwd=BENCH.parent).splitlines())
     return {
         message["target"]["name"]: pathlib.Path(file)
@@ -27,15 +31,15 @@ def dist_libraries() -> dict[str, pathlib.Path]:
     }
 
 
-def build_program() -> pathlib.Path:
-    """Links the libraries of the `dist` build. Cargo would compile them again for this separate workspace."""
-    program = TARGET / "actor_calls"
-    libraries = dist_libraries()
+def build_program(profile: str) -> pathlib.Path:
+    """Links the libraries of the server's build. Cargo would compile them again for this separate workspace."""
+    program = TARGET / f"actor_calls_{profile}"
+    libraries = build_libraries(profile)
     inputs = [*libraries.values(), *BENCH.glob("actors/*.rs"), pathlib.Path(__file__)]
     if not program.exists() or any(file.stat().st_mtime > program.stat().st_mtime for file in inputs):
         TARGET.mkdir(parents=True, exist_ok=True)
         unfinished = TARGET / "actor_calls_new"
-        command = ["rustc", "--edition=2024", *DIST_OPTIONS, "bench/actors/main.rs", "-o", str(unfinished)]
+        command = ["rustc", "--edition=2024", *PROFILES[profile], "bench/actors/main.rs", "-o", str(unfinished)]
         command += [f"--extern={name}={file}" for name, file in libraries.items()]
         subprocess.run([*command, f"-Ldependency={libraries['tokio'].parent}"], cwd=BENCH.parent, check=True)
         unfinished.replace(program)

@@ -12,7 +12,7 @@ NODE_IDS = (5554, 5556, 5558, 5560, 5562)
 # The settings of `dynamo init` that differ from those of a file that omits them.
 PLACEMENT = 'placement = "slots"\n'
 GROUPS = 'groups = ["bull:*:", "{bull}:*:"]\n'
-RELEASE_BINARY = pathlib.Path(__file__).resolve().parents[2] / "target/dist/dynamo"
+RELEASE_BINARY = pathlib.Path(__file__).resolve().parents[2] / "target/release/dynamo"
 
 
 def free_ports(count: int) -> list[int]:

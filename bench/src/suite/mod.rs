@@ -62,6 +62,10 @@ pub struct Suite {
     /// `write/64/1`, `overload` or `etcd`; may be repeated
     #[arg(long, value_name = "WORDS")]
     only: Vec<String>,
+    /// The Cargo profile of SimpleDynamo: `release` as for `cargo install`, or `dist` as for the
+    /// packages
+    #[arg(long, default_value = "release", value_parser = ["release", "dist"])]
+    profile: String,
     /// Repeat parts that already have results
     #[arg(long)]
     again: bool,
@@ -143,6 +147,7 @@ struct Session {
     size: Size,
     settings: &'static plan::Settings,
     dynamo: PathBuf,
+    profile: String,
     /// Hash of the measured executable.
     build: String,
     /// The values of [`Record::host`] and [`Record::origin`].
@@ -202,7 +207,7 @@ impl Suite {
                 "with a prebuilt executable (hash {build}) of unknown commit and profile, by \
                  the suite of commit {commit}"
             ),
-            false => format!("at commit {commit}, profile `dist`"),
+            false => format!("at commit {commit}, profile `{}`", self.profile),
         };
         Ok(format!("on {} {program}; {}", first_line("date", &["-u", "+%F"]), processor()?))
     }
@@ -287,6 +292,7 @@ impl Session {
             origin: suite.origin(&build)?,
             settings: size.settings(),
             dynamo: suite.dynamo.clone(),
+            profile: suite.profile.clone(),
             build,
             here: suite.here.clone(),
             data: results.join("data"),
@@ -517,6 +523,17 @@ mod tests {
         for options in ["", "--only etcd", "--only overload --only micro", "--only missing"] {
             assert!(!is_self_contained(options), "{options}");
         }
+    }
+
+    #[test]
+    fn the_report_names_the_profile_which_is_that_of_cargo_install_by_default() {
+        let origin = |options: &str| {
+            let line = format!("load --here . --dynamo dynamo {options}");
+            Wrapped::try_parse_from(line.split_whitespace()).map(|it| it.suite.origin("").unwrap())
+        };
+        assert!(origin("").unwrap().contains("profile `release`"));
+        assert!(origin("--profile dist").unwrap().contains("profile `dist`"));
+        assert!(origin("--profile dev").is_err());
     }
 
     #[test]

@@ -21,8 +21,8 @@ pub const SCRIPTS: [Script; 4] = [
         title: "Actors",
         description: "\
 Calls of 100 B to a remote actor, beside a cluster of two ractor nodes, and durable increments of
-entities, beside `INCR`. The five nodes embed the library of the source tree, with the profile
-`dist`. Each figure is the median of alternating turns; the range of a ratio is in parentheses.",
+entities, beside `INCR`. The five nodes embed the library of the source tree. Each figure is
+the median of alternating turns; the range of a ratio is in parentheses.",
         seconds: 100.0,
         options: "--rounds 5",
         full_options: "--rounds 9",
@@ -72,7 +72,8 @@ impl Session {
         command.args(options.split_whitespace()).env("TMPDIR", &self.data);
         // `bench/run` has built the programs. Another build could include later edits of the tree.
         if matches!(script.name, "actors" | "tables") {
-            command.arg("--program").arg(self.here.join("../target/bench/actor_calls"));
+            let program = format!("../target/bench/actor_calls_{}", self.profile);
+            command.arg("--program").arg(self.here.join(program));
         } else {
             command.arg("--dynamo").arg(&self.dynamo);
         }
