@@ -1,6 +1,6 @@
 //! Job workers: run the program's functions for the side effects that entities request.
 //!
-//! When a job is due, its replicas offer it to other nodes. A node with a function for it takes a
+//! When a job is due, its replicas offer it to the nodes. A node with a function for it takes a
 //! lease by postponing the job's due time, and renews the lease while the function runs. The job is
 //! deleted when the function returns `Ok`. If the node dies, the lease expires and another node
 //! takes the job. Each name has its own slots, so jobs that hang delay no other name.
