@@ -14,6 +14,7 @@
 mod backup;
 mod catalog_gate;
 mod departure;
+mod events;
 mod large_input;
 mod order;
 mod output;
@@ -47,7 +48,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::{frame::Frame, may_amplify, operation::Command};
 use simpledynamo_protocol::execution::Body;
 use socket::{ClientTransport, Socket};
-use std::{future::poll_fn, io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
+use std::{io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
 use tokio::{
     net::TcpStream,
     task::JoinSet,
@@ -263,88 +264,9 @@ impl<S: ClientTransport> Client<S> {
             // flushed, so there is nothing to wait for.
             return Ok(true);
         }
-        let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
-        let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
-        let messages_wait = self.messages_wait;
-        let has_large_input = (awaits_memory
-            || (self.large_input.holds_memory() && self.needs_input))
-            && !self.closing;
-        let is_only_blocked = self.is_only_blocked();
-        let owes_reply = self.owes_reply();
-        let may_leave = owes_reply && self.has_waited();
-        let idle_since = self.idle_since();
         self.update_idle_time();
-        let mut has_progressed = true;
-        let mut gives_up = false;
-        let reply_timer = self.reply_wait.timer.as_mut();
-        let Client { shared, socket, commands, output, session, gate, parser, large_input, .. } =
-            self;
-        let socket = &*socket;
-        let withholds = gate.withholds_messages(shared, session);
-        let awaits_catalog = withholds || gate.has_deferred();
-        let takes_messages = output.takes_messages() && !withholds;
-        // A blocked command proceeds even if its output is full, because it would otherwise hold up
-        // the clients that wait behind it for the same key.
-        let work = !commands.pipeline.is_empty() && (output.has_capacity(0) || is_only_blocked);
-        let unsent = !output.is_empty() || socket.has_unsent();
-        let awaits_budget = output.waits_for_budget(commands.pipeline.len());
-        let postponed = self.postponed.is_some();
-        let reads = self.needs_input && !self.closing && !(work && commands.awaits_turn());
-        tokio::select! {
-            biased;
-            // Polled first, so that a close is seen before a blocked command tries to pop.
-            ready = socket.readable(), if reads_ahead => {
-                ready?;
-                self.read()?;
-            }
-            ready = socket.readable(), if may_leave => {
-                ready?;
-                self.read_ahead()?;
-            }
-            () = poll_fn(|cx| commands.poll(cx, |outcome, state| {
-                // The library sends its pipeline again, but would pass an error on to its worker.
-                gives_up = session.activity.is_patient()
-                    && outcome.as_ref().is_err_and(|it| it.is_unavailable() || it.is_unknown());
-                if gives_up {
-                    return false;
-                }
-                if let Some((frame, protocol)) = pipeline::reply(shared, session, outcome, state) {
-                    output.push(&frame, protocol);
-                }
-                output.has_capacity(0)
-            })), if work => {}
-            () = shared.output_budget.freed(), if awaits_budget => has_progressed = false,
-            () = shared.pause.changed(), if postponed => {}
-            () = gate.progressed(shared), if awaits_catalog => {}
-            () = inbox.has_message(), if takes_messages && !messages_wait => {
-                let may_send = !gate.withholds_messages(shared, session);
-                while may_send && output.takes_messages() && let Some(message) = inbox.pop() {
-                    output.push_message(message, protocol);
-                }
-                // A subscriber that keeps up with a long backlog must not monopolize the thread.
-                self.commands_this_turn += COMMANDS_PER_TURN / 16;
-            }
-            () = session.tracking.changed(), if session.tracking.is_on() => {}
-            ready = socket.writable(), if unsent => ready?,
-            ready = socket.readable(), if reads => {
-                ready?;
-                if let Some(since) = idle_since {
-                    self.end_idle_time(since);
-                }
-                self.read()?;
-            }
-            () = reply_timer, if owes_reply && !may_leave => self.check_reply_wait()?,
-            is_alive = large_input.admit(shared, parser, self.positions.received), if has_large_input => {
-                has_progressed = false;
-                if !is_alive {
-                    self.close("ERR not applied: a large command arrives too slowly".into());
-                }
-            }
-        }
-        if has_progressed {
-            self.session.activity.idle_seconds.set(None);
-        }
-        Ok(!gives_up)
+        let event = self.next_event().await?;
+        self.handle(event)
     }
 
     /// Lets the idle time run if the connection is about to wait for its client to send or to read.
