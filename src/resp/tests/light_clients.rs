@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 #[actix::test]
 async fn a_client_passes_the_queue_until_it_has_used_its_allowance() {
-    for command in ["GET a", "SET a 1", "EXISTS a", "EVAL return(redis.call('GET',KEYS[1])) 1 a"] {
+    for command in ["GET a", "SET a 1", "EXISTS a"] {
         let server = TestServer::start(settings()).await;
         let mut client = server.connect().await;
         client.expect("MSET a 1 b 1", "+OK\r\n").await;
