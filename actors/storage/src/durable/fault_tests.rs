@@ -29,6 +29,7 @@ fn work(path: &Path) {
     let _ = store.settle();
 }
 
+#[cfg(test)]
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
