@@ -1,16 +1,17 @@
-"""Fault injection: kills and pauses, each with a check that it happened."""
+"""Fault injection: kills, pauses and stalls, each with a check that it happened."""
 
 import asyncio
 import itertools
 import random
 import signal
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from nodes import PATIENCE, Cluster, until
 from resources import process_status
 from trial import require, require_running
 
-# Longer than the clients' socket time-out, so that they leave a paused node with commands in doubt.
+# Longer than the nodes' deadline, so that a paused node resumes with commands in doubt.
 OUTAGE_SECONDS = 5
 
 Fault = Callable[[Cluster, int], Awaitable[None]]
@@ -25,19 +26,29 @@ async def kill(cluster: Cluster, node: int) -> None:
     await cluster.start(node)
 
 
+async def is_stopped(cluster: Cluster, node: int) -> bool:
+    require_running(cluster)
+    return process_status(cluster.processes[node].pid, "State") == "T"
+
+
 async def pause(cluster: Cluster, node: int) -> None:
     process = cluster.processes[node]
-
-    async def is_stopped() -> bool:
-        require_running(cluster)
-        return process_status(process.pid, "State") == "T"
-
     process.send_signal(signal.SIGSTOP)
-    await until(is_stopped, f"node {node} is paused")
+    await until(partial(is_stopped, cluster, node), f"node {node} is paused")
     await asyncio.sleep(OUTAGE_SECONDS)
-    require(await is_stopped(), f"node {node} has not stayed paused")
+    require(await is_stopped(cluster, node), f"node {node} has not stayed paused")
     process.send_signal(signal.SIGCONT)
     await asyncio.wait_for(until(lambda: cluster.is_ready_or_gone(node), f"node {node} is ready"), PATIENCE)
+
+
+async def stall(cluster: Cluster, seconds: float) -> None:
+    """Pauses all nodes at once."""
+    for process in cluster.processes.values():
+        process.send_signal(signal.SIGSTOP)
+    await asyncio.sleep(seconds)
+    for node, process in cluster.processes.items():
+        await until(partial(is_stopped, cluster, node), f"node {node} is paused")
+        process.send_signal(signal.SIGCONT)
 
 
 def schedule(nodes: list[int], survivor: int, count: int, chance: random.Random) -> list[tuple[Fault, int]]:

@@ -24,8 +24,7 @@ function connect(connection, onError) {
     started.add(id);
     waiting.delete(String(id));
   }
-  // Successive faults can stall the same job.
-  const worker = new Worker("jobs", handler, { connection, drainDelay: 1, concurrency: 8, maxStalledCount: 10 });
+  const worker = new Worker("jobs", handler, { connection, concurrency: 8 });
   worker.on("error", onError).on("completed", ({ id }) => {
     if (completed.has(id)) violations.push(`lost completion: ${id} has completed twice`);
     completed.add(id);
@@ -69,4 +68,10 @@ async function control(queue) {
   return `lost job: ${id}`;
 }
 
-module.exports = { add, audit, connect, control, isDrained, started, waiting };
+/** Drops the ids of a drained queue, whose garbage collection would slow an old load generator. */
+function forget() {
+  started.clear();
+  completed.clear();
+}
+
+module.exports = { add, audit, connect, control, forget, isDrained, started, waiting };

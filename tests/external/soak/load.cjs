@@ -7,7 +7,7 @@ const { createInterface } = require("node:readline");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Redis } = require("ioredis");
 const jobs = require("./jobs.cjs");
-const { isNotApplied, violations } = require("./model.cjs");
+const { isNotApplied, trackResends, violations } = require("./model.cjs");
 const requests = require("./requests.cjs");
 
 const CONCURRENCY = 128;
@@ -51,10 +51,9 @@ function checkError(error) {
 /** @param {number} home the index of the preferred node */
 function connect(home) {
   const sentinels = ports.map((_, index) => ({ host: "127.0.0.1", port: ports[(home + index) % ports.length] }));
-  const timeouts = { socketTimeout: 3000, connectTimeout: 1000, sentinelCommandTimeout: 1000 };
-  const connection = { name: "mymaster", sentinels, ...timeouts };
-  // A resent increment would count twice.
-  const redis = new Redis({ ...connection, autoResendUnfulfilledCommands: false }).on("error", countError);
+  // Time-outs, retries and resends have the libraries' defaults.
+  const connection = { name: "mymaster", sentinels };
+  const redis = trackResends(new Redis(connection)).on("error", countError);
   return { redis, ...jobs.connect(connection, countError) };
 }
 const instances = ports.map((_, home) => connect(home));
@@ -100,8 +99,17 @@ async function perform(steps) {
 const actions = {
   fill: () => perform(requests.writesOfAllKeys(hasEntities)),
   verify: () => perform(requests.readsOfAllKeys(hasEntities)),
+  useTables: () => perform(requests.useTables()),
+  forgetJobs: jobs.forget,
   audit: () => jobs.audit(instances[0].queue).catch(checkError),
   isDrained: () => jobs.isDrained(instances[0].queue).catch(checkError),
+
+  async undelivered() {
+    /** @type {string[]} */
+    const keys = [];
+    await perform(requests.readsOfAllTables(keys));
+    return keys;
+  },
 
   // A closed loop. Waiting jobs count, so that producers cannot outrun the workers.
   saturate() {

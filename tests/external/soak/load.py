@@ -18,8 +18,8 @@ from trial import NODES, ROOT, Failure, require, require_running, until_in_sync
 
 WARM_UP_SECONDS = 10
 CAPACITY_SECONDS = 30
-# The clients' socket time-out, and a second to connect to another node.
-FAILOVER_SECONDS = 4
+# The time for which the clients of a lost node may fail. At a paused node they only wait.
+FAILOVER_SECONDS = 1
 # The share of the requests that may go unserved apart from failovers.
 UNSERVED_MAX = 0.01
 
@@ -98,28 +98,44 @@ class Load:
         require(report.failed < report.served * UNSERVED_MAX, f"requests fail without any fault: {report.errors}")
         return report.served / report.seconds
 
-    async def start(self, rate: float | None) -> None:
+    async def fill(self, with_tables: bool) -> None:
         await self.ask("fill")
+        if with_tables:
+            await self.ask("useTables")
+
+    async def start(self, rate: float | None, with_tables: bool) -> None:
+        await self.fill(with_tables)
         self.rate = rate or await self.capacity() / 2
         print(f"offering {self.rate:.0f} requests/s", flush=True)
+        await self.resume()
+
+    async def resume(self) -> None:
         await self.report()
         await self.ask("offer", self.rate)
 
     async def fail_back(self, node: int) -> None:
         await self.ask("failBack", self.cluster.ports[node]["client"])
 
-    def shortfall(self, title: str, reports: list[Report], faults: int) -> list[str]:
+    def shortfall(self, title: str, reports: list[Report], faults: int, seconds: float = 0) -> list[str]:
         """Derives the due requests from the clock, so that a stalled load generator cannot pass."""
-        due = self.rate * sum(report.seconds for report in reports)
+        due = self.rate * (seconds or sum(report.seconds for report in reports))
         needed = due * (1 - UNSERVED_MAX) - faults * FAILOVER_SECONDS * self.rate / NODES
         served = sum(report.served for report in reports)
         return [] if served >= needed else [f"{title}: {served} of {due:.0f} requests served, but {needed:.0f} needed"]
 
-    async def finish(self) -> None:
-        """Reads every key back, and then runs the negative control."""
+    async def has_run_entity_jobs(self) -> bool:
+        return not await self.ask("undelivered")
+
+    async def verify(self) -> None:
+        """Reads every key and table back."""
         await self.stop()
         await until_in_sync(self.cluster)
         await self.ask("verify")
+        await until(self.has_run_entity_jobs, "every job of an entity has run")
+
+    async def finish(self) -> None:
+        """Verifies the data, and then runs the negative control."""
+        await self.verify()
         jobs = (await self.report()).jobs
         require(jobs, "no job has run")
         print(f"no acknowledged write is lost or doubled, and all {jobs} jobs have completed")

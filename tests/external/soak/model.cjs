@@ -7,6 +7,28 @@ const violations = [];
 /** @param {unknown} error */
 const isNotApplied = (error) => error instanceof Error && /^(NOQUORUM|BUSY|LOADING|REFUSED) /.test(error.message);
 
+/** @typedef {import("ioredis").Redis} Redis */
+
+/** @type {WeakMap<Redis, Set<() => void>>} The callbacks of each client's unanswered writes. */
+const unanswered = new WeakMap();
+
+/**
+ * By default, ioredis sends the unanswered commands of a broken connection again. The first copy of
+ * each is then in doubt. Only those commands may apply twice.
+ * @param {Redis} redis
+ */
+function trackResends(redis) {
+  const callbacks = new Set();
+  unanswered.set(redis, callbacks);
+  return redis.on("ready", () => redis.once("close", () => callbacks.forEach((onResend) => onResend())));
+}
+
+/** @type {(redis: Redis, reply: Promise<unknown>, onResend: () => void) => Promise<unknown>} */
+function withResends(redis, reply, onResend) {
+  unanswered.get(redis)?.add(onResend);
+  return reply.finally(() => unanswered.get(redis)?.delete(onResend));
+}
+
 /** A number with concurrent increments. */
 class Counter {
   highestSeen = 0;
@@ -22,15 +44,16 @@ class Counter {
   }
 
   /**
+   * @param {Redis} redis
    * @param {0 | 1} amount
    * @param {Promise<unknown>} reply of a command that was sent in this turn of the event loop
    */
-  async add(amount, reply) {
+  async add(redis, amount, reply) {
     const lowerBound = this.highestSeen + amount;
     this.upperBound += amount;
     this.inFlight++;
     try {
-      const value = Number(await reply);
+      const value = Number(await withResends(redis, reply, () => (this.upperBound += amount)));
       if (!(value >= lowerBound)) violations.push(`lost increment: ${this.key} is ${value} < ${lowerBound}`);
       if (value > this.upperBound) violations.push(`extra increment: ${this.key} is ${value} > ${this.upperBound}`);
       if (amount && this.results.has(value)) violations.push(`lost increment: ${this.key} became ${value} twice`);
@@ -69,12 +92,13 @@ class Register {
   }
 
   /**
+   * @param {Redis} redis
    * @param {string | null} value
    * @param {Promise<unknown>} reply the previous value, so that an overwrite cannot hide a loss
    */
-  async write(value, reply) {
+  async write(redis, value, reply) {
     try {
-      await this.read(reply);
+      await this.read(withResends(redis, reply, () => this.inDoubt.push(value)));
       this.value = value;
     } catch (error) {
       if (!isNotApplied(error)) this.inDoubt.push(value);
@@ -83,4 +107,4 @@ class Register {
   }
 }
 
-module.exports = { Counter, Register, isNotApplied, violations };
+module.exports = { Counter, Register, isNotApplied, trackResends, violations };

@@ -11,6 +11,8 @@ const PAGES = 1000;
 // Sessions outlive any trial. Cached pages and rate limits expire throughout.
 const SESSION_SECONDS = 30 * 86_400;
 const CACHE_SECONDS = 20;
+// As in examples/server.rs.
+const TICKETS_KEPT = 5;
 const RATE_LIMIT = `local count = redis.call('INCR', KEYS[1])
 if count == 1 then redis.call('EXPIRE', KEYS[1], 10) end
 return count`;
@@ -26,11 +28,32 @@ const popularPage = () => Math.floor((PAGES + 1) ** Math.random()) - 1;
 /** @type {(redis: Redis, session: Register) => Promise<void>} */
 function store(redis, session) {
   const value = `${new Date().toISOString()} ${randomBytes(88).toString("hex")}`;
-  return session.write(value, redis.set(session.key, value, "EX", SESSION_SECONDS, "GET"));
+  return session.write(redis, value, redis.set(session.key, value, "EX", SESSION_SECONDS, "GET"));
 }
 
+/** Whether entities get the message that writes a table and starts a job. */
+let usesTables = false;
+
 /** @type {(redis: Redis, entity: Counter, amount: 0 | 1) => Promise<void>} */
-const call = (redis, entity, amount) => entity.add(amount, redis.call("DYNAMO", "CALL", entity.key, "Add", amount));
+function call(redis, entity, amount) {
+  const message = usesTables && amount ? ["Issue"] : ["Add", amount];
+  return entity.add(redis, amount, redis.call("DYNAMO", "CALL", entity.key, ...message));
+}
+
+/**
+ * Checks that the table has a row for each of the latest increments. Returns whether all their jobs have run.
+ * @type {(redis: Redis, entity: Counter) => Promise<boolean>}
+ */
+async function checkTickets(redis, entity) {
+  const lowerBound = entity.highestSeen;
+  /** @type {[number, boolean][]} */
+  const rows = JSON.parse(String(await redis.call("DYNAMO", "CALL", entity.key, "Tickets")));
+  const [latest, oldest] = [rows[0]?.[0], rows[TICKETS_KEPT - 1]?.[0]];
+  if (!(latest >= lowerBound && latest - oldest === TICKETS_KEPT - 1)) {
+    violations.push(`lost row: ${entity.key} has ${JSON.stringify(rows)} after ticket ${lowerBound}`);
+  }
+  return rows.every(([, isDelivered]) => isDelivered);
+}
 
 /** @type {(replies: Promise<[Error | null, unknown][] | null>, index: number) => Promise<unknown>} */
 async function replyAt(replies, index) {
@@ -42,7 +65,7 @@ async function replyAt(replies, index) {
 /** @type {(redis: Redis, view: Counter, visit: Counter) => Promise<unknown>} */
 function countView(redis, view, visit) {
   const replies = redis.multi().hincrby(view.key, "total", 1).incr(visit.key).exec();
-  return Promise.all([view.add(1, replyAt(replies, 0)), visit.add(1, replyAt(replies, 1))]);
+  return Promise.all([view.add(redis, 1, replyAt(replies, 0)), visit.add(redis, 1, replyAt(replies, 1))]);
 }
 
 /** @type {(redis: Redis, session: Register) => Promise<void>} */
@@ -59,10 +82,10 @@ async function serve(redis, session) {
 
   const visit = visits[randomInt(PAGES)];
   if (Math.random() < 0.1) await countView(redis, views[page], visit);
-  else if (Math.random() < 0.2) await visit.add(1, redis.incr(visit.key));
+  else if (Math.random() < 0.2) await visit.add(redis, 1, redis.incr(visit.key));
 
   if (session.value === null || Math.random() < 0.2) await store(redis, session);
-  else if (Math.random() < 0.02) await session.write(null, redis.getdel(session.key));
+  else if (Math.random() < 0.02) await session.write(redis, null, redis.getdel(session.key));
   else await redis.expire(session.key, SESSION_SECONDS);
 }
 
@@ -73,7 +96,11 @@ function webRequest(redis) {
 }
 
 /** @type {Step} */
-const entityCall = (redis) => call(redis, entities[randomInt(PAGES)], 1);
+async function entityCall(redis) {
+  const entity = entities[randomInt(PAGES)];
+  await call(redis, entity, 1);
+  if (usesTables) await checkTickets(redis, entity);
+}
 
 /** @type {<T>(items: T[], step: (redis: Redis, item: T, index: number) => Promise<unknown>) => Step[]} */
 const steps = (items, step) => items.map((item, index) => (redis) => step(redis, item, index));
@@ -88,10 +115,22 @@ const writesOfAllKeys = (hasEntities) => [
 /** @param {boolean} hasEntities */
 const readsOfAllKeys = (hasEntities) => [
   ...steps(idleSessions, (redis, session) => session.read(redis.get(session.key))),
-  ...steps(views, (redis, view) => view.add(0, redis.hget(view.key, "total"))),
-  ...steps(visits, (redis, visit) => visit.add(0, redis.get(visit.key))),
+  ...steps(views, (redis, view) => view.add(redis, 0, redis.hget(view.key, "total"))),
+  ...steps(visits, (redis, visit) => visit.add(redis, 0, redis.get(visit.key))),
   ...steps(hasEntities ? entities : [], (redis, entity) => call(redis, entity, 0)),
 ];
+
+/** Returns the steps that fill the tables. No other entity call may be in flight. */
+function useTables() {
+  usesTables = true;
+  return Array.from({ length: TICKETS_KEPT }, () => steps(entities, (redis, entity) => call(redis, entity, 1))).flat();
+}
+
+/** @param {string[]} undelivered gets the entities with a job that has not run */
+const readsOfAllTables = (undelivered) =>
+  steps(usesTables ? entities : [], async (redis, entity) => {
+    if (!(await checkTickets(redis, entity))) undelivered.push(entity.key);
+  });
 
 /**
  * The negative control: changes acknowledged data without the model, and then overwrites it as the
@@ -111,7 +150,21 @@ async function control(redis, hasEntities) {
   await redis.incr(visit.key);
   await write();
   const expected = [`lost write: ${session.key}`, `lost increment: ${view.key}`, `extra increment: ${visit.key}`];
-  return hasEntities ? [...expected, `lost increment: ${entity.key}`] : expected;
+  if (hasEntities) expected.push(`lost increment: ${entity.key}`);
+  if (usesTables) {
+    await checkTickets(redis, entity);
+    expected.push(`lost row: ${entity.key}`);
+  }
+  return expected;
 }
 
-module.exports = { SESSIONS, control, entityCall, readsOfAllKeys, webRequest, writesOfAllKeys };
+module.exports = {
+  SESSIONS,
+  control,
+  entityCall,
+  readsOfAllKeys,
+  readsOfAllTables,
+  useTables,
+  webRequest,
+  writesOfAllKeys,
+};
