@@ -171,8 +171,8 @@ pub(crate) struct TransactionsInner {
     killable: RefCell<script_kill::KillableScripts>,
     /// The right of one long script to renew its budget, and to hold the reads of so many keys.
     renewal: Arc<Semaphore>,
-    /// The reservations for whose lease a background recovery waits.
-    awaited_reservations: RefCell<BTreeSet<TxnId>>,
+    /// The reservations for whose lease a background recovery waits, with the keys that hold them.
+    awaited_reservations: RefCell<BTreeMap<TxnId, BTreeSet<Key>>>,
     /// The stored yes votes (commit markers) and no votes (refusals) whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
     /// The stored yes votes (commit markers) of finished transactions, batched for removal.
@@ -355,10 +355,12 @@ impl Transactions {
     /// scheduled, or if too many recoveries are running: the caller finds the key again later.
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
         if self.0.needs_recovery(key, locked, txn) && !self.0.has_recovery_backlog(txn) {
-            let driver = self.0.driver(false, self.0.deadline());
-            if txn.is_reservation() && self.is_reservation_alive(txn, key).await {
-                return;
+            if let Some(intent) = locked.intents.iter().find(|intent| intent.txn == txn)
+                && txn.is_reservation()
+            {
+                return self.recover_reservation(txn, &intent.primary, key).await;
             }
+            let driver = self.0.driver(false, self.0.deadline());
             transaction::recover(&driver, key, locked, txn).await;
         }
     }

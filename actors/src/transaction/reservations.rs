@@ -5,8 +5,8 @@ use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{Key, intent::TxnId},
 };
-use simpledynamo_protocol::transaction::{KeyAnswer, Registers};
-use std::time::Duration;
+use simpledynamo_protocol::transaction::{KeyAnswer, Registers, limits::BATCH_KEYS_MAX};
+use std::{collections::BTreeSet, time::Duration};
 
 /// A draft that is being sent gets a piece within this time.
 const PIECE_WITHIN: Duration = Duration::from_secs(1);
@@ -21,17 +21,34 @@ impl Drop for Awaited<'_> {
 }
 
 impl Transactions {
-    /// A live transaction holds a lease for as long as its reservation, so this waits for the lease.
-    /// A short pause can cost the transaction its lease. A key with a draft is then still written.
-    pub(super) async fn is_reservation_alive(&self, txn: TxnId, key: &Key) -> bool {
-        // Each sweep finds all reserved keys again, and one recovery releases them all.
-        if !self.0.awaited_reservations.borrow_mut().insert(txn) {
-            return true;
+    /// Releases the reservation `txn`, which was found at `key`, unless its transaction is alive.
+    pub(super) async fn recover_reservation(&self, txn: TxnId, primary: &Key, key: &Key) {
+        let Some(keys) = self.await_lease(txn, key).await else { return };
+        if !self.is_being_written(key).await {
+            self.0.driver(false, self.0.deadline()).recover(txn, primary, &keys).await;
         }
-        let awaited = Awaited(self, txn);
+    }
+
+    /// Waits for the key's lease, which a live transaction holds for as long as its reservation.
+    /// Returns the keys at which the reservation was found meanwhile, or `None` if another task waits.
+    ///
+    /// Only the primary key lists all keys, and an interrupted release may have freed it already.
+    async fn await_lease(&self, txn: TxnId, key: &Key) -> Option<Vec<Key>> {
+        let awaited = &self.0.awaited_reservations;
+        if let Some(found) = awaited.borrow_mut().get_mut(&txn) {
+            // The next sweep finds the other keys again.
+            found.extend((found.len() < BATCH_KEYS_MAX).then(|| key.clone()));
+            return None;
+        }
+        awaited.borrow_mut().insert(txn, BTreeSet::from([key.clone()]));
+        let _awaited = Awaited(self, txn);
+        self.0.driver(false, self.0.deadline()).wait_for_lease(std::slice::from_ref(key)).await;
+        awaited.borrow_mut().remove(&txn).map(Vec::from_iter)
+    }
+
+    /// A short pause can cost a transaction its lease. A key with a draft is then still written.
+    async fn is_being_written(&self, key: &Key) -> bool {
         let driver = || self.0.driver(false, self.0.deadline());
-        driver().wait_for_lease(std::slice::from_ref(key)).await;
-        drop(awaited);
         // Older nodes know neither drafts nor this step.
         if self.0.deps.pages.as_ref().is_none_or(|pages| pages.store.paging().is_none()) {
             return false;

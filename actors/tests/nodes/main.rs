@@ -25,6 +25,7 @@ mod pages;
 mod pipelines;
 mod queues;
 mod request_windows;
+mod reservations;
 mod ring;
 mod snapshots;
 mod tables;
