@@ -18,6 +18,7 @@ mod entities;
 mod entity_commands;
 mod events;
 mod harness;
+mod light_clients;
 mod listings;
 mod operator;
 mod overload;
