@@ -167,9 +167,13 @@ fn refused_requests_change_nothing() {
 
     let mut client = nodes.client("1");
     client.ok("ACL SETUSER watcher on >pw +@all -@admin");
-    client.ok("AUTH watcher pw");
-    client.ok("DYNAMO RING STATUS");
-    assert!(client.ask("DYNAMO RING REPLICAS 1").starts_with("-NOPERM"));
+    client.ok("ACL SETUSER reader on >pw -@all +dynamo|ring");
+    client.ok("ACL SETUSER stranger on >pw +@all -dynamo|ring");
+    for (user, may_read) in [("watcher", true), ("reader", true), ("stranger", false)] {
+        client.ok(&format!("AUTH {user} pw"));
+        assert_eq!(client.ask("DYNAMO RING STATUS").starts_with("-NOPERM"), !may_read, "{user}");
+        assert!(client.ask("DYNAMO RING REPLICAS 1").starts_with("-NOPERM"), "{user}");
+    }
 
     // The file lists a new node too early.
     nodes.add_table("4");

@@ -81,7 +81,8 @@ impl CommandRule {
             let input = argument.zip(call.first.as_ref());
             return input.is_some_and(|(argument, input)| crate::common::args::is(input, argument));
         };
-        rest.is_empty() || rest.starts_with('|')
+        // A rule that denies `dynamo|ring` also denies its privileged form, `dynamo|ring change`.
+        rest.is_empty() || rest.starts_with('|') || (!self.allows && rest.starts_with(' '))
     }
 }
 
