@@ -44,7 +44,8 @@ pub struct StatusPage {
     pub retries: u64,
     /// Hedged requests: retries that were sent before the previous attempt had timed out.
     pub hedges: u64,
-    /// Messages to peers that were dropped because the queue was full.
+    /// Messages to peers that were dropped: the queue was full, the peer was not connected, or the
+    /// message was too large.
     pub dropped: u64,
     /// The number of durable commits to the node's store.
     pub commits: u64,
