@@ -21,6 +21,8 @@ WARM_UP_PAIRS = 8
 CONTROL_PAIRS = 7
 # The control stalls the aged cluster for this multiple of the new one's p99, in each turn.
 PLANTED_FACTOR = 3
+# The turns get this share of the soak's load. On nearly busy cores, queues would multiply each slow period of the host.
+LOAD_SHARE = 0.5
 
 
 async def turn(load: Load, stalled_seconds: float) -> float:
@@ -63,7 +65,12 @@ async def new_cluster(aged: Load, arguments: argparse.Namespace) -> AsyncIterato
 async def judge_latency(aged: Load, arguments: argparse.Namespace, limit: float) -> list[str]:
     """Returns the limit if it is exceeded, or if a planted slowdown stays within it. The aged load must be stopped."""
     await aged.ask("forgetJobs")
+    aged.rate *= LOAD_SHARE
     async with new_cluster(aged, arguments) as new:
+        # A restarted node refuses the first write of each key, and the second one takes a new ballot. Without these
+        # writes, the turns would measure the last kills instead of the age.
+        for load in (aged, new, aged, new):
+            await load.ask("fill")
         await compare("warm-up", aged, new, WARM_UP_PAIRS)
         aged_keys, new_keys = [await load.cluster.call("DBSIZE") for load in (aged, new)]
         await new.cluster.fill(max(aged_keys - new_keys, 0))
