@@ -90,13 +90,17 @@ fn edit_files_if_blocked(world: &mut World, moved: NodeId) {
     }
 }
 
-/// Restarts a node with the newest map if all peers that it knows have left. A real node asks for
-/// that map at the client ports, which the simulator lacks.
+/// Restarts a node with the newest map once all peers that it knows have left. A real node keeps
+/// asking for that map at the client ports, which the simulator lacks.
 fn look_up_map(world: &mut World, id: NodeId) {
     let (ring, known) = (world.ring(), world.wire.borrow().invariants.maps.of(id).unwrap());
     if known.epoch() < ring.epoch() && known.nodes().filter(|it| ring.node(*it).is_some()).eq([id])
     {
         world.boot(id, false);
+    }
+    let has_moved = known.node(id).is_none_or(|it| it.addresses.peer == NEW_ADDRESS);
+    if !has_moved && ring.node(id).is_some() {
+        world.schedule(ms(5_000), move |world| look_up_map(world, id));
     }
 }
 
