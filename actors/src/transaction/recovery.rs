@@ -9,6 +9,7 @@
 //! leave at their own deadlines.
 
 use super::{LEFTOVERS_MAX, TransactionsInner, driver::TxnDriver};
+use futures::FutureExt;
 use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{
@@ -17,7 +18,7 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::transaction::{self, KeyAnswer, Registers, limits::BATCH_KEYS_MAX};
-use std::{cell::RefCell, collections::BTreeSet, pin::pin, rc::Rc};
+use std::{cell::RefCell, collections::BTreeSet, future::poll_fn, pin::pin, rc::Rc, task::Poll};
 use tokio::{
     sync::{oneshot, watch},
     task::spawn_local,
@@ -170,22 +171,38 @@ impl Recovery {
     /// Runs the driver's requests, and notes whether they stall.
     async fn watch<T>(&self, driver: &TxnDriver, requests: impl Future<Output = T>) -> T {
         let mut requests = pin!(requests);
-        if let Some(result) = driver.unless_stalled(&mut requests).await {
-            return result;
-        }
-        // The recoveries of other nodes can then find out the same for their waiters.
-        driver.lease.release();
-        self.progress.send_replace(Progress::Stalled);
         let result = loop {
-            let answered = driver.answered();
-            if let Ok(result) = timeout(driver.shared.deadline() / 2, &mut requests).await {
+            if let Some(result) = driver.unless_stalled(&mut requests).await {
                 break result;
             }
-            let is_stuck = driver.answered() == answered;
-            self.progress.send_replace(if is_stuck { Progress::Stuck } else { Progress::Working });
+            // The recoveries of other nodes can then find out the same for their waiters.
+            driver.lease.release();
+            if let Some(result) = self.during_stall(driver, &mut requests).await {
+                break result;
+            }
+            self.progress.send_replace(Progress::Working);
         };
         self.progress.send_replace(Progress::Working);
         result
+    }
+
+    /// Runs stalled requests. Returns `None` as soon as one of them has ended, and others remain.
+    async fn during_stall<T>(
+        &self,
+        driver: &TxnDriver,
+        requests: &mut (impl Future<Output = T> + Unpin),
+    ) -> Option<T> {
+        let answered = driver.answered();
+        let mut until_answer = poll_fn(|context| match requests.poll_unpin(context) {
+            Poll::Pending if driver.answered() != answered => Poll::Ready(None),
+            poll => poll.map(Some),
+        });
+        self.progress.send_replace(Progress::Stalled);
+        if let Ok(result) = timeout(driver.shared.deadline() / 2, &mut until_answer).await {
+            return result;
+        }
+        self.progress.send_replace(Progress::Stuck);
+        until_answer.await
     }
 }
 

@@ -91,6 +91,16 @@ fn a_head_with_a_slow_disk_removes_no_healthy_member() {
 
 #[test]
 #[ignore = "long tier"]
+fn transactions_keep_waiting_for_a_slow_recovery_that_has_resumed() {
+    // One request of a recovery takes over half a deadline, and ends before its waiter's deadline.
+    for seed in [1_000_015, 1_000_383, 2_819_734_567] {
+        let outcome = Case::draw_slow(seed).replicated(Replication::Chain).run();
+        assert!(outcome.verdict.is_ok(), "{outcome}");
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
 fn retries_do_not_starve_a_transaction_during_an_overload() {
     let outcome = Case::draw_slow(3_751_097_031).replicated(Replication::Quorum).run();
     assert!(outcome.verdict.is_ok(), "{outcome}");
