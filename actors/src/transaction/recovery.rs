@@ -9,7 +9,6 @@
 //! leave at their own deadlines.
 
 use super::{LEFTOVERS_MAX, TransactionsInner, driver::TxnDriver};
-use futures::FutureExt;
 use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{
@@ -171,38 +170,33 @@ impl Recovery {
     /// Runs the driver's requests, and notes whether they stall.
     async fn watch<T>(&self, driver: &TxnDriver, requests: impl Future<Output = T>) -> T {
         let mut requests = pin!(requests);
-        let result = loop {
-            if let Some(result) = driver.unless_stalled(&mut requests).await {
-                break result;
-            }
-            // The recoveries of other nodes can then find out the same for their waiters.
-            driver.lease.release();
-            if let Some(result) = self.during_stall(driver, &mut requests).await {
-                break result;
-            }
+        loop {
+            let answered = driver.answered();
+            let next_answer = poll_fn(|context| match requests.as_mut().poll(context) {
+                Poll::Pending if driver.answered() != answered => Poll::Ready(None),
+                poll => poll.map(Some),
+            });
+            let result = self.await_answer(driver, next_answer).await;
             self.progress.send_replace(Progress::Working);
-        };
-        self.progress.send_replace(Progress::Working);
-        result
+            if let Some(result) = result {
+                return result;
+            }
+        }
     }
 
-    /// Runs stalled requests. Returns `None` as soon as one of them has ended, and others remain.
-    async fn during_stall<T>(
-        &self,
-        driver: &TxnDriver,
-        requests: &mut (impl Future<Output = T> + Unpin),
-    ) -> Option<T> {
-        let answered = driver.answered();
-        let mut until_answer = poll_fn(|context| match requests.poll_unpin(context) {
-            Poll::Pending if driver.answered() != answered => Poll::Ready(None),
-            poll => poll.map(Some),
-        });
+    async fn await_answer<T>(&self, driver: &TxnDriver, answer: impl Future<Output = T>) -> T {
+        let mut answer = pin!(answer);
+        if let Ok(result) = timeout(driver.patience(), &mut answer).await {
+            return result;
+        }
+        // The recoveries of other nodes can then find out the same for their waiters.
+        driver.lease.release();
         self.progress.send_replace(Progress::Stalled);
-        if let Ok(result) = timeout(driver.shared.deadline() / 2, &mut until_answer).await {
+        if let Ok(result) = timeout(driver.shared.deadline() / 2, &mut answer).await {
             return result;
         }
         self.progress.send_replace(Progress::Stuck);
-        until_answer.await
+        answer.await
     }
 }
 
@@ -210,6 +204,8 @@ impl Recovery {
 mod tests {
     use super::*;
     use crate::transaction::tests::with_one_blocking_thread;
+    use std::time::Duration;
+    use tokio::time::sleep;
 
     #[test]
     fn background_recoveries_are_limited_in_total_and_per_attempt() {
@@ -230,6 +226,32 @@ mod tests {
             assert!(shared.has_recovery_backlog(TxnId(1, 128)));
             (1..1_024).for_each(|_| begin(TxnId(1, 0)));
             assert!(shared.has_recovery_backlog(TxnId(1, 0)));
+        });
+    }
+
+    #[test]
+    fn a_stall_counts_from_the_last_request_that_has_ended() {
+        with_one_blocking_thread(async |transactions| {
+            tokio::time::pause();
+            let (shared, recovery) = (&transactions.0, Recovery::default());
+            let (deadline, step) = (shared.deadline(), Duration::from_millis(5));
+            let driver = shared.driver(false, deadline);
+            let too_long = Key::from("k".repeat(1 << 20).as_str());
+            let progress = &recovery.progress;
+            let requests = async {
+                for _ in 0..2 {
+                    for _ in 0..2 {
+                        driver.execute_all(vec![(too_long.clone(), TxnStep::Inspect.into())]).await;
+                        sleep(step).await;
+                    }
+                    assert!(*progress.borrow() == Progress::Working);
+                    sleep(driver.patience()).await;
+                    assert!(*progress.borrow() == Progress::Stalled);
+                    sleep(deadline / 2).await;
+                    assert!(*progress.borrow() == Progress::Stuck);
+                }
+            };
+            recovery.watch(&driver, requests).await;
         });
     }
 }
