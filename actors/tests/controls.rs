@@ -215,6 +215,9 @@ fn a_coordinator_read_without_write_back() {
     assert_eq!(seed.map(|seed| draw(seed).run().verdict), Some(Ok(())));
 }
 
+/// The number of slow seeds to search. With chains, about one in 16 fails without `StepsNeverWait`.
+const SLOW_SEEDS: usize = 60;
+
 /// The controls of the slow profile, each with its first seed and its symptom. Every 24th seed has
 /// the same kind of slowness.
 const SLOW_CONTROLS: [(Rule, u64, &str); 10] = [
@@ -224,7 +227,7 @@ const SLOW_CONTROLS: [(Rule, u64, &str); 10] = [
     (Rule::TimesFollowRoundTrip, 0, "without a fault"),
     (Rule::ProbeBeforeSuspicion, 1, "although all nodes answer"),
     (Rule::WindowLimits, 3, "without a fault"),
-    (Rule::StepsNeverWait, 7, "without a fault"),
+    (Rule::StepsNeverWait, 111, "without a fault"),
     (Rule::GuardAfterWait, 11, "doubled by retries"),
     (Rule::RecentFirst, 11, "doubled by retries"),
     (Rule::HeldRequestsStay, 19, "without a fault"),
@@ -238,7 +241,7 @@ fn slowness_that_is_taken_for_a_failure() {
             let detects = |seed: &u64| {
                 draw(*seed).without(rule).run().verdict.is_err_and(|it| it.text.contains(symptom))
             };
-            let seed = (first..).step_by(24).take(5).find(detects);
+            let seed = (first..).step_by(24).take(SLOW_SEEDS).find(detects);
             println!("{rule:?}, {}: seed {seed:?}", strategy.name());
             assert_eq!(seed.map(|seed| draw(seed).run().verdict), Some(Ok(())), "{rule:?}");
         }
