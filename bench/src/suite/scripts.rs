@@ -4,6 +4,9 @@ use super::{Session, plan::Size};
 use crate::meter::Record;
 use std::{fs, io, process::Command};
 
+/// The baseline of the part `actors`, which its script builds.
+const RACTOR: &str = "examples/ractor-calls";
+
 pub struct Script {
     /// The name of the file and of the part, and the `kind` of its result.
     pub name: &'static str,
@@ -78,7 +81,7 @@ impl Session {
             command.arg("--dynamo").arg(&self.dynamo);
         }
         if script.name == "actors" {
-            command.arg("--ractor").arg(self.built("ractor-calls"));
+            command.arg("--ractor").arg(self.built(RACTOR));
         }
         fs::create_dir_all(&self.data)?;
         let output = self.output(command);
@@ -87,5 +90,16 @@ impl Session {
         let text = format!("$ bench/large/{} {options}\n{}", script.name, output?.trim());
         println!("{text}");
         Ok(vec![Record { kind: script.name.to_owned(), name: Some(text), ..Record::default() }])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RACTOR;
+
+    #[test]
+    fn the_suite_runs_the_ractor_program_that_the_script_builds() {
+        let script = include_str!("../../large/actors");
+        assert!(script.contains(&format!("return TARGET / \"release/{RACTOR}\"")));
     }
 }
