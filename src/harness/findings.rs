@@ -242,6 +242,7 @@ fn decoding_error(types: EntityTypes, key: &Key, state: &VersionedState) -> Opti
         message,
         waiter: Waiter::Unlimited,
         is_suspect: false,
+        tries_left: None,
         span: SpanId::NONE,
         rows: None,
     };

@@ -82,6 +82,8 @@ pub struct Handling<'a> {
     pub waiter: Waiter,
     /// Whether the message may have stopped another node, or an earlier process of this one.
     pub is_suspect: bool,
+    /// For a stored message, the tries that follow if this one fails.
+    pub tries_left: Option<u64>,
     pub span: SpanId,
     /// The rows that earlier runs have asked for. `None` if the entity has no rows.
     pub rows: Option<&'a Arc<LoadedRows>>,

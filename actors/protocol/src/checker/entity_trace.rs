@@ -173,6 +173,7 @@ impl HandlerRun {
             message,
             waiter: Waiter::Unlimited,
             is_suspect: false,
+            tries_left: None,
             span: self.span,
             rows: self.loaded.as_ref(),
         };

@@ -45,6 +45,7 @@ impl HandlerInput {
             message: &MessageType::new("", handler),
             waiter: Waiter::Unlimited,
             is_suspect: false,
+            tries_left: None,
             span: SpanId(span),
             rows: rows.as_ref(),
         })

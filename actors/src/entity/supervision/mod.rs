@@ -21,6 +21,7 @@ mod input;
 mod policy;
 pub(crate) mod quarantine;
 mod sandbox;
+mod timeouts;
 mod variants;
 mod watchdog;
 
@@ -43,6 +44,7 @@ use std::{
     },
     time::{Duration, Instant},
 };
+use timeouts::{TIMEOUTS, Timeout, Try};
 use variants::{VariantRecord, millis, variant_of};
 
 /// The stack of a dry run, which must be able to read every stored value.
@@ -273,9 +275,19 @@ impl Supervised<'_> {
 
     fn in_background(&self) -> Result<Handled, HandlingError> {
         const TOO_SLOW: &str = "takes longer than 1 s, so it was abandoned";
+        const WAITS: &str = "waits for longer than 1 s in its dry run";
+        let this_try = Try::of(self.handling);
+        let timeout_of = |it: Option<Try>| TIMEOUTS.lock().of(Instant::now(), it?);
+        match timeout_of(this_try) {
+            Some(Timeout::InSandbox) => return Err(self.refusal(WAITS, RefusalCause::Failure)),
+            Some(Timeout::Final) => return Err(self.refusal(TOO_SLOW, RefusalCause::Failure)),
+            None => {}
+        }
+        let is_deferred = timeout_of(this_try.map(Try::previous)) == Some(Timeout::InSandbox);
         let dry_run = match VariantRecord::load(self.record, Instant::now()) {
             VariantRecord::BypassUntil(_) => DryRun::Unavailable,
             _ if !self.may_fork(Instant::now()) => DryRun::Unavailable,
+            _ if is_deferred => DryRun::TimedOut { was_blocked: true },
             VariantRecord::Fast(_) | VariantRecord::SlowUntil(_) => {
                 sandbox::dry_run(self.handling, self.handler, HANDLER_MAX, true)
             }
@@ -289,6 +301,10 @@ impl Supervised<'_> {
             DryRun::TimedOut { was_blocked: false } => ThreadOutcome::GivenUp,
             // The handler may need threads that a sandbox lacks, such as those of a thread pool.
             DryRun::TimedOut { was_blocked: true } => {
+                let defer = |it| TIMEOUTS.lock().defer(Instant::now(), it);
+                if !is_deferred && this_try.is_some_and(defer) {
+                    return Err(self.refusal(WAITS, RefusalCause::Failure));
+                }
                 let outcome = self.on_thread(HANDLER_MAX);
                 if matches!(outcome, ThreadOutcome::Ended(Ok(_) | Err(HandlingError::NeedsRows(_))))
                 {
@@ -305,6 +321,9 @@ impl Supervised<'_> {
                 Err(self.refusal("could not get a thread in time", RefusalCause::Failure))
             }
             ThreadOutcome::GivenUp => {
+                if let Some(this_try) = this_try {
+                    TIMEOUTS.lock().add(Instant::now(), this_try, Timeout::Final);
+                }
                 self.slow(TOO_SLOW);
                 Err(self.fault(TOO_SLOW, RefusalCause::Failure))
             }
@@ -363,6 +382,7 @@ mod tests {
                 message: &message,
                 waiter: Waiter::Thread,
                 is_suspect,
+                tries_left: None,
                 span: SpanId::NONE,
                 rows: None,
             };

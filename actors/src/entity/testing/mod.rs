@@ -103,6 +103,7 @@ impl<E: Entity> HandlerTest<E> {
                 message: &message,
                 waiter: Waiter::Unlimited,
                 is_suspect: false,
+                tries_left: None,
                 span,
                 rows: None,
             },

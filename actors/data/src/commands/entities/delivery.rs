@@ -211,7 +211,7 @@ pub(super) fn stored_message<'a>(
         body: &outgoing.body,
         form: BodyForm::Binary,
         span: outgoing.delivery.span,
-        is_stored: true,
+        failures: Some(outgoing.delivery.failures),
         asker: from.filter(|_| outgoing.kind == DeliveryKind::Ask).map(|it| (it, &outgoing.answer)),
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
     entity::{
-        self, BodyForm, DeliveryKind, Handled, HandlerRefusal, Handling, HandlingError,
+        self, BACKOFF, BodyForm, DeliveryKind, Handled, HandlerRefusal, Handling, HandlingError,
         RefusalCause, SpanId, Waiter, jobs,
     },
     types::{
@@ -36,8 +36,8 @@ pub(super) struct Incoming<'a> {
     pub(super) body: &'a [u8],
     pub(super) form: BodyForm,
     pub(super) span: SpanId,
-    /// Whether the message is a timer or comes from an outbox.
-    pub(super) is_stored: bool,
+    /// The failed tries of a timer, or of a message from an outbox or a topic.
+    pub(super) failures: Option<u64>,
     /// For an entity's ask: that entity's key, and the name of its message for the reply.
     pub(super) asker: Option<(&'a Bytes, &'a Bytes)>,
 }
@@ -91,7 +91,7 @@ pub(super) fn handle(
     entity: &StoredEntity,
     incoming: &Incoming<'_>,
 ) -> Result<HandlingResult, Stop> {
-    let Incoming { key, message, body, form, span, is_stored, .. } = *incoming;
+    let Incoming { key, message, body, form, span, failures, .. } = *incoming;
     let Some((type_name, name)) = entity::names(key) else {
         return Err("ERR an entity's key is TYPE/NAME".into());
     };
@@ -104,14 +104,27 @@ pub(super) fn handle(
         // A handler must not block a shared thread, so have the transaction restarted on a
         // dedicated one.
         _ if exec.database().is_ok() => return Err(Stop::Standalone),
-        _ if is_stored => Waiter::ThreadInDoubt,
+        _ if failures.is_some() => Waiter::ThreadInDoubt,
         waiter => waiter,
     };
     let state = (!entity.has_ended).then_some((entity.version, &entity.state));
     let is_suspect = entities.waiter() == Waiter::ThreadInDoubt;
     let now = exec.wall();
-    let handling =
-        Handling { name, now, state, body, form, message, waiter, is_suspect, span, rows: None };
+    let retries = if exec.context().extends_entities { BACKOFF.len() as u64 } else { 0 };
+    let tries_left = failures.map(|failures| retries.saturating_sub(failures));
+    let handling = Handling {
+        name,
+        now,
+        state,
+        body,
+        form,
+        message,
+        waiter,
+        is_suspect,
+        tries_left,
+        span,
+        rows: None,
+    };
     let refused = |(why, cause)| Ok(Err(HandlerRefusal::new(type_name, name, why, cause)));
     let mut handled = match tables::run_with_rows(type_name, entity, handling)? {
         Ok(handled) => handled,

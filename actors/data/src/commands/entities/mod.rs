@@ -87,15 +87,8 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let mut replies = Vec::with_capacity(messages.len());
     for Invocation { span, key, message, body, form, .. } in &messages {
-        let incoming = Incoming {
-            key,
-            message,
-            body,
-            form: *form,
-            span: *span,
-            is_stored: false,
-            asker: None,
-        };
+        let incoming =
+            Incoming { key, message, body, form: *form, span: *span, failures: None, asker: None };
         let entity = load(exec, key)?;
         let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|refusal| {
             // A coordinator passes the message on. The caller's node reports the cause.
