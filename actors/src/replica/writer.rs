@@ -611,7 +611,6 @@ impl Writer {
             }
             self.digests.change(key, old, new);
             self.sweep_index.change(&self.ring, key, sweep_due(old), sweep_due(new));
-            self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
             if !is_voter && new.is_none() {
                 self.full_disks.own().note_given_away();
             }
@@ -635,6 +634,10 @@ impl Writer {
                     self.pages.committed(key, record.new_pages());
                 }
             }
+        }
+        // The outbox reads an entity as soon as it is due, so reads must see the commit.
+        for (key, old, new) in self.batch.overlay.changes() {
+            self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
         }
         self.metrics.commit_operations.record(self.batch.operations);
         let is_voter =
