@@ -221,6 +221,17 @@ rules! {
     RecentFirst,
     /// A router leaves a request at a coordinator that holds it. Disabled: it ignores the reports.
     HeldRequestsStay,
+    /// Each write in a batch gives its key another version. Disabled: all give it the same.
+    VersionsInBatchDiffer,
+    /// A turn that finds nothing due waits for the entity's writes in flight, and looks again.
+    /// Disabled: it pauses.
+    BarrierBeforePause,
+    /// A replica waits only for its unsuspected predecessors. Disabled: it waits for all.
+    SuspectsHaveNoRank,
+    /// A takeover has the detector check the predecessors. Disabled: it does not.
+    TakeoverChecks,
+    /// A delivery declares its receivers, and so shares their batch. Disabled: it runs alone.
+    ReceiversDeclared,
 }
 
 impl Rule {
@@ -292,6 +303,11 @@ impl Rule {
             | Rule::GuardAfterWait
             | Rule::RecentFirst
             | Rule::HeldRequestsStay
+            | Rule::VersionsInBatchDiffer
+            | Rule::BarrierBeforePause
+            | Rule::SuspectsHaveNoRank
+            | Rule::TakeoverChecks
+            | Rule::ReceiversDeclared
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

@@ -23,6 +23,7 @@ use simpledynamo_protocol::{
     outcome::{CommandError, Outcome, Refusal, RefusalCause},
     transaction::{Conflict, ConflictTracker, KeyAnswer, Registers},
 };
+use std::collections::BTreeSet;
 
 /// A write that has found its key locked this many times queues as a transaction, which cannot
 /// starve. A transaction locks the key in turn, so queuing earlier could keep a hot key locked.
@@ -112,6 +113,8 @@ impl Executor {
         // The command has been admitted. It keeps a permit, so that few wait for locks at a time.
         let permit = self.node.admission.occupy(1);
         let (mut txn_reply, mut tracker, mut tries) = (txn_reply, ConflictTracker::default(), 0);
+        let messages = entity::invocations(command).into_iter();
+        let entities = BTreeSet::from_iter(messages.map(|it| Database::of(key).0.key(&it.key)));
         let other = loop {
             tries += 1;
             let conflict = match txn_reply {
@@ -134,7 +137,8 @@ impl Executor {
             };
             let is_starving = match command.is_read() {
                 true => tracker.has_met_several(),
-                false => tries >= TRIES_BEFORE_QUEUING,
+                // A call to several entities becomes a transaction in any case.
+                false => tries >= TRIES_BEFORE_QUEUING || entities.len() > 1,
             };
             if is_starving && may_queue(key, command, context) {
                 break None;
@@ -170,7 +174,9 @@ impl Executor {
         let continued = Body::OnKey(key.clone(), command.clone()).into();
         let mut request = self.transaction_of(&continued, false);
         // The coordinator reports the other key without its database prefix.
-        request.keys.extend(other.map(|name| request.database.key(&name)));
+        let other = other.map(|name| request.database.key(&name));
+        let others = BTreeSet::from_iter(entities.into_iter().chain(other));
+        request.keys.extend(others.into_iter().filter(|other| other != key));
         if let Command::Call(call) = command
             && is_for_entity(command)
         {
@@ -204,7 +210,9 @@ impl Executor {
         let span = guarded.seed();
         let guarded = DataCommand::from(Body::OnKey(key.clone(), Command::Call(guarded)));
         let mut request = self.transaction_of(&guarded, false);
-        request.keys.push(token.key.clone());
+        let messages = entity::invocations(command).into_iter();
+        let others = messages.map(|it| Database::of(key).0.key(&it.key)).filter(|it| it != key);
+        request.keys.extend(others.chain([token.key.clone()]));
         request.seed = span;
         let result = self
             .submit(vec![request], &[CommandTrace::default()], GroupOptions::default())

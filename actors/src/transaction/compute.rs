@@ -1,7 +1,8 @@
 //! Script limits: where a transaction's commands execute, and for how long.
 //!
 //! Commands first execute on the node's thread, with a small budget of steps and pages. One that
-//! exceeds it leaves its batch, and restarts on a blocking thread with the full budget.
+//! exceeds it leaves its batch, and restarts on a blocking thread with the full budget. The command
+//! of an entity stays in its batch, because every handler needs such a thread.
 
 use super::{driver::TxnDriver, pages};
 use nix::time::{ClockId, clock_gettime};
@@ -93,13 +94,14 @@ impl TxnDriver {
             done
         };
         // The simulator records only the handlers that run on its own thread.
-        let is_limited = work.request.context.entities.waiter() != Waiter::Unlimited
-            || !work.request.is_for_entity();
+        let is_entity = work.request.is_for_entity();
+        let is_limited = work.request.context.entities.waiter() != Waiter::Unlimited || !is_entity;
         let done = match &self.shared.deps.pages {
             Some(deps) => pages::compute_inline(deps, is_limited, |source| run(Some(source))).await,
             None => run(None),
         };
-        if !work.is_alone || !done.exceeded_steps() || done.queries.values().any(Option::is_none) {
+        let may_offload = work.is_alone || is_entity;
+        if !may_offload || !done.exceeded_steps() || done.queries.values().any(Option::is_none) {
             return done;
         }
         let keys = work.roots().map(|(key, _)| key.clone()).collect();
@@ -117,10 +119,10 @@ impl TxnDriver {
 
     async fn offload(&self, mut work: TxnWork, steps: u64) -> Option<TxnOutput> {
         let since = Instant::now();
-        work.interrupt = Some(self.allow_kill());
         // Entity handlers do not count toward the limit on concurrent long scripts: each has its
         // own thread and time limit, so the blocking thread only waits for it.
         let is_entity = work.request.is_for_entity();
+        work.interrupt = (!is_entity).then(|| self.allow_kill());
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };
         if let Some(front_end) = self.shared.front_end.get()
             && work.roots().next().is_some()

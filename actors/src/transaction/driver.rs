@@ -19,6 +19,7 @@ use crate::{
 use futures::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
 use simpledynamo_data::value::database::Database;
 use simpledynamo_data::{
+    commands::key_source::uncommitted_version,
     operation::{Command, KeySummary, Reply, TxnReply, TxnStep},
     value::{Key, intent::TxnId},
 };
@@ -344,6 +345,10 @@ impl Registers for TxnDriver {
             || self.is_killed()
             || (self.wait.get() >= WaitState::Waited
                 && self.members.cancellations.iter().any(|is_cancelled| is_cancelled()))
+    }
+
+    fn version_in_batch(&self, read: u64, position: usize) -> u64 {
+        uncommitted_version(read, if is_broken(Rule::VersionsInBatchDiffer) { 0 } else { position })
     }
 
     fn may_inspect(&self) -> bool {

@@ -28,9 +28,19 @@ const UNLOADED_PER_RECORD: usize = 7;
 /// The total length of the unloaded keys.
 const UNLOADED_BYTES_MAX: usize = 64 << 20;
 
-/// The version of a key that an earlier transaction of the batch has written. No stored key has this
-/// fingerprint, so `WATCH` sees the change.
-pub const UNCOMMITTED: u64 = 1 << 61;
+/// This bit marks the version of a key that an earlier transaction of the batch has written. No
+/// stored key has such a fingerprint, so `WATCH` sees the change.
+const UNCOMMITTED: u64 = 1 << 61;
+/// The bits of such a version that hold the writer's position in its batch.
+pub const POSITION_BITS: u32 = 10;
+
+/// The version of a key that was read at `version`, and then written by the transaction at
+/// `position` in its batch. Entities derive the ids of jobs from versions, so none may recur.
+#[must_use]
+pub fn uncommitted_version(version: u64, position: usize) -> u64 {
+    debug_assert!(position < 1 << POSITION_BITS);
+    UNCOMMITTED | (version << POSITION_BITS | position as u64) & (UNCOMMITTED - 1)
+}
 
 #[derive(Debug)]
 pub struct KeySource {
@@ -79,7 +89,7 @@ impl KeySource {
             Some((key, read)) => (key.clone(), read.clone()),
             None => (self.guess(key, loaded)?, (None, 0)),
         };
-        if version != UNCOMMITTED {
+        if version & UNCOMMITTED == 0 {
             version = fingerprint(datum.as_ref(), version);
         }
         if datum.is_some() {

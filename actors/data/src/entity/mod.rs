@@ -8,7 +8,7 @@
 use crate::{
     operation::{Command, TypedCommand},
     types::{StoredEntity, packed},
-    value::{Datum, Key, Value},
+    value::{Datum, Key, Value, WallMillis},
 };
 use bytes::Bytes;
 
@@ -81,7 +81,7 @@ pub(crate) const RETRY: &str = "entity|retry";
 pub(crate) const BURY: &str = "entity|bury";
 /// `KEY`: fires the due timers; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY [FORCE] [LIMIT]`: delivers outgoing messages, by default one; see [`deliver`].
+/// `KEY [FORCE] [DECLARED] [LIMIT]`: delivers outgoing messages, by default one; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
@@ -143,6 +143,12 @@ pub fn call_once(key: &Key, message: &str, body: &[u8], id: &[u8]) -> Command {
 #[must_use]
 pub fn is_sink(key: &[u8]) -> bool {
     topics::is_topic(key) || key == LOG.as_bytes()
+}
+
+/// Whether a receiver is in database 0, whatever the database of its sender.
+#[must_use]
+pub fn is_global(key: &[u8]) -> bool {
+    jobs::is_job(key) || topics::is_topic(key)
 }
 
 /// Builds the command that fires the due timers. It replies like [`deliver`].
@@ -241,12 +247,42 @@ pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String
 /// executing node does not know.
 pub const FORCE: Bytes = Bytes::from_static(b"force");
 
+/// The argument for [`deliver`] that ends its batch before a receiver that the transaction has not
+/// read, unless that is the first.
+pub const DECLARED: Bytes = Bytes::from_static(b"declared");
+
+/// Whether the command is a [`deliver`] whose transaction has not declared the receivers.
+#[must_use]
+pub fn finds_receivers(args: &[Bytes]) -> bool {
+    matches!(args, [name, _, options @ ..] if name == DELIVER && !options.contains(&DECLARED))
+}
+
 /// Builds the transaction that takes messages from the entity's outbox and runs the receivers'
 /// handlers. The reply is an array with a [`DeliveryReport`] for each message and a nil for each
 /// job. Until all nodes are upgraded, it is their number.
 #[must_use]
 pub fn deliver(key: &[u8]) -> [Bytes; 2] {
     [Bytes::from_static(DELIVER.as_bytes()), Bytes::copy_from_slice(key)]
+}
+
+/// The part of an entity's work that is due.
+#[derive(Debug, Default)]
+pub struct DueParts {
+    /// The receivers whose next message is due, in the order of the outbox.
+    pub receivers: Vec<Bytes>,
+    pub has_timer: bool,
+}
+
+impl DueParts {
+    #[must_use]
+    pub fn of(stored: &Datum, now: WallMillis) -> DueParts {
+        let Some(entity) = StoredEntity::without_tables(stored) else { return DueParts::default() };
+        let due = entity.outbox_heads().filter(|(_, it)| it.not_before <= now);
+        DueParts {
+            receivers: due.map(|(_, it)| it.to.clone()).collect(),
+            has_timer: entity.timers.iter().any(|timer| timer.at <= now),
+        }
+    }
 }
 
 /// The span of the next message in a stored entity's outbox. It changes when a delivery succeeds.

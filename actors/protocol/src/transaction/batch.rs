@@ -17,7 +17,7 @@ use simpledynamo_data::value::field_expiry::Expirations;
 use simpledynamo_data::{
     commands::{
         execution::{STEPS_OFFLOADED, Stop},
-        key_source::{KeyReads, UNCOMMITTED},
+        key_source::{KeyReads, POSITION_BITS},
     },
     entity::UNKNOWN_AT_NODE,
     frame::Frame,
@@ -32,6 +32,10 @@ use std::{
 
 /// The most transactions in a batch, which its keys usually limit first.
 pub const BATCH_MAX: usize = BATCH_KEYS_MAX;
+const _: () = assert!(BATCH_MAX <= 1 << POSITION_BITS, "a version has its writer's position");
+/// The same for the commands of entities. A batch reads all their keys, although slow handlers may
+/// end it after a few.
+const ENTITY_BATCH_MAX: usize = 256;
 /// A batch ends once its values and replies have this many bytes.
 pub(super) const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The total length of a batch's keys, all of which the primary key's intent lists.
@@ -116,8 +120,10 @@ impl<'a> TxnBatch<'a> {
     /// Takes the first request, and as many further ones as the limits allow.
     pub(super) fn new(requests: &'a [Arc<TxnRequest>]) -> TxnBatch<'a> {
         let (mut keys, mut name_bytes, mut value_bytes) = (BTreeSet::new(), 0, 0);
-        // An entity derives job ids from its key's version, which a batch advances only once.
-        let fitting = requests.iter().take(BATCH_MAX).take_while(|request| {
+        // A handler may take a second, for which no Redis command should wait.
+        let has_entities = requests.first().is_some_and(|first| first.is_for_entity());
+        let length_max = if has_entities { ENTITY_BATCH_MAX } else { BATCH_MAX };
+        let fitting = requests.iter().take(length_max).take_while(|request| {
             let new_keys = request.registers().filter(|key| keys.insert(key.clone()));
             name_bytes += new_keys.map(|key| key.len()).sum::<usize>();
             if let TxnBody::SetAll(values) = &request.body {
@@ -126,7 +132,11 @@ impl<'a> TxnBatch<'a> {
             // The size of other transactions is known only after their execution.
             let is_full =
                 request.is_blind() && (name_bytes > KEY_BYTES_MAX || value_bytes > BYTES_MAX);
-            keys.len() <= BATCH_KEYS_MAX && !is_full && !request.is_for_entity()
+            let is_alike = match has_entities {
+                true => request.is_for_entity() && request.declares_its_keys(),
+                false => !request.is_for_entity(),
+            };
+            keys.len() <= BATCH_KEYS_MAX && !is_full && is_alike
         });
         let length = fitting.count().max(1);
         let mut batch = TxnBatch {
@@ -392,8 +402,9 @@ impl<'a> TxnBatch<'a> {
             } else if failure.is_none() {
                 done.used.extend(used);
                 for (key, datum) in changes {
-                    Arc::make_mut(&mut keys)
-                        .insert(key.clone(), (Some(datum.clone()), UNCOMMITTED));
+                    let read = reads.get(&key).map_or(0, |(_, version)| *version);
+                    let version = registers.version_in_batch(read, position);
+                    Arc::make_mut(&mut keys).insert(key.clone(), (Some(datum.clone()), version));
                     done.changes.insert(key, datum);
                 }
             }

@@ -66,7 +66,7 @@ use crate::{
 use batch::TxnBatch;
 use overtaking::FirstConflicts;
 use simpledynamo_data::{
-    commands::execution::Publication,
+    commands::{execution::Publication, key_source::uncommitted_version},
     common::args::Failure,
     frame::Frame,
     operation::{Command, Reply, TxnReply, TxnStep},
@@ -169,6 +169,11 @@ pub trait Registers: Sized {
     /// The number of keys from which a script's further absent keys do not vote. Simulations lower it.
     fn large_script_keys(&self) -> usize {
         limits::BATCH_KEYS_MAX
+    }
+
+    /// See [`uncommitted_version`]. A negative control replaces it.
+    fn version_in_batch(&self, read: u64, position: usize) -> u64 {
+        uncommitted_version(read, position)
     }
 
     /// Whether all nodes know [`TxnStep::Inspect`].

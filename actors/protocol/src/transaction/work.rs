@@ -14,6 +14,7 @@ use simpledynamo_data::{
     },
     common::args::Failure,
     dispatch::{events, script::ListingRequest, table},
+    entity,
     frame::Frame,
     operation::{Command, Condition, Context, Expiry},
     types::tree::PageSource,
@@ -70,6 +71,12 @@ impl TxnRequest {
         self.command_group() == Some("entity")
     }
 
+    /// False for a delivery that finds its receivers in the outbox. Each round of reads for them
+    /// would repeat the handlers of a whole batch.
+    pub(super) fn declares_its_keys(&self) -> bool {
+        !matches!(&self.body, TxnBody::Args(args) if entity::finds_receivers(args))
+    }
+
     #[must_use]
     pub fn is_script(&self) -> bool {
         self.command_group() == Some("scripting")
@@ -89,7 +96,7 @@ impl TxnRequest {
 #[derive(Clone, Debug)]
 pub struct TxnWork {
     pub request: Arc<TxnRequest>,
-    /// Whether the transaction has its batch to itself. Only then may it use a dedicated thread.
+    /// Whether the transaction has its batch to itself. A script needs that for a dedicated thread.
     pub is_alone: bool,
     /// Whether the step budget of scripts grows with their data.
     pub may_renew: bool,

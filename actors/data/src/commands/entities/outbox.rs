@@ -50,13 +50,37 @@ const SELECTIONS_MAX: usize = 4;
 /// Milliseconds after which a refused ask is repeated if its sender has no space for the answer.
 const ANSWER_PAUSE: u64 = 200;
 
+#[derive(Clone, Copy)]
+struct Options {
+    limit: usize,
+    is_forced: bool,
+    is_declared: bool,
+}
+
 pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let limit = options.iter().find_map(|it| usize::try_from(integer(it)?).ok()).unwrap_or(1);
+    let is_forced = options.contains(&entity::FORCE);
+    let options = Options { limit, is_forced, is_declared: options.contains(&entity::DECLARED) };
     let mut blocked = BTreeSet::new();
-    let mut tries = (0..SELECTIONS_MAX)
-        .map(|_| deliver_batch(exec, key, limit, options.contains(&entity::FORCE), &mut blocked));
+    let mut tries = (0..SELECTIONS_MAX).map(|_| deliver_batch(exec, key, options, &mut blocked));
     tries.find(|result| *result != Err(Stop::Unsupported)).unwrap_or(Err(Stop::Unsupported))
+}
+
+fn need_receivers<'a>(
+    exec: &mut Execution,
+    receivers: impl Iterator<Item = &'a Bytes>,
+) -> Result<(), Stop> {
+    let keys = receivers.filter(|to| *to != entity::LOG).map(|to| to.to_vec());
+    let (global, entities): (Vec<_>, Vec<_>) = keys.partition(|to| entity::is_global(to));
+    exec.need(entities)?;
+    exec.within(Database::ZERO, |exec| exec.need(global))
+}
+
+/// The number of leading messages at `positions` whose receivers the transaction has read.
+fn count_read(exec: &mut Execution, sender: &StoredEntity, positions: &[usize]) -> usize {
+    let receivers = positions.iter().filter_map(|at| sender.outbox.get(*at)).map(|it| &it.to);
+    receivers.take_while(|to| need_receivers(exec, std::iter::once(*to)).is_ok()).count()
 }
 
 /// Loads the receivers of the messages at `positions`, and returns for how many it did.
@@ -67,12 +91,7 @@ fn read_receivers(
 ) -> Result<usize, Stop> {
     let (before, mut count) = (exec.key_memory(), 0);
     for group in positions.chunks(READ_GROUP) {
-        let keys = group.iter().filter_map(|at| Some(sender.outbox.get(*at)?.to.to_vec()));
-        let (global, entities): (Vec<_>, Vec<_>) = keys
-            .filter(|to| to != entity::LOG.as_bytes())
-            .partition(|to| jobs::is_job(to) || topics::is_topic(to));
-        exec.need(entities)?;
-        exec.within(Database::ZERO, |exec| exec.need(global))?;
+        need_receivers(exec, group.iter().filter_map(|at| Some(&sender.outbox.get(*at)?.to)))?;
         count += group.len();
         if exec.key_memory() >= before + BYTES_MAX {
             break;
@@ -85,12 +104,14 @@ fn read_receivers(
 fn deliver_batch(
     exec: &mut Execution,
     key: &Bytes,
-    limit: usize,
-    is_forced: bool,
+    Options { limit, is_forced, is_declared }: Options,
     blocked: &mut BTreeSet<Bytes>,
 ) -> CommandResult {
     let sender = Rc::unwrap_or_clone(load(exec, key)?);
     let mut positions = select(exec, key, &sender, limit, blocked);
+    if is_declared {
+        positions.truncate(count_read(exec, &sender, &positions).max(1));
+    }
     positions.truncate(read_receivers(exec, &sender, &positions)?);
     let mut batch = Batch { key, sender, is_forced, served: BTreeSet::new(), bytes: 0 };
     let began = (exec.context().entities.waiter() != Waiter::Unlimited).then(Instant::now);
@@ -151,7 +172,7 @@ fn select(
         positions.push(position);
         key_bytes += to.len();
         // The ids of the sender's jobs and of untraced dead letters come from the key's version,
-        // which a batch advances only once.
+        // which one transaction advances only once.
         let is_last = to == key || delivery.span == SpanId::NONE;
         if is_last || positions.len() >= limit || key_bytes >= KEY_BYTES_MAX {
             break;
