@@ -8,6 +8,7 @@
 //! A node that answers again is sent [`Missed`], so that it starts anti-entropy immediately. It
 //! cannot otherwise know that it missed messages.
 
+mod checks;
 mod log_filter;
 mod subscribers;
 
@@ -27,7 +28,7 @@ use simpledynamo_protocol::{
     ring::{NodeId, Ring},
     time::Time,
 };
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, mem, time::Duration};
 
 /// How often to check for due probes, which are sent every
 /// [`PROBE_EVERY`](simpledynamo_protocol::node::suspicion::PROBE_EVERY).
@@ -51,6 +52,8 @@ pub struct Detector {
     rpc: RpcId,
     logs: HashMap<NodeId, LivenessLog>,
     subscribers: subscribers::Subscribers,
+    checks: checks::Checks,
+    last_tick: Time,
 }
 
 impl Detector {
@@ -66,6 +69,8 @@ impl Detector {
             rpc,
             logs: HashMap::new(),
             subscribers: Default::default(),
+            checks: Default::default(),
+            last_tick: Time::default(),
         }
     }
 
@@ -151,7 +156,11 @@ impl Actor for Detector {
         ctx.run_interval(TICK, |detector, _| {
             detector.refresh_ring();
             let now = detector.deps.node.clock.mono();
-            detector.serve_subscribers(now);
+            // After a pause of this node, the missed ticks come at once. They are no silence.
+            if now.since(mem::replace(&mut detector.last_tick, now)) >= TICK / 2 {
+                detector.serve_subscribers(now);
+                detector.advance_checks(now);
+            }
             for (node, logs) in &mut detector.logs {
                 if let Some(left_out) = logs.due(now) {
                     warn(*node, None, left_out);

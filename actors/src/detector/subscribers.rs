@@ -20,7 +20,6 @@ pub(super) struct Subscribers {
     /// The probes of the current round, with the times at which they were sent.
     probes: Vec<(NodeId, Time)>,
     ticks_left: u32,
-    last_tick: Time,
 }
 
 impl Detector {
@@ -28,10 +27,6 @@ impl Detector {
         self.subscribers.channels.retain(|channel| !channel.is_closed());
         if self.subscribers.channels.is_empty() {
             return self.subscribers.probes.clear();
-        }
-        // After a pause of this node, the missed ticks come at once. They do not count as silence.
-        if now.since(mem::replace(&mut self.subscribers.last_tick, now)) < super::TICK / 2 {
-            return;
         }
         let peers = Vec::from_iter(self.ring.nodes().filter(|node| *node != self.deps.node.me));
         if self.subscribers.ticks_left == 0 {

@@ -1,38 +1,46 @@
 //! Outbox: delivers entities' outgoing messages and the topics to which they subscribe, fires their
 //! timers, and offers their jobs to workers.
 //!
-//! The entity's first replica does this work. Each later replica waits longer, so it acts only if
-//! the earlier ones are down or do not know the type. Two nodes acting together duplicate nothing:
-//! one transaction removes a message from the sender and applies it to the receiver, and the write
-//! that handles a timer also removes it.
+//! The entity's first unsuspected replica does this work. Each later replica waits longer, so it
+//! acts only if the earlier ones are down or do not know the type. Two nodes acting together
+//! duplicate nothing: one transaction removes a message from the sender and applies it to the
+//! receiver, and the write that handles a timer also removes it.
 
+mod deliveries;
 mod due_queue;
 mod lags;
 mod offers;
+mod replicas;
+mod reports;
 mod schedule;
 mod subscriptions;
 mod turns;
 
+pub(crate) use replicas::Replicas;
+
 use crate::{
-    common::{clock::Clock, current_ring::CurrentRing, log_limit::LogLimiter, metrics::Metrics},
+    broken::{Rule, is_broken},
+    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics},
     execution::Executor,
-    flow::{Span, SpanLog, SpanOutcome},
+    flow::SpanLog,
+    messages::LocalGet,
     replica::{
         timer_index::{DueEntry, TimerIndex},
         watchers::WatchNotifier,
     },
     transaction::Transactions,
 };
+use actix::Recipient;
 use bytes::Bytes;
+use deliveries::RunningDeliveries;
 use due_queue::DueWork;
 use futures::future::join;
 use offers::{JobOffer, JobOffers};
-use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{self, DeadLetter, DeliveryOutcome, DeliveryReport, EntityTypes, FORCE, jobs},
+    entity::{self, DueParts, EntityTypes, FORCE, jobs},
     frame::Frame,
-    operation::{Command, Context},
+    operation::{Command, Context, Expiry},
     value::database::Database,
 };
 use simpledynamo_protocol::{
@@ -47,10 +55,6 @@ use tokio::{
 };
 use turns::Turns;
 
-/// The least time by which each replica of an entity follows its predecessor in the preference list.
-const STAGGER: Duration = Duration::from_millis(250);
-/// The most that a wait for admission adds to that, because the predecessor may be dead.
-const STAGGER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The first backoff after a failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -58,13 +62,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// After this many changes of due entities, the other tasks of the node get their turn.
 const YIELD_AFTER: usize = 256;
-/// After this many batches, an entity's timers and the other entities get their turn.
-const BATCHES_PER_TURN: usize = 32;
-/// The messages in the first batch of a turn, and in the largest. A batch reads all its receivers
-/// before it knows their size and speed, so it is at most [`BATCH_GROWTH`] times the previous one.
-const BATCH_FIRST: usize = 32;
-const BATCH_MAX: usize = 512;
-const BATCH_GROWTH: usize = 4;
 /// Milliseconds after which timers that keep firing must let a due message pass.
 const STARVED_AFTER: WallMillis = 1_000;
 /// How long a message waits for a node that knows its type, before it becomes a dead letter.
@@ -72,7 +69,8 @@ const UNKNOWN_MESSAGE_WAIT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Outbox {
     pub(crate) me: NodeId,
-    pub(crate) ring: CurrentRing,
+    pub(crate) replicas: Replicas,
+    pub(crate) store: Recipient<LocalGet>,
     pub(crate) clock: Clock,
     pub(crate) due: TimerIndex,
     pub(crate) transactions: Transactions,
@@ -82,17 +80,20 @@ pub(crate) struct Outbox {
     pub(crate) workers: watch::Receiver<WorkersByName>,
     pub(crate) spans: SpanLog,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) log_limiter: LogLimiter,
+    pub(crate) running: RunningDeliveries,
 }
 
 /// The circumstances of an entity's turn.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Turn {
     /// The entity's due time.
     at: WallMillis,
     /// Whether a message that this node does not know becomes a dead letter.
     is_forced: bool,
-    /// Whether another replica, or this node before its start, has left the work undone.
-    is_takeover: bool,
+    /// Whether another node, or this one before its start, has left the work undone. The message
+    /// may have stopped that node.
+    is_suspect: bool,
 }
 
 /// The result of a command on an entity, from best to worst.
@@ -103,6 +104,12 @@ enum DeliveryProgress {
     NothingDue,
     Delayed,
     UnknownMessage,
+}
+
+impl DeliveryProgress {
+    fn is_failure(self) -> bool {
+        self > DeliveryProgress::NothingDue
+    }
 }
 
 impl Outbox {
@@ -119,12 +126,11 @@ impl Outbox {
         let turns: Rc<RefCell<Turns>> = Rc::default();
         let mut offers = JobOffers::default();
         let mut workers = self.workers.clone();
-        let mut ring = self.ring.get();
-        let log_limiter = Rc::new(LogLimiter::default());
+        let mut ring = self.replicas.ring.get();
         loop {
             let (now, wall) = (Instant::now(), self.clock.now().wall);
             let mut changes = Vec::new();
-            if self.ring.refresh(&mut ring) {
+            if self.replicas.ring.refresh(&mut ring) {
                 changes = self.reranked(turns.borrow().queue.iter().chain(offers.iter()));
             }
             for (key, entry) in self.due.take_changes(wall) {
@@ -134,7 +140,7 @@ impl Outbox {
                     DueWork {
                         at,
                         waits_since: due.map_or(changed, |due| due.max(changed)),
-                        rank: self.rank(&key),
+                        rank: self.replicas.rank(&key),
                         is_recovered: changed <= started.0 && at <= started.1,
                     }
                 });
@@ -149,16 +155,16 @@ impl Outbox {
                 }
             }
             self.due.take_declined().iter().for_each(|job| offers.decline(now, wall, job));
-            let stagger = self.stagger();
+            let stagger = self.replicas.stagger();
             for offer in offers.poll(now, stagger, &workers.borrow()) {
-                self.offer(&offer, &log_limiter);
+                self.offer(&offer);
             }
-            while let Some((key, turn)) = turns.borrow_mut().begin(now, stagger) {
-                let (outbox, turns, log_limiter) =
-                    (self.clone(), turns.clone(), log_limiter.clone());
+            while let Some((key, mut turn)) = turns.borrow_mut().begin(now, stagger) {
+                let (outbox, turns) = (self.clone(), turns.clone());
                 tokio::task::spawn_local(async move {
-                    let progress = outbox.process(&key, turn, &log_limiter).await;
-                    turns.borrow_mut().end(Instant::now(), outbox.clock.now().wall, &key, progress);
+                    let progress = outbox.process(&key, &mut turn).await;
+                    let wall = outbox.clock.now().wall;
+                    turns.borrow_mut().end(Instant::now(), wall, &key, turn, progress);
                     outbox.due.wake();
                 });
             }
@@ -184,145 +190,68 @@ impl Outbox {
         all: impl Iterator<Item = (&'a Key, DueWork)>,
     ) -> Vec<(Key, Option<DueWork>)> {
         let changed = |(key, work): (&Key, DueWork)| {
-            let rank = self.rank(key);
+            let rank = self.replicas.rank(key);
             (rank != work.rank).then(|| (key.clone(), Some(DueWork { rank, ..work })))
         };
         all.filter_map(changed).collect()
     }
 
-    /// How much longer each replica waits than its predecessor, which is probably as busy as this node.
-    fn stagger(&self) -> Duration {
-        let admission = self.transactions.admission();
-        admission.round_trip().patience(STAGGER)
-            + admission.status().longest_wait.min(STAGGER_WAIT_MAX)
-    }
-
-    /// This node's position among the entity's replicas, if it is one.
-    fn rank(&self, key: &Key) -> Option<u32> {
-        let rank = self.ring.get().replicas_of_key(key).iter().position(|node| *node == self.me)?;
-        u32::try_from(rank).ok()
-    }
-
     /// Delivers some of an entity's outgoing messages, and fires its timers.
-    async fn process(
-        &self,
-        key: &Key,
-        turn @ Turn { at, .. }: Turn,
-        log_limiter: &LogLimiter,
-    ) -> DeliveryProgress {
-        use DeliveryProgress::{Made, NothingDue};
-        let wake = async || self.run_step(key, self.wake(key, turn), log_limiter).await.0;
+    async fn process(self: &Rc<Self>, key: &Key, turn: &mut Turn) -> DeliveryProgress {
+        use DeliveryProgress::Made;
+        // The rank in the ring counts here. A message may be the cause of a suspicion.
+        if !self.replicas.is_first(key) {
+            turn.is_suspect = true;
+            self.replicas.check_predecessors(key);
+        }
         // A due time of 0 is that of a message. Any other may be the end of a message's backoff.
-        let mut timers = if at == 0 { None } else { Some(wake().await) };
+        let mut timers = if turn.at == 0 { None } else { Some(self.wake(key, *turn).await) };
         // If the due time was a message's, it is still due, and grows old.
-        if timers == Some(Made) && self.clock.now().wall.saturating_sub(at) < STARVED_AFTER {
+        if timers == Some(Made) && self.clock.now().wall.saturating_sub(turn.at) < STARVED_AFTER {
             return Made;
         }
-        let (mut delivered, mut last, mut limit) = (0, Made, BATCH_FIRST);
-        for _ in 0..BATCHES_PER_TURN {
-            let (progress, count) =
-                self.run_step(key, self.deliver(key, turn, limit), log_limiter).await;
-            (last, delivered) = (progress, delivered + count);
-            limit = match progress {
-                Made => (count * BATCH_GROWTH).min(BATCH_MAX),
-                // An unavailable receiver must not delay the messages before its own.
-                DeliveryProgress::Delayed if limit > 1 => 1,
-                _ => break,
-            };
+        // An outdated record costs only time, because the commands read the entity themselves.
+        let record = self.store.send(LocalGet { key: key.clone() }).await.ok().flatten();
+        let due = record.map(|it| DueParts::of(&it.datum, self.clock.now().wall));
+        let DueParts { receivers, has_timer } = due.unwrap_or_default();
+        let messages = match receivers.is_empty() {
+            true => DeliveryProgress::NothingDue,
+            false => {
+                self.with_barrier(key, async || self.deliver(key, &receivers, turn).await).await
+            }
+        };
+        if timers.is_none() && has_timer {
+            timers = Some(self.wake(key, *turn).await);
         }
-        if timers.is_none() && last != NothingDue {
-            timers = Some(wake().await);
-        }
-        if delivered > 0 || timers == Some(Made) { Made } else { last.max(timers.unwrap_or(last)) }
+        let timers = timers.unwrap_or(messages);
+        if messages == Made || timers == Made { Made } else { messages.max(timers) }
     }
 
-    /// Awaits a command on an entity, and records the outcomes that it reports. Also returns their
-    /// number.
-    async fn run_step(
+    /// Runs a step, and repeats it once if it finds nothing. This replica stores a write before a
+    /// quorum or the chain's tail has it, so the step may have read the entity too early.
+    async fn with_barrier(
         &self,
         key: &Key,
-        command: impl Future<Output = Result<Frame, Failure>>,
-        log_limiter: &LogLimiter,
-    ) -> (DeliveryProgress, usize) {
-        let began = self.clock.wall_micros();
-        let reports = match command.await {
-            Ok(Frame::Int(0)) => return (DeliveryProgress::NothingDue, 0),
-            Ok(Frame::Error(why)) | Err(why) => {
-                log_limiter.info(|| {
-                    let why = why.escape_debug();
-                    format!("entity {key}: outgoing messages and timers are delayed: {why}")
-                });
-                let is_unknown = ErrorCode::Refused.matches(&why);
-                return if is_unknown {
-                    (DeliveryProgress::UnknownMessage, 0)
-                } else {
-                    (DeliveryProgress::Delayed, 0)
-                };
-            }
-            Ok(reply) => reply.into_parts(),
-        };
-        if reports.as_ref().is_some_and(Vec::is_empty) {
-            return (DeliveryProgress::NothingDue, 0);
+        mut step: impl AsyncFnMut() -> DeliveryProgress,
+    ) -> DeliveryProgress {
+        let progress = step().await;
+        if progress != DeliveryProgress::NothingDue || is_broken(Rule::BarrierBeforePause) {
+            return progress;
         }
-        let count = reports.as_ref().map_or(1, Vec::len);
-        for report in reports.into_iter().flatten().filter_map(DeliveryReport::read) {
-            self.record(report, began, log_limiter);
+        // A write that changes nothing is answered after the key's earlier writes.
+        let barrier = Command::GetEx(Expiry::Keep);
+        let executor = Executor::new(&self.transactions, self.context(Turn::default()));
+        match executor.execute_on_key(key, barrier).await {
+            Ok(_) => step().await,
+            Err(_) => progress,
         }
-        (DeliveryProgress::Made, count)
     }
 
-    fn record(&self, report: DeliveryReport, began: u64, log_limiter: &LogLimiter) {
-        if report.awaits_upgrade() {
-            let DeadLetter { from, reason, .. } = &report.letter;
-            let from = Key::from(&from[..]);
-            log_limiter
-                .info(|| format!("entity {from}: a message waits: {}", reason.escape_debug()));
-        }
-        let id = report.letter.id();
-        let DeadLetter { kind, from, to, message, reason, span, parent, .. } = report.letter;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        if Database::of(&to).1 == entity::LOG.as_bytes() {
-            let line = format!("entity {}: {reason}", text(&from));
-            return log::info!("{}", line.replace(char::is_control, " "));
-        }
-        let (from, to, message) = (text(&from), text(&to), text(&message));
-        let outcome = match report.outcome {
-            DeliveryOutcome::Handled => SpanOutcome::Handled,
-            DeliveryOutcome::Refused => SpanOutcome::Refused,
-            DeliveryOutcome::Failed => SpanOutcome::Failed,
-            DeliveryOutcome::Dead => {
-                log_limiter.warn(|| {
-                    let (from, kind, reason) =
-                        (from.escape_debug(), kind.name(), reason.escape_debug());
-                    format!(
-                        "entity {from}: its {kind} {message} is now the dead letter {id}: {reason}"
-                    )
-                });
-                SpanOutcome::DeadLetter
-            }
-        };
-        let took = self.clock.wall_micros().saturating_sub(began);
-        let (id, node, request) = (span, self.me, None);
-        self.spans.record(Span {
-            id,
-            parent,
-            kind,
-            from,
-            to,
-            message,
-            outcome,
-            reason,
-            node,
-            began,
-            took,
-            request,
-        });
-    }
-
-    fn offer(&self, JobOffer { key, worker, is_overdue }: &JobOffer, log_limiter: &LogLimiter) {
+    fn offer(&self, JobOffer { key, worker, is_overdue }: &JobOffer) {
+        self.replicas.check_predecessors(key);
         self.notifier.offer_job(key, self.me, *worker);
         if let Some((name, id)) = jobs::names(key).filter(|_| *is_overdue) {
-            log_limiter.warn(|| {
+            self.log_limiter.warn(|| {
                 let cause =
                     if worker.is_some() { "all workers are busy" } else { "no node has a worker" };
                 format!("{}: a job waits: {cause} for jobs named {name:?}", id.escape_debug())
@@ -331,41 +260,38 @@ impl Outbox {
     }
 
     fn context(&self, turn: Turn) -> Context {
-        let entities = if turn.is_takeover { self.entities.in_doubt() } else { self.entities };
+        let entities = if turn.is_suspect { self.entities.in_doubt() } else { self.entities };
         Context { entities, ..Context::new(self.clock.now().wall, self.value_bytes_max) }
     }
 
-    async fn deliver(&self, key: &Key, turn: Turn, limit: usize) -> Result<Frame, Failure> {
-        let args =
-            entity::deliver(Database::of(key).1).into_iter().chain([limit.to_string().into()]);
-        self.transact(key, args.collect(), turn).await
+    async fn wake(&self, key: &Key, turn: Turn) -> DeliveryProgress {
+        let command = entity::wake(&Key::from(Database::of(key).1));
+        let context = self.context(turn);
+        let reply = async {
+            // The key's coordinator would not know the circumstances of the turn.
+            if let Command::Call(call) = &command
+                && (turn.is_forced || context.entities.waiter() == entity::Waiter::ThreadInDoubt)
+            {
+                return self.transact(key, &[], call.args().unwrap_or_default(), turn).await;
+            }
+            let executor = Executor::new(&self.transactions, context);
+            executor.execute_on_key(key, command).await.map_err(CommandError::into_text)
+        };
+        self.run_step(key, reply).await.0
     }
 
-    async fn wake(&self, key: &Key, turn: Turn) -> Result<Frame, Failure> {
-        let (command, context) =
-            (entity::wake(&Key::from(Database::of(key).1)), self.context(turn));
-        // The key's coordinator would not know the circumstances of the turn.
-        if let Command::Call(call) = &command
-            && (turn.is_forced || context.entities.waiter() == entity::Waiter::ThreadInDoubt)
-        {
-            return self.transact(key, call.args().unwrap_or_default(), turn).await;
-        }
-        let executor = Executor::new(&self.transactions, context);
-        executor.execute_on_key(key, command).await.map_err(CommandError::into_text)
-    }
-
+    /// Runs a command on the entity at `key`, in a transaction that also declares the `others`.
     async fn transact(
         &self,
         key: &Key,
+        others: &[Key],
         mut args: Vec<Bytes>,
         turn: Turn,
     ) -> Result<Frame, Failure> {
         args.extend(turn.is_forced.then_some(FORCE));
-        let body = Body::Call {
-            args: args.into(),
-            database: Database::of(key).0,
-            keys: [key.clone()].into(),
-        };
+        let keys = std::iter::once(key).chain(others.iter().filter(|it| *it != key)).cloned();
+        let database = Database::of(key).0;
+        let body = Body::Call { args: args.into(), database, keys: keys.collect() };
         let executor = Executor::new(&self.transactions, self.context(turn));
         executor.execute(body.into()).await.map_err(CommandError::into_text)
     }

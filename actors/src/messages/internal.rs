@@ -129,6 +129,14 @@ pub struct Heard {
     pub node: NodeId,
 }
 
+/// Outbox → detector: a peer has left its work undone, and is suspected unless it answers a probe.
+#[derive(Message, Clone, Copy, Debug)]
+#[rtype(result = "()")]
+pub struct CheckPeer {
+    pub node: NodeId,
+    pub timeout: std::time::Duration,
+}
+
 /// Bridge → detector: a peer's probe. It is answered immediately, without touching the disk.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]

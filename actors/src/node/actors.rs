@@ -14,7 +14,10 @@ use crate::{
     },
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
-    entity::{outbox::Outbox, supervision::quarantine::QuarantineSync},
+    entity::{
+        outbox::{Outbox, Replicas},
+        supervision::quarantine::QuarantineSync,
+    },
     flow::{CommandLog, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
     messages::{ClientLinks, PageDeps, TransactionDeps},
@@ -221,7 +224,15 @@ impl Node {
         let spans = self.recorder.spans().clone();
         Outbox {
             me,
-            ring,
+            replicas: Replicas {
+                me,
+                ring,
+                suspected: self.state.suspected.subscribe(),
+                detector: self.addresses.detector.clone().recipient(),
+                request_timeout: self.state.settings.request_timeout,
+                admission: transactions.admission().clone(),
+            },
+            store: self.addresses.replica.clone().recipient(),
             clock,
             due,
             transactions,
@@ -231,6 +242,8 @@ impl Node {
             workers: self.state.job_workers.subscribe(),
             spans,
             metrics,
+            log_limiter: Default::default(),
+            running: Default::default(),
         }
     }
 
@@ -311,8 +324,9 @@ impl Node {
     }
 
     fn notifier(&self) -> Notifier {
-        let NodeState { peers, watched, job_workers, due, .. } = self.state.clone();
-        Notifier::new(self.context(), self.bridge.clone(), peers, watched, job_workers, due)
+        let NodeState { peers, watched, job_workers, suspected, due, .. } = self.state.clone();
+        let bridge = self.bridge.clone();
+        Notifier::new(self.context(), bridge, peers, watched, job_workers, suspected, due)
     }
 
     fn ring_service(&self) -> RingService {

@@ -32,8 +32,10 @@ use simpledynamo_protocol::{
     message::News,
     pages::{PageAccess, schedule::WalkSchedule},
     register::acceptor::{Acceptor, AcceptorState, VoterState},
+    ring::NodeId,
 };
 use std::{
+    collections::BTreeSet,
     ops::ControlFlow,
     sync::{Arc, Mutex},
     time::Duration,
@@ -62,6 +64,7 @@ pub(super) struct NodeState {
     pub(super) sweep_index: SharedSweepIndex,
     pub(super) watched: WatchedKeys,
     pub(super) job_workers: watch::Sender<WorkersByName>,
+    pub(super) suspected: watch::Sender<BTreeSet<NodeId>>,
     pub(super) changes: ChangeQueue,
     pub(super) notifications: broadcast::Sender<News>,
     pub(super) garbage_delay: Duration,
@@ -130,6 +133,7 @@ impl NodeState {
             walks: PendingWalks::new(WalkSchedule::new(settings.paging, has_pages)),
             due: TimerIndex::default(),
             job_workers: watch::Sender::default(),
+            suspected: watch::Sender::default(),
             sweep_index: SharedSweepIndex::new(me, settings.limits.cache_bytes),
             watched: WatchedKeys::default(),
             changes: ChangeQueue::default(),

@@ -38,7 +38,8 @@ pub(crate) struct Notifier {
     peers: PeerStatuses,
     watched: WatchedKeys,
     ring: Ring,
-    suspected: BTreeSet<NodeId>,
+    /// The outbox reads them, too.
+    suspected: watch::Sender<BTreeSet<NodeId>>,
     interests: Interests,
     workers: JobWorkers,
     running_workers: watch::Sender<WorkersByName>,
@@ -62,6 +63,7 @@ impl Notifier {
         peers: PeerStatuses,
         watched: WatchedKeys,
         running_workers: watch::Sender<WorkersByName>,
+        suspected: watch::Sender<BTreeSet<NodeId>>,
         due: TimerIndex,
     ) -> Notifier {
         Notifier {
@@ -70,7 +72,7 @@ impl Notifier {
             bridge,
             peers,
             watched,
-            suspected: BTreeSet::new(),
+            suspected,
             interests: Interests::default(),
             workers: JobWorkers::default(),
             running_workers,
@@ -112,7 +114,7 @@ impl Notifier {
                 return incarnation == self.node.incarnation;
             }
             let status = self.peers.of(node);
-            !self.suspected.contains(&node)
+            !self.suspected.borrow().contains(&node)
                 && status.is_some_and(|it| it.status.incarnation == incarnation)
         });
         if *self.running_workers.borrow() != running {
@@ -147,7 +149,8 @@ impl Notifier {
             // The key may have been written before its watch began.
             self.send_to([from], &news(Topic::Written, name, "".into()));
         }
-        if range.replicas.iter().find(|node| !self.suspected.contains(node)) != Some(&self.node.me)
+        if range.replicas.iter().find(|node| !self.suspected.borrow().contains(node))
+            != Some(&self.node.me)
         {
             return;
         }
@@ -187,10 +190,10 @@ impl Handler<LivenessChanged> for Notifier {
     type Result = ();
 
     fn handle(&mut self, changed: LivenessChanged, _: &mut Context<Self>) {
-        match changed.liveness {
-            Liveness::Suspected => self.suspected.insert(changed.node),
-            _ => self.suspected.remove(&changed.node),
-        };
+        self.suspected.send_if_modified(|suspected| match changed.liveness {
+            Liveness::Suspected => suspected.insert(changed.node),
+            _ => suspected.remove(&changed.node),
+        });
         self.publish_workers();
     }
 }

@@ -1,5 +1,5 @@
-//! Recent keys: a set that each key leaves after a fixed time. A node keeps one of contended keys,
-//! and one of the keys that its last batches have declared.
+//! Recent keys: a set that each key leaves after a fixed time. A node keeps its contended keys in
+//! one, for example, and the keys that its last batches have declared in another.
 
 use simpledynamo_data::value::Key;
 use std::{collections::BTreeMap, time::Duration};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// with such a key gets a lease before its first attempt.
 pub(super) const CONTENDED_FOR: Duration = Duration::from_secs(1);
 
-pub(super) struct RecentKeys {
+pub(crate) struct RecentKeys {
     lifetime: Duration,
     until: BTreeMap<Key, Instant>,
     /// The size at which expired entries are next removed.
@@ -17,11 +17,11 @@ pub(super) struct RecentKeys {
 }
 
 impl RecentKeys {
-    pub(super) fn new(lifetime: Duration) -> RecentKeys {
+    pub(crate) fn new(lifetime: Duration) -> RecentKeys {
         RecentKeys { lifetime, until: BTreeMap::new(), prune_at: 0 }
     }
 
-    pub(super) fn insert(&mut self, keys: &[Key], now: Instant) {
+    pub(crate) fn insert(&mut self, keys: &[Key], now: Instant) {
         if self.until.len() >= self.prune_at {
             self.until.retain(|_, until| *until > now);
             self.prune_at = 2 * self.until.len();
@@ -29,7 +29,7 @@ impl RecentKeys {
         self.until.extend(keys.iter().map(|key| (key.clone(), now + self.lifetime)));
     }
 
-    pub(super) fn contains(&self, key: &Key, now: Instant) -> bool {
+    pub(crate) fn contains(&self, key: &Key, now: Instant) -> bool {
         self.until.get(key).is_some_and(|until| *until > now)
     }
 }

@@ -27,6 +27,7 @@ mod tests;
 pub use bulk_load::BulkLoad;
 pub use lease_manager::LeaseManager;
 pub(crate) use {
+    contention::RecentKeys,
     driver::{TxnDriver, answer as key_answer},
     following::{Doubt, while_wanted},
     queue::{RunPause, TxnGroup},
@@ -48,7 +49,7 @@ use crate::{
 use bytes::Bytes;
 use cleanup::CLEANUP_BATCH_DELAY;
 use compute::LONG_SCRIPTS_MAX;
-use contention::{CONTENDED_FOR, RecentKeys};
+use contention::CONTENDED_FOR;
 use futures::future::LocalBoxFuture;
 use queue::TxnQueue;
 use simpledynamo_data::frame::Frame;

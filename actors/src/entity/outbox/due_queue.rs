@@ -19,7 +19,7 @@ pub(super) struct DueWork {
     pub(super) at: WallMillis,
     /// The due time or the last progress, whichever is later.
     pub(super) waits_since: Instant,
-    /// This node's position among the key's replicas, if it is one.
+    /// This node's position among the key's unsuspected replicas, if it is one.
     pub(super) rank: Option<u32>,
     /// Whether the work was due before this node's start.
     pub(super) is_recovered: bool,
@@ -113,6 +113,10 @@ impl DueQueue {
 
     pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    pub(super) fn peek(&self) -> Option<DueWork> {
+        self.get(&self.ready.first()?.1)
     }
 
     pub(super) fn pop(&mut self) -> Option<(Key, DueWork)> {

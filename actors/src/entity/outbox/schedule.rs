@@ -4,8 +4,9 @@
 //! The schedule decides only about delays. A delivery is conditional on the stored cursor, so a
 //! needless or outdated one has no effect.
 
-use super::{DeliveryProgress, UNKNOWN_MESSAGE_WAIT, pause_after};
+use super::{DeliveryProgress, UNKNOWN_MESSAGE_WAIT, pause_after, replicas::rank};
 use simpledynamo_data::{entity::subscriptions::Cursor, value::Key};
+use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -31,6 +32,7 @@ const GROUP_MAX: usize = 16;
 pub(super) struct Schedule {
     /// How much longer each replica of an entity waits than its predecessor.
     pub(super) stagger: Duration,
+    pub(super) suspected: BTreeSet<NodeId>,
     topics: BTreeMap<Key, TopicState>,
     /// The topics of each entity.
     entities: BTreeMap<Key, BTreeSet<Key>>,
@@ -53,10 +55,10 @@ struct TopicState {
 }
 
 /// This node's part in the deliveries to an entity.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub(super) struct Role {
-    /// The node's position among the entity's replicas.
-    pub(super) rank: u32,
+    /// The entity's replicas before this node.
+    pub(super) predecessors: Vec<NodeId>,
     /// Whether the next message may have stopped the node's previous incarnation.
     pub(super) is_recovered: bool,
 }
@@ -72,7 +74,7 @@ struct Backlog {
     since: Instant,
     next_try: Instant,
     turns: u32,
-    has_unknown: bool,
+    result: Option<DeliveryProgress>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -94,6 +96,8 @@ pub(super) struct Delivery {
     pub(super) cursor: Cursor,
     pub(super) is_forced: bool,
     pub(super) is_takeover: bool,
+    /// The topic's last position when the delivery began.
+    last: Option<u64>,
 }
 
 impl Subscriber {
@@ -110,7 +114,13 @@ impl Schedule {
     }
 
     /// Replaces the subscriptions of an entity.
-    pub(super) fn update(&mut self, now: Instant, entity: &Key, role: Role, all: &[(Key, Cursor)]) {
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        entity: &Key,
+        role: &Role,
+        all: &[(Key, Cursor)],
+    ) {
         let topics: BTreeSet<Key> = all.iter().map(|(topic, _)| topic.clone()).collect();
         let former = self.entities.remove(entity).unwrap_or_default();
         for topic in former.difference(&topics) {
@@ -125,8 +135,9 @@ impl Schedule {
             self.add_topic(now, topic);
             // Other writes must not count, or no replica would take over a busy entity.
             let unchanged = self.take(topic, entity).filter(|it| it.cursor == cursor);
-            let mut subscriber = unchanged.unwrap_or(Subscriber { cursor, role, backlog: None });
-            subscriber.role.rank = role.rank;
+            let new = || Subscriber { cursor, role: role.clone(), backlog: None };
+            let mut subscriber = unchanged.unwrap_or_else(new);
+            subscriber.role.predecessors.clone_from(&role.predecessors);
             self.put(now, topic, entity, subscriber);
         }
         if !topics.is_empty() {
@@ -163,9 +174,9 @@ impl Schedule {
             subscriber.backlog = None;
             subscriber.role.is_recovered = false;
         } else if state.last.is_some() && subscriber.backlog.is_none() {
-            let next_try = now + subscriber.cursor.backoff() + self.stagger * subscriber.role.rank;
-            subscriber.backlog =
-                Some(Backlog { since: now, next_try, turns: 0, has_unknown: false });
+            let rank = rank(&subscriber.role.predecessors, &self.suspected);
+            let next_try = now + subscriber.cursor.backoff() + self.stagger * rank;
+            subscriber.backlog = Some(Backlog { since: now, next_try, turns: 0, result: None });
         }
         if !self.delivering.contains(&(topic.clone(), entity.clone())) {
             self.deliveries.extend(subscriber.queued(topic, entity));
@@ -240,13 +251,16 @@ impl Schedule {
             return;
         }
         state.last = last;
-        let is_affected =
-            |it: &Subscriber| it.backlog.is_none() || Some(it.cursor.position) == last;
+        // A delivery that has found nothing says nothing about later messages.
+        let is_idle = |it: &Backlog| it.result == Some(DeliveryProgress::NothingDue);
+        let is_affected = |it: &Subscriber| {
+            it.backlog.as_ref().is_none_or(is_idle) || Some(it.cursor.position) == last
+        };
         let affected = state.subscribers.iter().filter(|(_, it)| is_affected(it));
         let affected: Vec<Key> = affected.map(|(entity, _)| entity.clone()).collect();
         for entity in &affected {
             if let Some(subscriber) = self.take(topic, entity) {
-                self.put(now, topic, entity, subscriber);
+                self.put(now, topic, entity, Subscriber { backlog: None, ..subscriber });
             }
         }
     }
@@ -270,15 +284,18 @@ impl Schedule {
 
     fn begin_delivery(&mut self, now: Instant) -> Option<Delivery> {
         let QueuedDelivery { topic, entity, .. } = self.deliveries.pop_first()?;
-        let subscriber = self.topics.get(&topic)?.subscribers.get(&entity)?;
+        let state = self.topics.get(&topic)?;
+        let subscriber = state.subscribers.get(&entity)?;
         let backlog = subscriber.backlog.as_ref()?;
         self.delivering.insert((topic.clone(), entity.clone()));
         Some(Delivery {
             topic,
             entity,
             cursor: subscriber.cursor,
-            is_forced: backlog.has_unknown && now >= backlog.since + UNKNOWN_MESSAGE_WAIT,
-            is_takeover: subscriber.role.rank > 0 || subscriber.role.is_recovered,
+            is_forced: backlog.result == Some(DeliveryProgress::UnknownMessage)
+                && now >= backlog.since + UNKNOWN_MESSAGE_WAIT,
+            is_takeover: !subscriber.role.predecessors.is_empty() || subscriber.role.is_recovered,
+            last: state.last,
         })
     }
 
@@ -292,12 +309,15 @@ impl Schedule {
         let Delivery { topic, entity, cursor, .. } = ended;
         self.delivering.remove(&(topic.clone(), entity.clone()));
         let Some(mut subscriber) = self.take(topic, entity) else { return };
-        if subscriber.cursor == *cursor
+        let has_grown = self.topics.get(topic).is_some_and(|it| it.last != ended.last);
+        if result == DeliveryProgress::NothingDue && has_grown {
+            subscriber.backlog = None;
+        } else if subscriber.cursor == *cursor
             && let Some(backlog) = &mut subscriber.backlog
         {
             backlog.next_try = now + pause_after(backlog.turns);
             backlog.turns = backlog.turns.saturating_add(1);
-            backlog.has_unknown = result == DeliveryProgress::UnknownMessage;
+            backlog.result = Some(result);
         }
         self.put(now, topic, entity, subscriber);
     }
@@ -315,8 +335,8 @@ mod tests {
 
     fn subscribe(schedule: &mut Schedule, now: Instant, entity: usize, rank: u32) {
         let entity = Key::from(entity.to_string().as_str());
-        let role = Role { rank, is_recovered: false };
-        schedule.update(now, &entity, role, &[(topic(), Cursor::default())]);
+        let role = Role { predecessors: (0..rank).map(NodeId).collect(), is_recovered: false };
+        schedule.update(now, &entity, &role, &[(topic(), Cursor::default())]);
     }
 
     /// Subscribers that are one message behind.
@@ -342,7 +362,7 @@ mod tests {
                 assert!(served.insert(delivery.entity));
             }
         }
-        served.iter().for_each(|entity| schedule.update(now, entity, Role::default(), &[]));
+        served.iter().for_each(|entity| schedule.update(now, entity, &Role::default(), &[]));
         assert!(schedule.is_empty() && schedule.entities.is_empty());
         assert_eq!(schedule.next_due(), None);
     }
@@ -354,6 +374,31 @@ mod tests {
         subscribe(&mut schedule, now + STAGGER / 2, 0, 1);
         assert!(schedule.begin_deliveries(now + STAGGER / 2).is_empty());
         assert!(schedule.begin_deliveries(now + STAGGER)[0].is_takeover);
+    }
+
+    #[test]
+    fn a_suspected_predecessor_delays_no_takeover() {
+        let now = Instant::now();
+        let suspected = [NodeId(0)].into();
+        let mut schedule = Schedule { stagger: STAGGER, suspected, ..Schedule::default() };
+        subscribe(&mut schedule, now, 0, 1);
+        schedule.end_poll(now, &topic(), Some(1));
+        assert!(schedule.begin_deliveries(now)[0].is_takeover);
+    }
+
+    #[test]
+    fn a_new_message_ends_the_pause_after_a_delivery_that_found_none() {
+        for arrives_during_delivery in [false, true] {
+            let now = Instant::now();
+            let mut schedule = behind(now, 1, 0);
+            let delivery = schedule.begin_deliveries(now).remove(0);
+            if arrives_during_delivery {
+                schedule.end_poll(now, &topic(), Some(2));
+            }
+            schedule.end_delivery(now, &delivery, DeliveryProgress::NothingDue);
+            schedule.end_poll(now, &topic(), Some(2));
+            assert_eq!(schedule.begin_deliveries(now).len(), 1);
+        }
     }
 
     #[test]
@@ -373,7 +418,7 @@ mod tests {
         let now = Instant::now();
         let mut schedule = behind(now, 1, 0);
         let failed = Cursor { failures: 2, ..Cursor::default() };
-        schedule.update(now, &Key::from("0"), Role::default(), &[(topic(), failed)]);
+        schedule.update(now, &Key::from("0"), &Role::default(), &[(topic(), failed)]);
         assert_eq!(schedule.next_delivery(), Some(now + Duration::from_millis(800)));
     }
 

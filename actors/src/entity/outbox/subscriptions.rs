@@ -8,7 +8,7 @@ use super::{
     lags::LagMeter,
     schedule::{Delivery, Poll, Role, Schedule},
 };
-use crate::{common::log_limit::LogLimiter, execution::Executor};
+use crate::execution::Executor;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use simpledynamo_data::{
@@ -29,8 +29,6 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The rank of a node that stores an entity while its range moves to or from that node.
-const RANK_OF_OTHERS: u32 = 3;
 const LAG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -59,16 +57,20 @@ impl Outbox {
         if self.entities == EntityTypes::NONE {
             return;
         }
-        schedule.stagger = self.stagger();
+        self.update_delays(schedule);
         for (entity, subscriptions) in changes {
-            let role = Role { rank: self.rank(&entity).unwrap_or(RANK_OF_OTHERS), is_recovered };
-            schedule.update(Instant::now(), &entity, role, &subscriptions);
+            let role = Role { predecessors: self.replicas.predecessors(&entity), is_recovered };
+            schedule.update(Instant::now(), &entity, &role, &subscriptions);
         }
+    }
+
+    fn update_delays(&self, schedule: &mut Schedule) {
+        schedule.stagger = self.replicas.stagger();
+        schedule.suspected.clone_from(&self.replicas.suspected.borrow());
     }
 
     /// Returns when no subscription is left.
     async fn run_schedule(&self, schedule: &mut Schedule) {
-        let log_limiter = LogLimiter::default();
         let mut notifications = self.notifier.notifications.subscribe();
         let mut polls = FuturesUnordered::new();
         let mut deliveries = FuturesUnordered::new();
@@ -77,7 +79,7 @@ impl Outbox {
         while !(schedule.is_empty() && polls.is_empty() && deliveries.is_empty()) {
             let now = Instant::now();
             while let Some(poll) = schedule.begin_poll(now) {
-                polls.push(self.poll_topic(poll, &log_limiter));
+                polls.push(self.poll_topic(poll));
             }
             loop {
                 let group = schedule.begin_deliveries(now);
@@ -85,7 +87,7 @@ impl Outbox {
                 // The read begins after the cursors were taken, as `consume` requires.
                 let page = self.read_page(first.topic.clone(), first.cursor.position).shared();
                 for delivery in group {
-                    deliveries.push(self.deliver_page(delivery, page.clone(), &log_limiter));
+                    deliveries.push(self.deliver_page(delivery, page.clone()));
                 }
             }
             if next_sample.is_some_and(|at| at <= now) {
@@ -102,7 +104,7 @@ impl Outbox {
                 // A random choice would make a simulation irreproducible.
                 biased;
                 Some((topic, last)) = polls.next() => {
-                    schedule.stagger = self.stagger();
+                    self.update_delays(schedule);
                     schedule.end_poll(Instant::now(), &topic, last);
                 }
                 Some((delivery, progress)) = deliveries.next() => {
@@ -122,14 +124,14 @@ impl Outbox {
     }
 
     /// Returns the topic and its last position.
-    async fn poll_topic(&self, poll: Poll, log_limiter: &LogLimiter) -> (Key, Option<u64>) {
+    async fn poll_topic(&self, poll: Poll) -> (Key, Option<u64>) {
         let Poll { topic, renews_watch } = poll;
         if renews_watch {
             self.notifier.watch(&topic);
         }
         let page = self.read_page(topic.clone(), u64::MAX).await;
         if let Err(why) = &page {
-            log_limiter.info(|| {
+            self.log_limiter.info(|| {
                 format!("{topic}: subscribed entities are delayed: {}", why.escape_debug())
             });
         }
@@ -153,20 +155,20 @@ impl Outbox {
         &self,
         delivery: Delivery,
         page: impl Future<Output = Result<PackedPage, Failure>>,
-        log_limiter: &LogLimiter,
     ) -> (Delivery, DeliveryProgress) {
-        let Delivery { ref topic, ref entity, cursor, is_forced, is_takeover } = delivery;
-        let command = async {
-            match page.await {
-                Ok(page) if page.last == cursor.position => Ok(Frame::Int(0)),
-                Ok(page) => {
-                    let args = consume(Database::of(entity).1, topic, cursor, page.bytes);
-                    self.transact(entity, args, Turn { at: 0, is_forced, is_takeover }).await
-                }
-                Err(why) => Err(why),
-            }
+        let Delivery { ref topic, ref entity, cursor, is_forced, is_takeover, .. } = delivery;
+        self.replicas.check_predecessors(entity);
+        let page = page.await;
+        if page.as_ref().is_ok_and(|page| page.last == cursor.position) {
+            return (delivery, DeliveryProgress::NothingDue);
+        }
+        let turn = Turn { is_forced, is_suspect: is_takeover, ..Turn::default() };
+        let command = async || {
+            let args = consume(Database::of(entity).1, topic, cursor, page.clone()?.bytes);
+            self.transact(entity, &[], args, turn).await
         };
-        let (progress, _) = self.run_step(entity, command, log_limiter).await;
+        let step = async || self.run_step(entity, command()).await.0;
+        let progress = self.with_barrier(entity, step).await;
         (delivery, progress)
     }
 }

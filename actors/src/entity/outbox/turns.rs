@@ -12,18 +12,26 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The most entities that are processed at the same time.
-const CONCURRENCY_MAX: usize = 64;
+/// The most entities whose timers fire at the same time.
+const TIMER_TURNS_MAX: usize = 64;
+/// The same for outboxes. Most of these turns only wait for a batch that they share.
+const MESSAGE_TURNS_MAX: usize = 512;
 
 #[derive(Default)]
 pub(super) struct Turns {
     pub(super) queue: DueQueue,
-    busy: BTreeSet<Key>,
-    failed: BTreeMap<Key, OutboxBackoff>,
+    /// The work with which each running turn began.
+    busy: BTreeMap<Key, DueWork>,
+    /// The running turns that began with a timer.
+    timer_turns: usize,
+    paused: BTreeMap<Key, OutboxBackoff>,
+    /// The entities that have had a suspect turn, and have been due ever since.
+    suspect: BTreeSet<Key>,
 }
 
-/// An entity's consecutive turns without progress.
+/// An entity's pause after a turn that has left its work unchanged at this replica.
 struct OutboxBackoff {
+    /// The consecutive turns without progress.
     turns: u32,
     next_try: RetryTime,
     last: DeliveryProgress,
@@ -33,35 +41,39 @@ impl Turns {
     /// `work` is `None` if the entity is no longer due.
     pub(super) fn update(&mut self, key: &Key, work: Option<DueWork>) {
         let old = self.queue.set(key, work);
-        // A turn that has found nothing says nothing about later work.
+        // A turn without a failure says nothing about later work.
         let is_new = old.map(|it| it.waits_since) != work.map(|it| it.waits_since);
-        let was_idle =
-            self.failed.get(key).is_some_and(|it| it.last == DeliveryProgress::NothingDue);
-        if work.is_none() || (is_new && was_idle) {
-            self.failed.remove(key);
+        let has_failed = self.paused.get(key).is_some_and(|it| it.last.is_failure());
+        if work.is_none() || (is_new && !has_failed) {
+            self.paused.remove(key);
         }
-        if !self.busy.contains(key) {
+        if work.is_none() {
+            self.suspect.remove(key);
+        }
+        if !self.busy.contains_key(key) {
             self.enqueue(key);
         }
     }
 
     fn enqueue(&mut self, key: &Key) {
-        self.queue.enqueue(key, self.failed.get(key).map(|failed| failed.next_try));
+        self.queue.enqueue(key, self.paused.get(key).map(|paused| paused.next_try));
     }
 
     pub(super) fn begin(&mut self, now: Instant, stagger: Duration) -> Option<(Key, Turn)> {
         self.queue.advance(now, stagger);
-        if self.busy.len() >= CONCURRENCY_MAX {
-            return None;
-        }
-        let (key, work) = self.queue.pop()?;
-        self.busy.insert(key.clone());
-        let last = self.failed.get(&key).map(|failed| failed.last);
+        let has_room = match self.queue.peek()?.at {
+            0 => self.busy.len() - self.timer_turns < MESSAGE_TURNS_MAX,
+            _ => self.timer_turns < TIMER_TURNS_MAX,
+        };
+        let (key, work) = has_room.then(|| self.queue.pop())??;
+        self.busy.insert(key.clone(), work);
+        self.timer_turns += usize::from(work.at > 0);
+        let last = self.paused.get(&key).map(|paused| paused.last);
         let turn = Turn {
             at: work.at,
             is_forced: last == Some(DeliveryProgress::UnknownMessage)
                 && now >= work.waits_since + UNKNOWN_MESSAGE_WAIT,
-            is_takeover: work.rank > Some(0) || work.is_recovered,
+            is_suspect: work.is_recovered || self.suspect.contains(&key),
         };
         Some((key, turn))
     }
@@ -71,16 +83,28 @@ impl Turns {
         now: Instant,
         wall: WallMillis,
         key: &Key,
+        turn: Turn,
         last: DeliveryProgress,
     ) {
-        self.busy.remove(key);
-        let turns = self.failed.remove(key).map_or(0, |failed| failed.turns);
-        if last != DeliveryProgress::Made && self.queue.get(key).is_some() {
+        let Some(begun) = self.busy.remove(key) else { return };
+        self.timer_turns -= usize::from(begun.at > 0);
+        debug_assert!(self.timer_turns <= self.busy.len());
+        let earlier = self.paused.remove(key).filter(|_| last != DeliveryProgress::Made);
+        let Some(work) = self.queue.get(key) else { return };
+        if turn.is_suspect {
+            self.suspect.insert(key.clone());
+        }
+        // A delivery replies before this replica stores its result. Timers, in contrast, can leave
+        // the due time as it is.
+        let is_fresh = work.waits_since != begun.waits_since
+            || (last == DeliveryProgress::Made && begun.at > 0);
+        if last.is_failure() || !is_fresh {
+            let turns = earlier.map_or(0, |paused| paused.turns);
             let pause = pause_after(turns);
             let wall = wall.saturating_add(u64::try_from(pause.as_millis()).unwrap_or(0));
             let next_try = RetryTime { instant: now + pause, wall };
-            let turns = turns.saturating_add(1);
-            self.failed.insert(key.clone(), OutboxBackoff { turns, next_try, last });
+            let turns = turns.saturating_add(u32::from(last != DeliveryProgress::Made));
+            self.paused.insert(key.clone(), OutboxBackoff { turns, next_try, last });
         }
         self.enqueue(key);
     }
@@ -113,26 +137,60 @@ mod tests {
         assert_eq!(begin_all(&mut turns, now + STAGGER), ["own", "other"]);
     }
 
-    #[test]
-    fn a_free_place_goes_to_the_next_entity_and_a_retry_queues_behind_it() {
-        let (mut turns, now) = (Turns::default(), Instant::now());
-        (0..CONCURRENCY_MAX).for_each(|it| add(&mut turns, &it.to_string(), 0, 0, now));
-        add(&mut turns, "timer", 90, 0, now);
-        assert_eq!(begin_all(&mut turns, now).len(), CONCURRENCY_MAX);
-        turns.end(now, 100, &Key::from("0"), DeliveryProgress::Delayed);
-        assert_eq!(begin_all(&mut turns, now + STAGGER), ["timer"]);
+    fn end(turns: &mut Turns, name: &str, now: Instant, last: DeliveryProgress) {
+        turns.end(now, 100, &Key::from(name), Turn::default(), last);
     }
 
     #[test]
-    fn new_work_ends_only_the_backoff_of_an_idle_turn() {
-        for (last, count) in [(DeliveryProgress::NothingDue, 1), (DeliveryProgress::Delayed, 0)] {
-            let (mut turns, now) = (Turns::default(), Instant::now());
-            add(&mut turns, "a", 0, 0, now);
-            assert_eq!(begin_all(&mut turns, now), ["a"]);
-            turns.end(now, 100, &Key::from("a"), last);
-            let later = now + Duration::from_millis(1);
-            add(&mut turns, "a", 0, 0, later);
-            assert_eq!(begin_all(&mut turns, later).len(), count);
+    fn a_free_place_goes_to_the_next_entity_and_a_retry_queues_behind_it() {
+        let (mut turns, now) = (Turns::default(), Instant::now());
+        (0..TIMER_TURNS_MAX).for_each(|it| add(&mut turns, &it.to_string(), 1, 0, now));
+        add(&mut turns, "last", 90, 0, now);
+        assert_eq!(begin_all(&mut turns, now).len(), TIMER_TURNS_MAX);
+        end(&mut turns, "0", now, DeliveryProgress::Delayed);
+        assert_eq!(begin_all(&mut turns, now + STAGGER), ["last"]);
+    }
+
+    #[test]
+    fn outboxes_have_a_limit_of_their_own() {
+        let (mut turns, now) = (Turns::default(), Instant::now());
+        (0..MESSAGE_TURNS_MAX).for_each(|it| add(&mut turns, &it.to_string(), 0, 0, now));
+        add(&mut turns, "timer", 90, 0, now);
+        assert_eq!(begin_all(&mut turns, now).len(), MESSAGE_TURNS_MAX + 1);
+        add(&mut turns, "last", 0, 0, now);
+        assert_eq!(begin_all(&mut turns, now), [""; 0]);
+    }
+
+    #[test]
+    fn new_work_ends_a_pause_unless_the_turn_has_failed() {
+        use DeliveryProgress::{Delayed, Made, NothingDue};
+        for (last, count) in [(Made, 1), (NothingDue, 1), (Delayed, 0)] {
+            for arrives_during_turn in [false, true] {
+                let (mut turns, now) = (Turns::default(), Instant::now());
+                let later = now + Duration::from_millis(1);
+                add(&mut turns, "a", 0, 0, now);
+                assert_eq!(begin_all(&mut turns, now), ["a"]);
+                if !arrives_during_turn {
+                    end(&mut turns, "a", now, last);
+                    assert_eq!(begin_all(&mut turns, later), [""; 0]);
+                }
+                add(&mut turns, "a", 0, 0, later);
+                end(&mut turns, "a", later, last);
+                assert_eq!(begin_all(&mut turns, later).len(), count);
+            }
         }
+    }
+
+    #[test]
+    fn an_entity_stays_suspect_until_its_work_is_done() {
+        let (mut turns, now, key) = (Turns::default(), Instant::now(), Key::from("a"));
+        add(&mut turns, "a", 0, 0, now);
+        let (_, turn) = turns.begin(now, STAGGER).unwrap();
+        turns.end(now, 100, &key, Turn { is_suspect: true, ..turn }, DeliveryProgress::Made);
+        assert!(!turn.is_suspect && turns.begin(now + STAGGER, STAGGER).unwrap().1.is_suspect);
+        end(&mut turns, "a", now, DeliveryProgress::Made);
+        turns.update(&key, None);
+        add(&mut turns, "a", 0, 0, now);
+        assert!(!turns.begin(now, STAGGER).unwrap().1.is_suspect);
     }
 }

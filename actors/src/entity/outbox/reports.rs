@@ -1,0 +1,94 @@
+//! Delivery reports: turns the reply to a delivery or a timer into progress, spans and log lines.
+
+use super::{DeliveryProgress, Outbox};
+use crate::flow::{Span, SpanOutcome};
+use simpledynamo_data::{
+    common::{args::Failure, error_code::ErrorCode},
+    entity::{self, DeadLetter, DeliveryOutcome, DeliveryReport},
+    frame::Frame,
+    value::{Key, database::Database},
+};
+
+impl Outbox {
+    /// Awaits a command on an entity, and records the outcomes that it reports. Also returns their
+    /// number.
+    pub(super) async fn run_step(
+        &self,
+        key: &Key,
+        command: impl Future<Output = Result<Frame, Failure>>,
+    ) -> (DeliveryProgress, usize) {
+        let began = self.clock.wall_micros();
+        let reports = match command.await {
+            Ok(Frame::Int(0)) => return (DeliveryProgress::NothingDue, 0),
+            Ok(Frame::Error(why)) | Err(why) => {
+                self.log_limiter.info(|| {
+                    let why = why.escape_debug();
+                    format!("entity {key}: outgoing messages and timers are delayed: {why}")
+                });
+                let is_unknown = ErrorCode::Refused.matches(&why);
+                return if is_unknown {
+                    (DeliveryProgress::UnknownMessage, 0)
+                } else {
+                    (DeliveryProgress::Delayed, 0)
+                };
+            }
+            Ok(reply) => reply.into_parts(),
+        };
+        if reports.as_ref().is_some_and(Vec::is_empty) {
+            return (DeliveryProgress::NothingDue, 0);
+        }
+        let count = reports.as_ref().map_or(1, Vec::len);
+        for report in reports.into_iter().flatten().filter_map(DeliveryReport::read) {
+            self.record(report, began);
+        }
+        (DeliveryProgress::Made, count)
+    }
+
+    fn record(&self, report: DeliveryReport, began: u64) {
+        if report.awaits_upgrade() {
+            let DeadLetter { from, reason, .. } = &report.letter;
+            let from = Key::from(&from[..]);
+            self.log_limiter
+                .info(|| format!("entity {from}: a message waits: {}", reason.escape_debug()));
+        }
+        let id = report.letter.id();
+        let DeadLetter { kind, from, to, message, reason, span, parent, .. } = report.letter;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        if Database::of(&to).1 == entity::LOG.as_bytes() {
+            let line = format!("entity {}: {reason}", text(&from));
+            return log::info!("{}", line.replace(char::is_control, " "));
+        }
+        let (from, to, message) = (text(&from), text(&to), text(&message));
+        let outcome = match report.outcome {
+            DeliveryOutcome::Handled => SpanOutcome::Handled,
+            DeliveryOutcome::Refused => SpanOutcome::Refused,
+            DeliveryOutcome::Failed => SpanOutcome::Failed,
+            DeliveryOutcome::Dead => {
+                self.log_limiter.warn(|| {
+                    let (from, kind, reason) =
+                        (from.escape_debug(), kind.name(), reason.escape_debug());
+                    format!(
+                        "entity {from}: its {kind} {message} is now the dead letter {id}: {reason}"
+                    )
+                });
+                SpanOutcome::DeadLetter
+            }
+        };
+        let took = self.clock.wall_micros().saturating_sub(began);
+        let (id, node, request) = (span, self.me, None);
+        self.spans.record(Span {
+            id,
+            parent,
+            kind,
+            from,
+            to,
+            message,
+            outcome,
+            reason,
+            node,
+            began,
+            took,
+            request,
+        });
+    }
+}
